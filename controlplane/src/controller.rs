@@ -195,7 +195,7 @@ impl Leader {
             let registered = state.registered(*node);
             proto::NodeHealth {
                 node: node.0,
-                up: match leases.health(now, *node, registered) {
+                up: match leases.replica_health(now, *node, &state) {
                     Health::Up => true,
                     // This leader is new. The node has a lease of the previous leader, or will soon get one.
                     Health::Assumed => {
@@ -386,7 +386,7 @@ impl Controller {
         let mut events = std::mem::take(&mut inner.events);
         let slow = inner.slow.at(now);
         let leases = inner.leases(self.term, self.handle.timing().leader_grace());
-        let health = |node| leases.health(now, node, state.registered(node));
+        let health = |node| leases.replica_health(now, node, &state);
         self.observer.look(unix_ms(), &state, health, &slow, &mut events);
         let present = |node| state.registered(node).filter(|_| health(node) != Health::Gone);
         let usage = space.usage(present);
@@ -430,8 +430,17 @@ impl Controller {
             return;
         }
         let state = self.handle.state();
+        let mut gone = self.planner.out().clone();
+        {
+            // A node that opens its stores is still marked out, but its gateways serve.
+            let mut inner = self.leader.lock();
+            let leases = inner.leases(self.term, self.handle.timing().leader_grace());
+            gone.retain(|node| {
+                leases.health(BootTime::now(), *node, state.registered(*node)) == Health::Gone
+            });
+        }
         for volume in state.map().volumes.values() {
-            for &node in volume.attached_nodes.iter().filter(|node| self.planner.out().contains(node)) {
+            for &node in volume.attached_nodes.iter().filter(|node| gone.contains(node)) {
                 let Some(incarnation) = state.registered(node) else { continue };
                 let name = volume.name_for(node).expect("the volume is attached to the node");
                 let command = Command::Detach { volume: volume.id, node, incarnation, name };

@@ -54,7 +54,7 @@ pub struct DiskError {
     pub errno: i32,
 }
 
-/// A device with blocking calls, for format and recovery before the shard serves.
+/// A device with blocking calls, for format and recovery before the shard has the store.
 ///
 /// Offsets and lengths are whole pages. Buffers come from [`crate::disk::buffers`].
 pub trait Device {

@@ -73,6 +73,9 @@ pub struct DataProcess {
     pub shard_ports: Vec<u16>,
     pub nbd_port: u16,
     pub stores: Vec<Store>,
+    /// The process still opens its stores: its gateways serve, and its replicas count as down.
+    /// Until then the map keeps `boot_id` and `stores` of the previous run.
+    pub opens_stores: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]

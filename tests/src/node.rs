@@ -30,6 +30,8 @@ pub struct NodeOptions {
     pub file_size: String,
     /// Number of file-backed devices. Each has its own store.
     pub stores: usize,
+    /// Index of a node that has no store.
+    pub without_stores: Option<usize>,
     pub memory: String,
     /// Values of `dataplane.cores`. Node n uses entry n, modulo the number of entries.
     pub cores: Vec<String>,
@@ -49,6 +51,7 @@ impl Default for NodeOptions {
         Self {
             file_size: "1GiB".to_owned(),
             stores: 1,
+            without_stores: None,
             memory: "64MiB".to_owned(),
             cores: vec![core(0), core(1), two],
             log_level: "info".to_owned(),
@@ -118,7 +121,7 @@ impl Node {
                 "port": ports.data,
                 "nbd_port": ports.nbd,
                 "file_size": options.file_size,
-                "stores": options.stores,
+                "stores": if options.without_stores == Some(index) { 0 } else { options.stores },
             },
             "storage": { "devices": devices },
             "logging": { "level": options.log_level },

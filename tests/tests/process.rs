@@ -22,6 +22,8 @@ mod durability;
 mod errors;
 #[path = "process/faults.rs"]
 mod faults;
+#[path = "process/gateways.rs"]
+mod gateways;
 #[path = "process/guests.rs"]
 mod guests;
 #[path = "process/hostile.rs"]

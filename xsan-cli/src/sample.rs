@@ -11,6 +11,7 @@ pub fn data_process(incarnation: u64) -> DataProcess {
         boot_id: 0xb007,
         shard_ports: vec![9100, 9101],
         nbd_port: 10809,
+        opens_stores: false,
         stores: vec![Store {
             id: 0x0123_4567_89ab_cdef,
             capacity_bytes: 8 * GIB,

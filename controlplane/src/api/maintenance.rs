@@ -155,6 +155,7 @@ fn join(state: &mut ClusterState, capacity_bytes: u64, failure_domain: String) -
         boot_id: BootId(u64::MAX),
         shard_ports: vec![1],
         nbd_port: 1,
+        opens_stores: false,
         stores: vec![store],
     };
     state.apply(&Command::DataStarted { node, process, damaged_stores: Vec::new(), replaces: None });

@@ -33,6 +33,7 @@ pub fn process(store: StoreId, incarnation: Incarnation) -> DataProcess {
         boot_id: BootId(7),
         shard_ports: vec![9100],
         nbd_port: 10809,
+        opens_stores: false,
         stores: vec![store],
     }
 }

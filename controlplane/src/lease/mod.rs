@@ -17,6 +17,7 @@ use xsan_protocol::ids::{Incarnation, MapVersion, NodeId};
 use xsan_protocol::mutation::Mutation;
 
 use crate::clock::BootTime;
+use crate::state::ClusterState;
 use crate::timing::{DEAF_AFTER, LEASE, LEASE_SLACK};
 
 /// The content of a beat: the state of a node.
@@ -112,7 +113,7 @@ impl LeaseTable {
         entry.stopped = beat.stopped.or(entry.stopped);
         let incarnation = beat.incarnation.filter(|incarnation| Some(*incarnation) == registered)?;
         if entry.incarnation != Some(incarnation) {
-            // The earlier incarnation has ended: a data process locks its devices until it ends.
+            // The earlier incarnation has ended: a data process locks its directory until it ends.
             entry.incarnation = Some(incarnation);
             entry.confirmed = MapVersion(0);
         }
@@ -145,6 +146,11 @@ impl LeaseTable {
         } else {
             Health::Gone
         }
+    }
+
+    /// Whether the replicas on `node` may be serving. A process that opens its stores has a lease, but no replicas.
+    pub fn replica_health(&self, now: BootTime, node: NodeId, state: &ClusterState) -> Health {
+        if state.opens_stores(node) { Health::Gone } else { self.health(now, node, state.registered(node)) }
     }
 
     /// Arrival of the newest beat of the control process of `node`, if this leader has one.

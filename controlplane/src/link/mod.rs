@@ -46,6 +46,8 @@ pub struct Link {
     inner: Mutex<Inner>,
     /// Signals that a heartbeat is due at once, because the state of the data process has changed.
     changed: Notify,
+    /// Signals that the data process must be registered again, with its stores.
+    stores_open: Notify,
     lease: watch::Sender<Option<BootTime>>,
 }
 
@@ -136,7 +138,7 @@ impl LinkError {
 impl Default for Link {
     fn default() -> Self {
         let (lease, _) = watch::channel(None);
-        Self { inner: Mutex::default(), changed: Notify::new(), lease }
+        Self { inner: Mutex::default(), changed: Notify::new(), stores_open: Notify::new(), lease }
     }
 }
 
@@ -254,6 +256,16 @@ impl Link {
         });
         self.changed.notify_one();
         Ok(connection)
+    }
+
+    /// Takes the second hello of a data process that was linked before its stores were open.
+    pub fn on_stores_open(&self, process: DataProcess, damaged_stores: Vec<DamagedStore>) {
+        let mut inner = self.lock();
+        let is_same = |linked: &&mut Linked| linked.process.incarnation == process.incarnation;
+        let Some(linked) = inner.linked.as_mut().filter(is_same) else { return };
+        linked.failed_stores.extend(process.stores.iter().filter(|store| store.failed).map(|store| store.id));
+        (linked.process, linked.damaged_stores) = (process, damaged_stores);
+        self.stores_open.notify_waiters();
     }
 
     /// The data process is registered now, so the next heartbeat can get a lease.

@@ -41,6 +41,7 @@ use crate::placement::{Proposal, ProposedChange};
 use crate::raft::channels::Channels;
 use crate::raft::handle::RaftHandle;
 use crate::raft::rollback::OwnRecord;
+use crate::state::ClusterState;
 use crate::state::command::Command;
 use crate::timing::{SLOW_REPORT_INTERVAL, SPACE_REPORT_INTERVAL};
 
@@ -129,17 +130,16 @@ impl LinkServer {
         let (reader, writer) = stream.into_split();
         let mut reader = BufReader::new(reader);
         let first = tokio::time::timeout(HELLO_WAIT, frame::read(&mut reader)).await;
-        let Ok(Some(LinkMessage { body: Some(Body::Hello(hello)), .. })) = first.unwrap_or(Ok(None)) else {
+        let first = first.ok().and_then(Result::ok).flatten().and_then(|message| message.body);
+        let Some(Body::Hello(hello) | Body::EarlyHello(hello)) = first else {
             return Err(ConnectionError::NoHello);
         };
         if i32::try_from(hello.pid) != Ok(pid) {
             return Err(ConnectionError::Pid { said: hello.pid, found: pid });
         }
-        let process = hello.process.ok_or(ConnectionError::NoHello)?;
-        let process = DataProcess::from_message(process, u64::from(self.handle.node().0))?;
-        let damaged = hello.damaged_stores.into_iter().map(DamagedStore::from).collect();
-        let incarnation = process.incarnation;
         let highest = FeatureLevel::from_message(hello.feature_level);
+        let (process, damaged) = self.decode_hello(hello)?;
+        let incarnation = process.incarnation;
         let watch = ProcessWatch::open(pid)?;
         let (outbound, queued) = mpsc::channel(OUTBOUND_MAX);
         let connection = self.link.on_hello(BootTime::now(), process, damaged, highest, outbound.clone())?;
@@ -155,6 +155,15 @@ impl LinkServer {
         };
         self.link.on_unlinked(connection);
         result
+    }
+
+    fn decode_hello(
+        &self,
+        hello: proto::DataHello,
+    ) -> Result<(DataProcess, Vec<DamagedStore>), ConnectionError> {
+        let process = hello.process.ok_or(ConnectionError::NoHello)?;
+        let process = DataProcess::from_message(process, u64::from(self.handle.node().0))?;
+        Ok((process, hello.damaged_stores.into_iter().map(DamagedStore::from).collect()))
     }
 
     async fn watch_death(self, watch: ProcessWatch, incarnation: Incarnation) {
@@ -197,19 +206,24 @@ impl LinkServer {
                     continue;
                 }
             }
-            if replaces == Some(incarnation) {
-                self.link.on_registered();
-                if state.wait_for(|state| !state.is_registered(node, incarnation)).await.is_err() {
-                    std::future::pending::<()>().await;
-                }
-                continue;
-            }
+            let stores_open = self.link.stores_open.notified();
             let Some((process, damaged_stores)) =
                 self.link.process().filter(|(process, _)| process.incarnation == incarnation)
             else {
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;
             };
+            if !known.must_register(node, &process) {
+                self.link.on_registered();
+                let is_stopped = tokio::select! {
+                    due = state.wait_for(|state| state.must_register(node, &process)) => due.is_err(),
+                    () = stores_open => false,
+                };
+                if is_stopped {
+                    return std::future::pending().await;
+                }
+                continue;
+            }
             let command = Command::DataStarted { node, process, damaged_stores, replaces };
             if let Err(error) = self.handle.propose(command).await {
                 tracing::warn!(
@@ -294,6 +308,10 @@ impl LinkServer {
             let message = frame::read(&mut reader).await?;
             let Some(LinkMessage { request_id, body: Some(body) }) = message else { return Ok(()) };
             match body {
+                Body::Hello(hello) => {
+                    let (process, damaged) = self.decode_hello(hello)?;
+                    self.link.on_stores_open(process, damaged);
+                }
                 Body::Status(status) => {
                     attachments.on_status(&status);
                     self.on_status(status);
@@ -338,6 +356,14 @@ impl LinkServer {
     async fn report_failed_store(self, incarnation: Incarnation, store: StoreId) {
         tracing::error!(code = Code::StoreFailed.number(), %store, "a store has failed; its groups continue on other nodes");
         let node = self.handle.node();
+        // The registration of the stores would replace an earlier report.
+        let is_due = |state: &Arc<ClusterState>| {
+            state.is_registered(node, incarnation) && !state.opens_stores(node)
+                || self.link.process().is_none_or(|(process, _)| process.incarnation != incarnation)
+        };
+        if self.handle.watch_state().wait_for(is_due).await.is_err() {
+            return;
+        }
         let command = Command::StoreFailed { node, incarnation, store };
         while let Err(error) = self.handle.propose(command.clone()).await {
             tracing::warn!(code = error.code().number(), "the failed store is not reported yet: {error}");

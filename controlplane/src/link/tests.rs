@@ -14,6 +14,7 @@ fn process(incarnation: u64) -> DataProcess {
         boot_id: BootId(1),
         shard_ports: vec![9100],
         nbd_port: 10809,
+        opens_stores: false,
         stores: Vec::new(),
     }
 }

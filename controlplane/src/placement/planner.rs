@@ -91,7 +91,7 @@ impl Planner {
         let view = |node: &xsan_protocol::map::Node| {
             let registered = node.data.as_ref().map(|data| data.incarnation);
             let confirmed = registered.map(|incarnation| leases.confirmed(node.id, incarnation));
-            let health = leases.health(now, node.id, registered);
+            let health = leases.replica_health(now, node.id, state);
             let slow = demotes && slow.contains(&node.id);
             (node.id, NodeView { health, confirmed: confirmed.unwrap_or_default(), slow })
         };
@@ -118,7 +118,8 @@ impl Planner {
             changes = balance(&view, &mut self.memory);
         }
         if !changes.is_empty() {
-            leases.hold(gone);
+            // No group names a process that opens its stores, and its gateways need the lease.
+            leases.hold(gone.into_iter().filter(|node| !state.opens_stores(*node)).collect());
         }
         self.settled = (changes.is_empty() && self.memory.is_settled(now)).then_some(input);
         changes

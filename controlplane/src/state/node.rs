@@ -1,6 +1,7 @@
 //! Commands about nodes and their data processes.
 
-use xsan_protocol::ids::{BootId, GroupId, Incarnation, NodeId, StoreId};
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::{BootId, GroupId, Incarnation, NodeId, ShardIndex, StoreId};
 use xsan_protocol::limits::NODES_MAX;
 use xsan_protocol::map::{DamagedStore, DataProcess, Group, Member, Node, Volume, change_where};
 
@@ -62,6 +63,9 @@ impl ClusterState {
 
     /// Registers a new incarnation of a data process, in place of `replaces`.
     /// A late command of an ended incarnation is refused, so it cannot replace the one that serves.
+    ///
+    /// A process may register twice: while it opens its stores, and when they are open.
+    /// The volumes that it has opened in between stay attached.
     pub(super) fn data_started(
         &mut self,
         id: NodeId,
@@ -72,14 +76,37 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         let node = self.map.nodes.get_mut(&id).ok_or(StateError::NodeNotFound { node: id })?;
         let present = node.data.as_ref().map(|data| data.incarnation);
-        if present == Some(process.incarnation) {
+        let is_new = present != Some(process.incarnation);
+        let was_opening = node.data.as_ref().is_some_and(|data| data.opens_stores);
+        if !is_new && (process.opens_stores || !was_opening) {
             // The link was lost and restored. Keep the repaired groups and failed stores known by now.
             return Ok(Reply::Done);
         }
-        if present != replaces {
+        if is_new && present != replaces {
             return Err(StateError::LifeNotRegistered { name: node.name.clone() });
         }
-        node.data = Some(process.clone());
+        if process.opens_stores {
+            node.data = Some(with_earlier_stores(process, node.data.take()));
+        } else {
+            node.data = Some(process.clone());
+            self.note_losses(id, process, damaged_stores, touched);
+        }
+        touched.nodes.insert(id);
+        if is_new {
+            // The gateway sessions of the earlier incarnation have ended.
+            self.detach_all(id, touched);
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Records which replicas may lack writes, according to a process that has opened its stores.
+    fn note_losses(
+        &mut self,
+        id: NodeId,
+        process: &DataProcess,
+        damaged_stores: &[DamagedStore],
+        touched: &mut Touched,
+    ) {
         let private = self.nodes.get_mut(&id).expect("every node of the map has a private part");
         // A group that the store does not list counts as damaged too: its records may be the lost ones.
         // The store forgets its damage once it has recovered the groups that it lists.
@@ -92,13 +119,9 @@ impl ClusterState {
             })
         };
         private.damaged = self.map.groups.values().filter(lost).map(|group| group.id).collect();
-        touched.nodes.insert(id);
         for store in process.stores.iter().filter(|store| store.failed_before) {
             self.mark_possible_loss(id, store.id, touched);
         }
-        // The gateway sessions of the earlier incarnation have ended.
-        self.detach_all(id, touched);
-        Ok(Reply::Done)
     }
 
     /// Marks a store as failed. Ignores late reports of an earlier incarnation.
@@ -156,6 +179,21 @@ impl ClusterState {
         self.registered(node) == Some(incarnation)
     }
 
+    /// Whether the node's registered data process has not opened its stores yet.
+    pub fn opens_stores(&self, node: NodeId) -> bool {
+        self.map.nodes.get(&node).and_then(|node| node.data.as_ref()).is_some_and(|data| data.opens_stores)
+    }
+
+    /// Whether a `DataStarted` is due for this process of the node.
+    pub fn must_register(&self, node: NodeId, process: &DataProcess) -> bool {
+        let is_registered = self.is_registered(node, process.incarnation);
+        if process.opens_stores {
+            !is_registered && self.feature_level() >= FeatureLevel::POLICIES
+        } else {
+            !is_registered || self.opens_stores(node)
+        }
+    }
+
     /// Clears the damage of a promoted learner, which has all writes of `group` again.
     /// Does nothing if another incarnation is registered now: that one reported its own damage.
     pub(super) fn clear_damage(&mut self, replica: &Member, group: GroupId, touched: &mut Touched) {
@@ -169,3 +207,16 @@ impl ClusterState {
         }
     }
 }
+
+/// The map's record of a process that still opens its stores.
+///
+/// Placement must see the same stores as while the node was down. Otherwise it would rebuild their replicas elsewhere.
+fn with_earlier_stores(process: &DataProcess, earlier: Option<DataProcess>) -> DataProcess {
+    let Some(DataProcess { boot_id, mut stores, .. }) = earlier else { return process.clone() };
+    // The process may have fewer shards than the earlier one.
+    stores.iter_mut().for_each(|store| store.shard = ShardIndex(0));
+    DataProcess { boot_id, stores, ..process.clone() }
+}
+
+#[cfg(test)]
+mod tests;

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Epoch, Layer, NodeId, PoolId, VolumeId};
+use xsan_protocol::ids::{Epoch, Incarnation, Layer, NodeId, PoolId, VolumeId};
 use xsan_protocol::limits::{REPLICAS_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX, VOLUMES_MAX_OLD};
 use xsan_protocol::map::{Group, Member, Pool, Volume};
 use xsan_protocol::placement::{self, Placement, PlacementError};
@@ -133,7 +133,9 @@ impl ClusterState {
         Member {
             node: replica.node,
             store: replica.store,
-            incarnation: data.incarnation,
+            // Placement relies on it that no group names a process before its stores are open.
+            // Such a member counts as restarted once they are.
+            incarnation: if data.opens_stores { Incarnation(0) } else { data.incarnation },
             boot_id: data.boot_id,
             learner: false,
             damaged: false,

@@ -137,6 +137,7 @@ impl FakeData {
             boot_id: 7,
             shard_ports: vec![9100],
             nbd_port: 10809,
+            opens_stores: false,
             stores: vec![store],
         };
         let hello = proto::DataHello {

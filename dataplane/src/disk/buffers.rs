@@ -250,6 +250,18 @@ impl BufferPool {
         BufferMut { pool: self, slot, length }
     }
 
+    /// Gives the memory of free slots back to the kernel. The pool must not be registered with a ring.
+    pub fn release_free_memory(&'static self) {
+        for class in &self.classes {
+            let slots: Vec<u32> = std::iter::from_fn(|| class.free.pop()).collect();
+            for slot in slots {
+                let mut buffer = self.handle(slot, class.bytes);
+                // SAFETY: the range is whole pages, and this is their only handle. They read as zeroes afterwards.
+                unsafe { libc::madvise(buffer.as_mut_ptr().cast(), class.bytes, libc::MADV_DONTNEED) };
+            }
+        }
+    }
+
     /// Number of free slots and of all slots, for each class.
     pub fn occupancy(&self) -> [(usize, usize); CLASS_BYTES.len()] {
         std::array::from_fn(|index| (self.classes[index].free.len(), self.classes[index].slots))

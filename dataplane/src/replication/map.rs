@@ -132,7 +132,7 @@ impl Replication {
         let Shared { node, incarnation, .. } = self.shared;
         // A map from before this process registered may lack groups that an earlier incarnation was given.
         let own = map.nodes.get(&node).and_then(|own| own.data.as_ref());
-        if own.is_none_or(|own| own.incarnation != incarnation) {
+        if own.is_none_or(|own| own.incarnation != incarnation || own.opens_stores) {
             return;
         }
         let is_needed =

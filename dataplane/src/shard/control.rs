@@ -144,6 +144,7 @@ impl Control {
                 self.send(0, Body::Proposals(proto::GroupProposals { proposals }));
             }
             Message::Report { number, report } => self.on_report(number, *report),
+            Message::AllStoresOpen(hello) => self.link.on_stores_open(*hello),
             Message::StatusDue => return self.ask_status(),
             other => unreachable!("{other:?} is handled by every shard"),
         }

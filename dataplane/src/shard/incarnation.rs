@@ -13,7 +13,9 @@
 //!
 //! Invariants
 //! - A number is on stable media before it is used.
+//! - An incarnation begins only when the one before has ended. The control plane relies on that.
 
+use std::fs::{File, TryLockError};
 use std::io;
 use std::path::Path;
 
@@ -24,6 +26,20 @@ use xsan_protocol::ids::Incarnation;
 pub const FILE: &str = "incarnation";
 /// More sessions than one incarnation can have. Each connection, dialled or accepted, takes one.
 const SESSIONS_MAX: u64 = 1 << 40;
+
+/// Locks `directory` until this process ends.
+///
+/// # Errors
+/// Another data process runs there.
+pub fn lock(directory: &Path) -> io::Result<()> {
+    let file = File::open(directory)?;
+    file.try_lock().map_err(|error| match error {
+        TryLockError::WouldBlock => io::Error::other("another data process of this node still runs"),
+        TryLockError::Error(error) => error,
+    })?;
+    std::mem::forget(file);
+    Ok(())
+}
 
 /// Allocates the number of a new incarnation.
 ///
@@ -68,5 +84,12 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join(FILE), "yesterday").unwrap();
         assert_eq!(next(directory.path(), 1).unwrap_err().kind(), io::ErrorKind::InvalidData);
+    }
+
+    #[test]
+    fn a_second_process_in_the_directory_is_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        lock(directory.path()).unwrap();
+        assert!(lock(directory.path()).unwrap_err().to_string().contains("another data process"));
     }
 }

@@ -17,7 +17,8 @@ use monoio::net::UnixStream;
 use monoio::net::unix::{UnixOwnedReadHalf, UnixOwnedWriteHalf};
 use prost::Message;
 use xsan_protocol::checksum::crc32c;
-use xsan_protocol::proto::LinkMessage;
+use xsan_protocol::proto::link_message::Body;
+use xsan_protocol::proto::{DataHello, LinkMessage};
 use xsan_protocol::wire::header::{HEADER_SIZE, Header, HeaderError, Opcode};
 
 use crate::net::notify::Notify;
@@ -32,12 +33,29 @@ pub struct LinkSender(Rc<Queue>);
 
 #[derive(Default)]
 struct Queue {
+    /// The first message of each connection.
+    hello: RefCell<LinkMessage>,
     messages: RefCell<VecDeque<LinkMessage>>,
     written: Notify,
     up: std::cell::Cell<bool>,
 }
 
 impl LinkSender {
+    /// Creates the queue of a process whose stores are not open yet.
+    pub fn new(hello: DataHello) -> Self {
+        let hello = RefCell::new(LinkMessage { request_id: 0, body: Some(Body::EarlyHello(hello)) });
+        Self(Rc::new(Queue { hello, ..Queue::default() }))
+    }
+
+    /// Sends the hello that lists the stores: now, and on every later connection.
+    pub fn on_stores_open(&self, hello: DataHello) {
+        let hello = LinkMessage { request_id: 0, body: Some(Body::Hello(hello)) };
+        self.0.hello.replace(hello.clone());
+        if !self.send(hello) {
+            self.reconnect();
+        }
+    }
+
     /// Queues a message. Returns `false`, and drops the message, if the link is down or the queue is full.
     pub fn send(&self, message: LinkMessage) -> bool {
         if !self.0.up.get() || self.0.messages.borrow().len() >= MESSAGES_MAX {
@@ -47,9 +65,7 @@ impl LinkSender {
         self.0.written.notify();
         true
     }
-}
 
-impl LinkSender {
     /// Ends the connection. The control process sends the whole map on the next one.
     pub fn reconnect(&self) {
         self.0.up.set(false);
@@ -93,16 +109,11 @@ enum LinkError {
 }
 
 /// Keeps the link connected for ever: connects, sends the hello, and passes every message to `on_event`.
-pub async fn run(
-    path: PathBuf,
-    sender: LinkSender,
-    hello: impl Fn() -> LinkMessage,
-    on_event: impl Fn(LinkEvent),
-) {
+pub async fn run(path: PathBuf, sender: LinkSender, on_event: impl Fn(LinkEvent)) {
     loop {
         match UnixStream::connect(&path).await {
             Ok(stream) => {
-                let error = serve(stream, &sender, hello(), &on_event).await;
+                let error = serve(stream, &sender, &on_event).await;
                 tracing::warn!(%error, "the link to the control process broke; reconnecting");
                 on_event(LinkEvent::Down);
             }
@@ -115,15 +126,10 @@ pub async fn run(
 }
 
 /// Serves one connection until it fails.
-async fn serve(
-    stream: UnixStream,
-    sender: &LinkSender,
-    hello: LinkMessage,
-    on_event: &impl Fn(LinkEvent),
-) -> LinkError {
+async fn serve(stream: UnixStream, sender: &LinkSender, on_event: &impl Fn(LinkEvent)) -> LinkError {
     let queue = sender.0.clone();
     queue.messages.borrow_mut().clear();
-    queue.messages.borrow_mut().push_back(hello);
+    queue.messages.borrow_mut().push_back(queue.hello.borrow().clone());
     queue.up.set(true);
     queue.written.notify();
     let (mut reader, writer) = stream.into_split();

@@ -7,6 +7,7 @@ use xsan_protocol::ids::{BlockKey, GroupId, MapVersion, PoolId, VolumeId};
 use xsan_protocol::map::{ClusterMap, Volume};
 use xsan_protocol::proto;
 
+use super::boot::Handover;
 use crate::gateway::nbd;
 use crate::replication::{Reply, Request, ScrubOrder, Served};
 use crate::stats::Stats;
@@ -75,6 +76,10 @@ pub enum Message {
     },
     /// From shard 0, which accepts connections: serve this client of the NBD gateway.
     Client(nbd::Client),
+    /// From the thread that has opened the receiver's stores.
+    StoresOpen(Box<Handover>),
+    /// To shard 0, from the main thread: every shard has its stores, and this hello lists them.
+    AllStoresOpen(Box<proto::DataHello>),
     /// The process stops: finish the requests of the gateways' clients and close their connections.
     CloseGateways,
     /// The process stops: flush the stores and report when that is done.

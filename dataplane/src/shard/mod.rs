@@ -186,7 +186,8 @@ pub struct Shard {
     record_threads: Vec<JoinHandle<()>>,
     /// The cluster may not know yet which stores failed in earlier incarnations. Only shard 0 sets it.
     reports_failures: bool,
-    ring: DiskRing,
+    /// `None` until the stores are open.
+    ring: Option<DiskRing>,
     peers: Peers,
     connections: tasks::Connections,
     dialled: HashMap<PeerShard, tasks::Dialling>,

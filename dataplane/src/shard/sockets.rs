@@ -9,6 +9,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use monoio::net::{TcpListener, UnixListener};
 use xsan_nodekit::config::NodeConfig;
@@ -18,6 +19,10 @@ use xsan_protocol::ids::ShardIndex;
 use super::boot::BootError;
 use crate::disk::os;
 use crate::net::listener::{self, BindError};
+
+/// Longest wait for a port that is in use, and the interval of the attempts.
+const BIND_WAIT: Duration = Duration::from_secs(2);
+const BIND_RETRY: Duration = Duration::from_millis(2);
 
 /// Listening sockets that xsan-node has opened, by name.
 #[derive(Debug, Default)]
@@ -60,10 +65,23 @@ pub struct NbdSockets {
 /// Opens the sockets of `shard`. Only shard 0 uses the inherited ones.
 pub fn open(config: &NodeConfig, shard: ShardIndex, inherited: Inherited) -> Result<Sockets, BootError> {
     let address = |port| SocketAddr::new(config.cluster.bind_ip, port);
-    let wire = listener::bind(address(config.dataplane.port + shard.0))?;
+    let wire = bind(address(config.dataplane.port + shard.0))?;
     let nbd = (shard == ShardIndex(0))
         .then(|| open_nbd(address(config.dataplane.nbd_port), &config.cluster.nbd_socket(), inherited));
     Ok(Sockets { wire, nbd: nbd.transpose()? })
+}
+
+/// Binds a port. The kernel frees the ports of a killed process some milliseconds after its end, with its rings.
+fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
+    let deadline = Instant::now() + BIND_WAIT;
+    loop {
+        match listener::bind(address) {
+            Err(error) if error.source.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
+                std::thread::sleep(BIND_RETRY);
+            }
+            bound => return bound,
+        }
+    }
 }
 
 fn open_nbd(address: SocketAddr, path: &Path, inherited: Inherited) -> Result<NbdSockets, BootError> {
@@ -72,11 +90,11 @@ fn open_nbd(address: SocketAddr, path: &Path, inherited: Inherited) -> Result<Nb
         Some(socket) => {
             TcpListener::from_std(socket.into()).map_err(|source| BindError { address, source })?
         }
-        None => listener::bind(address)?,
+        None => bind(address)?,
     };
     let unix = match inherited.remove(NBD_UNIX) {
         Some(socket) => Ok(socket.into()),
-        // The device locks guarantee that no earlier process listens here.
+        // The lock on the directory guarantees that no earlier process listens here.
         None => listen_for_guests(path),
     };
     let unix = unix.and_then(UnixListener::from_std);

@@ -1,6 +1,6 @@
 //! Opens and formats the stores of a node when its data process starts.
 //!
-//! Used by `boot`, on the thread of the shard that owns the store. Knows no cluster map.
+//! Used by `boot`, on the core of the shard that owns the store. Knows no cluster map.
 //!
 //! Invariants
 //! - A device is formatted only if it is empty or named with `--force-format`.

@@ -153,10 +153,11 @@ impl Shard {
         thread.inspect_err(|error| tracing::error!(%error, "{without_thread}")).ok()
     }
 
-    /// Removes the records of earlier failures once the cluster map contains this incarnation.
+    /// Removes the records of earlier failures once the cluster map contains the stores of this incarnation.
     fn forget_failures(&mut self) {
         let own = self.map.nodes.get(&self.identity.node).and_then(|node| node.data.as_ref());
-        let Some(own) = own.filter(|data| data.incarnation == self.identity.incarnation) else { return };
+        let own = own.filter(|data| data.incarnation == self.identity.incarnation && !data.opens_stores);
+        let Some(own) = own else { return };
         let known = own.stores.iter().filter(|store| store.failed_before).map(|store| store.id).collect();
         self.reports_failures = false;
         let problem = "the records of earlier failures cannot be removed".to_owned();
@@ -165,8 +166,9 @@ impl Shard {
 
     /// Passes the ring's completions to the stores.
     fn run_stores(&mut self) {
+        let Some(ring) = &mut self.ring else { return };
         let mut completions = std::mem::take(&mut self.scratch.completions);
-        self.ring.completions(&mut completions);
+        ring.completions(&mut completions);
         for Completed { slot, took_ns, completion } in completions.drain(..) {
             let of_slot = self.devices.iter_mut().find(|(_, devices)| devices.has_slot(slot));
             let (store, devices) = of_slot.expect("the ring has only slots of this shard's stores");
@@ -189,6 +191,7 @@ impl Shard {
 
     /// Ends the turn of the state machines, and submits the stores' operations of this turn together.
     fn submit(&mut self) {
+        let Some(ring) = &mut self.ring else { return };
         let mut operations = std::mem::take(&mut self.scratch.operations);
         let mut outputs = std::mem::take(&mut self.scratch.outputs);
         self.driver.end_turn(os::boottime_ns(), &mut operations, &mut outputs);
@@ -198,12 +201,12 @@ impl Shard {
                 (DeviceRole::Cache, Some(slot)) => slot,
                 _ => devices.capacity_slot,
             };
-            self.ring.submit(slot, operation);
+            ring.submit(slot, operation);
         }
         self.scratch.operations = operations;
-        self.carry_out(outputs);
         // A ring that accepts no operations ends this process. The replicas on other nodes continue.
-        self.ring.flush_submissions().unwrap_or_else(|error| panic!("{error}"));
+        ring.flush_submissions().unwrap_or_else(|error| panic!("{error}"));
+        self.carry_out(outputs);
     }
 
     /// Begins a clean stop: flushes the stores, after which the main thread ends the process.
@@ -422,8 +425,11 @@ impl Shard {
         self.map = map.clone();
         *self.handle.0.map.borrow_mut() = map.clone();
         self.dial_peers(&map);
-        self.driver.use_features(map.feature_level);
-        self.replicate(|replication, stores, now, out| replication.on_map(&map, stores, now, out));
+        // The registration of the stores makes a newer map, so replication needs none of the earlier ones.
+        if self.ring.is_some() {
+            self.driver.use_features(map.feature_level);
+            self.replicate(|replication, stores, now, out| replication.on_map(&map, stores, now, out));
+        }
         self.pending.on_map(&map);
         self.gateway.end_fenced();
         self.vhost.on_map(os::boottime_ns() < self.lease_until_ns.load(Ordering::Acquire));
@@ -478,7 +484,9 @@ impl Shard {
                 self.vhost.stop();
             }
             Message::Shutdown => self.shut_down(),
+            Message::StoresOpen(handover) => self.on_stores_open(*handover),
             Message::StatusDue
+            | Message::AllStoresOpen(_)
             | Message::Open { .. }
             | Message::Close(_)
             | Message::Swept(_)

@@ -1,6 +1,6 @@
 //! Opens a store: reads the superblock, the checkpoint and the block records, and replays the journal.
 //!
-//! All calls block. They run before the shard serves.
+//! All calls block. They run before the shard has the store.
 //!
 //! 1. Read the superblock and the checkpoint, then every block record, and then the change log.
 //! 2. Replay the journal over that state (`replay`).
@@ -580,6 +580,11 @@ fn read_around(device: &dyn Device, offset: u64, buffer: &mut [u8]) -> io::Resul
 impl Store {
     pub fn mark(&self) -> StoreMark {
         StoreMark { session: self.session, checkpoint: self.destage.checkpoint_number }
+    }
+
+    /// Takes all further buffers from `pool`, instead of the pool with which the store was opened.
+    pub fn use_buffers(&mut self, pool: &'static BufferPool) {
+        self.pool = pool;
     }
 
     fn write_checkpoint(&mut self, devices: &Devices<'_>) -> Result<(), OpenError> {

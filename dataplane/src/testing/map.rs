@@ -5,8 +5,14 @@ use xsan_protocol::map::{DataProcess, Node, Store};
 
 /// A voter on the loopback address with a running data process.
 pub fn node_of_map(id: NodeId, incarnation: Incarnation, stores: Vec<Store>) -> Node {
-    let data =
-        DataProcess { incarnation, boot_id: BootId(1), shard_ports: vec![9100], nbd_port: 10809, stores };
+    let data = DataProcess {
+        incarnation,
+        boot_id: BootId(1),
+        shard_ports: vec![9100],
+        nbd_port: 10809,
+        opens_stores: false,
+        stores,
+    };
     Node {
         id,
         name: format!("node-{:03}", id.0),

@@ -160,7 +160,7 @@ fn every_wrong_field_is_reported_with_its_path() {
             "dataplane.nbd_port: 9100 is one of the shards' ports 9100 to 9100",
         ),
         (r#"{"dataplane": {"nbd_port": 8080}}"#, "dataplane.nbd_port: 8080 is cluster.bind_port"),
-        (r#"{"dataplane": {"stores": 0}}"#, "dataplane.stores: 0 is not a whole number from 1 to 64"),
+        (r#"{"dataplane": {"stores": -1}}"#, "dataplane.stores: -1 is not a whole number from 0 to 64"),
         (r#"{"dataplane": {"file_size": 0}}"#, "dataplane.file_size: 0 B is not from 256 MiB to 64 TiB"),
         (
             r#"{"logging": {"level": "loud"}}"#,

@@ -229,6 +229,7 @@ impl DataProcess {
             shard_ports,
             nbd_port: narrow(data.nbd_port, "nodes.data.nbd_port", entry)?,
             stores,
+            opens_stores: data.opens_stores,
         })
     }
 }
@@ -250,6 +251,7 @@ impl From<&DataProcess> for proto::DataProcess {
             shard_ports: data.shard_ports.iter().copied().map(u32::from).collect(),
             nbd_port: u32::from(data.nbd_port),
             stores: data.stores.iter().map(store).collect(),
+            opens_stores: data.opens_stores,
         }
     }
 }

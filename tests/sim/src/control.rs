@@ -23,7 +23,7 @@ use xsan_controlplane::state::command::{Command, GroupChange, NewNode, NewVolume
 use xsan_controlplane::timing::{BEAT_INTERVAL, CONTROLLER_TICK, RaftTiming};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Incarnation, MapVersion, NodeId, StoreId};
-use xsan_protocol::map::{DataProcess, Durability, Member};
+use xsan_protocol::map::{Durability, Member};
 use xsan_protocol::proto;
 
 use crate::plan::{MS, US};
@@ -197,25 +197,8 @@ impl World {
         if !this.control.alive {
             return;
         }
-        let Some(process) = &this.process else { return };
-        let store = process.driver.stores().next().expect("a data process has a store").status();
-        let data = DataProcess {
-            incarnation: process.incarnation,
-            boot_id: this.boot,
-            shard_ports: vec![9100],
-            nbd_port: 10809,
-            stores: vec![xsan_protocol::map::Store {
-                id: this.store,
-                capacity_bytes: store.capacity_bytes,
-                shard: xsan_protocol::ids::ShardIndex(0),
-                device: "sim".to_owned(),
-                media: "ssd".to_owned(),
-                failed: store.failed,
-                failed_before: this.failed_before,
-            }],
-        };
+        let Some((data, damaged)) = this.hello() else { return };
         let (outbound, _) = tokio::sync::mpsc::channel(1);
-        let damaged = this.damaged_stores.clone();
         if this.control.link.on_hello(now, data, damaged, FeatureLevel::HIGHEST, outbound).is_err() {
             let generation = this.generation;
             return self.after(RETRY, Event::LinkUp { host, generation });
@@ -229,10 +212,9 @@ impl World {
     /// Registers the data process with the cluster. Retries until the registration is committed.
     pub fn register(&mut self, host: usize, generation: u64) {
         let runs = self.hosts[host].control_runs(self.now);
-        let Some(process) = self.process_of(host, generation) else { return };
-        let incarnation = process.incarnation;
         let this = &self.hosts[host];
-        if registered(&this.control.known, this.node) == Some(incarnation) {
+        let Some((process, _)) = this.hello().filter(|_| this.generation == generation) else { return };
+        if !this.control.known.must_register(this.node, &process) {
             this.control.link.on_registered();
             let control_generation = this.control.generation;
             return self.after(1, Event::Beat { host, generation: control_generation, again: false });
@@ -266,6 +248,11 @@ impl World {
             return;
         }
         let this = &self.hosts[host];
+        // The real control process keeps the report of a failure until the store is registered.
+        let is_registered = this.hello().is_some_and(|(process, _)| {
+            !process.opens_stores && !this.control.known.must_register(this.node, &process)
+        });
+        let failed = failed && is_registered;
         let store = proto::StoreStatus { id: this.store.0, failed, ..Default::default() };
         let status = proto::DataStatus { map_version: version.0, stores: vec![store], ..Default::default() };
         let failed_stores = this.control.link.on_status(this.clock(self.now), status);

@@ -12,7 +12,7 @@ use xsan_dataplane::replication::{Driver, Replication};
 use xsan_dataplane::store::{FormatParameters, Options, Store};
 use xsan_dataplane::testing::{Random, SimDevice};
 use xsan_protocol::ids::{BootId, ClusterId, Incarnation, NodeId, ShardIndex, StoreId};
-use xsan_protocol::map::DamagedStore;
+use xsan_protocol::map::{self, DamagedStore, DataProcess};
 
 use crate::memory::Memory;
 use crate::plan::{BlackoutAt, MS, Plan, SECOND};
@@ -160,6 +160,29 @@ impl Host {
         [&self.capacity].into_iter().chain(&self.cache)
     }
 
+    /// The hello of the data process, if it runs.
+    pub fn hello(&self) -> Option<(DataProcess, Vec<DamagedStore>)> {
+        let process = self.process.as_ref()?;
+        let describe = |store: &Store| map::Store {
+            id: self.store,
+            capacity_bytes: store.status().capacity_bytes,
+            shard: ShardIndex(0),
+            device: "sim".to_owned(),
+            media: "ssd".to_owned(),
+            failed: store.status().failed,
+            failed_before: self.failed_before,
+        };
+        let data = DataProcess {
+            incarnation: process.incarnation,
+            boot_id: self.boot,
+            shard_ports: vec![9100],
+            nbd_port: 10809,
+            stores: process.driver.stores().filter(|_| !process.opens_store).map(describe).collect(),
+            opens_stores: process.opens_store,
+        };
+        Some((data, if process.opens_store { Vec::new() } else { self.damaged_stores.clone() }))
+    }
+
     /// Whether a device works on one operation for longer than a busy device needs.
     pub fn device_hangs(&self, now: u64) -> bool {
         self.in_flight.values().any(|operation| now >= operation.since + HANGS_AFTER)
@@ -268,10 +291,27 @@ impl World {
         let replication = Replication::new(node, incarnation, ShardIndex(0), this.pool);
         let mut driver = Driver::new(replication);
         driver.add_store(store, recovered);
-        this.process = Some(Process::new(incarnation, driver));
+        let process = this.process.insert(Process::new(incarnation, driver));
+        if self.plan.opens_stores_slowly() {
+            process.opens_store = true;
+            let longest = if self.random.one_in(4) { 4 * SECOND } else { 300 * MS };
+            let wait = self.random.below(longest);
+            self.after(wait, Event::StoreOpen { host, generation });
+        }
         self.log(|| format!("host {host}: data process {incarnation} starts (store damaged: {is_damaged})"));
         self.after(TICK, Event::Tick { host, generation });
         self.after(1, Event::LinkUp { host, generation });
+    }
+
+    /// The data process has opened its store, and sends its second hello.
+    pub fn on_store_open(&mut self, host: usize, generation: u64) {
+        let this = &mut self.hosts[host];
+        let Some(process) = this.process.as_mut().filter(|_| this.generation == generation) else { return };
+        process.opens_store = false;
+        let (data, damaged) = this.hello().expect("the process runs");
+        this.control.link.on_stores_open(data, damaged);
+        self.log(|| format!("host {host}: the store is open"));
+        self.after(1, Event::Register { host, generation });
     }
 
     pub fn replace_devices(&mut self, host: usize) {

@@ -132,6 +132,11 @@ pub struct Weights {
 }
 
 impl Plan {
+    /// Whether data processes register and serve their clients before their stores are open.
+    pub const fn opens_stores_slowly(&self) -> bool {
+        self.seed % 5 >= 3
+    }
+
     /// Whether the hosts run out of space, so that clients must free some.
     pub fn is_full(&self) -> bool {
         self.device_bytes == DEVICE_BYTES_FULL && !self.tight

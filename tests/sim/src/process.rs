@@ -29,6 +29,8 @@ const SCRUB_RATE: u64 = 1 << 30;
 pub struct Process {
     pub incarnation: Incarnation,
     pub driver: Driver,
+    /// The store counts as not open yet, so only the gateway serves.
+    pub opens_store: bool,
     pub map: Arc<ClusterMap>,
     pub lease_until: u64,
     pub inbox: VecDeque<Input>,
@@ -131,6 +133,7 @@ impl Process {
         Self {
             incarnation,
             driver,
+            opens_store: false,
             map: Arc::default(),
             lease_until: 0,
             inbox: VecDeque::new(),
@@ -354,7 +357,7 @@ impl World {
         process.map = map.clone();
         let own = self.hosts[host].node;
         let data = map.nodes.get(&own).and_then(|node| node.data.as_ref());
-        if data.is_some_and(|data| data.incarnation == process.incarnation) {
+        if data.is_some_and(|data| data.incarnation == process.incarnation && !data.opens_stores) {
             self.hosts[host].failed_before = false;
         }
         let mut wanted = BTreeMap::new();
@@ -375,10 +378,12 @@ impl World {
             }
         }
         process.wanted = wanted;
-        process.driver.use_features(map.feature_level);
-        process.driver.call(now, out, |replication, stores, now, out| {
-            replication.on_map(&map, stores, now, out);
-        });
+        if !process.opens_store {
+            process.driver.use_features(map.feature_level);
+            process.driver.call(now, out, |replication, stores, now, out| {
+                replication.on_map(&map, stores, now, out);
+            });
+        }
         let is_obsolete = |call: &Call| {
             let incarnation = |node: NodeId| map.nodes.get(&node)?.data.as_ref().map(|data| data.incarnation);
             let same = incarnation(call.node) == Some(call.incarnation);

@@ -27,7 +27,8 @@ impl World {
         self.present().map(|host| &self.hosts[host]).all(|host| {
             let data = map.nodes.get(&host.node).and_then(|node| node.data.as_ref());
             let process = host.process.as_ref();
-            data.zip(process).is_some_and(|(data, process)| data.incarnation == process.incarnation)
+            data.zip(process)
+                .is_some_and(|(data, process)| data.incarnation == process.incarnation && !data.opens_stores)
         })
     }
 

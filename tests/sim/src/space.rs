@@ -45,6 +45,9 @@ impl World {
     }
 
     pub fn report_space(&mut self, host: usize) {
+        if self.hosts[host].process.as_ref().is_some_and(|process| process.opens_store) {
+            return;
+        }
         let space = self.space_of(self.hosts[host].node);
         if let Some((process, space)) = self.hosts[host].process.as_mut().zip(space) {
             process.reported_space.truncate(1);

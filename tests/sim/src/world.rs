@@ -85,6 +85,10 @@ pub enum Event {
         to: usize,
         since: u64,
     },
+    StoreOpen {
+        host: usize,
+        generation: u64,
+    },
     LinkUp {
         host: usize,
         generation: u64,
@@ -580,6 +584,7 @@ impl World {
             Event::Deliver { connection, side } => self.deliver(connection, side),
             Event::Closed { connection, end, since } => self.on_closed(connection, end, since),
             Event::Silence { from, to, since } => self.on_silence(from, to, since),
+            Event::StoreOpen { host, generation } => self.on_store_open(host, generation),
             Event::LinkUp { host, generation } => {
                 if self.process_of(host, generation).is_some() {
                     self.link_up(host);

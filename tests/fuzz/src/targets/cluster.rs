@@ -100,6 +100,7 @@ pub fn process(node: u32) -> DataProcess {
         boot_id: BootId(7),
         shard_ports: vec![9100, 9101],
         nbd_port: 10809,
+        opens_stores: false,
         stores: vec![store(0), store(1)],
     }
 }

@@ -1,0 +1,165 @@
+//! The reasons why the data process cannot start, and their error numbers.
+
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use xsan_nodekit::config::{ConfigError, FieldError};
+use xsan_nodekit::exit::{code_of, code_of_config};
+use xsan_protocol::error::Code;
+
+use crate::disk::device::DeviceError;
+use crate::disk::ring::RingError;
+use crate::net::listener::BindError;
+use crate::shard::topology::TopologyError;
+use crate::store::{FormatError, OpenError};
+
+/// Spare room in the memlock limit: the kernel counts a huge page whole, even if a buffer covers only a part.
+const MEMLOCK_SPARE: u64 = 4 << 20;
+
+/// Why the data process cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum BootError {
+    #[error(transparent)]
+    Topology(#[from] TopologyError),
+    #[error(transparent)]
+    Device(#[from] DeviceError),
+    #[error("{}: {}", path.display(), content)]
+    Foreign { path: PathBuf, content: String, code: Code },
+    #[error("{}: {source}", path.display())]
+    Format { path: PathBuf, source: FormatError },
+    #[error("{}: {source}", path.display())]
+    Open { path: PathBuf, source: OpenError },
+    #[error(transparent)]
+    Ring(#[from] RingError),
+    #[error(
+        "the {needed} bytes of dataplane.memory could not be locked: other processes of the same user hold too much of the memlock limit, {limit} bytes: {source}"
+    )]
+    MemlockInUse { needed: u64, limit: u64, source: std::io::Error },
+    #[error(transparent)]
+    Bind(#[from] BindError),
+    #[error("--socket {socket}: {source}")]
+    Inherited { socket: String, source: std::io::Error },
+    #[error("{}: {source}", path.display())]
+    Path { path: PathBuf, source: std::io::Error },
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Field(#[from] FieldError),
+    #[error("{what}: {source}")]
+    System { what: &'static str, source: std::io::Error },
+}
+
+impl BootError {
+    /// The error code. It separates causes that may pass from those that need an operator.
+    /// `xsan_nodekit::exit::START_ERRORS` decides by it whether the process is restarted.
+    pub fn code(&self) -> Code {
+        match self {
+            Self::Topology(TopologyError::Memory { bytes, .. }) if *bytes as u64 <= host_memory_bytes() => {
+                Code::HostShort
+            }
+            Self::Topology(error) => error.code(),
+            Self::Device(DeviceError::Open { source, .. }) => code_of(source, Code::DeviceUnusable),
+            // These errors stay the same at every later start.
+            Self::Device(
+                DeviceError::NotADevice { .. }
+                | DeviceError::NotDirect { .. }
+                | DeviceError::Alignment { .. },
+            ) => Code::ConfigInvalid,
+            Self::Device(error) => error.code(),
+            Self::Foreign { code, .. } => *code,
+            Self::Format { source, .. } => source.code(),
+            Self::Open { source, .. } => source.code(),
+            Self::MemlockInUse { .. } => Code::HostShort,
+            Self::Ring(error) => match error {
+                RingError::Unavailable { source } | RingError::Devices { source } => {
+                    code_of(source, error.code())
+                }
+                error => error.code(),
+            },
+            Self::Bind(error) if error.source.kind() == ErrorKind::PermissionDenied => Code::ConfigInvalid,
+            Self::Bind(error) => code_of(&error.source, error.code()),
+            Self::Inherited { source, .. } => code_of(source, Code::InvalidArgument),
+            Self::Path { source, .. } if source.kind() == ErrorKind::InvalidData => Code::DataDirDamaged,
+            Self::Path { source, .. } => code_of(source, Code::DataDirUnusable),
+            Self::Config(error) => code_of_config(error),
+            Self::Field(_) => Code::ConfigInvalid,
+            Self::System { source, .. } => code_of(source, Code::Internal),
+        }
+    }
+
+    /// Converts an error of the device ring; `needed` bytes of buffers had to be locked.
+    ///
+    /// If the limit has room for them, another process holds the locked memory now.
+    /// It may be the previous data process, which the kernel has not removed yet.
+    pub(super) fn of_ring(error: RingError, needed: u64) -> Self {
+        match error {
+            RingError::Memory { limit, source, .. } if limit >= needed + MEMLOCK_SPARE => {
+                Self::MemlockInUse { needed, limit, source }
+            }
+            error => Self::Ring(error),
+        }
+    }
+}
+
+/// The host's memory in bytes, or 0 if the kernel does not report it.
+fn host_memory_bytes() -> u64 {
+    let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB"));
+    total.and_then(|kib| kib.parse::<u64>().ok()).unwrap_or_default() * 1024
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use xsan_nodekit::exit::{Restart, restart_after};
+
+    use super::*;
+
+    fn restart(error: &BootError) -> Restart {
+        restart_after(error.code())
+    }
+
+    /// The buffers of a killed process were still locked, and the node stopped for good with exit code 78.
+    #[test]
+    fn a_start_is_retried_while_another_process_holds_locked_memory() {
+        let refused = |limit| {
+            let source = io::Error::from_raw_os_error(libc::ENOMEM);
+            BootError::of_ring(RingError::Memory { bytes: 1 << 20, limit, source }, 1 << 30)
+        };
+        assert_eq!(restart(&refused(2 << 30)), Restart::Retry);
+        assert_eq!(refused(2 << 30).code(), Code::HostShort);
+        assert_eq!(restart(&refused(1 << 29)), Restart::Never, "no later start can lock more than the limit");
+        assert_eq!(refused(1 << 29).code(), Code::MemoryShort);
+    }
+
+    #[test]
+    fn temporary_shortages_are_retried_and_lasting_errors_are_not() {
+        let os = io::Error::from_raw_os_error;
+        let path = || PathBuf::from("/dev/sdb");
+        for errno in [libc::EMFILE, libc::ENFILE, libc::ENOMEM, libc::EAGAIN] {
+            for error in [
+                BootError::Ring(RingError::Unavailable { source: os(errno) }),
+                BootError::Device(DeviceError::Open { path: path(), source: os(errno) }),
+                BootError::System { what: "starting a thread", source: os(errno) },
+                BootError::Path { path: path(), source: os(errno) },
+            ] {
+                assert_eq!(error.code(), Code::HostShort, "{error}");
+            }
+        }
+        assert_eq!(
+            restart(&BootError::Ring(RingError::Unavailable { source: os(libc::ENOSYS) })),
+            Restart::Never
+        );
+        assert_eq!(restart(&BootError::Device(DeviceError::NotDirect { path: path() })), Restart::Never);
+        let damaged = io::Error::new(ErrorKind::InvalidData, "is not a number");
+        assert_eq!(restart(&BootError::Path { path: path(), source: damaged }), Restart::Never);
+        let memory = |bytes| TopologyError::Memory { bytes, source: os(libc::ENOMEM) };
+        assert_eq!(restart(&BootError::Topology(memory(1 << 20))), Restart::Retry);
+        assert_eq!(
+            restart(&BootError::Topology(memory(1 << 60))),
+            Restart::Never,
+            "no host has this much memory"
+        );
+    }
+}
