@@ -102,6 +102,8 @@ pub const CONTROLLER_TICK: Duration = Duration::from_millis(100);
 pub const LEADER_WAIT: Duration = Duration::from_secs(10);
 /// How long the API waits for another node's part of an answer.
 pub const GATHER_WAIT: Duration = Duration::from_millis(1500);
+/// Longest wait for the flush of a new snapshot. It outlasts a failover, and ends before the SDK gives up.
+pub const FLUSH_WAIT: Duration = Duration::from_secs(8);
 
 const _: () = assert!(2 * RAFT_HEARTBEAT_MAX.as_millis() < QUORUM_ACK_AGE_MAX.as_millis());
 const _: () = assert!(LEASE.as_millis() >= 4 * BEAT_INTERVAL.as_millis());

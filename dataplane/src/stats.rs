@@ -6,6 +6,7 @@
 use hdrhistogram::Histogram;
 use xsan_protocol::proto;
 
+pub mod slow;
 pub mod volumes;
 
 macro_rules! names {

@@ -141,6 +141,7 @@ errors! {
     326 LibvirtFailed       Never   "libvirt on the host of the node did not make the change" "follow the message, then repeat the command; libvirtd, xsan-pool and xsan-libvirt must be on that host";
     327 VolumeHasData       Never   "the volume has data, which the command would overwrite" "import into a new volume, or repeat the command with --overwrite: all data of the volume is lost";
     328 VolumeTooSmall      Never   "the volume is smaller than the disk image" "enlarge it with xsan-cli volume resize, or import into a new volume";
+    329 SnapshotUnflushed   Never   "the snapshot exists, but a power failure of all hosts could still take writes from it" "follow xsan-cli health; for a backup, delete the snapshot and take it again";
     330 VhostSocketFailed   Never   "the socket for virtual machines cannot be opened" "follow the log of the node's data process; the path may have at most 107 bytes, so a shorter cluster.data_dir can help";
     331 VhostSocketInUse    Never   "a virtual machine uses the socket" "stop the virtual machine or remove the disk from it, then repeat the command";
     336 TooManyLocks        Never   "programs hold too many locks of one file, or of all files together" "end some of the programs that use the file; xsan-cli volume info shows their nodes";

@@ -207,23 +207,6 @@ pub struct Limits {
     pub iops_min: u64,
 }
 
-impl Limits {
-    /// Returns the part of each of `nodes` nodes that have the volume open.
-    pub fn part_of(self, nodes: usize) -> Self {
-        if nodes <= 1 {
-            return self;
-        }
-        let part = |limit: u64| limit.div_ceil(nodes as u64);
-        Self {
-            iops_max: part(self.iops_max),
-            iops_burst: part(self.iops_burst),
-            rate_max: part(self.rate_max),
-            rate_burst: part(self.rate_burst),
-            iops_min: part(self.iops_min),
-        }
-    }
-}
-
 impl Durability {
     /// Returns `None` if only a newer release knows the number.
     pub fn from_message(number: i32) -> Option<Self> {

@@ -25,6 +25,8 @@ pub enum ApiError {
     SnapshotNotFound { name: String },
     #[error("snapshot {name} was not taken, because a node did not answer in time; try again")]
     SnapshotLate { name: String },
+    #[error("snapshot {name} was taken, but some replicas have not confirmed that it is on stable media")]
+    SnapshotUnflushed { name: String },
     #[error(
         "volume {name} was taken over, but a node may still carry out requests of earlier clients; repeat the command"
     )]
@@ -58,6 +60,7 @@ impl ApiError {
             Self::VolumeNotFound { .. } => Code::VolumeNotFound,
             Self::SnapshotNotFound { .. } => Code::NotFound,
             Self::SnapshotLate { .. } => Code::SnapshotLate,
+            Self::SnapshotUnflushed { .. } => Code::SnapshotUnflushed,
             Self::TakeoverLate { .. } => Code::Timeout,
             Self::OutOfRange { .. } => Code::OutOfRange,
             Self::Invalid { .. } => Code::InvalidArgument,
@@ -77,7 +80,9 @@ impl ApiError {
             | Self::TakeoverLate { name }
             | Self::VhostSocket { name, .. }
             | Self::OutOfRange { volume: name, .. } => format!("volume {name}"),
-            Self::SnapshotNotFound { name } | Self::SnapshotLate { name } => format!("snapshot {name}"),
+            Self::SnapshotNotFound { name }
+            | Self::SnapshotLate { name }
+            | Self::SnapshotUnflushed { name } => format!("snapshot {name}"),
             Self::Invalid { object, .. } | Self::Libvirt { object, .. } => object.clone(),
             Self::Raft(_)
             | Self::UpgradeUnfinished { .. }

@@ -17,7 +17,7 @@ use crate::events::EVENTS_MAX;
 use crate::placement::space::Shortage;
 use crate::raft::network::Client;
 use crate::state::ClusterState;
-use crate::timing::GATHER_WAIT;
+use crate::timing::{FLUSH_WAIT, GATHER_WAIT};
 
 /// The metadata key that names the node that a request is for.
 const NODE_KEY: &str = "xsan-node";
@@ -57,6 +57,35 @@ pub async fn local_block(context: &Context, query: proto::BlockQuery) -> Option<
         Ok(Body::BlockReplica(replica)) => Some(replica),
         _ => None,
     }
+}
+
+/// Lets this node's data process flush a volume. Returns `None` if it does not succeed in time.
+pub async fn local_flush(context: &Context, request: proto::FlushRequest) -> Option<proto::FlushReply> {
+    match context.link.request(Body::FlushRequest(request), FLUSH_WAIT / 2).await {
+        Ok(Body::FlushReply(reply)) => Some(reply),
+        _ => None,
+    }
+}
+
+/// Flushes a volume through this node, or else through another one. Returns whether that succeeded in time.
+pub async fn flush(context: &Context, volume: VolumeId) -> bool {
+    let (request, state) = (proto::FlushRequest { volume: volume.0 }, context.handle.state());
+    let others: Vec<&Node> =
+        state.map().nodes.values().filter(|node| node.id != context.handle.node()).collect();
+    let attempts = async {
+        if local_flush(context, request).await.is_some() {
+            return true;
+        }
+        for node in others {
+            if let Some(mut client) = client(context, node)
+                && answer_in_time(client.local_flush(addressed_to(node, request))).await.is_some()
+            {
+                return true;
+            }
+        }
+        false
+    };
+    tokio::time::timeout(FLUSH_WAIT, attempts).await.unwrap_or(false)
 }
 
 fn client(context: &Context, node: &Node) -> Option<Client> {
@@ -192,13 +221,13 @@ pub async fn locate(
     let query = proto::BlockQuery {
         group: id.0,
         lineage: volume.lineage.0,
-        layer: volume.layer.0,
+        layer: volume.top.0,
         block_index: u64::from(index.0),
     };
     let replicas = group.members.iter().map(|member| replica(context, state, group, member, query));
     Ok(proto::LocateBlockReply {
         lineage: volume.lineage.0,
-        layer: volume.layer.0,
+        layer: volume.top.0,
         block_index: u64::from(index.0),
         group: id.0,
         epoch: group.epoch.0,

@@ -163,6 +163,19 @@ impl Raft for Internal {
             .await
     }
 
+    async fn local_flush(
+        &self,
+        request: Request<proto::FlushRequest>,
+    ) -> Result<Response<proto::FlushReply>, Status> {
+        fan_out::check_addressee(self.context.handle.node(), &request)?;
+        let (context, request) = (self.context.clone(), request.into_inner());
+        self.context
+            .answer(
+                async move { fan_out::local_flush(&context, request).await.ok_or(ApiError::NoDataProcess) },
+            )
+            .await
+    }
+
     async fn local_block(
         &self,
         request: Request<proto::BlockQuery>,

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Volume;
 use xsan_protocol::proto;
 
 use super::error::ApiError;
-use super::{Context, upgrade};
+use super::{Context, fan_out, upgrade};
 use crate::clock::unix_ms;
 use crate::state::ClusterState;
 use crate::state::command::{Command, NewClone, NewSnapshots};
@@ -21,7 +22,10 @@ fn check_level(state: &ClusterState) -> Result<(), ApiError> {
     upgrade::check_level(state, FeatureLevel::POLICIES, "volumes can have snapshots")
 }
 
-/// Takes snapshots of all named volumes at one point in time.
+/// Takes snapshots of all named volumes at one point in time, and forces them to stable media.
+///
+/// Without the flush, a power failure could change a snapshot after a backup has read it.
+/// The flush comes after the pause of the writes, so clients do not wait for it.
 pub async fn create(context: &Context, names: Vec<String>) -> Result<proto::ListSnapshotsReply, ApiError> {
     if names.is_empty() {
         return Err(ApiError::Invalid { field: "names", object: "snapshot".to_owned() });
@@ -34,14 +38,14 @@ pub async fn create(context: &Context, names: Vec<String>) -> Result<proto::List
     }
     check_level(&context.handle.state())?;
     let request = crate::random::number();
+    let volumes: Vec<VolumeId> = snapshots.iter().map(|(volume, _)| *volume).collect();
     let new = NewSnapshots { snapshots, created_unix_ms: unix_ms(), request };
     context.propose(Command::BeginSnapshot(new)).await?;
     let mut state = context.handle.watch_state();
     let is_over = |state: &std::sync::Arc<ClusterState>| {
         state.freezes().iter().all(|freeze| freeze.new.request != request)
     };
-    let ended = tokio::time::timeout(END_WAIT, state.wait_for(is_over)).await;
-    let state = match ended {
+    let state = match tokio::time::timeout(END_WAIT, state.wait_for(is_over)).await {
         Ok(Ok(state)) => state.clone(),
         _ => return Err(ApiError::SnapshotLate { name: names.join(" ") }),
     };
@@ -51,7 +55,12 @@ pub async fn create(context: &Context, names: Vec<String>) -> Result<proto::List
             .map(|snapshot| status(&state, snapshot))
             .ok_or_else(|| ApiError::SnapshotLate { name: name.clone() })
     });
-    Ok(proto::ListSnapshotsReply { snapshots: taken.collect::<Result<_, _>>()? })
+    let snapshots = taken.collect::<Result<_, _>>()?;
+    let flushed = join_all(volumes.into_iter().map(|volume| fan_out::flush(context, volume))).await;
+    if flushed.contains(&false) {
+        return Err(ApiError::SnapshotUnflushed { name: names.join(" ") });
+    }
+    Ok(proto::ListSnapshotsReply { snapshots })
 }
 
 fn status(state: &ClusterState, snapshot: &Volume) -> proto::SnapshotStatus {

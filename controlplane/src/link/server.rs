@@ -332,7 +332,11 @@ impl LinkServer {
                 }
                 Body::Space(report) => self.link.on_space(report),
                 Body::CloseVolume(close) => attachments.on_closed(VolumeId(close.volume)),
-                Body::PerfStats(_) | Body::BlockReplica(_) | Body::VhostSocketReply(_) | Body::Error(_) => {
+                Body::PerfStats(_)
+                | Body::FlushReply(_)
+                | Body::BlockReplica(_)
+                | Body::VhostSocketReply(_)
+                | Body::Error(_) => {
                     self.link.on_answer(request_id, body);
                 }
                 _ => tracing::warn!("the data process sent a message that only the control process may send"),

@@ -157,8 +157,13 @@ impl ClusterState {
     /// Checks that the loaded records form a valid map.
     fn check(&self) -> Result<(), ImageError> {
         let map = xsan_protocol::map::ClusterMap::try_from(proto::ClusterMap::from(&self.map))?;
-        assert_eq!(map, self.map, "a decoded map equals the encoded one");
-        Ok(())
+        let is_named =
+            |volume: &Volume| map.volume_named(&volume.name).is_some_and(|named| named.id == volume.id);
+        if map == self.map && map.volumes.values().all(is_named) {
+            Ok(())
+        } else {
+            Err(ImageError::Field { field: "volumes" })
+        }
     }
 
     fn head(&self) -> proto::StateHead {

@@ -2,13 +2,15 @@
 //!
 //! A gateway waits here before it takes buffers for a request. So a limited client never holds what others need.
 //! All connections of a process share one `Throttle` for each volume.
-//! If several nodes have the volume open, each of them has an equal part of the limit.
+//! If several nodes have the volume open, `sharing` gives each of them its part of the limits.
 //!
 //! A request is admitted while the volume is not in debt, and then pays its whole cost.
 //! So large requests never starve, and the rate is exact over time.
 
+mod sharing;
+
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
@@ -17,10 +19,14 @@ use xsan_protocol::map::Limits;
 
 use crate::disk::os;
 use crate::volume::request::{Present, Volumes};
+pub use sharing::Sharing;
 
 /// The smallest burst is what a limit allows in this part of a second: 50 ms.
 /// Connections wait for at least a millisecond, and must not lose what they could have done meanwhile.
 const BURST_PART: u64 = 20;
+
+/// Parts of a limit are counted in this many steps.
+const WHOLE: u64 = 1 << 20;
 
 /// A waiting request notices changed limits after this time.
 const LIMITS_CHECKED: Duration = Duration::from_millis(100);
@@ -40,6 +46,11 @@ impl Throttles {
         let throttle = Arc::new(Throttle::default());
         known.insert(volume, Arc::downgrade(&throttle));
         throttle
+    }
+
+    fn all(&self) -> Vec<(VolumeId, Arc<Throttle>)> {
+        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        known.iter().filter_map(|(volume, throttle)| Some((*volume, throttle.upgrade()?))).collect()
     }
 }
 
@@ -93,6 +104,11 @@ struct Bucket {
     full_at_ns: AtomicU64,
     /// The limit that `full_at_ns` belongs to.
     rate: AtomicU64,
+    /// The part of the limit that other nodes have, below `WHOLE`. Requests cost more by it.
+    ceded: AtomicU64,
+    /// The amount that was admitted, and whether a request had to wait, since `sharing` last looked.
+    used: AtomicU64,
+    has_waited: AtomicBool,
 }
 
 impl Bucket {
@@ -107,14 +123,21 @@ impl Bucket {
             self.rate.store(rate, Ordering::Relaxed);
         }
         let size_ns = duration_ns(burst.max(rate / BURST_PART).max(1), rate);
-        self.full_at_ns.load(Ordering::Relaxed).saturating_sub(now_ns).saturating_sub(size_ns - 1)
+        let debt_ns =
+            self.full_at_ns.load(Ordering::Relaxed).saturating_sub(now_ns).saturating_sub(size_ns - 1);
+        if debt_ns > 0 {
+            self.has_waited.store(true, Ordering::Relaxed);
+        }
+        debt_ns
     }
 
     fn pay(&self, rate: u64, now_ns: u64, amount: u64) {
         if rate == 0 {
             return;
         }
-        let cost_ns = duration_ns(amount, rate);
+        self.used.fetch_add(amount, Ordering::Relaxed);
+        let own = WHOLE - self.ceded.load(Ordering::Relaxed);
+        let cost_ns = duration_ns(amount.saturating_mul(WHOLE), rate.saturating_mul(own));
         let paid = |full_at_ns: u64| Some(full_at_ns.max(now_ns).saturating_add(cost_ns));
         let _ = self.full_at_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, paid);
     }

@@ -8,6 +8,7 @@ use xsan_protocol::checksum::crc32c;
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::{FRAME_MAX, PAGES_PER_WRITE_MAX};
 use xsan_protocol::units::PAGE_SIZE;
+use xsan_protocol::wire::demand::Demand;
 use xsan_protocol::wire::header::{HEADER_SIZE, Header, Opcode, flags};
 use xsan_protocol::wire::replication::{AppendMeta, FetchMeta, MetaError, PeerInfo, PlaceMeta, PushMeta};
 
@@ -35,6 +36,7 @@ pub enum Meta {
     Fetch(FetchMeta),
     Push(PushMeta),
     Place(PlaceMeta),
+    Demand(Demand),
 }
 
 impl Meta {
@@ -45,6 +47,7 @@ impl Meta {
             Self::PeerInfo(_) => PeerInfo::SIZE,
             Self::Fetch(_) => FetchMeta::SIZE,
             Self::Push(_) => PushMeta::SIZE,
+            Self::Demand(_) => Demand::SIZE,
             Self::Place(_) => PlaceMeta::SIZE,
         }
     }
@@ -57,6 +60,7 @@ impl Meta {
             Opcode::Fetch => FetchMeta::SIZE,
             Opcode::Push => PushMeta::SIZE,
             Opcode::Place => PlaceMeta::SIZE,
+            Opcode::Demand => Demand::SIZE,
             _ => 0,
         }
     }
@@ -102,6 +106,7 @@ impl Frame {
             Meta::PeerInfo(meta) => out.extend_from_slice(&meta.encode()),
             Meta::Fetch(meta) => out.extend_from_slice(&meta.encode()),
             Meta::Push(meta) => out.extend_from_slice(&meta.encode()),
+            Meta::Demand(meta) => out.extend_from_slice(&meta.encode()),
             Meta::Place(meta) => out.extend_from_slice(&meta.encode()),
         }
         if let Some(checksums) = &self.checksums {
@@ -206,6 +211,7 @@ impl Frame {
             Opcode::PeerInfo => Meta::PeerInfo(PeerInfo::decode(meta)?),
             Opcode::Fetch => Meta::Fetch(FetchMeta::decode(meta)?),
             Opcode::Push => Meta::Push(PushMeta::decode(meta)?),
+            Opcode::Demand => Meta::Demand(Demand::decode(meta)?),
             Opcode::Place => Meta::Place(PlaceMeta::decode(meta)?),
             _ => unreachable!("no other opcode has meta"),
         };

@@ -37,8 +37,10 @@ use super::topology::{self, Core};
 use super::transport::ShardTransport;
 use super::{Control, Event, Handle, Identity, Message, Opens, Peers, ReportedSpace, Scratch, Shard};
 use crate::disk::buffers::BufferPool;
+use crate::disk::os;
 use crate::disk::ring::RingError;
 use crate::gateway::budget::Share;
+use crate::gateway::limits::Sharing;
 use crate::gateway::{nbd, vhost};
 use crate::net::connection::Memory;
 use crate::replication::{Driver, Replication};
@@ -261,6 +263,7 @@ fn assemble(plan: ShardPlan, pool: &'static BufferPool, sockets: Sockets) -> Sha
         handle: handle.clone(),
         opens: opens.clone(),
         stats: stats.clone(),
+        slow: Default::default(),
     };
     let client = VolumeClient::new(Rc::new(transport), pending.clone(), pool);
     let connections = Connections {
@@ -306,6 +309,7 @@ fn assemble(plan: ShardPlan, pool: &'static BufferPool, sockets: Sockets) -> Sha
         client,
         gateway,
         vhost,
+        sharing: Sharing::new(config.numeric_id, plan.nbd, os::boottime_ns()),
         driver: Driver::new(replication),
         devices: HashMap::new(),
         broken_stores: Vec::new(),

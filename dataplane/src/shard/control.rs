@@ -34,6 +34,11 @@ pub enum Outcome {
         bytes_per_second: u64,
         orders: Arc<[ScrubOrder]>,
     },
+    /// Flush a volume, and answer with `Message::VolumeFlushed`.
+    Flush {
+        request_id: u64,
+        volume: VolumeId,
+    },
     /// Send these messages to shards.
     Messages(Vec<(ShardIndex, Message)>),
 }
@@ -145,6 +150,12 @@ impl Control {
             }
             Message::Report { number, report } => self.on_report(number, *report),
             Message::AllStoresOpen(hello) => self.link.on_stores_open(*hello),
+            Message::VolumeFlushed { request_id, result } => {
+                self.send(
+                    request_id,
+                    result.map_or_else(failure, |()| Body::FlushReply(proto::FlushReply {})),
+                );
+            }
             Message::StatusDue => return self.ask_status(),
             other => unreachable!("{other:?} is handled by every shard"),
         }
@@ -228,6 +239,9 @@ impl Control {
             }
             Some(Body::PerfStatsRequest(request)) => {
                 self.ask(Some(request_id), Question::Perf { reset_volumes: request.reset_volumes })
+            }
+            Some(Body::FlushRequest(request)) => {
+                Outcome::Flush { request_id, volume: VolumeId(request.volume) }
             }
             Some(Body::RenewSessions(proto::RenewSessions { volume })) => {
                 let shards = (0..self.shard_count).map(|shard| ShardIndex(shard as u16));
@@ -370,10 +384,14 @@ fn merge_reports(reports: Vec<Report>) -> Option<Body> {
     if let Some(socket) = socket {
         return Some(match socket {
             Ok(path) => Body::VhostSocketReply(proto::VhostSocketReply { path }),
-            Err(code) => Body::Error(proto::LinkError { code: code.number().into(), object: String::new() }),
+            Err(code) => failure(code),
         });
     }
     status.map(Body::Status).or(Some(Body::BlockReplica(block.unwrap_or_default())))
+}
+
+fn failure(code: Code) -> Body {
+    Body::Error(proto::LinkError { code: code.number().into(), object: String::new() })
 }
 
 fn add_status(all: &mut proto::DataStatus, one: proto::DataStatus) {

@@ -31,6 +31,11 @@ pub enum Message {
         number: u64,
         groups: Vec<GroupId>,
     },
+    /// To shard 0: a flush that the control process asked for has ended.
+    VolumeFlushed {
+        request_id: u64,
+        result: Result<(), Code>,
+    },
     /// From shard 0, which holds the link to the control process: a new cluster map.
     Map(Arc<ClusterMap>),
     /// To shard 0: report the status to the control process at once.

@@ -32,6 +32,7 @@ use xsan_protocol::wire::session::Hello;
 use crate::disk::buffers::{BufferPool, Claim};
 use crate::disk::os;
 use crate::disk::ring::{Completed, DiskRing};
+use crate::gateway::limits::Sharing;
 use crate::gateway::{nbd, vhost};
 use crate::io::DiskAction;
 use crate::net::connection::Outbox;
@@ -177,6 +178,8 @@ pub struct Shard {
     client: VolumeClient,
     gateway: nbd::Gateway<VolumeClient>,
     vhost: vhost::Gateway<VolumeClient>,
+    /// Only shard 0 uses it.
+    sharing: Sharing,
     driver: Driver,
     devices: HashMap<StoreId, Devices>,
     /// Stores that could not be opened. They are only reported to the control plane.

@@ -1,7 +1,9 @@
 //! The shard's reports to the control plane: statistics, status, used space and the location of a block.
 
+use std::collections::BTreeMap;
+
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{BlockKey, GroupId, Version, VolumeId};
+use xsan_protocol::ids::{BlockKey, GroupId, Layer, Version, VolumeId};
 use xsan_protocol::proto;
 
 use super::{BrokenStore, Devices, Question, Report, Shard};
@@ -127,7 +129,7 @@ impl Shard {
     /// The location of a block in this shard's store, or `None` if its group has no replica on this shard.
     fn block_now(&self, group: GroupId, key: BlockKey) -> Option<proto::BlockReplica> {
         let store = self.map.groups.get(&group)?.member(self.identity.node)?.store;
-        let unit = |location: crate::store::UnitLocation| {
+        let unit = |layer: Layer, location: crate::store::UnitLocation| {
             let Version { epoch, seq } = location.version;
             proto::UnitLocation {
                 unit: u32::from(location.unit),
@@ -135,14 +137,23 @@ impl Shard {
                 version_seq: seq.0,
                 device_offset: location.device_offset.unwrap_or(0),
                 journalled_pages: u32::from(location.journalled_pages),
+                layer: layer.0,
             }
         };
+        let open = self.driver.store(store)?;
+        let below = |layer: &Layer| *self.map.layers.get(&(key.lineage, *layer))?;
+        let mut units = BTreeMap::new();
+        for layer in std::iter::successors(Some(key.layer), below) {
+            for location in open.locate(group, BlockKey { layer, ..key }) {
+                units.entry(location.unit).or_insert_with(|| unit(layer, location));
+            }
+        }
         Some(proto::BlockReplica {
             node: self.identity.node.0,
             store: store.0,
             device: self.devices.get(&store)?.path.clone(),
             reachable: true,
-            units: self.driver.store(store)?.locate(group, key).into_iter().map(unit).collect(),
+            units: units.into_values().collect(),
             ..proto::BlockReplica::default()
         })
     }

@@ -13,8 +13,9 @@ use xsan_protocol::map::{ClusterMap, Durability, Volume};
 
 use super::{Event, Handle, Identity, Message, Opened, Opens};
 use crate::disk::os;
-use crate::replication::{GroupOperation, Origin, Request, RequestId, Served};
-use crate::stats::volumes::Operation;
+use crate::replication::{GroupOperation, Origin, Request, RequestId};
+use crate::stats::slow::SlowLog;
+use crate::stats::volumes::{Operation, PartTimes};
 use crate::stats::{Stage, Stats};
 use crate::volume::pending::PendingRequest;
 use crate::volume::{IO_TIMEOUT, Target, Transport, wire};
@@ -29,6 +30,7 @@ pub struct ShardTransport {
     pub handle: Handle,
     pub opens: Opens,
     pub stats: Rc<RefCell<Stats>>,
+    pub slow: SlowLog,
 }
 
 impl Transport for ShardTransport {
@@ -97,8 +99,11 @@ impl Transport for ShardTransport {
         self.stats.borrow_mut().volumes.record_limited(volume, ns);
     }
 
-    fn observe_part(&self, volume: VolumeId, primary: NodeId, ns: u64, served: Served) {
-        self.stats.borrow_mut().volumes.record_part(volume, primary, ns, served);
+    fn observe_part(&self, volume: VolumeId, part: &PartTimes) {
+        self.stats.borrow_mut().volumes.record_part(volume, part);
+        if SlowLog::is_slow(part) {
+            self.slow.add(&self.map(), volume, part, self.now_ns());
+        }
     }
 }
 

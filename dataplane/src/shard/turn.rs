@@ -3,11 +3,13 @@
 use std::io;
 
 use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::wire::header::Header;
 
 use super::control::Outcome;
 use super::peers::{Accepted, Closed, Dialled};
 use super::*;
 use crate::io::{DeviceRole, DiskOk};
+use crate::net::frame::Meta;
 use crate::stats::{Counter, Stage};
 
 impl Shard {
@@ -60,6 +62,7 @@ impl Shard {
                 self.on_outcome(outcome);
             }
             Event::Status => {
+                self.share_limits();
                 let outcome = self.control.as_mut().map(Control::ask_status);
                 self.on_outcome(outcome);
             }
@@ -77,6 +80,13 @@ impl Shard {
         let mut outputs = std::mem::take(&mut self.scratch.outputs);
         self.driver.on_tick(now_ns, &mut outputs);
         self.carry_out(outputs);
+    }
+
+    fn share_limits(&mut self) {
+        self.sharing.on_tick(&self.map, os::boottime_ns(), |node, demand| {
+            let frame = Frame { meta: Meta::Demand(demand), ..Frame::new(Header::new(Opcode::Demand)) };
+            self.peers.send((node, ShardIndex(0)), frame);
+        });
     }
 
     /// Calls replication and carries out the resulting actions.
@@ -297,6 +307,11 @@ impl Shard {
                     "a client sent a frame that only nodes may send; it is ignored"
                 );
             }
+            Opcode::Demand => {
+                if let Meta::Demand(demand) = frame.meta {
+                    self.sharing.on_demand(peer.0, demand, os::boottime_ns());
+                }
+            }
             _ => self.replicate(|replication, stores, now, out| {
                 replication.on_frame(peer.0, frame, stores, now, out)
             }),
@@ -487,6 +502,7 @@ impl Shard {
             Message::StoresOpen(handover) => self.on_stores_open(*handover),
             Message::StatusDue
             | Message::AllStoresOpen(_)
+            | Message::VolumeFlushed { .. }
             | Message::Open { .. }
             | Message::Close(_)
             | Message::Swept(_)
@@ -512,6 +528,16 @@ impl Shard {
             Some(Outcome::Scrub { bytes_per_second, orders }) => shards().for_each(|shard| {
                 self.send_message(shard, Message::Scrub { bytes_per_second, orders: orders.clone() });
             }),
+            Some(Outcome::Flush { request_id, volume }) => {
+                let (client, handle) = (self.client.clone(), self.handle.clone());
+                monoio::spawn(async move {
+                    let result = client.flush_volume(volume).await;
+                    handle.push(Event::SendMessage(
+                        ShardIndex(0),
+                        Message::VolumeFlushed { request_id, result },
+                    ));
+                });
+            }
             Some(Outcome::Messages(messages)) => {
                 messages.into_iter().for_each(|(shard, message)| self.send_message(shard, message));
             }

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use hdrhistogram::Histogram;
+use xsan_protocol::error::Code;
 use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::proto;
 
@@ -42,6 +43,39 @@ enum Leg {
     LastMember,
 }
 
+/// A stage of operations that has a histogram in each volume.
+///
+/// The time by node is kept as sums only: a volume has primaries on all nodes, and a histogram takes 3 KiB.
+#[derive(Clone, Copy, Debug)]
+enum Stage {
+    Limit,
+    Retry,
+    Network,
+    Primary,
+    Replicas,
+}
+
+impl Stage {
+    const NAMES: [&'static str; 5] = ["limit", "retry", "network", "primary", "replicas"];
+}
+
+/// The times of one part of an operation.
+#[derive(Clone, Copy, Debug)]
+pub struct PartTimes {
+    pub primary: NodeId,
+    /// Time of earlier attempts, and the error of the last one.
+    pub retried: Option<(u64, Code)>,
+    /// Time of the attempt that succeeded.
+    pub ns: u64,
+    pub served: Served,
+}
+
+impl PartTimes {
+    pub(super) fn served_ns(&self) -> u64 {
+        (u64::from(self.served.us) * 1000).min(self.ns)
+    }
+}
+
 impl Leg {
     const fn to_message(self) -> i32 {
         match self {
@@ -76,6 +110,11 @@ struct VolumeStats {
     written: (u64, Option<u64>),
     /// Where the parts of the operations spent their time.
     spent: BTreeMap<(Leg, NodeId), Spent>,
+    stages: [Option<Box<Histogram<u64>>>; Stage::NAMES.len()],
+}
+
+fn record(histogram: &mut Option<Box<Histogram<u64>>>, ns: u64) {
+    histogram.get_or_insert_with(|| Box::new(histogram_with(DIGITS))).saturating_record(ns);
 }
 
 #[derive(Clone, Debug, Default)]
@@ -85,25 +124,31 @@ impl AllVolumes {
     /// Records a finished operation. Its time excludes the wait for the volume's limits.
     pub fn record(&mut self, volume: VolumeId, operation: Operation, bytes: u64, ns: u64) {
         let stats = self.0.entry(volume).or_default();
-        let latency = &mut stats.latencies[operation as usize];
-        latency.get_or_insert_with(|| Box::new(histogram_with(DIGITS))).saturating_record(ns);
+        record(&mut stats.latencies[operation as usize], ns);
         stats.bytes[operation as usize] += bytes;
     }
 
     pub fn record_limited(&mut self, volume: VolumeId, ns: u64) {
-        self.0.entry(volume).or_default().limited_ns += ns;
+        let stats = self.0.entry(volume).or_default();
+        stats.limited_ns += ns;
+        record(&mut stats.stages[Stage::Limit as usize], ns);
     }
 
-    /// Records one part of an operation: it took `ns` in all, and `served` of it at the primary.
-    pub fn record_part(&mut self, volume: VolumeId, primary: NodeId, ns: u64, served: Served) {
-        let spent = &mut self.0.entry(volume).or_default().spent;
-        let served_ns = (u64::from(served.us) * 1000).min(ns);
-        spent.entry((Leg::Way, primary)).or_default().add(1, ns - served_ns);
-        let place = match served.last {
-            NodeId(0) => (Leg::Primary, primary),
-            last => (Leg::LastMember, last),
+    /// Records one part of an operation.
+    pub fn record_part(&mut self, volume: VolumeId, part: &PartTimes) {
+        let stats = self.0.entry(volume).or_default();
+        if let Some((ns, _)) = part.retried {
+            record(&mut stats.stages[Stage::Retry as usize], ns);
+        }
+        let mut add = |stage: Stage, place, ns| {
+            record(&mut stats.stages[stage as usize], ns);
+            stats.spent.entry(place).or_default().add(1, ns);
         };
-        spent.entry(place).or_default().add(1, served_ns);
+        add(Stage::Network, (Leg::Way, part.primary), part.ns - part.served_ns());
+        match part.served.last {
+            NodeId(0) => add(Stage::Primary, (Leg::Primary, part.primary), part.served_ns()),
+            last => add(Stage::Replicas, (Leg::LastMember, last), part.served_ns()),
+        }
     }
 
     /// The volumes that clients have written to in the last seconds. The caller looks several times a second.
@@ -129,6 +174,7 @@ impl AllVolumes {
         for (volume, other) in &other.0 {
             let own = self.0.entry(*volume).or_default();
             own.latencies.iter_mut().zip(&other.latencies).for_each(|(own, other)| super::add(own, other));
+            own.stages.iter_mut().zip(&other.stages).for_each(|(own, other)| super::add(own, other));
             own.bytes.iter_mut().zip(other.bytes).for_each(|(own, other)| *own += other);
             own.limited_ns += other.limited_ns;
             other.spent.iter().for_each(|(place, more)| {
@@ -142,6 +188,7 @@ impl AllVolumes {
             let latency =
                 |(operation, name)| latency_message(name, stats.latencies[operation as usize].as_deref());
             let counter = |name: &str, value| proto::Counter { name: name.to_owned(), value };
+            let stages = Stage::NAMES.iter().zip(&stats.stages).filter(|(_, stage)| stage.is_some());
             proto::VolumePerf {
                 volume: volume.0,
                 name: String::new(),
@@ -152,6 +199,7 @@ impl AllVolumes {
                     counter("limited_us", stats.limited_ns / 1000),
                 ],
                 times: stats.spent.iter().map(time_message).collect(),
+                stages: stages.map(|(name, stage)| latency_message(name, stage.as_deref())).collect(),
             }
         };
         self.0.iter().map(message).collect()
@@ -188,8 +236,14 @@ mod tests {
         two.record(VolumeId(1), Operation::Read, 512, 50_000);
         two.record(VolumeId(2), Operation::Flush, 0, 1_000);
         two.record_limited(VolumeId(1), 7_000);
-        one.record_part(VolumeId(1), NodeId(1), 100_000, Served { us: 60, last: NodeId(3) });
-        two.record_part(VolumeId(1), NodeId(1), 50_000, Served { us: 50, last: NodeId(0) });
+        let part = |retried, ns, us, last| PartTimes {
+            primary: NodeId(1),
+            retried,
+            ns,
+            served: Served { us, last },
+        };
+        one.record_part(VolumeId(1), &part(None, 100_000, 60, NodeId(3)));
+        two.record_part(VolumeId(1), &part(Some((9_000, Code::Busy)), 50_000, 50, NodeId(0)));
         one.merge(&two);
         let volumes = one.to_messages();
         assert_eq!(volumes.iter().map(|volume| volume.volume).collect::<Vec<_>>(), [1, 2]);
@@ -202,6 +256,12 @@ mod tests {
         let times: Vec<_> = volumes[0].times.iter().map(|t| (t.leg(), t.node, t.count, t.us)).collect();
         use proto::volume_time::Leg;
         assert_eq!(times, [(Leg::Way, 1, 2, 40), (Leg::Primary, 1, 1, 50), (Leg::LastMember, 3, 1, 60)]);
+        let stages: Vec<_> =
+            volumes[0].stages.iter().map(|stage| (&*stage.name, stage.count, stage.us_max)).collect();
+        assert_eq!(
+            stages,
+            [("limit", 1, 7), ("retry", 1, 9), ("network", 2, 40), ("primary", 1, 51), ("replicas", 1, 61)]
+        );
         one.retain(|volume| volume == VolumeId(2));
         assert_eq!(one.to_messages().len(), 1);
     }

@@ -13,8 +13,11 @@
 //!   Clients that write the same sectors concurrently ask for no order, and file systems never do that.
 //! - The simulator checks these rules with `testing::history`.
 
+mod extents;
+mod flush;
+
 use std::cell::Cell;
-use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::future::Future;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -24,8 +27,8 @@ use xsan_protocol::checksum::page_checksums;
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::ids::{Epoch, GroupId, Layer, NodeId, PoolId, ShardIndex, VolumeId};
 use xsan_protocol::limits::FRAME_DATA_MAX;
-use xsan_protocol::map::{ClusterMap, Durability, Pool, Volume};
-use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PAGES_PER_BLOCK, PAGES_PER_UNIT};
+use xsan_protocol::map::{ClusterMap, Durability, Volume};
+use xsan_protocol::units::BLOCK_SIZE;
 
 use super::minimum::Minimums;
 use super::moves::MovedBlocks;
@@ -34,10 +37,11 @@ use super::request::{
     BlockOperation, BlockReply, BlockRequest, Client, Export, Present, Segment, Volumes, ZEROES_BYTES,
     ZEROES_PARTS_MAX,
 };
-use super::split::{self, Address, CoverPart, ZeroPart};
+use super::split::{self, Address, ZeroPart};
 use crate::disk::buffers::{Buffer, BufferPool};
-use crate::replication::{GroupOperation, Reply, Served};
+use crate::replication::{GroupOperation, Reply};
 use crate::stats::Stage;
+use crate::stats::volumes::PartTimes;
 use crate::store::PageData;
 
 /// Time for which a request is retried before its client gets an error.
@@ -70,8 +74,8 @@ pub trait Transport {
     fn observe(&self, volume: VolumeId, stage: Stage, bytes: u64, ns: u64);
     /// Records the time that a request waited because of the volume's limits.
     fn observe_limited(&self, volume: VolumeId, ns: u64);
-    /// Records where a part of a request spent its time: `ns` in all, and `served` of it at the primary.
-    fn observe_part(&self, volume: VolumeId, primary: NodeId, ns: u64, served: Served);
+    /// Records where a part of a request spent its time.
+    fn observe_part(&self, volume: VolumeId, part: &PartTimes);
 }
 
 /// A group's primary in the present map.
@@ -116,7 +120,6 @@ pub(super) struct Context {
     durability: Durability,
     /// The volume is behind its minimum.
     is_urgent: bool,
-    /// This node's part of the minimum.
     iops_min: u64,
     deadline_ns: u64,
     client: Client,
@@ -144,16 +147,20 @@ impl VolumeClient {
         if end > volume.size_bytes {
             return Err(Code::OutOfRange);
         }
-        Ok(Context {
+        Ok(self.context(volume, request.client.clone()))
+    }
+
+    fn context(&self, volume: &Volume, client: Client) -> Context {
+        Context {
             volume: volume.id,
-            address: Address { lineage: volume.lineage, layer: request.client.alias },
+            address: Address { lineage: volume.lineage, layer: client.alias },
             pool: volume.pool,
             durability: volume.durability,
             is_urgent: self.minimums.is_behind(volume.id),
-            iops_min: volume.limits.part_of(volume.attached_nodes.len()).iops_min,
+            iops_min: volume.limits.iops_min,
             deadline_ns: self.deadline_ns(),
-            client: request.client.clone(),
-        })
+            client,
+        }
     }
 
     pub(super) fn deadline_ns(&self) -> u64 {
@@ -188,6 +195,8 @@ impl VolumeClient {
         let key = operation.key().expect("flushes, which have no key, are not carried out here");
         context.check_client()?;
         let mut backoff = Backoff::new();
+        // The start of the first attempt that failed, and the error of the last one.
+        let mut retried: Option<(u64, Code)> = None;
         loop {
             if let Some(code) = failed.get() {
                 return Err(code);
@@ -201,13 +210,18 @@ impl VolumeClient {
                 };
             match outcome {
                 Ok(Answer::Reply(reply, served)) => {
-                    let took_ns = self.transport.now_ns().saturating_sub(sent_ns);
-                    self.transport.observe_part(context.volume, node, took_ns, served);
+                    let ns = self.transport.now_ns().saturating_sub(sent_ns);
+                    let retried = retried.map(|(first_ns, code)| (sent_ns - first_ns, code));
+                    self.transport
+                        .observe_part(context.volume, &PartTimes { primary: node, retried, ns, served });
                     return Ok(reply);
                 }
                 Ok(Answer::Flushed(_)) => return Err(Code::FrameInvalid),
                 Err(Code::Moved) if self.on_moved(context, key) => {}
-                Err(code) => self.pause(&mut backoff, context, code).await?,
+                Err(code) => {
+                    retried = Some((retried.map_or(sent_ns, |(first_ns, _)| first_ns), code));
+                    self.pause(&mut backoff, context, code).await?;
+                }
             }
         }
     }
@@ -339,169 +353,6 @@ impl VolumeClient {
         self.carry_out_all(context, operations, parts_max).await?;
         Ok(BlockReply::Done)
     }
-
-    /// Returns at most `extents_max` extents from `offset` on. Neighbours of the same kind are joined.
-    ///
-    /// It queries a few blocks at a time and stops once the answer is full.
-    /// Clients that copy a fragmented volume ask for one extent at a time.
-    /// Querying every block of the range for each of these requests would be too slow.
-    async fn extents(
-        &self,
-        context: &Context,
-        (offset, length): (u64, u64),
-        extents_max: usize,
-        since: Option<Layer>,
-    ) -> Result<BlockReply, Code> {
-        assert!(extents_max > 0);
-        let parts = split::cover(context.address, offset, length);
-        let mut extents: Vec<(u64, bool)> = Vec::new();
-        let mut seen = 0;
-        // The answer has room for all extents of this many blocks, however fragmented the blocks are.
-        let mut count = (extents_max / PAGES_PER_BLOCK).max(1);
-        while seen < parts.len() {
-            let batch = &parts[seen..parts.len().min(seen + count)];
-            let states = match since {
-                Some(since) => self.changed(context, batch, since).await?,
-                None => self.held(context, batch).await?,
-            };
-            for (part, held) in batch.iter().zip(states) {
-                if held.len() != usize::from(part.pages.count) {
-                    return Err(Code::FrameInvalid);
-                }
-                if !append_extents(&mut extents, extents_max, part, &held) {
-                    return Ok(BlockReply::Extents(extents));
-                }
-            }
-            seen += batch.len();
-            // The next batch assumes the fragmentation seen so far.
-            // While a single extent continues, the batch size may double.
-            let room = extents_max - extents.len();
-            count = seen * room.max(extents.len()) / extents.len();
-        }
-        Ok(BlockReply::Extents(extents))
-    }
-
-    /// For each part, whether each of its pages holds data.
-    async fn held(&self, context: &Context, parts: &[CoverPart]) -> Result<Vec<Vec<bool>>, Code> {
-        let replies = self.carry_out_all(context, parts.iter().map(CoverPart::status), PARTS_MAX).await?;
-        let held = |reply| if let Reply::Status(held) = reply { Ok(held) } else { Err(Code::FrameInvalid) };
-        replies.into_iter().map(held).collect()
-    }
-
-    /// For each part, whether each of its pages may differ from the snapshot that `since` names.
-    ///
-    /// Both have the same content in units that they read from the same layer.
-    async fn changed(
-        &self,
-        context: &Context,
-        parts: &[CoverPart],
-        since: Layer,
-    ) -> Result<Vec<Vec<bool>>, Code> {
-        let map = self.transport.map();
-        // The lineage may have changed since the request began.
-        let lineage = map.volumes.get(&context.volume).map(|volume| volume.lineage);
-        let mut related = lineage.into_iter().flat_map(|lineage| map.volumes.of_lineage(lineage));
-        let snapshot = related.find(|one| one.layer == since);
-        // The snapshot may have been deleted since the client selected it.
-        let size_bytes = snapshot.ok_or(Code::NotFound)?.size_bytes;
-        let operations = parts.iter().flat_map(|part| [part.holders(part.key.layer), part.holders(since)]);
-        let replies = self.carry_out_all(context, operations, PARTS_MAX).await?;
-        let mut changed = Vec::with_capacity(parts.len());
-        for (part, pair) in parts.iter().zip(replies.chunks_exact(2)) {
-            let [Reply::Holders(now), Reply::Holders(before)] = pair else { return Err(Code::FrameInvalid) };
-            let (first, count) = (part.pages.first_unit(), part.pages.units().count());
-            if now.len() != count || before.len() != count {
-                return Err(Code::FrameInvalid);
-            }
-            let block = u64::from(part.key.index.0) * BLOCK_SIZE as u64;
-            let differs = |page: u16| {
-                // Behind the end of the snapshot, old data of the volume may have come back.
-                if block + (u64::from(page) + 1) * PAGE_SIZE as u64 > size_bytes {
-                    return true;
-                }
-                let unit = page as usize / PAGES_PER_UNIT - usize::from(first);
-                now[unit] != before[unit]
-            };
-            changed.push(part.pages.pages().map(differs).collect());
-        }
-        Ok(changed)
-    }
-
-    async fn flush(&self, context: &Context) -> Result<BlockReply, Code> {
-        for pool in self.pools(context) {
-            self.flush_pool(context, pool).await?;
-        }
-        Ok(BlockReply::Done)
-    }
-
-    /// Flushes every group of a pool.
-    ///
-    /// Each primary reports the groups it has flushed, and the missing groups are asked for again.
-    async fn flush_pool(&self, context: &Context, pool: PoolId) -> Result<(), Code> {
-        let mut missing: HashSet<GroupId> = self.transport.map().pools[&pool].groups().collect();
-        let mut backoff = Backoff::new();
-        loop {
-            let map = self.transport.map();
-            let shards: BTreeSet<_> = missing
-                .iter()
-                .filter_map(|group| map.route(*group))
-                .map(|(node, shard, _)| (node, shard))
-                .collect();
-            let pending: Vec<PendingRequest> = shards
-                .into_iter()
-                .filter_map(|(node, shard)| {
-                    let incarnation = map.nodes[&node].data.as_ref()?.incarnation;
-                    let (number, call) = self.pending.start(Destination { node, incarnation, group: None });
-                    self.transport.send_flush(number, node, shard, pool);
-                    Some(call)
-                })
-                .collect();
-            let mut refusal = Code::GroupInactive;
-            for call in pending {
-                match call.await {
-                    Ok(Answer::Flushed(covered)) => covered.iter().for_each(|group| {
-                        missing.remove(group);
-                    }),
-                    Ok(Answer::Reply(..)) => return Err(Code::FrameInvalid),
-                    Err(code) => refusal = code,
-                }
-            }
-            if missing.is_empty() {
-                return Ok(());
-            }
-            self.pause(&mut backoff, context, refusal).await?;
-        }
-    }
-
-    /// Flushes every group of `pool` of which this shard is primary, for another shard's flush.
-    ///
-    /// `flushed` lists the groups that need no flush, in order. Returns the flushed groups.
-    pub async fn flush_own(
-        &self,
-        pool: PoolId,
-        own: (NodeId, ShardIndex),
-        flushed: Vec<GroupId>,
-    ) -> Vec<GroupId> {
-        let map = self.transport.map();
-        let Some(groups) = map.pools.get(&pool).map(Pool::groups) else { return Vec::new() };
-        let mine = |group: &GroupId| {
-            flushed.binary_search(group).is_err()
-                && map.route(*group).is_some_and(|(node, shard, _)| (node, shard) == own)
-        };
-        let pending: Vec<_> = groups
-            .filter(mine)
-            .filter_map(|group| {
-                Some((group, self.start(group, (Durability::OnFlush, false), GroupOperation::Flush)?))
-            })
-            .collect();
-        let mut covered = flushed;
-        for (group, (_, call)) in pending {
-            if call.await.is_ok() {
-                covered.push(group);
-            }
-        }
-        covered
-    }
 }
 
 impl Context {
@@ -510,25 +361,6 @@ impl Context {
     fn check_client(&self) -> Result<(), Code> {
         if self.client.is_cancelled() { Err(Code::ClientGone) } else { Ok(()) }
     }
-}
-
-/// Appends the pages of one part. Returns false if that would need more than `extents_max` extents.
-fn append_extents(
-    extents: &mut Vec<(u64, bool)>,
-    extents_max: usize,
-    part: &CoverPart,
-    held: &[bool],
-) -> bool {
-    for (index, held) in held.iter().enumerate() {
-        let bytes = part.bytes_of_page(index);
-        let count = extents.len();
-        match extents.last_mut() {
-            Some((length, last)) if *last == *held => *length += bytes,
-            _ if count == extents_max => return false,
-            _ => extents.push((bytes, *held)),
-        }
-    }
-    true
 }
 
 /// Growing waits between retries.
@@ -597,8 +429,7 @@ impl Volumes for VolumeClient {
     fn present(&self, volume: VolumeId) -> Option<Present> {
         let map = self.transport.map();
         let volume = map.volumes.get(&volume)?;
-        let limits = volume.limits.part_of(volume.attached_nodes.len());
-        Some(Present { size_bytes: volume.size_bytes, limits })
+        Some(Present { size_bytes: volume.size_bytes, limits: volume.limits })
     }
 
     fn observe_limited(&self, volume: VolumeId, ns: u64) {

@@ -113,7 +113,6 @@ pub struct Export {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Present {
     pub size_bytes: u64,
-    /// This node's part of the volume's limits.
     pub limits: Limits,
 }
 

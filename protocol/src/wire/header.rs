@@ -61,6 +61,9 @@ opcodes! {
     /// Content of a block that moves from another pool. Its meta part is `replication::PlaceMeta`.
     /// Without data, everything that the block has in any layer is removed. The answer is a `WriteReply`.
     26 Place;
+    /// The use of a volume's limits at the sender's node, from shard 0 to shard 0. Needs feature level 4.
+    /// Its meta part is `demand::Demand`. There is no reply.
+    27 Demand;
     // Opcodes 32 to 63 are replication.
     /// One entry of a group's order. Its meta part is `replication::AppendMeta`.
     32 Append;

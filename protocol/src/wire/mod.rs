@@ -8,6 +8,7 @@
 //! `payload_crc` covers the meta part and the table. The table covers the data, page by page.
 //! So the gateway computes each page checksum once, and the same checksum is stored on disk.
 
+pub mod demand;
 pub mod header;
 pub mod replication;
 pub mod session;

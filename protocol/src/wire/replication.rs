@@ -85,7 +85,7 @@ impl MetaError {
     }
 }
 
-fn read<T: FromBytes>(bytes: &[u8]) -> Result<T, MetaError> {
+pub(super) fn read<T: FromBytes>(bytes: &[u8]) -> Result<T, MetaError> {
     T::read_from_bytes(bytes).map_err(|_| MetaError::Length { found: bytes.len(), expected: size_of::<T>() })
 }
 

@@ -90,3 +90,21 @@ fn a_copy_follows_a_volume_from_snapshot_to_snapshot() {
     assert!(content(&cluster, 0, "copy") == content(&cluster, 0, "vm@b"), "the second copy differs");
     import(&step).refused_with(&[Code::ContentDiffers], &["copy", "snapshot b"]).unwrap();
 }
+
+/// `block-location` showed only the first layer, and called the blocks of snapshots and clones unwritten.
+#[test]
+fn a_block_location_names_the_layer_of_each_unit() {
+    let cluster = Cluster::start(1).unwrap();
+    cluster.create_volume("vm", "64MiB", 1).unwrap();
+    let mut client = cluster.connect(0, "vm").unwrap();
+    client.write(0, &[1; 128 << 10]).unwrap();
+    cluster.cli_json(&["snapshot", "create", "vm@a"]).unwrap();
+    client.write(64 << 10, &[2; 4096]).unwrap();
+    let is_in_first_layer = |block| -> Vec<bool> {
+        let shown = cluster.debug(&["--json", "block-location", block]).unwrap().succeeded().unwrap().stdout;
+        let shown: serde_json::Value = serde_json::from_str(&shown).unwrap();
+        shown["replicas"][0]["units"].as_array().unwrap().iter().map(|unit| unit["layer"] == 0).collect()
+    };
+    assert_eq!(is_in_first_layer("vm@a:0"), [true, true]);
+    assert_eq!(is_in_first_layer("vm:0"), [true, false]);
+}

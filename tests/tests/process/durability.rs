@@ -1,4 +1,4 @@
-//! Stable media: all acting members flush their devices before a flush or a FUA write is answered.
+//! Stable media: all acting members flush their devices before a flush, a FUA write or a snapshot is answered.
 //!
 //! The kernel counts the flushes of each loop device, so the test does not rely on XSAN's own counters.
 //! Needs root.
@@ -59,6 +59,10 @@ fn every_member_flushes_its_device_before_an_answer_that_promises_it() {
     });
     assert_flushed(&cluster, "a write with FUA", |offset, content| {
         client.write_fua(offset, content).unwrap();
+    });
+    assert_flushed(&cluster, "a write and a snapshot", |offset, content| {
+        client.write(offset, content).unwrap();
+        cluster.control().take_snapshot(&format!("on-flush@{offset}")).unwrap();
     });
     let mut client = create_volume(&cluster, "every-write");
     assert_flushed(&cluster, "a write of a volume that is durable with every write", |offset, content| {

@@ -19,6 +19,8 @@ fn a_limit_holds_over_one_gateway_and_over_three() {
     let shown = cluster.cli_json(&limit).unwrap();
     assert_eq!(shown["limits"]["iops_max"], 400);
     assert_eq!(shown["limits"]["bytes_per_second_max"], 100_000_000);
+    // Idle clients on other nodes take nothing of the limit.
+    let _open = [0, 1, 2].map(|gateway| cluster.connect(gateway, "limited").unwrap());
     let measure = |gateways: &[usize]| -> f64 {
         let run = |gateway: usize| {
             let uri = cluster.uri(gateway, "limited");
@@ -28,23 +30,23 @@ fn a_limit_holds_over_one_gateway_and_over_three() {
                 .write
                 .operations_per_second
         };
-        // A node has its part of the limit from the moment when it opens the volume.
-        let _open: Vec<_> =
-            gateways.iter().map(|gateway| cluster.connect(*gateway, "limited").unwrap()).collect();
         thread::scope(|scope| {
             let started: Vec<_> = gateways.iter().map(|gateway| scope.spawn(|| run(*gateway))).collect();
             started.into_iter().map(|job| job.join().unwrap()).sum()
         })
     };
-    // A busy host may reach less. The first burst and the ends of the jobs add up to 5 %.
+    // A busy host may reach less. The first burst and the ends of the jobs add up to 8 %.
     for gateways in [&[0][..], &[0, 1, 2]] {
         let iops = measure(gateways);
-        assert!((IOPS_MAX * 0.5..IOPS_MAX * 1.05).contains(&iops), "{gateways:?}: {iops} operations/s");
+        assert!((IOPS_MAX * 0.6..IOPS_MAX * 1.08).contains(&iops), "{gateways:?}: {iops} operations/s");
     }
     let shown = cluster.cli_json(&["stats", "show", "limited"]).unwrap();
     let rows = shown["volumes"].as_array().unwrap();
     assert_eq!(rows.len(), 3, "each node was used: {shown}");
     assert!(rows.iter().all(|row| row["writes"]["us_p50"].as_u64() > Some(0)), "{shown}");
+    for stage in ["limit", "network", "replicas"] {
+        assert!(rows[0]["stages"][stage]["us_p99"].as_u64() > Some(0), "{stage}: {shown}");
+    }
     cluster.cli(&["stats", "reset"]).unwrap().succeeded().unwrap();
     let shown = cluster.cli_json(&["stats", "show"]).unwrap();
     assert_eq!(shown["volumes"], serde_json::json!([]), "the statistics start again");

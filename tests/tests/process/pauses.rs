@@ -49,4 +49,8 @@ fn paused_processes_serve_no_stale_data_afterwards() {
         assert!(summary.stall_elsewhere < STALL_MAX, "stall {:?}", summary.stall_elsewhere);
         assert_eq!(summary.disconnects, 0, "no process died");
     }
+    let logs: String = cluster.nodes().iter().map(|node| node.log_text().unwrap()).collect();
+    let explains =
+        |line: &str| line.contains("slow request volume=\"pause\"") && line.contains("primary=\"node-");
+    assert!(logs.lines().any(explains), "no gateway has logged a request that waited");
 }

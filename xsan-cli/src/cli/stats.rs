@@ -48,6 +48,9 @@ pub async fn run(client: &ControlClient, command: StatsCommand, as_json: bool) -
             // A reader of a stream takes one line for each document.
             (true, true) => to_json(&rows, &silent).to_string(),
             (true, false) => format!("{:#}", to_json(&rows, &silent)),
+            (false, _) if volume.is_some() && !rows.is_empty() => {
+                format!("{}\n{}", to_text(&rows, &silent), stages(&rows))
+            }
             (false, _) => to_text(&rows, &silent),
         };
         if !watch {
@@ -74,6 +77,8 @@ struct Row {
     writes: Flow,
     /// Mean wait of an operation because of the volume's limits.
     limited_us: f64,
+    /// Latencies of the stages of its operations.
+    stages: Vec<Latency>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -112,6 +117,7 @@ fn measure(before: &[NodePerf], after: &[NodePerf], seconds: f64) -> Vec<Row> {
             reads: flow("read", "read_bytes"),
             writes: flow("write", "written_bytes"),
             limited_us: counted("limited_us") as f64 / all as f64,
+            stages: volume.stages.clone(),
         }
     };
     let mut rows: Vec<Row> =
@@ -173,6 +179,22 @@ fn to_text(rows: &[Row], silent: &[String]) -> String {
     text
 }
 
+/// Returns a table of the stages of one volume's operations.
+fn stages(rows: &[Row]) -> String {
+    let lines = rows.iter().flat_map(|row| {
+        row.stages.iter().map(|stage| {
+            let times = [stage.us_p50, stage.us_p99, stage.us_max].map(|us| latency(us as f64));
+            [[row.node.clone(), stage.name.clone(), stage.count.to_string()], times].concat()
+        })
+    });
+    table(&[Text("NODE"), Text("STAGE"), Number("COUNT"), Number("P50"), Number("P99"), Number("MAX")], lines)
+}
+
+fn stage_fields(stage: &Latency) -> (String, Value) {
+    let Latency { count, us_p50, us_p99, us_max, .. } = stage;
+    (stage.name.clone(), json!({ "count": count, "us_p50": us_p50, "us_p99": us_p99, "us_max": us_max }))
+}
+
 fn to_json(rows: &[Row], silent: &[String]) -> Value {
     let flow = |flow: &Flow| {
         json!({
@@ -186,6 +208,7 @@ fn to_json(rows: &[Row], silent: &[String]) -> Value {
         json!({
             "volume": row.volume,
             "node": row.node,
+            "stages": row.stages.iter().map(stage_fields).collect::<Value>(),
             "reads": flow(&row.reads),
             "writes": flow(&row.writes),
             "limited_us_mean": row.limited_us,

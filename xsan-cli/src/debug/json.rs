@@ -116,6 +116,7 @@ pub fn location(block: &Block, reply: &LocateBlockReply) -> Value {
         let units = replica.units.iter().map(|unit| {
             json!({
                 "unit": unit.unit,
+                "layer": unit.layer,
                 "version": version(unit),
                 "device_offset": unit.device_offset,
                 "journalled_pages": unit.journalled_pages,

@@ -242,12 +242,12 @@ pub fn location(block: &Block, reply: &LocateBlockReply) -> String {
     text.push('\n');
     text += &table(&columns, rows);
     text.push('\n');
-    text += &units(&reply.replicas);
+    text += &units(&reply.replicas, reply.layer);
     text
 }
 
 /// Returns a table of all units with data. Each line shows the version and the place on every replica.
-fn units(replicas: &[BlockReplica]) -> String {
+fn units(replicas: &[BlockReplica], top: u32) -> String {
     let numbers: BTreeSet<u32> =
         replicas.iter().flat_map(|replica| replica.units.iter().map(|unit| unit.unit)).collect();
     if numbers.is_empty() {
@@ -276,22 +276,30 @@ fn units(replicas: &[BlockReplica]) -> String {
             format!("{} KiB", u64::from(number) * UNIT_SIZE as u64 / 1024),
             yes_or_no(versions.len() == 1).to_owned(),
         ];
-        row.extend(held.into_iter().zip(replicas).map(|(unit, replica)| unit_cell(unit, replica)));
+        row.extend(held.into_iter().zip(replicas).map(|(unit, replica)| unit_cell(unit, replica, top)));
         rows.push(row);
     }
     crate::text::grid(&rows)
 }
 
-fn unit_cell(unit: Option<&UnitLocation>, replica: &BlockReplica) -> String {
-    match unit {
+/// Names the layer of a unit only if it lies below the volume's `top` layer.
+fn unit_cell(unit: Option<&UnitLocation>, replica: &BlockReplica, top: u32) -> String {
+    let place = match unit {
         None if !replica.reachable => String::from("?"),
         None => String::from("zero"),
+        Some(unit) if (unit.device_offset, unit.journalled_pages) == (0, 0) => {
+            format!("{} zero", version(unit))
+        }
         Some(unit) if unit.device_offset == 0 => format!("{} in the journal", version(unit)),
         Some(unit) if unit.journalled_pages == 0 => format!("{} at {:#x}", version(unit), unit.device_offset),
         Some(unit) => {
             let pages = count(unit.journalled_pages, "page");
             format!("{} at {:#x}, {pages} in the journal", version(unit), unit.device_offset)
         }
+    };
+    match unit {
+        Some(unit) if unit.layer != top => format!("{place}, layer {}", unit.layer),
+        _ => place,
     }
 }
 

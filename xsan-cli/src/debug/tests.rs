@@ -135,7 +135,7 @@ fn layout_counts_every_block() {
 }
 
 fn unit(unit: u32, seq: u64, device_offset: u64, journalled_pages: u32) -> UnitLocation {
-    UnitLocation { unit, version_epoch: 7, version_seq: seq, device_offset, journalled_pages }
+    UnitLocation { unit, version_epoch: 7, version_seq: seq, device_offset, journalled_pages, layer: 1 }
 }
 
 fn location(replicas: Vec<(&str, bool, Vec<UnitLocation>)>) -> LocateBlockReply {

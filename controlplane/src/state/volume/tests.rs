@@ -123,3 +123,16 @@ fn minimums_are_promised_only_as_far_as_the_devices_go() {
     assert_eq!(limit(1_000_000, 0), Err(Code::MinimumTooHigh));
     assert_eq!(limit(0, 400), Ok(()), "a refused change left nothing behind");
 }
+
+/// A fuzzer found that such an image failed an assertion.
+#[test]
+fn an_image_with_two_volumes_of_one_name_is_refused() {
+    let mut state = crate::api::sample::state(3, 3);
+    state.apply(&Command::CreateVolume(crate::api::sample::new_volume("other", 3)));
+    let mut image = state.image();
+    image.volumes[1].volume.as_mut().unwrap().name = "vm".into();
+    for _ in 0..2 {
+        assert!(ClusterState::from_image(image.clone()).is_err());
+        image.volumes.reverse();
+    }
+}

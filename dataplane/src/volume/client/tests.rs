@@ -5,6 +5,7 @@ use xsan_protocol::map::{Group, Limits, Member, Store};
 use xsan_protocol::units::BLOCK_SIZE;
 
 use super::*;
+use crate::replication::Served;
 use crate::testing::node_of_map;
 
 const NODE: NodeId = NodeId(1);
@@ -105,7 +106,7 @@ impl Transport for FakeTransport {
 
     fn observe_limited(&self, _: VolumeId, _: u64) {}
 
-    fn observe_part(&self, _: VolumeId, _: NodeId, _: u64, _: Served) {}
+    fn observe_part(&self, _: VolumeId, _: &PartTimes) {}
 }
 
 /// A volume client with its transport, and the steps that tests take.

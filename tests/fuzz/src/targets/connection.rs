@@ -115,6 +115,7 @@ fn frames() -> Vec<Frame> {
                 Opcode::Push => {
                     with_pages(meta(Meta::Push(PushMeta { version: VERSION, as_of: Seq(10), lost: 4 })), 16)
                 }
+                Opcode::Demand => meta(Meta::Demand(Default::default())),
                 Opcode::Place => with_pages(meta(Meta::Place(PlaceMeta { source_epoch: Epoch(3) })), 16),
                 Opcode::Write | Opcode::ReadReply | Opcode::FetchPagesReply | Opcode::Repair => {
                     with_pages(frame, 1)
