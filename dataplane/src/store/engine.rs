@@ -674,7 +674,13 @@ impl StoreView for Store {
     }
 
     fn layers(&self, group: GroupId, lineage: Lineage, index: BlockIndex) -> Vec<Layer> {
-        self.index.layers(group, lineage, index).to_vec()
+        self.index.layers(group, lineage, index).map(|(layer, _)| layer).collect()
+    }
+
+    fn layers_with(&self, group: GroupId, key: BlockKey, pages: PageRange) -> Vec<Layer> {
+        let wanted = pages.units().fold(0_u64, |all, unit| all | 1 << unit);
+        let layers = self.index.layers(group, key.lineage, key.index);
+        layers.filter(|(_, units)| units & wanted != 0).map(|(layer, _)| layer).collect()
     }
 
     fn blocks_after(&self, group: GroupId, after: Option<BlockKey>, max: usize) -> Vec<(BlockKey, u64)> {

@@ -137,9 +137,9 @@ pub struct Index {
     free_ids: Vec<u32>,
     by_key: DeterministicMap<(GroupId, BlockKey), u32>,
     ordered: BTreeSet<(GroupId, BlockKey)>,
-    /// The layers above layer 0 that have a block here, in order.
+    /// The layers above layer 0 that have a block here, in order, each with the id of that block.
     /// With many snapshots, a unit is found without a look at every layer.
-    layers: DeterministicMap<(GroupId, Lineage, BlockIndex), Vec<Layer>>,
+    layers: DeterministicMap<(GroupId, Lineage, BlockIndex), Vec<(Layer, u32)>>,
     /// Journal positions of the pages that the last `apply` replaced.
     pub replaced: Vec<u64>,
     dirty: BTreeSet<(u64, u32)>,
@@ -238,9 +238,15 @@ impl Index {
         self.by_key.get(&(group, key)).map(|id| self.block(*id))
     }
 
-    /// The layers above layer 0 that have a block with this index, in order.
-    pub fn layers(&self, group: GroupId, lineage: Lineage, index: BlockIndex) -> &[Layer] {
-        self.layers.get(&(group, lineage, index)).map_or(&[], Vec::as_slice)
+    /// The layers above layer 0 that have a block with this index, in order. Each has a bit for each of its units.
+    pub fn layers(
+        &self,
+        group: GroupId,
+        lineage: Lineage,
+        index: BlockIndex,
+    ) -> impl Iterator<Item = (Layer, u64)> {
+        let layers = self.layers.get(&(group, lineage, index)).map_or(&[][..], Vec::as_slice);
+        layers.iter().map(|(layer, id)| (*layer, self.block(*id).mask))
     }
 
     /// Removes the name of a block that no longer exists.
@@ -248,7 +254,7 @@ impl Index {
         self.by_key.remove(&(group, key));
         self.ordered.remove(&(group, key));
         let Some(layers) = self.layers.get_mut(&(group, key.lineage, key.index)) else { return };
-        layers.retain(|layer| *layer != key.layer);
+        layers.retain(|(layer, _)| *layer != key.layer);
         if layers.is_empty() {
             self.layers.remove(&(group, key.lineage, key.index));
         }
@@ -453,7 +459,7 @@ impl Index {
         assert!(self.ordered.insert((group, key)));
         if key.layer != Layer(0) {
             let layers = self.layers.entry((group, key.lineage, key.index)).or_default();
-            layers.insert(layers.partition_point(|layer| *layer < key.layer), key.layer);
+            layers.insert(layers.partition_point(|(layer, _)| *layer < key.layer), (key.layer, id));
         }
         id
     }

@@ -220,6 +220,10 @@ pub trait StoreView {
     fn unit_versions(&self, group: GroupId, key: BlockKey) -> [Version; UNITS_PER_BLOCK];
     /// The layers above layer 0 that may have a block with this index, in order.
     fn layers(&self, group: GroupId, lineage: Lineage, index: BlockIndex) -> Vec<Layer>;
+    /// Like `layers`, but may leave out layers that have no unit of these pages.
+    fn layers_with(&self, group: GroupId, key: BlockKey, _pages: PageRange) -> Vec<Layer> {
+        self.layers(group, key.lineage, key.index)
+    }
     /// Lists up to `max` blocks of the group that hold data, with digests.
     /// The list is in key order and starts after `after`.
     fn blocks_after(&self, group: GroupId, after: Option<BlockKey>, max: usize) -> Vec<(BlockKey, u64)>;

@@ -27,7 +27,7 @@ use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 
 use super::reads::answer_read;
-use super::requests::Waiting;
+use super::requests::{Waiting, target_of};
 use super::{Done, Primary};
 use crate::disk::buffers::{BufferMut, Claim};
 use crate::replication::action::{GroupOperation, Reply, Request, RequestId};
@@ -61,7 +61,7 @@ pub(super) struct Gather {
     is_stale: bool,
 }
 
-/// One block of a volume, and the layers of its lineage that may have units there.
+/// Some pages of a volume, and the layers of its lineage that may have units there.
 struct Stack {
     family: Arc<Family>,
     view: View,
@@ -109,9 +109,16 @@ fn slice(data: &PageData, pages: PageRange, part: PageRange) -> PageData {
 }
 
 impl Primary {
-    /// The layers of a block that `view` can read.
-    fn stack(&self, context: &Context<'_>, family: Arc<Family>, view: View, key: BlockKey) -> Stack {
-        let mut layers = context.stores.view(self.replica.store).layers(self.id, key.lineage, key.index);
+    /// The layers that `view` may read for these pages of a block.
+    fn stack(
+        &self,
+        context: &Context<'_>,
+        family: Arc<Family>,
+        view: View,
+        key: BlockKey,
+        pages: PageRange,
+    ) -> Stack {
+        let mut layers = context.stores.view(self.replica.store).layers_with(self.id, key, pages);
         for entry in self.replica.unseen(context.shared.turn) {
             let is_here = entry.key.lineage == key.lineage && entry.key.index == key.index;
             if is_here
@@ -190,12 +197,12 @@ impl Primary {
         let (id, durability) = (*id, *durability);
         match waiting.request.operation {
             GroupOperation::Read { pages, .. } => {
-                let stack = self.stack(context, family, view, key);
+                let stack = self.stack(context, family, view, key, pages);
                 self.read_layers(context, &stack, id, (key, pages), waiting.request.buffer);
                 return None;
             }
             GroupOperation::Holders { pages, .. } => {
-                let stack = self.stack(context, family, view, key);
+                let stack = self.stack(context, family, view, key, pages);
                 let holder =
                     |unit| self.holders_after(context, &stack, (key, unit), self.replica.applied).next();
                 let holders = pages.units().map(holder).collect();
@@ -203,7 +210,7 @@ impl Primary {
                 return None;
             }
             GroupOperation::BlockStatus { pages, .. } => {
-                let stack = self.stack(context, family, view, key);
+                let stack = self.stack(context, family, view, key, pages);
                 let mut flags = Vec::with_capacity(usize::from(pages.count));
                 for (layer, pages) in self.runs(context, &stack, key, pages) {
                     match layer {
@@ -223,10 +230,10 @@ impl Primary {
         if view.is_frozen && !Mutation::FrozenWritten.is_on() {
             return Some(waiting);
         }
-        let stack = self.stack(context, family, view, key);
+        let pages = target_of(&waiting.request.operation).expect("a write has pages").pages;
+        let stack = self.stack(context, family, view, key, pages);
         match &waiting.request.operation {
             GroupOperation::WriteSectors { offset, bytes, fua, .. } => {
-                let pages = PageRange::around(*offset, bytes.len() as u32);
                 if let Some(unit) = self.unit_to_copy(context, &stack, key, pages) {
                     return self.copy_for(context, &stack, key, unit, waiting);
                 }
@@ -242,8 +249,7 @@ impl Primary {
                 self.start_merge(context, key, pages, merge);
                 None
             }
-            GroupOperation::Write { pages, .. } | GroupOperation::Zero { pages, .. } => {
-                let pages = *pages;
+            GroupOperation::Write { .. } | GroupOperation::Zero { .. } => {
                 if let Some(unit) = self.unit_to_copy(context, &stack, key, pages) {
                     return self.copy_for(context, &stack, key, unit, waiting);
                 }
@@ -312,7 +318,7 @@ impl Primary {
         // If something has changed meanwhile, the write that waits starts another copy, or needs none.
         let Some(family) = context.shared.families.get(key.lineage).cloned() else { return };
         let Some(view) = family.view(key.layer).filter(|_| self.is_active() && self.serves()) else { return };
-        let stack = self.stack(context, family, view, key);
+        let stack = self.stack(context, family, view, key, PageRange::of_unit(unit));
         let holder = self.holders(context, &stack, key, unit).next();
         let to = BlockKey { layer: view.top, ..key };
         let is_current =

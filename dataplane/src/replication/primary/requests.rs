@@ -64,14 +64,14 @@ pub(super) struct MergeLock {
     pub pages: PageRange,
 }
 
-struct Target {
+pub(super) struct Target {
     key: BlockKey,
-    pages: PageRange,
+    pub pages: PageRange,
     writes: bool,
 }
 
 /// The pages concerned; `None` for a flush.
-fn target_of(operation: &GroupOperation) -> Option<Target> {
+pub(super) fn target_of(operation: &GroupOperation) -> Option<Target> {
     match *operation {
         GroupOperation::Read { key, pages }
         | GroupOperation::BlockStatus { key, pages }
