@@ -178,12 +178,16 @@ impl BufferPool {
     }
 
     /// Creates a pool from memory that belongs to it alone.
-    /// Zeroes the memory, which allocates its pages in RAM.
+    /// Its pages are allocated when they are first used, or by `populate`. So a large pool does not delay the start.
     ///
     /// # Panics
     /// Panics like [`BufferPool::from_memory`].
     pub fn from_static(memory: &'static mut [MaybeUninit<u8>]) -> &'static Self {
-        memory.fill(MaybeUninit::new(0));
+        let whole_pages = memory.len() - memory.len() % PAGE_SIZE;
+        // SAFETY: the range is borrowed exclusively. After this call the kernel defines the content of its pages.
+        if unsafe { libc::madvise(memory.as_mut_ptr().cast(), whole_pages, libc::MADV_DONTNEED) } != 0 {
+            memory.fill(MaybeUninit::new(0));
+        }
         // SAFETY: the exclusive `'static` borrow ends here, so nothing else can ever reach the memory.
         unsafe { Self::from_memory(memory.as_mut_ptr().cast(), memory.len()) }
     }
@@ -248,6 +252,17 @@ impl BufferPool {
         let before = self.references[slot as usize].swap(1, Ordering::Relaxed);
         assert!(before == 0, "a free slot had {before} handles");
         BufferMut { pool: self, slot, length }
+    }
+
+    /// Allocates all pages of the arena in RAM. After a failure, the registration with a ring does it or reports why not.
+    pub fn populate(&self) {
+        // The kernel locks the address space for each call, so other threads could not map memory meanwhile.
+        const STEP: usize = 2 << 20;
+        for offset in (0..self.bytes).step_by(STEP) {
+            let length = STEP.min(self.bytes - offset);
+            // SAFETY: the range lies in the arena, and the call changes no content.
+            unsafe { libc::madvise(self.base.add(offset).cast(), length, libc::MADV_POPULATE_WRITE) };
+        }
     }
 
     /// Gives the memory of free slots back to the kernel. The pool must not be registered with a ring.

@@ -5,4 +5,5 @@ pub mod device;
 pub mod eventfd;
 pub mod monoio_buffers;
 pub mod os;
+pub mod read_ahead;
 pub mod ring;

@@ -3,7 +3,7 @@
 //! A store may need many seconds to read its index and replay its journal. Its groups have other replicas.
 //! So the gateways serve first, and a restart is a short pause for the guests of this host, whatever the stores hold.
 //!
-//! 1. Each shard opens its sockets and runs. Shard 0 sends an early hello to the control process.
+//! 1. Each shard runs without stores. Shard 0 sends an early hello to the control process.
 //! 2. A second thread on each shard's core opens the shard's stores and hands them over (`opening`).
 //! 3. When all shards have their stores, shard 0 sends the hello that lists them. Only then can groups use them.
 //!
@@ -30,7 +30,7 @@ use super::failures::Failures;
 use super::incarnation;
 use super::link::{self, LinkSender};
 use super::mailbox::{Inbox, MeshEnd, mesh};
-use super::sockets::{self, Inherited, Sockets};
+use super::sockets::{self, Inherited, NbdSockets};
 use super::stores::{self, StorePlan, wall_clock_ns};
 use super::tasks::{self, Connections};
 use super::topology::{self, Core};
@@ -238,15 +238,17 @@ fn serve(mut plan: ShardPlan) -> Result<(), BootError> {
     let driver = monoio::RuntimeBuilder::<monoio::IoUringDriver>::new().enable_timer().build();
     let mut runtime = driver.map_err(|source| RingError::Unavailable { source })?;
     runtime.block_on(async {
-        let sockets = sockets::open(&config, plan.shard, std::mem::take(&mut plan.inherited))?;
-        opening::start(&plan)?;
-        assemble(plan, pool, sockets).run().await;
+        let nbd = match plan.shard {
+            ShardIndex(0) => Some(sockets::open_nbd(&config, std::mem::take(&mut plan.inherited)).await?),
+            _ => None,
+        };
+        assemble(plan, pool, nbd).run().await;
         Ok(())
     })
 }
 
 /// Builds the shard and starts its tasks.
-fn assemble(plan: ShardPlan, pool: &'static BufferPool, sockets: Sockets) -> Shard {
+fn assemble(plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<NbdSockets>) -> Shard {
     let config = plan.config.clone();
     let identity = Rc::new(Identity {
         node: config.numeric_id,
@@ -279,7 +281,7 @@ fn assemble(plan: ShardPlan, pool: &'static BufferPool, sockets: Sockets) -> Sha
     let replication = Replication::new(identity.node, identity.incarnation, identity.shard, pool);
     monoio::spawn(tasks::watch(plan.mesh.eventfd().clone(), handle.clone()));
     monoio::spawn(tasks::tick(handle.clone()));
-    monoio::spawn(connections.clone().serve(sockets.wire));
+    opening::start(&plan, connections.clone());
     let options =
         nbd::Options { connections_max: config.network.max_connections as usize, ..nbd::Options::default() };
     let share = Share::new(pool, plan.nbd.clone());
@@ -294,20 +296,13 @@ fn assemble(plan: ShardPlan, pool: &'static BufferPool, sockets: Sockets) -> Sha
         vhost::Gateway::new(client.clone(), options, plan.nbd.clone(), share.clone(), is_own)
     };
     let gateway = nbd::Gateway::with_share(client.clone(), options, plan.nbd.clone(), share);
-    if let Some(nbd) = sockets.nbd {
-        let events = handle.clone();
-        let pass_on = move |shard, client| {
-            events.push(Event::SendMessage(ShardIndex(shard as u16), Message::Client(client)));
-        };
-        monoio::spawn(gateway.clone().serve_unix(nbd.unix));
-        monoio::spawn(gateway.clone().accept_tcp(nbd.tcp, usize::from(plan.shard_count), pass_on));
-    }
     let control = (plan.shard == ShardIndex(0)).then(|| start_link(&plan, &handle));
     Shard {
         identity,
         handle,
         client,
         gateway,
+        nbd_sockets,
         vhost,
         sharing: Sharing::new(config.numeric_id, plan.nbd, os::boottime_ns()),
         driver: Driver::new(replication),

@@ -177,6 +177,8 @@ pub struct Shard {
     handle: Handle,
     client: VolumeClient,
     gateway: nbd::Gateway<VolumeClient>,
+    /// Sockets whose clients still wait in the kernel's queue. Only shard 0 has them, and only at the start.
+    nbd_sockets: Option<sockets::NbdSockets>,
     vhost: vhost::Gateway<VolumeClient>,
     /// Only shard 0 uses it.
     sharing: Sharing,

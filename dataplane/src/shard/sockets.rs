@@ -8,20 +8,18 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use monoio::net::{TcpListener, UnixListener};
 use xsan_nodekit::config::NodeConfig;
 use xsan_nodekit::sockets::{InheritedSocket, NBD_TCP, NBD_UNIX, listen_for_guests};
-use xsan_protocol::ids::ShardIndex;
 
 use super::boot::BootError;
 use crate::disk::os;
 use crate::net::listener::{self, BindError};
 
 /// Longest wait for a port that is in use, and the interval of the attempts.
-const BIND_WAIT: Duration = Duration::from_secs(2);
+const BIND_WAIT: Duration = Duration::from_secs(5);
 const BIND_RETRY: Duration = Duration::from_millis(2);
 
 /// Listening sockets that xsan-node has opened, by name.
@@ -50,47 +48,35 @@ impl Inherited {
     }
 }
 
-/// The sockets that a shard must open before it reports that it serves.
-pub struct Sockets {
-    pub wire: TcpListener,
-    /// Only shard 0 has them. It accepts for all shards.
-    pub nbd: Option<NbdSockets>,
-}
-
+/// Only shard 0 has these sockets. It accepts for all shards.
 pub struct NbdSockets {
     pub tcp: TcpListener,
     pub unix: UnixListener,
 }
 
-/// Opens the sockets of `shard`. Only shard 0 uses the inherited ones.
-pub fn open(config: &NodeConfig, shard: ShardIndex, inherited: Inherited) -> Result<Sockets, BootError> {
-    let address = |port| SocketAddr::new(config.cluster.bind_ip, port);
-    let wire = bind(address(config.dataplane.port + shard.0))?;
-    let nbd = (shard == ShardIndex(0))
-        .then(|| open_nbd(address(config.dataplane.nbd_port), &config.cluster.nbd_socket(), inherited));
-    Ok(Sockets { wire, nbd: nbd.transpose()? })
-}
-
 /// Binds a port. The kernel frees the ports of a killed process some milliseconds after its end, with its rings.
-fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
+pub async fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
     let deadline = Instant::now() + BIND_WAIT;
     loop {
         match listener::bind(address) {
             Err(error) if error.source.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
-                std::thread::sleep(BIND_RETRY);
+                monoio::time::sleep(BIND_RETRY).await;
             }
             bound => return bound,
         }
     }
 }
 
-fn open_nbd(address: SocketAddr, path: &Path, inherited: Inherited) -> Result<NbdSockets, BootError> {
+/// Takes the inherited NBD sockets, and binds those that are missing.
+pub async fn open_nbd(config: &NodeConfig, inherited: Inherited) -> Result<NbdSockets, BootError> {
+    let address = SocketAddr::new(config.cluster.bind_ip, config.dataplane.nbd_port);
+    let path = &config.cluster.nbd_socket();
     let Inherited(mut inherited) = inherited;
     let tcp = match inherited.remove(NBD_TCP) {
         Some(socket) => {
             TcpListener::from_std(socket.into()).map_err(|source| BindError { address, source })?
         }
-        None => bind(address)?,
+        None => bind(address).await?,
     };
     let unix = match inherited.remove(NBD_UNIX) {
         Some(socket) => Ok(socket.into()),

@@ -28,6 +28,7 @@ use super::failures::Failures;
 use crate::disk::buffers::BufferPool;
 use crate::disk::device::{DeviceError, DeviceOptions, FileDevice};
 use crate::disk::os;
+use crate::disk::read_ahead::ReadAhead;
 use crate::store::{Content, FormatError, FormatParameters, Growth, OpenError, Options, Recovered, Store};
 
 /// Smallest size of a store.
@@ -269,7 +270,10 @@ fn open_store(
         None
     });
     let options = Options { now_ns: os::boottime_ns(), payloads, mark, ..Options::default() };
-    let opened = Store::open(&capacity, cache.as_ref().map(|device| device as _), pool, options);
+    let opened = {
+        let cache = cache.as_ref().map(|cache| ReadAhead::new(cache, pool));
+        Store::open(&ReadAhead::new(&capacity, pool), cache.as_ref().map(|device| device as _), pool, options)
+    };
     if may_lack_writes(&opened)
         && let Err(error) = failures.record_earlier(id)
     {

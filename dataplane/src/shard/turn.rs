@@ -440,6 +440,9 @@ impl Shard {
         self.map = map.clone();
         *self.handle.0.map.borrow_mut() = map.clone();
         self.dial_peers(&map);
+        if map.feature_level >= FeatureLevel::POLICIES {
+            self.maybe_accept_clients();
+        }
         // The registration of the stores makes a newer map, so replication needs none of the earlier ones.
         if self.ring.is_some() {
             self.driver.use_features(map.feature_level);
@@ -508,6 +511,9 @@ impl Shard {
             | Message::Swept(_)
             | Message::Propose(_)
             | Message::Report { .. } => {
+                if matches!(message, Message::AllStoresOpen(_)) {
+                    self.maybe_accept_clients();
+                }
                 let control = self.control.as_mut().expect("these messages are sent only to shard 0");
                 let outcome = control.on_message(from, message);
                 self.on_outcome(Some(outcome));

@@ -202,7 +202,7 @@ async fn keep_running(
             tracing::debug!("{} {how} again{reason}; next start in {wait:?}", program.name);
         }
         let pause = async {
-            match program.sockets.as_ref().filter(|_| backoff.refuses_clients()) {
+            match program.sockets.as_ref().filter(|_| backoff.refuses_clients() && !wait.is_zero()) {
                 Some(sockets) => sockets.refuse(wait).await,
                 None => {
                     sleep(wait).await;

@@ -7,8 +7,10 @@
 //! - Replication gets its first map after the stores. Before, it would report work as done that it cannot see.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::mpsc;
 
+use xsan_protocol::ids::ShardIndex;
 use xsan_protocol::map;
 
 use super::{BootError, ShardPlan};
@@ -16,7 +18,8 @@ use crate::disk::buffers::BufferPool;
 use crate::disk::device::FileDevice;
 use crate::disk::ring::DiskRing;
 use crate::shard::stores::{self, OpenStore, Opened, Owner, media_name};
-use crate::shard::{Devices, Message, Shard, tasks};
+use crate::shard::tasks::{self, Connections};
+use crate::shard::{Devices, Event, Message, Shard, sockets};
 use crate::stats::Recent;
 
 /// Most operations of one device in flight in the kernel.
@@ -49,17 +52,39 @@ impl fmt::Debug for Handover {
     }
 }
 
-/// Starts the thread that opens the stores of a shard. Call it on the shard's thread.
-pub(super) fn start(plan: &ShardPlan) -> Result<(), BootError> {
-    let scratch = BufferPool::mapped(SCRATCH_BYTES)
-        .map_err(|source| BootError::System { what: "memory for opening the stores", source })?;
+/// Starts a task that binds the shard's port for other nodes, and then starts the thread that opens its stores.
+///
+/// Only replicas need this port. So the gateways do not wait until the kernel has freed it.
+pub(super) fn start(plan: &ShardPlan, connections: Connections) {
+    let address = SocketAddr::new(plan.config.cluster.bind_ip, plan.config.dataplane.port + plan.shard.0);
+    let thread = std::thread::Builder::new().name(format!("open-{}", plan.shard));
+    let (open, main) = (opener(plan, connections.memory.pool), plan.ready.clone());
+    let begin = async move {
+        monoio::spawn(connections.serve(sockets::bind(address).await?));
+        let scratch = BufferPool::mapped(SCRATCH_BYTES)
+            .map_err(|source| BootError::System { what: "memory for opening the stores", source })?;
+        thread
+            .spawn(move || open(scratch))
+            .map_err(|source| BootError::System { what: "starting a thread", source })
+    };
+    monoio::spawn(async move {
+        if let Err(error) = begin.await {
+            let _ = main.send(Err(error));
+        }
+    });
+}
+
+/// Returns the work of the thread. Its argument has the buffers for opening.
+fn opener(plan: &ShardPlan, shard_pool: &'static BufferPool) -> impl FnOnce(&'static BufferPool) + use<> {
     let owner = Owner { cluster: plan.config.cluster_id(), node: plan.config.numeric_id };
     let memory_bytes = plan.config.dataplane.memory_bytes(usize::from(plan.shard_count));
     let (plans, failures, failed_before) =
         (plan.stores.clone(), plan.failures.clone(), plan.failed_before.clone());
     let (shard, inbox, main) = (plan.shard, plan.mesh.inbox(), plan.ready.clone());
-    let open = move || match stores::open(&plans, &owner, &failures, scratch) {
+    move |scratch| match stores::open(&plans, &owner, &failures, scratch) {
         Ok(mut opened) => {
+            // Otherwise the shard would wait for this when it registers its buffers.
+            shard_pool.populate();
             let ready = Ready {
                 stores: opened.for_map(shard, &failed_before),
                 damaged_stores: opened.damaged(),
@@ -71,9 +96,7 @@ pub(super) fn start(plan: &ShardPlan) -> Result<(), BootError> {
         }
         // The main thread may be exiting already because of another shard.
         Err(error) => drop(main.send(Err(error))),
-    };
-    let spawned = std::thread::Builder::new().name(format!("open-{shard}")).spawn(open);
-    spawned.map(drop).map_err(|source| BootError::System { what: "starting a thread", source })
+    }
 }
 
 /// Waits until all shards have their stores.
@@ -96,6 +119,21 @@ pub(super) fn wait(
 }
 
 impl Shard {
+    /// Starts to accept NBD clients, once. Until the process can register, they wait in the kernel's queue.
+    pub(in crate::shard) fn maybe_accept_clients(&mut self) {
+        let Some(sockets) = self.nbd_sockets.take() else { return };
+        let events = self.handle.clone();
+        let pass_on = move |shard, client| {
+            events.push(Event::SendMessage(ShardIndex(shard as u16), Message::Client(client)));
+        };
+        monoio::spawn(self.gateway.clone().serve_unix(sockets.unix));
+        monoio::spawn(self.gateway.clone().accept_tcp(
+            sockets.tcp,
+            usize::from(self.identity.shard_count),
+            pass_on,
+        ));
+    }
+
     /// Takes over the stores, and reports that to the main thread.
     pub(in crate::shard) fn on_stores_open(&mut self, handover: Handover) {
         let Handover { opened, ready, main, memory_bytes } = handover;
