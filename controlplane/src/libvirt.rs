@@ -42,6 +42,23 @@ pub async fn remove_pool(name: &str) -> Result<(), LibvirtError> {
     run(&["remove-pool", name]).await.map(drop)
 }
 
+/// Whether a guest runs on this host with a volume over NBD, and is in no live migration.
+/// A guest that is just starting counts only `with_starting`.
+///
+/// Owners of volumes need not be guests, and hosts need not run libvirtd. So a failure counts as no.
+pub async fn stays(guest: &str, volume: &str, with_starting: bool) -> bool {
+    if !is_installed() {
+        return false;
+    }
+    match run(&["phase", "--", guest, &format!("{volume}~{guest}")]).await {
+        Ok(phase) => phase == "running" || with_starting && phase == "starting",
+        Err(error) => {
+            tracing::warn!(guest, volume, %error, "cannot check whether a guest is started on two hosts");
+            false
+        }
+    }
+}
+
 fn program() -> PathBuf {
     std::env::current_exe().unwrap_or_default().with_file_name("xsan-libvirt")
 }

@@ -55,3 +55,6 @@ const _: () = assert!(VOLUMES_MAX_OLD * VOLUME_MESSAGE_MAX <= LINK_FRAME_MAX / 2
 const _: () = assert!(VOLUMES_MAX * VOLUME_MESSAGE_MAX + LINK_FRAME_MAX / 2 <= API_MESSAGE_MAX);
 const _: () = assert!(GROUPS_PER_POOL.is_power_of_two());
 const _: () = assert!(VOLUME_BYTES_MAX / BLOCK_SIZE as u64 <= u32::MAX as u64);
+
+/// Time for which a gateway retries a request before its NBD client gets an error.
+pub const IO_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);

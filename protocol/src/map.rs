@@ -178,6 +178,8 @@ pub struct Volume {
     pub owner: String,
     /// The libvirt pool of which this volume is the parent. Empty: none.
     pub libvirt_pool: String,
+    /// See [`Volume::home`]. Only exclusive volumes have it.
+    pub last_home: Option<NodeId>,
 }
 
 /// Which clients may open a volume.
@@ -255,11 +257,17 @@ impl Volume {
         if self.attached_as.is_empty() { name == self.layer } else { self.attached_as.contains(&name) }
     }
 
+    /// The node with the oldest attachment of an exclusive volume, or else the one that had the volume last.
+    pub fn home(&self) -> Option<NodeId> {
+        self.attached_nodes.first().copied().or(self.last_home)
+    }
+
     /// Removes a node from the nodes that have the volume open. Returns whether it was one of them.
     pub fn detach(&mut self, node: NodeId) -> bool {
         let Some(index) = self.attached_nodes.iter().position(|attached| *attached == node) else {
             return false;
         };
+        self.last_home = self.home().filter(|_| self.access == Access::Exclusive);
         self.attached_nodes.remove(index);
         if !self.attached_as.is_empty() {
             self.attached_as.remove(index);

@@ -15,6 +15,7 @@ use super::{Context, guests};
 use crate::clock::{BootTime, unix_ms};
 use crate::events::EVENTS_MAX;
 use crate::placement::space::Shortage;
+use crate::raft::channels::Channels;
 use crate::raft::network::Client;
 use crate::state::ClusterState;
 use crate::timing::{FLUSH_WAIT, GATHER_WAIT};
@@ -77,7 +78,7 @@ pub async fn flush(context: &Context, volume: VolumeId) -> bool {
             return true;
         }
         for node in others {
-            if let Some(mut client) = client(context, node)
+            if let Some(mut client) = client(&context.channels, node)
                 && answer_in_time(client.local_flush(addressed_to(node, request))).await.is_some()
             {
                 return true;
@@ -88,8 +89,8 @@ pub async fn flush(context: &Context, volume: VolumeId) -> bool {
     tokio::time::timeout(FLUSH_WAIT, attempts).await.unwrap_or(false)
 }
 
-fn client(context: &Context, node: &Node) -> Option<Client> {
-    context.channels.client(&SocketAddr::new(node.address, node.control_port).to_string()).ok()
+fn client(channels: &Channels, node: &Node) -> Option<Client> {
+    channels.client(&SocketAddr::new(node.address, node.control_port).to_string()).ok()
 }
 
 /// Builds a request that names its node. Another node may have that node's address by now.
@@ -117,7 +118,7 @@ pub async fn status(context: &Context, node: &Node) -> Option<proto::LocalStatus
     if node.id == context.handle.node() {
         return Some(local_status(context));
     }
-    let mut client = client(context, node)?;
+    let mut client = client(&context.channels, node)?;
     answer_in_time(client.local_status(addressed_to(node, proto::LocalStatusRequest {}))).await
 }
 
@@ -128,7 +129,7 @@ pub async fn events(context: &Context) -> proto::ListEventsReply {
         if node.id == context.handle.node() {
             return Some(local_events(context));
         }
-        let mut client = client(context, node)?;
+        let mut client = client(&context.channels, node)?;
         answer_in_time(client.local_events(addressed_to(node, proto::ListEventsRequest {}))).await
     };
     let nodes = || state.map().nodes.values();
@@ -157,7 +158,7 @@ pub async fn guests(context: &Context) -> proto::ListGuestsReply {
         if node.id == context.handle.node() {
             return Some(guests::local(context).await);
         }
-        let mut client = client(context, node)?;
+        let mut client = client(&context.channels, node)?;
         answer_in_time(client.local_guests(addressed_to(node, proto::ListGuestsRequest {}))).await
     };
     let nodes = || state.map().nodes.values();
@@ -172,6 +173,15 @@ pub async fn guests(context: &Context) -> proto::ListGuestsReply {
     }
     all.guests.sort_by(|one, other| (&one.name, &one.node).cmp(&(&other.name, &other.node)));
     all
+}
+
+/// Whether the guest that owns a volume is started on the host of another node and in no live migration. `None`: no answer.
+pub async fn guest_stays(channels: &Channels, node: &Node, volume: &Volume) -> Option<bool> {
+    let request = addressed_to(
+        node,
+        proto::GuestStaysRequest { guest: volume.owner.clone(), volume: volume.name.clone() },
+    );
+    Some(answer_in_time(client(channels, node)?.local_guest_stays(request)).await?.stays)
 }
 
 /// Returns the events that this node recorded while it led.
@@ -189,7 +199,7 @@ pub async fn perf(
         let reply = if node.id == context.handle.node() {
             local_perf(context, reset_volumes).await
         } else {
-            match client(context, node) {
+            match client(&context.channels, node) {
                 Some(mut client) => {
                     let request = proto::PerfStatsRequest { reset_volumes, ..Default::default() };
                     answer_in_time(client.local_perf(addressed_to(node, request))).await
@@ -245,7 +255,7 @@ async fn replica(
     let node = state.map().nodes.get(&member.node);
     let found = match node {
         Some(node) if node.id == context.handle.node() => local_block(context, query).await,
-        Some(node) => match client(context, node) {
+        Some(node) => match client(&context.channels, node) {
             Some(mut client) => answer_in_time(client.local_block(addressed_to(node, query))).await,
             None => None,
         },

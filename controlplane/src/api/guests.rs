@@ -89,7 +89,7 @@ pub async fn continue_paused(context: Context) {
                 guest = name,
                 volume,
                 node,
-                "a paused guest stays paused: another host uses its volume"
+                "a paused guest stays paused: another host has used its volume; end it with virsh destroy"
             );
             continue;
         }
@@ -100,13 +100,13 @@ pub async fn continue_paused(context: Context) {
     }
 }
 
-/// Returns a volume of the guest that only another host may use now, and the node there.
+/// Returns a volume of the guest that another host has taken, and the node there.
 fn elsewhere(context: &Context, guest: &proto::Guest) -> Option<(String, String)> {
     let (state, own) = (context.handle.state(), context.handle.node());
     guest.disks.iter().find_map(|disk| {
         let volume = state.map().volume_named(&disk.volume)?;
         let users = match volume.access {
-            Access::Exclusive => volume.attached_nodes.clone(),
+            Access::Exclusive => volume.home().into_iter().collect(),
             Access::Any | Access::Shared => state.locking_nodes(volume.id),
         };
         let other = users.iter().find(|node| **node != own).filter(|_| !users.contains(&own))?;
@@ -227,7 +227,9 @@ pub async fn take_snapshots(
         "shut off" => (None, String::new()),
         other => (None, format!("the guest is {other}")),
     };
-    let taken = snapshot::create(context, names).await;
+    let taken = snapshot::take(context, names).await;
     drop(frozen);
-    Ok(proto::SnapshotGuestReply { snapshots: taken?.snapshots, not_frozen })
+    let snapshots = taken?;
+    snapshot::flush(context, &snapshots).await?;
+    Ok(proto::SnapshotGuestReply { snapshots, not_frozen })
 }

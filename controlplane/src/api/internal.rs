@@ -150,6 +150,19 @@ impl Raft for Internal {
         self.context.answer(async move { Ok(guests::local(&context).await) }).await
     }
 
+    async fn local_guest_stays(
+        &self,
+        request: Request<proto::GuestStaysRequest>,
+    ) -> Result<Response<proto::GuestStaysReply>, Status> {
+        fan_out::check_addressee(self.context.handle.node(), &request)?;
+        let proto::GuestStaysRequest { guest, volume } = request.into_inner();
+        self.context
+            .answer(async move {
+                Ok(proto::GuestStaysReply { stays: crate::libvirt::stays(&guest, &volume, true).await })
+            })
+            .await
+    }
+
     async fn local_perf(
         &self,
         request: Request<proto::PerfStatsRequest>,

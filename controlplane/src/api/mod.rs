@@ -9,7 +9,7 @@
 
 mod access;
 pub mod error;
-mod fan_out;
+pub(crate) mod fan_out;
 mod forecast;
 pub mod guests;
 mod health;
@@ -485,7 +485,7 @@ impl Cluster for Context {
     ) -> Result<Response<proto::LocateBlockReply>, Status> {
         let (context, request) = (self.clone(), request.into_inner());
         self.answer(async move {
-            context.volume_id(&request.volume).await?;
+            context.named(&request.volume, |_| true).await;
             let state = context.handle.state();
             let volume = find_volume(&state, &request.volume)?;
             let blocks = volume.size_bytes.div_ceil(BLOCK_SIZE as u64);

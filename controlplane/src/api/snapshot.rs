@@ -23,10 +23,28 @@ fn check_level(state: &ClusterState) -> Result<(), ApiError> {
 }
 
 /// Takes snapshots of all named volumes at one point in time, and forces them to stable media.
-///
-/// Without the flush, a power failure could change a snapshot after a backup has read it.
-/// The flush comes after the pause of the writes, so clients do not wait for it.
 pub async fn create(context: &Context, names: Vec<String>) -> Result<proto::ListSnapshotsReply, ApiError> {
+    let snapshots = take(context, names).await?;
+    flush(context, &snapshots).await?;
+    Ok(proto::ListSnapshotsReply { snapshots })
+}
+
+/// Forces new snapshots to stable media. Otherwise a power failure could change one after a backup has read it.
+///
+/// Clients write again by now, so they do not wait for this.
+pub async fn flush(context: &Context, taken: &[proto::SnapshotStatus]) -> Result<(), ApiError> {
+    let snapshots: Vec<&proto::Volume> = taken.iter().filter_map(|status| status.snapshot.as_ref()).collect();
+    // The data process may not know the snapshots yet, but it knows their volumes.
+    let volumes: Vec<VolumeId> = snapshots.iter().map(|snapshot| VolumeId(snapshot.snapshot_of)).collect();
+    if join_all(volumes.into_iter().map(|volume| fan_out::flush(context, volume))).await.contains(&false) {
+        let names: Vec<&str> = snapshots.iter().map(|snapshot| snapshot.name.as_str()).collect();
+        return Err(ApiError::SnapshotUnflushed { name: names.join(" ") });
+    }
+    Ok(())
+}
+
+/// Takes snapshots of all named volumes at one point in time. `flush` must follow.
+pub async fn take(context: &Context, names: Vec<String>) -> Result<Vec<proto::SnapshotStatus>, ApiError> {
     if names.is_empty() {
         return Err(ApiError::Invalid { field: "names", object: "snapshot".to_owned() });
     }
@@ -38,7 +56,6 @@ pub async fn create(context: &Context, names: Vec<String>) -> Result<proto::List
     }
     check_level(&context.handle.state())?;
     let request = crate::random::number();
-    let volumes: Vec<VolumeId> = snapshots.iter().map(|(volume, _)| *volume).collect();
     let new = NewSnapshots { snapshots, created_unix_ms: unix_ms(), request };
     context.propose(Command::BeginSnapshot(new)).await?;
     let mut state = context.handle.watch_state();
@@ -55,12 +72,7 @@ pub async fn create(context: &Context, names: Vec<String>) -> Result<proto::List
             .map(|snapshot| status(&state, snapshot))
             .ok_or_else(|| ApiError::SnapshotLate { name: name.clone() })
     });
-    let snapshots = taken.collect::<Result<_, _>>()?;
-    let flushed = join_all(volumes.into_iter().map(|volume| fan_out::flush(context, volume))).await;
-    if flushed.contains(&false) {
-        return Err(ApiError::SnapshotUnflushed { name: names.join(" ") });
-    }
-    Ok(proto::ListSnapshotsReply { snapshots })
+    taken.collect()
 }
 
 fn status(state: &ClusterState, snapshot: &Volume) -> proto::SnapshotStatus {

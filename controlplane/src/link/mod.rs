@@ -1,7 +1,7 @@
 //! The link to the data process of this node: its identity, its last status and its lease.
 //!
 //! - `server` accepts the connection and moves messages.
-//! - `sessions` opens volumes for the data process.
+//! - `sessions` opens volumes for the data process, and `guests` keeps a guest from using them on two hosts.
 //! - `pidfd` reports the death of the process.
 //! - This file holds the state that these, the heartbeats and the API share.
 //!
@@ -12,6 +12,7 @@
 
 pub mod attachments;
 pub mod frame;
+mod guests;
 pub mod pidfd;
 pub mod server;
 mod sessions;

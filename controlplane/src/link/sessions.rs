@@ -80,7 +80,13 @@ impl LinkServer {
 
     async fn open(&self, open: WaitingOpen, incarnation: Incarnation, attachments: &Attachments) -> Body {
         let object = || format!("volume {}", open.name);
-        match timeout_at(open.deadline, self.attach(&open, incarnation, attachments)).await {
+        let opened = async {
+            self.refuse_replaced_guest(&open.name, &open.owner).await?;
+            let volume = self.attach(&open, incarnation, attachments).await?;
+            self.refuse_second_start(&volume, &open.owner).await?;
+            Ok(volume)
+        };
+        match timeout_at(open.deadline, opened).await {
             Ok(Ok(volume)) => Body::OpenVolumeReply(proto::OpenVolumeReply {
                 volume: Some((&volume).into()),
                 map_version: self.handle.state().version().0,

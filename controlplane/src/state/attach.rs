@@ -238,6 +238,7 @@ impl ClusterState {
         if volume.access != Access::Exclusive {
             return Err(StateError::NotExclusive { name: volume.name.clone() });
         }
+        volume.last_home = None;
         if volume.owner != owner || owner.is_empty() {
             volume.attached_nodes.clear();
             volume.attached_as.clear();
@@ -268,7 +269,7 @@ impl ClusterState {
         }
         let volume = self.map.volumes.get_mut(&id).expect("`changeable` has found it");
         if volume.access != access {
-            (volume.access, volume.owner) = (access, String::new());
+            (volume.access, volume.owner, volume.last_home) = (access, String::new(), None);
             touched.volumes.insert(id);
             self.reserve(id, false);
         }

@@ -147,6 +147,7 @@ impl ClusterState {
             cloned_from: None,
             frozen: false,
             libvirt_pool: String::new(),
+            last_home: None,
             ..volume.clone()
         };
         let (lineage, below) = (volume.lineage, volume.top);
@@ -255,6 +256,7 @@ impl ClusterState {
             snapshot_of: None,
             cloned_from: Some(snapshot.id),
             libvirt_pool: String::new(),
+            last_home: None,
             ..snapshot
         };
         self.map.volumes.insert(id, volume.clone());

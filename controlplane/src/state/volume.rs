@@ -64,6 +64,7 @@ impl ClusterState {
             access: new.access,
             owner: String::new(),
             libvirt_pool: String::new(),
+            last_home: None,
         };
         self.map.volumes.insert(id, volume.clone());
         self.volumes.insert(id, VolumePrivate { request: new.request, ..first.private });

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::ids::{GroupId, MapVersion, NodeId, PoolId, ShardIndex, VolumeId};
+use xsan_protocol::limits::IO_TIMEOUT;
 use xsan_protocol::map::{ClusterMap, Durability, Volume};
 
 use super::{Event, Handle, Identity, Message, Opened, Opens};
@@ -18,7 +19,7 @@ use crate::stats::slow::SlowLog;
 use crate::stats::volumes::{Operation, PartTimes};
 use crate::stats::{Stage, Stats};
 use crate::volume::pending::PendingRequest;
-use crate::volume::{IO_TIMEOUT, Target, Transport, wire};
+use crate::volume::{Target, Transport, wire};
 
 /// Interval of attempts to attach a volume while the control plane has no leader.
 const OPEN_RETRY: Duration = Duration::from_millis(100);

@@ -26,7 +26,7 @@ use std::time::Duration;
 use xsan_protocol::checksum::page_checksums;
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::ids::{Epoch, GroupId, Layer, NodeId, PoolId, ShardIndex, VolumeId};
-use xsan_protocol::limits::FRAME_DATA_MAX;
+use xsan_protocol::limits::{FRAME_DATA_MAX, IO_TIMEOUT};
 use xsan_protocol::map::{ClusterMap, Durability, Volume};
 use xsan_protocol::units::BLOCK_SIZE;
 
@@ -43,9 +43,6 @@ use crate::replication::{GroupOperation, Reply};
 use crate::stats::Stage;
 use crate::stats::volumes::PartTimes;
 use crate::store::PageData;
-
-/// Time for which a request is retried before its client gets an error.
-pub const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits between retries. The first are short, because most fail-overs take milliseconds.
 const BACKOFF_FIRST: Duration = Duration::from_millis(2);
@@ -404,7 +401,12 @@ impl Volumes for VolumeClient {
         {
             Some(volume) => {
                 let node = |id: &NodeId| map.nodes.get(id).map_or("", |node| node.name.as_str());
-                let nodes: Vec<&str> = volume.attached_nodes.iter().map(node).collect();
+                let users = match &volume.attached_nodes[..] {
+                    // The last attachment may be that of the refused client itself.
+                    [earlier @ .., last] if *last == self.transport.node() && !earlier.is_empty() => earlier,
+                    all => all,
+                };
+                let nodes: Vec<&str> = users.iter().map(node).collect();
                 format!("{} has the volume open at {}", volume.owner, nodes.join(", "))
             }
             None => code.what().to_owned(),

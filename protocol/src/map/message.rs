@@ -413,6 +413,7 @@ impl TryFrom<proto::Volume> for Volume {
             access: Access::from_message(volume.access).ok_or(MapError { field: "volumes.access", entry })?,
             owner: volume.owner,
             libvirt_pool: volume.libvirt_pool,
+            last_home: (volume.last_home != 0).then_some(NodeId(volume.last_home)),
         })
     }
 }
@@ -439,6 +440,7 @@ impl From<&Volume> for proto::Volume {
             access: volume.access.to_message(),
             owner: volume.owner.clone(),
             libvirt_pool: volume.libvirt_pool.clone(),
+            last_home: volume.last_home.map_or(0, |node| node.0),
         }
     }
 }

@@ -11,6 +11,7 @@ use xsan_client::{
     Change, ChangesError, ChangesHead, ChangesReader, ChangesWriter, ControlClient, Disk, DiskError, Extent,
 };
 use xsan_nodekit::size::Size;
+use xsan_protocol::error::Code;
 use xsan_protocol::proto::ResizeVolumeRequest;
 
 use super::open::{Progress, for_each_change, open, when_closed, zero};
@@ -166,7 +167,7 @@ pub async fn import(client: &ControlClient, volume: &str, path: &Path) -> Result
         source: Box::new(source),
     })?;
     let taken = client.create_snapshots(std::slice::from_ref(&snapshot)).await;
-    if taken.is_err() {
+    if taken.as_ref().is_err_and(|error| error.code() != Code::SnapshotUnflushed) {
         eprintln!(
             "note: all changes are imported; only the snapshot is missing: xsan-cli snapshot create {snapshot}"
         );

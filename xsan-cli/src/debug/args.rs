@@ -107,11 +107,12 @@ impl FromStr for Block {
     type Err = BlockError;
 
     fn from_str(text: &str) -> Result<Self, BlockError> {
-        let (volume, index) = if let Some((volume, offset)) = text.rsplit_once('@') {
+        // The name of a snapshot contains an @ too, and no name contains a colon.
+        let (volume, index) = if let Some((volume, index)) = text.rsplit_once(':') {
+            (volume, index.parse().map_err(|_| BlockError::Malformed)?)
+        } else if let Some((volume, offset)) = text.rsplit_once('@') {
             let byte = xsan_nodekit::size::parse(offset).map_err(BlockError::Offset)?;
             (volume, byte / BLOCK_SIZE as u64)
-        } else if let Some((volume, index)) = text.rsplit_once(':') {
-            (volume, index.parse().map_err(|_| BlockError::Malformed)?)
         } else {
             return Err(BlockError::Malformed);
         };

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Mutex;
 use xsan_client::{DISK_REQUEST_MAX, Disk, DiskError, Extent};
+use xsan_protocol::limits::IO_TIMEOUT;
 use xsan_protocol::proto::FileLock;
 use xsan_protocol::units::SECTOR_SIZE;
 
@@ -109,7 +110,7 @@ impl File {
         Ok(Ok((number, opened)))
     }
 
-    /// Carries out a request, and repeats it while the node does not answer.
+    /// Carries out a request, and repeats it while the node or the replicas do not answer.
     async fn repeat<T, F: Future<Output = Result<T, DiskError>>>(
         &self,
         request: impl Fn(Disk) -> F,
@@ -117,6 +118,7 @@ impl File {
         let started = Instant::now();
         let mut refused = None;
         loop {
+            let attempt = Instant::now();
             let (number, result) = match self.disk().await? {
                 Ok(_) if self.is_lost() => return Err(libc::EIO),
                 Ok((number, disk)) => (number, request(disk).await),
@@ -130,6 +132,8 @@ impl File {
                 // The volume exists, so a gateway that does not know it has just started, or has no quorum.
                 DiskError::Connection(_) | DiskError::NotFound(_) => (libc::EIO, started, WAIT_MAX),
                 DiskError::Refused(_) => (libc::EBUSY, *refused.get_or_insert_with(Instant::now), OWNER_WAIT),
+                // The gateway found too few replicas. NBD has no error number for that, but damage is reported sooner.
+                DiskError::Request(_) if attempt.elapsed() >= IO_TIMEOUT => (libc::EIO, started, WAIT_MAX),
                 DiskError::Request(errno) => (*errno as Errno, started, Duration::ZERO),
                 DiskError::Protocol(_) => (libc::EIO, started, Duration::ZERO),
             };

@@ -11,7 +11,7 @@ use roxmltree::{Document, Node};
 use serde_json::{Value, json};
 use virt::connect::Connect;
 use virt::domain::Domain;
-use virt::error::Error;
+use virt::error::{Error, ErrorNumber};
 use virt::storage_pool::StoragePool;
 use virt::storage_vol::StorageVol;
 use virt::sys;
@@ -35,6 +35,34 @@ pub fn list(connection: &Connect) -> Result<Value, Failure> {
         guests.push(json!({ "name": guest.get_name()?, "uuid": guest.get_uuid_string()?, "state": state, "disks": disks }));
     }
     Ok(guests.into())
+}
+
+/// The phase of a guest that has this NBD export as a disk. A paused guest counts as running.
+///
+/// QEMU may be waiting for the export, during a start or a hot plug. libvirt then answers no question about jobs.
+pub fn phase(connection: &Connect, name: &str, export: &str) -> Result<&'static str, Failure> {
+    let guest = match Domain::lookup_by_name(connection, name) {
+        Err(error) if error.code() == ErrorNumber::NoDomain => return Ok("absent"),
+        found => found?,
+    };
+    Ok(match guest.get_state().map(|(state, reason)| (state, reason.cast_unsigned()))? {
+        (sys::VIR_DOMAIN_SHUTOFF, _) => "absent",
+        (sys::VIR_DOMAIN_PAUSED, sys::VIR_DOMAIN_PAUSED_STARTING_UP) => "starting",
+        (sys::VIR_DOMAIN_PAUSED, sys::VIR_DOMAIN_PAUSED_MIGRATION) => "migrating",
+        // A hot-plugged disk is listed once QEMU has opened it.
+        _ if disks(connection, &guest.get_xml_desc(0)?)?.iter().all(|disk| disk["export"] != export) => {
+            "absent"
+        }
+        _ if is_leaving(&guest)? => "migrating",
+        _ => "running",
+    })
+}
+
+fn is_leaving(guest: &Domain) -> Result<bool, Error> {
+    // Without a job, `get_job_stats` of virt 0.4.3 makes a vector from a null pointer.
+    Ok(guest.get_job_info()?.r#type.cast_unsigned() != sys::VIR_DOMAIN_JOB_NONE
+        && guest.get_job_stats(0)?.operation.map(i32::cast_unsigned)
+            == Some(sys::VIR_DOMAIN_JOB_OPERATION_MIGRATION_OUT))
 }
 
 const fn state_name(state: sys::virDomainState) -> &'static str {

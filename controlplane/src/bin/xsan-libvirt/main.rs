@@ -35,6 +35,8 @@ enum Command {
     RemovePool { name: String },
     /// List all guests with their disks
     Guests,
+    /// Print the phase of a guest with this NBD export: absent, starting, running or migrating
+    Phase { guest: String, export: String },
     /// Attach a disk to a guest
     Attach(disk::NewDisk),
     /// Detach the disk with this name in the guest, for example vdb
@@ -86,6 +88,7 @@ fn run(command: Command) -> Result<serde_json::Value, Failure> {
         Command::DefinePool { name, directory } => pools::define(&connection, &name, &directory)?,
         Command::RemovePool { name } => pools::remove(&connection, &name)?,
         Command::Guests => return guests::list(&connection),
+        Command::Phase { guest, export } => return Ok(guests::phase(&connection, &guest, &export)?.into()),
         Command::Attach(disk) => return disk::attach(&connection, &disk),
         Command::Detach { guest, target } => disk::detach(&connection, &guest, &target)?,
         Command::Resize { guest, target, size_bytes } => {

@@ -165,3 +165,23 @@ fn clients_stay_when_the_feature_level_rises() {
     let volume = &state.map.volumes[&VM];
     assert!(!volume.accepts(Layer(0)), "late requests from before the upgrade are refused");
 }
+
+#[test]
+fn the_home_of_an_exclusive_volume_follows_a_migration_but_no_refused_start() {
+    let mut state = state(Access::Exclusive);
+    let home =
+        |state: &ClusterState| ClusterState::from_image(state.image()).unwrap().map.volumes[&VM].home();
+    assert_eq!(home(&state), None);
+    for (first_to_close, expected) in [(2, 1), (1, 2)] {
+        open(&mut state, "vm", 1, "web-7");
+        open(&mut state, "vm", 2, "web-7");
+        end(&mut state, 2, "web-7", true);
+        assert_eq!(home(&state), Some(NodeId(1)));
+        for node in [first_to_close, expected] {
+            detach(&mut state, node);
+            assert_eq!(home(&state), Some(NodeId(expected)));
+        }
+    }
+    state.take_over(VM, "", &mut Touched::default()).unwrap();
+    assert_eq!(home(&state), None);
+}

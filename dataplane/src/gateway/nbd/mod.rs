@@ -38,12 +38,12 @@ use std::time::{Duration, Instant};
 use monoio::io::{AsyncReadRent, AsyncWriteRent, Split, Splitable};
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::VolumeId;
+use xsan_protocol::limits::IO_TIMEOUT;
 
 use crate::disk::buffers::BufferPool;
 pub use crate::gateway::Counters;
 use crate::gateway::budget::{Budget, Share};
 use crate::net::receive::{ReceiveError, Receiver};
-use crate::volume::IO_TIMEOUT;
 use crate::volume::request::Volumes;
 pub use accept::Client;
 use accept::Listening;

@@ -242,7 +242,20 @@ impl<V: Volumes> Job<V> {
             operation,
             client: client.clone(),
         };
-        attachment.volumes.submit(request).await.map_err(|code| match code {
+        // QEMU cannot pause a guest for an error of this disk. So requests wait for as long as storage is away.
+        let result = loop {
+            match attachment.volumes.submit(request.clone()).await {
+                Err(Code::Timeout) if self.queue.device.end_if_closed() => break Err(Code::ClientGone),
+                // QEMU answers no command while it waits for a queue to stop.
+                Err(Code::Timeout) if self.queue.stop.is_set() => {
+                    self.queue.device.hang_up();
+                    break Err(Code::ClientGone);
+                }
+                Err(Code::Timeout) => {}
+                result => break result,
+            }
+        };
+        result.map_err(|code| match code {
             Code::ClientGone => Failure::Repeated,
             Code::Fenced => {
                 // The guest gets no error. The next connection opens the volume again if it may.
