@@ -73,12 +73,12 @@ check_machine() {
     check_memlock "$1"
 }
 
-# Builds XSAN after checking the machine for nodes with this many MiB of buffers.
+# Builds XSAN after checking the machine for nodes with this many MiB of buffers. Further arguments go to cargo.
 build_release() {
     check_machine "$1"
     "$root/tools/setup"
     echo "building XSAN (release; the first time takes some minutes)"
-    (cd "$root" && cargo build --release --locked --workspace --bins --quiet)
+    (cd "$root" && cargo build --release --locked --workspace --bins --quiet "${@:2}")
 }
 
 # Prints the short hash of a commit.

@@ -353,6 +353,14 @@ impl Cluster {
         })
     }
 
+    /// Waits until the journals are nearly empty. Stores destage everything after some seconds without writes.
+    pub fn wait_destaged(&self) -> Result<()> {
+        let is_destaged = |status: &ClusterStatusReply| {
+            status.nodes.iter().flat_map(|node| &node.stores).all(|store| store.journal_used_bytes < 1 << 20)
+        };
+        self.wait_status("empty journals", RESYNC_DEADLINE, is_destaged).map(drop)
+    }
+
     /// Sum of all groups' epochs. Every change of a group adds one.
     pub fn epochs(&self) -> Result<u64> {
         Ok(self.control().map()?.groups.iter().map(|group| u64::from(group.epoch)).sum())
@@ -403,6 +411,15 @@ impl Cluster {
 
     fn command(&self, name: &str, arguments: &[&str]) -> Result<Answer> {
         let node = self.usable_nodes().next().context("no node runs")?;
+        Self::command_at(node, name, arguments)
+    }
+
+    /// Runs `xsan-cli` against one node, as on its host. The command must succeed.
+    pub fn cli_at(&self, index: usize, arguments: &[&str]) -> Result<Answer> {
+        Self::command_at(&self.nodes[index], "xsan-cli", arguments)?.succeeded()
+    }
+
+    fn command_at(node: &Node, name: &str, arguments: &[&str]) -> Result<Answer> {
         let mut command = Command::new(program(name));
         command.arg("--address").arg(node.control.to_string()).args(arguments);
         Answer::of(&mut command)

@@ -51,6 +51,12 @@ impl Control {
         self.call(async |mut client| client.perf_stats(PerfStatsRequest::default()).await)
     }
 
+    /// The sum of one counter of `perf-stats` over all nodes.
+    pub fn counter(&self, name: &str) -> Result<u64> {
+        let counters = self.perf_stats()?.nodes.into_iter().flat_map(|node| node.counters);
+        Ok(counters.filter(|counter| counter.name == name).map(|counter| counter.value).sum())
+    }
+
     pub fn scrub_status(&self) -> Result<ScrubStatusReply> {
         self.call(async |mut client| client.scrub_status(ScrubStatusRequest {}).await)
     }

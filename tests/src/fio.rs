@@ -189,7 +189,8 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    fn parse(text: &str) -> Result<Self> {
+    /// Parses the JSON report of one job.
+    pub fn parse(text: &str) -> Result<Self> {
         // fio prints notes before the JSON object.
         let start = text.find('{').context("fio wrote no JSON")?;
         let report: Value = serde_json::from_str(&text[start..]).context("fio's report")?;

@@ -39,6 +39,11 @@ mount --bind "$directory/consoles" "${directory%/*}/consoles"
 libvirtd --config /etc/libvirt/libvirtd.conf --pid-file "$directory/libvirtd.pid" &
 wait
 "#;
+/// The options of `virt-install` that all guests have.
+const MACHINE: &str = "--import --noreboot --noautoconsole --osinfo linux2020 --virt-type qemu --machine q35 \
+    --cpu qemu64 --vcpus 1 --memory 384 --memorybacking source.type=memfd,access.mode=shared \
+    --network none --graphics none --memballoon none --rng none --controller usb,model=none \
+    --channel unix,target.type=virtio,target.name=org.qemu.guest_agent.0";
 const QEMU_CONF: &str = r#"
 security_driver = "none"
 remember_owner = 0
@@ -122,33 +127,35 @@ impl Libvirt {
         Ok(self.try_virsh(arguments)?.succeeded()?.stdout.trim().to_owned())
     }
 
-    /// Defines a guest without disks.
+    /// Defines a guest with `virt-install`, and does not start it. `disk` is the value of its option `--disk`.
     ///
     /// Its kernel is in the directory that the variable `XSAN_GUEST` names; `tools/guest-image` makes it.
-    pub fn define(&self, name: &str, disks: &str) -> Result<Guest> {
+    pub fn define(&self, name: &str, disk: &str) -> Result<()> {
         let image =
             std::env::var("XSAN_GUEST").context("XSAN_GUEST names the directory of the guest's kernel")?;
-        let guest = self.guest(name);
-        let xml = format!(
-            "<domain type='qemu'><name>{name}</name><memory unit='MiB'>384</memory><vcpu>1</vcpu>\
-             <memoryBacking><source type='memfd'/><access mode='shared'/></memoryBacking>\
-             <os><type arch='x86_64' machine='q35'>hvm</type><kernel>{image}/vmlinuz</kernel>\
-             <initrd>{image}/initrd</initrd><cmdline>console=ttyS0 quiet panic=-1</cmdline></os>\
-             <features><acpi/></features><devices>{disks}\
-             <serial type='unix'><source mode='bind' path='{}'/></serial>\
-             <channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>\
-             <memballoon model='none'/></devices></domain>",
-            self.directory.with_file_name("consoles").join(name).display()
-        );
-        let path = self.directory.join(format!("{name}.xml"));
-        fs::write(&path, xml)?;
-        self.virsh(&["define", &path.display().to_string()])?;
-        Ok(guest)
+        let console = self.directory.with_file_name("consoles").join(name);
+        let mut command = Command::new("virt-install");
+        // It writes a log there.
+        command.env("XDG_CACHE_HOME", &self.directory);
+        command
+            .args(["--connect", &self.uri, "--name", name, "--disk", disk])
+            .args(MACHINE.split_whitespace());
+        command.arg(format!(
+            "--boot=kernel={image}/vmlinuz,initrd={image}/initrd,kernel_args=console=ttyS0 quiet panic=-1"
+        ));
+        command.arg(format!("--serial=unix,mode=bind,path={}", console.display()));
+        Answer::of(&mut command)?.succeeded().map(drop)
     }
 
-    /// A guest that was defined earlier.
-    pub fn guest(&self, name: &str) -> Guest {
-        Guest { console: self.directory.join("consoles").join(name), commands: 0 }
+    /// Starts a guest, and waits until it runs commands.
+    pub fn boot(&self, name: &str) -> Result<Guest> {
+        self.virsh(&["start", name])?;
+        let guest = Guest { console: self.sockets().join(name), commands: 0 };
+        read_until(&mut guest.connect()?, BOOT_DEADLINE, |text| {
+            text.contains("guest is ready").then_some(())
+        })
+        .context("the guest does not boot")?;
+        Ok(guest)
     }
 }
 
@@ -160,21 +167,48 @@ pub struct Guest {
 }
 
 impl Guest {
-    /// Waits until the guest has booted. Call it just after its start: it says so once.
-    pub fn wait_booted(&mut self) -> Result<()> {
-        let mut console = self.connect()?;
-        read_until(&mut console, BOOT_DEADLINE, |text| text.contains("guest is ready").then_some(()))
-            .context("the guest does not boot")
+    /// Uses the console on the host to which the guest has moved.
+    pub fn follow(&mut self, to: &Libvirt) {
+        self.console =
+            to.sockets().join(self.console.file_name().expect("a console has the name of its guest"));
+    }
+
+    /// Waits until the guest has noticed a hot-plugged disk.
+    pub fn wait_for_disk(&mut self, disk: &str) -> Result<()> {
+        self.run(&format!("until [ -b /dev/{disk} ]; do sleep 1; done")).map(drop)
     }
 
     /// Runs a command of the shell, expects success, and returns what it printed.
     pub fn run(&mut self, command: &str) -> Result<String> {
+        self.run_watched(command, |_| {})
+    }
+
+    /// Runs a command that prints all the time, and causes a fault once it does. Returns its longest pause since.
+    /// The host measures it, because the clock of a paused guest stands still.
+    pub fn longest_silence(&mut self, command: &str, fault: impl Fn() -> Result<()>) -> Result<Duration> {
+        let (mut length, mut since, mut longest) = (0, Instant::now(), Duration::ZERO);
+        let mut caused = None;
+        self.run_watched(command, |text| {
+            if text.len() > length {
+                if caused.is_some() {
+                    longest = longest.max(since.elapsed());
+                }
+                (length, since) = (text.len(), Instant::now());
+                caused.get_or_insert_with(&fault);
+            }
+        })?;
+        caused.context("the command printed nothing")?.map(|()| longest)
+    }
+
+    /// `watch` gets the output so far, whenever it may have grown.
+    fn run_watched(&mut self, command: &str, mut watch: impl FnMut(&str)) -> Result<String> {
         let mut console = self.connect()?;
         self.commands += 1;
         // The shell computes the number, so an echo of the command is no answer.
         let end = format!("ended {} ", self.commands + 1000);
         writeln!(console, "\n{command}\necho \"ended $(({} + 1000)) $?\"", self.commands)?;
         let (output, status) = read_until(&mut console, RUN_DEADLINE, |text| {
+            watch(text);
             let (before, status) = text.split_once(&end)?;
             Some((before.trim().to_owned(), status.split_once('\n')?.0.trim().to_owned()))
         })
@@ -195,7 +229,7 @@ impl Guest {
 fn read_until<T>(
     console: &mut UnixStream,
     deadline: Duration,
-    find: impl Fn(&str) -> Option<T>,
+    mut find: impl FnMut(&str) -> Option<T>,
 ) -> Result<T> {
     let started = Instant::now();
     let mut output = Vec::new();

@@ -6,179 +6,244 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
 use xsan_protocol::error::Code;
-use xsan_tests::cluster::Cluster;
+use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
+use xsan_tests::hypervisor::{Bus, Hypervisor};
 use xsan_tests::libvirt::{Guest, Libvirt};
+use xsan_tests::node::NodeOptions;
+use xsan_tests::wait::{Look, until};
 
-use crate::pools::Host;
-
+/// Four times as long as a gateway retries a request.
+const OUTAGE: Duration = Duration::from_secs(120);
 /// A move takes two to three seconds on an idle host.
 const MOVE_DEADLINE: Duration = Duration::from_secs(60);
 /// Writes random pages, and reads each of them back.
 const VERIFIED: &str = "fio --name=w --rw=randwrite --bs=4k --iodepth=8 --ioengine=libaio --direct=1 \
     --verify=crc32c --verify_backlog=64 --size=48M";
 
-fn booted(libvirt: &Libvirt, name: &str, disks: &str) -> Guest {
-    let mut guest = libvirt.define(name, disks).unwrap();
-    libvirt.virsh(&["start", name]).unwrap();
-    guest.wait_booted().unwrap();
-    guest
+fn ok(cluster: &Cluster, arguments: &[&str]) {
+    cluster.cli_at(0, arguments).unwrap();
 }
 
-fn list(cluster: &Cluster) -> Value {
-    cluster.cli_json(&["vm", "list"]).unwrap()
+/// Starts endless rounds of writes and reads in the background. Each round has other content.
+fn start_rounds(guest: &mut Guest, disk: &str) {
+    let fio = format!(
+        "fio --name=w --filename=/dev/{disk} --rw=randwrite --bs=4k --iodepth=8 --ioengine=libaio --direct=1 \
+         --size=2M --rate_iops=300 --verify=pattern --verify_pattern=%o$round"
+    );
+    let rounds = format!("for round in $(seq 9999); do {fio} > /tmp/{disk}.log 2>&1; echo $?; done");
+    guest.run(&format!("echo 0 > /tmp/{disk}; ({rounds}) >> /tmp/{disk} &")).unwrap();
 }
 
-fn ok(cluster: &Cluster, arguments: &[&str]) -> String {
-    cluster.cli(arguments).unwrap().succeeded().unwrap().stdout
+/// Waits for a whole further round. No round may have failed.
+fn assert_rounds_continue(guest: &mut Guest, disk: &str) {
+    let count = format!("$(wc -l < /tmp/{disk})");
+    let wait = format!("end=$(({count} + 2)); while [ {count} -lt $end ]; do sleep 1; done");
+    guest.run(&format!("{wait}; ! grep -vx 0 /tmp/{disk}")).unwrap();
+}
+
+fn resize(cluster: &Cluster, guest: &mut Guest, volume: &str, disk: &str, mib: u64) {
+    ok(cluster, &["volume", "resize", volume, "--size", &format!("{mib}MiB")]);
+    let read = format!("dd if=/dev/{disk} of=/dev/null count=1 iflag=direct");
+    let is_old = format!("[ $(cat /sys/block/{disk}/size) != {} ]", mib * 2048);
+    guest.run(&format!("while {is_old}; do sleep 1; {read}; done")).unwrap();
+}
+
+#[track_caller]
+fn assert_no_start(libvirt: &Libvirt, guest: &str, reason: &str) {
+    let refused = libvirt.try_virsh(&["start", guest]).unwrap();
+    assert!(refused.stderr.contains(reason), "{refused:?}");
 }
 
 /// The commands of the manual, on a host with Debian's packages.
 #[test]
 fn guests_use_files_of_a_pool_and_attached_volumes() {
     let cluster = Cluster::start(2).unwrap();
-    cluster.create_volume("vm-storage-001", "100GiB", 2).unwrap();
-    cluster.create_volume("vm-1", "64MiB", 2).unwrap();
-    let host = Host::start(&cluster, 0);
-    let libvirt = Libvirt::start(cluster.directory(), 0, &[]).unwrap();
-    let directory = host.directory.display().to_string();
-    let pool = ["--pool-name", "xsan-pool", "--volume-name", "vm-storage-001", "--directory", &directory];
-    ok(&cluster, &[&["libvirt", "create-pool"], &pool[..]].concat());
-    libvirt.virsh(&["vol-create-as", "xsan-pool", "vm1-disk.img", "50G"]).unwrap();
-    libvirt.virsh(&["vol-create-as", "xsan-pool", "small.img", "64M"]).unwrap();
-    libvirt.virsh(&["vol-resize", "small.img", "96M", "--pool", "xsan-pool"]).unwrap();
+    cluster.create_volume("vm-1", "256MiB", 2).unwrap();
+    let host = Hypervisor::start(&cluster).unwrap();
+    let libvirt = &host.libvirt;
+    libvirt.virsh(&["vol-create-as", "xsan-pool", "large.img", "50G"]).unwrap();
+    libvirt.virsh(&["vol-delete", "large.img", "--pool", "xsan-pool"]).unwrap();
+    libvirt.virsh(&["vol-create-as", "xsan-pool", "vm1-disk.img", "64M"]).unwrap();
+    libvirt.virsh(&["vol-resize", "vm1-disk.img", "256M", "--pool", "xsan-pool"]).unwrap();
+    libvirt.define("web-7", "vol=xsan-pool/vm1-disk.img").unwrap();
+    let mut guest = libvirt.boot("web-7").unwrap();
 
-    let disk = "<disk type='volume' device='disk'><driver name='qemu' type='raw' cache='none' discard='unmap'/>\
-        <source pool='xsan-pool' volume='small.img'/><target dev='vda' bus='virtio'/></disk>";
-    let mut guest = booted(&libvirt, "web-7", disk);
-    guest.run("/bin/mke2fs -q -t ext4 /dev/vda && mount /dev/vda /mnt && echo kept > /mnt/file").unwrap();
-    guest.run(&format!("{VERIFIED} --filename=/mnt/data")).unwrap();
-
-    // A hot-plugged volume. The command for a second guest is refused once this one runs.
+    // A hot-plugged volume. A second guest does not start with it.
     let attached = cluster.cli_json(&["vm", "attach", "web-7", "vm-1"]).unwrap();
     assert_eq!(attached["target"], "vdb");
+    guest.wait_for_disk("vdb").unwrap();
     guest.run(&format!("{VERIFIED} --filename=/dev/vdb")).unwrap();
-    let shown = list(&cluster);
+    let shown = cluster.cli_json(&["vm", "list"]).unwrap();
     let disks = shown[0]["disks"].as_array().unwrap();
     let volumes: Vec<_> = disks.iter().map(|disk| disk["volume"].as_str().unwrap()).collect();
-    assert_eq!(volumes, ["xsan-pool/small.img", "vm-1"]);
+    assert_eq!(volumes, ["xsan-pool/vm1-disk.img", "vm-1"]);
     assert_eq!((&shown[0]["vm"], &shown[0]["node"]), (&"web-7".into(), &"node-001".into()));
-    libvirt.define("web-8", "").unwrap();
+    libvirt.define("web-8", "none").unwrap();
     ok(&cluster, &["vm", "attach", "web-8", "vm-1"]);
-    let refused = libvirt.try_virsh(&["start", "web-8"]).unwrap();
-    assert!(refused.stderr.contains("web-7 has the volume open at node-001"), "{refused:?}");
+    assert_no_start(libvirt, "web-8", "web-7 has the volume open at node-001");
+    resize(&cluster, &mut guest, "vm-1", "vdb", 272);
+    ok(&cluster, &["vm", "detach", "web-7", "vm-1"]);
 
-    // All disks at one point. The agent in the guest has written everything that the file system had.
-    guest.run("echo late > /mnt/late").unwrap();
+    // A hot-plugged file.
+    host.add_disk(&cluster, "web-7", Bus::PoolFile, "vdb", "64MiB").unwrap();
+    guest.wait_for_disk("vdb").unwrap();
+    resize(&cluster, &mut guest, "xsan-pool/file", "vdb", 80);
+    ok(&cluster, &["vm", "detach", "web-7", "xsan-pool/file"]);
+
+    // The first volume through shared memory. Its content is the one that was written over NBD.
+    let attached = cluster.cli_json(&["vm", "attach", "web-7", "vm-1", "--bus", "vhost-user"]).unwrap();
+    assert_eq!(attached["bus"], "vhost-user");
+    let second = cluster.cli(&["vm", "attach", "web-8", "vm-1", "--bus", "vhost-user"]).unwrap();
+    second.refused_with(&[Code::LibvirtFailed], &["web-7"]).unwrap();
+    guest.wait_for_disk("vdb").unwrap();
+    guest.run(&format!("{VERIFIED} --filename=/dev/vdb --verify_only")).unwrap();
+    resize(&cluster, &mut guest, "vm-1", "vdb", 288);
+
+    // A system on each disk, and both at one point. Only the agent in the guest makes it write the last file.
+    for disk in ["vda", "vdb"] {
+        guest
+            .run(&format!("/bin/mke2fs -q -t ext4 /dev/{disk} && mkdir /{disk} && mount /dev/{disk} /{disk}"))
+            .unwrap();
+        guest.run(&format!("{VERIFIED} --filename=/{disk}/data")).unwrap();
+        guest
+            .run(&format!("(cd /{disk} && cp -a /bin /lib* /usr /init . && mkdir dev proc sys run tmp)"))
+            .unwrap();
+    }
+    guest.run("echo vda > /vda/on-disk && echo vdb > /vdb/on-disk").unwrap();
     let taken = cluster.cli_json(&["vm", "snapshot", "web-7", "before-upgrade"]).unwrap();
     assert_eq!(
         (&taken["frozen"], taken["snapshots"].as_array().unwrap().len()),
         (&true.into(), 2),
         "{taken}"
     );
-    guest.run("umount /mnt").unwrap();
-    ok(&cluster, &["vm", "detach", "web-7", "vm-1"]);
-
-    // The same volume through shared memory. Its content is the one that was written over NBD.
-    let attached = cluster.cli_json(&["vm", "attach", "web-7", "vm-1", "--bus", "vhost-user"]).unwrap();
-    assert_eq!(attached["bus"], "vhost-user");
-    let second = cluster.cli(&["vm", "attach", "web-8", "vm-1", "--bus", "vhost-user"]).unwrap();
-    second.refused_with(&[Code::LibvirtFailed], &["web-7"]).unwrap();
-    guest.run(&format!("{VERIFIED} --filename=/dev/vdb --verify_only")).unwrap();
-    guest.run(&format!("{VERIFIED} --filename=/dev/vdb")).unwrap();
-    for (volume, size, device) in [("vm-1", 80, "vdb"), ("xsan-pool/small.img", 112, "vda")] {
-        ok(&cluster, &["volume", "resize", volume, "--size", &format!("{size}MiB")]);
-        let sectors = size * 2048;
-        guest
-            .run(&format!("while [ $(cat /sys/block/{device}/size) != {sectors} ]; do sleep 1; done"))
-            .unwrap();
-    }
+    guest.run("echo later > /vda/on-disk && echo later > /vdb/on-disk && umount /vda /vdb").unwrap();
     ok(&cluster, &["vm", "detach", "web-7", "vm-1"]);
     guest.run("! [ -e /dev/vdb ]").unwrap();
     let missing = cluster.cli(&["vm", "detach", "web-7", "vm-1"]).unwrap();
     missing.refused_with(&[Code::LibvirtFailed], &["web-7", "vm-1"]).unwrap();
     libvirt.virsh(&["destroy", "web-7"]).unwrap();
 
-    // A clone of the snapshot has the file system as it was.
-    ok(&cluster, &["volume", "clone", "xsan-pool/small.img@before-upgrade", "xsan-pool/clone.img"]);
+    // Guests run from clones of both snapshots, and from libvirt's copy of the file.
+    ok(&cluster, &["volume", "clone", "xsan-pool/vm1-disk.img@before-upgrade", "xsan-pool/clone.img"]);
+    ok(&cluster, &["volume", "clone", "vm-1@before-upgrade", "vm-2"]);
     libvirt.virsh(&["pool-refresh", "xsan-pool"]).unwrap();
-    let mut clone = booted(&libvirt, "clone", &disk.replace("small.img", "clone.img"));
-    assert_eq!(clone.run("mount /dev/vda /mnt && cat /mnt/file /mnt/late").unwrap(), "kept\nlate");
+    libvirt.virsh(&["vol-clone", "vm1-disk.img", "copy.img", "--pool", "xsan-pool"]).unwrap();
+    libvirt.define("clone", "vol=xsan-pool/clone.img").unwrap();
+    libvirt.define("copy", "vol=xsan-pool/copy.img").unwrap();
+    libvirt.define("shared-memory", "none").unwrap();
+    ok(&cluster, &["vm", "attach", "shared-memory", "vm-2", "--bus", "vhost-user"]);
+    for (name, content) in [("clone", "vda"), ("copy", "later"), ("shared-memory", "vdb")] {
+        let mut clone = libvirt.boot(name).unwrap();
+        assert_eq!(clone.run("cat /on-disk").unwrap(), content);
+        clone.run(&format!("{VERIFIED} --filename=/data --verify_only")).unwrap();
+        libvirt.virsh(&["destroy", name]).unwrap();
+    }
 }
 
-/// Whatever dies, the guest sees no error: it waits, or libvirt pauses it until storage is back.
+/// Whatever dies, guests see no error: they wait, or libvirt pauses them until storage is back.
+///
+/// Their host has no disks. Guests on files and in shared memory got I/O errors after 30 s without replicas.
 #[test]
-fn a_guest_outlives_failures_of_its_storage() {
-    let mut cluster = Cluster::start(3).unwrap();
-    cluster.create_volume("vm-1", "64MiB", 3).unwrap();
-    let libvirt = Libvirt::start(cluster.directory(), 0, &[]).unwrap();
-    libvirt.define("web-7", "").unwrap();
-    ok(&cluster, &["vm", "attach", "web-7", "vm-1"]);
-    let mut guest = booted_again(&libvirt, "web-7");
-    let load = format!("{VERIFIED} --filename=/dev/vda --time_based --runtime=60");
-    let work = thread::spawn(move || guest.run(&load).map(|_| guest));
-    thread::sleep(Duration::from_secs(5));
+fn guests_outlive_failures_of_their_storage() {
+    let options = NodeOptions { without_stores: Some(0), ..NodeOptions::default() };
+    let mut cluster = Cluster::start_with(4, options).unwrap();
+    let host = Hypervisor::start(&cluster).unwrap();
+    let mut guests = Bus::ALL.map(|bus| {
+        host.libvirt.define(bus.name(), "none").unwrap();
+        host.add_disk(&cluster, bus.name(), bus, "vda", "64MiB").unwrap();
+        host.libvirt.boot(bus.name()).unwrap()
+    });
+    guests.iter_mut().for_each(|guest| start_rounds(guest, "vda"));
+    let mut assert_all_continue = |fault: &str| {
+        for (guest, bus) in guests.iter_mut().zip(Bus::ALL) {
+            println!("{bus:?} after: {fault}");
+            assert_rounds_continue(guest, "vda");
+        }
+    };
+    assert_all_continue("the start");
     cluster.kill_data(0).unwrap();
-    thread::sleep(Duration::from_secs(5));
+    assert_all_continue("the data process");
     cluster.kill_control(0).unwrap();
-    thread::sleep(Duration::from_secs(5));
+    assert_all_continue("the control process");
     cluster.kill_node(1).unwrap();
-    thread::sleep(Duration::from_secs(5));
+    assert_all_continue("another node");
     cluster.restart(1).unwrap();
-    cluster.kill_node(0).unwrap();
-    // libvirt may have paused the guest meanwhile.
-    thread::sleep(Duration::from_secs(10));
-    cluster.restart(0).unwrap();
-    let mut guest = work.join().unwrap().unwrap();
-    guest.run("dd if=/dev/vda of=/dev/null bs=1M iflag=direct").unwrap();
+    for (nodes, outage) in [(&[0][..], OUTAGE / 10), (&[1, 2, 3], OUTAGE)] {
+        cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+        cluster.kill_nodes(nodes).unwrap();
+        // The fault is an outage of fixed length, so this test has to sleep.
+        thread::sleep(outage);
+        cluster.start_again(nodes).unwrap();
+        assert_all_continue(&format!("nodes {nodes:?} for {outage:?}"));
+    }
 }
 
-fn booted_again(libvirt: &Libvirt, name: &str) -> Guest {
-    let mut guest = libvirt.guest(name);
-    libvirt.virsh(&["start", name]).unwrap();
-    guest.wait_booted().unwrap();
-    guest
-}
-
-/// The guest writes and verifies while it moves to another host and back.
+/// The guest writes and verifies on a disk of each kind while it moves to another host and back.
 #[test]
 fn a_guest_moves_to_another_host_and_back() {
+    const DISKS: [&str; 3] = ["vda", "vdb", "vdc"];
     let cluster = Cluster::start(2).unwrap();
-    cluster.create_volume("vm-1", "64MiB", 2).unwrap();
-    let here = Libvirt::start(cluster.directory(), 0, &[]).unwrap();
-    // All hosts have the same data directory, so both guests find their own gateway at the same path.
-    let directories = (cluster.node(1).data_dir.as_path(), cluster.node(0).data_dir.as_path());
-    let there = Libvirt::start(cluster.directory(), 1, &[directories]).unwrap();
-    here.define("web-7", "").unwrap();
-    ok(&cluster, &["vm", "attach", "web-7", "vm-1"]);
-    let mut guest = booted_again(&here, "web-7");
-    let load =
-        format!("({VERIFIED} --filename=/dev/vda --time_based --runtime=40; echo $?) > /tmp/result 2>&1 &");
-    guest.run(&load).unwrap();
-    for (from, to, node) in [(&here, &there, "node-002"), (&there, &here, "node-001")] {
-        let socket = to.sockets().join("migration.sock");
-        let started = Instant::now();
-        let channel = format!("unix://{}", socket.display());
-        from.virsh(&[
-            "migrate",
-            "--live",
-            "--p2p",
-            "--persistent",
-            "--undefinesource",
-            "web-7",
-            to.uri(),
-            "--migrateuri",
-            &channel,
-        ])
-        .unwrap();
-        assert!(started.elapsed() < MOVE_DEADLINE, "{:?}", started.elapsed());
-        assert_eq!(to.virsh(&["domstate", "web-7"]).unwrap(), "running");
-        let info = cluster.cli_json(&["volume", "info", "vm-1"]).unwrap();
-        assert_eq!((&info["owner"], &info["attached"]), (&"web-7".into(), &vec![node].into()));
+    let here = Hypervisor::start(&cluster).unwrap();
+    let there = here.start_other(&cluster, 1).unwrap();
+    here.libvirt.define("web-7", "none").unwrap();
+    for (bus, disk) in Bus::ALL.into_iter().zip(DISKS) {
+        here.add_disk(&cluster, "web-7", bus, disk, "64MiB").unwrap();
     }
-    let result = guest
-        .run("while ! tail -n 1 /tmp/result | grep -qx '[0-9]*'; do sleep 1; done; tail -n 1 /tmp/result")
-        .unwrap();
-    assert_eq!(result, "0");
+    cluster.cli_at(1, &["vm", "socket", "vhost-user"]).unwrap();
+    let mut guest = here.libvirt.boot("web-7").unwrap();
+    DISKS.iter().for_each(|disk| start_rounds(&mut guest, disk));
+    DISKS.iter().for_each(|disk| assert_rounds_continue(&mut guest, disk));
+    for (from, to, node) in
+        [(&here.libvirt, &there.libvirt, "node-002"), (&there.libvirt, &here.libvirt, "node-001")]
+    {
+        let channel = format!("unix://{}", to.sockets().join("migration.sock").display());
+        let started = Instant::now();
+        // Debian 12's libvirt cannot be configured to take a pool's directory for shared storage.
+        let migrate = ["migrate", "--live", "--p2p", "--persistent", "--undefinesource", "--unsafe"];
+        from.virsh(&[&migrate[..], &["web-7", to.uri(), "--migrateuri", &channel]].concat()).unwrap();
+        assert!(started.elapsed() < MOVE_DEADLINE, "{:?}", started.elapsed());
+        guest.follow(to);
+        DISKS.iter().for_each(|disk| assert_rounds_continue(&mut guest, disk));
+        for volume in ["nbd", "vhost-user", "xsan-pool/file"] {
+            let info = cluster.cli_json(&["volume", "info", volume]).unwrap();
+            assert_eq!(info["attached"], serde_json::json!([node]), "{volume}");
+        }
+    }
+}
+
+/// Over NBD, the same guest could run on two hosts. And a paused guest was continued once its successor had ended.
+#[test]
+fn a_guest_runs_on_one_host_only() {
+    let mut cluster = Cluster::start(3).unwrap();
+    let here = Hypervisor::start(&cluster).unwrap();
+    let there = here.start_other(&cluster, 1).unwrap();
+    here.libvirt.define("web-7", "none").unwrap();
+    there.libvirt.define("web-7", "none").unwrap();
+    here.add_disk(&cluster, "web-7", Bus::Nbd, "vda", "64MiB").unwrap();
+    cluster.cli_at(1, &["vm", "attach", "web-7", "nbd"]).unwrap();
+    let mut guest = here.libvirt.boot("web-7").unwrap();
+    start_rounds(&mut guest, "vda");
+    assert_no_start(&there.libvirt, "web-7", "web-7 has the volume open at node-001");
+    assert_rounds_continue(&mut guest, "vda");
+
+    // The first host seems dead, so the guest runs on the other one for a while.
+    cluster.kill_node(0).unwrap();
+    there.libvirt.virsh(&["start", "web-7"]).unwrap();
+    there.libvirt.virsh(&["destroy", "web-7"]).unwrap();
+    cluster.restart(0).unwrap();
+    let warnings = || cluster.node(0).log_text().unwrap().matches("a paused guest stays paused").count();
+    let assert_pauses = |before| {
+        let look =
+            || Ok(if warnings() > before { Look::Done(()) } else { Look::NotYet("no warning".to_owned()) });
+        until("the first guest to stay paused", 4 * SETTLE_DEADLINE, look).unwrap();
+    };
+    assert_pauses(0);
+    // An operator cannot continue it by mistake either.
+    here.libvirt.virsh(&["resume", "web-7"]).unwrap();
+    assert_pauses(warnings() + 1);
+
+    // A new start is no problem.
+    here.libvirt.virsh(&["destroy", "web-7"]).unwrap();
+    here.libvirt.virsh(&["start", "web-7"]).unwrap();
 }

@@ -12,11 +12,12 @@ use std::time::{Duration, Instant};
 
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::node::Part;
+use xsan_tests::pool::Host;
 use xsan_tests::process::Running;
 use xsan_tests::tools::{run, try_run};
 use xsan_tests::wait::{Look, until};
 
-use crate::pools::{Host, cluster_with_pool, create};
+use crate::pools::{cluster_with_pool, create};
 
 /// Longest time from the death of a host until a guest starts on another one.
 const TAKEOVER_MAX: Duration = Duration::from_secs(20);
@@ -94,7 +95,7 @@ fn lock(file: &File, kind: i32, command: i32) -> std::io::Result<()> {
 #[test]
 fn a_guest_starts_on_one_host_only() {
     let cluster = cluster_with_pool(2);
-    let (here, there) = (Host::start(&cluster, 0), Host::start(&cluster, 1));
+    let (here, there) = (Host::start(&cluster, 0).unwrap(), Host::start(&cluster, 1).unwrap());
     new_image(&here);
     let guest = Guest::start(&cluster, &here.path("vm.img"));
     assert_locked(&here.path("vm.img"));
@@ -132,13 +133,13 @@ fn a_guest_starts_on_one_host_only() {
 #[test]
 fn a_guest_of_a_dead_host_starts_elsewhere() {
     let mut cluster = cluster_with_pool(3);
-    let (mut here, there) = (Host::start(&cluster, 0), Host::start(&cluster, 1));
+    let (mut here, there) = (Host::start(&cluster, 0).unwrap(), Host::start(&cluster, 1).unwrap());
     new_image(&here);
     let guest = Guest::start(&cluster, &here.path("vm.img"));
     let died = Instant::now();
     cluster.avoid(0);
     cluster.kill_node(0).unwrap();
-    here.kill();
+    here.server.kill().unwrap();
     guest.kill();
     until("the guest to start on another host", TAKEOVER_MAX, || {
         Ok(match write(&there.path("vm.img")) {
@@ -150,19 +151,19 @@ fn a_guest_of_a_dead_host_starts_elsewhere() {
     println!("a guest started {:.1} s after the death of its host", died.elapsed().as_secs_f64());
     // The locks of an earlier run end when the next one starts.
     cluster.restart(0).unwrap();
-    let mut back = Host::start(&cluster, 0);
+    let mut back = Host::start(&cluster, 0).unwrap();
     let guest = Guest::start(&cluster, &back.path("vm.img"));
-    back.kill();
+    back.server.kill().unwrap();
     guest.kill();
     assert_locked(&there.path("vm.img"));
-    let _back = Host::start(&cluster, 0);
+    let _back = Host::start(&cluster, 0).unwrap();
     write(&there.path("vm.img")).unwrap();
 }
 
 #[test]
 fn a_host_that_was_cut_off_writes_no_more() {
     let mut cluster = cluster_with_pool(3);
-    let (here, there) = (Host::start(&cluster, 0), Host::start(&cluster, 1));
+    let (here, there) = (Host::start(&cluster, 0).unwrap(), Host::start(&cluster, 1).unwrap());
     let old = create(&here.path("vm.img"));
     old.set_len(4 << 20).unwrap();
     lock(&old, libc::F_WRLCK, libc::F_OFD_SETLK).unwrap();

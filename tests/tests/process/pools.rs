@@ -3,65 +3,18 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
-use std::os::unix::net::UnixDatagram;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::Cluster;
-use xsan_tests::node::program;
-use xsan_tests::process::Running;
+use xsan_tests::pool::Host;
 
-const WAIT: Duration = Duration::from_secs(10);
-
-/// The pools as one host sees them.
-pub struct Host {
-    server: Running,
-    pub directory: PathBuf,
-}
-
-impl Host {
-    pub fn start(cluster: &Cluster, index: usize) -> Self {
-        let directory = cluster.directory().join(format!("pools-{index}"));
-        let notified = cluster.directory().join(format!("notify-{index}"));
-        // An earlier server of this host may have left it.
-        let _ = fs::remove_file(&notified);
-        let systemd = UnixDatagram::bind(&notified).unwrap();
-        systemd.set_read_timeout(Some(WAIT)).unwrap();
-        let mut command = Command::new(program("xsan-pool"));
-        command.arg("--data-dir").arg(&cluster.node(index).data_dir).arg("--directory").arg(&directory);
-        let server = Running::start(command.env("NOTIFY_SOCKET", &notified)).unwrap();
-        let mut message = [0; 16];
-        let length = systemd.recv(&mut message).unwrap();
-        assert_eq!(&message[..length], b"READY=1");
-        Self { server, directory }
-    }
-
-    pub fn path(&self, name: &str) -> PathBuf {
-        self.directory.join("images").join(name)
-    }
-
-    /// Ends the server without a chance to tell anybody.
-    pub fn kill(&mut self) {
-        self.server.kill().unwrap();
-    }
-
-    fn names(&self) -> Vec<String> {
-        let files = fs::read_dir(self.path("")).unwrap();
-        let mut names: Vec<String> =
-            files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect();
-        names.sort();
-        names
-    }
-}
-
-impl Drop for Host {
-    fn drop(&mut self) {
-        if self.server.terminate(WAIT).is_err() {
-            let _ = Command::new("umount").arg("--lazy").arg(&self.directory).status();
-        }
-    }
+fn names(host: &Host) -> Vec<String> {
+    let files = fs::read_dir(host.path("")).unwrap();
+    let mut names: Vec<String> = files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect();
+    names.sort();
+    names
 }
 
 pub fn cluster_with_pool(node_count: usize) -> Cluster {
@@ -81,7 +34,7 @@ pub fn create(path: &Path) -> File {
 #[test]
 fn volumes_are_files_on_all_hosts() {
     let cluster = cluster_with_pool(2);
-    let (here, there) = (Host::start(&cluster, 0), Host::start(&cluster, 1));
+    let (here, there) = (Host::start(&cluster, 0).unwrap(), Host::start(&cluster, 1).unwrap());
     let path = here.path("Büro 10.img");
     let file = create(&path);
     file.set_len(8 << 20).unwrap();
@@ -143,7 +96,7 @@ fn volumes_are_files_on_all_hosts() {
     drop((file, other));
     fs::remove_file(&path).unwrap();
     fs::remove_file(there.path("large.img")).unwrap();
-    assert_eq!((here.names(), there.names()), (vec!["kept.img".to_owned()], vec!["kept.img".to_owned()]));
+    assert_eq!((names(&here), names(&there)), (vec!["kept.img".to_owned()], vec!["kept.img".to_owned()]));
     let in_use = ["libvirt", "delete-pool", "images"];
     cluster.cli(&in_use).unwrap().refused_with(&[Code::PoolInUse], &["kept.img"]).unwrap();
 }
@@ -151,7 +104,7 @@ fn volumes_are_files_on_all_hosts() {
 #[test]
 fn an_open_file_outlives_its_node() {
     let mut cluster = cluster_with_pool(2);
-    let host = Host::start(&cluster, 0);
+    let host = Host::start(&cluster, 0).unwrap();
     let file = create(&host.path("vm.img"));
     file.set_len(4 << 20).unwrap();
     for round in 1..=3u8 {

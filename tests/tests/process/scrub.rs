@@ -75,9 +75,7 @@ fn events(cluster: &Cluster) -> Vec<String> {
 }
 
 fn counter(cluster: &Cluster, name: &str) -> u64 {
-    let stats = cluster.control().perf_stats().unwrap();
-    let counters = stats.nodes.iter().flat_map(|node| &node.counters);
-    counters.filter(|counter| counter.name == name).map(|counter| counter.value).sum()
+    cluster.control().counter(name).unwrap()
 }
 
 #[test]

@@ -1,9 +1,8 @@
-//! Measures how many volumes and snapshots a cluster can have before they slow it: see `benches/volumes`.
+//! Measures how many volumes and snapshots a cluster can have before they slow it.
 
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use clap::Parser;
 use xsan_protocol::proto::CreateVolumeRequest;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 
@@ -14,15 +13,6 @@ const PARALLEL: usize = 64;
 const ATTACHES: usize = 31;
 const FAILOVERS: usize = 5;
 
-#[derive(Parser)]
-struct Arguments {
-    #[arg(long, default_value_t = 20_000)]
-    volumes: usize,
-    /// Snapshots of one volume.
-    #[arg(long, default_value_t = 1000)]
-    snapshots: usize,
-}
-
 /// Medians of one state of the cluster.
 struct Figures {
     attach: Duration,
@@ -31,19 +21,18 @@ struct Figures {
     node_bytes: u64,
 }
 
-fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub fn run(volumes: usize, snapshots: usize) -> Result<()> {
     let mut cluster = Cluster::start(3)?;
     create(&cluster, 0..FEW)?;
     let few = measure(&mut cluster)?;
     let started = Instant::now();
-    create(&cluster, FEW..arguments.volumes)?;
-    println!("{} volumes were created in {:.1} s", arguments.volumes - FEW, started.elapsed().as_secs_f64());
+    create(&cluster, FEW..volumes)?;
+    println!("{} volumes were created in {:.1} s", volumes - FEW, started.elapsed().as_secs_f64());
     let started = Instant::now();
-    take_snapshots(&cluster, arguments.snapshots)?;
-    println!("{} snapshots were taken in {:.1} s", arguments.snapshots, started.elapsed().as_secs_f64());
+    take_snapshots(&cluster, snapshots)?;
+    println!("{} snapshots were taken in {:.1} s", snapshots, started.elapsed().as_secs_f64());
     let many = measure(&mut cluster)?;
-    println!("\n{:<26}{:>12}{:>12}{:>8}", "", FEW, arguments.volumes, "ratio");
+    println!("\n{:<26}{:>12}{:>12}{:>8}", "", FEW, volumes, "ratio");
     let row = |what: &str, few: f64, many: f64| {
         println!("{what:<26}{few:>12.1}{many:>12.1}{:>8.2}", many / few);
     };

@@ -1,0 +1,54 @@
+//! Runs `xsan-pool` for one node. It needs root, for the mount.
+
+use std::fs;
+use std::os::unix::net::UnixDatagram;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
+use crate::cluster::Cluster;
+use crate::node::program;
+use crate::process::Running;
+
+const WAIT: Duration = Duration::from_secs(10);
+
+/// The pools as one host sees them.
+#[derive(Debug)]
+pub struct Host {
+    pub server: Running,
+    pub directory: PathBuf,
+}
+
+impl Host {
+    /// Starts the server, and waits until it reports to its service manager that it is ready.
+    pub fn start(cluster: &Cluster, index: usize) -> Result<Self> {
+        let directory = cluster.directory().join(format!("pools-{index}"));
+        let notified = cluster.directory().join(format!("notify-{index}"));
+        // An earlier server of this host may have left it.
+        let _ = fs::remove_file(&notified);
+        let systemd = UnixDatagram::bind(&notified)?;
+        systemd.set_read_timeout(Some(WAIT))?;
+        let mut command = Command::new(program("xsan-pool"));
+        command.arg("--data-dir").arg(&cluster.node(index).data_dir).arg("--directory").arg(&directory);
+        let server = Running::start(command.env("NOTIFY_SOCKET", &notified))?;
+        let mut message = [0; 16];
+        let length = systemd.recv(&mut message)?;
+        ensure!(&message[..length] == b"READY=1", "xsan-pool reported {message:?}");
+        Ok(Self { server, directory })
+    }
+
+    /// The path of a file in the pool `images`.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.directory.join("images").join(name)
+    }
+}
+
+impl Drop for Host {
+    fn drop(&mut self) {
+        if self.server.terminate(WAIT).is_err() {
+            let _ = Command::new("umount").arg("--lazy").arg(&self.directory).status();
+        }
+    }
+}

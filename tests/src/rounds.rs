@@ -1,0 +1,61 @@
+//! Compares some subjects in rounds. They take turns, so a slow minute of the host affects all of them alike.
+
+use anyhow::Result;
+
+/// One value of one subject, over all rounds.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Figure {
+    pub min: f64,
+    pub median: f64,
+    pub max: f64,
+}
+
+impl Figure {
+    fn of(mut values: Vec<f64>) -> Self {
+        values.sort_by(f64::total_cmp);
+        Self { min: values[0], median: values[values.len() / 2], max: values[values.len() - 1] }
+    }
+
+    /// Prints a line for each subject: each median, its range, and its ratio to that of the first subject.
+    pub fn print<'a, const N: usize>(names: impl IntoIterator<Item = &'a str>, subjects: &[[Self; N]]) {
+        for (name, figures) in names.into_iter().zip(subjects) {
+            print!("{name:<28}");
+            for (Self { min, median, max }, first) in figures.iter().zip(&subjects[0]) {
+                let digits = if *median < 100.0 { 2 } else { 0 };
+                let range = format!("({min:.digits$} to {max:.digits$})");
+                print!("{median:>9.digits$} {range:<18}{:>5.2} ×", median / first.median);
+            }
+            println!();
+        }
+    }
+}
+
+/// Measures `N` values of each subject in each of at least one round.
+pub fn in_turns<T, const N: usize>(
+    rounds: u8,
+    subjects: &[T],
+    mut measure: impl FnMut(&T) -> Result<[f64; N]>,
+) -> Result<Vec<[Figure; N]>> {
+    let mut all = vec![Vec::new(); subjects.len()];
+    for _ in 0..rounds {
+        for (subject, values) in subjects.iter().zip(&mut all) {
+            values.push(measure(subject)?);
+        }
+    }
+    let figures = |values: &Vec<[f64; N]>| {
+        std::array::from_fn(|index| Figure::of(values.iter().map(|round| round[index]).collect()))
+    };
+    Ok(all.iter().map(figures).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subjects_take_turns() {
+        let mut values = [3.0, 10.0, 1.0, 30.0, 2.0, 20.0].into_iter();
+        let figures = in_turns(3, &[(); 2], |()| Ok([values.next().unwrap()])).unwrap();
+        assert_eq!(figures, [1.0, 10.0].map(|min| [Figure { min, median: 2.0 * min, max: 3.0 * min }]));
+    }
+}
