@@ -113,6 +113,11 @@ impl Client {
         self.command(COMMAND_WRITE_ZEROES, offset, length)
     }
 
+    pub fn write_zeroes_fua(&mut self, offset: u64, length: u32) -> Result<(), NbdError> {
+        self.request(COMMAND_WRITE_ZEROES, FLAG_FUA, offset, length, &[])?;
+        self.reply()
+    }
+
     /// Sends a request without payload and waits for its reply.
     pub fn command(&mut self, command: u16, offset: u64, length: u32) -> Result<(), NbdError> {
         self.request(command, 0, offset, length, &[])?;

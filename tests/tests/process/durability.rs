@@ -64,6 +64,14 @@ fn every_member_flushes_its_device_before_an_answer_that_promises_it() {
         client.write(offset, content).unwrap();
         cluster.control().take_snapshot(&format!("on-flush@{offset}")).unwrap();
     });
+    // With snapshots, this was answered at once, although a power loss could still undo the trim.
+    assert_flushed(&cluster, "zeroes with FUA in a trimmed range", |offset, content| {
+        const UNIT: u32 = 64 << 10;
+        let offset = offset + u64::from(UNIT);
+        client.write(offset, content).unwrap();
+        client.trim(offset, UNIT).unwrap();
+        client.write_zeroes_fua(offset, UNIT).unwrap();
+    });
     let mut client = create_volume(&cluster, "every-write");
     assert_flushed(&cluster, "a write of a volume that is durable with every write", |offset, content| {
         client.write(offset, content).unwrap();

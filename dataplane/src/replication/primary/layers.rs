@@ -21,14 +21,14 @@ use std::sync::Arc;
 
 use xsan_protocol::checksum;
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, Layer, NodeId, Seq, Version};
+use xsan_protocol::ids::{BlockKey, Layer, Seq, Version};
 use xsan_protocol::map::Durability;
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 
+use super::Primary;
 use super::reads::answer_read;
 use super::requests::{Waiting, target_of};
-use super::{Done, Primary};
 use crate::disk::buffers::{BufferMut, Claim};
 use crate::replication::action::{GroupOperation, Reply, Request, RequestId};
 use crate::replication::context::{Context, Merge, ReadPurpose};
@@ -399,12 +399,7 @@ impl Primary {
                 return None;
             }
         }
-        let Some(last) = parts.len().checked_sub(1) else {
-            // The range is empty already.
-            let done = Done { request: id, started_ns: context.now_ns, last: NodeId(0) };
-            self.complete_under_lease(context, done);
-            return None;
-        };
+        let last = parts.len() - 1;
         for (index, part) in parts.into_iter().enumerate() {
             let request = (index == last).then_some(id);
             let to = BlockKey { layer: part.layer, ..key };
@@ -441,7 +436,7 @@ impl Primary {
         runs.into_iter().map(part).collect()
     }
 
-    /// The entries that make pages zero. `None`: no buffer is free.
+    /// The entries that make pages zero: at least one. `None`: no buffer is free.
     fn parts_of_zeroing(
         &self,
         context: &Context<'_>,
@@ -490,6 +485,11 @@ impl Primary {
                 parts.push(Part { layer, pages: rest, data: None });
             }
             parts.push(Part { layer, pages: first, data: None });
+        }
+        if parts.is_empty() {
+            // The range is empty already, but maybe by an entry that is not acknowledged or not flushed.
+            // An entry of its own makes the answer wait for that one.
+            parts.push(Part { layer: stack.view.top, pages, data: None });
         }
         Some(parts)
     }
