@@ -126,8 +126,9 @@ impl Ledger {
         };
         self.clock += 1;
         self.answered += 1;
-        // The answer may arrive late, but the operation has taken effect before the fence.
-        let fenced = self.fenced.remove(&number);
+        // The answer may arrive late, but a write has taken effect before the fence.
+        // A read that the primary accepted earlier may wait there, and return newer data.
+        let fenced = self.fenced.remove(&number).filter(|_| matches!(access, Access::Write { .. }));
         let span = Span { start, end: fenced.unwrap_or(self.clock) };
         match access {
             Access::Read(range) => {
