@@ -387,7 +387,7 @@ impl World {
     }
 
     pub fn kill_newcomer(&mut self, host: usize, generation: u64) {
-        if self.hosts[host].generation == generation {
+        if self.hosts[host].generation == generation && self.now < self.faults_end {
             self.fault_kill_data(host, host);
         }
     }
