@@ -219,6 +219,11 @@ impl Guest {
         Ok(slot)
     }
 
+    /// Whether the device has signalled a queue since the last look.
+    pub fn take_signal(&self, queue: usize) -> bool {
+        self.queues[queue].call.read().is_ok()
+    }
+
     /// Waits for the next answer of a queue. Returns the request's slot and status.
     pub fn next_answer(&mut self, queue: usize) -> Result<(usize, u8)> {
         let deadline = Instant::now() + ANSWER_WAIT;

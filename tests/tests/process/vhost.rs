@@ -98,6 +98,13 @@ fn a_killed_data_process_is_a_pause_for_the_guest() {
     let mut bytes = [0; 4096];
     cluster.connect(1, "vm").unwrap().read(0, &mut bytes).unwrap();
     assert_eq!(bytes, [7; 4096]);
+
+    // A process may die between an answer and its signal. The next one did not signal, so the guest hung.
+    cluster.kill_data(0).unwrap();
+    guest.take_signal(0);
+    guest.reconnect().unwrap();
+    let look = || Ok(if guest.take_signal(0) { Look::Done(()) } else { Look::NotYet("none".to_owned()) });
+    until("a signal", Duration::from_secs(30), look).unwrap();
 }
 
 /// The old connection answered requests that the new one repeated, and both wrote to the same ring.

@@ -83,6 +83,8 @@ pub struct Queue<V: Volumes> {
     /// Some answers are not signalled yet.
     has_answers: Cell<bool>,
     answered: Notify,
+    /// The next signal is sent even if the guest has not asked for one.
+    must_signal: Cell<bool>,
 }
 
 impl<V: Volumes> Queue<V> {
@@ -117,13 +119,18 @@ impl<V: Volumes> Queue<V> {
             idle: RefCell::default(),
             has_answers: Cell::new(false),
             answered: Notify::default(),
+            must_signal: Cell::new(false),
         };
         queue.set_call(setup.call)?;
         Ok((Rc::new(queue), Kick::new(setup.kick)?, unanswered))
     }
 
+    /// Uses another eventfd for signals, and sends one at once.
+    /// An earlier process may have died between an answer and its signal, and the guest would wait for ever.
     pub fn set_call(&self, call: Option<File>) -> io::Result<()> {
         *self.call.borrow_mut() = call.map(Call::new).transpose()?.map(Rc::new);
+        self.must_signal.set(true);
+        self.request_signal();
         Ok(())
     }
 
@@ -255,11 +262,15 @@ impl<V: Volumes> Queue<V> {
             // Only a guest that removed the memory of its own ring gets here.
             tracing::debug!(%error, "an answer could not be written to the ring");
         }
+        self.request_signal();
+        self.finish();
+    }
+
+    fn request_signal(&self) {
         if !self.has_answers.replace(true) {
             self.unfinished.set(self.unfinished.get() + 1);
             self.answered.notify();
         }
-        self.finish();
     }
 
     /// Ends a request without an answer. It stays in the list of requests in flight.
@@ -296,7 +307,7 @@ impl<V: Volumes> Queue<V> {
             }
             let is_wanted = self.ring.borrow_mut().needs_notification(self.memory.borrow().map());
             let call = self.call.borrow().clone();
-            if let Some(call) = call.filter(|_| is_wanted.unwrap_or(true)) {
+            if let Some(call) = call.filter(|_| self.must_signal.take() || is_wanted.unwrap_or(true)) {
                 call.signal().await;
             }
             self.hang_up_if_lost();
