@@ -1,6 +1,8 @@
 //! Answers requests about guests of libvirt, and the volumes that they use.
 
 use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -15,6 +17,8 @@ use crate::state::ClusterState;
 
 /// Separates the name of a volume from the client that owns it, in the name of an NBD export.
 const OWNER: char = '~';
+/// The attachment of a client that has ended is gone after this time.
+const CLOSE_WAIT: Duration = Duration::from_secs(2);
 
 fn failed(guest: &str) -> impl FnOnce(LibvirtError) -> ApiError {
     let object = format!("guest {guest}");
@@ -174,6 +178,11 @@ pub async fn attach(
     };
     let is_changed = known.snapshot_of.is_none() && known.access != wanted;
     if is_changed {
+        // An import or another client may just have ended. Only a closed volume can become exclusive.
+        let is_closed = |state: &Arc<ClusterState>| {
+            shared || state.map().volumes.get(&known.id).is_none_or(|volume| volume.attached_nodes.is_empty())
+        };
+        let _ = tokio::time::timeout(CLOSE_WAIT, context.handle.watch_state().wait_for(is_closed)).await;
         set_access(wanted.to_message()).await?;
     }
     let attached = match libvirt::run(&arguments).await {

@@ -190,6 +190,9 @@ fn check_node(survey: &Survey, status: &proto::NodeStatus, found: &mut Findings)
                 .map_or_else(|| "no heartbeat".to_owned(), |ms| format!("no heartbeat for {} s", ms / 1000));
             found.add(Check::NodeDown, object(), message);
         }
+        _ if status.node.as_ref().is_some_and(|node| survey.state.opens_stores(NodeId(node.id))) => {
+            found.add(Check::DataDown, object(), "its data process has not opened its stores".to_owned());
+        }
         _ => found.add(Check::DataDown, object(), "its data process has no lease".to_owned()),
     }
     if status.maintenance {
