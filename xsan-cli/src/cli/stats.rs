@@ -232,6 +232,7 @@ mod tests {
         };
         let counter = |name: &str, value| Counter { name: name.into(), value };
         let volume = VolumePerf {
+            stages: Vec::new(),
             volume: 1,
             name: "vm-1".into(),
             latencies: vec![latency("read", reads), latency("write", writes), latency("flush", 9)],

@@ -1,8 +1,8 @@
 use std::cell::RefCell;
 
 use xsan_protocol::ids::{BootId, Incarnation, Layer, Lineage, StoreId};
-use xsan_protocol::map::{Group, Limits, Member, Store};
-use xsan_protocol::units::BLOCK_SIZE;
+use xsan_protocol::map::{Group, Limits, Member, Pool, Store};
+use xsan_protocol::units::{BLOCK_SIZE, PAGES_PER_BLOCK};
 
 use super::*;
 use crate::replication::Served;

@@ -63,7 +63,8 @@ pub fn write(
         text += &format!("- {name}: {value}\n");
     }
     text += "\nTo measure another machine, run the command at the top. `benches/run --against COMMIT` compares the\n\
-             working tree with a commit. `benches/run --help` lists the cases.\n";
+             working tree with a commit. `benches/run --help` lists the cases.\n\n\
+             Guests, limits and snapshots have [a page of their own](performance-volumes.md).\n";
     text
 }
 

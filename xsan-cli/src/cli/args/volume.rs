@@ -109,7 +109,7 @@ pub enum VolumeCommand {
     #[command(
         after_help = "Examples:\n  xsan-cli volume qos vm-1 --iops-max 5000 --iops-burst 10000 --rate-max 200MB\n  \
         xsan-cli volume qos vm-1 --iops-min 500\n  xsan-cli volume qos vm-1 --iops-max off\n\n\
-        If several nodes have the volume open, each of them has an equal part of the limits.\n\
+        If several nodes have the volume open, they share the limits by demand.\n\
         volume info shows the limits.",
         group(ArgGroup::new("any limit").required(true).multiple(true)
             .args(["iops_max", "iops_burst", "iops_min", "rate_max", "rate_burst"]))
