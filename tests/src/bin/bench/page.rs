@@ -64,7 +64,7 @@ pub fn write(
     }
     text += "\nTo measure another machine, run the command at the top. `benches/run --against COMMIT` compares the\n\
              working tree with a commit. `benches/run --help` lists the cases.\n\n\
-             Guests, limits and snapshots have [a page of their own](performance-volumes.md).\n";
+             Guests have [a page of their own](performance-guests.md).\n";
     text
 }
 
