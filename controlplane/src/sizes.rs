@@ -60,10 +60,10 @@ async fn tell(context: Context, id: VolumeId, size_bytes: u64) {
             return;
         }
         let guests = guests::local(&context).await.guests;
-        let running = guests.iter().filter(|guest| guest.state == "running");
-        let mut is_done = true;
+        let started = guests.iter().filter(|guest| matches!(guest.state.as_str(), "running" | "paused"));
+        let (mut must_renew, mut is_paused) = (false, false);
         let mut disks = Vec::new();
-        for guest in running {
+        for guest in started {
             disks.extend(guest.disks.iter().map(|disk| (guest, disk)));
         }
         for (guest, disk) in disks {
@@ -73,6 +73,11 @@ async fn tell(context: Context, id: VolumeId, size_bytes: u64) {
             let Some(volume) = volume else { return };
             let place = (guest.name.clone(), disk.target.clone());
             if disk.volume != volume.name || told.contains(&place) || !can_tell(volume, disk) {
+                continue;
+            }
+            // The end of its session may have paused the guest. It connects again only when it runs.
+            if guest.state == "paused" {
+                is_paused = true;
                 continue;
             }
             let size = size_bytes.to_string();
@@ -88,14 +93,15 @@ async fn tell(context: Context, id: VolumeId, size_bytes: u64) {
                 }
                 Err(error) => {
                     tracing::debug!(%error, guest = guest.name, "a guest does not have the new size yet");
-                    is_done = false;
+                    must_renew = true;
                 }
             }
         }
-        if is_done {
+        if must_renew {
+            context.link.tell(Body::RenewSessions(proto::RenewSessions { volume: id.0 }));
+        } else if !is_paused {
             return;
         }
-        context.link.tell(Body::RenewSessions(proto::RenewSessions { volume: id.0 }));
         tokio::time::sleep(PAUSE).await;
     }
     tracing::warn!(

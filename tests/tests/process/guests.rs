@@ -44,6 +44,10 @@ fn assert_rounds_continue(guest: &mut Guest, disk: &str) {
 
 fn resize(cluster: &Cluster, guest: &mut Guest, volume: &str, disk: &str, mib: u64) {
     ok(cluster, &["volume", "resize", volume, "--size", &format!("{mib}MiB")]);
+    wait_for_size(guest, disk, mib);
+}
+
+fn wait_for_size(guest: &mut Guest, disk: &str, mib: u64) {
     let read = format!("dd if=/dev/{disk} of=/dev/null count=1 iflag=direct");
     let is_old = format!("[ $(cat /sys/block/{disk}/size) != {} ]", mib * 2048);
     guest.run(&format!("while {is_old}; do sleep 1; {read}; done")).unwrap();
@@ -139,6 +143,26 @@ fn guests_use_files_of_a_pool_and_attached_volumes() {
         clone.run(&format!("{VERIFIED} --filename=/data --verify_only")).unwrap();
         libvirt.virsh(&["destroy", name]).unwrap();
     }
+}
+
+/// A guest that was paused for a moment kept the old size. Over NBD, the resize itself can cause that pause.
+#[test]
+fn a_paused_guest_gets_the_new_size_when_it_continues() {
+    let cluster = Cluster::start(1).unwrap();
+    let host = Hypervisor::start(&cluster).unwrap();
+    host.libvirt.define("web-7", "none").unwrap();
+    host.add_disk(&cluster, "web-7", Bus::Nbd, "vda", "64MiB").unwrap();
+    host.add_disk(&cluster, "web-7", Bus::PoolFile, "vdb", "64MiB").unwrap();
+    let mut guest = host.libvirt.boot("web-7").unwrap();
+    host.libvirt.virsh(&["suspend", "web-7"]).unwrap();
+    for volume in ["nbd", "xsan-pool/file"] {
+        ok(&cluster, &["volume", "resize", volume, "--size", "80MiB"]);
+    }
+    // The fault is a pause of fixed length, so this test has to sleep.
+    thread::sleep(Duration::from_secs(3));
+    host.libvirt.virsh(&["resume", "web-7"]).unwrap();
+    wait_for_size(&mut guest, "vda", 80);
+    wait_for_size(&mut guest, "vdb", 80);
 }
 
 /// Whatever dies, guests see no error: they wait, or libvirt pauses them until storage is back.
