@@ -10,6 +10,9 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::sync::mpsc;
 
+/// Separates the name of a volume from the client that owns it, in the name of an NBD export.
+pub const OWNER: char = '~';
+
 /// libvirtd looks at each file of a new pool, which takes longer for many files.
 const WAIT: Duration = Duration::from_secs(60);
 /// Wait before `xsan-libvirt watch` is started again.
@@ -50,7 +53,7 @@ pub async fn stays(guest: &str, volume: &str, with_starting: bool) -> bool {
     if !is_installed() {
         return false;
     }
-    match run(&["phase", "--", guest, &format!("{volume}~{guest}")]).await {
+    match run(&["phase", "--", guest, &format!("{volume}{OWNER}{guest}")]).await {
         Ok(phase) => phase == "running" || with_starting && phase == "starting",
         Err(error) => {
             tracing::warn!(guest, volume, %error, "cannot check whether a guest is started on two hosts");

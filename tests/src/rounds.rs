@@ -11,9 +11,11 @@ pub struct Figure {
 }
 
 impl Figure {
-    fn of(mut values: Vec<f64>) -> Self {
+    /// Summarises at least one value.
+    pub fn of(mut values: Vec<f64>) -> Self {
         values.sort_by(f64::total_cmp);
-        Self { min: values[0], median: values[values.len() / 2], max: values[values.len() - 1] }
+        let median = f64::midpoint(values[(values.len() - 1) / 2], values[values.len() / 2]);
+        Self { min: values[0], median, max: values[values.len() - 1] }
     }
 
     /// Prints a line for each subject: each median, its range, and its ratio to that of the first subject.

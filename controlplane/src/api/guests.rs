@@ -12,11 +12,9 @@ use xsan_protocol::proto;
 
 use super::error::ApiError;
 use super::{Context, access, find_volume, snapshot, vhost};
-use crate::libvirt::{self, LibvirtError};
+use crate::libvirt::{self, LibvirtError, OWNER};
 use crate::state::ClusterState;
 
-/// Separates the name of a volume from the client that owns it, in the name of an NBD export.
-const OWNER: char = '~';
 /// The attachment of a client that has ended is gone after this time.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
 

@@ -3,7 +3,7 @@
 //! The guest's name owns the volume, and is the same on both hosts. So the cluster's state cannot distinguish
 //! a live migration from a second start, and libvirt is asked.
 //!
-//! Invariants
+//! Invariants, while libvirtd runs on both hosts
 //! - A guest opens the volume on a second host only by live migration, or if the first host is fenced.
 //! - A running guest does not open the volume again after another host had it. Its memory no longer fits the disk.
 

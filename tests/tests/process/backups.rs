@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::Value;
 use xsan_protocol::error::Code;
-use xsan_tests::cluster::{Answer, Cluster};
+use xsan_tests::cluster::{Answer, Cluster, SETTLE_DEADLINE};
 use xsan_tests::nbd::Client;
 
 const PAGE: usize = 4096;
@@ -107,4 +107,19 @@ fn a_block_location_names_the_layer_of_each_unit() {
     };
     assert_eq!(is_in_first_layer("vm@a:0"), [true, true]);
     assert_eq!(is_in_first_layer("vm:0"), [true, false]);
+}
+
+#[test]
+fn a_snapshot_that_cannot_be_flushed_is_reported_and_kept() {
+    let mut cluster = Cluster::start(3).unwrap();
+    cluster.create_volume("vm", "64MiB", 1).unwrap();
+    cluster.stop_node(2).unwrap();
+    let taken = cluster.cli(&["snapshot", "create", "vm@a"]).unwrap();
+    taken.refused_with(&[Code::SnapshotUnflushed], &["vm@a"]).unwrap();
+
+    // The remedy that the error names.
+    cluster.restart(2).unwrap();
+    cluster.wait_healthy(SETTLE_DEADLINE).unwrap();
+    cluster.cli_at(0, &["snapshot", "delete", "--yes", "vm@a"]).unwrap();
+    cluster.cli_at(0, &["snapshot", "create", "vm@a"]).unwrap();
 }

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use xsan_tests::rounds::Figure;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Metric {
     /// The result that counts, in the unit of the case.
@@ -41,10 +43,7 @@ impl Results {
 
     /// The median of all repeats; `None` if nothing was measured.
     pub fn median(&self, case: &'static str, metric: Metric) -> Option<f64> {
-        let mut values = self.values.get(&(case, metric))?.clone();
-        values.sort_by(f64::total_cmp);
-        let (lower, upper) = (values[(values.len() - 1) / 2], values[values.len() / 2]);
-        Some(f64::midpoint(lower, upper))
+        Some(Figure::of(self.values.get(&(case, metric))?.clone()).median)
     }
 
     /// Operations in each second of the sustained run whose mean rate is the median.
