@@ -46,6 +46,7 @@ pub enum Process {
     Control,
     Data,
     Pool,
+    Mount,
 }
 
 /// Explains why logging cannot start.
@@ -143,6 +144,7 @@ pub fn file_of(file: &Path, process: Process) -> PathBuf {
         Process::Control => "-control",
         Process::Data => "-data",
         Process::Pool => "-pool",
+        Process::Mount => "-mount",
     };
     let mut name = file.file_stem().unwrap_or_default().to_owned();
     name.push(suffix);

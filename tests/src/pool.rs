@@ -10,7 +10,8 @@ use anyhow::{Result, ensure};
 
 use crate::cluster::Cluster;
 use crate::node::program;
-use crate::process::Running;
+use crate::process::{Handle, Running, child_named};
+use crate::wait::{Look, until};
 
 const WAIT: Duration = Duration::from_secs(10);
 
@@ -37,6 +38,21 @@ impl Host {
         let length = systemd.recv(&mut message)?;
         ensure!(&message[..length] == b"READY=1", "xsan-pool reported {message:?}");
         Ok(Self { server, directory })
+    }
+
+    /// Waits until a process answers the kernel's requests, and returns it.
+    pub fn worker(&self) -> Result<Handle> {
+        until("the worker of xsan-pool", WAIT, || {
+            let worker = child_named(self.server.pid(), "xsan-pool")?;
+            Ok(worker.map_or_else(|| Look::NotYet("none runs".into()), Look::Done))
+        })
+    }
+
+    /// Asks for a new worker, as after an upgrade, and waits until the present one has ended.
+    pub fn replace_worker(&self) -> Result<()> {
+        let worker = self.worker()?;
+        Handle::open(self.server.pid())?.signal(libc::SIGUSR2)?;
+        worker.wait_ended(WAIT)
     }
 
     /// The path of a file in the pool `images`.

@@ -7,6 +7,8 @@
 //! Each command is a module, and the binaries only call it.
 //! Pure functions turn the cluster's replies into text (`*/show.rs`), so tests need no cluster.
 
+mod backoff;
+mod child;
 pub mod cli;
 mod connection;
 pub mod debug;

@@ -190,6 +190,8 @@ fn guests_outlive_failures_of_their_storage() {
     assert_all_continue("the data process");
     cluster.kill_control(0).unwrap();
     assert_all_continue("the control process");
+    host.pool.worker().unwrap().kill().unwrap();
+    assert_all_continue("the worker of xsan-pool");
     cluster.kill_node(1).unwrap();
     assert_all_continue("another node");
     cluster.restart(1).unwrap();

@@ -4,9 +4,10 @@
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt, chown};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -108,6 +109,10 @@ fn a_guest_starts_on_one_host_only() {
     assert_locked(&there.path("vm.img"));
     cluster.kill_control(1).unwrap();
     assert_locked(&there.path("vm.img"));
+    // They outlive the worker too, and the next one ends them with the guest.
+    here.worker().unwrap().kill().unwrap();
+    assert_locked(&here.path("vm.img"));
+    assert_locked(&there.path("vm.img"));
     guest.kill();
     write(&there.path("vm.img")).unwrap();
     assert_eq!(locked_by(&cluster), [""; 0]);
@@ -126,6 +131,7 @@ fn a_guest_starts_on_one_host_only() {
     let waiting = thread::spawn(move || lock(&writer, libc::F_WRLCK, libc::F_OFD_SETLKW));
     thread::sleep(Duration::from_millis(300));
     assert!(!waiting.is_finished());
+    here.replace_worker().unwrap();
     lock(&first, libc::F_UNLCK, libc::F_OFD_SETLK).unwrap();
     waiting.join().unwrap().unwrap();
 }
@@ -187,6 +193,10 @@ fn a_host_that_was_cut_off_writes_no_more() {
     let error = late.join().unwrap().unwrap_err();
     assert_eq!(error.raw_os_error(), Some(libc::EIO));
     assert_eq!(old.write_all_at(&[3; 4096], 0).unwrap_err().raw_os_error(), Some(libc::EIO));
+    // The next worker refuses the file too, even if it first gives up the lock that it has lost.
+    here.replace_worker().unwrap();
+    assert_eq!(lock(&old, libc::F_UNLCK, libc::F_OFD_SETLK).unwrap_err().raw_os_error(), Some(libc::EIO));
+    assert_eq!(old.write_all_at(&[3; 4096], 0).unwrap_err().raw_os_error(), Some(libc::EIO));
     let mut read = [0; 4096];
     new.read_exact_at(&mut read, 0).unwrap();
     assert_eq!(read, [2; 4096]);
@@ -195,4 +205,63 @@ fn a_host_that_was_cut_off_writes_no_more() {
     again.read_exact_at(&mut read, 0).unwrap();
     assert_eq!(read, [2; 4096]);
     assert_eq!(locked_by(&cluster), ["node-002"]);
+}
+
+/// Whether the kernel repeats the requests that a worker has left unanswered.
+fn kernel_resends() -> bool {
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let version: Vec<u32> = release.split(['.', '-']).take(2).map(|part| part.parse().unwrap()).collect();
+    version >= vec![6, 9]
+}
+
+/// Workers end in the middle of opens, locks, writes, reads and closes. No request fails, and nothing stays open.
+#[test]
+fn open_files_outlive_the_worker() {
+    let cluster = cluster_with_pool(1);
+    let host = Host::start(&cluster, 0).unwrap();
+    let (path, rounds, stops) = (host.path("vm.img"), AtomicU64::new(0), AtomicBool::new(false));
+    let disk = create(&path);
+    disk.set_len(4 << 20).unwrap();
+    chown(&path, Some(64055), None).unwrap();
+    let verify = |file: &File, place: u64| {
+        let written = rounds.fetch_add(1, Ordering::Relaxed).to_le_bytes().repeat(512);
+        let mut read = [0; 4096];
+        file.write_all_at(&written, place * 4096).unwrap();
+        file.read_exact_at(&mut read, place * 4096).unwrap();
+        assert!(read[..] == written, "page {place} has an earlier write");
+    };
+    let load = |place| {
+        while !stops.load(Ordering::Relaxed) {
+            verify(&disk, place);
+            if place % 2 == 0 {
+                let file = File::open(&path).unwrap();
+                lock(&file, libc::F_RDLCK, libc::F_OFD_SETLK).unwrap();
+            }
+        }
+    };
+    thread::scope(|scope| {
+        // Earlier kernels keep the files too, but fail the requests in progress.
+        for place in (1..=4).filter(|_| kernel_resends()) {
+            scope.spawn(move || load(place));
+        }
+        let faults = scope.spawn(|| {
+            for round in 0..20 {
+                (0..20).for_each(|_| verify(&disk, 0));
+                if round < 3 { host.worker().unwrap().kill() } else { host.replace_worker() }.unwrap();
+            }
+        });
+        let ended = faults.join();
+        stops.store(true, Ordering::Relaxed);
+        ended.unwrap();
+    });
+    // A write makes the kernel ask for the attributes again.
+    verify(&disk, 0);
+    assert_eq!(fs::metadata(&path).unwrap().uid(), 64055);
+    until("the locks of closed files to end", SETTLE_DEADLINE, || {
+        let nodes = locked_by(&cluster);
+        Ok(if nodes.is_empty() { Look::Done(()) } else { Look::NotYet(nodes.concat()) })
+    })
+    .unwrap();
+    drop(disk);
+    fs::remove_file(&path).unwrap();
 }

@@ -6,7 +6,7 @@
 //! - `sockets` keeps the NBD sockets open while the data process restarts.
 //! - `ready` reports when the node serves.
 //!
-//! Everything runs on the main thread. Only this thread may start the children, see `sys::kill_with_parent`.
+//! Everything runs on the main thread. Only this thread may start the children, see `child::kill_with_parent`.
 
 use std::env;
 use std::ffi::OsString;
@@ -27,13 +27,14 @@ mod prepare;
 mod ready;
 mod sockets;
 mod supervise;
-mod sys;
 
 pub use args::Args;
 pub use error::NodeError;
 
 use sockets::Sockets;
-use supervise::{Policy, Program};
+use supervise::Program;
+
+use crate::backoff::Policy;
 
 /// Runs a node until it stops.
 pub fn main(args: &Args) -> ExitCode {

@@ -30,7 +30,8 @@ use xsan_nodekit::exit::{DO_NOT_RESTART, USAGE};
 
 use super::error::NodeError;
 use super::sockets::Sockets;
-use super::sys;
+use crate::backoff::{Backoff, Policy};
+use crate::child;
 
 /// A program to keep running.
 #[derive(Debug)]
@@ -40,57 +41,6 @@ pub struct Program {
     pub arguments: Vec<OsString>,
     /// Sockets that each process of the program inherits. They stay open while it restarts.
     pub sockets: Option<Sockets>,
-}
-
-/// Times of the supervisor. Tests use shorter ones.
-#[derive(Clone, Copy, Debug)]
-pub struct Policy {
-    /// Least time between two starts of a process, and its limit after repeated ends.
-    pub backoff_min: Duration,
-    pub backoff_max: Duration,
-    /// After a run of this length, the time between starts is reset to `backoff_min`.
-    pub stable_after: Duration,
-    /// Maximum time between SIGTERM and SIGKILL.
-    pub stop_wait: Duration,
-}
-
-impl Default for Policy {
-    fn default() -> Self {
-        Self {
-            backoff_min: Duration::from_millis(100),
-            backoff_max: Duration::from_secs(5),
-            stable_after: Duration::from_secs(30),
-            stop_wait: Duration::from_secs(10),
-        }
-    }
-}
-
-/// The least time between two starts of one process.
-#[derive(Debug)]
-struct Backoff {
-    policy: Policy,
-    interval: Duration,
-}
-
-impl Backoff {
-    fn new(policy: Policy) -> Self {
-        Self { policy, interval: policy.backoff_min }
-    }
-
-    /// Returns the wait before the next start. The process ended after `up`.
-    fn on_end(&mut self, up: Duration) -> Duration {
-        if up >= self.policy.stable_after {
-            self.interval = self.policy.backoff_min;
-        }
-        let wait = self.interval.saturating_sub(up);
-        self.interval = (self.interval * 2).min(self.policy.backoff_max);
-        wait
-    }
-
-    /// Whether the process has ended so often that its clients should not wait for the next one.
-    fn refuses_clients(&self) -> bool {
-        self.interval == self.policy.backoff_max
-    }
 }
 
 /// The error that ended the last run of a process.
@@ -166,7 +116,7 @@ async fn keep_running(
                     tokio::select! {
                         status = child.wait() => break Some(status.map_err(NodeError::System)?),
                         _ = stops.wait_for(|stops| *stops) => break None,
-                        Some(()) = hangup.recv() => sys::hang_up(pid),
+                        Some(()) = hangup.recv() => child::hang_up(pid),
                     }
                 };
                 let Some(status) = status else {
@@ -240,18 +190,18 @@ fn start(program: &Program) -> std::io::Result<Child> {
     if let Some(sockets) = &program.sockets {
         let inherited = sockets.inherited();
         command.args(inherited.iter().flat_map(|socket| socket.to_arguments()));
-        sys::inherit(&mut command, inherited.iter().map(|socket| socket.descriptor).collect());
+        child::inherit(&mut command, inherited.iter().map(|socket| socket.descriptor).collect());
     }
     command.stdin(Stdio::null()).stderr(Stdio::piped());
     // An interrupt from the terminal must reach only xsan-node, which then stops its children in order.
     command.process_group(0);
-    sys::kill_with_parent(&mut command);
-    sys::ignore_hangup_at_start(&mut command);
+    child::kill_with_parent(&mut command);
+    child::ignore_hangup_at_start(&mut command);
     command.spawn()
 }
 
 async fn stop(program: &Program, mut child: Child, pid: u32, wait: Duration) -> Result<(), NodeError> {
-    sys::terminate(pid);
+    child::terminate(pid);
     match timeout(wait, child.wait()).await {
         Ok(status) => {
             tracing::info!(

@@ -17,7 +17,7 @@ use xsan_protocol::limits::IO_TIMEOUT;
 use xsan_protocol::proto::FileLock;
 use xsan_protocol::units::SECTOR_SIZE;
 
-use super::locks::{Locks, Lost, Server, Wish};
+use super::locks::{Holder, Locks, OwnerRecord, Wish};
 use super::names::{Errno, Names, WAIT_MAX, whole_sectors};
 use super::signals::Signals;
 
@@ -33,7 +33,7 @@ const SIZE_WAIT: Duration = Duration::from_secs(2);
 
 pub struct File {
     volume: Arc<OpenVolume>,
-    lost: Lost,
+    holder: Arc<Holder>,
 }
 
 /// Shared by all open files of a volume.
@@ -50,16 +50,21 @@ struct OpenVolume {
 }
 
 impl File {
-    pub fn new(ino: u64, socket: PathBuf, names: Names, server: Arc<Server>) -> Self {
-        let locks = Locks::new(ino, names.clone(), server);
+    /// Returns a file without a handle.
+    pub fn new(ino: u64, socket: PathBuf, names: Names, locks: Locks) -> Self {
         let (disk, size_bytes, change) = (Mutex::default(), AtomicU64::new(0), Mutex::default());
         let volume = OpenVolume { ino, socket, names, disk, size_bytes, change, locks };
-        Self { volume: Arc::new(volume), lost: Lost::default() }
+        Self { volume: Arc::new(volume), holder: Arc::default() }
     }
 
     /// Opens the same volume again.
-    pub fn open_again(&self) -> Self {
-        Self { volume: Arc::clone(&self.volume), lost: Lost::default() }
+    pub fn open_again(&self, handle: Option<u64>) -> Self {
+        Self { volume: Arc::clone(&self.volume), holder: Arc::new(Holder { handle, ..Holder::default() }) }
+    }
+
+    /// See [`Locks::restore`].
+    pub fn restore_locks(&self, number: u64, record: &OwnerRecord) {
+        self.volume.locks.restore(number, record, Some(Arc::clone(&self.holder)));
     }
 
     pub fn ino(&self) -> u64 {
@@ -68,12 +73,12 @@ impl File {
 
     /// Whether another host has taken over the file, because this one was cut off.
     pub fn is_lost(&self) -> bool {
-        self.lost.load(Ordering::Relaxed)
+        self.holder.is_lost.load(Ordering::Relaxed)
     }
 
     /// See [`Locks::change`].
     pub async fn lock(&self, wish: Wish, waiting: Option<Signals>) -> Result<Option<FileLock>, Errno> {
-        self.volume.locks.change(&self.lost, wish, waiting).await
+        self.volume.locks.change(&self.holder, wish, waiting).await
     }
 
     /// Ends the locks of a process that closes the file.
@@ -83,12 +88,12 @@ impl File {
 
     /// Notes that the kernel has closed this file.
     pub fn note_closed(&self) {
-        self.volume.locks.close_file(&self.lost);
+        self.volume.locks.close_file(&self.holder);
     }
 
     /// Ends the locks that were taken through this open file.
     pub async fn end_locks(&self) {
-        self.volume.locks.end_file(&self.lost).await;
+        self.volume.locks.end_file(&self.holder).await;
     }
 
     /// Returns the open volume, or opens it.

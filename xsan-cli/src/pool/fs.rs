@@ -7,29 +7,23 @@
 //! - Directories, links and special files are refused, because a volume can be none of them.
 
 use std::ffi::OsStr;
-use std::io;
-use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::SystemTime;
 
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
-    IoctlFlags, KernelConfig, LockOwner, OpenFlags, PollEvents, PollFlags, PollNotifier, RenameFlags,
-    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock,
-    ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    BsdFileFlags, Errno, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, IoctlFlags,
+    LockOwner, OpenFlags, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyCreate,
+    ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen,
+    ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
-use tokio::runtime::Runtime;
+use tokio::runtime;
 use xsan_protocol::proto::LockAction;
 
 use super::handles::Handles;
-use super::locks::{Server, Wish};
+use super::locks::Wish;
+use super::mount;
 use super::names::{self, Names, VALID};
 use super::signals::Signals;
 
-/// Longest request: the kernel's limit for its pages.
-const REQUEST_MAX: u32 = 1 << 20;
-/// Requests of programs that wait for nothing, for example reads ahead, and may be in flight together.
-const BACKGROUND_MAX: u16 = 256;
 /// Unit of the sizes in `statfs`.
 const STAT_BLOCK: u64 = 4096;
 const NAME_MAX: u32 = 128;
@@ -37,7 +31,7 @@ const NAME_MAX: u32 = 128;
 pub struct Pools {
     names: Names,
     handles: Handles,
-    runtime: Arc<Runtime>,
+    runtime: runtime::Handle,
 }
 
 fn error(number: names::Errno) -> Errno {
@@ -50,8 +44,7 @@ fn text(name: &OsStr) -> Result<String, names::Errno> {
 }
 
 impl Pools {
-    pub fn new(names: Names, server: Arc<Server>, socket: PathBuf, runtime: Arc<Runtime>) -> Self {
-        let handles = Handles::new(names.clone(), server, socket);
+    pub const fn new(names: Names, handles: Handles, runtime: runtime::Handle) -> Self {
         Self { names, handles, runtime }
     }
 
@@ -61,18 +54,6 @@ impl Pools {
 }
 
 impl Filesystem for Pools {
-    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // Older kernels lack some of these. They only make requests faster.
-        for flag in [InitFlags::FUSE_ASYNC_DIO, InitFlags::FUSE_PARALLEL_DIROPS] {
-            let _ = config.add_capabilities(flag);
-        }
-        let locks = config.add_capabilities(InitFlags::FUSE_POSIX_LOCKS);
-        locks.map_err(|_| io::Error::from(io::ErrorKind::Unsupported))?;
-        config.set_max_write(REQUEST_MAX).expect("16 MiB are possible");
-        config.set_max_background(BACKGROUND_MAX).expect("only 0 is refused");
-        Ok(())
-    }
-
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let (names, name) = (self.names.clone(), text(name));
         self.spawn(async move {
@@ -151,14 +132,20 @@ impl Filesystem for Pools {
     ) {
         let (names, handles, name) = (self.names.clone(), self.handles.clone(), text(name));
         let (uid, gid) = (request.uid(), request.gid());
+        let handle = FileHandle(mount::number_of(request));
         self.spawn(async move {
             let create = async {
+                // The previous worker ended just before its answer.
+                if let Some(file) = handles.find(handle) {
+                    return names.present(file.ino()).await;
+                }
                 let entry = names.create(parent.0, &name?).await?;
                 names.change_owner(&entry.attributes, Some(mode), Some(uid), Some(gid));
-                Ok((handles.add(entry.ino)?, names.present(entry.ino).await?))
+                let attributes = names.present(entry.ino).await?;
+                handles.add(handle, entry.ino).map(|()| attributes)
             };
             match create.await {
-                Ok((handle, attributes)) => {
+                Ok(attributes) => {
                     let flags = FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES;
                     reply.created(&VALID, &attributes, Generation(0), handle, flags);
                 }
@@ -199,9 +186,10 @@ impl Filesystem for Pools {
         });
     }
 
-    fn open(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        match self.handles.add(ino.0) {
-            Ok(handle) => {
+    fn open(&self, request: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        let handle = FileHandle(mount::number_of(request));
+        match self.handles.add(handle, ino.0) {
+            Ok(()) => {
                 let flags = FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES;
                 reply.opened(handle, flags);
             }

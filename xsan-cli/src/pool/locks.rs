@@ -14,12 +14,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use tokio::sync::OnceCell;
+use serde::{Deserialize, Serialize};
 use xsan_client::ClientError;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{FileLock, LockAction, LockFileReply, LockFileRequest};
 
 use super::names::{Errno, Names, volume_of};
+use super::records::Table;
+use super::server::{Server, random_number};
 use super::signals::Signals;
 
 /// The last byte that a lock can have.
@@ -32,48 +34,14 @@ const UNLOCK_WAIT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// This run of xsan-pool, as the cluster knows it. The locks of earlier runs end when it registers.
-pub struct Server {
-    number: u64,
-    is_registered: OnceCell<()>,
+/// An open file, through which locks are taken.
+#[derive(Default)]
+pub struct Holder {
+    /// `None`: the file is open for one request only.
+    pub handle: Option<u64>,
+    /// Whether it has lost its locks. Its requests fail then.
+    pub is_lost: AtomicBool,
 }
-
-impl Server {
-    pub fn new() -> Self {
-        Self { number: random(), is_registered: OnceCell::new() }
-    }
-
-    pub async fn register(&self, names: &Names) -> Result<(), ClientError> {
-        let register = async || loop {
-            match names.client.set_pool_server(self.number, 0).await {
-                // The node does not know yet which run is registered.
-                Err(error) if error.code() == Code::PoolServerReplaced => tokio::time::sleep(RETRY).await,
-                result => return result,
-            }
-        };
-        self.is_registered.get_or_try_init(register).await.copied()
-    }
-
-    /// Ends all locks of this run.
-    pub async fn end(&self, names: &Names) {
-        if self.is_registered.initialized()
-            && let Err(error) = names.client.set_pool_server(0, self.number).await
-        {
-            tracing::warn!(code = error.code().number(), "locks stay until the next start: {error}");
-        }
-    }
-}
-
-fn random() -> u64 {
-    let mut bytes = [0u8; 8];
-    // SAFETY: `bytes` is valid for writes of its length, for the length of the call.
-    let count = unsafe { libc::getrandom(bytes.as_mut_ptr().cast(), bytes.len(), 0) };
-    assert_eq!(count, 8, "getrandom returns up to 256 bytes at once after the kernel has booted");
-    u64::from_le_bytes(bytes)
-}
-
-/// Whether an open file has lost its locks. Its requests fail then.
-pub type Lost = Arc<AtomicBool>;
 
 /// A process or an open file that has locks.
 #[derive(Clone)]
@@ -81,10 +49,21 @@ struct Owner {
     /// The kernel uses this number again for others. `None`: the file was closed.
     kernel: Option<u64>,
     number: u64,
-    file: Lost,
+    file: Arc<Holder>,
     has_locks: bool,
     /// A request failed, and may have been carried out.
     is_unknown: bool,
+}
+
+/// An owner as the next worker finds it. The record exists as long as the cluster may have a lock of the owner.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct OwnerRecord {
+    pub ino: u64,
+    /// `None`: the locks have to end.
+    pub handle: Option<u64>,
+    kernel: Option<u64>,
+    /// Whether the owner certainly has a lock, unless it was lost.
+    has_locks: bool,
 }
 
 /// A range of bytes, with its last one, and what a program wants to do with it.
@@ -102,6 +81,7 @@ struct Shared {
     ino: u64,
     names: Names,
     server: Arc<Server>,
+    records: Arc<Table<OwnerRecord>>,
 }
 
 pub struct Locks {
@@ -127,8 +107,8 @@ impl Shared {
         let name = self.names.name_of(self.ino).map_err(|_| libc::ESTALE)?;
         let request = self.message(owner, wish);
         let call = async || {
-            self.server.register(&self.names).await?;
-            self.names.client.lock_file(request).await
+            self.server.register().await?;
+            self.server.client.lock_file(request).await
         };
         self.names.patiently(&name, call).await
     }
@@ -137,21 +117,28 @@ impl Shared {
     /// from its next start.
     async fn unlock(self, owner: u64) {
         let all = Wish { owner, start: 0, end: LAST, action: LockAction::Unlock };
-        // Without the file, or after another run of this program, the locks have ended.
+        // Without the file, or after another mount, the locks have ended.
         let has_ended = |error: &ClientError| {
             matches!(error.code(), Code::VolumeNotFound | Code::NotFound | Code::PoolServerReplaced)
         };
-        while let Err(error) = self.names.client.lock_file(self.message(owner, all)).await
+        while let Err(error) = self.server.client.lock_file(self.message(owner, all)).await
             && !has_ended(&error)
         {
             tokio::time::sleep(RETRY_MAX).await;
         }
+        self.records.remove(owner);
+    }
+
+    fn record(&self, owner: &Owner, has_locks: bool) {
+        let handle = owner.kernel.and(owner.file.handle);
+        self.records
+            .insert(owner.number, OwnerRecord { ino: self.ino, handle, kernel: owner.kernel, has_locks });
     }
 }
 
 impl Locks {
-    pub fn new(ino: u64, names: Names, server: Arc<Server>) -> Self {
-        let shared = Shared { ino, names, server };
+    pub fn new(ino: u64, names: Names, server: Arc<Server>, records: Arc<Table<OwnerRecord>>) -> Self {
+        let shared = Shared { ino, names, server, records };
         Self { shared, change: tokio::sync::Mutex::default(), owners: Mutex::default() }
     }
 
@@ -159,23 +146,41 @@ impl Locks {
         self.owners.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Takes over an owner from the previous worker. Its locks end if its file is no longer open.
+    pub fn restore(&self, number: u64, record: &OwnerRecord, file: Option<Arc<Holder>>) {
+        let OwnerRecord { kernel, has_locks, .. } = *record;
+        match file {
+            Some(file) => self.owners().push(Owner { kernel, number, file, has_locks, is_unknown: true }),
+            None => drop(tokio::spawn(self.shared.clone().unlock(number))),
+        }
+    }
+
     /// Carries out one request of a program. Returns the locks that refuse it.
-    async fn attempt(&self, file: &Lost, wish: Wish) -> Result<LockFileReply, Errno> {
+    async fn attempt(&self, file: &Arc<Holder>, wish: Wish) -> Result<LockFileReply, Errno> {
         let _alone = self.change.lock().await;
-        let known =
-            self.owners().iter().find(|owner| owner.kernel == Some(wish.owner)).map(|owner| owner.number);
+        let known = self.owners().iter().find(|owner| owner.kernel == Some(wish.owner)).cloned();
         let number = match (known, wish.action) {
-            (Some(number), _) => number,
+            (Some(owner), LockAction::Shared | LockAction::Exclusive | LockAction::Unlock) => {
+                // After this change, a loss of the earlier locks could no longer be seen.
+                self.find_lost().await?;
+                if file.is_lost.load(Ordering::Relaxed) {
+                    return Err(libc::EIO);
+                }
+                self.shared.record(&owner, owner.has_locks && wish.action != LockAction::Unlock);
+                owner.number
+            }
+            (Some(owner), _) => owner.number,
             (None, LockAction::Unlock) => return Ok(LockFileReply::default()),
             (None, LockAction::Shared | LockAction::Exclusive) => {
-                let number = random();
+                let number = random_number();
                 let file = Arc::clone(file);
                 let kernel = Some(wish.owner);
                 let owner = Owner { kernel, number, file, has_locks: false, is_unknown: false };
+                self.shared.record(&owner, false);
                 self.owners().push(owner);
                 number
             }
-            (None, _) => random(),
+            (None, _) => random_number(),
         };
         let result = self.shared.request(number, wish).await;
         let mut owners = self.owners();
@@ -188,6 +193,7 @@ impl Locks {
                 (Ok(_), _) => {}
                 (Err(_), _) => owner.is_unknown = true,
             }
+            self.shared.record(owner, owner.has_locks);
         }
         drop(owners);
         // For an unlock, these are the other locks of the same owner.
@@ -202,7 +208,7 @@ impl Locks {
     /// `EINTR`: the program got a signal while it waited.
     pub async fn change(
         &self,
-        file: &Lost,
+        file: &Arc<Holder>,
         wish: Wish,
         mut waiting: Option<Signals>,
     ) -> Result<Option<FileLock>, Errno> {
@@ -232,14 +238,14 @@ impl Locks {
     }
 
     /// Notes that a file is closed. The kernel may give its number to the next file at once.
-    pub fn close_file(&self, file: &Lost) {
+    pub fn close_file(&self, file: &Arc<Holder>) {
         let mut owners = self.owners();
         let of_file = owners.iter_mut().filter(|owner| Arc::ptr_eq(&owner.file, file));
         of_file.for_each(|owner| owner.kernel = None);
     }
 
     /// Ends the locks that were taken through an open file.
-    pub async fn end_file(&self, file: &Lost) {
+    pub async fn end_file(&self, file: &Arc<Holder>) {
         self.end(|owner| Arc::ptr_eq(&owner.file, file)).await;
     }
 
@@ -249,7 +255,13 @@ impl Locks {
         }
         let _alone = self.change.lock().await;
         let ended: Vec<Owner> = self.owners().extract_if(.., |owner| is_meant(owner)).collect();
-        for owner in ended.into_iter().filter(|owner| owner.has_locks || owner.is_unknown) {
+        for mut owner in ended {
+            if !owner.has_locks && !owner.is_unknown {
+                self.shared.records.remove(owner.number);
+                continue;
+            }
+            owner.kernel = None;
+            self.shared.record(&owner, false);
             let mut unlock = tokio::spawn(self.shared.clone().unlock(owner.number));
             // The program that closes the file waits for a moment only.
             let _ = tokio::time::timeout(UNLOCK_WAIT, &mut unlock).await;
@@ -261,6 +273,11 @@ impl Locks {
     /// The order matters: the locks of a node that has the volume attached do not end against its will.
     pub async fn confirm(&self) -> Result<(), Errno> {
         let _alone = self.change.lock().await;
+        self.find_lost().await
+    }
+
+    /// The caller holds `change`.
+    async fn find_lost(&self) -> Result<(), Errno> {
         let expected: Vec<Owner> = self.owners().iter().filter(|owner| owner.has_locks).cloned().collect();
         if expected.is_empty() {
             return Ok(());
@@ -269,7 +286,7 @@ impl Locks {
         let present = self.shared.request(0, list).await?;
         let is_lost = |owner: &&Owner| !present.locks.iter().any(|lock| lock.owner == owner.number);
         for owner in expected.iter().filter(is_lost) {
-            if !owner.file.swap(true, Ordering::Relaxed) {
+            if !owner.file.is_lost.swap(true, Ordering::Relaxed) {
                 let name = self.shared.names.name_of(self.shared.ino).unwrap_or_default();
                 let present =
                     if present.nodes.is_empty() { "nobody".into() } else { present.nodes.join(", ") };

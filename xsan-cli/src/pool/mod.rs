@@ -1,26 +1,25 @@
 //! xsan-pool: serves libvirt pools as directories, in which each file is a volume.
 //!
-//! It runs beside the node and not below it, because open files break when this process ends.
+//! It runs beside the node and not below it, because open files break when its main process ends.
+//! So that process only keeps the mount. A worker answers the requests, and is replaced if it ends.
 //! Names come from the node's control process over gRPC, and data over the node's NBD socket.
 //! While one of them restarts, requests wait.
 //!
+//! - `mount`, `worker`, `records`: the two processes, and the state that a worker leaves to the next
 //! - `names`: volumes as files, with their attributes
 //! - `file`: the content of one open file
-//! - `locks`, `signals`: locks of byte ranges, which hold on all hosts
+//! - `locks`, `server`, `signals`: locks of byte ranges, which hold on all hosts
 //! - `handles`: all open files
 //! - `fs`: the kernel's requests
 
 use std::fs::File;
 use std::io;
+use std::os::fd::RawFd;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
-use std::time::Duration;
 
 use clap::Parser;
-use fuser::{BackgroundSession, Config, MountOption, SessionACL};
-use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use xsan_nodekit::config::{ConfigError, NodeConfig};
 use xsan_nodekit::logging::{self, LoggingError};
@@ -31,15 +30,17 @@ mod file;
 mod fs;
 mod handles;
 mod locks;
+mod mount;
 mod names;
+mod records;
+mod server;
 mod signals;
+mod worker;
 
 /// Where the pools of a host are, unless the operator chooses another directory.
 pub const DEFAULT_DIRECTORY: &str = "/run/xsan/pools";
 /// In the data directory of the node.
 const LOCK_FILE: &str = "pool.lock";
-/// Threads that take requests from the kernel, and those that carry them out.
-const THREADS: usize = 2;
 
 const EXAMPLES: &str = "\
 Example:
@@ -50,6 +51,7 @@ Each pool is a directory in /run/xsan/pools. xsan-cli libvirt create-pool makes 
 /// Serves the libvirt pools of the cluster on this host, as directories.
 ///
 /// Each file is a volume. The program runs beside xsan-node, and must not stop while guests use the files.
+/// After an upgrade, SIGUSR2 starts the new program without breaking them.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "xsan-pool", version, after_help = EXAMPLES)]
 pub struct Args {
@@ -59,6 +61,12 @@ pub struct Args {
     /// Directory that gets a subdirectory for each pool. It is created if it is missing
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DIRECTORY)]
     directory: PathBuf,
+    /// Run as the worker of the mount with this number
+    #[arg(long, hide = true, requires = "records")]
+    worker_of: Option<u64>,
+    /// Inherited descriptor of the worker's records
+    #[arg(long, hide = true, requires = "worker_of")]
+    records: Option<RawFd>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -67,8 +75,12 @@ enum Failure {
     Config(#[from] ConfigError),
     #[error(transparent)]
     Logging(#[from] LoggingError),
-    #[error("the runtime or its signal handlers could not be created: {0}")]
+    #[error("xsan-pool cannot create its threads, descriptors or signal handlers: {0}")]
     System(#[from] io::Error),
+    #[error("the records of open files cannot be read: {0}; install the previous xsan-pool again")]
+    Records(#[from] records::RecordsError),
+    #[error("{}: another program has unmounted it; start xsan-pool again", .0.display())]
+    Unmounted(PathBuf),
     #[error("{}: {source}; stop the other xsan-pool of this host first", path.display())]
     Running { path: PathBuf, source: io::Error },
     #[error("{}: cannot serve the pools there: {source}", directory.display())]
@@ -82,7 +94,8 @@ impl Failure {
             Self::Logging(error) => error.code(),
             Self::System(error) => exit::code_of(error, Code::HostShort),
             Self::Running { .. } => Code::PoolServerReplaced,
-            Self::Mount { .. } => Code::PoolDirUnusable,
+            Self::Records(_) => Code::Internal,
+            Self::Mount { .. } | Self::Unmounted(_) => Code::PoolDirUnusable,
         }
     }
 }
@@ -97,54 +110,40 @@ pub fn main(args: &Args) -> ExitCode {
 
 fn run(args: &Args) -> Result<(), Failure> {
     let config = NodeConfig::load(&args.data_dir)?;
-    let _log = logging::init(&config.logging, logging::Process::Pool)?;
+    if let Some((server, records)) = args.worker_of.zip(args.records) {
+        let _log = logging::init(&config.logging, logging::Process::Pool)?;
+        return worker::run(&config, server, records);
+    }
+    let _log = logging::init(&config.logging, logging::Process::Mount)?;
     let _alone = lock(&config.cluster.data_dir.join(LOCK_FILE))?;
     open_files::raise_limit();
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(THREADS).enable_all().build()?;
-    let runtime = Arc::new(runtime);
-    let names = names::Names::new(config.cluster.control_address());
-    let server = Arc::new(locks::Server::new());
-    let session = mount(&config, &names, &server, &args.directory, &runtime)
-        .map_err(|source| Failure::Mount { directory: args.directory.clone(), source })?;
-    runtime.block_on(async {
-        let mut terminate = signal(SignalKind::terminate())?;
-        let mut interrupt = signal(SignalKind::interrupt())?;
-        let mut hangup = signal(SignalKind::hangup())?;
-        // libvirtd starts its pools only once, so it has to wait until the node answers.
-        let ready = wait_ready(&names, &server);
-        tokio::pin!(ready);
-        let mut is_ready = false;
-        loop {
-            tokio::select! {
-                () = &mut ready, if !is_ready => {
-                    is_ready = true;
-                    tracing::info!(directory = %args.directory.display(), "the pools are ready");
-                    notify_systemd();
-                }
-                _ = terminate.recv() => return Ok::<_, io::Error>(()),
-                _ = interrupt.recv() => return Ok(()),
-                _ = hangup.recv() => logging::reopen(),
-            }
-        }
-    })?;
-    tracing::info!("stopping; files that are still open break");
-    session.umount_and_join()?;
-    runtime.block_on(server.end(&names));
-    Ok(())
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(keep_mounted(args, &config))
 }
 
-/// Waits until the node answers, and the locks of an earlier run have ended.
-async fn wait_ready(names: &names::Names, server: &locks::Server) {
-    names.wait_ready().await;
-    loop {
-        match server.register(names).await {
-            // There are no files yet. The first lock registers this run.
-            Err(error) if error.code() == Code::UpgradeUnfinished => return,
-            Err(error) => tracing::debug!(code = error.code().number(), "cannot register yet: {error}"),
-            Ok(()) => return,
-        }
-        tokio::time::sleep(Duration::from_millis(200)).await;
+async fn keep_mounted(args: &Args, config: &NodeConfig) -> Result<(), Failure> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let server = server::Server::new(config, server::random_number());
+    let workers = worker::Supervisor::new(&args.data_dir, server.number)?;
+    let unusable = |source| Failure::Mount { directory: args.directory.clone(), source };
+    let mount = mount::Mount::new(&args.directory).map_err(unusable)?;
+    // libvirtd starts its pools only once, so it has to wait until the node answers.
+    let report_ready = async {
+        server.wait_ready().await;
+        tracing::info!(directory = %args.directory.display(), "the pools are ready");
+        notify_systemd();
+        std::future::pending::<std::convert::Infallible>().await
+    };
+    tokio::select! {
+        never = report_ready => match never {},
+        () = workers.run(&mount) => return Err(Failure::Unmounted(args.directory.clone())),
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
     }
+    tracing::info!("stopping; files that are still open break");
+    mount.unmount().map_err(unusable)?;
+    server.end().await;
+    Ok(())
 }
 
 /// Locks a file as long as this process runs. A second one would end the locks of the first.
@@ -162,36 +161,4 @@ fn notify_systemd() {
     if let Err(error) = sent {
         tracing::warn!(%error, "systemd cannot be told that the pools are ready");
     }
-}
-
-fn mount(
-    config: &NodeConfig,
-    names: &names::Names,
-    server: &Arc<locks::Server>,
-    directory: &Path,
-    runtime: &Arc<Runtime>,
-) -> io::Result<BackgroundSession> {
-    // An earlier process that was killed has left its mount, which answers nothing any more.
-    if std::fs::metadata(directory).is_err_and(|error| error.raw_os_error() == Some(libc::ENOTCONN)) {
-        let name = std::ffi::CString::new(directory.as_os_str().as_encoded_bytes())?;
-        // SAFETY: the name ends with a zero byte and lives until the call returns.
-        if unsafe { libc::umount2(name.as_ptr(), libc::MNT_DETACH) } != 0 {
-            return Err(io::Error::last_os_error());
-        }
-    }
-    std::fs::create_dir_all(directory)?;
-    let served =
-        fs::Pools::new(names.clone(), Arc::clone(server), config.cluster.nbd_socket(), Arc::clone(runtime));
-    let mut options = Config::default();
-    options.mount_options = vec![
-        MountOption::FSName("xsan".to_owned()),
-        MountOption::Subtype("xsan".to_owned()),
-        MountOption::DefaultPermissions,
-        MountOption::NoSuid,
-        MountOption::NoDev,
-        MountOption::NoAtime,
-    ];
-    options.acl = SessionACL::All;
-    (options.n_threads, options.clone_fd) = (Some(THREADS), true);
-    fuser::spawn_mount(served, directory, &options)
 }

@@ -2,16 +2,18 @@
 //!
 //! The number of a file follows from that of its volume, so it never changes, and is never used again.
 
-use std::collections::HashMap;
-use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use fuser::{FileAttr, FileType, INodeNo};
-use xsan_client::{Address, ClientError, ControlClient, Options};
+use serde::{Deserialize, Serialize};
+use xsan_client::{ClientError, ControlClient};
+use xsan_nodekit::sockets::kvm_group;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{CreateVolumeRequest, ListPoolReply, ResizeVolumeRequest, Volume};
 use xsan_protocol::units::SECTOR_SIZE;
+
+use super::records::{Records, RecordsError, Table};
 
 /// The directory of all pools.
 pub const ROOT: u64 = 1;
@@ -30,8 +32,8 @@ pub const WAIT_MAX: Duration = Duration::from_secs(600);
 /// An error number of the operating system.
 pub type Errno = i32;
 
-/// Owner and permissions of a file. They are kept as long as this process runs.
-#[derive(Clone, Copy, Debug)]
+/// Owner and permissions of a file. They are kept as long as the mount.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 struct Owner {
     uid: u32,
     gid: u32,
@@ -40,18 +42,17 @@ struct Owner {
 
 #[derive(Clone)]
 pub struct Names {
-    pub client: ControlClient,
-    known: Arc<Mutex<Known>>,
+    client: ControlClient,
+    known: Arc<Known>,
     /// The group that may use the files, besides root.
     group: u32,
 }
 
 /// Names and owners, by the numbers that the kernel asks for.
-#[derive(Default)]
 struct Known {
     /// The names of volumes, and those of pools.
-    names: HashMap<u64, String>,
-    owners: HashMap<u64, Owner>,
+    names: Table<String>,
+    owners: Table<Owner>,
 }
 
 /// A file or a pool that was found.
@@ -91,35 +92,15 @@ pub fn whole_sectors(size_bytes: u64) -> u64 {
     size_bytes.next_multiple_of(u64::from(SECTOR_SIZE))
 }
 
-/// The number of the group `kvm`, or that of root on a host without it.
-fn kvm_group() -> u32 {
-    // SAFETY: the name is a valid C string. The entry is read before any other call, on the only thread.
-    unsafe {
-        let group = libc::getgrnam(c"kvm".as_ptr());
-        if group.is_null() { 0 } else { (*group).gr_gid }
-    }
-}
-
 impl Names {
-    pub fn new(node: SocketAddr) -> Self {
-        let client = ControlClient::new(vec![Address::from(node)], Options::default());
-        Self { client, known: Arc::default(), group: kvm_group() }
-    }
-
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Waits until the node answers.
-    pub async fn wait_ready(&self) {
-        while self.client.list_pool("", "").await.is_err() {
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
+    pub fn load(client: ControlClient, records: &Records) -> Result<Self, RecordsError> {
+        let known = Known { names: records.table("names")?, owners: records.table("owners")? };
+        Ok(Self { client, known: Arc::new(known), group: kvm_group().unwrap_or(0) })
     }
 
     /// The full name of a volume, or the name of a pool.
     pub fn name_of(&self, ino: u64) -> Result<String, Errno> {
-        self.known().names.get(&ino).cloned().ok_or(libc::ENOENT)
+        self.known.names.get(ino).ok_or(libc::ENOENT)
     }
 
     async fn list(&self, pool: &str, file: &str) -> Result<ListPoolReply, Errno> {
@@ -128,7 +109,7 @@ impl Names {
 
     fn attributes(&self, ino: u64, size: u64, created_unix_ms: u64, is_directory: bool) -> FileAttr {
         let default = Owner { uid: 0, gid: self.group, mode: if is_directory { 0o775 } else { 0o660 } };
-        let owner = self.known().owners.get(&ino).copied().unwrap_or(default);
+        let owner = self.known.owners.get(ino).unwrap_or(default);
         let created = UNIX_EPOCH + Duration::from_millis(created_unix_ms);
         FileAttr {
             ino: INodeNo(ino),
@@ -152,7 +133,7 @@ impl Names {
 
     fn file(&self, volume: &Volume) -> Entry {
         let ino = FILE + u64::from(volume.id);
-        self.known().names.insert(ino, volume.name.clone());
+        self.known.names.insert(ino, volume.name.clone());
         let name = volume.name.split_once('/').map_or("", |(_, file)| file).to_owned();
         Entry {
             ino,
@@ -164,7 +145,7 @@ impl Names {
     fn directory(&self, parent: &Volume) -> Entry {
         let ino = DIRECTORY + u64::from(parent.id);
         let name = parent.libvirt_pool.clone();
-        self.known().names.insert(ino, name.clone());
+        self.known.names.insert(ino, name.clone());
         Entry { ino, name, attributes: self.attributes(ino, 0, parent.created_unix_ms, true) }
     }
 
@@ -289,7 +270,10 @@ impl Names {
     pub async fn remove(&self, directory: u64, name: &str) -> Result<(), Errno> {
         let name = format!("{}/{name}", self.name_of(directory)?);
         self.once_closed(&name, || self.client.delete_volume(&name)).await?;
-        self.known().names.retain(|_, known| *known != name);
+        for (ino, _) in self.known.names.select(|known| *known == name) {
+            self.known.names.remove(ino);
+            self.known.owners.remove(ino);
+        }
         Ok(())
     }
 
@@ -327,7 +311,7 @@ impl Names {
             gid: gid.unwrap_or(now.gid),
             mode: mode.map_or(now.perm, |mode| (mode & 0o7777) as u16),
         };
-        self.known().owners.insert(now.ino.0, owner);
+        self.known.owners.insert(now.ino.0, owner);
     }
 }
 

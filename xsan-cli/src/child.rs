@@ -1,4 +1,4 @@
-//! Safe wrappers for kernel calls that the standard library does not have.
+//! Kernel calls for child processes that the standard library does not have.
 
 use std::io;
 use std::os::fd::RawFd;

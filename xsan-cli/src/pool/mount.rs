@@ -1,0 +1,121 @@
+//! The mount, and the channels through which one worker after another takes its requests.
+//!
+//! The kernel breaks open files when the last descriptor of a mount is closed. So the main process keeps one.
+//! Requests wait in the kernel while no worker reads them.
+//!
+//! Source: `include/uapi/linux/fuse.h` of Linux, for the numbers and messages.
+
+use std::ffi::CString;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::unix::net::UnixDatagram;
+use std::path::Path;
+
+use fuser::{Config, Filesystem, InitFlags, KernelConfig, MountOption, Request, Session, SessionACL};
+
+/// Longest request: the kernel's limit for its pages.
+const REQUEST_MAX: u32 = 1 << 20;
+/// Requests of programs that wait for nothing, for example reads ahead, and may be in flight together.
+const BACKGROUND_MAX: u16 = 256;
+
+const FUSE_DEV_IOC_CLONE: libc::Ioctl = libc::_IOR::<u32>(229, 0);
+const FUSE_INIT: u32 = 26;
+const FUSE_NOTIFY_RESEND: u32 = 7;
+const FUSE_UNIQUE_RESEND: u64 = 1 << 63;
+
+/// Answers only the kernel's first request, which fixes the properties of the mount.
+struct Properties;
+
+impl Filesystem for Properties {
+    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        // Older kernels lack some of these. They only make requests faster.
+        for flag in [InitFlags::FUSE_ASYNC_DIO, InitFlags::FUSE_PARALLEL_DIROPS] {
+            let _ = config.add_capabilities(flag);
+        }
+        let locks = config.add_capabilities(InitFlags::FUSE_POSIX_LOCKS);
+        locks.map_err(|_| io::Error::from(io::ErrorKind::Unsupported))?;
+        config.set_max_write(REQUEST_MAX).expect("16 MiB are possible");
+        config.set_max_background(BACKGROUND_MAX).expect("only 0 is refused");
+        Ok(())
+    }
+}
+
+/// The directory of the pools. It is unmounted when this is dropped.
+pub struct Mount(Session<Properties>);
+
+impl Mount {
+    pub fn new(directory: &Path) -> io::Result<Self> {
+        // An earlier process that was killed has left its mount, which answers nothing any more.
+        let is_dead =
+            |error: io::Error| matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED));
+        if fs::metadata(directory).is_err_and(is_dead) {
+            let name = CString::new(directory.as_os_str().as_encoded_bytes())?;
+            // SAFETY: the name ends with a zero byte and lives until the call returns.
+            check(unsafe { libc::umount2(name.as_ptr(), libc::MNT_DETACH) })?;
+        }
+        fs::create_dir_all(directory)?;
+        let mut options = Config::default();
+        options.mount_options = vec![
+            MountOption::FSName("xsan".to_owned()),
+            MountOption::Subtype("xsan".to_owned()),
+            MountOption::DefaultPermissions,
+            MountOption::NoSuid,
+            MountOption::NoDev,
+            MountOption::NoAtime,
+        ];
+        options.acl = SessionACL::All;
+        Session::new(Properties, directory, &options).map(Self)
+    }
+
+    /// Opens a channel for one worker. Closing it fails the requests that were read from it and not answered.
+    pub fn open_channel(&self) -> io::Result<File> {
+        let channel = File::options().read(true).write(true).open("/dev/fuse")?;
+        let mut mount = self.0.as_fd().as_raw_fd();
+        // SAFETY: both descriptors are open, and the kernel reads 4 bytes from the pointer.
+        check(unsafe { libc::ioctl(channel.as_raw_fd(), FUSE_DEV_IOC_CLONE, &raw mut mount) })?;
+        Ok(channel)
+    }
+
+    /// # Errors
+    /// A file is still open.
+    pub fn unmount(mut self) -> io::Result<()> {
+        self.0.unmount()
+    }
+}
+
+/// Closes the channel of a worker that has ended. The kernel queues its unanswered requests again.
+///
+/// # Errors
+/// Linux is older than 6.9. These requests fail instead.
+pub fn requeue(mut channel: File) -> io::Result<()> {
+    // Length, kind, and request number 0.
+    channel.write_all([16, FUSE_NOTIFY_RESEND, 0, 0].map(u32::to_ne_bytes).as_flattened())
+}
+
+/// Returns a number that no other request of this mount has. It stays the same after [`requeue`].
+pub fn number_of(request: &Request) -> u64 {
+    request.unique().0 & !FUSE_UNIQUE_RESEND
+}
+
+/// Serves the requests of a channel until the directory is unmounted.
+pub fn serve(served: impl Filesystem, channel: BorrowedFd<'_>, threads: usize) -> io::Result<()> {
+    // `fuser` begins each session with the kernel's first request, which the main process has answered already.
+    // So it gets a substitute through a socket. Then the channel takes the socket's place.
+    let (kernel, socket) = UnixDatagram::pair()?;
+    let mut init = [0; 26];
+    (init[0], init[1]) = (size_of_val(&init) as u32, FUSE_INIT);
+    // The protocol's version follows the header.
+    (init[10], init[11]) = (7, 31);
+    kernel.send(init.map(u32::to_ne_bytes).as_flattened())?;
+    let mut options = Config::default();
+    options.n_threads = Some(threads);
+    let session = Session::from_fd(served, socket.into(), SessionACL::All, options)?;
+    // SAFETY: both descriptors are open. The session still owns the second one afterwards, and has no thread yet.
+    check(unsafe { libc::dup2(channel.as_raw_fd(), session.as_fd().as_raw_fd()) })?;
+    session.run()
+}
+
+fn check(result: libc::c_int) -> io::Result<()> {
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
