@@ -108,7 +108,12 @@ fn orders(state: &ClusterState, node: NodeId, now_unix_ms: u64) -> ScrubOrders {
     due.sort_unstable_by_key(|(since, order)| (*since, order.group));
     due.truncate(ORDERS_MAX);
     let orders = due.into_iter().map(|(_, order)| order).collect();
-    ScrubOrders { bytes_per_second: settings.scrub_bytes_per_second, orders }
+    ScrubOrders {
+        bytes_per_second: settings.scrub_bytes_per_second,
+        orders,
+        rebuild_weight: settings.rebuild_weight,
+        scrub_weight: settings.scrub_weight,
+    }
 }
 
 /// Returns the order of a group that is due, and when it became due. A requested scrub has time 0.

@@ -95,6 +95,8 @@ pub fn cluster_status() -> ClusterStatusReply {
             deep_scrub_interval_ms: 7 * 86_400_000,
             demote_slow_nodes: false,
             fill_limit_percent: 90,
+            rebuild_weight: 1,
+            scrub_weight: 1,
         }),
         findings: vec![
             finding(Check::NodeDown, "node node-003", "no beat for 42 s"),

@@ -549,6 +549,9 @@ impl Cluster for Context {
     ) -> Result<Response<proto::ClusterSettings>, Status> {
         let (context, request) = (self.clone(), request.into_inner());
         self.answer(async move {
+            if request.rebuild_weight.or(request.scrub_weight).is_some() {
+                upgrade::check_level(&context.handle.state(), FeatureLevel::POLICIES, "weights can be set")?;
+            }
             let interval = request.down_out_interval_ms;
             let change = SettingsChange {
                 down_out_interval: (interval != 0).then(|| Duration::from_millis(interval)),
@@ -556,6 +559,8 @@ impl Cluster for Context {
                 scrub_interval: request.scrub_interval_ms.map(Duration::from_millis),
                 deep_scrub_interval: request.deep_scrub_interval_ms.map(Duration::from_millis),
                 demote_slow_nodes: request.demote_slow_nodes,
+                rebuild_weight: request.rebuild_weight,
+                scrub_weight: request.scrub_weight,
                 fill_limit_percent: maintenance::fill_limit(
                     &context.handle.state(),
                     request.fill_limit_percent,

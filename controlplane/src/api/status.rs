@@ -129,6 +129,8 @@ pub fn settings(state: &ClusterState) -> proto::ClusterSettings {
         scrub_interval_ms: milliseconds(settings.scrub_interval),
         deep_scrub_interval_ms: milliseconds(settings.deep_scrub_interval),
         demote_slow_nodes: settings.demote_slow_nodes,
+        rebuild_weight: settings.rebuild_weight,
+        scrub_weight: settings.scrub_weight,
         fill_limit_percent: u32::from(settings.fill_limit_percent),
     }
 }

@@ -213,6 +213,9 @@ pub struct SettingsChange {
     pub demote_slow_nodes: Option<bool>,
     /// Ignored below feature level `SPACE`. `api` refuses it there.
     pub fill_limit_percent: Option<u8>,
+    /// Both weights are ignored below feature level `POLICIES`. `api` refuses them there.
+    pub rebuild_weight: Option<u32>,
+    pub scrub_weight: Option<u32>,
 }
 
 #[derive(Clone, Debug, PartialEq)]

@@ -195,6 +195,8 @@ impl From<&Command> for proto::Command {
                 scrub_interval_ms: change.scrub_interval.map(milliseconds),
                 deep_scrub_interval_ms: change.deep_scrub_interval.map(milliseconds),
                 demote_slow_nodes: change.demote_slow_nodes,
+                rebuild_weight: change.rebuild_weight,
+                scrub_weight: change.scrub_weight,
                 fill_limit_percent: change.fill_limit_percent.map_or(0, u32::from),
             }),
             Command::WishScrubs { groups, wish } => Body::WishScrubs(body::WishScrubs {
@@ -411,6 +413,8 @@ impl TryFrom<proto::Command> for Command {
                     scrub_interval: settings.scrub_interval_ms.map(Duration::from_millis),
                     deep_scrub_interval: settings.deep_scrub_interval_ms.map(Duration::from_millis),
                     demote_slow_nodes: settings.demote_slow_nodes,
+                    rebuild_weight: settings.rebuild_weight,
+                    scrub_weight: settings.scrub_weight,
                     fill_limit_percent: match settings.fill_limit_percent {
                         0 => None,
                         percent => Some(narrow(percent, "fill_limit_percent")?),

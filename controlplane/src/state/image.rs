@@ -179,6 +179,8 @@ impl ClusterState {
             scrub_interval_ms: Some(milliseconds(self.settings.scrub_interval)),
             deep_scrub_interval_ms: Some(milliseconds(self.settings.deep_scrub_interval)),
             demote_slow_nodes: self.settings.demote_slow_nodes,
+            rebuild_weight: Some(self.settings.rebuild_weight).filter(|weight| *weight != 1),
+            scrub_weight: Some(self.settings.scrub_weight).filter(|weight| *weight != 1),
             feature_level: self.map.feature_level.to_message(),
             fill_limit_percent: match self.settings.fill_limit_percent {
                 FILL_LIMIT_PERCENT => 0,
@@ -262,6 +264,8 @@ impl ClusterState {
             scrub_interval: head.scrub_interval_ms.map(Duration::from_millis),
             deep_scrub_interval: head.deep_scrub_interval_ms.map(Duration::from_millis),
             demote_slow_nodes: Some(head.demote_slow_nodes),
+            rebuild_weight: head.rebuild_weight,
+            scrub_weight: head.scrub_weight,
             fill_limit_percent: match head.fill_limit_percent {
                 0 => None,
                 percent => Some(u8::try_from(percent).map_err(|_| ImageError::Field { field: "settings" })?),

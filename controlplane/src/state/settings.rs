@@ -20,6 +20,8 @@ pub const FILL_LIMIT_PERCENT: u8 = 90;
 /// Smallest and largest fill limit that an operator may set.
 const FILL_LIMIT_MIN_PERCENT: u8 = 10;
 const FILL_LIMIT_MAX_PERCENT: u8 = 95;
+/// Weights begin at 1, which is also their default.
+const WEIGHT_MAX: u32 = 100;
 
 /// The settings of the whole cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +38,9 @@ pub struct Settings {
     pub demote_slow_nodes: bool,
     /// New replicas are placed only on stores that stay below this limit.
     pub fill_limit_percent: u8,
+    /// The share that rebuilds and moves get beside busy clients, and that of scrubs.
+    pub rebuild_weight: u32,
+    pub scrub_weight: u32,
 }
 
 impl Default for Settings {
@@ -47,6 +52,8 @@ impl Default for Settings {
             deep_scrub_interval: DEEP_SCRUB_INTERVAL,
             demote_slow_nodes: false,
             fill_limit_percent: FILL_LIMIT_PERCENT,
+            rebuild_weight: 1,
+            scrub_weight: 1,
         }
     }
 }
@@ -94,6 +101,8 @@ impl ClusterState {
             deep_scrub_interval,
             demote_slow_nodes,
             fill_limit_percent: _,
+            rebuild_weight,
+            scrub_weight,
         } = *change;
         self.settings = Settings {
             down_out_interval: down_out_interval.unwrap_or(before.down_out_interval),
@@ -102,9 +111,27 @@ impl ClusterState {
             deep_scrub_interval: deep_scrub_interval.unwrap_or(before.deep_scrub_interval),
             demote_slow_nodes: demote_slow_nodes.unwrap_or(before.demote_slow_nodes),
             fill_limit_percent: fill_limit_percent.unwrap_or(before.fill_limit_percent),
+            rebuild_weight: self
+                .check_weight("rebuild-weight", rebuild_weight)?
+                .unwrap_or(before.rebuild_weight),
+            scrub_weight: self.check_weight("scrub-weight", scrub_weight)?.unwrap_or(before.scrub_weight),
         };
         touched.settings = self.settings != before;
         Ok(Reply::Done)
+    }
+
+    /// Returns the new weight. Below its feature level there is none, as in the releases that do not know it.
+    fn check_weight(&self, field: &'static str, weight: Option<u32>) -> Result<Option<u32>, StateError> {
+        match weight.filter(|_| self.feature_level() >= FeatureLevel::POLICIES) {
+            Some(weight) if !(1..=WEIGHT_MAX).contains(&weight) => Err(StateError::SettingInvalid {
+                field,
+                value: weight.into(),
+                unit: "shares",
+                min: 1,
+                max: WEIGHT_MAX.into(),
+            }),
+            weight => Ok(weight),
+        }
     }
 }
 

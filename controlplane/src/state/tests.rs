@@ -463,6 +463,8 @@ fn records_and_images_restore_the_same_state() {
         scrub_bytes_per_second: Some(1 << 20),
         demote_slow_nodes: Some(true),
         fill_limit_percent: Some(80),
+        rebuild_weight: Some(8),
+        scrub_weight: Some(2),
         ..Default::default()
     }));
     let group = any_group(&state).id;
@@ -579,6 +581,8 @@ fn commands_and_replies_survive_their_encoding() {
             deep_scrub_interval: Some(Duration::from_secs(60)),
             demote_slow_nodes: Some(true),
             fill_limit_percent: Some(80),
+            rebuild_weight: Some(8),
+            scrub_weight: Some(2),
             ..Default::default()
         }),
         Command::WishScrubs { groups: vec![GroupId(7)], wish: Some(wish) },
@@ -758,4 +762,18 @@ fn the_fill_limit_is_ignored_below_its_feature_level() {
         assert_eq!((reply, touched.is_empty()), (Reply::Done, true));
     }
     assert_eq!(first.settings().fill_limit_percent, FILL_LIMIT_PERCENT);
+}
+
+#[test]
+fn weights_have_bounds_and_a_feature_level() {
+    let mut state = cluster();
+    let set = |rebuild_weight, scrub_weight| {
+        Command::ChangeSettings(SettingsChange { rebuild_weight, scrub_weight, ..Default::default() })
+    };
+    assert_eq!(state.apply(&set(Some(8), None)).0, Reply::Done);
+    assert_eq!(refused(&mut state, set(Some(0), None)), Code::InvalidArgument);
+    assert_eq!(refused(&mut state, set(Some(2), Some(101))), Code::InvalidArgument);
+    assert_eq!((state.settings().rebuild_weight, state.settings().scrub_weight), (8, 1));
+    state.map.feature_level = FeatureLevel::FIRST;
+    assert!(state.apply(&set(Some(2), Some(2))).1.is_empty());
 }

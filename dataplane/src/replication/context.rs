@@ -14,7 +14,7 @@ use xsan_protocol::units::PageRange;
 use super::action::{Action, Change, Reply, RequestId, Served};
 use super::families::Families;
 use super::flush::{FlushWaiter, Flushes};
-use super::pace::Pace;
+use super::pace::{Pace, Work};
 use super::push_window::PushWindow;
 use super::scrubber::Scrubber;
 use super::status::{Counters, Latencies, Stage};
@@ -263,7 +263,9 @@ impl Shared {
 
     /// Whether a scrub may read `bytes` now, by its own rate and by the pace that clients allow.
     pub fn grant_scrub(&mut self, now_ns: u64, bytes: usize) -> bool {
-        self.pace.has_room(now_ns) && self.scrubber.take(bytes as u64) && self.pace.grant(now_ns, bytes)
+        self.pace.has_room(now_ns)
+            && self.scrubber.take(bytes as u64)
+            && self.pace.grant(now_ns, Work::Scrub, bytes)
     }
 
     /// Capacity that copies of groups with enough members leave free.

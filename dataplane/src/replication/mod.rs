@@ -46,6 +46,7 @@ pub use action::{Action, Change, GroupOperation, Origin, Reply, Request, Request
 pub use context::Stores;
 pub use driver::{Driver, Output, StoreTable};
 pub use frames::is_content;
+pub use pace::Weights;
 pub use scrubber::{ScrubFindings, ScrubOrder, ScrubOutcome, ScrubStatus};
 pub use status::{Counters, ReplicationStatus, SlowMember, Stage};
 
@@ -359,6 +360,11 @@ impl Replication {
                 self.shared.ticking.remove(&id);
             }
         }
+    }
+
+    /// Sets the shares of rebuilds and scrubs beside busy clients.
+    pub const fn set_weights(&mut self, weights: Weights) {
+        self.shared.pace.weights = weights;
     }
 
     /// Replaces the orders to scrub groups. A running scrub whose order is not repeated ends.

@@ -12,11 +12,12 @@
 //! - Two of 32 windows have no pushes, so that the baseline follows changes of the load.
 //! - After two seconds without client operations, there is no limit.
 //! - While a volume is behind its minimum (`volume::minimum`), the rate is `RATE_URGENT`.
+//! - At other times, a push of weight n counts as an n-th of its bytes. So its floor is n times as high.
 //!
 //! Invariants
 //! - Each shard may push at least `RATE_MIN` (4 MiB/s), whatever clients do: redundancy always returns.
 //!   Only minimums and the windows without pushes are an exception.
-//! - While clients work, the grants of one window exceed the rate by at most one push.
+//! - While clients work, the counted bytes of one window exceed the rate by at most one push.
 //!
 //! Cost: a rebuild takes longer where several nodes share a core or a device.
 //! There, the floor is most of the rate. `benches/moves` measures this (docs/moving-data.md).
@@ -24,6 +25,7 @@
 //! Rejected
 //! - A rate that the operator sets, as in Ceph and vSAN: it is right only for the load of that day.
 //! - A scheduler with priorities, as Ceph's mClock: it needs a profile of every device.
+//! - A weight for destage: it has to keep up with clients' writes, so the journal's fill sets its rate.
 //! - The mean latency as the signal: pushes delay the slowest operations long before the mean changes.
 //!
 //! Sources
@@ -60,6 +62,38 @@ pub(super) enum ClientOperation {
     Read,
 }
 
+/// The purpose of a push.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Work {
+    /// A resync, or a move to another pool.
+    Rebuild,
+    Scrub,
+    /// The merge of a deleted snapshot. Its weight is 1.
+    Fold,
+}
+
+/// The shares of background work beside busy clients, as the operator has set them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Weights {
+    rebuild: u32,
+    scrub: u32,
+}
+
+impl Weights {
+    /// 0 counts as 1, because the first release sends no weights.
+    pub fn new(rebuild: u32, scrub: u32) -> Self {
+        Self { rebuild: rebuild.max(1), scrub: scrub.max(1) }
+    }
+
+    const fn of(self, work: Work) -> u32 {
+        match work {
+            Work::Rebuild => self.rebuild,
+            Work::Scrub => self.scrub,
+            Work::Fold => 1,
+        }
+    }
+}
+
 /// An estimate of the 99th percentile of latencies. It rises faster than it falls.
 #[derive(Clone, Copy, Debug, Default)]
 struct Percentile99 {
@@ -84,6 +118,7 @@ impl Percentile99 {
 
 #[derive(Debug)]
 pub(super) struct Pace {
+    pub weights: Weights,
     window: u64,
     /// Latency without pushes, of each kind of operation.
     baseline: [Percentile99; 2],
@@ -109,6 +144,7 @@ pub(super) struct Pace {
 impl Default for Pace {
     fn default() -> Self {
         Self {
+            weights: Weights::new(1, 1),
             window: 0,
             baseline: [Percentile99::default(); 2],
             slow_excess: 0,
@@ -160,10 +196,11 @@ impl Pace {
     }
 
     /// Whether a push of `bytes` may start now. A granted push counts at once.
-    pub fn grant(&mut self, now_ns: u64, bytes: usize) -> bool {
+    pub fn grant(&mut self, now_ns: u64, work: Work, bytes: usize) -> bool {
         let granted = self.has_room(now_ns);
         if granted {
-            self.allowance -= bytes as i64;
+            let weight = if self.window < self.urgent_until { 1 } else { self.weights.of(work) };
+            self.allowance -= bytes.div_ceil(weight as usize) as i64;
             self.granted += bytes as u64;
         }
         granted
@@ -220,7 +257,7 @@ mod tests {
         for ms in from_ms..from_ms + ms {
             pace.on_operation(ms * MS, ClientOperation::Write, latency_ns(0));
             let mut granted = 0;
-            while granted < 16 * UNIT && pace.grant(ms * MS, UNIT) {
+            while granted < 16 * UNIT && pace.grant(ms * MS, Work::Rebuild, UNIT) {
                 granted += UNIT;
             }
             for _ in 0..9 {
@@ -234,7 +271,7 @@ mod tests {
     #[test]
     fn without_clients_there_is_no_limit() {
         let mut pace = Pace::default();
-        assert!((0..10_000).all(|_| pace.grant(5 * MS, UNIT)));
+        assert!((0..10_000).all(|_| pace.grant(5 * MS, Work::Rebuild, UNIT)));
     }
 
     #[test]
@@ -252,6 +289,18 @@ mod tests {
     }
 
     #[test]
+    fn a_weight_multiplies_the_floor_of_its_own_work() {
+        let floor = |weights| {
+            let mut pace = Pace { weights, ..Pace::default() };
+            let latency = |granted| if granted > 0 { 100_000_000 } else { 100_000 };
+            run(&mut pace, 3000, 2200, latency);
+            run(&mut pace, 5200, 1000, latency) as f64 / RATE_MIN as f64
+        };
+        assert_eq!(floor(Weights::new(8, 1)).round(), 8.0);
+        assert_eq!(floor(Weights::new(0, 8)).round(), 1.0);
+    }
+
+    #[test]
     fn the_rate_settles_where_clients_are_hardly_delayed() {
         let mut pace = Pace::default();
         // The device writes 200 MiB/s, so latency grows with the bytes pushed in a millisecond.
@@ -263,14 +312,14 @@ mod tests {
 
     #[test]
     fn pushes_almost_stop_while_a_volume_is_behind_its_minimum() {
-        let mut pace = Pace::default();
+        let mut pace = Pace { weights: Weights::new(100, 100), ..Pace::default() };
         let mut pushed = 0;
         for ms in 5000..6000 {
             pace.on_operation(ms * MS, ClientOperation::Write, 100_000);
             if ms % 100 == 0 {
                 pace.on_urgent(ms * MS);
             }
-            pushed += if pace.grant(ms * MS, UNIT) { UNIT } else { 0 };
+            pushed += if pace.grant(ms * MS, Work::Rebuild, UNIT) { UNIT } else { 0 };
         }
         assert!((1..=RATE_URGENT as usize + UNIT).contains(&pushed), "{pushed} bytes in a second");
         let after = run(&mut pace, 6300, 1000, |_| 100_000);

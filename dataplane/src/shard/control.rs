@@ -16,7 +16,7 @@ use xsan_protocol::proto::{self, LinkMessage};
 
 use super::link::{LinkEvent, LinkSender};
 use super::message::{Message, Question, Report};
-use crate::replication::ScrubOrder;
+use crate::replication::{ScrubOrder, Weights};
 use crate::stats::Stats;
 
 /// The action that the shard must take after a link event or a message.
@@ -33,6 +33,7 @@ pub enum Outcome {
     Scrub {
         bytes_per_second: u64,
         orders: Arc<[ScrubOrder]>,
+        weights: Weights,
     },
     /// Flush a volume, and answer with `Message::VolumeFlushed`.
     Flush {
@@ -235,7 +236,8 @@ impl Control {
                     number: order.number,
                 };
                 let orders = wanted.orders.iter().map(order).collect();
-                Outcome::Scrub { bytes_per_second: wanted.bytes_per_second, orders }
+                let weights = Weights::new(wanted.rebuild_weight, wanted.scrub_weight);
+                Outcome::Scrub { bytes_per_second: wanted.bytes_per_second, orders, weights }
             }
             Some(Body::PerfStatsRequest(request)) => {
                 self.ask(Some(request_id), Question::Perf { reset_volumes: request.reset_volumes })

@@ -9,7 +9,7 @@ use xsan_protocol::proto;
 
 use super::boot::Handover;
 use crate::gateway::nbd;
-use crate::replication::{Reply, Request, ScrubOrder, Served};
+use crate::replication::{Reply, Request, ScrubOrder, Served, Weights};
 use crate::stats::Stats;
 
 /// A message from one shard to another. `number` identifies the sender's pending request in the reply.
@@ -78,6 +78,7 @@ pub enum Message {
     Scrub {
         bytes_per_second: u64,
         orders: Arc<[ScrubOrder]>,
+        weights: Weights,
     },
     /// From shard 0, which accepts connections: serve this client of the NBD gateway.
     Client(nbd::Client),

@@ -478,8 +478,9 @@ impl Shard {
             Message::Opened { number, result } => {
                 transport::on_opened(&self.handle, &self.opens, number, result);
             }
-            Message::Scrub { bytes_per_second, orders } => {
+            Message::Scrub { bytes_per_second, orders, weights } => {
                 self.replicate(|replication, stores, now, out| {
+                    replication.set_weights(weights);
                     replication.set_scrubs(bytes_per_second, orders.to_vec(), stores, now, out)
                 });
             }
@@ -531,8 +532,11 @@ impl Shard {
             Some(Outcome::Map(map)) => {
                 shards().for_each(|shard| self.send_message(shard, Message::Map(map.clone())));
             }
-            Some(Outcome::Scrub { bytes_per_second, orders }) => shards().for_each(|shard| {
-                self.send_message(shard, Message::Scrub { bytes_per_second, orders: orders.clone() });
+            Some(Outcome::Scrub { bytes_per_second, orders, weights }) => shards().for_each(|shard| {
+                self.send_message(
+                    shard,
+                    Message::Scrub { bytes_per_second, orders: orders.clone(), weights },
+                );
             }),
             Some(Outcome::Flush { request_id, volume }) => {
                 let (client, handle) = (self.client.clone(), self.handle.clone());

@@ -171,6 +171,18 @@ pub enum Setting {
         #[arg(value_parser = percent)]
         value: u32,
     },
+    /// Let rebuilds and moves of data end sooner, at the cost of busy clients
+    #[command(after_help = "Example:\n  xsan-cli cluster set rebuild-weight 8")]
+    RebuildWeight {
+        /// From 1, which spares clients most, to 100
+        value: u32,
+    },
+    /// Let scrubs end sooner, at the cost of busy clients. They stay below scrub-rate
+    #[command(after_help = "Example:\n  xsan-cli cluster set scrub-weight 4")]
+    ScrubWeight {
+        /// From 1, which spares clients most, to 100
+        value: u32,
+    },
     /// Set the time between two scrubs of each group, which compare its replicas
     #[command(
         after_help = "Examples:\n  xsan-cli cluster set scrub-interval 12h\n  xsan-cli cluster set scrub-interval off"

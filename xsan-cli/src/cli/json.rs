@@ -56,6 +56,8 @@ pub fn settings(settings: &ClusterSettings) -> Value {
         "deep_scrub_interval_ms": settings.deep_scrub_interval_ms,
         "demote_slow_nodes": settings.demote_slow_nodes,
         "fill_limit_percent": settings.fill_limit_percent,
+        "rebuild_weight": settings.rebuild_weight,
+        "scrub_weight": settings.scrub_weight,
     })
 }
 

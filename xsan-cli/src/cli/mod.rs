@@ -96,6 +96,8 @@ fn change(setting: &Setting) -> ChangeSettingsRequest {
         Setting::DownOutInterval { value } => change.down_out_interval_ms = ms(value),
         Setting::SlowNodes { value } => change.demote_slow_nodes = Some(*value == SlowNodes::Demote),
         Setting::FillLimit { value } => change.fill_limit_percent = *value,
+        Setting::RebuildWeight { value } => change.rebuild_weight = Some(*value),
+        Setting::ScrubWeight { value } => change.scrub_weight = Some(*value),
         Setting::ScrubInterval { value } => change.scrub_interval_ms = Some(ms(value)),
         Setting::DeepScrubInterval { value } => change.deep_scrub_interval_ms = Some(ms(value)),
         Setting::ScrubRate { value } => change.scrub_bytes_per_second = Some(*value),

@@ -226,6 +226,8 @@ mod tests {
                 deep_scrub_interval_ms: 0,
                 demote_slow_nodes: false,
                 fill_limit_percent: 90,
+                rebuild_weight: 1,
+                scrub_weight: 1,
             }),
             bytes_per_second: 12 << 20,
             groups: vec![GroupScrub { group: 1 << 16, ..running }, group(1, 0), group(2, 1)],

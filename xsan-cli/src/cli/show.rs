@@ -169,6 +169,10 @@ pub fn settings(settings: &ClusterSettings) -> String {
         let limit = format!("{} % of a store for new replicas (fill-limit)", settings.fill_limit_percent);
         lines.push(("Fill limit", limit));
     }
+    if settings.rebuild_weight > 0 {
+        let (rebuild, scrub) = (settings.rebuild_weight, settings.scrub_weight);
+        lines.push(("Weights", format!("{rebuild} (rebuild-weight), {scrub} (scrub-weight)")));
+    }
     lines.extend(scrub_settings(settings));
     facts(&lines)
 }

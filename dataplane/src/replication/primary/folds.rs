@@ -15,6 +15,7 @@ use xsan_protocol::units::{PageRange, UNIT_SIZE, UNITS_PER_BLOCK};
 
 use super::Primary;
 use crate::replication::context::{Context, ReadPurpose};
+use crate::replication::pace::Work;
 use crate::store::{PageData, ReadPages};
 
 /// A unit that is being moved. `key` is its block in the upper layer.
@@ -48,7 +49,7 @@ impl Primary {
             let can_start = *left > 0
                 && self.takes_writes_of(key, pages)
                 && self.admit_write(context, to, pages, true).is_ok()
-                && context.shared.pace.grant(context.now_ns, UNIT_SIZE);
+                && context.shared.pace.grant(context.now_ns, Work::Fold, UNIT_SIZE);
             let purpose = ReadPurpose::Fold { into, version: versions[usize::from(unit)] };
             let job = self.read_job(key, pages, purpose);
             if !can_start || !context.read(self.replica.store, job) {

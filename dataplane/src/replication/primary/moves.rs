@@ -31,6 +31,7 @@ use super::requests::Waiting;
 use crate::disk::buffers::Claim;
 use crate::replication::action::{Action, GroupOperation, Request};
 use crate::replication::context::{Context, ReadJob, ReadPurpose};
+use crate::replication::pace::Work;
 use crate::store::{CopyReserve, PageData, ReadPages};
 
 /// Blocks that one shard moves at the same time.
@@ -254,7 +255,7 @@ impl Primary {
         let (left, copied) = self.parts_to_copy(context, block, &Versions::new());
         // Later parts do not wait for the pace, because clients may wait for them.
         let bytes = left.iter().map(|(_, pages)| pages.bytes()).sum();
-        if !context.shared.pace.grant(context.now_ns, bytes) {
+        if !context.shared.pace.grant(context.now_ns, Work::Rebuild, bytes) {
             return;
         }
         let token = context.shared.fresh_token();

@@ -30,6 +30,7 @@ use crate::net::frame::Frame;
 use crate::replication::action::Change;
 use crate::replication::context::{Context, ReadPurpose};
 use crate::replication::frames::{self, KEY_MAX};
+use crate::replication::pace::Work;
 use crate::store::PageData;
 
 /// Blocks of one comparison.
@@ -142,7 +143,7 @@ impl Primary {
                 learner.waits_for_room = true;
                 continue;
             }
-            if !context.shared.pace.grant(context.now_ns, UNIT_SIZE) {
+            if !context.shared.pace.grant(context.now_ns, Work::Rebuild, UNIT_SIZE) {
                 context.shared.paced.insert(self.id);
                 break;
             }

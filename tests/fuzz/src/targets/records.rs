@@ -153,7 +153,11 @@ fn messages() -> Vec<proto::LinkMessage> {
         Body::Proposals(proto::GroupProposals {
             proposals: vec![proto::GroupProposal { group: 5, epoch: 2, node: 3, change: 1 }],
         }),
-        Body::ScrubOrders(proto::ScrubOrders { bytes_per_second: 1 << 20, orders: vec![order] }),
+        Body::ScrubOrders(proto::ScrubOrders {
+            bytes_per_second: 1 << 20,
+            orders: vec![order],
+            ..Default::default()
+        }),
     ];
     bodies.map(|body| proto::LinkMessage { request_id: 9, body: Some(body) }).to_vec()
 }
