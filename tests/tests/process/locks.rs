@@ -217,7 +217,7 @@ fn kernel_resends() -> bool {
 /// Workers end in the middle of opens, locks, writes, reads and closes. No request fails, and nothing stays open.
 #[test]
 fn open_files_outlive_the_worker() {
-    let cluster = cluster_with_pool(1);
+    let cluster = cluster_with_pool(2);
     let host = Host::start(&cluster, 0).unwrap();
     let (path, rounds, stops) = (host.path("vm.img"), AtomicU64::new(0), AtomicBool::new(false));
     let disk = create(&path);
