@@ -6,7 +6,6 @@
 //! nothing, and QEMU connects again by itself. A request that crosses this moment may fail.
 //! So this is done only for volumes that one guest owns, and which pauses instead of getting an I/O error.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
 use xsan_protocol::ids::VolumeId;
@@ -16,7 +15,6 @@ use xsan_protocol::proto::link_message::Body;
 
 use crate::api::{Context, guests};
 use crate::libvirt;
-use crate::state::ClusterState;
 
 /// QEMU connects for its next request. An idle guest may write nothing for half a minute.
 const ATTEMPTS: u32 = 60;
@@ -24,26 +22,17 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// All data processes know a new size after this time.
 const MAP_WAIT: Duration = Duration::from_millis(200);
 
-type Sizes = HashMap<VolumeId, u64>;
-
-/// The sizes of volumes that clients of this host use.
-fn sizes(state: &ClusterState, context: &Context) -> Sizes {
-    let own = context.handle.node();
-    let used = state.map().volumes.values().filter(|volume| volume.attached_nodes.contains(&own));
-    used.map(|volume| (volume.id, volume.size_bytes)).collect()
-}
-
 /// Follows the sizes of volumes for ever.
 pub async fn follow(context: Context) {
     let mut states = context.handle.watch_state();
-    let mut known = sizes(&states.borrow_and_update().clone(), &context);
+    let mut known = states.borrow_and_update().map().volumes.clone();
     while states.changed().await.is_ok() {
-        let state = states.borrow_and_update().clone();
-        let now = sizes(&state, &context);
-        // QEMU would cut the file of a pool to the size that it receives. So it receives larger sizes only.
-        let has_grown = |(id, size): &(&VolumeId, &u64)| known.get(id).is_some_and(|before| before < *size);
-        for (id, size) in now.iter().filter(has_grown) {
-            tokio::spawn(tell(context.clone(), *id, *size));
+        let now = states.borrow_and_update().map().volumes.clone();
+        for (old, new) in now.changes_since(&known).filter_map(|(old, new)| old.zip(new)) {
+            // QEMU would cut the file of a pool to the size that it receives. So it receives larger sizes only.
+            if old.size_bytes < new.size_bytes && new.attached_nodes.contains(&context.handle.node()) {
+                tokio::spawn(tell(context.clone(), new.id, new.size_bytes));
+            }
         }
         known = now;
     }

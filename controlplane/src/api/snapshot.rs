@@ -76,7 +76,8 @@ pub async fn take(context: &Context, names: Vec<String>) -> Result<Vec<proto::Sn
 }
 
 fn status(state: &ClusterState, snapshot: &Volume) -> proto::SnapshotStatus {
-    let clones = state.map().volumes.values().filter(|volume| volume.cloned_from == Some(snapshot.id));
+    let family = state.map().volumes.of_lineage(snapshot.lineage);
+    let clones = family.filter(|volume| volume.cloned_from == Some(snapshot.id));
     proto::SnapshotStatus {
         snapshot: Some(snapshot.into()),
         clones: clones.map(|volume| volume.name.clone()).collect(),

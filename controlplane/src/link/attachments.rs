@@ -16,7 +16,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, watch};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Layer, NodeId, VolumeId};
-use xsan_protocol::map::Volume;
+use xsan_protocol::map::{Volume, Volumes};
 use xsan_protocol::proto;
 
 use crate::state::ClusterState;
@@ -33,6 +33,9 @@ pub struct Attachments {
 
 #[derive(Default)]
 struct Inner {
+    /// The volumes of `seen` that are attached to this node.
+    attached: BTreeSet<VolumeId>,
+    seen: Volumes,
     has_status: bool,
     open: BTreeSet<VolumeId>,
     /// Names of volumes that are being opened. Each status replaces this list.
@@ -58,6 +61,19 @@ impl Default for Attachments {
     fn default() -> Self {
         let (detached, _) = watch::channel(0);
         Self { inner: Mutex::default(), changed: Notify::new(), detached }
+    }
+}
+
+impl Inner {
+    /// Updates `attached`. This runs after each change of the cluster, so it must not visit all volumes.
+    fn follow(&mut self, volumes: &Volumes, node: NodeId) {
+        for (old, new) in volumes.changes_since(&self.seen) {
+            if let Some(old) = old {
+                self.attached.remove(&old.id);
+            }
+            self.attached.extend(new.filter(|new| new.attached_nodes.contains(&node)).map(|new| new.id));
+        }
+        self.seen = volumes.clone();
     }
 }
 
@@ -94,8 +110,8 @@ impl Attachments {
         if !inner.has_status {
             return None;
         }
-        let volumes = || state.map().volumes.values();
-        let is_attached = |volume: &Volume| volume.attached_nodes.contains(&node);
+        let volumes = &state.map().volumes;
+        inner.follow(volumes, node);
         // While another owner waits here, the earlier one may have closed the volume.
         let has_waiting = |volume: &Volume| {
             let is_here = |claim: &&Claim| (claim.volume, claim.node) == (volume.id, Some(node));
@@ -104,7 +120,7 @@ impl Attachments {
         let is_wanted = |volume: &Volume| {
             inner.open.contains(&volume.id) || inner.opening.contains(&volume.name) && !has_waiting(volume)
         };
-        let mut stale = volumes().filter(|volume| is_attached(volume) && !is_wanted(volume));
+        let mut stale = inner.attached.iter().map(|id| &volumes[id]).filter(|volume| !is_wanted(volume));
         if let Some((volume, name)) = stale.find_map(|volume| Some((volume.id, volume.name_for(node)?))) {
             inner.detaching = Some(volume);
             return Some(Due::Detach { volume, name });
@@ -113,7 +129,7 @@ impl Attachments {
             // The data process ends the sessions of volumes that are not attached to its node.
             return None;
         }
-        let missing = volumes().find(|volume| !is_attached(volume) && inner.open.contains(&volume.id));
+        let missing = inner.open.difference(&inner.attached).find_map(|id| volumes.get(id));
         missing.map(|volume| Due::Attach { name: volume.name.clone() })
     }
 

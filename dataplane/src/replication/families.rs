@@ -89,12 +89,7 @@ impl Families {
     pub fn update(&mut self, map: &ClusterMap) -> FamilyChanges {
         let before = std::mem::replace(&mut self.map, map.clone());
         let mut concerned = BTreeSet::new();
-        for item in before.volumes.diff(&map.volumes) {
-            let (old, new) = match item {
-                DiffItem::Add(_, new) => (None, Some(new)),
-                DiffItem::Update { old: (_, old), new: (_, new) } => (Some(old), Some(new)),
-                DiffItem::Remove(_, old) => (Some(old), None),
-            };
+        for (old, new) in map.volumes.changes_since(&before.volumes) {
             concerned.extend(old.into_iter().chain(new).map(|volume| volume.lineage));
         }
         for item in before.layers.diff(&map.layers) {

@@ -2,6 +2,7 @@
 
 use std::ops::{Deref, Index, IndexMut};
 
+use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 
 use super::{Volume, change_where};
@@ -69,6 +70,18 @@ impl Volumes {
     pub fn with_prefix(&self, prefix: String) -> impl Iterator<Item = &Volume> {
         let from = self.by_name.range(prefix.clone()..);
         from.take_while(move |(name, _)| name.starts_with(&prefix)).map(|(_, id)| &self.by_id[id])
+    }
+
+    /// Each volume that differs from `before`, as it was and as it is. The effort depends on their number.
+    pub fn changes_since<'a>(
+        &'a self,
+        before: &'a Self,
+    ) -> impl Iterator<Item = (Option<&'a Volume>, Option<&'a Volume>)> {
+        before.by_id.diff(&self.by_id).map(|item| match item {
+            DiffItem::Add(_, new) => (None, Some(new)),
+            DiffItem::Update { old: (_, old), new: (_, new) } => (Some(old), Some(new)),
+            DiffItem::Remove(_, old) => (Some(old), None),
+        })
     }
 
     /// See [`change_where`].

@@ -3,6 +3,7 @@
 //! Sizes are in bytes.
 //! 64-bit ids are hexadecimal text, because some JSON parsers lose digits of large numbers.
 
+use serde::Serializer;
 use serde_json::{Value, json};
 use xsan_protocol::proto::{
     ClusterMap, ClusterSettings, ClusterStatusReply, Finding, Limits, ListEventsReply, NodePlan, NodeStatus,
@@ -175,8 +176,11 @@ fn store(store: &StoreStatus, is_known: bool) -> Value {
     })
 }
 
-pub fn volumes(volumes: &[VolumeStatus]) -> Value {
-    volumes.iter().map(volume_fields).collect()
+/// Returns text, because a tree of values for thousands of volumes is slow to build and to free.
+pub fn volumes(volumes: &[VolumeStatus]) -> String {
+    let mut text = serde_json::Serializer::pretty(Vec::new());
+    text.collect_seq(volumes.iter().map(volume_fields)).expect("values can be written to memory");
+    String::from_utf8(text.into_inner()).expect("JSON is UTF-8")
 }
 
 /// Describes one volume, with the addresses where it can be opened.

@@ -135,7 +135,7 @@ async fn volume(client: &ControlClient, command: VolumeCommand, as_json: bool) -
         }
         VolumeCommand::List => {
             let volumes = client.list_volumes().await?;
-            Ok(if as_json { format!("{:#}", json::volumes(&volumes)) } else { show::volumes(&volumes) })
+            Ok(if as_json { json::volumes(&volumes) } else { show::volumes(&volumes) })
         }
         VolumeCommand::Info { name } => describe(client, name.get(), as_json).await,
         VolumeCommand::Resize { name, size, allow_shrink } => {

@@ -266,7 +266,7 @@ fn json_has_numbers_for_sizes_and_text_for_ids() {
     assert_eq!(value["size_bytes"], 100_000_000_000u64);
     assert_eq!(value["durability"], "on-flush");
     assert_eq!(value["nbd"][1], "nbd://127.0.0.2:10809/vm-1");
-    assert_eq!(json::volumes(&[]), serde_json::json!([]));
+    assert_eq!(json::volumes(&[]), "[]");
 }
 
 #[test]
