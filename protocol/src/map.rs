@@ -178,8 +178,10 @@ pub struct Volume {
     pub owner: String,
     /// The libvirt pool of which this volume is the parent. Empty: none.
     pub libvirt_pool: String,
-    /// See [`Volume::home`]. Only exclusive volumes have it.
+    /// See `Volume::home`. Only exclusive volumes have it.
     pub last_home: Option<NodeId>,
+    /// The node with the newest attachment, even if that has ended. Only exclusive volumes have it.
+    pub last_opener: Option<NodeId>,
 }
 
 /// Which clients may open a volume.
@@ -258,8 +260,16 @@ impl Volume {
     }
 
     /// The node with the oldest attachment of an exclusive volume, or else the one that had the volume last.
-    pub fn home(&self) -> Option<NodeId> {
+    fn home(&self) -> Option<NodeId> {
         self.attached_nodes.first().copied().or(self.last_home)
+    }
+
+    /// The node that has used an exclusive volume in place of `node`, if there is one.
+    ///
+    /// The target of a live migration may lose its attachment before the source closes the volume.
+    /// It was not replaced, because no other node has opened the volume since.
+    pub fn successor_of(&self, node: NodeId) -> Option<NodeId> {
+        self.home().filter(|home| *home != node && self.last_opener != Some(node))
     }
 
     /// Removes a node from the nodes that have the volume open. Returns whether it was one of them.

@@ -221,6 +221,8 @@ impl Guest {
         let console = UnixStream::connect(&self.console)
             .with_context(|| format!("the guest has no console at {}", self.console.display()))?;
         console.set_read_timeout(Some(Duration::from_millis(500)))?;
+        // A paused guest reads nothing, so its socket fills.
+        console.set_write_timeout(Some(START_DEADLINE))?;
         Ok(console)
     }
 }

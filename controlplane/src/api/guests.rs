@@ -108,7 +108,7 @@ fn elsewhere(context: &Context, guest: &proto::Guest) -> Option<(String, String)
     guest.disks.iter().find_map(|disk| {
         let volume = state.map().volume_named(&disk.volume)?;
         let users = match volume.access {
-            Access::Exclusive => volume.home().into_iter().collect(),
+            Access::Exclusive => volume.successor_of(own).into_iter().collect(),
             Access::Any | Access::Shared => state.locking_nodes(volume.id),
         };
         let other = users.iter().find(|node| **node != own).filter(|_| !users.contains(&own))?;

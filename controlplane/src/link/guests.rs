@@ -32,8 +32,7 @@ impl LinkServer {
         // A node that was cut off has an old state. After this command, which changes nothing, it has caught up.
         self.handle.propose(Command::Fence { volume: volume.id, nodes: Vec::new() }).await?;
         let (state, own) = (self.handle.state(), self.handle.node());
-        let home = state.map().volumes.get(&volume.id).and_then(Volume::home);
-        match home.filter(|home| *home != own) {
+        match state.map().volumes.get(&volume.id).and_then(|volume| volume.successor_of(own)) {
             Some(home) if libvirt::stays(owner, name, false).await => {
                 let (name, owner, nodes) = (name.to_owned(), owner.to_owned(), vec![state.node_name(home)]);
                 Err(ProposeError::Refused(StateError::VolumeOwned { name, owner, nodes }.into()))

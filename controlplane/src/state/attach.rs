@@ -172,6 +172,7 @@ impl ClusterState {
             volume.layer = fresh.unwrap_or(volume.layer);
             volume.attached_nodes.push(node);
             volume.attached_as.push(name);
+            volume.last_opener = (volume.access == Access::Exclusive).then_some(node);
             touched.volumes.insert(id);
         }
         if volume.access == Access::Exclusive && volume.owner != owner {
@@ -238,7 +239,7 @@ impl ClusterState {
         if volume.access != Access::Exclusive {
             return Err(StateError::NotExclusive { name: volume.name.clone() });
         }
-        volume.last_home = None;
+        (volume.last_home, volume.last_opener) = (None, None);
         if volume.owner != owner || owner.is_empty() {
             volume.attached_nodes.clear();
             volume.attached_as.clear();
@@ -269,7 +270,8 @@ impl ClusterState {
         }
         let volume = self.map.volumes.get_mut(&id).expect("`changeable` has found it");
         if volume.access != access {
-            (volume.access, volume.owner, volume.last_home) = (access, String::new(), None);
+            (volume.access, volume.owner) = (access, String::new());
+            (volume.last_home, volume.last_opener) = (None, None);
             touched.volumes.insert(id);
             self.reserve(id, false);
         }

@@ -148,6 +148,7 @@ impl ClusterState {
             frozen: false,
             libvirt_pool: String::new(),
             last_home: None,
+            last_opener: None,
             ..volume.clone()
         };
         let (lineage, below) = (volume.lineage, volume.top);
@@ -257,6 +258,7 @@ impl ClusterState {
             cloned_from: Some(snapshot.id),
             libvirt_pool: String::new(),
             last_home: None,
+            last_opener: None,
             ..snapshot
         };
         self.map.volumes.insert(id, volume.clone());

@@ -65,6 +65,7 @@ impl ClusterState {
             owner: String::new(),
             libvirt_pool: String::new(),
             last_home: None,
+            last_opener: None,
         };
         self.map.volumes.insert(id, volume.clone());
         self.volumes.insert(id, VolumePrivate { request: new.request, ..first.private });

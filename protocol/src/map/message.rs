@@ -414,6 +414,7 @@ impl TryFrom<proto::Volume> for Volume {
             owner: volume.owner,
             libvirt_pool: volume.libvirt_pool,
             last_home: (volume.last_home != 0).then_some(NodeId(volume.last_home)),
+            last_opener: (volume.last_opener != 0).then_some(NodeId(volume.last_opener)),
         })
     }
 }
@@ -441,6 +442,7 @@ impl From<&Volume> for proto::Volume {
             owner: volume.owner.clone(),
             libvirt_pool: volume.libvirt_pool.clone(),
             last_home: volume.last_home.map_or(0, |node| node.0),
+            last_opener: volume.last_opener.map_or(0, |node| node.0),
         }
     }
 }

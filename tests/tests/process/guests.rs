@@ -205,6 +205,54 @@ fn guests_outlive_failures_of_their_storage() {
     }
 }
 
+fn migrate(from: &Libvirt, to: &Libvirt, options: &[&str]) {
+    let channel = format!("unix://{}", to.sockets().join("migration.sock").display());
+    // Debian 12's libvirt cannot be configured to take a pool's directory for shared storage.
+    let migrate = ["migrate", "--live", "--p2p", "--persistent", "--undefinesource", "--unsafe"];
+    from.virsh(&[&migrate[..], options, &["web-7", to.uri(), "--migrateuri", &channel]].concat()).unwrap();
+}
+
+/// The target lost its attachment with its data process. After the move, it took the guest for a replaced one,
+/// which stayed paused. And other paused guests of the target were not continued during the move.
+#[test]
+fn a_guest_moves_although_the_data_process_of_its_target_dies() {
+    let cluster = Cluster::start(3).unwrap();
+    let here = Hypervisor::start(&cluster).unwrap();
+    let there = here.start_other(&cluster, 1).unwrap();
+    here.libvirt.define("web-7", "none").unwrap();
+    here.add_disk(&cluster, "web-7", Bus::Nbd, "vda", "64MiB").unwrap();
+    let mut guest = here.libvirt.boot("web-7").unwrap();
+    start_rounds(&mut guest, "vda");
+    there.libvirt.define("other", "none").unwrap();
+    cluster.create_volume("other", "64MiB", 3).unwrap();
+    cluster.cli_at(1, &["vm", "attach", "other", "other"]).unwrap();
+    let mut other = there.libvirt.boot("other").unwrap();
+    start_rounds(&mut other, "vda");
+    // A node knows its guests by its data directory, which is the same on real hosts.
+    let xml = cluster.directory().join("moved.xml").display().to_string();
+    let present = here.libvirt.virsh(&["dumpxml", "--migratable", "web-7"]).unwrap();
+    std::fs::write(&xml, present.replace("node-001", "node-002")).unwrap();
+    here.libvirt.virsh(&["migrate-setspeed", "web-7", "1"]).unwrap();
+    thread::scope(|scope| {
+        scope.spawn(|| migrate(&here.libvirt, &there.libvirt, &["--xml", &xml]));
+        until("memory to move", SETTLE_DEADLINE, || {
+            let job = here.libvirt.virsh(&["domjobinfo", "web-7"])?;
+            Ok(if job.contains("Memory processed") { Look::Done(()) } else { Look::NotYet(job) })
+        })
+        .unwrap();
+        cluster.kill_data(1).unwrap();
+        let continued = until("the other guest to continue", Duration::from_secs(20), || {
+            let is_logged = cluster.node(1).log_text()?.contains("continued a guest");
+            Ok(if is_logged { Look::Done(()) } else { Look::NotYet("it is paused".into()) })
+        });
+        here.libvirt.virsh(&["migrate-setspeed", "web-7", "10000"]).unwrap();
+        continued.unwrap();
+    });
+    assert_rounds_continue(&mut other, "vda");
+    guest.follow(&there.libvirt);
+    assert_rounds_continue(&mut guest, "vda");
+}
+
 /// The guest writes and verifies on a disk of each kind while it moves to another host and back.
 #[test]
 fn a_guest_moves_to_another_host_and_back() {
@@ -223,11 +271,8 @@ fn a_guest_moves_to_another_host_and_back() {
     for (from, to, node) in
         [(&here.libvirt, &there.libvirt, "node-002"), (&there.libvirt, &here.libvirt, "node-001")]
     {
-        let channel = format!("unix://{}", to.sockets().join("migration.sock").display());
         let started = Instant::now();
-        // Debian 12's libvirt cannot be configured to take a pool's directory for shared storage.
-        let migrate = ["migrate", "--live", "--p2p", "--persistent", "--undefinesource", "--unsafe"];
-        from.virsh(&[&migrate[..], &["web-7", to.uri(), "--migrateuri", &channel]].concat()).unwrap();
+        migrate(from, to, &[]);
         assert!(started.elapsed() < MOVE_DEADLINE, "{:?}", started.elapsed());
         guest.follow(to);
         DISKS.iter().for_each(|disk| assert_rounds_continue(&mut guest, disk));

@@ -67,6 +67,16 @@ fn failed_disks(guest: &Domain) -> Result<Vec<String>, Failure> {
     Ok(names.collect())
 }
 
+/// Whether the guest starts or moves here. libvirt answers no question about its disks until that has ended.
+fn is_arriving(guest: &Domain) -> Result<bool, Error> {
+    Ok(match guest.get_state()?.1.cast_unsigned() {
+        sys::VIR_DOMAIN_PAUSED_STARTING_UP => true,
+        // Only the target of a migration refuses this call.
+        sys::VIR_DOMAIN_PAUSED_MIGRATION => guest.get_job_info().is_err(),
+        _ => false,
+    })
+}
+
 fn wait(ended: &Receiver<()>) -> bool {
     ended.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout)
 }
@@ -74,6 +84,9 @@ fn wait(ended: &Receiver<()>) -> bool {
 fn look(connection: &Connect, directory: &Path, attempts: &mut Attempts) -> Result<(), Failure> {
     let now = Instant::now();
     for guest in connection.list_all_domains(sys::VIR_CONNECT_LIST_DOMAINS_PAUSED)? {
+        if is_arriving(&guest)? {
+            continue;
+        }
         // The reason that libvirt gives is not reliable when a guest pauses twice within a moment.
         let failed = failed_disks(&guest)?;
         if failed.is_empty() {

@@ -167,21 +167,24 @@ fn clients_stay_when_the_feature_level_rises() {
 }
 
 #[test]
-fn the_home_of_an_exclusive_volume_follows_a_migration_but_no_refused_start() {
+fn a_node_is_replaced_by_a_migration_but_not_by_a_refused_start() {
     let mut state = state(Access::Exclusive);
-    let home =
-        |state: &ClusterState| ClusterState::from_image(state.image()).unwrap().map.volumes[&VM].home();
-    assert_eq!(home(&state), None);
-    for (first_to_close, expected) in [(2, 1), (1, 2)] {
+    let successors = |state: &ClusterState| {
+        let loaded = ClusterState::from_image(state.image()).unwrap();
+        [1, 2].map(|node| loaded.map.volumes[&VM].successor_of(NodeId(node)).map(|node| node.0))
+    };
+    assert_eq!(successors(&state), [None, None]);
+    // Node 2 closes first if its start was refused, or if its data process died during the migration.
+    for (closing, expected) in [([2, 1], [None, None]), ([1, 2], [Some(2), None])] {
         open(&mut state, "vm", 1, "web-7");
+        assert_eq!(successors(&state), [None, Some(1)]);
         open(&mut state, "vm", 2, "web-7");
         end(&mut state, 2, "web-7", true);
-        assert_eq!(home(&state), Some(NodeId(1)));
-        for node in [first_to_close, expected] {
+        for node in closing {
             detach(&mut state, node);
-            assert_eq!(home(&state), Some(NodeId(expected)));
+            assert_eq!(successors(&state), expected);
         }
     }
     state.take_over(VM, "", &mut Touched::default()).unwrap();
-    assert_eq!(home(&state), None);
+    assert_eq!(successors(&state), [None, None]);
 }
