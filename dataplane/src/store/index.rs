@@ -131,15 +131,23 @@ struct NewestPositions {
     push: u64,
 }
 
+/// The block of one layer.
+#[derive(Debug)]
+struct LayerBlock {
+    layer: Layer,
+    id: u32,
+    /// A bit for each unit that the block has or had. So a read visits only the blocks that may have its units.
+    units: u64,
+}
+
 #[derive(Debug, Default)]
 pub struct Index {
     blocks: Vec<Option<Block>>,
     free_ids: Vec<u32>,
     by_key: DeterministicMap<(GroupId, BlockKey), u32>,
     ordered: BTreeSet<(GroupId, BlockKey)>,
-    /// The layers above layer 0 that have a block here, in order, each with the id of that block.
-    /// With many snapshots, a unit is found without a look at every layer.
-    layers: DeterministicMap<(GroupId, Lineage, BlockIndex), Vec<(Layer, u32)>>,
+    /// The layers above layer 0 that have a block here, in order.
+    layers: DeterministicMap<(GroupId, Lineage, BlockIndex), Vec<LayerBlock>>,
     /// Journal positions of the pages that the last `apply` replaced.
     pub replaced: Vec<u64>,
     dirty: BTreeSet<(u64, u32)>,
@@ -238,7 +246,7 @@ impl Index {
         self.by_key.get(&(group, key)).map(|id| self.block(*id))
     }
 
-    /// The layers above layer 0 that have a block with this index, in order. Each has a bit for each of its units.
+    /// The layers above layer 0 that have a block with this index, in order. Each has a bit for each unit it may have.
     pub fn layers(
         &self,
         group: GroupId,
@@ -246,7 +254,19 @@ impl Index {
         index: BlockIndex,
     ) -> impl Iterator<Item = (Layer, u64)> {
         let layers = self.layers.get(&(group, lineage, index)).map_or(&[][..], Vec::as_slice);
-        layers.iter().map(|(layer, id)| (*layer, self.block(*id).mask))
+        debug_assert!(layers.iter().all(|block| self.block(block.id).mask & !block.units == 0));
+        layers.iter().map(|block| (block.layer, block.units))
+    }
+
+    /// Must follow each change that gives a block a unit for the first time.
+    fn note_units(&mut self, id: u32) {
+        let &Block { group, key, mask, .. } = self.block(id);
+        if key.layer != Layer(0) {
+            let layers =
+                self.layers.get_mut(&(group, key.lineage, key.index)).expect("`create` has listed it");
+            let place = layers.partition_point(|block| block.layer < key.layer);
+            layers[place].units |= mask;
+        }
     }
 
     /// Removes the name of a block that no longer exists.
@@ -254,7 +274,7 @@ impl Index {
         self.by_key.remove(&(group, key));
         self.ordered.remove(&(group, key));
         let Some(layers) = self.layers.get_mut(&(group, key.lineage, key.index)) else { return };
-        layers.retain(|(layer, _)| *layer != key.layer);
+        layers.retain(|block| block.layer != key.layer);
         if layers.is_empty() {
             self.layers.remove(&(group, key.lineage, key.index));
         }
@@ -350,6 +370,7 @@ impl Index {
             return;
         }
         *held = change.position;
+        let mask_before = block.mask;
         block.changed |= change.pages.units().fold(0, |mask, unit| mask | 1 << unit);
         let mut taken_units = 0;
         for (number, unit) in change.pages.units().enumerate() {
@@ -409,6 +430,9 @@ impl Index {
         } else {
             block.pages.drain(range);
         }
+        if block.mask != mask_before {
+            self.note_units(id);
+        }
         self.change_usage(change.group, taken_units, 0);
         self.dirty_from(id, change.position);
         self.maybe_remove(id);
@@ -459,7 +483,8 @@ impl Index {
         assert!(self.ordered.insert((group, key)));
         if key.layer != Layer(0) {
             let layers = self.layers.entry((group, key.lineage, key.index)).or_default();
-            layers.insert(layers.partition_point(|(layer, _)| *layer < key.layer), (key.layer, id));
+            let place = layers.partition_point(|block| block.layer < key.layer);
+            layers.insert(place, LayerBlock { layer: key.layer, id, units: 0 });
         }
         id
     }
@@ -500,6 +525,7 @@ impl Index {
         }
         block.units.shrink_to_fit();
         let taken_units = block.units.iter().filter(|unit| unit.uses_capacity()).count();
+        self.note_units(id);
         self.change_usage(record.group, taken_units as i32, 0);
     }
 
@@ -530,6 +556,7 @@ impl Index {
                 block.remove_unit(*unit);
             }
         }
+        self.note_units(id);
         self.change_usage(group, taken_units, 0);
         self.set_logged(id, log_position);
     }
