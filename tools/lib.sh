@@ -124,6 +124,8 @@ run_in_work_directory() {
     shift
     mkdir -p "$base"
     work=$(mktemp -d "$base/${name#xsan-}-XXXX")
+    # libvirt runs QEMU as a user of its own, which has to reach the sockets.
+    chmod 711 "$work"
     trap 'clean_up $?' EXIT
     trap 'exit 130' INT
     trap 'exit 143' TERM
