@@ -162,7 +162,11 @@ fn a_guest_of_a_dead_host_starts_elsewhere() {
     back.server.kill().unwrap();
     guest.kill();
     assert_locked(&there.path("vm.img"));
-    let _back = Host::start(&cluster, 0).unwrap();
+    let mut again = Host::start(&cluster, 0).unwrap();
+    write(&there.path("vm.img")).unwrap();
+    // A stop ends the locks, even those of a guest that still runs.
+    let _guest = Guest::start(&cluster, &again.path("vm.img"));
+    again.server.terminate(SETTLE_DEADLINE).unwrap();
     write(&there.path("vm.img")).unwrap();
 }
 

@@ -141,7 +141,7 @@ async fn keep_mounted(args: &Args, config: &NodeConfig) -> Result<(), Failure> {
         _ = interrupt.recv() => {}
     }
     tracing::info!("stopping; files that are still open break");
-    mount.unmount().map_err(unusable)?;
+    mount.unmount(&args.directory).map_err(unusable)?;
     server.end().await;
     Ok(())
 }

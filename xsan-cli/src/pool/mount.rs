@@ -50,9 +50,7 @@ impl Mount {
         let is_dead =
             |error: io::Error| matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED));
         if fs::metadata(directory).is_err_and(is_dead) {
-            let name = CString::new(directory.as_os_str().as_encoded_bytes())?;
-            // SAFETY: the name ends with a zero byte and lives until the call returns.
-            check(unsafe { libc::umount2(name.as_ptr(), libc::MNT_DETACH) })?;
+            detach(directory)?;
         }
         fs::create_dir_all(directory)?;
         let mut options = Config::default();
@@ -77,10 +75,12 @@ impl Mount {
         Ok(channel)
     }
 
-    /// # Errors
-    /// A file is still open.
-    pub fn unmount(mut self) -> io::Result<()> {
-        self.0.unmount()
+    /// Files that are still open break.
+    pub fn unmount(mut self, directory: &Path) -> io::Result<()> {
+        match self.0.unmount() {
+            Err(error) if error.raw_os_error() == Some(libc::EBUSY) => detach(directory),
+            result => result,
+        }
     }
 }
 
@@ -114,6 +114,13 @@ pub fn serve(served: impl Filesystem, channel: BorrowedFd<'_>, threads: usize) -
     // SAFETY: both descriptors are open. The session still owns the second one afterwards, and has no thread yet.
     check(unsafe { libc::dup2(channel.as_raw_fd(), session.as_fd().as_raw_fd()) })?;
     session.run()
+}
+
+/// Unmounts a directory, even if its files are open.
+fn detach(directory: &Path) -> io::Result<()> {
+    let name = CString::new(directory.as_os_str().as_encoded_bytes())?;
+    // SAFETY: the name ends with a zero byte and lives until the call returns.
+    check(unsafe { libc::umount2(name.as_ptr(), libc::MNT_DETACH) })
 }
 
 fn check(result: libc::c_int) -> io::Result<()> {
