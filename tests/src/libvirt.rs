@@ -180,29 +180,44 @@ impl Guest {
 
     /// Runs a command of the shell, expects success, and returns what it printed.
     pub fn run(&mut self, command: &str) -> Result<String> {
-        self.run_watched(command, |_| {})
+        self.run_watched(self.connect()?, command, |_| {})
     }
 
     /// Runs a command that prints all the time, and causes a fault once it does. Returns its longest pause since.
     /// The host measures it, because the clock of a paused guest stands still.
-    pub fn longest_silence(&mut self, command: &str, fault: impl Fn() -> Result<()>) -> Result<Duration> {
+    pub fn longest_silence(
+        &mut self,
+        command: &str,
+        fault: impl Fn() -> Result<()> + Sync,
+    ) -> Result<Duration> {
         let (mut length, mut since, mut longest) = (0, Instant::now(), Duration::ZERO);
-        let mut caused = None;
-        self.run_watched(command, |text| {
-            if text.len() > length {
-                if caused.is_some() {
-                    longest = longest.max(since.elapsed());
+        // Neither output that QEMU keeps back, nor the time to cause the fault, may count as a pause.
+        let console = self.connect()?;
+        console.set_read_timeout(Some(Duration::from_millis(20)))?;
+        std::thread::scope(|scope| {
+            let mut caused = None;
+            self.run_watched(console, command, |text| {
+                if text.len() > length {
+                    if caused.is_some() {
+                        longest = longest.max(since.elapsed());
+                    }
+                    (length, since) = (text.len(), Instant::now());
+                    caused.get_or_insert_with(|| scope.spawn(&fault));
                 }
-                (length, since) = (text.len(), Instant::now());
-                caused.get_or_insert_with(&fault);
-            }
-        })?;
-        caused.context("the command printed nothing")?.map(|()| longest)
+            })?;
+            let caused = caused.context("the command printed nothing")?;
+            ensure!(caused.is_finished(), "the command ended before the fault");
+            caused.join().expect("the fault does not panic").map(|()| longest)
+        })
     }
 
     /// `watch` gets the output so far, whenever it may have grown.
-    fn run_watched(&mut self, command: &str, mut watch: impl FnMut(&str)) -> Result<String> {
-        let mut console = self.connect()?;
+    fn run_watched(
+        &mut self,
+        mut console: UnixStream,
+        command: &str,
+        mut watch: impl FnMut(&str),
+    ) -> Result<String> {
         self.commands += 1;
         // The shell computes the number, so an echo of the command is no answer.
         let end = format!("ended {} ", self.commands + 1000);

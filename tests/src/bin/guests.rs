@@ -98,21 +98,28 @@ fn pauses(cluster: &Cluster, guest: &mut Guest, repeats: u8) -> Result<()> {
     cluster.create_volume("load", "1GiB", 3)?;
     let uri = cluster.uri(1, "load");
     let load = Job { runtime: Some(Duration::from_secs(5)), ..Job::plain(&uri, 256 << 20, 1) };
-    let measured = in_turns(repeats, &DISKS, |(disk, _)| {
+    let mut measure = |(disk, _): &(&str, &str)| {
         // The next process has to replay these writes.
         load.run(&cluster.directory().join("fio.json"))?;
         let write = format!(
-            "dd if=/dev/zero of=/dev/{disk} bs=4k count=1 seek=$((i * 300)) oflag=direct 2>/dev/null"
+            "dd if=/dev/zero of=/dev/{disk} bs=4k count=1 seek=$((i * 150)) oflag=direct 2>/dev/null"
         );
         // QEMU notices the previous restart only now, if the disk was idle.
         guest.run(&format!("i=0; {write}"))?;
-        let writes = format!("(for i in $(seq 200); do {write} || exit; echo; done)");
+        let writes = format!("(for i in $(seq 400); do {write} || exit; echo; done)");
         let pause = guest.longest_silence(&writes, || cluster.kill_data(0).map(drop))?;
         cluster.wait_healthy(RESYNC_DEADLINE)?;
         Ok([pause.as_secs_f64() * 1e3])
-    })?;
-    Figure::print(DISKS.map(|(_, name)| name), &measured);
-    Ok(())
+    };
+    let [nbd, vhost, file, reconnecting] = DISKS;
+    Figure::print([vhost.1], &in_turns(repeats, &[vhost], &mut measure)?);
+    // A paused guest would wait for this disk too.
+    let volume = Bus::VhostUser.name();
+    cluster.cli_at(0, &["vm", "detach", GUEST, volume])?;
+    let others = [nbd, file, reconnecting];
+    Figure::print(others.map(|(_, name)| name), &in_turns(repeats, &others, &mut measure)?);
+    cluster.cli_at(0, &["vm", "attach", GUEST, volume, "--bus", "vhost-user", "--target", vhost.0])?;
+    guest.wait_for_disk(vhost.0)
 }
 
 fn import(cluster: &Cluster, repeats: u8) -> Result<()> {
