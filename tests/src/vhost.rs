@@ -111,6 +111,19 @@ impl Guest {
         self.start()
     }
 
+    /// Connects again without a negotiation, as QEMU 7.2 does if the guest was paused.
+    pub fn reconnect_silently(&mut self) -> Result<()> {
+        let features = self.frontend.get_features()?;
+        self.socket.shutdown(std::net::Shutdown::Both)?;
+        self.socket = UnixStream::connect(&self.path)?;
+        // SAFETY: both descriptors are open. The front end still owns the second one afterwards.
+        let replaced =
+            unsafe { libc::dup3(self.socket.as_raw_fd(), self.frontend.as_raw_fd(), libc::O_CLOEXEC) };
+        ensure!(replaced >= 0, std::io::Error::last_os_error());
+        accept_features(&self.frontend, features)?;
+        self.start()
+    }
+
     fn start(&self) -> Result<()> {
         let mut frontend = self.frontend.clone();
         let (inflight, file) = &self.inflight;
@@ -310,8 +323,13 @@ fn negotiate(path: &Path, queue_count: usize) -> Result<(Frontend, UnixStream, U
     ensure!(frontend.get_queue_num()? >= queue_count as u64, "the device has too few queues");
     let (own, other) = UnixStream::pair()?;
     frontend.set_backend_request_fd(&other)?;
+    accept_features(&frontend, features)?;
+    Ok((frontend, socket, own))
+}
+
+fn accept_features(frontend: &Frontend, features: u64) -> Result<()> {
     let left_out =
         1 << virtio_bindings::virtio_ring::VIRTIO_RING_F_EVENT_IDX | VhostUserVirtioFeatures::LOG_ALL.bits();
     frontend.set_features(features & !left_out)?;
-    Ok((frontend, socket, own))
+    Ok(())
 }

@@ -12,11 +12,14 @@ use xsan_protocol::proto;
 
 use super::error::ApiError;
 use super::{Context, access, find_volume, snapshot, vhost};
+use crate::clock::BootTime;
 use crate::libvirt::{self, LibvirtError, OWNER};
 use crate::state::ClusterState;
 
 /// The attachment of a client that has ended is gone after this time.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
+/// QEMU has reconnected its vhost-user disks this long after the start of a data process. It tries once a second.
+const RECONNECT_WAIT: Duration = Duration::from_secs(2);
 
 fn failed(guest: &str) -> impl FnOnce(LibvirtError) -> ApiError {
     let object = format!("guest {guest}");
@@ -93,6 +96,11 @@ pub async fn continue_paused(context: Context) {
                 node,
                 "a paused guest stays paused: another host has used its volume; end it with virsh destroy"
             );
+            continue;
+        }
+        // QEMU 7.2 starts such a disk only if it is connected when the guest continues. The guest is reported again.
+        let has_vhost = guest.disks.iter().any(|disk| disk.bus == "vhost-user");
+        if has_vhost && context.link.age(BootTime::now()) < RECONNECT_WAIT {
             continue;
         }
         match libvirt::run(&["resume", &name]).await {

@@ -71,6 +71,7 @@ struct Linked {
     damaged_stores: Vec<DamagedStore>,
     /// The highest feature level that the process can follow.
     feature_level: FeatureLevel,
+    since: BootTime,
     heard: BootTime,
     status: Option<proto::DataStatus>,
     space: Option<Space>,
@@ -156,6 +157,11 @@ impl Link {
     /// Waits until a heartbeat is due at once.
     pub async fn changed(&self) {
         self.changed.notified().await;
+    }
+
+    /// How long the present data process has been linked; zero without one.
+    pub fn age(&self, now: BootTime) -> Duration {
+        self.lock().linked.as_ref().map_or(Duration::ZERO, |linked| now.since(linked.since))
     }
 
     /// Builds the present heartbeat of this node.
@@ -244,6 +250,7 @@ impl Link {
             process,
             damaged_stores,
             feature_level,
+            since: now,
             heard: now,
             status: None,
             space: None,

@@ -221,8 +221,11 @@ fn a_guest_moves_although_the_data_process_of_its_target_dies() {
     let there = here.start_other(&cluster, 1).unwrap();
     here.libvirt.define("web-7", "none").unwrap();
     here.add_disk(&cluster, "web-7", Bus::Nbd, "vda", "64MiB").unwrap();
+    here.add_disk(&cluster, "web-7", Bus::VhostUser, "vdb", "64MiB").unwrap();
+    cluster.cli_at(1, &["vm", "socket", "vhost-user"]).unwrap();
     let mut guest = here.libvirt.boot("web-7").unwrap();
     start_rounds(&mut guest, "vda");
+    start_rounds(&mut guest, "vdb");
     there.libvirt.define("other", "none").unwrap();
     cluster.create_volume("other", "64MiB", 3).unwrap();
     cluster.cli_at(1, &["vm", "attach", "other", "other"]).unwrap();
@@ -245,12 +248,21 @@ fn a_guest_moves_although_the_data_process_of_its_target_dies() {
             let is_logged = cluster.node(1).log_text()?.contains("continued a guest");
             Ok(if is_logged { Look::Done(()) } else { Look::NotYet("it is paused".into()) })
         });
+        // QEMU reconnects a vhost-user disk after a fixed time, and shows that nowhere.
+        thread::sleep(Duration::from_secs(2));
         here.libvirt.virsh(&["migrate-setspeed", "web-7", "10000"]).unwrap();
         continued.unwrap();
     });
     assert_rounds_continue(&mut other, "vda");
     guest.follow(&there.libvirt);
-    assert_rounds_continue(&mut guest, "vda");
+    // The NBD disk pauses the guest at each restart, and its vhost-user disk then hung for good.
+    for kills_left in (0..=3).rev() {
+        assert_rounds_continue(&mut guest, "vda");
+        assert_rounds_continue(&mut guest, "vdb");
+        if kills_left > 0 {
+            cluster.kill_data(1).unwrap();
+        }
+    }
 }
 
 /// The guest writes and verifies on a disk of each kind while it moves to another host and back.

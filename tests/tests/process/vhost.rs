@@ -124,6 +124,17 @@ fn requests_in_flight_are_answered_once_after_a_new_connection() {
     }
 }
 
+/// The device closed such a connection. So a guest that was paused during a restart lost its disk for good.
+#[test]
+fn a_front_end_continues_without_a_negotiation() {
+    let cluster = Cluster::start(1).unwrap();
+    cluster.create_volume("vm", "64MiB", 1).unwrap();
+    let mut guest = Guest::connect(&socket(&cluster, "vm"), 1).unwrap();
+    guest.write(0, &[7; 4096]).unwrap();
+    guest.reconnect_silently().unwrap();
+    assert!(guest.read(0, 4096).unwrap() == [7; 4096]);
+}
+
 #[test]
 fn a_guest_gets_the_new_size_of_its_disk() {
     let cluster = Cluster::start(1).unwrap();

@@ -21,12 +21,16 @@ use crate::{Failure, guests};
 
 const INTERVAL: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// The pause itself may end the connection of a vhost-user disk. QEMU 7.2 must reconnect before the guest continues.
+const VHOST_PAUSE_MIN: Duration = Duration::from_millis(1500);
 
 /// Errors of further disks are seen when the guest has been continued.
 const DISKS_MAX: usize = 64;
 
 /// When a guest is reported next, and the wait after that.
 type Attempts = HashMap<String, (Instant, Duration)>;
+/// When each guest was first seen in its present pause.
+type Pauses = HashMap<String, Instant>;
 
 /// Returns when stdin is closed: `xsan-control` has ended.
 pub fn run(directory: &Path) {
@@ -35,11 +39,11 @@ pub fn run(directory: &Path) {
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
         drop(sender);
     });
-    let mut attempts = Attempts::new();
+    let (mut attempts, mut pauses) = (Attempts::new(), Pauses::new());
     while wait(&ended) {
         // libvirtd may not run, or may just restart.
         let Ok(connection) = Connect::open(None) else { continue };
-        while look(&connection, directory, &mut attempts).is_ok() {
+        while look(&connection, directory, &mut attempts, &mut pauses).is_ok() {
             if !wait(&ended) {
                 return;
             }
@@ -81,8 +85,13 @@ fn wait(ended: &Receiver<()>) -> bool {
     ended.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout)
 }
 
-fn look(connection: &Connect, directory: &Path, attempts: &mut Attempts) -> Result<(), Failure> {
-    let now = Instant::now();
+fn look(
+    connection: &Connect,
+    directory: &Path,
+    attempts: &mut Attempts,
+    pauses: &mut Pauses,
+) -> Result<(), Failure> {
+    let (now, earlier) = (Instant::now(), std::mem::take(pauses));
     for guest in connection.list_all_domains(sys::VIR_CONNECT_LIST_DOMAINS_PAUSED)? {
         if is_arriving(&guest)? {
             continue;
@@ -100,7 +109,11 @@ fn look(connection: &Connect, directory: &Path, attempts: &mut Attempts) -> Resu
             failed.iter().any(|target| disk["target"] == **target)
                 && (disk["volume"].is_string() || path.starts_with(directory))
         };
-        if due > now || !disks.iter().any(is_ours) {
+        let since = earlier.get(&name).copied().unwrap_or(now);
+        pauses.insert(name.clone(), since);
+        let may_reconnect =
+            now < since + VHOST_PAUSE_MIN && disks.iter().any(|disk| disk["bus"] == "vhost-user");
+        if due > now || may_reconnect || !disks.iter().any(is_ours) {
             continue;
         }
         attempts.insert(name.clone(), (now + pause, (pause * 2).min(PAUSE_MAX)));

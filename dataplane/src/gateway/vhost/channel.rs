@@ -11,7 +11,7 @@ use std::os::unix::net::UnixStream;
 use vhost::vhost_user::message::{BackendReq, FrontendReq};
 
 /// Version 1 of the protocol, and no reply.
-const FLAGS: u32 = 1;
+pub const FLAGS: u32 = 1;
 const HEADER_BYTES: usize = 12;
 /// Length of a control message with exactly one descriptor, and a buffer for it.
 const CONTROL_BYTES: usize = 20;
@@ -53,10 +53,14 @@ fn receive(socket: &UnixStream, control: Option<&mut Control>) -> io::Result<(u3
     Ok((code, Some(taken)))
 }
 
+/// Waits for the next message. Returns whether it is this request.
+pub fn next_is(socket: &UnixStream, request: FrontendReq) -> io::Result<bool> {
+    Ok(receive(socket, None)?.0 == u32::from(request))
+}
+
 /// Waits for the next message. Returns the backend channel if the message brings it.
 pub fn peek(socket: &UnixStream) -> io::Result<Option<UnixStream>> {
-    let (code, _) = receive(socket, None)?;
-    if code != u32::from(FrontendReq::SET_BACKEND_REQ_FD) {
+    if !next_is(socket, FrontendReq::SET_BACKEND_REQ_FD)? {
         return Ok(None);
     }
     let (_, channel) = receive(socket, Some(&mut [0; 3]))?;

@@ -260,9 +260,8 @@ impl<V: Volumes> Device<V> {
         let known = self.known_size_bytes.get();
         if known.is_some_and(|known| known != present.size_bytes) {
             self.known_size_bytes.set(Some(present.size_bytes));
-            if let Some(channel) = &*self.channel.borrow()
-                && let Err(error) = channel::send_config_change(channel)
-            {
+            let sent = self.channel.borrow().as_ref().map(channel::send_config_change);
+            if let Err(error) = sent.unwrap_or_else(|| Err(std::io::ErrorKind::NotConnected.into())) {
                 tracing::warn!(volume = %self.volume, %error, "a virtual machine did not get the new size of its disk");
             }
         }

@@ -19,13 +19,14 @@ use vhost::vhost_user::message::{
     VhostUserLog, VhostUserMemoryRegion, VhostUserProtocolFeatures, VhostUserShMemConfig, VhostUserSharedMsg,
     VhostUserSingleMemoryRegion, VhostUserVirtioFeatures, VhostUserVringAddrFlags, VhostUserVringState,
 };
-use vhost::vhost_user::{BackendReqHandler, Error, GpuBackend, Result, VhostUserBackendReqHandlerMut};
+use vhost::vhost_user::{Error, GpuBackend, Result, VhostUserBackendReqHandlerMut};
 use virtio_bindings::virtio_ring::VIRTIO_RING_F_EVENT_IDX;
 use xsan_protocol::ids::VolumeId;
 
 use super::channel;
 use super::config::{self, QUEUE_SIZE_MAX, QUEUES_MAX};
 use super::dirty::DirtyLog;
+use super::handshake;
 use super::inflight::{self, Inflight, QueueInflight};
 use super::memory::{Memory, MemoryError};
 use super::queue::QueueSetup;
@@ -70,7 +71,9 @@ pub fn serve<V: Volumes>(remote: Remote<V>, volume: VolumeId, socket: UnixStream
         vrings: BTreeMap::new(),
     };
     let frontend = Arc::new(Mutex::new(frontend));
-    let result = converse(&frontend, socket);
+    handshake::warn_if_skipped(&socket, volume);
+    let result = converse(&frontend, &socket);
+    drop(socket);
     match result {
         Err(Error::Disconnected | Error::PartialMessage) | Ok(()) => {
             tracing::debug!(%volume, "the connection of a virtual machine ended");
@@ -87,11 +90,10 @@ pub fn serve<V: Volumes>(remote: Remote<V>, volume: VolumeId, socket: UnixStream
     });
 }
 
-fn converse<V: Volumes>(frontend: &Arc<Mutex<Frontend<V>>>, socket: UnixStream) -> Result<()> {
-    let own = socket.try_clone().map_err(Error::SocketError)?;
-    let mut handler = BackendReqHandler::from_stream(socket, Arc::clone(frontend));
+fn converse<V: Volumes>(frontend: &Arc<Mutex<Frontend<V>>>, socket: &UnixStream) -> Result<()> {
+    let mut handler = handshake::negotiated(socket, Arc::clone(frontend))?;
     loop {
-        if let Some(socket) = channel::peek(&own).map_err(Error::SocketError)? {
+        if let Some(socket) = channel::peek(socket).map_err(Error::SocketError)? {
             let frontend = frontend.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
             frontend.remote.get(move |device| device.set_channel(socket));
         }

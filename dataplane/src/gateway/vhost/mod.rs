@@ -4,7 +4,7 @@
 //! a restarted process serves all sockets that it finds, and QEMU connects again.
 //! A socket belongs to one shard, which has all queues of its connections. Volumes take turns by their ids.
 //!
-//! - `frontend` answers the control messages of one connection, on a thread of its own.
+//! - `frontend` answers the control messages of one connection, on a thread of its own. `handshake` precedes them.
 //! - `device` and `queue` take the requests from the guest's rings on the shard, and `job` carries them out.
 //! - `request` decodes requests, and `config` describes the disk to the guest.
 //! - `inflight` lets the next process repeat requests that this one did not answer.
@@ -25,6 +25,7 @@ mod device;
 mod dirty;
 mod fault;
 mod frontend;
+mod handshake;
 mod inflight;
 mod job;
 mod memory;
