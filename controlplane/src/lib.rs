@@ -20,7 +20,6 @@ pub mod moves;
 pub mod node;
 pub mod placement;
 pub mod raft;
-mod random;
 pub mod scrub;
 pub mod sizes;
 pub mod state;

@@ -29,6 +29,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{GroupId, NodeId};
 use xsan_protocol::map::Pool;
 use xsan_protocol::proto::link_message::Body;
@@ -108,11 +109,12 @@ fn orders(state: &ClusterState, node: NodeId, now_unix_ms: u64) -> ScrubOrders {
     due.sort_unstable_by_key(|(since, order)| (*since, order.group));
     due.truncate(ORDERS_MAX);
     let orders = due.into_iter().map(|(_, order)| order).collect();
+    let weight = |weight| if state.feature_level() >= FeatureLevel::POLICIES { weight } else { 0 };
     ScrubOrders {
         bytes_per_second: settings.scrub_bytes_per_second,
         orders,
-        rebuild_weight: settings.rebuild_weight,
-        scrub_weight: settings.scrub_weight,
+        rebuild_weight: weight(settings.rebuild_weight),
+        scrub_weight: weight(settings.scrub_weight),
     }
 }
 

@@ -153,7 +153,7 @@ fn new_volume(
         access,
         durability_is_given: request.durability_is_given && level >= FeatureLevel::POLICIES,
         created_unix_ms: unix_ms(),
-        request: crate::random::number(),
+        request: xsan_nodekit::random::number(),
         group_count: GROUPS_PER_POOL,
     }))
 }

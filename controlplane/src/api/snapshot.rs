@@ -55,7 +55,7 @@ pub async fn take(context: &Context, names: Vec<String>) -> Result<Vec<proto::Sn
         snapshots.push((context.volume_id(volume).await?, own.to_owned()));
     }
     check_level(&context.handle.state())?;
-    let request = crate::random::number();
+    let request = xsan_nodekit::random::number();
     let new = NewSnapshots { snapshots, created_unix_ms: unix_ms(), request };
     context.propose(Command::BeginSnapshot(new)).await?;
     let mut state = context.handle.watch_state();
@@ -122,7 +122,7 @@ pub async fn clone(
     request: proto::CloneSnapshotRequest,
 ) -> Result<proto::Volume, ApiError> {
     let snapshot = find(context, &request.snapshot).await?;
-    let (name, request) = (request.name, crate::random::number());
+    let (name, request) = (request.name, xsan_nodekit::random::number());
     let new = NewClone { snapshot, name, created_unix_ms: unix_ms(), request };
     context.propose_volume(Command::CloneSnapshot(new)).await
 }

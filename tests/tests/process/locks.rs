@@ -176,7 +176,10 @@ fn a_host_that_was_cut_off_writes_no_more() {
     let (here, there) = (Host::start(&cluster, 0).unwrap(), Host::start(&cluster, 1).unwrap());
     let old = create(&here.path("vm.img"));
     old.set_len(4 << 20).unwrap();
-    lock(&old, libc::F_WRLCK, libc::F_OFD_SETLK).unwrap();
+    lock(&old, libc::F_RDLCK, libc::F_OFD_SETLK).unwrap();
+    // The lock of a process ends when it closes `late`. The next worker must still know that this file lost it.
+    let of_process = File::options().read(true).write(true).open(here.path("vm.img")).unwrap();
+    lock(&of_process, libc::F_RDLCK, libc::F_SETLK).unwrap();
     old.write_all_at(&[1; 4096], 0).unwrap();
     cluster.avoid(0);
     let paused = cluster.pause(0, Part::All).unwrap();
@@ -201,6 +204,7 @@ fn a_host_that_was_cut_off_writes_no_more() {
     here.replace_worker().unwrap();
     assert_eq!(lock(&old, libc::F_UNLCK, libc::F_OFD_SETLK).unwrap_err().raw_os_error(), Some(libc::EIO));
     assert_eq!(old.write_all_at(&[3; 4096], 0).unwrap_err().raw_os_error(), Some(libc::EIO));
+    assert_eq!(of_process.write_all_at(&[3; 4096], 0).unwrap_err().raw_os_error(), Some(libc::EIO));
     let mut read = [0; 4096];
     new.read_exact_at(&mut read, 0).unwrap();
     assert_eq!(read, [2; 4096]);

@@ -16,12 +16,13 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use xsan_client::ClientError;
+use xsan_nodekit::random;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{FileLock, LockAction, LockFileReply, LockFileRequest};
 
 use super::names::{Errno, Names, volume_of};
 use super::records::Table;
-use super::server::{Server, random_number};
+use super::server::Server;
 use super::signals::Signals;
 
 /// The last byte that a lock can have.
@@ -46,7 +47,7 @@ pub struct Holder {
 /// A process or an open file that has locks.
 #[derive(Clone)]
 struct Owner {
-    /// The kernel uses this number again for others. `None`: the file was closed.
+    /// The kernel uses this number again for others. `None`: the file was closed, or has lost its locks.
     kernel: Option<u64>,
     number: u64,
     file: Arc<Holder>,
@@ -64,6 +65,8 @@ pub struct OwnerRecord {
     kernel: Option<u64>,
     /// Whether the owner certainly has a lock, unless it was lost.
     has_locks: bool,
+    /// The open file has lost its locks. The record then stays until the file is closed.
+    is_lost: bool,
 }
 
 /// A range of bytes, with its last one, and what a program wants to do with it.
@@ -130,9 +133,9 @@ impl Shared {
     }
 
     fn record(&self, owner: &Owner, has_locks: bool) {
-        let handle = owner.kernel.and(owner.file.handle);
-        self.records
-            .insert(owner.number, OwnerRecord { ino: self.ino, handle, kernel: owner.kernel, has_locks });
+        let (kernel, is_lost) = (owner.kernel, owner.file.is_lost.load(Ordering::Relaxed));
+        let handle = owner.file.handle.filter(|_| kernel.is_some() || is_lost);
+        self.records.insert(owner.number, OwnerRecord { ino: self.ino, handle, kernel, has_locks, is_lost });
     }
 }
 
@@ -148,9 +151,12 @@ impl Locks {
 
     /// Takes over an owner from the previous worker. Its locks end if its file is no longer open.
     pub fn restore(&self, number: u64, record: &OwnerRecord, file: Option<Arc<Holder>>) {
-        let OwnerRecord { kernel, has_locks, .. } = *record;
+        let OwnerRecord { kernel, has_locks, is_lost, .. } = *record;
         match file {
-            Some(file) => self.owners().push(Owner { kernel, number, file, has_locks, is_unknown: true }),
+            Some(file) => {
+                file.is_lost.fetch_or(is_lost, Ordering::Relaxed);
+                self.owners().push(Owner { kernel, number, file, has_locks, is_unknown: true });
+            }
             None => drop(tokio::spawn(self.shared.clone().unlock(number))),
         }
     }
@@ -158,21 +164,23 @@ impl Locks {
     /// Carries out one request of a program. Returns the locks that refuse it.
     async fn attempt(&self, file: &Arc<Holder>, wish: Wish) -> Result<LockFileReply, Errno> {
         let _alone = self.change.lock().await;
+        if matches!(wish.action, LockAction::Shared | LockAction::Exclusive | LockAction::Unlock) {
+            // After this change, a loss of the earlier locks could no longer be seen.
+            self.find_lost().await?;
+            if file.is_lost.load(Ordering::Relaxed) {
+                return Err(libc::EIO);
+            }
+        }
         let known = self.owners().iter().find(|owner| owner.kernel == Some(wish.owner)).cloned();
         let number = match (known, wish.action) {
             (Some(owner), LockAction::Shared | LockAction::Exclusive | LockAction::Unlock) => {
-                // After this change, a loss of the earlier locks could no longer be seen.
-                self.find_lost().await?;
-                if file.is_lost.load(Ordering::Relaxed) {
-                    return Err(libc::EIO);
-                }
                 self.shared.record(&owner, owner.has_locks && wish.action != LockAction::Unlock);
                 owner.number
             }
             (Some(owner), _) => owner.number,
             (None, LockAction::Unlock) => return Ok(LockFileReply::default()),
             (None, LockAction::Shared | LockAction::Exclusive) => {
-                let number = random_number();
+                let number = random::number();
                 let file = Arc::clone(file);
                 let kernel = Some(wish.owner);
                 let owner = Owner { kernel, number, file, has_locks: false, is_unknown: false };
@@ -180,7 +188,7 @@ impl Locks {
                 self.owners().push(owner);
                 number
             }
-            (None, _) => random_number(),
+            (None, _) => random::number(),
         };
         let result = self.shared.request(number, wish).await;
         let mut owners = self.owners();
@@ -278,15 +286,17 @@ impl Locks {
 
     /// The caller holds `change`.
     async fn find_lost(&self) -> Result<(), Errno> {
-        let expected: Vec<Owner> = self.owners().iter().filter(|owner| owner.has_locks).cloned().collect();
-        if expected.is_empty() {
+        if !self.owners().iter().any(|owner| owner.has_locks) {
             return Ok(());
         }
         let list = Wish { owner: 0, start: 0, end: LAST, action: LockAction::List };
         let present = self.shared.request(0, list).await?;
-        let is_lost = |owner: &&Owner| !present.locks.iter().any(|lock| lock.owner == owner.number);
-        for owner in expected.iter().filter(is_lost) {
-            if !owner.file.is_lost.swap(true, Ordering::Relaxed) {
+        let is_present = |owner: &Owner| present.locks.iter().any(|lock| lock.owner == owner.number);
+        for owner in self.owners().iter_mut().filter(|owner| owner.has_locks && !is_present(owner)) {
+            let was_lost = owner.file.is_lost.swap(true, Ordering::Relaxed);
+            (owner.kernel, owner.has_locks) = (None, false);
+            self.shared.record(owner, false);
+            if !was_lost {
                 let name = self.shared.names.name_of(self.shared.ino).unwrap_or_default();
                 let present =
                     if present.nodes.is_empty() { "nobody".into() } else { present.nodes.join(", ") };

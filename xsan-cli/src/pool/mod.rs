@@ -23,7 +23,7 @@ use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
 use xsan_nodekit::config::{ConfigError, NodeConfig};
 use xsan_nodekit::logging::{self, LoggingError};
-use xsan_nodekit::{exit, open_files};
+use xsan_nodekit::{exit, open_files, random};
 use xsan_protocol::error::Code;
 
 mod file;
@@ -123,7 +123,7 @@ fn run(args: &Args) -> Result<(), Failure> {
 async fn keep_mounted(args: &Args, config: &NodeConfig) -> Result<(), Failure> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let server = server::Server::new(config, server::random_number());
+    let server = server::Server::new(config, random::number());
     let workers = worker::Supervisor::new(&args.data_dir, server.number)?;
     let unusable = |source| Failure::Mount { directory: args.directory.clone(), source };
     let mount = mount::Mount::new(&args.directory).map_err(unusable)?;

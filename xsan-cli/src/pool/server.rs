@@ -58,12 +58,3 @@ impl Server {
         }
     }
 }
-
-/// Returns a number for a mount or for an owner of locks.
-pub fn random_number() -> u64 {
-    let mut bytes = [0u8; 8];
-    // SAFETY: `bytes` is valid for writes of its length, for the length of the call.
-    let count = unsafe { libc::getrandom(bytes.as_mut_ptr().cast(), bytes.len(), 0) };
-    assert_eq!(count, 8, "getrandom returns up to 256 bytes at once after the kernel has booted");
-    u64::from_le_bytes(bytes)
-}
