@@ -18,9 +18,9 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
-use tokio_stream::wrappers::TcpListenerStream;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
+use tonic::transport::server::TcpIncoming;
 use xsan_nodekit::config::{NodeConfig, Startup};
 use xsan_nodekit::exit::code_of;
 use xsan_protocol::error::Code;
@@ -409,16 +409,20 @@ fn serve(
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let server = Server::builder()
-        .tcp_nodelay(true)
         .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
         .add_service(InterceptedService::new(internal, ClusterCheck(settings.cluster.digest())))
         .add_service(ClusterServer::new(context.clone()));
     raft_runtime.spawn(async move {
         let end = async { drop(stopped.await) };
-        if let Err(error) = server.serve_with_incoming_shutdown(TcpListenerStream::new(listener), end).await {
+        if let Err(error) = server.serve_with_incoming_shutdown(connections(listener), end).await {
             tracing::error!("the API has ended: {error}");
         }
     });
+}
+
+/// tonic ignores `Server::tcp_nodelay` for a listener that it has not bound itself.
+fn connections(listener: TcpListener) -> TcpIncoming {
+    TcpIncoming::from(listener).with_nodelay(Some(true))
 }
 
 /// Starts the tasks of the node: heartbeats on the runtime of Raft, the others on this one.
@@ -482,7 +486,20 @@ async fn keep_registered(handle: RaftHandle, new: NewNode) {
 
 #[cfg(test)]
 mod tests {
+    use tokio::net::TcpStream;
+    use tokio_stream::StreamExt;
+
     use super::*;
+
+    /// With Nagle's algorithm, answers waited 40 ms for the client's delayed acknowledgement.
+    #[tokio::test]
+    async fn accepted_connections_send_without_delay() -> std::io::Result<()> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let _client = TcpStream::connect(listener.local_addr()?).await?;
+        let accepted = connections(listener).next().await.expect("a listener never ends")?;
+        assert!(accepted.nodelay()?);
+        Ok(())
+    }
 
     #[test]
     fn a_log_of_another_format_has_its_own_error() {
