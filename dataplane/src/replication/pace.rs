@@ -6,6 +6,7 @@
 //! Each shard finds its own rate. Resync asks the pace before every push, and a scrub before every range.
 //! Below, "push" means both.
 //! - While nothing is pushed, the shard follows the 99th percentile of clients' latencies: the baseline.
+//!   Reads and writes have one for each class of sizes, so a backup does not hide the delays of small operations.
 //! - During pushes it counts the slow operations, which take more than twice the baseline.
 //! - One slow operation in 200 is normal. Three more than that halve the rate.
 //! - Every tenth of a second without such a cut, the rate grows by a 64th.
@@ -55,11 +56,23 @@ const IDLE_WINDOWS: u64 = 20;
 /// Earlier pushes still end in the first of them. The second one measures the baseline.
 const PROBE_EVERY: u64 = 32;
 const PROBE_WINDOWS: u64 = 2;
+/// The largest operation of each class of sizes, in pages. One more class has all larger ones.
+const CLASS_PAGES_MAX: [u16; 2] = [4, 32];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ClientOperation {
-    Write,
-    Read,
+    Write { pages: u16 },
+    Read { pages: u16 },
+}
+
+impl ClientOperation {
+    const CLASSES: usize = 2 * (CLASS_PAGES_MAX.len() + 1);
+
+    fn class(self) -> usize {
+        let (Self::Write { pages } | Self::Read { pages }) = self;
+        let size = CLASS_PAGES_MAX.iter().filter(|most| pages > **most).count();
+        2 * size + usize::from(matches!(self, Self::Read { .. }))
+    }
 }
 
 /// The purpose of a push.
@@ -120,8 +133,8 @@ impl Percentile99 {
 pub(super) struct Pace {
     pub weights: Weights,
     window: u64,
-    /// Latency without pushes, of each kind of operation.
-    baseline: [Percentile99; 2],
+    /// Latency without pushes, of each class of operation.
+    baseline: [Percentile99; ClientOperation::CLASSES],
     /// Number of slow operations above the normal one in `SLOW_ONE_IN`, multiplied by `SLOW_ONE_IN`.
     slow_excess: u64,
     /// Whether the rate was halved in this window.
@@ -146,7 +159,7 @@ impl Default for Pace {
         Self {
             weights: Weights::new(1, 1),
             window: 0,
-            baseline: [Percentile99::default(); 2],
+            baseline: [Percentile99::default(); ClientOperation::CLASSES],
             slow_excess: 0,
             halved: false,
             granted: 0,
@@ -167,7 +180,7 @@ impl Pace {
         self.end_windows(now_ns);
         self.operations += 1;
         self.busy_until = self.window + 1 + IDLE_WINDOWS;
-        let baseline = &mut self.baseline[operation as usize];
+        let baseline = &mut self.baseline[operation.class()];
         // Pushes of the previous window may still be in progress.
         if self.granted == 0 && self.granted_before == 0 {
             return baseline.add(ns);
@@ -248,6 +261,7 @@ mod tests {
 
     const UNIT: usize = 64 << 10;
     const MS: u64 = 1_000_000;
+    const SMALL_WRITE: ClientOperation = ClientOperation::Write { pages: 1 };
 
     /// Pushes as much as the pace grants for `ms` milliseconds, and returns the number of bytes.
     /// Meanwhile clients do ten writes in each millisecond.
@@ -255,13 +269,13 @@ mod tests {
     fn run(pace: &mut Pace, from_ms: u64, ms: u64, latency_ns: impl Fn(usize) -> u64) -> usize {
         let mut total = 0;
         for ms in from_ms..from_ms + ms {
-            pace.on_operation(ms * MS, ClientOperation::Write, latency_ns(0));
+            pace.on_operation(ms * MS, SMALL_WRITE, latency_ns(0));
             let mut granted = 0;
             while granted < 16 * UNIT && pace.grant(ms * MS, Work::Rebuild, UNIT) {
                 granted += UNIT;
             }
             for _ in 0..9 {
-                pace.on_operation(ms * MS, ClientOperation::Write, latency_ns(granted));
+                pace.on_operation(ms * MS, SMALL_WRITE, latency_ns(granted));
             }
             total += granted;
         }
@@ -286,6 +300,17 @@ mod tests {
         run(&mut pace, 6200, 20_000, |_| 100_000);
         let fast = run(&mut pace, 26_200, 1000, |_| 100_000);
         assert!(fast > 10 * slow, "{fast} bytes in a second");
+    }
+
+    /// All sizes had one baseline. After an import, a rebuild made small writes five times as slow.
+    #[test]
+    fn large_writes_do_not_hide_the_delay_of_small_ones() {
+        let mut pace = Pace::default();
+        run(&mut pace, 3000, 200, |_| 100_000);
+        (3200..3300)
+            .for_each(|ms| pace.on_operation(ms * MS, ClientOperation::Write { pages: 256 }, 20 * MS));
+        run(&mut pace, 3300, 1000, |granted| if granted > 0 { MS } else { 100_000 });
+        assert_eq!(pace.rate, RATE_MIN);
     }
 
     #[test]
@@ -315,7 +340,7 @@ mod tests {
         let mut pace = Pace { weights: Weights::new(100, 100), ..Pace::default() };
         let mut pushed = 0;
         for ms in 5000..6000 {
-            pace.on_operation(ms * MS, ClientOperation::Write, 100_000);
+            pace.on_operation(ms * MS, SMALL_WRITE, 100_000);
             if ms % 100 == 0 {
                 pace.on_urgent(ms * MS);
             }

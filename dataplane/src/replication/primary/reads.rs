@@ -182,7 +182,8 @@ impl Primary {
             ReadPurpose::Client { request, started_ns, .. } => {
                 context.sample(Stage::Read, started_ns);
                 let took_ns = context.now_ns.saturating_sub(started_ns);
-                context.shared.pace.on_operation(context.now_ns, ClientOperation::Read, took_ns);
+                let operation = ClientOperation::Read { pages: pages.count };
+                context.shared.pace.on_operation(context.now_ns, operation, took_ns);
                 let data = PageData { bytes: read.buffer.freeze(), checksums: read.checksums };
                 answer_read(context, request, Reply::Data(Some(data)), started_ns);
             }

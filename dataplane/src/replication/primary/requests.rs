@@ -34,6 +34,7 @@ pub(super) struct InFlight {
     /// `None`: no client waits for it, or its session is fenced.
     pub request: Option<RequestId>,
     pub fua: bool,
+    pub page_count: u16,
     pub started_ns: u64,
 }
 
@@ -340,7 +341,7 @@ impl Primary {
         };
         context.shared.counters.writes += 1;
         let (seq, started_ns) = (entry.version.seq, context.now_ns);
-        self.in_flight.push_back(InFlight { seq, request, fua, started_ns });
+        self.in_flight.push_back(InFlight { seq, request, fua, page_count: pages.count, started_ns });
         self.replicate(context, entry, durability == Durability::EveryWrite);
     }
 
@@ -424,7 +425,8 @@ impl Primary {
                 context.sample(Stage::Acknowledge, flight.started_ns);
                 if flight.request.is_some() {
                     let took_ns = context.now_ns.saturating_sub(flight.started_ns);
-                    context.shared.pace.on_operation(context.now_ns, ClientOperation::Write, took_ns);
+                    let operation = ClientOperation::Write { pages: flight.page_count };
+                    context.shared.pace.on_operation(context.now_ns, operation, took_ns);
                 }
             }
             let started_ns = flight.started_ns;

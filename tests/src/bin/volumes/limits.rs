@@ -54,8 +54,6 @@ pub fn minimum(cluster: &mut Cluster) -> Result<()> {
         let uri = cluster.uri(0, "missed");
         let fill = Job { pattern: "write", block_size: "1m", depth: 8, ..Job::plain(&uri, 6 << 30, 1) };
         fill.run(&cluster.directory().join("fill.json"))?;
-        // The pace has to forget the latency of the large writes.
-        rate(start(cluster, 0, "promised", 1, RUNTIME)?)?;
         // Without clients, the rebuild would run at full speed and end too soon.
         let first = start(cluster, 0, "promised", 1, REBUILD_RUNTIME)?;
         cluster.restart(2)?;
