@@ -3,7 +3,7 @@
 //! Sizes are in bytes.
 //! 64-bit ids are hexadecimal text, because some JSON parsers lose digits of large numbers.
 
-use serde::Serializer;
+use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use xsan_protocol::proto::{
     ClusterMap, ClusterSettings, ClusterStatusReply, Finding, Limits, ListEventsReply, NodePlan, NodeStatus,
@@ -185,7 +185,7 @@ pub fn volumes(volumes: &[VolumeStatus]) -> String {
 
 /// Describes one volume, with the addresses where it can be opened.
 pub fn volume(status: &VolumeStatus, map: &ClusterMap) -> Value {
-    let mut value = volume_fields(status);
+    let mut value = json!(volume_fields(status));
     let name = status.volume.as_ref().map(|volume| volume.name.as_str()).unwrap_or_default();
     value["nbd"] = json!(show::nbd_addresses(map, name));
     value
@@ -193,7 +193,8 @@ pub fn volume(status: &VolumeStatus, map: &ClusterMap) -> Value {
 
 /// Describes a volume after a change. Fields that the reply does not contain are null.
 pub fn changed_volume(volume: &Volume) -> Value {
-    let mut value = volume_fields(&VolumeStatus { volume: Some(volume.clone()), ..VolumeStatus::default() });
+    let status = VolumeStatus { volume: Some(volume.clone()), ..VolumeStatus::default() };
+    let mut value = json!(volume_fields(&status));
     for unknown in ["replica_count", "min_replicas", "state", "attached", "locked_by", "nbd"] {
         value[unknown] = Value::Null;
     }
@@ -212,26 +213,50 @@ pub fn limits(limits: &Limits) -> Value {
     })
 }
 
-fn volume_fields(status: &VolumeStatus) -> Value {
+/// Not a `Value`, because building one for each volume took most of the time of a long list.
+/// The fields are sorted like those of a `Value`.
+#[derive(Serialize)]
+struct VolumeFields<'a> {
+    access: &'static str,
+    attached: &'a [String],
+    created_unix_ms: u64,
+    durability: &'static str,
+    id: u32,
+    layer: u32,
+    limits: Option<Value>,
+    lineage: String,
+    locked_by: &'a [String],
+    min_replicas: u32,
+    moving_to: Option<&'a str>,
+    name: String,
+    owner: Option<String>,
+    policy: String,
+    pool: u32,
+    replica_count: u32,
+    size_bytes: u64,
+    state: &'a str,
+}
+
+fn volume_fields(status: &VolumeStatus) -> VolumeFields<'_> {
     let volume = status.volume.clone().unwrap_or_default();
-    json!({
-        "name": volume.name,
-        "id": volume.id,
-        "size_bytes": volume.size_bytes,
-        "replica_count": status.replica_count,
-        "min_replicas": status.min_replicas,
-        "state": status.state,
-        "attached": status.attached,
-        "locked_by": status.locked_by,
-        "moving_to": (!status.moving_to.is_empty()).then_some(&status.moving_to),
-        "durability": show::durability(volume.durability),
-        "policy": volume.policy,
-        "limits": volume.limits.as_ref().map(limits),
-        "access": show::access_name(&volume),
-        "owner": (!volume.owner.is_empty()).then_some(&volume.owner),
-        "created_unix_ms": volume.created_unix_ms,
-        "lineage": id(volume.lineage),
-        "layer": volume.layer,
-        "pool": volume.pool,
-    })
+    VolumeFields {
+        access: show::access_name(&volume),
+        attached: &status.attached,
+        created_unix_ms: volume.created_unix_ms,
+        durability: show::durability(volume.durability),
+        id: volume.id,
+        layer: volume.layer,
+        limits: volume.limits.as_ref().map(limits),
+        lineage: id(volume.lineage),
+        locked_by: &status.locked_by,
+        min_replicas: status.min_replicas,
+        moving_to: (!status.moving_to.is_empty()).then_some(&status.moving_to),
+        name: volume.name,
+        owner: (!volume.owner.is_empty()).then_some(volume.owner),
+        policy: volume.policy,
+        pool: volume.pool,
+        replica_count: status.replica_count,
+        size_bytes: volume.size_bytes,
+        state: &status.state,
+    }
 }

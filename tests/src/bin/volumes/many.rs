@@ -12,12 +12,15 @@ const FEW: usize = 10;
 const PARALLEL: usize = 64;
 const ATTACHES: usize = 31;
 const FAILOVERS: usize = 5;
+const COMMANDS: usize = 15;
 
 /// Medians of one state of the cluster.
 struct Figures {
     attach: Duration,
     failover: Duration,
+    info: Duration,
     list: Duration,
+    list_json: Duration,
     node_bytes: u64,
 }
 
@@ -40,7 +43,9 @@ pub fn run(volumes: usize, snapshots: usize) -> Result<()> {
     let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
     row("attach, ms", ms(few.attach), ms(many.attach));
     row("failover, ms", ms(few.failover), ms(many.failover));
+    row("volume info, ms", ms(few.info), ms(many.info));
     row("volume list, ms", ms(few.list), ms(many.list));
+    row("volume list --json, ms", ms(few.list_json), ms(many.list_json));
     row("memory of a node, MiB", mib(few.node_bytes), mib(many.node_bytes));
     cluster.stop()
 }
@@ -85,16 +90,16 @@ fn measure(cluster: &mut Cluster) -> Result<Figures> {
         drop(client);
         cluster.wait_healthy(SETTLE_DEADLINE)?;
     }
-    let mut lists = Vec::new();
-    for _ in 0..5 {
-        let started = Instant::now();
-        cluster.cli(&["--json", "volume", "list"])?.succeeded()?;
-        lists.push(started.elapsed());
-    }
+    let command = |arguments: &[&str]| -> Result<Duration> {
+        let times = (0..COMMANDS).map(|_| Ok(cluster.cli(arguments)?.succeeded()?.took));
+        times.collect::<Result<_>>().map(median)
+    };
     Ok(Figures {
         attach: median(attaches),
         failover: median(failovers),
-        list: median(lists),
+        info: command(&["volume", "info", &name(1)])?,
+        list: command(&["volume", "list"])?,
+        list_json: command(&["--json", "volume", "list"])?,
         node_bytes: cluster.node(0).usage()?.resident_bytes,
     })
 }
