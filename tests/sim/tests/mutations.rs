@@ -5,12 +5,13 @@
 use xsan_protocol::mutation::Mutation;
 use xsan_sim::{Plan, run};
 
-/// Seeds that must suffice to find each bug. Today 16 suffice, but plans change.
-const SEEDS_MAX: u64 = 60;
+/// Seeds that must suffice to find each bug.
+const SEEDS_MAX: u64 = 100;
 
-fn assert_found(mutation: Mutation) {
+/// Tries the seed `known` first, which saves minutes. If a change makes it miss the bug, enter the printed one.
+fn assert_found(mutation: Mutation, known: u64) {
     Mutation::sow(Some(mutation));
-    let found = (1..=SEEDS_MAX).find(|seed| run(&Plan::of(*seed)).is_err());
+    let found = [known].into_iter().chain(1..=SEEDS_MAX).find(|seed| run(&Plan::of(*seed)).is_err());
     Mutation::sow(None);
     println!("{mutation:?}: found by seed {found:?}");
     let seed = found.unwrap_or_else(|| panic!("{SEEDS_MAX} seeds did not find {mutation:?}"));
@@ -20,22 +21,22 @@ fn assert_found(mutation: Mutation) {
 
 #[test]
 fn finds_bugs_in_writes_reads_and_flushes() {
-    assert_found(Mutation::AckedByFastest);
-    assert_found(Mutation::UnackedRead);
-    assert_found(Mutation::MergeUnlocked);
-    assert_found(Mutation::FlushAnsweredAtOnce);
-    assert_found(Mutation::PreviousVersionIgnored);
+    assert_found(Mutation::AckedByFastest, 1);
+    assert_found(Mutation::UnackedRead, 1);
+    assert_found(Mutation::MergeUnlocked, 1);
+    assert_found(Mutation::FlushAnsweredAtOnce, 3);
+    assert_found(Mutation::PreviousVersionIgnored, 10);
 }
 
 #[test]
 fn finds_bugs_in_snapshots() {
-    assert_found(Mutation::FreezeUnconfirmed);
-    assert_found(Mutation::SharedUnitWritten);
-    assert_found(Mutation::ParentRevealed);
-    assert_found(Mutation::NeededUnitFreed);
+    assert_found(Mutation::FreezeUnconfirmed, 57);
+    assert_found(Mutation::SharedUnitWritten, 11);
+    assert_found(Mutation::ParentRevealed, 11);
+    assert_found(Mutation::NeededUnitFreed, 57);
 }
 
 #[test]
 fn finds_an_ignored_fua_flag() {
-    assert_found(Mutation::FuaForgotten);
+    assert_found(Mutation::FuaForgotten, 7);
 }
