@@ -129,6 +129,14 @@ fn the_layers_of_deleted_snapshots_disappear() {
         client.write(0, &page(number)).unwrap();
         cluster.cli(&["snapshot", "create", name]).unwrap().succeeded().unwrap();
     }
+    let wait_for_units = |count: u64| {
+        until(&format!("{count} units on each node"), Duration::from_secs(60), || {
+            let used = cluster.status()?.used_bytes;
+            Ok(if used == 3 * count * UNIT { Look::Done(()) } else { Look::NotYet(format!("{used} bytes")) })
+        })
+        .unwrap();
+    };
+    wait_for_units(12);
     for name in &names[..5] {
         cluster.cli(&["snapshot", "delete", "--yes", name]).unwrap().succeeded().unwrap();
     }
@@ -138,6 +146,7 @@ fn the_layers_of_deleted_snapshots_disappear() {
         Ok(if layers == 2 { Look::Done(()) } else { Look::NotYet(format!("{layers} layers")) })
     })
     .unwrap();
+    wait_for_units(7);
     let offsets: Vec<u64> = (0..=6).map(|unit| unit * UNIT).collect();
     client.write(0, &page(9)).unwrap();
     assert_eq!(read(&cluster, 1, "vm@5", &offsets), [6, 1, 2, 3, 4, 5, 6]);

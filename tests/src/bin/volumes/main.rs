@@ -3,6 +3,7 @@
 mod limits;
 mod many;
 mod snapshots;
+mod taking;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
@@ -15,11 +16,13 @@ enum Case {
     Maximum,
     Minimum,
     Snapshots,
+    Pauses,
+    Ext4,
 }
 
 #[derive(Parser)]
 struct Arguments {
-    #[arg(long, value_delimiter = ',', default_value = "many,maximum,minimum,snapshots")]
+    #[arg(long, value_delimiter = ',', default_value = "many,maximum,minimum,snapshots,pauses,ext4")]
     cases: Vec<Case>,
     #[arg(long, default_value_t = 20_000)]
     volumes: usize,
@@ -37,5 +40,7 @@ fn main() -> Result<()> {
         Case::Maximum => limits::maximum(&cluster()?),
         Case::Minimum => limits::minimum(&mut cluster()?),
         Case::Snapshots => snapshots::run(&cluster()?),
+        Case::Pauses => taking::pauses(&cluster()?),
+        Case::Ext4 => taking::file_system(&cluster()?),
     })
 }
