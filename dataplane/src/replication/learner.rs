@@ -185,8 +185,7 @@ impl Follower {
         };
         let had_data = frame.data.is_some();
         let data = frames::page_data(&mut frame, pages);
-        let is_blank = meta.version == Version::ZERO && meta.lost == 0;
-        if had_data != data.is_some() || (data.is_none() && !is_blank) {
+        if had_data != data.is_some() || (data.is_none() && meta.lost != 0) {
             return refuse(context, from, &header, Code::FrameInvalid);
         }
         if meta.as_of > self.replica.last.seq {
@@ -194,7 +193,10 @@ impl Follower {
         }
         let (store, unit): (StoreId, u8) = (self.replica.store, pages.first_unit());
         let (view, reserve) = (context.stores.view(store), self.copy_reserve(context));
-        if data.is_some() && !view.has_room_for_copy(self.id, header.key, unit, reserve) {
+        // A blank unit takes no capacity, but its version needs a record.
+        if (data.is_some() || meta.version != Version::ZERO)
+            && !view.has_room_for_copy(self.id, header.key, unit, reserve)
+        {
             return refuse(context, from, &header, Code::StorageFull);
         }
         self.replica.on_acked(context, meta.as_of);

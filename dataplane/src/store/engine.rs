@@ -254,11 +254,13 @@ impl Store {
                 self.check_journal(pages, if entry.data.is_some() { 16 } else { 64 })?;
                 Ok(Reservation { space, journal_pages: pages_to_carry(pages) })
             }
-            Record::Push { group, key, unit, data, .. } => {
+            Record::Push { group, key, unit, version, data, .. } => {
                 self.check_journal(data.as_ref().map_or(0, |_| PAGES_PER_UNIT), 16)?;
                 if let Some(data) = data {
                     assert!(data.checksums.len() == PAGES_PER_UNIT);
                     assert!(data.bytes.len() == UNIT_SIZE);
+                }
+                if data.is_some() || *version != Version::ZERO {
                     let space = self.index.space_needed(*group, *key, PageRange::of_unit(*unit));
                     self.check_capacity(space.counts(), Reserve::ENTRIES)?;
                 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use xsan_protocol::error::Code;
-use xsan_tests::cluster::Cluster;
+use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
 use xsan_tests::nbd::Client;
 use xsan_tests::node::Part;
 use xsan_tests::wait::{Look, until};
@@ -30,14 +30,13 @@ fn read(cluster: &Cluster, index: usize, volume: &str, offsets: &[u64]) -> Vec<u
     offsets.iter().map(first).collect()
 }
 
-/// Waits until no node has the volume or snapshot open.
-fn wait_until_closed(cluster: &Cluster, name: &str) {
-    until(&format!("{name} is closed"), Duration::from_secs(10), || {
-        let kind = if name.contains('@') { "snapshot" } else { "volume" };
-        let list = cluster.cli_json(&[kind, "list"])?;
-        let is_open = |one: &&Value| one["name"] == name && one["attached"] != json!([]);
-        let open = list.as_array().unwrap().iter().find(is_open);
-        Ok(open.map_or(Look::Done(()), |open| Look::NotYet(open.to_string())))
+/// Waits until the map has this many layers, and the stores of all nodes together use this many units.
+fn wait_for_space(cluster: &Cluster, layers: usize, units: u64) {
+    until(&format!("{layers} layers and {units} units"), Duration::from_secs(60), || {
+        let map = cluster.control().map()?;
+        let found = (map.layers.len(), cluster.status()?.used_bytes.div_ceil(UNIT));
+        let is_done = found == (layers, units) && map.moves.is_empty();
+        Ok(if is_done { Look::Done(()) } else { Look::NotYet(format!("{found:?}")) })
     })
     .unwrap();
 }
@@ -77,7 +76,6 @@ fn snapshots_and_clones_keep_their_data() {
     assert_eq!(read(&cluster, 0, "vm@a", &offsets), [1, 2, 3, 0]);
 
     let delete = || run(&["snapshot", "delete", "--yes", "vm@a"]);
-    wait_until_closed(&cluster, "vm@a");
     delete().refused_with(&[Code::HasClones], &["vm@a", "web", "flatten"]).unwrap();
     let rollback = || run(&["snapshot", "rollback", "--yes", "vm@a"]);
     rollback().refused_with(&[Code::VolumeAttached], &["vm"]).unwrap();
@@ -85,14 +83,12 @@ fn snapshots_and_clones_keep_their_data() {
     run(&["snapshot", "create", "vm"]).refused_with(&[Code::InvalidArgument], &["VOLUME@SNAPSHOT"]).unwrap();
     run(&["volume", "delete", "--yes", "vm"]).refused_with(&[Code::VolumeAttached], &["vm"]).unwrap();
     drop(client);
-    wait_until_closed(&cluster, "vm");
     run(&["volume", "delete", "--yes", "vm"]).refused_with(&[Code::HasSnapshots], &["vm@a"]).unwrap();
     rollback().succeeded().unwrap();
     assert_eq!(read(&cluster, 1, "vm", &offsets), [1, 2, 3, 0]);
     assert_eq!(read(&cluster, 1, "vm@b", &offsets), [4, 2, 0, 5]);
 
     run(&["volume", "flatten", "web"]).succeeded().unwrap();
-    wait_until_closed(&cluster, "vm@a");
     delete().succeeded().unwrap();
     assert_eq!(read(&cluster, 0, "web", &offsets), [1, 2, 3, 7]);
     assert_eq!(read(&cluster, 0, "vm", &offsets), [1, 2, 3, 0]);
@@ -129,28 +125,52 @@ fn the_layers_of_deleted_snapshots_disappear() {
         client.write(0, &page(number)).unwrap();
         cluster.cli(&["snapshot", "create", name]).unwrap().succeeded().unwrap();
     }
-    let wait_for_units = |count: u64| {
-        until(&format!("{count} units on each node"), Duration::from_secs(60), || {
-            let used = cluster.status()?.used_bytes;
-            Ok(if used == 3 * count * UNIT { Look::Done(()) } else { Look::NotYet(format!("{used} bytes")) })
-        })
-        .unwrap();
-    };
-    wait_for_units(12);
+    wait_for_space(&cluster, 7, 3 * 12);
     for name in &names[..5] {
         cluster.cli(&["snapshot", "delete", "--yes", name]).unwrap().succeeded().unwrap();
     }
     // One for the snapshot that is left, and one for the volume.
-    until("the other layers are dropped", Duration::from_secs(60), || {
-        let layers = cluster.control().map()?.layers.len();
-        Ok(if layers == 2 { Look::Done(()) } else { Look::NotYet(format!("{layers} layers")) })
-    })
-    .unwrap();
-    wait_for_units(7);
+    wait_for_space(&cluster, 2, 3 * 7);
     let offsets: Vec<u64> = (0..=6).map(|unit| unit * UNIT).collect();
     client.write(0, &page(9)).unwrap();
     assert_eq!(read(&cluster, 1, "vm@5", &offsets), [6, 1, 2, 3, 4, 5, 6]);
     assert_eq!(read(&cluster, 2, "vm", &offsets), [9, 1, 2, 3, 4, 5, 6]);
+}
+
+/// Resync, copies, folds and moves wrote trimmed units as zeroes.
+/// With fstrim and daily snapshots, no space came back.
+#[test]
+fn trimmed_units_take_no_space_wherever_they_are_copied() {
+    let mut cluster = Cluster::start(3).unwrap();
+    cluster.create_volume("vm", "16MiB", 3).unwrap();
+    let mut client = cluster.connect(0, "vm").unwrap();
+    client.write(0, &vec![1; 8 * UNIT as usize]).unwrap();
+    cluster.control().take_snapshot("vm@a").unwrap();
+    client.write(UNIT, &page(2)).unwrap();
+    cluster.control().take_snapshot("vm@b").unwrap();
+    cluster.stop_node(2).unwrap();
+    client.trim(UNIT, 6 * UNIT as u32).unwrap();
+    cluster.restart(2).unwrap();
+    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+    let run = |arguments: &[&str]| cluster.cli_json(arguments).unwrap();
+    run(&["snapshot", "create", "vm@c"]);
+    client.trim(2 * UNIT, PAGE as u32).unwrap();
+    let offsets = [0, UNIT, 2 * UNIT + PAGE as u64, 7 * UNIT - PAGE as u64, 7 * UNIT];
+    let check = |layers, units| {
+        wait_for_space(&cluster, layers, units);
+        for name in ["vm", "vm@c"] {
+            assert_eq!(read(&cluster, 1, name, &offsets), [1, 0, 0, 0, 1], "{name}");
+        }
+    };
+    check(4, 3 * 9);
+    run(&["snapshot", "delete", "--yes", "vm@b"]);
+    check(3, 3 * 8);
+    run(&["policy", "create", "two", "--replica-count", "2"]);
+    run(&["volume", "set", "vm", "--policy", "two"]);
+    check(3, 2 * 8);
+    assert_eq!(read(&cluster, 2, "vm@a", &offsets), [1; 5]);
+    run(&["snapshot", "delete", "--yes", "vm@a"]);
+    check(2, 2 * 2);
 }
 
 /// Writes its numbers in turn to these pages, one write at a time.

@@ -7,16 +7,17 @@
 //!
 //! Invariants
 //! - A unit is in the lower layer before it leaves the upper one, and both have the same content.
+//!   A blank unit that hides nothing leaves both.
 //! - A unit that a client has changed since it was read does not move. The search tries again.
 
 use xsan_protocol::ids::{BlockKey, Layer, Version};
 use xsan_protocol::map::Durability;
-use xsan_protocol::units::{PageRange, UNIT_SIZE, UNITS_PER_BLOCK};
+use xsan_protocol::units::{PAGE_SIZE, PageRange, UNIT_SIZE, UNITS_PER_BLOCK};
 
 use super::Primary;
 use crate::replication::context::{Context, ReadPurpose};
 use crate::replication::pace::Work;
-use crate::store::{PageData, ReadPages};
+use crate::store::ReadPages;
 
 /// A unit that is being moved. `key` is its block in the upper layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,10 +47,11 @@ impl Primary {
                 is_moving = true;
                 continue;
             }
+            let bytes = if self.is_blank(context, key, unit) { PAGE_SIZE } else { UNIT_SIZE };
             let can_start = *left > 0
                 && self.takes_writes_of(key, pages)
-                && self.admit_write(context, to, pages, true).is_ok()
-                && context.shared.pace.grant(context.now_ns, Work::Fold, UNIT_SIZE);
+                && self.admit_write(context, to, pages, self.is_needed(context, fold, into)).is_ok()
+                && context.shared.pace.grant(context.now_ns, Work::Fold, bytes);
             let purpose = ReadPurpose::Fold { into, version: versions[usize::from(unit)] };
             let job = self.read_job(key, pages, purpose);
             if !can_start || !context.read(self.replica.store, job) {
@@ -78,21 +80,34 @@ impl Primary {
         let family = context.shared.families.get(key.lineage);
         let is_wanted = family.is_some_and(|family| family.folds_into(key.layer) == Some(into));
         let to = BlockKey { layer: into, ..key };
+        let unit = pages.first_unit();
+        let is_needed = self.is_needed(context, Fold { key, unit }, into);
         // Whatever prevents the move now, the search tries again.
         let can_move = is_wanted
             && self.is_active()
             && self.serves()
-            && self.replica.unit_version(context, key, pages.first_unit()) == version
+            && self.replica.unit_version(context, key, unit) == version
             && !self.is_pushing(to, pages)
             && !self.is_pushing(key, pages)
-            && self.admit_write(context, to, pages, true).is_ok();
+            && self.admit_write(context, to, pages, is_needed).is_ok();
         if can_move {
-            let data = PageData { bytes: read.buffer.freeze(), checksums: read.checksums };
-            self.sequence(context, None, to, pages, Some(data), false, Durability::OnFlush);
-            // Both entries are on stable media before this one is acknowledged.
+            if is_needed {
+                self.sequence_copy(context, (key, to), unit, read);
+            } else {
+                self.sequence(context, None, to, pages, None, false, Durability::OnFlush);
+            }
+            // All these entries are on stable media before this one is acknowledged.
             // Else a power loss could undo the move after the map has dropped the layer.
             self.sequence(context, None, key, pages, None, false, Durability::EveryWrite);
         }
+    }
+
+    /// Whether the layer `into` needs the unit: it has data, or may hide that of an older layer.
+    fn is_needed(&self, context: &Context<'_>, Fold { key, unit }: Fold, into: Layer) -> bool {
+        let has =
+            |layer| self.replica.unit_version(context, BlockKey { layer, ..key }, unit) != Version::ZERO;
+        !self.is_blank(context, key, unit)
+            || self.layers_of(context, key).into_iter().any(|layer| layer < into && has(layer))
     }
 
     pub(super) fn drop_fold(&mut self, key: BlockKey, pages: PageRange) {

@@ -329,8 +329,7 @@ impl Primary {
         if let Err(code) = self.admit_write(context, to, pages, true) {
             return self.fail_copy(context, copy, code);
         }
-        let data = PageData { bytes: read.buffer.freeze(), checksums: read.checksums };
-        self.sequence(context, None, to, pages, Some(data), false, Durability::OnFlush);
+        self.sequence_copy(context, (from, to), unit, read);
         self.check_for_unread(context, &stack, from);
     }
 

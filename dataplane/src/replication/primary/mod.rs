@@ -2,7 +2,7 @@
 //!
 //! - `peering` completes the journals at the start of an epoch, and `members` watches the acting set.
 //! - `requests` orders clients' writes, `reads` serves their reads, `flushes` makes writes stable.
-//! - `layers` finds the data of volumes with snapshots.
+//! - `layers` finds the data of volumes with snapshots, and `blanks` keeps their trimmed units empty.
 //! - `learners` and `resync` bring learners up to date.
 //! - `repair` restores damaged pages; `scrub` and `check` look for them; `deleted` frees deleted volumes.
 //! - `moves` copies blocks to another pool.
@@ -29,6 +29,7 @@ use super::scrubber::ScrubFindings;
 use super::status::ReplicationStatus;
 use crate::net::frame::Frame;
 
+mod blanks;
 mod check;
 mod deleted;
 mod flushes;

@@ -97,7 +97,7 @@ impl Primary {
     }
 
     /// The layers that may have the block, without the mark.
-    fn layers_of(&self, context: &Context<'_>, key: BlockKey) -> Vec<Layer> {
+    pub(super) fn layers_of(&self, context: &Context<'_>, key: BlockKey) -> Vec<Layer> {
         let mut layers = context.stores.view(self.replica.store).layers(self.id, key.lineage, key.index);
         let unseen = self.replica.unseen(context.shared.turn);
         layers
@@ -214,7 +214,6 @@ impl Primary {
         copied: &Versions,
     ) -> (Vec<(Layer, PageRange)>, Versions) {
         let Some(family) = context.shared.families.get(key.lineage) else { return Default::default() };
-        let view = context.stores.view(self.replica.store);
         let (mut parts, mut versions, mut below) = (Vec::<(Layer, PageRange)>::new(), Versions::new(), 0u64);
         for layer in self.layers_of(context, key).into_iter().filter(|layer| family.has_layer(*layer)) {
             let key = BlockKey { layer, ..key };
@@ -222,12 +221,12 @@ impl Primary {
             let before = copied.get(&layer).copied().unwrap_or([Version::ZERO; UNITS_PER_BLOCK]);
             for unit in (0..UNITS_PER_BLOCK).filter(|unit| present[*unit] != before[*unit]) {
                 let pages = PageRange::of_unit(unit as u8);
-                // A unit of zeroes is needed only where it replaces or hides another one.
-                let is_needed = before[unit] != Version::ZERO
-                    || below & 1 << unit != 0
-                    || view.allocated(self.id, key, pages).contains(&true);
+                let is_blank = self.is_blank(context, key, unit as u8);
+                // A blank unit is needed only where it replaces or hides another one.
+                let is_needed = !is_blank || before[unit] != Version::ZERO || below & 1 << unit != 0;
                 match parts.last_mut() {
                     _ if !is_needed => {}
+                    _ if is_blank => parts.push((layer, PageRange::new(pages.first, 1))),
                     Some((last, run))
                         if *last == layer
                             && run.end() == pages.first
@@ -417,11 +416,15 @@ impl Primary {
             unreachable!("the caller passes only these")
         };
         let durability = if Mutation::MoveUnflushed.is_on() { Durability::OnFlush } else { durability };
-        if data.is_some() {
-            return self.on_write(context, id, key, pages, data, false, durability);
-        }
-        if let Err(code) = self.admit_write(context, key, BLOCK, false) {
+        if let Err(code) = self.admit_write(context, key, pages, data.is_some()) {
             return context.complete(id, Err(code));
+        }
+        match data {
+            Some(page) if pages.count == 1 => {
+                return self.sequence_blank(context, Some(id), (key, pages.first_unit()), page, durability);
+            }
+            Some(_) => return self.sequence(context, Some(id), key, pages, data, false, durability),
+            None => {}
         }
         for layer in self.layers_of(context, key) {
             let key = BlockKey { layer, ..key };

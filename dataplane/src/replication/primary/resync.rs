@@ -280,7 +280,9 @@ impl Primary {
             let (version, as_of) = (self.replica.unit_version(context, key, unit), self.replica.acked);
             let Some(learner) = self.learner(node) else { continue };
             let attempt = learner.attempt;
-            if version == Version::ZERO {
+            // The first release accepts no blank unit. It cannot be in a cluster that has layers.
+            let has_layers = context.shared.families.get(key.lineage).is_some();
+            if version == Version::ZERO || has_layers && self.is_blank(context, key, unit) {
                 let meta = PushMeta { version, as_of, lost: 0 };
                 self.send_push(context, (node, attempt), (key, unit), meta, None);
                 self.run_waiting(context);

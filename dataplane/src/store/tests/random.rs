@@ -134,7 +134,9 @@ impl Run {
             return;
         }
         let content = self.contents(16, 30);
-        let version = if content == 0 { Version::ZERO } else { Version::new(Epoch(9), Seq(self.content)) };
+        // Zeroes with a version are a blank unit.
+        let is_absent = content == 0 && unit % 2 == 0;
+        let version = if is_absent { Version::ZERO } else { Version::new(Epoch(9), Seq(self.content)) };
         let token = self.rig.token();
         let data = (content != 0).then(|| data(content, 16));
         let record = Record::Push { token, group, key: block, unit, version, as_of, data, lost: 0 };

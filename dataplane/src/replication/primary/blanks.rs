@@ -1,0 +1,57 @@
+//! Blank units: they have a version but no page, so they hide the layers below and take no space.
+//!
+//! A trim leaves them above data of a snapshot (see `layers`). Copies, folds, moves and resync keep them blank.
+//! Zeroes that a client wrote as data stay data, because it may rely on their space.
+
+use xsan_protocol::ids::{BlockKey, Version};
+use xsan_protocol::map::Durability;
+use xsan_protocol::units::{PAGE_SIZE, PageRange};
+
+use super::Primary;
+use crate::replication::action::RequestId;
+use crate::replication::context::Context;
+use crate::store::{PageData, ReadPages};
+
+impl Primary {
+    /// Whether no page of the unit holds data, after the applied entries.
+    pub(super) fn is_blank(&self, context: &Context<'_>, key: BlockKey, unit: u8) -> bool {
+        !self.held(context, key, PageRange::of_unit(unit)).contains(&true)
+    }
+
+    /// Writes a unit that was read in one layer to another layer.
+    pub(super) fn sequence_copy(
+        &mut self,
+        context: &mut Context<'_>,
+        (from, to): (BlockKey, BlockKey),
+        unit: u8,
+        read: ReadPages,
+    ) {
+        let (bytes, checksums) = (read.buffer.freeze(), read.checksums);
+        if self.is_blank(context, from, unit) && bytes.iter().all(|byte| *byte == 0) {
+            let page = PageData { bytes: bytes.slice(0..PAGE_SIZE), checksums: checksums[..1].into() };
+            return self.sequence_blank(context, None, (to, unit), page, Durability::OnFlush);
+        }
+        let data = Some(PageData { bytes, checksums });
+        self.sequence(context, None, to, PageRange::of_unit(unit), data, false, Durability::OnFlush);
+    }
+
+    /// Makes a unit blank. Only data gives a unit a version, so `page` is written and zeroed again.
+    ///
+    /// A failover may keep only the first entries. So clients must not be able to read an earlier content there.
+    pub(super) fn sequence_blank(
+        &mut self,
+        context: &mut Context<'_>,
+        request: Option<RequestId>,
+        (key, unit): (BlockKey, u8),
+        page: PageData,
+        durability: Durability,
+    ) {
+        let all = PageRange::of_unit(unit);
+        let first = PageRange::new(all.first, 1);
+        if self.replica.unit_version(context, key, unit) != Version::ZERO {
+            self.sequence(context, None, key, all, None, false, Durability::OnFlush);
+        }
+        self.sequence(context, None, key, first, Some(page), false, Durability::OnFlush);
+        self.sequence(context, request, key, first, None, false, durability);
+    }
+}
