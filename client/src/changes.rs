@@ -33,19 +33,27 @@ pub struct ChangesHead {
     /// The name of the snapshot that they lead to.
     pub to: String,
     pub size_bytes: u64,
+    /// The `content_id` of `from` and of `to`. 0: unknown.
+    pub content_ids: [u64; 2],
 }
 
 impl ChangesHead {
     fn encode(&self) -> String {
-        let Self { volume, from, to, size_bytes } = self;
-        json!({ "volume": volume, "from": from, "to": to, "size_bytes": size_bytes }).to_string()
+        let Self { volume, from, to, size_bytes, content_ids } = self;
+        let [from_id, to_id] = content_ids.map(|id| format!("{id:016x}"));
+        let fields = json!({
+            "volume": volume, "from": from, "to": to, "size_bytes": size_bytes, "from_id": from_id, "to_id": to_id,
+        });
+        fields.to_string()
     }
 
     fn decode(text: &str) -> Option<Self> {
         let value: Value = serde_json::from_str(text).ok()?;
         let text = |field: &str| Some(value[field].as_str()?.to_owned());
         let size_bytes = value["size_bytes"].as_u64()?;
-        Some(Self { volume: text("volume")?, from: text("from")?, to: text("to")?, size_bytes })
+        let id = |field| text(field).map_or(Some(0), |id| u64::from_str_radix(&id, 16).ok());
+        let content_ids = [id("from_id")?, id("to_id")?];
+        Some(Self { volume: text("volume")?, from: text("from")?, to: text("to")?, size_bytes, content_ids })
     }
 }
 

@@ -88,7 +88,7 @@ impl Control {
     }
 
     pub fn take_snapshot(&self, name: &str) -> Result<()> {
-        let request = CreateSnapshotsRequest { names: vec![name.to_owned()] };
+        let request = CreateSnapshotsRequest { names: vec![name.to_owned()], content_id: 0 };
         self.call(async |mut client| client.create_snapshots(request.clone()).await).map(drop)
     }
 

@@ -70,6 +70,11 @@ pub enum Failure {
         volume: String,
         why: String,
     },
+    /// The snapshot has the name of the one that the changes build on, but is not known as a copy of it.
+    OtherBase {
+        snapshot: String,
+        origin: String,
+    },
     /// The cluster's feature level is too low for the command.
     NotUpgraded {
         what: &'static str,
@@ -137,6 +142,10 @@ impl fmt::Display for Failure {
                 write!(f, "{source}; volume {volume} has only a part of the changes")
             }
             Self::ContentDiffers { volume, why } => write!(f, "volume {volume} {why}; nothing was changed"),
+            Self::OtherBase { snapshot, origin } => write!(
+                f,
+                "snapshot {snapshot} was not imported from the {origin} that the changes build on; nothing was changed"
+            ),
             Self::Output(error) => {
                 write!(f, "standard output: {error}; the command succeeded, but its output is incomplete")
             }
@@ -163,10 +172,15 @@ impl Failure {
             Self::File(error) => error.code(),
             Self::Disk { source, .. } => source.code(),
             Self::Image(error) => error.code(),
+            Self::Changes { source: ChangesError::Io(error), .. }
+                if error.kind() == ErrorKind::AlreadyExists =>
+            {
+                Code::AlreadyExists
+            }
             Self::Changes { source: ChangesError::Io(_), .. } => Code::Internal,
             Self::Changes { .. } => Code::FileInvalid,
             Self::ImportIncomplete { source, .. } => source.code(),
-            Self::ContentDiffers { .. } => Code::ContentDiffers,
+            Self::ContentDiffers { .. } | Self::OtherBase { .. } => Code::ContentDiffers,
             Self::NotUpgraded { .. } => Code::UpgradeUnfinished,
             Self::RemovalCancelled { .. } | Self::PolicyNotFound { .. } | Self::PoolNotFound { .. } => {
                 Code::NotFound
@@ -215,8 +229,11 @@ impl Failure {
             Self::ImportIncomplete { .. } => {
                 "remove the cause, roll the volume back to its last snapshot, and import again"
             }
-            Self::Changes { source: ChangesError::Io(_), .. } => {
+            Self::Changes { source: ChangesError::Io(_), .. } if self.code() == Code::Internal => {
                 "check the path, its permissions and its free space"
+            }
+            Self::OtherBase { .. } => {
+                "import the files of one series in order; if you know that the content is the same, give --trust-base"
             }
             Self::Image(error) => error.remedy(),
             Self::Output(_) => "free space where the output is written",
@@ -258,6 +275,7 @@ impl Failure {
             Self::Disk { volume, .. }
             | Self::ImportIncomplete { volume, .. }
             | Self::ContentDiffers { volume, .. } => format!("volume {volume}"),
+            Self::OtherBase { snapshot, .. } => format!("snapshot {snapshot}"),
             Self::Changes { path, .. } => format!("file {path}"),
             _ => String::new(),
         };

@@ -10,6 +10,7 @@
 mod backoff;
 mod child;
 pub mod cli;
+mod closing;
 mod connection;
 pub mod debug;
 mod failure;

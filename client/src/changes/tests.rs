@@ -2,7 +2,7 @@ use super::*;
 
 fn head() -> ChangesHead {
     let (volume, from, to) = ("vm-1".to_owned(), "monday".to_owned(), "tuesday".to_owned());
-    ChangesHead { volume, from, to, size_bytes: 1 << 20 }
+    ChangesHead { volume, from, to, size_bytes: 1 << 20, content_ids: [7, u64::MAX] }
 }
 
 fn changes() -> Vec<Change> {

@@ -78,6 +78,7 @@ service! {
     list_policies(ListPoliciesRequest) -> ListPoliciesReply;
     create_policy(PolicyChange) -> Policy;
     change_policy(PolicyChange) -> Policy;
+    plan_policy_change(PolicyChange) -> PolicyPlan;
     delete_policy(DeletePolicyRequest) -> DeletePolicyReply;
     set_volume_policy(SetVolumePolicyRequest) -> SetVolumePolicyReply;
     set_volume_access(SetVolumeAccessRequest) -> Volume;

@@ -95,6 +95,17 @@ impl ControlClient {
         .await
     }
 
+    /// Returns the effects that `change_policy` would have.
+    pub async fn plan_policy_change(
+        &self,
+        change: proto::PolicyChange,
+    ) -> Result<proto::PolicyPlan, ClientError> {
+        self.call(Effect::Read, change, |channel, change| async move {
+            cluster(channel).plan_policy_change(change).await
+        })
+        .await
+    }
+
     pub async fn delete_policy(&self, name: &str) -> Result<(), ClientError> {
         let request = proto::DeletePolicyRequest { name: name.to_owned() };
         let reply = self.call(Effect::Once, request, |channel, request| async move {
@@ -138,7 +149,16 @@ impl ControlClient {
         &self,
         names: &[String],
     ) -> Result<Vec<proto::SnapshotStatus>, ClientError> {
-        let request = proto::CreateSnapshotsRequest { names: names.to_vec() };
+        self.create_snapshots_of_copies(names, 0).await
+    }
+
+    /// Like `create_snapshots`, for volumes with the content of the snapshot that has this `content_id`.
+    pub async fn create_snapshots_of_copies(
+        &self,
+        names: &[String],
+        content_id: u64,
+    ) -> Result<Vec<proto::SnapshotStatus>, ClientError> {
+        let request = proto::CreateSnapshotsRequest { names: names.to_vec(), content_id };
         let reply = self.call(Effect::Once, request, |channel, request| async move {
             cluster(channel).create_snapshots(request).await
         });

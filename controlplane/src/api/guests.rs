@@ -242,7 +242,7 @@ pub async fn take_snapshots(
         "shut off" => (None, String::new()),
         other => (None, format!("the guest is {other}")),
     };
-    let taken = snapshot::take(context, names).await;
+    let taken = snapshot::take(context, proto::CreateSnapshotsRequest { names, content_id: 0 }).await;
     drop(frozen);
     let snapshots = taken?;
     snapshot::flush(context, &snapshots).await?;

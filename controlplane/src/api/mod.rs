@@ -312,6 +312,14 @@ impl Cluster for Context {
         self.answer(async move { policy::propose(&context, Command::ChangePolicy(change)).await }).await
     }
 
+    async fn plan_policy_change(
+        &self,
+        request: Request<proto::PolicyChange>,
+    ) -> Result<Response<proto::PolicyPlan>, Status> {
+        let (context, change) = (self.clone(), request.into_inner());
+        self.answer(async move { policy::plan_change(&context, change).await }).await
+    }
+
     async fn delete_policy(
         &self,
         request: Request<proto::DeletePolicyRequest>,
@@ -348,8 +356,8 @@ impl Cluster for Context {
         &self,
         request: Request<proto::CreateSnapshotsRequest>,
     ) -> Result<Response<proto::ListSnapshotsReply>, Status> {
-        let (context, names) = (self.clone(), request.into_inner().names);
-        self.answer(async move { snapshot::create(&context, names).await }).await
+        let (context, request) = (self.clone(), request.into_inner());
+        self.answer(async move { snapshot::create(&context, request).await }).await
     }
 
     async fn list_snapshots(

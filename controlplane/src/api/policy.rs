@@ -1,11 +1,11 @@
 //! Answers requests about policies. All of them need feature level `POLICIES`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Lineage, NodeId, StoreId};
 use xsan_protocol::map::{MoveStage, Pool, Volume};
-use xsan_protocol::policy::{Media, Spread};
+use xsan_protocol::policy::{Media, Policy, Spread};
 use xsan_protocol::proto;
 
 use super::error::ApiError;
@@ -25,12 +25,16 @@ fn check_level(state: &ClusterState) -> Result<(), ApiError> {
 /// 120 `UpgradeUnfinished`: the cluster has no policies yet.
 pub fn list(state: &ClusterState) -> Result<proto::ListPoliciesReply, ApiError> {
     check_level(state)?;
-    let status = |policy: &xsan_protocol::policy::Policy| proto::PolicyStatus {
+    let policies = state.policies().iter().map(|policy| status(state, policy)).collect();
+    Ok(proto::ListPoliciesReply { policies })
+}
+
+fn status(state: &ClusterState, policy: &Policy) -> proto::PolicyStatus {
+    proto::PolicyStatus {
         policy: Some(policy.into()),
         built_in: is_built_in(&policy.name),
         volumes: u32::try_from(state.followers(&policy.name).count()).unwrap_or(u32::MAX),
-    };
-    Ok(proto::ListPoliciesReply { policies: state.policies().iter().map(status).collect() })
+    }
 }
 
 /// Creates or changes a policy.
@@ -48,7 +52,7 @@ pub async fn delete(context: &Context, name: String) -> Result<proto::DeletePoli
     Ok(proto::DeletePolicyReply {})
 }
 
-/// Gives a volume another policy. A dry run applies the change to a copy of the state.
+/// Gives a volume another policy.
 pub async fn set(
     context: &Context,
     request: proto::SetVolumePolicyRequest,
@@ -67,16 +71,49 @@ pub async fn set(
         });
         return Ok(proto::SetVolumePolicyReply { volume: Some(volume), moves });
     }
-    let mut changed = ClusterState::clone(&state);
-    match changed.apply(&command).0 {
-        Reply::Volume(volume) => {
-            let survey = Survey::of_serving(context).await;
-            let moves = plan(&survey, &state, &changed, volume.lineage);
-            Ok(proto::SetVolumePolicyReply { volume: Some(proto::Volume::from(&*volume)), moves })
-        }
-        Reply::Refused(refusal) => Err(ApiError::Refused(refusal)),
-        _ => Err(ApiError::Unexpected),
+    let (Reply::Volume(volume), mut moves) = dry_run(context, &state, &command).await? else {
+        return Err(ApiError::Unexpected);
+    };
+    Ok(proto::SetVolumePolicyReply { volume: Some(proto::Volume::from(&*volume)), moves: moves.pop() })
+}
+
+/// Returns the effects of a change of a policy, without making it.
+pub async fn plan_change(
+    context: &Context,
+    change: proto::PolicyChange,
+) -> Result<proto::PolicyPlan, ApiError> {
+    let state = context.handle.state();
+    check_level(&state)?;
+    let (Reply::Policy(after), moves) = dry_run(context, &state, &Command::ChangePolicy(change)).await?
+    else {
+        return Err(ApiError::Unexpected);
+    };
+    let before = state.policy(&after.name).map(|policy| status(&state, &policy));
+    Ok(proto::PolicyPlan { before, after: Some(proto::Policy::from(&*after)), moves })
+}
+
+/// Applies a command to a copy of the state. Returns its reply, and the moves that it begins.
+async fn dry_run(
+    context: &Context,
+    before: &ClusterState,
+    command: &Command,
+) -> Result<(Reply, Vec<proto::MovePlan>), ApiError> {
+    let mut after = before.clone();
+    let reply = after.apply(command).0;
+    if let Reply::Refused(refusal) = reply {
+        return Err(ApiError::Refused(refusal));
     }
+    let survey = Survey::of_serving(context).await;
+    let (map, mut moving) = (after.map(), BTreeMap::<_, Vec<&Volume>>::new());
+    for (lineage, one) in map.moves.iter().filter(|(lineage, _)| !before.map().moves.contains_key(*lineage)) {
+        for volume in before.map().volumes.of_lineage(*lineage) {
+            moving.entry((volume.pool, one.pool)).or_default().push(volume);
+        }
+    }
+    let plans = moving
+        .iter()
+        .map(|((from, to), volumes)| plan(&survey, &after, (&map.pools[from], &map.pools[to]), volumes));
+    Ok((reply, plans.collect()))
 }
 
 /// Describes the replicas and devices of a pool, for example `3 replicas on ssd`.
@@ -99,17 +136,13 @@ pub fn moving_to(state: &ClusterState, lineage: Lineage) -> String {
     one.map_or_else(String::new, |one| describe(&state.map().pools[&one.pool]))
 }
 
-/// Estimates a move that a change would begin.
+/// Estimates the move of some volumes from one pool to another.
 fn plan(
     survey: &Survey,
-    before: &ClusterState,
     after: &ClusterState,
-    lineage: Lineage,
-) -> Option<proto::MovePlan> {
-    let one = after.map().moves.get(&lineage).filter(|_| !before.map().moves.contains_key(&lineage))?;
-    let (map, to) = (before.map(), &after.map().pools[&one.pool]);
-    let volumes: Vec<&Volume> = map.volumes.of_lineage(lineage).collect();
-    let from = &map.pools[&volumes.first()?.pool];
+    (from, to): (&Pool, &Pool),
+    volumes: &[&Volume],
+) -> proto::MovePlan {
     let usage = usage(survey);
     // The pool may have the data of other volumes too.
     let of_group = |group| usage.replicas.range((group, NodeId(0), StoreId(0))..).next();
@@ -123,7 +156,7 @@ fn plan(
         .collect();
     let free = usage.stores.iter().filter(|(store, _)| members.contains(store));
     let rate = at_rate(survey);
-    Some(proto::MovePlan {
+    proto::MovePlan {
         from: describe(from),
         to: describe(to),
         bytes_max: of_pool.min(size).saturating_mul(u64::from(to.replica_count)),
@@ -133,5 +166,5 @@ fn plan(
         volumes: volumes.iter().map(|volume| volume.name.clone()).collect(),
         replicas_before: u32::from(from.replica_count),
         replicas_after: u32::from(to.replica_count),
-    })
+    }
 }

@@ -23,8 +23,11 @@ fn check_level(state: &ClusterState) -> Result<(), ApiError> {
 }
 
 /// Takes snapshots of all named volumes at one point in time, and forces them to stable media.
-pub async fn create(context: &Context, names: Vec<String>) -> Result<proto::ListSnapshotsReply, ApiError> {
-    let snapshots = take(context, names).await?;
+pub async fn create(
+    context: &Context,
+    request: proto::CreateSnapshotsRequest,
+) -> Result<proto::ListSnapshotsReply, ApiError> {
+    let snapshots = take(context, request).await?;
     flush(context, &snapshots).await?;
     Ok(proto::ListSnapshotsReply { snapshots })
 }
@@ -44,7 +47,11 @@ pub async fn flush(context: &Context, taken: &[proto::SnapshotStatus]) -> Result
 }
 
 /// Takes snapshots of all named volumes at one point in time. `flush` must follow.
-pub async fn take(context: &Context, names: Vec<String>) -> Result<Vec<proto::SnapshotStatus>, ApiError> {
+pub async fn take(
+    context: &Context,
+    request: proto::CreateSnapshotsRequest,
+) -> Result<Vec<proto::SnapshotStatus>, ApiError> {
+    let proto::CreateSnapshotsRequest { names, content_id } = request;
     if names.is_empty() {
         return Err(ApiError::Invalid { field: "names", object: "snapshot".to_owned() });
     }
@@ -56,7 +63,7 @@ pub async fn take(context: &Context, names: Vec<String>) -> Result<Vec<proto::Sn
     }
     check_level(&context.handle.state())?;
     let request = xsan_nodekit::random::number();
-    let new = NewSnapshots { snapshots, created_unix_ms: unix_ms(), request };
+    let new = NewSnapshots { snapshots, created_unix_ms: unix_ms(), request, content_id };
     context.propose(Command::BeginSnapshot(new)).await?;
     let mut state = context.handle.watch_state();
     let is_over = |state: &std::sync::Arc<ClusterState>| {
@@ -82,6 +89,7 @@ fn status(state: &ClusterState, snapshot: &Volume) -> proto::SnapshotStatus {
         snapshot: Some(snapshot.into()),
         clones: clones.map(|volume| volume.name.clone()).collect(),
         attached: state.attached(snapshot),
+        content_id: state.content_id(snapshot.id),
     }
 }
 

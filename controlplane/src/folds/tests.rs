@@ -10,7 +10,12 @@ fn state(kept: &[&str]) -> ClusterState {
     let mut state = sample::state(3, 3);
     for (request, name) in (101..).zip(["a", "b", "c"]) {
         let snapshots = vec![(VolumeId(1), name.to_owned())];
-        state.apply(&Command::BeginSnapshot(NewSnapshots { snapshots, created_unix_ms: 1, request }));
+        state.apply(&Command::BeginSnapshot(NewSnapshots {
+            snapshots,
+            created_unix_ms: 1,
+            request,
+            content_id: 0,
+        }));
         state.apply(&Command::EndSnapshot { request, taken: true });
     }
     for name in ["a", "b", "c"].into_iter().filter(|name| !kept.contains(name)) {

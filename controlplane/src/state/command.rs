@@ -273,6 +273,8 @@ pub struct NewSnapshots {
     pub created_unix_ms: u64,
     /// Random number of the request. A repeated request takes no second snapshot.
     pub request: u64,
+    /// The volumes are copies of the snapshot with this id. 0: they are not.
+    pub content_id: u64,
 }
 
 #[derive(Clone, Debug, PartialEq)]

@@ -273,6 +273,7 @@ impl From<&NewSnapshots> for body::BeginSnapshot {
             |(volume, name): &(VolumeId, String)| body::NewSnapshot { volume: volume.0, name: name.clone() };
         Self {
             snapshots: new.snapshots.iter().map(snapshot).collect(),
+            content_id: new.content_id,
             created_unix_ms: new.created_unix_ms,
             request: new.request,
         }
@@ -282,7 +283,12 @@ impl From<&NewSnapshots> for body::BeginSnapshot {
 impl From<body::BeginSnapshot> for NewSnapshots {
     fn from(new: body::BeginSnapshot) -> Self {
         let snapshots = new.snapshots.into_iter().map(|new| (VolumeId(new.volume), new.name)).collect();
-        Self { snapshots, created_unix_ms: new.created_unix_ms, request: new.request }
+        Self {
+            snapshots,
+            content_id: new.content_id,
+            created_unix_ms: new.created_unix_ms,
+            request: new.request,
+        }
     }
 }
 

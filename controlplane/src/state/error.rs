@@ -67,6 +67,8 @@ pub enum StateError {
     TooManyClaims,
     #[error("volume {name} is attached to {}, where clients know it by its name; close it there first", nodes.join(", "))]
     RenameAttached { name: String, nodes: Vec<String> },
+    #[error("{object}: {field}: {value} {unit} is not between {min} and {max}")]
+    FieldInvalid { object: String, field: &'static str, value: u64, unit: &'static str, min: u64, max: u64 },
     #[error("{object}: {field} needs {missing}")]
     FieldAlone { object: String, field: &'static str, missing: &'static str },
     #[error("policy {name} exists already; choose another name, or change it with xsan-cli policy set")]
@@ -82,9 +84,10 @@ pub enum StateError {
     #[error("the minimum of {object} is {min} operations a second, and its maximum {max}")]
     MinimumAboveMaximum { object: String, min: u64, max: u64 },
     #[error(
-        "the minimums of all volumes need {promised} operations a second from the devices, which can promise {possible}"
+        "with volume {name}, the minimums of all replicas add up to {promised} operations a second; \
+        the devices can promise {possible}"
     )]
-    MinimumsTooHigh { promised: u64, possible: u64 },
+    MinimumsTooHigh { name: String, promised: u64, possible: u64 },
     #[error("volume {name} is still moving to other devices")]
     VolumeMoving { name: String },
     #[error("volume {name} shares data with {}, so all of them have to move", others.join(", "))]
@@ -95,6 +98,8 @@ pub enum StateError {
     SnapshotNameInvalid { name: String },
     #[error("snapshot {name} exists already; choose another name")]
     SnapshotExists { name: String },
+    #[error("volume {name} is named twice; one command takes one snapshot of each volume")]
+    VolumeTwice { name: String },
     #[error("a snapshot of volume {name} is being taken; try again in a moment")]
     VolumeFrozen { name: String },
     #[error("volume {name} has {} snapshots, for example {}; delete them first", snapshots.len(), snapshots.first().map_or("", String::as_str))]
@@ -171,6 +176,8 @@ impl StateError {
             | Self::PolicyField { .. }
             | Self::SnapshotNameInvalid { .. }
             | Self::NotASnapshot { .. }
+            | Self::VolumeTwice { .. }
+            | Self::FieldInvalid { .. }
             | Self::NotExclusive { .. }
             | Self::OwnerInvalid { .. }
             | Self::LockInvalid { .. }
@@ -253,6 +260,8 @@ impl StateError {
             | Self::VolumeFrozen { name }
             | Self::HasSnapshots { name, .. }
             | Self::NotASnapshot { name }
+            | Self::VolumeTwice { name }
+            | Self::MinimumsTooHigh { name, .. }
             | Self::SizeInvalid { name, .. }
             | Self::TooManyLocks { name }
             | Self::LockInvalid { name }
@@ -262,9 +271,8 @@ impl StateError {
             | Self::HasClones { name, .. }
             | Self::SnapshotReadOnly { name } => format!("snapshot {name}"),
             Self::MinimumAboveMaximum { object, .. } => object.clone(),
-            Self::MinimumsTooHigh { .. } => "cluster".to_owned(),
             Self::VolumeMoving { name } | Self::DataShared { name, .. } => format!("volume {name}"),
-            Self::FieldAlone { object, .. } => object.clone(),
+            Self::FieldAlone { object, .. } | Self::FieldInvalid { object, .. } => object.clone(),
             Self::PolicyExists { name }
             | Self::PolicyNotFound { name }
             | Self::PolicyBuiltIn { name }

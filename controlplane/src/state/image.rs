@@ -231,6 +231,7 @@ impl ClusterState {
             own_durability: private.own_durability,
             own_replica_count: private.own_replica_count,
             is_reserved: private.is_reserved,
+            content_id: private.content_id,
             own_limits: (private.own_limits != LimitsChange::default()).then_some(private.own_limits),
             locks: self.locks(id).iter().map(proto::FileLock::from).collect(),
         })
@@ -338,6 +339,7 @@ impl ClusterState {
             own_replica_count: record.own_replica_count,
             own_limits: record.own_limits.unwrap_or_default(),
             is_reserved: record.is_reserved,
+            content_id: record.content_id,
         };
         let locks: Vec<Lock> = record.locks.into_iter().map(Lock::from).collect();
         if !locks.is_empty() {

@@ -49,14 +49,19 @@ impl ClusterState {
     /// Checks that the stores can keep the minimums of all volumes, if the command has raised any.
     pub(super) fn check_minimums(&self, before: &Self, touched: &Touched) -> Result<(), StateError> {
         let min = |state: &Self, id| state.map.volumes.get(id).map_or(0, |volume| volume.limits.iops_min);
-        if touched.volumes.iter().all(|id| min(self, id) <= min(before, id)) {
+        let Some(raised) = touched.volumes.iter().find(|id| min(self, *id) > min(before, *id)) else {
             return Ok(());
-        }
+        };
+        let name = self.map.volumes[raised].name.clone();
         let data = self.map.nodes.values().filter_map(|node| node.data.as_ref());
         let working = data.flat_map(|data| &data.stores).filter(|store| !store.failed);
         let possible = working.map(|store| if store.media == "hdd" { HDD_IOPS } else { SSD_IOPS }).sum();
         let promised = self.promised_iops();
-        if promised <= possible { Ok(()) } else { Err(StateError::MinimumsTooHigh { promised, possible }) }
+        if promised <= possible {
+            Ok(())
+        } else {
+            Err(StateError::MinimumsTooHigh { name, promised, possible })
+        }
     }
 }
 
@@ -68,7 +73,7 @@ pub(super) fn changed_limits(
 ) -> Result<Limits, StateError> {
     let check = |field, value: Option<u64>, unit, min, max| match value {
         Some(value) if value != 0 && !(min..=max).contains(&value) => {
-            Err(StateError::SettingInvalid { field, value, unit, min, max })
+            Err(StateError::FieldInvalid { object: object.to_owned(), field, value, unit, min, max })
         }
         _ => Ok(()),
     };

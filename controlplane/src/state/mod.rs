@@ -127,6 +127,8 @@ struct VolumePrivate {
     own_limits: LimitsChange,
     /// A takeover has named the owner, who has not opened the volume yet.
     is_reserved: bool,
+    /// The id of the snapshot that this snapshot is a copy of. 0: none.
+    content_id: u64,
 }
 
 /// Whether a node is being removed from the cluster, and how.

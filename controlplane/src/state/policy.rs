@@ -270,10 +270,12 @@ fn pool_of(policy: &Policy, replica_count: u8) -> Pool {
 
 /// Returns the policy after a change.
 fn changed(before: &Policy, change: &PolicyChange) -> Result<Policy, StateError> {
+    let object = format!("policy {}", before.name);
     let count = |field, value: Option<u32>, present: u8, max: u8| match value.map(u8::try_from) {
         None => Ok(present),
         Some(Ok(count)) if count <= max => Ok(count),
-        _ => Err(StateError::SettingInvalid {
+        _ => Err(StateError::FieldInvalid {
+            object: object.clone(),
             field,
             value: u64::from(value.unwrap_or_default()),
             unit: "replicas",
@@ -283,7 +285,6 @@ fn changed(before: &Policy, change: &PolicyChange) -> Result<Policy, StateError>
     };
     let replica_count =
         count("replica-count", change.replica_count, before.replica_count, REPLICAS_MAX as u8)?;
-    let object = format!("policy {}", before.name);
     if replica_count == 0 && change.min_replicas.is_some_and(|min| min != 0) {
         return Err(StateError::FieldAlone { object, field: "min-replicas", missing: "replica-count" });
     }

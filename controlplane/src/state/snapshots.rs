@@ -45,6 +45,15 @@ impl ClusterState {
         related.filter(move |other| other.snapshot_of == Some(volume))
     }
 
+    /// A number that a snapshot shares only with its copies. Its name may be used again for other content.
+    pub fn content_id(&self, snapshot: VolumeId) -> u64 {
+        match self.volumes.get(&snapshot).copied().unwrap_or_default() {
+            // The request is random, but may have taken several snapshots.
+            VolumePrivate { content_id: 0, request, .. } => request ^ u64::from(snapshot.0),
+            copy => copy.content_id,
+        }
+    }
+
     /// Refuses a change of a snapshot.
     pub(super) fn check_is_volume(&self, id: VolumeId) -> Result<(), StateError> {
         match self.map.volumes.get(&id).filter(|volume| volume.snapshot_of.is_some()) {
@@ -90,8 +99,10 @@ impl ClusterState {
             if name.len() > SNAPSHOT_NAME_BYTES_MAX || check_name("snapshot", name).is_err() {
                 return Err(StateError::SnapshotNameInvalid { name: full });
             }
-            let twice = new.snapshots[..index].iter().any(|(other, _)| other == id);
-            if twice || self.map.volume_named(&full).is_some() {
+            if new.snapshots[..index].iter().any(|(other, _)| other == id) {
+                return Err(StateError::VolumeTwice { name: volume.name.clone() });
+            }
+            if self.map.volume_named(&full).is_some() {
                 return Err(StateError::SnapshotExists { name: full });
             }
         }
@@ -153,7 +164,8 @@ impl ClusterState {
         };
         let (lineage, below) = (volume.lineage, volume.top);
         self.map.volumes.insert(id, snapshot);
-        self.volumes.insert(id, VolumePrivate { request: new.request, ..VolumePrivate::default() });
+        let (request, content_id) = (new.request, new.content_id);
+        self.volumes.insert(id, VolumePrivate { request, content_id, ..VolumePrivate::default() });
         touched.volumes.insert(id);
         let top = self.add_layer(lineage, below, touched);
         self.map.volumes.get_mut(&of).expect("a frozen volume is not deleted").top = top;

@@ -553,6 +553,7 @@ fn commands_and_replies_survive_their_encoding() {
             snapshots: vec![(VolumeId(1), "a".into()), (VolumeId(2), "a".into())],
             created_unix_ms: 5,
             request: 6,
+            content_id: 7,
         }),
         Command::EndSnapshot { request: 6, taken: true },
         Command::CloneSnapshot(NewClone {

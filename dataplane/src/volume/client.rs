@@ -399,6 +399,9 @@ impl Volumes for VolumeClient {
         let map = self.transport.map();
         match map.volume_named(name).filter(|volume| code == Code::VolumeAttached && !volume.owner.is_empty())
         {
+            Some(volume) if volume.attached_nodes.is_empty() => {
+                format!("the volume is reserved for {}; xsan-cli volume takeover ends that", volume.owner)
+            }
             Some(volume) => {
                 let node = |id: &NodeId| map.nodes.get(id).map_or("", |node| node.name.as_str());
                 let users = match &volume.attached_nodes[..] {

@@ -31,7 +31,8 @@ pub(super) fn policy_file(value: Value, name: &str, reading: &Reading) -> Result
         )?,
         media: root.choice(
             "media",
-            &[Media::Any, Media::Ssd, Media::Hdd].map(|media| (media.name(), media.to_message())),
+            &[("any", Media::Any), ("ssd", Media::Ssd), ("hdd", Media::Hdd), ("nvme", Media::Ssd)]
+                .map(|(word, media)| (word, media.to_message())),
         )?,
         spread: root.choice(
             "failure_domain",
@@ -48,12 +49,16 @@ pub(super) fn policy_file(value: Value, name: &str, reading: &Reading) -> Result
 }
 
 fn limits(mut fields: Fields<'_>) -> Result<LimitsChange, FieldError> {
+    let count = |fields: &mut Fields<'_>, name| {
+        if fields.off(name) { Ok(Some(0)) } else { number(fields, name, 1..=u64::MAX) }
+    };
+    let size = |fields: &mut Fields<'_>, name| if fields.off(name) { Ok(Some(0)) } else { fields.size(name) };
     let limits = LimitsChange {
-        iops_max: number(&mut fields, "iops_max", 1..=u64::MAX)?,
-        iops_burst: number(&mut fields, "iops_burst", 1..=u64::MAX)?,
-        iops_min: number(&mut fields, "iops_min", 1..=u64::MAX)?,
-        rate_max: fields.size("bytes_per_second_max")?,
-        rate_burst: fields.size("burst_bytes")?,
+        iops_max: count(&mut fields, "iops_max")?,
+        iops_burst: count(&mut fields, "iops_burst")?,
+        iops_min: count(&mut fields, "iops_min")?,
+        rate_max: size(&mut fields, "bytes_per_second_max")?,
+        rate_burst: size(&mut fields, "burst_bytes")?,
     };
     fields.end()?;
     Ok(limits)
@@ -86,12 +91,16 @@ mod tests {
     fn a_file_has_the_usual_spellings() {
         let text = r#"{
             "replica_count": "3", "media": "SSD", "failure_domain": "node", // a comment
-            "limits": { "iops_max": 5000.0, "bytes_per_second_max": "200MB", "burst_bytes": null },
+            "limits": { "iops_max": 5000.0, "iops_min": "Off", "bytes_per_second_max": "200MB", "burst_bytes": null },
         }"#;
         let (policy, warnings) = decode(text).expect("valid");
         assert_eq!(warnings, Vec::<String>::new());
-        let limits =
-            LimitsChange { iops_max: Some(5000), rate_max: Some(200_000_000), ..LimitsChange::default() };
+        let limits = LimitsChange {
+            iops_max: Some(5000),
+            iops_min: Some(0),
+            rate_max: Some(200_000_000),
+            ..LimitsChange::default()
+        };
         let expected = PolicyChange {
             name: "gold".into(),
             replica_count: Some(3),
@@ -106,7 +115,10 @@ mod tests {
     #[test]
     fn errors_name_the_field_and_its_line() {
         for (text, expected) in [
-            ("{\n\"media\": \"tape\" }", "gold.json: media: \"tape\" is not one of any, ssd, hdd (line 2)"),
+            (
+                "{\n\"media\": \"tape\" }",
+                "gold.json: media: \"tape\" is not one of any, ssd, hdd, nvme (line 2)",
+            ),
             (
                 "{ \"replica_count\": 9 }",
                 "gold.json: replica_count: 9 is not a whole number from 1 to 5 (line 1)",

@@ -6,6 +6,7 @@ use serde_json::Value;
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::{Answer, Cluster, SETTLE_DEADLINE};
 use xsan_tests::nbd::Client;
+use xsan_tests::tools;
 
 const PAGE: usize = 4096;
 const UNIT: u64 = 64 * 1024;
@@ -73,7 +74,7 @@ fn a_copy_follows_a_volume_from_snapshot_to_snapshot() {
     let export = |arguments: &[&str]| run(&[&["volume", "export-diff", "vm"], arguments].concat());
     export(&["--to", "a", &full]).succeeded().unwrap();
     export(&["--from", "a", "--to", "b", &step]).succeeded().unwrap();
-    export(&["--to", "a", &full]).refused_with(&[Code::Internal], &[&full]).unwrap();
+    export(&["--to", "a", &full]).refused_with(&[Code::AlreadyExists], &[&full]).unwrap();
     export(&["--from", "none", "--to", "b", &path("c.diff")])
         .refused_with(&[Code::NotFound], &["vm@none"])
         .unwrap();
@@ -89,6 +90,67 @@ fn a_copy_follows_a_volume_from_snapshot_to_snapshot() {
     import(&step).succeeded().unwrap();
     assert!(content(&cluster, 0, "copy") == content(&cluster, 0, "vm@b"), "the second copy differs");
     import(&step).refused_with(&[Code::ContentDiffers], &["copy", "snapshot b"]).unwrap();
+}
+
+/// Runs xsan-cli. A word that ends in `.diff` is a file in the cluster's directory.
+fn run_line(cluster: &Cluster, line: &str) -> Answer {
+    let file = |word: &str| cluster.directory().join(word).to_str().unwrap().to_owned();
+    let word = |word: &str| if word.ends_with(".diff") { file(word) } else { word.to_owned() };
+    let words: Vec<String> = line.split(' ').map(word).collect();
+    cluster.cli(&words.iter().map(String::as_str).collect::<Vec<_>>()).unwrap()
+}
+
+/// Only the name of the older snapshot was compared, so last week's `monday` gave a wrong copy.
+/// Also, a last page that is not whole always counted as changed, and a snapshot seemed open after its export.
+#[test]
+fn changes_need_the_snapshot_that_they_build_on() {
+    let cluster = Cluster::start(1).unwrap();
+    let run = |line: &str| run_line(&cluster, line).succeeded().unwrap().stdout;
+    for volume in ["vm", "old", "copy"] {
+        cluster.create_volume(volume, "10MB", 1).unwrap();
+    }
+    run("snapshot create vm@a");
+    run("volume export-diff vm --to a old.diff");
+    run("snapshot delete --yes vm@a");
+    write(&mut cluster.connect(0, "vm").unwrap(), 0, 1);
+    run("snapshot create vm@a");
+    run("snapshot create vm@b");
+    assert_eq!(run("--json volume diff vm --from vm@a --to vm@b"), "[]\n");
+    run("volume export-diff vm --to a a.diff");
+    run("volume export-diff vm --from a --to b b.diff");
+
+    run("volume import-diff old old.diff");
+    let refused = run_line(&cluster, "volume import-diff old b.diff");
+    refused.refused_with(&[Code::ContentDiffers], &["old@a", "vm@a", "--trust-base"]).unwrap();
+    run("volume import-diff old b.diff --trust-base");
+
+    run("volume import-diff copy a.diff");
+    let shown: Value = serde_json::from_str(&run("--json volume import-diff copy b.diff")).unwrap();
+    assert_eq!(shown["snapshot"], "copy@b");
+    // The copy can take over, and send its own changes back.
+    run("snapshot create copy@c");
+    run("volume export-diff copy --from b --to c c.diff");
+    run("volume import-diff vm c.diff");
+}
+
+/// A pipe was opened twice. Data from before a shrink stayed in the holes of the backup.
+#[test]
+fn a_complete_backup_from_a_pipe_replaces_all_data() {
+    let cluster = Cluster::start(1).unwrap();
+    let run = |line: &str| run_line(&cluster, line).succeeded().unwrap();
+    for (volume, offset) in [("vm", 0), ("copy", 2 * BLOCK)] {
+        cluster.create_volume(volume, "16MiB", 1).unwrap();
+        write(&mut cluster.connect(0, volume).unwrap(), offset, 1);
+    }
+    run("volume resize copy --size 4MiB --allow-shrink");
+    run("snapshot create vm@a");
+    run("volume export-diff vm --to a a.diff");
+    let [file, pipe] = ["a.diff", "pipe.diff"].map(|name| cluster.directory().join(name));
+    tools::run("mkfifo", [&pipe]).unwrap();
+    let writer = std::thread::spawn(|| std::fs::write(pipe, std::fs::read(file).unwrap()).unwrap());
+    run("volume import-diff copy pipe.diff");
+    writer.join().unwrap();
+    assert!(content(&cluster, 0, "copy") == content(&cluster, 0, "vm"), "the copy differs");
 }
 
 /// `block-location` showed only the first layer, and called the blocks of snapshots and clones unwritten.

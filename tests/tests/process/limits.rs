@@ -6,7 +6,6 @@ use std::time::Duration;
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::Cluster;
 use xsan_tests::fio::Job;
-use xsan_tests::wait::{Look, until};
 
 const IOPS_MAX: f64 = 400.0;
 const RUNTIME: Duration = Duration::from_secs(5);
@@ -65,11 +64,7 @@ fn a_closed_volume_is_renamed_with_its_data() {
     rename().refused_with(&[Code::VolumeAttached], &["vm-1", "node-002"]).unwrap();
     client.flush().unwrap();
     drop(client);
-    until("the volume to be closed and renamed", Duration::from_secs(30), || {
-        let answer = rename();
-        Ok(if answer.exit_code == Some(0) { Look::Done(()) } else { Look::NotYet(answer.stderr) })
-    })
-    .unwrap();
+    rename().succeeded().unwrap();
     rename().refused_with(&[Code::VolumeNotFound], &["vm-1"]).unwrap();
     let mut bytes = [0; 4096];
     cluster.connect(2, "db-1").unwrap().read(4096, &mut bytes).unwrap();

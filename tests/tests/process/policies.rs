@@ -39,6 +39,21 @@ fn volumes_get_and_follow_the_values_of_a_policy() {
     let shown = cluster.cli_json(&["policy", "info", "gold"]).unwrap();
     assert_eq!((&shown["volumes"], &shown["limits"]["iops_max"]), (&json!(1), &json!(900)));
 
+    // A dry run showed only the move, and hid that durability and limits change too.
+    let check_dry_run = |line: &str, expected: &[&str]| {
+        let arguments: Vec<&str> = line.split(' ').chain(["--dry-run"]).collect();
+        let (before, plan) = (info("vm-1"), cluster.cli_at(0, &arguments).unwrap().stdout);
+        assert!(expected.iter().all(|words| plan.contains(words)), "{plan}");
+        for field in ["policy", "durability", "limits", "replica_count", "moving_to"] {
+            assert_eq!(info("vm-1")[field], before[field]);
+        }
+    };
+    check_dry_run(
+        "volume set vm-1 --policy capacity",
+        &["every-write → on-flush", "→ none", "3 replicas on hdd"],
+    );
+    check_dry_run("policy set gold --replica-count 2 --media NVMe", &["3 → 2", "vm-1", "2 replicas on ssd"]);
+
     // Release 84ba24b took any name.
     let answer = volume("vm-2", "silver");
     assert!(answer.stderr.contains("policy silver does not exist"), "{}", answer.stderr);

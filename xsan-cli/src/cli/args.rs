@@ -163,7 +163,10 @@ pub enum Setting {
     },
     /// Choose how to treat nodes that are much slower than the others
     #[command(after_help = "Example:\n  xsan-cli cluster set slow-nodes demote")]
-    SlowNodes { value: SlowNodes },
+    SlowNodes {
+        #[arg(ignore_case = true)]
+        value: SlowNodes,
+    },
     /// Set how far new replicas may fill a store. The rest stays free for writes of clients
     #[command(after_help = "Example:\n  xsan-cli cluster set fill-limit 90%")]
     FillLimit {
@@ -223,7 +226,8 @@ pub enum StatsCommand {
     /// Show operations, data and latencies of each volume and node, measured for a second
     #[command(after_help = "Examples:\n  xsan-cli stats show\n  xsan-cli stats show vm-1 --watch\n\n\
         Latencies count since the node started or since the last reset, without the wait for the volume's limits.\n\
-        LIMITED is the mean wait of an operation because of these limits.")]
+        LIMITED is the mean wait of an operation because of these limits, after the gateway has read it.\n\
+        A client with a deep queue waits longer, because its other requests are not read meanwhile.")]
     Show {
         /// Show only this volume
         volume: Option<String>,
@@ -283,7 +287,7 @@ pub enum NodeCommand {
         /// Name of the node, or its number
         id: String,
         /// on starts the maintenance, off ends it
-        #[arg(value_enum)]
+        #[arg(value_enum, ignore_case = true)]
         state: Switch,
         /// Start the maintenance even if the I/O of some groups stops without the node
         #[arg(long)]

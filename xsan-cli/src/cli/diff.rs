@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 use std::path::Path;
 
 use serde_json::{Value, json};
@@ -12,9 +12,10 @@ use xsan_client::{
 };
 use xsan_nodekit::size::Size;
 use xsan_protocol::error::Code;
-use xsan_protocol::proto::ResizeVolumeRequest;
+use xsan_protocol::proto::{ResizeVolumeRequest, SnapshotStatus};
 
 use super::open::{Progress, for_each_change, open, when_closed, zero};
+use super::partial::{Partial, Signals};
 use crate::failure::{About, Failure};
 use crate::text::{Number, Text, table};
 
@@ -30,6 +31,7 @@ pub async fn show(
     to: Option<&str>,
     as_json: bool,
 ) -> Result<String, Failure> {
+    let (from, to) = (short_name(volume, from), to.map(|to| short_name(volume, to)));
     let name = to.map_or_else(|| volume.to_owned(), |to| format!("{volume}@{to}"));
     let disk = open(client, &name, Some(&format!("{volume}@{from}"))).await?;
     let mut changes: Vec<Extent> = Vec::new();
@@ -57,6 +59,16 @@ pub async fn show(
     Ok(format!("{shown}\n{} changed", Size(total)))
 }
 
+/// The name of a snapshot without that of its volume. Users give it in both ways.
+fn short_name<'a>(volume: &str, snapshot: &'a str) -> &'a str {
+    snapshot.strip_prefix(volume).and_then(|rest| rest.strip_prefix('@')).unwrap_or(snapshot)
+}
+
+fn content_id(snapshots: &[SnapshotStatus], name: &str) -> Option<u64> {
+    let is_it = |status: &&SnapshotStatus| status.snapshot.as_ref().is_some_and(|one| one.name == name);
+    snapshots.iter().find(is_it).map(|status| status.content_id)
+}
+
 fn is_standard(path: &Path) -> bool {
     path == Path::new("-")
 }
@@ -72,23 +84,69 @@ pub async fn export(
     from: Option<&str>,
     to: &str,
     path: &Path,
+    as_json: bool,
 ) -> Result<String, Failure> {
+    let (from, to) = (from.map(|from| short_name(volume, from)), short_name(volume, to));
     let name = format!("{volume}@{to}");
     let since = from.map(|from| format!("{volume}@{from}"));
     let disk = open(client, &name, since.as_deref()).await?;
-    let output: Box<dyn Write> = if is_standard(path) {
-        Box::new(io::stdout().lock())
-    } else {
-        // An existing file may be the only backup.
-        Box::new(of_file(path, File::create_new(path))?)
+    // If one of the names gets another snapshot from now on, the export fails.
+    let snapshots = client.list_snapshots(Some(volume)).await.about("volume", volume)?;
+    let id_of = |name: &str| {
+        let missing = || Failure::Disk {
+            volume: volume.to_owned(),
+            source: DiskError::NotFound(format!("snapshot {name} does not exist")),
+        };
+        content_id(&snapshots, name).ok_or_else(missing)
     };
     let head = ChangesHead {
         volume: volume.to_owned(),
         from: from.unwrap_or_default().to_owned(),
         to: to.to_owned(),
         size_bytes: disk.size_bytes,
+        content_ids: [since.as_deref().map_or(Ok(0), id_of)?, id_of(&name)?],
     };
-    let mut writer = of_file(path, ChangesWriter::new(BufWriter::new(output), &head))?;
+    let written = write_file(&disk, &head, path).await?;
+    disk.close().await;
+    let done = format!("{} of data exported from {name}", Size(written));
+    let file = path.display().to_string();
+    if is_standard(path) {
+        eprintln!("{done}");
+        return Ok(String::new());
+    }
+    let fields = json!({ "exported": name, "from": since, "file": file, "data_bytes": written });
+    Ok(if as_json { format!("{fields:#}") } else { format!("{done} to {file}") })
+}
+
+/// Writes the changes to standard output, or to a new file that appears once it is on stable media.
+async fn write_file(disk: &Disk, head: &ChangesHead, path: &Path) -> Result<u64, Failure> {
+    if is_standard(path) {
+        return write_changes(disk, head, io::stdout().lock(), path).await;
+    }
+    // An existing file may be the only backup.
+    let check_absent = || match path.symlink_metadata() {
+        Ok(_) => of_file(path, Err(io::Error::new(io::ErrorKind::AlreadyExists, "it exists already"))),
+        Err(_) => Ok(()),
+    };
+    check_absent()?;
+    let mut signals = Signals::new().map_err(Failure::System)?;
+    let partial = of_file(path, Partial::new(path))?;
+    let file = of_file(path, File::create_new(&partial.file))?;
+    let written = signals.unless_interrupted(write_changes(disk, head, file, path)).await?;
+    check_absent()?;
+    of_file(path, partial.finish(path))?;
+    Ok(written)
+}
+
+/// Returns the bytes of data among the changes.
+async fn write_changes(
+    disk: &Disk,
+    head: &ChangesHead,
+    output: impl Write,
+    path: &Path,
+) -> Result<u64, Failure> {
+    let name = format!("{}@{}", head.volume, head.to);
+    let mut writer = of_file(path, ChangesWriter::new(BufWriter::new(output), head))?;
     let (mut progress, mut written) = (Progress::new("exported", disk.size_bytes), 0);
     let mut reads: VecDeque<JoinHandle<Result<Change, DiskError>>> = VecDeque::new();
     let mut finish_one = async |read: JoinHandle<Result<Change, DiskError>>| {
@@ -102,7 +160,7 @@ pub async fn export(
         of_file(path, writer.add(&change))
     };
     let add = async |extent: Extent| {
-        if !extent.is_data && from.is_none() {
+        if !extent.is_data && head.from.is_empty() {
             return Ok(());
         }
         let (mut at, end) = (extent.offset, extent.offset + extent.length);
@@ -123,38 +181,38 @@ pub async fn export(
         }
         Ok(())
     };
-    for_each_change(&disk, add, &name).await?;
+    for_each_change(disk, add, &name).await?;
     while let Some(read) = reads.pop_front() {
         finish_one(read).await?;
     }
     of_file(path, writer.finish())?;
-    disk.close().await;
-    let done = format!("{} of data exported from {name}", Size(written));
+    Ok(written)
+}
+
+/// Opens a file or a pipe. A file is checked first, so that a damaged one changes nothing.
+fn open_checked(path: &Path) -> Result<Box<dyn Read>, ChangesError> {
     if is_standard(path) {
-        eprintln!("{done}");
-        return Ok(String::new());
+        return Ok(Box::new(io::stdin().lock()));
     }
-    Ok(format!("{done} to {}", path.display()))
+    let mut file = File::open(path)?;
+    if file.metadata()?.is_file() {
+        ChangesReader::new(BufReader::new(&file))?.try_for_each(|change| change.map(drop))?;
+        file.rewind()?;
+    }
+    Ok(Box::new(file))
 }
 
 /// Applies the changes in a file to a volume, and takes the snapshot that they lead to.
-pub async fn import(client: &ControlClient, volume: &str, path: &Path) -> Result<String, Failure> {
-    let open_file = || -> Result<Box<dyn Read>, Failure> {
-        let is_standard = is_standard(path);
-        Ok(if is_standard {
-            Box::new(io::stdin().lock())
-        } else {
-            Box::new(of_file(path, File::open(path))?)
-        })
-    };
-    if !is_standard(path) {
-        // A damaged file must change nothing.
-        let mut changes = of_file(path, ChangesReader::new(BufReader::new(open_file()?)))?;
-        of_file(path, changes.try_for_each(|change| change.map(drop)))?;
-    }
-    let changes = of_file(path, ChangesReader::new(BufReader::new(open_file()?)))?;
+pub async fn import(
+    client: &ControlClient,
+    volume: &str,
+    path: &Path,
+    trust_base: bool,
+    as_json: bool,
+) -> Result<String, Failure> {
+    let changes = of_file(path, open_checked(path).map(BufReader::new).and_then(ChangesReader::new))?;
     let head = changes.head.clone();
-    let disk = open_copy(client, volume, &head).await?;
+    let disk = open_copy(client, volume, &head, trust_base).await?;
     let snapshot = format!("{volume}@{}", head.to);
     let work = async {
         let written = apply(&disk, volume, changes, path).await?;
@@ -166,14 +224,21 @@ pub async fn import(client: &ControlClient, volume: &str, path: &Path) -> Result
         base: head.from.clone(),
         source: Box::new(source),
     })?;
-    let taken = client.create_snapshots(std::slice::from_ref(&snapshot)).await;
+    let taken = client.create_snapshots_of_copies(std::slice::from_ref(&snapshot), head.content_ids[1]).await;
     if taken.as_ref().is_err_and(|error| error.code() != Code::SnapshotUnflushed) {
         eprintln!(
-            "note: all changes are imported; only the snapshot is missing: xsan-cli snapshot create {snapshot}"
+            "note: all changes are imported; only the snapshot is missing: xsan-cli snapshot create {snapshot}; \
+            the next import then needs --trust-base"
         );
     }
     taken.about("snapshot", &snapshot)?;
     let origin = format!("{}@{}", head.volume, head.to);
+    if as_json {
+        return Ok(format!(
+            "{:#}",
+            json!({ "imported": origin, "snapshot": snapshot, "data_bytes": written })
+        ));
+    }
     Ok(format!("{} of data imported; {snapshot} has the content of {origin}", Size(written)))
 }
 
@@ -217,7 +282,12 @@ async fn apply(
 }
 
 /// Opens a volume, and checks that it has the content that the changes build on.
-async fn open_copy(client: &ControlClient, volume: &str, head: &ChangesHead) -> Result<Disk, Failure> {
+async fn open_copy(
+    client: &ControlClient,
+    volume: &str,
+    head: &ChangesHead,
+    trust_base: bool,
+) -> Result<Disk, Failure> {
     let differs = |why: String| Failure::ContentDiffers { volume: volume.to_owned(), why };
     let status = when_closed(client, volume).await?;
     if !status.attached.is_empty() {
@@ -233,14 +303,17 @@ async fn open_copy(client: &ControlClient, volume: &str, head: &ChangesHead) -> 
     }
     let since = (!head.from.is_empty()).then(|| format!("{volume}@{}", head.from));
     let snapshots = client.list_snapshots(Some(volume)).await.about("volume", volume)?;
-    let has = |name: &str| {
-        let mut names = snapshots.iter().filter_map(|status| status.snapshot.as_ref());
-        names.any(|snapshot| snapshot.name == name)
-    };
-    if let Some(since) = since.as_deref().filter(|since| !has(since)) {
-        return Err(differs(format!("lacks the snapshot {since}, which the changes build on")));
+    if let Some(since) = &since {
+        let missing = || differs(format!("lacks the snapshot {since}, which the changes build on"));
+        let (own, wanted) = (content_id(&snapshots, since).ok_or_else(missing)?, head.content_ids[0]);
+        if wanted == 0 {
+            eprintln!("warning: the file has no id of its older snapshot; only the name {since} is checked");
+        } else if own != wanted && !trust_base {
+            let origin = format!("{}@{}", head.volume, head.from);
+            return Err(Failure::OtherBase { snapshot: since.clone(), origin });
+        }
     }
-    if has(&format!("{volume}@{}", head.to)) {
+    if content_id(&snapshots, &format!("{volume}@{}", head.to)).is_some() {
         return Err(differs(format!("has a snapshot {} already", head.to)));
     }
     let disk = open(client, volume, since.as_deref()).await?;
@@ -256,8 +329,14 @@ async fn open_copy(client: &ControlClient, volume: &str, head: &ChangesHead) -> 
         return Ok(disk);
     }
     disk.close().await;
-    let (name, size_bytes) = (volume.to_owned(), head.size_bytes);
-    let request = ResizeVolumeRequest { name, size_bytes, allow_shrink: false };
+    let request =
+        ResizeVolumeRequest { name: volume.to_owned(), size_bytes: head.size_bytes, allow_shrink: false };
     client.resize_volume(request).await.about("volume", volume)?;
-    open(client, volume, None).await
+    let disk = open(client, volume, None).await?;
+    if since.is_none() {
+        // A volume that was shrunk has old data there, and a complete backup lists no zeroes.
+        let zeroed = zero(&disk, size_bytes, head.size_bytes - size_bytes).await;
+        zeroed.map_err(|source| Failure::Disk { volume: volume.to_owned(), source })?;
+    }
+    Ok(disk)
 }

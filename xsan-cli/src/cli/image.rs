@@ -7,15 +7,12 @@
 //! - A new volume exists after the command only if it has the whole image, or the command says otherwise.
 //! - An exported file has its name only once it is complete and on stable media.
 
-use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use xsan_client::{ClientError, ControlClient};
 use xsan_nodekit::size::Size;
 use xsan_protocol::error::Code;
@@ -23,6 +20,7 @@ use xsan_protocol::proto::VolumeStatus;
 
 use super::args::{ExportOptions, ImageFormat, ImportOptions};
 use super::open::{for_each_change, open, when_closed, zero};
+use super::partial::{Partial, Signals};
 use super::{create, describe_changed};
 use crate::failure::{About, Failure};
 
@@ -201,76 +199,5 @@ fn check_replaceable(file: &Path, overwrite: bool) -> Result<(), ImageError> {
         Ok(found) if !found.is_file() => Err(ImageError::NotRegular { file: shown() }),
         Ok(_) if !overwrite => Err(ImageError::FileExists { file: shown() }),
         Ok(_) => Ok(()),
-    }
-}
-
-/// An unfinished file, in a directory of its own beside its place. It is deleted unless it is finished.
-///
-/// It has its final name there, because a VMDK contains its own name.
-struct Partial {
-    directory: PathBuf,
-    file: PathBuf,
-}
-
-impl Partial {
-    fn new(file: &Path) -> io::Result<Self> {
-        let name = file.file_name().ok_or(io::ErrorKind::InvalidFilename)?;
-        let mut hidden = OsString::from(".");
-        hidden.push(name);
-        hidden.push(format!(".partial-{}", std::process::id()));
-        let directory = file.with_file_name(hidden);
-        fs::create_dir(&directory)?;
-        Ok(Self { file: directory.join(name), directory })
-    }
-
-    /// Moves the file to its place. Returns the space that it uses.
-    fn finish(self, place: &Path) -> io::Result<u64> {
-        let file = File::open(&self.file)?;
-        file.sync_all()?;
-        fs::rename(&self.file, place)?;
-        let parent = place.parent().filter(|parent| !parent.as_os_str().is_empty());
-        File::open(parent.unwrap_or(Path::new(".")))?.sync_all()?;
-        Ok(file.metadata()?.blocks() * 512)
-    }
-}
-
-impl Drop for Partial {
-    fn drop(&mut self) {
-        if let Err(error) = fs::remove_dir_all(&self.directory) {
-            eprintln!("note: {} cannot be deleted: {error}", self.directory.display());
-        }
-    }
-}
-
-/// The signals that end a command. While this exists, they do not end the process.
-struct Signals {
-    interrupt: Signal,
-    terminate: Signal,
-    hangup: Signal,
-}
-
-impl Signals {
-    fn new() -> io::Result<Self> {
-        Ok(Self {
-            interrupt: signal(SignalKind::interrupt())?,
-            terminate: signal(SignalKind::terminate())?,
-            hangup: signal(SignalKind::hangup())?,
-        })
-    }
-
-    /// Drops `work` at the first signal.
-    async fn unless_interrupted(
-        &mut self,
-        work: impl Future<Output = Result<(), Failure>>,
-    ) -> Result<(), Failure> {
-        tokio::select! {
-            // A terminal also interrupts qemu-img, whose end is then no error of its own.
-            biased;
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
-            _ = self.hangup.recv() => {}
-            result = work => return result,
-        }
-        Err(ImageError::Interrupted.into())
     }
 }

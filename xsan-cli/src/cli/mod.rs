@@ -14,12 +14,13 @@ use xsan_protocol::proto::{
 
 mod args;
 mod diff;
+mod dry_run;
 pub(crate) mod image;
 pub mod json;
 mod libvirt;
 mod maintenance;
-mod moves;
 mod open;
+mod partial;
 mod policy;
 mod scrub;
 mod show;
@@ -35,6 +36,7 @@ use args::{
 };
 pub(crate) use show::durability;
 
+use crate::closing::once_closed;
 use crate::connection::completion;
 use crate::failure::{About, Failure, Shown, block_on, finish};
 
@@ -141,7 +143,8 @@ async fn volume(client: &ControlClient, command: VolumeCommand, as_json: bool) -
         VolumeCommand::Resize { name, size, allow_shrink } => {
             let request =
                 ResizeVolumeRequest { name: name.get().to_owned(), size_bytes: size.0, allow_shrink };
-            let volume = client.resize_volume(request).await.about("volume", name.get())?;
+            let volume =
+                once_closed(|| client.resize_volume(request.clone())).await.about("volume", name.get())?;
             let shown = describe_changed(client, &volume, as_json, "resized").await;
             if as_json || volume.attached_nodes.is_empty() {
                 return Ok(shown);
@@ -151,12 +154,15 @@ async fn volume(client: &ControlClient, command: VolumeCommand, as_json: bool) -
             Ok(format!("{shown}\n{}", show::new_size_note(&volume, &nodes)))
         }
         VolumeCommand::Rename { name, new_name } => {
-            let volume = client.rename_volume(&name, &new_name).await.about("volume", &name)?;
+            let volume =
+                once_closed(|| client.rename_volume(&name, &new_name)).await.about("volume", &name)?;
             Ok(describe_changed(client, &volume, as_json, "renamed").await)
         }
         VolumeCommand::Set { name, policy: None, access, .. } => {
             let access = access.map_or(0, Access::number);
-            let volume = client.set_volume_access(name.get(), access).await.about("volume", name.get())?;
+            let volume = once_closed(|| client.set_volume_access(name.get(), access))
+                .await
+                .about("volume", name.get())?;
             Ok(describe_changed(client, &volume, as_json, "changed").await)
         }
         VolumeCommand::Takeover { name, owner } => {
@@ -166,7 +172,9 @@ async fn volume(client: &ControlClient, command: VolumeCommand, as_json: bool) -
         VolumeCommand::Set { name, policy: Some(policy), access, related, dry_run } => {
             if let Some(access) = access {
                 let access = access.number();
-                client.set_volume_access(name.get(), access).await.about("volume", name.get())?;
+                once_closed(|| client.set_volume_access(name.get(), access))
+                    .await
+                    .about("volume", name.get())?;
             }
             let before = client.get_volume(name.get()).await.about("volume", name.get())?;
             let request = SetVolumePolicyRequest { name: name.get().to_owned(), policy, dry_run, related };
@@ -175,21 +183,18 @@ async fn volume(client: &ControlClient, command: VolumeCommand, as_json: bool) -
             if !dry_run {
                 return Ok(describe_changed(client, &volume, as_json, "changed").await);
             }
-            let before = before.volume.unwrap_or_default();
-            Ok(match &reply.moves {
-                _ if as_json => {
-                    let mut value = json::changed_volume(&volume);
-                    value["moves"] = reply.moves.as_ref().map_or(serde_json::Value::Null, moves::fields);
-                    format!("{value:#}")
-                }
-                Some(plan) => moves::describe(name.get(), plan),
-                None => show::volume_changes(&before, &volume),
-            })
+            if as_json {
+                let mut value = json::changed_volume(&volume);
+                value["moves"] = reply.moves.as_ref().map_or(serde_json::Value::Null, dry_run::move_fields);
+                return Ok(format!("{value:#}"));
+            }
+            let facts = [&before.volume.unwrap_or_default(), &volume].map(show::volume_facts);
+            Ok(dry_run::describe(&format!("volume {}", volume.name), facts, reply.moves.as_slice()))
         }
         VolumeCommand::Qos { name, limits } => {
             let volume =
                 client.limit_volume(name.get(), limits_change(limits)).await.about("volume", name.get())?;
-            Ok(describe_changed(client, &volume, as_json, "limited").await)
+            Ok(describe_changed(client, &volume, as_json, "changed").await)
         }
         VolumeCommand::Clone { snapshot, name } => {
             let volume = client.clone_snapshot(&snapshot, &name).await.about("snapshot", &snapshot)?;
@@ -203,9 +208,11 @@ async fn volume(client: &ControlClient, command: VolumeCommand, as_json: bool) -
             diff::show(client, name.get(), &from, to.as_deref(), as_json).await
         }
         VolumeCommand::ExportDiff { name, from, to, file } => {
-            diff::export(client, &name, from.as_deref(), &to, &file).await
+            diff::export(client, &name, from.as_deref(), &to, &file, as_json).await
         }
-        VolumeCommand::ImportDiff { name, file } => diff::import(client, &name, &file).await,
+        VolumeCommand::ImportDiff { name, file, trust_base } => {
+            diff::import(client, &name, &file, trust_base, as_json).await
+        }
         VolumeCommand::Import(options) => image::import(client, options, as_json).await,
         VolumeCommand::Export(options) => image::export(client, options, as_json).await,
         VolumeCommand::Delete { name, yes } => {
@@ -213,7 +220,7 @@ async fn volume(client: &ControlClient, command: VolumeCommand, as_json: bool) -
             if !yes && !confirm(&format!("Delete volume {name} and all its data?"))? {
                 return Err(Failure::NotConfirmed);
             }
-            client.delete_volume(name).await.about("volume", name)?;
+            once_closed(|| client.delete_volume(name)).await.about("volume", name)?;
             let deleted = serde_json::json!({ "deleted": name });
             Ok(if as_json { format!("{deleted:#}") } else { format!("volume {name} deleted") })
         }

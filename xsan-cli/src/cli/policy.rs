@@ -7,9 +7,9 @@ use xsan_protocol::policy::{Media, Spread};
 use xsan_protocol::proto::{LimitsChange, Policy, PolicyChange, PolicyStatus};
 
 use super::args::{PolicyCommand, PolicyOptions};
-use super::{json as fields, limits_change, show};
+use super::{dry_run, json as fields, limits_change, show};
 use crate::failure::{About, Failure};
-use crate::text::{Number, Text, facts, table};
+use crate::text::{Number, Text, count, facts, table};
 
 pub async fn run(client: &ControlClient, command: PolicyCommand, as_json: bool) -> Result<String, Failure> {
     match command {
@@ -23,7 +23,20 @@ pub async fn run(client: &ControlClient, command: PolicyCommand, as_json: bool) 
             let policy = client.create_policy(change(&options)?).await.about("policy", options.name.get())?;
             changed(client, &policy, as_json, "created").await
         }
-        PolicyCommand::Set(options) => {
+        PolicyCommand::Set { options, dry_run: true } => {
+            let name = options.name.get();
+            let plan = client.plan_policy_change(change(&options)?).await.about("policy", name)?;
+            let before = plan.before.unwrap_or_default();
+            let after = PolicyStatus { policy: plan.after, ..before };
+            if as_json {
+                let mut value = status_fields(&after);
+                value["moves"] = plan.moves.iter().map(dry_run::move_fields).collect();
+                return Ok(format!("{value:#}"));
+            }
+            let object = format!("policy {name} with {}", count(before.volumes, "volume"));
+            Ok(dry_run::describe(&object, [&before, &after].map(status_facts), &plan.moves))
+        }
+        PolicyCommand::Set { options, dry_run: false } => {
             let policy = client.change_policy(change(&options)?).await.about("policy", options.name.get())?;
             changed(client, &policy, as_json, "changed").await
         }
@@ -69,7 +82,7 @@ async fn describe(client: &ControlClient, name: &str, as_json: bool) -> Result<S
     let is_it = |status: &&PolicyStatus| status.policy.as_ref().is_some_and(|policy| policy.name == name);
     let status = policies.iter().find(is_it);
     let status = status.ok_or_else(|| Failure::PolicyNotFound { name: name.to_owned() })?;
-    Ok(if as_json { format!("{:#}", status_fields(status)) } else { info(status) })
+    Ok(if as_json { format!("{:#}", status_fields(status)) } else { facts(&status_facts(status)) })
 }
 
 /// Describes a policy after a change. It succeeds even if the cluster does not answer any more.
@@ -83,7 +96,7 @@ async fn changed(
     let shown = describe(client, name, as_json).await.unwrap_or_else(|failure| {
         eprintln!("note: policy {name} is {done}, but its volumes cannot be shown: {failure}");
         let status = PolicyStatus { policy: Some(policy.clone()), ..PolicyStatus::default() };
-        if as_json { format!("{:#}", status_fields(&status)) } else { info(&status) }
+        if as_json { format!("{:#}", status_fields(&status)) } else { facts(&status_facts(&status)) }
     });
     Ok(if as_json { shown } else { format!("policy {name} {done}\n\n{shown}") })
 }
@@ -144,14 +157,14 @@ fn list(policies: &[PolicyStatus]) -> String {
     table(&columns, rows)
 }
 
-fn info(status: &PolicyStatus) -> String {
+fn status_facts(status: &PolicyStatus) -> Vec<(&'static str, String)> {
     let policy = status.policy.clone().unwrap_or_default();
     let built_in = if status.built_in { " (built in)" } else { "" };
     let needed = match policy.min_replicas {
         0 => String::new(),
         min => format!(" ({min} needed for I/O)"),
     };
-    facts(&[
+    vec![
         ("Policy", format!("{}{built_in}", policy.name)),
         ("Replicas", format!("{}{needed}", replicas(&policy))),
         ("Durability", show::durability(policy.durability).into()),
@@ -159,7 +172,7 @@ fn info(status: &PolicyStatus) -> String {
         ("Failure domain", failure_domain(policy.spread).into()),
         ("Limits", show::limits(&policy.limits.unwrap_or_default())),
         ("Volumes", status.volumes.to_string()),
-    ])
+    ]
 }
 
 #[cfg(test)]

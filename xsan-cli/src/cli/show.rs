@@ -389,7 +389,7 @@ pub fn durability(number: i32) -> &'static str {
     }
 }
 
-fn volume_facts(volume: &Volume) -> Vec<(&'static str, String)> {
+pub fn volume_facts(volume: &Volume) -> Vec<(&'static str, String)> {
     let bytes = volume.size_bytes;
     vec![
         ("Volume", format!("{} (number {})", volume.name, volume.id)),
@@ -440,19 +440,6 @@ pub fn limits(limits: &Limits) -> String {
         none if none.is_empty() => "none".into(),
         limits => limits,
     }
-}
-
-/// Describes what a change of a volume would do.
-pub fn volume_changes(before: &Volume, after: &Volume) -> String {
-    let facts_of = volume_facts(before).into_iter().zip(volume_facts(after));
-    let changes: Vec<_> = facts_of
-        .filter(|(before, after)| before != after)
-        .map(|((name, before), (_, after))| (name, format!("{before} → {after}")))
-        .collect();
-    if changes.is_empty() {
-        return format!("volume {} would not change", after.name);
-    }
-    format!("volume {} would change at once; no data moves\n\n{}", after.name, facts(&changes))
 }
 
 /// Explains when clients see the new size of a volume. Empty if no client has the volume open.

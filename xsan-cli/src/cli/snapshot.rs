@@ -7,6 +7,7 @@ use xsan_protocol::proto::SnapshotStatus;
 
 use super::args::SnapshotCommand;
 use super::{confirm, describe_changed};
+use crate::closing::once_closed;
 use crate::failure::{About, Failure};
 use crate::text::{Number, Text, join, table, time};
 
@@ -24,7 +25,7 @@ pub async fn run(client: &ControlClient, command: SnapshotCommand, as_json: bool
             if !yes && !confirm(&format!("Delete snapshot {name}?"))? {
                 return Err(Failure::NotConfirmed);
             }
-            client.delete_snapshot(&name).await.about("snapshot", &name)?;
+            once_closed(|| client.delete_snapshot(&name)).await.about("snapshot", &name)?;
             let deleted = json!({ "deleted": name });
             Ok(if as_json { format!("{deleted:#}") } else { format!("snapshot {name} deleted") })
         }
@@ -33,7 +34,7 @@ pub async fn run(client: &ControlClient, command: SnapshotCommand, as_json: bool
             if !yes && !confirm(&format!("Delete all data written to volume {volume} since {name}?"))? {
                 return Err(Failure::NotConfirmed);
             }
-            let volume = client.roll_back_volume(&name).await.about("snapshot", &name)?;
+            let volume = once_closed(|| client.roll_back_volume(&name)).await.about("snapshot", &name)?;
             Ok(describe_changed(client, &volume, as_json, "rolled back").await)
         }
     }
@@ -47,6 +48,7 @@ pub(super) fn fields(snapshots: &[SnapshotStatus]) -> Value {
             "volume": snapshot.name.split('@').next(),
             "size_bytes": snapshot.size_bytes,
             "created_unix_ms": snapshot.created_unix_ms,
+            "content_id": super::json::id(status.content_id),
             "clones": status.clones,
             "attached": status.attached,
         })

@@ -14,6 +14,7 @@ use xsan_protocol::proto::{CreateVolumeRequest, ListPoolReply, ResizeVolumeReque
 use xsan_protocol::units::SECTOR_SIZE;
 
 use super::records::{Records, RecordsError, Table};
+use crate::closing::{CLOSE_WAIT, once_closed};
 
 /// The directory of all pools.
 pub const ROOT: u64 = 1;
@@ -23,8 +24,6 @@ const DIRECTORY: u64 = 1 << 40;
 const FILE: u64 = 1 << 32;
 /// The best size of a request, which programs take from here.
 const BLOCK: u32 = 1 << 20;
-/// How long a change waits for the end of a session that was just closed.
-const CLOSE_WAIT: Duration = Duration::from_secs(2);
 
 /// How long a request for an open file waits for the node. Programs cannot be killed meanwhile.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
@@ -250,26 +249,9 @@ impl Names {
         Ok(self.file(&created))
     }
 
-    /// Repeats a change while the volume is still attached, because the end of a session takes a moment.
-    async fn once_closed<T, F: Future<Output = Result<T, ClientError>>>(
-        &self,
-        name: &str,
-        change: impl Fn() -> F,
-    ) -> Result<T, Errno> {
-        let until = Instant::now() + CLOSE_WAIT;
-        loop {
-            match change().await {
-                Err(error) if error.code() == Code::VolumeAttached && Instant::now() < until => {
-                    tokio::time::sleep(Duration::from_millis(20)).await;
-                }
-                result => return result.map_err(|error| errno(name, &error)),
-            }
-        }
-    }
-
     pub async fn remove(&self, directory: u64, name: &str) -> Result<(), Errno> {
         let name = format!("{}/{name}", self.name_of(directory)?);
-        self.once_closed(&name, || self.client.delete_volume(&name)).await?;
+        once_closed(|| self.client.delete_volume(&name)).await.map_err(|error| errno(&name, &error))?;
         for (ino, _) in self.known.names.select(|known| *known == name) {
             self.known.names.remove(ino);
             self.known.owners.remove(ino);
@@ -280,7 +262,9 @@ impl Names {
     pub async fn rename(&self, (from, name): (u64, &str), (to, new_name): (u64, &str)) -> Result<(), Errno> {
         let name = format!("{}/{name}", self.name_of(from)?);
         let new_name = format!("{}/{new_name}", self.name_of(to)?);
-        let renamed = self.once_closed(&name, || self.client.rename_volume(&name, &new_name)).await?;
+        let renamed = once_closed(|| self.client.rename_volume(&name, &new_name))
+            .await
+            .map_err(|error| errno(&name, &error))?;
         self.file(&renamed);
         Ok(())
     }
@@ -288,20 +272,15 @@ impl Names {
     /// Changes the size of an open file's volume. To shrink it, the caller has removed the data behind the new end.
     pub async fn resize(&self, ino: u64, size_bytes: u64, allow_shrink: bool) -> Result<(), Errno> {
         let name = self.name_of(ino).map_err(|_| libc::ESTALE)?;
-        let until = Instant::now() + CLOSE_WAIT;
         let resize = async || {
             let request = ResizeVolumeRequest { name: name.clone(), size_bytes, allow_shrink };
-            match self.client.resize_volume(request).await {
+            match once_closed(|| self.client.resize_volume(request.clone())).await {
                 // Another host has made the file larger meanwhile.
-                Err(error) if error.code() == Code::ShrinkLosesData => Ok(None),
-                Err(error) if error.code() == Code::VolumeAttached && Instant::now() < until => Ok(Some(())),
-                result => result.map(|_| None),
+                Err(error) if error.code() == Code::ShrinkLosesData => Ok(()),
+                result => result.map(drop),
             }
         };
-        while self.patiently(&name, &resize).await?.is_some() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        Ok(())
+        self.patiently(&name, &resize).await
     }
 
     /// Changes the owner or the permissions of a file. libvirt gives a guest's disks to the guest's user.

@@ -136,7 +136,12 @@ fn a_takeover_ends_all_other_attachments() {
 fn a_snapshot_is_open_to_all() {
     let mut state = state(Access::Exclusive);
     let snapshots = vec![(VM, "a".to_owned())];
-    state.apply(&Command::BeginSnapshot(NewSnapshots { snapshots, created_unix_ms: 1, request: 9 }));
+    state.apply(&Command::BeginSnapshot(NewSnapshots {
+        snapshots,
+        created_unix_ms: 1,
+        request: 9,
+        content_id: 0,
+    }));
     state.apply(&Command::EndSnapshot { request: 9, taken: true });
     for node in 1..=2 {
         let Reply::Volume(snapshot) = open(&mut state, "vm@a", node, "a") else { panic!("it is refused") };

@@ -45,7 +45,12 @@ fn advance(state: &mut ClusterState, lineage: Lineage, stage: MoveStage) {
 fn a_volume_gets_a_new_lineage_with_its_snapshots() {
     let mut state = cluster();
     let before = volume(&state, "vm");
-    let new = NewSnapshots { snapshots: vec![(before.id, "a".into())], created_unix_ms: 0, request: 7 };
+    let new = NewSnapshots {
+        snapshots: vec![(before.id, "a".into())],
+        created_unix_ms: 0,
+        request: 7,
+        content_id: 0,
+    };
     state.apply(&Command::BeginSnapshot(new));
     state.apply(&Command::EndSnapshot { request: 7, taken: true });
     set(&mut state, "vm", "two", false).expect("the policy exists");
@@ -71,7 +76,8 @@ fn a_volume_gets_a_new_lineage_with_its_snapshots() {
 fn volumes_that_share_data_move_together() {
     let mut state = cluster();
     let vm = volume(&state, "vm");
-    let new = NewSnapshots { snapshots: vec![(vm.id, "a".into())], created_unix_ms: 0, request: 7 };
+    let new =
+        NewSnapshots { snapshots: vec![(vm.id, "a".into())], created_unix_ms: 0, request: 7, content_id: 0 };
     state.apply(&Command::BeginSnapshot(new));
     state.apply(&Command::EndSnapshot { request: 7, taken: true });
     let snapshot = volume(&state, "vm@a").id;

@@ -18,7 +18,14 @@ fn state() -> ClusterState {
 
 fn begin(state: &mut ClusterState, snapshots: &[(VolumeId, &str)], request: u64) -> Reply {
     let snapshots = snapshots.iter().map(|(volume, name)| (*volume, (*name).to_owned())).collect();
-    state.apply(&Command::BeginSnapshot(NewSnapshots { snapshots, created_unix_ms: 7, request })).0
+    state
+        .apply(&Command::BeginSnapshot(NewSnapshots {
+            snapshots,
+            created_unix_ms: 7,
+            request,
+            content_id: 0,
+        }))
+        .0
 }
 
 fn take(state: &mut ClusterState, name: &str, request: u64) -> Volume {
@@ -140,7 +147,7 @@ fn snapshots_never_change_and_names_are_checked() {
         assert_eq!(code(state.apply(&command).0), Code::SnapshotReadOnly, "{command}");
     }
     assert_eq!(code(begin(&mut state, &[(VOLUME, "a")], 6)), Code::AlreadyExists);
-    assert_eq!(code(begin(&mut state, &[(VOLUME, "b"), (VOLUME, "c")], 6)), Code::AlreadyExists);
+    assert_eq!(code(begin(&mut state, &[(VOLUME, "b"), (VOLUME, "c")], 6)), Code::InvalidArgument);
     for name in ["", "a b", "a@b", &"x".repeat(65)] {
         assert_eq!(code(begin(&mut state, &[(VOLUME, name)], 6)), Code::InvalidArgument);
     }

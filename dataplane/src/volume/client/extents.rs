@@ -69,9 +69,8 @@ impl VolumeClient {
     ) -> Result<Vec<Vec<bool>>, Code> {
         let map = self.transport.map();
         // The lineage may have changed since the request began.
-        let lineage = map.volumes.get(&context.volume).map(|volume| volume.lineage);
-        let mut related = lineage.into_iter().flat_map(|lineage| map.volumes.of_lineage(lineage));
-        let snapshot = related.find(|one| one.layer == since);
+        let volume = map.volumes.get(&context.volume).ok_or(Code::NotFound)?;
+        let snapshot = map.volumes.of_lineage(volume.lineage).find(|one| one.layer == since);
         // The snapshot may have been deleted since the client selected it.
         let size_bytes = snapshot.ok_or(Code::NotFound)?.size_bytes;
         let operations = parts.iter().flat_map(|part| [part.holders(part.key.layer), part.holders(since)]);
@@ -86,7 +85,8 @@ impl VolumeClient {
             let block = u64::from(part.key.index.0) * BLOCK_SIZE as u64;
             let differs = |page: u16| {
                 // Behind the end of the snapshot, old data of the volume may have come back.
-                if block + (u64::from(page) + 1) * PAGE_SIZE as u64 > size_bytes {
+                let end = block + (u64::from(page) + 1) * PAGE_SIZE as u64;
+                if end.min(volume.size_bytes) > size_bytes {
                     return true;
                 }
                 let unit = page as usize / PAGES_PER_UNIT - usize::from(first);

@@ -24,7 +24,7 @@ impl World {
             (0..4, _) if snapshots.len() < SNAPSHOTS_MAX => {
                 let request = 1 + self.random.below(u64::MAX - 1);
                 let snapshots = vec![(VOLUME, format!("s{request:x}"))];
-                let new = NewSnapshots { snapshots, created_unix_ms: 0, request };
+                let new = NewSnapshots { snapshots, created_unix_ms: 0, request, content_id: 0 };
                 self.propose(host, Command::BeginSnapshot(new));
             }
             (4, Some((volume, layer))) if self.clones().is_empty() => {

@@ -33,7 +33,13 @@ pub enum PolicyCommand {
         Values that a volume was given by itself stay, for example with volume qos.\n\
         If the policy then asks for other replicas or devices, the data of its volumes moves there."
     )]
-    Set(PolicyOptions),
+    Set {
+        #[command(flatten)]
+        options: PolicyOptions,
+        /// Change nothing. Only show the changes, and the data that would move
+        #[arg(long)]
+        dry_run: bool,
+    },
     /// Delete a policy that no volume follows
     #[command(after_help = "Example:\n  xsan-cli policy delete gold")]
     Delete {
@@ -74,13 +80,13 @@ pub struct PolicyOptions {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=REPLICAS_MAX as i64))]
     pub min_replicas: Option<u8>,
     /// Point at which a write counts as complete
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     pub durability: Option<Durability>,
     /// Devices for the data. Others are used while the cluster has too few of these
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     pub media: Option<Media>,
     /// Places that keep the copies apart
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     pub failure_domain: Option<FailureDomain>,
     #[command(flatten)]
     pub limits: LimitOptions,
@@ -89,6 +95,7 @@ pub struct PolicyOptions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Media {
     Any,
+    #[value(alias = "nvme")]
     Ssd,
     Hdd,
 }

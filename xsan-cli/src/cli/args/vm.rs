@@ -18,7 +18,7 @@ pub enum VmCommand {
         /// Name of the volume
         volume: String,
         /// How the virtual machine reaches the volume
-        #[arg(long, value_enum, default_value = "nbd")]
+        #[arg(long, value_enum, ignore_case = true, default_value = "nbd")]
         bus: Bus,
         /// Name of the disk in libvirt, for example vdb. Default: the next free one
         #[arg(long, value_name = "NAME")]

@@ -84,7 +84,7 @@ pub enum VolumeCommand {
         #[arg(long)]
         policy: Option<String>,
         /// Which clients may open the volume
-        #[arg(long, value_enum)]
+        #[arg(long, value_enum, ignore_case = true)]
         access: Option<Access>,
         /// Also give the policy to all volumes that share data with the volume, such as clones
         #[arg(long, requires = "policy")]
@@ -131,7 +131,8 @@ pub enum VolumeCommand {
         name: String,
     },
     /// Detach a clone from its snapshot, which can then be deleted
-    #[command(after_help = "Example:\n  xsan-cli volume flatten web-7")]
+    #[command(after_help = "Example:\n  xsan-cli volume flatten web-7\n\n\
+        No data is copied. So the clone moves to other devices only together with its origin.")]
     Flatten {
         #[command(flatten)]
         name: VolumeName,
@@ -139,11 +140,11 @@ pub enum VolumeCommand {
     /// Show which parts of a volume have changed since a snapshot
     #[command(after_help = "Examples:\n  xsan-cli volume diff vm-1 --from monday --to tuesday\n  \
         xsan-cli volume diff vm-1 --from monday\n\n\
-        Changes are shown in steps of 64 KiB.")]
+        Changes are shown in steps of 64 KiB. An exclusive volume in use needs --to.")]
     Diff {
         #[command(flatten)]
         name: VolumeName,
-        /// Name of the older snapshot, without the name of the volume
+        /// Name of the older snapshot
         #[arg(long, value_name = "SNAPSHOT")]
         from: String,
         /// Name of the newer snapshot [default: the volume as it is now]
@@ -160,7 +161,7 @@ pub enum VolumeCommand {
         /// Name of the older snapshot [default: all data]
         #[arg(long, value_name = "SNAPSHOT")]
         from: Option<String>,
-        /// Name of the newer snapshot, without the name of the volume
+        /// Name of the newer snapshot
         #[arg(long, value_name = "SNAPSHOT")]
         to: String,
         /// Path of the new file, or - for standard output
@@ -175,6 +176,9 @@ pub enum VolumeCommand {
         name: String,
         /// Path of the file, or - for standard input
         file: PathBuf,
+        /// Accept an older snapshot that import-diff has not made. If its content differs, the copy is WRONG
+        #[arg(long)]
+        trust_base: bool,
     },
     /// Copy a disk image into a volume, which is created if it does not exist
     #[command(after_help = "Examples:\n  xsan-cli volume import vm-1 disk.qcow2\n  \
@@ -240,10 +244,10 @@ pub struct PropertyOptions {
     #[arg(long)]
     pub policy: Option<String>,
     /// Point at which a write counts as complete [default: that of the policy, or on-flush]
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     pub durability: Option<Durability>,
     /// Which clients may open the volume [default: any]
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     pub access: Option<Access>,
 }
 
@@ -262,7 +266,7 @@ pub struct ImportOptions {
     pub source: OsString,
     /// Format of the image [default: the one that its content shows].
     /// Name it for raw images from others: their content could pass for another format
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     pub format: Option<ImageFormat>,
     /// Also import images that take data from other files, such as a backing file.
     /// An image from others could name any file of this host
@@ -282,7 +286,7 @@ pub struct ExportOptions {
     /// Path of the new file
     pub file: PathBuf,
     /// Format of the file [default: that of its ending: .qcow2, .vmdk, .vdi, .vhdx, .raw or .img]
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     pub format: Option<ImageFormat>,
     /// Replace an existing file
     #[arg(long)]

@@ -1,4 +1,4 @@
-//! Shows the moves of volumes to other devices, for people and for programs.
+//! Shows what a change of a volume or policy would do, for people and for programs.
 
 use serde_json::{Value, json};
 use xsan_nodekit::size::Amount;
@@ -6,12 +6,31 @@ use xsan_protocol::proto::MovePlan;
 
 use crate::text::{age, facts};
 
-/// Describes a move that would begin.
-pub fn describe(volume: &str, plan: &MovePlan) -> String {
+/// Volumes of one move that are named.
+const NAMES_MAX: usize = 10;
+
+/// Describes the facts of `object` that would change, and the moves that would begin.
+pub fn describe(object: &str, [before, after]: [Vec<(&str, String)>; 2], moves: &[MovePlan]) -> String {
+    let changed = before.into_iter().zip(after).filter(|(before, after)| before != after);
+    let changes: Vec<_> =
+        changed.map(|((name, before), (_, after))| (name, format!("{before} → {after}"))).collect();
+    if changes.is_empty() && moves.is_empty() {
+        return format!("{object} would not change");
+    }
+    let how =
+        if moves.is_empty() { "at once; no data moves" } else { "and data would move while clients use it" };
+    let parts = [facts(&changes)].into_iter().chain(moves.iter().map(describe_move));
+    let parts: Vec<String> = parts.filter(|part| !part.is_empty()).collect();
+    format!("{object} would change {how}\n\n{}", parts.join("\n"))
+}
+
+fn describe_move(plan: &MovePlan) -> String {
     let millis = plan.bytes_max.saturating_mul(1000).checked_div(plan.bytes_per_second).unwrap_or(0);
     let how = if plan.rate_is_measured { "measured" } else { "assumed" };
-    let others: Vec<&str> = plan.volumes.iter().map(String::as_str).filter(|name| *name != volume).collect();
-    let mut lines = vec![
+    let (named, others) = plan.volumes.split_at(plan.volumes.len().min(NAMES_MAX));
+    let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+    facts(&[
+        ("Moves", named.join(", ") + &more),
         ("From", plan.from.clone()),
         ("To", plan.to.clone()),
         (
@@ -20,12 +39,7 @@ pub fn describe(volume: &str, plan: &MovePlan) -> String {
         ),
         ("Time", format!("at most {} at {}/s ({how})", age(millis), Amount(plan.bytes_per_second))),
         ("Risk", risk(plan)),
-        ("Changed", "nothing: dry run".into()),
-    ];
-    if !others.is_empty() {
-        lines.insert(2, ("Also moves", others.join(", ")));
-    }
-    format!("volume {volume} would move while clients use it\n\n{}", facts(&lines))
+    ])
 }
 
 fn risk(plan: &MovePlan) -> String {
@@ -41,7 +55,7 @@ fn risk(plan: &MovePlan) -> String {
     }
 }
 
-pub fn fields(plan: &MovePlan) -> Value {
+pub fn move_fields(plan: &MovePlan) -> Value {
     json!({
         "from": plan.from,
         "to": plan.to,
