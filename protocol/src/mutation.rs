@@ -81,6 +81,7 @@ mutations! {
     UnitReusedEarly: "a replaced capacity unit is reused before its new block record is on stable media",
     FencedWriterKept: "a primary carries out requests of fenced clients",
     LayerDroppedEarly: "a layer is dropped from the map before all its units have moved",
+    BlankDropped: "a fold drops a trimmed unit that hides data of an older layer",
     FreezeUnconfirmed: "a snapshot is taken before all primaries let the writes of its volume wait",
     FrozenWritten: "a primary carries out writes to a frozen volume",
     SharedUnitWritten: "a write changes a unit that a snapshot shares with its volume",

@@ -12,6 +12,7 @@
 
 use xsan_protocol::ids::{BlockKey, Layer, Version};
 use xsan_protocol::map::Durability;
+use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::{PAGE_SIZE, PageRange, UNIT_SIZE, UNITS_PER_BLOCK};
 
 use super::Primary;
@@ -108,6 +109,7 @@ impl Primary {
             |layer| self.replica.unit_version(context, BlockKey { layer, ..key }, unit) != Version::ZERO;
         !self.is_blank(context, key, unit)
             || self.layers_of(context, key).into_iter().any(|layer| layer < into && has(layer))
+                && !Mutation::BlankDropped.is_on()
     }
 
     pub(super) fn drop_fold(&mut self, key: BlockKey, pages: PageRange) {
