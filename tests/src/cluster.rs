@@ -115,6 +115,11 @@ impl Cluster {
         healthy
     }
 
+    /// Keeps the logs after a failure that is no panic.
+    pub const fn keep_logs(&mut self) {
+        self.directory.failed = true;
+    }
+
     /// Gives a node a block device instead of a file. Call it before the node is added, once for each device.
     pub fn use_device(&mut self, index: usize, device: LoopDevice) {
         assert!(index >= self.nodes.len(), "node {index} has its store already");
@@ -521,7 +526,7 @@ impl Answer {
 #[derive(Debug)]
 struct WorkDirectory {
     directory: Option<TempDir>,
-    /// Set when nodes failed to start.
+    /// Set after a failure that is no panic.
     failed: bool,
 }
 

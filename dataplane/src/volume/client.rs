@@ -376,6 +376,15 @@ impl Backoff {
 }
 
 impl Volumes for VolumeClient {
+    async fn wait_known(&self) -> Result<(), Code> {
+        let known = async {
+            while self.transport.map().nodes.is_empty() {
+                monoio::time::sleep(BACKOFF_FIRST).await;
+            }
+        };
+        monoio::time::timeout(IO_TIMEOUT, known).await.map_err(|_| Code::Timeout)
+    }
+
     fn exports(&self) -> Vec<Export> {
         self.transport.map().volumes.values().map(|volume| export(volume, volume.layer)).collect()
     }

@@ -118,6 +118,14 @@ pub struct Present {
 
 /// The volumes of the cluster as gateways see them. Implemented by `volume`, and by the gateways' tests.
 pub trait Volumes: Clone + 'static {
+    /// Waits until the process knows the volumes. It accepts clients before it has its first map.
+    ///
+    /// # Errors
+    /// 5 `Timeout`.
+    fn wait_known(&self) -> impl Future<Output = Result<(), Code>> {
+        async { Ok(()) }
+    }
+
     fn exports(&self) -> Vec<Export>;
 
     fn export(&self, name: &str) -> Option<Export>;

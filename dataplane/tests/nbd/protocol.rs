@@ -50,6 +50,8 @@ fn refused_options_do_not_end_the_handshake() {
     assert_eq!(kind(option::SET_META_CONTEXT, &contexts), reply::ERR_INVALID);
     assert_eq!(kind(option::STRUCTURED_REPLY, &[]), reply::ACK);
     assert_eq!(kind(option::LIST_META_CONTEXT, &context_query("none", &[])), reply::ERR_UNKNOWN);
+    let early = context_query("not-known-yet", &["base:allocation"]);
+    assert_eq!(raw.option(option::SET_META_CONTEXT, &early)[0].0, reply::META_CONTEXT);
     assert_eq!(raw.option(option::LIST_META_CONTEXT, &context_query("disk", &["base:"])).len(), 2);
     assert_eq!(raw.option(option::LIST_META_CONTEXT, &context_query("disk", &["qemu:"])).len(), 1);
     let name =

@@ -1,7 +1,7 @@
 //! Restarts of a data process: its clients wait for the next one, because xsan-node keeps the NBD sockets open.
 
 use std::fs;
-use std::io::{ErrorKind, Read};
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::net::UnixStream;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::fio::{Job, Load};
-use xsan_tests::node::program;
+use xsan_tests::node::{Part, program};
 use xsan_tests::tools::Export;
 use xsan_tests::wait::{Look, until};
 use xsan_tests::writer::{Work, Writer};
@@ -76,6 +76,25 @@ fn is_greeted(mut client: impl Read) -> bool {
         Err(error) if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) => false,
         Err(error) => panic!("neither an answer nor an end: {error}"),
     }
+}
+
+/// Before its first map, a gateway denied that the volume exists, and then let the client open it.
+/// QEMU had no metadata context after that, and reads through qemu-nbd failed with EINVAL.
+#[test]
+fn a_gateway_answers_questions_about_volumes_only_with_a_map() {
+    const FLAGS_AND_LIST: &[u8] = b"\0\0\0\x03IHAVEOPT\0\0\0\x03\0\0\0\0";
+    let cluster = Cluster::start(1).unwrap();
+    cluster.create_volume("vm", "16MiB", 1).unwrap();
+    let paused = cluster.pause(0, Part::Control).unwrap();
+    cluster.node(0).kill_data().unwrap();
+    let mut client = TcpStream::connect(cluster.node(0).nbd).unwrap();
+    client.set_read_timeout(Some(SETTLE_DEADLINE)).unwrap();
+    client.write_all(FLAGS_AND_LIST).unwrap();
+    client.read_exact(&mut [0; 18]).unwrap();
+    drop(paused);
+    let mut reply = [0; 26];
+    client.read_exact(&mut reply).expect("the list has an entry");
+    assert!(reply.ends_with(b"vm"), "{reply:?}");
 }
 
 #[test]

@@ -145,6 +145,12 @@ impl<'a, V: Volumes> Handshake<'a, V> {
             // A client without fixed newstyle expects no replies to options.
             return Err(Closed::NotFixedNewstyle(option));
         }
+        if matches!(
+            option,
+            option::INFO | option::LIST | option::LIST_META_CONTEXT | option::SET_META_CONTEXT
+        ) {
+            self.volumes.wait_known().await.map_err(Closed::Open)?;
+        }
         match option {
             option::ABORT => {
                 wire::option_reply(out, option, reply::ACK, &[]);
@@ -223,9 +229,12 @@ impl<'a, V: Volumes> Handshake<'a, V> {
         if !self.structured {
             return refuse(out, option, reply::ERR_INVALID, "structured replies come first");
         }
-        let Some(export) = self.find(query.name) else {
+        // `GO` may still find a volume that this map lacks, so a selection is not refused.
+        // A QEMU that reconnects ignores such a refusal, and its repeated block status requests then fail.
+        if !sets && self.find(query.name).is_none() {
             return refuse(out, option, reply::ERR_UNKNOWN, Code::VolumeNotFound.what());
-        };
+        }
+        let (export, _) = split_owner(query.name);
         let mut reply_context = |id: u32, name: &str| {
             // Only a selection needs the real id; a list reports 0.
             let payload = wire::context_payload(if sets { id } else { 0 }, name);
@@ -237,7 +246,7 @@ impl<'a, V: Volumes> Handshake<'a, V> {
             reply_context(wire::CONTEXT_ALLOCATION_ID, wire::CONTEXT_ALLOCATION);
         }
         let mut since = None;
-        for (snapshot, layer) in self.volumes.snapshots(&export.name) {
+        for (snapshot, layer) in self.volumes.snapshots(export) {
             // One of them can be selected: each would need an id of its own.
             let name = format!("{}{snapshot}", wire::CONTEXT_CHANGED);
             if is_wanted(&name) && (!sets || since.is_none()) {
@@ -246,7 +255,7 @@ impl<'a, V: Volumes> Handshake<'a, V> {
             }
         }
         if sets && (allocation || since.is_some()) {
-            self.selected = Some(Selected { export: export.name, allocation, since });
+            self.selected = Some(Selected { export: export.to_owned(), allocation, since });
         }
         wire::option_reply(out, option, reply::ACK, &[]);
     }

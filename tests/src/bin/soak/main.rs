@@ -121,7 +121,7 @@ fn soak(arguments: &Arguments, seed: u64) -> Result<()> {
     let mut tallies: Tallies = kinds.iter().map(|fault| (*fault, Tally::default())).collect();
     let result = run_faults(arguments, seed, &mut cluster, &mut faults, &mut tallies);
     print(&tallies);
-    let fio = result?;
+    let fio = result.inspect_err(|_| cluster.keep_logs())?;
     let (pages, verified) = (faults.written_pages.len(), verify(&cluster, &faults.written_pages, seed)?);
     println!(
         "{pages} pages of all clients hold acknowledged data: {verified} bytes read through all gateways"
