@@ -35,7 +35,7 @@ impl Control {
     }
 
     pub fn map(&self) -> Result<ClusterMap> {
-        self.call(async |mut client| client.get_map(GetMapRequest {}).await)
+        self.call(async |mut client| client.get_map(GetMapRequest::default()).await)
     }
 
     pub fn volume(&self, name: &str) -> Result<VolumeStatus> {

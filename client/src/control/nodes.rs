@@ -15,7 +15,15 @@ impl ControlClient {
     }
 
     pub async fn get_map(&self) -> Result<proto::ClusterMap, ClientError> {
-        let request = proto::GetMapRequest {};
+        self.map(proto::GetMapRequest::default()).await
+    }
+
+    /// Returns a map that may have nothing but the nodes. Its size does not depend on the number of volumes.
+    pub async fn get_map_of_nodes(&self) -> Result<proto::ClusterMap, ClientError> {
+        self.map(proto::GetMapRequest { only_nodes: true }).await
+    }
+
+    async fn map(&self, request: proto::GetMapRequest) -> Result<proto::ClusterMap, ClientError> {
         self.call(
             Effect::Read,
             request,

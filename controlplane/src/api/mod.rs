@@ -168,8 +168,16 @@ impl Cluster for Context {
         self.answer(async move { Ok(status::cluster(&Survey::take(&context).await)) }).await
     }
 
-    async fn get_map(&self, _: Request<proto::GetMapRequest>) -> Result<Response<proto::ClusterMap>, Status> {
-        Ok(Response::new(self.handle.state().map().into()))
+    async fn get_map(
+        &self,
+        request: Request<proto::GetMapRequest>,
+    ) -> Result<Response<proto::ClusterMap>, Status> {
+        let state = self.handle.state();
+        if request.into_inner().only_nodes {
+            let nodes = state.map().nodes.values().map(proto::Node::from).collect();
+            return Ok(Response::new(proto::ClusterMap { nodes, ..proto::ClusterMap::default() }));
+        }
+        self.answer(async move { Ok(state.map().into()) }).await
     }
 
     async fn get_node(

@@ -150,7 +150,7 @@ async fn volume(client: &ControlClient, command: VolumeCommand, as_json: bool) -
                 return Ok(shown);
             }
             // The resize has succeeded, even if the names of the nodes are unknown.
-            let nodes = client.get_map().await.map(|map| map.nodes).unwrap_or_default();
+            let nodes = client.get_map_of_nodes().await.map(|map| map.nodes).unwrap_or_default();
             Ok(format!("{shown}\n{}", show::new_size_note(&volume, &nodes)))
         }
         VolumeCommand::Rename { name, new_name } => {
@@ -268,7 +268,7 @@ async fn note_unknown_policy(client: &ControlClient, volume: &Volume) {
 /// Describes the current state of a volume.
 async fn describe(client: &ControlClient, name: &str, as_json: bool) -> Result<String, Failure> {
     let volume = client.get_volume(name).await.about("volume", name)?;
-    let map = client.get_map().await?;
+    let map = client.get_map_of_nodes().await?;
     Ok(if as_json { format!("{:#}", json::volume(&volume, &map)) } else { show::volume(&volume, &map) })
 }
 

@@ -16,7 +16,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Opens a volume or snapshot through the first node that answers.
 pub async fn open(client: &ControlClient, name: &str, since: Option<&str>) -> Result<Disk, Failure> {
-    let map = client.get_map().await?;
+    let map = client.get_map_of_nodes().await?;
     let addresses = map.nodes.iter().filter_map(|node| {
         let port = u16::try_from(node.data.as_ref()?.nbd_port).ok()?;
         Some((node.address.parse::<std::net::IpAddr>().ok()?, port).into())

@@ -33,14 +33,15 @@ struct Arguments {
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    let cluster =
-        || Cluster::start_with(3, NodeOptions { file_size: "8GiB".into(), ..NodeOptions::one_shard() });
+    let cluster = |size: &str| {
+        Cluster::start_with(3, NodeOptions { file_size: size.into(), ..NodeOptions::one_shard() })
+    };
     arguments.cases.iter().try_for_each(|case| match case {
         Case::Many => many::run(arguments.volumes, arguments.snapshots),
-        Case::Maximum => limits::maximum(&cluster()?),
-        Case::Minimum => limits::minimum(&mut cluster()?),
-        Case::Snapshots => snapshots::run(&cluster()?),
-        Case::Pauses => taking::pauses(&cluster()?),
-        Case::Ext4 => taking::file_system(&cluster()?),
+        Case::Maximum => limits::maximum(&cluster("8GiB")?),
+        Case::Minimum => limits::minimum(&mut cluster("8GiB")?),
+        Case::Snapshots => snapshots::run(&cluster("8GiB")?),
+        Case::Pauses => taking::pauses(&cluster("2GiB")?),
+        Case::Ext4 => taking::file_system(&cluster("2GiB")?),
     })
 }
