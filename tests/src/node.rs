@@ -265,6 +265,7 @@ impl Node {
         }
         let paused = Paused { handles };
         paused.handles.iter().try_for_each(|handle| handle.signal(libc::SIGSTOP))?;
+        paused.handles.iter().try_for_each(|handle| handle.wait_stopped(STOP_DEADLINE))?;
         Ok(paused)
     }
 

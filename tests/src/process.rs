@@ -64,6 +64,16 @@ impl Handle {
         })
     }
 
+    /// Waits until SIGSTOP has taken effect. It goes to one thread, and the others run until that one gets a core.
+    ///
+    /// Once a thread has stopped, the kernel has told all others to stop.
+    pub fn wait_stopped(&self, deadline: Duration) -> Result<()> {
+        until(&format!("process {} to stop", self.pid), deadline, || {
+            let is_stopped = self.has_ended()? || stat_fields(self.pid)?[0] == "T";
+            Ok(if is_stopped { Look::Done(()) } else { Look::NotYet("it runs".to_owned()) })
+        })
+    }
+
     /// Sends SIGKILL and waits until the process has ended.
     pub fn kill(&self) -> Result<()> {
         self.signal(libc::SIGKILL)?;

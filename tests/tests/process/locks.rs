@@ -185,7 +185,7 @@ fn a_host_that_was_cut_off_writes_no_more() {
     let paused = cluster.pause(0, Part::All).unwrap();
     // This write waits until the host is back.
     let late = old.try_clone().unwrap();
-    let late = thread::spawn(move || late.write_all_at(&[3; 4096], 0));
+    let late = thread::spawn(move || (late.write_all_at(&[3; 4096], 0), Instant::now()));
 
     let new = File::options().read(true).write(true).open(there.path("vm.img")).unwrap();
     until("the lock", TAKEOVER_MAX, || {
@@ -196,9 +196,11 @@ fn a_host_that_was_cut_off_writes_no_more() {
     })
     .unwrap();
     new.write_all_at(&[2; 4096], 0).unwrap();
+    let resumed = Instant::now();
     paused.resume();
-    let error = late.join().unwrap().unwrap_err();
-    assert_eq!(error.raw_os_error(), Some(libc::EIO));
+    let (result, ended) = late.join().unwrap();
+    assert!(ended > resumed, "the write ended {:?} before the host was back", resumed - ended);
+    assert_eq!(result.unwrap_err().raw_os_error(), Some(libc::EIO));
     assert_eq!(old.write_all_at(&[3; 4096], 0).unwrap_err().raw_os_error(), Some(libc::EIO));
     // The next worker refuses the file too, even if it first gives up the lock that it has lost.
     here.replace_worker().unwrap();
