@@ -214,7 +214,12 @@ impl UnaryService<ClusterStatusRequest> for Control {
 
     fn call(&mut self, _: Request<ClusterStatusRequest>) -> Self::Future {
         let node = Node { id: 1, ..Node::default() };
-        let nodes = vec![NodeStatus { node: Some(node), state: "up".into(), ..NodeStatus::default() }];
+        let nodes = vec![NodeStatus {
+            node: Some(node),
+            state: "up".into(),
+            used_bytes: Some(0),
+            ..NodeStatus::default()
+        }];
         Box::pin(async { Ok(Response::new(ClusterStatusReply { nodes, ..ClusterStatusReply::default() })) })
     }
 }

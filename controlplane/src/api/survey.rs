@@ -89,7 +89,7 @@ impl Survey {
         Self { state, answers, health, leader, term, unix_ms }
     }
 
-    /// Whether `node` serves according to the leader. Without a leader: whether its data process runs.
+    /// Whether `node` serves according to the leader. Without a leader: whether its stores are open.
     pub fn serves(&self, node: NodeId) -> bool {
         let runs = || self.answers.get(&node).is_some_and(|answer| answer.status.data.is_some());
         self.health.get(&node).map_or_else(runs, |health| health.up)

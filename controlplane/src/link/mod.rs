@@ -350,12 +350,12 @@ impl Link {
         linked.unwrap_or(FeatureLevel::HIGHEST).min(FeatureLevel::HIGHEST)
     }
 
+    /// The last status of the data process. `None` until it has reported its open stores.
     pub fn status(&self) -> Option<proto::DataStatus> {
         let inner = self.lock();
-        inner.linked.as_ref().map(|linked| proto::DataStatus {
-            space: linked.space.as_ref().map(|space| space.report.clone()),
-            ..linked.status.clone().unwrap_or_default()
-        })
+        let linked = inner.linked.as_ref().filter(|linked| !linked.process.opens_stores)?;
+        let space = linked.space.as_ref().map(|space| space.report.clone());
+        Some(proto::DataStatus { space, ..linked.status.clone()? })
     }
 
     /// Nodes that the data process reports as slow. Empty if its last status is too old.

@@ -57,6 +57,19 @@ fn a_lease_counts_once_the_data_process_acts_on_its_map() {
     assert_eq!(*lease.borrow(), Some(at(100 + LEASE_MS)), "a send time in the future is ignored");
 }
 
+/// Regression: a node without a leader was shown as up, with no capacity, while it opened its stores.
+#[test]
+fn a_data_process_has_no_status_before_it_reports_its_open_stores() {
+    let (link, _queued) = linked();
+    assert_eq!(link.status(), None);
+    let early = DataProcess { opens_stores: true, ..process(11) };
+    link.on_hello(at(0), early, vec![], FeatureLevel::HIGHEST, mpsc::channel(1).0).expect("the same process");
+    link.on_status(at(1), status(4));
+    assert_eq!(link.status(), None);
+    link.on_stores_open(process(11), vec![]);
+    assert_eq!(link.status(), Some(status(4)));
+}
+
 #[test]
 fn a_grant_for_another_incarnation_is_dropped() {
     let (link, _queued) = linked();

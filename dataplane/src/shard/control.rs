@@ -92,6 +92,9 @@ pub struct Control {
     map: Arc<ClusterMap>,
     /// The first parts of a change of the map.
     map_parts: Option<proto::MapChange>,
+    /// The hello that lists the open stores, and the question whose status must precede it.
+    /// Otherwise the node would be up with a status that has no stores.
+    hello: Option<(u64, Box<proto::DataHello>)>,
 }
 
 impl Control {
@@ -117,6 +120,7 @@ impl Control {
             space_pending: false,
             map: Arc::default(),
             map_parts: None,
+            hello: None,
         }
     }
 
@@ -150,7 +154,11 @@ impl Control {
                 self.send(0, Body::Proposals(proto::GroupProposals { proposals }));
             }
             Message::Report { number, report } => self.on_report(number, *report),
-            Message::AllStoresOpen(hello) => self.link.on_stores_open(*hello),
+            Message::AllStoresOpen(hello) => {
+                let asked = self.ask_status();
+                self.hello = Some((self.next_number, hello));
+                return asked;
+            }
             Message::VolumeFlushed { request_id, result } => {
                 self.send(
                     request_id,
@@ -337,6 +345,9 @@ impl Control {
             }
             self.send(asked.request_id.unwrap_or(0), body);
         }
+        if let Some((_, hello)) = self.hello.take_if(|(after, _)| *after == number) {
+            self.link.on_stores_open(*hello);
+        }
     }
 
     /// Sends the used space of all stores if any of it has changed or the control process is new.
@@ -469,6 +480,21 @@ mod tests {
         control.on_link(LinkEvent::Down);
         assert_eq!(sent_space(&mut control, [vec![], vec![]]), [[10, 30]]);
         assert!(sent_space(&mut control, [vec![], vec![]]).is_empty());
+    }
+
+    #[test]
+    fn the_hello_with_the_stores_follows_a_status_that_has_them() {
+        let link = LinkSender::default();
+        link.open();
+        let mut control = Control::new(link.clone(), 1, "c".into(), Arc::default());
+        let asked = [control.ask_status(), control.on_message(SHARD, Message::AllStoresOpen(Box::default()))];
+        for outcome in asked {
+            let Outcome::Ask { number, .. } = outcome else { panic!("the shards were not asked") };
+            let report = Box::new(Report::Status(Box::default(), vec![]));
+            control.on_message(SHARD, Message::Report { number, report });
+        }
+        let sent: Vec<Body> = link.take().into_iter().filter_map(|message| message.body).collect();
+        assert!(matches!(sent[..], [Body::Status(_), Body::Status(_), Body::Hello(_)]), "{sent:?}");
     }
 
     /// The old map stayed in use until the link broke for another reason.

@@ -1,6 +1,6 @@
 //! Detects when a node serves.
 //!
-//! The control process must report the data process as up, and the NBD gateway must greet clients.
+//! The control process must report the data process as up, with its stores. The NBD gateway must greet clients.
 //! A connection alone proves nothing, because xsan-node itself keeps the port open.
 
 use std::io;
@@ -37,7 +37,7 @@ pub async fn wait(config: &NodeConfig) {
         let missing = match client.cluster_status().await {
             Err(error) => format!("the control process: {error}"),
             Ok(status) if !data_is_up(&status, config.numeric_id.0) => {
-                String::from("the data process is not registered yet")
+                String::from("the data process has not registered its stores yet")
             }
             // This check comes last, because each attempt opens a useless connection to the gateway.
             Ok(_) => match greeting(nbd).await {
@@ -62,7 +62,7 @@ async fn greeting(address: SocketAddr) -> io::Result<()> {
 
 fn data_is_up(status: &ClusterStatusReply, id: u32) -> bool {
     let mine = status.nodes.iter().find(|status| status.node.as_ref().is_some_and(|node| node.id == id));
-    mine.is_some_and(|status| status.state == "up")
+    mine.is_some_and(|status| status.state == "up" && status.used_bytes.is_some())
 }
 
 /// Returns the line that reports a serving node to users and scripts.
@@ -79,18 +79,20 @@ mod tests {
 
     #[test]
     fn only_the_data_process_of_this_node_counts() {
-        let node = |id, state: &str| NodeStatus {
+        let node = |id, state: &str, used_bytes| NodeStatus {
             node: Some(Node { id, ..Node::default() }),
             state: state.into(),
+            used_bytes,
             ..NodeStatus::default()
         };
         let status = ClusterStatusReply {
-            nodes: vec![node(1, "up"), node(2, "data-down")],
+            nodes: vec![node(1, "up", Some(0)), node(2, "data-down", Some(0)), node(4, "up", None)],
             ..ClusterStatusReply::default()
         };
         assert!(data_is_up(&status, 1));
         assert!(!data_is_up(&status, 2));
         assert!(!data_is_up(&status, 3));
+        assert!(!data_is_up(&status, 4), "the leader's word is older than the node's own");
     }
 
     #[test]
