@@ -15,14 +15,14 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 use tokio::time::MissedTickBehavior;
-use xsan_protocol::ids::{Incarnation, NodeId};
+use xsan_protocol::ids::{Incarnation, MapVersion, NodeId};
 use xsan_protocol::proto;
 
 use crate::claims::Claims;
 use crate::clock::{BootTime, unix_ms};
 use crate::events::{EventLog, Observer};
 use crate::folds::Folds;
-use crate::freeze::Freezes;
+use crate::freeze::{Freezes, Thaws};
 use crate::lease::{Beat, Health, LeaseTable};
 use crate::locks::LockClaims;
 use crate::membership::heartbeat::Grant;
@@ -67,6 +67,7 @@ struct Inner {
     out: BTreeSet<NodeId>,
     shortage: Shortage,
     events: EventLog,
+    thaws: Thaws,
 }
 
 impl Inner {
@@ -132,6 +133,20 @@ impl Leader {
             self.wake.notify_one();
         }
         Some(Grant::answer(beat, beat.incarnation?, length?, state.version()))
+    }
+
+    /// Returns the freezes to thaw now. The controller's loop would be late: it waits for commits.
+    pub fn thaws(&self, now: BootTime) -> Vec<MapVersion> {
+        // Read before the leadership, this state has no freeze of a later leader, whose leases are unknown here.
+        let state = self.handle.state();
+        let leadership = self.handle.leadership().filter(|leadership| leadership.may_grant);
+        let inner = &mut *self.lock();
+        match (&inner.term, leadership) {
+            (Some((term, leases)), Some(leadership)) if *term == leadership.term => {
+                inner.thaws.due(now, &state, leases)
+            }
+            _ => Vec::new(),
+        }
     }
 
     /// Returns grants for the latest beats, as if they had just arrived.

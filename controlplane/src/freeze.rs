@@ -1,4 +1,4 @@
-//! Decides when the leader ends a request for snapshots. `state::snapshots` explains the steps.
+//! Decides when the leader thaws volumes, and ends a request for snapshots. `state::snapshots` explains the steps.
 //!
 //! Used by `controller`. Knows no socket and reads no clock.
 //!
@@ -8,9 +8,13 @@
 //! - A lease that the leader grants from now on counts only with that map.
 //!
 //! So the snapshot is complete once every process has confirmed the map, or surely has no lease.
+//!
+//! This stays true under every later leader. So a thaw needs no commit, and may arrive late or twice.
+//! If it is lost, the commit that ends the request lets the writes continue.
 
 use std::collections::BTreeMap;
 
+use xsan_protocol::ids::MapVersion;
 use xsan_protocol::mutation::Mutation;
 
 use crate::clock::BootTime;
@@ -31,8 +35,26 @@ impl Freezes {
         state.freezes().iter().find_map(|freeze| {
             let request = freeze.new.request;
             let seen = *self.0.entry(request).or_insert(now);
-            let taken = is_known(now, state, leases, freeze.since) || Mutation::FreezeUnconfirmed.is_on();
+            let taken = is_complete(now, state, leases, freeze.since);
             (taken || now.since(seen) >= FREEZE_MAX).then_some(Command::EndSnapshot { request, taken })
         })
     }
+}
+
+/// The newest freeze that this node has thawed. All older ones were complete then too.
+#[derive(Debug, Default)]
+pub struct Thaws(MapVersion);
+
+impl Thaws {
+    /// Returns the freezes to thaw now, each by its first map, and each only once.
+    pub fn due(&mut self, now: BootTime, state: &ClusterState, leases: &LeaseTable) -> Vec<MapVersion> {
+        let waiting = state.freezes().iter().map(|freeze| freeze.since).filter(|since| *since > self.0);
+        let due: Vec<_> = waiting.take_while(|since| is_complete(now, state, leases, *since)).collect();
+        self.0 = due.last().copied().unwrap_or(self.0);
+        due
+    }
+}
+
+fn is_complete(now: BootTime, state: &ClusterState, leases: &LeaseTable, since: MapVersion) -> bool {
+    is_known(now, state, leases, since) || Mutation::FreezeUnconfirmed.is_on()
 }

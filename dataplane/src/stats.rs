@@ -42,6 +42,8 @@ names! {
         PrimaryRead "read.primary",
         /// From a group's new epoch until the group serves again.
         Peering "group.peering",
+        /// The time for which a shard lets the writes of a volume wait for a snapshot.
+        SnapshotHold "snapshot.hold",
         /// From the store's request to the end of the device operation, including the wait in the queue.
         DeviceRead "device.read",
         DeviceWrite "device.write",

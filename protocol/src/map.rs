@@ -146,6 +146,17 @@ pub enum Durability {
     EveryWrite,
 }
 
+/// A snapshot that is being taken. It will keep the layer below the top of its volume.
+///
+/// Writes to the volume wait until the leader thaws it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Frozen {
+    /// The first map with this snapshot.
+    pub since: MapVersion,
+    /// Will name the snapshot in requests.
+    pub snapshot: Layer,
+}
+
 /// A volume or a snapshot of one.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Volume {
@@ -168,8 +179,7 @@ pub struct Volume {
     pub snapshot_of: Option<VolumeId>,
     /// The snapshot that this volume was cloned from, unless it was detached since.
     pub cloned_from: Option<VolumeId>,
-    /// A snapshot is being taken: writes wait.
-    pub frozen: bool,
+    pub frozen: Option<Frozen>,
     /// Names the volume in requests of `attached_nodes`, in the same order.
     /// Empty below feature level `POLICIES`, where all nodes use `layer`.
     pub attached_as: Vec<Layer>,
@@ -375,6 +385,11 @@ impl Node {
 }
 
 impl ClusterMap {
+    /// The layer that the snapshot of a frozen volume will keep.
+    pub fn frozen_layer(&self, volume: &Volume) -> Option<Layer> {
+        volume.frozen.and_then(|_| *self.layers.get(&(volume.lineage, volume.top))?)
+    }
+
     pub fn volume_named(&self, name: &str) -> Option<&Volume> {
         self.volumes.named(name)
     }

@@ -83,6 +83,7 @@ mutations! {
     LayerDroppedEarly: "a layer is dropped from the map before all its units have moved",
     BlankDropped: "a fold drops a trimmed unit that hides data of an older layer",
     FreezeUnconfirmed: "a snapshot is taken before all primaries let the writes of its volume wait",
+    FrozenLayerUnshared: "writes change the layer of a snapshot between the thaw and its commit",
     FrozenWritten: "a primary carries out writes to a frozen volume",
     SharedUnitWritten: "a write changes a unit that a snapshot shares with its volume",
     ParentRevealed: "zeroing a unit of a volume reveals the data of its snapshot",

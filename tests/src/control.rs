@@ -13,8 +13,8 @@ use tonic::transport::{Channel, Endpoint};
 use xsan_protocol::proto::cluster_client::ClusterClient;
 use xsan_protocol::proto::{
     ClusterMap, ClusterStatusReply, ClusterStatusRequest, CreateSnapshotsRequest, CreateVolumeRequest,
-    GetMapRequest, GetVolumeRequest, LocateBlockReply, LocateBlockRequest, PerfStatsReply, PerfStatsRequest,
-    ScrubStatusReply, ScrubStatusRequest, VolumeStatus,
+    GetMapRequest, GetVolumeRequest, Latency, LocateBlockReply, LocateBlockRequest, PerfStatsReply,
+    PerfStatsRequest, ScrubStatusReply, ScrubStatusRequest, VolumeStatus,
 };
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,6 +49,12 @@ impl Control {
 
     pub fn perf_stats(&self) -> Result<PerfStatsReply> {
         self.call(async |mut client| client.perf_stats(PerfStatsRequest::default()).await)
+    }
+
+    /// One stage of `perf-stats`, from each node that has timed it.
+    pub fn latencies(&self, stage: &str) -> Result<Vec<Latency>> {
+        let all = self.perf_stats()?.nodes.into_iter().flat_map(|node| node.latencies);
+        Ok(all.filter(|latency| latency.name == stage).collect())
     }
 
     /// The sum of one counter of `perf-stats` over all nodes.

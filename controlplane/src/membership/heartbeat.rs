@@ -1,6 +1,6 @@
 //! Heartbeats over UDP. Every node sends beats to all voters, and the leader answers with a lease.
 //!
-//! Runs beside Raft on every node. Passes beats to `controller::Leader` and grants to `link::Link`.
+//! Runs beside Raft on every node. Passes beats to `controller::Leader` and grants and thaws to `link::Link`.
 //! Knows neither Raft nor the consequences of a beat.
 //!
 //! Invariants
@@ -17,6 +17,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::{Notify, watch};
 use tokio::time::MissedTickBehavior;
 use xsan_protocol::ids::{Incarnation, MapVersion, NodeId};
+use xsan_protocol::map::Node;
 use xsan_protocol::proto;
 use xsan_protocol::proto::heartbeat::Body;
 
@@ -83,6 +84,11 @@ pub fn encode_removed(cluster: u64, node: NodeId) -> Vec<u8> {
     proto::Heartbeat { cluster, body: Some(Body::Removed(removed)) }.encode_to_vec()
 }
 
+/// Encodes the leader's permission to continue the writes that the map `since` froze.
+pub fn encode_thaw(cluster: u64, since: MapVersion) -> Vec<u8> {
+    proto::Heartbeat { cluster, body: Some(Body::Thaw(proto::Thaw { since: since.0 })) }.encode_to_vec()
+}
+
 /// The content of a datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Datagram {
@@ -90,6 +96,8 @@ pub enum Datagram {
     Grant(Grant),
     /// The cluster has removed this node.
     Removed(NodeId),
+    /// See `encode_thaw`.
+    Thaw(MapVersion),
 }
 
 /// Decodes a datagram. Returns `None` if it is invalid or of another cluster.
@@ -114,6 +122,7 @@ pub fn decode(cluster: u64, bytes: &[u8]) -> Option<Datagram> {
             map_version: MapVersion(grant.map_version),
         }),
         Body::Removed(removed) => Datagram::Removed(NodeId(removed.node)),
+        Body::Thaw(thaw) => Datagram::Thaw(MapVersion(thaw.since)),
     })
 }
 
@@ -149,7 +158,7 @@ impl Heartbeats {
     /// A stopping node sends a last one, so that the leader need not wait for the lease to expire.
     pub async fn beat(&self) {
         let bytes = encode_beat(self.cluster, &self.link.beat(self.node, BootTime::now()));
-        for address in self.voters() {
+        for address in self.addresses(|node| node.voter) {
             self.send_to(&bytes, address).await;
         }
     }
@@ -173,7 +182,11 @@ impl Heartbeats {
                         self.send_to(&encode_removed(self.cluster, beat.node), from).await;
                     } else if let Some(grant) = self.leader.on_beat(now, beat, from) {
                         self.send_to(&encode_grant(self.cluster, &grant), from).await;
+                        self.send_thaws(now).await;
                     }
+                }
+                Some(Datagram::Thaw(since)) => {
+                    self.link.tell(proto::link_message::Body::Thaw(proto::Thaw { since: since.0 }));
                 }
                 Some(Datagram::Grant(grant)) if grant.node == self.node => self.link.on_grant(now, &grant),
                 Some(Datagram::Removed(node)) if node == self.node => self.removed.notify_one(),
@@ -192,16 +205,25 @@ impl Heartbeats {
         }
     }
 
+    async fn send_thaws(&self, now: BootTime) {
+        for since in self.leader.thaws(now) {
+            let bytes = encode_thaw(self.cluster, since);
+            for address in self.addresses(|_| true) {
+                self.send_to(&bytes, address).await;
+            }
+        }
+    }
+
     async fn send_to(&self, bytes: &[u8], address: SocketAddr) {
         if let Err(error) = self.socket.send_to(bytes, address).await {
             tracing::debug!("the heartbeat to {address} was not sent: {error}");
         }
     }
 
-    fn voters(&self) -> BTreeSet<SocketAddr> {
+    fn addresses(&self, is_wanted: fn(&&Node) -> bool) -> BTreeSet<SocketAddr> {
         let state = self.state.borrow();
-        let voters = state.map().nodes.values().filter(|node| node.voter);
-        voters.map(|node| SocketAddr::new(node.address, node.control_port)).collect()
+        let nodes = state.map().nodes.values().filter(is_wanted);
+        nodes.map(|node| SocketAddr::new(node.address, node.control_port)).collect()
     }
 }
 
@@ -224,6 +246,7 @@ mod tests {
         assert_eq!(decode(8, &bytes), None);
         assert_eq!(decode(7, &bytes[1..]), None);
         assert_eq!(decode(7, &encode_removed(7, NodeId(3))), Some(Datagram::Removed(NodeId(3))));
+        assert_eq!(decode(7, &encode_thaw(7, MapVersion(8))), Some(Datagram::Thaw(MapVersion(8))));
         let grant = Grant::answer(&beat, Incarnation(4), LEASE, MapVersion(9));
         assert_eq!(decode(7, &encode_grant(7, &grant)), Some(Datagram::Grant(grant)));
     }

@@ -5,12 +5,14 @@
 //! A clone is a volume with a new layer on top of a snapshot. So both take the same time whatever the size.
 //!
 //! How a snapshot is taken
-//! 1. `BeginSnapshot` freezes the volumes: every primary that knows this map lets their writes wait.
+//! 1. `BeginSnapshot` gives the volumes new layers and freezes them: primaries with this map let their writes wait.
 //! 2. The leader waits until every data process that may serve has confirmed this map.
-//! 3. `EndSnapshot` creates the snapshots. The writes continue in the new layers.
+//! 3. It thaws the volumes without a commit (`freeze`). The writes continue in the new layers.
+//! 4. `EndSnapshot` creates the snapshots.
 //!
 //! So the snapshots hold a write only if they hold all writes that were answered before it was sent.
 //! If a process does not confirm in time, `EndSnapshot` only ends the freeze.
+//! The layers are then as after the deletion of a snapshot.
 //!
 //! Invariants
 //! - A layer exists as long as it is the top of a volume or snapshot, or the parent of another layer.
@@ -18,7 +20,7 @@
 
 use xsan_protocol::ids::{Layer, Lineage, MapVersion, VolumeId};
 use xsan_protocol::limits::{LAYERS_MAX, SNAPSHOT_NAME_BYTES_MAX};
-use xsan_protocol::map::{Access, Fold, Limits, Volume};
+use xsan_protocol::map::{Access, Fold, Frozen, Limits, Volume};
 
 use super::command::{NewClone, NewSnapshots, Reply};
 use super::error::StateError;
@@ -66,7 +68,11 @@ impl ClusterState {
     pub(super) fn changeable(&self, id: VolumeId) -> Result<&Volume, StateError> {
         self.check_is_volume(id)?;
         let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
-        if volume.frozen { Err(StateError::VolumeFrozen { name: volume.name.clone() }) } else { Ok(volume) }
+        if volume.frozen.is_some() {
+            Err(StateError::VolumeFrozen { name: volume.name.clone() })
+        } else {
+            Ok(volume)
+        }
     }
 
     fn snapshot(&self, id: VolumeId) -> Result<(&Volume, VolumeId), StateError> {
@@ -106,11 +112,18 @@ impl ClusterState {
                 return Err(StateError::SnapshotExists { name: full });
             }
         }
+        let ids = 2 * new.snapshots.len() as u32 + 1;
+        self.map.layer_end.0.checked_add(ids).ok_or(StateError::IdsUsedUp { what: "layer" })?;
+        let since = self.next_version();
         for (id, _) in &new.snapshots {
-            self.map.volumes.get_mut(id).expect("`changeable` has found it").frozen = true;
+            let frozen = Frozen { since, snapshot: self.new_layer() };
+            let Volume { lineage, top: below, .. } = self.map.volumes[id];
+            let top = self.add_layer(lineage, below, touched);
+            let volume = self.map.volumes.get_mut(id).expect("`changeable` has found it");
+            (volume.top, volume.frozen) = (top, Some(frozen));
             touched.volumes.insert(*id);
         }
-        self.freezes.push(Freeze { new: new.clone(), since: self.next_version() });
+        self.freezes.push(Freeze { new: new.clone(), since });
         Ok(Reply::Done)
     }
 
@@ -125,14 +138,13 @@ impl ClusterState {
             return Ok(Reply::Done);
         };
         let count = self.freezes[index].new.snapshots.len() as u32;
-        let has_ids = self.next.volume.0.checked_add(count).is_some()
-            && self.map.layer_end.0.checked_add(2 * count + 1).is_some();
+        let has_ids = self.next.volume.0.checked_add(count).is_some();
         let freeze = self.freezes.remove(index);
         for (id, name) in &freeze.new.snapshots {
             if taken && has_ids {
                 self.add_snapshot(*id, name, &freeze.new, touched);
             }
-            self.map.volumes.get_mut(id).expect("a frozen volume is not deleted").frozen = false;
+            self.map.volumes.get_mut(id).expect("a frozen volume is not deleted").frozen = None;
             touched.volumes.insert(*id);
         }
         Ok(Reply::Done)
@@ -142,12 +154,12 @@ impl ClusterState {
         let id = self.next.volume;
         self.next.volume = VolumeId(id.0 + 1);
         self.map.lineage_end = lineage_of(self.next.volume);
-        let layer = self.new_layer();
         let volume = &self.map.volumes[&of];
         let snapshot = Volume {
             id,
             name: format!("{}@{name}", volume.name),
-            layer,
+            layer: volume.frozen.expect("the request has frozen it").snapshot,
+            top: self.map.frozen_layer(volume).expect("no fold removes this layer"),
             created_unix_ms: new.created_unix_ms,
             attached_nodes: Vec::new(),
             attached_as: Vec::new(),
@@ -156,19 +168,16 @@ impl ClusterState {
             limits: Limits::default(),
             snapshot_of: Some(of),
             cloned_from: None,
-            frozen: false,
+            frozen: None,
             libvirt_pool: String::new(),
             last_home: None,
             last_opener: None,
             ..volume.clone()
         };
-        let (lineage, below) = (volume.lineage, volume.top);
         self.map.volumes.insert(id, snapshot);
         let (request, content_id) = (new.request, new.content_id);
         self.volumes.insert(id, VolumePrivate { request, content_id, ..VolumePrivate::default() });
         touched.volumes.insert(id);
-        let top = self.add_layer(lineage, below, touched);
-        self.map.volumes.get_mut(&of).expect("a frozen volume is not deleted").top = top;
     }
 
     /// Takes the next unused layer.
@@ -322,7 +331,7 @@ impl ClusterState {
 
     /// Why a volume or snapshot cannot be deleted, besides clients that have it open.
     pub(super) fn check_unused(&self, volume: &Volume) -> Result<(), StateError> {
-        if volume.frozen {
+        if volume.frozen.is_some() {
             return Err(StateError::VolumeFrozen { name: volume.name.clone() });
         }
         let snapshots: Vec<String> = self.snapshots_of(volume.id).map(|other| other.name.clone()).collect();

@@ -59,7 +59,7 @@ impl ClusterState {
             top: Layer(0),
             snapshot_of: None,
             cloned_from: None,
-            frozen: false,
+            frozen: None,
             attached_as: Vec::new(),
             access: new.access,
             owner: String::new(),

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, GroupId, Incarnation, Layer, NodeId, Seq, StoreId, Version};
+use xsan_protocol::ids::{BlockKey, GroupId, Incarnation, Layer, MapVersion, NodeId, Seq, StoreId, Version};
 use xsan_protocol::map::Durability;
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::PageRange;
@@ -164,6 +164,8 @@ pub(super) struct Shared {
     pub paced: BTreeSet<GroupId>,
     /// The lineages and layers of the newest map.
     pub families: Families,
+    /// Snapshots that let writes wait, each by its first map, with the time at which that map arrived.
+    pub holds: BTreeMap<MapVersion, u64>,
     /// Whether the control plane places replicas by the free space of the stores.
     pub plans_by_space: bool,
     /// Groups that move a block to another pool.
@@ -192,6 +194,7 @@ impl Shared {
             pace: Pace::default(),
             paced: BTreeSet::new(),
             families: Families::default(),
+            holds: BTreeMap::new(),
             plans_by_space: false,
             moving: BTreeSet::new(),
             scrubber: Scrubber::default(),

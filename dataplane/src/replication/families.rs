@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, Epoch, Layer, Lineage};
+use xsan_protocol::ids::{BlockKey, Epoch, Layer, Lineage, MapVersion};
 use xsan_protocol::map::{ClusterMap, Fold, MoveStage, Volume};
 use xsan_protocol::mutation::Mutation;
 
@@ -42,11 +42,15 @@ struct Line {
 }
 
 /// The meaning of a newer map for the layers.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub(super) struct FamilyChanges {
     pub is_any: bool,
     /// Something was deleted or is to be folded, so blocks must be searched.
     pub must_search: bool,
+    /// Freezes that begin, each by its first map.
+    pub frozen: Vec<MapVersion>,
+    /// Freezes that end.
+    pub thawed: Vec<MapVersion>,
 }
 
 /// The layers of a lineage that had snapshots, and its volumes and snapshots.
@@ -81,16 +85,22 @@ pub(super) struct View {
     pub name: Layer,
     pub top: Layer,
     pub is_snapshot: bool,
-    pub is_frozen: bool,
+    /// The first map of the snapshot that is being taken.
+    pub frozen_since: Option<MapVersion>,
 }
 
 impl Families {
     /// Takes over a newer map. The effort depends on what has changed.
     pub fn update(&mut self, map: &ClusterMap) -> FamilyChanges {
         let before = std::mem::replace(&mut self.map, map.clone());
-        let mut concerned = BTreeSet::new();
+        let (mut concerned, mut changes) = (BTreeSet::new(), FamilyChanges::default());
         for (old, new) in map.volumes.changes_since(&before.volumes) {
             concerned.extend(old.into_iter().chain(new).map(|volume| volume.lineage));
+            let [old, new] = [old, new].map(|volume| Some(volume?.frozen?.since));
+            if old != new {
+                changes.thawed.extend(old);
+                changes.frozen.extend(new);
+            }
         }
         for item in before.layers.diff(&map.layers) {
             let (DiffItem::Add((lineage, _), _)
@@ -109,7 +119,7 @@ impl Families {
         let copies: Vec<Lineage> =
             concerned.iter().filter_map(|lineage| Some(map.moves.get(lineage)?.to)).collect();
         concerned.extend(copies);
-        let mut changes = FamilyChanges { is_any: ends(&before) != ends(map), must_search: false };
+        changes.is_any = ends(&before) != ends(map);
         for lineage in concerned {
             let old = self.lines.remove(&lineage).unwrap_or_default();
             let new = Line::of(map, lineage, &old);
@@ -193,7 +203,7 @@ impl Families {
     ///
     /// # Errors
     /// - 307 `Fenced`: another primary moves the block now, or the layer was deleted.
-    /// - 301 `StaleEpoch`: only a newer map has that primary.
+    /// - 301 `StaleEpoch`: only a newer map has that primary, or the layer.
     pub fn check_place(&self, key: BlockKey, epoch: Epoch) -> Result<(), Code> {
         let from = self.map.copied_from(key.lineage).ok_or(Code::StaleEpoch)?;
         let pool =
@@ -204,6 +214,7 @@ impl Families {
         match epoch.cmp(&present) {
             Ordering::Greater => Err(Code::StaleEpoch),
             Ordering::Less if !Mutation::MovePlacedLate.is_on() => Err(Code::Fenced),
+            _ if key.layer >= self.map.layer_end.max(Layer(1)) => Err(Code::StaleEpoch),
             _ if !is_known => Err(Code::Fenced),
             _ => Ok(()),
         }
@@ -220,24 +231,30 @@ impl Line {
         let layers = map.layers.range((source, Layer(0))..=(source, Layer(u32::MAX)));
         let mut parents: BTreeMap<Layer, Option<Layer>> =
             layers.map(|((_, layer), parent)| (*layer, *parent)).collect();
-        for volume in volumes().filter(|volume| volume.frozen) {
-            // The first snapshot of the volume: its layer is not listed yet.
-            parents.entry(volume.top).or_insert(None);
-        }
+        // A snapshot that is being taken already keeps its layer: writes continue before the map lists it.
+        let taking = volumes().filter(|_| !Mutation::FrozenLayerUnshared.is_on()).filter_map(|volume| {
+            let (name, top) = (volume.frozen?.snapshot, map.frozen_layer(volume)?);
+            Some(View { name, top, is_snapshot: true, frozen_since: None })
+        });
+        let taking: Vec<View> = taking.collect();
+        let mut aliases: Vec<(Layer, Layer)> = taking.iter().map(|view| (view.name, view.name)).collect();
         let view = |volume: &Volume| View {
             name: volume.layer,
             top: volume.top,
             is_snapshot: volume.snapshot_of.is_some(),
-            is_frozen: volume.frozen,
+            frozen_since: volume.frozen.map(|frozen| frozen.since),
         };
         if is_moving && parents.is_empty() {
             parents.insert(Layer(0), None);
         }
         let family = (!parents.is_empty()).then(|| {
             let fold = map.fold_of(lineage);
-            Arc::new(Family { fold, is_moving, ..Family::new(&parents, volumes().map(view).collect()) })
+            Arc::new(Family {
+                fold,
+                is_moving,
+                ..Family::new(&parents, volumes().map(view).chain(taking).collect())
+            })
         });
-        let mut aliases: Vec<(Layer, Layer)> = Vec::new();
         for volume in volumes() {
             // Without snapshots, all data is in layer 0.
             let name = if family.is_some() { volume.layer } else { Layer(0) };

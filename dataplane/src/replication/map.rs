@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Epoch, GroupId, StoreId};
+use xsan_protocol::ids::{Epoch, GroupId, MapVersion, StoreId};
 use xsan_protocol::map::{self, ClusterMap};
 
 use super::action::Action;
@@ -15,7 +15,7 @@ use super::follower::Role;
 use super::group::Group;
 use super::reclaim::{Leftover, Worth};
 use super::replica::Replica;
-use super::{Replication, primaries};
+use super::{Replication, Stage, primaries};
 use crate::store::GroupTail;
 
 impl Replication {
@@ -51,6 +51,21 @@ impl Replication {
         self.find_leftovers(map, now_ns);
         for (from, frame) in std::mem::take(&mut self.shared.early) {
             self.take_frame(from, frame, stores, now_ns, out);
+        }
+    }
+
+    /// Lets the writes continue that the map `since` froze. Does nothing without that map.
+    pub fn on_thaw(&mut self, since: MapVersion, stores: &dyn Stores, now_ns: u64, out: &mut Vec<Action>) {
+        self.begin(stores, now_ns, out);
+        self.end_hold(since, now_ns);
+        for primary in primaries(&mut self.groups) {
+            primary.on_layers_changed(&mut Context { shared: &mut self.shared, stores, now_ns, out });
+        }
+    }
+
+    fn end_hold(&mut self, since: MapVersion, now_ns: u64) {
+        if let Some(started_ns) = self.shared.holds.remove(&since) {
+            self.shared.latencies.add(Stage::SnapshotHold, now_ns.saturating_sub(started_ns));
         }
     }
 
@@ -114,7 +129,11 @@ impl Replication {
     /// Takes over the layers of the map.
     /// Starts the search of `primary::deleted` if the map has deleted a volume or snapshot, or folds a layer.
     fn use_families(&mut self, map: &ClusterMap, stores: &dyn Stores, now_ns: u64, out: &mut Vec<Action>) {
-        let FamilyChanges { is_any, must_search } = self.shared.families.update(map);
+        let FamilyChanges { is_any, must_search, frozen, thawed } = self.shared.families.update(map);
+        for since in thawed {
+            self.end_hold(since, now_ns);
+        }
+        self.shared.holds.extend(frozen.into_iter().map(|since| (since, now_ns)));
         if !is_any {
             return;
         }

@@ -494,9 +494,9 @@ impl Replication {
         status
     }
 
-    /// Moves the latencies measured since the last call to `samples`.
-    pub fn drain_latencies(&mut self, samples: &mut Vec<(Stage, u64)>) {
-        self.shared.latencies.drain(samples);
+    /// Takes the latencies measured since the last call.
+    pub fn drain_latencies(&mut self) -> impl Iterator<Item = (Stage, u64)> {
+        self.shared.latencies.drain()
     }
 
     /// The newest entry of a group here, and the newest one known to be acknowledged.

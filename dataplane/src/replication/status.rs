@@ -30,6 +30,8 @@ pub enum Stage {
     Read,
     /// From a group's new epoch until the group serves clients again.
     Peering,
+    /// From the map that freezes a volume until its writes continue.
+    SnapshotHold,
 }
 
 /// Counters that only grow while the process runs.
@@ -79,7 +81,7 @@ pub struct SlowMember {
     pub us_p99_peers: u64,
 }
 
-/// Samples that are kept until `shard` takes them. Further samples are dropped: they serve only statistics.
+/// Samples that are kept until the next tick of `shard`. Further samples are dropped: they serve only statistics.
 const SAMPLES_MAX: usize = 8192;
 /// A slow member has more than this many times the p99 of its fastest peer.
 const SLOW_FACTOR: u64 = 5;
@@ -105,8 +107,8 @@ impl Latencies {
         self.members.entry(node).or_default().record(ns);
     }
 
-    pub fn drain(&mut self, out: &mut Vec<(Stage, u64)>) {
-        out.append(&mut self.samples);
+    pub fn drain(&mut self) -> impl Iterator<Item = (Stage, u64)> {
+        self.samples.drain(..)
     }
 
     pub fn on_tick(&mut self, now_ns: u64) {

@@ -253,10 +253,8 @@ impl Control {
             Some(Body::FlushRequest(request)) => {
                 Outcome::Flush { request_id, volume: VolumeId(request.volume) }
             }
-            Some(Body::RenewSessions(proto::RenewSessions { volume })) => {
-                let shards = (0..self.shard_count).map(|shard| ShardIndex(shard as u16));
-                Outcome::Messages(shards.map(|shard| (shard, Message::Renew(VolumeId(volume)))).collect())
-            }
+            Some(Body::RenewSessions(renew)) => self.to_all(|| Message::Renew(VolumeId(renew.volume))),
+            Some(Body::Thaw(thaw)) => self.to_all(|| Message::Thaw(MapVersion(thaw.since))),
             Some(Body::BlockQuery(query)) => {
                 let Ok(index) = u32::try_from(query.block_index) else { return Outcome::Nothing };
                 let key = BlockKey {
@@ -300,8 +298,11 @@ impl Control {
         *self.sessions.entry(volume).or_default() += 1;
         let number = self.number();
         self.sweeps.insert(number, Sweep { waiting: self.shard_count, shard, opened });
-        let shards = (0..self.shard_count).map(|shard| ShardIndex(shard as u16));
-        Outcome::Messages(shards.map(|shard| (shard, Message::Sweep { number, volume })).collect())
+        self.to_all(|| Message::Sweep { number, volume })
+    }
+
+    fn to_all(&self, message: impl Fn() -> Message) -> Outcome {
+        Outcome::Messages((0..self.shard_count).map(|shard| (ShardIndex(shard as u16), message())).collect())
     }
 
     fn swept(&mut self, number: u64) -> Outcome {

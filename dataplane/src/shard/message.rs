@@ -61,6 +61,8 @@ pub enum Message {
     },
     /// From shard 0: the clients of the volume must connect again, as soon as they wait for nothing.
     Renew(VolumeId),
+    /// From shard 0: the writes that this map froze may continue.
+    Thaw(MapVersion),
     /// To shard 0: no request of these sessions is in flight on this shard.
     Swept(u64),
     /// To shard 0: propose changes of groups to the control plane.

@@ -37,14 +37,18 @@ impl Shard {
         }
     }
 
+    /// Moves the samples of replication into the histograms.
+    pub(super) fn record_latencies(&mut self) {
+        let mut stats = self.stats.borrow_mut();
+        for (stage, ns) in self.driver.replication.drain_latencies() {
+            stats.record(stage_of(stage), ns);
+        }
+    }
+
     /// The shard's latencies and counters, including those that its stores, connections and replication keep.
     fn stats_now(&mut self) -> Stats {
-        let mut samples = Vec::new();
-        self.driver.replication.drain_latencies(&mut samples);
+        self.record_latencies();
         let mut kept = self.stats.borrow_mut();
-        for (stage, ns) in samples {
-            kept.record(stage_of(stage), ns);
-        }
         kept.volumes.retain(|volume| self.map.volumes.contains_key(&volume));
         let mut stats = kept.clone();
         drop(kept);
@@ -165,6 +169,7 @@ const fn stage_of(stage: replication::Stage) -> Stage {
         replication::Stage::Acknowledge => Stage::Acknowledge,
         replication::Stage::Read => Stage::PrimaryRead,
         replication::Stage::Peering => Stage::Peering,
+        replication::Stage::SnapshotHold => Stage::SnapshotHold,
     }
 }
 

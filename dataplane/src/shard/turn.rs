@@ -77,6 +77,7 @@ impl Shard {
     fn tick(&mut self) {
         let now_ns = os::boottime_ns();
         self.devices.values_mut().for_each(|devices| devices.writes.on_tick(now_ns));
+        self.record_latencies();
         let mut outputs = std::mem::take(&mut self.scratch.outputs);
         self.driver.on_tick(now_ns, &mut outputs);
         self.carry_out(outputs);
@@ -467,6 +468,9 @@ impl Shard {
             Message::Flush { number, pool } => self.start_flush(FlushOrigin::Shard(from), number, pool),
             Message::Flushed { number, groups } => self.pending.complete(number, Ok(Answer::Flushed(groups))),
             Message::Map(map) => self.on_map(map),
+            Message::Thaw(since) => {
+                self.replicate(|replication, stores, now, out| replication.on_thaw(since, stores, now, out));
+            }
             Message::Ask { number, question } => {
                 if matches!(question, Question::Status) {
                     // An idle shard has no other ticks.

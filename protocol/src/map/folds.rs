@@ -39,6 +39,8 @@ impl ClusterMap {
         let mut tops: BTreeMap<Layer, bool> = BTreeMap::new();
         for one in self.volumes.of_lineage(lineage) {
             *tops.entry(one.top).or_default() |= one.snapshot_of.is_none();
+            // Primaries with an older map still write to this layer.
+            tops.extend(self.frozen_layer(one).map(|layer| (layer, true)));
         }
         // The only layer above each one; `None` if there are several.
         let mut above: BTreeMap<Layer, Option<Layer>> = BTreeMap::new();

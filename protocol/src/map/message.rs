@@ -1,8 +1,8 @@
 //! The cluster map as a message.
 
 use super::{
-    Access, ClusterMap, DamagedStore, DataProcess, Durability, Group, Limits, Member, Move, Node, Pool,
-    Store, Volume,
+    Access, ClusterMap, DamagedStore, DataProcess, Durability, Frozen, Group, Limits, Member, Move, Node,
+    Pool, Store, Volume,
 };
 use crate::error::Code;
 use crate::feature::FeatureLevel;
@@ -129,6 +129,9 @@ impl ClusterMap {
             let is_listed = self.layers.contains_key(&(volume.lineage, volume.top));
             if !is_listed && (has_layers || volume.top != Layer(0)) {
                 return Err(MapError { field: "volumes.top_layer", entry: u64::from(volume.id.0) });
+            }
+            if volume.frozen.is_some() && self.frozen_layer(volume).is_none() {
+                return Err(MapError { field: "volumes.frozen", entry: u64::from(volume.id.0) });
             }
         }
         Ok(())
@@ -408,7 +411,10 @@ impl TryFrom<proto::Volume> for Volume {
             top: Layer(volume.top_layer),
             snapshot_of: (volume.snapshot_of != 0).then_some(VolumeId(volume.snapshot_of)),
             cloned_from: (volume.cloned_from != 0).then_some(VolumeId(volume.cloned_from)),
-            frozen: volume.frozen,
+            frozen: volume.frozen.map(|frozen| Frozen {
+                since: MapVersion(frozen.since),
+                snapshot: Layer(frozen.snapshot_layer),
+            }),
             attached_as: volume.attached_as.into_iter().map(Layer).collect(),
             access: Access::from_message(volume.access).ok_or(MapError { field: "volumes.access", entry })?,
             owner: volume.owner,
@@ -436,7 +442,9 @@ impl From<&Volume> for proto::Volume {
             top_layer: volume.top.0,
             snapshot_of: volume.snapshot_of.map_or(0, |volume| volume.0),
             cloned_from: volume.cloned_from.map_or(0, |snapshot| snapshot.0),
-            frozen: volume.frozen,
+            frozen: volume
+                .frozen
+                .map(|frozen| proto::Frozen { since: frozen.since.0, snapshot_layer: frozen.snapshot.0 }),
             attached_as: volume.attached_as.iter().map(|name| name.0).collect(),
             access: volume.access.to_message(),
             owner: volume.owner.clone(),

@@ -11,7 +11,7 @@ use std::time::Duration;
 use xsan_controlplane::claims::Claims;
 use xsan_controlplane::clock::BootTime;
 use xsan_controlplane::folds::Folds;
-use xsan_controlplane::freeze::Freezes;
+use xsan_controlplane::freeze::{Freezes, Thaws};
 use xsan_controlplane::lease::{Beat, Health, LeaseTable};
 use xsan_controlplane::membership::heartbeat::Grant;
 use xsan_controlplane::moves;
@@ -59,6 +59,7 @@ pub struct Leader {
     leases: LeaseTable,
     planner: Planner,
     freezes: Freezes,
+    thaws: Thaws,
     claims: Claims,
     folds: Folds,
     proposals: Vec<Proposal>,
@@ -303,8 +304,13 @@ impl World {
         let length = leader.leases.on_beat(clock, &beat, registered, may_grant);
         let changed = before != leader.leases.health(clock, beat.node, registered);
         let version = leader.known.version();
+        let thaws =
+            if may_grant { leader.thaws.due(clock, &leader.known, &leader.leases) } else { Vec::new() };
         if changed || leader.known.awaits(beat.map_version) {
             self.after(1, Event::PlanNow);
+        }
+        for since in thaws {
+            self.send_thaw(to, since);
         }
         if let Some(incarnation) = beat.incarnation
             && let Some(length) = length
@@ -316,6 +322,22 @@ impl World {
                 latency,
                 Event::Grant { host: from, grant: Grant::answer(&beat, incarnation, length, version) },
             );
+        }
+    }
+
+    fn send_thaw(&mut self, from: usize, since: MapVersion) {
+        self.count("snapshot thawed before its commit");
+        for host in 0..self.hosts.len() {
+            if self.net.is_open(from, host) && !self.random.one_in(10) {
+                let latency = self.datagram_latency();
+                self.after(latency, Event::Thaw { host, since });
+            }
+        }
+    }
+
+    pub fn on_thaw(&mut self, host: usize, since: MapVersion) {
+        if self.hosts[host].control_runs(self.now) {
+            self.input(host, Input::Thaw(since));
         }
     }
 

@@ -15,7 +15,7 @@ use xsan_dataplane::store::StoreSpace;
 use xsan_dataplane::volume::pending::Answer;
 use xsan_dataplane::volume::{MovedBlocks, wire};
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{GroupId, Incarnation, NodeId, PoolId, ShardIndex};
+use xsan_protocol::ids::{GroupId, Incarnation, MapVersion, NodeId, PoolId, ShardIndex};
 use xsan_protocol::map::{ClusterMap, Durability, Pool};
 use xsan_protocol::wire::header::Opcode;
 
@@ -118,6 +118,7 @@ pub enum Input {
     },
     Disk(DiskCompletion),
     Map(Arc<ClusterMap>),
+    Thaw(MapVersion),
     Scrub(Vec<ScrubOrder>),
     /// Another group has carried out a part of a move, or it never will.
     Placed {
@@ -257,6 +258,9 @@ impl World {
             }
             Input::Disk(completion) => process.driver.on_disk(self.hosts[host].store, completion),
             Input::Map(map) => self.on_map(host, process, map, now, out),
+            Input::Thaw(since) => process.driver.call(now, out, |replication, stores, now, out| {
+                replication.on_thaw(since, stores, now, out);
+            }),
             Input::Scrub(orders) => process.driver.call(now, out, |replication, stores, now, out| {
                 replication.set_scrubs(SCRUB_RATE, orders, stores, now, out);
             }),

@@ -122,6 +122,10 @@ pub enum Event {
         host: usize,
         grant: Grant,
     },
+    Thaw {
+        host: usize,
+        since: MapVersion,
+    },
     Lease {
         host: usize,
         generation: u64,
@@ -547,6 +551,7 @@ impl World {
             Event::StatusArrives { host, .. }
             | Event::Beat { host, .. }
             | Event::Grant { host, .. }
+            | Event::Thaw { host, .. }
             | Event::StateArrives { host, .. }
             | Event::Proposal { host, .. }
             | Event::Death { host, .. }
@@ -598,6 +603,7 @@ impl World {
             Event::Beat { host, generation, again } => self.beat(host, generation, again),
             Event::BeatArrives { from, term, beat } => self.on_beat(from, term, beat),
             Event::Grant { host, grant } => self.on_grant(host, &grant),
+            Event::Thaw { host, since } => self.on_thaw(host, since),
             Event::Lease { host, generation, until } => {
                 if self.process_of(host, generation).is_some() {
                     let process = self.hosts[host].process.as_mut().expect("checked");

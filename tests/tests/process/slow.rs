@@ -176,3 +176,27 @@ fn a_slow_disk_of_the_raft_leader_does_not_delay_clients() {
     assert!(report.stall < SLOW_DISK_STALL_MAX, "stall {:?}", report.stall);
     report.verify(&mut cluster.connect(victim, VOLUME).unwrap(), 7).unwrap();
 }
+
+/// Regression: the writes of a volume waited until Raft had committed its snapshot.
+#[test]
+fn writes_do_not_wait_for_the_commit_of_a_snapshot() {
+    const COMMIT_TAKES: Duration = Duration::from_millis(150);
+    let cluster = Cluster::start(3).unwrap();
+    cluster.create_volume(VOLUME, "256MiB", 3).unwrap();
+    let pages = Pages { first: 0, step: 1024, count: VOLUME_PAGES / 1024 };
+    let writer = Writer::start(Work::new(vec![cluster.node(0).nbd], VOLUME, pages, 7)).unwrap();
+    writer.wait_operations(OPERATIONS_AFTER, SETTLE_DEADLINE).unwrap();
+    let control = |node| cluster.node(node).child("xsan-control").unwrap().pid;
+    let slow = [0, 1, 2].map(|node| SlowFlushes::of(control(node), COMMIT_TAKES).unwrap());
+    let stalls = ["a", "b", "c", "d", "e"].map(|name| {
+        writer.reset_stall();
+        cluster.cli(&["snapshot", "create", &format!("{VOLUME}@{name}")]).unwrap().succeeded().unwrap();
+        writer.wait_operations(OPERATIONS_AFTER, SETTLE_DEADLINE).unwrap();
+        writer.stall()
+    });
+    drop(slow);
+    println!("stalls while a commit takes {COMMIT_TAKES:?}: {stalls:?}");
+    // A busy host adds delays, so one short stall is enough.
+    assert!(stalls.iter().any(|stall| *stall < COMMIT_TAKES), "{stalls:?}");
+    writer.stop().unwrap().verify(&mut cluster.connect(1, VOLUME).unwrap(), 7).unwrap();
+}

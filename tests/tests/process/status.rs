@@ -55,3 +55,14 @@ fn a_volume_in_use_grows_for_later_connections_and_does_not_shrink() {
     assert!(!shown.contains("connect again"), "{shown}");
     assert_eq!(cluster.connect(1, "vm").unwrap().size_bytes(), 64 << 20);
 }
+
+/// Regression: the stages of a primary showed only the first 4,096 writes after each query.
+#[test]
+fn the_stages_of_a_primary_count_every_write() {
+    const WRITES: u64 = 6000;
+    let cluster = Cluster::start(1).unwrap();
+    cluster.create_volume("vm", "16MiB", 1).unwrap();
+    let mut client = cluster.connect(0, "vm").unwrap();
+    (0..WRITES).for_each(|_| client.write(0, &[1; 4096]).unwrap());
+    assert_eq!(cluster.control().latencies("write.acknowledge").unwrap()[0].count, WRITES);
+}

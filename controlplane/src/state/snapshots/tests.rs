@@ -65,7 +65,7 @@ fn a_snapshot_keeps_the_layer_and_the_volume_gets_a_new_one() {
     let mut state = state();
     let before = named(&state, "vm");
     assert_eq!(begin(&mut state, &[(VOLUME, "a")], 5), Reply::Done);
-    assert!(named(&state, "vm").frozen);
+    assert_eq!(state.map.frozen_layer(&named(&state, "vm")), Some(before.top));
     assert_eq!(state.freezes()[0].since, state.version());
     check_image(&state);
     assert_eq!(code(begin(&mut state, &[(VOLUME, "b")], 6)), Code::Busy);
@@ -77,19 +77,27 @@ fn a_snapshot_keeps_the_layer_and_the_volume_gets_a_new_one() {
     assert_eq!((snapshot.top, snapshot.snapshot_of), (before.top, Some(VOLUME)));
     assert_eq!(volume.layer, before.layer, "clients of the volume notice nothing");
     assert_eq!(state.map.layers.get(&(volume.lineage, volume.top)), Some(&Some(before.top)));
-    assert!(snapshot.layer != volume.layer && !volume.frozen);
+    assert!(snapshot.layer != volume.layer && volume.frozen.is_none());
     check_image(&state);
 }
 
 #[test]
-fn snapshots_that_were_not_taken_leave_no_trace() {
+fn the_layers_of_snapshots_that_were_not_taken_are_folded() {
     let mut state = state();
     let before = named(&state, "vm");
-    begin(&mut state, &[(VOLUME, "a")], 5);
-    state.apply(&Command::EndSnapshot { request: 5, taken: false });
-    assert_eq!(named(&state, "vm"), before);
-    assert!(state.freezes().is_empty() && state.map.layers.is_empty());
-    check_image(&state);
+    for request in 5..10 {
+        begin(&mut state, &[(VOLUME, "a")], request);
+        assert_eq!(state.map.fold_of(before.lineage), None, "a primary may still write to the frozen layer");
+        state.apply(&Command::EndSnapshot { request, taken: false });
+        if let Some(fold) = state.map.fold_of(before.lineage) {
+            state.drop_folded(before.lineage, fold, &mut Touched::default());
+        }
+        let after = named(&state, "vm");
+        assert_eq!(layers(&state), [before.top.0, after.top.0]);
+        assert_eq!(Volume { top: before.top, ..after }, before);
+        assert!(state.freezes().is_empty() && state.map.volumes.len() == 1);
+        check_image(&state);
+    }
 }
 
 #[test]

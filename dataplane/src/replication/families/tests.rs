@@ -4,7 +4,7 @@ use super::*;
 fn family() -> Family {
     let parents = [(0, None), (1, Some(0)), (2, Some(1)), (3, Some(1)), (4, Some(2))];
     let parents = parents.into_iter().map(|(layer, parent)| (Layer(layer), parent.map(Layer))).collect();
-    let view = |name, top, is_snapshot| View { name, top, is_snapshot, is_frozen: false };
+    let view = |name, top, is_snapshot| View { name, top, is_snapshot, frozen_since: None };
     let views = vec![
         view(Layer(9), Layer(1), true),
         view(Layer(0), Layer(4), false),

@@ -227,7 +227,8 @@ impl Primary {
             context.complete(id, Err(Code::SnapshotReadOnly));
             return None;
         }
-        if view.is_frozen && !Mutation::FrozenWritten.is_on() {
+        let is_held = view.frozen_since.is_some_and(|since| context.shared.holds.contains_key(&since));
+        if is_held && !Mutation::FrozenWritten.is_on() {
             return Some(waiting);
         }
         let pages = target_of(&waiting.request.operation).expect("a write has pages").pages;

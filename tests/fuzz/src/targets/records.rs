@@ -109,6 +109,7 @@ fn check_heartbeat(bytes: &[u8]) -> anyhow::Result<Verdict> {
             );
             heartbeat::encode_grant(CLUSTER, grant)
         }
+        Some(Datagram::Thaw(since)) => heartbeat::encode_thaw(CLUSTER, *since),
         Some(Datagram::Removed(node)) => heartbeat::encode_removed(CLUSTER, *node),
     };
     ensure!(

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use xsan_controlplane::claims::Claims;
 use xsan_controlplane::folds::Folds;
-use xsan_controlplane::freeze::Freezes;
+use xsan_controlplane::freeze::{Freezes, Thaws};
 use xsan_controlplane::lease::LeaseTable;
 use xsan_controlplane::membership::voters;
 use xsan_controlplane::placement::planner::Planner;
@@ -152,6 +152,7 @@ impl World {
             leases: LeaseTable::new(clock, timing().leader_grace()),
             planner: Planner::default(),
             freezes: Freezes::default(),
+            thaws: Thaws::default(),
             claims: Claims::default(),
             folds: Folds::default(),
             proposals: Vec::new(),

@@ -65,6 +65,12 @@ pub fn pauses(cluster: &Cluster) -> Result<()> {
     let before = snapshots.iter().map(|time| time.start - (time.end - time.start)..time.start);
     let figures = [before.map(longest_ms).collect(), snapshots.iter().cloned().map(longest_ms).collect()];
     Figure::print(["equally long before it", "during the snapshot"], &figures.map(|ms| [Figure::of(ms)]));
+    for hold in cluster.control().latencies("snapshot.hold")? {
+        println!(
+            "a node held writes {} times: median {} µs, longest {} µs",
+            hold.count, hold.us_p50, hold.us_max
+        );
+    }
     let clone = cluster.cli(&["volume", "clone", "vm@50", "clone"])?.succeeded()?;
     println!("a clone of 1 TiB took {} ms", clone.took.as_millis());
     Ok(())
