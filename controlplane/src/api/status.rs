@@ -220,7 +220,7 @@ fn node(survey: &Survey, node: &Node) -> proto::NodeStatus {
     }
 }
 
-/// Returns the stores of a node that does not answer, as recorded in the map.
+/// Returns the stores of a node that does not report them, as recorded in the map.
 fn known_stores(node: &Node) -> Vec<proto::StoreStatus> {
     let stores = node.data.as_ref().map_or(&[][..], |data| &data.stores);
     stores

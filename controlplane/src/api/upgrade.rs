@@ -15,7 +15,7 @@ use crate::state::ClusterState;
 use crate::state::command::Command;
 use crate::state::error::Refusal;
 
-/// Returns the highest level that a node can follow, or `None` if one of its processes does not answer.
+/// Returns the highest level that a node can follow, or `None` if it does not answer or its stores are not open.
 pub fn level_of(survey: &Survey, node: NodeId) -> Option<FeatureLevel> {
     let answer = survey.answers.get(&node)?;
     answer.status.data.as_ref()?;
@@ -23,8 +23,10 @@ pub fn level_of(survey: &Survey, node: NodeId) -> Option<FeatureLevel> {
 }
 
 /// Returns the highest level that any node can follow: the target of the upgrade.
+/// A node without a data process counts too. Otherwise an upgrade could look finished while all nodes start.
 pub fn next_level(survey: &Survey) -> FeatureLevel {
-    let levels = survey.state.map().nodes.keys().filter_map(|node| level_of(survey, *node));
+    let levels =
+        survey.answers.values().map(|answer| FeatureLevel::from_message(answer.status.feature_level));
     levels.max().unwrap_or_default().max(survey.state.feature_level())
 }
 
@@ -36,6 +38,9 @@ pub fn lacking(survey: &Survey) -> Vec<String> {
         .filter_map(|node| match level_of(survey, node.id) {
             Some(level) if level >= next => None,
             Some(level) => Some(format!("{} runs a release of level {level}", node.name)),
+            None if survey.answers.contains_key(&node.id) => {
+                Some(format!("{} has not opened its stores", node.name))
+            }
             None => Some(format!("{} does not answer", node.name)),
         })
         .collect()

@@ -22,7 +22,7 @@ fn survey_of(state: &ClusterState, levels: [Option<u32>; 3]) -> Survey {
         let status = &mut answers.get_mut(&node).expect("the node answers").status;
         match level {
             Some(level) => status.feature_level = level,
-            None => status.data = None,
+            None => (status.data, status.feature_level) = (None, HIGHEST.to_message()),
         }
     }
     survey(state, answers)
@@ -37,7 +37,7 @@ fn an_upgrade_can_be_finished_when_both_processes_of_every_node_follow() {
     let (state, new) = (released(), HIGHEST.to_message());
     let half = survey_of(&state, [Some(new), Some(FIRST), None]);
     assert_eq!(next_level(&half), HIGHEST);
-    assert_eq!(lacking(&half), ["n2 runs a release of level 1", "n3 does not answer"]);
+    assert_eq!(lacking(&half), ["n2 runs a release of level 1", "n3 has not opened its stores"]);
     assert!(!codes(&half).contains(&"UPGRADE_UNFINISHED".to_owned()));
     let all = survey_of(&state, [Some(new); 3]);
     assert!(lacking(&all).is_empty());
@@ -52,4 +52,13 @@ fn before_and_after_an_upgrade_there_is_nothing_to_finish() {
     assert_eq!((next_level(&before), codes(&before)), (FeatureLevel::FIRST, vec![]));
     let after = survey_of(&state(3, 3), [Some(HIGHEST.to_message()); 3]);
     assert_eq!((next_level(&after), codes(&after)), (HIGHEST, vec![]));
+}
+
+/// Regression: `finish` reported success at the old level.
+#[test]
+fn an_upgrade_is_unfinished_while_all_nodes_start() {
+    let mut starting = survey_of(&released(), [None; 3]);
+    starting.answers.remove(&NodeId(3));
+    assert_eq!(next_level(&starting), HIGHEST);
+    assert_eq!(lacking(&starting)[1..], ["n2 has not opened its stores", "n3 does not answer"]);
 }
