@@ -76,6 +76,7 @@ errors! {
     16  ImageFailed         Never   "qemu-img cannot read or write the disk image" "remove the cause that the message names, then repeat the command";
     17  ImageExternal       Never   "the disk image takes data from other files" "check that these files may be read, then repeat the command with --allow-external-files; refuse images from others";
     18  Interrupted         Never   "the user interrupted the command" "repeat the command";
+    19  FileUnusable        Never   "a file of the command cannot be read or written" "check the path, its permissions and its free space";
 
     100 ClusterIdMismatch   Never   "the node belongs to another cluster" "correct --cluster-id or --join-address";
     101 NodeIdTaken         Never   "another node of the cluster already has this name" "give this node another name with --node-id";

@@ -177,7 +177,7 @@ impl Failure {
             {
                 Code::AlreadyExists
             }
-            Self::Changes { source: ChangesError::Io(_), .. } => Code::Internal,
+            Self::Changes { source: ChangesError::Io(_), .. } => Code::FileUnusable,
             Self::Changes { .. } => Code::FileInvalid,
             Self::ImportIncomplete { source, .. } => source.code(),
             Self::ContentDiffers { .. } | Self::OtherBase { .. } => Code::ContentDiffers,
@@ -228,9 +228,6 @@ impl Failure {
             }
             Self::ImportIncomplete { .. } => {
                 "remove the cause, roll the volume back to its last snapshot, and import again"
-            }
-            Self::Changes { source: ChangesError::Io(_), .. } if self.code() == Code::Internal => {
-                "check the path, its permissions and its free space"
             }
             Self::OtherBase { .. } => {
                 "import the files of one series in order; if you know that the content is the same, give --trust-base"

@@ -58,7 +58,7 @@ impl ImageError {
             Self::Empty { .. } | Self::Damaged { .. } => Code::FileInvalid,
             Self::FormatUnknown { .. } | Self::NotRegular { .. } => Code::InvalidArgument,
             Self::FileExists { .. } => Code::AlreadyExists,
-            Self::File { .. } => Code::Internal,
+            Self::File { .. } => Code::FileUnusable,
             Self::VolumeExists { .. } => Code::VolumeExists,
             Self::VolumeHasData { .. } => Code::VolumeHasData,
             Self::VolumeTooSmall { .. } => Code::VolumeTooSmall,
@@ -76,7 +76,6 @@ impl ImageError {
             Self::FormatUnknown { .. } => "name the format with --format",
             Self::FileExists { .. } => "choose another name, or replace the file with --overwrite",
             Self::NotRegular { .. } => "name a new file",
-            Self::File { .. } => "check the path, its permissions and its free space",
             Self::VolumeExists { .. } => "choose another name, or leave these options out",
             Self::VolumeOpen { is_export: true, .. } => {
                 "export a snapshot, because a copy of a volume in use mixes old and new data"
