@@ -21,7 +21,7 @@ use crate::plan::{MS, OUT_MIN, SECOND, US};
 use crate::world::{Event, World};
 
 /// The names under which faults are counted. A run of 1,000 seeds must meet each of them.
-pub const FAULTS: [&str; 43] = [
+pub const FAULTS: [&str; 44] = [
     "all hosts down at a checkpoint",
     "all hosts down during destage",
     "all hosts down right after a block has moved",
@@ -59,6 +59,7 @@ pub const FAULTS: [&str; 43] = [
     "snapshot deleted",
     "snapshot not taken",
     "snapshot taken",
+    "snapshot thawed before its commit",
     "store failed",
     "store found damaged",
     "write lost by a device",
