@@ -34,6 +34,7 @@ macro_rules! mutations {
                         | Self::JournalFreedUnflushed
                         | Self::CarriedEarly
                         | Self::CarryUnfinished
+                        | Self::SlotReusedEarly
                 )
             }
         }
@@ -94,6 +95,7 @@ mutations! {
     MovePlacedLate: "a pool accepts parts of a moving block from a primary of an old epoch",
     MoveUnflushed: "a block counts as moved before its copy is on stable media",
     ChangesDropped: "the change log is overwritten before whole block records include its changes",
+    SlotReusedEarly: "the slot of a deleted block is reused while the change log has the block's older state",
 }
 
 thread_local! {

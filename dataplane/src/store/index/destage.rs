@@ -4,6 +4,7 @@
 
 use xsan_protocol::disk::block_record::{BlockRecord, NO_CAPACITY, UnitRecord};
 use xsan_protocol::ids::{BlockKey, GroupId, StoreId, Version};
+use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::{PAGES_PER_UNIT, UNITS_PER_BLOCK};
 
 use super::{CLEAN, IN_LOG, Index, JournalPage, NO_SLOT};
@@ -207,7 +208,7 @@ impl Index {
             return freed;
         }
         (block.skip_until_ns, block.damaged_cycles) = (0, 0);
-        if snapshot.was_small && block.logged_since != CLEAN {
+        if snapshot.was_small && block.logged_since != CLEAN && !Mutation::SlotReusedEarly.is_on() {
             block.stale_until = block.logged_since + 1;
         }
         let is_deleted = snapshot.record.is_free() && block.slot == IN_LOG;

@@ -1,8 +1,9 @@
-//! Crashes after every device operation of three recorded workloads.
+//! Crashes after every device operation of four recorded workloads.
 //!
 //! - The first workload destages, trims, resets and raises the mark of the block records.
 //! - The second writes as much as the journal accepts while it is destaged.
 //! - In the third, the journal is reused while entries of other groups wait for their acknowledgement.
+//! - In the fourth, layers of snapshots are created, grow and are deleted, for more than a lap of the change log.
 //!
 //! Flushed records must survive a power loss, and durable records must survive a kill.
 //! Each crash tries every subset of the pages that it may lose, and as many random states with torn pages.
@@ -12,10 +13,11 @@
 //! Without it, a page was overwritten in place, and its newer entry returned from the journal as pending.
 
 use xsan_protocol::ids::{GroupId, Seq};
-use xsan_protocol::units::PageRange;
+use xsan_protocol::units::{PAGES_PER_UNIT, PageRange};
 
-use super::model::{Event, KEYS, Model, PAGES};
-use super::rig::{Rig, data, key, version};
+use super::model::{Event, KEYS, Model, PAGES, key};
+use super::rig::{self, Rig, data, version};
+use crate::store::change_log::SMALL_UNITS_MAX;
 use crate::store::{Entry, Record, StoreEvent, StoreView};
 use crate::testing::{NOTHING, Random, WHOLE};
 
@@ -31,7 +33,12 @@ const WRITES: u64 = 20;
 /// All pages of a block but one. Whole units would not go through the journal.
 const NEARLY_WHOLE: PageRange = PageRange::new(1, PAGES - 1);
 
+/// Too many units for a small block.
+const LARGE: PageRange = PageRange::new(0, (SMALL_UNITS_MAX as u16 + 1) * PAGES_PER_UNIT as u16);
+
 enum Step {
+    /// Starts the change log, which otherwise only some crash points have.
+    UseChangeLog,
     Write(u32, PageRange, u64),
     WriteTo(GroupId, u32, PageRange, u64),
     /// Acknowledges all entries of `GROUP`.
@@ -107,6 +114,30 @@ fn every_kind() -> Vec<Step> {
     steps
 }
 
+/// Layer 0 belongs to a snapshot: it stays small, and the change log has to repeat it.
+/// Layer 1 grows into a slot and is deleted, while the log still has its state as a small block.
+/// Layer 2 then needs a slot too.
+fn layers() -> Vec<Step> {
+    let mut writes = vec![
+        (0, PageRange::of_unit(0), 1000),
+        (1, PageRange::of_unit(0), 2000),
+        // A trim above data of a snapshot leaves a unit with a version and no page.
+        (1, PageRange::new(0, 8), 0),
+        (1, PageRange::new(8, 8), 0),
+        (2, PageRange::of_unit(1), 3000),
+        (1, LARGE, 4000),
+        (1, PageRange::new(0, PAGES), 0),
+        (2, LARGE, 5000),
+        (2, PageRange::new(0, PAGES), 0),
+    ];
+    // Each of these takes a page of the log.
+    writes.extend((0..50).map(|number| (2, PageRange::new(number, 1), 6000 + u64::from(number))));
+    writes.extend([(1, LARGE, 7000), (0, PageRange::of_unit(0), 0)]);
+    let destaged =
+        |(layer, pages, content)| [Step::Write(layer, pages, content), Step::Acknowledge, Step::Idle];
+    [Step::UseChangeLog].into_iter().chain(writes.into_iter().flat_map(destaged)).collect()
+}
+
 struct Replay {
     rig: Rig,
     model: Model,
@@ -116,6 +147,11 @@ struct Replay {
 }
 
 impl Replay {
+    /// The replay stops after `operations` device operations.
+    fn new(rig: Rig, operations: u64) -> Self {
+        Self { rig, model: Model::new(), flush_covers: None, left: operations }
+    }
+
     fn update_model(&mut self) {
         let groups = &mut self.model.groups;
         for event in self.rig.events.drain(..) {
@@ -157,6 +193,10 @@ impl Replay {
 
     fn step(&mut self, step: &Step) -> bool {
         match step {
+            Step::UseChangeLog => {
+                self.rig.store.use_change_log();
+                true
+            }
             Step::Write(index, pages, content) => self.step(&Step::WriteTo(GROUP, *index, *pages, *content)),
             Step::WriteTo(group, index, pages, content) => {
                 let model = &self.model.groups[group];
@@ -262,8 +302,7 @@ struct Point {
 /// Runs the workload up to `operation`, crashes into one possible state, and checks the reopened store.
 fn crash_at(workload: &[Step], operation: u64, power: bool, cached: bool, state: u64) -> Point {
     // Each crash point has its own seed, so the operations complete in different orders.
-    let rig = Rig::new(operation + 1, cached);
-    let mut replay = Replay { rig, model: Model::new(), flush_covers: None, left: operation };
+    let mut replay = Replay::new(Rig::new(operation + 1, cached), operation);
     let reached = workload.iter().any(|step| !replay.step(step));
     replay.update_model();
     let Replay { mut rig, mut model, .. } = replay;
@@ -363,6 +402,24 @@ fn a_kill_while_entries_are_carried() {
     crash_everywhere(&carried_entries(), false, false);
 }
 
+#[test]
+fn power_loss_while_layers_come_and_go() {
+    crash_everywhere(&layers(), true, false);
+}
+
+#[test]
+fn a_kill_while_layers_come_and_go() {
+    crash_everywhere(&layers(), false, false);
+}
+
+#[test]
+fn the_layers_fill_more_than_a_lap_of_the_change_log() {
+    let mut replay = Replay::new(Rig::new(1, false), u64::MAX);
+    assert!(layers().iter().all(|step| replay.step(step)));
+    let log = replay.rig.store.change_log.as_ref().expect("the first step has started it");
+    assert!(log.head > log.ring_bytes(), "{log:?}");
+}
+
 #[cfg(feature = "mutations")]
 #[test]
 fn injected_bugs_are_found() {
@@ -373,6 +430,7 @@ fn injected_bugs_are_found() {
     let run = || {
         crash_everywhere(&carried_entries(), false, false);
         crash_everywhere(&carried_entries(), true, false);
+        crash_everywhere(&layers(), true, false);
         crash_everywhere(&full_journal(4 * WRITES), true, true);
     };
     run();
@@ -390,7 +448,7 @@ fn new_record_slots_are_zeroed_and_survive_a_crash() {
     let mut rig = Rig::new(1, false);
     // Format zeroes fewer slots than this number of blocks.
     for index in 0..70 {
-        rig.write_through(GROUP, key(index), PageRange::new(7, 1), 1 + u64::from(index));
+        rig.write_through(GROUP, rig::key(index), PageRange::new(7, 1), 1 + u64::from(index));
     }
     rig.flush();
     rig.idle();
@@ -398,7 +456,7 @@ fn new_record_slots_are_zeroed_and_survive_a_crash() {
     assert!(!rig.recovered.damaged);
     assert_eq!(rig.store.tail(GROUP).acked, Seq(70));
     for index in 0..70 {
-        assert_eq!(rig.store.locate(GROUP, key(index))[0].journalled_pages, 0);
-        rig.expect(GROUP, key(index), PageRange::new(7, 1), |_| 1 + u64::from(index));
+        assert_eq!(rig.store.locate(GROUP, rig::key(index))[0].journalled_pages, 0);
+        rig.expect(GROUP, rig::key(index), PageRange::new(7, 1), |_| 1 + u64::from(index));
     }
 }

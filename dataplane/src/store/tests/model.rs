@@ -5,16 +5,21 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use xsan_protocol::ids::{BlockKey, GroupId, Seq, Version};
+use xsan_protocol::ids::{BlockKey, GroupId, Layer, Seq, Version};
 use xsan_protocol::units::PageRange;
 
-use super::rig::{Rig, data, key, page_bytes};
+use super::rig::{self, Rig, data, page_bytes};
 use crate::store::{Entry, GroupTail, ReadError, StoreView};
 
 pub const GROUPS: u32 = 3;
 pub const KEYS: u32 = 3;
 /// Number of pages that the tests use in each block.
 pub const PAGES: u16 = 256;
+
+/// One of the `KEYS` blocks of each group. They are layers of one index, as in a volume with snapshots.
+pub fn key(number: u32) -> BlockKey {
+    BlockKey { layer: Layer(number), ..rig::key(0) }
+}
 
 #[derive(Clone, Debug)]
 pub enum Event {
@@ -244,6 +249,10 @@ fn read_state(rig: &mut Rig, group: GroupId) -> State {
         let versions = rig.store.unit_versions(group, key(index));
         for (unit, version) in (0u8..).zip(versions) {
             state.set_version(key(index), unit, version);
+            if index > 0 && version != Version::ZERO {
+                let layers = rig.store.layers_with(group, key(0), PageRange::of_unit(unit));
+                assert!(layers.contains(&key(index).layer), "reads would skip unit {unit} of {}", key(index));
+            }
         }
         let pages = PageRange::new(0, PAGES);
         let read = rig

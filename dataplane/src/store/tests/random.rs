@@ -5,8 +5,8 @@ use std::ops::Range;
 use xsan_protocol::ids::{Epoch, GroupId, Seq, Version};
 use xsan_protocol::units::PageRange;
 
-use super::model::{Event, GROUPS, KEYS, Model, PAGES};
-use super::rig::{Rig, data, key, pool};
+use super::model::{Event, GROUPS, KEYS, Model, PAGES, key};
+use super::rig::{Rig, data, pool};
 use crate::store::{Entry, Record, StoreError, StoreEvent};
 
 struct Run {
