@@ -321,7 +321,7 @@ impl Controller {
                 self.term = leadership.term;
                 self.planner = Planner::default();
                 self.observer = Observer::default();
-                self.freezes = Freezes::default();
+                self.freezes = Freezes::new(&self.handle.state());
                 self.claims = Claims::default();
                 self.lock_claims = LockClaims::default();
                 self.folds = Folds::default();

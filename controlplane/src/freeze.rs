@@ -26,17 +26,27 @@ use crate::timing::FREEZE_MAX;
 
 /// The requests for snapshots that this leader has seen, and since when.
 #[derive(Debug, Default)]
-pub struct Freezes(BTreeMap<u64, BootTime>);
+pub struct Freezes {
+    seen: BTreeMap<u64, BootTime>,
+    /// Requests up to this map began under an earlier leader. Their writes have waited for a whole election.
+    inherited: MapVersion,
+}
 
 impl Freezes {
+    /// For a new leader with this state.
+    pub fn new(state: &ClusterState) -> Self {
+        Self { seen: BTreeMap::new(), inherited: state.version() }
+    }
+
     /// Returns the command that ends a request, if one can end now.
     pub fn decide(&mut self, now: BootTime, state: &ClusterState, leases: &LeaseTable) -> Option<Command> {
-        self.0.retain(|request, _| state.freezes().iter().any(|freeze| freeze.new.request == *request));
+        self.seen.retain(|request, _| state.freezes().iter().any(|freeze| freeze.new.request == *request));
         state.freezes().iter().find_map(|freeze| {
             let request = freeze.new.request;
-            let seen = *self.0.entry(request).or_insert(now);
+            let seen = *self.seen.entry(request).or_insert(now);
             let taken = is_complete(now, state, leases, freeze.since);
-            (taken || now.since(seen) >= FREEZE_MAX).then_some(Command::EndSnapshot { request, taken })
+            let is_late = freeze.since <= self.inherited || now.since(seen) >= FREEZE_MAX;
+            (taken || is_late).then_some(Command::EndSnapshot { request, taken })
         })
     }
 }
@@ -57,4 +67,31 @@ impl Thaws {
 
 fn is_complete(now: BootTime, state: &ClusterState, leases: &LeaseTable, since: MapVersion) -> bool {
     is_known(now, state, leases, since) || Mutation::FreezeUnconfirmed.is_on()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use xsan_protocol::ids::VolumeId;
+
+    use super::*;
+    use crate::api::sample;
+    use crate::state::command::NewSnapshots;
+
+    /// Regression: a new leader waited for `FREEZE_MAX` again, although the writes had waited for its election.
+    #[test]
+    fn only_a_request_of_the_present_leader_gets_time() {
+        let mut state = sample::state(3, 3);
+        let mut first = Freezes::new(&state);
+        let snapshots = vec![(VolumeId(1), "a".to_owned())];
+        let new = NewSnapshots { snapshots, created_unix_ms: 0, request: 7, content_id: 0 };
+        state.apply(&Command::BeginSnapshot(new));
+        // No node has confirmed the map, and all may have leases.
+        let (start, leases) = (BootTime(0), LeaseTable::new(BootTime(0), Duration::from_secs(2)));
+        let failed = Some(Command::EndSnapshot { request: 7, taken: false });
+        assert_eq!(first.decide(start, &state, &leases), None);
+        assert_eq!(first.decide(start + FREEZE_MAX, &state, &leases), failed);
+        assert_eq!(Freezes::new(&state).decide(start, &state, &leases), failed);
+    }
 }

@@ -151,7 +151,7 @@ impl World {
             term,
             leases: LeaseTable::new(clock, timing().leader_grace()),
             planner: Planner::default(),
-            freezes: Freezes::default(),
+            freezes: Freezes::new(&state),
             thaws: Thaws::default(),
             claims: Claims::default(),
             folds: Folds::default(),
