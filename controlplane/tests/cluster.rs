@@ -61,7 +61,7 @@ async fn a_cluster_survives_its_leader() {
     let follower = (leads + 1) % 3;
     let mut api = client(&members[follower].settings).await;
     let made = api.create_volume(volume("vm-1")).await.expect("through a follower").into_inner();
-    let listed = api.list_volumes(proto::ListVolumesRequest {}).await.expect("a read").into_inner();
+    let listed = api.list_volumes(proto::ListVolumesRequest::default()).await.expect("a read").into_inner();
     assert_eq!(listed.volumes.len(), 1, "a follower shows the volume that was created through it");
     assert_eq!(listed.volumes[0].state, "healthy");
     let refused = api.create_volume(volume("vm-1")).await.expect_err("the volume exists");

@@ -17,11 +17,22 @@ impl ControlClient {
     }
 
     pub async fn list_volumes(&self) -> Result<Vec<proto::VolumeStatus>, ClientError> {
-        let request = proto::ListVolumesRequest {};
+        self.list_volumes_with_prefix("").await
+    }
+
+    /// Lists the volumes whose name begins with `prefix`. The number of other volumes does not slow it.
+    pub async fn list_volumes_with_prefix(
+        &self,
+        prefix: &str,
+    ) -> Result<Vec<proto::VolumeStatus>, ClientError> {
+        let request = proto::ListVolumesRequest { prefix: prefix.to_owned() };
         let reply = self.call(Effect::Read, request, |channel, request| async move {
             cluster(channel).list_volumes(request).await
         });
-        Ok(reply.await?.volumes)
+        let mut volumes = reply.await?.volumes;
+        // A node of the first release answers with all volumes.
+        volumes.retain(|status| status.volume.as_ref().is_none_or(|volume| volume.name.starts_with(prefix)));
+        Ok(volumes)
     }
 
     pub async fn get_volume(&self, name: &str) -> Result<proto::VolumeStatus, ClientError> {

@@ -51,6 +51,7 @@ use crate::raft::network::Channels;
 use crate::state::ClusterState;
 use crate::state::command::{Command, NewVolume, Reply, SettingsChange};
 use error::ApiError;
+use status::Wanted;
 use survey::Survey;
 
 /// How long to wait for a volume name that is unknown here: several heartbeats of Raft.
@@ -209,11 +210,11 @@ impl Cluster for Context {
 
     async fn list_volumes(
         &self,
-        _: Request<proto::ListVolumesRequest>,
+        request: Request<proto::ListVolumesRequest>,
     ) -> Result<Response<proto::ListVolumesReply>, Status> {
-        let context = self.clone();
+        let (context, prefix) = (self.clone(), request.into_inner().prefix);
         self.answer(async move {
-            let volumes = status::volumes(&Survey::of_serving(&context).await, None);
+            let volumes = status::volumes(&Survey::of_serving(&context).await, Wanted::Prefix(&prefix));
             Ok(proto::ListVolumesReply { volumes })
         })
         .await
@@ -226,7 +227,7 @@ impl Cluster for Context {
         let (context, name) = (self.clone(), request.into_inner().name);
         self.answer(async move {
             let id = context.volume_id(&name).await?;
-            let mut found = status::volumes(&Survey::of_serving(&context).await, Some(id));
+            let mut found = status::volumes(&Survey::of_serving(&context).await, Wanted::One(id));
             found.pop().ok_or(ApiError::VolumeNotFound { name })
         })
         .await

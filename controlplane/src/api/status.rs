@@ -68,8 +68,16 @@ impl VolumeState {
     }
 }
 
-/// Returns the states of all volumes by id, or only that of one.
-pub fn volumes(survey: &Survey, only: Option<VolumeId>) -> Vec<proto::VolumeStatus> {
+/// A selection of volumes.
+#[derive(Clone, Copy, Debug)]
+pub enum Wanted<'a> {
+    One(VolumeId),
+    /// All volumes whose name begins with this text.
+    Prefix(&'a str),
+}
+
+/// Returns the states of the wanted volumes, by id.
+pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> {
     let mut worst: BTreeMap<PoolId, VolumeState> = BTreeMap::new();
     let (full, mut damaged) = (full_stores(survey), Vec::new());
     for (pool, group) in survey.state.groups() {
@@ -89,10 +97,13 @@ pub fn volumes(survey: &Survey, only: Option<VolumeId>) -> Vec<proto::VolumeStat
     }
     let damaged: BTreeSet<String> = volumes_of(survey, &damaged).into_iter().collect();
     let known = &survey.state.map().volumes;
-    let volumes: Vec<&Volume> = match only {
-        Some(id) => known.get(&id).into_iter().collect(),
-        None => known.values().filter(|known| known.snapshot_of.is_none()).collect(),
+    let mut volumes: Vec<&Volume> = match wanted {
+        Wanted::One(id) => known.get(&id).into_iter().collect(),
+        Wanted::Prefix("") => known.values().collect(),
+        Wanted::Prefix(prefix) => known.with_prefix(prefix.to_owned()).collect(),
     };
+    volumes.retain(|known| known.snapshot_of.is_none());
+    volumes.sort_by_key(|known| known.id);
     let state = |known: &Volume| {
         let of_pool = worst.get(&known.pool).copied().unwrap_or_default();
         if damaged.contains(&known.name) { of_pool.max(VolumeState::Damaged) } else { of_pool }

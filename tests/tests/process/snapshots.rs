@@ -97,6 +97,9 @@ fn snapshots_and_clones_keep_their_data() {
     };
     assert_eq!(names(&cluster.cli_json(&["snapshot", "list"]).unwrap()), ["vm@b"]);
     assert_eq!(names(&cluster.cli_json(&["volume", "list"]).unwrap()), ["vm", "web"]);
+    for (prefix, wanted) in [("v", &["vm"][..]), ("web", &["web"]), ("vm@", &[]), ("x", &[])] {
+        assert_eq!(names(&cluster.cli_json(&["volume", "list", "--prefix", prefix]).unwrap()), wanted);
+    }
 }
 
 /// The first attempts fail, because the node may still serve. After its lease has ended, it no longer counts.

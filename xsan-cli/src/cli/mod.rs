@@ -135,9 +135,16 @@ async fn volume(client: &ControlClient, command: VolumeCommand, as_json: bool) -
             let volume = create(client, options.name.get(), options.size.0, options.properties).await?;
             Ok(describe_changed(client, &volume, as_json, "created").await)
         }
-        VolumeCommand::List => {
-            let volumes = client.list_volumes().await?;
-            Ok(if as_json { json::volumes(&volumes) } else { show::volumes(&volumes) })
+        VolumeCommand::List { prefix } => {
+            let prefix = prefix.unwrap_or_default();
+            let volumes = client.list_volumes_with_prefix(&prefix).await?;
+            Ok(if as_json {
+                json::volumes(&volumes)
+            } else if volumes.is_empty() && !prefix.is_empty() {
+                format!("no name of a volume begins with {prefix:?}")
+            } else {
+                show::volumes(&volumes)
+            })
         }
         VolumeCommand::Info { name } => describe(client, name.get(), as_json).await,
         VolumeCommand::Resize { name, size, allow_shrink } => {

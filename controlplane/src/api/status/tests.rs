@@ -13,7 +13,7 @@ fn seen(state: &ClusterState, answers: HashMap<NodeId, Answer>) -> (String, Stri
     let survey = survey(state, answers);
     let findings = cluster(&survey).findings;
     let severity = findings.first().map_or("none", |finding| &finding.severity);
-    (volumes(&survey, None).remove(0).state, severity.to_owned())
+    (volumes(&survey, Wanted::Prefix("")).remove(0).state, severity.to_owned())
 }
 
 fn expect(seen: (String, String), state: &str, severity: &str) {

@@ -19,6 +19,7 @@ struct Figures {
     attach: Duration,
     failover: Duration,
     info: Duration,
+    list_prefix: Duration,
     list: Duration,
     list_json: Duration,
     node_bytes: u64,
@@ -44,6 +45,7 @@ pub fn run(volumes: usize, snapshots: usize) -> Result<()> {
     row("attach, ms", ms(few.attach), ms(many.attach));
     row("failover, ms", ms(few.failover), ms(many.failover));
     row("volume info, ms", ms(few.info), ms(many.info));
+    row("volume list --prefix, ms", ms(few.list_prefix), ms(many.list_prefix));
     row("volume list, ms", ms(few.list), ms(many.list));
     row("volume list --json, ms", ms(few.list_json), ms(many.list_json));
     row("memory of a node, MiB", mib(few.node_bytes), mib(many.node_bytes));
@@ -51,7 +53,7 @@ pub fn run(volumes: usize, snapshots: usize) -> Result<()> {
 }
 
 fn name(number: usize) -> String {
-    format!("vm-{number}")
+    format!("{}-{number}", if number < FEW { "vm" } else { "other" })
 }
 
 fn create(cluster: &Cluster, numbers: std::ops::Range<usize>) -> Result<()> {
@@ -98,6 +100,7 @@ fn measure(cluster: &mut Cluster) -> Result<Figures> {
         attach: median(attaches),
         failover: median(failovers),
         info: command(&["volume", "info", &name(1)])?,
+        list_prefix: command(&["volume", "list", "--prefix", "vm-"])?,
         list: command(&["volume", "list"])?,
         list_json: command(&["--json", "volume", "list"])?,
         node_bytes: cluster.node(0).usage()?.resident_bytes,

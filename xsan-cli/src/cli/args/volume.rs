@@ -37,9 +37,13 @@ pub enum VolumeCommand {
         Sizes: 100GB is 100 × 10⁹ bytes; 100GiB and 100G are 100 × 2³⁰ bytes. They are rounded up to 512 bytes."
     )]
     Create(CreateOptions),
-    /// List all volumes
-    #[command(after_help = "Example:\n  xsan-cli volume list")]
-    List,
+    /// List volumes
+    #[command(after_help = "Examples:\n  xsan-cli volume list\n  xsan-cli volume list --prefix web-")]
+    List {
+        /// List only the volumes whose name begins with this text; POOL/ selects the files of a libvirt pool
+        #[arg(long, value_name = "TEXT")]
+        prefix: Option<String>,
+    },
     /// Show one volume, and the addresses where clients can open it
     #[command(after_help = "Example:\n  xsan-cli volume info vm-1")]
     Info {
