@@ -119,7 +119,7 @@ errors! {
     303 OutOfRange          Never   "the request reaches beyond the end of the volume" "use only offsets within the size of the volume";
     304 VolumeNotFound      Never   "no volume has this name" "find the volume with xsan-cli volume list";
     305 VolumeExists        Never   "a volume with this name already exists" "choose another name";
-    306 VolumeAttached      Never   "a client has the volume open" "close the volume at the nodes that the message names; a node that is down counts as closed after down-out-interval";
+    306 VolumeAttached      Never   "a client has the volume open" "close the volume at the nodes that the message names; if a node is down, run xsan-cli volume takeover, or wait for down-out-interval";
     307 Fenced              Never   "another client has taken over the volume, or a newer session of the same client has replaced this session" "connect again, after a check that no other client still needs the volume";
     308 FrameInvalid        Never   "a message between two programs is malformed" "upgrade the older program; if the releases are equal, check the network";
     // Number 309 was `AuthFailed`. It stays unused.

@@ -147,6 +147,8 @@ impl ControlClient {
 
     /// Ends the right of all other owners to use an exclusive volume.
     /// After that, only `owner` may open it next, or any client if `owner` is empty.
+    ///
+    /// Other volumes and snapshots are closed at nodes that are down. It fails if live clients remain.
     pub async fn take_over_volume(&self, name: &str, owner: &str) -> Result<proto::Volume, ClientError> {
         let request = proto::TakeOverVolumeRequest { name: name.to_owned(), owner: owner.to_owned() };
         self.call(Effect::Repeatable, request, |channel, request| async move {

@@ -8,9 +8,10 @@ use xsan_protocol::map::Access;
 use xsan_protocol::proto;
 
 use super::error::ApiError;
-use super::{Context, upgrade};
+use super::{Context, upgrade, volume_in};
 use crate::state::ClusterState;
 use crate::state::command::Command;
+use crate::state::error::StateError;
 
 /// The feature that needs a level, for the message that refuses it.
 pub const WHAT: &str = "volumes can be exclusive";
@@ -29,15 +30,19 @@ pub async fn set(
     context.propose_volume(Command::SetAccess { volume, access }).await
 }
 
-/// Takes a volume over. Returns once no data process carries out requests of its earlier clients.
+/// Takes a volume or snapshot over. Returns once no data process carries out writes of its earlier clients.
+///
+/// Unless it is exclusive, this fails if a client on a live node has it open.
 pub async fn take_over(
     context: &Context,
     request: proto::TakeOverVolumeRequest,
 ) -> Result<proto::Volume, ApiError> {
-    let volume = context.volume_id(&request.name).await?;
+    let volume = context.named(&request.name).await;
+    let volume = volume.ok_or_else(|| ApiError::not_found(&request.name))?;
     upgrade::check_level(&context.handle.state(), FeatureLevel::POLICIES, WHAT)?;
     let owner = request.owner;
-    let taken = context.propose_volume(Command::TakeOver { volume, owner: owner.clone() }).await?;
+    let taken = context.handle.propose_and_apply(Command::TakeOver { volume, owner: owner.clone() }).await?;
+    let taken = volume_in(taken)?;
     let mut state = context.handle.watch_state();
     let is_over = |state: &Arc<ClusterState>| {
         let is_same = |claim: &crate::state::attach::Claim| {
@@ -45,8 +50,16 @@ pub async fn take_over(
         };
         !state.claims().iter().any(is_same)
     };
-    match tokio::time::timeout(END_WAIT, state.wait_for(is_over)).await {
-        Ok(Ok(_)) => Ok(taken),
-        _ => Err(ApiError::TakeoverLate { name: request.name }),
+    let state = match tokio::time::timeout(END_WAIT, state.wait_for(is_over)).await {
+        Ok(Ok(state)) => state.clone(),
+        _ => return Err(ApiError::TakeoverLate { name: request.name }),
+    };
+    match state.map().volumes.get(&volume).filter(|now| now.access != Access::Exclusive) {
+        None => Ok(taken),
+        Some(now) if now.attached_nodes.is_empty() => Ok(now.into()),
+        Some(now) => {
+            let refusal = StateError::LiveClients { name: request.name, nodes: state.attached(now) };
+            Err(ApiError::Refused(refusal.into()))
+        }
     }
 }

@@ -23,8 +23,18 @@ pub enum ApiError {
     VolumeNotFound { name: String },
     #[error("snapshot {name} does not exist; xsan-cli snapshot list shows the snapshots")]
     SnapshotNotFound { name: String },
+    #[error("{name} is a snapshot, and this command needs a volume; see xsan-cli snapshot --help")]
+    NeedsVolume { name: String },
+    #[error(
+        "{name} is a volume, and this command needs a snapshot, such as {name}@NAME; see xsan-cli snapshot --help"
+    )]
+    NeedsSnapshot { name: String },
     #[error("snapshot {name} was not taken, because a node did not answer in time; try again")]
     SnapshotLate { name: String },
+    #[error(
+        "the cluster has not decided in time whether snapshot {name} is taken; see xsan-cli snapshot list"
+    )]
+    SnapshotUndecided { name: String },
     #[error("snapshot {name} was taken, but some replicas have not confirmed that it is on stable media")]
     SnapshotUnflushed { name: String },
     #[error(
@@ -52,16 +62,22 @@ pub enum ApiError {
 }
 
 impl ApiError {
+    /// The error for an unknown volume or snapshot.
+    pub fn not_found(name: &str) -> Self {
+        let name = name.to_owned();
+        if name.contains('@') { Self::SnapshotNotFound { name } } else { Self::VolumeNotFound { name } }
+    }
+
     pub const fn code(&self) -> Code {
         match self {
             Self::Raft(error) => error.code(),
             Self::Refused(refusal) => refusal.code,
             Self::NodeNotFound { .. } | Self::OtherNode => Code::NodeNotFound,
-            Self::VolumeNotFound { .. } => Code::VolumeNotFound,
-            Self::SnapshotNotFound { .. } => Code::NotFound,
+            Self::VolumeNotFound { .. } | Self::NeedsVolume { .. } => Code::VolumeNotFound,
+            Self::SnapshotNotFound { .. } | Self::NeedsSnapshot { .. } => Code::NotFound,
             Self::SnapshotLate { .. } => Code::SnapshotLate,
             Self::SnapshotUnflushed { .. } => Code::SnapshotUnflushed,
-            Self::TakeoverLate { .. } => Code::Timeout,
+            Self::SnapshotUndecided { .. } | Self::TakeoverLate { .. } => Code::Timeout,
             Self::OutOfRange { .. } => Code::OutOfRange,
             Self::Invalid { .. } => Code::InvalidArgument,
             Self::UpgradeUnfinished { .. } => Code::UpgradeUnfinished,
@@ -79,9 +95,12 @@ impl ApiError {
             Self::VolumeNotFound { name }
             | Self::TakeoverLate { name }
             | Self::VhostSocket { name, .. }
+            | Self::NeedsSnapshot { name }
             | Self::OutOfRange { volume: name, .. } => format!("volume {name}"),
             Self::SnapshotNotFound { name }
+            | Self::NeedsVolume { name }
             | Self::SnapshotLate { name }
+            | Self::SnapshotUndecided { name }
             | Self::SnapshotUnflushed { name } => format!("snapshot {name}"),
             Self::Invalid { object, .. } | Self::Libvirt { object, .. } => object.clone(),
             Self::Raft(_)

@@ -28,7 +28,9 @@ pub async fn lock(
     let (node, volume) = (context.handle.node(), VolumeId(request.volume));
     let until = Instant::now() + CLAIM_WAIT;
     loop {
-        let Reply::Locks(locks) = context.propose(Command::LockFile { node, request }).await? else {
+        let Reply::Locks(locks) =
+            context.handle.propose_and_apply(Command::LockFile { node, request }).await?
+        else {
             return Err(ApiError::Unexpected);
         };
         let is_final = locks.is_empty() || matches!(request.action(), LockAction::List | LockAction::Unlock);

@@ -90,16 +90,16 @@ impl Context {
 
     /// Returns the id of the volume with this name, which is not a snapshot.
     async fn volume_id(&self, name: &str) -> Result<VolumeId, ApiError> {
-        let found = self.named(name, |volume| volume.snapshot_of.is_none()).await;
-        found.ok_or_else(|| ApiError::VolumeNotFound { name: name.to_owned() })
+        match self.named(name).await {
+            Some(_) if name.contains('@') => Err(ApiError::NeedsVolume { name: name.to_owned() }),
+            found => found.ok_or_else(|| ApiError::VolumeNotFound { name: name.to_owned() }),
+        }
     }
 
-    /// Returns the id of the wanted volume or snapshot with this name.
+    /// Returns the id of the volume or snapshot with this name. Only the names of snapshots have an `@`.
     /// One that was just created through another node may arrive here late.
-    async fn named(&self, name: &str, is_wanted: fn(&Volume) -> bool) -> Option<VolumeId> {
-        let find = |state: &ClusterState| {
-            state.map().volume_named(name).filter(|volume| is_wanted(volume)).map(|volume| volume.id)
-        };
+    async fn named(&self, name: &str) -> Option<VolumeId> {
+        let find = |state: &ClusterState| state.map().volume_named(name).map(|volume| volume.id);
         let mut state = self.handle.watch_state();
         let known = state.wait_for(|state| find(state).is_some());
         let known = tokio::time::timeout(NAME_WAIT, known).await;
@@ -111,10 +111,14 @@ impl Context {
     }
 
     async fn propose_volume(&self, command: Command) -> Result<proto::Volume, ApiError> {
-        match self.propose(command).await? {
-            Reply::Volume(volume) => Ok(proto::Volume::from(&*volume)),
-            _ => Err(ApiError::Unexpected),
-        }
+        volume_in(self.propose(command).await?)
+    }
+}
+
+fn volume_in(reply: Reply) -> Result<proto::Volume, ApiError> {
+    match reply {
+        Reply::Volume(volume) => Ok(proto::Volume::from(&*volume)),
+        _ => Err(ApiError::Unexpected),
     }
 }
 
@@ -502,7 +506,7 @@ impl Cluster for Context {
     ) -> Result<Response<proto::LocateBlockReply>, Status> {
         let (context, request) = (self.clone(), request.into_inner());
         self.answer(async move {
-            context.named(&request.volume, |_| true).await;
+            context.named(&request.volume).await;
             let state = context.handle.state();
             let volume = find_volume(&state, &request.volume)?;
             let blocks = volume.size_bytes.div_ceil(BLOCK_SIZE as u64);

@@ -64,14 +64,14 @@ pub async fn take(
     check_level(&context.handle.state())?;
     let request = xsan_nodekit::random::number();
     let new = NewSnapshots { snapshots, created_unix_ms: unix_ms(), request, content_id };
-    context.propose(Command::BeginSnapshot(new)).await?;
+    context.handle.propose_and_apply(Command::BeginSnapshot(new)).await?;
     let mut state = context.handle.watch_state();
     let is_over = |state: &std::sync::Arc<ClusterState>| {
         state.freezes().iter().all(|freeze| freeze.new.request != request)
     };
     let state = match tokio::time::timeout(END_WAIT, state.wait_for(is_over)).await {
         Ok(Ok(state)) => state.clone(),
-        _ => return Err(ApiError::SnapshotLate { name: names.join(" ") }),
+        _ => return Err(ApiError::SnapshotUndecided { name: names.join(" ") }),
     };
     let taken = names.iter().map(|name| {
         let snapshot = state.map().volume_named(name);
@@ -110,8 +110,10 @@ pub async fn list(context: &Context, volume: &str) -> Result<proto::ListSnapshot
 /// Returns the id of a snapshot. One that was just taken through another node may arrive here late.
 async fn find(context: &Context, name: &str) -> Result<VolumeId, ApiError> {
     check_level(&context.handle.state())?;
-    let is_known = context.named(name, |volume| volume.snapshot_of.is_some()).await;
-    is_known.ok_or_else(|| ApiError::SnapshotNotFound { name: name.to_owned() })
+    match context.named(name).await {
+        Some(_) if !name.contains('@') => Err(ApiError::NeedsSnapshot { name: name.to_owned() }),
+        found => found.ok_or_else(|| ApiError::SnapshotNotFound { name: name.to_owned() }),
+    }
 }
 
 pub async fn delete(context: &Context, name: &str) -> Result<proto::DeleteSnapshotReply, ApiError> {

@@ -36,7 +36,7 @@ pub async fn close(context: &Context, name: String) -> Result<proto::CloseVhostR
 
 /// Returns the path of the socket.
 async fn request(context: &Context, name: &str, close: bool) -> Result<String, ApiError> {
-    let found = context.named(name, |_| true).await;
+    let found = context.named(name).await;
     let volume = found.ok_or_else(|| ApiError::VolumeNotFound { name: name.to_owned() })?;
     upgrade::check_level(
         &context.handle.state(),

@@ -30,7 +30,7 @@ impl LinkServer {
         let volume = state.map().volume_named(name).filter(|volume| may_be_guest(volume, owner));
         let Some(volume) = volume.filter(|_| libvirt::is_installed()) else { return Ok(()) };
         // A node that was cut off has an old state. After this command, which changes nothing, it has caught up.
-        self.handle.propose(Command::Fence { volume: volume.id, nodes: Vec::new() }).await?;
+        self.handle.propose_and_apply(Command::Fence { volume: volume.id, nodes: Vec::new() }).await?;
         let (state, own) = (self.handle.state(), self.handle.node());
         match state.map().volumes.get(&volume.id).and_then(|volume| volume.successor_of(own)) {
             Some(home) if libvirt::stays(owner, name, false).await => {

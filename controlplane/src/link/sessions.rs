@@ -131,7 +131,7 @@ impl LinkServer {
         } else {
             Command::Open { volume, node, incarnation, owner: owner.clone() }
         };
-        match self.handle.propose(command).await? {
+        match self.handle.propose_and_apply(command).await? {
             Reply::Volume(volume) => Ok(*volume),
             Reply::Done => self.wait_for_claim(name, &owner).await,
             _ => Err(ProposeError::NoQuorum),

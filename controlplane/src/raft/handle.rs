@@ -328,23 +328,46 @@ impl RaftHandle {
 
     /// Commits a command through the present leader. Searches for a leader for up to `LEADER_WAIT`.
     ///
+    /// If this node lags by more than `CATCH_UP_WAIT`, its state does not show the command yet.
+    ///
     /// # Errors
     /// The state refuses the command, or 104 `NoQuorum`.
     pub async fn propose(&self, command: Command) -> Result<Reply, ProposeError> {
+        let (reply, version) = self.commit(command).await?;
+        if !self.reaches(version, CATCH_UP_WAIT).await {
+            tracing::debug!(version = version.0, "this node has not applied a forwarded command yet");
+        }
+        unless_refused(reply)
+    }
+
+    /// Like `propose`, but succeeds only when this node's state shows the command.
+    ///
+    /// For callers that then decide by the state. In an older one, a claim would seem to have ended already.
+    pub async fn propose_and_apply(&self, command: Command) -> Result<Reply, ProposeError> {
+        let (reply, version) = self.commit(command).await?;
+        let reply = unless_refused(reply)?;
+        if self.reaches(version, LEADER_WAIT).await { Ok(reply) } else { Err(ProposeError::NoQuorum) }
+    }
+
+    /// Returns the reply, which may be a refusal, and a version of the state that shows the command.
+    async fn commit(&self, command: Command) -> Result<(Reply, MapVersion), ProposeError> {
         let deadline = Instant::now() + LEADER_WAIT;
         let mut outcome_unknown = false;
         loop {
             let result = match self.leader() {
-                Some((leader, _)) if leader == self.node => self.propose_here(command.clone()).await,
+                Some((leader, _)) if leader == self.node => {
+                    self.propose_here(command.clone()).await.map(|reply| (reply, self.state().version()))
+                }
                 Some((_, address)) => self.forward(&address, &command).await,
                 None => Err(ProposeError::NotLeader),
             };
             match result {
-                Ok(Reply::Refused(refusal)) if outcome_unknown && already_done(&command, &refusal) => {
-                    return Ok(Reply::Done);
+                Ok((Reply::Refused(refusal), version))
+                    if outcome_unknown && already_done(&command, &refusal) =>
+                {
+                    return Ok((Reply::Done, version));
                 }
-                Ok(Reply::Refused(refusal)) => return Err(ProposeError::Refused(refusal)),
-                Ok(reply) => return Ok(reply),
+                Ok(committed) => return Ok(committed),
                 Err(ProposeError::Stopped) => return Err(ProposeError::Stopped),
                 Err(error) => outcome_unknown |= error != ProposeError::NotLeader,
             }
@@ -355,7 +378,7 @@ impl RaftHandle {
         }
     }
 
-    async fn forward(&self, address: &str, command: &Command) -> Result<Reply, ProposeError> {
+    async fn forward(&self, address: &str, command: &Command) -> Result<(Reply, MapVersion), ProposeError> {
         let mut client = self.channels.client(address).map_err(|_| ProposeError::NotLeader)?;
         let call = client.propose(proto::ProposeRequest { command: command.encode() });
         let answer = match tokio::time::timeout(TRY_WAIT + RETRY_INTERVAL, call).await {
@@ -367,18 +390,14 @@ impl RaftHandle {
             Ok(Err(_)) | Err(_) => return Err(ProposeError::NoQuorum),
         };
         let reply = Reply::decode(&answer.response).map_err(|_| ProposeError::NoQuorum)?;
-        self.wait_for_version(MapVersion(answer.map_version)).await;
-        Ok(reply)
+        Ok((reply, MapVersion(answer.map_version)))
     }
 
-    /// Waits until this node's state reaches `version`, at most `CATCH_UP_WAIT`.
-    /// After the time limit, this node answers reads from a slightly older state.
-    async fn wait_for_version(&self, version: MapVersion) {
+    /// Whether this node's state reaches `version` within the time limit.
+    async fn reaches(&self, version: MapVersion, limit: Duration) -> bool {
         let mut state = self.state.clone();
-        let arrived = state.wait_for(|state| state.version() >= version);
-        if tokio::time::timeout(CATCH_UP_WAIT, arrived).await.is_err() {
-            tracing::debug!(version = version.0, "this node has not applied a forwarded command yet");
-        }
+        let arrived = tokio::time::timeout(limit, state.wait_for(|state| state.version() >= version)).await;
+        arrived.is_ok_and(|state| state.is_ok())
     }
 
     /// Stops Raft's tasks.
@@ -398,6 +417,13 @@ impl RoleWatch {
     /// Whether this node leads, with a quorum or without one.
     pub fn leads(&self) -> bool {
         self.0.borrow_watched().state == ServerState::Leader
+    }
+}
+
+fn unless_refused(reply: Reply) -> Result<Reply, ProposeError> {
+    match reply {
+        Reply::Refused(refusal) => Err(ProposeError::Refused(refusal)),
+        reply => Ok(reply),
     }
 }
 

@@ -147,11 +147,6 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         let known = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
         let is_attached = known.attached_nodes.contains(&node);
-        // Nodes that opened the volume below feature level `POLICIES` share its first name.
-        // It must not be valid any more once they have closed the volume.
-        let is_renamed = !is_attached
-            && known.snapshot_of.is_none()
-            && known.attached_as.len() < known.attached_nodes.len();
         // A snapshot is never written, so nothing has to be fenced.
         let name = match known.snapshot_of {
             _ if is_attached => Layer(0),
@@ -161,15 +156,15 @@ impl ClusterState {
                 self.new_layer()
             }
         };
-        let fresh = is_renamed.then(|| self.new_layer());
+        if !is_attached {
+            self.name_old_attachments(id);
+        }
         if self.is_reserved(id) {
             self.reserve(id, false);
             touched.volumes.insert(id);
         }
         let volume = self.map.volumes.get_mut(&id).expect("found above");
         if !is_attached {
-            volume.attached_as.resize(volume.attached_nodes.len(), volume.layer);
-            volume.layer = fresh.unwrap_or(volume.layer);
             volume.attached_nodes.push(node);
             volume.attached_as.push(name);
             volume.last_opener = (volume.access == Access::Exclusive).then_some(node);
@@ -180,6 +175,19 @@ impl ClusterState {
             touched.volumes.insert(id);
         }
         Ok(Reply::Volume(Box::new(volume.clone())))
+    }
+
+    /// Lists the name of the nodes that opened the volume below feature level `POLICIES`: its first one.
+    /// The volume gets another, so that theirs is not valid any more once they have closed it.
+    fn name_old_attachments(&mut self, id: VolumeId) {
+        let known = &self.map.volumes[&id];
+        if known.attached_as.len() == known.attached_nodes.len() {
+            return;
+        }
+        let fresh = self.new_layer();
+        let volume = &mut self.map.volumes[&id];
+        volume.attached_as.resize(volume.attached_nodes.len(), volume.layer);
+        volume.layer = fresh;
     }
 
     /// Ends a claim. Does nothing if it has ended already.
@@ -227,6 +235,9 @@ impl ClusterState {
     }
 
     /// Fences all clients of an exclusive volume, except those of `owner`.
+    ///
+    /// Clients of other volumes and of snapshots could connect again at once.
+    /// So these only get the claim, which fences the nodes that are down.
     pub(super) fn take_over(
         &mut self,
         id: VolumeId,
@@ -235,12 +246,16 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         check_owner(owner)?;
         let since = self.next_version();
-        let volume = self.map.volumes.get_mut(&id).ok_or(StateError::VolumeIdNotFound { id })?;
-        if volume.access != Access::Exclusive {
-            return Err(StateError::NotExclusive { name: volume.name.clone() });
+        let known = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
+        let is_exclusive = known.access == Access::Exclusive;
+        if !is_exclusive && !owner.is_empty() {
+            return Err(StateError::NotExclusive { name: known.name.clone() });
         }
+        self.map.layer_end.0.checked_add(2).ok_or(StateError::IdsUsedUp { what: "layer" })?;
+        self.name_old_attachments(id);
+        let volume = &mut self.map.volumes[&id];
         (volume.last_home, volume.last_opener) = (None, None);
-        if volume.owner != owner || owner.is_empty() {
+        if is_exclusive && (volume.owner != owner || owner.is_empty()) {
             volume.attached_nodes.clear();
             volume.attached_as.clear();
             owner.clone_into(&mut volume.owner);

@@ -143,7 +143,7 @@ pub enum Command {
         volume: VolumeId,
         nodes: Vec<(NodeId, Layer)>,
     },
-    /// Ends the right of all other owners to use an exclusive volume.
+    /// Ends the right of all other owners to use an exclusive volume, or that of dead nodes to use another one.
     TakeOver {
         volume: VolumeId,
         owner: String,

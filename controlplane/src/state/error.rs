@@ -61,6 +61,11 @@ pub enum StateError {
         "any client may open volume {name}; make it exclusive first, with xsan-cli volume set --access exclusive"
     )]
     NotExclusive { name: String },
+    #[error(
+        "{name} has live clients at {}; close it there: a takeover ends live clients of exclusive volumes only",
+        nodes.join(", ")
+    )]
+    LiveClients { name: String, nodes: Vec<String> },
     #[error("the owner of a volume is named {name:?}; it must have 1 to {NAME_BYTES_MAX} visible characters")]
     OwnerInvalid { name: String },
     #[error("{CLAIMS_MAX} clients wait to open a volume; try again in a moment")]
@@ -220,6 +225,7 @@ impl StateError {
             Self::VolumeNotFound { .. } | Self::VolumeIdNotFound { .. } => Code::VolumeNotFound,
             Self::VolumeAttached { .. }
             | Self::VolumeOwned { .. }
+            | Self::LiveClients { .. }
             | Self::ShrinkAttached { .. }
             | Self::RenameAttached { .. } => Code::VolumeAttached,
             Self::ShrinkLosesData { .. } => Code::ShrinkLosesData,
@@ -255,6 +261,7 @@ impl StateError {
             | Self::VolumeAttached { name, .. }
             | Self::VolumeOwned { name, .. }
             | Self::NotExclusive { name }
+            | Self::LiveClients { name, .. }
             | Self::ShrinkAttached { name, .. }
             | Self::RenameAttached { name, .. }
             | Self::VolumeFrozen { name }

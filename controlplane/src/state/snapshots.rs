@@ -314,6 +314,8 @@ impl ClusterState {
         // With another name in requests, late writes of earlier clients are refused.
         (present.top, present.layer, present.size_bytes) = (top, top, size_bytes);
         let reply = Reply::Volume(Box::new(present.clone()));
+        // A guest on a host that was cut off must not continue with other content.
+        self.locks.remove(&volume);
         touched.volumes.insert(volume);
         self.drop_layer(lineage, dropped, touched);
         Ok(reply)

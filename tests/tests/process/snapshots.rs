@@ -81,6 +81,8 @@ fn snapshots_and_clones_keep_their_data() {
     rollback().refused_with(&[Code::VolumeAttached], &["vm"]).unwrap();
     run(&["snapshot", "create", "vm@a"]).refused_with(&[Code::AlreadyExists], &["vm@a"]).unwrap();
     run(&["snapshot", "create", "vm"]).refused_with(&[Code::InvalidArgument], &["VOLUME@SNAPSHOT"]).unwrap();
+    run(&["volume", "clone", "vm", "db"]).refused_with(&[Code::NotFound], &["vm is a volume"]).unwrap();
+    run(&["volume", "info", "vm@a"]).refused_with(&[Code::VolumeNotFound], &["vm@a is a snapshot"]).unwrap();
     run(&["volume", "delete", "--yes", "vm"]).refused_with(&[Code::VolumeAttached], &["vm"]).unwrap();
     drop(client);
     run(&["volume", "delete", "--yes", "vm"]).refused_with(&[Code::HasSnapshots], &["vm@a"]).unwrap();

@@ -146,5 +146,26 @@ fn an_exclusive_volume_has_one_owner() {
         Ok(if findings.contains("SEVERAL_WRITERS") { Look::Done(()) } else { Look::NotYet(findings) })
     })
     .unwrap();
-    run(&["volume", "takeover", "vm"]).refused_with(&[Code::InvalidArgument], &["vm", "exclusive"]).unwrap();
+    run(&["volume", "takeover", "vm"]).refused_with(&[Code::VolumeAttached], &["vm", "exclusive"]).unwrap();
+    write_all(&mut web, 6);
+    let named = run(&["volume", "takeover", "vm", "--owner", "db-1"]);
+    named.refused_with(&[Code::InvalidArgument], &["vm", "exclusive"]).unwrap();
+}
+
+/// After the death of a host, its volumes and snapshots could not be changed or deleted for `down-out-interval`.
+#[test]
+fn a_takeover_closes_any_volume_or_snapshot_at_a_dead_node() {
+    let mut cluster = Cluster::start(3).unwrap();
+    cluster.create_volume("vm", "256MiB", 3).unwrap();
+    cluster.control().take_snapshot("vm@a").unwrap();
+    let mut clients = ["vm", "vm@a"].map(|name| cluster.connect(2, name).unwrap());
+    write_all(&mut clients[0], 1);
+    cluster.kill_node(2).unwrap();
+    for (name, change) in [("vm", "rollback"), ("vm@a", "delete")] {
+        let change = || cluster.cli(&["snapshot", change, "--yes", "vm@a"]).unwrap();
+        change().refused_with(&[Code::VolumeAttached], &["node-003", "takeover"]).unwrap();
+        cluster.cli(&["volume", "takeover", name]).unwrap().succeeded().unwrap();
+        change().succeeded().unwrap();
+    }
+    assert_eq!(read_all(&mut cluster.connect(0, "vm").unwrap()), [0; BLOCKS as usize]);
 }

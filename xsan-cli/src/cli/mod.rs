@@ -173,7 +173,16 @@ async fn volume(client: &ControlClient, command: VolumeCommand, as_json: bool) -
             Ok(describe_changed(client, &volume, as_json, "changed").await)
         }
         VolumeCommand::Takeover { name, owner } => {
-            let volume = client.take_over_volume(name.get(), &owner).await.about("volume", name.get())?;
+            let name = name.get();
+            let volume = once_closed(|| client.take_over_volume(name, &owner)).await.about("volume", name)?;
+            if volume.snapshot_of != 0 {
+                let closed = serde_json::json!({ "closed": name });
+                return Ok(if as_json {
+                    format!("{closed:#}")
+                } else {
+                    format!("snapshot {name} is closed")
+                });
+            }
             Ok(describe_changed(client, &volume, as_json, "taken over").await)
         }
         VolumeCommand::Set { name, policy: Some(policy), access, related, dry_run } => {

@@ -172,6 +172,18 @@ fn clients_stay_when_the_feature_level_rises() {
 }
 
 #[test]
+fn a_takeover_fences_a_dead_node_that_opened_the_volume_before_an_upgrade() {
+    let mut state = state(Access::Any);
+    state.map.feature_level = FeatureLevel::SPACE;
+    state.apply(&Command::Attach { volume: "vm".into(), node: NodeId(1), incarnation: incarnation(1) });
+    state.map.feature_level = FeatureLevel::POLICIES;
+    state.apply(&Command::TakeOver { volume: VM, owner: String::new() });
+    assert!(state.map.volumes[&VM].accepts(Layer(0)), "the node may be live");
+    state.apply(&Command::Fence { volume: VM, nodes: vec![(NodeId(1), Layer(0))] });
+    assert!(!state.map.volumes[&VM].accepts(Layer(0)));
+}
+
+#[test]
 fn a_node_is_replaced_by_a_migration_but_not_by_a_refused_start() {
     let mut state = state(Access::Exclusive);
     let successors = |state: &ClusterState| {

@@ -3,7 +3,7 @@ use xsan_protocol::ids::{Incarnation, Layer};
 
 use super::*;
 use crate::api::sample;
-use crate::state::command::Command;
+use crate::state::command::{Command, NewSnapshots};
 
 const VM: VolumeId = VolumeId(1);
 const END: u64 = i64::MAX as u64;
@@ -121,6 +121,20 @@ fn locks_end_with_the_server_the_node_and_the_volume() {
     apply(&mut state, Command::DeleteVolume { volume: VM }).expect("nobody has it open");
     assert_eq!(state.lock_count(), 0);
     assert_eq!(share(&mut state, 3), Err(Code::VolumeNotFound));
+}
+
+/// A guest whose host was cut off found its locks again, and wrote to the disk that had been rolled back.
+#[test]
+fn a_rollback_ends_the_locks() {
+    let mut state = cluster();
+    let snapshots = vec![(VM, "a".to_owned())];
+    let new = NewSnapshots { snapshots, created_unix_ms: 0, request: 9, content_id: 0 };
+    state.apply(&Command::BeginSnapshot(new));
+    state.apply(&Command::EndSnapshot { request: 9, taken: true });
+    assert_eq!(lock(&mut state, (1, 7), LockAction::Shared, (0, END)), Ok(vec![]));
+    let snapshot = state.snapshots_of(VM).next().expect("it was taken").id;
+    apply(&mut state, Command::RollBack { snapshot }).expect("no client has the volume open");
+    assert_eq!(state.lock_count(), 0);
 }
 
 #[test]

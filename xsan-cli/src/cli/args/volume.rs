@@ -97,11 +97,13 @@ pub enum VolumeCommand {
         #[arg(long, conflicts_with = "access")]
         dry_run: bool,
     },
-    /// End the right of all clients to use an exclusive volume, so that another one can open it
+    /// End the right of all clients to use an exclusive volume, or close a volume at nodes that are down
     #[command(after_help = "Examples:\n  xsan-cli volume takeover vm-1\n  \
         xsan-cli volume takeover vm-1 --owner web-7    # only web-7 may open it next\n\n\
-        When the command returns, no request of the earlier clients is carried out any more,\n\
-        even if their host was paused or cut off.")]
+        When the command returns, no write of the earlier clients is carried out any more,\n\
+        even if their host was paused or cut off.\n\n\
+        Snapshots, and volumes that are not exclusive, are closed only at nodes that are down.\n\
+        Do this to delete or roll back one whose host has died.")]
     Takeover {
         #[command(flatten)]
         name: VolumeName,
