@@ -440,6 +440,22 @@ impl Cluster {
         Ok(())
     }
 
+    /// Scrubs all data at full speed, and compares all replicas. Returns the number of bytes that the primaries read.
+    pub fn scrub_deeply(&self) -> Result<u64> {
+        self.wait_healthy(RESYNC_DEADLINE)?;
+        self.cli(&["cluster", "set", "scrub-rate", "1GiB"])?.succeeded()?;
+        self.cli(&["scrub", "start", "--deep"])?.succeeded()?;
+        let status = until("the scrub to end", RESYNC_DEADLINE, || {
+            let status = self.cli_json(&["scrub", "status"])?;
+            let left = &status["wished"];
+            Ok(if *left == 0 { Look::Done(status) } else { Look::NotYet(format!("{left} groups are left")) })
+        })?;
+        let found = &status["found"];
+        ensure!(found["lost_pages"] == 0 && found["differences"] == 0, "the scrub found {found}");
+        let bytes = |group: &Value| group["last_deep"]["findings"]["bytes"].as_u64();
+        Ok(status["groups"].as_array().into_iter().flatten().filter_map(bytes).sum())
+    }
+
     pub fn uri(&self, index: usize, volume: &str) -> String {
         format!("nbd://{}/{volume}", self.nodes[index].nbd)
     }

@@ -20,6 +20,8 @@ mod devices;
 mod durability;
 #[path = "process/errors.rs"]
 mod errors;
+#[path = "process/families.rs"]
+mod families;
 #[path = "process/faults.rs"]
 mod faults;
 #[path = "process/gateways.rs"]

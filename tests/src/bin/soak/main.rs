@@ -21,13 +21,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::Parser;
-use serde_json::Value;
-use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
+use xsan_tests::cluster::Cluster;
 use xsan_tests::crowd::{Region, Summary};
 use xsan_tests::fio::{Job, Load, Outcome};
 use xsan_tests::node::NodeOptions;
 use xsan_tests::tools::Export;
-use xsan_tests::wait::{Look, until};
 use xsan_tests::writer::{self, PageState, PageStates};
 
 use crate::faults::{ALL, Fault, Faults, KILLS};
@@ -46,8 +44,6 @@ const RECONNECT: Duration = Duration::from_secs(180);
 const FIO_END_MAX: Duration = Duration::from_secs(300);
 /// A soak that is at least this long must have injected every kind of fault.
 const ALL_KINDS_WITHIN: Duration = Duration::from_secs(15 * 60);
-/// Scrub rate at the end. It is high because the clients have stopped.
-const SCRUB_RATE: &str = "1GiB";
 
 /// Injects random faults under a verifying load
 #[derive(Debug, Parser)]
@@ -126,7 +122,7 @@ fn soak(arguments: &Arguments, seed: u64) -> Result<()> {
     println!(
         "{pages} pages of all clients hold acknowledged data: {verified} bytes read through all gateways"
     );
-    let scrubbed = scrub(&cluster)?;
+    let scrubbed = cluster.scrub_deeply()?;
     println!("a deep scrub of {scrubbed} bytes found no lost page and no different replicas");
     for node in cluster.nodes() {
         ensure!(!node.log_text()?.contains("panicked"), "{} has panicked; see its log", node.name);
@@ -195,22 +191,6 @@ fn verify(cluster: &Cluster, written_pages: &PageStates, seed: u64) -> Result<u6
             writer::verify(written_pages, &mut cluster.connect(gateway, VOLUME)?, seed, acknowledged)
         })
         .sum()
-}
-
-/// Scrubs all data and compares all replicas. Returns the number of bytes that the primaries read.
-fn scrub(cluster: &Cluster) -> Result<u64> {
-    cluster.wait_healthy(RESYNC_DEADLINE)?;
-    cluster.cli(&["cluster", "set", "scrub-rate", SCRUB_RATE])?.succeeded()?;
-    cluster.cli(&["scrub", "start", "--deep"])?.succeeded()?;
-    let status = until("the scrub to end", RESYNC_DEADLINE, || {
-        let status = cluster.cli_json(&["scrub", "status"])?;
-        let left = &status["wished"];
-        Ok(if *left == 0 { Look::Done(status) } else { Look::NotYet(format!("{left} groups are left")) })
-    })?;
-    let found = &status["found"];
-    ensure!(found["lost_pages"] == 0 && found["differences"] == 0, "the scrub found {found}");
-    let bytes = |group: &Value| group["last_deep"]["findings"]["bytes"].as_u64();
-    Ok(status["groups"].as_array().into_iter().flatten().filter_map(bytes).sum())
 }
 
 fn elsewhere(fault: Fault, stall: Duration) -> String {
