@@ -11,6 +11,7 @@
 //! - The harness signals only processes that it started, through their pidfd and never by name.
 //! - Dropping a `Cluster` kills its processes and removes its directory. A failed test keeps the directory.
 
+pub mod callgrind;
 pub mod cluster;
 pub mod control;
 pub mod crowd;

@@ -25,7 +25,7 @@ impl Figure {
             for (Self { min, median, max }, first) in figures.iter().zip(&subjects[0]) {
                 let digits = if *median < 100.0 { 2 } else { 0 };
                 let range = format!("({min:.digits$} to {max:.digits$})");
-                print!("{median:>9.digits$} {range:<18}{:>5.2} ×", median / first.median);
+                print!("{median:>9.digits$} {range:<18}{:>6.3} ×", median / first.median);
             }
             println!();
         }

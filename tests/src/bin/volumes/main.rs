@@ -1,9 +1,11 @@
 //! Measures many volumes, limits and snapshots: see `benches/volumes`.
 
+mod costs;
 mod limits;
 mod many;
-mod snapshots;
 mod taking;
+
+use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
@@ -29,10 +31,16 @@ struct Arguments {
     /// Snapshots of one volume, in the case `many`.
     #[arg(long, default_value_t = 1000)]
     snapshots: usize,
+    /// Compares the costs without snapshots with those of the programs in this directory, instead of the cases.
+    #[arg(long, conflicts_with = "cases")]
+    programs: Option<PathBuf>,
 }
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
+    if let Some(programs) = &arguments.programs {
+        return costs::plain(programs);
+    }
     let cluster = |size: &str| {
         Cluster::start_with(3, NodeOptions { file_size: size.into(), ..NodeOptions::one_shard() })
     };
@@ -40,7 +48,7 @@ fn main() -> Result<()> {
         Case::Many => many::run(arguments.volumes, arguments.snapshots),
         Case::Maximum => limits::maximum(&cluster("8GiB")?),
         Case::Minimum => limits::minimum(&mut cluster("8GiB")?),
-        Case::Snapshots => snapshots::run(&cluster("8GiB")?),
+        Case::Snapshots => costs::snapshots(),
         Case::Pauses => taking::pauses(&cluster("2GiB")?),
         Case::Ext4 => taking::file_system(&cluster("2GiB")?),
     })
