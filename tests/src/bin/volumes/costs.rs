@@ -85,7 +85,7 @@ fn measure<T>(
     count: impl Fn(&Cluster, Job<'_>, &str) -> Result<T>,
 ) -> Result<[T; 2]> {
     let options =
-        NodeOptions { file_size: "8GiB".into(), programs: Some(programs), ..NodeOptions::one_shard() };
+        NodeOptions { file_size: "4GiB".into(), programs: Some(programs), ..NodeOptions::one_shard() };
     let cluster = Cluster::start_with(NODES, options)?;
     cluster.create_volume(VOLUME, &BYTES.to_string(), NODES)?;
     let uri = cluster.uri(0, VOLUME);
@@ -109,5 +109,8 @@ fn measure<T>(
     let read = run(PATTERNS[0])?;
     // The first write to a shared unit copies it. Only later ones are overwrites.
     fill()?;
-    Ok([read, run(PATTERNS[1])?])
+    let write = run(PATTERNS[1])?;
+    // The script keeps the directories of all clusters until it ends.
+    cluster.nodes().iter().try_for_each(|node| std::fs::remove_file(node.device_file()))?;
+    Ok([read, write])
 }
