@@ -56,6 +56,7 @@ fn instructions(subject: &Subject) -> Result<[f64; 2]> {
     measure(counted.programs(), subject.snapshots, |cluster, job, _| {
         counted.take(NODES)?;
         job.run_bytes(COUNTED_BYTES, &output(cluster))?;
+        cluster.wait_destaged()?;
         Ok(per_operation(counted.take(NODES)?, COUNTED_BYTES))
     })
 }
