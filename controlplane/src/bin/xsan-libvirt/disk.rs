@@ -90,9 +90,14 @@ pub fn detach(connection: &Connect, guest: &str, target: &str) -> Result<(), Fai
     Ok(())
 }
 
+/// Enlarges a raw disk. The size of an image in another format is not that of its disk: QEMU would cut the disk.
 pub fn resize(connection: &Connect, guest: &str, target: &str, size_bytes: u64) -> Result<(), Failure> {
     let guest = Domain::lookup_by_name(connection, guest)?;
-    guest.block_resize(target, size_bytes, sys::VIR_DOMAIN_BLOCK_RESIZE_BYTES)?;
+    if guests::is_raw(&guest.get_xml_desc(0)?, target)
+        && guest.get_block_info(target, 0)?.capacity <= size_bytes
+    {
+        guest.block_resize(target, size_bytes, sys::VIR_DOMAIN_BLOCK_RESIZE_BYTES)?;
+    }
     Ok(())
 }
 

@@ -116,6 +116,19 @@ fn describe(connection: &Connect, disk: Node<'_, '_>) -> Option<Value> {
     )
 }
 
+/// Whether the guest sees the bytes of the disk's source unchanged. libvirt calls LUKS images raw, too.
+pub fn is_raw(xml: &str, target: &str) -> bool {
+    let Ok(document) = Document::parse(xml) else { return false };
+    let is_meant = |disk: &Node<'_, '_>| {
+        disk.has_tag_name("disk")
+            && child(*disk, "target").and_then(|found| found.attribute("dev")) == Some(target)
+    };
+    document.descendants().find(is_meant).is_some_and(|disk| {
+        child(disk, "driver").and_then(|driver| driver.attribute("type")) == Some("raw")
+            && !disk.descendants().any(|part| matches!(part.tag_name().name(), "encryption" | "slices"))
+    })
+}
+
 /// Returns the volume that a file is, or `None` if xsan-pool does not serve it.
 ///
 /// Only the table of mounts is read: a file whose node is away would make this process wait.
