@@ -7,6 +7,7 @@ pub mod config;
 pub mod exit;
 pub mod logging;
 pub mod open_files;
+pub mod process;
 pub mod random;
 pub mod size;
 pub mod sockets;

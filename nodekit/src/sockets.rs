@@ -11,13 +11,20 @@ use std::io;
 use std::os::fd::RawFd;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::net::UnixListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 /// The node's NBD port.
 pub const NBD_TCP: &str = "nbd-tcp";
 /// `nbd.sock` in the data directory.
 pub const NBD_UNIX: &str = "nbd-unix";
+
+/// Where tools without an address find the API of the node on their host.
+///
+/// `XSAN_RUN_DIR` replaces the directory, for several clusters on one host.
+pub fn local_api() -> PathBuf {
+    std::env::var_os("XSAN_RUN_DIR").map_or_else(|| "/run/xsan".into(), PathBuf::from).join("control.sock")
+}
 
 /// Listens on a Unix socket that gives access to volumes. Replaces the file that an earlier process has left.
 ///

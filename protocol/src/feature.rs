@@ -23,8 +23,10 @@ impl FeatureLevel {
     pub const CHANGE_LOG: Self = Self(3);
     /// Volumes have policies and limits, and can be renamed.
     pub const POLICIES: Self = Self(4);
+    /// Running guests hold their volumes. Files of pools have owners, and pools can be overcommitted.
+    pub const HOLDS: Self = Self(5);
     /// The highest level that this release supports. New clusters start with it.
-    pub const HIGHEST: Self = Self::POLICIES;
+    pub const HIGHEST: Self = Self::HOLDS;
 
     /// Decodes the level from a message field.
     pub const fn from_message(number: u32) -> Self {

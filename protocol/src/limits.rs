@@ -33,7 +33,7 @@ pub const LAYERS_MAX: usize = 65_536;
 /// Maximum number of policies, without unchanged built-in ones.
 pub const POLICIES_MAX: usize = 256;
 /// Maximum number of bytes that one volume takes in a map message: its names, attached at every node.
-pub const VOLUME_MESSAGE_MAX: usize = 4 * NAME_BYTES_MAX + 1 + SNAPSHOT_NAME_BYTES_MAX + 11 * NODES_MAX + 184;
+pub const VOLUME_MESSAGE_MAX: usize = 4 * NAME_BYTES_MAX + 1 + SNAPSHOT_NAME_BYTES_MAX + 11 * NODES_MAX + 187;
 /// Maximum number of clients that wait for the right to use a volume.
 pub const CLAIMS_MAX: usize = 4096;
 /// Maximum number of byte ranges of one file that programs have locked. QEMU locks up to eight for each disk.
@@ -46,6 +46,10 @@ pub const VOLUME_BYTES_MAX: u64 = 1 << 50;
 pub const NAME_BYTES_MAX: usize = 128;
 /// Longest name of a snapshot, without the name of its volume, in bytes.
 pub const SNAPSHOT_NAME_BYTES_MAX: usize = 64;
+/// Longest serial number of a virtio disk, in bytes.
+pub const SERIAL_BYTES_MAX: usize = 20;
+/// Maximum number of guests that hold one volume.
+pub const HOLDS_MAX: usize = 4096;
 /// Maximum number of writes of one group that are in flight at its primary.
 pub const GROUP_WRITES_MAX: usize = 512;
 

@@ -25,6 +25,7 @@ use crate::ids::{
     StoreId, VolumeId,
 };
 use crate::policy::{Media, Spread};
+use crate::limits::SERIAL_BYTES_MAX;
 use crate::proto;
 
 pub use folds::Fold;
@@ -192,6 +193,8 @@ pub struct Volume {
     pub last_home: Option<NodeId>,
     /// The node with the newest attachment, even if that has ended. Only exclusive volumes have it.
     pub last_opener: Option<NodeId>,
+    /// See `Volume::serial`. Volumes that got their name below feature level `HOLDS` lack it.
+    pub has_id_serial: bool,
 }
 
 /// Which clients may open a volume.
@@ -258,6 +261,16 @@ impl Access {
 }
 
 impl Volume {
+    /// The serial number that a guest sees: the name if it fits, else the id.
+    ///
+    /// A guest may find its disk by this number. So older volumes keep the beginning of their name.
+    pub fn serial(&self) -> Vec<u8> {
+        if self.has_id_serial && self.name.len() > SERIAL_BYTES_MAX {
+            return format!("xsan-{}", self.id.0).into_bytes();
+        }
+        self.name.bytes().take(SERIAL_BYTES_MAX).collect()
+    }
+
     /// The layer that names the volume in requests of `node`'s clients.
     pub fn name_for(&self, node: NodeId) -> Option<Layer> {
         let index = self.attached_nodes.iter().position(|attached| *attached == node)?;

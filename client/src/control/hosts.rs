@@ -24,6 +24,41 @@ impl ControlClient {
         .await
     }
 
+    /// Lets the files of a pool together have `percent` of its parent's size. 0: any size.
+    pub async fn set_overcommit(&self, pool: &str, percent: u32) -> Result<(), ClientError> {
+        let request = proto::SetOvercommitRequest { pool: pool.to_owned(), percent };
+        let reply = self.call(Effect::Repeatable, request, |channel, request| async move {
+            cluster(channel).set_overcommit(request).await
+        });
+        reply.await.map(|proto::SetOvercommitReply {}| ())
+    }
+
+    /// Sets owner and permissions of a file, or of the directory whose parent `volume` is.
+    pub async fn set_file_owner(&self, volume: u32, owner: proto::FileOwner) -> Result<(), ClientError> {
+        let request = proto::SetFileOwnerRequest { volume, owner: Some(owner) };
+        let reply = self.call(Effect::Repeatable, request, |channel, request| async move {
+            cluster(channel).set_file_owner(request).await
+        });
+        reply.await.map(|proto::SetFileOwnerReply {}| ())
+    }
+
+    /// Changes the size of a file for a program that has it open.
+    pub async fn resize_file(&self, request: proto::ResizeFileRequest) -> Result<proto::Volume, ClientError> {
+        let reply = self.call(Effect::Repeatable, request, |channel, request| async move {
+            cluster(channel).resize_file(request).await
+        });
+        reply.await
+    }
+
+    /// Asks whether a process on the host of the asked node may use a file.
+    /// Returns the run of the guest that the process is, or 0.
+    pub async fn use_file(&self, request: proto::UseFileRequest) -> Result<u64, ClientError> {
+        let reply = self.call(Effect::Repeatable, request, |channel, request| async move {
+            cluster(channel).use_file(request).await
+        });
+        Ok(reply.await?.run)
+    }
+
     /// Locks bytes of a file for a program on the host of the asked node. Returns the locks that refuse it.
     /// Waits some seconds if the host of such a lock seems to be dead.
     pub async fn lock_file(

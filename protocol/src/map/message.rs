@@ -421,6 +421,7 @@ impl TryFrom<proto::Volume> for Volume {
             libvirt_pool: volume.libvirt_pool,
             last_home: (volume.last_home != 0).then_some(NodeId(volume.last_home)),
             last_opener: (volume.last_opener != 0).then_some(NodeId(volume.last_opener)),
+            has_id_serial: volume.has_id_serial,
         })
     }
 }
@@ -451,6 +452,7 @@ impl From<&Volume> for proto::Volume {
             libvirt_pool: volume.libvirt_pool.clone(),
             last_home: volume.last_home.map_or(0, |node| node.0),
             last_opener: volume.last_opener.map_or(0, |node| node.0),
+            has_id_serial: volume.has_id_serial,
         }
     }
 }
