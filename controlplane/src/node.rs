@@ -31,12 +31,12 @@ use xsan_protocol::proto::cluster_server::ClusterServer;
 use xsan_protocol::proto::raft_server::RaftServer;
 
 use crate::api::internal::Internal;
-use crate::api::{Context, guests};
+use crate::api::{Context, local};
 use crate::controller::{Controller, Leader};
 use crate::directories::Directories;
 use crate::events::EventLog;
 use crate::events::file::{EventFile, EventSaver};
-use crate::libvirt;
+use crate::guests::Guests;
 use crate::link::Link;
 use crate::link::server::{LinkServer, bind};
 use crate::membership::heartbeat::Heartbeats;
@@ -48,7 +48,6 @@ use crate::raft::rollback::{Evidence, OwnRecord};
 use crate::raft::service::Receiver;
 use crate::raft::state_machine::StateMachine;
 use crate::scrub::Scrubs;
-use crate::sizes;
 use crate::state::command::{Command, NewNode};
 use crate::timing::RaftTiming;
 
@@ -71,6 +70,8 @@ pub struct Settings {
     pub failure_domain: String,
     pub data_dir: PathBuf,
     pub log_file: Option<PathBuf>,
+    /// Where tools of this host find the API without an address.
+    pub local_api: Option<PathBuf>,
     pub startup: Startup,
     pub heartbeat_interval: Duration,
     pub election_timeout: Duration,
@@ -93,6 +94,7 @@ impl Settings {
             failure_domain: cluster.failure_domain,
             data_dir: cluster.data_dir,
             log_file: config.logging.file,
+            local_api: Some(xsan_nodekit::sockets::local_api()),
             startup: config.startup,
             heartbeat_interval: config.network.heartbeat_interval,
             election_timeout: config.network.election_timeout,
@@ -254,7 +256,11 @@ impl ControlNode {
         }
         let leader = Arc::new(Leader::new(handle.clone(), events));
         let link = Arc::new(Link::default());
+        let guests =
+            Guests::new(handle.clone(), Arc::clone(&link), channels.clone(), settings.data_dir.clone());
         let context = Context {
+            guests,
+            usage: Default::default(),
             handle: handle.clone(),
             leader,
             link,
@@ -279,9 +285,9 @@ impl ControlNode {
         spawn_tasks(settings, raft_runtime, &mut tasks, &heartbeats, &context, record)?;
         let registered = settings.new_node(identity.instance);
         tasks.spawn(keep_registered(handle.clone(), registered));
-        if libvirt::is_installed() {
-            tokio::spawn(guests::continue_paused(context.clone()));
-            tokio::spawn(sizes::follow(context.clone()));
+        context.guests.spawn(&mut tasks);
+        if let Some(path) = &settings.local_api {
+            tasks.spawn(local::serve(path.clone(), context.clone()));
         }
         Ok((handle, tasks, stop, context, heartbeats))
     }
@@ -451,6 +457,7 @@ fn spawn_tasks(
         channels: context.channels.clone(),
         cluster_id: settings.cluster.name.clone(),
         record: record.clone(),
+        guests: context.guests.clone(),
     };
     if settings.established {
         tasks.spawn(record.clone().confirm(context.handle.clone(), context.channels.clone()));

@@ -60,7 +60,8 @@ fn guest_in(arguments: &[&str]) -> Option<(String, String)> {
 pub fn guests() -> Vec<Qemu> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    pids.filter_map(|pid| if let Program::Guest(qemu) = Program::of(pid) { Some(qemu) } else { None }).collect()
+    pids.filter_map(|pid| if let Program::Guest(qemu) = Program::of(pid) { Some(qemu) } else { None })
+        .collect()
 }
 
 /// Returns a number that distinguishes a process from all others that had its id, also before a reboot.
@@ -88,7 +89,8 @@ mod tests {
 
     #[test]
     fn only_libvirts_arguments_name_a_guest() {
-        let line = ["/usr/bin/qemu-system-x86_64", "-name", "guest=a,,b c,debug-threads=on", "-S", "-uuid", "12-34"];
+        let line =
+            ["/usr/bin/qemu-system-x86_64", "-name", "guest=a,,b c,debug-threads=on", "-S", "-uuid", "12-34"];
         assert_eq!(guest_in(&line), Some(("12-34".into(), "a,b c".into())));
         assert_eq!(guest_in(&["qemu-system-x86_64", "-name", "web-7", "-uuid", "12-34"]), None);
         assert_eq!(guest_in(&line[..5]), None);

@@ -24,8 +24,8 @@ use crate::ids::{
     BlockIndex, BootId, Epoch, GroupId, Incarnation, Layer, Lineage, MapVersion, NodeId, PoolId, ShardIndex,
     StoreId, VolumeId,
 };
-use crate::policy::{Media, Spread};
 use crate::limits::SERIAL_BYTES_MAX;
+use crate::policy::{Media, Spread};
 use crate::proto;
 
 pub use folds::Fold;

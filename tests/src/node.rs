@@ -156,7 +156,7 @@ impl Node {
 
     /// Command of the node's first start, for tests that change it before running it.
     pub fn first_command(&self, cluster_id: &str, how: FirstStart) -> Command {
-        let mut command = Command::new(self.programs.join("xsan-node"));
+        let mut command = self.command();
         match how {
             FirstStart::Init => command.arg("--init-cluster"),
             FirstStart::Join(address) => {
@@ -166,6 +166,15 @@ impl Node {
         command.args(["--cluster-id", cluster_id, "--node-id", &self.name]);
         command.arg("--bind-ip").arg(self.control.ip().to_string());
         command.arg("--data-dir").arg(&self.data_dir).arg("--config").arg(&self.config);
+        command
+    }
+
+    /// The node of a test uses neither the libvirtd of the host nor its directory of sockets.
+    fn command(&self) -> Command {
+        let directory = self.log.parent().expect("the log is in the cluster's directory");
+        let mut command = Command::new(self.programs.join("xsan-node"));
+        command.env("LIBVIRT_DEFAULT_URI", libvirt::uri(directory, self.index));
+        command.env("XSAN_RUN_DIR", directory.join("run"));
         command
     }
 
@@ -180,7 +189,7 @@ impl Node {
 
     /// Starts the node again. It needs only its data directory.
     pub fn start_again(&mut self) -> Result<()> {
-        let mut command = Command::new(self.programs.join("xsan-node"));
+        let mut command = self.command();
         command.arg("--data-dir").arg(&self.data_dir);
         self.start(command)
     }
@@ -189,10 +198,6 @@ impl Node {
         assert!(self.running.is_none(), "{} runs already", self.name);
         let log = File::options().create(true).append(true).open(&self.log)?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        command.env(
-            "LIBVIRT_DEFAULT_URI",
-            libvirt::uri(self.log.parent().unwrap_or(Path::new("/")), self.index),
-        );
         if let Some(namespace) = &self.namespace {
             namespace.confine(&mut command);
         }

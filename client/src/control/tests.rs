@@ -93,6 +93,10 @@ service! {
     serve_pool(ServePoolRequest) -> Volume;
     list_pool(ListPoolRequest) -> ListPoolReply;
     define_pool(DefinePoolRequest) -> DefinePoolReply;
+    set_overcommit(SetOvercommitRequest) -> SetOvercommitReply;
+    set_file_owner(SetFileOwnerRequest) -> SetFileOwnerReply;
+    resize_file(ResizeFileRequest) -> Volume;
+    use_file(UseFileRequest) -> UseFileReply;
     list_guests(ListGuestsRequest) -> ListGuestsReply;
     attach_disk(AttachDiskRequest) -> GuestDisk;
     detach_disk(DetachDiskRequest) -> DetachDiskReply;

@@ -32,7 +32,7 @@ pub async fn set(
 
 /// Takes a volume or snapshot over. Returns once no data process carries out writes of its earlier clients.
 ///
-/// Unless it is exclusive, this fails if a client on a live node has it open.
+/// Unless it is exclusive, this fails if a client or a guest on a live node has it.
 pub async fn take_over(
     context: &Context,
     request: proto::TakeOverVolumeRequest,
@@ -54,6 +54,9 @@ pub async fn take_over(
         Ok(Ok(state)) => state.clone(),
         _ => return Err(ApiError::TakeoverLate { name: request.name }),
     };
+    if state.map().volumes.get(&volume).is_some_and(|now| now.access != Access::Exclusive) {
+        context.guests.outlast(volume, |state| state.valid_holds(volume).cloned().collect()).await?;
+    }
     match state.map().volumes.get(&volume).filter(|now| now.access != Access::Exclusive) {
         None => Ok(taken),
         Some(now) if now.attached_nodes.is_empty() => Ok(now.into()),

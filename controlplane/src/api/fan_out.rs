@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use futures::future::join_all;
 use tonic::Request;
 use tonic::metadata::MetadataValue;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BlockIndex, NodeId, VolumeId};
 use xsan_protocol::map::{Group, Member, Node, Volume};
 use xsan_protocol::proto;
@@ -40,6 +41,7 @@ pub fn local_status(context: &Context) -> proto::LocalStatusReply {
         scrub_bytes_per_second: context.link.scrub_rate(),
         feature_level: context.link.feature_level().to_message(),
         directories: context.directories.space(),
+        findings: context.guests.findings(),
     }
 }
 
@@ -175,13 +177,33 @@ pub async fn guests(context: &Context) -> proto::ListGuestsReply {
     all
 }
 
-/// Whether the guest that owns a volume is started on the host of another node and in no live migration. `None`: no answer.
-pub async fn guest_stays(channels: &Channels, node: &Node, volume: &Volume) -> Option<bool> {
-    let request = addressed_to(
-        node,
-        proto::GuestStaysRequest { guest: volume.owner.clone(), volume: volume.name.clone() },
-    );
-    Some(answer_in_time(client(channels, node)?.local_guest_stays(request)).await?.stays)
+/// Asks another node whether a guest stays on its host. `None`: no answer.
+pub async fn guest_stays(
+    channels: &Channels,
+    node: &Node,
+    request: proto::GuestStaysRequest,
+) -> Option<proto::GuestStaysReply> {
+    answer_in_time(client(channels, node)?.local_guest_stays(addressed_to(node, request))).await
+}
+
+/// Returns the data of the groups that this node leads, or `None` if its data process does not answer.
+pub async fn local_usage(context: &Context) -> Option<proto::UsageReply> {
+    if context.link.feature_level() < FeatureLevel::HOLDS {
+        return None;
+    }
+    match context.link.request(Body::UsageRequest(proto::UsageRequest {}), GATHER_WAIT).await {
+        Ok(Body::UsageReply(reply)) => Some(reply),
+        _ => None,
+    }
+}
+
+/// Returns the data of the groups that a node leads.
+pub async fn usage(context: &Context, node: &Node) -> Option<proto::UsageReply> {
+    if node.id == context.handle.node() {
+        return local_usage(context).await;
+    }
+    let mut client = client(&context.channels, node)?;
+    answer_in_time(client.local_usage(addressed_to(node, proto::UsageRequest {}))).await
 }
 
 /// Returns the events that this node recorded while it led.

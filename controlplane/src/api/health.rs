@@ -203,7 +203,10 @@ fn check_node(survey: &Survey, status: &proto::NodeStatus, found: &mut Findings)
         let replicas = status.member_groups + status.learner_groups;
         let volumes = survey.state.map().volumes.values();
         let attached: Vec<&str> = volumes
-            .filter(|volume| volume.attached_nodes.contains(&id))
+            .filter(|volume| {
+                volume.attached_nodes.contains(&id)
+                    || survey.state.valid_holds(volume.id).any(|hold| hold.node == id.0)
+            })
             .map(|volume| volume.name.as_str())
             .collect();
         if replicas == 0 && !attached.is_empty() {
@@ -213,6 +216,7 @@ fn check_node(survey: &Survey, status: &proto::NodeStatus, found: &mut Findings)
         }
     }
     let Some(answer) = survey.answers.get(&id) else { return };
+    check_guests(survey, id, &answer.status.findings, found);
     if answer.skew_ms > 0 {
         found.add(
             Check::ClockSkew,
@@ -230,6 +234,21 @@ fn check_node(survey: &Survey, status: &proto::NodeStatus, found: &mut Findings)
         let reason = slow_reason(data.map_or(&[], |data| &data.stores), own);
         let message = format!("p99 {own} µs, its peers {peers} µs, seen by node {seen_by}{reason}");
         found.add(Check::SlowMember, format!("node {slow_node}"), message);
+    }
+}
+
+/// Reports the problems of the guests on a host whose node answers.
+fn check_guests(survey: &Survey, node: NodeId, findings: &[proto::HostFinding], found: &mut Findings) {
+    let host = survey.state.node_name(node);
+    for finding in findings {
+        if let Some(check) = Check::ALL.iter().find(|check| check.code() == finding.code) {
+            found.add(*check, finding.object.clone(), format!("at {host}: {}", finding.message));
+        }
+    }
+    for (volume, hold) in survey.state.holds_at(node).filter(|(_, hold)| hold.is_lost) {
+        let volume = survey.state.map().volumes.get(&volume).map_or("", |volume| &volume.name);
+        let message = format!("at {host}: it has lost volume {volume}");
+        found.add(Check::GuestReplaced, format!("guest {}", hold.guest), message);
     }
 }
 

@@ -155,11 +155,18 @@ impl Raft for Internal {
         request: Request<proto::GuestStaysRequest>,
     ) -> Result<Response<proto::GuestStaysReply>, Status> {
         fan_out::check_addressee(self.context.handle.node(), &request)?;
-        let proto::GuestStaysRequest { guest, volume } = request.into_inner();
+        let (guests, request) = (self.context.guests.clone(), request.into_inner());
+        self.context.answer(async move { Ok(guests.answer_stays(request).await) }).await
+    }
+
+    async fn local_usage(
+        &self,
+        request: Request<proto::UsageRequest>,
+    ) -> Result<Response<proto::UsageReply>, Status> {
+        fan_out::check_addressee(self.context.handle.node(), &request)?;
+        let context = self.context.clone();
         self.context
-            .answer(async move {
-                Ok(proto::GuestStaysReply { stays: crate::libvirt::stays(&guest, &volume, true).await })
-            })
+            .answer(async move { fan_out::local_usage(&context).await.ok_or(ApiError::NoDataProcess) })
             .await
     }
 

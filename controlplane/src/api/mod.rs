@@ -14,6 +14,7 @@ mod forecast;
 pub mod guests;
 mod health;
 pub mod internal;
+pub mod local;
 mod locks;
 mod maintenance;
 mod policy;
@@ -25,6 +26,7 @@ mod snapshot;
 mod status;
 mod survey;
 mod upgrade;
+mod usage;
 mod vhost;
 
 use std::sync::Arc;
@@ -45,6 +47,7 @@ use xsan_protocol::units::BLOCK_SIZE;
 use crate::clock::unix_ms;
 use crate::controller::Leader;
 use crate::directories::Directories;
+use crate::guests::Guests;
 use crate::link::Link;
 use crate::raft::handle::RaftHandle;
 use crate::raft::network::Channels;
@@ -66,6 +69,8 @@ pub struct Context {
     pub channels: Channels,
     pub default_replica_count: u8,
     pub directories: Directories,
+    pub guests: Guests,
+    pub usage: usage::Recent,
     /// The runtime that computes answers. Raft has its own runtime, so that its heartbeats are never delayed.
     pub runtime: Handle,
 }
@@ -170,7 +175,7 @@ impl Cluster for Context {
         _: Request<proto::ClusterStatusRequest>,
     ) -> Result<Response<proto::ClusterStatusReply>, Status> {
         let context = self.clone();
-        self.answer(async move { Ok(status::cluster(&Survey::take(&context).await)) }).await
+        self.answer(async move { Ok(status::of_cluster(&context).await) }).await
     }
 
     async fn get_map(
@@ -218,7 +223,7 @@ impl Cluster for Context {
     ) -> Result<Response<proto::ListVolumesReply>, Status> {
         let (context, prefix) = (self.clone(), request.into_inner().prefix);
         self.answer(async move {
-            let volumes = status::volumes(&Survey::of_serving(&context).await, Wanted::Prefix(&prefix));
+            let volumes = status::of_volumes(&context, Wanted::Prefix(&prefix)).await;
             Ok(proto::ListVolumesReply { volumes })
         })
         .await
@@ -231,7 +236,7 @@ impl Cluster for Context {
         let (context, name) = (self.clone(), request.into_inner().name);
         self.answer(async move {
             let id = context.volume_id(&name).await?;
-            let mut found = status::volumes(&Survey::of_serving(&context).await, Wanted::One(id));
+            let mut found = status::of_volumes(&context, Wanted::One(id)).await;
             found.pop().ok_or(ApiError::VolumeNotFound { name })
         })
         .await
@@ -425,15 +430,48 @@ impl Cluster for Context {
         &self,
         request: Request<proto::ListPoolRequest>,
     ) -> Result<Response<proto::ListPoolReply>, Status> {
-        Ok(Response::new(pools::list(&self.handle.state(), request.get_ref())))
+        let (context, request) = (self.clone(), request.into_inner());
+        self.answer(async move { pools::list(&context, request).await }).await
     }
 
     async fn define_pool(
         &self,
         request: Request<proto::DefinePoolRequest>,
     ) -> Result<Response<proto::DefinePoolReply>, Status> {
-        let request = request.into_inner();
-        self.answer(async move { pools::define(request).await }).await
+        let (context, request) = (self.clone(), request.into_inner());
+        self.answer(async move { pools::define(&context, request).await }).await
+    }
+
+    async fn set_overcommit(
+        &self,
+        request: Request<proto::SetOvercommitRequest>,
+    ) -> Result<Response<proto::SetOvercommitReply>, Status> {
+        let (context, request) = (self.clone(), request.into_inner());
+        self.answer(async move { pools::set_overcommit(&context, request).await }).await
+    }
+
+    async fn set_file_owner(
+        &self,
+        request: Request<proto::SetFileOwnerRequest>,
+    ) -> Result<Response<proto::SetFileOwnerReply>, Status> {
+        let (context, request) = (self.clone(), request.into_inner());
+        self.answer(async move { pools::set_owner(&context, request).await }).await
+    }
+
+    async fn resize_file(
+        &self,
+        request: Request<proto::ResizeFileRequest>,
+    ) -> Result<Response<proto::Volume>, Status> {
+        let (context, request) = (self.clone(), request.into_inner());
+        self.answer(async move { pools::resize_file(&context, request).await }).await
+    }
+
+    async fn use_file(
+        &self,
+        request: Request<proto::UseFileRequest>,
+    ) -> Result<Response<proto::UseFileReply>, Status> {
+        let (context, request) = (self.clone(), request.into_inner());
+        self.answer(async move { pools::use_file(&context, request).await }).await
     }
 
     async fn list_guests(
@@ -628,7 +666,7 @@ impl Cluster for Context {
     async fn health(&self, _: Request<proto::HealthRequest>) -> Result<Response<proto::HealthReply>, Status> {
         let context = self.clone();
         self.answer(async move {
-            let findings = status::cluster(&Survey::take(&context).await).findings;
+            let findings = status::of_cluster(&context).await.findings;
             Ok(proto::HealthReply { findings })
         })
         .await

@@ -1,14 +1,18 @@
 //! Answers requests about libvirt pools (see `state::pools`).
 //!
-//! Programs wait for these answers during simple file operations. So they come from this node's state alone.
+//! Programs wait for these answers during simple file operations. So they come from this node's state,
+//! and from a recent count of the space.
 
 use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::VolumeId;
+use xsan_protocol::map::Volume;
 use xsan_protocol::proto;
 
 use super::error::ApiError;
+use super::usage::Usage;
 use super::{Context, upgrade};
-use crate::libvirt;
-use crate::state::ClusterState;
+use crate::guests::libvirt;
+use crate::guests::messages::Request;
 use crate::state::command::Command;
 
 pub async fn serve(context: &Context, request: proto::ServePoolRequest) -> Result<proto::Volume, ApiError> {
@@ -18,29 +22,83 @@ pub async fn serve(context: &Context, request: proto::ServePoolRequest) -> Resul
 }
 
 /// Changes the pool at the libvirtd of this host.
-pub async fn define(request: proto::DefinePoolRequest) -> Result<proto::DefinePoolReply, ApiError> {
+pub async fn define(
+    context: &Context,
+    request: proto::DefinePoolRequest,
+) -> Result<proto::DefinePoolReply, ApiError> {
     let proto::DefinePoolRequest { pool, directory } = request;
     let result = match directory.as_str() {
-        "" => libvirt::remove_pool(&pool).await,
-        directory => libvirt::define_pool(&pool, directory).await,
+        "" => libvirt::call(Request::RemovePool { name: pool.clone() }).await,
+        directory => context.guests.define_pool(&pool, directory.as_ref()).await,
     };
     let object = format!("libvirt pool {pool}");
     result.map_err(|error| ApiError::Libvirt { object, message: error.to_string() })?;
     Ok(proto::DefinePoolReply {})
 }
 
-pub fn list(state: &ClusterState, request: &proto::ListPoolRequest) -> proto::ListPoolReply {
-    if request.pool.is_empty() {
-        let parents = state.pool_parents().map(Into::into).collect();
-        return proto::ListPoolReply { parents, ..proto::ListPoolReply::default() };
-    }
-    let parents = state.pool_parent(&request.pool).map(Into::into).into_iter().collect();
-    if request.file.is_empty() {
-        let files: Vec<proto::Volume> = state.pool_files(&request.pool).map(Into::into).collect();
-        let used_bytes = files.iter().map(|file| file.size_bytes).sum();
-        return proto::ListPoolReply { parents, files, used_bytes };
-    }
-    let name = format!("{}/{}", request.pool, request.file);
-    let file = state.map().volume_named(&name).filter(|volume| volume.snapshot_of.is_none());
-    proto::ListPoolReply { parents, files: file.map(Into::into).into_iter().collect(), used_bytes: 0 }
+pub async fn list(
+    context: &Context,
+    request: proto::ListPoolRequest,
+) -> Result<proto::ListPoolReply, ApiError> {
+    let usage = if request.pool.is_empty() { Default::default() } else { Usage::recent(context).await };
+    let state = context.handle.state();
+    let (parents, files): (Vec<&Volume>, Vec<&Volume>) = match (request.pool.as_str(), request.file.as_str())
+    {
+        ("", _) => (state.pool_parents().collect(), Vec::new()),
+        (pool, "") => (state.pool_parent(pool).into_iter().collect(), state.pool_files(pool).collect()),
+        (pool, file) => {
+            let file = state.map().volume_named(&format!("{pool}/{file}"));
+            let file = file.filter(|volume| volume.snapshot_of.is_none());
+            (state.pool_parent(pool).into_iter().collect(), file.into_iter().collect())
+        }
+    };
+    let sizes = files.iter().map(|file| file.size_bytes).filter(|_| request.file.is_empty());
+    let owner = |volume: &&Volume| Some((volume.id.0, state.file_owner(volume.id)?));
+    let parent = parents.first().filter(|_| !request.pool.is_empty());
+    Ok(proto::ListPoolReply {
+        used_bytes: sizes.fold(0, u64::saturating_add),
+        owners: parents.iter().chain(&files).filter_map(owner).collect(),
+        allocated_bytes: files.iter().filter_map(|file| Some((file.id.0, usage.used_bytes(file)?))).collect(),
+        overcommit_percent: parent.and_then(|parent| state.overcommit_percent(parent.id)),
+        parents: parents.into_iter().map(Into::into).collect(),
+        files: files.into_iter().map(Into::into).collect(),
+    })
+}
+
+fn check_level(context: &Context, what: &str) -> Result<(), ApiError> {
+    upgrade::check_level(&context.handle.state(), FeatureLevel::HOLDS, what)
+}
+
+pub async fn set_overcommit(
+    context: &Context,
+    request: proto::SetOvercommitRequest,
+) -> Result<proto::SetOvercommitReply, ApiError> {
+    check_level(context, "libvirt pools can be overcommitted")?;
+    context.propose(Command::SetOvercommit(request)).await.map(|_| proto::SetOvercommitReply {})
+}
+
+pub async fn set_owner(
+    context: &Context,
+    request: proto::SetFileOwnerRequest,
+) -> Result<proto::SetFileOwnerReply, ApiError> {
+    check_level(context, "files have the same owner on all hosts")?;
+    context.handle.propose_and_apply(Command::SetFileOwner(request)).await?;
+    Ok(proto::SetFileOwnerReply {})
+}
+
+pub async fn resize_file(
+    context: &Context,
+    request: proto::ResizeFileRequest,
+) -> Result<proto::Volume, ApiError> {
+    check_level(context, "files are resized with this call")?;
+    super::volume_in(context.handle.propose_and_apply(Command::ResizeFile(request)).await?)
+}
+
+pub async fn use_file(
+    context: &Context,
+    request: proto::UseFileRequest,
+) -> Result<proto::UseFileReply, ApiError> {
+    check_level(context, "guests hold their files")?;
+    let run = context.guests.use_file(VolumeId(request.volume), request.pid, request.r#use()).await?;
+    Ok(proto::UseFileReply { run })
 }

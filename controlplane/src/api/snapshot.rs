@@ -9,6 +9,7 @@ use xsan_protocol::map::Volume;
 use xsan_protocol::proto;
 
 use super::error::ApiError;
+use super::usage::Usage;
 use super::{Context, fan_out, upgrade};
 use crate::clock::unix_ms;
 use crate::state::ClusterState;
@@ -76,13 +77,13 @@ pub async fn take(
     let taken = names.iter().map(|name| {
         let snapshot = state.map().volume_named(name);
         snapshot
-            .map(|snapshot| status(&state, snapshot))
+            .map(|snapshot| status(&state, snapshot, &Usage::default()))
             .ok_or_else(|| ApiError::SnapshotLate { name: name.clone() })
     });
     taken.collect()
 }
 
-fn status(state: &ClusterState, snapshot: &Volume) -> proto::SnapshotStatus {
+fn status(state: &ClusterState, snapshot: &Volume, usage: &Usage) -> proto::SnapshotStatus {
     let family = state.map().volumes.of_lineage(snapshot.lineage);
     let clones = family.filter(|volume| volume.cloned_from == Some(snapshot.id));
     proto::SnapshotStatus {
@@ -90,20 +91,23 @@ fn status(state: &ClusterState, snapshot: &Volume) -> proto::SnapshotStatus {
         clones: clones.map(|volume| volume.name.clone()).collect(),
         attached: state.attached(snapshot),
         content_id: state.content_id(snapshot.id),
+        used_bytes: usage.used_bytes(snapshot),
+        freed_bytes: usage.freed_bytes(snapshot),
+        holds: state.hold_statuses(snapshot.id),
     }
 }
 
 /// Lists the snapshots of one volume, or of all.
 pub async fn list(context: &Context, volume: &str) -> Result<proto::ListSnapshotsReply, ApiError> {
     let of = if volume.is_empty() { None } else { Some(context.volume_id(volume).await?) };
-    let state = context.handle.state();
+    let (usage, state) = (Usage::count(context).await, context.handle.state());
     check_level(&state)?;
     let is_wanted =
         |other: &&Volume| other.snapshot_of.is_some_and(|volume| of.is_none_or(|wanted| wanted == volume));
     let mut snapshots: Vec<&Volume> = state.map().volumes.values().filter(is_wanted).collect();
     snapshots.sort_by_key(|snapshot| (snapshot.snapshot_of, snapshot.id));
     Ok(proto::ListSnapshotsReply {
-        snapshots: snapshots.into_iter().map(|found| status(&state, found)).collect(),
+        snapshots: snapshots.into_iter().map(|found| status(&state, found, &usage)).collect(),
     })
 }
 

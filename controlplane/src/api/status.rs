@@ -10,7 +10,8 @@ use xsan_protocol::proto;
 
 use super::maintenance::{volumes_of, waiting_bytes};
 use super::survey::Survey;
-use super::{health, policy, upgrade};
+use super::usage::Usage;
+use super::{Context, health, policy, upgrade};
 use crate::state::command::milliseconds;
 use crate::state::{ClusterState, Departure};
 
@@ -76,6 +77,32 @@ pub enum Wanted<'a> {
     Prefix(&'a str),
 }
 
+/// Asks the nodes for the states and the used space of the wanted volumes.
+pub async fn of_volumes(context: &Context, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> {
+    let (survey, usage) = tokio::join!(Survey::of_serving(context), Usage::count(context));
+    let mut statuses = volumes(&survey, wanted);
+    for status in &mut statuses {
+        let known =
+            status.volume.as_ref().and_then(|volume| survey.state.map().volumes.get(&VolumeId(volume.id)));
+        status.used_bytes = known.and_then(|known| usage.used_bytes(known));
+    }
+    statuses
+}
+
+/// Asks the nodes for the status of the cluster. Findings about full stores name the volumes that use the space.
+pub async fn of_cluster(context: &Context) -> proto::ClusterStatusReply {
+    let survey = Survey::take(context).await;
+    let mut status = cluster(&survey);
+    let is_full = |finding: &proto::Finding| finding.code == Check::StoreFull.code();
+    if status.findings.iter().any(is_full) {
+        let largest = Usage::count(context).await.largest(&survey.state);
+        for finding in status.findings.iter_mut().filter(|finding| is_full(finding) && !largest.is_empty()) {
+            finding.message += &format!("; deleting these frees the most: {largest}");
+        }
+    }
+    status
+}
+
 /// Returns the states of the wanted volumes, by id.
 pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> {
     let mut worst: BTreeMap<PoolId, VolumeState> = BTreeMap::new();
@@ -129,6 +156,8 @@ fn volume(state: &ClusterState, volume: &Volume, of_volume: VolumeState) -> prot
         attached: state.attached(volume),
         locked_by: state.locking_nodes(volume.id).into_iter().map(|node| state.node_name(node)).collect(),
         moving_to: policy::moving_to(state, volume.lineage),
+        holds: state.hold_statuses(volume.id),
+        used_bytes: None,
     }
 }
 

@@ -12,7 +12,6 @@
 
 pub mod attachments;
 pub mod frame;
-mod guests;
 pub mod pidfd;
 pub mod server;
 mod sessions;

@@ -37,6 +37,7 @@ use super::sessions::{OPENS_MAX, WaitingOpen};
 use super::{Link, LinkError, Space};
 use crate::clock::BootTime;
 use crate::controller::Leader;
+use crate::guests::Guests;
 use crate::placement::{Proposal, ProposedChange};
 use crate::raft::channels::Channels;
 use crate::raft::handle::RaftHandle;
@@ -101,6 +102,7 @@ pub struct LinkServer {
     pub channels: Channels,
     pub cluster_id: String,
     pub record: OwnRecord,
+    pub guests: Guests,
 }
 
 impl LinkServer {
@@ -330,10 +332,17 @@ impl LinkServer {
                         }
                     }
                 }
+                Body::AdmitGuest(guest) => {
+                    let (server, outbound) = (self.clone(), outbound.clone());
+                    tokio::spawn(async move {
+                        outbound.send(LinkMessage { request_id, body: Some(server.admit(guest).await) }).await
+                    });
+                }
                 Body::Space(report) => self.link.on_space(report),
                 Body::CloseVolume(close) => attachments.on_closed(VolumeId(close.volume)),
                 Body::PerfStats(_)
                 | Body::FlushReply(_)
+                | Body::UsageReply(_)
                 | Body::BlockReplica(_)
                 | Body::VhostSocketReply(_)
                 | Body::Error(_) => {
@@ -465,7 +474,7 @@ impl LinkServer {
 }
 
 pub(super) fn link_error(code: Code, object: String) -> Body {
-    Body::Error(proto::LinkError { code: u32::from(code.number()), object })
+    Body::Error(proto::LinkError { code: u32::from(code.number()), object, message: String::new() })
 }
 
 /// Decodes proposals. Those that this release does not know are dropped.

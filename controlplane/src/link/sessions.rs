@@ -25,6 +25,7 @@ use xsan_protocol::proto::link_message::Body;
 
 use super::attachments::{Attachments, Due};
 use super::server::{LinkServer, RETRY_INTERVAL, link_error};
+use crate::guests::Opener;
 use crate::raft::handle::ProposeError;
 use crate::state::ClusterState;
 use crate::state::attach::is_owned_by_other;
@@ -43,13 +44,37 @@ pub struct WaitingOpen {
     request_id: u64,
     pub name: String,
     owner: String,
+    pid: u32,
     deadline: Instant,
 }
 
 impl WaitingOpen {
     pub fn new(request_id: u64, open: proto::OpenVolume) -> Self {
-        let proto::OpenVolume { name, owner } = open;
-        Self { request_id, name, owner, deadline: Instant::now() + OPEN_WAIT }
+        let proto::OpenVolume { name, owner, pid } = open;
+        Self { request_id, name, owner, pid, deadline: Instant::now() + OPEN_WAIT }
+    }
+}
+
+/// Returns the answer to a request about a volume, or the reason why there is none at the deadline.
+async fn answer_by(
+    deadline: Instant,
+    volume: &str,
+    has_holds: impl Fn() -> bool,
+    answer: impl Future<Output = Result<Body, ProposeError>>,
+) -> Body {
+    match timeout_at(deadline, answer).await {
+        Ok(Ok(body)) => body,
+        Ok(Err(ProposeError::Refused(refusal))) => {
+            // The data process explains the refusals that its map shows. It knows no holds.
+            let message = if has_holds() { refusal.message } else { String::new() };
+            Body::Error(proto::LinkError {
+                code: refusal.code.number().into(),
+                object: refusal.object,
+                message,
+            })
+        }
+        Ok(Err(error)) => link_error(error.code(), format!("volume {volume}")),
+        Err(_) => link_error(Code::Timeout, format!("volume {volume}")),
     }
 }
 
@@ -79,22 +104,42 @@ impl LinkServer {
     }
 
     async fn open(&self, open: WaitingOpen, incarnation: Incarnation, attachments: &Attachments) -> Body {
-        let object = || format!("volume {}", open.name);
         let opened = async {
-            self.refuse_replaced_guest(&open.name, &open.owner).await?;
+            let opener = Opener::new(open.pid, self.owner(&open.owner));
+            let is_unknown = !self.guests.knows(&opener);
+            if is_unknown {
+                self.guests.refuse_replaced_guest(&open.name, &open.owner).await?;
+            }
+            let known = self.handle.state().map().volume_named(&open.name).map(|volume| volume.id);
+            if let Some(id) = known {
+                self.guests.admit(id, &opener).await?;
+            }
             let volume = self.attach(&open, incarnation, attachments).await?;
-            self.refuse_second_start(&volume, &open.owner).await?;
-            Ok(volume)
-        };
-        match timeout_at(open.deadline, opened).await {
-            Ok(Ok(volume)) => Body::OpenVolumeReply(proto::OpenVolumeReply {
+            // This node's state may have been too old before.
+            self.guests.admit(volume.id, &opener).await?;
+            if is_unknown {
+                self.guests.refuse_second_start(&volume, &open.owner).await?;
+            }
+            Ok(Body::OpenVolumeReply(proto::OpenVolumeReply {
                 volume: Some((&volume).into()),
                 map_version: self.handle.state().version().0,
-            }),
-            Ok(Err(ProposeError::Refused(refusal))) => link_error(refusal.code, refusal.object),
-            Ok(Err(error)) => link_error(error.code(), object()),
-            Err(_) => link_error(Code::Timeout, object()),
-        }
+            }))
+        };
+        let has_holds = || {
+            let state = self.handle.state();
+            state.map().volume_named(&open.name).is_some_and(|volume| !state.holds(volume.id).is_empty())
+        };
+        answer_by(open.deadline, &open.name, has_holds, opened).await
+    }
+
+    /// Decides whether a process may connect to the vhost-user socket of a volume.
+    pub(super) async fn admit(&self, guest: proto::AdmitGuest) -> Body {
+        let admitted = async {
+            let opener = Opener::new(guest.pid, self.owner(""));
+            self.guests.admit(VolumeId(guest.volume), &opener).await?;
+            Ok(Body::GuestAdmitted(proto::GuestAdmitted {}))
+        };
+        answer_by(Instant::now() + OPEN_WAIT, &guest.volume.to_string(), || true, admitted).await
     }
 
     /// Attaches a volume, unless it is attached already.

@@ -255,7 +255,8 @@ impl ClusterState {
         self.name_old_attachments(id);
         let volume = &mut self.map.volumes[&id];
         (volume.last_home, volume.last_opener) = (None, None);
-        if is_exclusive && (volume.owner != owner || owner.is_empty()) {
+        let is_taken = is_exclusive && (volume.owner != owner || owner.is_empty());
+        if is_taken {
             volume.attached_nodes.clear();
             volume.attached_as.clear();
             owner.clone_into(&mut volume.owner);
@@ -264,6 +265,7 @@ impl ClusterState {
         let reply = Reply::Volume(Box::new(volume.clone()));
         let is_open = !volume.attached_nodes.is_empty();
         self.reserve(id, !owner.is_empty() && !is_open);
+        self.lose_holds(id, |hold| is_taken && hold.guest != owner, touched);
         let (node, incarnation) = (None, Incarnation(0));
         self.claims.iter_mut().filter(|claim| claim.volume == id).for_each(|claim| claim.since = since);
         if !self.claims.iter().any(|claim| (claim.volume, claim.node) == (id, None) && claim.owner == owner) {

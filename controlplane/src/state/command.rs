@@ -75,6 +75,13 @@ pub enum Command {
         server: u64,
         replaces: u64,
     },
+    /// Commands about holds and files are proposed from feature level `HOLDS` on.
+    TakeHold(proto::command::TakeHold),
+    EndHold(proto::command::EndHold),
+    ClaimHolds(proto::command::ClaimHolds),
+    ResizeFile(proto::ResizeFileRequest),
+    SetFileOwner(proto::SetFileOwnerRequest),
+    SetOvercommit(proto::SetOvercommitRequest),
     /// Changes the limits of a volume's I/O. Proposed from feature level `POLICIES` on.
     LimitVolume {
         volume: VolumeId,
@@ -329,6 +336,14 @@ impl fmt::Display for Command {
             Self::SetPoolServer { node, server, .. } => {
                 write!(f, "run {server:x} of xsan-pool serves at node {node}")
             }
+            Self::TakeHold(take) => write!(f, "a guest holds volume {}", take.volume),
+            Self::EndHold(end) => write!(f, "run {:x} no longer holds volume {}", end.run, end.volume),
+            Self::ClaimHolds(claim) => {
+                write!(f, "claim volume {} from nodes {:?}", claim.volume, claim.nodes)
+            }
+            Self::ResizeFile(resize) => write!(f, "resize file {} to {}", resize.volume, resize.size_bytes),
+            Self::SetFileOwner(set) => write!(f, "set the owner of file {}", set.volume),
+            Self::SetOvercommit(set) => write!(f, "overcommit pool {} to {} %", set.pool, set.percent),
             Self::RenameVolume { volume, name } => write!(f, "rename volume {volume} to {name}"),
             Self::LimitVolume { volume, .. } => write!(f, "limit volume {volume}"),
             Self::CreatePolicy(change) => write!(f, "create policy {}", change.name),

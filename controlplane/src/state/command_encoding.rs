@@ -121,6 +121,12 @@ impl From<&Command> for proto::Command {
             Command::LimitVolume { volume, change } => {
                 Body::LimitVolume(body::LimitVolume { volume: volume.0, change: Some(*change) })
             }
+            Command::TakeHold(take) => Body::TakeHold(take.clone()),
+            Command::EndHold(end) => Body::EndHold(*end),
+            Command::ClaimHolds(claim) => Body::ClaimHolds(claim.clone()),
+            Command::ResizeFile(resize) => Body::ResizeFile(*resize),
+            Command::SetFileOwner(set) => Body::SetFileOwner(*set),
+            Command::SetOvercommit(set) => Body::SetOvercommit(set.clone()),
             Command::CreatePolicy(change) => Body::CreatePolicy(change.clone()),
             Command::ChangePolicy(change) => Body::ChangePolicy(change.clone()),
             Command::DeletePolicy { name } => Body::DeletePolicy(body::DeletePolicy { name: name.clone() }),
@@ -337,6 +343,12 @@ impl TryFrom<proto::Command> for Command {
             Body::SetPoolServer(set) => {
                 Self::SetPoolServer { node: NodeId(set.node), server: set.server, replaces: set.replaces }
             }
+            Body::TakeHold(take) => Self::TakeHold(take),
+            Body::EndHold(end) => Self::EndHold(end),
+            Body::ClaimHolds(claim) => Self::ClaimHolds(claim),
+            Body::ResizeFile(resize) => Self::ResizeFile(resize),
+            Body::SetFileOwner(set) => Self::SetFileOwner(set),
+            Body::SetOvercommit(set) => Self::SetOvercommit(set),
             Body::RenameVolume(rename) => {
                 Self::RenameVolume { volume: VolumeId(rename.volume), name: rename.name }
             }

@@ -7,8 +7,8 @@ use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{GroupId, NodeId, VolumeId};
 use xsan_protocol::limits::{
-    CLAIMS_MAX, LAYERS_MAX, NAME_BYTES_MAX, NODES_MAX, POLICIES_MAX, REPLICAS_MAX, SNAPSHOT_NAME_BYTES_MAX,
-    VOLUME_BYTES_MAX,
+    CLAIMS_MAX, HOLDS_MAX, LAYERS_MAX, NAME_BYTES_MAX, NODES_MAX, POLICIES_MAX, REPLICAS_MAX,
+    SNAPSHOT_NAME_BYTES_MAX, VOLUME_BYTES_MAX,
 };
 use xsan_protocol::placement::PlacementError;
 use xsan_protocol::proto;
@@ -31,7 +31,7 @@ pub enum StateError {
     #[error("libvirt pool {pool} still has files, for example {file}")]
     PoolInUse { pool: String, file: String },
     #[error(
-        "the files of libvirt pool {pool} would have {wanted} bytes together, and its parent volume {parent} has {limit}"
+        "the files of libvirt pool {pool} would have {wanted} bytes together, and its parent volume {parent} allows {limit}"
     )]
     PoolFull { pool: String, parent: String, wanted: u64, limit: u64 },
     #[error("the request is for cluster {found}, this is cluster {expected}")]
@@ -57,6 +57,15 @@ pub enum StateError {
         nodes.join(", ")
     )]
     VolumeOwned { name: String, owner: String, nodes: Vec<String> },
+    #[error(
+        "volume {name} is a disk of running guest {}; stop the guest or detach the disk; to read it, take a snapshot",
+        guests.join(", ")
+    )]
+    VolumeHeld { name: String, guests: Vec<String> },
+    #[error("guest {guest} has lost volume {name} to another client; end the guest with virsh destroy")]
+    HoldLost { name: String, guest: String },
+    #[error("{HOLDS_MAX} guests use volume {name}, which is the limit; give further guests a clone")]
+    TooManyHolds { name: String },
     #[error(
         "any client may open volume {name}; make it exclusive first, with xsan-cli volume set --access exclusive"
     )]
@@ -201,6 +210,7 @@ impl StateError {
             | Self::TooManyVolumes { .. }
             | Self::TooManyPolicies
             | Self::TooManyLayers
+            | Self::TooManyHolds { .. }
             | Self::IdsUsedUp { .. } => Code::ClusterFull,
             Self::LifeNotRegistered { .. } => Code::LifeNotRegistered,
             Self::NodeNotFound { .. } => Code::NodeNotFound,
@@ -225,6 +235,8 @@ impl StateError {
             Self::VolumeNotFound { .. } | Self::VolumeIdNotFound { .. } => Code::VolumeNotFound,
             Self::VolumeAttached { .. }
             | Self::VolumeOwned { .. }
+            | Self::VolumeHeld { .. }
+            | Self::HoldLost { .. }
             | Self::LiveClients { .. }
             | Self::ShrinkAttached { .. }
             | Self::RenameAttached { .. } => Code::VolumeAttached,
@@ -260,6 +272,9 @@ impl StateError {
             | Self::VolumeNotFound { name }
             | Self::VolumeAttached { name, .. }
             | Self::VolumeOwned { name, .. }
+            | Self::VolumeHeld { name, .. }
+            | Self::HoldLost { name, .. }
+            | Self::TooManyHolds { name }
             | Self::NotExclusive { name }
             | Self::LiveClients { name, .. }
             | Self::ShrinkAttached { name, .. }

@@ -234,6 +234,10 @@ impl ClusterState {
             content_id: private.content_id,
             own_limits: (private.own_limits != LimitsChange::default()).then_some(private.own_limits),
             locks: self.locks(id).iter().map(proto::FileLock::from).collect(),
+            holds: self.holds(id).to_vec(),
+            owner: private.owner,
+            overcommit_percent: private.overcommit_percent,
+            has_grown: private.has_grown,
         })
     }
 
@@ -340,7 +344,13 @@ impl ClusterState {
             own_limits: record.own_limits.unwrap_or_default(),
             is_reserved: record.is_reserved,
             content_id: record.content_id,
+            owner: record.owner,
+            overcommit_percent: record.overcommit_percent,
+            has_grown: record.has_grown,
         };
+        if !record.holds.is_empty() {
+            self.holds.insert(volume.id, record.holds);
+        }
         let locks: Vec<Lock> = record.locks.into_iter().map(Lock::from).collect();
         if !locks.is_empty() {
             self.locks.insert(volume.id, locks);

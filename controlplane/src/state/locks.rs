@@ -7,7 +7,7 @@
 //! 1. A lock that is refused only by locks of other nodes adds a claim.
 //! 2. The leader ends the claim at once if the host of one of these nodes is heard (see `crate::locks`).
 //! 3. Otherwise it waits until none of them may serve, and ends their attachments of the volume.
-//! 4. Once every process that may serve knows this map, `EndLockClaim` ends the locks.
+//! 4. Once every process that may serve knows this map, `EndLockClaim` ends the locks, and the holds of guests.
 //!
 //! When such a host comes back, xsan-pool opens the volume again and finds that the locks are gone.
 //!
@@ -154,8 +154,15 @@ impl ClusterState {
     /// Asks the leader whether the hosts of the refusing locks are dead. The host of `node` itself is not.
     fn claim_locks(&mut self, volume: VolumeId, node: NodeId, refusing: &[Lock], touched: &mut Touched) {
         let nodes = nodes_of(refusing);
+        if !nodes.contains(&node) {
+            self.claim_from(volume, nodes, touched);
+        }
+    }
+
+    /// Asks the leader whether the hosts of these nodes are dead. Their locks and holds of the volume then end.
+    pub(super) fn claim_from(&mut self, volume: VolumeId, nodes: Vec<NodeId>, touched: &mut Touched) {
         let is_known = self.lock_claims.iter().any(|claim| (claim.volume, &claim.nodes) == (volume, &nodes));
-        if nodes.contains(&node) || is_known || self.lock_claims.len() >= CLAIMS_MAX {
+        if is_known || self.lock_claims.len() >= CLAIMS_MAX {
             return;
         }
         self.lock_claims.push(LockClaim { volume, nodes, since: self.next_version() });
@@ -181,6 +188,7 @@ impl ClusterState {
         if granted && !nodes.iter().any(is_attached) {
             let others = self.locks(id).iter().filter(|lock| !nodes.contains(&lock.holder.node));
             self.set_locks(id, others.copied().collect(), touched);
+            self.lose_holds(id, |hold| nodes.contains(&NodeId(hold.node)), touched);
         }
         Reply::Done
     }

@@ -140,6 +140,11 @@ impl ClusterState {
         if departure == Departure::Leaving && self.map.volumes.values().any(attached) {
             return busy("a volume is attached there");
         }
+        if departure == Departure::Leaving && self.holds_at(id).any(|(_, hold)| !hold.is_lost) {
+            return busy("a guest runs there");
+        }
+        let held: Vec<_> = self.holds_at(id).map(|(volume, _)| volume).collect();
+        held.into_iter().for_each(|volume| self.end_holds(volume, id, None, touched));
         self.detach_all(id, touched);
         self.end_locks(id, touched);
         self.map.nodes.remove(&id);

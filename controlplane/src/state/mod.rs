@@ -17,6 +17,7 @@ pub mod command_encoding;
 pub mod error;
 mod feature;
 mod group;
+mod holds;
 pub mod image;
 mod limits;
 pub mod locks;
@@ -38,7 +39,7 @@ use xsan_protocol::limits::NAME_BYTES_MAX;
 use xsan_protocol::map::{ClusterMap, Node, change_where};
 use xsan_protocol::placement::Candidate;
 use xsan_protocol::policy::Policy;
-use xsan_protocol::proto::LimitsChange;
+use xsan_protocol::proto::{FileOwner, Hold, LimitsChange};
 
 pub use settings::Settings;
 
@@ -68,8 +69,10 @@ pub struct ClusterState {
     claims: Vec<Claim>,
     /// Locks of files. A file without locks has no entry.
     locks: OrdMap<VolumeId, Vec<Lock>>,
-    /// Locks that have to wait, oldest first.
+    /// Locks and holds that have to wait, oldest first.
     lock_claims: Vec<LockClaim>,
+    /// Holds of running guests. A volume without holds has no entry.
+    holds: OrdMap<VolumeId, Vec<Hold>>,
     settings: Settings,
     next: NextIds,
 }
@@ -89,6 +92,7 @@ impl Default for ClusterState {
             claims: Vec::new(),
             locks: OrdMap::new(),
             lock_claims: Vec::new(),
+            holds: OrdMap::new(),
             settings: Settings::default(),
             next,
         }
@@ -129,6 +133,12 @@ struct VolumePrivate {
     is_reserved: bool,
     /// The id of the snapshot that this snapshot is a copy of. 0: none.
     content_id: u64,
+    /// Owner and permissions of a file, or of the directory of a parent's pool.
+    owner: Option<FileOwner>,
+    /// The limit of a parent's pool in percent of its size. 0: no limit. `None`: 100.
+    overcommit_percent: Option<u32>,
+    /// The last change of the size was a write behind the end.
+    has_grown: bool,
 }
 
 /// Whether a node is being removed from the cluster, and how.
@@ -225,7 +235,7 @@ impl ClusterState {
             Command::ReconfigureGroups(changes) => Ok(self.reconfigure(changes, &mut touched)),
             Command::CreateVolume(new) => self.create_volume(new, &mut touched),
             Command::ResizeVolume { name, size_bytes, allow_shrink } => {
-                self.resize_volume(name, *size_bytes, *allow_shrink, &mut touched)
+                self.resize_volume(name, *size_bytes, allow_shrink.then_some(0), &mut touched)
             }
             Command::DeleteVolume { volume } => self.delete_volume(*volume, &mut touched),
             Command::RenameVolume { volume, name } => self.rename_volume(*volume, name, &mut touched),
@@ -237,6 +247,22 @@ impl ClusterState {
             Command::SetPoolServer { node, server, replaces } => {
                 self.set_pool_server(*node, *server, *replaces, &mut touched)
             }
+            Command::TakeHold(take) => {
+                let hold = take.hold.clone().unwrap_or_default();
+                self.take_hold(VolumeId(take.volume), &hold, &take.joins, &mut touched)
+            }
+            Command::EndHold(end) => {
+                self.end_holds(VolumeId(end.volume), NodeId(end.node), Some(end.run), &mut touched);
+                Ok(Reply::Done)
+            }
+            Command::ClaimHolds(claim) => {
+                let nodes = claim.nodes.iter().copied().map(NodeId).collect();
+                self.claim_from(VolumeId(claim.volume), nodes, &mut touched);
+                Ok(Reply::Done)
+            }
+            Command::ResizeFile(resize) => self.resize_file(resize, &mut touched),
+            Command::SetFileOwner(set) => self.set_file_owner(set, &mut touched),
+            Command::SetOvercommit(set) => self.set_overcommit(set, &mut touched),
             Command::LimitVolume { volume, change } => self.limit_volume(*volume, *change, &mut touched),
             Command::CreatePolicy(change) => self.create_policy(change, &mut touched),
             Command::ChangePolicy(change) => self.change_policy(change, &mut touched),

@@ -4,11 +4,12 @@
 //!
 //! Invariants
 //! - The pool of each file has exactly one parent.
-//! - All files of a pool together are at most as large as its parent. Both are thin.
+//! - All files of a pool together are at most as large as its parent, unless it is overcommitted. Both are thin.
 
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::limits::NAME_BYTES_MAX;
 use xsan_protocol::map::Volume;
+use xsan_protocol::proto::{self, FileOwner, FileResize};
 
 use super::command::{NewVolume, Reply};
 use super::error::StateError;
@@ -66,23 +67,116 @@ impl ClusterState {
         let is_smaller = present
             .and_then(|id| self.map.volumes.get(&id))
             .is_some_and(|volume| pool_of(&volume.name) == Some(pool) && size_bytes <= volume.size_bytes);
-        if wanted <= parent.size_bytes || is_smaller {
+        let limit = self.pool_limit(parent, parent.size_bytes);
+        if wanted <= limit || is_smaller {
             return Ok(());
         }
-        let (parent, limit) = (parent.name.clone(), parent.size_bytes);
+        let parent = parent.name.clone();
         Err(StateError::PoolFull { pool: pool.to_owned(), parent, wanted, limit })
     }
 
     /// Checks that the files of a parent's pool fit into its new size.
     pub(super) fn check_parent_size(&self, parent: &Volume, size_bytes: u64) -> Result<(), StateError> {
         let pool = &parent.libvirt_pool;
-        let wanted =
-            if pool.is_empty() { 0 } else { self.pool_files(pool).map(|file| file.size_bytes).sum() };
-        if wanted <= size_bytes || size_bytes >= parent.size_bytes {
+        let wanted = if pool.is_empty() {
+            0
+        } else {
+            self.pool_files(pool).map(|file| file.size_bytes).fold(0, u64::saturating_add)
+        };
+        let limit = self.pool_limit(parent, size_bytes);
+        if wanted <= limit || size_bytes >= parent.size_bytes {
             return Ok(());
         }
         let (pool, parent) = (pool.clone(), parent.name.clone());
-        Err(StateError::PoolFull { pool, parent, wanted, limit: size_bytes })
+        Err(StateError::PoolFull { pool, parent, wanted, limit })
+    }
+
+    /// See `proto::SetOvercommitRequest`. `None`: 100.
+    pub fn overcommit_percent(&self, parent: VolumeId) -> Option<u32> {
+        self.volumes.get(&parent)?.overcommit_percent
+    }
+
+    /// The limit of all files of a pool together, if its parent has this size.
+    fn pool_limit(&self, parent: &Volume, size_bytes: u64) -> u64 {
+        match self.overcommit_percent(parent.id).unwrap_or(100) {
+            0 => u64::MAX,
+            percent => u64::try_from(u128::from(size_bytes) * u128::from(percent) / 100).unwrap_or(u64::MAX),
+        }
+    }
+
+    pub(super) fn set_overcommit(
+        &mut self,
+        set: &proto::SetOvercommitRequest,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let pool = set.pool.clone();
+        let parent =
+            self.pool_parent(&pool).ok_or_else(|| StateError::PoolNotFound { pool: pool.clone() })?.clone();
+        if (1..100).contains(&set.percent) {
+            let (object, value) = (format!("libvirt pool {pool}"), set.percent.into());
+            let (field, unit, max) = ("overcommit", "%", u32::MAX.into());
+            return Err(StateError::FieldInvalid { object, field, value, unit, min: 100, max });
+        }
+        let wanted = self.pool_files(&pool).map(|file| file.size_bytes).fold(0, u64::saturating_add);
+        let percent = Some(set.percent).filter(|percent| *percent != 100);
+        let earlier =
+            std::mem::replace(&mut self.volumes.entry(parent.id).or_default().overcommit_percent, percent);
+        let limit = self.pool_limit(&parent, parent.size_bytes);
+        if wanted > limit {
+            self.volumes[&parent.id].overcommit_percent = earlier;
+            return Err(StateError::PoolFull { pool, parent: parent.name, wanted, limit });
+        }
+        touched.volumes.extend((earlier != percent).then_some(parent.id));
+        Ok(Reply::Done)
+    }
+
+    /// Owner and permissions of a file, or of the directory of a parent's pool. `None`: they were never changed.
+    pub fn file_owner(&self, id: VolumeId) -> Option<FileOwner> {
+        self.volumes.get(&id)?.owner
+    }
+
+    pub(super) fn set_file_owner(
+        &mut self,
+        set: &proto::SetFileOwnerRequest,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let id = VolumeId(set.volume);
+        self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
+        if self.file_owner(id) != set.owner {
+            self.volumes.entry(id).or_default().owner = set.owner;
+            touched.volumes.insert(id);
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Whether the last change of a file's size was a write behind its end. That is no order to resize a disk.
+    pub fn has_grown(&self, id: VolumeId) -> bool {
+        self.volumes.get(&id).is_some_and(|private| private.has_grown)
+    }
+
+    pub(super) fn set_grown(&mut self, id: VolumeId, has_grown: bool, touched: &mut Touched) {
+        if self.has_grown(id) != has_grown {
+            self.volumes.entry(id).or_default().has_grown = has_grown;
+            touched.volumes.insert(id);
+        }
+    }
+
+    /// Changes the size of a file for a program that has it open.
+    pub(super) fn resize_file(
+        &mut self,
+        resize: &proto::ResizeFileRequest,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let id = VolumeId(resize.volume);
+        let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?.clone();
+        let shrinker = (resize.kind() == FileResize::Shrink).then_some(resize.run);
+        // Another host may have made the file larger meanwhile.
+        if shrinker.is_none() && resize.size_bytes <= volume.size_bytes {
+            return Ok(Reply::Volume(Box::new(volume)));
+        }
+        let reply = self.resize_volume(&volume.name, resize.size_bytes, shrinker, touched)?;
+        self.set_grown(id, resize.kind() == FileResize::Grow, touched);
+        Ok(reply)
     }
 
     /// Checks that a pool has no files. `pool` may be empty: no pool.
@@ -129,6 +223,9 @@ impl ClusterState {
             }
             self.check_no_files(&volume.libvirt_pool)?;
             pool.clone_into(&mut self.map.volumes[&id].libvirt_pool);
+            if let Some(private) = self.volumes.get_mut(&id) {
+                (private.owner, private.overcommit_percent) = (None, None);
+            }
             touched.volumes.insert(id);
         }
         Ok(Reply::Volume(Box::new(self.map.volumes[&id].clone())))

@@ -172,6 +172,7 @@ impl ClusterState {
             libvirt_pool: String::new(),
             last_home: None,
             last_opener: None,
+            has_id_serial: self.has_id_serials(),
             ..volume.clone()
         };
         self.map.volumes.insert(id, snapshot);
@@ -280,6 +281,7 @@ impl ClusterState {
             libvirt_pool: String::new(),
             last_home: None,
             last_opener: None,
+            has_id_serial: self.has_id_serials(),
             ..snapshot
         };
         self.map.volumes.insert(id, volume.clone());
@@ -300,6 +302,7 @@ impl ClusterState {
         let (snapshot, volume) = self.snapshot(id)?;
         let (below, size_bytes) = (snapshot.top, snapshot.size_bytes);
         let present = self.changeable(volume)?;
+        self.check_not_held(present, 0)?;
         if !present.attached_nodes.is_empty() {
             let nodes = self.attached(present);
             return Err(StateError::VolumeAttached { name: present.name.clone(), nodes });

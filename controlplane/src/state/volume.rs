@@ -66,11 +66,17 @@ impl ClusterState {
             libvirt_pool: String::new(),
             last_home: None,
             last_opener: None,
+            has_id_serial: self.has_id_serials(),
         };
         self.map.volumes.insert(id, volume.clone());
         self.volumes.insert(id, VolumePrivate { request: new.request, ..first.private });
         touched.volumes.insert(id);
         Ok(Reply::Volume(Box::new(volume)))
+    }
+
+    /// Whether a volume that gets its name now has a serial number that no other has.
+    pub(super) fn has_id_serials(&self) -> bool {
+        self.feature_level() >= FeatureLevel::HOLDS
     }
 
     /// Maximum number of volumes and snapshots.
@@ -144,14 +150,18 @@ impl ClusterState {
         }
     }
 
+    /// `shrinker`: the run of a guest whose hold does not refuse a smaller size, or 0. `None`: it is refused.
     pub(super) fn resize_volume(
         &mut self,
         name: &str,
         size_bytes: u64,
-        allow_shrink: bool,
+        shrinker: Option<u64>,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         check_size(name, size_bytes)?;
+        if let Some(volume) = self.map.volume_named(name).filter(|volume| size_bytes < volume.size_bytes) {
+            self.check_not_held(volume, shrinker.unwrap_or_default())?;
+        }
         // The first release shrinks attached volumes. Nodes of both releases must reach the same state.
         if self.feature_level() >= FeatureLevel::SPACE {
             self.check_shrink(name, size_bytes)?;
@@ -162,7 +172,7 @@ impl ClusterState {
             self.check_parent_size(volume, size_bytes)?;
         }
         let volume = self.volume_mut(name)?;
-        if size_bytes < volume.size_bytes && !allow_shrink {
+        if size_bytes < volume.size_bytes && shrinker.is_none() {
             let (old_bytes, new_bytes) = (volume.size_bytes, size_bytes);
             return Err(StateError::ShrinkLosesData { name: name.to_owned(), old_bytes, new_bytes });
         }
@@ -170,7 +180,9 @@ impl ClusterState {
             volume.size_bytes = size_bytes;
             touched.volumes.insert(volume.id);
         }
-        Ok(Reply::Volume(Box::new(volume.clone())))
+        let volume = volume.clone();
+        self.set_grown(volume.id, false, touched);
+        Ok(Reply::Volume(Box::new(volume)))
     }
 
     /// Refuses to shrink an attached volume: its clients would still use the space behind the new end.
@@ -197,6 +209,7 @@ impl ClusterState {
 
     pub(super) fn delete_volume(&mut self, id: VolumeId, touched: &mut Touched) -> Result<Reply, StateError> {
         let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
+        self.check_not_held(volume, 0)?;
         if !volume.attached_nodes.is_empty() {
             let nodes = self.attached(volume);
             return Err(StateError::VolumeAttached { name: volume.name.clone(), nodes });
@@ -207,6 +220,7 @@ impl ClusterState {
         self.map.volumes.remove(&id);
         self.volumes.remove(&id);
         self.locks.remove(&id);
+        self.holds.remove(&id);
         self.drop_layer(lineage, top, touched);
         self.drop_move(lineage, touched);
         touched.volumes.insert(id);
@@ -233,6 +247,9 @@ impl ClusterState {
             return Err(StateError::VolumeExists { name: name.to_owned() });
         }
         self.check_pool_size(name, volume.size_bytes, Some(id))?;
+        std::iter::once(volume)
+            .chain(self.snapshots_of(id))
+            .try_for_each(|one| self.check_not_held(one, 0))?;
         let is_open = |volume: &&Volume| !volume.attached_nodes.is_empty();
         if let Some(open) = std::iter::once(volume).chain(self.snapshots_of(id)).find(is_open) {
             let nodes = self.attached(open);
@@ -242,12 +259,13 @@ impl ClusterState {
         for snapshot in snapshots {
             let mut snapshot = self.map.volumes[&snapshot].clone();
             let (_, own) = snapshot.name.split_once('@').expect("a snapshot has a name behind its volume's");
-            snapshot.name = format!("{name}@{own}");
+            (snapshot.name, snapshot.has_id_serial) = (format!("{name}@{own}"), self.has_id_serials());
             touched.volumes.insert(snapshot.id);
             self.map.volumes.insert(snapshot.id, snapshot);
         }
         let mut volume = self.map.volumes[&id].clone();
         name.clone_into(&mut volume.name);
+        volume.has_id_serial = self.has_id_serials();
         touched.volumes.insert(id);
         self.map.volumes.insert(id, volume.clone());
         Ok(Reply::Volume(Box::new(volume)))

@@ -35,6 +35,7 @@ pub fn settings(directory: &Path, number: u8, startup: Startup) -> Settings {
         failure_domain: String::new(),
         data_dir: directory.join(format!("node-{number}")),
         log_file: None,
+        local_api: None,
         identity: RaftIdentity { instance: 1, node: if startup == Startup::Init { 1 } else { 0 } },
         startup,
         heartbeat_interval: Duration::from_millis(100),

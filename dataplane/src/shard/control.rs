@@ -138,7 +138,10 @@ impl Control {
         match message {
             Message::Open { number, name, owner } => {
                 let request_id = self.number();
-                if self.send(request_id, Body::OpenVolume(proto::OpenVolume { name: name.clone(), owner })) {
+                if self.send(
+                    request_id,
+                    Body::OpenVolume(proto::OpenVolume { name: name.clone(), owner, pid: 0 }),
+                ) {
                     self.opens.insert(request_id, Open { shard: from, number, name });
                 } else {
                     return Outcome::Messages(vec![(
@@ -405,7 +408,7 @@ fn merge_reports(reports: Vec<Report>) -> Option<Body> {
 }
 
 fn failure(code: Code) -> Body {
-    Body::Error(proto::LinkError { code: code.number().into(), object: String::new() })
+    Body::Error(proto::LinkError { code: code.number().into(), ..Default::default() })
 }
 
 fn add_status(all: &mut proto::DataStatus, one: proto::DataStatus) {

@@ -1,104 +1,135 @@
-//! `xsan-libvirt`: talks with the libvirtd of this host about XSAN's pools and disks.
+//! `xsan-libvirt`: talks with the libvirtd of this host for `xsan-control`, which starts it for each request.
 //!
-//! `xsan-control` starts it for each request, and once for `watch`. Answers are JSON.
+//! The messages are in `xsan_controlplane::guests::messages`.
 //!
 //! A program of its own, because it needs libvirt's library: xsan-control also runs on hosts without it.
 //! The calls may block, and a fault in the library ends only this program.
 
-use std::io::Write;
-use std::path::PathBuf;
+use std::io::{self, Write};
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::Parser;
+use serde::Serialize;
 use virt::connect::Connect;
 use virt::domain::Domain;
-use virt::error::Error;
+use virt::error::{Error, ErrorNumber};
+use xsan_controlplane::guests::messages::{Answer, Request};
 
+mod describe;
 mod disk;
-mod guests;
+mod freeze;
 mod pools;
 mod watch;
 
-/// Changes pools and guests of this host's libvirtd. LIBVIRT_DEFAULT_URI chooses another one.
+/// Used by xsan-control to reach this host's libvirtd. LIBVIRT_DEFAULT_URI chooses another one.
 #[derive(Debug, Parser)]
 #[command(name = "xsan-libvirt", version)]
-struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, Subcommand)]
-enum Command {
-    /// Define and start a pool, also for later starts of libvirtd
-    DefinePool { name: String, directory: String },
-    /// Stop and forget a pool. Its files stay
-    RemovePool { name: String },
-    /// List all guests with their disks
-    Guests,
-    /// Print the phase of a guest with this NBD export: absent, starting, running or migrating
-    Phase { guest: String, export: String },
-    /// Attach a disk to a guest
-    Attach(disk::NewDisk),
-    /// Detach the disk with this name in the guest, for example vdb
-    Detach { guest: String, target: String },
-    /// Tell a guest the new size of a disk
-    Resize { guest: String, target: String, size_bytes: u64 },
-    /// Let the guest's agent freeze its file systems until stdin is closed
-    Freeze { guest: String },
-    /// Continue a paused guest
-    Resume { guest: String },
-    /// Report guests that libvirt paused because of an I/O error, until stdin is closed
-    Watch {
-        /// Directory with the sockets of disks. Other guests are left out
-        directory: PathBuf,
-    },
-}
+struct Args {}
 
 /// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
     #[error("{}", .0.message())]
     Libvirt(#[from] Error),
+    #[error("its XML is invalid: {0}")]
+    Xml(#[from] roxmltree::Error),
     #[error("{0}")]
     Other(String),
 }
 
 fn main() -> ExitCode {
+    let Args {} = Args::parse();
     virt::error::clear_error_callback();
-    match run(Args::parse().command) {
-        Ok(answer) => {
-            // After `freeze`, xsan-control has closed the pipe.
-            let _ = writeln!(std::io::stdout(), "{answer}");
-            ExitCode::SUCCESS
-        }
+    let line = io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
+    let request =
+        serde_json::from_str(&line).map_err(|error| Failure::Other(format!("xsan-libvirt: {error}")));
+    match request.and_then(run) {
+        Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            eprintln!("{failure}");
+            send(&Answer::<()>::Err(failure.to_string()));
             ExitCode::FAILURE
         }
     }
 }
 
-fn run(command: Command) -> Result<serde_json::Value, Failure> {
-    if let Command::Watch { directory } = command {
-        watch::run(&directory);
-        return Ok(serde_json::Value::Null);
+fn run(request: Request) -> Result<(), Failure> {
+    if matches!(request, Request::Watch) {
+        return watch::run();
     }
-    let connection = Connect::open(None)?;
-    match command {
-        Command::DefinePool { name, directory } => pools::define(&connection, &name, &directory)?,
-        Command::RemovePool { name } => pools::remove(&connection, &name)?,
-        Command::Guests => return guests::list(&connection),
-        Command::Phase { guest, export } => return Ok(guests::phase(&connection, &guest, &export)?.into()),
-        Command::Attach(disk) => return disk::attach(&connection, &disk),
-        Command::Detach { guest, target } => disk::detach(&connection, &guest, &target)?,
-        Command::Resize { guest, target, size_bytes } => {
-            disk::resize(&connection, &guest, &target, size_bytes)?;
+    let connection = &Connection::open()?.0;
+    match request {
+        Request::Watch => unreachable!("handled above"),
+        Request::List => answer(describe::guests(connection, 0)?),
+        Request::Describe { guest, with_backing } => {
+            let found = find(connection, &guest)?;
+            answer(found.map(|guest| describe::guest(connection, &guest, with_backing)).transpose()?)
         }
-        Command::Freeze { guest } => guests::freeze(&connection, &guest)?,
-        Command::Resume { guest } => drop(Domain::lookup_by_name(&connection, &guest)?.resume()?),
-        Command::Watch { .. } => unreachable!("handled above"),
+        Request::IsLeaving { guest } => answer(describe::is_leaving(&existing(connection, &guest)?)?),
+        Request::FailedDisks { guest } => answer(describe::failed_disks(&existing(connection, &guest)?)?),
+        Request::Resume { guest } => {
+            existing(connection, &guest)?.resume().map_err(Failure::from).and_then(|_| answer(()))
+        }
+        Request::DefinePool { name, directory } => {
+            pools::define(connection, &name, &directory).and_then(answer)
+        }
+        Request::StartPool { name } => pools::start(connection, &name).and_then(answer),
+        Request::RemovePool { name } => pools::remove(connection, &name).and_then(answer),
+        Request::Attach(disk) => answer(disk::attach(connection, &disk)?),
+        Request::Detach { guest, target } => disk::detach(connection, &guest, &target).and_then(answer),
+        Request::Enlarge { guest, target, source, size_bytes } => {
+            disk::enlarge(connection, &guest, &target, &source, size_bytes).and_then(answer)
+        }
+        Request::Freeze { guest, marker } => freeze::freeze(connection, &guest, &marker).and_then(answer),
+        Request::Thaw { guest, marker } => {
+            freeze::thaw_abandoned(connection, &guest, &marker).and_then(answer)
+        }
     }
-    Ok(serde_json::Value::Null)
+}
+
+/// A connection to libvirtd. `virt` does not close one when it is dropped.
+struct Connection(Connect);
+
+impl Connection {
+    fn open() -> Result<Self, Error> {
+        // SAFETY: a plain system call without arguments.
+        let is_root = unsafe { libc::geteuid() } == 0;
+        // For other users, libvirt would start a daemon of their own.
+        let has_default = is_root || std::env::var_os("LIBVIRT_DEFAULT_URI").is_some();
+        Connect::open((!has_default).then_some("qemu:///system")).map(Self)
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        // A broken connection is freed all the same.
+        let _ = self.0.close();
+    }
+}
+
+/// Finds a guest by its UUID, or else by its name.
+fn find(connection: &Connect, guest: &str) -> Result<Option<Domain>, Error> {
+    match Domain::lookup_by_uuid_string(connection, guest)
+        .or_else(|_| Domain::lookup_by_name(connection, guest))
+    {
+        Err(error) if error.code() == ErrorNumber::NoDomain => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+fn existing(connection: &Connect, guest: &str) -> Result<Domain, Failure> {
+    find(connection, guest)?.ok_or_else(|| Failure::Other(format!("guest {guest} does not exist")))
+}
+
+/// Sends a successful answer.
+fn answer<T: Serialize>(value: T) -> Result<(), Failure> {
+    send(&Answer::Ok(value));
+    Ok(())
+}
+
+/// Never fails: xsan-control may have ended, and a guest may still have to be thawed.
+fn send<T: Serialize>(answer: &Answer<T>) {
+    let line = serde_json::to_string(answer).expect("answers are text and numbers, and paths come from text");
+    let _ = writeln!(io::stdout(), "{line}");
 }
 
 /// Returns text for XML.

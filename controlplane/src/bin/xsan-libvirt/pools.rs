@@ -1,27 +1,68 @@
 //! Pools of type `dir`, whose directories `xsan-pool` serves.
 
+use std::path::{Path, PathBuf};
+
+use roxmltree::Document;
 use virt::connect::Connect;
-use virt::error::Error;
+use virt::error::ErrorNumber;
 use virt::storage_pool::StoragePool;
+use virt::sys;
+use xsan_controlplane::guests::messages::Pool;
 
-use crate::escape;
+use crate::describe::child;
+use crate::{Failure, escape};
 
-pub fn define(connection: &Connect, name: &str, directory: &str) -> Result<(), Error> {
-    let (name, directory) = (escape(name), escape(directory));
-    let xml = format!("<pool type='dir'><name>{name}</name><target><path>{directory}</path></target></pool>");
-    let pool = StoragePool::define_xml(connection, &xml, 0)?;
-    pool.set_autostart(true)?;
-    if !pool.is_active()? {
-        pool.create(0)?;
+/// Lists all pools of type `dir`.
+pub fn list(connection: &Connect) -> Result<Vec<Pool>, Failure> {
+    let describe = |pool: &StoragePool| -> Result<Pool, Failure> {
+        Ok(Pool {
+            name: pool.get_name()?,
+            directory: directory(pool)?.unwrap_or_default(),
+            is_active: pool.is_active()?,
+            has_autostart: pool.get_autostart()?,
+        })
+    };
+    connection.list_all_storage_pools(sys::VIR_CONNECT_LIST_STORAGE_POOLS_DIR)?.iter().map(describe).collect()
+}
+
+/// The directory of a pool of type `dir`.
+pub fn directory(pool: &StoragePool) -> Result<Option<PathBuf>, Failure> {
+    let xml = pool.get_xml_desc(0)?;
+    let document = Document::parse(&xml)?;
+    let root = Some(document.root_element()).filter(|root| root.attribute("type") == Some("dir"));
+    Ok(root.and_then(|root| child(child(root, "target")?, "path")?.text()).map(PathBuf::from))
+}
+
+/// Defines and starts a pool. A failure leaves no new pool behind.
+pub fn define(connection: &Connect, name: &str, wanted: &Path) -> Result<(), Failure> {
+    let (pool, is_new) = match StoragePool::lookup_by_name(connection, name) {
+        Ok(pool) if directory(&pool)?.as_deref() == Some(wanted) => (pool, false),
+        Ok(_) => return Err(Failure::Other(format!("it has another pool {name}; choose another name"))),
+        Err(error) if error.code() == ErrorNumber::NoStoragePool => {
+            let (name, path) = (escape(name), escape(&wanted.to_string_lossy()));
+            let xml =
+                format!("<pool type='dir'><name>{name}</name><target><path>{path}</path></target></pool>");
+            (StoragePool::define_xml(connection, &xml, 0)?, true)
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let started = pool.set_autostart(true).map_err(Failure::from).and_then(|_| start(connection, name));
+    if started.is_err() && is_new {
+        pool.undefine()?;
     }
-    pool.refresh(0)?;
+    started
+}
+
+pub fn start(connection: &Connect, name: &str) -> Result<(), Failure> {
+    let pool = StoragePool::lookup_by_name(connection, name)?;
+    if pool.is_active()? { pool.refresh(0) } else { pool.create(0) }?;
     Ok(())
 }
 
-pub fn remove(connection: &Connect, name: &str) -> Result<(), Error> {
+pub fn remove(connection: &Connect, name: &str) -> Result<(), Failure> {
     let pool = StoragePool::lookup_by_name(connection, name)?;
     if pool.is_active()? {
         pool.destroy()?;
     }
-    pool.undefine()
+    Ok(pool.undefine()?)
 }

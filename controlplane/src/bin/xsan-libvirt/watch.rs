@@ -1,125 +1,105 @@
-//! Reports guests that libvirt paused because their storage had failed. `xsan-control` continues them.
+//! Reports the started guests and the pools of this host: after each event of libvirt, and when xsan-control asks.
 //!
-//! QEMU keeps the failed requests and repeats them when the guest continues. So no data is lost.
-//! While the storage is still away, the guest is paused again at once, and the next report waits longer.
+//! No call here waits for the monitor of a guest. So one that hangs hides no other guest.
 
-use std::collections::HashMap;
-use std::ffi::CStr;
-use std::io::{Read, Write};
-use std::path::Path;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::ffi::c_void;
+use std::sync::{Condvar, Mutex, PoisonError};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use serde_json::{Value, json};
 use virt::connect::Connect;
-use virt::domain::Domain;
 use virt::error::Error;
-use virt::sys;
+use virt::{event, sys};
+use xsan_controlplane::guests::messages::Host;
 
-use crate::{Failure, guests};
+use crate::{Connection, Failure, answer, describe, pools};
 
-const INTERVAL: Duration = Duration::from_millis(200);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// The pause itself may end the connection of a vhost-user disk. QEMU 7.2 must reconnect before the guest continues.
-const VHOST_PAUSE_MIN: Duration = Duration::from_millis(1500);
+/// Interval of reports without an event. libvirt has none for some changes of a disk.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// Events of this time share one report.
+const SETTLE: Duration = Duration::from_millis(20);
+/// Wait before the next connection.
+const RETRY: Duration = Duration::from_secs(1);
+const EVENTS: [sys::virDomainEventID; 6] = [
+    sys::VIR_DOMAIN_EVENT_ID_LIFECYCLE,
+    sys::VIR_DOMAIN_EVENT_ID_IO_ERROR,
+    sys::VIR_DOMAIN_EVENT_ID_DEVICE_ADDED,
+    sys::VIR_DOMAIN_EVENT_ID_DEVICE_REMOVED,
+    sys::VIR_DOMAIN_EVENT_ID_TRAY_CHANGE,
+    sys::VIR_DOMAIN_EVENT_ID_BLOCK_JOB_2,
+];
 
-/// Errors of further disks are seen when the guest has been continued.
-const DISKS_MAX: usize = 64;
+/// Whether a report is due.
+static DUE: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
 
-/// When a guest is reported next, and the wait after that.
-type Attempts = HashMap<String, (Instant, Duration)>;
-/// When each guest was first seen in its present pause.
-type Pauses = HashMap<String, Instant>;
+fn wake() {
+    *DUE.0.lock().unwrap_or_else(PoisonError::into_inner) = true;
+    DUE.1.notify_one();
+}
 
-/// Returns when stdin is closed: `xsan-control` has ended.
-pub fn run(directory: &Path) {
-    let (sender, ended) = channel::<()>();
-    thread::spawn(move || {
-        let _ = std::io::stdin().read_to_end(&mut Vec::new());
-        drop(sender);
+fn wait() {
+    let due = DUE.0.lock().unwrap_or_else(PoisonError::into_inner);
+    drop(DUE.1.wait_timeout_while(due, INTERVAL, |is_due| !*is_due));
+    thread::sleep(SETTLE);
+    *DUE.0.lock().unwrap_or_else(PoisonError::into_inner) = false;
+}
+
+/// libvirt passes further arguments for most events. Its interface takes this type for all of them.
+extern "C" fn on_event(_: sys::virConnectPtr, _: sys::virDomainPtr, _: *mut c_void) {
+    wake();
+}
+
+/// Ends the process with its input: `xsan-control` has ended.
+pub fn run() -> Result<(), Failure> {
+    thread::spawn(|| {
+        std::io::stdin().lines().map_while(Result::ok).for_each(|_| wake());
+        std::process::exit(0);
     });
-    let (mut attempts, mut pauses) = (Attempts::new(), Pauses::new());
-    while wait(&ended) {
+    event::event_register_default_impl()?;
+    thread::spawn(|| while event::event_run_default_impl().is_ok() {});
+    loop {
         // libvirtd may not run, or may just restart.
-        let Ok(connection) = Connect::open(None) else { continue };
-        while look(&connection, directory, &mut attempts, &mut pauses).is_ok() {
-            if !wait(&ended) {
-                return;
+        if let Ok(Connection(connection)) = &Connection::open() {
+            let callbacks: Vec<i32> =
+                EVENTS.into_iter().filter_map(|id| register(connection, id).ok()).collect();
+            report(connection)?;
+            for callback in callbacks {
+                // Each callback keeps the connection open.
+                // SAFETY: the connection is open, and the number is that of one of its callbacks.
+                unsafe { sys::virConnectDomainEventDeregisterAny(connection.as_ptr(), callback) };
             }
+            answer(None::<Host>)?;
         }
+        thread::sleep(RETRY);
     }
 }
 
-/// Returns the names of the guest's disks that had an I/O error since the guest was last continued.
-fn failed_disks(guest: &Domain) -> Result<Vec<String>, Failure> {
-    const NONE: sys::virDomainDiskError = sys::virDomainDiskError { disk: std::ptr::null_mut(), error: 0 };
-    let mut errors = [NONE; DISKS_MAX];
-    // SAFETY: libvirt writes at most `DISKS_MAX` errors, and the guest is valid as long as `guest` exists.
-    let count = unsafe {
-        sys::virDomainGetDiskErrors(guest.as_ptr(), errors.as_mut_ptr(), DISKS_MAX as libc::c_uint, 0)
+fn register(connection: &Connect, id: sys::virDomainEventID) -> Result<i32, Error> {
+    let (all, id) = (std::ptr::null_mut(), id.cast_signed());
+    // SAFETY: the connection is open, and the callback reads none of its arguments.
+    let callback = unsafe {
+        sys::virConnectDomainEventRegisterAny(
+            connection.as_ptr(),
+            all,
+            id,
+            Some(on_event),
+            std::ptr::null_mut(),
+            None,
+        )
     };
-    let count = usize::try_from(count).map_err(|_| Error::last_error())?;
-    let names = errors[..count].iter().map(|error| {
-        // SAFETY: libvirt has written a string that belongs to the caller, who frees it once.
-        unsafe {
-            let name = CStr::from_ptr(error.disk).to_string_lossy().into_owned();
-            libc::free(error.disk.cast());
-            name
-        }
-    });
-    Ok(names.collect())
+    if callback < 0 { Err(Error::last_error()) } else { Ok(callback) }
 }
 
-/// Whether the guest starts or moves here. libvirt answers no question about its disks until that has ended.
-fn is_arriving(guest: &Domain) -> Result<bool, Error> {
-    Ok(match guest.get_state()?.1.cast_unsigned() {
-        sys::VIR_DOMAIN_PAUSED_STARTING_UP => true,
-        // Only the target of a migration refuses this call.
-        sys::VIR_DOMAIN_PAUSED_MIGRATION => guest.get_job_info().is_err(),
-        _ => false,
-    })
-}
-
-fn wait(ended: &Receiver<()>) -> bool {
-    ended.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout)
-}
-
-fn look(
-    connection: &Connect,
-    directory: &Path,
-    attempts: &mut Attempts,
-    pauses: &mut Pauses,
-) -> Result<(), Failure> {
-    let (now, earlier) = (Instant::now(), std::mem::take(pauses));
-    for guest in connection.list_all_domains(sys::VIR_CONNECT_LIST_DOMAINS_PAUSED)? {
-        if is_arriving(&guest)? {
-            continue;
+/// Reports until the connection breaks. A failed look reports nothing, because a missing guest would lose its holds.
+fn report(connection: &Connect) -> Result<(), Failure> {
+    while connection.is_alive().unwrap_or(false) {
+        if let Ok(guests) = describe::guests(connection, sys::VIR_CONNECT_LIST_DOMAINS_ACTIVE) {
+            // A host may lack libvirt's driver for storage.
+            answer(Some(Host { guests, pools: pools::list(connection).unwrap_or_default() }))?;
         }
-        // The reason that libvirt gives is not reliable when a guest pauses twice within a moment.
-        let failed = failed_disks(&guest)?;
-        if failed.is_empty() {
-            continue;
+        if connection.is_alive().unwrap_or(false) {
+            wait();
         }
-        let name = guest.get_name()?;
-        let (due, pause) = attempts.get(&name).copied().unwrap_or((now, INTERVAL));
-        let disks = guests::disks(connection, &guest.get_xml_desc(0)?)?;
-        let is_ours = |disk: &Value| {
-            let path = Path::new(disk["path"].as_str().unwrap_or_default());
-            failed.iter().any(|target| disk["target"] == **target)
-                && (disk["volume"].is_string() || path.starts_with(directory))
-        };
-        let since = earlier.get(&name).copied().unwrap_or(now);
-        pauses.insert(name.clone(), since);
-        let may_reconnect =
-            now < since + VHOST_PAUSE_MIN && disks.iter().any(|disk| disk["bus"] == "vhost-user");
-        if due > now || may_reconnect || !disks.iter().any(is_ours) {
-            continue;
-        }
-        attempts.insert(name.clone(), (now + pause, (pause * 2).min(PAUSE_MAX)));
-        let mut out = std::io::stdout();
-        let _ = writeln!(out, "{}", json!({ "paused": name })).and_then(|()| out.flush());
     }
-    attempts.retain(|_, (due, _)| now < *due + 2 * PAUSE_MAX);
     Ok(())
 }

@@ -26,7 +26,9 @@ async fn server(directory: &Path) -> LinkServer {
     let started = RaftHandle::start(NodeId(1), &cluster, log, machine, timing, channels.clone());
     let handle = started.await.expect("Raft starts");
     let leader = Arc::new(Leader::new(handle.clone(), EventLog::default()));
-    LinkServer { link: Arc::default(), handle, leader, channels, cluster_id: "c1".into(), record }
+    let link = Arc::default();
+    let guests = Guests::new(handle.clone(), Arc::clone(&link), channels.clone(), directory.to_owned());
+    LinkServer { link, handle, leader, channels, cluster_id: "c1".into(), record, guests }
 }
 
 /// Founds the cluster, and registers the node, its data process and a volume.
@@ -68,7 +70,7 @@ fn message(request_id: u64, body: Body) -> LinkMessage {
 }
 
 fn opens(name: &str) -> Body {
-    Body::OpenVolume(proto::OpenVolume { name: name.into(), owner: String::new() })
+    Body::OpenVolume(proto::OpenVolume { name: name.into(), owner: String::new(), pid: 0 })
 }
 
 fn status(open_volumes: &[u32]) -> Body {

@@ -1,0 +1,174 @@
+//! Keeps the holds of this host in line with its guests.
+//!
+//! `admit` takes most holds. This task corrects their modes, and takes those of guests that no open has shown:
+//! guests that connect over TCP, or that ran before the cluster had holds.
+//!
+//! A hold ends only on evidence, never because libvirtd is silent
+//! - The kernel shows that its QEMU has ended.
+//! - libvirt lists the guest without the disk.
+//! - The QEMU cannot be seen, and libvirt no longer lists this run.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+use xsan_nodekit::process;
+use xsan_protocol::ids::VolumeId;
+use xsan_protocol::proto::Hold;
+
+use super::admit::has_exited;
+use super::disks::{self, OWNER, Use};
+use super::messages::{Guest, Source, State};
+use super::{Guests, Report, TICK};
+use crate::state::ClusterState;
+
+/// libvirt lists a new disk only after QEMU has opened it, but within this time.
+const PLUG_WAIT: Duration = Duration::from_secs(15);
+/// Wait before a refused hold is asked for again.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// A volume, and the run that holds it.
+type Key = (VolumeId, u64);
+
+#[derive(Default)]
+struct Keeper {
+    /// When each hold was first seen. `None`: libvirt has listed its disk since.
+    unlisted_since: HashMap<Key, Option<Instant>>,
+    /// Process and run of each guest, by its UUID and libvirt's number of its start.
+    runs: HashMap<(String, u32), (u32, u64)>,
+    /// Requests for holds, which may wait for other hosts.
+    taking: HashMap<Key, JoinHandle<()>>,
+}
+
+impl Guests {
+    pub(super) async fn keep_holds(self) {
+        let (mut keeper, node) = (Keeper::default(), self.handle.node());
+        let (mut states, mut reports) = (self.handle.watch_state(), self.reports.subscribe());
+        loop {
+            let state = states.borrow_and_update().clone();
+            let report = reports.borrow_and_update().clone();
+            if let Some(report) = report.as_ref().filter(|_| self.has_holds()) {
+                keeper.take_missing(&self, &state, report);
+            }
+            for (volume, run) in keeper.ended(&self, &state, report.as_deref()) {
+                if let Err(error) = self.end_hold(volume, run).await {
+                    tracing::warn!(%volume, code = error.code().number(), "a hold cannot be ended yet: {error}");
+                    break;
+                }
+            }
+            if keeper.unlisted_since.values().flatten().any(|since| since.elapsed() < PLUG_WAIT) {
+                // libvirt has no event for an external snapshot.
+                self.refresh.notify_one();
+            }
+            if state.holds_at(node).next().is_some()
+                || report.is_some_and(|report| !report.host.guests.is_empty())
+            {
+                tokio::time::sleep(TICK).await;
+                continue;
+            }
+            tokio::select! {
+                _ = states.wait_for(|state| state.holds_at(node).next().is_some()) => {}
+                _ = reports.changed() => {}
+            }
+        }
+    }
+}
+
+impl Keeper {
+    /// Returns the holds of this host that have ended.
+    fn ended(&mut self, guests: &Guests, state: &ClusterState, report: Option<&Report>) -> Vec<Key> {
+        let holds: Vec<_> = state.holds_at(guests.handle.node()).collect();
+        let known = std::mem::take(&mut self.unlisted_since);
+        if holds.is_empty() {
+            return Vec::new();
+        }
+        let (paths, mut ended) = (guests.paths(), Vec::new());
+        for (volume, hold) in holds {
+            let key = (volume, hold.run);
+            let mut since = known.get(&key).copied().unwrap_or_else(|| Some(Instant::now()));
+            let guest =
+                report.and_then(|report| report.host.guests.iter().find(|guest| guest.uuid == hold.uuid));
+            let has_ended = match (report, guest) {
+                _ if has_exited(hold) => true,
+                (Some(_), Some(guest)) if hold.pid == 0 && unseen_run(guest) != hold.run => true,
+                (Some(report), Some(guest)) => {
+                    let is_listed =
+                        disks::mode_of(&paths.possible_uses(state.map(), guest), volume).is_some();
+                    since = since.filter(|_| !is_listed);
+                    !is_listed && since.is_none_or(|since| report.received > since + PLUG_WAIT)
+                }
+                // Another libvirtd may have started a QEMU that can be seen.
+                (Some(_), None) => hold.pid == 0,
+                (None, _) => false,
+            };
+            self.unlisted_since.insert(key, since);
+            ended.extend(has_ended.then_some(key));
+        }
+        ended
+    }
+
+    /// Asks for the holds that libvirt's guests lack, or have in another mode.
+    fn take_missing(&mut self, guests: &Guests, state: &ClusterState, report: &Report) {
+        let (all, node, paths) = (&report.host.guests, guests.handle.node(), guests.paths());
+        self.taking.retain(|_, task| !task.is_finished());
+        self.runs.retain(|(uuid, id), _| all.iter().any(|guest| (&guest.uuid, guest.id) == (uuid, *id)));
+        for guest in all.iter().filter(|guest| matches!(guest.state, State::Running | State::Paused)) {
+            let uses = paths.possible_uses(state.map(), guest);
+            for one in &uses {
+                let id = one.volume.id;
+                let present =
+                    state.holds(id).iter().find(|hold| (hold.node, &hold.uuid) == (node.0, &guest.uuid));
+                let present = present.filter(|hold| !has_exited(hold));
+                let mode = disks::mode_of(&uses, id).expect("the guest uses the volume") as i32;
+                let wanted = match present {
+                    Some(hold) if hold.is_lost || hold.mode == mode => continue,
+                    Some(hold) => Hold { mode, ..hold.clone() },
+                    None if !one.is_certain => continue,
+                    None => {
+                        let (pid, run) = self.run_of(guest);
+                        let (uuid, name, owner) =
+                            (guest.uuid.clone(), guest.name.clone(), owner_of(guests, one, pid));
+                        Hold { uuid, guest: name, node: node.0, run, pid, mode, owner, is_lost: false }
+                    }
+                };
+                // The report may be older than the end of the guest.
+                if !has_exited(&wanted) {
+                    let key = (id, wanted.run);
+                    self.taking.entry(key).or_insert_with(|| tokio::spawn(take(guests.clone(), id, wanted)));
+                }
+            }
+        }
+    }
+
+    fn run_of(&mut self, guest: &Guest) -> (u32, u64) {
+        *self.runs.entry((guest.uuid.clone(), guest.id)).or_insert_with(|| {
+            let qemu = process::guests().into_iter().rfind(|qemu| qemu.uuid == guest.uuid);
+            qemu.map_or_else(|| (0, unseen_run(guest)), |qemu| (qemu.pid, qemu.run))
+        })
+    }
+}
+
+async fn take(guests: Guests, volume: VolumeId, hold: Hold) {
+    let guest = hold.guest.clone();
+    if let Err(error) = guests.take_hold(volume, hold, true).await {
+        tracing::debug!(%volume, guest, "a running guest does not get its hold: {error}");
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+/// The run of a guest whose process this node cannot see, for example from a container.
+fn unseen_run(guest: &Guest) -> u64 {
+    process::run_number(guest.id, &guest.uuid)
+}
+
+/// The owner that stands for the guest where its process is unknown. Empty: the process is known.
+fn owner_of(guests: &Guests, one: &Use<'_>, pid: u32) -> String {
+    let named = match one.source {
+        Source::NbdHost { export, .. } => export.split_once(OWNER),
+        _ if pid != 0 => return String::new(),
+        Source::NbdSocket { export, .. } => export.split_once(OWNER),
+        _ => None,
+    };
+    named.map_or_else(|| guests.handle.state().node_name(guests.handle.node()), |(_, owner)| owner.to_owned())
+}

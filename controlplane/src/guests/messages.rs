@@ -1,0 +1,182 @@
+//! Messages between xsan-control and `xsan-libvirt`: one line of JSON each.
+//!
+//! The first line of the program's input is a [`Request`]. Each line of its output is an [`Answer`].
+//! Both programs come from one release.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+/// A value, or libvirt's reason for a failure.
+pub type Answer<T> = Result<T, String>;
+
+/// A request to libvirt. Guests are named by their UUID, or else by their name.
+/// The answer is `()`, unless the request names another type.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// Answers with an `Option<Host>` after every event, and after every further line of input.
+    /// `None`: libvirtd does not run. Ends with its input.
+    Watch,
+    /// `Vec<Guest>`: all guests, also those that are shut off.
+    List,
+    /// `Option<Guest>`. `with_backing`: also finds the backing files of a guest that is shut off.
+    Describe {
+        guest: String,
+        with_backing: bool,
+    },
+    /// `bool`: whether the guest migrates away from this host.
+    IsLeaving {
+        guest: String,
+    },
+    /// Defines and starts a pool, also for later starts of libvirtd. It may exist already.
+    DefinePool {
+        name: String,
+        directory: PathBuf,
+    },
+    StartPool {
+        name: String,
+    },
+    /// Stops and forgets a pool. Its files stay.
+    RemovePool {
+        name: String,
+    },
+    /// `String`: the name of the new disk, for example `vdb`.
+    Attach(NewDisk),
+    Detach {
+        guest: String,
+        target: String,
+    },
+    /// Enlarges a disk, if it still is this raw `source` and is smaller.
+    Enlarge {
+        guest: String,
+        target: String,
+        source: Source,
+        size_bytes: u64,
+    },
+    /// Freezes the guest's file systems until the input ends. A second answer confirms that they stayed frozen.
+    /// The file `marker` exists as long as they may be frozen.
+    Freeze {
+        guest: String,
+        marker: PathBuf,
+    },
+    /// Thaws the file systems if the program that made `marker` has ended without that.
+    Thaw {
+        guest: String,
+        marker: PathBuf,
+    },
+    /// `Vec<String>`: the disks that had an I/O error since the guest was last continued.
+    FailedDisks {
+        guest: String,
+    },
+    Resume {
+        guest: String,
+    },
+}
+
+/// The started guests and the directory pools of a host.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Host {
+    pub guests: Vec<Guest>,
+    pub pools: Vec<Pool>,
+}
+
+/// A pool of type `dir`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pool {
+    pub name: String,
+    pub directory: PathBuf,
+    pub is_active: bool,
+    pub has_autostart: bool,
+}
+
+/// A guest of libvirt.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Guest {
+    pub name: String,
+    pub uuid: String,
+    /// libvirt's number of this start; 0 while the guest is shut off.
+    pub id: u32,
+    pub state: State,
+    pub disks: Vec<Disk>,
+}
+
+/// The state of a guest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum State {
+    ShutOff,
+    /// Its QEMU may not exist yet.
+    Starting,
+    /// Paused on one of the two hosts of a migration.
+    Migrating,
+    Running,
+    Paused,
+    Crashed,
+}
+
+impl State {
+    /// The word in the API.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::ShutOff => "shut off",
+            Self::Running => "running",
+            Self::Starting | Self::Migrating | Self::Paused => "paused",
+            Self::Crashed => "crashed",
+        }
+    }
+}
+
+/// The format of a disk whose guest sees the bytes of its source unchanged.
+pub const RAW: &str = "raw";
+
+/// A disk of a guest.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Disk {
+    /// Name in libvirt, for example `vdb`.
+    pub target: String,
+    /// [`RAW`], `qcow2`, `luks`, `slice` and so on.
+    pub format: String,
+    pub is_read_only: bool,
+    pub is_shareable: bool,
+    /// Whether the guest pauses instead of getting an I/O error.
+    pub pauses: bool,
+    pub source: Source,
+    /// The images below `source`, the nearest first.
+    pub backing: Vec<Source>,
+    /// The destination of a block copy or commit in progress.
+    pub mirror: Option<Source>,
+}
+
+/// Where the data of a disk comes from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Source {
+    File(PathBuf),
+    NbdSocket { socket: PathBuf, export: String },
+    NbdHost { host: String, export: String },
+    VhostUser(PathBuf),
+    Other,
+}
+
+impl Source {
+    /// The word in the API.
+    pub const fn bus(&self) -> &'static str {
+        match self {
+            Self::File(_) | Self::Other => "file",
+            Self::NbdSocket { .. } | Self::NbdHost { .. } => "nbd",
+            Self::VhostUser(_) => "vhost-user",
+        }
+    }
+}
+
+/// A disk to attach.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NewDisk {
+    pub guest: String,
+    pub socket: PathBuf,
+    /// The name of the NBD export. `None`: the socket speaks vhost-user.
+    pub export: Option<String>,
+    /// The serial number that the guest sees, if it is simple enough for libvirt.
+    pub serial: String,
+    pub is_read_only: bool,
+    /// `None`: the next free name.
+    pub target: Option<String>,
+}
