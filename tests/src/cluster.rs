@@ -419,6 +419,17 @@ impl Cluster {
         Self::command_at(node, name, arguments)
     }
 
+    /// Waits until `health` has a finding of this code that contains `text`, or until it has none.
+    pub fn wait_finding(&self, code: &str, text: &str, is_wanted: bool) -> Result<()> {
+        until(&format!("{code} to be {is_wanted}"), RESYNC_DEADLINE, || {
+            let findings = self.status()?.findings;
+            let is_found = findings
+                .iter()
+                .any(|one| one.code == code && format!("{}: {}", one.object, one.message).contains(text));
+            Ok(if is_found == is_wanted { Look::Done(()) } else { Look::NotYet(format!("{findings:?}")) })
+        })
+    }
+
     /// Runs `xsan-cli` against one node, as on its host. The command must succeed.
     pub fn cli_at(&self, index: usize, arguments: &[&str]) -> Result<Answer> {
         Self::command_at(&self.nodes[index], "xsan-cli", arguments)?.succeeded()

@@ -25,6 +25,14 @@ impl Bus {
             Self::PoolFile => "file",
         }
     }
+
+    /// The name of the volume that [`Hypervisor::add_disk`] creates.
+    pub const fn volume(self) -> &'static str {
+        match self {
+            Self::PoolFile => "xsan-pool/file",
+            bus => bus.name(),
+        }
+    }
 }
 
 /// The programs beside one node.
@@ -66,7 +74,7 @@ impl Hypervisor {
         cluster.cli_at(index, &[&create[..], &["--directory", &directory]].concat()).map(drop)
     }
 
-    /// Gives a guest on the host of node 0 a new disk, also while it runs. `target` is a name such as `vda`.
+    /// Gives a guest on the host of node 0 a new disk, with a name such as `vda`. Only vhost-user needs it shut off.
     pub fn add_disk(&self, cluster: &Cluster, guest: &str, bus: Bus, target: &str, size: &str) -> Result<()> {
         let name = bus.name();
         if bus != Bus::PoolFile {
@@ -76,8 +84,13 @@ impl Hypervisor {
                 .map(drop);
         }
         self.libvirt.virsh(&["vol-create-as", "xsan-pool", name, size])?;
-        let path = self.libvirt.virsh(&["vol-path", name, "--pool", "xsan-pool"])?;
-        let options = ["--persistent", "--subdriver", "raw", "--cache", "none", "--io", "native"];
+        self.attach_file(guest, name, "raw", target)
+    }
+
+    /// Makes a file of the pool a disk of a guest, also while it runs.
+    pub fn attach_file(&self, guest: &str, file: &str, format: &str, target: &str) -> Result<()> {
+        let path = self.libvirt.virsh(&["vol-path", file, "--pool", "xsan-pool"])?;
+        let options = ["--persistent", "--subdriver", format, "--cache", "none", "--io", "native"];
         self.libvirt.virsh(&[&["attach-disk", guest, &path, target], &options[..]].concat()).map(drop)
     }
 }

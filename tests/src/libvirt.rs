@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::cluster::Answer;
-use crate::process::Running;
+use crate::process::{Handle, Running, child_named, children};
 use crate::wait::{Look, until};
 
 const START_DEADLINE: Duration = Duration::from_secs(30);
@@ -36,8 +36,9 @@ done
 cp "$directory"/*.conf /etc/libvirt/
 mount --bind "$directory/consoles" "${directory%/*}/consoles"
 # The shell is the first process here, and takes in the guests' processes that have ended.
-libvirtd --config /etc/libvirt/libvirtd.conf --pid-file "$directory/libvirtd.pid" &
-wait
+while true; do
+    libvirtd --config /etc/libvirt/libvirtd.conf --pid-file "$directory/libvirtd.pid" || sleep 0.2
+done
 "#;
 /// The options of `virt-install` that all guests have.
 const MACHINE: &str = "--import --noreboot --noautoconsole --osinfo linux2020 --virt-type qemu --machine q35 \
@@ -61,7 +62,7 @@ pub fn uri(directory: &Path, index: usize) -> String {
 pub struct Libvirt {
     directory: PathBuf,
     uri: String,
-    _running: Running,
+    running: Running,
 }
 
 impl Libvirt {
@@ -98,15 +99,46 @@ impl Libvirt {
         let log = fs::File::create(own.join("libvirtd.log"))?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let running = Running::start(&mut command)?;
-        let libvirt = Self { directory: own, uri: uri(directory, index), _running: running };
+        let libvirt = Self { directory: own, uri: uri(directory, index), running };
+        libvirt.wait_ready()?;
+        Ok(libvirt)
+    }
+
+    fn wait_ready(&self) -> Result<()> {
         until("libvirtd to answer", START_DEADLINE, || {
-            let answer = libvirt.try_virsh(&["version"])?;
+            let answer = self.try_virsh(&["version"])?;
             Ok(match answer.clone().succeeded() {
                 Ok(_) => Look::Done(()),
                 Err(_) => Look::NotYet(answer.stderr),
             })
-        })?;
-        Ok(libvirt)
+        })
+    }
+
+    /// The first process of the namespace. libvirtd and all guests are its children.
+    fn shell(&self) -> Result<u32> {
+        children(self.running.pid())?.pop().context("the namespace of libvirtd has ended")
+    }
+
+    /// The present process of libvirtd.
+    pub fn daemon(&self) -> Result<Handle> {
+        child_named(self.shell()?, "libvirtd")?.context("libvirtd does not run")
+    }
+
+    /// Kills libvirtd, and waits for the next one. Guests keep running.
+    pub fn restart(&self) -> Result<()> {
+        self.daemon()?.kill()?;
+        self.wait_ready()
+    }
+
+    /// The QEMU of a guest.
+    pub fn qemu(&self, guest: &str) -> Result<Handle> {
+        let is_meant = |pid: &u32| {
+            fs::read_to_string(format!("/proc/{pid}/cmdline"))
+                .is_ok_and(|line| line.contains(&format!("guest={guest},")))
+        };
+        Ok(Handle::open(
+            children(self.shell()?)?.into_iter().find(is_meant).context("the guest does not run")?,
+        )?)
     }
 
     /// A directory in which QEMU may create sockets.
@@ -133,6 +165,13 @@ impl Libvirt {
     pub fn define(&self, name: &str, disk: &str) -> Result<()> {
         let image =
             std::env::var("XSAN_GUEST").context("XSAN_GUEST names the directory of the guest's kernel")?;
+        let boot =
+            format!("kernel={image}/vmlinuz,initrd={image}/initrd,kernel_args=console=ttyS0 quiet panic=-1");
+        self.define_with(name, disk, &boot)
+    }
+
+    /// Like [`Self::define`], with this value of the option `--boot`.
+    pub fn define_with(&self, name: &str, disk: &str, boot: &str) -> Result<()> {
         let console = self.directory.with_file_name("consoles").join(name);
         let mut command = Command::new("virt-install");
         // It writes a log there.
@@ -140,9 +179,7 @@ impl Libvirt {
         command
             .args(["--connect", &self.uri, "--name", name, "--disk", disk])
             .args(MACHINE.split_whitespace());
-        command.arg(format!(
-            "--boot=kernel={image}/vmlinuz,initrd={image}/initrd,kernel_args=console=ttyS0 quiet panic=-1"
-        ));
+        command.arg(format!("--boot={boot}"));
         command.arg(format!("--serial=unix,mode=bind,path={}", console.display()));
         Answer::of(&mut command)?.succeeded().map(drop)
     }

@@ -91,6 +91,22 @@ pub struct Node {
     running: Option<Running>,
 }
 
+impl Drop for Node {
+    /// Also ends the xsan-pool that the node may have started, which outlives it.
+    fn drop(&mut self) {
+        let _ = self.kill();
+        let Ok(lock) = File::open(self.data_dir.join("pool.lock")) else { return };
+        let pid = std::io::read_to_string(&lock).ok().and_then(|pid| pid.trim().parse().ok());
+        // The number belongs to the server as long as the file is locked.
+        if let Some(server) =
+            pid.and_then(|pid| Handle::open(pid).ok()).filter(|_| lock.try_lock_shared().is_err())
+        {
+            let _ = server.signal(libc::SIGTERM);
+            let _ = server.wait_ended(STOP_DEADLINE).or_else(|_| server.kill());
+        }
+    }
+}
+
 /// The processes of a node that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {

@@ -28,6 +28,8 @@ mod faults;
 mod gateways;
 #[path = "process/guests.rs"]
 mod guests;
+#[path = "process/holds.rs"]
+mod holds;
 #[path = "process/hostile.rs"]
 mod hostile;
 #[path = "process/images.rs"]
@@ -50,6 +52,8 @@ mod pauses;
 mod policies;
 #[path = "process/pools.rs"]
 mod pools;
+#[path = "process/quick_start.rs"]
+mod quick_start;
 #[path = "process/releases.rs"]
 mod releases;
 #[path = "process/restarts.rs"]
@@ -72,6 +76,8 @@ mod stalls;
 mod start;
 #[path = "process/status.rs"]
 mod status;
+#[path = "process/usage.rs"]
+mod usage;
 #[path = "process/vhost.rs"]
 mod vhost;
 #[path = "process/why.rs"]

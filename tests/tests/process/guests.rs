@@ -13,6 +13,11 @@ use xsan_tests::libvirt::{Guest, Libvirt};
 use xsan_tests::node::NodeOptions;
 use xsan_tests::wait::{Look, until};
 
+#[path = "guests/failures.rs"]
+mod failures;
+#[path = "guests/formats.rs"]
+mod formats;
+
 /// Four times as long as a gateway retries a request.
 const OUTAGE: Duration = Duration::from_secs(120);
 /// A move takes two to three seconds on an idle host.
@@ -54,7 +59,7 @@ fn wait_for_size(guest: &mut Guest, disk: &str, mib: u64) {
 }
 
 #[track_caller]
-fn assert_no_start(libvirt: &Libvirt, guest: &str, reason: &str) {
+pub fn assert_no_start(libvirt: &Libvirt, guest: &str, reason: &str) {
     let refused = libvirt.try_virsh(&["start", guest]).unwrap();
     assert!(refused.stderr.contains(reason), "{refused:?}");
 }
@@ -85,7 +90,7 @@ fn guests_use_files_of_a_pool_and_attached_volumes() {
     assert_eq!((&shown[0]["vm"], &shown[0]["node"]), (&"web-7".into(), &"node-001".into()));
     libvirt.define("web-8", "none").unwrap();
     ok(&cluster, &["vm", "attach", "web-8", "vm-1"]);
-    assert_no_start(libvirt, "web-8", "web-7 has the volume open at node-001");
+    assert_no_start(libvirt, "web-8", "running guest web-7 at node-001");
     resize(&cluster, &mut guest, "vm-1", "vdb", 272);
     ok(&cluster, &["vm", "detach", "web-7", "vm-1"]);
 
@@ -96,11 +101,16 @@ fn guests_use_files_of_a_pool_and_attached_volumes() {
     ok(&cluster, &["vm", "detach", "web-7", "xsan-pool/file"]);
 
     // The first volume through shared memory. Its content is the one that was written over NBD.
-    let attached = cluster.cli_json(&["vm", "attach", "web-7", "vm-1", "--bus", "vhost-user"]).unwrap();
+    // libvirt 9.0 would add it to the running guest without a reconnect.
+    let attach = ["vm", "attach", "web-7", "vm-1", "--bus", "vhost-user"];
+    cluster.cli(&attach).unwrap().refused_with(&[Code::LibvirtFailed], &["--bus nbd"]).unwrap();
+    libvirt.virsh(&["destroy", "web-7"]).unwrap();
+    ok(&cluster, &["vm", "detach", "web-8", "vm-1"]);
+    let attached = cluster.cli_json(&attach).unwrap();
     assert_eq!(attached["bus"], "vhost-user");
     let second = cluster.cli(&["vm", "attach", "web-8", "vm-1", "--bus", "vhost-user"]).unwrap();
     second.refused_with(&[Code::LibvirtFailed], &["web-7"]).unwrap();
-    guest.wait_for_disk("vdb").unwrap();
+    let mut guest = libvirt.boot("web-7").unwrap();
     guest.run(&format!("{VERIFIED} --filename=/dev/vdb --verify_only")).unwrap();
     resize(&cluster, &mut guest, "vm-1", "vdb", 288);
 
@@ -307,7 +317,7 @@ fn a_guest_runs_on_one_host_only() {
     cluster.cli_at(1, &["vm", "attach", "web-7", "nbd"]).unwrap();
     let mut guest = here.libvirt.boot("web-7").unwrap();
     start_rounds(&mut guest, "vda");
-    assert_no_start(&there.libvirt, "web-7", "web-7 has the volume open at node-001");
+    assert_no_start(&there.libvirt, "web-7", "running guest web-7 at node-001");
     assert_rounds_continue(&mut guest, "vda");
 
     // The first host seems dead, so the guest runs on the other one for a while.

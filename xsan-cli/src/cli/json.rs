@@ -195,7 +195,7 @@ pub fn volume(status: &VolumeStatus, map: &ClusterMap) -> Value {
 pub fn changed_volume(volume: &Volume) -> Value {
     let status = VolumeStatus { volume: Some(volume.clone()), ..VolumeStatus::default() };
     let mut value = json!(volume_fields(&status));
-    for unknown in ["replica_count", "min_replicas", "state", "attached", "locked_by", "nbd"] {
+    for unknown in ["replica_count", "min_replicas", "state", "attached", "holds", "locked_by", "nbd"] {
         value[unknown] = Value::Null;
     }
     value
@@ -221,6 +221,7 @@ struct VolumeFields<'a> {
     attached: &'a [String],
     created_unix_ms: u64,
     durability: &'static str,
+    holds: Vec<Value>,
     id: u32,
     layer: u32,
     limits: Option<Value>,
@@ -235,6 +236,7 @@ struct VolumeFields<'a> {
     replica_count: u32,
     size_bytes: u64,
     state: &'a str,
+    used_bytes: Option<u64>,
 }
 
 fn volume_fields(status: &VolumeStatus) -> VolumeFields<'_> {
@@ -244,6 +246,7 @@ fn volume_fields(status: &VolumeStatus) -> VolumeFields<'_> {
         attached: &status.attached,
         created_unix_ms: volume.created_unix_ms,
         durability: show::durability(volume.durability),
+        holds: status.holds.iter().map(super::vm::hold_fields).collect(),
         id: volume.id,
         layer: volume.layer,
         limits: volume.limits.as_ref().map(limits),
@@ -258,5 +261,6 @@ fn volume_fields(status: &VolumeStatus) -> VolumeFields<'_> {
         replica_count: status.replica_count,
         size_bytes: volume.size_bytes,
         state: &status.state,
+        used_bytes: status.used_bytes,
     }
 }

@@ -365,11 +365,31 @@ pub fn volumes(volumes: &[VolumeStatus]) -> String {
             status.state.clone(),
             join(&status.attached),
             volume.policy,
+            size_if_known(status.used_bytes),
+            join(
+                status
+                    .holds
+                    .iter()
+                    .filter_map(|status| Some(&status.hold.as_ref().filter(|hold| !hold.is_lost)?.guest)),
+            ),
         ]
     });
-    let columns =
-        [Text("VOLUME"), Number("SIZE"), Number("REPLICAS"), Text("STATE"), Text("ATTACHED"), Text("POLICY")];
+    let columns = [
+        Text("VOLUME"),
+        Number("SIZE"),
+        Number("REPLICAS"),
+        Text("STATE"),
+        Text("ATTACHED"),
+        Text("POLICY"),
+        Number("USED"),
+        Text("GUESTS"),
+    ];
     table(&columns, rows)
+}
+
+/// Returns a size, or `?` if a node has not reported its part.
+pub fn size_if_known(bytes: Option<u64>) -> String {
+    bytes.map_or_else(|| "?".to_owned(), |bytes| Size(bytes).to_string())
 }
 
 /// Returns the addresses where a volume can be opened: all nodes whose data process has registered.
@@ -453,7 +473,10 @@ pub fn new_size_note(volume: &Volume, nodes: &[Node]) -> String {
     match join(volume.attached_nodes.iter().map(name)) {
         names if names.is_empty() => names,
         names => {
-            format!("Clients on {names} see the new size only after they connect again.\n")
+            format!(
+                "Clients on {names} see the new size only after they connect again.\n\
+                 Guests of libvirt get it now if their disk is raw. Enlarge other formats with virsh blockresize.\n"
+            )
         }
     }
 }
@@ -475,6 +498,12 @@ pub fn volume(status: &VolumeStatus, map: &ClusterMap) -> String {
         "Attached",
         if status.attached.is_empty() { "nowhere".into() } else { join(&status.attached) },
     ));
+    if let Some(used) = status.used_bytes {
+        lines.push(("Used", format!("{} in each replica", Size(used))));
+    }
+    for (index, hold) in status.holds.iter().enumerate() {
+        lines.push((if index == 0 { "Held by" } else { "" }, super::vm::hold_text(hold)));
+    }
     if !status.locked_by.is_empty() {
         lines.push(("Locked by", join(&status.locked_by)));
     }

@@ -6,6 +6,7 @@ use xsan_nodekit::size::Size;
 use xsan_protocol::proto::SnapshotStatus;
 
 use super::args::SnapshotCommand;
+use super::show::size_if_known;
 use super::{confirm, describe_changed};
 use crate::closing::once_closed;
 use crate::failure::{About, Failure};
@@ -51,6 +52,9 @@ pub(super) fn fields(snapshots: &[SnapshotStatus]) -> Value {
             "content_id": super::json::id(status.content_id),
             "clones": status.clones,
             "attached": status.attached,
+            "holds": Value::from_iter(status.holds.iter().map(super::vm::hold_fields)),
+            "used_bytes": status.used_bytes,
+            "freed_bytes": status.freed_bytes,
         })
     };
     Value::from_iter(snapshots.iter().map(fields))
@@ -65,8 +69,21 @@ pub(super) fn list(snapshots: &[SnapshotStatus]) -> String {
             time(snapshot.created_unix_ms),
             join(&status.clones),
             join(&status.attached),
+            size_if_known(status.used_bytes),
+            size_if_known(status.freed_bytes),
         ]
     });
-    let columns = [Text("SNAPSHOT"), Number("SIZE"), Text("TAKEN"), Text("CLONES"), Text("OPEN ON")];
-    table(&columns, rows)
+    let columns = [
+        Text("SNAPSHOT"),
+        Number("SIZE"),
+        Text("TAKEN"),
+        Text("CLONES"),
+        Text("OPEN ON"),
+        Number("USED"),
+        Number("DELETE FREES"),
+    ];
+    // The space of new snapshots is not counted.
+    let count =
+        columns.len() - if snapshots.iter().any(|status| status.used_bytes.is_some()) { 0 } else { 2 };
+    table(&columns[..count], rows.map(|row| row[..count].to_vec()))
 }

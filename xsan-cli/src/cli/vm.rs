@@ -2,12 +2,12 @@
 
 use serde_json::{Value, json};
 use xsan_client::ControlClient;
-use xsan_protocol::proto::{AttachDiskRequest, Guest, ListGuestsReply};
+use xsan_protocol::proto::{AttachDiskRequest, Guest, GuestDisk, HoldMode, HoldStatus, ListGuestsReply};
 
 use super::args::VmCommand;
 use super::snapshot;
 use crate::failure::{About, Failure};
-use crate::text::{Text, table};
+use crate::text::{Text, join, table};
 
 pub async fn run(client: &ControlClient, command: VmCommand, as_json: bool) -> Result<String, Failure> {
     match command {
@@ -49,10 +49,16 @@ pub async fn run(client: &ControlClient, command: VmCommand, as_json: bool) -> R
             let is_frozen = taken.not_frozen.is_empty();
             if as_json {
                 let snapshots = snapshot::fields(&taken.snapshots);
-                let taken = json!({ "vm": vm, "frozen": is_frozen, "snapshots": snapshots });
+                let taken = json!({ "vm": vm, "frozen": is_frozen, "snapshots": snapshots, "left_out": taken.left_out });
                 return Ok(format!("{taken:#}"));
             }
-            let list = snapshot::list(&taken.snapshots);
+            let mut list = snapshot::list(&taken.snapshots);
+            if !taken.left_out.is_empty() {
+                list += &format!(
+                    "\nThe snapshots lack data of {}: it is not on volumes.",
+                    taken.left_out.join(", ")
+                );
+            }
             Ok(match is_frozen {
                 true => list,
                 false => format!(
@@ -64,12 +70,34 @@ pub async fn run(client: &ControlClient, command: VmCommand, as_json: bool) -> R
     }
 }
 
+const fn mode_name(mode: HoldMode) -> &'static str {
+    match mode {
+        HoldMode::Read => "read-only",
+        HoldMode::Shared => "shared",
+        HoldMode::Exclusive => "exclusive",
+    }
+}
+
+/// Returns a text such as `web-7 at node-001 (exclusive)`.
+pub(super) fn hold_text(status: &HoldStatus) -> String {
+    let hold = status.hold.clone().unwrap_or_default();
+    let mode = if hold.is_lost { "lost; end this guest" } else { mode_name(hold.mode()) };
+    format!("{} at {} ({mode})", hold.guest, status.node)
+}
+
+pub(super) fn hold_fields(status: &HoldStatus) -> Value {
+    let hold = status.hold.clone().unwrap_or_default();
+    let mode = mode_name(hold.mode());
+    json!({ "vm": hold.guest, "uuid": hold.uuid, "node": status.node, "mode": mode, "lost": hold.is_lost })
+}
+
 fn fields(found: &ListGuestsReply) -> Value {
     let disks = |guest: &Guest| {
         let disks = guest.disks.iter();
-        Value::from_iter(
-            disks.map(|disk| json!({ "target": disk.target, "volume": disk.volume, "bus": disk.bus })),
-        )
+        Value::from_iter(disks.map(|disk| {
+            let GuestDisk { target, volume, bus, format, backing, .. } = disk;
+            json!({ "target": target, "volume": volume, "bus": bus, "format": format, "backing": backing })
+        }))
     };
     let guest = |guest: &Guest| json!({ "vm": guest.name, "node": guest.node, "state": guest.state, "disks": disks(guest) });
     Value::from_iter(found.guests.iter().map(guest))
@@ -85,10 +113,21 @@ fn list(found: &ListGuestsReply) -> String {
                 disk.target.clone(),
                 disk.volume.clone(),
                 disk.bus.clone(),
+                disk.format.clone(),
+                join(&disk.backing),
             ]
         })
     });
-    let columns = [Text("VM"), Text("NODE"), Text("STATE"), Text("DISK"), Text("VOLUME"), Text("BUS")];
+    let columns = [
+        Text("VM"),
+        Text("NODE"),
+        Text("STATE"),
+        Text("DISK"),
+        Text("VOLUME"),
+        Text("BUS"),
+        Text("FORMAT"),
+        Text("BACKING"),
+    ];
     let mut text = table(&columns, rows);
     for silent in &found.silent {
         text.push_str(&format!("\nVirtual machines on {} are unknown: {}", silent.node, silent.reason));

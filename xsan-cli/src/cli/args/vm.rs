@@ -11,11 +11,12 @@ pub enum VmCommand {
     #[command(after_help = "Examples:\n  xsan-cli vm attach web-7 vm-1\n  \
         xsan-cli vm attach web-7 vm-1 --bus vhost-user\n\n\
         The volume becomes exclusive: a second virtual machine cannot use it.\n\
-        If storage fails, the virtual machine pauses, and continues once storage is back.")]
+        If storage fails, the virtual machine pauses, and continues once storage is back.\n\
+        A snapshot becomes a read-only disk. With --bus vhost-user, the virtual machine must be shut off.")]
     Attach {
         /// Name of the virtual machine in libvirt
         vm: String,
-        /// Name of the volume
+        /// Name of the volume or snapshot
         volume: String,
         /// How the virtual machine reaches the volume
         #[arg(long, value_enum, ignore_case = true, default_value = "nbd")]
@@ -45,10 +46,10 @@ pub enum VmCommand {
         #[arg(long)]
         close: bool,
     },
-    /// Take snapshots of all volumes of a virtual machine on this host, at one point in time
+    /// Take snapshots of all writable disks of a virtual machine on this host, at one point in time
     #[command(after_help = "Example:\n  xsan-cli vm snapshot web-7 before-upgrade\n\n\
         The file systems are frozen meanwhile if QEMU's guest agent answers.\n\
-        Each snapshot is named VOLUME@NAME.")]
+        Each snapshot is named VOLUME@NAME. Backing files of the disks get one too.")]
     Snapshot {
         /// Name of the virtual machine in libvirt
         vm: String,
