@@ -13,6 +13,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Access;
@@ -27,6 +28,8 @@ use super::{Guests, TICK, libvirt};
 const PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 const QUICK_ATTEMPTS: u32 = 30;
+/// After a start of the node, all disks of its host are compared. Each request is a process.
+static REQUESTS: Semaphore = Semaphore::const_new(8);
 
 /// A disk by its guest's UUID, the number of the start, and its name; and its volume with the size.
 type Key = (String, u32, String, VolumeId, u64);
@@ -78,6 +81,7 @@ impl Guests {
         // All data processes know the new size after this time.
         tokio::time::sleep(TICK).await;
         for attempt in 1.. {
+            let permit = REQUESTS.acquire().await;
             // QEMU would cut a file that has grown further.
             let is_due =
                 self.handle.state().map().volumes.get(&id).is_some_and(|now| now.size_bytes == *size_bytes);
@@ -97,6 +101,7 @@ impl Guests {
                     self.link.tell(Body::RenewSessions(proto::RenewSessions { volume: id.0 }));
                 }
             }
+            drop(permit);
             tokio::time::sleep(if attempt < QUICK_ATTEMPTS || !is_running { PAUSE } else { PAUSE_MAX }).await;
         }
     }
