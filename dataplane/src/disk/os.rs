@@ -111,6 +111,23 @@ pub fn has_unread_bytes(socket: RawFd) -> bool {
     result == 0 && count > 0
 }
 
+/// The process that has connected a Unix socket. 0: unknown, for example in another pid namespace.
+pub fn peer_pid(socket: &impl AsRawFd) -> u32 {
+    let mut peer = libc::ucred { pid: 0, uid: 0, gid: 0 };
+    let mut length = size_of::<libc::ucred>() as libc::socklen_t;
+    // SAFETY: both pointers are valid for the call, and `length` is the size of `peer`.
+    let result = unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_PEERCRED,
+            (&raw mut peer).cast(),
+            &raw mut length,
+        )
+    };
+    if result == 0 { u32::try_from(peer.pid).unwrap_or(0) } else { 0 }
+}
+
 /// Sets a TCP option whose value is in milliseconds.
 fn set_tcp_option(socket: &impl AsRawFd, option: libc::c_int, time: Duration) -> io::Result<()> {
     let millis = libc::c_uint::try_from(time.as_millis()).unwrap_or(libc::c_uint::MAX);
@@ -187,6 +204,12 @@ impl Signals {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_unix_socket_names_its_peer() {
+        let (socket, _other) = std::os::unix::net::UnixStream::pair().unwrap();
+        assert_eq!((peer_pid(&socket), peer_pid(&eventfd().unwrap())), (std::process::id(), 0));
+    }
 
     #[test]
     fn boot_time_goes_forward() {

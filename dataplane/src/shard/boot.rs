@@ -35,7 +35,9 @@ use super::stores::{self, StorePlan, wall_clock_ns};
 use super::tasks::{self, Connections};
 use super::topology::{self, Core};
 use super::transport::ShardTransport;
-use super::{Control, Event, Handle, Identity, Message, Opens, Peers, ReportedSpace, Scratch, Shard};
+use super::{
+    Admissions, Control, Event, Handle, Identity, Message, Opens, Peers, ReportedSpace, Scratch, Shard,
+};
 use crate::disk::buffers::BufferPool;
 use crate::disk::os;
 use crate::disk::ring::RingError;
@@ -259,11 +261,12 @@ fn assemble(plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<NbdS
     });
     let handle = Handle::new();
     let stats = Rc::new(RefCell::new(Stats::new()));
-    let (pending, opens) = (PendingRequests::default(), Opens::default());
+    let (pending, opens, admissions) = (PendingRequests::default(), Opens::default(), Admissions::default());
     let transport = ShardTransport {
         identity: identity.clone(),
         handle: handle.clone(),
         opens: opens.clone(),
+        admissions: admissions.clone(),
         stats: stats.clone(),
         slow: Default::default(),
     };
@@ -318,6 +321,7 @@ fn assemble(plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<NbdS
         map: Arc::default(),
         pending,
         opens,
+        admissions,
         buffers: pool,
         lease_until_ns: plan.lease_until_ns,
         stats,

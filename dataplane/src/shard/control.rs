@@ -18,6 +18,7 @@ use super::link::{LinkEvent, LinkSender};
 use super::message::{Message, Question, Report};
 use crate::replication::{ScrubOrder, Weights};
 use crate::stats::Stats;
+use crate::volume::request::{Opener, Refusal};
 
 /// The action that the shard must take after a link event or a message.
 pub enum Outcome {
@@ -77,6 +78,8 @@ pub struct Control {
     lease_until_ns: Arc<AtomicU64>,
     next_number: u64,
     opens: HashMap<u64, Open>,
+    /// Unanswered requests to admit a guest: the shard that asked, and its number for the request.
+    admissions: HashMap<u64, (ShardIndex, u64)>,
     /// Number of open sessions of each volume, on all shards. Every status reports the volumes.
     /// The control process may have restarted since the last one.
     sessions: BTreeMap<VolumeId, u32>,
@@ -112,6 +115,7 @@ impl Control {
             lease_until_ns,
             next_number: 1,
             opens,
+            admissions: HashMap::new(),
             sessions,
             questions,
             sweeps: HashMap::new(),
@@ -133,22 +137,41 @@ impl Control {
         self.link.send(LinkMessage { request_id, body: Some(body) })
     }
 
+    /// Sends a request to open a volume or to admit a guest. It fails at once if the link is down.
+    fn request(&mut self, request_id: u64, body: Body) -> Outcome {
+        if self.send(request_id, body) {
+            Outcome::Nothing
+        } else {
+            self.refused(request_id, Code::NoQuorum.into())
+        }
+    }
+
+    fn refused(&mut self, request_id: u64, refusal: Refusal) -> Outcome {
+        if self.admissions.contains_key(&request_id) {
+            self.admitted(request_id, Err(refusal))
+        } else {
+            self.opened(request_id, Err(refusal))
+        }
+    }
+
+    fn admitted(&mut self, request_id: u64, result: Result<(), Refusal>) -> Outcome {
+        let Some((shard, number)) = self.admissions.remove(&request_id) else { return Outcome::Nothing };
+        Outcome::Messages(vec![(shard, Message::Admitted { number, result })])
+    }
+
     /// Handles a message that only shard 0 accepts.
     pub fn on_message(&mut self, from: ShardIndex, message: Message) -> Outcome {
         match message {
-            Message::Open { number, name, owner } => {
+            Message::Open { number, name, opener: Opener { owner, pid } } => {
                 let request_id = self.number();
-                if self.send(
-                    request_id,
-                    Body::OpenVolume(proto::OpenVolume { name: name.clone(), owner, pid: 0 }),
-                ) {
-                    self.opens.insert(request_id, Open { shard: from, number, name });
-                } else {
-                    return Outcome::Messages(vec![(
-                        from,
-                        Message::Opened { number, result: Err(Code::NoQuorum) },
-                    )]);
-                }
+                self.opens.insert(request_id, Open { shard: from, number, name: name.clone() });
+                return self.request(request_id, Body::OpenVolume(proto::OpenVolume { name, owner, pid }));
+            }
+            Message::Admit { number, volume, pid } => {
+                let request_id = self.number();
+                self.admissions.insert(request_id, (from, number));
+                return self
+                    .request(request_id, Body::AdmitGuest(proto::AdmitGuest { volume: volume.0, pid }));
             }
             Message::Close(volume) => self.close(volume),
             Message::Swept(number) => return self.swept(number),
@@ -193,9 +216,12 @@ impl Control {
                 // The next control process does not know the space yet.
                 self.space_pending = true;
                 let lost = self.opens.drain().map(|(_, open)| {
-                    (open.shard, Message::Opened { number: open.number, result: Err(Code::NoQuorum) })
+                    (open.shard, Message::Opened { number: open.number, result: Err(Code::NoQuorum.into()) })
                 });
-                Outcome::Messages(lost.collect())
+                let undecided = self.admissions.drain().map(|(_, (shard, number))| {
+                    (shard, Message::Admitted { number, result: Err(Code::NoQuorum.into()) })
+                });
+                Outcome::Messages(lost.chain(undecided).collect())
             }
             LinkEvent::Message(message) => self.on_link_message(*message),
         }
@@ -233,12 +259,17 @@ impl Control {
                     .ok_or(Code::FrameInvalid)
                     .and_then(|volume| Volume::try_from(volume).map_err(|error| error.code()));
                 let version = MapVersion(reply.map_version);
-                self.opened(request_id, result.map(|volume| Box::new((volume, version))))
+                self.opened(
+                    request_id,
+                    result.map(|volume| Box::new((volume, version))).map_err(Refusal::from),
+                )
             }
+            Some(Body::GuestAdmitted(_)) => self.admitted(request_id, Ok(())),
             Some(Body::Error(error)) => {
                 let code =
                     u16::try_from(error.code).ok().and_then(Code::from_number).unwrap_or(Code::Internal);
-                self.opened(request_id, Err(code))
+                let message = Some(error.message).filter(|message| !message.is_empty());
+                self.refused(request_id, Refusal { code, message })
             }
             Some(Body::ScrubOrders(wanted)) => {
                 let order = |order: &proto::ScrubOrder| ScrubOrder {
@@ -291,7 +322,7 @@ impl Control {
         }
     }
 
-    fn opened(&mut self, request_id: u64, result: Result<Box<(Volume, MapVersion)>, Code>) -> Outcome {
+    fn opened(&mut self, request_id: u64, result: Result<Box<(Volume, MapVersion)>, Refusal>) -> Outcome {
         let Some(Open { shard, number, .. }) = self.opens.remove(&request_id) else {
             return Outcome::Nothing;
         };
@@ -422,132 +453,9 @@ fn add_status(all: &mut proto::DataStatus, one: proto::DataStatus) {
     all.scrubs_running.extend(one.scrubs_running);
     all.scrubs_ended.extend(one.scrubs_ended);
     all.written_volumes.extend(one.written_volumes);
+    all.vhost_volumes.extend(one.vhost_volumes);
     all.searched = all.searched.min(one.searched);
 }
 
 #[cfg(test)]
-mod tests {
-    use xsan_protocol::ids::PoolId;
-
-    use super::*;
-
-    const SHARD: ShardIndex = ShardIndex(1);
-
-    fn volume() -> Volume {
-        Volume {
-            id: VolumeId(7),
-            name: "vm".into(),
-            lineage: Lineage(7),
-            layer: Layer(0),
-            size_bytes: 1 << 30,
-            pool: PoolId(1),
-            durability: Default::default(),
-            policy: String::new(),
-            created_unix_ms: 1,
-            attached_nodes: vec![],
-            limits: Default::default(),
-            ..Volume::default()
-        }
-    }
-
-    fn reported_volumes(control: &Control) -> (Vec<u32>, Vec<String>) {
-        let mut status = proto::DataStatus::default();
-        control.add_sessions(&mut status);
-        (status.open_volumes, status.opening_volumes)
-    }
-
-    /// After a reconnect, the control process did not get the space of stores that had not changed.
-    #[test]
-    fn the_space_of_all_stores_is_sent_after_a_change_and_after_a_reconnect() {
-        let link = LinkSender::default();
-        link.open();
-        let mut control = Control::new(link.clone(), 2, "c".into(), Arc::default());
-        let store = |store, used_bytes| proto::StoreSpace { store, used_bytes, ..Default::default() };
-        let sent_space = |control: &mut Control, parts: [Vec<proto::StoreSpace>; 2]| -> Vec<Vec<u64>> {
-            let Outcome::Ask { number, .. } = control.ask_status() else {
-                panic!("the shards were not asked")
-            };
-            for part in parts {
-                let report = Box::new(Report::Status(Box::default(), part));
-                control.on_message(SHARD, Message::Report { number, report });
-            }
-            let space = |message: LinkMessage| match message.body {
-                Some(Body::Space(space)) => Some(space.stores.iter().map(|store| store.used_bytes).collect()),
-                _ => None,
-            };
-            link.take().into_iter().filter_map(space).collect()
-        };
-        assert!(sent_space(&mut control, [vec![], vec![]]).is_empty());
-        assert_eq!(sent_space(&mut control, [vec![store(1, 10)], vec![store(2, 20)]]), [[10, 20]]);
-        assert!(sent_space(&mut control, [vec![], vec![]]).is_empty());
-        assert_eq!(sent_space(&mut control, [vec![], vec![store(2, 30)]]), [[10, 30]]);
-        control.on_link(LinkEvent::Down);
-        assert_eq!(sent_space(&mut control, [vec![], vec![]]), [[10, 30]]);
-        assert!(sent_space(&mut control, [vec![], vec![]]).is_empty());
-    }
-
-    #[test]
-    fn the_hello_with_the_stores_follows_a_status_that_has_them() {
-        let link = LinkSender::default();
-        link.open();
-        let mut control = Control::new(link.clone(), 1, "c".into(), Arc::default());
-        let asked = [control.ask_status(), control.on_message(SHARD, Message::AllStoresOpen(Box::default()))];
-        for outcome in asked {
-            let Outcome::Ask { number, .. } = outcome else { panic!("the shards were not asked") };
-            let report = Box::new(Report::Status(Box::default(), vec![]));
-            control.on_message(SHARD, Message::Report { number, report });
-        }
-        let sent: Vec<Body> = link.take().into_iter().filter_map(|message| message.body).collect();
-        assert!(matches!(sent[..], [Body::Status(_), Body::Status(_), Body::Hello(_)]), "{sent:?}");
-    }
-
-    /// The old map stayed in use until the link broke for another reason.
-    #[test]
-    fn the_whole_map_is_asked_for_when_a_change_does_not_fit() {
-        let link = LinkSender::default();
-        link.open();
-        let mut control = Control::new(link.clone(), 1, "c".into(), Arc::default());
-        let mut change = |base, version| {
-            let changed = Some(proto::ClusterMap { version, ..Default::default() });
-            let part = proto::MapChange { base, changed, is_last: true, ..Default::default() };
-            let message = LinkMessage { request_id: 0, body: Some(Body::MapChange(part)) };
-            matches!(control.on_link(LinkEvent::Message(Box::new(message))), Outcome::Map(_))
-        };
-        assert_eq!([change(0, 3), change(3, 4)], [true, true]);
-        assert!(link.is_up());
-        assert!(!change(3, 5), "the map has version 4");
-        assert!(!link.is_up());
-        assert!(change(0, 5));
-    }
-
-    /// The control process counted sessions itself, and its count was wrong after a restart or a broken link.
-    #[test]
-    fn a_status_lists_the_open_volumes_even_after_the_link_broke() {
-        let mut control = Control::new(LinkSender::default(), 2, "c".into(), Arc::default());
-        for request in [1, 2] {
-            control.opens.insert(request, Open { shard: SHARD, number: request, name: "vm".into() });
-        }
-        assert_eq!(reported_volumes(&control), (vec![], vec!["vm".to_owned(); 2]));
-        for request in [1, 2] {
-            let Outcome::Messages(messages) =
-                control.opened(request, Ok(Box::new((volume(), MapVersion(1)))))
-            else {
-                panic!("the shards got no messages")
-            };
-            let [(_, Message::Sweep { number, .. }), (_, Message::Sweep { .. })] = messages[..] else {
-                panic!("not every shard was asked to end old sessions: {messages:?}")
-            };
-            assert!(matches!(control.on_message(SHARD, Message::Swept(number)), Outcome::Nothing));
-            let Outcome::Messages(messages) = control.on_message(SHARD, Message::Swept(number)) else {
-                panic!("the client's shard got no answer")
-            };
-            assert!(matches!(messages[..], [(SHARD, Message::Opened { result: Ok(_), .. })]), "{messages:?}");
-        }
-        assert_eq!(reported_volumes(&control), (vec![7], vec![]));
-        control.on_link(LinkEvent::Down);
-        control.on_message(SHARD, Message::Close(VolumeId(7)));
-        assert_eq!(reported_volumes(&control), (vec![7], vec![]), "one of two sessions is still open");
-        control.on_message(SHARD, Message::Close(VolumeId(7)));
-        assert_eq!(reported_volumes(&control), (vec![], vec![]));
-    }
-}
+mod tests;

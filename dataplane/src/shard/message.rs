@@ -11,6 +11,7 @@ use super::boot::Handover;
 use crate::gateway::nbd;
 use crate::replication::{Reply, Request, ScrubOrder, Served, Weights};
 use crate::stats::Stats;
+use crate::volume::request::{Opener, Refusal};
 
 /// A message from one shard to another. `number` identifies the sender's pending request in the reply.
 #[derive(Debug)]
@@ -45,12 +46,21 @@ pub enum Message {
     Open {
         number: u64,
         name: String,
-        /// See `Volumes::open`.
-        owner: String,
+        opener: Opener,
     },
     Opened {
         number: u64,
-        result: Result<Box<(Volume, MapVersion)>, Code>,
+        result: Result<Box<(Volume, MapVersion)>, Refusal>,
+    },
+    /// To shard 0: ask the control plane whether a process may connect to the volume's socket.
+    Admit {
+        number: u64,
+        volume: VolumeId,
+        pid: u32,
+    },
+    Admitted {
+        number: u64,
+        result: Result<(), Refusal>,
     },
     Close(VolumeId),
     /// From shard 0: end the sessions of the volume whose clients have closed their connections.

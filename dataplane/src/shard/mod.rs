@@ -44,6 +44,7 @@ use crate::replication::{
 };
 use crate::stats::{Recent, Stats};
 use crate::volume::pending::{Answer, PendingRequests};
+use crate::volume::request::Refusal;
 use crate::volume::{VolumeClient, wire};
 
 pub mod boot;
@@ -199,6 +200,7 @@ pub struct Shard {
     map: Arc<ClusterMap>,
     pending: PendingRequests,
     opens: Opens,
+    admissions: Admissions,
     buffers: &'static BufferPool,
     lease_until_ns: Arc<AtomicU64>,
     stats: Rc<RefCell<Stats>>,
@@ -222,7 +224,9 @@ struct ReportedSpace {
 }
 
 /// Pending requests to attach volumes.
-type Opens = PendingRequests<(), Opened>;
+type Opens = PendingRequests<(), Result<Opened, Refusal>>;
+/// Pending requests to admit virtual machines.
+type Admissions = PendingRequests<(), Result<(), Refusal>>;
 /// An attached volume, and the first map version that contains it.
 type Opened = Box<(Volume, MapVersion)>;
 

@@ -109,6 +109,7 @@ impl Shard {
             scrubs_ended: scrubs.outcomes.iter().map(scrub_report).collect(),
             written_volumes: written.into_iter().filter(is_open_elsewhere).map(|volume| volume.0).collect(),
             searched: self.driver.replication.searched().map_or(0, |version| version.0),
+            vhost_volumes: self.vhost.connected().into_iter().map(|volume| volume.0).collect(),
             // Shard 0 adds the open volumes of all shards.
             ..proto::DataStatus::default()
         }

@@ -1,8 +1,6 @@
 //! The transport of this shard's volumes: it passes their requests to the shard's next turn.
 
 use std::cell::RefCell;
-use std::future::Future;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,24 +10,28 @@ use xsan_protocol::ids::{GroupId, MapVersion, NodeId, PoolId, ShardIndex, Volume
 use xsan_protocol::limits::IO_TIMEOUT;
 use xsan_protocol::map::{ClusterMap, Durability, Volume};
 
-use super::{Event, Handle, Identity, Message, Opened, Opens};
+use super::{Admissions, Event, Handle, Identity, Message, Opened, Opens};
 use crate::disk::os;
 use crate::replication::{GroupOperation, Origin, Request, RequestId};
 use crate::stats::slow::SlowLog;
 use crate::stats::volumes::{Operation, PartTimes};
 use crate::stats::{Stage, Stats};
 use crate::volume::pending::PendingRequest;
-use crate::volume::{Target, Transport, wire};
+use crate::volume::request::{Opener, Refusal};
+use crate::volume::{Decision, Target, Transport, wire};
 
 /// Interval of attempts to attach a volume while the control plane has no leader.
 const OPEN_RETRY: Duration = Duration::from_millis(100);
 /// Interval of checks whether the map contains an attached volume.
 const MAP_WAIT: Duration = Duration::from_millis(2);
+/// The control plane decides on a guest within 10 s. This limit is for a control process that hangs.
+const ADMISSION_WAIT: Duration = Duration::from_secs(12);
 
 pub struct ShardTransport {
     pub identity: Rc<Identity>,
     pub handle: Handle,
     pub opens: Opens,
+    pub admissions: Admissions,
     pub stats: Rc<RefCell<Stats>>,
     pub slow: SlowLog,
 }
@@ -70,9 +72,15 @@ impl Transport for ShardTransport {
         self.identity.node
     }
 
-    fn open(&self, name: &str, owner: &str) -> Pin<Box<dyn Future<Output = Result<Volume, Code>>>> {
-        let wanted = (name.to_owned(), owner.to_owned());
+    fn open(&self, name: &str, opener: Opener) -> Decision<Volume> {
+        let wanted = (name.to_owned(), opener);
         Box::pin(open(self.handle.clone(), self.opens.clone(), wanted, IO_TIMEOUT))
+    }
+
+    fn admit_guest(&self, volume: VolumeId, pid: u32) -> Decision<()> {
+        let (number, call) = self.admissions.start(());
+        self.handle.push(Event::SendMessage(ShardIndex(0), Message::Admit { number, volume, pid }));
+        Box::pin(async { monoio::time::timeout(ADMISSION_WAIT, call).await.unwrap_or(Err(Code::Timeout))? })
     }
 
     fn close(&self, volume: VolumeId) {
@@ -116,15 +124,15 @@ fn close(handle: &Handle, volume: VolumeId) {
 async fn open(
     handle: Handle,
     opens: Opens,
-    (name, owner): (String, String),
+    (name, opener): (String, Opener),
     limit: Duration,
-) -> Result<Volume, Code> {
+) -> Result<Volume, Refusal> {
     let deadline_ns = os::boottime_ns() + limit.as_nanos() as u64;
     let tries = async {
         loop {
             let (number, call) = opens.start(());
-            let (name, owner) = (name.clone(), owner.clone());
-            handle.push(Event::SendMessage(ShardIndex(0), Message::Open { number, name, owner }));
+            let (name, opener) = (name.clone(), opener.clone());
+            handle.push(Event::SendMessage(ShardIndex(0), Message::Open { number, name, opener }));
             match (Opening { handle: &handle, call }).answer().await {
                 Ok((attached, version)) => {
                     while handle.map().version < version {
@@ -132,19 +140,19 @@ async fn open(
                     }
                     return Ok(attached.keep());
                 }
-                Err(code) if code.retry() == Retry::Never || os::boottime_ns() >= deadline_ns => {
-                    return Err(code);
+                Err(refusal) if refusal.code.retry() == Retry::Never || os::boottime_ns() >= deadline_ns => {
+                    return Err(refusal);
                 }
                 Err(_) => monoio::time::sleep(OPEN_RETRY).await,
             }
         }
     };
-    monoio::time::timeout(limit, tries).await.unwrap_or(Err(Code::Timeout))
+    monoio::time::timeout(limit, tries).await.unwrap_or(Err(Code::Timeout.into()))
 }
 
 /// Handles the answer to an attach. If its client no longer waits, the volume is closed again.
-pub fn on_opened(handle: &Handle, opens: &Opens, number: u64, result: Result<Opened, Code>) {
-    if let Some(Ok(late)) = opens.offer(number, result) {
+pub fn on_opened(handle: &Handle, opens: &Opens, number: u64, result: Result<Opened, Refusal>) {
+    if let Some(Ok(Ok(late))) = opens.offer(number, Ok(result)) {
         close(handle, late.0.id);
     }
 }
@@ -152,19 +160,19 @@ pub fn on_opened(handle: &Handle, opens: &Opens, number: u64, result: Result<Ope
 /// An attach in progress. If it is dropped with an unused answer, it closes the volume.
 struct Opening<'a> {
     handle: &'a Handle,
-    call: PendingRequest<(), Opened>,
+    call: PendingRequest<(), Result<Opened, Refusal>>,
 }
 
 impl<'a> Opening<'a> {
-    async fn answer(mut self) -> Result<(Attached<'a>, MapVersion), Code> {
-        let (volume, version) = *(&mut self.call).await?;
+    async fn answer(mut self) -> Result<(Attached<'a>, MapVersion), Refusal> {
+        let (volume, version) = *(&mut self.call).await??;
         Ok((Attached { handle: self.handle, volume: Some(volume) }, version))
     }
 }
 
 impl Drop for Opening<'_> {
     fn drop(&mut self) {
-        if let Some(Ok(opened)) = self.call.take() {
+        if let Some(Ok(Ok(opened))) = self.call.take() {
             close(self.handle, opened.0.id);
         }
     }
@@ -192,6 +200,8 @@ impl Drop for Attached<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::future::Future;
+
     use xsan_protocol::ids::{Layer, Lineage};
 
     use super::*;
@@ -239,14 +249,14 @@ mod tests {
     fn an_attach_ends_in_time_and_a_late_answer_closes_the_volume() {
         run(async {
             let (handle, opens) = (Handle::new(), Opens::default());
-            let ended = open(handle.clone(), opens.clone(), ("disk".to_owned(), String::new()), LIMIT);
+            let ended = open(handle.clone(), opens.clone(), ("disk".to_owned(), Opener::default()), LIMIT);
             let ended = monoio::time::timeout(10 * LIMIT, ended).await.expect("an attach has a time limit");
-            assert_eq!(ended.unwrap_err(), Code::Timeout);
+            assert_eq!(ended.unwrap_err().code, Code::Timeout);
             let (asked_opens, closes) = asked(&handle);
             assert_eq!((asked_opens.len(), closes, opens.count()), (1, 0, 0));
             on_opened(&handle, &opens, asked_opens[0], Ok(opened(0)));
             assert_eq!(asked(&handle), (vec![], 1));
-            on_opened(&handle, &opens, asked_opens[0], Err(Code::NotFound));
+            on_opened(&handle, &opens, asked_opens[0], Err(Code::NotFound.into()));
             assert_eq!(asked(&handle), (vec![], 0));
         });
     }
@@ -255,8 +265,12 @@ mod tests {
     fn an_attach_that_is_answered_in_time_is_kept() {
         run(async {
             let (handle, opens) = (Handle::new(), Opens::default());
-            let ended =
-                monoio::spawn(open(handle.clone(), opens.clone(), ("disk".to_owned(), String::new()), LIMIT));
+            let ended = monoio::spawn(open(
+                handle.clone(),
+                opens.clone(),
+                ("disk".to_owned(), Opener::default()),
+                LIMIT,
+            ));
             monoio::time::sleep(LIMIT / 10).await;
             on_opened(&handle, &opens, asked(&handle).0[0], Ok(opened(0)));
             assert_eq!(ended.await.unwrap().id, VolumeId(7));
@@ -268,12 +282,16 @@ mod tests {
     fn an_attach_is_undone_if_its_map_does_not_arrive() {
         run(async {
             let (handle, opens) = (Handle::new(), Opens::default());
-            let ended =
-                monoio::spawn(open(handle.clone(), opens.clone(), ("disk".to_owned(), String::new()), LIMIT));
+            let ended = monoio::spawn(open(
+                handle.clone(),
+                opens.clone(),
+                ("disk".to_owned(), Opener::default()),
+                LIMIT,
+            ));
             monoio::time::sleep(LIMIT / 10).await;
             on_opened(&handle, &opens, asked(&handle).0[0], Ok(opened(9)));
             let ended = monoio::time::timeout(10 * LIMIT, ended).await.expect("an attach has a time limit");
-            assert_eq!(ended.unwrap_err(), Code::Timeout);
+            assert_eq!(ended.unwrap_err().code, Code::Timeout);
             assert_eq!(asked(&handle), (vec![], 1));
         });
     }

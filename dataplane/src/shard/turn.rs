@@ -482,6 +482,7 @@ impl Shard {
             Message::Opened { number, result } => {
                 transport::on_opened(&self.handle, &self.opens, number, result);
             }
+            Message::Admitted { number, result } => self.admissions.complete(number, Ok(result)),
             Message::Scrub { bytes_per_second, orders, weights } => {
                 self.replicate(|replication, stores, now, out| {
                     replication.set_weights(weights);
@@ -512,6 +513,7 @@ impl Shard {
             | Message::AllStoresOpen(_)
             | Message::VolumeFlushed { .. }
             | Message::Open { .. }
+            | Message::Admit { .. }
             | Message::Close(_)
             | Message::Swept(_)
             | Message::Propose(_)

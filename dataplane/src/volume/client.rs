@@ -19,23 +19,25 @@ mod flush;
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::future::Future;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use xsan_protocol::checksum::page_checksums;
 use xsan_protocol::error::{Code, Retry};
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Epoch, GroupId, Layer, NodeId, PoolId, ShardIndex, VolumeId};
 use xsan_protocol::limits::{FRAME_DATA_MAX, IO_TIMEOUT};
-use xsan_protocol::map::{ClusterMap, Durability, Volume};
+use xsan_protocol::map::{Access, ClusterMap, Durability, Volume};
 use xsan_protocol::units::BLOCK_SIZE;
 
 use super::minimum::Minimums;
 use super::moves::MovedBlocks;
 use super::pending::{Answer, Destination, PendingRequest, PendingRequests};
 use super::request::{
-    BlockOperation, BlockReply, BlockRequest, Client, Export, Present, Segment, Volumes, ZEROES_BYTES,
-    ZEROES_PARTS_MAX,
+    BlockOperation, BlockReply, BlockRequest, Client, Export, Opener, Present, Refusal, Segment, Volumes,
+    ZEROES_BYTES, ZEROES_PARTS_MAX,
 };
 use super::split::{self, Address, ZeroPart};
 use crate::disk::buffers::{Buffer, BufferPool};
@@ -53,6 +55,9 @@ const PARTS_MAX: usize = 32;
 
 const _: () = assert!(ZEROES_BYTES <= FRAME_DATA_MAX);
 
+/// The future answer of the control plane to a client that wants a volume.
+pub type Decision<T> = Pin<Box<dyn Future<Output = Result<T, Refusal>>>>;
+
 /// The services that `volume` needs from its shard.
 pub trait Transport {
     fn map(&self) -> Arc<ClusterMap>;
@@ -64,7 +69,9 @@ pub trait Transport {
     /// The node of this shard.
     fn node(&self) -> NodeId;
     /// Attaches a volume by name, through the control plane.
-    fn open(&self, name: &str, owner: &str) -> std::pin::Pin<Box<dyn Future<Output = Result<Volume, Code>>>>;
+    fn open(&self, name: &str, opener: Opener) -> Decision<Volume>;
+    /// Asks the control plane whether a process may connect to the volume's socket for virtual machines.
+    fn admit_guest(&self, volume: VolumeId, pid: u32) -> Decision<()>;
     fn close(&self, volume: VolumeId);
     fn now_ns(&self) -> u64;
     /// Records a finished request: its stage, its bytes and its duration.
@@ -131,6 +138,28 @@ impl VolumeClient {
         let checksums = page_checksums(&zeroes);
         let zeroes = PageData { bytes: zeroes.freeze(), checksums };
         Self { transport, pending, zeroes, moved: MovedBlocks::default(), minimums: Minimums::default() }
+    }
+
+    /// Describes from the map why a volume could not be opened.
+    fn explain(&self, name: &str, code: Code) -> String {
+        let map = self.transport.map();
+        match map.volume_named(name).filter(|volume| code == Code::VolumeAttached && !volume.owner.is_empty())
+        {
+            Some(volume) if volume.attached_nodes.is_empty() => {
+                format!("the volume is reserved for {}; xsan-cli volume takeover ends that", volume.owner)
+            }
+            Some(volume) => {
+                let node = |id: &NodeId| map.nodes.get(id).map_or("", |node| node.name.as_str());
+                let users = match &volume.attached_nodes[..] {
+                    // The last attachment may be that of the refused client itself.
+                    [earlier @ .., last] if *last == self.transport.node() && !earlier.is_empty() => earlier,
+                    all => all,
+                };
+                let nodes: Vec<&str> = users.iter().map(node).collect();
+                format!("{} has the volume open at {}", volume.owner, nodes.join(", "))
+            }
+            None => code.what().to_owned(),
+        }
     }
 
     /// Checks the request against the volume's size in the present map.
@@ -397,31 +426,22 @@ impl Volumes for VolumeClient {
         self.transport.map().volumes.get(&volume).map(|volume| export(volume, volume.layer))
     }
 
-    async fn open(&self, name: &str, owner: &str) -> Result<Export, Code> {
-        let volume = self.transport.open(name, owner).await?;
+    async fn open(&self, name: &str, opener: Opener) -> Result<Export, Refusal> {
+        let volume = self.transport.open(name, opener).await.map_err(|Refusal { code, message }| {
+            Refusal { code, message: message.or_else(|| Some(self.explain(name, code))) }
+        })?;
         // Without an attachment, the volume was taken over since.
         let alias = volume.name_for(self.transport.node()).unwrap_or(volume.layer);
         Ok(export(&volume, alias))
     }
 
-    fn refusal(&self, name: &str, code: Code) -> String {
-        let map = self.transport.map();
-        match map.volume_named(name).filter(|volume| code == Code::VolumeAttached && !volume.owner.is_empty())
-        {
-            Some(volume) if volume.attached_nodes.is_empty() => {
-                format!("the volume is reserved for {}; xsan-cli volume takeover ends that", volume.owner)
-            }
-            Some(volume) => {
-                let node = |id: &NodeId| map.nodes.get(id).map_or("", |node| node.name.as_str());
-                let users = match &volume.attached_nodes[..] {
-                    // The last attachment may be that of the refused client itself.
-                    [earlier @ .., last] if *last == self.transport.node() && !earlier.is_empty() => earlier,
-                    all => all,
-                };
-                let nodes: Vec<&str> = users.iter().map(node).collect();
-                format!("{} has the volume open at {}", volume.owner, nodes.join(", "))
-            }
-            None => code.what().to_owned(),
+    async fn admit_guest(&self, volume: VolumeId, pid: u32) -> Result<(), Refusal> {
+        if self.transport.map().feature_level < FeatureLevel::HOLDS {
+            return Ok(());
+        }
+        match self.transport.admit_guest(volume, pid).await {
+            Err(refusal) if refusal.code == Code::VolumeAttached => Err(refusal),
+            _ => Ok(()),
         }
     }
 
@@ -486,6 +506,8 @@ fn export(volume: &Volume, alias: Layer) -> Export {
         size_bytes: volume.size_bytes,
         is_read_only: volume.snapshot_of.is_some(),
         alias,
+        is_exclusive: volume.access == Access::Exclusive && volume.snapshot_of.is_none(),
+        serial: volume.serial(),
     }
 }
 

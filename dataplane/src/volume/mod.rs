@@ -20,5 +20,5 @@ mod client;
 mod minimum;
 mod moves;
 
-pub use client::{Target, Transport, VolumeClient};
+pub use client::{Decision, Target, Transport, VolumeClient};
 pub use moves::MovedBlocks;

@@ -107,6 +107,40 @@ pub struct Export {
     pub is_read_only: bool,
     /// The layer that names the volume in requests of clients that opened it now.
     pub alias: Layer,
+    /// Only one owner may have it open.
+    pub is_exclusive: bool,
+    /// The serial number that a guest sees.
+    pub serial: Vec<u8>,
+}
+
+/// The client that opens a volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Opener {
+    /// A name that the client gave, or its address. Empty for a client on this host.
+    pub owner: String,
+    /// The process of a client on a Unix socket. 0: unknown.
+    pub pid: u32,
+}
+
+/// Why a client may not use a volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    pub code: Code,
+    /// Says more than the code, for example which guest has the volume.
+    pub message: Option<String>,
+}
+
+impl Refusal {
+    /// The text for the client's user.
+    pub fn reason(&self) -> &str {
+        self.message.as_deref().unwrap_or(self.code.what())
+    }
+}
+
+impl From<Code> for Refusal {
+    fn from(code: Code) -> Self {
+        Self { code, message: None }
+    }
 }
 
 /// The properties of an open volume that may change.
@@ -136,15 +170,17 @@ pub trait Volumes: Clone + 'static {
     }
 
     /// Attaches the volume to this node. Each successful open needs one `close`.
-    /// `owner` is a name that the client gave, or its address. It is empty for a client on this host.
     ///
     /// # Errors
     /// 304 `VolumeNotFound`, 306 `VolumeAttached`, 104 `NoQuorum`, 5 `Timeout`.
-    fn open(&self, name: &str, owner: &str) -> impl Future<Output = Result<Export, Code>>;
+    fn open(&self, name: &str, opener: Opener) -> impl Future<Output = Result<Export, Refusal>>;
 
-    /// Describes why a volume could not be opened, for the client's user.
-    fn refusal(&self, _name: &str, code: Code) -> String {
-        code.what().to_owned()
+    /// Asks whether the process `pid` may connect to the volume's socket for virtual machines.
+    ///
+    /// # Errors
+    /// 306 `VolumeAttached`. Any other problem admits the process, and `open` decides later.
+    fn admit_guest(&self, _volume: VolumeId, _pid: u32) -> impl Future<Output = Result<(), Refusal>> {
+        async { Ok(()) }
     }
 
     /// The snapshots that a volume or snapshot can be compared with: each name, and the layer for `BlockStatus`.

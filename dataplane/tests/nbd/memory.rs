@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use xsan_dataplane::disk::buffers::BufferPool;
 use xsan_dataplane::volume::request::{
-    BlockOperation, BlockReply, BlockRequest, Export, Present, Segment, Volumes,
+    BlockOperation, BlockReply, BlockRequest, Export, Opener, Present, Refusal, Segment, Volumes,
 };
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::VolumeId;
@@ -63,6 +63,8 @@ impl Volume {
                 size_bytes,
                 is_read_only: false,
                 alias: Default::default(),
+                is_exclusive: false,
+                serial: Vec::new(),
             },
             shared: Arc::new(Shared { size_bytes: size_bytes.into(), ..Shared::default() }),
             units: RefCell::default(),
@@ -223,7 +225,7 @@ impl Volumes for MemoryVolumes {
         self.exports().into_iter().find(|export| export.name == name)
     }
 
-    async fn open(&self, name: &str, _: &str) -> Result<Export, Code> {
+    async fn open(&self, name: &str, _: Opener) -> Result<Export, Refusal> {
         let export = self.exports().into_iter().find(|export| export.name == name);
         let export = export.ok_or(Code::VolumeNotFound)?;
         self.volume(export.volume).shared.opens.fetch_add(1, Ordering::Relaxed);

@@ -20,7 +20,7 @@ use super::Gateway;
 use crate::disk::os;
 use crate::net::notify::Notify;
 use crate::net::race::race;
-use crate::volume::request::Volumes;
+use crate::volume::request::{Opener, Volumes};
 
 /// Wait before the next `accept` after a failed one, most likely for lack of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -133,7 +133,7 @@ impl<V: Volumes> Gateway<V> {
         if let Err(error) = set {
             tracing::warn!(%peer, %error, "socket options of an NBD connection were not set");
         }
-        let serving = self.clone().serve(stream, peer, peer.ip().to_string());
+        let serving = self.clone().serve(stream, peer, Opener { owner: peer.ip().to_string(), pid: 0 });
         monoio::spawn(async move {
             serving.await;
             drop(place);
@@ -144,7 +144,8 @@ impl<V: Volumes> Gateway<V> {
     pub async fn serve_unix(self, listener: UnixListener) {
         let stop = self.listening.enter();
         while let Some((stream, _)) = next(async || listener.accept().await, &stop).await {
-            monoio::spawn(self.clone().serve(stream, "unix", String::new()));
+            let opener = Opener { owner: String::new(), pid: os::peer_pid(&stream) };
+            monoio::spawn(self.clone().serve(stream, "unix", opener));
         }
     }
 }

@@ -19,7 +19,7 @@ use super::rules::{Agreed, REQUEST_BYTES_MAX};
 use super::wire::{self, ContextQuery, ExportQuery, OptionHeader, hello, option, reply};
 use crate::gateway::Attachment;
 use crate::net::receive::Receiver;
-use crate::volume::request::{Export, Volumes};
+use crate::volume::request::{Export, Opener, Refusal, Volumes};
 
 /// Longest payload of an option. A client that announces a longer one is disconnected.
 const OPTION_BYTES_MAX: u32 = 64 * 1024;
@@ -45,12 +45,12 @@ pub(super) async fn negotiate<R: AsyncReadRent, W: AsyncWriteRent, V: Volumes>(
     receiver: &mut Receiver<R>,
     writer: &mut W,
     volumes: &V,
-    address: &str,
+    opener: &Opener,
     timeout: Duration,
 ) -> Result<Option<Negotiated<V>>, Closed> {
     send(writer, wire::greeting(), timeout).await?;
     let Some(flags) = in_time(timeout, receiver.array::<4>()).await? else { return Ok(None) };
-    let mut handshake = Handshake::new(volumes, address, u32::from_be_bytes(flags))?;
+    let mut handshake = Handshake::new(volumes, opener, u32::from_be_bytes(flags))?;
     for _ in 0..OPTIONS_MAX {
         let Some((option, payload)) = in_time(timeout, next_option(receiver)).await? else {
             return Ok(None);
@@ -101,8 +101,7 @@ struct Selected {
 
 struct Handshake<'a, V> {
     volumes: &'a V,
-    /// The client's address; empty for a client on this host.
-    address: &'a str,
+    opener: &'a Opener,
     fixed: bool,
     no_zeroes: bool,
     structured: bool,
@@ -110,7 +109,7 @@ struct Handshake<'a, V> {
 }
 
 impl<'a, V: Volumes> Handshake<'a, V> {
-    fn new(volumes: &'a V, address: &'a str, flags: u32) -> Result<Self, Closed> {
+    fn new(volumes: &'a V, opener: &'a Opener, flags: u32) -> Result<Self, Closed> {
         let known = u32::from(hello::FIXED_NEWSTYLE | hello::NO_ZEROES);
         if flags & !known != 0 {
             return Err(Closed::ClientFlags(flags));
@@ -118,7 +117,7 @@ impl<'a, V: Volumes> Handshake<'a, V> {
         let has = |bit| flags & u32::from(bit) != 0;
         Ok(Self {
             volumes,
-            address,
+            opener,
             fixed: has(hello::FIXED_NEWSTYLE),
             no_zeroes: has(hello::NO_ZEROES),
             structured: false,
@@ -178,7 +177,7 @@ impl<'a, V: Volumes> Handshake<'a, V> {
     /// The old way to choose an export. The only way to refuse it is to close the connection.
     async fn on_export_name(&mut self, payload: &[u8], out: &mut Vec<u8>) -> Result<Next<V>, Closed> {
         let name = wire::export_name(payload)?;
-        let attachment = self.attach(name).await.map_err(Closed::Open)?;
+        let attachment = self.attach(name).await.map_err(Closed::Refused)?;
         let flags = wire::export_flags(self.structured, attachment.export.is_read_only);
         wire::export_name_reply(out, attachment.export.size_bytes, flags, self.no_zeroes);
         Ok(Next::Transmission(attachment))
@@ -197,9 +196,8 @@ impl<'a, V: Volumes> Handshake<'a, V> {
                 self.describe(out, option::GO, &attachment.export, query.wants_name);
                 Next::Transmission(attachment)
             }
-            Err(code) => {
-                let (name, _) = split_owner(query.name);
-                refuse(out, option::GO, open_refusal(code), &self.volumes.refusal(name, code));
+            Err(refusal) => {
+                refuse(out, option::GO, open_refusal(refusal.code), refusal.reason());
                 Next::Option
             }
         }
@@ -277,9 +275,10 @@ impl<'a, V: Volumes> Handshake<'a, V> {
         self.volumes.export(name)
     }
 
-    async fn attach(&self, name: &str) -> Result<Attachment<V>, Code> {
+    async fn attach(&self, name: &str) -> Result<Attachment<V>, Refusal> {
         let (name, owner) = split_owner(name);
-        let export = self.volumes.open(name, owner.unwrap_or(self.address)).await?;
+        let opener = Opener { owner: owner.unwrap_or(&self.opener.owner).to_owned(), pid: self.opener.pid };
+        let export = self.volumes.open(name, opener).await?;
         Ok(Attachment { volumes: self.volumes.clone(), export })
     }
 }

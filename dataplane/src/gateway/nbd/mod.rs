@@ -44,7 +44,7 @@ use crate::disk::buffers::BufferPool;
 pub use crate::gateway::Counters;
 use crate::gateway::budget::{Budget, Share};
 use crate::net::receive::{ReceiveError, Receiver};
-use crate::volume::request::Volumes;
+use crate::volume::request::{Opener, Refusal, Volumes};
 pub use accept::Client;
 use accept::Listening;
 use wire::{Errno, Malformed};
@@ -108,6 +108,8 @@ enum Closed {
     TooManyOptions,
     #[error("the export cannot be opened: {0}")]
     Open(Code),
+    #[error("the export cannot be opened: {}: {}", .0.code, .0.reason())]
+    Refused(Refusal),
     #[error(
         "the client holds buffers, but takes no replies or sends no payload, or is too slow while others wait"
     )]
@@ -220,8 +222,8 @@ impl<V: Volumes> Gateway<V> {
     /// Serves one connection from its greeting to its end.
     ///
     /// - `peer` names the client in the log.
-    /// - `address` says who opens volumes, unless the client names an owner. It is empty for a client on this host.
-    pub async fn serve<S>(self, stream: S, peer: impl fmt::Display, address: String)
+    /// - `opener` opens the volumes. The client may name another owner.
+    pub async fn serve<S>(self, stream: S, peer: impl fmt::Display, opener: Opener)
     where
         S: AsyncReadRent + AsyncWriteRent + Split + AsRawFd + 'static,
     {
@@ -231,7 +233,7 @@ impl<V: Volumes> Gateway<V> {
             return;
         };
         self.counters.accepted_connections.fetch_add(1, Ordering::Relaxed);
-        match self.converse(stream, &address).await {
+        match self.converse(stream, &opener).await {
             Ok(()) => tracing::debug!(%peer, "NBD connection ended"),
             Err(reason) => {
                 self.counters.broken_connections.fetch_add(1, Ordering::Relaxed);
@@ -241,7 +243,7 @@ impl<V: Volumes> Gateway<V> {
         drop(connection);
     }
 
-    async fn converse<S>(&self, stream: S, address: &str) -> Result<(), Closed>
+    async fn converse<S>(&self, stream: S, opener: &Opener) -> Result<(), Closed>
     where
         S: AsyncReadRent + AsyncWriteRent + Split + AsRawFd + 'static,
     {
@@ -249,7 +251,7 @@ impl<V: Volumes> Gateway<V> {
         let (reader, mut writer) = stream.into_split();
         let mut receiver = Receiver::new(reader, wire::Request::SIZE);
         let timeout = self.options.handshake_timeout;
-        match handshake::negotiate(&mut receiver, &mut writer, &self.volumes, address, timeout).await? {
+        match handshake::negotiate(&mut receiver, &mut writer, &self.volumes, opener, timeout).await? {
             Some(negotiated) => session::run(receiver, writer, socket, negotiated, self).await,
             None => Ok(()),
         }

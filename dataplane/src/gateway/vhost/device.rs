@@ -6,6 +6,7 @@
 //!
 //! Invariants
 //! - The volume is closed after its last request has ended.
+//! - Only one device of a socket has an exclusive volume open.
 //! - If the connection ends, no further request is sent to the volume. Unanswered ones stay in the list of
 //!   requests in flight, and the next connection repeats them.
 //! - A stopping process finishes the requests that it has taken, then closes the connection.
@@ -16,7 +17,7 @@ use std::future::poll_fn;
 use std::net::Shutdown;
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -33,7 +34,7 @@ use crate::disk::os;
 use crate::gateway::budget::Budget;
 use crate::gateway::limits::Throttle;
 use crate::gateway::{Attachment, Counters};
-use crate::volume::request::{Client, Export, Volumes};
+use crate::volume::request::{Client, Export, Opener, Refusal, Volumes};
 
 /// Wait before the next attempt to open the volume. Another host may still have the guest.
 const OPEN_RETRY: Duration = Duration::from_millis(200);
@@ -42,6 +43,24 @@ const OPEN_RETRY: Duration = Duration::from_millis(200);
 pub struct Opened<V: Volumes> {
     pub attachment: Attachment<V>,
     pub client: Client,
+    _entry: Rc<()>,
+}
+
+/// The devices of one socket that have the volume open, or are opening it.
+#[derive(Clone, Default)]
+pub struct Openers(Rc<RefCell<Weak<()>>>);
+
+impl Openers {
+    fn is_any(&self) -> bool {
+        self.0.borrow().strong_count() > 0
+    }
+
+    /// Counts a device until the result is dropped.
+    fn enter(&self) -> Rc<()> {
+        let entry = self.0.borrow().upgrade().unwrap_or_default();
+        self.0.replace(Rc::downgrade(&entry));
+        entry
+    }
 }
 
 enum Opening<V: Volumes> {
@@ -62,7 +81,10 @@ pub struct Device<V: Volumes> {
     pub counters: Arc<Counters>,
     pub budget: Rc<Budget>,
     pub throttle: Arc<Throttle>,
+    /// The process of the front end.
+    pub pid: u32,
     socket: UnixStream,
+    openers: Openers,
     opening: RefCell<Opening<V>>,
     queues: RefCell<BTreeMap<u32, Running<V>>>,
     /// The connection has ended, or must end.
@@ -81,6 +103,7 @@ impl<V: Volumes> Device<V> {
         counters: Arc<Counters>,
         budget: Rc<Budget>,
         socket: UnixStream,
+        openers: Openers,
     ) -> Rc<Self> {
         let throttle = counters.throttles.of(volume);
         Rc::new(Self {
@@ -89,7 +112,9 @@ impl<V: Volumes> Device<V> {
             counters,
             budget,
             throttle,
+            pid: os::peer_pid(&socket),
             socket,
+            openers,
             opening: RefCell::new(Opening::Closed),
             queues: RefCell::default(),
             ended: Stop::default(),
@@ -159,9 +184,27 @@ impl<V: Volumes> Device<V> {
         self.ended.unless_set(open).await
     }
 
+    /// Asks whether the front end may use the volume. Returns `None` if the connection ends first.
+    pub async fn admission(&self) -> Option<Result<(), Refusal>> {
+        self.ended.unless_set(self.volumes.admit_guest(self.volume, self.pid)).await
+    }
+
+    /// Makes one attempt to open the volume. Fails without a refusal if another front end of the socket has it.
+    async fn try_open(&self, export: &Export) -> Result<Opened<V>, Option<Refusal>> {
+        // The control plane takes all clients of this host for one owner.
+        if export.is_exclusive && self.openers.is_any() {
+            return Err(None);
+        }
+        let entry = self.openers.enter();
+        let opener = Opener { owner: String::new(), pid: self.pid };
+        let export = self.volumes.open(&export.name, opener).await.map_err(Some)?;
+        let client = Client::new(export.alias);
+        Ok(Opened { attachment: Attachment { volumes: self.volumes.clone(), export }, client, _entry: entry })
+    }
+
     /// Opens the volume, however long that takes, while a queue needs it.
     async fn open(self: Rc<Self>) {
-        let mut is_logged = false;
+        let (mut is_logged, mut is_retry) = (false, false);
         let opened = loop {
             if self.ended.is_set() || self.queues.borrow().is_empty() {
                 break None;
@@ -170,22 +213,20 @@ impl<V: Volumes> Device<V> {
                 self.hang_up();
                 break None;
             };
-            match self.volumes.open(&export.name, "").await {
-                Ok(export) => {
-                    let client = Client::new(export.alias);
-                    break Some(Opened {
-                        attachment: Attachment { volumes: self.volumes.clone(), export },
-                        client,
-                    });
-                }
-                Err(code) => {
-                    if !std::mem::replace(&mut is_logged, true) {
-                        let reason = self.volumes.refusal(&export.name, code);
-                        tracing::warn!(volume = export.name, %code, reason, "a virtual machine waits until its volume can be opened");
-                    }
-                    self.ended.unless_set(monoio::time::sleep(OPEN_RETRY)).await;
-                }
+            let refusal = match self.try_open(&export).await {
+                Ok(opened) => break Some(opened),
+                Err(refusal) => refusal,
+            };
+            // The old connection of a front end may keep the volume for a moment.
+            if (is_retry || refusal.is_some()) && !std::mem::replace(&mut is_logged, true) {
+                let code = refusal.as_ref().map_or(Code::VolumeAttached, |refusal| refusal.code);
+                let reason = refusal
+                    .as_ref()
+                    .map_or("another virtual machine on this socket has it open", Refusal::reason);
+                tracing::warn!(volume = export.name, pid = self.pid, %code, reason, "a virtual machine waits until its volume can be opened");
             }
+            is_retry = true;
+            self.ended.unless_set(monoio::time::sleep(OPEN_RETRY)).await;
         };
         let is_needed = !self.ended.is_set() && !self.queues.borrow().is_empty();
         let next = match opened.filter(|_| is_needed) {

@@ -234,7 +234,7 @@ impl<V: Volumes> Job<V> {
         (offset, length): (u64, u64),
         operation: BlockOperation,
     ) -> Result<BlockReply, Failure> {
-        let Opened { attachment, client } = &*self.opened;
+        let Opened { attachment, client, .. } = &*self.opened;
         let request = BlockRequest {
             volume: attachment.export.volume,
             offset,

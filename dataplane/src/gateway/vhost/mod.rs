@@ -37,7 +37,7 @@ mod socket;
 mod stop;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{FromRawFd, IntoRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -45,7 +45,7 @@ use std::path::PathBuf;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use monoio::net::UnixListener;
 use xsan_protocol::error::Code;
@@ -53,14 +53,16 @@ use xsan_protocol::ids::VolumeId;
 
 use crate::gateway::Counters;
 use crate::gateway::budget::{Budget, Share};
-use crate::volume::request::Volumes;
-use device::Device;
+use crate::volume::request::{Refusal, Volumes};
+use device::{Device, Openers};
 use stop::Stop;
 
 /// Wait before the next `accept` after a failed one, most likely for lack of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// Most connections of one socket. A guest has one, and one more while it moves between two QEMUs of this host.
 const CONNECTIONS_PER_SOCKET_MAX: usize = 4;
+/// A process that is refused again within this time causes no further line in the log.
+const REFUSAL_REMEMBERED: Duration = Duration::from_secs(60);
 
 /// Bounds of the gateway. They have the same meaning as those of the NBD gateway.
 #[derive(Clone, Debug)]
@@ -85,6 +87,8 @@ struct Inner<V: Volumes> {
     /// Sockets of an earlier process whose volumes are not in a map yet.
     found: RefCell<Vec<VolumeId>>,
     devices: RefCell<Vec<Weak<Device<V>>>>,
+    /// The last refusal of each process at each socket.
+    refused: RefCell<BTreeMap<(VolumeId, u32), Instant>>,
 }
 
 impl<V: Volumes> Clone for Gateway<V> {
@@ -112,6 +116,7 @@ impl<V: Volumes> Gateway<V> {
             sockets: RefCell::default(),
             found: RefCell::new(found),
             devices: RefCell::default(),
+            refused: RefCell::default(),
         }))
     }
 
@@ -195,17 +200,23 @@ impl<V: Volumes> Gateway<V> {
         }
     }
 
+    /// The volumes whose sockets have a connection.
+    pub fn connected(&self) -> BTreeSet<VolumeId> {
+        self.devices().filter(|device| !device.has_ended()).map(|device| device.volume).collect()
+    }
+
     fn devices(&self) -> impl Iterator<Item = Rc<Device<V>>> + use<V> {
         let devices: Vec<_> = self.0.devices.borrow().iter().filter_map(Weak::upgrade).collect();
         devices.into_iter()
     }
 
     async fn accept(self, volume: VolumeId, listener: UnixListener, closed: Rc<Stop>) {
+        let openers = Openers::default();
         while let Some(accepted) = closed.unless_set(listener.accept()).await {
             let served = accepted.and_then(|(stream, _)| {
                 // SAFETY: the runtime gives up the descriptor, which has no other owner.
                 let socket = UnixStream::from(unsafe { OwnedFd::from_raw_fd(stream.into_raw_fd()) });
-                self.serve(volume, socket)
+                self.serve(volume, socket, &openers)
             });
             if let Err(error) = served {
                 tracing::warn!(%volume, %error, "a virtual machine was not connected");
@@ -214,8 +225,8 @@ impl<V: Volumes> Gateway<V> {
         }
     }
 
-    /// Starts the thread and the device of a new connection.
-    fn serve(&self, volume: VolumeId, socket: UnixStream) -> io::Result<()> {
+    /// Creates the device of a new connection, and serves it if the control plane admits its process.
+    fn serve(&self, volume: VolumeId, socket: UnixStream, openers: &Openers) -> io::Result<()> {
         let Inner { volumes, options, counters, share, .. } = &*self.0;
         // A front end that connects again has closed its old connection, whose device must not touch the ring now.
         let of_volume = self.devices().filter(|device| device.volume == volume);
@@ -229,18 +240,52 @@ impl<V: Volumes> Gateway<V> {
         socket.set_nonblocking(false)?;
         let budget =
             Budget::new(options.bytes_in_flight_max, options.operations_in_flight_max, Rc::clone(share));
-        let device = Device::new(volumes.clone(), volume, Arc::clone(counters), budget, socket.try_clone()?);
+        let device = Device::new(
+            volumes.clone(),
+            volume,
+            Arc::clone(counters),
+            budget,
+            socket.try_clone()?,
+            openers.clone(),
+        );
+        let mut devices = self.0.devices.borrow_mut();
+        devices.retain(|device| device.strong_count() > 0);
+        devices.push(Rc::downgrade(&device));
+        let gateway = self.clone();
+        monoio::spawn(async move {
+            if let Err(error) = gateway.converse(device, socket).await {
+                tracing::warn!(%volume, %error, "a virtual machine was not connected");
+            }
+            drop(connection);
+        });
+        Ok(())
+    }
+
+    /// Starts the thread of an admitted front end, and returns when its connection has ended.
+    async fn converse(&self, device: Rc<Device<V>>, socket: UnixStream) -> io::Result<()> {
+        let volume = device.volume;
+        match device.admission().await {
+            Some(Ok(())) => {}
+            Some(Err(refusal)) => {
+                self.log_refusal(&device, &refusal);
+                return Ok(());
+            }
+            None => return Ok(()),
+        }
         let (remote, worker) = remote::pair()?;
         std::thread::Builder::new()
             .name(format!("vhost-{volume}"))
             .spawn(move || frontend::serve(remote, volume, socket))?;
-        let mut devices = self.0.devices.borrow_mut();
-        devices.retain(|device| device.strong_count() > 0);
-        devices.push(Rc::downgrade(&device));
-        monoio::spawn(async move {
-            worker.serve(device).await;
-            drop(connection);
-        });
+        worker.serve(device).await;
         Ok(())
+    }
+
+    /// Logs only the first refusal of a process that keeps connecting.
+    fn log_refusal(&self, device: &Device<V>, refusal: &Refusal) {
+        let mut refused = self.0.refused.borrow_mut();
+        refused.retain(|_, last| last.elapsed() < REFUSAL_REMEMBERED);
+        if refused.insert((device.volume, device.pid), Instant::now()).is_none() {
+            tracing::warn!(volume = %device.volume, pid = device.pid, code = %refusal.code, reason = refusal.reason(), "a virtual machine is refused");
+        }
     }
 }

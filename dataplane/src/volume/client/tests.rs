@@ -92,8 +92,12 @@ impl Transport for FakeTransport {
         NODE
     }
 
-    fn open(&self, _: &str, _: &str) -> std::pin::Pin<Box<dyn Future<Output = Result<Volume, Code>>>> {
-        Box::pin(async { Err(Code::NotFound) })
+    fn open(&self, _: &str, _: Opener) -> Decision<Volume> {
+        Box::pin(async { Err(Code::NotFound.into()) })
+    }
+
+    fn admit_guest(&self, _: VolumeId, _: u32) -> Decision<()> {
+        Box::pin(async { Ok(()) })
     }
 
     fn close(&self, _: VolumeId) {}
