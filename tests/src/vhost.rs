@@ -27,11 +27,12 @@ pub use virtio_bindings::virtio_blk::{
 
 /// Requests that one queue can have in flight.
 pub const DEPTH: usize = 32;
-/// Longest data of a request.
+/// Longest data of a request that is in flight with others.
 pub const DATA_BYTES_MAX: usize = 256 * 1024;
 
 const DESCRIPTORS: u16 = 128;
-const QUEUE_BYTES: u64 = 16 << 20;
+/// The file is sparse. Its end has room for one very long request.
+const QUEUE_BYTES: u64 = 64 << 20;
 const AVAILABLE: u64 = 0x1000;
 const USED: u64 = 0x2000;
 const HEADERS: u64 = 0x10000;
@@ -52,6 +53,8 @@ struct Queue {
     free: Vec<usize>,
     kick: EventFd,
     call: EventFd,
+    /// The index that the device returned when the queue was stopped.
+    stopped_at: Option<u16>,
 }
 
 pub struct Guest {
@@ -84,20 +87,44 @@ impl Guest {
                 free: (0..DEPTH).collect(),
                 kick: EventFd::new(EFD_NONBLOCK)?,
                 call: EventFd::new(EFD_NONBLOCK)?,
+                stopped_at: None,
             })
         };
         let queues = (0..queue_count).map(queue).collect::<Result<Vec<_>>>()?;
         let (frontend, socket, channel) = negotiate(path, queue_count)?;
         let wanted = VhostUserInflight::new(0, 0, queue_count as u16, DESCRIPTORS);
         let inflight = frontend.clone().get_inflight_fd(&wanted)?;
-        let guest =
+        let mut guest =
             Self { path: path.to_owned(), memory, memory_file, frontend, socket, inflight, channel, queues };
+        guest.size_bytes()?;
         guest.start()?;
         Ok(guest)
     }
 
     /// Closes the connection and connects again, as QEMU does after a restart of the data process. The guest notices nothing.
     pub fn reconnect(&mut self) -> Result<()> {
+        self.connect_again()?;
+        self.start()
+    }
+
+    /// Continues in another QEMU, which has the guest's memory but not the list of requests in flight.
+    pub fn migrate(&mut self) -> Result<()> {
+        self.connect_again()?;
+        let wanted = VhostUserInflight::new(0, 0, self.queues.len() as u16, DESCRIPTORS);
+        self.inflight = self.frontend.get_inflight_fd(&wanted)?;
+        self.size_bytes()?;
+        self.start()
+    }
+
+    /// Starts the disk again with a driver that cannot flush.
+    pub fn refuse_flush(&mut self) -> Result<()> {
+        (0..self.queues.len()).try_for_each(|queue| self.stop(queue).map(drop))?;
+        let flush = 1 << virtio_bindings::virtio_blk::VIRTIO_BLK_F_FLUSH;
+        accept_features(&self.frontend, self.frontend.get_features()? & !flush)?;
+        self.start()
+    }
+
+    fn connect_again(&mut self) -> Result<()> {
         let deadline = Instant::now() + ANSWER_WAIT;
         // The data process may have closed it already.
         let _ = self.socket.shutdown(std::net::Shutdown::Both);
@@ -108,7 +135,7 @@ impl Guest {
                 Err(_) => std::thread::sleep(Duration::from_millis(50)),
             }
         };
-        self.start()
+        Ok(())
     }
 
     /// Connects again without a negotiation, as QEMU 7.2 does if the guest was paused.
@@ -124,7 +151,8 @@ impl Guest {
         self.start()
     }
 
-    fn start(&self) -> Result<()> {
+    /// Starts the queues, as QEMU does when the guest continues.
+    pub fn start(&mut self) -> Result<()> {
         let mut frontend = self.frontend.clone();
         let (inflight, file) = &self.inflight;
         frontend.set_inflight_fd(inflight, file.as_raw_fd())?;
@@ -143,18 +171,23 @@ impl Guest {
             };
             frontend.set_vring_num(index, DESCRIPTORS)?;
             // After a lost connection, QEMU knows only the index of the used ring.
-            frontend.set_vring_base(index, self.used_index(index)?)?;
+            frontend.set_vring_base(index, queue.stopped_at.unwrap_or(self.used_index(index)?))?;
             frontend.set_vring_addr(index, &ring)?;
             frontend.set_vring_kick(index, &queue.kick)?;
             frontend.set_vring_call(index, &queue.call)?;
             frontend.set_vring_enable(index, true)?;
         }
+        self.queues.iter_mut().for_each(|queue| queue.stopped_at = None);
+        // The reply shows that the device has handled the messages before.
+        frontend.get_features()?;
         Ok(())
     }
 
     /// Stops a queue as a guest does that shuts down. Returns the index of its next request.
-    pub fn stop(&self, queue: usize) -> Result<u32> {
-        Ok(self.frontend.get_vring_base(queue)?)
+    pub fn stop(&mut self, queue: usize) -> Result<u32> {
+        let next = self.frontend.get_vring_base(queue)?;
+        self.queues[queue].stopped_at = Some(next.try_into()?);
+        Ok(next)
     }
 
     /// The size of the disk as the guest reads it.
@@ -176,7 +209,8 @@ impl Guest {
         Ok(self.memory.load(GuestAddress(address), Ordering::Acquire)?)
     }
 
-    fn used_index(&self, queue: usize) -> Result<u16> {
+    /// The number of answers that the device has put into a queue.
+    pub fn used_index(&self, queue: usize) -> Result<u16> {
         self.load(self.queues[queue].base + USED + 2)
     }
 

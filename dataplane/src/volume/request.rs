@@ -41,6 +41,11 @@ impl Client {
         Self { alias, ..Self::default() }
     }
 
+    /// The same client under another name. Both are cancelled together.
+    pub fn with_alias(&self, alias: Layer) -> Self {
+        Self { alias, ..self.clone() }
+    }
+
     /// Cancels all requests of the client: they send nothing more, and end when their sent parts have ended.
     ///
     /// The client may have reconnected elsewhere, and its old writes must not land after its newer ones.

@@ -1,11 +1,12 @@
 //! Virtual machines with vhost-user-blk disks. The harness plays QEMU and the guest's driver.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::Cluster;
-use xsan_tests::node::{Part, Paused};
+use xsan_tests::node::{Part, Paused, node_name};
 use xsan_tests::vhost::{
     DEPTH, Data, Guest, VIRTIO_BLK_T_DISCARD, VIRTIO_BLK_T_GET_ID, VIRTIO_BLK_T_IN, VIRTIO_BLK_T_OUT,
     VIRTIO_BLK_T_WRITE_ZEROES,
@@ -155,7 +156,7 @@ fn sockets_follow_their_volumes() {
     cluster.create_volume("vm", "64MiB", 1).unwrap();
     cluster.control().take_snapshot("vm@first").unwrap();
     let path = socket(&cluster, "vm");
-    let guest = Guest::connect(&path, 1).unwrap();
+    let mut guest = Guest::connect(&path, 1).unwrap();
     let close = || cluster.cli(&["vm", "socket", "vm", "--close"]).unwrap();
     close().refused_with(&[Code::VhostSocketInUse], &["vm"]).unwrap();
     assert_eq!(guest.stop(0).unwrap(), 0);
@@ -224,4 +225,175 @@ fn rubbish_in_a_ring_hurts_only_its_guest() {
     drop(bad);
     assert_eq!(cluster.node(0).child("xsan-data").unwrap().pid, pid, "the data process has died");
     cluster.connect(0, "bad").unwrap().read(0, &mut [0; 4096]).unwrap();
+}
+
+fn wait_for(what: &str, is_done: impl Fn() -> bool) {
+    until(what, SOON, || Ok(if is_done() { Look::Done(()) } else { Look::NotYet("not yet".to_owned()) }))
+        .unwrap();
+}
+
+/// Returns a guest with one unanswered write, and the slot of that write. A later request has overtaken it.
+fn overtaken(cluster: &Cluster) -> (Guest, usize, [Paused; 2]) {
+    cluster.create_volume("vm", "64MiB", 3).unwrap();
+    let mut guest = Guest::connect(&socket(cluster, "vm"), 1).unwrap();
+    guest.write(0, &[9; 4096]).unwrap();
+    let paused = [1, 2].map(|node| cluster.pause(node, Part::Data).unwrap());
+    let write = guest.submit(0, VIRTIO_BLK_T_OUT, 0, Data::Write(&[1; 4096])).unwrap();
+    assert_eq!(guest.request(VIRTIO_BLK_T_GET_ID, 0, Data::Read(20)).unwrap().0, 0);
+    (guest, write, paused)
+}
+
+fn expect_only_the_write(guest: &mut Guest, write: usize) {
+    assert_eq!(guest.next_answer(0).unwrap(), (write, 0));
+    assert!(guest.read(0, 4096).unwrap() == [1; 4096]);
+    assert_eq!((guest.stop(0).unwrap(), guest.used_index(0).unwrap()), (4, 4));
+}
+
+/// QEMU continues at the index of the used ring. So the destination lost the write, and repeated the later request.
+#[test]
+fn a_guest_migrates_after_its_data_process_died() {
+    let cluster = Cluster::start(3).unwrap();
+    let (mut guest, write, paused) = overtaken(&cluster);
+    cluster.kill_data(0).unwrap();
+    paused.into_iter().for_each(|paused| paused.resume());
+    guest.migrate().unwrap();
+    expect_only_the_write(&mut guest, write);
+}
+
+/// The stop counted recovered requests as taken, although they still waited for the volume.
+#[test]
+fn a_guest_migrates_before_its_recovered_requests_begin() {
+    let cluster = Cluster::start(3).unwrap();
+    let (mut guest, write, paused) = overtaken(&cluster);
+    let control = cluster.pause(0, Part::Control).unwrap();
+    guest.reconnect().unwrap();
+    assert_eq!(guest.stop(0).unwrap(), 2);
+    control.resume();
+    paused.into_iter().for_each(|paused| paused.resume());
+    guest.migrate().unwrap();
+    expect_only_the_write(&mut guest, write);
+}
+
+/// The stop blocked QEMU for the I/O timeout, and then closed the connection.
+#[test]
+fn a_guest_is_saved_while_storage_is_away() {
+    let mut cluster = Cluster::start(3).unwrap();
+    cluster.create_volume("vm", "256MiB", 1).unwrap();
+    let mut guest = Guest::connect(&socket(&cluster, "vm"), 1).unwrap();
+    let is_remote =
+        |block: &u64| cluster.control().locate("vm", *block).unwrap().replicas[0].node_name == node_name(2);
+    let offset = (0..64).find(is_remote).unwrap() * 4 * MIB;
+    guest.write(offset, &[9; 4096]).unwrap();
+    cluster.stop_node(2).unwrap();
+    let write = guest.submit(0, VIRTIO_BLK_T_OUT, offset / 512, Data::Write(&[1; 4096])).unwrap();
+    assert_eq!(guest.request(VIRTIO_BLK_T_GET_ID, 0, Data::Read(20)).unwrap().0, 0);
+    assert_eq!(guest.stop(0).unwrap(), 2);
+    guest.start().unwrap();
+    assert_eq!(guest.stop(0).unwrap(), 2);
+    cluster.start_again(&[2]).unwrap();
+    guest.migrate().unwrap();
+    assert_eq!(guest.next_answer(0).unwrap(), (write, 0));
+    assert!(guest.read(offset, 4096).unwrap() == [1; 4096]);
+}
+
+/// QEMU ignores a new size while the disk is stopped, and does not read it on a new connection.
+#[test]
+fn a_resize_reaches_a_guest_that_was_stopped_or_disconnected() {
+    let cluster = Cluster::start(1).unwrap();
+    cluster.create_volume("vm", "64MiB", 1).unwrap();
+    let mut guest = Guest::connect(&socket(&cluster, "vm"), 1).unwrap();
+    for (size_mib, continues) in
+        [(96, Guest::start as fn(&mut Guest) -> _), (128, Guest::reconnect), (160, Guest::migrate)]
+    {
+        guest.write(0, &[1; 512]).unwrap();
+        guest.stop(0).unwrap();
+        let size = format!("{size_mib}MiB");
+        cluster.cli(&["volume", "resize", "vm", "--size", &size]).unwrap().succeeded().unwrap();
+        wait_for("the new size", || {
+            cluster.connect(0, "vm").unwrap().read(size_mib * MIB - 512, &mut [0; 512]).is_ok()
+        });
+        while guest.wait_config_change(Duration::from_millis(1)).is_ok() {}
+        continues(&mut guest).unwrap();
+        guest.wait_config_change(SOON).unwrap();
+        assert_eq!(guest.size_bytes().unwrap(), size_mib * MIB);
+    }
+}
+
+/// UEFI firmware reads a whole initrd with one request, and got an I/O error above 32 MiB.
+#[test]
+fn a_request_may_be_longer_than_all_buffers_of_its_connection() {
+    let cluster = Cluster::start(1).unwrap();
+    cluster.create_volume("vm", "64MiB", 1).unwrap();
+    let mut guest = Guest::connect(&socket(&cluster, "vm"), 1).unwrap();
+    let pages: Vec<[u8; 4096]> = (0..40 * 256).map(|page| [(page % 251) as u8; 4096]).collect();
+    let bytes = pages.as_flattened();
+    guest.write(512, bytes).unwrap();
+    assert!(guest.read(1024, bytes.len() - 512).unwrap() == bytes[512..]);
+}
+
+#[test]
+fn the_memory_of_a_guest_is_in_no_core_dump() {
+    let cluster = Cluster::start(1).unwrap();
+    cluster.create_volume("vm", "64MiB", 1).unwrap();
+    let guest = Guest::connect(&socket(&cluster, "vm"), 1).unwrap();
+    let pid = cluster.node(0).child("xsan-data").unwrap().pid;
+    let maps = std::fs::read_to_string(format!("/proc/{pid}/smaps")).unwrap();
+    let file = format!("/dev/shm/#{} ", guest.memory_file.metadata().unwrap().ino());
+    let flags =
+        maps.lines().skip_while(|line| !line.contains(&file)).find(|line| line.starts_with("VmFlags"));
+    assert!(flags.unwrap().contains(" dd"), "{flags:?}");
+}
+
+/// Both serial numbers were the first 20 bytes of the name, so the guest had one link for two disks.
+#[test]
+fn disks_with_long_names_have_different_serial_numbers() {
+    let cluster = Cluster::start(1).unwrap();
+    let [first, second] = ["database-server-disk-1", "database-server-disk-2"].map(|name| {
+        cluster.create_volume(name, "64MiB", 1).unwrap();
+        let mut guest = Guest::connect(&socket(&cluster, name), 1).unwrap();
+        guest.request(VIRTIO_BLK_T_GET_ID, 0, Data::Read(20)).unwrap().1
+    });
+    assert!(first != second && first.starts_with(b"xsan-"), "{first:?}, {second:?}");
+}
+
+/// Such a driver takes an answered write for durable, but the write stayed in the device's cache.
+#[test]
+fn a_driver_without_flush_gets_write_through() {
+    const WRITES: u64 = 50;
+    let cluster = Cluster::start(1).unwrap();
+    cluster.create_volume("vm", "64MiB", 1).unwrap();
+    let mut guest = Guest::connect(&socket(&cluster, "vm"), 1).unwrap();
+    let flushes = |guest: &mut Guest| {
+        let before = cluster.control().counter("device_flushes").unwrap();
+        (0..WRITES).for_each(|page| guest.write(page * 4096, &[1; 4096]).unwrap());
+        cluster.control().counter("device_flushes").unwrap() - before
+    };
+    assert!(flushes(&mut guest) < WRITES);
+    guest.refuse_flush().unwrap();
+    assert!(flushes(&mut guest) >= WRITES);
+}
+
+/// The control plane takes both for one owner, so both wrote.
+#[test]
+fn two_guests_of_one_socket_never_have_an_exclusive_volume_together() {
+    const WAITS: &str = "another virtual machine on this socket";
+    let cluster = Cluster::start(1).unwrap();
+    let create =
+        ["volume", "create", "vm", "--size", "64MiB", "--replica-count", "1", "--access", "exclusive"];
+    cluster.cli(&create).unwrap().succeeded().unwrap();
+    let path = socket(&cluster, "vm");
+    let mut first = Guest::connect(&path, 1).unwrap();
+    first.write(0, &[1; 512]).unwrap();
+    first.reconnect().unwrap();
+    first.write(0, &[2; 512]).unwrap();
+    let lines = || cluster.node(0).log_text().unwrap().matches(WAITS).count();
+    let before = lines();
+    let mut second = Guest::connect(&path, 1).unwrap();
+    let write = second.submit(0, VIRTIO_BLK_T_OUT, 0, Data::Write(&[3; 512])).unwrap();
+    wait_for("a line in the log", || lines() > before);
+    assert!(first.read(0, 512).unwrap() == [2; 512] && second.used_index(0).unwrap() == 0);
+    // The source of a migration stays connected.
+    first.stop(0).unwrap();
+    assert_eq!(second.next_answer(0).unwrap(), (write, 0));
+    assert_eq!(lines(), before + 1);
 }

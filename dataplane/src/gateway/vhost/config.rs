@@ -2,6 +2,7 @@
 //!
 //! The disk always has a write cache that the guest must flush. `VIRTIO_BLK_F_CONFIG_WCE` is not offered:
 //! a guest reads the mode once, but the durability of its volume may change at any time.
+//! A driver that does not accept `VIRTIO_BLK_F_FLUSH` cannot flush, so all its writes have FUA.
 //!
 //! Source: Virtual I/O Device (VIRTIO) 1.2, "Block Device".
 
@@ -22,7 +23,7 @@ use crate::gateway::pieces::REQUEST_BYTES_MAX;
 pub const QUEUES_MAX: u16 = 256;
 /// Most entries of a queue, as in QEMU.
 pub const QUEUE_SIZE_MAX: u16 = 1024;
-/// Most parts of a request's data, and their longest length.
+/// Most parts of a request's data, and their longest length. Drivers in firmware ignore both.
 const SEGMENTS_MAX: u32 = 126;
 const SEGMENT_BYTES_MAX: u32 = 256 * 1024;
 /// Most ranges of one discard or write-zeroes, and their longest length in sectors.

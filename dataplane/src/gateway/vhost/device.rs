@@ -9,7 +9,8 @@
 //! - Only one device of a socket has an exclusive volume open.
 //! - If the connection ends, no further request is sent to the volume. Unanswered ones stay in the list of
 //!   requests in flight, and the next connection repeats them.
-//! - A stopping process finishes the requests that it has taken, then closes the connection.
+//! - A queue stops without closing the connection, also while storage is away.
+//! - A stopping process stops the queues, then closes the connection.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,12 +18,14 @@ use std::future::poll_fn;
 use std::net::Shutdown;
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
+use std::pin::pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use monoio::task::JoinHandle;
+use monoio::time::{Instant, timeout_at};
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::VolumeId;
 
@@ -38,11 +41,12 @@ use crate::volume::request::{Client, Export, Opener, Refusal, Volumes};
 
 /// Wait before the next attempt to open the volume. Another host may still have the guest.
 const OPEN_RETRY: Duration = Duration::from_millis(200);
+/// Stopping queues get this time together to answer their requests. QEMU answers no command meanwhile.
+const STOP_WAIT: Duration = Duration::from_secs(1);
 
 /// The volume while it is open.
 pub struct Opened<V: Volumes> {
     pub attachment: Attachment<V>,
-    pub client: Client,
     _entry: Rc<()>,
 }
 
@@ -90,8 +94,15 @@ pub struct Device<V: Volumes> {
     /// The connection has ended, or must end.
     ended: Stop,
     channel: RefCell<Option<UnixStream>>,
-    /// The size that the front end knows.
+    /// The size that the front end has read on this connection.
     known_size_bytes: Cell<Option<u64>>,
+    /// The size that was announced since the queues started.
+    announced_size_bytes: Cell<Option<u64>>,
+    /// A queue has started with a ring that was in use before.
+    has_continued: Cell<bool>,
+    /// The client of each queue, also while it stops.
+    clients: RefCell<BTreeMap<u32, Client>>,
+    stop_deadline: Cell<Option<Instant>>,
     failure_logged: Cell<bool>,
 }
 
@@ -120,15 +131,23 @@ impl<V: Volumes> Device<V> {
             ended: Stop::default(),
             channel: RefCell::default(),
             known_size_bytes: Cell::new(None),
+            announced_size_bytes: Cell::new(None),
+            has_continued: Cell::new(false),
+            clients: RefCell::default(),
+            stop_deadline: Cell::new(None),
             failure_logged: Cell::new(false),
         })
     }
 
     /// The disk's properties for the front end. `None` if the volume is deleted.
     pub fn export(&self) -> Option<Export> {
-        let export = self.volumes.export_of(self.volume)?;
-        self.known_size_bytes.set(Some(export.size_bytes));
-        Some(export)
+        self.volumes.export_of(self.volume)
+    }
+
+    /// The size for a front end that reads the configuration. `None` if the volume is deleted.
+    pub fn read_size_bytes(&self) -> Option<u64> {
+        self.known_size_bytes.set(Some(self.volumes.present(self.volume)?.size_bytes));
+        self.known_size_bytes.get()
     }
 
     pub fn set_channel(&self, channel: UnixStream) {
@@ -136,22 +155,35 @@ impl<V: Volumes> Device<V> {
     }
 
     pub fn start_queue(self: &Rc<Self>, index: u32, setup: QueueSetup) -> Result<(), QueueError> {
-        let (queue, kick, unanswered) = Queue::new(Rc::clone(self), setup)?;
-        if !unanswered.is_empty() {
-            tracing::info!(volume = %self.volume, index, requests = unanswered.len(), "requests of a virtual machine are repeated");
+        let (queue, kick) = Queue::new(Rc::clone(self), setup)?;
+        if queue.next() != 0 && !self.has_continued.replace(true) {
+            // After a migration or a restore, QEMU may know a size that its guest has not seen.
+            self.known_size_bytes.set(None);
         }
-        let task = monoio::spawn(Rc::clone(&queue).serve(kick, unanswered));
+        self.stop_deadline.set(None);
+        self.clients.borrow_mut().insert(index, queue.client.clone());
+        let task = monoio::spawn(Rc::clone(&queue).serve(kick));
         let earlier = self.queues.borrow_mut().insert(index, Running { queue, task });
         assert!(earlier.is_none(), "the front end's thread stops a queue before it starts it again");
+        self.maybe_announce_size();
         Ok(())
     }
 
-    /// Finishes the requests of a queue, and returns the index of its next one.
+    /// Ends the requests of a queue, and returns the index of the first unanswered one.
     /// Returns `None` if the queue does not run.
     pub async fn stop_queue(&self, index: u32) -> Option<u16> {
         let Running { queue, task } = self.queues.borrow_mut().remove(&index)?;
         queue.stop.set();
-        task.await;
+        // QEMU ignores an announcement that it finds after the stop.
+        self.announced_size_bytes.set(None);
+        let deadline = self.stop_deadline.get().unwrap_or_else(|| Instant::now() + STOP_WAIT);
+        self.stop_deadline.set(Some(deadline));
+        let mut task = pin!(task);
+        if timeout_at(deadline, &mut task).await.is_err() {
+            // Parts that were sent must still end. Otherwise they could overwrite later writes of the guest.
+            queue.client.cancel();
+            task.await;
+        }
         if self.queues.borrow().is_empty() && matches!(*self.opening.borrow(), Opening::Open(_)) {
             // This closes the volume.
             drop(self.opening.replace(Opening::Closed));
@@ -198,8 +230,7 @@ impl<V: Volumes> Device<V> {
         let entry = self.openers.enter();
         let opener = Opener { owner: String::new(), pid: self.pid };
         let export = self.volumes.open(&export.name, opener).await.map_err(Some)?;
-        let client = Client::new(export.alias);
-        Ok(Opened { attachment: Attachment { volumes: self.volumes.clone(), export }, client, _entry: entry })
+        Ok(Opened { attachment: Attachment { volumes: self.volumes.clone(), export }, _entry: entry })
     }
 
     /// Opens the volume, however long that takes, while a queue needs it.
@@ -247,9 +278,7 @@ impl<V: Volumes> Device<V> {
 
     /// Sends no further request to the volume.
     fn cancel(&self) {
-        if let Opening::Open(opened) = &*self.opening.borrow() {
-            opened.client.cancel();
-        }
+        self.clients.borrow().values().for_each(Client::cancel);
         self.ended.set();
     }
 
@@ -267,7 +296,7 @@ impl<V: Volumes> Device<V> {
         }
     }
 
-    /// Finishes the requests that were taken, then closes the connection. The guest's other requests wait.
+    /// Stops the queues, then closes the connection. The guest's other requests wait.
     pub async fn finish(self: Rc<Self>) {
         self.queues.borrow().values().for_each(|running| running.queue.stop.set());
         self.stop_queues().await;
@@ -289,22 +318,37 @@ impl<V: Volumes> Device<V> {
 
     /// Reacts to a new map: the volume may be deleted, resized, or taken over by other clients.
     pub fn on_map(&self) {
-        let Some(present) = self.volumes.present(self.volume) else { return self.hang_up() };
+        if self.volumes.present(self.volume).is_none() {
+            return self.hang_up();
+        }
         let is_fenced = match &*self.opening.borrow() {
-            Opening::Open(opened) => self.volumes.is_fenced(self.volume, opened.client.alias),
+            Opening::Open(opened) => self.volumes.is_fenced(self.volume, opened.attachment.export.alias),
             _ => false,
         };
         if is_fenced {
             tracing::warn!(volume = %self.volume, "another client has taken over the volume of a virtual machine");
             return self.hang_up();
         }
-        let known = self.known_size_bytes.get();
-        if known.is_some_and(|known| known != present.size_bytes) {
-            self.known_size_bytes.set(Some(present.size_bytes));
-            let sent = self.channel.borrow().as_ref().map(channel::send_config_change);
-            if let Err(error) = sent.unwrap_or_else(|| Err(std::io::ErrorKind::NotConnected.into())) {
-                tracing::warn!(volume = %self.volume, %error, "a virtual machine did not get the new size of its disk");
-            }
+        self.maybe_announce_size();
+    }
+
+    /// Makes the front end read the size again, unless it has the present one.
+    ///
+    /// QEMU listens only while the disk runs, and does not read the size when it connects again.
+    fn maybe_announce_size(&self) {
+        let Some(present) = self.volumes.present(self.volume) else { return };
+        let (size_bytes, known) = (Some(present.size_bytes), self.known_size_bytes.get());
+        if self.queues.borrow().is_empty()
+            || known == size_bytes
+            || self.announced_size_bytes.replace(size_bytes) == size_bytes
+        {
+            return;
+        }
+        let sent = self.channel.borrow().as_ref().map(channel::send_config_change);
+        if let Err(error) = sent.unwrap_or_else(|| Err(std::io::ErrorKind::NotConnected.into()))
+            && known.is_some()
+        {
+            tracing::warn!(volume = %self.volume, %error, "a virtual machine did not get the new size of its disk");
         }
     }
 

@@ -20,6 +20,7 @@ use vhost::vhost_user::message::{
     VhostUserSingleMemoryRegion, VhostUserVirtioFeatures, VhostUserVringAddrFlags, VhostUserVringState,
 };
 use vhost::vhost_user::{Error, GpuBackend, Result, VhostUserBackendReqHandlerMut};
+use virtio_bindings::virtio_blk::VIRTIO_BLK_F_FLUSH;
 use virtio_bindings::virtio_ring::VIRTIO_RING_F_EVENT_IDX;
 use xsan_protocol::ids::VolumeId;
 
@@ -133,6 +134,7 @@ impl<V: Volumes> Frontend<V> {
             used: place(addresses[2])?,
             next: vring.next,
             has_event_index: features & 1 << VIRTIO_RING_F_EVENT_IDX != 0,
+            is_write_through: features & 1 << VIRTIO_BLK_F_FLUSH == 0,
             inflight: inflight.map(|queue| queue.ok_or(Error::InvalidParam)).transpose()?,
             kick: clone(kick)?,
             call: vring.call.as_ref().map(clone).transpose()?,
@@ -142,7 +144,7 @@ impl<V: Volumes> Frontend<V> {
         self.remote.get(move |device| device.start_queue(index, setup)).or_else(refuse)
     }
 
-    /// Stops the queue after its requests are finished.
+    /// Stops the queue after its requests have ended.
     ///
     /// # Errors
     /// The process is stopping, and has finished the queue already. The front end then takes the index of the next
@@ -281,9 +283,8 @@ impl<V: Volumes> VhostUserBackendReqHandlerMut for Frontend<V> {
     }
 
     fn get_config(&mut self, offset: u32, size: u32, _: VhostUserConfigFlags) -> Result<Vec<u8>> {
-        let export = self.remote.get(|device| device.export());
-        let mut space =
-            config::space(export.ok_or(Error::InvalidOperation("the volume is deleted"))?.size_bytes);
+        let size_bytes = self.remote.get(|device| device.read_size_bytes());
+        let mut space = config::space(size_bytes.ok_or(Error::InvalidOperation("the volume is deleted"))?);
         // `vhost` has checked that both are at most 4096.
         space.resize(space.len().max((offset + size) as usize), 0);
         Ok(space[offset as usize..(offset + size) as usize].to_vec())

@@ -4,6 +4,7 @@
 //! and the checksums of a write must belong to the bytes that all replicas store. So they cover this copy.
 //!
 //! The queue's task waits for the volume's limits and for buffers, so it takes no further requests meanwhile.
+//! That also bounds the buffers of a request of any length.
 //! Each piece of a long request then has a task of its own. The last one that ends answers the guest.
 
 use std::cell::Cell;
@@ -33,7 +34,7 @@ static ZEROES: [u8; 64 * 1024] = [0; 64 * 1024];
 enum Failure {
     /// The guest gets this status.
     Status(Status),
-    /// The connection ends, and the next one repeats the request.
+    /// The queue stops or the connection ends. The request is repeated afterwards.
     Repeated,
 }
 
@@ -88,13 +89,12 @@ impl<V: Volumes> Job<V> {
             self.wait_for_limits(operation).await;
         }
         match operation {
-            Operation::Read { offset } => self.read(*offset).await,
+            Operation::Read { offset } => self.read(*offset).await?,
             Operation::Write { offset } => self.write(*offset).await?,
             Operation::Flush => self.change((0, 0), BlockOperation::Flush, Slots::NONE).await,
             Operation::Identify => {
                 let mut id = [0; ID_BYTES];
-                let name = &export.name.as_bytes()[..export.name.len().min(ID_BYTES)];
-                id[..name.len()].copy_from_slice(name);
+                id.iter_mut().zip(&export.serial).for_each(|(to, byte)| *to = *byte);
                 let room = ID_BYTES.min(self.request.data.bytes as usize);
                 self.request
                     .data
@@ -104,7 +104,12 @@ impl<V: Volumes> Job<V> {
             Operation::Discard(ranges) => {
                 for Range { offset, length, .. } in ranges {
                     let range = (*offset, u64::from(*length));
-                    self.change(range, BlockOperation::Trim { fua: false }, Slots::NONE).await;
+                    self.change(
+                        range,
+                        BlockOperation::Trim { fua: self.queue.is_write_through },
+                        Slots::NONE,
+                    )
+                    .await;
                 }
             }
             Operation::WriteZeroes(ranges) => {
@@ -128,20 +133,20 @@ impl<V: Volumes> Job<V> {
             Operation::Flush | Operation::Identify => return,
         };
         let device = &self.queue.device;
-        let is_stopping = || device.counters.is_stopping() || self.opened.client.is_cancelled();
+        let is_stopping = || device.counters.is_stopping() || self.queue.client.is_cancelled();
         device.throttle.wait(&device.volumes, device.volume, bytes, is_stopping).await;
     }
 
     fn pieces(&self, offset: u64) -> impl Iterator<Item = Piece> + use<V> {
-        let length =
-            u32::try_from(self.request.data.bytes).expect("requests are at most REQUEST_BYTES_MAX long");
+        let length = u32::try_from(self.request.data.bytes).expect("`Request::read` refuses longer requests");
         pieces::pieces(offset, length)
     }
 
-    async fn read(self: &Rc<Self>, start: u64) {
+    async fn read(self: &Rc<Self>, start: u64) -> Result<(), Failure> {
         let device = &self.queue.device;
         device.counters.read_bytes.fetch_add(self.request.data.bytes, Ordering::Relaxed);
         for piece in self.pieces(start) {
+            self.check_going()?;
             let held = (piece.offset % PAGE_SIZE as u64) as usize + piece.length;
             let permit = device.budget.admit(Slots::new(1, held)).await;
             let job = self.add_piece();
@@ -151,6 +156,16 @@ impl<V: Volumes> Job<V> {
                 job.finish_piece(result);
             });
         }
+        Ok(())
+    }
+
+    /// Ends a long request early, if it has failed or is cancelled.
+    fn check_going(&self) -> Result<(), Failure> {
+        match self.status.get() {
+            _ if self.queue.client.is_cancelled() => Err(Failure::Repeated),
+            Status::Ok => Ok(()),
+            status => Err(Failure::Status(status)),
+        }
     }
 
     /// - `at`: offset in the request's data.
@@ -159,6 +174,10 @@ impl<V: Volumes> Job<V> {
         let BlockReply::Data(segments) = self.submit(range, BlockOperation::Read).await? else {
             panic!("a read is answered with Data")
         };
+        if self.queue.device.has_ended() {
+            // The guest may have reset the disk, and use this memory for something else.
+            return Err(Failure::Repeated);
+        }
         let mut write = |bytes: &[u8]| {
             let written = self.request.data.write(self.memory.map(), at, bytes);
             at += bytes.len() as u64;
@@ -185,6 +204,7 @@ impl<V: Volumes> Job<V> {
         device.counters.written_bytes.fetch_add(self.request.data.bytes, Ordering::Relaxed);
         device.counters.copied_bytes.fetch_add(self.request.data.bytes, Ordering::Relaxed);
         for piece in self.pieces(start) {
+            self.check_going()?;
             let begin = (piece.offset % PAGE_SIZE as u64) as usize;
             let permit = device.budget.admit(Slots::new(1, begin + piece.length)).await;
             let mut buffer = device.budget.buffer(begin + piece.length).await;
@@ -196,7 +216,8 @@ impl<V: Volumes> Job<V> {
                 device.hang_up();
                 return Err(Failure::Repeated);
             }
-            let operation = BlockOperation::Write { data: buffer.freeze_from(begin), fua: false };
+            let operation =
+                BlockOperation::Write { data: buffer.freeze_from(begin), fua: self.queue.is_write_through };
             self.start_change((piece.offset, piece.length as u64), operation, permit);
         }
         Ok(())
@@ -204,12 +225,12 @@ impl<V: Volumes> Job<V> {
 
     async fn write_zeroes(self: &Rc<Self>, range: Range) {
         if range.may_unmap {
-            let operation = BlockOperation::WriteZeroes { fua: false, no_hole: false };
+            let operation = BlockOperation::WriteZeroes { fua: self.queue.is_write_through, no_hole: false };
             return self.change((range.offset, range.length.into()), operation, Slots::NONE).await;
         }
         // They count as if they took buffers here, because they take buffers on the nodes that store them.
         for part in pieces::zero_pieces(range.offset, range.length) {
-            let operation = BlockOperation::WriteZeroes { fua: false, no_hole: true };
+            let operation = BlockOperation::WriteZeroes { fua: self.queue.is_write_through, no_hole: true };
             self.change(part, operation, Slots::new(ZEROES_PARTS_MAX, ZEROES_BYTES)).await;
         }
     }
@@ -234,21 +255,18 @@ impl<V: Volumes> Job<V> {
         (offset, length): (u64, u64),
         operation: BlockOperation,
     ) -> Result<BlockReply, Failure> {
-        let Opened { attachment, client, .. } = &*self.opened;
+        let (attachment, client) = (&self.opened.attachment, &self.queue.client);
         let request = BlockRequest {
             volume: attachment.export.volume,
             offset,
             length,
             operation,
-            client: client.clone(),
+            client: client.with_alias(attachment.export.alias),
         };
         // QEMU cannot pause a guest for an error of this disk. So requests wait for as long as storage is away.
         let result = loop {
             match attachment.volumes.submit(request.clone()).await {
-                Err(Code::Timeout) if self.queue.device.end_if_closed() => break Err(Code::ClientGone),
-                // QEMU answers no command while it waits for a queue to stop.
-                Err(Code::Timeout) if self.queue.stop.is_set() => {
-                    self.queue.device.hang_up();
+                Err(Code::Timeout) if self.queue.device.end_if_closed() || client.is_cancelled() => {
                     break Err(Code::ClientGone);
                 }
                 Err(Code::Timeout) => {}
@@ -284,7 +302,7 @@ impl<V: Volumes> Job<V> {
         if self.left.get() > 0 {
             return;
         }
-        if self.is_repeated.get() {
+        if self.is_repeated.get() || self.queue.device.has_ended() {
             return self.queue.abandon();
         }
         let status = self.status.get();

@@ -82,6 +82,11 @@ pub fn map<B: Bitmap>(
         .with_mmap_prot(libc::PROT_READ | libc::PROT_WRITE)
         .with_mmap_flags(libc::MAP_NORESERVE | libc::MAP_SHARED)
         .build()?;
+    // A core dump of this process must not contain the memory of guests: it is private, and very large.
+    // SAFETY: the range is the new mapping, and the advice does not change its content.
+    if unsafe { libc::madvise(region.as_ptr().cast(), size, libc::MADV_DONTDUMP) } != 0 {
+        return Err(io::Error::last_os_error().into());
+    }
     let guard = Guard::new(region.as_ptr() as usize, size).ok_or(MemoryError::TooManyMappings)?;
     Ok((guard, region))
 }

@@ -8,6 +8,7 @@
 //! - `device` and `queue` take the requests from the guest's rings on the shard, and `job` carries them out.
 //! - `request` decodes requests, and `config` describes the disk to the guest.
 //! - `inflight` lets the next process repeat requests that this one did not answer.
+//!   `unanswered` lets the destination of a migration repeat them.
 //! - `memory`, `fault`, `dirty` and `notify` handle memory and eventfds that the front end shares.
 //!
 //! The gateway hands every request to `volume` and knows nothing below it, like the NBD gateway.
@@ -35,6 +36,7 @@ mod remote;
 mod request;
 mod socket;
 mod stop;
+mod unanswered;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -185,7 +187,7 @@ impl<V: Volumes> Gateway<V> {
         self.devices().for_each(|device| device.on_map());
     }
 
-    /// Ends the connections once their requests are finished. `Counters::stop` refuses new ones.
+    /// Ends the connections once their queues have stopped. `Counters::stop` refuses new ones.
     pub fn stop(&self) {
         self.devices().for_each(|device| drop(monoio::spawn(device.finish())));
     }

@@ -5,7 +5,7 @@
 //! Answers that are ready in one turn of the event loop share a signal, because the signalling task runs last.
 //!
 //! Invariants
-//! - A request that was taken is either answered, or stays in the list of requests in flight (see `inflight`).
+//! - A request that was taken is either answered, or stays in the ring (see `unanswered` and `inflight`).
 //! - A queue that has stopped has no request in progress, and has signalled all answers.
 //! - A guest that breaks its ring loses only this queue, until it resets the device.
 //! - A guest that sends only invalid requests does not keep the shard busy.
@@ -33,8 +33,9 @@ use super::memory::{GuestMap, Memory};
 use super::notify::{Call, Kick};
 use super::request::Request;
 use super::stop::Stop;
+use super::unanswered::Unanswered;
 use crate::net::notify::Notify;
-use crate::volume::request::Volumes;
+use crate::volume::request::{Client, Volumes};
 
 /// A guest may send so many signals or requests without effect before the queue pauses.
 const IDLE_EVENTS_MAX: u32 = 64;
@@ -49,6 +50,8 @@ pub struct QueueSetup {
     /// Index of the next request in the available ring, unless the list of requests in flight knows better.
     pub next: u16,
     pub has_event_index: bool,
+    /// The driver sends no flushes, so each write must reach stable media before its answer.
+    pub is_write_through: bool,
     pub memory: Arc<Memory>,
     pub inflight: Option<QueueInflight>,
     pub kick: File,
@@ -75,6 +78,10 @@ pub struct Queue<V: Volumes> {
     ring: RefCell<Ring>,
     memory: RefCell<Arc<Memory>>,
     inflight: Option<QueueInflight>,
+    unanswered: RefCell<Unanswered>,
+    pub is_write_through: bool,
+    /// Cancels the requests of this queue.
+    pub client: Client,
     call: RefCell<Option<Rc<Call>>>,
     pub stop: Stop,
     /// Requests that are taken and not finished, and one more while answers are not signalled.
@@ -89,7 +96,7 @@ pub struct Queue<V: Volumes> {
 
 impl<V: Volumes> Queue<V> {
     /// Checks the ring, and finds the requests that an earlier process did not answer.
-    pub fn new(device: Rc<Device<V>>, setup: QueueSetup) -> Result<(Rc<Self>, Kick, Vec<u16>), QueueError> {
+    pub fn new(device: Rc<Device<V>>, setup: QueueSetup) -> Result<(Rc<Self>, Kick), QueueError> {
         let QueueSetup { size, memory, inflight, .. } = setup;
         let mut ring = Ring::new(size)?;
         ring.try_set_desc_table_address(setup.descriptors)?;
@@ -101,11 +108,15 @@ impl<V: Volumes> Queue<V> {
             return Err(QueueError::Outside);
         }
         let used = ring.used_idx(memory.map(), Ordering::Acquire)?;
-        let unanswered = inflight.as_ref().map(|inflight| inflight.recover(used.0)).unwrap_or_default();
-        let next = match unanswered.len() {
-            0 => setup.next,
-            count => (used + Wrapping(count as u16)).0,
-        };
+        let recovered = inflight.as_ref().map(|inflight| inflight.recover(used.0)).unwrap_or_default();
+        // A front end that closes its connection may read the used ring before the last answers arrive.
+        let is_stale = (Wrapping(setup.next) - used).0 > size;
+        let next = if recovered.is_empty() && !is_stale { setup.next } else { used.0 };
+        let unanswered = Unanswered::new(setup.available, size, next);
+        unanswered.restore(memory.map(), &recovered).map_err(|_| QueueError::Outside)?;
+        if !recovered.is_empty() {
+            tracing::info!(volume = %device.volume, requests = recovered.len(), "requests of a virtual machine are repeated");
+        }
         ring.set_next_used(used.0);
         ring.set_next_avail(next);
         let queue = Self {
@@ -113,6 +124,9 @@ impl<V: Volumes> Queue<V> {
             ring: RefCell::new(ring),
             memory: RefCell::new(memory),
             inflight,
+            unanswered: RefCell::new(unanswered),
+            is_write_through: setup.is_write_through,
+            client: Client::default(),
             call: RefCell::default(),
             stop: Stop::default(),
             unfinished: Cell::new(0),
@@ -122,7 +136,7 @@ impl<V: Volumes> Queue<V> {
             must_signal: Cell::new(false),
         };
         queue.set_call(setup.call)?;
-        Ok((Rc::new(queue), Kick::new(setup.kick)?, unanswered))
+        Ok((Rc::new(queue), Kick::new(setup.kick)?))
     }
 
     /// Uses another eventfd for signals, and sends one at once.
@@ -139,25 +153,20 @@ impl<V: Volumes> Queue<V> {
         *self.memory.borrow_mut() = memory;
     }
 
-    /// Index of the next request in the available ring.
+    /// Index of the first unanswered request in the available ring.
     pub fn next(&self) -> u16 {
-        self.ring.borrow().next_avail()
+        self.unanswered.borrow().first()
     }
 
     /// Serves the ring until the queue is stopped. Returns when all requests are finished and signalled.
-    pub async fn serve(self: Rc<Self>, kick: Kick, unanswered: Vec<u16>) {
+    pub async fn serve(self: Rc<Self>, kick: Kick) {
         let signaller = monoio::spawn(Rc::clone(&self).signal_answers());
         let opened = Rc::clone(&self.device).opened();
-        if let Some(Some(opened)) = self.stop.unless_set(opened).await {
-            for head in unanswered {
-                self.begin(head, &opened).await;
-            }
-            if let Err(error) = self.take_all(&kick, &opened).await
-                && !self.hang_up_if_lost()
-            {
-                let device = &self.device;
-                tracing::warn!(volume = %device.volume, %error, "a queue of a virtual machine stopped until the guest resets the disk");
-            }
+        if let Some(Some(opened)) = self.stop.unless_set(opened).await
+            && let Err(error) = self.take_all(&kick, &opened).await
+            && !self.hang_up_if_lost()
+        {
+            tracing::warn!(volume = %self.device.volume, %error, "a queue of a virtual machine stopped until the guest resets the disk");
         }
         self.finished().await;
         self.stop.set();
@@ -170,10 +179,11 @@ impl<V: Volumes> Queue<V> {
         loop {
             let mut has_taken = false;
             self.ring.borrow_mut().disable_notification(self.memory.borrow().map())?;
-            while !self.stop.is_set()
+            while !self.is_over()
                 && let Some(head) = self.next_request()?
             {
                 has_taken = true;
+                self.unanswered.borrow_mut().on_taken(head);
                 if let Some(inflight) = &self.inflight {
                     inflight.on_taken(head);
                 }
@@ -184,7 +194,7 @@ impl<V: Volumes> Queue<V> {
                     pause_after(&mut idle_events).await;
                 }
             }
-            if self.stop.is_set() {
+            if self.is_over() {
                 return Ok(());
             }
             if self.ring.borrow_mut().enable_notification(self.memory.borrow().map())? {
@@ -201,6 +211,11 @@ impl<V: Volumes> Queue<V> {
         }
     }
 
+    /// Whether the queue must take no more requests. After the end of the connection, another one may have the ring.
+    fn is_over(&self) -> bool {
+        self.stop.is_set() || self.device.has_ended()
+    }
+
     /// Takes the next request from the ring, and returns its first descriptor.
     fn next_request(&self) -> Result<Option<u16>, QueueError> {
         let (mut ring, memory) = (self.ring.borrow_mut(), self.memory.borrow());
@@ -212,8 +227,7 @@ impl<V: Volumes> Queue<V> {
         if waiting.0 > ring.size() {
             return Err(QueueError::TooManyRequests);
         }
-        // The ring has two fields of 2 bytes before its entries of 2 bytes. `is_valid` has checked its range.
-        let entry = GuestAddress(ring.avail_ring() + 4 + 2 * u64::from(next % ring.size()));
+        let entry = self.unanswered.borrow().entry(next);
         let head = memory.map().load(entry, Ordering::Acquire).map(u16::from_le);
         let head = head.map_err(|_| QueueError::Outside)?;
         if head >= ring.size() {
@@ -252,15 +266,16 @@ impl<V: Volumes> Queue<V> {
         if let Some(inflight) = &self.inflight {
             inflight.before_used(head);
         }
+        let moved = self.unanswered.borrow_mut().before_used(memory, head);
         let mut ring = self.ring.borrow_mut();
         let added = ring.add_used(memory, head, written);
         if let Some(inflight) = &self.inflight {
             inflight.after_used(head, ring.next_used());
         }
         drop(ring);
-        if let Err(error) = added {
+        if moved.is_err() || added.is_err() {
             // Only a guest that removed the memory of its own ring gets here.
-            tracing::debug!(%error, "an answer could not be written to the ring");
+            tracing::debug!(?moved, ?added, "an answer could not be written to the ring");
         }
         self.request_signal();
         self.finish();
@@ -273,7 +288,7 @@ impl<V: Volumes> Queue<V> {
         }
     }
 
-    /// Ends a request without an answer. It stays in the list of requests in flight.
+    /// Ends a request without an answer. It is repeated when the queue starts again, here or elsewhere.
     pub fn abandon(&self) {
         self.finish();
     }

@@ -20,7 +20,6 @@ use vm_memory::{Address, Bytes, GuestAddress, GuestMemory};
 use xsan_protocol::units::SECTOR_SIZE;
 
 use super::config::{QUEUE_SIZE_MAX, RANGE_SECTORS_MAX, RANGES_MAX};
-use crate::gateway::pieces::REQUEST_BYTES_MAX;
 
 const HEADER_BYTES: u64 = 16;
 const RANGE_BYTES: u64 = 16;
@@ -139,8 +138,10 @@ impl Request {
 }
 
 /// Checks the size of a read or write, and returns its offset in bytes.
+///
+/// UEFI firmware reads whole files at once. So only the 32 bits of the length in an answer limit the size.
 fn place(sector: u64, data: &Area) -> Result<u64, Status> {
-    let is_valid = data.bytes.is_multiple_of(SECTOR_SIZE.into()) && data.bytes <= REQUEST_BYTES_MAX.into();
+    let is_valid = data.bytes.is_multiple_of(SECTOR_SIZE.into()) && u32::try_from(data.bytes).is_ok();
     let offset = sector.checked_mul(SECTOR_SIZE.into());
     offset.filter(|_| is_valid && data.bytes > 0).ok_or(Status::IoError)
 }

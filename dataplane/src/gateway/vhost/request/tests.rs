@@ -136,7 +136,9 @@ fn invalid_requests_get_a_status() {
     assert_eq!(guest.usual(512, WRITABLE), Err(Status::Unsupported));
     guest.header(VIRTIO_BLK_T_OUT, 0);
     assert_eq!(guest.usual(511, READABLE), Err(Status::IoError));
-    assert_eq!(guest.usual(REQUEST_BYTES_MAX + 512, READABLE), Err(Status::IoError));
+    let half = (DATA, 1 << 31, READABLE);
+    guest.chain(TABLE, &[(HEADER, 16, READABLE), half, half, (STATUS, 1, WRITABLE)]);
+    assert_eq!(guest.read().unwrap().operation, Err(Status::IoError), "4 GiB of data");
     guest.header(VIRTIO_BLK_T_IN, u64::MAX / 2);
     assert_eq!(guest.usual(512, WRITABLE), Err(Status::IoError));
     guest.chain(TABLE, &[(HEADER, 15, READABLE), (STATUS, 1, WRITABLE)]);
