@@ -16,6 +16,8 @@ use xsan_protocol::ids::{Epoch, GroupId, NodeId, PoolId, StoreId};
 
 use super::action::{Action, Change, GroupOperation, Reply, RequestId, Served};
 use super::context::Stores;
+use super::group::Group;
+use super::usage::{Usage, UsagePart};
 use super::{RecoveredGroup, Replication};
 use crate::io::{DiskAction, DiskCompletion};
 use crate::net::frame::Frame;
@@ -61,6 +63,7 @@ pub enum Output {
 pub struct Driver {
     pub replication: Replication,
     stores: StoreTable,
+    usage: Usage,
     /// Stores whose failure was reported.
     failed: BTreeSet<StoreId>,
     /// Stores that a clean stop still waits for.
@@ -94,6 +97,7 @@ impl Driver {
         Self {
             replication,
             stores: StoreTable::default(),
+            usage: Usage::default(),
             failed: BTreeSet::new(),
             stopping: BTreeSet::new(),
             actions: Vec::new(),
@@ -123,6 +127,22 @@ impl Driver {
     /// The groups of a pool that this node leads and that need no flush.
     pub fn flushed_groups(&mut self, pool: PoolId, now_ns: u64) -> Vec<GroupId> {
         self.replication.flushed_groups(pool, &self.stores, now_ns)
+    }
+
+    /// Asks for the space of all volumes and snapshots. `count_usage` returns the answer.
+    pub fn request_usage(&mut self, number: u64, now_ns: u64) {
+        let led = self.replication.groups.iter().filter(|(_, group)| matches!(group, Group::Primary(_)));
+        self.usage.on_request(number, led.map(|(id, _)| *id), now_ns);
+    }
+
+    /// Does one slice of counting. Returns a part of an answer, and the time until the next slice if work is left.
+    pub fn count_usage(&mut self, now_ns: u64) -> (Option<UsagePart>, Option<u64>) {
+        let led = |id| match self.replication.groups.get(&id)? {
+            group @ Group::Primary(_) => self.stores.0.get(&group.replica().store),
+            Group::Follower(_) => None,
+        };
+        let part = self.usage.work(&self.replication.shared.families, &led, now_ns);
+        (part, self.usage.wait_ns(now_ns))
     }
 
     pub fn stores(&self) -> impl Iterator<Item = &Store> {

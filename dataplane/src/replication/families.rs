@@ -8,6 +8,8 @@
 //! - A lineage without snapshots has only layer 0, and no [`Family`].
 //! - A layer has a higher number than its parent.
 
+mod space;
+
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -17,6 +19,8 @@ use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockKey, Epoch, Layer, Lineage, MapVersion};
 use xsan_protocol::map::{ClusterMap, Fold, MoveStage, Volume};
 use xsan_protocol::mutation::Mutation;
+
+pub(super) use space::Units;
 
 /// All lineages of a map.
 #[derive(Debug, Default)]
@@ -76,6 +80,10 @@ pub(super) struct Generation {
     tops: u32,
     /// Volumes and snapshots that may read this layer.
     views: u32,
+    /// The XOR of the top layers of these views. With one view, it is the top of that view.
+    views_xor: u32,
+    /// The index of the parent in `Family::layers`.
+    parent: Option<u32>,
 }
 
 /// A volume or snapshot.
@@ -173,6 +181,15 @@ impl Families {
     /// The family of a lineage that had snapshots.
     pub fn get(&self, lineage: Lineage) -> Option<&Arc<Family>> {
         if self.family_count == 0 { None } else { self.lines.get(&lineage)?.family.as_ref() }
+    }
+
+    pub const fn map_version(&self) -> MapVersion {
+        self.map.version
+    }
+
+    /// The lineage of the volumes that read the blocks of `lineage`. `None`: they are deleted.
+    pub fn lineage_of_volumes(&self, lineage: Lineage) -> Option<Lineage> {
+        self.is_used(lineage).then(|| self.map.copied_from(lineage).unwrap_or(lineage))
     }
 
     /// Whether a volume uses the lineage.
@@ -290,12 +307,15 @@ impl Family {
         let parent: Vec<Option<usize>> = parents.values().map(|parent| parent.map(index)).collect();
         let mut tops = vec![0; numbers.len()];
         views.iter().for_each(|view| tops[index(view.top)] += 1);
+        let mut xors = vec![0; numbers.len()];
+        views.iter().for_each(|view| xors[index(view.top)] ^= view.top.0);
         // Parents come first, so one pass from the end adds up everything above a layer.
         let (mut sizes, mut seen_by) = (vec![1; numbers.len()], tops.clone());
         for child in (0..numbers.len()).rev() {
             if let Some(parent) = parent[child] {
                 sizes[parent] += sizes[child];
                 seen_by[parent] += seen_by[child];
+                xors[parent] ^= xors[child];
             }
         }
         let (mut firsts, mut next_root) = (vec![0; numbers.len()], 0);
@@ -312,6 +332,8 @@ impl Family {
             end: firsts[index] + sizes[index],
             tops: tops[index],
             views: seen_by[index],
+            views_xor: xors[index],
+            parent: parent[index].map(|parent| parent as u32),
         };
         Self { layers: (0..numbers.len()).map(generation).collect(), views, fold: None, is_moving: false }
     }

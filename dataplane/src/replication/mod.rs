@@ -41,6 +41,7 @@ mod reclaim;
 mod replica;
 mod scrubber;
 mod status;
+mod usage;
 
 pub use action::{Action, Change, GroupOperation, Origin, Reply, Request, RequestId, Served};
 pub use context::Stores;
@@ -49,6 +50,7 @@ pub use frames::is_content;
 pub use pace::Weights;
 pub use scrubber::{ScrubFindings, ScrubOrder, ScrubOutcome, ScrubStatus};
 pub use status::{Counters, ReplicationStatus, SlowMember, Stage};
+pub use usage::{LayerUsage, UsagePart};
 
 use crate::disk::buffers::BufferPool;
 use crate::net::frame::Frame;

@@ -330,6 +330,7 @@ fn assemble(plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<NbdS
         stopping: None,
         stopped: plan.stopped,
         reported_space: ReportedSpace::default(),
+        is_counting: false,
         scratch: Scratch::default(),
     }
 }

@@ -16,6 +16,7 @@ use xsan_protocol::proto::{self, LinkMessage};
 
 use super::link::{LinkEvent, LinkSender};
 use super::message::{Message, Question, Report};
+use super::usage::UsageRequests;
 use crate::replication::{ScrubOrder, Weights};
 use crate::stats::Stats;
 use crate::volume::request::{Opener, Refusal};
@@ -85,6 +86,7 @@ pub struct Control {
     sessions: BTreeMap<VolumeId, u32>,
     questions: HashMap<u64, PendingQuestion>,
     sweeps: HashMap<u64, Sweep>,
+    usage: UsageRequests,
     /// Used space of every store, as last reported by its shard.
     space: BTreeMap<u64, proto::StoreSpace>,
     /// See `proto::SpaceReport`.
@@ -119,6 +121,7 @@ impl Control {
             sessions,
             questions,
             sweeps: HashMap::new(),
+            usage: UsageRequests::default(),
             space: BTreeMap::new(),
             searched: 0,
             space_pending: false,
@@ -191,6 +194,11 @@ impl Control {
                     result.map_or_else(failure, |()| Body::FlushReply(proto::FlushReply {})),
                 );
             }
+            Message::Usage(part) => {
+                if let Some((request_id, reply)) = self.usage.on_part(part) {
+                    self.send(request_id, Body::UsageReply(reply));
+                }
+            }
             Message::StatusDue => return self.ask_status(),
             other => unreachable!("{other:?} is handled by every shard"),
         }
@@ -209,10 +217,20 @@ impl Control {
         Outcome::Ask { number, question }
     }
 
+    fn ask_usage(&mut self, request_id: u64) -> Outcome {
+        let number = self.number();
+        if self.usage.add(number, request_id, self.shard_count) {
+            return self.to_all(|| Message::CountUsage(number));
+        }
+        self.send(request_id, failure(Code::Busy));
+        Outcome::Nothing
+    }
+
     pub fn on_link(&mut self, event: LinkEvent) -> Outcome {
         match event {
             LinkEvent::Down => {
                 self.map_parts = None;
+                self.usage = UsageRequests::default();
                 // The next control process does not know the space yet.
                 self.space_pending = true;
                 let lost = self.opens.drain().map(|(_, open)| {
@@ -288,6 +306,7 @@ impl Control {
                 Outcome::Flush { request_id, volume: VolumeId(request.volume) }
             }
             Some(Body::RenewSessions(renew)) => self.to_all(|| Message::Renew(VolumeId(renew.volume))),
+            Some(Body::UsageRequest(_)) => self.ask_usage(request_id),
             Some(Body::Thaw(thaw)) => self.to_all(|| Message::Thaw(MapVersion(thaw.since))),
             Some(Body::BlockQuery(query)) => {
                 let Ok(index) = u32::try_from(query.block_index) else { return Outcome::Nothing };

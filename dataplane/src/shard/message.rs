@@ -9,7 +9,7 @@ use xsan_protocol::proto;
 
 use super::boot::Handover;
 use crate::gateway::nbd;
-use crate::replication::{Reply, Request, ScrubOrder, Served, Weights};
+use crate::replication::{Reply, Request, ScrubOrder, Served, UsagePart, Weights};
 use crate::stats::Stats;
 use crate::volume::request::{Opener, Refusal};
 
@@ -86,6 +86,10 @@ pub enum Message {
         number: u64,
         report: Box<Report>,
     },
+    /// From shard 0: count the space of all volumes and snapshots, for the request with this number.
+    CountUsage(u64),
+    /// To shard 0: a part of the answer.
+    Usage(UsagePart),
     /// From shard 0: all groups to scrub, including those of other shards, and the speed limit.
     Scrub {
         bytes_per_second: u64,

@@ -63,6 +63,7 @@ mod tasks;
 pub mod topology;
 mod transport;
 mod turn;
+mod usage;
 
 use control::Control;
 use failures::Failures;
@@ -120,6 +121,8 @@ pub enum Event {
     /// The device ring has completions, or another shard has sent messages.
     Wake,
     Tick,
+    /// The next slice of counting the space of volumes is due.
+    CountUsage,
     /// The heartbeat interval has passed, so the control process must get a status report.
     Status,
 }
@@ -206,6 +209,8 @@ pub struct Shard {
     stats: Rc<RefCell<Stats>>,
     mesh: Rc<RefCell<MeshEnd<Message>>>,
     reported_space: ReportedSpace,
+    /// An `Event::CountUsage` is queued, or a timer will queue it.
+    is_counting: bool,
     /// Shard 0 alone.
     control: Option<Control>,
     /// While the process stops: the number of stores that are not flushed yet.

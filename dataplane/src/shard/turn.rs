@@ -69,6 +69,7 @@ impl Shard {
             Event::Placed { group, token, result } => self.replicate(|replication, stores, now, out| {
                 replication.on_placed(group, token, result, stores, now, out);
             }),
+            Event::CountUsage => self.count_usage(),
             Event::Wake => {}
             Event::Tick => self.tick(),
         }
@@ -502,6 +503,7 @@ impl Shard {
                 let gateway = self.gateway.clone();
                 monoio::spawn(async move { gateway.renew(volume).await });
             }
+            Message::CountUsage(number) => self.request_usage(number),
             Message::Client(client) => self.gateway.serve_client(client),
             Message::CloseGateways => {
                 self.gateway.stop();
@@ -516,6 +518,7 @@ impl Shard {
             | Message::Admit { .. }
             | Message::Close(_)
             | Message::Swept(_)
+            | Message::Usage(_)
             | Message::Propose(_)
             | Message::Report { .. } => {
                 if matches!(message, Message::AllStoresOpen(_)) {
@@ -561,7 +564,7 @@ impl Shard {
     }
 
     /// Sends a message to another shard through the mesh, or to this shard through its event queue.
-    fn send_message(&self, shard: ShardIndex, message: Message) {
+    pub(super) fn send_message(&self, shard: ShardIndex, message: Message) {
         if shard == self.identity.shard {
             self.handle.push(Event::Message(shard, message));
         } else {

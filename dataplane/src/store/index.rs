@@ -228,6 +228,11 @@ impl Index {
         self.usage_changes
     }
 
+    /// Journal positions of the group's newest applied entry and push.
+    pub fn newest_positions(&self, group: GroupId) -> [u64; 2] {
+        self.newest.get(&group).map_or([0; 2], |newest| [newest.entry, newest.push])
+    }
+
     fn change_usage(&mut self, group: GroupId, units: i32, blocks: i32) {
         if units == 0 && blocks == 0 {
             return;

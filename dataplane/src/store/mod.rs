@@ -23,7 +23,8 @@ mod recover;
 mod reserve;
 mod status;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
+mod usage;
 
 use std::sync::Arc;
 
@@ -39,6 +40,7 @@ pub use grow::Growth;
 pub use index::version_after;
 pub use recover::{OpenError, Recovered, RecoveredGroup, StoreMark};
 pub use status::{Counters, StoreSpace, StoreStatus, UnitLocation};
+pub use usage::{ContentStamp, LayerUnits};
 
 /// A record to append to the journal. The records of a group are appended in the group's order.
 #[derive(Clone, Debug)]

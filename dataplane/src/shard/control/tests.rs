@@ -155,3 +155,27 @@ fn requests_carry_the_pid_and_refusals_their_message() {
     }
     assert_eq!(answer(LinkEvent::Down), (7, Code::NoQuorum.into()));
 }
+
+#[test]
+fn the_usage_of_all_shards_is_added_up() {
+    use crate::replication::{LayerUsage, UsagePart};
+
+    let link = LinkSender::default();
+    link.open();
+    let mut control = Control::new(link.clone(), 2, "c".into(), Arc::default());
+    let request = LinkMessage { request_id: 9, body: Some(Body::UsageRequest(proto::UsageRequest {})) };
+    let Outcome::Messages(asked) = control.on_link(LinkEvent::Message(Box::new(request))) else {
+        panic!("no shard was asked")
+    };
+    let [(_, Message::CountUsage(number)), _] = asked[..] else {
+        panic!("not every shard was asked: {asked:?}")
+    };
+    for groups in [None, Some(3), Some(4)] {
+        assert!(link.take().is_empty());
+        let layers = vec![LayerUsage { lineage: Lineage(7), layer: Layer(1), used_bytes: 2, freed_bytes: 1 }];
+        control.on_message(SHARD, Message::Usage(UsagePart { number, layers, groups }));
+    }
+    let layers = vec![proto::LayerUsage { lineage: 7, layer: 1, used_bytes: 6, freed_bytes: 3 }];
+    let body = Some(Body::UsageReply(proto::UsageReply { layers, groups: 7 }));
+    assert_eq!(link.take(), [LinkMessage { request_id: 9, body }]);
+}

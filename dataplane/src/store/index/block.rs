@@ -158,6 +158,13 @@ impl Block {
         (0..UNITS_PER_BLOCK as u8).filter(move |unit| mask & (1 << unit) != 0).zip(&self.units)
     }
 
+    /// Returns a bit for each unit with a version or data, and a bit for each unit with data.
+    pub fn held_and_data(&self) -> (u64, u64) {
+        self.units().fold((0, 0), |(held, data), (unit, state)| {
+            (held | u64::from(!state.is_empty()) << unit, data | u64::from(!state.is_blank()) << unit)
+        })
+    }
+
     pub(super) fn pages_of(&self, range: PageRange) -> std::ops::Range<usize> {
         let first = self.pages.partition_point(|page| page.page < range.first);
         let end = self.pages.partition_point(|page| page.page < range.end());

@@ -12,5 +12,5 @@ mod grow;
 mod model;
 mod placed;
 mod random;
-mod rig;
+pub(crate) mod rig;
 mod small;

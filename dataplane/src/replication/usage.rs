@@ -1,0 +1,310 @@
+//! Usage: counts the space of each volume and snapshot, in the groups that this shard leads.
+//!
+//! It works only after a request, in short slices that the shard starts. A write does nothing for it.
+//! The count of each lineage in each group is kept until the group is written or the family changes.
+//!
+//! A request is answered when all groups were checked after its arrival. On a large store that takes too long,
+//! or too much processor time. The answer then has older counts for some groups, and counting continues slowly.
+//!
+//! Invariants
+//! - `totals` is the sum of `parts`.
+//! - A block that moves to another pool counts twice only while it is being copied.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::sync::Arc;
+
+use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, MapVersion};
+use xsan_protocol::map::MOVED;
+use xsan_protocol::units::UNIT_SIZE;
+
+use super::families::{Families, Family, Units};
+use crate::store::{ContentStamp, LayerUnits, Store};
+
+/// The work of one slice, in blocks or layers. A full block takes about a microsecond.
+const SLICE_WORK: u64 = 256;
+/// The pause between two slices.
+const PAUSE_NS: u64 = 1_000_000;
+/// Lasting work gets this time for each block, which limits it to about 2 % of the shard's time.
+const BLOCK_NS: u64 = 60_000;
+/// Work may be this far ahead of that pace. It is enough for about 1 TiB.
+const BURST_NS: u64 = 262_144 * BLOCK_NS;
+/// A request waits at most this long for new counts. The control plane waits 1.5 s.
+const REQUEST_WAIT_NS: u64 = 1_000_000_000;
+/// A group that was not checked for this long is reported as not counted.
+const CHECK_AGE_MAX_NS: u64 = 300_000_000_000;
+
+/// The space of the volume or snapshot whose top is `layer`, in one replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LayerUsage {
+    pub lineage: Lineage,
+    pub layer: Layer,
+    /// Data that is read through the layer.
+    pub used_bytes: u64,
+    /// Of that, the data that no other volume or snapshot reads.
+    pub freed_bytes: u64,
+}
+
+/// A part of one shard's answer to request `number`. A layer may be in several parts.
+#[derive(Debug)]
+pub struct UsagePart {
+    pub number: u64,
+    pub layers: Vec<LayerUsage>,
+    /// Only the last part has the number of counted groups.
+    pub groups: Option<u32>,
+}
+
+/// The store of each group that this shard leads.
+pub(super) type Led<'a> = &'a dyn Fn(GroupId) -> Option<&'a Store>;
+
+#[derive(Debug, Default)]
+pub(super) struct Usage {
+    requests: VecDeque<Request>,
+    /// Groups to check, in order, and the same groups as a set.
+    waiting: VecDeque<GroupId>,
+    is_waiting: BTreeSet<GroupId>,
+    /// Number of checks that have ended.
+    checks: u64,
+    scan: Option<Scan>,
+    checked: BTreeMap<GroupId, Check>,
+    parts: BTreeMap<(GroupId, Lineage), Part>,
+    totals: BTreeMap<(Lineage, Layer), Units>,
+    /// The time at which the pace has caught up with the work so far.
+    paid_ns: u64,
+}
+
+#[derive(Debug)]
+struct Request {
+    number: u64,
+    /// The value of `Usage::checks` with which all groups were checked after the request.
+    checks: u64,
+    deadline_ns: u64,
+    /// The last lineage that the answer has so far.
+    reported: Option<Lineage>,
+}
+
+/// The state of a group when a check began.
+#[derive(Clone, Copy, Debug)]
+struct Check {
+    /// `None`: this shard does not lead it.
+    content: Option<ContentStamp>,
+    map: MapVersion,
+    at_ns: u64,
+}
+
+/// The count of one lineage in one group, and the state that it is valid for.
+#[derive(Debug)]
+struct Part {
+    content: Option<ContentStamp>,
+    family: Option<Arc<Family>>,
+    sums: Vec<(Layer, Units)>,
+}
+
+/// A check in progress.
+#[derive(Debug)]
+struct Scan {
+    group: GroupId,
+    check: Check,
+    after: Option<BlockKey>,
+    /// The lineage that is being counted, with its family.
+    current: Option<(Lineage, Option<Arc<Family>>)>,
+    sums: BTreeMap<Layer, Units>,
+}
+
+impl Usage {
+    /// - `groups`: all groups that this shard leads.
+    pub fn on_request(&mut self, number: u64, groups: impl Iterator<Item = GroupId>, now_ns: u64) {
+        let all = groups.chain(self.checked.keys().copied());
+        self.waiting.extend(all.filter(|group| self.is_waiting.insert(*group)));
+        let checks = self.checks + self.waiting.len() as u64 + u64::from(self.scan.is_some());
+        self.requests.push_back(Request {
+            number,
+            checks,
+            deadline_ns: now_ns + REQUEST_WAIT_NS,
+            reported: None,
+        });
+    }
+
+    /// The time until the next slice. `None`: no work is left.
+    pub fn wait_ns(&self, now_ns: u64) -> Option<u64> {
+        if !self.requests.is_empty() {
+            return Some(PAUSE_NS);
+        }
+        (self.scan.is_some() || !self.waiting.is_empty()).then(|| self.debt_ns(now_ns).max(PAUSE_NS))
+    }
+
+    fn debt_ns(&self, now_ns: u64) -> u64 {
+        self.paid_ns.saturating_sub(now_ns + BURST_NS)
+    }
+
+    /// Does one slice of work. Returns a part of an answer if one is due.
+    pub fn work(&mut self, families: &Families, led: Led<'_>, now_ns: u64) -> Option<UsagePart> {
+        let is_paced = self.debt_ns(now_ns) > 0;
+        let is_due = |request: &mut Request| {
+            is_paced
+                || request.checks <= self.checks
+                || request.deadline_ns <= now_ns
+                || request.reported.is_some()
+        };
+        if let Some(request) = self.requests.pop_front_if(is_due) {
+            return Some(self.report(request, families, now_ns));
+        }
+        let mut work = 0;
+        while work < SLICE_WORK && !is_paced {
+            if let Some(scan) = self.scan.take() {
+                let blocks = self.continue_scan(scan, families, led);
+                self.paid_ns = self.paid_ns.max(now_ns) + blocks * BLOCK_NS;
+                work += blocks;
+            } else if let Some(group) = self.waiting.pop_front() {
+                self.is_waiting.remove(&group);
+                let content = led(group).map(|store| store.content_stamp(group));
+                self.begin_check(group, Check { content, map: families.map_version(), at_ns: now_ns });
+                work += 1;
+            } else {
+                break;
+            }
+        }
+        None
+    }
+
+    fn begin_check(&mut self, group: GroupId, check: Check) {
+        if self.checked.get(&group).is_some_and(|last| (last.content, last.map) == (check.content, check.map))
+        {
+            self.end_check(group, check);
+        } else {
+            self.scan = Some(Scan { group, check, after: None, current: None, sums: BTreeMap::new() });
+        }
+    }
+
+    fn end_check(&mut self, group: GroupId, check: Check) {
+        self.checks += 1;
+        if check.content.is_some() {
+            self.checked.insert(group, check);
+        } else {
+            self.checked.remove(&group);
+        }
+    }
+
+    /// Counts one block, or begins or ends a lineage. Returns the work that this took.
+    fn continue_scan(&mut self, mut scan: Scan, families: &Families, led: Led<'_>) -> u64 {
+        let (group, content) = (scan.group, scan.check.content);
+        let store = led(group).filter(|_| content.is_some());
+        if store.is_none() {
+            // Without the store, the check only removes counts. The next one must not trust them.
+            scan.check.content = None;
+        }
+        let next = store.and_then(|store| Some((store, store.key_after(group, scan.after)?)));
+        let end_of = |lineage| Some(BlockKey { lineage, layer: MOVED, index: BlockIndex(u32::MAX) });
+        let mut work = 1;
+        if let Some((lineage, family)) = scan.current.take() {
+            if let Some((store, key)) = next.filter(|(_, key)| key.lineage == lineage) {
+                let block: Vec<LayerUnits> = store.units_from(group, key).collect();
+                count_block(family.as_deref(), &block, &mut scan.sums);
+                // Several layers take about twice as long to count as to read.
+                work = (block.len() as u64 * (1 + u64::from(family.is_some()))).max(1);
+                (scan.after, scan.current) = (Some(key), Some((lineage, family)));
+            } else {
+                let sums = std::mem::take(&mut scan.sums).into_iter().collect();
+                work += self.replace(group, lineage, Part { content: scan.check.content, family, sums });
+                scan.after = end_of(lineage);
+            }
+        } else {
+            let start =
+                scan.after.map_or(Included((group, Lineage(0))), |key| Excluded((group, key.lineage)));
+            let counted = self.parts.range((start, Included((group, Lineage(u64::MAX))))).next();
+            let lineages = [counted.map(|((_, lineage), _)| *lineage), next.map(|(_, key)| key.lineage)];
+            let Some(lineage) = lineages.into_iter().flatten().min() else {
+                self.end_check(group, scan.check);
+                return 0;
+            };
+            let family = families.get(lineage);
+            let is_valid = self.parts.get(&(group, lineage)).is_some_and(|part| {
+                store.is_some()
+                    && part.content == content
+                    && part.family.as_ref().map(Arc::as_ptr) == family.map(Arc::as_ptr)
+            });
+            if is_valid {
+                scan.after = end_of(lineage);
+            } else {
+                // A lower lineage may get its first block before the next slice.
+                scan.after = lineage.0.checked_sub(1).map(Lineage).and_then(end_of);
+                scan.current = Some((lineage, family.cloned()));
+            }
+        }
+        self.scan = Some(scan);
+        work
+    }
+
+    /// Replaces the count of a lineage in a group. Returns the number of layers that this touched.
+    fn replace(&mut self, group: GroupId, lineage: Lineage, part: Part) -> u64 {
+        let old = self.parts.remove(&(group, lineage)).map(|old| old.sums).unwrap_or_default();
+        let work = old.len() + part.sums.len();
+        for (sign, (layer, units)) in
+            old.iter().map(|old| (-1, old)).chain(part.sums.iter().map(|new| (1, new)))
+        {
+            let total = self.totals.entry((lineage, *layer)).or_default();
+            total.added += sign * units.added;
+            total.alone += sign * units.alone;
+            if *total == Units::default() {
+                self.totals.remove(&(lineage, *layer));
+            }
+        }
+        if !part.sums.is_empty() {
+            self.parts.insert((group, lineage), part);
+        }
+        work as u64
+    }
+
+    /// Returns the next part of an answer. The request stays first in the queue until its last part.
+    fn report(&mut self, mut request: Request, families: &Families, now_ns: u64) -> UsagePart {
+        let (number, mut layers, mut work) = (request.number, Vec::new(), 0);
+        while work < 4 * SLICE_WORK {
+            let start = request.reported.map_or(Unbounded, |lineage| Excluded((lineage, MOVED)));
+            let Some((&(stored, _), _)) = self.totals.range((start, Unbounded)).next() else {
+                let is_new = |check: &&Check| now_ns.saturating_sub(check.at_ns) < CHECK_AGE_MAX_NS;
+                return UsagePart {
+                    number,
+                    layers,
+                    groups: Some(self.checked.values().filter(is_new).count() as u32),
+                };
+            };
+            request.reported = Some(stored);
+            let family = families.get(stored);
+            work += family.map_or(1, |family| family.layer_count() as u64);
+            let Some(lineage) = families.lineage_of_volumes(stored) else { continue };
+            let sums = self
+                .totals
+                .range((stored, Layer(0))..=(stored, MOVED))
+                .map(|((_, layer), units)| (*layer, *units));
+            let tops = match family {
+                Some(family) => family.units_of_tops(sums),
+                None => sums.take(1).map(|(layer, units)| (layer, units.added, units.alone)).collect(),
+            };
+            // Counts from before a change of the family may be inconsistent.
+            let bytes = |units: i64| u64::try_from(units).unwrap_or(0) * UNIT_SIZE as u64;
+            layers.extend(tops.into_iter().filter(|(_, used, _)| *used > 0).map(|(layer, used, alone)| {
+                LayerUsage { lineage, layer, used_bytes: bytes(used), freed_bytes: bytes(alone.min(used)) }
+            }));
+        }
+        self.requests.push_front(request);
+        UsagePart { number, layers, groups: None }
+    }
+}
+
+/// Adds all layers of one block to the sums of its lineage.
+fn count_block(family: Option<&Family>, block: &[LayerUnits], sums: &mut BTreeMap<Layer, Units>) {
+    match (family, block) {
+        // The block's new group counts it.
+        (_, [.., mark]) if mark.layer == MOVED && mark.held != 0 => {}
+        (Some(family), _) => family.count_block(block, sums),
+        (None, [only, ..]) if only.layer == Layer(0) => {
+            let sum = sums.entry(only.layer).or_default();
+            sum.added += i64::from(only.data.count_ones());
+            sum.alone = sum.added;
+        }
+        (None, _) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests;
