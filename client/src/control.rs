@@ -13,6 +13,7 @@ mod volumes;
 
 use std::collections::HashMap;
 use std::future::Future;
+use std::path::Path;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -36,7 +37,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The time that a normal answer may take. A node waits up to 3 s for the answers of other nodes.
 const ANSWER_MAX: Duration = Duration::from_secs(4);
 
-/// The host and port of a node's control plane.
+/// The host and port of a node's control plane, or its Unix socket.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Address(String);
 
@@ -44,6 +45,18 @@ pub struct Address(String);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not an address; write HOST or HOST:PORT, as 192.168.1.10:8080 or [fd00::1]:8080")]
 pub struct AddressError(String);
+
+impl Address {
+    /// Returns the address of a Unix socket on this host.
+    pub fn of_socket(path: &Path) -> Self {
+        // Only the first character distinguishes a path from a host.
+        Self(std::path::absolute(path).as_deref().unwrap_or(path).display().to_string())
+    }
+
+    fn uri(&self) -> String {
+        format!("{}://{self}", if self.0.starts_with('/') { "unix" } else { "http" })
+    }
+}
 
 impl FromStr for Address {
     type Err = AddressError;
@@ -339,7 +352,7 @@ impl ControlClient {
         if let Some(channel) = self.state().channels.get(address) {
             return Ok(channel.clone());
         }
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        let endpoint = Endpoint::from_shared(address.uri())
             .map_err(|error| error.to_string())?
             .connect_timeout(self.options.connect_timeout)
             .tcp_nodelay(true)

@@ -1,21 +1,27 @@
 //! Options that all tools share, the client built from them, and shell completion.
 
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use clap::{Args, CommandFactory};
 use xsan_client::{Address, ControlClient, Options};
+use xsan_nodekit::sockets::local_api;
+
+/// Where tools without an address look first.
+const LOOPBACK: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 8080);
 
 /// Options that select the cluster and the output format.
 #[derive(Clone, Debug, Args)]
 pub struct Connection {
     /// Address of any node of the cluster. Separate several addresses with commas. The default port is 8080
+    /// [default: 127.0.0.1:8080, or the node of this host if nothing listens there]
     #[arg(
         long,
         short,
         global = true,
         env = "XSAN_ADDRESS",
         value_name = "HOST[:PORT]",
-        default_value = "127.0.0.1:8080",
         value_delimiter = ','
     )]
     pub address: Vec<Address>,
@@ -30,15 +36,37 @@ pub struct Connection {
 
 impl Connection {
     pub fn client(&self) -> ControlClient {
+        let options = self.options();
+        let is_given = !self.address.is_empty();
+        let addresses =
+            if is_given { self.address.clone() } else { local_addresses(options.connect_timeout) };
+        ControlClient::new(addresses, options)
+    }
+
+    fn options(&self) -> Options {
         let deadline = Duration::from_secs(self.timeout);
         let defaults = Options::default();
-        let options = Options {
+        Options {
             connect_timeout: defaults.connect_timeout.min(deadline),
-            attempt_timeout: defaults.attempt_timeout.min(deadline),
+            // A call that cannot be repeated has one attempt only. The client leaves time for further addresses.
+            attempt_timeout: deadline,
             deadline,
             unreachable_deadline: defaults.unreachable_deadline.min(deadline),
-        };
-        ControlClient::new(self.address.clone(), options)
+        }
+    }
+}
+
+/// Returns the first local address that listens. The two may belong to different clusters, so a command uses one.
+///
+/// If none listens, returns both: a node may be starting, and the error names them.
+fn local_addresses(wait: Duration) -> Vec<Address> {
+    let (loopback, socket) = (SocketAddr::from(LOOPBACK), local_api());
+    if TcpStream::connect_timeout(&loopback, wait).is_ok() {
+        vec![loopback.into()]
+    } else if UnixStream::connect(&socket).is_ok() {
+        vec![Address::of_socket(&socket)]
+    } else {
+        vec![loopback.into(), Address::of_socket(&socket)]
     }
 }
 
@@ -47,4 +75,16 @@ pub fn completion<Tool: CommandFactory>(shell: clap_complete::Shell, tool: &str)
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Tool::command(), tool, &mut script);
     String::from_utf8(script).expect("the script contains only names and help texts, which are UTF-8")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `vm snapshot --timeout 60` gave up after 12 s.
+    #[test]
+    fn one_attempt_may_take_the_whole_timeout() {
+        let options = Connection { address: Vec::new(), timeout: 60, json: false }.options();
+        assert_eq!(options.attempt_timeout, Duration::from_secs(60));
+    }
 }
