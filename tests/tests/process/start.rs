@@ -1,14 +1,22 @@
 //! Starts of a node with outdated data, damaged files, a larger device, or too few resources of the host.
+//! Also how systemd and the tools of its host find a node that has started.
 
 use std::fs::{self, OpenOptions};
+use std::io;
+use std::net::{Shutdown, TcpStream};
+use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::FileExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
+use std::thread;
 
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::ClusterMap;
 use xsan_tests::cluster::{Answer, Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
+use xsan_tests::namespace::Namespace;
 use xsan_tests::node::{NodeOptions, program};
+use xsan_tests::process::{Running, children};
 use xsan_tests::stamp::{PAGE_SIZE, Stamp};
 use xsan_tests::tools::run;
 use xsan_tests::wait::{Look, until};
@@ -195,4 +203,64 @@ fn a_process_without_free_file_descriptors_may_be_restarted() {
     answer.refused_with(&[Code::HostShort], &["what to do"]).unwrap();
     assert_eq!(answer.exit_code, Some(1), "exit code 78 would end the node: {answer:?}");
     cluster.restart(0).unwrap();
+}
+
+#[test]
+fn a_node_reports_to_systemd_when_it_serves() {
+    let mut cluster = Cluster::start_with(1, options()).unwrap();
+    cluster.stop_node(0).unwrap();
+    let name = format!("xsan-test-{}", std::process::id());
+    let systemd = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
+    systemd.set_read_timeout(Some(SETTLE_DEADLINE)).unwrap();
+    let mut command = Command::new(program("xsan-node"));
+    command.arg("--data-dir").arg(&cluster.node(0).data_dir).stdout(Stdio::null()).stderr(Stdio::null());
+    command.env("NOTIFY_SOCKET", format!("@{name}")).env("XSAN_RUN_DIR", cluster.directory().join("run"));
+    command.env("LIBVIRT_DEFAULT_URI", xsan_tests::libvirt::uri(cluster.directory(), 0));
+    let mut node = Running::start(&mut command).unwrap();
+    let mut message = [0; 64];
+    let length = systemd.recv(&mut message).unwrap();
+    assert_eq!(&message[..length], b"READY=1");
+    let status = cluster.cli_at(0, &["--json", "cluster", "status"]).unwrap().stdout;
+    assert!(status.contains("\"up\""), "{status}");
+    let children = children(node.pid()).unwrap();
+    assert_eq!(children.len(), 2);
+    for child in children {
+        let variables = fs::read(format!("/proc/{child}/environ")).unwrap();
+        assert!(!String::from_utf8_lossy(&variables).contains("NOTIFY_SOCKET"));
+    }
+    node.terminate(SETTLE_DEADLINE).unwrap();
+}
+
+/// Regression: the quick start failed, because tools looked only at 127.0.0.1.
+#[test]
+fn tools_without_an_address_use_the_socket_of_their_host() {
+    let cluster = Cluster::start_with(1, options()).unwrap();
+    // Nothing listens on the loopback address of a new namespace.
+    let (namespace, directory) = (Namespace::create().unwrap(), cluster.directory().join("relay"));
+    let status = || {
+        let mut command = Command::new(program("xsan-cli"));
+        command
+            .args(["--timeout", "2", "node", "list"])
+            .env_remove("XSAN_ADDRESS")
+            .env("XSAN_RUN_DIR", &directory);
+        namespace.confine(&mut command);
+        Answer::of(&mut command).unwrap()
+    };
+    status().refused_with(&[Code::Unreachable], &["127.0.0.1:8080", "relay/control.sock"]).unwrap();
+
+    fs::create_dir(&directory).unwrap();
+    let (listener, node) =
+        (UnixListener::bind(directory.join("control.sock")).unwrap(), cluster.node(0).control);
+    thread::spawn(move || {
+        for tool in listener.incoming() {
+            let (tool, node) = (tool.unwrap(), TcpStream::connect(node).unwrap());
+            // The tool may end at any moment.
+            thread::scope(|scope| {
+                scope.spawn(|| io::copy(&mut &node, &mut &tool).ok());
+                let _ = io::copy(&mut &tool, &mut &node);
+                let _ = node.shutdown(Shutdown::Both);
+            });
+        }
+    });
+    assert!(status().succeeded().unwrap().stdout.contains("node-001"));
 }

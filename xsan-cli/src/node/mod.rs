@@ -4,7 +4,7 @@
 //! - `prepare` checks everything and decides what to start.
 //! - `supervise` runs xsan-control and xsan-data.
 //! - `sockets` keeps the NBD sockets open while the data process restarts.
-//! - `ready` reports when the node serves.
+//! - `ready` detects when the node serves, and `notify` reports that to systemd.
 //!
 //! Everything runs on the main thread. Only this thread may start the children, see `child::kill_with_parent`.
 
@@ -13,6 +13,7 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use xsan_nodekit::config::NodeConfig;
@@ -22,6 +23,7 @@ use xsan_nodekit::logging::{self, Process};
 mod args;
 mod data_dir;
 mod error;
+pub(crate) mod notify;
 mod ports;
 mod prepare;
 mod ready;
@@ -35,6 +37,9 @@ use sockets::Sockets;
 use supervise::Program;
 
 use crate::backoff::Policy;
+
+/// How long the start of the host waits for a node that does not serve, for example without a quorum.
+const READY_WAIT: Duration = Duration::from_secs(120);
 
 /// Runs a node until it stops.
 pub fn main(args: &Args) -> ExitCode {
@@ -103,7 +108,7 @@ async fn run(args: &Args) -> Result<(), NodeError> {
 
 /// Reports that the node serves, and stores this fact in the data directory.
 async fn report_ready(mut config: NodeConfig) -> std::convert::Infallible {
-    ready::wait(&config).await;
+    notify::when_ready(ready::wait(&config), READY_WAIT).await;
     let line = ready::line(&config);
     tracing::info!("{line}");
     // A closed stdout must not stop the node.

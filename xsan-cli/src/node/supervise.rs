@@ -29,6 +29,7 @@ use tokio::time::{Instant, sleep, timeout};
 use xsan_nodekit::exit::{DO_NOT_RESTART, USAGE};
 
 use super::error::NodeError;
+use super::notify;
 use super::sockets::Sockets;
 use crate::backoff::{Backoff, Policy};
 use crate::child;
@@ -186,7 +187,7 @@ async fn launch(
 
 fn start(program: &Program) -> std::io::Result<Child> {
     let mut command = Command::new(&program.path);
-    command.args(&program.arguments);
+    command.args(&program.arguments).env_remove(notify::SOCKET_VARIABLE);
     if let Some(sockets) = &program.sockets {
         let inherited = sockets.inherited();
         command.args(inherited.iter().flat_map(|socket| socket.to_arguments()));
