@@ -7,6 +7,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use tonic::transport::Channel;
+use xsan_protocol::proto::cluster_client::ClusterClient;
 
 use crate::cluster::Cluster;
 use crate::node::program;
@@ -14,6 +16,18 @@ use crate::process::{Handle, Running, child_named};
 use crate::wait::{Look, until};
 
 const WAIT: Duration = Duration::from_secs(10);
+
+/// Makes one call to the first node, without a command that would also set up libvirt.
+pub fn call<T>(
+    cluster: &Cluster,
+    request: impl AsyncFnOnce(ClusterClient<Channel>) -> Result<T, tonic::Status>,
+) -> Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async {
+        let client = ClusterClient::connect(format!("http://{}", cluster.node(0).control)).await?;
+        Ok(tokio::time::timeout(WAIT, request(client)).await??)
+    })
+}
 
 /// The pools as one host sees them.
 #[derive(Debug)]

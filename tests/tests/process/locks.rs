@@ -84,7 +84,7 @@ fn locked_by(cluster: &Cluster) -> Vec<String> {
 }
 
 /// Locks or unlocks one byte for an open file.
-fn lock(file: &File, kind: i32, command: i32) -> std::io::Result<()> {
+pub fn lock(file: &File, kind: i32, command: i32) -> std::io::Result<()> {
     // SAFETY: all fields are numbers, and zero is valid for each.
     let mut range: libc::flock = unsafe { std::mem::zeroed() };
     (range.l_type, range.l_start, range.l_len) = (kind as libc::c_short, 7, 1);

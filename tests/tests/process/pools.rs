@@ -1,14 +1,24 @@
 //! Libvirt pools: `xsan-pool` serves volumes as files. The tests need root, for the mounts.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::ErrorKind;
-use std::os::unix::fs::FileExt;
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io::{ErrorKind, Read};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use xsan_protocol::error::Code;
-use xsan_tests::cluster::Cluster;
-use xsan_tests::pool::Host;
+use xsan_protocol::proto::{ServePoolRequest, SetOvercommitRequest};
+use xsan_tests::cluster::{Answer, Cluster, SETTLE_DEADLINE};
+use xsan_tests::libvirt::Libvirt;
+use xsan_tests::node::program;
+use xsan_tests::pool::{Host, call};
+use xsan_tests::process::Running;
+use xsan_tests::tools::run;
+use xsan_tests::wait::{Look, until};
+
+const UNIT: u64 = 64 << 10;
 
 fn names(host: &Host) -> Vec<String> {
     let files = fs::read_dir(host.path("")).unwrap();
@@ -19,11 +29,9 @@ fn names(host: &Host) -> Vec<String> {
 
 pub fn cluster_with_pool(node_count: usize) -> Cluster {
     let cluster = Cluster::start(node_count).unwrap();
-    cluster.create_volume("parent", "64MiB", 2).unwrap();
-    // Nothing serves this directory, so libvirt does not hear of the pool.
-    let create = ["libvirt", "create-pool", "--pool-name", "images", "--volume-name", "parent"];
-    let create = [&create[..], &["--directory", "/nonexistent"]].concat();
-    cluster.cli(&create).unwrap().refused_with(&[Code::LibvirtFailed], &["images", "xsan-pool"]).unwrap();
+    cluster.create_volume("parent", "64MiB", node_count.min(2)).unwrap();
+    let request = ServePoolRequest { volume: "parent".into(), pool: "images".into() };
+    call(&cluster, async |mut client| client.serve_pool(request).await).unwrap();
     cluster
 }
 
@@ -122,4 +130,245 @@ fn an_open_file_outlives_its_node() {
         assert_eq!(read, [round; 4096]);
     }
     file.sync_all().unwrap();
+}
+
+/// Waits until `look` returns the expected value. The kernel and the cluster keep attributes for a moment.
+pub fn expect<T: PartialEq + std::fmt::Debug>(expected: T, look: impl Fn() -> T) {
+    until(&format!("{expected:?}"), SETTLE_DEADLINE, || {
+        let seen = look();
+        Ok(if seen == expected { Look::Done(()) } else { Look::NotYet(format!("{seen:?}")) })
+    })
+    .unwrap();
+}
+
+/// Regression: these calls failed after 3 s, and libvirt then deactivated the pool for good.
+#[test]
+fn calls_wait_while_the_node_is_away() {
+    let mut cluster = cluster_with_pool(1);
+    let host = Host::start(&cluster, 0).unwrap();
+    for name in ["old.img", "moved.img"] {
+        create(&host.path(name));
+    }
+    cluster.kill_node(0).unwrap();
+    let start = |line: &str| {
+        let mut command = Command::new("sh");
+        command.args(["-c", &format!("exec {line}")]).env("POOL", host.path("")).stdout(Stdio::null());
+        Running::start(&mut command).unwrap()
+    };
+    let lines = [
+        "ls -l $POOL/..",
+        "stat -f $POOL",
+        "touch $POOL/new.img",
+        "rm $POOL/old.img",
+        "mv $POOL/moved.img $POOL/kept.img",
+    ];
+    let mut waiting = lines.map(start);
+    let mut killed = start(&format!("stat {}", host.directory.join("other").display()));
+    // The SDK gives up after 3 s.
+    assert!(killed.wait(Duration::from_secs(4)).is_err(), "a lookup has ended without the node");
+    killed.kill().unwrap();
+    cluster.restart(0).unwrap();
+    for (program, line) in waiting.iter_mut().zip(lines) {
+        assert!(program.wait(SETTLE_DEADLINE).unwrap().success(), "{line}");
+    }
+    assert_eq!(names(&host), ["kept.img", "new.img"]);
+}
+
+/// Regression: `virsh vol-wipe` filled the cluster, and QEMU did not open a file of `10GB` with `cache='none'`.
+#[test]
+fn written_zeroes_take_no_space_and_direct_io_needs_only_sectors() {
+    let cluster = cluster_with_pool(1);
+    let host = Host::start(&cluster, 0).unwrap();
+    let (path, size) = (host.path("vm.img"), (8 << 20) + 512);
+    let file = create(&path);
+    file.set_len(size).unwrap();
+    file.write_all_at(&vec![7; 2 << 20], 0).unwrap();
+    let mut content = vec![0; size as usize];
+    content[3 * UNIT as usize + 5] = 1;
+    file.write_all_at(&content[..7 << 20], 0).unwrap();
+    for offset in (7 << 20..(7 << 20) + UNIT).step_by(4096).chain([size - 4096]) {
+        file.write_all_at(&[0; 4096], offset).unwrap();
+    }
+    assert!(fs::read(&path).unwrap() == content);
+    assert_eq!(crate::images::used_bytes(&cluster, "images/vm.img"), UNIT);
+
+    let commands = ["-c", "write -P 3 8M 512", "-c", "read -P 3 8M 512"];
+    run("qemu-io", [&["-f", "raw", "-t", "none", path.to_str().unwrap()], &commands[..]].concat()).unwrap();
+    assert_eq!(file.metadata().unwrap().len(), size);
+}
+
+#[test]
+fn files_and_pools_show_their_space() {
+    let cluster = cluster_with_pool(1);
+    let host = Host::start(&cluster, 0).unwrap();
+    let file = create(&host.path("vm.img"));
+    file.set_len(32 << 20).unwrap();
+    let space_with = |percent| {
+        let request = SetOvercommitRequest { pool: "images".into(), percent };
+        call(&cluster, async |mut client| client.set_overcommit(request).await).unwrap();
+        let shown = run("stat", ["-f", "-c", "%b %a", host.path("").to_str().unwrap()]).unwrap().stdout;
+        shown
+            .split_whitespace()
+            .map(|blocks| (blocks.parse::<u64>().unwrap() * 4096) >> 20)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!((space_with(100), space_with(300)), (vec![64, 32], vec![192, 160]));
+    expect(1, || file.metadata().unwrap().blocks());
+    file.write_all_at(&vec![7; 1 << 20], 0).unwrap();
+    assert_ne!(file.metadata().unwrap().blocks(), 0);
+    expect(1 << 20, || file.metadata().unwrap().blocks() * 512);
+    assert_eq!(space_with(0), [64, 63]);
+}
+
+/// Regression: a shrink failed while the same program had other requests in progress, as QEMU has.
+#[test]
+fn a_file_grows_and_shrinks_while_its_program_reads() {
+    let cluster = cluster_with_pool(1);
+    let host = Host::start(&cluster, 0).unwrap();
+    let file = create(&host.path("vm.qcow2"));
+    file.write_all_at(&[1; 4096], 0).unwrap();
+    thread::scope(|scope| {
+        let changes = scope.spawn(|| {
+            for _ in 0..3 {
+                file.write_all_at(&[2; 4096], 2 * UNIT).unwrap();
+                file.set_len(UNIT).unwrap();
+                file.write_all_at(&[3; 512], 3 * UNIT).unwrap();
+                let mut read = [1; 4096];
+                file.read_exact_at(&mut read, 2 * UNIT).unwrap();
+                assert_eq!((read, file.metadata().unwrap().len()), ([0; 4096], 3 * UNIT + 512));
+            }
+        });
+        while !changes.is_finished() {
+            let mut read = [0; 4096];
+            file.read_exact_at(&mut read, 0).unwrap();
+            assert_eq!(read, [1; 4096]);
+        }
+    });
+}
+
+/// A shell with the arguments of libvirt's QEMU stands for the guest.
+#[test]
+fn a_guest_holds_its_file_without_locks_or_a_connection() {
+    let cluster = cluster_with_pool(1);
+    let host = Host::start(&cluster, 0).unwrap();
+    let (path, image) = (host.path("vm.img"), cluster.directory().join("disk.raw"));
+    fs::write(&path, [1; 4096]).unwrap();
+    fs::write(&image, [2; 4096]).unwrap();
+    let (input, _keeps_running) = std::io::pipe().unwrap();
+    let (mut output, written) = std::io::pipe().unwrap();
+    let mut command = Command::new("sh");
+    // The guest truncates its own file, too.
+    let script = "exec 3<>\"$0\"; printf old >&3 && printf new >\"$0\"; printf $?; exec 3>&- >&-; read line";
+    command.args(["-c", script]).arg(&path).stdin(input).stdout(written);
+    command.args(["-name", "guest=web-7", "-uuid", "c7a5fdbd-edaf-9455-926a-d65c16db1809"]);
+    let _guest = Running::start(&mut command).unwrap();
+    let mut status = [0];
+    output.read_exact(&mut status).unwrap();
+    assert_eq!(&status, b"0");
+
+    let file = OpenOptions::new().write(true).open(&path).unwrap();
+    assert_eq!(file.set_len(0).unwrap_err().kind(), ErrorKind::ResourceBusy);
+    assert_eq!(file.write_all_at(&[2], 0).unwrap_err().kind(), ErrorKind::ResourceBusy);
+    file.set_len(8192).unwrap();
+    let image = image.to_str().unwrap();
+    for command in ["import", "export"] {
+        let answer = cluster.cli(&["volume", command, "images/vm.img", image, "--overwrite"]).unwrap();
+        answer.refused_with(&[Code::VolumeAttached], &["web-7", "node-001"]).unwrap();
+    }
+    assert_eq!(fs::read(&path).unwrap()[..4], *b"new\0");
+}
+
+#[test]
+fn owners_hold_on_all_hosts_and_across_restarts() {
+    let cluster = cluster_with_pool(2);
+    let (here, there) = (Host::start(&cluster, 0).unwrap(), Host::start(&cluster, 1).unwrap());
+    create(&here.path("vm.img"));
+    for (name, mode) in [("vm.img", 0o640), ("", 0o751)] {
+        chown(here.path(name), Some(64055), Some(77)).unwrap();
+        fs::set_permissions(here.path(name), Permissions::from_mode(mode)).unwrap();
+    }
+    drop(here);
+    let here = Host::start(&cluster, 0).unwrap();
+    let owner = |host: &Host, name| {
+        let found = fs::metadata(host.path(name)).unwrap();
+        (found.uid(), found.gid(), found.mode() & 0o7777)
+    };
+    for host in [&here, &there] {
+        expect([(64055, 77, 0o640), (64055, 77, 0o751)], || ["vm.img", ""].map(|name| owner(host, name)));
+    }
+    // After a migration, libvirt on the first host returns the disk to root.
+    let migrated = File::open(there.path("vm.img")).unwrap();
+    crate::locks::lock(&migrated, libc::F_RDLCK, libc::F_OFD_SETLK).unwrap();
+    expect(1, || cluster.control().volume("images/vm.img").unwrap().locked_by.len());
+    chown(here.path("vm.img"), Some(0), Some(0)).unwrap();
+    assert_eq!(owner(&here, "vm.img"), (64055, 77, 0o640));
+    chown(there.path("vm.img"), Some(0), Some(0)).unwrap();
+    expect((0, 0, 0o640), || owner(&here, "vm.img"));
+}
+
+/// Regression: a refresh waited for one commit of Raft after the other.
+#[test]
+fn a_scan_of_a_pool_finds_the_next_files_open() {
+    let cluster = cluster_with_pool(1);
+    let host = Host::start(&cluster, 0).unwrap();
+    let paths = ["a", "b", "c", "d"].map(|name| host.path(name));
+    paths.iter().for_each(|path| create(path).set_len(4096).unwrap());
+    let is_open = || !cluster.control().volume("images/d").unwrap().attached.is_empty();
+    expect(false, is_open);
+    assert_eq!(names(&host).len(), 4);
+    paths[..2].iter().for_each(|path| assert_eq!(fs::read(path).unwrap(), [0; 4096]));
+    expect(true, is_open);
+    cluster.connect(0, "images/c").unwrap().write(0, &[7; 4096]).unwrap();
+    assert_eq!(fs::read(&paths[2]).unwrap(), [7; 4096]);
+    // The scan ends early, and its files do not stay open.
+    fs::remove_file(&paths[3]).unwrap();
+}
+
+#[test]
+fn measure_refresh() {
+    let cluster = cluster_with_pool(3);
+    let host = Host::start(&cluster, 0).unwrap();
+    (0..200).for_each(|index| create(&host.path(&format!("f{index}"))).set_len(1 << 17).unwrap());
+    let libvirt = Libvirt::start(cluster.directory(), 0, &[]).unwrap();
+    libvirt.virsh(&["pool-create-as", "p", "dir", "--target", host.path("").to_str().unwrap()]).unwrap();
+    let cpu = || {
+        let mut pids = cluster.processes().unwrap();
+        pids.extend(xsan_tests::process::children(host.server.pid()).unwrap());
+        pids.iter()
+            .map(|pid| {
+                let s = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
+                let f: Vec<&str> = s.split(' ').collect();
+                (f[1].to_owned(), f[13].parse::<u64>().unwrap() + f[14].parse::<u64>().unwrap())
+            })
+            .collect::<Vec<_>>()
+    };
+    for _ in 0..2 {
+        thread::sleep(Duration::from_secs(2));
+        let (t, c, v) = (Instant::now(), cpu(), cluster.control().map().unwrap().version);
+        libvirt.virsh(&["pool-refresh", "p"]).unwrap();
+        println!(
+            "{:?} {:?} versions {}",
+            t.elapsed(),
+            cpu().iter().zip(c).map(|(a, b)| (a.0.clone(), a.1 - b.1)).collect::<Vec<_>>(),
+            cluster.control().map().unwrap().version - v
+        );
+    }
+}
+
+#[test]
+fn a_host_has_one_server_which_hides_no_files() {
+    let cluster = cluster_with_pool(1);
+    let data_dir = &cluster.node(0).data_dir;
+    let start = |directory: &Path| {
+        let mut command = Command::new(program("xsan-pool"));
+        Answer::of(command.arg("--data-dir").arg(data_dir).arg("--directory").arg(directory)).unwrap()
+    };
+    let full = cluster.directory().join("full");
+    fs::create_dir_all(full.join("kept")).unwrap();
+    start(&full).refused_with(&[Code::PoolDirUnusable], &["full", "not empty"]).unwrap();
+    let host = Host::start(&cluster, 0).unwrap();
+    start(&cluster.directory().join("second"))
+        .refused_with(&[Code::PoolServerReplaced], &["pool.lock"])
+        .unwrap();
+    assert_eq!(fs::read_to_string(data_dir.join("pool.lock")).unwrap(), format!("{}\n", host.server.pid()));
 }

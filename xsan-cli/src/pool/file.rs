@@ -4,22 +4,27 @@
 //! When the connection breaks, requests wait and are sent again. A request that was not answered may be repeated:
 //! the gateway ends the old session before it opens a new one.
 //!
-//! Invariant: the known size is one that the gateway has, too. So no request within it is refused.
+//! Invariants
+//! - The known size is one that the gateway has, too. So no request within it is refused.
+//! - No change reaches the volume before the cluster has admitted its process, on that connection.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, RwLock};
 use xsan_client::{DISK_REQUEST_MAX, Disk, DiskError, Extent};
 use xsan_protocol::limits::IO_TIMEOUT;
-use xsan_protocol::proto::FileLock;
+use xsan_protocol::proto::{FileLock, FileResize, FileUse};
 use xsan_protocol::units::SECTOR_SIZE;
 
+use super::calls::{Errno, WAIT_MAX};
 use super::locks::{Holder, Locks, OwnerRecord, Wish};
-use super::names::{Errno, Names, WAIT_MAX, whole_sectors};
-use super::signals::Signals;
+use super::names::{Names, whole_sectors};
+use super::signals::{self, Signals};
+
+mod zeroes;
 
 const SECTOR: u64 = SECTOR_SIZE as u64;
 /// Longest range that is zeroed, or asked about, at once.
@@ -34,6 +39,10 @@ const SIZE_WAIT: Duration = Duration::from_secs(2);
 pub struct File {
     volume: Arc<OpenVolume>,
     holder: Arc<Holder>,
+    /// The process that opened the file. `None`: the caller of each request counts.
+    opener: Option<u32>,
+    /// The number of the connection for which the cluster has admitted writes. 0: before the first connection.
+    admitted: Mutex<Option<u64>>,
 }
 
 /// Shared by all open files of a volume.
@@ -44,6 +53,8 @@ struct OpenVolume {
     /// The open volume, with a number that tells it from earlier ones.
     disk: Mutex<(u64, Option<Disk>)>,
     size_bytes: AtomicU64,
+    /// Shared by all requests. A shrink takes it alone, because it needs the volume closed. Taken before `change`.
+    requests: RwLock<()>,
     /// Held while the size changes, or a part of a sector.
     change: Mutex<()>,
     locks: Locks,
@@ -53,13 +64,15 @@ impl File {
     /// Returns a file without a handle.
     pub fn new(ino: u64, socket: PathBuf, names: Names, locks: Locks) -> Self {
         let (disk, size_bytes, change) = (Mutex::default(), AtomicU64::new(0), Mutex::default());
-        let volume = OpenVolume { ino, socket, names, disk, size_bytes, change, locks };
-        Self { volume: Arc::new(volume), holder: Arc::default() }
+        let volume =
+            OpenVolume { ino, socket, names, disk, size_bytes, requests: RwLock::default(), change, locks };
+        Self { volume: Arc::new(volume), holder: Arc::default(), opener: None, admitted: Mutex::default() }
     }
 
     /// Opens the same volume again.
-    pub fn open_again(&self, handle: Option<u64>) -> Self {
-        Self { volume: Arc::clone(&self.volume), holder: Arc::new(Holder { handle, ..Holder::default() }) }
+    pub fn open_again(&self, handle: Option<u64>, opener: Option<u32>) -> Self {
+        let holder = Arc::new(Holder { handle, ..Holder::default() });
+        Self { volume: Arc::clone(&self.volume), holder, opener, admitted: Mutex::default() }
     }
 
     /// See [`Locks::restore`].
@@ -115,9 +128,42 @@ impl File {
         Ok(Ok((number, opened)))
     }
 
-    /// Carries out a request, and repeats it while the node or the replicas do not answer.
+    /// Opens the volume before its first request. That request reports any error.
+    pub async fn open_early(&self) {
+        let _request = self.volume.requests.read().await;
+        if let Ok(Ok((_, disk))) = self.disk().await {
+            self.volume.size_bytes.fetch_max(disk.size_bytes, Ordering::Relaxed);
+        }
+    }
+
+    async fn ask_to(&self, kind: FileUse) -> Result<u64, Errno> {
+        self.volume.names.use_file(self.volume.ino, self.opener.unwrap_or_else(signals::caller), kind).await
+    }
+
+    /// Asks whether this process may write, once for each connection. A guest can lose its hold between two of them.
+    ///
+    /// `None`: any earlier answer is enough.
+    async fn admit(&self, connection: Option<u64>) -> Result<(), Errno> {
+        let mut admitted = self.admitted.lock().await;
+        if admitted.is_none() || connection.is_some() && *admitted != connection {
+            self.ask_to(FileUse::Write).await?;
+            *admitted = connection.or(Some(0));
+        }
+        Ok(())
+    }
+
+    /// Carries out a request that changes nothing.
     async fn repeat<T, F: Future<Output = Result<T, DiskError>>>(
         &self,
+        request: impl Fn(Disk) -> F,
+    ) -> Result<T, Errno> {
+        self.carry_out(false, request).await
+    }
+
+    /// Carries out a request, and repeats it while the node or the replicas do not answer.
+    async fn carry_out<T, F: Future<Output = Result<T, DiskError>>>(
+        &self,
+        is_change: bool,
         request: impl Fn(Disk) -> F,
     ) -> Result<T, Errno> {
         let started = Instant::now();
@@ -126,7 +172,12 @@ impl File {
             let attempt = Instant::now();
             let (number, result) = match self.disk().await? {
                 Ok(_) if self.is_lost() => return Err(libc::EIO),
-                Ok((number, disk)) => (number, request(disk).await),
+                Ok((number, disk)) => {
+                    if is_change {
+                        self.admit(Some(number)).await?;
+                    }
+                    (number, request(disk).await)
+                }
                 Err(error) => (0, Err(error)),
             };
             let error = match result {
@@ -152,6 +203,9 @@ impl File {
                 disk.1 = None;
             }
             drop(disk);
+            if signals::is_caller_killed() {
+                return Err(libc::EINTR);
+            }
             tokio::time::sleep(RETRY).await;
         }
     }
@@ -181,6 +235,9 @@ impl File {
         let (started, last) = (Instant::now(), size_bytes - SECTOR);
         let is_known = || {
             self.repeat(|disk| async move {
+                if disk.size_bytes >= size_bytes {
+                    return Ok(true);
+                }
                 match disk.extents(last, SECTOR_SIZE).await {
                     Err(DiskError::Request(_)) => Ok(false),
                     answer => answer.map(|_| true),
@@ -197,6 +254,7 @@ impl File {
     }
 
     pub async fn read(&self, offset: u64, length: u32) -> Result<Vec<u8>, Errno> {
+        let _request = self.volume.requests.read().await;
         let end = offset + u64::from(length);
         let end = end.min(self.size_for(end).await?);
         if offset >= end {
@@ -211,12 +269,14 @@ impl File {
     }
 
     pub async fn write(&self, offset: u64, data: Vec<u8>) -> Result<(), Errno> {
+        let _request = self.volume.requests.read().await;
         let end = offset + data.len() as u64;
         if data.is_empty() {
             return Ok(());
         }
+        self.admit(None).await?;
         if end > self.size_for(end).await? {
-            self.grow(end).await?;
+            self.grow(end, FileResize::Grow).await?;
         }
         if offset.is_multiple_of(SECTOR) && end.is_multiple_of(SECTOR) {
             return self.write_sectors(offset, &data).await;
@@ -238,21 +298,41 @@ impl File {
         self.write_sectors(from, &sectors).await
     }
 
+    /// Writes whole sectors. Zeroes free their space instead of taking it.
     async fn write_sectors(&self, offset: u64, data: &[u8]) -> Result<(), Errno> {
         let mut at = offset;
         for part in data.chunks(DISK_REQUEST_MAX) {
-            self.repeat(|disk| async move { disk.write(at, part).await }).await?;
-            at += part.len() as u64;
+            for run in zeroes::runs(at, part) {
+                let (bytes, is_zero) = (&part[run.start..][..run.length], run.is_zero);
+                let write = |disk: Disk| async move {
+                    if is_zero {
+                        disk.zero(at, bytes.len() as u32).await
+                    } else {
+                        disk.write(at, bytes).await
+                    }
+                };
+                self.carry_out(true, write).await?;
+                at += bytes.len() as u64;
+            }
         }
         Ok(())
     }
 
+    /// Makes the file at least this large, for data that will follow.
+    pub async fn allocate(&self, size_bytes: u64) -> Result<(), Errno> {
+        let _request = self.volume.requests.read().await;
+        self.grow(size_bytes, FileResize::Grow).await
+    }
+
     /// Makes the file at least this large.
-    pub async fn grow(&self, size_bytes: u64) -> Result<(), Errno> {
+    async fn grow(&self, size_bytes: u64, kind: FileResize) -> Result<(), Errno> {
         let _alone = self.volume.change.lock().await;
         let wanted = whole_sectors(size_bytes);
         if wanted > self.present_size().await? {
-            self.volume.names.resize(self.volume.ino, wanted, false).await?;
+            if kind == FileResize::Grow {
+                self.admit(None).await?;
+            }
+            self.volume.names.resize(self.volume.ino, wanted, kind, 0).await?;
             self.present_size().await?;
         }
         Ok(())
@@ -260,27 +340,38 @@ impl File {
 
     /// Gives the file a new size. Its old end reads as zeroes if it grows again.
     pub async fn truncate(&self, size_bytes: u64) -> Result<(), Errno> {
-        let alone = self.volume.change.lock().await;
-        let present = self.present_size().await?;
-        if size_bytes >= present {
-            drop(alone);
-            return self.grow(size_bytes).await;
+        if size_bytes < self.volume.names.of_open_file(self.volume.ino).await?.size_bytes {
+            return self.shrink(size_bytes).await;
         }
-        // Another host may use the file. Its content must not be gone before the new size is refused.
+        let _request = self.volume.requests.read().await;
+        self.grow(size_bytes, FileResize::Enlarge).await
+    }
+
+    async fn shrink(&self, size_bytes: u64) -> Result<(), Errno> {
+        // A guest or another host may use the file. Its content must not be erased before the new size is refused.
+        let run = self.ask_to(FileUse::Shrink).await?;
+        let _no_requests = self.volume.requests.write().await;
+        let _alone = self.volume.change.lock().await;
         self.close().await;
         self.volume.names.wait_closed(self.volume.ino).await?;
-        self.erase(size_bytes, present).await?;
+        let present = self.present_size().await?;
+        if size_bytes < present {
+            self.erase(size_bytes, present).await?;
+        }
         self.close().await;
+        // The next request asks for the size, even if the answer to the resize is lost.
+        self.volume.size_bytes.store(0, Ordering::Relaxed);
         let wanted = whole_sectors(size_bytes);
         if wanted < present {
-            self.volume.names.resize(self.volume.ino, wanted, true).await?;
+            self.volume.names.resize(self.volume.ino, wanted, FileResize::Shrink, run).await?;
         }
-        self.volume.size_bytes.store(wanted, Ordering::Relaxed);
         Ok(())
     }
 
     /// Makes a range read as zeroes, and frees its space. The file keeps its size.
     pub async fn zero(&self, offset: u64, length: u64) -> Result<(), Errno> {
+        let _request = self.volume.requests.read().await;
+        self.admit(None).await?;
         let end = offset.saturating_add(length);
         let end = end.min(self.size_for(end).await?);
         if offset >= end {
@@ -301,7 +392,7 @@ impl File {
         let mut at = first;
         while at < last {
             let length = (last - at).min(RANGE_MAX);
-            self.repeat(|disk| async move { disk.zero(at, length as u32).await }).await?;
+            self.carry_out(true, |disk| async move { disk.zero(at, length as u32).await }).await?;
             at += length;
         }
         Ok(())
@@ -309,6 +400,7 @@ impl File {
 
     /// Returns the next position from `offset` on that has data, or that has none.
     pub async fn seek(&self, offset: u64, wants_data: bool) -> Result<u64, Errno> {
+        let _request = self.volume.requests.read().await;
         let size = self.size_for(u64::MAX).await?;
         if offset >= size {
             return Err(libc::ENXIO);
@@ -327,6 +419,7 @@ impl File {
     }
 
     pub async fn flush(&self) -> Result<(), Errno> {
+        let _request = self.volume.requests.read().await;
         // A file without a size has no data. Others may have data of earlier sessions.
         if self.size_for(1).await? == 0 {
             return Ok(());

@@ -18,15 +18,17 @@ use fuser::{
 use tokio::runtime;
 use xsan_protocol::proto::LockAction;
 
+use super::calls;
 use super::handles::Handles;
 use super::locks::Wish;
 use super::mount;
 use super::names::{self, Names, VALID};
-use super::signals::Signals;
+use super::signals::{self, Signals};
 
 /// Unit of the sizes in `statfs`.
 const STAT_BLOCK: u64 = 4096;
 const NAME_MAX: u32 = 128;
+const OPENED: FopenFlags = FopenFlags::FOPEN_DIRECT_IO.union(FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES);
 
 pub struct Pools {
     names: Names,
@@ -34,12 +36,12 @@ pub struct Pools {
     runtime: runtime::Handle,
 }
 
-fn error(number: names::Errno) -> Errno {
+fn error(number: calls::Errno) -> Errno {
     Errno::from_i32(number)
 }
 
 /// Names of volumes are text.
-fn text(name: &OsStr) -> Result<String, names::Errno> {
+fn text(name: &OsStr) -> Result<String, calls::Errno> {
     name.to_str().map(str::to_owned).ok_or(libc::EINVAL)
 }
 
@@ -48,15 +50,15 @@ impl Pools {
         Self { names, handles, runtime }
     }
 
-    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.runtime.spawn(task);
+    fn spawn(&self, request: &Request, task: impl Future<Output = ()> + Send + 'static) {
+        self.runtime.spawn(signals::for_caller(request.pid(), task));
     }
 }
 
 impl Filesystem for Pools {
-    fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+    fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let (names, name) = (self.names.clone(), text(name));
-        self.spawn(async move {
+        self.spawn(request, async move {
             let found = match name {
                 Ok(name) => names.look_up(parent.0, &name).await,
                 Err(_) => Err(libc::ENOENT),
@@ -68,9 +70,9 @@ impl Filesystem for Pools {
         });
     }
 
-    fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+    fn getattr(&self, request: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         let names = self.names.clone();
-        self.spawn(async move {
+        self.spawn(request, async move {
             match names.present(ino.0).await {
                 Ok(attributes) => reply.attr(&VALID, &attributes),
                 Err(number) => reply.error(error(number)),
@@ -80,7 +82,7 @@ impl Filesystem for Pools {
 
     fn setattr(
         &self,
-        _: &Request,
+        request: &Request,
         ino: INodeNo,
         mode: Option<u32>,
         uid: Option<u32>,
@@ -101,16 +103,14 @@ impl Filesystem for Pools {
             None => self.handles.once(ino.0),
         };
         let names = self.names.clone();
-        self.spawn(async move {
+        self.spawn(request, async move {
             let change = async {
                 if let Some(size) = size {
                     file?.truncate(size).await?;
                 }
-                let attributes = names.present(ino.0).await?;
-                if mode.is_none() && uid.is_none() && gid.is_none() {
-                    return Ok(attributes);
+                if mode.is_some() || uid.is_some() || gid.is_some() {
+                    names.change_owner(ino.0, mode, uid, gid).await?;
                 }
-                names.change_owner(&attributes, mode, uid, gid);
                 names.present(ino.0).await
             };
             match change.await {
@@ -127,36 +127,33 @@ impl Filesystem for Pools {
         name: &OsStr,
         mode: u32,
         _: u32,
-        _: i32,
+        flags: i32,
         reply: ReplyCreate,
     ) {
         let (names, handles, name) = (self.names.clone(), self.handles.clone(), text(name));
         let (uid, gid) = (request.uid(), request.gid());
         let handle = FileHandle(mount::number_of(request));
-        self.spawn(async move {
+        self.spawn(request, async move {
             let create = async {
                 // The previous worker ended just before its answer.
                 if let Some(file) = handles.find(handle) {
                     return names.present(file.ino()).await;
                 }
-                let entry = names.create(parent.0, &name?).await?;
-                names.change_owner(&entry.attributes, Some(mode), Some(uid), Some(gid));
-                let attributes = names.present(entry.ino).await?;
-                handles.add(handle, entry.ino).map(|()| attributes)
+                let ino = names.create(parent.0, &name?).await?;
+                names.set_first_owner(ino, mode, uid, gid).await?;
+                let attributes = names.present(ino).await?;
+                handles.add(handle, ino, flags).await.map(|()| attributes)
             };
             match create.await {
-                Ok(attributes) => {
-                    let flags = FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES;
-                    reply.created(&VALID, &attributes, Generation(0), handle, flags);
-                }
+                Ok(attributes) => reply.created(&VALID, &attributes, Generation(0), handle, OPENED),
                 Err(number) => reply.error(error(number)),
             }
         });
     }
 
-    fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+    fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let (names, name) = (self.names.clone(), text(name));
-        self.spawn(async move {
+        self.spawn(request, async move {
             let removed = async { names.remove(parent.0, &name?).await };
             match removed.await {
                 Ok(()) => reply.ok(),
@@ -167,7 +164,7 @@ impl Filesystem for Pools {
 
     fn rename(
         &self,
-        _: &Request,
+        request: &Request,
         parent: INodeNo,
         name: &OsStr,
         new_parent: INodeNo,
@@ -176,7 +173,7 @@ impl Filesystem for Pools {
         reply: ReplyEmpty,
     ) {
         let (names, name, new_name) = (self.names.clone(), text(name), text(new_name));
-        self.spawn(async move {
+        self.spawn(request, async move {
             // A file with the new name is never replaced: it may be the only copy of a guest's disk.
             let renamed = async { names.rename((parent.0, &name?), (new_parent.0, &new_name?)).await };
             match renamed.await {
@@ -186,20 +183,19 @@ impl Filesystem for Pools {
         });
     }
 
-    fn open(&self, request: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        let handle = FileHandle(mount::number_of(request));
-        match self.handles.add(handle, ino.0) {
-            Ok(()) => {
-                let flags = FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES;
-                reply.opened(handle, flags);
+    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        let (handles, handle) = (self.handles.clone(), FileHandle(mount::number_of(request)));
+        self.spawn(request, async move {
+            match handles.add(handle, ino.0, flags.0).await {
+                Ok(()) => reply.opened(handle, OPENED),
+                Err(number) => reply.error(error(number)),
             }
-            Err(number) => reply.error(error(number)),
-        }
+        });
     }
 
     fn release(
         &self,
-        _: &Request,
+        request: &Request,
         _: INodeNo,
         handle: FileHandle,
         _: OpenFlags,
@@ -209,7 +205,7 @@ impl Filesystem for Pools {
     ) {
         let closed = self.handles.remove(handle);
         closed.iter().for_each(|(file, _)| file.note_closed());
-        self.spawn(async move {
+        self.spawn(request, async move {
             if let Some((file, is_last)) = closed {
                 if is_last {
                     file.close().await;
@@ -222,17 +218,25 @@ impl Filesystem for Pools {
 
     fn read(
         &self,
-        _: &Request,
-        _: INodeNo,
+        request: &Request,
+        ino: INodeNo,
         handle: FileHandle,
         offset: u64,
         size: u32,
-        _: OpenFlags,
+        flags: OpenFlags,
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let file = self.handles.get(handle);
-        self.spawn(async move {
+        // QEMU probes the alignment for O_DIRECT with this read (`raw_probe_alignment`). If it succeeds,
+        // QEMU assumes 4096 bytes and refuses files of other sizes. Its next probe has 512 bytes.
+        if flags.0 & libc::O_DIRECT != 0 && (offset, size) == (0, 1) {
+            return reply.error(Errno::EINVAL);
+        }
+        let (file, scanned) = (self.handles.get(handle), (offset == 0).then(|| self.handles.clone()));
+        self.spawn(request, async move {
+            if let Some(handles) = scanned {
+                handles.on_first_read(ino.0);
+            }
             let read = async { file?.read(offset, size).await };
             match read.await {
                 Ok(data) => reply.data(&data),
@@ -243,7 +247,7 @@ impl Filesystem for Pools {
 
     fn write(
         &self,
-        _: &Request,
+        request: &Request,
         _: INodeNo,
         handle: FileHandle,
         offset: u64,
@@ -255,7 +259,7 @@ impl Filesystem for Pools {
     ) {
         let (file, data) = (self.handles.get(handle), data.to_vec());
         let (length, is_sync) = (data.len() as u32, flags.0 & (libc::O_DSYNC | libc::O_SYNC) != 0);
-        self.spawn(async move {
+        self.spawn(request, async move {
             let write = async {
                 let file = file?;
                 file.write(offset, data).await?;
@@ -269,9 +273,9 @@ impl Filesystem for Pools {
     }
 
     /// A process closes the file. Nothing waits here for the end of a file, except for the locks of the process.
-    fn flush(&self, _: &Request, _: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
+    fn flush(&self, request: &Request, _: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
         let file = self.handles.find(handle);
-        self.spawn(async move {
+        self.spawn(request, async move {
             if let Some(file) = file {
                 file.end_process(owner.0).await;
             }
@@ -281,7 +285,7 @@ impl Filesystem for Pools {
 
     fn getlk(
         &self,
-        _: &Request,
+        request: &Request,
         _: INodeNo,
         handle: FileHandle,
         owner: LockOwner,
@@ -293,7 +297,7 @@ impl Filesystem for Pools {
     ) {
         let file = self.handles.get(handle);
         let action = if kind == libc::F_RDLCK { LockAction::TestShared } else { LockAction::TestExclusive };
-        self.spawn(async move {
+        self.spawn(request, async move {
             let test = async { file?.lock(Wish { owner: owner.0, start, end, action }, None).await };
             match test.await {
                 Ok(None) => reply.locked(start, end, libc::F_UNLCK, 0),
@@ -325,7 +329,7 @@ impl Filesystem for Pools {
             libc::F_WRLCK => LockAction::Exclusive,
             _ => LockAction::Unlock,
         };
-        self.spawn(async move {
+        self.spawn(request, async move {
             let lock = async { file?.lock(Wish { owner: owner.0, start, end, action }, waiting).await };
             match lock.await {
                 Ok(None) => reply.ok(),
@@ -335,9 +339,9 @@ impl Filesystem for Pools {
         });
     }
 
-    fn fsync(&self, _: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
+    fn fsync(&self, request: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
         let file = self.handles.get(handle);
-        self.spawn(async move {
+        self.spawn(request, async move {
             let flush = async { file?.flush().await };
             match flush.await {
                 Ok(()) => reply.ok(),
@@ -348,7 +352,7 @@ impl Filesystem for Pools {
 
     fn fallocate(
         &self,
-        _: &Request,
+        request: &Request,
         _: INodeNo,
         handle: FileHandle,
         offset: u64,
@@ -359,16 +363,16 @@ impl Filesystem for Pools {
         let file = self.handles.get(handle);
         let keeps_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
         let kind = mode & !libc::FALLOC_FL_KEEP_SIZE;
-        self.spawn(async move {
+        self.spawn(request, async move {
             let change = async {
                 let file = file?;
                 match kind {
                     // Volumes are thin: a write never fails for lack of this allocation alone.
                     0 if keeps_size => Ok(()),
-                    0 => file.grow(offset + length).await,
+                    0 => file.allocate(offset + length).await,
                     libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE => {
                         if !keeps_size {
-                            file.grow(offset + length).await?;
+                            file.allocate(offset + length).await?;
                         }
                         file.zero(offset, length).await
                     }
@@ -384,7 +388,7 @@ impl Filesystem for Pools {
 
     fn lseek(
         &self,
-        _: &Request,
+        request: &Request,
         _: INodeNo,
         handle: FileHandle,
         offset: i64,
@@ -392,7 +396,7 @@ impl Filesystem for Pools {
         reply: ReplyLseek,
     ) {
         let file = self.handles.get(handle);
-        self.spawn(async move {
+        self.spawn(request, async move {
             let seek = async {
                 let offset = u64::try_from(offset).map_err(|_| libc::ENXIO)?;
                 match whence {
@@ -408,13 +412,23 @@ impl Filesystem for Pools {
         });
     }
 
-    fn readdir(&self, _: &Request, ino: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        let names = self.names.clone();
-        self.spawn(async move {
+    fn readdir(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectory,
+    ) {
+        let (names, handles) = (self.names.clone(), self.handles.clone());
+        self.spawn(request, async move {
             let entries = match names.entries(ino.0).await {
                 Ok(entries) => entries,
                 Err(number) => return reply.error(error(number)),
             };
+            if offset == 0 {
+                handles.on_list(&entries);
+            }
             // Positions follow from the numbers, so files that come and go meanwhile move no other.
             let here =
                 [(1, ".", ino, FileType::Directory), (2, "..", INodeNo(names::ROOT), FileType::Directory)];
@@ -430,9 +444,9 @@ impl Filesystem for Pools {
         });
     }
 
-    fn statfs(&self, _: &Request, ino: INodeNo, reply: ReplyStatfs) {
+    fn statfs(&self, request: &Request, ino: INodeNo, reply: ReplyStatfs) {
         let names = self.names.clone();
-        self.spawn(async move {
+        self.spawn(request, async move {
             match names.space(ino.0).await {
                 Ok((limit, used)) => {
                     let free = limit.saturating_sub(used) / STAT_BLOCK;

@@ -20,7 +20,8 @@ use xsan_nodekit::random;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{FileLock, LockAction, LockFileReply, LockFileRequest};
 
-use super::names::{Errno, Names, volume_of};
+use super::calls::{Errno, for_content};
+use super::names::{Names, volume_of};
 use super::records::Table;
 use super::server::Server;
 use super::signals::Signals;
@@ -113,7 +114,7 @@ impl Shared {
             self.server.register().await?;
             self.server.client.lock_file(request).await
         };
-        self.names.patiently(&name, call).await
+        for_content(&name, call).await
     }
 
     /// Ends all locks of an owner, however long the cluster does not answer. A lock that stays would keep a guest

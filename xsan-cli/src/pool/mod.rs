@@ -6,18 +6,19 @@
 //! While one of them restarts, requests wait.
 //!
 //! - `mount`, `worker`, `records`: the two processes, and the state that a worker leaves to the next
+//! - `calls`: calls to the control process, which wait for the node
 //! - `names`: volumes as files, with their attributes
 //! - `file`: the content of one open file
 //! - `locks`, `server`, `signals`: locks of byte ranges, which hold on all hosts
-//! - `handles`: all open files
+//! - `handles`, `scan`: all open files, and those that a program will open next
 //! - `fs`: the kernel's requests
 
-use std::fs::File;
-use std::io;
+use std::fs::{File, TryLockError};
+use std::io::{self, Write};
 use std::os::fd::RawFd;
-use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
@@ -26,6 +27,9 @@ use xsan_nodekit::logging::{self, LoggingError};
 use xsan_nodekit::{exit, open_files, random};
 use xsan_protocol::error::Code;
 
+use crate::node::notify;
+
+mod calls;
 mod file;
 mod fs;
 mod handles;
@@ -33,14 +37,21 @@ mod locks;
 mod mount;
 mod names;
 mod records;
+mod scan;
 mod server;
 mod signals;
 mod worker;
 
 /// Where the pools of a host are, unless the operator chooses another directory.
 pub const DEFAULT_DIRECTORY: &str = "/run/xsan/pools";
-/// In the data directory of the node.
+/// In the data directory of the node. The main process locks it, and writes its process id there.
 const LOCK_FILE: &str = "pool.lock";
+/// In the data directory of the node. The control process writes there which directory its pools need.
+const DIRECTORY_FILE: &str = "pool-directory";
+/// How long a start waits for the lock. The control process takes it for a moment, to see whether a server runs.
+const LOCK_WAIT: Duration = Duration::from_millis(200);
+/// How long systemd waits for the node's answer. Programs wait in the directory after that.
+const READY_WAIT: Duration = Duration::from_secs(30);
 
 const EXAMPLES: &str = "\
 Example:
@@ -58,9 +69,10 @@ pub struct Args {
     /// Data directory of this host's node
     #[arg(long, value_name = "DIR", default_value = "/var/lib/xsan")]
     data_dir: PathBuf,
-    /// Directory that gets a subdirectory for each pool. It is created if it is missing
-    #[arg(long, value_name = "DIR", default_value = DEFAULT_DIRECTORY)]
-    directory: PathBuf,
+    /// Directory that gets a subdirectory for each pool. It must be empty, and is created if it is missing
+    /// [default: that of the last xsan-cli libvirt create-pool, else /run/xsan/pools]
+    #[arg(long, value_name = "DIR")]
+    directory: Option<PathBuf>,
     /// Run as the worker of the mount with this number
     #[arg(long, hide = true, requires = "records")]
     worker_of: Option<u64>,
@@ -125,40 +137,47 @@ async fn keep_mounted(args: &Args, config: &NodeConfig) -> Result<(), Failure> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let server = server::Server::new(config, random::number());
     let workers = worker::Supervisor::new(&args.data_dir, server.number)?;
-    let unusable = |source| Failure::Mount { directory: args.directory.clone(), source };
-    let mount = mount::Mount::new(&args.directory).map_err(unusable)?;
-    // libvirtd starts its pools only once, so it has to wait until the node answers.
+    let directory = args.directory.clone().unwrap_or_else(|| remembered_directory(&config.cluster.data_dir));
+    let unusable = |source| Failure::Mount { directory: directory.clone(), source };
+    let mount = mount::Mount::new(&directory).map_err(unusable)?;
     let report_ready = async {
-        server.wait_ready().await;
-        tracing::info!(directory = %args.directory.display(), "the pools are ready");
-        notify_systemd();
+        notify::when_ready(server.wait_ready(), READY_WAIT).await;
+        tracing::info!(directory = %directory.display(), "the pools are ready");
         std::future::pending::<std::convert::Infallible>().await
     };
     tokio::select! {
         never = report_ready => match never {},
-        () = workers.run(&mount) => return Err(Failure::Unmounted(args.directory.clone())),
+        () = workers.run(&mount) => return Err(Failure::Unmounted(directory.clone())),
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
     tracing::info!("stopping; files that are still open break");
-    mount.unmount(&args.directory).map_err(unusable)?;
+    mount.unmount(&directory).map_err(unusable)?;
     server.end().await;
     Ok(())
+}
+
+fn remembered_directory(data_dir: &Path) -> PathBuf {
+    let text = std::fs::read_to_string(data_dir.join(DIRECTORY_FILE)).unwrap_or_default();
+    text.lines().next().unwrap_or(DEFAULT_DIRECTORY).into()
 }
 
 /// Locks a file as long as this process runs. A second one would end the locks of the first.
 fn lock(path: &Path) -> Result<File, Failure> {
     let fails = |source| Failure::Running { path: path.to_owned(), source };
-    let file = File::create(path).map_err(fails)?;
-    file.try_lock().map_err(|error| fails(error.into()))?;
-    Ok(file)
-}
-
-/// Tells systemd that the start is over, if it asked for that.
-fn notify_systemd() {
-    let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
-    let sent = UnixDatagram::unbound().and_then(|own| own.send_to(b"READY=1", Path::new(&socket)));
-    if let Err(error) = sent {
-        tracing::warn!(%error, "systemd cannot be told that the pools are ready");
+    let mut file = File::options().append(true).create(true).open(path).map_err(fails)?;
+    let started = Instant::now();
+    while let Err(error) = file.try_lock() {
+        if !matches!(error, TryLockError::WouldBlock) || started.elapsed() >= LOCK_WAIT {
+            return Err(fails(error.into()));
+        }
+        std::thread::sleep(LOCK_WAIT / 10);
     }
+    // Guests need their files even if the disk of the data directory is full.
+    if let Err(error) =
+        file.set_len(0).and_then(|()| file.write_all(format!("{}\n", std::process::id()).as_bytes()))
+    {
+        tracing::warn!(%error, "{} lacks the process id", path.display());
+    }
+    Ok(file)
 }

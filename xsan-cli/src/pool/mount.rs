@@ -53,6 +53,10 @@ impl Mount {
             detach(directory)?;
         }
         fs::create_dir_all(directory)?;
+        // The mount would hide its files.
+        if fs::read_dir(directory)?.next().is_some() {
+            return Err(io::ErrorKind::DirectoryNotEmpty.into());
+        }
         let mut options = Config::default();
         options.mount_options = vec![
             MountOption::FSName("xsan".to_owned()),

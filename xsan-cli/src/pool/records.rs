@@ -87,29 +87,43 @@ impl<V: Clone + PartialEq + Serialize> Table<V> {
     }
 
     pub fn insert(&self, key: u64, value: V) {
+        self.insert_all([(key, value)]);
+    }
+
+    /// Records all changes in one transaction.
+    pub fn insert_all(&self, entries: impl IntoIterator<Item = (u64, V)>) {
         let mut values = self.values();
-        if values.get(&key) != Some(&value) {
-            self.record(key, Some(serde_json::to_string(&value).expect("records are numbers and text")));
-            values.insert(key, value);
+        let mut changes = Vec::new();
+        for (key, value) in entries {
+            if values.get(&key) != Some(&value) {
+                changes
+                    .push((key, Some(serde_json::to_string(&value).expect("records are numbers and text"))));
+                values.insert(key, value);
+            }
+        }
+        if !changes.is_empty() {
+            self.record(changes);
         }
     }
 
     pub fn remove(&self, key: u64) {
         let mut values = self.values();
         if values.remove(&key).is_some() {
-            self.record(key, None);
+            self.record(vec![(key, None)]);
         }
     }
 
     /// Ends the worker if memory is short. Its successor gets the request again.
-    fn record(&self, key: u64, text: Option<String>) {
+    fn record(&self, changes: Vec<(u64, Option<String>)>) {
         let write = || -> Result<(), redb::Error> {
             let transaction = self.database.begin_write()?;
             let mut table = transaction.open_table(self.definition)?;
-            match text {
-                Some(text) => table.insert(key, text)?,
-                None => table.remove(key)?,
-            };
+            for (key, text) in changes {
+                match text {
+                    Some(text) => table.insert(key, text)?,
+                    None => table.remove(key)?,
+                };
+            }
             drop(table);
             Ok(transaction.commit()?)
         };

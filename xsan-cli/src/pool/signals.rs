@@ -1,9 +1,30 @@
-//! Signals of a program that waits for a lock.
+//! Signals of a program that waits for a lock, or for the node.
 //!
 //! The kernel lets the program wait until the request is answered, even if it should end.
 //! Its requests to interrupt others do not reach this program, because `fuser` refuses them.
 
 use std::fs;
+
+tokio::task_local! {
+    static CALLER: u32;
+}
+
+/// Runs a task for the request of a thread.
+pub fn for_caller<F: Future>(thread: u32, task: F) -> impl Future<Output = F::Output> {
+    CALLER.scope(thread, task)
+}
+
+/// Returns the thread whose request this task carries out. 0: there is none, or it cannot be seen.
+pub fn caller() -> u32 {
+    CALLER.try_with(|thread| *thread).unwrap_or(0)
+}
+
+/// Whether the caller ends as soon as it has its answer. The kernel turns a fatal signal into SIGKILL.
+///
+/// Signals with a handler do not count: programs do not expect `EINTR` from a file.
+pub fn is_caller_killed() -> bool {
+    waiting_for(caller()) & (1 << (libc::SIGKILL - 1)) != 0
+}
 
 /// The signals that wait for a thread.
 pub struct Signals {
@@ -19,11 +40,14 @@ impl Signals {
 
     /// Whether a signal has waited for the thread since the last call.
     pub fn has_signal(&mut self) -> bool {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.thread)).unwrap_or_default();
-        let present = waiting(&status);
+        let present = waiting_for(self.thread);
         let before = std::mem::replace(&mut self.seen, present);
         before & present != 0
     }
+}
+
+fn waiting_for(thread: u32) -> u64 {
+    waiting(&fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default())
 }
 
 /// Returns the set of signals that wait and are not blocked.

@@ -24,6 +24,7 @@ use super::records::{self, Records};
 use super::server::Server;
 use crate::backoff::{Backoff, Policy};
 use crate::child;
+use crate::node::notify;
 
 /// Threads that take requests from the kernel, and those that carry them out.
 const THREADS: usize = 2;
@@ -40,7 +41,8 @@ pub fn run(config: &NodeConfig, server: u64, records: RawFd) -> Result<(), Failu
     });
     let records = Records::open(records)?;
     let server = Arc::new(Server::new(config, server));
-    let names = Names::load(server.client.clone(), &records)?;
+    let names = Names::load(server.client.clone(), config.cluster.node_id.clone(), &records)?;
+    runtime.spawn(names.clone().publish_owners());
     let handles = Handles::load(names.clone(), server, config.cluster.nbd_socket(), &records)?;
     Ok(mount::serve(Pools::new(names, handles, runtime.handle().clone()), io::stdin().as_fd(), THREADS)?)
 }
@@ -95,6 +97,7 @@ impl Supervisor {
         let mut command = Command::new(&self.program);
         command.arg("--data-dir").arg(&self.data_dir).stdin(channel.try_clone()?).kill_on_drop(true);
         command.args([format!("--worker-of={}", self.server), format!("--records={records}")]);
+        command.env_remove(notify::SOCKET_VARIABLE);
         child::inherit(&mut command, vec![records]);
         child::kill_with_parent(&mut command);
         child::ignore_hangup_at_start(&mut command);
