@@ -38,7 +38,7 @@ fn exists(cluster: &Cluster, volume: &str) -> bool {
 }
 
 /// Bytes of the volume that may contain data.
-fn used_bytes(cluster: &Cluster, volume: &str) -> u64 {
+pub fn used_bytes(cluster: &Cluster, volume: &str) -> u64 {
     let map = Command::new("nbdinfo").args(["--json", "--map", &cluster.uri(0, volume)]).output().unwrap();
     let map: serde_json::Value = serde_json::from_slice(&map.stdout).unwrap();
     let data = map.as_array().unwrap().iter().filter(|extent| extent["type"] == 0);
@@ -189,4 +189,43 @@ fn an_interrupted_import_deletes_its_volume() {
     assert!(errors.contains("error 18 Interrupted") && errors.contains("volume vm was deleted"), "{errors}");
     assert_eq!(output.status.code(), Some(1));
     assert!(!exists(&cluster, "vm"), "the volume of an interrupted import exists");
+}
+
+/// Regression: the export of a pool's qcow2 file was a qcow2 image inside a qcow2 image.
+#[test]
+fn images_in_files_of_pools_are_not_taken_for_raw_disks() {
+    let cluster = crate::pools::cluster_with_pool(1);
+    let volume = |arguments: &[&str]| -> Answer { cluster.cli(&[&["volume"], arguments].concat()).unwrap() };
+    let path = |name: &str| cluster.directory().join(name).to_str().unwrap().to_owned();
+    let (raw, qcow2, overlay, out) = (path("a.raw"), path("a.qcow2"), path("b.qcow2"), path("out.raw"));
+    let content = &content()[..2 * MIB];
+    fs::write(&raw, content).unwrap();
+    run_tool("qemu-img", ["convert", "-O", "qcow2", &raw, &qcow2]).unwrap();
+    run_tool("qemu-img", ["create", "-f", "qcow2", "-b", &raw, "-F", "raw", &overlay]).unwrap();
+    let refused =
+        |answer: Answer, word| answer.refused_with(&[Code::InvalidArgument], &["qcow2", word]).unwrap();
+    for source in [&raw, &qcow2] {
+        refused(volume(&["import", "images/a.qcow2", source]), "qemu-img convert");
+    }
+    volume(&["import", "images/a.qcow2", &qcow2, "--format", "raw"]).succeeded().unwrap();
+    cluster.cli(&["snapshot", "create", "images/a.qcow2@s"]).unwrap().succeeded().unwrap();
+    let export = |name, options: &[&str]| volume(&[&["export", name, &out, "--overwrite"], options].concat());
+    for name in ["images/a.qcow2", "images/a.qcow2@s"] {
+        refused(export(name, &[]), "--content-format");
+        export(name, &["--content-format", "qcow2"]).succeeded().unwrap();
+        assert!(fs::read(&out).unwrap() == content, "the export of {name} is not the guest's disk");
+    }
+
+    // The guest of a raw disk can write a header that names a file of the host.
+    volume(&["import", "images/b.img", &overlay, "--format", "raw"]).succeeded().unwrap();
+    refused(export("images/b.img", &[]), "--content-format");
+    export("images/b.img", &["--content-format", "qcow2"])
+        .refused_with(&[Code::ImageExternal], &[&raw])
+        .unwrap();
+    export("images/b.img", &["--content-format", "raw"]).succeeded().unwrap();
+    assert!(fs::read(&out).unwrap().starts_with(&fs::read(&overlay).unwrap()));
+    export("images/b.img", &["--content-format", "qcow2", "--allow-external-files"]).succeeded().unwrap();
+    assert!(fs::read(&out).unwrap() == content, "the export lacks the backing file");
+    fs::write(&raw, [7; 4096]).unwrap();
+    refused(volume(&["import", "images/b.img", &raw, "--overwrite"]), "qemu-img convert");
 }

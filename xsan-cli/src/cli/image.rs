@@ -6,6 +6,7 @@
 //! - An import writes only to a volume that reads as zeroes. So holes and zeroes of the image use no space.
 //! - A new volume exists after the command only if it has the whole image, or the command says otherwise.
 //! - An exported file has its name only once it is complete and on stable media.
+//! - Only the user decides that a volume holds an image. A guest can write any header to a raw disk.
 
 use std::fs;
 use std::io;
@@ -16,7 +17,7 @@ use serde_json::json;
 use xsan_client::{ClientError, ControlClient};
 use xsan_nodekit::size::Size;
 use xsan_protocol::error::Code;
-use xsan_protocol::proto::VolumeStatus;
+use xsan_protocol::proto::{HoldMode, VolumeStatus};
 
 use super::args::{ExportOptions, ImageFormat, ImportOptions};
 use super::open::{for_each_change, open, when_closed, zero};
@@ -24,6 +25,7 @@ use super::partial::{Partial, Signals};
 use super::{create, describe_changed};
 use crate::failure::{About, Failure};
 
+mod content;
 mod error;
 mod qemu;
 
@@ -57,6 +59,7 @@ pub async fn import(
         return Err(ImageError::VolumeExists { volume: name.to_owned() }.into());
     }
     let present = if is_new { None } else { Some(check_target(client, &info, &options).await?) };
+    check_format(client, &image, &info, name, is_new).await?;
     // From here on, an interrupted command cleans up.
     let mut signals = Signals::new().map_err(Failure::System)?;
     let volume = match present {
@@ -71,6 +74,37 @@ pub async fn import(
         }
         Err(cause) => Err(clean_up(client, name, is_new, Box::new(cause)).await.into()),
     }
+}
+
+/// Checks that a file of a pool gets the format that its name, or else its present content, promises to libvirt.
+async fn check_format(
+    client: &ControlClient,
+    image: &Image,
+    info: &Info,
+    name: &str,
+    is_new: bool,
+) -> Result<(), Failure> {
+    if !is_pool_file(name) {
+        return Ok(());
+    }
+    let by_name = ImageFormat::of_ending(Path::new(name)).filter(|format| *format != ImageFormat::Raw);
+    let mut promised = by_name.map(ImageFormat::name);
+    if promised.is_none() && !is_new {
+        let disk = open(client, name, None).await?;
+        promised = content::format_of(&disk, name).await?;
+        disk.close().await;
+    }
+    let Some(format) = promised else { return Ok(()) };
+    // With `--format raw`, the file gets the bytes of the image.
+    if info.format == "raw" && image.info(Some(format)).await.is_ok() {
+        return Ok(());
+    }
+    Err(ImageError::TargetIsImage { volume: name.to_owned(), format }.into())
+}
+
+/// Whether a name is that of a file in a libvirt pool, or of its snapshot.
+fn is_pool_file(name: &str) -> bool {
+    name.contains('/')
 }
 
 /// Checks that an existing volume can take the image.
@@ -98,9 +132,17 @@ async fn check_target(
     Ok(status)
 }
 
-/// Returns the state of a volume that no client has open.
+/// Returns the state of a volume that no client has open, and no guest holds. Readers do not refuse an export.
 async fn closed(client: &ControlClient, name: &str, is_export: bool) -> Result<VolumeStatus, Failure> {
     let status = when_closed(client, name).await?;
+    let holds = status.holds.iter().filter_map(|status| Some((status.hold.as_ref()?, &status.node)));
+    let refusing = holds.filter(|(hold, _)| !hold.is_lost && (!is_export || hold.mode() != HoldMode::Read));
+    let guests: Vec<String> = refusing.map(|(hold, node)| format!("{} at {node}", hold.guest)).collect();
+    if !guests.is_empty() {
+        return Err(
+            ImageError::VolumeHeld { volume: name.to_owned(), guests: guests.join(", "), is_export }.into()
+        );
+    }
     if status.attached.is_empty() {
         return Ok(status);
     }
@@ -161,7 +203,7 @@ pub async fn export(
     options: ExportOptions,
     as_json: bool,
 ) -> Result<String, Failure> {
-    let ExportOptions { name, file, format, overwrite } = options;
+    let ExportOptions { name, file, format, content_format, allow_external_files, overwrite } = options;
     let shown = file.display().to_string();
     let format = format.or_else(|| ImageFormat::of_ending(&file));
     let format = format.ok_or_else(|| ImageError::FormatUnknown { file: shown.clone() })?.name();
@@ -169,14 +211,12 @@ pub async fn export(
     if !name.contains('@') {
         closed(client, &name, true).await?;
     }
-    let disk = open(client, &name, None).await?;
-    let (address, size_bytes) = (disk.address.expect("`open` uses TCP"), disk.size_bytes);
-    disk.close().await;
+    let (source, size_bytes) = source(client, &name, content_format, allow_external_files).await?;
     let mut signals = Signals::new().map_err(Failure::System)?;
     let of_file = |source| ImageError::File { file: shown.clone(), source };
     let partial = Partial::new(&file).map_err(of_file)?;
     let image = Image::file(&partial.file, shown.clone())?;
-    let copy = async { Ok(image.copy_from(format, address, &name).await?) };
+    let copy = async { Ok(image.copy_from(format, &source).await?) };
     signals.unless_interrupted(copy).await?;
     check_replaceable(&file, overwrite)?;
     let used_bytes = partial.finish(&file).map_err(of_file)?;
@@ -187,6 +227,39 @@ pub async fn export(
         return Ok(format!("{fields:#}"));
     }
     Ok(format!("{name} exported to {shown}, which uses {}", Size(used_bytes)))
+}
+
+/// Returns the guest's disk in a volume or snapshot, and its size.
+async fn source(
+    client: &ControlClient,
+    name: &str,
+    format: Option<ImageFormat>,
+    allow_external_files: bool,
+) -> Result<(Image, u64), Failure> {
+    let disk = open(client, name, None).await?;
+    let (address, size_bytes) = (disk.address.expect("`open` uses TCP"), disk.size_bytes);
+    let seen = if format.is_none() { content::format_of(&disk, name).await? } else { None };
+    disk.close().await;
+    match seen {
+        Some(format) if is_pool_file(name) => {
+            return Err(ImageError::ContentIsImage { volume: name.to_owned(), format }.into());
+        }
+        // XSAN attaches other volumes as raw disks, and a guest must not be able to stop its own backup.
+        Some(format) => eprintln!(
+            "note: {name} begins like a {format} image and is copied as a raw disk; see --content-format"
+        ),
+        None => {}
+    }
+    let format = format.unwrap_or(ImageFormat::Raw);
+    let image = Image::volume(format.name(), address, name);
+    if format == ImageFormat::Raw {
+        return Ok((image, size_bytes));
+    }
+    let info = image.info(None).await?;
+    match info.other_file.filter(|_| !allow_external_files) {
+        Some(other) => Err(ImageError::External { image: image.shown, other }.into()),
+        None => Ok((image, info.size_bytes)),
+    }
 }
 
 /// Checks that an export may create the file, or replace it.

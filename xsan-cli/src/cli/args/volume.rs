@@ -195,7 +195,8 @@ pub enum VolumeCommand {
     Import(ImportOptions),
     /// Copy a closed volume, or a snapshot, to a disk image
     #[command(after_help = "Examples:\n  xsan-cli volume export vm-1 disk.qcow2\n  \
-        xsan-cli volume export vm-1@monday monday.vmdk\n\n\
+        xsan-cli volume export vm-1@monday monday.vmdk\n  \
+        xsan-cli volume export xsan-pool/base.qcow2 base.raw --content-format qcow2\n\n\
         This needs qemu-img on this host, from the package qemu-utils. The file appears once it is complete.")]
     Export(ExportOptions),
     /// Delete a volume and all its data
@@ -294,6 +295,14 @@ pub struct ExportOptions {
     /// Format of the file [default: that of its ending: .qcow2, .vmdk, .vdi, .vhdx, .raw or .img]
     #[arg(long, value_enum, ignore_case = true)]
     pub format: Option<ImageFormat>,
+    /// Format in which the volume holds the guest's disk. raw copies the bytes as they are
+    /// [default: raw; a file of a libvirt pool that looks like an image is refused]
+    #[arg(long, value_enum, ignore_case = true, value_name = "FORMAT")]
+    pub content_format: Option<ImageFormat>,
+    /// Also export content that takes data from other files, such as a backing file.
+    /// The guest of a raw disk could name any file of this host
+    #[arg(long, requires = "content_format")]
+    pub allow_external_files: bool,
     /// Replace an existing file
     #[arg(long)]
     pub overwrite: bool,

@@ -39,6 +39,14 @@ pub enum ImageError {
     VolumeTooSmall { volume: String, volume_bytes: u64, image_bytes: u64 },
     #[error("volume {volume} is open at {nodes}")]
     VolumeOpen { volume: String, nodes: String, is_export: bool },
+    #[error("volume {volume} is a disk of the running guest {guests}")]
+    VolumeHeld { volume: String, guests: String, is_export: bool },
+    #[error(
+        "volume {volume} begins like an image in the format {format}; a copy of its bytes is not the guest's disk"
+    )]
+    ContentIsImage { volume: String, format: &'static str },
+    #[error("volume {volume} is a file in the format {format}, but an import writes a raw disk")]
+    TargetIsImage { volume: String, format: &'static str },
     #[error("interrupted")]
     Interrupted,
     /// An import ended early, and the command has deleted the volume that it had created.
@@ -56,13 +64,16 @@ impl ImageError {
             Self::Tool { .. } => Code::ImageFailed,
             Self::External { .. } => Code::ImageExternal,
             Self::Empty { .. } | Self::Damaged { .. } => Code::FileInvalid,
-            Self::FormatUnknown { .. } | Self::NotRegular { .. } => Code::InvalidArgument,
+            Self::FormatUnknown { .. }
+            | Self::NotRegular { .. }
+            | Self::ContentIsImage { .. }
+            | Self::TargetIsImage { .. } => Code::InvalidArgument,
             Self::FileExists { .. } => Code::AlreadyExists,
             Self::File { .. } => Code::FileUnusable,
             Self::VolumeExists { .. } => Code::VolumeExists,
             Self::VolumeHasData { .. } => Code::VolumeHasData,
             Self::VolumeTooSmall { .. } => Code::VolumeTooSmall,
-            Self::VolumeOpen { .. } => Code::VolumeAttached,
+            Self::VolumeOpen { .. } | Self::VolumeHeld { .. } => Code::VolumeAttached,
             Self::Interrupted => Code::Interrupted,
             Self::Deleted { cause, .. } | Self::Incomplete { cause, .. } => cause.code(),
         }
@@ -77,7 +88,14 @@ impl ImageError {
             Self::FileExists { .. } => "choose another name, or replace the file with --overwrite",
             Self::NotRegular { .. } => "name a new file",
             Self::VolumeExists { .. } => "choose another name, or leave these options out",
-            Self::VolumeOpen { is_export: true, .. } => {
+            Self::ContentIsImage { .. } => {
+                "give --content-format with the format that the guest's definition names for this disk; raw copies the bytes"
+            }
+            Self::TargetIsImage { .. } => {
+                "import into a new file that ends with .img, or write the file in the pool's directory with qemu-img convert"
+            }
+            Self::VolumeHeld { is_export: false, .. } => "stop the guest, or import into a new volume",
+            Self::VolumeOpen { is_export: true, .. } | Self::VolumeHeld { is_export: true, .. } => {
                 "export a snapshot, because a copy of a volume in use mixes old and new data"
             }
             Self::Deleted { cause, .. } => cause.remedy(),
@@ -103,6 +121,9 @@ impl ImageError {
             | Self::VolumeHasData { volume }
             | Self::VolumeTooSmall { volume, .. }
             | Self::VolumeOpen { volume, .. }
+            | Self::VolumeHeld { volume, .. }
+            | Self::ContentIsImage { volume, .. }
+            | Self::TargetIsImage { volume, .. }
             | Self::Deleted { volume, .. }
             | Self::Incomplete { volume, .. } => format!("volume {volume}"),
         }

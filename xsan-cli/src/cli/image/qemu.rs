@@ -32,10 +32,12 @@ const CHECK_LEAKS: i32 = 3;
 /// The format, for example raw, has nothing to check.
 const CHECK_UNSUPPORTED: i32 = 63;
 
-/// A disk image: a file or a URL.
+/// A disk image: a file, a URL, or the content of a volume.
 #[derive(Clone, Debug)]
 pub struct Image {
     argument: OsString,
+    /// Whether `argument` is a list of options, which names the format too.
+    is_options: bool,
     /// As the user named it.
     pub shown: String,
 }
@@ -53,20 +55,29 @@ impl Image {
     /// Finds out whether the user has named a file or a URL.
     pub fn new(name: &OsStr) -> Result<Self, ImageError> {
         let shown = name.to_string_lossy().into_owned();
-        if is_url(&shown) { Ok(Self { argument: name.to_owned(), shown }) } else { Self::file(name, shown) }
+        if is_url(&shown) {
+            Ok(Self { argument: name.to_owned(), is_options: false, shown })
+        } else {
+            Self::file(name, shown)
+        }
     }
 
     pub fn file(path: impl AsRef<Path>, shown: String) -> Result<Self, ImageError> {
         match std::path::absolute(path) {
-            Ok(path) => Ok(Self { argument: path.into(), shown }),
+            Ok(path) => Ok(Self { argument: path.into(), is_options: false, shown }),
             Err(source) => Err(ImageError::File { file: shown, source }),
         }
+    }
+
+    /// Describes the content of a volume or snapshot as an image in `format`.
+    pub fn volume(format: &str, address: SocketAddr, name: &str) -> Self {
+        Self { argument: options(format, address, name).into(), is_options: true, shown: name.to_owned() }
     }
 
     /// Reads the header. Without `format`, qemu-img finds the format by the content.
     pub async fn info(&self, format: Option<&str>) -> Result<Info, ImageError> {
         let mut command = command("info");
-        command.arg("--output=json");
+        command.arg("--output=json").args(self.is_options.then_some("--image-opts"));
         if let Some(format) = format {
             command.args(["-f", format]);
         }
@@ -98,14 +109,15 @@ impl Image {
     pub async fn copy_to(&self, info: &Info, address: SocketAddr, volume: &str) -> Result<(), ImageError> {
         let mut command = command("convert");
         command.args(["-p", "-n", "--target-is-zero", "-W", "-m", WRITES, "-f", &info.format]);
-        command.arg("--target-image-opts").arg(&self.argument).arg(options(address, volume));
+        command.arg("--target-image-opts").arg(&self.argument).arg(options("raw", address, volume));
         self.convert(command, "imported").await
     }
 
-    /// Makes the image from a volume or snapshot, and shows the progress.
-    pub async fn copy_from(&self, format: &str, address: SocketAddr, volume: &str) -> Result<(), ImageError> {
+    /// Makes the image from the result of [`Image::volume`], and shows the progress.
+    pub async fn copy_from(&self, format: &str, volume: &Self) -> Result<(), ImageError> {
+        assert!(volume.is_options);
         let mut command = command("convert");
-        command.args(["-p", "--image-opts", "-O", format]).arg(options(address, volume)).arg(&self.argument);
+        command.args(["-p", "--image-opts", "-O", format]).arg(&volume.argument).arg(&self.argument);
         self.convert(command, "exported").await
     }
 
@@ -165,10 +177,10 @@ fn is_url(name: &str) -> bool {
 }
 
 /// Describes a volume to qemu-img. A comma in a name is doubled there.
-fn options(address: SocketAddr, volume: &str) -> String {
+fn options(format: &str, address: SocketAddr, volume: &str) -> String {
     let (host, port, volume) = (address.ip(), address.port(), volume.replace(',', ",,"));
     format!(
-        "driver=raw,file.driver=nbd,file.server.type=inet,file.server.host={host},file.server.port={port},\
+        "driver={format},file.driver=nbd,file.server.type=inet,file.server.host={host},file.server.port={port},\
          file.export={volume},file.reconnect-delay={RECONNECT_SECONDS}"
     )
 }

@@ -1,0 +1,32 @@
+//! Recognises a volume that begins like a disk image.
+//!
+//! The probe of qemu-img is not used, because it opens the files that a forged header names.
+
+use xsan_client::Disk;
+use xsan_protocol::units::SECTOR_SIZE;
+
+use crate::failure::Failure;
+
+/// The name of each format in qemu-img, with the offset and the bytes of its signature.
+/// LUKS is missing, because guests encrypt whole raw disks with it.
+const SIGNATURES: &[(&str, usize, &[u8])] = &[
+    ("qcow2", 0, b"QFI\xfb"),
+    ("qed", 0, b"QED\0"),
+    ("vdi", 64, b"\x7f\x10\xda\xbe"),
+    ("vhdx", 0, b"vhdxfile"),
+    ("vmdk", 0, b"KDMV"),
+    ("vmdk", 0, b"COWD"),
+    ("vmdk", 0, b"# Disk DescriptorFile"),
+    ("vpc", 0, b"conectix"),
+];
+
+/// Returns the format whose signature is in the first sector.
+pub async fn format_of(disk: &Disk, volume: &str) -> Result<Option<&'static str>, Failure> {
+    if disk.size_bytes == 0 {
+        return Ok(None);
+    }
+    let sector = disk.read(0, SECTOR_SIZE).await;
+    let sector = sector.map_err(|source| Failure::Disk { volume: volume.to_owned(), source })?;
+    let found = SIGNATURES.iter().find(|(_, offset, signature)| sector[*offset..].starts_with(signature));
+    Ok(found.map(|(format, ..)| *format))
+}
