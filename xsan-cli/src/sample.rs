@@ -154,6 +154,11 @@ pub fn volume_status() -> VolumeStatus {
         attached: vec!["node-002".into()],
         moving_to: String::new(),
         locked_by: vec!["node-002".into()],
+        holds: vec![HoldStatus {
+            hold: Some(Hold { guest: "web-7".into(), mode: HoldMode::Exclusive.into(), ..Hold::default() }),
+            node: "node-002".into(),
+        }],
+        used_bytes: Some(3 << 30),
     }
 }
 

@@ -17,7 +17,17 @@ impl ControlClient {
 
     /// Returns a libvirt pool with all its files, or only with the named one. An empty `pool` lists all pools.
     pub async fn list_pool(&self, pool: &str, file: &str) -> Result<proto::ListPoolReply, ClientError> {
-        let request = proto::ListPoolRequest { pool: pool.to_owned(), file: file.to_owned() };
+        let (pool, file) = (pool.to_owned(), file.to_owned());
+        self.ask_pool(proto::ListPoolRequest { pool, file, skips_space: false }).await
+    }
+
+    /// Returns the volume of a file as the asked node knows it, without a wait for other nodes.
+    pub async fn find_file(&self, pool: &str, file: &str) -> Result<Option<proto::Volume>, ClientError> {
+        let (pool, file) = (pool.to_owned(), file.to_owned());
+        Ok(self.ask_pool(proto::ListPoolRequest { pool, file, skips_space: true }).await?.files.pop())
+    }
+
+    async fn ask_pool(&self, request: proto::ListPoolRequest) -> Result<proto::ListPoolReply, ClientError> {
         self.call(Effect::Read, request, |channel, request| async move {
             cluster(channel).list_pool(request).await
         })

@@ -40,7 +40,11 @@ pub async fn list(
     context: &Context,
     request: proto::ListPoolRequest,
 ) -> Result<proto::ListPoolReply, ApiError> {
-    let usage = if request.pool.is_empty() { Default::default() } else { Usage::recent(context).await };
+    let usage = if request.pool.is_empty() || request.skips_space {
+        Default::default()
+    } else {
+        Usage::recent(context).await
+    };
     let state = context.handle.state();
     let (parents, files): (Vec<&Volume>, Vec<&Volume>) = match (request.pool.as_str(), request.file.as_str())
     {

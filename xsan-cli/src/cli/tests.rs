@@ -142,7 +142,8 @@ fn a_resize_names_the_nodes_with_open_clients() {
     let (volume, nodes) = (sample::volume(), sample::map().nodes);
     assert_eq!(
         show::new_size_note(&volume, &nodes),
-        "Clients on node-002 see the new size only after they connect again.\n"
+        "Clients on node-002 see the new size only after they connect again.\n\
+         Guests of libvirt get it now if their disk is raw. Enlarge other formats with virsh blockresize.\n"
     );
     assert!(show::new_size_note(&volume, &[]).contains("on node 2 see"), "the map is unknown");
     let closed = Volume { attached_nodes: vec![], ..volume };
@@ -179,8 +180,8 @@ fn volumes_are_listed_and_described() {
     assert_eq!(
         lines(&shown),
         [
-            "VOLUME    SIZE  REPLICAS  STATE     ATTACHED  POLICY",
-            "vm-1    100 GB         3  degraded  node-002  -",
+            "VOLUME    SIZE  REPLICAS  STATE     ATTACHED  POLICY   USED  GUESTS",
+            "vm-1    100 GB         3  degraded  node-002  -       3 GiB  web-7",
         ]
     );
     assert!(show::volumes(&[]).contains("xsan-cli volume create"));
@@ -198,6 +199,8 @@ fn volumes_are_listed_and_described() {
             "Access      any client",
             "Created     2026-11-21 04:30:00 UTC",
             "Attached    node-002",
+            "Used        3 GiB in each replica",
+            "Held by     web-7 at node-002 (exclusive)",
             "Locked by   node-002",
             "Open at     nbd://127.0.0.1:10809/vm-1",
             "            nbd://127.0.0.2:10809/vm-1",

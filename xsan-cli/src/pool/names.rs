@@ -177,9 +177,9 @@ impl Names {
     pub async fn of_open_file(&self, ino: u64) -> Result<Volume, Errno> {
         let name = self.name_of(ino).map_err(|_| libc::ESTALE)?;
         let (pool, file) = name.split_once('/').ok_or(libc::EISDIR)?;
-        let reply = for_content(&name, || self.client.list_pool(pool, file)).await?;
+        let found = for_content(&name, || self.client.find_file(pool, file)).await?;
         let is_same = |volume: &Volume| FILE + u64::from(volume.id) == ino;
-        reply.files.into_iter().find(is_same).ok_or(libc::ESTALE)
+        found.filter(is_same).ok_or(libc::ESTALE)
     }
 
     /// Waits for the end of sessions that were just closed.
