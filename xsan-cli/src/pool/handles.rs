@@ -137,7 +137,10 @@ impl Handles {
                 // The connection closes with the last file of its volume.
                 drop(file);
                 tokio::time::sleep(EARLY_MAX).await;
-                handles.open().early.remove(&next);
+                let mut open = handles.open();
+                if open.early.remove(&next).is_some() {
+                    open.scans.on_unused(next);
+                }
             });
         }
     }
@@ -164,11 +167,15 @@ impl Handles {
 
     /// Returns a file that was closed, and whether its volume is open no more.
     pub fn remove(&self, handle: FileHandle) -> Option<(Arc<File>, bool)> {
+        // The records come last. They take time, and the next open of the volume must not find this connection.
+        let mut open = self.open();
+        let closed = open.files.remove(&handle.0).map(|file| {
+            let is_last = open.of_volume(file.ino()).is_none();
+            (file, is_last)
+        });
+        drop(open);
         self.inodes.remove(handle.0);
         self.openers.remove(handle.0);
-        let mut open = self.open();
-        let file = open.files.remove(&handle.0)?;
-        let is_last = open.of_volume(file.ino()).is_none();
-        Some((file, is_last))
+        closed
     }
 }

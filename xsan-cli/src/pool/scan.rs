@@ -30,6 +30,11 @@ impl Scans {
         self.0.push_front(Scan { thread, files, has_read: false, opened: 0 });
     }
 
+    /// Notes that a file was opened too early. Its scan is slow, and would open each further file twice.
+    pub fn on_unused(&mut self, ino: u64) {
+        self.0.retain(|scan| !scan.files.contains(&ino));
+    }
+
     /// Notes that a thread reads the beginning of a file. Returns the files to open now.
     pub fn on_read(&mut self, thread: u32, ino: u64) -> Vec<u64> {
         let Some(scan) = self.0.iter_mut().find(|scan| scan.thread == thread) else { return Vec::new() };
@@ -61,5 +66,7 @@ mod tests {
         }
         assert_eq!(scans.on_read(7, 2), Vec::from_iter(3..=18));
         assert_eq!(scans.on_read(7, 3), [19]);
+        scans.on_unused(19);
+        assert!(scans.on_read(7, 4).is_empty());
     }
 }
