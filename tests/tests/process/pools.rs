@@ -6,12 +6,11 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{ServePoolRequest, SetOvercommitRequest};
 use xsan_tests::cluster::{Answer, Cluster, SETTLE_DEADLINE};
-use xsan_tests::libvirt::Libvirt;
 use xsan_tests::node::program;
 use xsan_tests::pool::{Host, call};
 use xsan_tests::process::Running;
@@ -182,9 +181,10 @@ fn written_zeroes_take_no_space_and_direct_io_needs_only_sectors() {
     let (path, size) = (host.path("vm.img"), (8 << 20) + 512);
     let file = create(&path);
     file.set_len(size).unwrap();
-    file.write_all_at(&vec![7; 2 << 20], 0).unwrap();
+    file.write_all_at(&vec![7; 8 * UNIT as usize], 0).unwrap();
     let mut content = vec![0; size as usize];
     content[3 * UNIT as usize + 5] = 1;
+    // Like that of libvirt, this buffer is not aligned. The kernel cuts the write in the middle of sectors.
     file.write_all_at(&content[..7 << 20], 0).unwrap();
     for offset in (7 << 20..(7 << 20) + UNIT).step_by(4096).chain([size - 4096]) {
         file.write_all_at(&[0; 4096], offset).unwrap();
@@ -254,6 +254,8 @@ fn a_guest_holds_its_file_without_locks_or_a_connection() {
     let (path, image) = (host.path("vm.img"), cluster.directory().join("disk.raw"));
     fs::write(&path, [1; 4096]).unwrap();
     fs::write(&image, [2; 4096]).unwrap();
+    // No libvirtd says here that the disk is not shareable.
+    cluster.cli(&["volume", "set", "images/vm.img", "--access", "exclusive"]).unwrap().succeeded().unwrap();
     let (input, _keeps_running) = std::io::pipe().unwrap();
     let (mut output, written) = std::io::pipe().unwrap();
     let mut command = Command::new("sh");
@@ -270,6 +272,7 @@ fn a_guest_holds_its_file_without_locks_or_a_connection() {
     assert_eq!(file.set_len(0).unwrap_err().kind(), ErrorKind::ResourceBusy);
     assert_eq!(file.write_all_at(&[2], 0).unwrap_err().kind(), ErrorKind::ResourceBusy);
     file.set_len(8192).unwrap();
+    drop(file);
     let image = image.to_str().unwrap();
     for command in ["import", "export"] {
         let answer = cluster.cli(&["volume", command, "images/vm.img", image, "--overwrite"]).unwrap();
@@ -322,37 +325,6 @@ fn a_scan_of_a_pool_finds_the_next_files_open() {
     assert_eq!(fs::read(&paths[2]).unwrap(), [7; 4096]);
     // The scan ends early, and its files do not stay open.
     fs::remove_file(&paths[3]).unwrap();
-}
-
-#[test]
-fn measure_refresh() {
-    let cluster = cluster_with_pool(3);
-    let host = Host::start(&cluster, 0).unwrap();
-    (0..200).for_each(|index| create(&host.path(&format!("f{index}"))).set_len(1 << 17).unwrap());
-    let libvirt = Libvirt::start(cluster.directory(), 0, &[]).unwrap();
-    libvirt.virsh(&["pool-create-as", "p", "dir", "--target", host.path("").to_str().unwrap()]).unwrap();
-    let cpu = || {
-        let mut pids = cluster.processes().unwrap();
-        pids.extend(xsan_tests::process::children(host.server.pid()).unwrap());
-        pids.iter()
-            .map(|pid| {
-                let s = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
-                let f: Vec<&str> = s.split(' ').collect();
-                (f[1].to_owned(), f[13].parse::<u64>().unwrap() + f[14].parse::<u64>().unwrap())
-            })
-            .collect::<Vec<_>>()
-    };
-    for _ in 0..2 {
-        thread::sleep(Duration::from_secs(2));
-        let (t, c, v) = (Instant::now(), cpu(), cluster.control().map().unwrap().version);
-        libvirt.virsh(&["pool-refresh", "p"]).unwrap();
-        println!(
-            "{:?} {:?} versions {}",
-            t.elapsed(),
-            cpu().iter().zip(c).map(|(a, b)| (a.0.clone(), a.1 - b.1)).collect::<Vec<_>>(),
-            cluster.control().map().unwrap().version - v
-        );
-    }
 }
 
 #[test]

@@ -17,7 +17,7 @@ use tokio::sync::{Mutex, RwLock};
 use xsan_client::{DISK_REQUEST_MAX, Disk, DiskError, Extent};
 use xsan_protocol::limits::IO_TIMEOUT;
 use xsan_protocol::proto::{FileLock, FileResize, FileUse};
-use xsan_protocol::units::SECTOR_SIZE;
+use xsan_protocol::units::{PAGE_SIZE, SECTOR_SIZE};
 
 use super::calls::{Errno, WAIT_MAX};
 use super::locks::{Holder, Locks, OwnerRecord, Wish};
@@ -27,6 +27,7 @@ use super::signals::{self, Signals};
 mod zeroes;
 
 const SECTOR: u64 = SECTOR_SIZE as u64;
+const PAGE: u64 = PAGE_SIZE as u64;
 /// Longest range that is zeroed, or asked about, at once.
 const RANGE_MAX: u64 = 1 << 30;
 /// How long a request waits while another owner has the volume.
@@ -303,15 +304,12 @@ impl File {
         let mut at = offset;
         for part in data.chunks(DISK_REQUEST_MAX) {
             for run in zeroes::runs(at, part) {
-                let (bytes, is_zero) = (&part[run.start..][..run.length], run.is_zero);
-                let write = |disk: Disk| async move {
-                    if is_zero {
-                        disk.zero(at, bytes.len() as u32).await
-                    } else {
-                        disk.write(at, bytes).await
-                    }
-                };
-                self.carry_out(true, write).await?;
+                let bytes = &part[run.start..][..run.length];
+                if run.is_zero {
+                    self.zero_sectors(at, at + bytes.len() as u64).await?;
+                } else {
+                    self.carry_out(true, |disk| async move { disk.write(at, bytes).await }).await?;
+                }
                 at += bytes.len() as u64;
             }
         }
@@ -389,13 +387,26 @@ impl File {
         }
         self.patch(offset, &vec![0; (first - offset) as usize]).await?;
         self.patch(last, &vec![0; (end - last) as usize]).await?;
-        let mut at = first;
-        while at < last {
-            let length = (last - at).min(RANGE_MAX);
-            self.carry_out(true, |disk| async move { disk.zero(at, length as u32).await }).await?;
-            at += length;
+        self.zero_sectors(first, last).await
+    }
+
+    async fn zero_sectors(&self, mut at: u64, end: u64) -> Result<(), Errno> {
+        while at < end {
+            let in_page = at % PAGE;
+            let whole_pages = if in_page == 0 { (end - at - (end - at) % PAGE).min(RANGE_MAX) } else { 0 };
+            let length = if whole_pages > 0 { whole_pages } else { (PAGE - in_page).min(end - at) } as u32;
+            // The gateway writes a page that is zeroed in part. That would allocate a unit for a hole.
+            if whole_pages > 0 || !self.is_hole(at, length).await? {
+                self.carry_out(true, |disk| async move { disk.zero(at, length).await }).await?;
+            }
+            at += u64::from(length);
         }
         Ok(())
+    }
+
+    async fn is_hole(&self, offset: u64, length: u32) -> Result<bool, Errno> {
+        let extents = self.repeat(|disk| async move { disk.extents(offset, length).await }).await?;
+        Ok(extents.first().is_some_and(|extent| !extent.is_data && extent.length >= u64::from(length)))
     }
 
     /// Returns the next position from `offset` on that has data, or that has none.
