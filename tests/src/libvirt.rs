@@ -34,6 +34,9 @@ for private in /etc/libvirt /var/lib/libvirt /run/libvirt /var/cache/libvirt /va
     mount -t tmpfs none "$private"
 done
 cp "$directory"/*.conf /etc/libvirt/
+# If root may use KVM and QEMU's user may not, libvirtd asks QEMU for its features again at each call.
+: > /run/libvirt/no-kvm
+[ ! -e /dev/kvm ] || mount --bind /run/libvirt/no-kvm /dev/kvm
 mount --bind "$directory/consoles" "${directory%/*}/consoles"
 # The shell is the first process here, and takes in the guests' processes that have ended.
 while true; do
