@@ -3,12 +3,11 @@
 //! A sum that lacks a group is not shown at all: too small a number would mislead.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use futures::future::join_all;
-use tokio::sync::Mutex;
-use tokio::time::{Instant, timeout};
+use futures::future::{BoxFuture, FutureExt, Shared, join_all};
+use tokio::time::{Instant, timeout, timeout_at};
 use xsan_nodekit::size::Size;
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::map::Volume;
@@ -28,8 +27,8 @@ const LARGEST_COUNT: usize = 3;
 #[derive(Debug, Default)]
 pub struct Usage(Option<HashMap<(u64, u32), (u64, u64)>>);
 
-/// The last count for the files of pools, with its time.
-pub type Recent = Arc<Mutex<Option<(Instant, Arc<Usage>)>>>;
+/// The last count for the files of pools, with the time of its start.
+pub type Recent = Arc<Mutex<Option<(Instant, Shared<BoxFuture<'static, Arc<Usage>>>)>>>;
 
 impl Usage {
     /// Asks the primaries of all groups.
@@ -43,18 +42,22 @@ impl Usage {
     }
 
     /// Returns a count that is at most `RECENT` old, or an unknown one if the primaries are slow.
+    ///
+    /// All callers together wait `RECENT_WAIT` for one count, so a silent node does not slow down each of them.
     pub async fn recent(context: &Context) -> Arc<Self> {
-        let context = context.clone();
-        // The task ends the count for the next caller, even if this one gives up.
-        let count = tokio::spawn(async move {
-            let mut recent = context.usage.lock().await;
-            if recent.as_ref().is_none_or(|(counted, _)| counted.elapsed() >= RECENT) {
-                let usage = Arc::new(Self::count(&context).await);
-                *recent = Some((Instant::now(), usage));
-            }
-            recent.as_ref().map(|(_, usage)| Arc::clone(usage))
-        });
-        timeout(RECENT_WAIT, count).await.ok().and_then(Result::ok).flatten().unwrap_or_default()
+        let (started, count) = {
+            let mut recent = context.usage.lock().unwrap_or_else(PoisonError::into_inner);
+            recent.take_if(|(started, count)| count.peek().is_some() && started.elapsed() >= RECENT);
+            let start = || {
+                let context = context.clone();
+                let count = async move { Arc::new(Self::count(&context).await) }.boxed().shared();
+                // The task ends the count for the next caller, even if this one gives up.
+                tokio::spawn(count.clone());
+                (Instant::now(), count)
+            };
+            recent.get_or_insert_with(start).clone()
+        };
+        timeout_at(started + RECENT_WAIT, count).await.unwrap_or_default()
     }
 
     fn sum(replies: impl Iterator<Item = proto::UsageReply>, groups: usize) -> Self {
