@@ -35,8 +35,14 @@ for private in /etc/libvirt /var/lib/libvirt /run/libvirt /var/cache/libvirt /va
 done
 cp "$directory"/*.conf /etc/libvirt/
 # If root may use KVM and QEMU's user may not, libvirtd asks QEMU for its features again at each call.
-: > /run/libvirt/no-kvm
-[ ! -e /dev/kvm ] || mount --bind /run/libvirt/no-kvm /dev/kvm
+devices=/run/libvirt/devices
+mkdir $devices
+mount -t tmpfs none $devices
+cp -ax /dev/. $devices
+rm -f $devices/kvm
+for kept in pts shm; do mount --rbind /dev/$kept $devices/$kept; done
+umount --lazy /dev
+mount --no-mtab --move $devices /dev
 mount --bind "$directory/consoles" "${directory%/*}/consoles"
 # The shell is the first process here, and takes in the guests' processes that have ended.
 while true; do
