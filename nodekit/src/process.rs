@@ -4,6 +4,8 @@
 //! A process can claim any command line. So this prevents mistakes, and is no access control.
 
 use std::fs;
+use std::io;
+use std::sync::LazyLock;
 
 use xsan_protocol::checksum::crc32c;
 
@@ -41,7 +43,13 @@ impl Program {
         let qemu = guest_in(&arguments).and_then(|(uuid, name)| {
             let status = fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
             let pid = status.lines().find_map(|line| line.strip_prefix("Tgid:"))?.trim().parse().ok()?;
-            Some(Qemu { pid, run: run_of(pid)?, uuid, name, is_incoming: arguments.contains(&"-incoming") })
+            Some(Qemu {
+                pid,
+                run: run_of(pid).ok()??,
+                uuid,
+                name,
+                is_incoming: arguments.contains(&"-incoming"),
+            })
         });
         qemu.map_or(Self::Other, Self::Guest)
     }
@@ -66,8 +74,18 @@ pub fn guests() -> Vec<Qemu> {
 
 /// Returns a number that distinguishes a process from all others that had its id, also before a reboot.
 /// `None`: the process has ended.
-pub fn run_of(pid: u32) -> Option<u64> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+///
+/// # Errors
+/// That is unknown, for example for lack of descriptors.
+pub fn run_of(pid: u32) -> io::Result<Option<u64>> {
+    match fs::read(format!("/proc/{pid}/stat")) {
+        Ok(stat) => Ok(run_in(pid, &String::from_utf8_lossy(&stat))),
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESRCH)) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+fn run_in(pid: u32, stat: &str) -> Option<u64> {
     // The name before these fields may contain any character.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let (state, threads, started) = (*fields.first()?, *fields.get(17)?, *fields.get(19)?);
@@ -75,10 +93,17 @@ pub fn run_of(pid: u32) -> Option<u64> {
     (state != "Z" || threads != "1").then(|| run_number(pid, started))
 }
 
+/// Whether a process has a file open whose real path ends with these names. It makes no call on that file.
+pub fn has_open(pid: u32, names: &str) -> bool {
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    descriptors.filter_map(|entry| fs::read_link(entry.path()).ok()).any(|path| path.ends_with(names))
+}
+
 /// Combines an id and a text with the present boot of the host. The result is never 0.
 pub fn run_number(id: u32, text: &str) -> u64 {
-    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    (u64::from(crc32c(format!("{boot}{text}").as_bytes())) << 32 | u64::from(id)).max(1)
+    static BOOT: LazyLock<String> =
+        LazyLock::new(|| fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default());
+    (u64::from(crc32c(format!("{}{text}", *BOOT).as_bytes())) << 32 | u64::from(id)).max(1)
 }
 
 #[cfg(test)]
@@ -100,6 +125,7 @@ mod tests {
     #[test]
     fn a_run_lasts_as_long_as_its_process() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
+        let run_of = |pid| run_of(pid).unwrap();
         let run = run_of(child.id());
         assert!(run.is_some() && run == run_of(child.id()) && run != run_of(std::process::id()));
         child.kill().unwrap();

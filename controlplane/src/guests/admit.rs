@@ -33,13 +33,15 @@ const DESCRIBE_WAIT: Duration = Duration::from_secs(2);
 pub struct Opener {
     program: Program,
     owner: String,
+    /// Whether it has asked to write. An open over NBD does not show that.
+    writes: bool,
 }
 
 impl Opener {
     /// - `pid`: its process, or 0.
     /// - `owner`: the owner in whose name it opens the volume.
     pub fn new(pid: u32, owner: String) -> Self {
-        Self { program: Program::of(pid), owner }
+        Self { program: Program::of(pid), owner, writes: false }
     }
 }
 
@@ -57,7 +59,9 @@ impl Guests {
         self.has_holds() && matches!(opener.program, Program::Guest(_))
     }
 
-    /// Lets a client open a volume. It waits some seconds if a guest on a dead host holds the volume.
+    /// Lets a client open a volume. A guest or a writer waits some seconds if a guest on a dead host holds it.
+    ///
+    /// Other clients are refused then: the host may only be cut off, and a reader must not cost its guest the disk.
     ///
     /// # Errors
     /// 306 `VolumeAttached`: a guest holds the volume, or this guest has lost it.
@@ -71,8 +75,11 @@ impl Guests {
             }
             Program::Other => {
                 let holds = |state: &ClusterState| refusing_holds(state, id, opener);
-                if !holds(&state).is_empty() {
+                let present = holds(&state);
+                if present.iter().any(|hold| opener.writes || hold.guest == opener.owner) {
                     self.outlast(id, holds).await?;
+                } else if !present.is_empty() {
+                    self.await_release(id, Instant::now(), holds).await?;
                 }
             }
             // xsan-pool asks for each of its programs.
@@ -84,9 +91,18 @@ impl Guests {
     fn check(&self, id: VolumeId, opener: &Opener) -> Result<(), ProposeError> {
         let state = self.handle.state();
         let Some(volume) = state.map().volumes.get(&id) else { return Ok(()) };
-        if let Program::Guest(qemu) = &opener.program
-            && let Some(hold) = state.hold_of(id, self.handle.node(), qemu.run)
-        {
+        let own = self.handle.node();
+        let hold = match &opener.program {
+            Program::Guest(qemu) => state.hold_of(id, own, qemu.run),
+            Program::Other => state.holds(id).iter().find(|hold| {
+                hold.node == own.0
+                    && !hold.owner.is_empty()
+                    && hold.owner == opener.owner
+                    && !has_exited(hold)
+            }),
+            Program::PoolServer => None,
+        };
+        if let Some(hold) = hold {
             let lost = StateError::HoldLost { name: volume.name.clone(), guest: hold.guest.clone() };
             return if hold.is_lost { Err(refused(lost)) } else { Ok(()) };
         }
@@ -96,10 +112,7 @@ impl Guests {
 
     /// Lets a process use a file of a pool. Returns the run of the guest that it is, or 0.
     pub async fn use_file(&self, id: VolumeId, pid: u32, wanted: FileUse) -> Result<u64, ProposeError> {
-        let state = self.handle.state();
-        // A process that cannot be seen may be a guest of this host.
-        let owner = if pid == 0 { state.node_name(self.handle.node()) } else { String::new() };
-        let opener = Opener::new(pid, owner);
+        let opener = Opener { writes: true, ..Opener::new(pid, String::new()) };
         let run = if let Program::Guest(qemu) = &opener.program { qemu.run } else { 0 };
         match wanted {
             FileUse::Open if run == 0 => {}
@@ -109,6 +122,11 @@ impl Guests {
             },
             FileUse::Write => self.admit(id, &opener).await?,
             FileUse::Shrink => {
+                let state = self.handle.state();
+                if let Some(volume) = state.map().volumes.get(&id).filter(|_| run != 0 && self.enlarges(id)) {
+                    // QEMU sets the size that this node gave it, but the operator has enlarged the file again.
+                    state.check_not_held(volume, 0).map_err(refused)?;
+                }
                 let holds = |state: &ClusterState| {
                     state.valid_holds(id).filter(|hold| hold.run != run).cloned().collect()
                 };
@@ -183,20 +201,30 @@ impl Guests {
         holds: impl Fn(&ClusterState) -> Vec<Hold>,
     ) -> Result<(), ProposeError> {
         let (own, started) = (self.handle.node(), Instant::now());
-        let mut nodes = Vec::new();
-        for hold in holds(&self.handle.state()) {
-            if hold.node != own.0 {
-                nodes.push(NodeId(hold.node));
-            } else if has_exited(&hold) {
-                self.end_hold(id, hold.run).await?;
-            }
-        }
+        let mut nodes: Vec<NodeId> =
+            holds(&self.handle.state()).iter().map(|hold| NodeId(hold.node)).collect();
+        nodes.retain(|node| *node != own);
         nodes.sort_unstable();
         nodes.dedup();
         join_all(nodes.into_iter().map(|node| self.claim(id, node)))
             .await
             .into_iter()
             .collect::<Result<(), _>>()?;
+        self.await_release(id, started, holds).await
+    }
+
+    /// Like [`Self::outlast`], but no hold is lost.
+    async fn await_release(
+        &self,
+        id: VolumeId,
+        started: Instant,
+        holds: impl Fn(&ClusterState) -> Vec<Hold>,
+    ) -> Result<(), ProposeError> {
+        for hold in holds(&self.handle.state()) {
+            if hold.node == self.handle.node().0 && has_exited(&hold) {
+                self.end_hold(id, hold.run).await?;
+            }
+        }
         let mut states = self.handle.watch_state();
         let _ = timeout_at(started + RELEASE_WAIT, states.wait_for(|state| holds(state).is_empty())).await;
         let state = self.handle.state();
@@ -228,7 +256,7 @@ impl Guests {
 
 /// Whether the QEMU of a hold of this host is known to have ended.
 pub(super) fn has_exited(hold: &Hold) -> bool {
-    hold.pid != 0 && process::run_of(hold.pid) != Some(hold.run)
+    hold.pid != 0 && process::run_of(hold.pid).is_ok_and(|run| run != Some(hold.run))
 }
 
 /// The holds that refuse a client which has no hold itself.

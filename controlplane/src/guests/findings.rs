@@ -10,6 +10,7 @@ use xsan_protocol::proto::HostFinding;
 
 use super::Guests;
 use super::disks::Use;
+use super::holds::owner_of;
 use super::messages::{Guest, Source, State};
 use crate::state::ClusterState;
 
@@ -102,6 +103,13 @@ impl Guests {
             // The leader reports lost holds.
             _ if hold.is_some_and(|hold| hold.is_lost) || !self.has_holds() => return None,
             _ if hold.is_none() => "another guest holds it",
+            // It was admitted before libvirt had described the disk.
+            _ if hold.is_some_and(|hold| hold.mode() < one.mode && owner_of(one, hold.pid).is_some()) => {
+                let (target, volume) = (&one.disk.target, &one.volume.name);
+                let message =
+                    format!("its disk {target} is not shareable, but another guest has volume {volume}, too");
+                return Some((Check::DiskDisconnected, format!("guest {}", guest.name), message));
+            }
             Source::VhostUser(_) if is_unconnected() => "QEMU does not connect to its socket again",
             // QEMU locks each file that it has open, and the locks end with the mount.
             Source::File(_) if !state.locking_nodes(id).contains(&node) => {

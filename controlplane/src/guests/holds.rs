@@ -5,7 +5,7 @@
 //!
 //! A hold ends only on evidence, never because libvirtd is silent
 //! - The kernel shows that its QEMU has ended.
-//! - libvirt lists the guest without the disk.
+//! - libvirt lists the guest without the disk, and its QEMU does not have the file open under another path.
 //! - The QEMU cannot be seen, and libvirt no longer lists this run.
 
 use std::collections::HashMap;
@@ -14,8 +14,8 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use xsan_nodekit::process;
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::proto::Hold;
+use xsan_protocol::ids::{NodeId, VolumeId};
+use xsan_protocol::proto::{Hold, HoldMode};
 
 use super::admit::has_exited;
 use super::disks::{self, OWNER, Use};
@@ -93,8 +93,15 @@ impl Keeper {
                 _ if has_exited(hold) => true,
                 (Some(_), Some(guest)) if hold.pid == 0 && unseen_run(guest) != hold.run => true,
                 (Some(report), Some(guest)) => {
-                    let is_listed =
-                        disks::mode_of(&paths.possible_uses(state.map(), guest), volume).is_some();
+                    let file = state
+                        .map()
+                        .volumes
+                        .get(&volume)
+                        .map(|one| &one.name)
+                        .filter(|name| name.contains('/'));
+                    let is_listed = disks::mode_of(&paths.possible_uses(state.map(), guest), volume)
+                        .is_some()
+                        || file.is_some_and(|name| process::has_open(hold.pid, name));
                     since = since.filter(|_| !is_listed);
                     !is_listed && since.is_none_or(|since| report.received > since + PLUG_WAIT)
                 }
@@ -115,20 +122,24 @@ impl Keeper {
         self.runs.retain(|(uuid, id), _| all.iter().any(|guest| (&guest.uuid, guest.id) == (uuid, *id)));
         for guest in all.iter().filter(|guest| matches!(guest.state, State::Running | State::Paused)) {
             let uses = paths.possible_uses(state.map(), guest);
+            // The process is looked up while it runs. Later it would count as one that cannot be seen.
+            let (pid, run) = self.run_of(state, node, guest);
             for one in &uses {
                 let id = one.volume.id;
                 let present =
                     state.holds(id).iter().find(|hold| (hold.node, &hold.uuid) == (node.0, &guest.uuid));
                 let present = present.filter(|hold| !has_exited(hold));
-                let mode = disks::mode_of(&uses, id).expect("the guest uses the volume") as i32;
+                let mode = disks::mode_of(&uses, id).expect("the guest uses the volume");
+                let owner = owner_of(one, present.map_or(pid, |hold| hold.pid));
+                // An exclusive hold would refuse the guest's own connections, if they cannot be recognised.
+                let mode = if owner.is_some() { mode } else { mode.min(HoldMode::Shared) } as i32;
                 let wanted = match present {
                     Some(hold) if hold.is_lost || hold.mode == mode => continue,
                     Some(hold) => Hold { mode, ..hold.clone() },
                     None if !one.is_certain => continue,
                     None => {
-                        let (pid, run) = self.run_of(guest);
                         let (uuid, name, owner) =
-                            (guest.uuid.clone(), guest.name.clone(), owner_of(guests, one, pid));
+                            (guest.uuid.clone(), guest.name.clone(), owner.unwrap_or_default().to_owned());
                         Hold { uuid, guest: name, node: node.0, run, pid, mode, owner, is_lost: false }
                     }
                 };
@@ -141,8 +152,14 @@ impl Keeper {
         }
     }
 
-    fn run_of(&mut self, guest: &Guest) -> (u32, u64) {
+    fn run_of(&mut self, state: &ClusterState, node: NodeId, guest: &Guest) -> (u32, u64) {
         *self.runs.entry((guest.uuid.clone(), guest.id)).or_insert_with(|| {
+            let mut holds = state.holds_at(node).map(|(_, hold)| hold);
+            if let Some(hold) =
+                holds.find(|hold| hold.uuid == guest.uuid && hold.pid != 0 && !has_exited(hold))
+            {
+                return (hold.pid, hold.run);
+            }
             let qemu = process::guests().into_iter().rfind(|qemu| qemu.uuid == guest.uuid);
             qemu.map_or_else(|| (0, unseen_run(guest)), |qemu| (qemu.pid, qemu.run))
         })
@@ -162,13 +179,13 @@ fn unseen_run(guest: &Guest) -> u64 {
     process::run_number(guest.id, &guest.uuid)
 }
 
-/// The owner that stands for the guest where its process is unknown. Empty: the process is known.
-fn owner_of(guests: &Guests, one: &Use<'_>, pid: u32) -> String {
-    let named = match one.source {
-        Source::NbdHost { export, .. } => export.split_once(OWNER),
-        _ if pid != 0 => return String::new(),
-        Source::NbdSocket { export, .. } => export.split_once(OWNER),
-        _ => None,
+/// The owner that stands for the guest's connections. Empty: its process does. `None`: nothing does.
+pub(super) fn owner_of<'a>(one: &Use<'a>, pid: u32) -> Option<&'a str> {
+    let export = match one.source {
+        Source::NbdHost { export, .. } => export,
+        _ if pid != 0 => return Some(""),
+        Source::NbdSocket { export, .. } => export,
+        _ => return None,
     };
-    named.map_or_else(|| guests.handle.state().node_name(guests.handle.node()), |(_, owner)| owner.to_owned())
+    export.split_once(OWNER).map(|(_, owner)| owner)
 }

@@ -58,6 +58,7 @@ pub struct Guests {
     /// Asks for a new report.
     refresh: Arc<Notify>,
     findings: Arc<findings::Findings>,
+    enlarged: Arc<resize::Enlarged>,
 }
 
 /// The host as libvirt has described it.
@@ -70,7 +71,7 @@ impl Guests {
     /// Creates the state. Nothing runs before [`Self::spawn`].
     pub fn new(handle: RaftHandle, link: Arc<Link>, channels: Channels, data_dir: PathBuf) -> Self {
         let (reports, refresh, findings) = (watch::Sender::new(None), Arc::default(), Arc::default());
-        Self { handle, link, channels, data_dir, reports, refresh, findings }
+        Self { handle, link, channels, data_dir, reports, refresh, findings, enlarged: Arc::default() }
     }
 
     /// Starts the tasks that follow the guests.

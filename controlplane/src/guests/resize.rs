@@ -11,7 +11,8 @@
 //! - No disk becomes smaller, and a file that grew through a write changes no disk.
 
 use std::collections::HashMap;
-use std::time::Duration;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
@@ -30,6 +31,20 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 const QUICK_ATTEMPTS: u32 = 30;
 /// After a start of the node, all disks of its host are compared. Each request is a process.
 static REQUESTS: Semaphore = Semaphore::const_new(8);
+/// libvirt passes a size to QEMU within this time, or gives up.
+const PASS_MAX: Duration = Duration::from_secs(35);
+
+/// The volumes whose size libvirt may still pass to QEMU, with the time of the request.
+#[derive(Default)]
+pub struct Enlarged(Mutex<HashMap<VolumeId, Instant>>);
+
+impl Enlarged {
+    fn lock(&self) -> MutexGuard<'_, HashMap<VolumeId, Instant>> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, since| since.elapsed() < PASS_MAX);
+        all
+    }
+}
 
 /// A disk by its guest's UUID, the number of the start, and its name; and its volume with the size.
 type Key = (String, u32, String, VolumeId, u64);
@@ -46,6 +61,11 @@ fn can_enlarge(one: &Use<'_>) -> bool {
 }
 
 impl Guests {
+    /// Whether QEMU may get a size for this volume that is no longer the present one.
+    pub(super) fn enlarges(&self, id: VolumeId) -> bool {
+        self.enlarged.lock().contains_key(&id)
+    }
+
     /// Compares each disk with its volume once for every size, also for sizes from before a restart of the node.
     pub(super) async fn follow_sizes(self) {
         let mut tasks: HashMap<Key, JoinHandle<()>> = HashMap::new();
@@ -93,7 +113,10 @@ impl Guests {
             }
             // The end of its session may have paused the guest. It connects again only when it runs.
             if is_running {
-                let Err(error) = libvirt::call::<()>(request.clone()).await else { return };
+                self.enlarged.lock().insert(id, Instant::now());
+                let result = libvirt::call::<()>(request.clone()).await;
+                self.enlarged.lock().remove(&id);
+                let Err(error) = result else { return };
                 if attempt == QUICK_ATTEMPTS {
                     tracing::warn!(volume = %id, guest, %error, "a guest does not have the new size of its disk yet");
                 }

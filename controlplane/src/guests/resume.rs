@@ -136,9 +136,22 @@ impl Guests {
             );
             return Ok(Outcome::StaysPaused);
         }
+        // libvirt leaves a guest paused at its old host if it misses the end of the migration.
+        if uses.iter().any(|one| self.has_successor(&state, guest, one.volume))
+            && !libvirt::call::<bool>(Request::IsLeaving { guest: guest.uuid.clone() }).await?
+        {
+            tracing::warn!(guest = guest.name, "a paused guest stays paused: it runs on another host, too");
+            return Ok(Outcome::StaysPaused);
+        }
         libvirt::call::<()>(Request::Resume { guest: guest.uuid.clone() }).await?;
         tracing::warn!(guest = guest.name, "continued a guest that had paused because of its storage");
         Ok(Outcome::Resumed)
+    }
+
+    /// Whether a run of the guest on another host has joined its hold. Holds are in the order of their beginning.
+    fn has_successor(&self, state: &ClusterState, guest: &Guest, volume: &Volume) -> bool {
+        let runs = state.valid_holds(volume.id).filter(|hold| hold.uuid == guest.uuid);
+        runs.skip_while(|hold| hold.node != self.handle.node().0).count() > 1
     }
 
     /// Whether the guest has lost the volume to another client.

@@ -58,7 +58,8 @@ pub enum StateError {
     )]
     VolumeOwned { name: String, owner: String, nodes: Vec<String> },
     #[error(
-        "volume {name} is a disk of running guest {}; stop the guest or detach the disk; to read it, take a snapshot",
+        "volume {name} is a disk of running guest {}; stop the guest or detach the disk; to read it, take a snapshot; \
+         if its host is dead, run volume takeover",
         guests.join(", ")
     )]
     VolumeHeld { name: String, guests: Vec<String> },

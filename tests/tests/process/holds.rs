@@ -11,7 +11,7 @@ use xsan_tests::wait::{Look, until};
 
 use crate::guests::assert_no_start;
 
-fn wait_for_holds(cluster: &Cluster, volume: &str, wanted: &[(&str, &str)]) {
+pub fn wait_for_holds(cluster: &Cluster, volume: &str, wanted: &[(&str, &str)]) {
     until(&format!("the holds of {volume}"), SETTLE_DEADLINE, || {
         let info = cluster.cli_json(&["volume", "info", volume])?;
         let holds = info["holds"].as_array().unwrap().iter();

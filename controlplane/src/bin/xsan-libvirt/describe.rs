@@ -145,8 +145,10 @@ fn source(connection: &Connect, image: Node<'_, '_>) -> Option<Source> {
             "file" => Source::File(source.attribute("file")?.into()),
             "volume" => {
                 // The pool may be inactive, and then knows none of its files.
-                let pool = StoragePool::lookup_by_name(connection, source.attribute("pool")?).ok()?;
-                Source::File(pools::directory(&pool).ok()??.join(source.attribute("volume")?))
+                Source::File(
+                    pools::directory_of(connection, source.attribute("pool")?)?
+                        .join(source.attribute("volume")?),
+                )
             }
             _ => return None,
         })

@@ -32,16 +32,14 @@ pub fn freeze(connection: &Connect, guest: &str, marker: &Path) -> Result<(), Fa
     // SAFETY: a plain system call that installs no handler.
     unsafe { libc::signal(libc::SIGTERM, libc::SIG_IGN) };
     let guest = existing(connection, guest)?;
+    let is_abandoned = marker.exists();
     let create = || fs::create_dir_all(marker.parent().unwrap_or(marker)).and_then(|()| File::create(marker));
     let file = create().map_err(of_marker(marker))?;
     file.try_lock().map_err(|_| Failure::Other("another snapshot has frozen the guest".to_owned()))?;
     // SAFETY: the guest is valid as long as `guest` exists, and no list of mount points is given.
     if unsafe { sys::virDomainFSFreeze(guest.as_ptr(), std::ptr::null_mut(), 0, 0) } < 0 {
         let error = Error::last_error();
-        // An agent that was too slow for libvirt freezes all the same. After other errors, the freeze may be another's.
-        let is_late =
-            error.code() == ErrorNumber::AgentUnresponsive && error.message().contains("not available");
-        if !is_late && connection.is_alive().unwrap_or(false) {
+        if !is_abandoned && has_frozen_nothing(&error) && connection.is_alive().unwrap_or(false) {
             fs::remove_file(marker).map_err(of_marker(marker))?;
         }
         return Err(error.into());
@@ -60,6 +58,15 @@ pub fn freeze(connection: &Connect, guest: &str, marker: &Path) -> Result<(), Fa
     Ok(())
 }
 
+/// Whether the request has not reached the agent, or was refused by it. An agent that is late freezes all the same.
+fn has_frozen_nothing(error: &Error) -> bool {
+    use ErrorNumber::{ArgumentUnsupported, NoDomain, OperationInvalid, OperationTimeout};
+    matches!(error.code(), ArgumentUnsupported | NoDomain | OperationInvalid | OperationTimeout)
+        || ["is not connected", "unable to execute QEMU agent command"]
+            .iter()
+            .any(|text| error.message().contains(text))
+}
+
 /// Thaws the file systems, unless the program that froze them still runs.
 pub fn thaw_abandoned(connection: &Connect, guest: &str, marker: &Path) -> Result<(), Failure> {
     let Some(_file) = File::open(marker).ok().filter(|file| file.try_lock().is_ok() && marker.exists())
@@ -68,6 +75,8 @@ pub fn thaw_abandoned(connection: &Connect, guest: &str, marker: &Path) -> Resul
     };
     match find(connection, guest)? {
         Some(guest) if guest.is_active()? => thaw(&guest, marker),
+        // It continues with frozen file systems.
+        Some(guest) if guest.has_managed_save(0)? => Ok(()),
         _ => fs::remove_file(marker).map_err(of_marker(marker)),
     }
 }

@@ -1,6 +1,7 @@
 //! Pools of type `dir`, whose directories `xsan-pool` serves.
 
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use roxmltree::Document;
 use virt::connect::Connect;
@@ -12,8 +13,31 @@ use xsan_controlplane::guests::messages::Pool;
 use crate::describe::child;
 use crate::{Failure, escape};
 
+static KNOWN: Mutex<Vec<Pool>> = Mutex::new(Vec::new());
+
+/// The pools as [`update`] has last seen them.
+pub fn known() -> Vec<Pool> {
+    KNOWN.lock().unwrap_or_else(PoisonError::into_inner).clone()
+}
+
+/// Lists the pools again. Returns whether they have changed.
+pub fn update(connection: &Connect) -> bool {
+    // A host may lack libvirt's driver for storage.
+    let Ok(mut pools) = list(connection) else { return false };
+    pools.sort_by(|one, other| one.name.cmp(&other.name));
+    std::mem::replace(&mut *KNOWN.lock().unwrap_or_else(PoisonError::into_inner), pools.clone()) != pools
+}
+
+/// The directory of the pool with this name. libvirt is asked only if the pool is not known.
+pub fn directory_of(connection: &Connect, name: &str) -> Option<PathBuf> {
+    match known().into_iter().find(|pool| pool.name == name) {
+        Some(pool) => Some(pool.directory),
+        None => directory(&StoragePool::lookup_by_name(connection, name).ok()?).ok()?,
+    }
+}
+
 /// Lists all pools of type `dir`.
-pub fn list(connection: &Connect) -> Result<Vec<Pool>, Failure> {
+fn list(connection: &Connect) -> Result<Vec<Pool>, Failure> {
     let describe = |pool: &StoragePool| -> Result<Pool, Failure> {
         Ok(Pool {
             name: pool.get_name()?,
@@ -26,7 +50,7 @@ pub fn list(connection: &Connect) -> Result<Vec<Pool>, Failure> {
 }
 
 /// The directory of a pool of type `dir`.
-pub fn directory(pool: &StoragePool) -> Result<Option<PathBuf>, Failure> {
+fn directory(pool: &StoragePool) -> Result<Option<PathBuf>, Failure> {
     let xml = pool.get_xml_desc(0)?;
     let document = Document::parse(&xml)?;
     let root = Some(document.root_element()).filter(|root| root.attribute("type") == Some("dir"));

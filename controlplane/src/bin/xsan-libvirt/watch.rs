@@ -1,6 +1,6 @@
 //! Reports the started guests and the pools of this host: after each event of libvirt, and when xsan-control asks.
 //!
-//! No call here waits for the monitor of a guest. So one that hangs hides no other guest.
+//! No report waits for the monitor of a guest, or for a pool. So one that hangs hides no guest.
 
 use std::ffi::c_void;
 use std::sync::{Condvar, Mutex, PoisonError};
@@ -29,34 +29,40 @@ const EVENTS: [sys::virDomainEventID; 6] = [
     sys::VIR_DOMAIN_EVENT_ID_BLOCK_JOB_2,
 ];
 
-/// Whether a report is due.
-static DUE: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
+/// Whether a look at libvirt is due.
+struct Due(Mutex<bool>, Condvar);
 
-fn wake() {
-    *DUE.0.lock().unwrap_or_else(PoisonError::into_inner) = true;
-    DUE.1.notify_one();
-}
+static REPORT: Due = Due(Mutex::new(false), Condvar::new());
+static POOLS: Due = Due(Mutex::new(false), Condvar::new());
 
-fn wait() {
-    let due = DUE.0.lock().unwrap_or_else(PoisonError::into_inner);
-    drop(DUE.1.wait_timeout_while(due, INTERVAL, |is_due| !*is_due));
-    thread::sleep(SETTLE);
-    *DUE.0.lock().unwrap_or_else(PoisonError::into_inner) = false;
+impl Due {
+    fn wake(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        self.1.notify_one();
+    }
+
+    fn wait(&self) {
+        let due = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        drop(self.1.wait_timeout_while(due, INTERVAL, |is_due| !*is_due));
+        thread::sleep(SETTLE);
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = false;
+    }
 }
 
 /// libvirt passes further arguments for most events. Its interface takes this type for all of them.
 extern "C" fn on_event(_: sys::virConnectPtr, _: sys::virDomainPtr, _: *mut c_void) {
-    wake();
+    REPORT.wake();
 }
 
 /// Ends the process with its input: `xsan-control` has ended.
 pub fn run() -> Result<(), Failure> {
     thread::spawn(|| {
-        std::io::stdin().lines().map_while(Result::ok).for_each(|_| wake());
+        std::io::stdin().lines().map_while(Result::ok).for_each(|_| REPORT.wake());
         std::process::exit(0);
     });
     event::event_register_default_impl()?;
     thread::spawn(|| while event::event_run_default_impl().is_ok() {});
+    thread::spawn(follow_pools);
     loop {
         // libvirtd may not run, or may just restart.
         if let Ok(Connection(connection)) = &Connection::open() {
@@ -71,6 +77,21 @@ pub fn run() -> Result<(), Failure> {
             answer(None::<Host>)?;
         }
         thread::sleep(RETRY);
+    }
+}
+
+/// libvirt answers no question about pools while it refreshes one, which takes long if a file is away.
+fn follow_pools() {
+    loop {
+        POOLS.wait();
+        if let Ok(Connection(connection)) = &Connection::open() {
+            while connection.is_alive().unwrap_or(false) {
+                if pools::update(connection) {
+                    REPORT.wake();
+                }
+                POOLS.wait();
+            }
+        }
     }
 }
 
@@ -94,11 +115,11 @@ fn register(connection: &Connect, id: sys::virDomainEventID) -> Result<i32, Erro
 fn report(connection: &Connect) -> Result<(), Failure> {
     while connection.is_alive().unwrap_or(false) {
         if let Ok(guests) = describe::guests(connection, sys::VIR_CONNECT_LIST_DOMAINS_ACTIVE) {
-            // A host may lack libvirt's driver for storage.
-            answer(Some(Host { guests, pools: pools::list(connection).unwrap_or_default() }))?;
+            answer(Some(Host { guests, pools: pools::known() }))?;
+            POOLS.wake();
         }
         if connection.is_alive().unwrap_or(false) {
-            wait();
+            REPORT.wait();
         }
     }
     Ok(())

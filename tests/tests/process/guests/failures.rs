@@ -11,6 +11,7 @@ use xsan_tests::process::{Handle, Running, children};
 use xsan_tests::wait::{Look, until};
 
 use super::{assert_rounds_continue, ok, start_rounds};
+use crate::holds::wait_for_holds;
 
 fn helpers(cluster: &Cluster) -> Vec<u32> {
     children(cluster.node(0).child("xsan-control").unwrap().pid).unwrap()
@@ -142,4 +143,36 @@ fn health_reports_disks_and_pools_that_do_not_come_back() {
     let mut page = [0; 4096];
     cluster.connect(0, "nbd~other").unwrap().read(0, &mut page).unwrap();
     assert_eq!(page, [7; 4096]);
+}
+
+/// A file behind a symbolic link lost its hold after 15 s. A guest on TCP refused its own migration.
+/// And a reader took the disk from a guest whose node was only stopped.
+#[test]
+fn unusual_disks_and_readers_cost_no_guest_its_hold() {
+    let mut cluster = Cluster::start(3).unwrap();
+    let here = Hypervisor::start(&cluster).unwrap();
+    let there = here.start_other(&cluster, 1).unwrap();
+    let libvirt = &here.libvirt;
+    libvirt.define("web-7", "none").unwrap();
+    here.add_disk(&cluster, "web-7", Bus::Nbd, "vda", "64MiB").unwrap();
+    cluster.create_volume("tcp", "64MiB", 3).unwrap();
+    let source = ["--source-protocol", "nbd", "--source-host-name", &cluster.node(2).nbd.to_string()];
+    libvirt.virsh(&[&["attach-disk", "--config", "web-7", "tcp", "vdb"], &source[..]].concat()).unwrap();
+    libvirt.virsh(&["vol-create-as", "xsan-pool", "file", "64M"]).unwrap();
+    let link = cluster.directory().join("link");
+    std::os::unix::fs::symlink(here.pool.directory.join("xsan-pool/file"), &link).unwrap();
+    libvirt.virsh(&["attach-disk", "--config", "web-7", &link.display().to_string(), "vdc"]).unwrap();
+    libvirt.virsh(&["start", "--paused", "web-7"]).unwrap();
+    wait_for_holds(&cluster, "tcp", &[("web-7", "shared")]);
+    // The fault came after a fixed time, so this test has to sleep.
+    std::thread::sleep(Duration::from_secs(22));
+    wait_for_holds(&cluster, "xsan-pool/file", &[("web-7", "shared")]);
+
+    cluster.kill_node(0).unwrap();
+    cluster.wait_finding("NODE_DOWN", "node-001", true).unwrap();
+    assert_ne!(xsan_tests::tools::try_run("nbdinfo", [cluster.uri(1, "nbd")]).unwrap().exit_code, Some(0));
+    cluster.restart(0).unwrap();
+    cluster.wait_healthy(SETTLE_DEADLINE).unwrap();
+    assert_eq!(cluster.cli_json(&["volume", "info", "nbd"]).unwrap()["holds"][0]["lost"], false);
+    super::migrate(libvirt, &there.libvirt, &[]);
 }
