@@ -3,10 +3,11 @@
 //! NBD, vhost-user and files of pools all come here, with the process of the client.
 //! See `state::holds` for the rules.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 use xsan_nodekit::process::{self, Program, Qemu};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
@@ -21,10 +22,10 @@ use crate::raft::handle::ProposeError;
 use crate::state::ClusterState;
 use crate::state::command::Command;
 use crate::state::error::StateError;
-use crate::timing::LEADER_WAIT;
+use crate::timing::{HOST_HEARD, LEADER_WAIT};
 
 /// How long a client waits for the end of a hold. Its guest may just have stopped.
-const RELEASE_WAIT: Duration = Duration::from_secs(1);
+const RELEASE_WAIT: Duration = HOST_HEARD;
 /// How long a starting guest waits for libvirt's description of its disks.
 const DESCRIBE_WAIT: Duration = Duration::from_secs(2);
 
@@ -79,7 +80,7 @@ impl Guests {
                 if present.iter().any(|hold| opener.writes || hold.guest == opener.owner) {
                     self.outlast(id, holds).await?;
                 } else if !present.is_empty() {
-                    self.await_release(id, Instant::now(), holds).await?;
+                    self.await_release(id, holds).await?;
                 }
             }
             // xsan-pool asks for each of its programs.
@@ -200,24 +201,19 @@ impl Guests {
         id: VolumeId,
         holds: impl Fn(&ClusterState) -> Vec<Hold>,
     ) -> Result<(), ProposeError> {
-        let (own, started) = (self.handle.node(), Instant::now());
-        let mut nodes: Vec<NodeId> =
-            holds(&self.handle.state()).iter().map(|hold| NodeId(hold.node)).collect();
-        nodes.retain(|node| *node != own);
-        nodes.sort_unstable();
-        nodes.dedup();
-        join_all(nodes.into_iter().map(|node| self.claim(id, node)))
-            .await
-            .into_iter()
-            .collect::<Result<(), _>>()?;
-        self.await_release(id, started, holds).await
+        self.claim_all(id, &holds).await?;
+        if self.await_release(id, &holds).await.is_ok() {
+            return Ok(());
+        }
+        // The leader took a host that had just died for a live one.
+        self.claim_all(id, &holds).await?;
+        self.check_released(id, holds)
     }
 
     /// Like [`Self::outlast`], but no hold is lost.
     async fn await_release(
         &self,
         id: VolumeId,
-        started: Instant,
         holds: impl Fn(&ClusterState) -> Vec<Hold>,
     ) -> Result<(), ProposeError> {
         for hold in holds(&self.handle.state()) {
@@ -226,12 +222,31 @@ impl Guests {
             }
         }
         let mut states = self.handle.watch_state();
-        let _ = timeout_at(started + RELEASE_WAIT, states.wait_for(|state| holds(state).is_empty())).await;
+        let _ = timeout(RELEASE_WAIT, states.wait_for(|state| holds(state).is_empty())).await;
+        self.check_released(id, holds)
+    }
+
+    fn check_released(
+        &self,
+        id: VolumeId,
+        holds: impl Fn(&ClusterState) -> Vec<Hold>,
+    ) -> Result<(), ProposeError> {
         let state = self.handle.state();
         match (holds(&state), state.map().volumes.get(&id)) {
             (holds, Some(volume)) if !holds.is_empty() => Err(refused(state.held(volume, &holds))),
             _ => Ok(()),
         }
+    }
+
+    async fn claim_all(
+        &self,
+        id: VolumeId,
+        holds: impl Fn(&ClusterState) -> Vec<Hold>,
+    ) -> Result<(), ProposeError> {
+        let mut nodes: BTreeSet<NodeId> =
+            holds(&self.handle.state()).iter().map(|hold| NodeId(hold.node)).collect();
+        nodes.remove(&self.handle.node());
+        join_all(nodes.into_iter().map(|node| self.claim(id, node))).await.into_iter().collect()
     }
 
     /// Lets the leader fence a node if its host is dead, and waits for the decision.
