@@ -17,6 +17,8 @@ use crate::state::ClusterState;
 
 /// The attachment and the hold of a guest that has given up a disk are gone after this time.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
+/// Files of pools with these endings are no raw disks.
+const IMAGE_ENDINGS: [&str; 4] = ["qcow2", "vmdk", "vdi", "vhdx"];
 
 fn refusal(guest: &str, message: String) -> ApiError {
     ApiError::Libvirt { object: format!("guest {guest}"), message }
@@ -134,6 +136,13 @@ async fn check_attach(
     let refuse = |message| Err(refusal(&guest.name, message));
     if let Some(one) = paths.uses(state.map(), guest).iter().find(|one| one.volume.id == volume.id) {
         return refuse(format!("volume {} belongs to its disk {} already", volume.name, one.disk.target));
+    }
+    let ending = volume.name.split('@').next().and_then(|name| name.split_once('/')?.1.rsplit_once('.'));
+    if let Some((_, format)) = ending.filter(|(_, ending)| IMAGE_ENDINGS.contains(ending)) {
+        return refuse(format!(
+            "the guest would get the {format} image {} as a raw disk; use virsh attach-disk with --subdriver {format}",
+            volume.name
+        ));
     }
     if !is_vhost {
         return Ok(());

@@ -37,7 +37,9 @@ pub struct Use<'a> {
 impl Guests {
     /// Returns the present paths of this host.
     pub fn paths(&self) -> Paths {
-        let mut pool_roots = mounted_roots();
+        // Several nodes may share a host. The files belong to the one for which xsan-pool has been started.
+        let mut pool_roots =
+            if self.data_dir.join("pool.lock").exists() { mounted_roots() } else { Vec::new() };
         // Guests keep their files when xsan-pool has ended.
         pool_roots.extend(self.pool_root());
         Paths { data_dir: self.data_dir.clone(), pool_roots }

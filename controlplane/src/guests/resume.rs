@@ -111,12 +111,16 @@ impl Guests {
         }
         // The reason that libvirt gives is not reliable when a guest pauses twice within a moment.
         let failed: Vec<String> = libvirt::call(Request::FailedDisks { guest: guest.uuid.clone() }).await?;
-        let Some(one) = uses.iter().find(|one| failed.contains(&one.disk.target)) else {
+        // QEMU may keep the error of an earlier pause, so all of them are named.
+        let failing = uses.iter().filter(|one| failed.contains(&one.disk.target));
+        let reasons: Vec<String> = failing
+            .map(|one| format!("its disk {} fails: volume {}", one.disk.target, one.volume.name))
+            .collect();
+        if reasons.is_empty() {
             return Ok(Outcome::NotOurs);
-        };
-        let (target, volume) = (&one.disk.target, &one.volume.name);
+        }
         finding.get_or_insert_with(|| {
-            let message = format!("paused, because its disk {target} fails: volume {volume}");
+            let message = format!("paused, because {}", reasons.join(", or "));
             self.findings.add(Check::GuestPaused, format!("guest {}", guest.name), message)
         });
         // QEMU 7.2 starts such a disk only if it is connected when the guest continues.

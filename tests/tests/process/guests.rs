@@ -40,11 +40,12 @@ fn start_rounds(guest: &mut Guest, disk: &str) {
     guest.run(&format!("echo 0 > /tmp/{disk}; ({rounds}) >> /tmp/{disk} &")).unwrap();
 }
 
-/// Waits for a whole further round. No round may have failed.
-fn assert_rounds_continue(guest: &mut Guest, disk: &str) {
-    let count = format!("$(wc -l < /tmp/{disk})");
-    let wait = format!("end=$(({count} + 2)); while [ {count} -lt $end ]; do sleep 1; done");
-    guest.run(&format!("{wait}; ! grep -vx 0 /tmp/{disk}")).unwrap();
+/// Waits for a whole further round on each of `disks`, which spaces separate. No round may have failed.
+fn assert_rounds_continue(guest: &mut Guest, disks: &str) {
+    let (each, count) = (format!("for disk in {disks}; do"), "$(wc -l < /tmp/$disk)");
+    let note = format!("{each} echo $(({count} + 2)) > /tmp/$disk.end; done");
+    let wait = format!("{each} while [ {count} -lt $(cat /tmp/$disk.end) ]; do sleep 1; done; done");
+    guest.run(&format!("{note}; {wait}; ! (cd /tmp; grep -vx 0 {disks})")).unwrap();
 }
 
 fn resize(cluster: &Cluster, guest: &mut Guest, volume: &str, disk: &str, mib: u64) {
@@ -289,7 +290,7 @@ fn a_guest_moves_to_another_host_and_back() {
     cluster.cli_at(1, &["vm", "socket", "vhost-user"]).unwrap();
     let mut guest = here.libvirt.boot("web-7").unwrap();
     DISKS.iter().for_each(|disk| start_rounds(&mut guest, disk));
-    DISKS.iter().for_each(|disk| assert_rounds_continue(&mut guest, disk));
+    assert_rounds_continue(&mut guest, &DISKS.join(" "));
     for (from, to, node) in
         [(&here.libvirt, &there.libvirt, "node-002"), (&there.libvirt, &here.libvirt, "node-001")]
     {
@@ -297,7 +298,7 @@ fn a_guest_moves_to_another_host_and_back() {
         migrate(from, to, &[]);
         assert!(started.elapsed() < MOVE_DEADLINE, "{:?}", started.elapsed());
         guest.follow(to);
-        DISKS.iter().for_each(|disk| assert_rounds_continue(&mut guest, disk));
+        assert_rounds_continue(&mut guest, &DISKS.join(" "));
         for volume in ["nbd", "vhost-user", "xsan-pool/file"] {
             let info = cluster.cli_json(&["volume", "info", volume]).unwrap();
             assert_eq!(info["attached"], serde_json::json!([node]), "{volume}");

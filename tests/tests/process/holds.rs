@@ -99,6 +99,9 @@ fn guests_share_backing_files_isos_and_snapshots() {
         host.attach_file(guest, guest, "qcow2", "vda").unwrap();
         cluster.cli_at(0, &["vm", "attach", guest, "data@a"]).unwrap();
     }
+    libvirt.virsh(&["vol-create-as", "xsan-pool", "c.qcow2", "1M", "--format", "qcow2"]).unwrap();
+    let as_raw = cluster.cli(&["vm", "attach", "a", "xsan-pool/c.qcow2"]).unwrap();
+    as_raw.refused_with(&[Code::LibvirtFailed], &["--subdriver qcow2"]).unwrap();
     let take = |guest: &str, name: &str| {
         let taken = cluster.cli_json(&["vm", "snapshot", guest, name]).unwrap();
         assert_eq!(taken["left_out"], json!([]));

@@ -229,3 +229,28 @@ fn images_in_files_of_pools_are_not_taken_for_raw_disks() {
     fs::write(&raw, [7; 4096]).unwrap();
     refused(volume(&["import", "images/b.img", &raw, "--overwrite"]), "qemu-img convert");
 }
+
+/// The snapshot of an overlay was exported over the live backing file, which a commit had changed.
+#[test]
+fn the_snapshot_of_an_overlay_is_exported_with_those_of_its_backing_files() {
+    let cluster = crate::pools::cluster_with_pool(1);
+    let host = xsan_tests::pool::Host::start(&cluster, 0).unwrap();
+    let file = |name: &str| host.directory.join("images").join(name).display().to_string();
+    let (base, middle, top) = (file("base"), file("middle"), file("top"));
+    fs::write(&base, vec![1; 2 * MIB]).unwrap();
+    run_tool("qemu-img", ["create", "-f", "qcow2", "-b", &base, "-F", "raw", &middle]).unwrap();
+    run_tool("qemu-img", ["create", "-f", "qcow2", "-b", "middle", "-F", "qcow2", &top]).unwrap();
+    run_tool("qemu-io", ["-c", "write -P 2 0 1M", &middle]).unwrap();
+    cluster
+        .cli_at(0, &["snapshot", "create", "images/top@s", "images/middle@s", "images/base@s.web"])
+        .unwrap();
+    cluster.cli_at(0, &["snapshot", "create", "images/top@alone"]).unwrap();
+    run_tool("qemu-io", ["-c", "write -P 3 0 2M", &top]).unwrap();
+    run_tool("qemu-img", ["commit", "-b", &base, &top]).unwrap();
+    let out = cluster.directory().join("out.raw").display().to_string();
+    let options = ["--content-format", "qcow2", "--allow-external-files"];
+    let export = |name| cluster.cli(&[&["volume", "export", name, &out], &options[..]].concat()).unwrap();
+    export("images/top@alone").refused_with(&[Code::InvalidArgument], &["images/middle"]).unwrap();
+    export("images/top@s").succeeded().unwrap();
+    assert!(fs::read(&out).unwrap() == [vec![2; MIB], vec![1; MIB]].concat(), "the export has later data");
+}

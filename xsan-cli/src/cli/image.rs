@@ -25,6 +25,7 @@ use super::partial::{Partial, Signals};
 use super::{create, describe_changed};
 use crate::failure::{About, Failure};
 
+mod backing;
 mod content;
 mod error;
 mod qemu;
@@ -251,15 +252,19 @@ async fn source(
         None => {}
     }
     let format = format.unwrap_or(ImageFormat::Raw);
-    let image = Image::volume(format.name(), address, name);
+    let mut image = Image::volume(format.name(), address, name);
     if format == ImageFormat::Raw {
         return Ok((image, size_bytes));
     }
     let info = image.info(None).await?;
-    match info.other_file.filter(|_| !allow_external_files) {
-        Some(other) => Err(ImageError::External { image: image.shown, other }.into()),
-        None => Ok((image, info.size_bytes)),
+    if let Some(other) = info.other_file.clone().filter(|_| !allow_external_files) {
+        return Err(ImageError::External { image: image.shown, other }.into());
     }
+    let size_bytes = info.size_bytes;
+    if name.contains('@') {
+        backing::add_snapshots(client, address, name, &mut image, info).await?;
+    }
+    Ok((image, size_bytes))
 }
 
 /// Checks that an export may create the file, or replace it.

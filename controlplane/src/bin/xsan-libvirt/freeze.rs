@@ -37,7 +37,12 @@ pub fn freeze(connection: &Connect, guest: &str, marker: &Path) -> Result<(), Fa
     let file = create().map_err(of_marker(marker))?;
     file.try_lock().map_err(|_| Failure::Other("another snapshot has frozen the guest".to_owned()))?;
     // SAFETY: the guest is valid as long as `guest` exists, and no list of mount points is given.
-    if unsafe { sys::virDomainFSFreeze(guest.as_ptr(), std::ptr::null_mut(), 0, 0) } < 0 {
+    let count = unsafe { sys::virDomainFSFreeze(guest.as_ptr(), std::ptr::null_mut(), 0, 0) };
+    if count == 0 {
+        thaw(&guest, marker)?;
+        return Err(Failure::Other("the guest's agent has found no file system to freeze".to_owned()));
+    }
+    if count < 0 {
         let error = Error::last_error();
         if !is_abandoned && has_frozen_nothing(&error) && connection.is_alive().unwrap_or(false) {
             fs::remove_file(marker).map_err(of_marker(marker))?;

@@ -13,8 +13,8 @@ const UEFI: &str = "hd,loader=/usr/share/OVMF/OVMF_CODE_4M.fd,loader.readonly=ye
 
 /// Writes new places of each disk, so that images grow. Then checks those of all steps, and the sizes.
 fn write_and_check(guest: &mut Guest, step: u64, mibs: [u64; 4]) {
+    assert_rounds_continue(guest, &DISKS.join(" "));
     for (disk, mib) in DISKS.into_iter().zip(mibs) {
-        assert_rounds_continue(guest, disk);
         let write =
             format!("dd if=/dev/urandom of=/tmp/part bs=1M count=1 && cat /tmp/part >> /tmp/{disk}.all");
         let at = 16 + step;
