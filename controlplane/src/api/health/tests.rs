@@ -298,6 +298,34 @@ fn an_upgrade_that_can_be_finished_is_reported() {
     assert_eq!(found(&founded_by_the_first_release, answers), []);
 }
 
+/// The process tests `guests::` provoke these problems on a host.
+#[test]
+fn problems_of_guests_are_reported_for_their_host() {
+    for code in ["GUEST_PAUSED", "DISK_DISCONNECTED", "POOL_SERVER_DOWN", "POOL_INACTIVE"] {
+        let mut answers = answers(3, &[]);
+        let reported = &mut answers.get_mut(&NodeId(2)).expect("the node answers").status.findings;
+        for code in [code, "OF_A_LATER_RELEASE"] {
+            reported.push(proto::HostFinding {
+                code: code.into(),
+                object: "x".into(),
+                message: String::new(),
+            });
+        }
+        assert_eq!(found(&state(3, 3), answers), pairs(&[(code, "x")]));
+    }
+    let mut state = state(3, 3);
+    let hold = proto::Hold { guest: "web".into(), node: 2, run: 7, ..proto::Hold::default() };
+    state.apply(&Command::TakeHold(proto::command::TakeHold {
+        volume: 1,
+        hold: Some(hold),
+        joins: Vec::new(),
+    }));
+    state.apply(&Command::ClaimHolds(proto::command::ClaimHolds { volume: 1, nodes: vec![2] }));
+    assert_eq!(found(&state, answers(3, &[])), []);
+    state.apply(&Command::EndLockClaim { volume: VolumeId(1), nodes: vec![NodeId(2)], granted: true });
+    assert_eq!(found(&state, answers(3, &[])), pairs(&[("GUEST_REPLACED", "guest web")]));
+}
+
 /// A finding that no test provokes might never be reported.
 #[test]
 fn every_finding_occurs_in_some_test() {

@@ -136,7 +136,8 @@ fn health_reports_disks_and_pools_that_do_not_come_back() {
     ok(&cluster, &["volume", "takeover", "nbd"]);
     cluster.connect(0, "nbd~other").unwrap().write(0, &[7; 4096]).unwrap();
     cluster.wait_finding("GUEST_REPLACED", "guest web: at node-001: it has lost volume nbd", true).unwrap();
-    guest.run("(sleep 1; dd if=/dev/zero of=/dev/vdb count=8 oflag=direct) > /dev/null 2>&1 &").unwrap();
+    // The shell must answer before the write pauses the guest.
+    guest.run("(sleep 5; dd if=/dev/zero of=/dev/vdb count=8 oflag=direct) > /dev/null 2>&1 &").unwrap();
     cluster.wait_finding("GUEST_PAUSED", "its disk vdb", true).unwrap();
     libvirt.virsh(&["destroy", "web"]).unwrap();
     cluster.wait_finding("GUEST_REPLACED", "", false).unwrap();
@@ -174,5 +175,9 @@ fn unusual_disks_and_readers_cost_no_guest_its_hold() {
     cluster.restart(0).unwrap();
     cluster.wait_healthy(SETTLE_DEADLINE).unwrap();
     assert_eq!(cluster.cli_json(&["volume", "info", "nbd"]).unwrap()["holds"][0]["lost"], false);
+    // QEMU notices a broken NBD connection at its next request. A pause flushes the disks.
+    for command in ["resume", "suspend"] {
+        libvirt.virsh(&[command, "web-7"]).unwrap();
+    }
     super::migrate(libvirt, &there.libvirt, &[]);
 }
