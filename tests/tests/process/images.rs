@@ -232,25 +232,26 @@ fn images_in_files_of_pools_are_not_taken_for_raw_disks() {
 
 /// The snapshot of an overlay was exported over the live backing file, which a commit had changed.
 #[test]
-fn the_snapshot_of_an_overlay_is_exported_with_those_of_its_backing_files() {
+fn the_snapshot_of_an_overlay_is_not_exported_with_a_live_backing_file() {
     let cluster = crate::pools::cluster_with_pool(1);
     let host = xsan_tests::pool::Host::start(&cluster, 0).unwrap();
     let file = |name: &str| host.directory.join("images").join(name).display().to_string();
-    let (base, middle, top) = (file("base"), file("middle"), file("top"));
+    let (base, top) = (file("base"), file("top"));
     fs::write(&base, vec![1; 2 * MIB]).unwrap();
-    run_tool("qemu-img", ["create", "-f", "qcow2", "-b", &base, "-F", "raw", &middle]).unwrap();
-    run_tool("qemu-img", ["create", "-f", "qcow2", "-b", "middle", "-F", "qcow2", &top]).unwrap();
-    run_tool("qemu-io", ["-c", "write -P 2 0 1M", &middle]).unwrap();
-    cluster
-        .cli_at(0, &["snapshot", "create", "images/top@s", "images/middle@s", "images/base@s.web"])
-        .unwrap();
-    cluster.cli_at(0, &["snapshot", "create", "images/top@alone"]).unwrap();
+    run_tool("qemu-img", ["create", "-f", "qcow2", "-b", &base, "-F", "raw", &top]).unwrap();
+    run_tool("qemu-io", ["-c", "write -P 2 0 1M", &top]).unwrap();
+    cluster.cli_at(0, &["snapshot", "create", "images/top@s", "images/base@s"]).unwrap();
     run_tool("qemu-io", ["-c", "write -P 3 0 2M", &top]).unwrap();
-    run_tool("qemu-img", ["commit", "-b", &base, &top]).unwrap();
+    run_tool("qemu-img", ["commit", &top]).unwrap();
     let out = cluster.directory().join("out.raw").display().to_string();
     let options = ["--content-format", "qcow2", "--allow-external-files"];
     let export = |name| cluster.cli(&[&["volume", "export", name, &out], &options[..]].concat()).unwrap();
-    export("images/top@alone").refused_with(&[Code::InvalidArgument], &["images/middle"]).unwrap();
-    export("images/top@s").succeeded().unwrap();
+    export("images/top@s").refused_with(&[Code::InvalidArgument], &["images/base", "rebase -u"]).unwrap();
+
+    for name in ["images/top", "images/base"] {
+        cluster.cli_at(0, &["volume", "clone", &format!("{name}@s"), &format!("{name}-s")]).unwrap();
+    }
+    run_tool("qemu-img", ["rebase", "-u", "-b", &file("base-s"), "-F", "raw", &file("top-s")]).unwrap();
+    export("images/top-s").succeeded().unwrap();
     assert!(fs::read(&out).unwrap() == [vec![2; MIB], vec![1; MIB]].concat(), "the export has later data");
 }

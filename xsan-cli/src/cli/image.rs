@@ -252,19 +252,19 @@ async fn source(
         None => {}
     }
     let format = format.unwrap_or(ImageFormat::Raw);
-    let mut image = Image::volume(format.name(), address, name);
+    let image = Image::volume(format.name(), address, name);
     if format == ImageFormat::Raw {
         return Ok((image, size_bytes));
     }
     let info = image.info(None).await?;
-    if let Some(other) = info.other_file.clone().filter(|_| !allow_external_files) {
-        return Err(ImageError::External { image: image.shown, other }.into());
+    match info.other_file {
+        Some(other) if !allow_external_files => {
+            return Err(ImageError::External { image: image.shown, other }.into());
+        }
+        Some(other) if name.contains('@') => backing::check(client, name, &other).await?,
+        _ => {}
     }
-    let size_bytes = info.size_bytes;
-    if name.contains('@') {
-        backing::add_snapshots(client, address, name, &mut image, info).await?;
-    }
-    Ok((image, size_bytes))
+    Ok((image, info.size_bytes))
 }
 
 /// Checks that an export may create the file, or replace it.

@@ -169,15 +169,12 @@ fn unusual_disks_and_readers_cost_no_guest_its_hold() {
     std::thread::sleep(Duration::from_secs(22));
     wait_for_holds(&cluster, "xsan-pool/file", &[("web-7", "shared")]);
 
-    cluster.kill_node(0).unwrap();
-    cluster.wait_finding("NODE_DOWN", "node-001", true).unwrap();
-    assert_ne!(xsan_tests::tools::try_run("nbdinfo", [cluster.uri(1, "nbd")]).unwrap().exit_code, Some(0));
-    cluster.restart(0).unwrap();
-    cluster.wait_healthy(SETTLE_DEADLINE).unwrap();
-    assert_eq!(cluster.cli_json(&["volume", "info", "nbd"]).unwrap()["holds"][0]["lost"], false);
-    // QEMU notices a broken NBD connection at its next request. A pause flushes the disks.
-    for command in ["resume", "suspend"] {
-        libvirt.virsh(&[command, "web-7"]).unwrap();
-    }
     super::migrate(libvirt, &there.libvirt, &[]);
+    wait_for_holds(&cluster, "nbd", &[("web-7", "exclusive")]);
+
+    cluster.kill_node(1).unwrap();
+    cluster.wait_finding("NODE_DOWN", "node-002", true).unwrap();
+    assert_ne!(xsan_tests::tools::try_run("nbdinfo", [cluster.uri(0, "nbd")]).unwrap().exit_code, Some(0));
+    let hold = &cluster.cli_json(&["volume", "info", "nbd"]).unwrap()["holds"][0];
+    assert!(hold["node"] == "node-002" && hold["lost"] == false, "{hold}");
 }

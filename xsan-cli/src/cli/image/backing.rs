@@ -1,51 +1,26 @@
-//! Finds the backing files for the snapshot of an overlay.
+//! Refuses to export the snapshot of an overlay together with a live file of a pool.
 //!
-//! The overlay's header names the live file, which a commit changes. So its snapshot of the same moment is read instead.
+//! The overlay's header names that file, and a commit changes it. The export would mix two moments.
+//! qemu-img cannot replace the name in a header by an NBD export, so the snapshot of that file cannot be used instead.
 
-use std::net::SocketAddr;
 use std::path::Path;
 
 use xsan_client::{ClientError, ControlClient};
 use xsan_protocol::error::Code;
 
 use super::error::ImageError;
-use super::qemu::{Image, Info};
 use crate::failure::{About, Failure};
 
-/// libvirt's limit for a chain of backing files. It also ends a chain that leads back to itself.
-const CHAIN_MAX: usize = 200;
-
-/// Gives `image`, the content of the snapshot `name`, the snapshots of those backing files that are in pools.
-pub async fn add_snapshots(
-    client: &ControlClient,
-    address: SocketAddr,
-    name: &str,
-    image: &mut Image,
-    mut info: Info,
-) -> Result<(), Failure> {
-    let status = client.get_volume(name).await.about("snapshot", name)?;
-    let taken = status.volume.unwrap_or_default().created_unix_ms;
-    let mut above = name.to_owned();
-    for depth in 1..=CHAIN_MAX {
-        let Some((path, format)) = info.backing else { return Ok(()) };
-        let Some(file) = pool_file(&above, &path) else { return Ok(()) };
-        let snapshots = match client.list_snapshots(Some(&file)).await {
-            Err(ClientError::Refused(refusal)) if refusal.code() == Some(Code::VolumeNotFound) => {
-                return Ok(());
-            }
-            listed => listed.about("volume", &file)?,
-        };
-        let found =
-            snapshots.into_iter().filter_map(|one| one.snapshot).find(|one| one.created_unix_ms == taken);
-        let (Some(snapshot), Some(format)) = (found, format) else {
-            return Err(ImageError::BackingUnknown { volume: name.to_owned(), backing: file }.into());
-        };
-        info = Image::volume(&format, address, &snapshot.name).info(None).await?;
-        image.set_backing(depth, &format, address, &snapshot.name);
-        above = snapshot.name;
+/// `path`: the other file that the header of the snapshot `name` names.
+pub async fn check(client: &ControlClient, name: &str, path: &str) -> Result<(), Failure> {
+    let Some(file) = pool_file(name, path) else { return Ok(()) };
+    match client.get_volume(&file).await {
+        Err(ClientError::Refused(refusal)) if refusal.code() == Some(Code::VolumeNotFound) => Ok(()),
+        found => {
+            found.about("volume", &file)?;
+            Err(ImageError::BackingIsLive { volume: name.to_owned(), backing: file }.into())
+        }
     }
-    let message = format!("it has more than {CHAIN_MAX} backing files");
-    Err(ImageError::Damaged { image: name.to_owned(), message }.into())
 }
 
 /// The name that the backing file of the volume `above` has, if it is in a pool.

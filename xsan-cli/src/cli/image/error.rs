@@ -47,10 +47,8 @@ pub enum ImageError {
     ContentIsImage { volume: String, format: &'static str },
     #[error("volume {volume} is a file in the format {format}, but an import writes a raw disk")]
     TargetIsImage { volume: String, format: &'static str },
-    #[error(
-        "{volume} lacks a snapshot of its backing file {backing} from the same moment, or that file's format"
-    )]
-    BackingUnknown { volume: String, backing: String },
+    #[error("{volume} takes data from the file {backing}, which may have changed since")]
+    BackingIsLive { volume: String, backing: String },
     #[error("interrupted")]
     Interrupted,
     /// An import ended early, and the command has deleted the volume that it had created.
@@ -71,7 +69,7 @@ impl ImageError {
             Self::FormatUnknown { .. }
             | Self::NotRegular { .. }
             | Self::ContentIsImage { .. }
-            | Self::BackingUnknown { .. }
+            | Self::BackingIsLive { .. }
             | Self::TargetIsImage { .. } => Code::InvalidArgument,
             Self::FileExists { .. } => Code::AlreadyExists,
             Self::File { .. } => Code::FileUnusable,
@@ -99,8 +97,8 @@ impl ImageError {
             Self::TargetIsImage { .. } => {
                 "give --format raw to copy an image of that format as it is; else import into a new file that ends with .img, or write the file in the pool's directory with qemu-img convert"
             }
-            Self::BackingUnknown { .. } => {
-                "take both snapshots in one command, as vm snapshot does; if the backing file has not changed since, clone the snapshot and export the clone"
+            Self::BackingIsLive { .. } => {
+                "clone the snapshots of both files into the pool, join the clones with qemu-img rebase -u, and export the upper one"
             }
             Self::VolumeHeld { is_export: false, .. } => "stop the guest, or import into a new volume",
             Self::VolumeOpen { is_export: true, .. } | Self::VolumeHeld { is_export: true, .. } => {
@@ -132,7 +130,7 @@ impl ImageError {
             | Self::VolumeHeld { volume, .. }
             | Self::ContentIsImage { volume, .. }
             | Self::TargetIsImage { volume, .. }
-            | Self::BackingUnknown { volume, .. }
+            | Self::BackingIsLive { volume, .. }
             | Self::Deleted { volume, .. }
             | Self::Incomplete { volume, .. } => format!("volume {volume}"),
         }

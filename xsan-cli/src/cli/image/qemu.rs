@@ -49,8 +49,6 @@ pub struct Info {
     pub size_bytes: u64,
     /// A file from which the image takes data, beside its own.
     pub other_file: Option<String>,
-    /// The path of its backing file, and the format if the header has one.
-    pub backing: Option<(String, Option<String>)>,
 }
 
 impl Image {
@@ -73,13 +71,7 @@ impl Image {
 
     /// Describes the content of a volume or snapshot as an image in `format`.
     pub fn volume(format: &str, address: SocketAddr, name: &str) -> Self {
-        Self { argument: options("", format, address, name).into(), is_options: true, shown: name.to_owned() }
-    }
-
-    /// Replaces a backing file of the result of [`Image::volume`] by a volume. The first one has `depth` 1.
-    pub fn set_backing(&mut self, depth: usize, format: &str, address: SocketAddr, name: &str) {
-        assert!(self.is_options);
-        self.argument.push(format!(",{}", options(&"backing.".repeat(depth), format, address, name)));
+        Self { argument: options(format, address, name).into(), is_options: true, shown: name.to_owned() }
     }
 
     /// Reads the header. Without `format`, qemu-img finds the format by the content.
@@ -117,7 +109,7 @@ impl Image {
     pub async fn copy_to(&self, info: &Info, address: SocketAddr, volume: &str) -> Result<(), ImageError> {
         let mut command = command("convert");
         command.args(["-p", "-n", "--target-is-zero", "-W", "-m", WRITES, "-f", &info.format]);
-        command.arg("--target-image-opts").arg(&self.argument).arg(options("", "raw", address, volume));
+        command.arg("--target-image-opts").arg(&self.argument).arg(options("raw", address, volume));
         self.convert(command, "imported").await
     }
 
@@ -184,18 +176,13 @@ fn is_url(name: &str) -> bool {
     name.split_once("://").is_some_and(|(scheme, _)| is_scheme(scheme))
 }
 
-/// Describes a volume to qemu-img, with `prefix` before each option. A comma in a value is doubled there.
-fn options(prefix: &str, format: &str, address: SocketAddr, volume: &str) -> String {
-    let options = [
-        format!("driver={format}"),
-        "file.driver=nbd".to_owned(),
-        "file.server.type=inet".to_owned(),
-        format!("file.server.host={}", address.ip()),
-        format!("file.server.port={}", address.port()),
-        format!("file.export={volume}"),
-        format!("file.reconnect-delay={RECONNECT_SECONDS}"),
-    ];
-    options.map(|option| format!("{prefix}{}", option.replace(',', ",,"))).join(",")
+/// Describes a volume to qemu-img. A comma in a name is doubled there.
+fn options(format: &str, address: SocketAddr, volume: &str) -> String {
+    let (host, port, volume) = (address.ip(), address.port(), volume.replace(',', ",,"));
+    format!(
+        "driver={format},file.driver=nbd,file.server.type=inet,file.server.host={host},file.server.port={port},\
+         file.export={volume},file.reconnect-delay={RECONNECT_SECONDS}"
+    )
 }
 
 /// Returns the number in `    (12.34/100%)`.
@@ -211,12 +198,10 @@ fn parse(info: &Value) -> Option<Info> {
     // A VMDK names its extents, also the one in its own file.
     let extents = extents.map(|extent| &extent["filename"]).filter(|name| name.as_str() != own_name);
     let mut others = [&info["backing-filename"], &details["data-file"]].into_iter().chain(extents);
-    let text = |field: &str| info[field].as_str().map(str::to_owned);
     Some(Info {
         format: info["format"].as_str()?.to_owned(),
         size_bytes: info["virtual-size"].as_u64()?,
         other_file: others.find_map(|name| name.as_str().map(str::to_owned)),
-        backing: text("backing-filename").map(|path| (path, text("backing-filename-format"))),
     })
 }
 
