@@ -21,12 +21,12 @@ use xsan_protocol::proto;
 use crate::claims::Claims;
 use crate::clock::{BootTime, unix_ms};
 use crate::events::{EventLog, Observer};
-use crate::folds::Folds;
 use crate::freeze::{Freezes, Thaws};
 use crate::lease::{Beat, Health, LeaseTable};
 use crate::locks::LockClaims;
 use crate::membership::heartbeat::Grant;
 use crate::membership::voters;
+use crate::merges::Merges;
 use crate::moves;
 use crate::placement::Proposal;
 use crate::placement::planner::Planner;
@@ -282,7 +282,7 @@ pub struct Controller {
     freezes: Freezes,
     claims: Claims,
     lock_claims: LockClaims,
-    folds: Folds,
+    merges: Merges,
 }
 
 impl Controller {
@@ -296,7 +296,7 @@ impl Controller {
             freezes: Freezes::default(),
             claims: Claims::default(),
             lock_claims: LockClaims::default(),
-            folds: Folds::default(),
+            merges: Merges::default(),
         }
     }
 
@@ -324,7 +324,7 @@ impl Controller {
                 self.freezes = Freezes::new(&self.handle.state());
                 self.claims = Claims::default();
                 self.lock_claims = LockClaims::default();
-                self.folds = Folds::default();
+                self.merges = Merges::default();
                 self.record_election();
             }
             self.end_waits().await;
@@ -363,7 +363,7 @@ impl Controller {
         }
     }
 
-    /// Drops a layer that was folded into the one below, or brings a move between pools forward.
+    /// Drops a layer that was merged into the one below, or brings a move between pools forward.
     /// The commit runs the loop again for the next one.
     async fn continue_moves(&mut self) {
         let state = self.handle.state();
@@ -374,7 +374,7 @@ impl Controller {
             let searched = |node| inner.space.searched(node, state.registered(node));
             let leases = inner.term.as_ref().map(|(_, leases)| leases);
             let next = leases.and_then(|leases| moves::decide(BootTime::now(), &state, leases, searched));
-            next.or_else(|| self.folds.decide(&state, searched))
+            next.or_else(|| self.merges.decide(&state, searched))
         };
         if let Some(command) = command
             && let Err(error) = self.handle.propose_until(self.term, command).await

@@ -215,7 +215,7 @@ impl Observer {
     }
 
     fn look_at_scrubs(&mut self, unix_ms: u64, state: &ClusterState, log: &mut EventLog) {
-        let requested = state.groups().filter(|(_, group)| state.scrubs(group.id).wish.is_some()).count();
+        let requested = state.groups().filter(|(_, group)| state.scrubs(group.id).request.is_some()).count();
         let first = self.scrubs.is_none();
         let seen = self.scrubs.get_or_insert_default();
         if !first && seen.requested == 0 && requested > 0 {

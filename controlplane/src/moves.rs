@@ -10,8 +10,8 @@ use xsan_protocol::map::{Move, MoveStage};
 use xsan_protocol::mutation::Mutation;
 
 use crate::clock::BootTime;
-use crate::folds::is_searched;
 use crate::lease::{Health, LeaseTable};
+use crate::merges::is_searched;
 use crate::state::ClusterState;
 use crate::state::command::Command;
 

@@ -95,7 +95,7 @@ impl Scrubs {
 /// Whether the cluster state does not contain this result yet.
 fn is_unrecorded(state: &ClusterState, end: &ScrubEnd) -> bool {
     let scrubs = state.scrubs(end.group);
-    let periodic = GroupScrubs { wish: None, ..scrubs };
+    let periodic = GroupScrubs { request: None, ..scrubs };
     scrubs.order_number(end.deep) == end.number || periodic.order_number(end.deep) == end.number
 }
 
@@ -127,8 +127,8 @@ fn due(
     now_unix_ms: u64,
 ) -> Option<(u64, ScrubOrder)> {
     let order = |deep| ScrubOrder { group: group.0, deep, number: scrubs.order_number(deep) };
-    if let Some(wish) = scrubs.wish {
-        return Some((0, order(wish.deep)));
+    if let Some(request) = scrubs.request {
+        return Some((0, order(request.deep)));
     }
     let due_at = |last: u64, interval: Duration| {
         if is_ahead(last, now_unix_ms) {

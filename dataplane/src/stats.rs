@@ -1,6 +1,6 @@
 //! Latencies by stage and counters of one shard, which `perf-stats` shows.
 //!
-//! They belong to the shard's thread and need no locks. The reports of all shards are merged on request.
+//! They belong to the shard's thread and need no locks. The reports of all shards are combined on request.
 //! A histogram is created at the first sample of its stage, so an idle node uses little memory.
 
 use hdrhistogram::Histogram;
@@ -196,9 +196,9 @@ impl Stats {
     }
 
     /// Adds another shard's numbers to these.
-    pub fn merge(&mut self, other: &Self) {
+    pub fn combine(&mut self, other: &Self) {
         self.latencies.iter_mut().zip(&other.latencies).for_each(|(own, other)| add(own, other));
-        self.volumes.merge(&other.volumes);
+        self.volumes.combine(&other.volumes);
         for (own, other) in self.counters.iter_mut().zip(other.counters) {
             *own += other;
         }
@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shards_are_merged_and_reported_in_microseconds() {
+    fn shards_are_combined_and_reported_in_microseconds() {
         let (mut one, mut two) = (Stats::new(), Stats::new());
         for _ in 0..99 {
             one.record(Stage::Write, 100_000);
@@ -232,7 +232,7 @@ mod tests {
         two.record(Stage::Read, 1);
         two.add(Counter::FramesSent, 3);
         one.add(Counter::FramesSent, 4);
-        one.merge(&two);
+        one.combine(&two);
         let (latencies, counters) = one.to_messages();
         let write = latencies.iter().find(|latency| latency.name == "write.total").unwrap();
         assert_eq!(write.count, 100);

@@ -43,7 +43,7 @@ id!(
     VolumeId(u32)
 );
 id!(
-    /// The family of a volume, its snapshots and its clones.
+    /// A volume with its snapshots and clones.
     /// Blocks with the same lineage and index belong to the same group.
     Lineage(u64)
 );

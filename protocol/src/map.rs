@@ -11,7 +11,7 @@
 //! - A pool has all its groups, from index 0 to its group count.
 
 mod change;
-mod folds;
+mod merges;
 mod message;
 mod moves;
 mod volumes;
@@ -28,7 +28,7 @@ use crate::limits::SERIAL_BYTES_MAX;
 use crate::policy::{Media, Spread};
 use crate::proto;
 
-pub use folds::Fold;
+pub use merges::Merge;
 use message::narrow;
 pub use message::{MapError, layer_message};
 pub use moves::{MOVED, Move, MoveStage, Moves};

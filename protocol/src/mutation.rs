@@ -32,8 +32,8 @@ macro_rules! mutations {
                     self,
                     Self::JournalFreedEarly
                         | Self::JournalFreedUnflushed
-                        | Self::CarriedEarly
-                        | Self::CarryUnfinished
+                        | Self::RelogFreedEarly
+                        | Self::RelogUnfinished
                         | Self::SlotReusedEarly
                 )
             }
@@ -61,12 +61,12 @@ mutations! {
     StoreFlushCoversLater: "a device flush covers writes that were made after it started",
     FuaForgotten: "a write with the FUA flag is answered without a flush",
     FencedRequestKept: "requests of a fenced session continue",
-    MergeUnlocked: "other writes change a page while a sub-page write reads and merges it",
+    PartialWriteUnlocked: "other writes change a page while a partial write reads the rest of it",
     PushUnlocked: "writes change a unit while it is read for a learner",
     PromotedEarly: "a learner is proposed for promotion before all pushed units have arrived",
     PromotedUnflushed: "a learner becomes an acting member without flushing its data to stable media",
     KeptWithoutBound: "the primary keeps entries for slow learners without a limit",
-    PreviousVersionIgnored: "a partial write marks a unit as current although its other pages are outdated",
+    PreviousVersionIgnored: "a write of part of a unit marks it as current although its other pages are outdated",
     ChecksumIgnored: "a read does not check the data against its checksum",
     DamageLeft: "destage neither repairs nor reports damaged pages in the journal",
     JournalOutOfOrder: "a journal batch counts as durable before all earlier batches are",
@@ -75,14 +75,14 @@ mutations! {
     RecordBeforeData: "a block record is written before its data is on stable media",
     JournalFreedEarly: "journal space is reused before the checkpoint that frees it is written",
     JournalFreedUnflushed: "journal space is reused before the checkpoint that frees it is on stable media",
-    CarriedEarly: "journal space is freed before its pending entries are completely carried along",
-    CarryUnfinished: "replay applies entries of an incomplete carry",
+    RelogFreedEarly: "journal space is freed before its pending entries are completely relogged",
+    RelogUnfinished: "replay applies entries of an incomplete relog",
     TargetSpaceIgnored: "the planner puts replicas on stores without enough space",
     CheckpointBeforeRecords: "journal space is freed before its entries' block records are on stable media",
     UnitReusedEarly: "a replaced capacity unit is reused before its new block record is on stable media",
     FencedWriterKept: "a primary carries out requests of fenced clients",
     LayerDroppedEarly: "a layer is dropped from the map before all its units have moved",
-    BlankDropped: "a fold drops a trimmed unit that hides data of an older layer",
+    WhiteoutDropped: "a merge drops a whiteout that hides data of an older layer",
     FreezeUnconfirmed: "a snapshot is taken before all primaries let the writes of its volume wait",
     FrozenLayerUnshared: "writes change the layer of a snapshot between the thaw and its commit",
     FrozenWritten: "a primary carries out writes to a frozen volume",
@@ -99,21 +99,21 @@ mutations! {
 }
 
 thread_local! {
-    static SOWN: Cell<Option<Mutation>> = const { Cell::new(None) };
+    static INJECTED: Cell<Option<Mutation>> = const { Cell::new(None) };
 }
 
 impl Mutation {
     /// Injects a bug into the code that this thread runs from now on. `None` removes it.
-    pub fn sow(mutation: Option<Self>) {
+    pub fn inject(mutation: Option<Self>) {
         assert!(
             cfg!(debug_assertions) || mutation.is_none(),
             "bugs can only be injected with debug assertions"
         );
-        SOWN.set(mutation);
+        INJECTED.set(mutation);
     }
 
     /// Whether this bug is injected into the current thread.
     pub fn is_on(self) -> bool {
-        cfg!(debug_assertions) && SOWN.get() == Some(self)
+        cfg!(debug_assertions) && INJECTED.get() == Some(self)
     }
 }

@@ -20,8 +20,6 @@ mod devices;
 mod durability;
 #[path = "process/errors.rs"]
 mod errors;
-#[path = "process/families.rs"]
-mod families;
 #[path = "process/faults.rs"]
 mod faults;
 #[path = "process/gateways.rs"]
@@ -36,6 +34,8 @@ mod hostile;
 mod images;
 #[path = "process/limits.rs"]
 mod limits;
+#[path = "process/lineages.rs"]
+mod lineages;
 #[path = "process/locks.rs"]
 mod locks;
 #[path = "process/maintenance.rs"]

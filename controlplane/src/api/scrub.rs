@@ -26,8 +26,8 @@ pub async fn start(
     }
     let groups = requested_groups(&context.handle.state(), &request)?;
     let count = groups.len() as u32;
-    let wish = Some(ScrubWish { deep: request.deep, unix_ms: unix_ms() });
-    context.propose(Command::WishScrubs { groups, wish }).await?;
+    let scrub = ScrubWish { deep: request.deep, unix_ms: unix_ms() };
+    context.propose(Command::RequestScrubs { groups, request: Some(scrub) }).await?;
     Ok(proto::StartScrubReply { groups: count })
 }
 
@@ -55,7 +55,7 @@ fn requested_groups(
 /// Cancels all requested scrubs, including requests that this node does not know yet.
 pub async fn stop(context: &Context) -> Result<proto::StopScrubReply, ApiError> {
     let groups = context.handle.state().groups().map(|(_, group)| group.id).collect();
-    match context.propose(Command::WishScrubs { groups, wish: None }).await? {
+    match context.propose(Command::RequestScrubs { groups, request: None }).await? {
         Reply::Groups { changed, .. } => Ok(proto::StopScrubReply { groups: changed }),
         _ => Err(ApiError::Unexpected),
     }
@@ -83,7 +83,7 @@ pub fn show(survey: &Survey) -> proto::ScrubStatusReply {
             last_light: scrubs.last_light,
             last_deep: scrubs.last_deep,
             found: Some(scrubs.found()),
-            wish: scrubs.wish,
+            wish: scrubs.request,
             running: running.is_some(),
             running_deep: running.is_some_and(|(_, report)| report.order.unwrap_or_default().deep),
             node: running.map(|(name, _)| name.clone()).unwrap_or_default(),

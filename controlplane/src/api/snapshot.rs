@@ -84,8 +84,8 @@ pub async fn take(
 }
 
 fn status(state: &ClusterState, snapshot: &Volume, usage: &Usage) -> proto::SnapshotStatus {
-    let family = state.map().volumes.of_lineage(snapshot.lineage);
-    let clones = family.filter(|volume| volume.cloned_from == Some(snapshot.id));
+    let relatives = state.map().volumes.of_lineage(snapshot.lineage);
+    let clones = relatives.filter(|volume| volume.cloned_from == Some(snapshot.id));
     proto::SnapshotStatus {
         snapshot: Some(snapshot.into()),
         clones: clones.map(|volume| volume.name.clone()).collect(),

@@ -87,8 +87,8 @@ fn requested_scrubs_and_scrubs_with_findings_are_events() {
     let (mut observer, mut log) = (Observer::default(), EventLog::default());
     let group = state.groups().next().expect("a group").1.id;
     observer.look(1, &state, |_| Health::Up, &NO_SLOW_NODES, &mut log);
-    let wish = proto::ScrubWish { deep: true, unix_ms: 5 };
-    state.apply(&Command::WishScrubs { groups: vec![group], wish: Some(wish) });
+    let scrub = proto::ScrubWish { deep: true, unix_ms: 5 };
+    state.apply(&Command::RequestScrubs { groups: vec![group], request: Some(scrub) });
     observer.look(2, &state, |_| Health::Up, &NO_SLOW_NODES, &mut log);
     let findings = ScrubFindings { damaged_pages: 2, mended_pages: 2, ..Default::default() };
     let mut end = ScrubEnd { group, deep: true, number: 5, findings };

@@ -48,8 +48,8 @@ fn a_requested_scrub_comes_first_and_stays_due_until_it_ends() {
     let now = NOW_UNIX_MS + DAY;
     let before =
         all_orders(&state, now).into_iter().find(|order| order.group == group.0).expect("the group is due");
-    let wish = xsan_protocol::proto::ScrubWish { deep: true, unix_ms: now };
-    state.apply(&Command::WishScrubs { groups: vec![group, GroupId(1)], wish: Some(wish) });
+    let scrub = xsan_protocol::proto::ScrubWish { deep: true, unix_ms: now };
+    state.apply(&Command::RequestScrubs { groups: vec![group, GroupId(1)], request: Some(scrub) });
     let primary = state.map().groups[&group].primary.expect("the group has a primary");
     let requested = orders(&state, primary, now).orders[0];
     assert_eq!(requested, ScrubOrder { group: group.0, deep: true, number: now });
@@ -58,8 +58,8 @@ fn a_requested_scrub_comes_first_and_stays_due_until_it_ends() {
     assert_eq!(orders(&state, primary, now).orders[0], requested);
     end(&mut state, &requested, now + 2);
     assert!(all_orders(&state, now + 2).iter().all(|order| order.group != group.0));
-    state.apply(&Command::WishScrubs { groups: vec![group], wish: Some(wish) });
-    state.apply(&Command::WishScrubs { groups: vec![group], wish: None });
+    state.apply(&Command::RequestScrubs { groups: vec![group], request: Some(scrub) });
+    state.apply(&Command::RequestScrubs { groups: vec![group], request: None });
     assert!(all_orders(&state, now + 2).iter().all(|order| order.group != group.0));
 }
 

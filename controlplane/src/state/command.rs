@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Epoch, GroupId, Incarnation, Layer, Lineage, NodeId, StoreId, VolumeId};
-use xsan_protocol::map::{Access, DamagedStore, DataProcess, Durability, Fold, Member, MoveStage, Volume};
+use xsan_protocol::map::{Access, DamagedStore, DataProcess, Durability, Member, Merge, MoveStage, Volume};
 use xsan_protocol::policy::Policy;
 use xsan_protocol::proto;
 
@@ -117,7 +117,7 @@ pub enum Command {
     /// Drops an empty layer: its units have moved to the layer below.
     DropLayer {
         lineage: Lineage,
-        fold: Fold,
+        merge: Merge,
     },
     /// Begins the next stage of a move between pools.
     AdvanceMove {
@@ -191,10 +191,10 @@ pub enum Command {
         node: NodeId,
     },
     ChangeSettings(SettingsChange),
-    /// Requests scrubs of groups. Without a wish, an earlier request is cancelled.
-    WishScrubs {
+    /// Requests scrubs of groups. Without `request`, an earlier one is cancelled.
+    RequestScrubs {
         groups: Vec<GroupId>,
-        wish: Option<proto::ScrubWish>,
+        request: Option<proto::ScrubWish>,
     },
     /// Records the ended scrubs of one node.
     EndScrubs {
@@ -364,7 +364,7 @@ impl fmt::Display for Command {
             }
             Self::CloneSnapshot(new) => write!(f, "clone snapshot {} as {}", new.snapshot, new.name),
             Self::RollBack { snapshot } => write!(f, "roll back to snapshot {snapshot}"),
-            Self::DropLayer { lineage, fold } => write!(f, "drop layer {} of lineage {lineage}", fold.from),
+            Self::DropLayer { lineage, merge } => write!(f, "drop layer {} of lineage {lineage}", merge.from),
             Self::AdvanceMove { lineage, stage } => {
                 write!(f, "end stage {stage:?} of the move of lineage {lineage}")
             }
@@ -385,7 +385,7 @@ impl fmt::Display for Command {
             Self::LeaveNode { node, departure } => write!(f, "node {node}: {departure:?}"),
             Self::RemoveNode { node } => write!(f, "remove node {node}"),
             Self::ChangeSettings(_) => f.write_str("change settings"),
-            Self::WishScrubs { groups, .. } => write!(f, "request scrubs of {} groups", groups.len()),
+            Self::RequestScrubs { groups, .. } => write!(f, "request scrubs of {} groups", groups.len()),
             Self::EndScrubs { ends, .. } => write!(f, "{} scrubs ended", ends.len()),
             Self::RaiseFeatureLevel { level, .. } => write!(f, "raise the feature level to {level}"),
         }

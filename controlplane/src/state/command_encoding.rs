@@ -14,7 +14,7 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Epoch, GroupId, Incarnation, Layer, Lineage, NodeId, StoreId, VolumeId};
 use xsan_protocol::limits::GROUPS_PER_POOL;
 use xsan_protocol::map::{
-    Access, DamagedStore, DataProcess, Durability, Fold, MapError, Member, MoveStage, Volume,
+    Access, DamagedStore, DataProcess, Durability, MapError, Member, Merge, MoveStage, Volume,
 };
 use xsan_protocol::policy::Policy;
 use xsan_protocol::proto;
@@ -150,9 +150,11 @@ impl From<&Command> for proto::Command {
             }),
             Command::RollBack { snapshot } => Body::RollBack(body::RollBack { snapshot: snapshot.0 }),
             Command::Flatten { volume } => Body::Flatten(body::Flatten { volume: volume.0 }),
-            Command::DropLayer { lineage, fold } => {
-                Body::DropLayer(body::DropLayer { lineage: lineage.0, from: fold.from.0, into: fold.into.0 })
-            }
+            Command::DropLayer { lineage, merge } => Body::DropLayer(body::DropLayer {
+                lineage: lineage.0,
+                from: merge.from.0,
+                into: merge.into.0,
+            }),
             Command::Open { volume, node, incarnation, owner } => Body::Open(body::Open {
                 volume: volume.clone(),
                 node: node.0,
@@ -205,9 +207,9 @@ impl From<&Command> for proto::Command {
                 scrub_weight: change.scrub_weight,
                 fill_limit_percent: change.fill_limit_percent.map_or(0, u32::from),
             }),
-            Command::WishScrubs { groups, wish } => Body::WishScrubs(body::WishScrubs {
+            Command::RequestScrubs { groups, request } => Body::WishScrubs(body::WishScrubs {
                 groups: groups.iter().map(|group| group.0).collect(),
-                wish: *wish,
+                wish: *request,
             }),
             Command::EndScrubs { unix_ms, ends } => Body::EndScrubs(body::EndScrubs {
                 unix_ms: *unix_ms,
@@ -380,7 +382,7 @@ impl TryFrom<proto::Command> for Command {
             Body::Flatten(flatten) => Self::Flatten { volume: VolumeId(flatten.volume) },
             Body::DropLayer(drop) => Self::DropLayer {
                 lineage: Lineage(drop.lineage),
-                fold: Fold { from: Layer(drop.from), into: Layer(drop.into) },
+                merge: Merge { from: Layer(drop.from), into: Layer(drop.into) },
             },
             Body::Open(open) => Self::Open {
                 volume: open.volume,
@@ -439,9 +441,10 @@ impl TryFrom<proto::Command> for Command {
                     },
                 })
             }
-            Body::WishScrubs(wish) => {
-                Self::WishScrubs { groups: wish.groups.into_iter().map(GroupId).collect(), wish: wish.wish }
-            }
+            Body::WishScrubs(scrubs) => Self::RequestScrubs {
+                groups: scrubs.groups.into_iter().map(GroupId).collect(),
+                request: scrubs.wish,
+            },
             Body::EndScrubs(ended) => Self::EndScrubs {
                 unix_ms: ended.unix_ms,
                 ends: ended.scrubs.into_iter().map(ScrubEnd::try_from).collect::<Result<_, _>>()?,

@@ -217,7 +217,7 @@ impl ClusterState {
             deep_scrub_unix_ms: scrubs.deep_unix_ms,
             last_light_scrub: scrubs.last_light,
             last_deep_scrub: scrubs.last_deep,
-            scrub_wish: scrubs.wish,
+            scrub_wish: scrubs.request,
         })
     }
 
@@ -326,7 +326,7 @@ impl ClusterState {
             deep_unix_ms: record.deep_scrub_unix_ms,
             last_light: record.last_light_scrub,
             last_deep: record.last_deep_scrub,
-            wish: record.scrub_wish,
+            request: record.scrub_wish,
         };
         self.set_scrubs(group.id, scrubs);
         self.primary_since.insert(group.id, MapVersion(record.primary_since));

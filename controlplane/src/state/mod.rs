@@ -274,7 +274,7 @@ impl ClusterState {
             Command::EndSnapshot { request, taken } => self.end_snapshot(*request, *taken, &mut touched),
             Command::CloneSnapshot(new) => self.clone_snapshot(new, &mut touched),
             Command::RollBack { snapshot } => self.roll_back(*snapshot, &mut touched),
-            Command::DropLayer { lineage, fold } => Ok(self.drop_folded(*lineage, *fold, &mut touched)),
+            Command::DropLayer { lineage, merge } => Ok(self.drop_merged(*lineage, *merge, &mut touched)),
             Command::AdvanceMove { lineage, stage } => Ok(self.advance_move(*lineage, *stage, &mut touched)),
             Command::Flatten { volume } => self.flatten(*volume, &mut touched),
             Command::Open { volume, node, incarnation, owner } => {
@@ -298,7 +298,9 @@ impl ClusterState {
             Command::LeaveNode { node, departure } => self.leave_node(*node, *departure, &mut touched),
             Command::RemoveNode { node } => self.remove_node(*node, &mut touched),
             Command::ChangeSettings(change) => self.change_settings(change, &mut touched),
-            Command::WishScrubs { groups, wish } => Ok(self.wish_scrubs(groups, *wish, &mut touched)),
+            Command::RequestScrubs { groups, request } => {
+                Ok(self.request_scrubs(groups, *request, &mut touched))
+            }
             Command::EndScrubs { unix_ms, ends } => Ok(self.end_scrubs(ends, *unix_ms, &mut touched)),
             Command::RaiseFeatureLevel { level, nodes } => {
                 self.raise_feature_level(*level, nodes, &mut touched)

@@ -25,7 +25,8 @@ pub struct GroupScrubs {
     /// Result of the last light scrub. `None` if a deep scrub has ended since.
     pub last_light: Option<ScrubResult>,
     pub last_deep: Option<ScrubResult>,
-    pub wish: Option<ScrubWish>,
+    /// The requested scrub. The released messages call a request a `wish`.
+    pub request: Option<ScrubWish>,
 }
 
 /// A scrub that has ended.
@@ -41,8 +42,8 @@ pub struct ScrubEnd {
 impl GroupScrubs {
     /// Number of the next order: for the requested scrub, else for the periodic one of this kind.
     pub fn order_number(&self, deep: bool) -> u64 {
-        match self.wish {
-            Some(wish) => wish.unix_ms,
+        match self.request {
+            Some(request) => request.unix_ms,
             None if deep => self.deep_unix_ms,
             None => self.light_unix_ms,
         }
@@ -63,9 +64,10 @@ impl GroupScrubs {
 
     /// Records the end of a scrub. Returns `false` if it is not the ordered one.
     fn record(&mut self, end: &ScrubEnd, unix_ms: u64) -> bool {
-        let wished = self.wish.is_some_and(|wish| wish.deep == end.deep && wish.unix_ms == end.number);
-        let periodic = GroupScrubs { wish: None, ..*self };
-        if !wished && periodic.order_number(end.deep) != end.number {
+        let is_requested =
+            self.request.is_some_and(|request| request.deep == end.deep && request.unix_ms == end.number);
+        let periodic = GroupScrubs { request: None, ..*self };
+        if !is_requested && periodic.order_number(end.deep) != end.number {
             return false;
         }
         // Take the reported time even if it is earlier than the last one.
@@ -79,7 +81,7 @@ impl GroupScrubs {
         }
         let result = Some(ScrubResult { deep: end.deep, unix_ms, findings: Some(end.findings) });
         (self.last_light, self.last_deep) = if end.deep { (None, result) } else { (result, self.last_deep) };
-        self.wish = self.wish.filter(|_| !wished);
+        self.request = self.request.filter(|_| !is_requested);
         true
     }
 }
@@ -98,26 +100,26 @@ impl ClusterState {
         }
     }
 
-    /// Requests scrubs of the groups. Without a wish, cancels earlier requests.
-    pub(super) fn wish_scrubs(
+    /// Requests scrubs of the groups. Without `request`, cancels earlier ones.
+    pub(super) fn request_scrubs(
         &mut self,
         groups: &[GroupId],
-        wish: Option<ScrubWish>,
+        request: Option<ScrubWish>,
         touched: &mut Touched,
     ) -> Reply {
         let mut changed = 0;
         for group in groups {
             let scrubs = self.scrubs(*group);
-            if scrubs.wish == wish || !self.map.groups.contains_key(group) {
+            if scrubs.request == request || !self.map.groups.contains_key(group) {
                 continue;
             }
             changed += 1;
             // A pending deep scrub covers the light one.
-            let is_light = wish.is_some_and(|wish| !wish.deep);
-            if is_light && scrubs.wish.is_some_and(|wish| wish.deep) {
+            let is_light = request.is_some_and(|request| !request.deep);
+            if is_light && scrubs.request.is_some_and(|request| request.deep) {
                 continue;
             }
-            self.set_scrubs(*group, GroupScrubs { wish, ..scrubs });
+            self.set_scrubs(*group, GroupScrubs { request, ..scrubs });
             touched.groups.insert(*group);
         }
         Reply::Groups { changed, refused: 0 }

@@ -20,7 +20,7 @@
 
 use xsan_protocol::ids::{Layer, Lineage, MapVersion, VolumeId};
 use xsan_protocol::limits::{LAYERS_MAX, SNAPSHOT_NAME_BYTES_MAX};
-use xsan_protocol::map::{Access, Fold, Frozen, Limits, Volume};
+use xsan_protocol::map::{Access, Frozen, Limits, Merge, Volume};
 
 use super::command::{NewClone, NewSnapshots, Reply};
 use super::error::StateError;
@@ -159,7 +159,7 @@ impl ClusterState {
             id,
             name: format!("{}@{name}", volume.name),
             layer: volume.frozen.expect("the request has frozen it").snapshot,
-            top: self.map.frozen_layer(volume).expect("no fold removes this layer"),
+            top: self.map.frozen_layer(volume).expect("no merge removes this layer"),
             created_unix_ms: new.created_unix_ms,
             attached_nodes: Vec::new(),
             attached_as: Vec::new(),
@@ -214,19 +214,19 @@ impl ClusterState {
         }
     }
 
-    /// Removes a layer whose units have moved into the one below. Does nothing if the fold has changed.
-    pub(super) fn drop_folded(&mut self, lineage: Lineage, fold: Fold, touched: &mut Touched) -> Reply {
-        if self.map.fold_of(lineage) != Some(fold) {
+    /// Removes a layer whose units have moved into the one below. Does nothing if the merge has changed.
+    pub(super) fn drop_merged(&mut self, lineage: Lineage, merge: Merge, touched: &mut Touched) -> Reply {
+        if self.map.merge_of(lineage) != Some(merge) {
             return Reply::Done;
         }
-        self.map.layers.remove(&(lineage, fold.from));
-        let above = self.map.layers.range((lineage, fold.from)..=(lineage, Layer(u32::MAX)));
-        let above = above.filter(|(_, parent)| **parent == Some(fold.from));
+        self.map.layers.remove(&(lineage, merge.from));
+        let above = self.map.layers.range((lineage, merge.from)..=(lineage, Layer(u32::MAX)));
+        let above = above.filter(|(_, parent)| **parent == Some(merge.from));
         let above: Vec<_> = above.map(|(key, _)| *key).collect();
-        self.map.layers.extend(above.into_iter().map(|key| (key, Some(fold.into))));
-        let is_above = |volume: &Volume| (volume.lineage, volume.top) == (lineage, fold.from);
+        self.map.layers.extend(above.into_iter().map(|key| (key, Some(merge.into))));
+        let is_above = |volume: &Volume| (volume.lineage, volume.top) == (lineage, merge.from);
         self.map.volumes.change_where(is_above, |volume| {
-            volume.top = fold.into;
+            volume.top = merge.into;
             touched.volumes.insert(volume.id);
         });
         touched.lineages.insert(lineage);

@@ -468,8 +468,8 @@ fn records_and_images_restore_the_same_state() {
         ..Default::default()
     }));
     let group = any_group(&state).id;
-    let wish = proto::ScrubWish { deep: true, unix_ms: 6 };
-    state.apply(&Command::WishScrubs { groups: vec![group, GroupId(group.0 + 1)], wish: Some(wish) });
+    let scrub = proto::ScrubWish { deep: true, unix_ms: 6 };
+    state.apply(&Command::RequestScrubs { groups: vec![group, GroupId(group.0 + 1)], request: Some(scrub) });
     state.apply(&Command::EndScrubs { unix_ms: 8, ends: vec![scrub_end(group, 6)] });
     assert_eq!(ClusterState::from_image(state.image()).expect("a good image"), state);
     let records: Vec<_> = state.records(&state.all()).into_iter().map(|(k, v)| (k.encode(), v)).collect();
@@ -499,8 +499,9 @@ fn a_requested_light_scrub_keeps_a_pending_deep_one() {
     let groups = vec![any_group(&state).id];
     let [deep, light, later] =
         [(true, 6), (false, 7), (true, 8)].map(|(deep, unix_ms)| proto::ScrubWish { deep, unix_ms });
-    let wish =
-        |state: &mut ClusterState, wish| state.apply(&Command::WishScrubs { groups: groups.clone(), wish }).0;
+    let ask = |state: &mut ClusterState, request| {
+        state.apply(&Command::RequestScrubs { groups: groups.clone(), request }).0
+    };
     let changed = Reply::Groups { changed: 1, refused: 0 };
     for (asked, kept) in [
         (Some(light), Some(light)),
@@ -509,8 +510,8 @@ fn a_requested_light_scrub_keeps_a_pending_deep_one() {
         (Some(later), Some(later)),
         (None, None),
     ] {
-        assert_eq!(wish(&mut state, asked), changed);
-        assert_eq!(state.scrubs(groups[0]).wish, kept);
+        assert_eq!(ask(&mut state, asked), changed);
+        assert_eq!(state.scrubs(groups[0]).request, kept);
     }
 }
 
@@ -522,7 +523,7 @@ fn commands_and_replies_survive_their_encoding() {
         state
     };
     let group = any_group(&state);
-    let wish = proto::ScrubWish { deep: true, unix_ms: 6 };
+    let scrub = proto::ScrubWish { deep: true, unix_ms: 6 };
     let commands = [
         new_node("a", 1),
         started(1, 2, true),
@@ -586,8 +587,8 @@ fn commands_and_replies_survive_their_encoding() {
             scrub_weight: Some(2),
             ..Default::default()
         }),
-        Command::WishScrubs { groups: vec![GroupId(7)], wish: Some(wish) },
-        Command::WishScrubs { groups: vec![], wish: None },
+        Command::RequestScrubs { groups: vec![GroupId(7)], request: Some(scrub) },
+        Command::RequestScrubs { groups: vec![], request: None },
         Command::EndScrubs { unix_ms: 8, ends: vec![scrub_end(GroupId(7), 6)] },
     ];
     for command in commands {

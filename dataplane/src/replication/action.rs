@@ -129,7 +129,7 @@ pub enum GroupOperation {
         pages: PageRange,
     },
     /// Places a part of a block that moves from another pool. `key` names its layer.
-    /// A part consists of whole units, or of a single page that stands for a blank unit.
+    /// A part consists of whole units, or of a single page that stands for a whiteout.
     /// Without data, removes everything that the block has in any layer.
     Place {
         key: BlockKey,

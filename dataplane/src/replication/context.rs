@@ -12,8 +12,8 @@ use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::PageRange;
 
 use super::action::{Action, Change, Reply, RequestId, Served};
-use super::families::Families;
 use super::flush::{FlushWaiter, Flushes};
+use super::lineages::Lineages;
 use super::pace::{Pace, Work};
 use super::push_window::PushWindow;
 use super::scrubber::Scrubber;
@@ -67,13 +67,13 @@ pub(super) enum ReadPurpose {
     Part {
         gather: u64,
     },
-    Merge(Merge),
+    PartialWrite(PartialWrite),
     /// A unit that is copied to the top layer of the volume that `key` names.
     Copy {
         key: BlockKey,
     },
     /// A unit that moves to the layer `into`, unless it has another version then.
-    Fold {
+    Merge {
         into: Layer,
         version: Version,
     },
@@ -113,7 +113,7 @@ pub(super) enum ReadPurpose {
 
 /// A write of some sectors of a page. It waits until the rest of the page is read.
 #[derive(Debug)]
-pub(super) struct Merge {
+pub(super) struct PartialWrite {
     pub request: RequestId,
     /// The layer that the request named. The page may be in another one.
     pub name: Layer,
@@ -163,7 +163,7 @@ pub(super) struct Shared {
     /// Groups whose next push waits for the pace.
     pub paced: BTreeSet<GroupId>,
     /// The lineages and layers of the newest map.
-    pub families: Families,
+    pub lineages: Lineages,
     /// Snapshots that let writes wait, each by its first map, with the time at which that map arrived.
     pub holds: BTreeMap<MapVersion, u64>,
     /// Whether the control plane places replicas by the free space of the stores.
@@ -193,7 +193,7 @@ impl Shared {
             push_window: PushWindow::default(),
             pace: Pace::default(),
             paced: BTreeSet::new(),
-            families: Families::default(),
+            lineages: Lineages::default(),
             holds: BTreeMap::new(),
             plans_by_space: false,
             moving: BTreeSet::new(),
@@ -231,7 +231,7 @@ impl Shared {
             let (Token::Read(job) | Token::Repair(RepairJob { read: job, .. })) = token else { continue };
             let request = match &job.purpose {
                 ReadPurpose::Client { request, .. } => request,
-                ReadPurpose::Merge(merge) => &merge.request,
+                ReadPurpose::PartialWrite(partial) => &partial.request,
                 _ => continue,
             };
             if is_fenced(request) {

@@ -141,7 +141,7 @@ impl Driver {
             group @ Group::Primary(_) => self.stores.0.get(&group.replica().store),
             Group::Follower(_) => None,
         };
-        let part = self.usage.work(&self.replication.shared.families, &led, now_ns);
+        let part = self.usage.work(&self.replication.shared.lineages, &led, now_ns);
         (part, self.usage.wait_ns(now_ns))
     }
 

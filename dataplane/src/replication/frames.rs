@@ -1,4 +1,4 @@
-//! Frames of the replication family: builds them, and decodes those of peers.
+//! Frames of replication: builds them, and decodes those of peers.
 //!
 //! Used by the other files of `replication`. A malformed frame of a peer is refused and causes no panic.
 

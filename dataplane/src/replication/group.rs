@@ -233,7 +233,7 @@ pub(super) fn abandon_read(context: &mut Context<'_>, job: ReadJob) {
     }
 }
 
-/// Refuses a primary's frame with a code, if its family has an answer.
+/// Refuses a primary's frame with a code, if its opcode has an answer.
 pub(super) fn refuse(context: &mut Context<'_>, to: NodeId, header: &Header, code: Code) {
     if !matches!(code, Code::StaleEpoch | Code::Busy | Code::StorageFull) {
         tracing::warn!(group = %header.group, from = %to, opcode = ?header.opcode, ?code, "frame refused");

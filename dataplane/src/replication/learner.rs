@@ -193,7 +193,7 @@ impl Follower {
         }
         let (store, unit): (StoreId, u8) = (self.replica.store, pages.first_unit());
         let (view, reserve) = (context.stores.view(store), self.copy_reserve(context));
-        // A blank unit takes no capacity, but its version needs a record.
+        // A whiteout takes no capacity, but its version needs a record.
         if (data.is_some() || meta.version != Version::ZERO)
             && !view.has_room_for_copy(self.id, header.key, unit, reserve)
         {

@@ -10,9 +10,9 @@ use xsan_protocol::map::{self, ClusterMap};
 
 use super::action::Action;
 use super::context::{Context, RepairJob, Shared, Stores};
-use super::families::FamilyChanges;
 use super::follower::Role;
 use super::group::Group;
+use super::lineages::LineageChanges;
 use super::reclaim::{Leftover, Worth};
 use super::replica::Replica;
 use super::{Replication, Stage, primaries};
@@ -27,7 +27,7 @@ impl Replication {
         self.begin(stores, now_ns, out);
         self.map_version = Some(map.version);
         // Requests that continue below already need the new layers.
-        self.use_families(map, stores, now_ns, out);
+        self.use_lineages(map, stores, now_ns, out);
         let epoch_here = |id| self.groups.get(id).map_or(Epoch(0), Group::epoch);
         let changed = map.groups.values().filter(|group| group.epoch > epoch_here(&group.id));
         let mut changed: Vec<_> = changed.collect();
@@ -127,9 +127,9 @@ impl Replication {
     }
 
     /// Takes over the layers of the map.
-    /// Starts the search of `primary::deleted` if the map has deleted a volume or snapshot, or folds a layer.
-    fn use_families(&mut self, map: &ClusterMap, stores: &dyn Stores, now_ns: u64, out: &mut Vec<Action>) {
-        let FamilyChanges { is_any, must_search, frozen, thawed } = self.shared.families.update(map);
+    /// Starts the search of `primary::deleted` if the map has deleted a volume or snapshot, or merges a layer.
+    fn use_lineages(&mut self, map: &ClusterMap, stores: &dyn Stores, now_ns: u64, out: &mut Vec<Action>) {
+        let LineageChanges { is_any, must_search, frozen, thawed } = self.shared.lineages.update(map);
         for since in thawed {
             self.end_hold(since, now_ns);
         }

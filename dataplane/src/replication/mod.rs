@@ -23,13 +23,13 @@ use xsan_protocol::wire::header::Opcode;
 mod action;
 mod context;
 mod driver;
-mod families;
 mod flush;
 mod follower;
 mod frames;
 mod group;
 mod lag;
 mod learner;
+mod lineages;
 mod map;
 mod memory;
 mod pace;
@@ -129,7 +129,7 @@ impl Replication {
         }
     }
 
-    /// A frame of the replication family from another node.
+    /// A replication frame from another node.
     pub fn on_frame(
         &mut self,
         from: NodeId,
@@ -437,9 +437,9 @@ impl Replication {
         flushed.collect()
     }
 
-    /// The map under which this node has searched all groups that it leads, if layers are folded or data moves.
+    /// The map under which this node has searched all groups that it leads, if layers are merged or data moves.
     pub fn searched(&self) -> Option<MapVersion> {
-        if !self.shared.families.is_emptying() {
+        if !self.shared.lineages.is_emptying() {
             return None;
         }
         let is_searched = |group: &&Group| matches!(group, Group::Primary(primary) if primary.is_searched());

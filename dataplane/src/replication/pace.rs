@@ -82,7 +82,7 @@ pub(super) enum Work {
     Rebuild,
     Scrub,
     /// The merge of a deleted snapshot. Its weight is 1.
-    Fold,
+    Merge,
 }
 
 /// The shares of background work beside busy clients, as the operator has set them.
@@ -102,7 +102,7 @@ impl Weights {
         match work {
             Work::Rebuild => self.rebuild,
             Work::Scrub => self.scrub,
-            Work::Fold => 1,
+            Work::Merge => 1,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Usage: counts the space of each volume and snapshot, in the groups that this shard leads.
 //!
 //! It works only after a request, in short slices that the shard starts. A write does nothing for it.
-//! The count of each lineage in each group is kept until the group is written or the family changes.
+//! The count of each lineage in each group is kept until the group is written or its layers change.
 //!
 //! A request is answered when all groups were checked after its arrival. On a large store that takes too long,
 //! or too much processor time. The answer then has older counts for some groups, and counting continues slowly.
@@ -18,7 +18,7 @@ use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, MapVersi
 use xsan_protocol::map::MOVED;
 use xsan_protocol::units::UNIT_SIZE;
 
-use super::families::{Families, Family, Units};
+use super::lineages::{LayerTree, Lineages, Units};
 use crate::store::{ContentStamp, LayerUnits, Store};
 
 /// The work of one slice, in blocks or layers. A full block takes about a microsecond.
@@ -96,7 +96,7 @@ struct Check {
 #[derive(Debug)]
 struct Part {
     content: Option<ContentStamp>,
-    family: Option<Arc<Family>>,
+    tree: Option<Arc<LayerTree>>,
     sums: Vec<(Layer, Units)>,
 }
 
@@ -106,8 +106,8 @@ struct Scan {
     group: GroupId,
     check: Check,
     after: Option<BlockKey>,
-    /// The lineage that is being counted, with its family.
-    current: Option<(Lineage, Option<Arc<Family>>)>,
+    /// The lineage that is being counted, with its layer tree.
+    current: Option<(Lineage, Option<Arc<LayerTree>>)>,
     sums: BTreeMap<Layer, Units>,
 }
 
@@ -138,7 +138,7 @@ impl Usage {
     }
 
     /// Does one slice of work. Returns a part of an answer if one is due.
-    pub fn work(&mut self, families: &Families, led: Led<'_>, now_ns: u64) -> Option<UsagePart> {
+    pub fn work(&mut self, lineages: &Lineages, led: Led<'_>, now_ns: u64) -> Option<UsagePart> {
         let is_paced = self.debt_ns(now_ns) > 0;
         let is_due = |request: &mut Request| {
             is_paced
@@ -147,18 +147,18 @@ impl Usage {
                 || request.reported.is_some()
         };
         if let Some(request) = self.requests.pop_front_if(is_due) {
-            return Some(self.report(request, families, now_ns));
+            return Some(self.report(request, lineages, now_ns));
         }
         let mut work = 0;
         while work < SLICE_WORK && !is_paced {
             if let Some(scan) = self.scan.take() {
-                let blocks = self.continue_scan(scan, families, led);
+                let blocks = self.continue_scan(scan, lineages, led);
                 self.paid_ns = self.paid_ns.max(now_ns) + blocks * BLOCK_NS;
                 work += blocks;
             } else if let Some(group) = self.waiting.pop_front() {
                 self.is_waiting.remove(&group);
                 let content = led(group).map(|store| store.content_stamp(group));
-                self.begin_check(group, Check { content, map: families.map_version(), at_ns: now_ns });
+                self.begin_check(group, Check { content, map: lineages.map_version(), at_ns: now_ns });
                 work += 1;
             } else {
                 break;
@@ -186,7 +186,7 @@ impl Usage {
     }
 
     /// Counts one block, or begins or ends a lineage. Returns the work that this took.
-    fn continue_scan(&mut self, mut scan: Scan, families: &Families, led: Led<'_>) -> u64 {
+    fn continue_scan(&mut self, mut scan: Scan, lineages: &Lineages, led: Led<'_>) -> u64 {
         let (group, content) = (scan.group, scan.check.content);
         let store = led(group).filter(|_| content.is_some());
         if store.is_none() {
@@ -196,39 +196,39 @@ impl Usage {
         let next = store.and_then(|store| Some((store, store.key_after(group, scan.after)?)));
         let end_of = |lineage| Some(BlockKey { lineage, layer: MOVED, index: BlockIndex(u32::MAX) });
         let mut work = 1;
-        if let Some((lineage, family)) = scan.current.take() {
+        if let Some((lineage, tree)) = scan.current.take() {
             if let Some((store, key)) = next.filter(|(_, key)| key.lineage == lineage) {
                 let block: Vec<LayerUnits> = store.units_from(group, key).collect();
-                count_block(family.as_deref(), &block, &mut scan.sums);
+                count_block(tree.as_deref(), &block, &mut scan.sums);
                 // Several layers take about twice as long to count as to read.
-                work = (block.len() as u64 * (1 + u64::from(family.is_some()))).max(1);
-                (scan.after, scan.current) = (Some(key), Some((lineage, family)));
+                work = (block.len() as u64 * (1 + u64::from(tree.is_some()))).max(1);
+                (scan.after, scan.current) = (Some(key), Some((lineage, tree)));
             } else {
                 let sums = std::mem::take(&mut scan.sums).into_iter().collect();
-                work += self.replace(group, lineage, Part { content: scan.check.content, family, sums });
+                work += self.replace(group, lineage, Part { content: scan.check.content, tree, sums });
                 scan.after = end_of(lineage);
             }
         } else {
             let start =
                 scan.after.map_or(Included((group, Lineage(0))), |key| Excluded((group, key.lineage)));
             let counted = self.parts.range((start, Included((group, Lineage(u64::MAX))))).next();
-            let lineages = [counted.map(|((_, lineage), _)| *lineage), next.map(|(_, key)| key.lineage)];
-            let Some(lineage) = lineages.into_iter().flatten().min() else {
+            let candidates = [counted.map(|((_, lineage), _)| *lineage), next.map(|(_, key)| key.lineage)];
+            let Some(lineage) = candidates.into_iter().flatten().min() else {
                 self.end_check(group, scan.check);
                 return 0;
             };
-            let family = families.get(lineage);
+            let tree = lineages.get(lineage);
             let is_valid = self.parts.get(&(group, lineage)).is_some_and(|part| {
                 store.is_some()
                     && part.content == content
-                    && part.family.as_ref().map(Arc::as_ptr) == family.map(Arc::as_ptr)
+                    && part.tree.as_ref().map(Arc::as_ptr) == tree.map(Arc::as_ptr)
             });
             if is_valid {
                 scan.after = end_of(lineage);
             } else {
                 // A lower lineage may get its first block before the next slice.
                 scan.after = lineage.0.checked_sub(1).map(Lineage).and_then(end_of);
-                scan.current = Some((lineage, family.cloned()));
+                scan.current = Some((lineage, tree.cloned()));
             }
         }
         self.scan = Some(scan);
@@ -256,7 +256,7 @@ impl Usage {
     }
 
     /// Returns the next part of an answer. The request stays first in the queue until its last part.
-    fn report(&mut self, mut request: Request, families: &Families, now_ns: u64) -> UsagePart {
+    fn report(&mut self, mut request: Request, lineages: &Lineages, now_ns: u64) -> UsagePart {
         let (number, mut layers, mut work) = (request.number, Vec::new(), 0);
         while work < 4 * SLICE_WORK {
             let start = request.reported.map_or(Unbounded, |lineage| Excluded((lineage, MOVED)));
@@ -269,18 +269,18 @@ impl Usage {
                 };
             };
             request.reported = Some(stored);
-            let family = families.get(stored);
-            work += family.map_or(1, |family| family.layer_count() as u64);
-            let Some(lineage) = families.lineage_of_volumes(stored) else { continue };
+            let tree = lineages.get(stored);
+            work += tree.map_or(1, |tree| tree.layer_count() as u64);
+            let Some(lineage) = lineages.lineage_of_volumes(stored) else { continue };
             let sums = self
                 .totals
                 .range((stored, Layer(0))..=(stored, MOVED))
                 .map(|((_, layer), units)| (*layer, *units));
-            let tops = match family {
-                Some(family) => family.units_of_tops(sums),
+            let tops = match tree {
+                Some(tree) => tree.units_of_tops(sums),
                 None => sums.take(1).map(|(layer, units)| (layer, units.added, units.alone)).collect(),
             };
-            // Counts from before a change of the family may be inconsistent.
+            // Counts from before a change of the layers may be inconsistent.
             let bytes = |units: i64| u64::try_from(units).unwrap_or(0) * UNIT_SIZE as u64;
             layers.extend(tops.into_iter().filter(|(_, used, _)| *used > 0).map(|(layer, used, alone)| {
                 LayerUsage { lineage, layer, used_bytes: bytes(used), freed_bytes: bytes(alone.min(used)) }
@@ -292,11 +292,11 @@ impl Usage {
 }
 
 /// Adds all layers of one block to the sums of its lineage.
-fn count_block(family: Option<&Family>, block: &[LayerUnits], sums: &mut BTreeMap<Layer, Units>) {
-    match (family, block) {
+fn count_block(tree: Option<&LayerTree>, block: &[LayerUnits], sums: &mut BTreeMap<Layer, Units>) {
+    match (tree, block) {
         // The block's new group counts it.
         (_, [.., mark]) if mark.layer == MOVED && mark.held != 0 => {}
-        (Some(family), _) => family.count_block(block, sums),
+        (Some(tree), _) => tree.count_block(block, sums),
         (None, [only, ..]) if only.layer == Layer(0) => {
             let sum = sums.entry(only.layer).or_default();
             sum.added += i64::from(only.data.count_ones());

@@ -1,7 +1,7 @@
 //! Control: shard 0's side of the link to the control process.
 //!
 //! The shard's turn drives it, and other shards reach it by messages. Knows no group, store or socket.
-//! It passes each question of the control process to every shard and merges their reports into one answer.
+//! It passes each question of the control process to every shard and combines their reports into one answer.
 
 use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
@@ -393,7 +393,7 @@ impl Control {
         }
         let mut asked = self.questions.remove(&number).expect("the entry was found above");
         self.send_space(&mut asked.reports);
-        if let Some(mut body) = merge_reports(asked.reports) {
+        if let Some(mut body) = combine_reports(asked.reports) {
             if let Body::Status(status) = &mut body {
                 self.add_sessions(status);
             }
@@ -421,15 +421,15 @@ impl Control {
     }
 }
 
-/// Merges the shards' reports, which are all of one kind, into one answer of the process.
-fn merge_reports(reports: Vec<Report>) -> Option<Body> {
+/// Combines the shards' reports, which are all of one kind, into one answer of the process.
+fn combine_reports(reports: Vec<Report>) -> Option<Body> {
     let mut stats: Option<Stats> = None;
     let mut status: Option<proto::DataStatus> = None;
     let (mut block, mut socket) = (None, None);
     for report in reports {
         match report {
             Report::Perf(one) => match &mut stats {
-                Some(all) => all.merge(&one),
+                Some(all) => all.combine(&one),
                 None => stats = Some(*one),
             },
             Report::Status(one, _) => match &mut status {

@@ -1,6 +1,6 @@
-//! Usage: runs the slices in which a shard counts the space of volumes, and merges the answers on shard 0.
+//! Usage: runs the slices in which a shard counts the space of volumes, and combines the answers on shard 0.
 //!
-//! `replication::usage` counts. The answers arrive in parts, so that no turn merges all of them.
+//! `replication::usage` counts. The answers arrive in parts, so that no turn combines all of them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;

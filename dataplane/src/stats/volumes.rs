@@ -170,7 +170,7 @@ impl AllVolumes {
     }
 
     /// Adds another shard's numbers to these.
-    pub fn merge(&mut self, other: &Self) {
+    pub fn combine(&mut self, other: &Self) {
         for (volume, other) in &other.0 {
             let own = self.0.entry(*volume).or_default();
             own.latencies.iter_mut().zip(&other.latencies).for_each(|(own, other)| super::add(own, other));
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn shards_are_merged_by_volume_and_deleted_volumes_are_forgotten() {
+    fn shards_are_combined_by_volume_and_deleted_volumes_are_forgotten() {
         let (mut one, mut two) = (AllVolumes::default(), AllVolumes::default());
         one.record(VolumeId(1), Operation::Write, 4096, 100_000);
         two.record(VolumeId(1), Operation::Write, 8192, 300_000);
@@ -244,7 +244,7 @@ mod tests {
         };
         one.record_part(VolumeId(1), &part(None, 100_000, 60, NodeId(3)));
         two.record_part(VolumeId(1), &part(Some((9_000, Code::Busy)), 50_000, 50, NodeId(0)));
-        one.merge(&two);
+        one.combine(&two);
         let volumes = one.to_messages();
         assert_eq!(volumes.iter().map(|volume| volume.volume).collect::<Vec<_>>(), [1, 2]);
         let counts: Vec<_> =

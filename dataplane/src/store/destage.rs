@@ -180,9 +180,9 @@ impl Store {
         }
     }
 
-    /// Eighths of the journal that new records cannot use: space in use, and space reserved for carries.
+    /// Eighths of the journal that new records cannot use: space in use, and space reserved for relogs.
     fn eighths_taken(&self) -> usize {
-        let taken = self.journal.used_bytes() + self.carry_reserve(0);
+        let taken = self.journal.used_bytes() + self.relog_reserve(0);
         (taken * 8 / self.journal.ring_bytes()).min(8) as usize
     }
 
@@ -447,7 +447,7 @@ impl Store {
                         is_held
                     });
                 }
-                self.carry_at_position = 0;
+                self.relog_at_position = 0;
                 let before_copy = std::mem::take(&mut self.destage.before_copy);
                 self.destage.phase = if before_copy { Phase::Copy } else { Phase::Idle };
                 self.destage.ended_ns = self.now_ns;

@@ -24,7 +24,6 @@ use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE, UNIT
 use xsan_protocol::wire::replication::block_digest;
 
 use super::allocator::{Slots, Units};
-use super::carry::{CarryPlace, pages_to_carry};
 use super::change_log::ChangeLog;
 use super::destage::Destage;
 use super::group::{Group, Pending};
@@ -35,6 +34,7 @@ use super::payloads::Payloads;
 use super::placed::Placing;
 use super::read::Reads;
 use super::recover::StoreMark;
+use super::relog::{RelogPlace, pages_to_relog};
 use super::reserve::{Reservation, Reservations, SpaceNeeded};
 use super::status::{Counters, StoreSpace, StoreStatus, UnitLocation};
 use super::{CopyReserve, GroupTail, Record, Refused, StoreError, StoreEvent, StoreView, Withdrawn};
@@ -155,10 +155,10 @@ pub struct Store {
     pub(super) groups: BTreeMap<GroupId, Group>,
     /// Reservations of all pending entries.
     pub(super) reservations: Reservations,
-    /// Journal position at which the store next looks for entries to carry; 0 means now.
-    pub(super) carry_at_position: u64,
-    /// Time at which the store retries a carry that had no room.
-    pub(super) carry_retry_ns: u64,
+    /// Journal position at which the store next looks for entries to relog; 0 means now.
+    pub(super) relog_at_position: u64,
+    /// Time at which the store retries a relog that had no room.
+    pub(super) relog_retry_ns: u64,
     pub(super) flushes: Flushes,
     pub(super) reads: Reads,
     pub(super) destage: Destage,
@@ -191,7 +191,7 @@ impl Store {
         let units = self.place_whole_units(&record);
         if !units.is_empty() {
             reservation.space.units = 0;
-            reservation.journal_pages = pages_to_carry(0);
+            reservation.journal_pages = pages_to_relog(0);
         }
         let group = self.groups.entry(record.group()).or_default();
         let (reset_count, applied) = match &record {
@@ -210,7 +210,7 @@ impl Store {
             Record::Reset { last, .. } => {
                 let applied = group.applied.seq;
                 group.reset(record.group(), *last, &mut self.reservations);
-                self.carry_at_position = 0;
+                self.relog_at_position = 0;
                 (group.reset_count, applied)
             }
         };
@@ -227,9 +227,9 @@ impl Store {
         };
         let units = state.withdraw(group, &mut self.reservations);
         units.into_iter().chain(taken.units).for_each(|unit| self.units.release(unit));
-        if taken.carry {
-            state.cancel_carry();
-            self.carry_at_position = 0;
+        if taken.relog {
+            state.cancel_relog();
+            self.relog_at_position = 0;
         }
         Withdrawn { last: state.last, pushes: taken.pushes }
     }
@@ -252,7 +252,7 @@ impl Store {
                 // Capacity is not checked here: the primary checks it before it assigns a seq.
                 // An entry that does not fit waits in the journal until capacity is freed.
                 self.check_journal(pages, if entry.data.is_some() { 16 } else { 64 })?;
-                Ok(Reservation { space, journal_pages: pages_to_carry(pages) })
+                Ok(Reservation { space, journal_pages: pages_to_relog(pages) })
             }
             Record::Push { group, key, unit, version, data, .. } => {
                 self.check_journal(data.as_ref().map_or(0, |_| PAGES_PER_UNIT), 16)?;
@@ -267,7 +267,7 @@ impl Store {
                 Ok(Reservation::default())
             }
             // A reset releases reservations, and there are few resets.
-            Record::Reset { .. } if self.journal.has_room(1 + self.carry_ends_due(), 0) => {
+            Record::Reset { .. } if self.journal.has_room(1 + self.relog_ends_due(), 0) => {
                 Ok(Reservation::default())
             }
             Record::Reset { .. } => Err(StoreError::JournalFull),
@@ -277,11 +277,11 @@ impl Store {
     /// Whether the journal has room for `pages` more pages.
     ///
     /// One `share`-th of the ring must stay free for records with a larger `share`.
-    /// The space to carry all pending entries must also stay free.
+    /// The space to relog all pending entries must also stay free.
     fn check_journal(&self, pages: usize, share: u64) -> Result<(), StoreError> {
         let reserve = self.journal.ring_bytes() / share;
-        let carry = self.carry_reserve(pages_to_carry(pages));
-        if self.journal.has_room(pages + 1, reserve + carry) { Ok(()) } else { Err(StoreError::JournalFull) }
+        let relog = self.relog_reserve(pages_to_relog(pages));
+        if self.journal.has_room(pages + 1, reserve + relog) { Ok(()) } else { Err(StoreError::JournalFull) }
     }
 
     /// Whether new units and blocks fit without using the reserve.
@@ -336,7 +336,7 @@ impl Store {
     /// Returns the device operations of this turn.
     pub fn end_turn(&mut self, out: &mut Vec<DiskAction>) {
         if !self.failed {
-            self.carry_old_entries();
+            self.relog_old_entries();
             self.issue_batch();
             self.issue_flush();
             self.retry_stalled_reads();
@@ -357,8 +357,8 @@ impl Store {
         let is_busy = !self.journal.is_quiet() || !self.reads.are_done() || !self.destage.is_idle();
         let has_changes =
             self.index.oldest_dirty().is_some() || self.destage.drain || self.placing.has_dropped_units();
-        let retries_carry = self.carry_retry_ns != u64::MAX;
-        !self.failed && (is_busy || has_changes || retries_carry)
+        let retries_relog = self.relog_retry_ns != u64::MAX;
+        !self.failed && (is_busy || has_changes || retries_relog)
     }
 
     pub fn take_events(&mut self, out: &mut Vec<StoreEvent>) {
@@ -460,7 +460,7 @@ impl Store {
         let (groups, index, events) = (&mut self.groups, &mut self.index, &mut self.events);
         let (reservations, mut relearned) = (&mut self.reservations, false);
         let payloads = &mut self.payloads;
-        let (mut carried, mut ended) = (Vec::new(), false);
+        let (mut relogged, mut ended) = (Vec::new(), false);
         let placing = &mut self.placing;
         self.journal.on_written(position, |record| match record {
             BatchRecord::Entry { group, seq, reset_count } => {
@@ -479,15 +479,15 @@ impl Store {
                     None => durable.push((group, seq)),
                 }
             }
-            BatchRecord::Carry { group, carry, place } => {
+            BatchRecord::Relog { group, relog, place } => {
                 let state = groups.get_mut(&group).expect("a group with entries in flight is kept");
-                if state.on_copy_durable(carry, place) {
-                    carried.push(group);
+                if state.on_copy_durable(relog, place) {
+                    relogged.push(group);
                 }
             }
-            BatchRecord::Carried { group, carry } => {
+            BatchRecord::Relogged { group, relog } => {
                 let state = groups.get_mut(&group).expect("a group with entries in flight is kept");
-                state.on_carry_end_durable(carry);
+                state.on_relog_end_durable(relog);
                 ended = true;
             }
             BatchRecord::Push {
@@ -539,9 +539,9 @@ impl Store {
             self.damaged = self.groups.values().any(|group| group.damaged);
         }
         if ended {
-            self.carry_at_position = 0;
+            self.relog_at_position = 0;
         }
-        carried.into_iter().for_each(|group| self.end_carry(group));
+        relogged.into_iter().for_each(|group| self.end_relog(group));
         self.events.extend(durable.into_iter().map(|(group, seq)| StoreEvent::Durable { group, seq }));
     }
 
@@ -630,11 +630,11 @@ fn place(
 ) -> BatchRecord {
     let reset_count = queued.reset_count;
     match &queued.item {
-        Item::Carry(entry, carry) => {
-            let place = CarryPlace { seq: entry.version.seq, position, data_position };
-            BatchRecord::Carry { group: entry.group, carry: *carry, place }
+        Item::Relog(entry, relog) => {
+            let place = RelogPlace { seq: entry.version.seq, position, data_position };
+            BatchRecord::Relog { group: entry.group, relog: *relog, place }
         }
-        Item::Carried { group, carry, .. } => BatchRecord::Carried { group: *group, carry: *carry },
+        Item::Relogged { group, relog, .. } => BatchRecord::Relogged { group: *group, relog: *relog },
         Item::Record(Record::Entry(entry)) => {
             let state =
                 groups.get_mut(&entry.group).expect("the group was created when the entry was queued");

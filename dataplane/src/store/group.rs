@@ -14,8 +14,8 @@ use xsan_protocol::disk::checkpoint::GroupRow;
 use xsan_protocol::ids::{BlockKey, GroupId, Seq, Version};
 use xsan_protocol::units::PageRange;
 
-use super::carry::Carry;
 use super::index::{Change, Index};
+use super::relog::Relog;
 use super::reserve::{Reservation, Reservations};
 use super::{Entry, PageData};
 use crate::disk::buffers::Buffer;
@@ -108,9 +108,9 @@ pub struct Group {
     dropped_position: Option<u64>,
     /// Capacity units of the entries that resets dropped.
     dropped_units: Vec<u32>,
-    /// The carry in progress.
-    pub(super) carry: Option<Carry>,
-    pub(super) carries: u32,
+    /// The relog in progress.
+    pub(super) relog: Option<Relog>,
+    pub(super) relogs: u32,
 }
 
 impl Group {
@@ -172,7 +172,7 @@ impl Group {
     pub fn reset(&mut self, group: GroupId, last: Version, reservations: &mut Reservations) {
         self.applied_before_reset = Some(self.applied_for_checkpoint());
         self.dropped_position = self.oldest_position();
-        self.cancel_carry();
+        self.cancel_relog();
         for entry in self.pending.drain(..) {
             reservations.release(group, entry.key, entry.reservation);
             self.dropped_units.extend(entry.units);
@@ -202,9 +202,9 @@ impl Group {
     }
 
     /// Journal position of the oldest entry that replay may still need.
-    /// The entry is pending, or was dropped by a reset or replaced by a carry that is not durable yet.
+    /// The entry is pending, or was dropped by a reset or replaced by a relog that is not durable yet.
     pub fn oldest_position(&self) -> Option<u64> {
-        self.dropped_position.or_else(|| self.carry_kept_position()).or_else(|| self.oldest_pending())
+        self.dropped_position.or_else(|| self.relog_kept_position()).or_else(|| self.oldest_pending())
     }
 
     /// Whether a reset is queued or in flight.

@@ -22,7 +22,7 @@ use xsan_protocol::ids::{BlockKey, GroupId, Seq, StoreId, Version};
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::{PAGE_SIZE, PageRange, UNIT_SIZE};
 
-use super::carry::CarryPlace;
+use super::relog::RelogPlace;
 use super::{Entry, PageData, Record};
 use crate::disk::buffers::{Buffer, BufferPool};
 
@@ -38,14 +38,14 @@ pub enum BatchRecord {
         /// The group's `reset_count` when the entry was queued.
         reset_count: u32,
     },
-    Carry {
+    Relog {
         group: GroupId,
-        carry: u32,
-        place: CarryPlace,
+        relog: u32,
+        place: RelogPlace,
     },
-    Carried {
+    Relogged {
         group: GroupId,
-        carry: u32,
+        relog: u32,
     },
     Push {
         token: u64,
@@ -71,12 +71,12 @@ pub enum BatchRecord {
 #[derive(Debug)]
 pub enum Item {
     Record(Record),
-    /// A copy of an entry that is already in the journal, with the number of the group's carry.
-    Carry(Entry, u32),
-    /// The end of a carry. The copies start at position `start` and cover the entries above `after`.
-    Carried {
+    /// A copy of an entry that is already in the journal, with the number of the group's relog.
+    Relog(Entry, u32),
+    /// The end of a relog. The copies start at position `start` and cover the entries above `after`.
+    Relogged {
         group: GroupId,
-        carry: u32,
+        relog: u32,
         after: Seq,
         start: u64,
     },
@@ -86,24 +86,24 @@ impl Item {
     fn group(&self) -> GroupId {
         match self {
             Self::Record(record) => record.group(),
-            Self::Carry(entry, _) => entry.group,
-            Self::Carried { group, .. } => *group,
+            Self::Relog(entry, _) => entry.group,
+            Self::Relogged { group, .. } => *group,
         }
     }
 
     fn data(&self) -> Option<&PageData> {
         match self {
-            Self::Record(Record::Entry(entry)) | Self::Carry(entry, _) => entry.data.as_ref(),
+            Self::Record(Record::Entry(entry)) | Self::Relog(entry, _) => entry.data.as_ref(),
             Self::Record(Record::Push { data, .. }) => data.as_ref(),
-            Self::Record(Record::Reset { .. }) | Self::Carried { .. } => None,
+            Self::Record(Record::Reset { .. }) | Self::Relogged { .. } => None,
         }
     }
 
     fn into_data(self) -> Option<PageData> {
         match self {
-            Self::Record(Record::Entry(entry)) | Self::Carry(entry, _) => entry.data,
+            Self::Record(Record::Entry(entry)) | Self::Relog(entry, _) => entry.data,
             Self::Record(Record::Push { data, .. }) => data,
-            Self::Record(Record::Reset { .. }) | Self::Carried { .. } => None,
+            Self::Record(Record::Reset { .. }) | Self::Relogged { .. } => None,
         }
     }
 }
@@ -157,8 +157,8 @@ impl Queued {
                 let kind = if has_data { Kind::Write } else { Kind::Zero };
                 Descriptor { kind, ..entry_descriptor(entry, none) }
             }
-            Item::Carry(entry, _) => {
-                let kind = if has_data { Kind::Carry } else { Kind::CarryZero };
+            Item::Relog(entry, _) => {
+                let kind = if has_data { Kind::Relog } else { Kind::RelogZero };
                 Descriptor { kind, ..entry_descriptor(entry, none) }
             }
             Item::Record(Record::Push { key, unit, version, as_of, lost, .. }) => Descriptor {
@@ -173,8 +173,8 @@ impl Queued {
             Item::Record(Record::Reset { last, .. }) => {
                 Descriptor { kind: Kind::Reset, version: *last, acked: self.applied, ..none }
             }
-            Item::Carried { after, start, .. } => {
-                Descriptor { kind: Kind::Carried, acked: *after, start: *start, ..none }
+            Item::Relogged { after, start, .. } => {
+                Descriptor { kind: Kind::Relogged, acked: *after, start: *start, ..none }
             }
         }
     }
@@ -207,7 +207,7 @@ pub struct NewBatch {
     pub position: u64,
     pub parts: Vec<Buffer>,
     pub bytes: usize,
-    /// Data bytes of entries and pushes, excluding carried copies.
+    /// Data bytes of entries and pushes, excluding relogged copies.
     pub data_bytes: usize,
     /// Data for capacity units: the first unit, and the data of this and the following units.
     pub placed: Vec<(u32, Buffer)>,
@@ -218,8 +218,8 @@ pub struct NewBatch {
 pub struct Cancelled {
     /// Tokens of the removed pushes.
     pub pushes: Vec<u64>,
-    /// Whether copies of a carry were removed.
-    pub carry: bool,
+    /// Whether copies of a relog were removed.
+    pub relog: bool,
     /// Capacity units that were meant for the removed pushes.
     pub units: Vec<u32>,
 }
@@ -305,7 +305,7 @@ impl Journal {
         self.queued_pages = 0;
     }
 
-    /// Removes a group's entries, pushes and carried copies that are in no batch yet.
+    /// Removes a group's entries, pushes and relogged copies that are in no batch yet.
     pub fn withdraw(&mut self, group: GroupId) -> Cancelled {
         let mut taken = Cancelled::default();
         let pages = &mut self.queued_pages;
@@ -314,12 +314,12 @@ impl Journal {
             match &queued.item {
                 item if item.group() != group => return true,
                 Item::Record(Record::Entry(_)) => {}
-                Item::Carry(..) => taken.carry = true,
+                Item::Relog(..) => taken.relog = true,
                 Item::Record(Record::Push { token, .. }) => {
                     taken.pushes.push(*token);
                     taken.units.append(&mut queued.units);
                 }
-                Item::Record(Record::Reset { .. }) | Item::Carried { .. } => return true,
+                Item::Record(Record::Reset { .. }) | Item::Relogged { .. } => return true,
             }
             *pages -= queued_pages;
             false
@@ -392,7 +392,7 @@ impl Journal {
             records.push(place(&queued, position + index as u64, data_position));
             let pages = queued.pages();
             (page, placed_page) = (page + pages.0, placed_page + pages.1);
-            let is_copy = matches!(queued.item, Item::Carry(..));
+            let is_copy = matches!(queued.item, Item::Relog(..));
             data_bytes += if is_copy { 0 } else { (pages.0 + pages.1) * PAGE_SIZE };
             let data = queued.item.into_data().map(|data| data.bytes);
             match (data, queued.units.is_empty()) {

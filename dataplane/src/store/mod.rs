@@ -6,7 +6,6 @@
 //! docs/format/store.md describes the format on disk.
 
 mod allocator;
-mod carry;
 mod change_log;
 mod destage;
 mod engine;
@@ -20,6 +19,7 @@ mod payloads;
 mod placed;
 mod read;
 mod recover;
+mod relog;
 mod reserve;
 mod status;
 #[cfg(test)]

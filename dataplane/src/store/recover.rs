@@ -72,7 +72,7 @@ use super::status::Counters;
 use super::{Entry, GroupTail};
 use crate::disk::buffers::{BufferMut, BufferPool};
 use crate::io::{Device, DeviceRole, DiskAction, DiskCompletion, DiskOk};
-use replay::FinishedCarry;
+use replay::FinishedRelog;
 
 /// Size of large reads.
 const READ_BYTES: usize = 1 << 20;
@@ -263,7 +263,7 @@ struct Recovery<'a> {
     reservations: Reservations,
     /// Position of each reset in the journal, and the newest entry that the group had applied before it.
     resets: BTreeMap<GroupId, Vec<(u64, Seq)>>,
-    carried: BTreeMap<GroupId, Vec<FinishedCarry>>,
+    relogs: BTreeMap<GroupId, Vec<FinishedRelog>>,
     /// For each slot, the cycle of its newest record plus 1; 0 without a record.
     slot_cycles: Vec<u64>,
     /// End of the change log.
@@ -311,7 +311,7 @@ impl<'a> Recovery<'a> {
             checkpoint,
             index: Index::default(),
             resets: BTreeMap::new(),
-            carried: BTreeMap::new(),
+            relogs: BTreeMap::new(),
             slot_cycles: Vec::new(),
             changes_end: 0,
             changes_since_cycle: u64::MAX,
@@ -540,8 +540,8 @@ impl<'a> Recovery<'a> {
             slots: self.slots,
             groups: self.groups,
             reservations: self.reservations,
-            carry_at_position: 0,
-            carry_retry_ns: 0,
+            relog_at_position: 0,
+            relog_retry_ns: 0,
             flushes: Default::default(),
             reads: Default::default(),
             destage: Destage::new(self.checkpoint.number),

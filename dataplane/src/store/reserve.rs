@@ -1,6 +1,6 @@
-//! Reservations for pending entries: capacity they may need, and journal space to carry them.
+//! Reservations for pending entries: capacity they may need, and journal space to relog them.
 //!
-//! Used by `engine`, `group`, `carry` and `recover`.
+//! Used by `engine`, `group`, `relog` and `recover`.
 //! Space that several entries share is reserved once: many small writes to a new block reserve one block.
 //!
 //! Invariant: `units` and `blocks` count each unit and block once, however many pending entries need it.
@@ -42,7 +42,7 @@ impl SpaceNeeded {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reservation {
     pub space: SpaceNeeded,
-    /// Journal pages that are needed to carry the entry.
+    /// Journal pages that are needed to relog the entry.
     pub journal_pages: u32,
 }
 

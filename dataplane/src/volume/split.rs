@@ -1,7 +1,7 @@
 //! Splits a request to a volume into requests to blocks, each carried out by one group.
 //!
 //! Pure functions. A write may cover its first and last page only in part.
-//! Those parts become sector writes, which the primary merges with the rest of the page.
+//! Those parts become sector writes, which the primary completes with the rest of the page.
 //! All pages between them are written whole, without a copy.
 //! The whole units of a large write are one part, because stores write them straight to their place.
 

@@ -51,17 +51,17 @@ pub enum Kind {
     /// Drops all entries of the group that are not applied. The next entry follows `version`.
     Reset = 5,
     /// A copy of an entry that is already in the journal.
-    /// The copy replaces the original only if a `Carried` follows.
-    Carry = 6,
-    /// The same as `Carry`, for an entry that sets its pages to zero.
-    CarryZero = 7,
+    /// The copy replaces the original only if a `Relogged` follows.
+    Relog = 6,
+    /// The same as `Relog`, for an entry that sets its pages to zero.
+    RelogZero = 7,
     /// Completes the copies that began at `start`. They cover the group's entries above `acked`.
-    Carried = 8,
+    Relogged = 8,
 }
 
 impl Kind {
     pub const fn has_data(self) -> bool {
-        matches!(self, Self::Write | Self::Push | Self::Carry)
+        matches!(self, Self::Write | Self::Push | Self::Relog)
     }
 }
 
@@ -73,7 +73,7 @@ pub struct Descriptor {
     pub version: Version,
     pub acked: Seq,
     pub key: BlockKey,
-    /// The affected pages. A Reset or Carried contains an arbitrary page.
+    /// The affected pages. A Reset or Relogged contains an arbitrary page.
     pub pages: PageRange,
     pub previous_first: Version,
     pub previous_last: Version,
@@ -81,7 +81,7 @@ pub struct Descriptor {
     pub is_placed: bool,
     /// First page of the data, counted over the batch's data pages or over its placed pages. 0 without data.
     pub data_page: u32,
-    /// Position of the first copied record of a Carried. 0 for all other kinds.
+    /// Position of the first copied record of a Relogged. 0 for all other kinds.
     pub start: u64,
     /// Lost pages of the unit in a Push, one bit per page. No replica has these pages.
     /// Their checksums belong to the lost content, so the stored bytes do not match them.
@@ -384,9 +384,9 @@ impl RawDescriptor {
             3 => Kind::Push,
             4 => Kind::PushZero,
             5 => Kind::Reset,
-            6 => Kind::Carry,
-            7 => Kind::CarryZero,
-            8 => Kind::Carried,
+            6 => Kind::Relog,
+            7 => Kind::RelogZero,
+            8 => Kind::Relogged,
             _ => return Err(DiskFormatError::Field { field: "kind" }),
         };
         check(self.reserved == [0; 2] && self.padding == [0; 10], "descriptor reserved")?;
@@ -401,7 +401,7 @@ impl RawDescriptor {
         let may_be_placed = kind.has_data() && pages.is_whole_units();
         check(self.placed == 0 || self.placed == 1 && may_be_placed, "placed")?;
         check(self.data_page.get() == if kind.has_data() { data_page } else { 0 }, "data_page")?;
-        check(kind == Kind::Carried || self.start.get() == 0, "start")?;
+        check(kind == Kind::Relogged || self.start.get() == 0, "start")?;
         check_counters(&[self.start], "start")?;
         check(kind == Kind::Push && self.placed == 0 || self.lost.get() == 0, "lost")?;
         Ok(Descriptor {

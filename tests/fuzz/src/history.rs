@@ -133,9 +133,9 @@ fn random_command(random: &mut Random, state: &ClusterState, number: u64) -> Com
             demote_slow_nodes: Some(random.below(2) == 0),
             ..SettingsChange::default()
         }),
-        12 => Command::WishScrubs {
+        12 => Command::RequestScrubs {
             groups: groups(random, state, 2).into_iter().map(|group| group.id).collect(),
-            wish: Some(proto::ScrubWish { deep: random.below(2) == 0, unix_ms: number }),
+            request: Some(proto::ScrubWish { deep: random.below(2) == 0, unix_ms: number }),
         },
         13 => Command::EndScrubs {
             unix_ms: number,

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use xsan_controlplane::claims::Claims;
 use xsan_controlplane::clock::BootTime;
-use xsan_controlplane::folds::Folds;
 use xsan_controlplane::freeze::{Freezes, Thaws};
 use xsan_controlplane::lease::{Beat, Health, LeaseTable};
 use xsan_controlplane::membership::heartbeat::Grant;
+use xsan_controlplane::merges::Merges;
 use xsan_controlplane::moves;
 use xsan_controlplane::placement::Proposal;
 use xsan_controlplane::placement::planner::Planner;
@@ -61,7 +61,7 @@ pub struct Leader {
     freezes: Freezes,
     thaws: Thaws,
     claims: Claims,
-    folds: Folds,
+    merges: Merges,
     proposals: Vec<Proposal>,
     /// The last space report of each host to this leader.
     pub reports: SpaceReports,
@@ -427,7 +427,7 @@ impl World {
         let command = freeze
             .or_else(|| leader.claims.decide(clock, known, &leader.leases))
             .or_else(|| moves::decide(clock, known, &leader.leases, searched))
-            .or_else(|| leader.folds.decide(known, searched));
+            .or_else(|| leader.merges.decide(known, searched));
         if let Some(command) = command
             && !self.control.uncommitted.iter().any(|(_, other)| *other == command)
         {

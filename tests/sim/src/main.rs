@@ -86,7 +86,7 @@ impl Campaign {
         std::thread::scope(|scope| {
             for _ in 0..self.jobs.max(1) {
                 scope.spawn(|| {
-                    Mutation::sow(self.mutation);
+                    Mutation::inject(self.mutation);
                     loop {
                         let seed = next.fetch_add(1, Ordering::Relaxed);
                         let late = self.deadline.is_some_and(|deadline| Instant::now() >= deadline);
@@ -129,9 +129,9 @@ impl Campaign {
             Err(violation) if self.mutation.is_some() => violation,
             result => return result.map_err(|violation| failed(violation, false)),
         };
-        Mutation::sow(None);
+        Mutation::inject(None);
         let without = xsan_sim::run(&Plan::of(seed));
-        Mutation::sow(self.mutation);
+        Mutation::inject(self.mutation);
         match without {
             Ok(_) => Err(failed(violation, false)),
             Err(violation) => Err(failed(violation, true)),

@@ -10,9 +10,9 @@ const SEEDS_MAX: u64 = 100;
 
 /// Tries the seed `known` first, which saves minutes. If a change makes it miss the bug, enter the printed one.
 fn assert_found(mutation: Mutation, known: u64) {
-    Mutation::sow(Some(mutation));
+    Mutation::inject(Some(mutation));
     let found = [known].into_iter().chain(1..=SEEDS_MAX).find(|seed| run(&Plan::of(*seed)).is_err());
-    Mutation::sow(None);
+    Mutation::inject(None);
     println!("{mutation:?}: found by seed {found:?}");
     let seed = found.unwrap_or_else(|| panic!("{SEEDS_MAX} seeds did not find {mutation:?}"));
     let clean = run(&Plan::of(seed)).map(drop);
@@ -23,7 +23,7 @@ fn assert_found(mutation: Mutation, known: u64) {
 fn finds_bugs_in_writes_reads_and_flushes() {
     assert_found(Mutation::AckedByFastest, 1);
     assert_found(Mutation::UnackedRead, 1);
-    assert_found(Mutation::MergeUnlocked, 1);
+    assert_found(Mutation::PartialWriteUnlocked, 1);
     assert_found(Mutation::FlushAnsweredAtOnce, 3);
     assert_found(Mutation::PreviousVersionIgnored, 10);
 }

@@ -142,7 +142,7 @@ fn the_layers_of_deleted_snapshots_disappear() {
     assert_eq!(read(&cluster, 2, "vm", &offsets), [9, 1, 2, 3, 4, 5, 6]);
 }
 
-/// Resync, copies, folds and moves wrote trimmed units as zeroes.
+/// Resync, copies, merges and moves wrote trimmed units as zeroes.
 /// With fstrim and daily snapshots, no space came back.
 #[test]
 fn trimmed_units_take_no_space_wherever_they_are_copied() {

@@ -82,15 +82,15 @@ fn a_snapshot_keeps_the_layer_and_the_volume_gets_a_new_one() {
 }
 
 #[test]
-fn the_layers_of_snapshots_that_were_not_taken_are_folded() {
+fn the_layers_of_snapshots_that_were_not_taken_are_merged() {
     let mut state = state();
     let before = named(&state, "vm");
     for request in 5..10 {
         begin(&mut state, &[(VOLUME, "a")], request);
-        assert_eq!(state.map.fold_of(before.lineage), None, "a primary may still write to the frozen layer");
+        assert_eq!(state.map.merge_of(before.lineage), None, "a primary may still write to the frozen layer");
         state.apply(&Command::EndSnapshot { request, taken: false });
-        if let Some(fold) = state.map.fold_of(before.lineage) {
-            state.drop_folded(before.lineage, fold, &mut Touched::default());
+        if let Some(merge) = state.map.merge_of(before.lineage) {
+            state.drop_merged(before.lineage, merge, &mut Touched::default());
         }
         let after = named(&state, "vm");
         assert_eq!(layers(&state), [before.top.0, after.top.0]);

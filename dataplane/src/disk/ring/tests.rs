@@ -129,7 +129,7 @@ fn a_write_with_more_parts_than_one_call_accepts_is_complete() {
     let pool = BufferPool::anonymous(64 << 20);
     let mut ring = DiskRing::new(&[&device], &[pool], 8).unwrap();
     let mut parts: Vec<Buffer> = (0..pages).map(|index| filled(pool, 1, index as u8)).collect();
-    // The parts go from the end of the arena to its start, so no two of them are merged.
+    // The parts go from the end of the arena to its start, so no two of them are joined.
     parts.reverse();
     run(&mut ring, 0, DiskAction::Write { id: 1, device: CAPACITY, offset: 0, parts }).result.unwrap();
     assert_eq!((ring.counters().writes, ring.counters().written_bytes), (1, (pages * PAGE_SIZE) as u64));

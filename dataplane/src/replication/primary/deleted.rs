@@ -2,7 +2,7 @@
 //!
 //! - Blocks of deleted lineages and layers are zeroed as a whole.
 //! - In layers that remain, single units may become unread: every volume that could read them has newer ones.
-//! - The same search also moves the units of layers that can be dropped (see `folds`), and blocks that belong
+//! - The same search also moves the units of layers that can be dropped (see `merges`), and blocks that belong
 //!   in another pool (see `moves`).
 //!
 //! All of it is zeroed by ordinary writes of the group, without a client.
@@ -20,7 +20,7 @@ const BLOCKS_SCANNED: usize = 256;
 /// Blocks with unread units that are noted one by one. With more, the search looks at all blocks.
 const UNREAD_MAX: usize = 1024;
 
-/// Wait before the next search for blocks that could not be folded or moved.
+/// Wait before the next search for blocks that could not be merged or moved.
 const SEARCH_AGAIN_NS: u64 = 1_000_000_000;
 
 /// Position of the search for deleted data.
@@ -55,7 +55,7 @@ impl Primary {
             }
         }
         let Search::After(mut after) = self.search else { return };
-        // The store shows only blocks of applied entries. Layers that are folded get no blocks after these.
+        // The store shows only blocks of applied entries. Layers that are merged get no blocks after these.
         if self.replica.applied < self.searches_from || !self.replica.is_view_fresh(context.shared.turn) {
             return;
         }
@@ -81,7 +81,7 @@ impl Primary {
         };
     }
 
-    /// A block cannot be folded or moved now. The search goes on, because it may free the space that this needs.
+    /// A block cannot be merged or moved now. The search goes on, because it may free the space that this needs.
     pub(super) fn search_again(&mut self, now_ns: u64) {
         (self.has_postponed, self.searches_again_ns) = (true, now_ns + SEARCH_AGAIN_NS);
         if self.search == Search::Done {
@@ -91,15 +91,15 @@ impl Primary {
 
     /// Zeroes the units of a block that nothing reads. Returns `false` if that has to wait.
     fn free_unread(&mut self, context: &mut Context<'_>, key: BlockKey, left: &mut usize) -> bool {
-        let is_moving = context.shared.families.get(key.lineage).is_some_and(|family| family.is_moving());
-        if !is_moving && context.shared.families.is_deleted(key) {
+        let is_moving = context.shared.lineages.get(key.lineage).is_some_and(|tree| tree.is_moving());
+        if !is_moving && context.shared.lineages.is_deleted(key) {
             return self.zero_unread(context, key, PageRange::new(0, PAGES_PER_BLOCK as u16), left);
         }
-        let Some(family) = context.shared.families.get(key.lineage).cloned() else { return true };
-        if family.is_moving() {
+        let Some(tree) = context.shared.lineages.get(key.lineage).cloned() else { return true };
+        if tree.is_moving() {
             return self.move_block(context, key, left);
         }
-        let (is_top, into) = (family.is_top(key.layer), family.folds_into(key.layer));
+        let (is_top, into) = (tree.is_top(key.layer), tree.merges_into(key.layer));
         if is_top && into.is_none() {
             return true;
         }
@@ -111,9 +111,9 @@ impl Primary {
         if !is_settled {
             return false;
         }
-        let units = if is_top { 0 } else { self.unread_units(context, &family, key) };
+        let units = if is_top { 0 } else { self.unread_units(context, &tree, key) };
         if let (0, Some(into)) = (units, into) {
-            return self.fold_block(context, key, into, left);
+            return self.merge_block(context, key, into, left);
         }
         let mut unit = 0;
         while unit < u64::BITS {

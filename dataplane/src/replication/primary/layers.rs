@@ -31,8 +31,8 @@ use super::reads::answer_read;
 use super::requests::{Waiting, target_of};
 use crate::disk::buffers::{BufferMut, Claim};
 use crate::replication::action::{GroupOperation, Reply, Request, RequestId};
-use crate::replication::context::{Context, Merge, ReadPurpose};
-use crate::replication::families::{Family, Generation, View};
+use crate::replication::context::{Context, PartialWrite, ReadPurpose};
+use crate::replication::lineages::{Generation, LayerTree, View};
 use crate::store::{PageData, ReadPages};
 
 /// A unit that is being copied to the top layer of a volume, for a write to part of it.
@@ -63,7 +63,7 @@ pub(super) struct Gather {
 
 /// Some pages of a volume, and the layers of its lineage that may have units there.
 struct Stack {
-    family: Arc<Family>,
+    tree: Arc<LayerTree>,
     view: View,
     top: Generation,
     /// In order. Some may belong to other volumes.
@@ -113,7 +113,7 @@ impl Primary {
     fn stack(
         &self,
         context: &Context<'_>,
-        family: Arc<Family>,
+        tree: Arc<LayerTree>,
         view: View,
         key: BlockKey,
         pages: PageRange,
@@ -128,8 +128,8 @@ impl Primary {
                 layers.insert(place, entry.key.layer);
             }
         }
-        let top = family.top_of(view);
-        Stack { family, view, top, layers }
+        let top = tree.top_of(view);
+        Stack { tree, view, top, layers }
     }
 
     /// The layers of the stack that have the unit after the entries up to `through`, newest first.
@@ -142,7 +142,7 @@ impl Primary {
     ) -> impl Iterator<Item = Layer> + 'a {
         let has = move |layer: &Layer| {
             let key = BlockKey { layer: *layer, ..key };
-            stack.family.reaches(&stack.top, *layer)
+            stack.tree.reaches(&stack.top, *layer)
                 && self.replica.unit_version_after(context, key, unit, through) != Version::ZERO
         };
         // Most units are in one of the newest layers, so the others are rarely looked at.
@@ -174,16 +174,16 @@ impl Primary {
     pub(super) fn start_in_layers(
         &mut self,
         context: &mut Context<'_>,
-        family: Arc<Family>,
+        tree: Arc<LayerTree>,
         waiting: Waiting,
     ) -> Option<Waiting> {
         let key = waiting.request.operation.key().expect("a flush has no block");
-        let Some(view) = family.view(key.layer) else {
+        let Some(view) = tree.view(key.layer) else {
             // The gateway's map or this one is outdated, or the volume was rolled back.
             context.complete(waiting.request.id, Err(Code::StaleEpoch));
             return None;
         };
-        if family.is_moving() {
+        if tree.is_moving() {
             match self.has_moved(context, key) {
                 Some(false) => {}
                 Some(true) => {
@@ -197,12 +197,12 @@ impl Primary {
         let (id, durability) = (*id, *durability);
         match waiting.request.operation {
             GroupOperation::Read { pages, .. } => {
-                let stack = self.stack(context, family, view, key, pages);
+                let stack = self.stack(context, tree, view, key, pages);
                 self.read_layers(context, &stack, id, (key, pages), waiting.request.buffer);
                 return None;
             }
             GroupOperation::Holders { pages, .. } => {
-                let stack = self.stack(context, family, view, key, pages);
+                let stack = self.stack(context, tree, view, key, pages);
                 let holder =
                     |unit| self.holders_after(context, &stack, (key, unit), self.replica.applied).next();
                 let holders = pages.units().map(holder).collect();
@@ -210,7 +210,7 @@ impl Primary {
                 return None;
             }
             GroupOperation::BlockStatus { pages, .. } => {
-                let stack = self.stack(context, family, view, key, pages);
+                let stack = self.stack(context, tree, view, key, pages);
                 let mut flags = Vec::with_capacity(usize::from(pages.count));
                 for (layer, pages) in self.runs(context, &stack, key, pages) {
                     match layer {
@@ -232,7 +232,7 @@ impl Primary {
             return Some(waiting);
         }
         let pages = target_of(&waiting.request.operation).expect("a write has pages").pages;
-        let stack = self.stack(context, family, view, key, pages);
+        let stack = self.stack(context, tree, view, key, pages);
         match &waiting.request.operation {
             GroupOperation::WriteSectors { offset, bytes, fua, .. } => {
                 if let Some(unit) = self.unit_to_copy(context, &stack, key, pages) {
@@ -244,10 +244,11 @@ impl Primary {
                 }
                 let (offset, bytes, fua) = (*offset, bytes.clone(), *fua);
                 let alias = alias.unwrap_or(key.layer);
-                let merge = Merge { request: id, name: key.layer, alias, offset, bytes, fua, durability };
+                let partial =
+                    PartialWrite { request: id, name: key.layer, alias, offset, bytes, fua, durability };
                 let holder = self.holders(context, &stack, key, pages.first_unit()).next();
                 let key = BlockKey { layer: holder.unwrap_or(view.top), ..key };
-                self.start_merge(context, key, pages, merge);
+                self.start_partial_write(context, key, pages, partial);
                 None
             }
             GroupOperation::Write { .. } | GroupOperation::Zero { .. } => {
@@ -271,7 +272,7 @@ impl Primary {
         let ends = [pages.first_unit(), pages.last_unit()];
         ends.into_iter().filter(|unit| !pages.covers_unit(*unit)).find(|unit| {
             let holder = self.holders(context, stack, key, *unit).next();
-            holder.is_some_and(|layer| stack.family.is_shared(layer))
+            holder.is_some_and(|layer| stack.tree.is_shared(layer))
         })
     }
 
@@ -317,9 +318,9 @@ impl Primary {
         };
         let copy = self.copies.swap_remove(index);
         // If something has changed meanwhile, the write that waits starts another copy, or needs none.
-        let Some(family) = context.shared.families.get(key.lineage).cloned() else { return };
-        let Some(view) = family.view(key.layer).filter(|_| self.is_active() && self.serves()) else { return };
-        let stack = self.stack(context, family, view, key, PageRange::of_unit(unit));
+        let Some(tree) = context.shared.lineages.get(key.lineage).cloned() else { return };
+        let Some(view) = tree.view(key.layer).filter(|_| self.is_active() && self.serves()) else { return };
+        let stack = self.stack(context, tree, view, key, PageRange::of_unit(unit));
         let holder = self.holders(context, &stack, key, unit).next();
         let to = BlockKey { layer: view.top, ..key };
         let is_current =
@@ -423,7 +424,7 @@ impl Primary {
         for unit in pages.units() {
             let holder = self.holders(context, stack, key, unit).next();
             let (shared, own) = match holder {
-                Some(layer) if stack.family.is_shared(layer) => (holder, None),
+                Some(layer) if stack.tree.is_shared(layer) => (holder, None),
                 _ => (None, holder),
             };
             replaced.extend(shared);
@@ -449,9 +450,9 @@ impl Primary {
         for unit in pages.units() {
             let mut holders = self.holders(context, stack, key, unit);
             let Some(holder) = holders.next() else { continue };
-            let is_shared = stack.family.is_shared(holder);
+            let is_shared = stack.tree.is_shared(holder);
             // A block that moves must not become empty, because it would count as moved.
-            let hides = is_shared || stack.family.is_moving() || holders.next().is_some();
+            let hides = is_shared || stack.tree.is_moving() || holders.next().is_some();
             let hides = hides && !Mutation::ParentRevealed.is_on();
             drop(holders);
             replaced.extend(is_shared.then_some(holder));
@@ -574,7 +575,7 @@ impl Primary {
 
     /// Whether a unit with these pages was freed while it was read, because a newer layer has it now.
     pub(super) fn is_freed(&self, context: &Context<'_>, key: BlockKey, pages: PageRange) -> bool {
-        let has_layers = context.shared.families.get(key.lineage).is_some();
+        let has_layers = context.shared.lineages.get(key.lineage).is_some();
         let version = |unit| self.replica.unit_version_after(context, key, unit, self.replica.applied);
         has_layers && pages.units().any(|unit| version(unit) == Version::ZERO)
     }
@@ -595,8 +596,13 @@ impl Primary {
     }
 
     /// Repeats a write of part of a page whose unit is in another layer now.
-    pub(super) fn merge_again(&mut self, context: &mut Context<'_>, key: BlockKey, merge: Merge) {
-        let Merge { request: id, name, alias, offset, bytes, fua, durability } = merge;
+    pub(super) fn partial_write_again(
+        &mut self,
+        context: &mut Context<'_>,
+        key: BlockKey,
+        partial: PartialWrite,
+    ) {
+        let PartialWrite { request: id, name, alias, offset, bytes, fua, durability } = partial;
         let operation =
             GroupOperation::WriteSectors { key: BlockKey { layer: name, ..key }, offset, bytes, fua };
         let request = Request {
@@ -614,14 +620,14 @@ impl Primary {
 
     /// Notes a block that may have units that nothing reads any more.
     fn check_for_unread(&mut self, context: &mut Context<'_>, stack: &Stack, key: BlockKey) {
-        if !stack.family.is_top(key.layer) {
+        if !stack.tree.is_top(key.layer) {
             self.unread.insert(key);
             context.shared.ticking.insert(self.id);
         }
     }
 
     /// The units of a block that no volume and no snapshot reads.
-    pub(super) fn unread_units(&self, context: &Context<'_>, family: &Family, key: BlockKey) -> u64 {
+    pub(super) fn unread_units(&self, context: &Context<'_>, tree: &LayerTree, key: BlockKey) -> u64 {
         let view = context.stores.view(self.replica.store);
         let layers = std::iter::once(Layer(0)).chain(view.layers(self.id, key.lineage, key.index));
         let held = |layer: Layer| {
@@ -629,6 +635,6 @@ impl Primary {
             let units = (0..UNITS_PER_BLOCK).filter(|unit| versions[*unit] != Version::ZERO);
             (layer, units.fold(0, |all, unit| all | 1 << unit))
         };
-        family.unread_units(key.layer, &layers.map(held).collect::<Vec<_>>())
+        tree.unread_units(key.layer, &layers.map(held).collect::<Vec<_>>())
     }
 }

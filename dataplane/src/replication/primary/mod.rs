@@ -2,10 +2,10 @@
 //!
 //! - `peering` completes the journals at the start of an epoch, and `members` watches the acting set.
 //! - `requests` orders clients' writes, `reads` serves their reads, `flushes` makes writes stable.
-//! - `layers` finds the data of volumes with snapshots, and `blanks` keeps their trimmed units empty.
+//! - `layers` finds the data of volumes with snapshots, and `whiteouts` keeps their trimmed units empty.
 //! - `learners` and `resync` bring learners up to date.
 //! - `repair` restores damaged pages; `scrub` and `check` look for them; `deleted` frees deleted volumes.
-//! - `moves` copies blocks to another pool.
+//! - `merges` empties the layers of deleted snapshots, and `moves` copies blocks to another pool.
 //!
 //! [`Phase`] is the state of the group: requests wait, in order, until it is `Active`.
 //!
@@ -29,14 +29,13 @@ use super::scrubber::ScrubFindings;
 use super::status::ReplicationStatus;
 use crate::net::frame::Frame;
 
-mod blanks;
 mod check;
 mod deleted;
 mod flushes;
-mod folds;
 mod layers;
 mod learners;
 mod members;
+mod merges;
 mod moves;
 mod peering;
 mod reads;
@@ -45,16 +44,17 @@ mod requests;
 mod resync;
 mod scrub;
 mod timeouts;
+mod whiteouts;
 
 use deleted::Search;
 use flushes::{FlushRound, FlushWait};
-use folds::Fold;
 use layers::{Copy, Gather};
 pub(super) use learners::Learner;
 use members::Member;
+use merges::Merge;
 use moves::BlockMove;
 use peering::Phase;
-use requests::{InFlight, MergeLock, Waiting};
+use requests::{InFlight, PartialWriteLock, Waiting};
 use resync::PushLock;
 use scrub::Scrub;
 
@@ -84,9 +84,9 @@ pub(super) struct Primary {
     journals: BTreeMap<NodeId, Seq>,
     in_flight: VecDeque<InFlight>,
     waiting: VecDeque<Waiting>,
-    merges: Vec<MergeLock>,
+    partial_writes: Vec<PartialWriteLock>,
     copies: Vec<Copy>,
-    folds: Vec<Fold>,
+    merges: Vec<Merge>,
     gathers: Vec<Gather>,
     pushes: Vec<PushLock>,
     flushes: Vec<FlushWait>,
@@ -116,7 +116,7 @@ pub(super) struct Primary {
     search: Search,
     /// The search begins once this entry is applied.
     searches_from: Seq,
-    /// The present search has met a block that could not be folded or moved.
+    /// The present search has met a block that could not be merged or moved.
     has_postponed: bool,
     /// The next search begins at this time.
     searches_again_ns: u64,
@@ -163,9 +163,9 @@ impl Primary {
             journals: BTreeMap::new(),
             in_flight: VecDeque::new(),
             waiting: VecDeque::new(),
-            merges: Vec::new(),
+            partial_writes: Vec::new(),
             copies: Vec::new(),
-            folds: Vec::new(),
+            merges: Vec::new(),
             gathers: Vec::new(),
             pushes: Vec::new(),
             flushes: Vec::new(),
@@ -344,7 +344,7 @@ impl Primary {
         requests.extend(self.held.drain(..).map(|done| done.request));
         requests.extend(self.flushes.drain(..).map(|wait| wait.request));
         requests.extend(self.waiting.drain(..).map(|waiting| waiting.request.id));
-        requests.extend(self.merges.drain(..).map(|lock| lock.request));
+        requests.extend(self.partial_writes.drain(..).map(|lock| lock.request));
         requests.extend(self.gathers.drain(..).map(|gather| gather.request));
         for request in requests {
             context.complete(request, Err(code));
@@ -386,13 +386,13 @@ impl Primary {
         for flight in &mut self.in_flight {
             flight.request = flight.request.filter(|request| !gone(request));
         }
-        let before = self.waiting.len() + self.merges.len() + self.flushes.len();
+        let before = self.waiting.len() + self.partial_writes.len() + self.flushes.len();
         self.held.retain(|done| !gone(&done.request));
         self.waiting.retain(|waiting| !gone(&waiting.request.id));
-        self.merges.retain(|lock| !gone(&lock.request));
+        self.partial_writes.retain(|lock| !gone(&lock.request));
         self.gathers.retain(|gather| !gone(&gather.request));
         self.flushes.retain(|wait| !gone(&wait.request));
-        before != self.waiting.len() + self.merges.len() + self.flushes.len()
+        before != self.waiting.len() + self.partial_writes.len() + self.flushes.len()
     }
 
     /// Drops entries that are applied here and in the journal of every member and learner.

@@ -196,7 +196,7 @@ impl Primary {
     /// Whether a client's write to the block has begun and has no entry yet.
     fn is_changing(&self, block: BlockKey) -> bool {
         self.copies.iter().any(|copy| block_of(copy.key) == block)
-            || self.merges.iter().any(|merge| block_of(merge.key) == block)
+            || self.partial_writes.iter().any(|lock| block_of(lock.key) == block)
     }
 
     /// Whether the store shows all entries of the block.
@@ -213,20 +213,20 @@ impl Primary {
         key: BlockKey,
         copied: &Versions,
     ) -> (Vec<(Layer, PageRange)>, Versions) {
-        let Some(family) = context.shared.families.get(key.lineage) else { return Default::default() };
+        let Some(tree) = context.shared.lineages.get(key.lineage) else { return Default::default() };
         let (mut parts, mut versions, mut below) = (Vec::<(Layer, PageRange)>::new(), Versions::new(), 0u64);
-        for layer in self.layers_of(context, key).into_iter().filter(|layer| family.has_layer(*layer)) {
+        for layer in self.layers_of(context, key).into_iter().filter(|layer| tree.has_layer(*layer)) {
             let key = BlockKey { layer, ..key };
             let present = self.replica.unit_versions_after(context, key, self.replica.applied);
             let before = copied.get(&layer).copied().unwrap_or([Version::ZERO; UNITS_PER_BLOCK]);
             for unit in (0..UNITS_PER_BLOCK).filter(|unit| present[*unit] != before[*unit]) {
                 let pages = PageRange::of_unit(unit as u8);
-                let is_blank = self.is_blank(context, key, unit as u8);
-                // A blank unit is needed only where it replaces or hides another one.
-                let is_needed = !is_blank || before[unit] != Version::ZERO || below & 1 << unit != 0;
+                let is_whiteout = self.is_whiteout(context, key, unit as u8);
+                // A whiteout is needed only where it replaces or hides another one.
+                let is_needed = !is_whiteout || before[unit] != Version::ZERO || below & 1 << unit != 0;
                 match parts.last_mut() {
                     _ if !is_needed => {}
-                    _ if is_blank => parts.push((layer, PageRange::new(pages.first, 1))),
+                    _ if is_whiteout => parts.push((layer, PageRange::new(pages.first, 1))),
                     Some((last, run))
                         if *last == layer
                             && run.end() == pages.first
@@ -247,7 +247,7 @@ impl Primary {
 
     fn start_move(&mut self, context: &mut Context<'_>, key: BlockKey) {
         let block = block_of(key);
-        let Some(to) = context.shared.families.moves_to(key.lineage) else { return };
+        let Some(to) = context.shared.lineages.moves_to(key.lineage) else { return };
         if context.shared.moving.len() >= BLOCKS_MAX || !self.is_active() || !self.serves() {
             return;
         }
@@ -421,7 +421,13 @@ impl Primary {
         }
         match data {
             Some(page) if pages.count == 1 => {
-                return self.sequence_blank(context, Some(id), (key, pages.first_unit()), page, durability);
+                return self.sequence_whiteout(
+                    context,
+                    Some(id),
+                    (key, pages.first_unit()),
+                    page,
+                    durability,
+                );
             }
             Some(_) => return self.sequence(context, Some(id), key, pages, data, false, durability),
             None => {}

@@ -1,10 +1,10 @@
-//! Reads of the primary's store: for clients, for merging parts of pages, for learners and for scrubs.
+//! Reads of the primary's store: for clients, for partial writes of pages, for learners and for scrubs.
 //!
 //! `repair` takes over when a page does not match its checksum.
 //!
 //! Invariants
 //! - A client gets data under a lease that holds at that moment, read in this tenure of the primary.
-//! - No client and no merge ever gets a page that does not match its checksum.
+//! - No client and no partial write ever gets a page that does not match its checksum.
 
 use std::sync::Arc;
 
@@ -16,10 +16,10 @@ use xsan_protocol::wire::header::Opcode;
 use xsan_protocol::wire::replication::PushMeta;
 
 use super::Primary;
-use super::requests::{MergeLock, Waiting};
+use super::requests::{PartialWriteLock, Waiting};
 use crate::disk::buffers::BufferMut;
 use crate::replication::action::{GroupOperation, Reply, Request, RequestId};
-use crate::replication::context::{Context, Merge, ReadJob, ReadPurpose};
+use crate::replication::context::{Context, PartialWrite, ReadJob, ReadPurpose};
 use crate::replication::frames;
 use crate::replication::pace::ClientOperation;
 use crate::replication::status::Stage;
@@ -103,48 +103,48 @@ impl Primary {
     }
 
     /// Begins a write of part of a page. No other request starts on the page until this one has its seq.
-    pub(super) fn start_merge(
+    pub(super) fn start_partial_write(
         &mut self,
         context: &mut Context<'_>,
         key: BlockKey,
         pages: PageRange,
-        merge: Merge,
+        partial: PartialWrite,
     ) {
-        let request = merge.request;
-        let named = BlockKey { layer: merge.name, ..key };
+        let request = partial.request;
+        let named = BlockKey { layer: partial.name, ..key };
         if self.is_empty(context, key, pages) {
             let Some(mut buffer) = context.shared.pool.alloc(PAGE_SIZE) else {
                 return context.complete(request, Err(Code::Busy));
             };
             buffer.fill(0);
-            return self.finish_merge(context, key, pages, merge, buffer);
+            return self.finish_partial_write(context, key, pages, partial, buffer);
         }
-        let job = self.read_job(key, pages, ReadPurpose::Merge(merge));
+        let job = self.read_job(key, pages, ReadPurpose::PartialWrite(partial));
         if !context.read(self.replica.store, job) {
             return context.complete(request, Err(Code::Busy));
         }
-        self.merges.push(MergeLock { request, key: named, pages });
+        self.partial_writes.push(PartialWriteLock { request, key: named, pages });
     }
 
     /// Copies the sectors into the page that was read, and continues with a write of the whole page.
-    fn finish_merge(
+    fn finish_partial_write(
         &mut self,
         context: &mut Context<'_>,
         key: BlockKey,
         pages: PageRange,
-        merge: Merge,
+        partial: PartialWrite,
         mut buffer: BufferMut,
     ) {
-        let start = merge.offset as usize % PAGE_SIZE;
-        buffer[start..start + merge.bytes.len()].copy_from_slice(&merge.bytes);
+        let start = partial.offset as usize % PAGE_SIZE;
+        buffer[start..start + partial.bytes.len()].copy_from_slice(&partial.bytes);
         let checksums = Arc::from([crc32c(&buffer)]);
         let data = PageData { bytes: buffer.freeze(), checksums };
-        let Merge { request, name, alias, fua, durability, .. } = merge;
+        let PartialWrite { request, name, alias, fua, durability, .. } = partial;
         let key = BlockKey { layer: name, ..key };
-        if let Err(code) = context.shared.families.resolve(key.lineage, alias) {
+        if let Err(code) = context.shared.lineages.resolve(key.lineage, alias) {
             return context.complete(request, Err(code));
         }
-        if self.is_active() && context.shared.families.get(key.lineage).is_none() {
+        if self.is_active() && context.shared.lineages.get(key.lineage).is_none() {
             return self.on_write(context, request, key, pages, Some(data), fua, durability);
         }
         // Since the read, an epoch may have begun, or a snapshot was taken.
@@ -192,20 +192,20 @@ impl Primary {
                 self.finish_copy(context, named, key, pages, read);
                 self.on_progress(context);
             }
-            ReadPurpose::Fold { into, version } => {
-                self.finish_fold(context, key, pages, (into, version), read);
+            ReadPurpose::Merge { into, version } => {
+                self.finish_merge(context, key, pages, (into, version), read);
                 self.on_progress(context);
             }
             ReadPurpose::Move { token } => {
                 self.finish_move_read(context, (key.layer, pages), token, read);
             }
-            ReadPurpose::Merge(merge) => {
+            ReadPurpose::PartialWrite(partial) => {
                 // Without its lock, the request was answered or fenced during the read.
-                if self.release_merge(merge.request) {
+                if self.release_partial_write(partial.request) {
                     if self.is_freed(context, key, pages) {
-                        self.merge_again(context, key, merge);
+                        self.partial_write_again(context, key, partial);
                     } else {
-                        self.finish_merge(context, key, pages, merge, read.buffer);
+                        self.finish_partial_write(context, key, pages, partial, read.buffer);
                     }
                     self.on_progress(context);
                 }
@@ -231,10 +231,10 @@ impl Primary {
         }
     }
 
-    fn release_merge(&mut self, request: RequestId) -> bool {
-        let before = self.merges.len();
-        self.merges.retain(|lock| lock.request != request);
-        self.merges.len() < before
+    fn release_partial_write(&mut self, request: RequestId) -> bool {
+        let before = self.partial_writes.len();
+        self.partial_writes.retain(|lock| lock.request != request);
+        self.partial_writes.len() < before
     }
 
     pub(super) fn fail_read(&mut self, context: &mut Context<'_>, job: ReadJob, code: Code) {
@@ -242,12 +242,12 @@ impl Primary {
             ReadPurpose::Client { request, .. } => context.complete(request, Err(code)),
             ReadPurpose::Part { gather } => self.fail_gather(context, gather, code),
             ReadPurpose::Copy { key } => self.fail_copy_of(context, key, job.pages, code),
-            ReadPurpose::Fold { .. } => self.drop_fold(job.key, job.pages),
+            ReadPurpose::Merge { .. } => self.drop_merge(job.key, job.pages),
             ReadPurpose::Move { token, .. } => self.on_placed(context, token, Err(code)),
-            ReadPurpose::Merge(merge) => {
+            ReadPurpose::PartialWrite(partial) => {
                 // Without its lock, the request was answered or fenced during the read.
-                if self.release_merge(merge.request) {
-                    context.complete(merge.request, Err(code));
+                if self.release_partial_write(partial.request) {
+                    context.complete(partial.request, Err(code));
                 }
             }
             ReadPurpose::Push { learner, attempt, unit, .. } => {

@@ -18,7 +18,7 @@ use xsan_protocol::wire::header::Opcode;
 use super::flushes::FlushWait;
 use super::{Done, Primary};
 use crate::replication::action::{GroupOperation, Request, RequestId};
-use crate::replication::context::{Context, Merge};
+use crate::replication::context::{Context, PartialWrite};
 use crate::replication::frames;
 use crate::replication::pace::ClientOperation;
 use crate::replication::status::Stage;
@@ -41,7 +41,7 @@ pub(super) struct InFlight {
 /// A request that could not start yet.
 #[derive(Debug)]
 pub(super) struct Waiting {
-    /// Its block has the name of the volume that `Families::resolve` returned.
+    /// Its block has the name of the volume that `Lineages::resolve` returned.
     pub request: Request,
     /// The layer that named the volume in the client's request. `None`: a read that had started already.
     pub alias: Option<Layer>,
@@ -59,7 +59,7 @@ impl Waiting {
 
 /// A write of part of a page, while the rest is read: no other request starts on the page.
 #[derive(Debug)]
-pub(super) struct MergeLock {
+pub(super) struct PartialWriteLock {
     pub request: RequestId,
     pub key: BlockKey,
     pub pages: PageRange,
@@ -90,14 +90,14 @@ pub(super) fn target_of(operation: &GroupOperation) -> Option<Target> {
 
 /// Returns the name of the volume that a request is for, or the layer of a part that moves here.
 fn resolve(context: &Context<'_>, operation: &GroupOperation, alias: Layer) -> Result<Layer, Code> {
-    let families = &context.shared.families;
+    let lineages = &context.shared.lineages;
     match operation {
         GroupOperation::Place { key, source_epoch, .. } => {
-            families.check_place(*key, *source_epoch).map(|()| key.layer)
+            lineages.check_place(*key, *source_epoch).map(|()| key.layer)
         }
         operation => {
             let lineage = operation.key().expect("a flush has no name").lineage;
-            families.resolve(lineage, alias)
+            lineages.resolve(lineage, alias)
         }
     }
 }
@@ -218,8 +218,8 @@ impl Primary {
             self.start_place(context, waiting);
             return None;
         }
-        if let Some(family) = context.shared.families.get(target.key.lineage).cloned() {
-            return self.start_in_layers(context, family, waiting);
+        if let Some(tree) = context.shared.lineages.get(target.key.lineage).cloned() {
+            return self.start_in_layers(context, tree, waiting);
         }
         if target.key.layer != Layer(0) {
             // Only a newer map has this layer.
@@ -241,8 +241,9 @@ impl Primary {
             }
             GroupOperation::WriteSectors { key, offset, bytes, fua } => {
                 let alias = alias.unwrap_or(key.layer);
-                let merge = Merge { request: id, name: key.layer, alias, offset, bytes, fua, durability };
-                self.start_merge(context, key, target.pages, merge);
+                let partial =
+                    PartialWrite { request: id, name: key.layer, alias, offset, bytes, fua, durability };
+                self.start_partial_write(context, key, target.pages, partial);
             }
             GroupOperation::Place { .. } => unreachable!("it was started above"),
             GroupOperation::Flush => unreachable!("a flush has no target"),
@@ -257,11 +258,11 @@ impl Primary {
 
     /// Whether a request for these pages has to wait behind an earlier one.
     fn is_blocked(&self, key: BlockKey, pages: PageRange, writes: bool) -> bool {
-        let merging = !Mutation::MergeUnlocked.is_on()
-            && self.merges.iter().any(|lock| lock.key == key && lock.pages.overlaps(pages));
+        let is_partly_written = !Mutation::PartialWriteUnlocked.is_on()
+            && self.partial_writes.iter().any(|lock| lock.key == key && lock.pages.overlaps(pages));
         let locked =
             writes && (self.is_pushing(key, pages) || self.is_copying(key, pages) || self.is_moving(key));
-        merging || locked || self.waiting.iter().any(|waiting| waiting.blocks(key, pages))
+        is_partly_written || locked || self.waiting.iter().any(|waiting| waiting.blocks(key, pages))
     }
 
     /// Whether one of these pages is being pushed to a learner.

@@ -273,16 +273,17 @@ impl Primary {
         for (node, key, unit) in due {
             let pages = PageRange::of_unit(unit);
             let unacked = self.replica.newest_unacked(key, pages).is_some();
-            let merging = self.merges.iter().any(|lock| lock.key == key && lock.pages.overlaps(pages));
-            if unacked || merging || self.replica.applied < self.replica.acked {
+            let is_partly_written =
+                self.partial_writes.iter().any(|lock| lock.key == key && lock.pages.overlaps(pages));
+            if unacked || is_partly_written || self.replica.applied < self.replica.acked {
                 continue;
             }
             let (version, as_of) = (self.replica.unit_version(context, key, unit), self.replica.acked);
             let Some(learner) = self.learner(node) else { continue };
             let attempt = learner.attempt;
-            // The first release accepts no blank unit. It cannot be in a cluster that has layers.
-            let has_layers = context.shared.families.get(key.lineage).is_some();
-            if version == Version::ZERO || has_layers && self.is_blank(context, key, unit) {
+            // The first release accepts no whiteout. It cannot be in a cluster that has layers.
+            let has_layers = context.shared.lineages.get(key.lineage).is_some();
+            if version == Version::ZERO || has_layers && self.is_whiteout(context, key, unit) {
                 let meta = PushMeta { version, as_of, lost: 0 };
                 self.send_push(context, (node, attempt), (key, unit), meta, None);
                 self.run_waiting(context);

@@ -41,7 +41,7 @@ impl Primary {
         requests.extend(self.waiting.drain(..).map(|waiting| waiting.request.id));
         if refuses {
             requests.extend(self.held.drain(..).map(|done| done.request));
-            requests.extend(self.merges.drain(..).map(|lock| lock.request));
+            requests.extend(self.partial_writes.drain(..).map(|lock| lock.request));
         }
         for request in requests {
             context.complete(request, Err(code));

@@ -17,7 +17,7 @@ type Row = (u32, u64, u64);
 struct Bench {
     rig: Rig,
     map: ClusterMap,
-    families: Families,
+    lineages: Lineages,
     usage: Usage,
     led: Vec<GroupId>,
     now_ns: u64,
@@ -27,16 +27,16 @@ struct Bench {
 impl Bench {
     /// One volume without snapshots.
     fn new() -> Self {
-        let (map, families, usage) = Default::default();
+        let (map, lineages, usage) = Default::default();
         let rig = Rig::new(1, false);
-        let mut bench = Self { rig, map, families, usage, led: GROUPS.into(), now_ns: 1, slices: 0 };
-        bench.set_family(&[], &[0]);
+        let mut bench = Self { rig, map, lineages, usage, led: GROUPS.into(), now_ns: 1, slices: 0 };
+        bench.set_tree(&[], &[0]);
         bench
     }
 
     /// - `parents`: the parent of each layer from layer 1 on.
     /// - `tops`: the top layer of each volume and snapshot.
-    fn set_family(&mut self, parents: &[u32], tops: &[u32]) {
+    fn set_tree(&mut self, parents: &[u32], tops: &[u32]) {
         let layers =
             (1..).zip(parents).map(|(layer, parent)| ((LINEAGE, Layer(layer)), Some(Layer(*parent))));
         self.map.layers =
@@ -54,7 +54,7 @@ impl Bench {
 
     fn use_map(&mut self) {
         self.map.version = MapVersion(self.map.version.0 + 1);
-        self.families.update(&self.map);
+        self.lineages.update(&self.map);
     }
 
     fn change(&mut self, (lineage, layer, index): (Lineage, u32, u32), pages: PageRange, content: u64) {
@@ -68,7 +68,7 @@ impl Bench {
     }
 
     /// Gives a unit a version without data, as a trim above a snapshot does.
-    fn blank(&mut self, layer: u32, index: u32, unit: u8) {
+    fn whiteout(&mut self, layer: u32, index: u32, unit: u8) {
         self.write(layer, index, unit);
         self.change((LINEAGE, layer, index), PageRange::new(PageRange::of_unit(unit).first, 1), 0);
     }
@@ -77,7 +77,7 @@ impl Bench {
         self.now_ns += self.usage.wait_ns(self.now_ns).expect("work is left");
         self.slices += 1;
         let led = |group| self.led.contains(&group).then_some(&self.rig.store);
-        self.usage.work(&self.families, &led, self.now_ns)
+        self.usage.work(&self.lineages, &led, self.now_ns)
     }
 
     /// Returns the rows and the number of groups.
@@ -110,7 +110,7 @@ fn a_volume_uses_its_units_until_they_are_trimmed() {
     assert_eq!(bench.ask().0, [(0, 2, 2)], "a trim counts before its destage");
     bench.led.pop();
     assert_eq!(bench.ask(), (vec![(0, 1, 1)], 1), "another node leads the second group");
-    bench.set_family(&[], &[]);
+    bench.set_tree(&[], &[]);
     assert_eq!(bench.ask().0, [], "the volume is deleted");
     assert_eq!(bench.usage.wait_ns(bench.now_ns), None);
 }
@@ -119,33 +119,33 @@ fn a_volume_uses_its_units_until_they_are_trimmed() {
 fn snapshots_and_clones_free_only_units_that_no_other_reads() {
     let mut bench = Bench::new();
     (0..4).for_each(|unit| bench.write(0, 0, unit));
-    bench.set_family(&[0], &[0, 1]);
+    bench.set_tree(&[0], &[0, 1]);
     assert_eq!(bench.ask().0, [(0, 4, 0), (1, 4, 0)]);
     bench.write(1, 0, 0);
     bench.write(1, 1, 0);
-    bench.blank(1, 0, 1);
+    bench.whiteout(1, 0, 1);
     assert_eq!(bench.ask().0, [(0, 4, 2), (1, 4, 2)]);
-    bench.set_family(&[0, 0], &[0, 1, 2]);
+    bench.set_tree(&[0, 0], &[0, 1, 2]);
     bench.write(2, 0, 0);
     assert_eq!(bench.ask().0, [(0, 4, 1), (1, 4, 2), (2, 4, 1)], "a clone");
-    bench.set_family(&[0, 0], &[1, 2]);
+    bench.set_tree(&[0, 0], &[1, 2]);
     assert_eq!(bench.ask().0, [(1, 4, 2), (2, 4, 2)], "the snapshot is deleted, and its layer stays");
 }
 
 #[test]
-fn random_families_agree_with_a_search_of_each_view() {
+fn random_trees_agree_with_a_search_of_each_view() {
     for seed in 0..20 {
         let (mut bench, mut random) = (Bench::new(), Random::new(seed));
         let parents: Vec<u32> = (1..8).map(|layer| random.below(layer) as u32).collect();
         let tops: Vec<u32> = (0..5).map(|_| random.below(8) as u32).collect();
-        bench.set_family(&parents, &tops);
+        bench.set_tree(&parents, &tops);
         let mut has_data = BTreeMap::new();
         for _ in 0..30 {
             let (layer, index, unit) =
                 (random.below(8) as u32, random.below(3) as u32, random.below(3) as u8);
             has_data.entry((layer, index, unit)).or_insert_with(|| {
                 let is_data = random.below(4) > 0;
-                (if is_data { Bench::write } else { Bench::blank })(&mut bench, layer, index, unit);
+                (if is_data { Bench::write } else { Bench::whiteout })(&mut bench, layer, index, unit);
                 is_data
             });
         }
@@ -186,7 +186,7 @@ fn a_moved_block_counts_once_for_the_lineage_of_its_volume() {
 #[test]
 fn many_layers_take_many_slices_and_are_not_counted_again() {
     let mut bench = Bench::new();
-    bench.set_family(&Vec::from_iter(0..300), &Vec::from_iter(0..=300));
+    bench.set_tree(&Vec::from_iter(0..300), &Vec::from_iter(0..=300));
     (0..=300).for_each(|layer| bench.write(layer, layer % 4, 0));
     let (rows, _) = bench.ask();
     assert_eq!((rows.len(), rows[0], rows[300]), (301, (0, 1, 0), (300, 4, 1)));

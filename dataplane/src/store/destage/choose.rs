@@ -83,8 +83,8 @@ impl Store {
             let has_room = state_bytes == 0 || is_old || small_bytes + state_bytes <= room;
             let fits =
                 units + needed.0 <= self.units.free() && slots + needed.1 <= self.slots.free() && has_room;
-            let ending_carry = self.groups.get(&block.group).is_some_and(Group::is_ending_carry);
-            if block.skip_until_ns > self.now_ns || !fits || ending_carry {
+            let ending_relog = self.groups.get(&block.group).is_some_and(Group::is_ending_relog);
+            if block.skip_until_ns > self.now_ns || !fits || ending_relog {
                 continue;
             }
             chosen.push((home, id));

@@ -67,7 +67,7 @@ impl Unit {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.version() == Version::ZERO && self.is_blank()
+        self.version() == Version::ZERO && !self.has_data()
     }
 
     /// Uses a capacity unit that already has the data of all pages. Returns the unit before.
@@ -77,9 +77,9 @@ impl Unit {
         std::mem::replace(&mut self.capacity, capacity)
     }
 
-    /// Whether all pages of the unit read as zeroes.
-    pub(super) fn is_blank(&self) -> bool {
-        self.present == 0 && self.journalled == 0
+    /// Whether a page of the unit holds data. A unit with a version but without data is a whiteout.
+    pub(super) fn has_data(&self) -> bool {
+        self.present != 0 || self.journalled != 0
     }
 
     /// Whether destage must allocate a capacity unit for this unit.
@@ -94,7 +94,7 @@ impl Unit {
 
     /// Whether the next destage frees the capacity of this unit.
     pub(super) fn is_emptied(&self) -> bool {
-        self.capacity != NO_CAPACITY && self.is_blank()
+        self.capacity != NO_CAPACITY && !self.has_data()
     }
 }
 
@@ -161,7 +161,7 @@ impl Block {
     /// Returns a bit for each unit with a version or data, and a bit for each unit with data.
     pub fn held_and_data(&self) -> (u64, u64) {
         self.units().fold((0, 0), |(held, data), (unit, state)| {
-            (held | u64::from(!state.is_empty()) << unit, data | u64::from(!state.is_blank()) << unit)
+            (held | u64::from(!state.is_empty()) << unit, data | u64::from(state.has_data()) << unit)
         })
     }
 

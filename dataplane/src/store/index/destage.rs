@@ -136,7 +136,7 @@ impl Index {
             units[index] = UnitRecord {
                 version: unit.version(),
                 // A unit that was trimmed page by page keeps its version but has no capacity.
-                capacity: if unit.is_blank() { NO_CAPACITY } else { unit.capacity },
+                capacity: if unit.has_data() { unit.capacity } else { NO_CAPACITY },
                 present: unit.present | unit.journalled,
                 checksums: unit.checksums,
             };
@@ -221,7 +221,7 @@ impl Index {
         let group = block.group;
         for (unit, capacity) in &snapshot.emptied {
             // The unit may have new content, or even new capacity that the journal still names.
-            if block.unit(*unit).is_none_or(|state| state.capacity != *capacity || !state.is_blank()) {
+            if block.unit(*unit).is_none_or(|state| state.capacity != *capacity || state.has_data()) {
                 continue;
             }
             let state = block.unit_or_new(*unit);

@@ -34,10 +34,10 @@ use xsan_protocol::units::{PAGE_SIZE, UNIT_SIZE};
 
 use super::{OpenError, READ_BYTES, Recovery, read_again, read_around};
 use crate::disk::buffers::{Buffer, BufferMut, BufferPool};
-use crate::store::carry::pages_to_carry;
 use crate::store::engine::mismatches;
 use crate::store::group::Pending;
 use crate::store::index::Change;
+use crate::store::relog::pages_to_relog;
 use crate::store::reserve::{Reservation, SpaceNeeded};
 
 /// Bytes after the end of the journal that are searched for later valid batches.
@@ -53,8 +53,8 @@ struct Chain {
     next_lap: (u64, Option<u64>),
 }
 
-/// A finished carry of a group. Its copies lie between `start` and `end` and cover the entries above `after`.
-pub(super) struct FinishedCarry {
+/// A finished relog of a group. Its copies lie between `start` and `end` and cover the entries above `after`.
+pub(super) struct FinishedRelog {
     after: Seq,
     start: u64,
     end: u64,
@@ -92,29 +92,29 @@ impl Recovery<'_> {
         let mut head = self.devices.buffer(HEAD_BYTES_MAX)?;
         let mut chain = self.chain(u64::MAX);
         self.index.begin_replay();
-        // The first pass finds resets and carries, because they decide which earlier records are valid.
+        // The first pass finds resets and relogs, because they decide which earlier records are valid.
         while let Some(batch) = self.next_head(&mut chain, &mut head) {
             self.flushed = self.flushed.max(batch.header.flushed);
             for (number, descriptor) in batch.descriptors.iter().enumerate() {
                 let (group, position) = (descriptor.group, batch.header.position + number as u64);
                 match descriptor.kind {
                     Kind::Reset => self.resets.entry(group).or_default().push((position, descriptor.acked)),
-                    Kind::Carried => {
-                        let carried =
-                            FinishedCarry { after: descriptor.acked, start: descriptor.start, end: position };
-                        self.carried.entry(group).or_default().push(carried);
+                    Kind::Relogged => {
+                        let relog =
+                            FinishedRelog { after: descriptor.acked, start: descriptor.start, end: position };
+                        self.relogs.entry(group).or_default().push(relog);
                     }
                     _ => {}
                 }
             }
         }
         // A batch that the first pass could not read may be readable now.
-        // Replay stops there, because the resets and carries in that batch are unknown.
+        // Replay stops there, because the resets and relogs in that batch are unknown.
         let mut limit = chain.end;
-        let is_known_whole = !self.carried.is_empty();
+        let is_known_whole = !self.relogs.is_empty();
         if is_known_whole {
             limit = self.whole_end(limit, &mut head);
-            self.carried.values_mut().for_each(|carried| carried.retain(|carried| carried.end < limit));
+            self.relogs.values_mut().for_each(|relogs| relogs.retain(|relog| relog.end < limit));
         }
         let mut chain = self.chain(limit);
         while let Some(batch) = self.next_head(&mut chain, &mut head) {
@@ -208,7 +208,7 @@ impl Recovery<'_> {
             }
             if descriptor.is_placed {
                 // A copied entry names the units of its original, which was verified or flushed.
-                let is_stable = batch.header.position < self.flushed || descriptor.kind == Kind::Carry;
+                let is_stable = batch.header.position < self.flushed || descriptor.kind == Kind::Relog;
                 let read = || self.read_units(batch.units(descriptor), batch.checksums(descriptor));
                 records.push(if is_stable { None } else { Some(read()?) });
                 continue;
@@ -235,14 +235,14 @@ impl Recovery<'_> {
             let table: Arc<[u32]> = batch.checksums(descriptor).into();
             let units = batch.units(descriptor);
             match descriptor.kind {
-                Kind::Write | Kind::Zero | Kind::Carry | Kind::CarryZero => {
+                Kind::Write | Kind::Zero | Kind::Relog | Kind::RelogZero => {
                     if self.is_current_record(descriptor, position) {
                         self.replay_entry(descriptor, position, at, table, data[number].clone(), units);
                     }
                 }
-                Kind::Carried => {
-                    let carried = self.carried.get(&descriptor.group);
-                    if carried.is_some_and(|carried| carried.iter().any(|carried| carried.end == position)) {
+                Kind::Relogged => {
+                    let relogs = self.relogs.get(&descriptor.group);
+                    if relogs.is_some_and(|relogs| relogs.iter().any(|relog| relog.end == position)) {
                         self.acknowledge_at(descriptor, position);
                     }
                 }
@@ -266,20 +266,20 @@ impl Recovery<'_> {
 
     /// Whether replay uses this record of an entry, and not another copy of the same entry.
     fn is_current_record(&self, descriptor: &Descriptor, position: u64) -> bool {
-        let copy = matches!(descriptor.kind, Kind::Carry | Kind::CarryZero);
+        let copy = matches!(descriptor.kind, Kind::Relog | Kind::RelogZero);
         let (group, seq) = (descriptor.group, descriptor.version.seq);
-        let carried = self.carried.get(&group).map_or(&[][..], Vec::as_slice);
-        let mut of_it = carried.iter().filter(|carried| seq > carried.after);
+        let relogs = self.relogs.get(&group).map_or(&[][..], Vec::as_slice);
+        let mut of_it = relogs.iter().filter(|relog| seq > relog.after);
         if copy
-            && !of_it.clone().any(|carried| (carried.start..carried.end).contains(&position))
-            && !Mutation::CarryUnfinished.is_on()
+            && !of_it.clone().any(|relog| (relog.start..relog.end).contains(&position))
+            && !Mutation::RelogUnfinished.is_on()
         {
             return false;
         }
-        // An entry before a reset is not the carried one, even if it has the same seq.
+        // An entry before a reset is not the relogged one, even if it has the same seq.
         let resets = self.resets.get(&group).map_or(&[][..], Vec::as_slice);
         let reset_before = |end: u64| resets.iter().any(|(reset, _)| (position..end).contains(reset));
-        !of_it.any(|carried| position < carried.start && !reset_before(carried.start))
+        !of_it.any(|relog| position < relog.start && !reset_before(relog.start))
     }
 
     /// Newest entry that was applied before the next reset after `position`.
@@ -320,7 +320,7 @@ impl Recovery<'_> {
             checksums: has_data.then_some(table),
             bytes,
             units: units.to_vec(),
-            reservation: Reservation { space, journal_pages: pages_to_carry(data_pages) },
+            reservation: Reservation { space, journal_pages: pages_to_relog(data_pages) },
         };
         // Entries that the checkpoint or the reset names as applied may be missing in their block's record.
         // Entries that the reset dropped are skipped. Their seqs may have been used again.

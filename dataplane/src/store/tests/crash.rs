@@ -58,9 +58,9 @@ fn full_journal(writes: u64) -> Vec<Step> {
     fill.chain([Step::Acknowledge, Step::Flush, Step::WriteContinuously(GROUP, writes), Step::Idle]).collect()
 }
 
-/// Entries wait for their acknowledgement until they are carried twice.
+/// Entries wait for their acknowledgement until they are relogged twice.
 /// Other entries are written after the first copies.
-fn carried_entries() -> Vec<Step> {
+fn relogged_entries() -> Vec<Step> {
     let mut steps = vec![
         Step::Write(0, PageRange::new(0, PAGES), 1000),
         Step::Acknowledge,
@@ -388,18 +388,18 @@ fn a_kill_while_the_journal_is_full() {
 }
 
 #[test]
-fn power_loss_while_entries_are_carried() {
-    crash_everywhere(&carried_entries(), true, false);
+fn power_loss_while_entries_are_relogged() {
+    crash_everywhere(&relogged_entries(), true, false);
 }
 
 #[test]
-fn power_loss_while_entries_are_carried_in_a_cache_device() {
-    crash_everywhere(&carried_entries(), true, true);
+fn power_loss_while_entries_are_relogged_in_a_cache_device() {
+    crash_everywhere(&relogged_entries(), true, true);
 }
 
 #[test]
-fn a_kill_while_entries_are_carried() {
-    crash_everywhere(&carried_entries(), false, false);
+fn a_kill_while_entries_are_relogged() {
+    crash_everywhere(&relogged_entries(), false, false);
 }
 
 #[test]
@@ -424,20 +424,20 @@ fn the_layers_fill_more_than_a_lap_of_the_change_log() {
 #[test]
 fn injected_bugs_are_found() {
     use xsan_protocol::mutation::Mutation;
-    let sown: Vec<_> = Mutation::ALL.iter().filter(|mutation| mutation.needs_every_crash()).collect();
-    assert!(!sown.is_empty());
+    let bugs: Vec<_> = Mutation::ALL.iter().filter(|mutation| mutation.needs_every_crash()).collect();
+    assert!(!bugs.is_empty());
     // The run must pass without the injected bugs.
     let run = || {
-        crash_everywhere(&carried_entries(), false, false);
-        crash_everywhere(&carried_entries(), true, false);
+        crash_everywhere(&relogged_entries(), false, false);
+        crash_everywhere(&relogged_entries(), true, false);
         crash_everywhere(&layers(), true, false);
         crash_everywhere(&full_journal(4 * WRITES), true, true);
     };
     run();
-    for &mutation in sown {
-        Mutation::sow(Some(mutation));
+    for &mutation in bugs {
+        Mutation::inject(Some(mutation));
         let found = std::panic::catch_unwind(run);
-        Mutation::sow(None);
+        Mutation::inject(None);
         assert!(found.is_err(), "{mutation:?} (\"{}\") is not found", mutation.what());
         println!("found: {mutation:?}, {}", mutation.what());
     }

@@ -5,12 +5,12 @@
 //! `STORE_SEED=m..n` runs the seeds from m up to, but not including, n.
 
 mod basics;
-mod carry;
 mod crash;
 mod damage;
 mod grow;
 mod model;
 mod placed;
 mod random;
+mod relog;
 pub(crate) mod rig;
 mod small;

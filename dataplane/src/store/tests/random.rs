@@ -20,8 +20,8 @@ struct Run {
     slow_group: Option<GroupId>,
     /// Whether the run withdraws queued records, and lets resets lower the seqs of a group.
     withdraws_entries: bool,
-    /// Number of carries so far.
-    carries: u32,
+    /// Number of relogs so far.
+    relogs: u32,
 }
 
 impl Run {
@@ -38,7 +38,7 @@ impl Run {
             refused: 0,
             slow_group,
             withdraws_entries,
-            carries: 0,
+            relogs: 0,
         }
     }
 
@@ -134,7 +134,7 @@ impl Run {
             return;
         }
         let content = self.contents(16, 30);
-        // Zeroes with a version are a blank unit.
+        // Zeroes with a version are a whiteout.
         let is_absent = content == 0 && unit % 2 == 0;
         let version = if is_absent { Version::ZERO } else { Version::new(Epoch(9), Seq(self.content)) };
         let token = self.rig.token();
@@ -263,7 +263,7 @@ impl Run {
     fn crash(mut self) -> Self {
         let power = self.rig.random.chance(50);
         self.update_model();
-        self.count_carries();
+        self.count_relogs();
         self.rig = self.rig.crash(power);
         self.flushes.clear();
         self.model.recover(&mut self.rig, power);
@@ -285,8 +285,8 @@ impl Run {
         self
     }
 
-    fn count_carries(&mut self) {
-        self.carries += self.rig.store.groups.values().map(|group| group.carries).sum::<u32>();
+    fn count_relogs(&mut self) {
+        self.relogs += self.rig.store.groups.values().map(|group| group.relogs).sum::<u32>();
     }
 
     fn step(mut self, crashes: bool) -> Self {
@@ -323,7 +323,7 @@ impl Run {
     }
 }
 
-/// Runs one seed and returns the number of carries.
+/// Runs one seed and returns the number of relogs.
 fn run(seed: u64, steps: usize, cached: bool) -> u32 {
     struct SeedPrinter(u64);
     impl Drop for SeedPrinter {
@@ -341,8 +341,8 @@ fn run(seed: u64, steps: usize, cached: bool) -> u32 {
     }
     run.settle();
     run.model.check_all(&mut run.rig);
-    run.count_carries();
-    run.carries
+    run.count_relogs();
+    run.relogs
 }
 
 /// The seeds that `STORE_SEED` names.
@@ -358,9 +358,9 @@ fn named_seeds() -> Option<Range<u64>> {
 #[test]
 fn random_operations_with_crashes_match_the_model() {
     let named = named_seeds();
-    let carries: u32 = named.clone().unwrap_or(1..13).map(|seed| run(seed, 1500, false)).sum();
+    let relogs: u32 = named.clone().unwrap_or(1..13).map(|seed| run(seed, 1500, false)).sum();
     // The seeds from `STORE_SEED` may all lack a group whose entries wait.
-    assert!(carries > 0 || named.is_some(), "no entry was carried");
+    assert!(relogs > 0 || named.is_some(), "no entry was relogged");
 }
 
 #[test]

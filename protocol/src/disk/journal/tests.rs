@@ -22,17 +22,17 @@ fn any_descriptor() -> impl Strategy<Value = Descriptor> {
             let is_placed = is_placed && matches!(kind, 0 | 2 | 5);
             let (kind, pages) = match kind {
                 0 if is_placed => (Kind::Write, PageRange::new(unit.first, 16 * (1 + count % 3))),
-                5 if is_placed => (Kind::Carry, unit),
+                5 if is_placed => (Kind::Relog, unit),
                 0 => (Kind::Write, PageRange::new(first, count)),
                 1 => (Kind::Zero, PageRange::new(first, count)),
                 2 => (Kind::Push, unit),
                 3 => (Kind::PushZero, unit),
                 4 => (Kind::Reset, unit),
-                5 => (Kind::Carry, PageRange::new(first, count)),
-                6 => (Kind::CarryZero, PageRange::new(first, count)),
-                _ => (Kind::Carried, unit),
+                5 => (Kind::Relog, PageRange::new(first, count)),
+                6 => (Kind::RelogZero, PageRange::new(first, count)),
+                _ => (Kind::Relogged, unit),
             };
-            let start = if kind == Kind::Carried { u64::from(first) << 12 } else { 0 };
+            let start = if kind == Kind::Relogged { u64::from(first) << 12 } else { 0 };
             let (group, acked) = (GroupId(group), Seq(acked));
             Descriptor {
                 kind,

@@ -222,9 +222,9 @@ pub fn commands() -> Vec<Command> {
             demote_slow_nodes: Some(true),
             ..Default::default()
         }),
-        Command::WishScrubs {
+        Command::RequestScrubs {
             groups: groups.iter().take(2).map(|group| group.id).collect(),
-            wish: Some(proto::ScrubWish { deep: true, unix_ms: 9 }),
+            request: Some(proto::ScrubWish { deep: true, unix_ms: 9 }),
         },
         Command::RaiseFeatureLevel {
             level: FeatureLevel::HIGHEST,

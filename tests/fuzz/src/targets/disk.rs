@@ -205,7 +205,7 @@ fn descriptor(kind: Kind, pages: PageRange, data_page: u32) -> Descriptor {
         previous_last: VERSION,
         is_placed: false,
         data_page,
-        start: if kind == Kind::Carried { 4 << 20 } else { 0 },
+        start: if kind == Kind::Relogged { 4 << 20 } else { 0 },
         lost: if kind == Kind::Push { 4 } else { 0 },
     }
 }
@@ -228,9 +228,9 @@ fn head_seeds() -> Vec<Vec<u8>> {
         descriptor(Kind::Push, unit, 8),
         descriptor(Kind::PushZero, unit, 0),
         descriptor(Kind::Reset, PageRange::new(0, 1), 0),
-        descriptor(Kind::Carry, PageRange::new(9, 2), 24),
-        descriptor(Kind::CarryZero, PageRange::new(0, 1), 0),
-        descriptor(Kind::Carried, PageRange::new(0, 1), 0),
+        descriptor(Kind::Relog, PageRange::new(9, 2), 24),
+        descriptor(Kind::RelogZero, PageRange::new(0, 1), 0),
+        descriptor(Kind::Relogged, PageRange::new(0, 1), 0),
     ];
     let many: Vec<_> =
         (0..100).map(|number| descriptor(Kind::Write, PageRange::new(4, 2), number * 2)).collect();
@@ -243,7 +243,7 @@ fn head_seeds() -> Vec<Vec<u8>> {
         placed(Kind::Write, PageRange::new(16, 48), 0),
         descriptor(Kind::Write, PageRange::new(1, 3), 0),
         placed(Kind::Push, unit, 48),
-        placed(Kind::Carry, unit, 64),
+        placed(Kind::Relog, unit, 64),
     ];
     let batches = [(&all[..], 26, 0), (&all[1..2], 0, 0), (&many[..], 200, 0), (&large[..], 3, 80)];
     let seeds = batches.map(|(descriptors, data_pages, placed_pages)| {

@@ -9,10 +9,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use xsan_controlplane::claims::Claims;
-use xsan_controlplane::folds::Folds;
 use xsan_controlplane::freeze::{Freezes, Thaws};
 use xsan_controlplane::lease::LeaseTable;
 use xsan_controlplane::membership::voters;
+use xsan_controlplane::merges::Merges;
 use xsan_controlplane::placement::planner::Planner;
 use xsan_controlplane::placement::reports::SpaceReports;
 use xsan_controlplane::raft::handle::Members;
@@ -154,7 +154,7 @@ impl World {
             freezes: Freezes::new(&state),
             thaws: Thaws::default(),
             claims: Claims::default(),
-            folds: Folds::default(),
+            merges: Merges::default(),
             proposals: Vec::new(),
             reports: SpaceReports::default(),
             quorum_at: self.now,

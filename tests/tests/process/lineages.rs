@@ -1,4 +1,4 @@
-//! Random operations on a family of volumes, snapshots and clones, compared with a model while nodes fail.
+//! Random operations on a lineage of volumes, snapshots and clones, compared with a model while nodes fail.
 //!
 //! The simulator has one volume and one clone. This test adds deep trees, rollbacks, sizes and `volume diff`.
 //! `XSAN_SEED` chooses other operations.
@@ -35,7 +35,7 @@ struct Member {
     cloned_from: Option<String>,
 }
 
-struct Family {
+struct Lineage {
     cluster: Cluster,
     random: Random,
     members: BTreeMap<String, Member>,
@@ -48,7 +48,7 @@ fn volume_of(name: &str) -> &str {
     name.split('@').next().unwrap()
 }
 
-impl Family {
+impl Lineage {
     fn pick(&mut self, is_wanted: impl Fn(&str) -> bool) -> Option<String> {
         let names: Vec<&String> = self.members.keys().filter(|name| is_wanted(name)).collect();
         (!names.is_empty()).then(|| names[self.random.index(names.len())].clone())
@@ -231,32 +231,32 @@ impl Family {
 }
 
 #[test]
-fn a_family_matches_its_model_and_leaves_no_data() {
+fn a_lineage_matches_its_model_and_leaves_no_data() {
     let seed = std::env::var("XSAN_SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("XSAN_SEED={seed}");
     let first = Member { bytes: vec![0; SIZE_MAX], size: SIZE_MAX, cloned_from: None };
-    let mut family = Family {
+    let mut lineage = Lineage {
         cluster: Cluster::start(NODES).unwrap(),
         random: Random::new(seed),
         members: BTreeMap::from([("vm".to_owned(), first)]),
         clients: BTreeMap::new(),
         dead: None,
     };
-    family.run("policy create two --replica-count 2");
-    family.run(&format!("volume create --name vm --size {SIZE_MAX}"));
-    (0..STEPS).for_each(|number| family.step(number));
-    family.recover();
-    family.cluster.scrub_deeply().unwrap();
+    lineage.run("policy create two --replica-count 2");
+    lineage.run(&format!("volume create --name vm --size {SIZE_MAX}"));
+    (0..STEPS).for_each(|number| lineage.step(number));
+    lineage.recover();
+    lineage.cluster.scrub_deeply().unwrap();
     // The others must outlive each deletion.
-    while let Some(name) = family.pick(|_| true) {
-        for name in family.members.keys().cloned().collect::<Vec<_>>() {
-            family.check_content(&name);
+    while let Some(name) = lineage.pick(|_| true) {
+        for name in lineage.members.keys().cloned().collect::<Vec<_>>() {
+            lineage.check_content(&name);
         }
-        family.delete(&name);
+        lineage.delete(&name);
     }
-    family.cluster.wait_status("empty stores", RESYNC_DEADLINE, |status| status.used_bytes == 0).unwrap();
-    assert_eq!(family.cluster.control().map().unwrap().layers, []);
-    for node in family.cluster.nodes() {
+    lineage.cluster.wait_status("empty stores", RESYNC_DEADLINE, |status| status.used_bytes == 0).unwrap();
+    assert_eq!(lineage.cluster.control().map().unwrap().layers, []);
+    for node in lineage.cluster.nodes() {
         assert!(!node.log_text().unwrap().contains("panicked"), "{} has panicked", node.name);
     }
 }

@@ -1,13 +1,13 @@
-//! Folding: the units of a layer move into the layer below, so that the map can drop the empty layer.
+//! Merging: the units of a layer move into the layer below, so that the map can drop the empty layer.
 //!
 //! Without this, each snapshot would leave a layer for ever, although it was deleted long ago.
-//! `ClusterMap::folds` chooses the layers: only what reads the upper layer reads the lower one.
+//! `ClusterMap::merges` chooses the layers: only what reads the upper layer reads the lower one.
 //! The search of `deleted` moves the units, one block at a time.
 //! The control plane drops the layer once all groups are searched.
 //!
 //! Invariants
 //! - A unit is in the lower layer before it leaves the upper one, and both have the same content.
-//!   A blank unit that hides nothing leaves both.
+//!   A whiteout that hides nothing leaves both.
 //! - A unit that a client has changed since it was read does not move. The search tries again.
 
 use xsan_protocol::ids::{BlockKey, Layer, Version};
@@ -22,7 +22,7 @@ use crate::store::ReadPages;
 
 /// A unit that is being moved. `key` is its block in the upper layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Fold {
+pub(super) struct Merge {
     key: BlockKey,
     unit: u8,
 }
@@ -31,7 +31,7 @@ impl Primary {
     /// Moves the units of a block to the layer `into`. Returns whether the search can go on.
     ///
     /// The caller has checked that no entry of the block is unacknowledged.
-    pub(super) fn fold_block(
+    pub(super) fn merge_block(
         &mut self,
         context: &mut Context<'_>,
         key: BlockKey,
@@ -43,17 +43,17 @@ impl Primary {
         let held = (0..UNITS_PER_BLOCK as u8).filter(|unit| versions[usize::from(*unit)] != Version::ZERO);
         let mut is_moving = false;
         for unit in held {
-            let (fold, pages) = (Fold { key, unit }, PageRange::of_unit(unit));
-            if self.folds.contains(&fold) {
+            let (merge, pages) = (Merge { key, unit }, PageRange::of_unit(unit));
+            if self.merges.contains(&merge) {
                 is_moving = true;
                 continue;
             }
-            let bytes = if self.is_blank(context, key, unit) { PAGE_SIZE } else { UNIT_SIZE };
+            let bytes = if self.is_whiteout(context, key, unit) { PAGE_SIZE } else { UNIT_SIZE };
             let can_start = *left > 0
                 && self.takes_writes_of(key, pages)
-                && self.admit_write(context, to, pages, self.is_needed(context, fold, into)).is_ok()
-                && context.shared.pace.grant(context.now_ns, Work::Fold, bytes);
-            let purpose = ReadPurpose::Fold { into, version: versions[usize::from(unit)] };
+                && self.admit_write(context, to, pages, self.is_needed(context, merge, into)).is_ok()
+                && context.shared.pace.grant(context.now_ns, Work::Merge, bytes);
+            let purpose = ReadPurpose::Merge { into, version: versions[usize::from(unit)] };
             let job = self.read_job(key, pages, purpose);
             if !can_start || !context.read(self.replica.store, job) {
                 if !is_moving {
@@ -61,7 +61,7 @@ impl Primary {
                 }
                 return !is_moving;
             }
-            self.folds.push(fold);
+            self.merges.push(merge);
             *left -= 1;
             is_moving = true;
         }
@@ -69,7 +69,7 @@ impl Primary {
     }
 
     /// A unit was read, to be moved to the layer `into`.
-    pub(super) fn finish_fold(
+    pub(super) fn finish_merge(
         &mut self,
         context: &mut Context<'_>,
         key: BlockKey,
@@ -77,12 +77,12 @@ impl Primary {
         (into, version): (Layer, Version),
         read: ReadPages,
     ) {
-        self.drop_fold(key, pages);
-        let family = context.shared.families.get(key.lineage);
-        let is_wanted = family.is_some_and(|family| family.folds_into(key.layer) == Some(into));
+        self.drop_merge(key, pages);
+        let tree = context.shared.lineages.get(key.lineage);
+        let is_wanted = tree.is_some_and(|tree| tree.merges_into(key.layer) == Some(into));
         let to = BlockKey { layer: into, ..key };
         let unit = pages.first_unit();
-        let is_needed = self.is_needed(context, Fold { key, unit }, into);
+        let is_needed = self.is_needed(context, Merge { key, unit }, into);
         // Whatever prevents the move now, the search tries again.
         let can_move = is_wanted
             && self.is_active()
@@ -104,15 +104,15 @@ impl Primary {
     }
 
     /// Whether the layer `into` needs the unit: it has data, or may hide that of an older layer.
-    fn is_needed(&self, context: &Context<'_>, Fold { key, unit }: Fold, into: Layer) -> bool {
+    fn is_needed(&self, context: &Context<'_>, Merge { key, unit }: Merge, into: Layer) -> bool {
         let has =
             |layer| self.replica.unit_version(context, BlockKey { layer, ..key }, unit) != Version::ZERO;
-        !self.is_blank(context, key, unit)
+        !self.is_whiteout(context, key, unit)
             || self.layers_of(context, key).into_iter().any(|layer| layer < into && has(layer))
-                && !Mutation::BlankDropped.is_on()
+                && !Mutation::WhiteoutDropped.is_on()
     }
 
-    pub(super) fn drop_fold(&mut self, key: BlockKey, pages: PageRange) {
-        self.folds.retain(|fold| *fold != Fold { key, unit: pages.first_unit() });
+    pub(super) fn drop_merge(&mut self, key: BlockKey, pages: PageRange) {
+        self.merges.retain(|merge| *merge != Merge { key, unit: pages.first_unit() });
     }
 }

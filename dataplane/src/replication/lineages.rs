@@ -1,11 +1,11 @@
-//! Families: which lineages and layers exist, and how the layers of a lineage build on each other.
+//! Lineages: which lineages and layers exist, and how the layers of a lineage build on each other.
 //!
 //! Built from the cluster map. `primary::layers` finds the layer of a unit with it, and `primary::deleted`
 //! finds the units that can be freed.
 //!
 //! Invariants
 //! - A lineage is deleted when the map has assigned it and no volume uses it. The same holds for a layer.
-//! - A lineage without snapshots has only layer 0, and no [`Family`].
+//! - A lineage without snapshots has only layer 0, and no [`LayerTree`].
 //! - A layer has a higher number than its parent.
 
 mod space;
@@ -17,29 +17,29 @@ use std::sync::Arc;
 use imbl::ordmap::DiffItem;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockKey, Epoch, Layer, Lineage, MapVersion};
-use xsan_protocol::map::{ClusterMap, Fold, MoveStage, Volume};
+use xsan_protocol::map::{ClusterMap, Merge, MoveStage, Volume};
 use xsan_protocol::mutation::Mutation;
 
 pub(super) use space::Units;
 
 /// All lineages of a map.
 #[derive(Debug, Default)]
-pub(super) struct Families {
+pub(super) struct Lineages {
     map: ClusterMap,
     /// Lineages that a volume uses, or one of their layers.
-    lines: HashMap<Lineage, Line>,
-    /// Lineages with a layer that is to be folded into the one below, and those that move to another pool.
+    states: HashMap<Lineage, LineageState>,
+    /// Lineages with a layer that is to be merged into the one below, and those that move to another pool.
     emptying: BTreeSet<Lineage>,
-    /// Number of lineages that have a [`Family`].
-    family_count: usize,
+    /// Number of lineages that have a [`LayerTree`].
+    tree_count: usize,
 }
 
 /// One lineage.
 #[derive(Debug, Default, PartialEq)]
-struct Line {
+struct LineageState {
     /// A volume uses it.
     is_used: bool,
-    family: Option<Arc<Family>>,
+    tree: Option<Arc<LayerTree>>,
     /// The names under which clients may use volumes and snapshots, in order.
     /// Each leads to the name that all layers know.
     aliases: Vec<(Layer, Layer)>,
@@ -47,9 +47,9 @@ struct Line {
 
 /// The meaning of a newer map for the layers.
 #[derive(Debug, Default)]
-pub(super) struct FamilyChanges {
+pub(super) struct LineageChanges {
     pub is_any: bool,
-    /// Something was deleted or is to be folded, so blocks must be searched.
+    /// Something was deleted or is to be merged, so blocks must be searched.
     pub must_search: bool,
     /// Freezes that begin, each by its first map.
     pub frozen: Vec<MapVersion>,
@@ -59,17 +59,17 @@ pub(super) struct FamilyChanges {
 
 /// The layers of a lineage that had snapshots, and its volumes and snapshots.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Family {
+pub(super) struct LayerTree {
     /// In the order of their numbers.
     layers: Vec<Generation>,
     /// In the order of their names.
     views: Vec<View>,
-    fold: Option<Fold>,
+    merge: Option<Merge>,
     /// The blocks of the lineage move to another pool.
     is_moving: bool,
 }
 
-/// One layer of a family.
+/// One layer of a lineage.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Generation {
     layer: Layer,
@@ -82,7 +82,7 @@ pub(super) struct Generation {
     views: u32,
     /// The XOR of the top layers of these views. With one view, it is the top of that view.
     views_xor: u32,
-    /// The index of the parent in `Family::layers`.
+    /// The index of the parent in `LayerTree::layers`.
     parent: Option<u32>,
 }
 
@@ -97,11 +97,11 @@ pub(super) struct View {
     pub frozen_since: Option<MapVersion>,
 }
 
-impl Families {
+impl Lineages {
     /// Takes over a newer map. The effort depends on what has changed.
-    pub fn update(&mut self, map: &ClusterMap) -> FamilyChanges {
+    pub fn update(&mut self, map: &ClusterMap) -> LineageChanges {
         let before = std::mem::replace(&mut self.map, map.clone());
-        let (mut concerned, mut changes) = (BTreeSet::new(), FamilyChanges::default());
+        let (mut concerned, mut changes) = (BTreeSet::new(), LineageChanges::default());
         for (old, new) in map.volumes.changes_since(&before.volumes) {
             concerned.extend(old.into_iter().chain(new).map(|volume| volume.lineage));
             let [old, new] = [old, new].map(|volume| Some(volume?.frozen?.since));
@@ -129,24 +129,24 @@ impl Families {
         concerned.extend(copies);
         changes.is_any = ends(&before) != ends(map);
         for lineage in concerned {
-            let old = self.lines.remove(&lineage).unwrap_or_default();
-            let new = Line::of(map, lineage, &old);
+            let old = self.states.remove(&lineage).unwrap_or_default();
+            let new = LineageState::of(map, lineage, &old);
             changes.is_any |= new != old;
             // A lineage without volumes is deleted. The map may also have deleted only a view of it.
             changes.must_search |= !new.is_used && lineage < map.lineage_end || new.lost_view_of(&old);
-            self.family_count += usize::from(new.family.is_some());
-            self.family_count -= usize::from(old.family.is_some());
-            let fold_of = |line: &Line| line.family.as_ref().and_then(|family| family.fold);
-            let is_moving = |line: &Line| line.family.as_ref().is_some_and(|family| family.is_moving);
-            changes.must_search |= fold_of(&new).is_some() && fold_of(&old) != fold_of(&new);
+            self.tree_count += usize::from(new.tree.is_some());
+            self.tree_count -= usize::from(old.tree.is_some());
+            let merge_of = |state: &LineageState| state.tree.as_ref().and_then(|tree| tree.merge);
+            let is_moving = |state: &LineageState| state.tree.as_ref().is_some_and(|tree| tree.is_moving);
+            changes.must_search |= merge_of(&new).is_some() && merge_of(&old) != merge_of(&new);
             changes.must_search |= is_moving(&new) && !is_moving(&old);
-            if fold_of(&new).is_some() || is_moving(&new) {
+            if merge_of(&new).is_some() || is_moving(&new) {
                 self.emptying.insert(lineage);
             } else {
                 self.emptying.remove(&lineage);
             }
-            if new.is_used || new.family.is_some() {
-                self.lines.insert(lineage, new);
+            if new.is_used || new.tree.is_some() {
+                self.states.insert(lineage, new);
             }
         }
         changes
@@ -158,10 +158,10 @@ impl Families {
     /// - 307 `Fenced`: the client's attachment has ended.
     /// - 301 `StaleEpoch`: only a newer map has the volume or the attachment.
     pub fn resolve(&self, lineage: Lineage, alias: Layer) -> Result<Layer, Code> {
-        let line = self.lines.get(&lineage);
-        let found = line.and_then(|line| {
-            let index = line.aliases.binary_search_by_key(&alias, |(alias, _)| *alias).ok()?;
-            Some(line.aliases[index].1)
+        let state = self.states.get(&lineage);
+        let found = state.and_then(|state| {
+            let index = state.aliases.binary_search_by_key(&alias, |(alias, _)| *alias).ok()?;
+            Some(state.aliases[index].1)
         });
         match found {
             Some(name) => Ok(name),
@@ -178,9 +178,9 @@ impl Families {
         }
     }
 
-    /// The family of a lineage that had snapshots.
-    pub fn get(&self, lineage: Lineage) -> Option<&Arc<Family>> {
-        if self.family_count == 0 { None } else { self.lines.get(&lineage)?.family.as_ref() }
+    /// The layer tree of a lineage that had snapshots.
+    pub fn get(&self, lineage: Lineage) -> Option<&Arc<LayerTree>> {
+        if self.tree_count == 0 { None } else { self.states.get(&lineage)?.tree.as_ref() }
     }
 
     pub const fn map_version(&self) -> MapVersion {
@@ -194,7 +194,7 @@ impl Families {
 
     /// Whether a volume uses the lineage.
     fn is_used(&self, lineage: Lineage) -> bool {
-        self.lines.get(&lineage).is_some_and(|line| line.is_used)
+        self.states.get(&lineage).is_some_and(|state| state.is_used)
     }
 
     /// Whether nothing uses the block's layer any more.
@@ -202,8 +202,8 @@ impl Families {
         if !self.is_used(key.lineage) {
             return key.lineage < self.map.lineage_end;
         }
-        let family = self.get(key.lineage);
-        key.layer < self.map.layer_end && family.is_some_and(|family| family.generation(key.layer).is_none())
+        let tree = self.get(key.lineage);
+        key.layer < self.map.layer_end && tree.is_some_and(|tree| tree.generation(key.layer).is_none())
     }
 
     /// Whether the control plane waits until some layer or lineage has no units any more.
@@ -227,7 +227,7 @@ impl Families {
             self.map.volumes.of_lineage(from).next().and_then(|volume| self.map.pools.get(&volume.pool));
         let group = pool.and_then(|pool| self.map.groups.get(&pool.group_of(from, key.index)));
         let present = group.ok_or(Code::StaleEpoch)?.epoch;
-        let is_known = self.get(key.lineage).is_none_or(|family| family.generation(key.layer).is_some());
+        let is_known = self.get(key.lineage).is_none_or(|tree| tree.generation(key.layer).is_some());
         match epoch.cmp(&present) {
             Ordering::Greater => Err(Code::StaleEpoch),
             Ordering::Less if !Mutation::MovePlacedLate.is_on() => Err(Code::Fenced),
@@ -238,7 +238,7 @@ impl Families {
     }
 }
 
-impl Line {
+impl LineageState {
     /// Builds a lineage of a map. `old` is its state before.
     fn of(map: &ClusterMap, lineage: Lineage, old: &Self) -> Self {
         // While data moves here, its volumes still have the old lineage.
@@ -264,17 +264,17 @@ impl Line {
         if is_moving && parents.is_empty() {
             parents.insert(Layer(0), None);
         }
-        let family = (!parents.is_empty()).then(|| {
-            let fold = map.fold_of(lineage);
-            Arc::new(Family {
-                fold,
+        let tree = (!parents.is_empty()).then(|| {
+            let merge = map.merge_of(lineage);
+            Arc::new(LayerTree {
+                merge,
                 is_moving,
-                ..Family::new(&parents, volumes().map(view).chain(taking).collect())
+                ..LayerTree::new(&parents, volumes().map(view).chain(taking).collect())
             })
         });
         for volume in volumes() {
             // Without snapshots, all data is in layer 0.
-            let name = if family.is_some() { volume.layer } else { Layer(0) };
+            let name = if tree.is_some() { volume.layer } else { Layer(0) };
             match &volume.attached_as[..] {
                 [] => aliases.push((volume.layer, name)),
                 names => aliases.extend(names.iter().map(|alias| (*alias, name))),
@@ -287,19 +287,19 @@ impl Line {
         }
         aliases.sort_unstable();
         aliases.dedup_by_key(|(alias, _)| *alias);
-        Self { is_used: volumes().next().is_some(), family, aliases }
+        Self { is_used: volumes().next().is_some(), tree, aliases }
     }
 
     /// Whether `old` had a volume or snapshot, and layers, that do not exist any more.
     fn lost_view_of(&self, old: &Self) -> bool {
-        old.family.as_ref().is_some_and(|old| {
-            let is_lost = |now: &Arc<Family>| old.views.iter().any(|view| now.view(view.name).is_none());
-            self.family.as_ref().is_none_or(is_lost)
+        old.tree.as_ref().is_some_and(|old| {
+            let is_lost = |now: &Arc<LayerTree>| old.views.iter().any(|view| now.view(view.name).is_none());
+            self.tree.as_ref().is_none_or(is_lost)
         })
     }
 }
 
-impl Family {
+impl LayerTree {
     fn new(parents: &BTreeMap<Layer, Option<Layer>>, mut views: Vec<View>) -> Self {
         views.sort_unstable_by_key(|view| view.name);
         let numbers: Vec<Layer> = parents.keys().copied().collect();
@@ -335,7 +335,7 @@ impl Family {
             views_xor: xors[index],
             parent: parent[index].map(|parent| parent as u32),
         };
-        Self { layers: (0..numbers.len()).map(generation).collect(), views, fold: None, is_moving: false }
+        Self { layers: (0..numbers.len()).map(generation).collect(), views, merge: None, is_moving: false }
     }
 
     fn generation(&self, layer: Layer) -> Option<&Generation> {
@@ -376,8 +376,8 @@ impl Family {
     }
 
     /// The layer that gets the units of `layer`.
-    pub fn folds_into(&self, layer: Layer) -> Option<Layer> {
-        self.fold.filter(|fold| fold.from == layer).map(|fold| fold.into)
+    pub fn merges_into(&self, layer: Layer) -> Option<Layer> {
+        self.merge.filter(|merge| merge.from == layer).map(|merge| merge.into)
     }
 
     /// Whether a volume or snapshot reads the layer before any other, and so needs all its units.

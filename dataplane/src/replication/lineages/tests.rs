@@ -1,7 +1,7 @@
 use super::*;
 
 /// Layers 0 ← 1 ← 2 ← 4, and 1 ← 3. Volumes on 4 and 3, a snapshot on 1.
-fn family() -> Family {
+fn tree() -> LayerTree {
     let parents = [(0, None), (1, Some(0)), (2, Some(1)), (3, Some(1)), (4, Some(2))];
     let parents = parents.into_iter().map(|(layer, parent)| (Layer(layer), parent.map(Layer))).collect();
     let view = |name, top, is_snapshot| View { name, top, is_snapshot, frozen_since: None };
@@ -10,15 +10,15 @@ fn family() -> Family {
         view(Layer(0), Layer(4), false),
         view(Layer(3), Layer(3), false),
     ];
-    Family::new(&parents, views)
+    LayerTree::new(&parents, views)
 }
 
 #[test]
 fn a_layer_reaches_itself_and_everything_below() {
-    let family = family();
+    let tree = tree();
     let reached = |above| {
-        let above = family.generation(Layer(above)).expect("the layer exists");
-        (0..=5).filter(|layer| family.reaches(above, Layer(*layer))).collect::<Vec<_>>()
+        let above = tree.generation(Layer(above)).expect("the layer exists");
+        (0..=5).filter(|layer| tree.reaches(above, Layer(*layer))).collect::<Vec<_>>()
     };
     assert_eq!(reached(4), [0, 1, 2, 4]);
     assert_eq!(reached(3), [0, 1, 3]);
@@ -27,25 +27,25 @@ fn a_layer_reaches_itself_and_everything_below() {
 
 #[test]
 fn layers_are_shared_as_long_as_several_views_read_them() {
-    let family = family();
+    let tree = tree();
     assert_eq!(
-        (0..=4).map(|layer| family.is_shared(Layer(layer))).collect::<Vec<_>>(),
+        (0..=4).map(|layer| tree.is_shared(Layer(layer))).collect::<Vec<_>>(),
         [true, true, false, false, false]
     );
     assert_eq!(
-        (0..=4).map(|layer| family.is_top(Layer(layer))).collect::<Vec<_>>(),
+        (0..=4).map(|layer| tree.is_top(Layer(layer))).collect::<Vec<_>>(),
         [false, true, false, true, true]
     );
-    assert_eq!(family.view(Layer(0)).map(|view| view.top), Some(Layer(4)));
-    assert_eq!(family.view(Layer(1)), None);
+    assert_eq!(tree.view(Layer(0)).map(|view| view.top), Some(Layer(4)));
+    assert_eq!(tree.view(Layer(1)), None);
 }
 
 #[test]
 fn only_units_that_every_view_finds_in_newer_layers_are_unread() {
-    let family = family();
+    let tree = tree();
     let unread = |layer, held: &[(u32, u64)]| {
         let held: Vec<_> = held.iter().map(|(layer, units)| (Layer(*layer), *units)).collect();
-        family.unread_units(Layer(layer), &held)
+        tree.unread_units(Layer(layer), &held)
     };
     // The snapshot on layer 1 reads the units of layer 0 that layer 1 lacks.
     assert_eq!(unread(0, &[(0, 0b1111), (1, 0b0011), (3, 0b0110), (4, 0b1110)]), 0b0011);

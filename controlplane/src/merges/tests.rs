@@ -39,35 +39,37 @@ fn chain(state: &ClusterState) -> usize {
 #[test]
 fn a_layer_is_dropped_once_all_primaries_have_searched() {
     let mut state = state(&["c"]);
-    assert_eq!((chain(&state), state.map().folds().len()), (4, 1));
-    let mut folds = Folds::default();
+    assert_eq!((chain(&state), state.map().merges().len()), (4, 1));
+    let mut merges = Merges::default();
     let (now, old) = (state.version(), MapVersion(state.version().0 - 1));
-    assert_eq!(folds.decide(&state, |_| None), None);
-    assert_eq!(folds.decide(&state, |_| Some(old)), None, "the nodes searched before they knew the fold");
-    assert_eq!(folds.decide(&state, |node| (node != NodeId(2)).then_some(now)), None);
-    let first = folds.decide(&state, |_| Some(now)).expect("all nodes have searched");
+    assert_eq!(merges.decide(&state, |_| None), None);
+    assert_eq!(merges.decide(&state, |_| Some(old)), None, "the nodes searched before they knew the merge");
+    assert_eq!(merges.decide(&state, |node| (node != NodeId(2)).then_some(now)), None);
+    let first = merges.decide(&state, |_| Some(now)).expect("all nodes have searched");
     state.apply(&first);
     assert_eq!(chain(&state), 3);
     assert!(state.apply(&first).1.is_empty(), "a repeated command");
-    assert_eq!(folds.decide(&state, |_| Some(now)), None, "the next fold needs a new search");
+    assert_eq!(merges.decide(&state, |_| Some(now)), None, "the next merge needs a new search");
     let now = state.version();
-    let second = folds.decide(&state, |_| Some(now)).expect("all nodes have searched");
+    let second = merges.decide(&state, |_| Some(now)).expect("all nodes have searched");
     state.apply(&second);
     // The snapshot reads the lowest layer now, and the volume builds on it.
-    assert_eq!((chain(&state), top(&state, "c").top, state.map().folds().len()), (2, Layer(0), 0));
+    assert_eq!((chain(&state), top(&state, "c").top, state.map().merges().len()), (2, Layer(0), 0));
     assert_eq!(ClusterState::from_image(state.image()).expect("the image is complete"), state);
 }
 
 #[test]
 fn layers_that_something_starts_at_stay() {
-    assert!(state(&["a", "b", "c"]).map().folds().is_empty());
+    assert!(state(&["a", "b", "c"]).map().merges().is_empty());
     // Only the volume itself reads both layers.
     let all_deleted = state(&[]);
-    assert_eq!(all_deleted.map().folds().len(), 1);
+    assert_eq!(all_deleted.map().merges().len(), 1);
     let mut kept = state(&["a", "c"]);
-    let Some((_, fold)) = kept.map().folds().pop_first() else { panic!("the layer of `b` is to be dropped") };
-    assert_eq!(top(&kept, "c").top, fold.from);
-    // A volume that restarts with other data has no folds that it knew before.
+    let Some((_, merge)) = kept.map().merges().pop_first() else {
+        panic!("the layer of `b` is to be dropped")
+    };
+    assert_eq!(top(&kept, "c").top, merge.from);
+    // A volume that restarts with other data has no merges that it knew before.
     kept.apply(&Command::RollBack { snapshot: top(&kept, "a").id });
-    assert!(kept.map().folds().contains_key(&top(&kept, "a").lineage));
+    assert!(kept.map().merges().contains_key(&top(&kept, "a").lineage));
 }

@@ -39,22 +39,22 @@ fn expect_three_entries(rig: &mut Rig) {
     });
 }
 
-fn carries(rig: &Rig) -> u32 {
-    rig.store.groups[&GROUP].carries
+fn relogs(rig: &Rig) -> u32 {
+    rig.store.groups[&GROUP].relogs
 }
 
-/// Fills the journal until a carry starts, and leaves its copies queued.
-fn begin_carry(rig: &mut Rig) {
+/// Fills the journal until a relog starts, and leaves its copies queued.
+fn begin_relog(rig: &mut Rig) {
     for number in 0..20 {
         rig.write(BUSY, key(number % 3), WHOLE, 5000 + u64::from(number) * 1000);
         rig.end_turn();
-        if carries(rig) > 0 {
+        if relogs(rig) > 0 {
             return;
         }
         rig.settle();
         rig.store.apply(BUSY, Seq(u64::MAX));
     }
-    panic!("no carry has started");
+    panic!("no relog has started");
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn waiting_entries_do_not_stop_other_groups() {
         let mut rig = Rig::new(21, cached);
         three_entries(&mut rig);
         write_mib(&mut rig, 5 * (JOURNAL_BYTES >> 20));
-        assert!(carries(&rig) >= 4);
+        assert!(relogs(&rig) >= 4);
         // The unacknowledged entries are not readable yet. A crash must keep all of them.
         rig.expect(GROUP, key(0), PageRange::new(0, 40), |_| 0);
         rig.flush();
@@ -146,16 +146,16 @@ fn an_eighth_of_the_journal_may_wait_for_acknowledgement() {
 ///
 /// Replay then uses the original entries. No destage in between may make them look outdated.
 #[test]
-fn an_unfinished_carry_hides_no_entry() {
+fn an_unfinished_relog_hides_no_entry() {
     for case in 0..8 {
         let [cached, power, reset] = [1, 2, 4].map(|bit| case & bit != 0);
         let mut rig = Rig::new(25, cached);
         three_entries(&mut rig);
         rig.flush();
-        begin_carry(&mut rig);
-        while !rig.store.groups[&GROUP].is_ending_carry() {
+        begin_relog(&mut rig);
+        while !rig.store.groups[&GROUP].is_ending_relog() {
             rig.end_turn();
-            assert!(rig.complete_one(), "the carry has an operation in flight");
+            assert!(rig.complete_one(), "the relog has an operation in flight");
         }
         rig.hold_next_write = true;
         rig.end_turn();
@@ -167,7 +167,7 @@ fn an_unfinished_carry_hides_no_entry() {
         }
         rig.store.destage.drain = true;
         rig.settle();
-        assert!(rig.store.groups[&GROUP].is_ending_carry());
+        assert!(rig.store.groups[&GROUP].is_ending_relog());
         let mut rig = rig.crash(power);
         assert_eq!(rig.store.tail(GROUP).last.seq, Seq(3));
         rig.store.apply(GROUP, Seq(3));
@@ -180,16 +180,16 @@ fn an_unfinished_carry_hides_no_entry() {
 /// A reset may lower the seqs of a group.
 /// So acknowledgements from before a reset must not apply to entries after it.
 #[test]
-fn a_carry_acknowledges_nothing_across_a_reset() {
+fn a_relog_acknowledges_nothing_across_a_reset() {
     let mut checked = 0;
     for operations in 0..60 {
         let mut rig = Rig::new(26, false);
         rig.store.append(Record::Reset { group: GROUP, last: version(1, 120) }).unwrap();
         three_entries(&mut rig);
-        begin_carry(&mut rig);
-        while rig.store.groups[&GROUP].carry.is_some() {
+        begin_relog(&mut rig);
+        while rig.store.groups[&GROUP].relog.is_some() {
             rig.end_turn();
-            assert!(rig.complete_one(), "the carry has an operation in flight");
+            assert!(rig.complete_one(), "the relog has an operation in flight");
         }
         rig.store.append(Record::Reset { group: GROUP, last: version(2, 112) }).unwrap();
         three_entries(&mut rig);
@@ -209,12 +209,12 @@ fn a_carry_acknowledges_nothing_across_a_reset() {
 }
 
 #[test]
-fn a_carry_does_not_restore_entries_that_a_reset_dropped() {
+fn a_relog_does_not_restore_entries_that_a_reset_dropped() {
     for seed in 30..50 {
         let mut rig = Rig::new(seed, false);
         three_entries(&mut rig);
-        begin_carry(&mut rig);
-        // The reset comes at different steps of the carry, or after its end.
+        begin_relog(&mut rig);
+        // The reset comes at different steps of the relog, or after its end.
         for _ in 0..seed % 10 {
             rig.complete_one();
             rig.end_turn();
@@ -245,7 +245,7 @@ fn temporary_read_errors_hide_no_entry() {
         let mut rig = Rig::new(29, false);
         three_entries(&mut rig);
         write_mib(&mut rig, mib);
-        assert_eq!(carries(&rig) > 0, mib > 1);
+        assert_eq!(relogs(&rig) > 0, mib > 1);
         if fails == 2 {
             rig.flush();
             write_mib(&mut rig, 1);
@@ -276,7 +276,7 @@ fn temporary_read_errors_hide_no_entry() {
 }
 
 #[test]
-fn withdrawn_entries_are_not_carried() {
+fn withdrawn_entries_are_not_relogged() {
     let mut rig = Rig::new(22, false);
     three_entries(&mut rig);
     // Other batches are in flight, so the next entry waits in the queue.
@@ -294,7 +294,7 @@ fn withdrawn_entries_are_not_carried() {
         rig.store.apply(BUSY, Seq(u64::MAX));
         rig.settle();
     }
-    assert!(carries(&rig) > 0);
+    assert!(relogs(&rig) > 0);
     let fourth = rig.write(GROUP, key(0), PageRange::new(21, 1), 400);
     assert_eq!(fourth.seq, Seq(4));
     write_mib(&mut rig, 2 * (JOURNAL_BYTES >> 20));
@@ -310,7 +310,7 @@ fn withdrawn_entries_are_not_carried() {
 }
 
 #[test]
-fn young_pending_entries_do_not_stop_a_carry() {
+fn young_pending_entries_do_not_stop_a_relog() {
     let mut rig = Rig::new(27, false);
     three_entries(&mut rig);
     let mut behind = 0;
@@ -323,14 +323,14 @@ fn young_pending_entries_do_not_stop_a_carry() {
         rig.store.apply(BUSY, Seq(behind));
         rig.settle();
     }
-    assert!(carries(&rig) >= 4);
+    assert!(relogs(&rig) >= 4);
     rig.store.apply(GROUP, Seq(3));
     expect_three_entries(&mut rig);
 }
 
-/// A full journal must have room for a carry, wherever its head is in the ring.
+/// A full journal must have room for a relog, wherever its head is in the ring.
 #[test]
-fn a_full_journal_has_room_for_a_carry() {
+fn a_full_journal_has_room_for_a_relog() {
     for start in (0..JOURNAL_BYTES / PAGE_SIZE as u64).step_by(32) {
         let mut rig = Rig::new(29, false);
         for number in 0..start / 32 {
@@ -341,7 +341,7 @@ fn a_full_journal_has_room_for_a_carry() {
             rig.write(GROUP, key(number), PageRange::new(0, 250), 1 + u64::from(number) * 1000);
             rig.settle();
         }
-        // With the entries of this group, more than an eighth waits, so nothing is carried.
+        // With the entries of this group, more than an eighth waits, so nothing is relogged.
         // The entries zero unused blocks, so their acknowledgement causes no destage.
         for number in 0..100 {
             rig.write(OTHER, key(number), PageRange::of_unit(0), 0);
@@ -357,12 +357,12 @@ fn a_full_journal_has_room_for_a_carry() {
         }
         rig.store.apply(BUSY, Seq(u64::MAX));
         rig.idle();
-        assert_eq!((rig.store.admit(256), carries(&rig)), (Err(StoreError::JournalFull), 0));
+        assert_eq!((rig.store.admit(256), relogs(&rig)), (Err(StoreError::JournalFull), 0));
         rig.store.apply(OTHER, Seq(u64::MAX));
         rig.now_ns += 1_000_000_000;
         rig.store.tick(rig.now_ns);
         rig.end_turn();
-        assert_eq!(carries(&rig), 1);
+        assert_eq!(relogs(&rig), 1);
         // As many resets as the store accepts are queued between the copies and the end record.
         let resets = (100..).map(|number| Record::Reset { group: GroupId(number), last: version(1, 1) });
         assert!(resets.take_while(|reset| rig.store.append(reset.clone()).is_ok()).count() > 0);
@@ -382,7 +382,7 @@ fn more_than_an_eighth_of_waiting_entries_blocks_the_journal() {
         rig.write_through(BUSY, key(0), WHOLE, 9);
         rig.settle();
     }
-    assert_eq!((rig.store.admit(256), carries(&rig)), (Err(StoreError::JournalFull), 0));
+    assert_eq!((rig.store.admit(256), relogs(&rig)), (Err(StoreError::JournalFull), 0));
     rig.store.apply(GROUP, Seq(3));
     rig.settle();
     write_mib(&mut rig, JOURNAL_BYTES >> 20);

@@ -2,24 +2,24 @@
 //!
 //! `controller` calls it on the leader, and the simulator on its own.
 //!
-//! Primaries move the units of some layers into the layers below (`ClusterMap::folds`).
+//! Primaries move the units of some layers into the layers below (`ClusterMap::merges`).
 //! No unit ever returns. So the layer is empty once the present primary of each group has searched
-//! all of its blocks under a map that names the fold.
+//! all of its blocks under a map that names the merge.
 
 use std::collections::BTreeMap;
 
 use xsan_protocol::ids::{Lineage, MapVersion, NodeId, PoolId};
-use xsan_protocol::map::Fold;
+use xsan_protocol::map::Merge;
 use xsan_protocol::mutation::Mutation;
 
 use crate::state::ClusterState;
 use crate::state::command::Command;
 
-/// The folds that this leader has seen, and since which map.
+/// The merges that this leader has seen, and since which map.
 #[derive(Debug, Default)]
-pub struct Folds(BTreeMap<(Lineage, Fold), MapVersion>);
+pub struct Merges(BTreeMap<(Lineage, Merge), MapVersion>);
 
-impl Folds {
+impl Merges {
     /// Returns the command that drops an empty layer, if there is one.
     ///
     /// `searched` returns the newest map under which a node has searched all groups that it leads.
@@ -28,13 +28,13 @@ impl Folds {
         state: &ClusterState,
         searched: impl Fn(NodeId) -> Option<MapVersion>,
     ) -> Option<Command> {
-        let folds = state.map().folds();
-        self.0.retain(|(lineage, fold), _| folds.get(lineage) == Some(fold));
-        folds.into_iter().find_map(|(lineage, fold)| {
-            let since = *self.0.entry((lineage, fold)).or_insert(state.version());
+        let merges = state.map().merges();
+        self.0.retain(|(lineage, merge), _| merges.get(lineage) == Some(merge));
+        merges.into_iter().find_map(|(lineage, merge)| {
+            let since = *self.0.entry((lineage, merge)).or_insert(state.version());
             let pool = state.map().volumes.of_lineage(lineage).next()?.pool;
             let is_empty = is_searched(state, pool, since, &searched);
-            (is_empty || Mutation::LayerDroppedEarly.is_on()).then_some(Command::DropLayer { lineage, fold })
+            (is_empty || Mutation::LayerDroppedEarly.is_on()).then_some(Command::DropLayer { lineage, merge })
         })
     }
 }

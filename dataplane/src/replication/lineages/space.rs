@@ -1,4 +1,4 @@
-//! Space: how many units each volume and snapshot of a family reads, and how many it reads alone.
+//! Space: how many units each volume and snapshot of a lineage reads, and how many it reads alone.
 //!
 //! A layer counts the units that it adds to its parent. So a block costs as much as the layers that have it,
 //! however many snapshots read it. `usage` adds up the blocks.
@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 use xsan_protocol::ids::Layer;
 
-use super::{Family, Generation};
+use super::{Generation, LayerTree};
 use crate::store::LayerUnits;
 
-/// The share of one layer in the space of its family.
+/// The share of one layer in the space of its lineage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Units {
     /// Units with data that are read through this layer, less those that are read through its parent.
@@ -27,7 +27,7 @@ struct UnitCopy<'a> {
     views_xor: u32,
 }
 
-impl Family {
+impl LayerTree {
     /// Adds the units of all layers of one block to `sums`.
     pub fn count_block(&self, block: &[LayerUnits], sums: &mut BTreeMap<Layer, Units>) {
         let mut layers: Vec<(&Generation, &LayerUnits, i64)> =

@@ -1,6 +1,6 @@
-//! Blank units: they have a version but no page, so they hide the layers below and take no space.
+//! Whiteouts: units that have a version but no page, so they hide the layers below and take no space.
 //!
-//! A trim leaves them above data of a snapshot (see `layers`). Copies, folds, moves and resync keep them blank.
+//! A trim leaves them above data of a snapshot (see `layers`). Copies, merges, moves and resync keep them.
 //! Zeroes that a client wrote as data stay data, because it may rely on their space.
 
 use xsan_protocol::ids::{BlockKey, Version};
@@ -14,7 +14,8 @@ use crate::store::{PageData, ReadPages};
 
 impl Primary {
     /// Whether no page of the unit holds data, after the applied entries.
-    pub(super) fn is_blank(&self, context: &Context<'_>, key: BlockKey, unit: u8) -> bool {
+    /// Also true if the layer lacks the unit.
+    pub(super) fn is_whiteout(&self, context: &Context<'_>, key: BlockKey, unit: u8) -> bool {
         !self.held(context, key, PageRange::of_unit(unit)).contains(&true)
     }
 
@@ -27,18 +28,18 @@ impl Primary {
         read: ReadPages,
     ) {
         let (bytes, checksums) = (read.buffer.freeze(), read.checksums);
-        if self.is_blank(context, from, unit) && bytes.iter().all(|byte| *byte == 0) {
+        if self.is_whiteout(context, from, unit) && bytes.iter().all(|byte| *byte == 0) {
             let page = PageData { bytes: bytes.slice(0..PAGE_SIZE), checksums: checksums[..1].into() };
-            return self.sequence_blank(context, None, (to, unit), page, Durability::OnFlush);
+            return self.sequence_whiteout(context, None, (to, unit), page, Durability::OnFlush);
         }
         let data = Some(PageData { bytes, checksums });
         self.sequence(context, None, to, PageRange::of_unit(unit), data, false, Durability::OnFlush);
     }
 
-    /// Makes a unit blank. Only data gives a unit a version, so `page` is written and zeroed again.
+    /// Makes a unit a whiteout. Only data gives a unit a version, so `page` is written and zeroed again.
     ///
     /// A failover may keep only the first entries. So clients must not be able to read an earlier content there.
-    pub(super) fn sequence_blank(
+    pub(super) fn sequence_whiteout(
         &mut self,
         context: &mut Context<'_>,
         request: Option<RequestId>,
