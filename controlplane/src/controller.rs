@@ -1,49 +1,37 @@
-//! The Raft leader's own work: it grants leases to nodes and changes groups when nodes fail or return.
+//! Runs the leader's decisions (`xsan_control_core::leader`) and commits them, while this node leads.
 //!
-//! The controller runs on every node, and acts only on the one that leads.
-//! `Leader` is shared with `membership::heartbeat`.
-//! `Controller` is the loop that runs `placement::planner` and commits its changes, one batch at a time.
+//! `Leader` is shared with `heartbeat`, `link` and the API. `Controller` is the loop.
 //!
-//! Invariants
-//! - Each term has its own lease table. A new leader starts with an empty one and the grace time.
-//! - One lock covers both the decision of a batch and the hold on the leases of nodes it treats as gone.
+//! Invariant: one lock covers both a decision and the hold on the leases of nodes that it treats as gone.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 use tokio::time::MissedTickBehavior;
+use xsan_control_core::leader::Term;
+use xsan_control_core::lease::{Beat, Grant, Health};
+use xsan_control_core::placement::Proposal;
+use xsan_control_core::placement::slow::SlowNodes;
+use xsan_control_core::placement::space::Shortage;
+use xsan_control_core::state::command::{Command, Reply};
+use xsan_control_core::time::BootTime;
+use xsan_control_core::timing::{BEAT_AGE_MAX, CONTROLLER_TICK};
 use xsan_protocol::ids::{Incarnation, MapVersion, NodeId};
 use xsan_protocol::proto;
 
-use crate::claims::Claims;
-use crate::clock::{BootTime, unix_ms};
+use crate::clock::unix_ms;
 use crate::events::{EventLog, Observer};
-use crate::freeze::{Freezes, Thaws};
-use crate::lease::{Beat, Health, LeaseTable};
-use crate::locks::LockClaims;
-use crate::membership::heartbeat::Grant;
 use crate::membership::voters;
-use crate::merges::Merges;
-use crate::moves;
-use crate::placement::Proposal;
-use crate::placement::planner::Planner;
-use crate::placement::reports::SpaceReports;
-use crate::placement::slow::SlowNodes;
-use crate::placement::space::Shortage;
 use crate::raft::blocking;
 use crate::raft::handle::RaftHandle;
-use crate::state::command::{Command, GroupChange, Reply};
-use crate::timing::{BEAT_AGE_MAX, CONTROLLER_TICK};
 
 /// How often Raft's membership is compared with the nodes of the cluster.
 const VOTERS_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a new leader checks whether a quorum has acknowledged it and its state is applied.
 const ELECTED_POLL: Duration = Duration::from_millis(5);
-/// Limit of proposals that wait for the next decision. Further ones are dropped; primaries repeat them.
-const PROPOSALS_MAX: usize = 4096;
 
 /// The leader's view of the nodes. On other nodes it has only the latest beats.
 pub struct Leader {
@@ -55,31 +43,22 @@ pub struct Leader {
 
 #[derive(Default)]
 struct Inner {
-    /// The term in which this node leads, with its lease table.
-    term: Option<(u64, LeaseTable)>,
+    /// The last term in which this node led, with its number.
+    term: Option<(u64, Term)>,
     /// The latest beat of every node. All nodes keep it, so that a new leader can grant leases at once.
     latest_beats: BTreeMap<NodeId, (Beat, SocketAddr, BootTime)>,
-    proposals: Vec<Proposal>,
     slow: SlowNodes,
-    /// Reports of this term.
-    space: SpaceReports,
-    /// Nodes that the last plan marked out.
-    out: BTreeSet<NodeId>,
-    shortage: Shortage,
     events: EventLog,
-    thaws: Thaws,
 }
 
 impl Inner {
-    /// Returns the lease table of this node's present term as leader.
+    /// Returns this node's present term as leader.
     ///
-    /// The grace time of a new table starts now, after the election, and not when the beat or report arrived.
-    fn leases(&mut self, term: u64, grace: Duration) -> &mut LeaseTable {
-        if self.term.as_ref().is_none_or(|(present, _)| *present != term) {
-            self.term = None;
-            self.space = SpaceReports::default();
-        }
-        &mut self.term.get_or_insert_with(|| (term, LeaseTable::new(BootTime::now(), grace))).1
+    /// The grace time of a new one starts now, after the election, and not when the beat or report arrived.
+    fn term(&mut self, number: u64, handle: &RaftHandle) -> &mut Term {
+        self.term.take_if(|(present, _)| *present != number);
+        let begin = || (number, Term::new(crate::clock::now(), handle.timing().leader_grace()));
+        &mut self.term.get_or_insert_with(begin).1
     }
 }
 
@@ -124,15 +103,12 @@ impl Leader {
         // The state must be read after the leadership.
         // A state read later includes every command that was committed before this term.
         let state = self.handle.state();
-        let registered = state.registered(beat.node);
-        let grace = self.handle.timing().leader_grace();
-        let leases = inner.leases(leadership.term, grace);
-        let before = leases.health(now, beat.node, registered);
-        let length = leases.on_beat(now, beat, registered, leadership.may_grant);
-        if before != leases.health(now, beat.node, registered) || state.awaits(beat.map_version) {
+        let answer =
+            inner.term(leadership.term, &self.handle).on_beat(now, &state, beat, leadership.may_grant);
+        if answer.is_news {
             self.wake.notify_one();
         }
-        Some(Grant::answer(beat, beat.incarnation?, length?, state.version()))
+        answer.grant
     }
 
     /// Returns the freezes to thaw now. The controller's loop would be late: it waits for commits.
@@ -140,11 +116,8 @@ impl Leader {
         // Read before the leadership, this state has no freeze of a later leader, whose leases are unknown here.
         let state = self.handle.state();
         let leadership = self.handle.leadership().filter(|leadership| leadership.may_grant);
-        let inner = &mut *self.lock();
-        match (&inner.term, leadership) {
-            (Some((term, leases)), Some(leadership)) if *term == leadership.term => {
-                inner.thaws.due(now, &state, leases)
-            }
+        match (&mut self.lock().term, leadership) {
+            (Some((number, term)), Some(leadership)) if *number == leadership.term => term.thaws(now, &state),
             _ => Vec::new(),
         }
     }
@@ -167,9 +140,8 @@ impl Leader {
 
     /// Queues proposals of primaries on any node.
     pub fn on_proposals(&self, proposals: impl IntoIterator<Item = Proposal>) {
-        let mut inner = self.lock();
-        let room = PROPOSALS_MAX.saturating_sub(inner.proposals.len());
-        inner.proposals.extend(proposals.into_iter().take(room));
+        let Some(leadership) = self.handle.leadership() else { return };
+        self.lock().term(leadership.term, &self.handle).on_proposals(proposals);
         self.wake.notify_one();
     }
 
@@ -186,9 +158,7 @@ impl Leader {
     pub fn on_space(&self, node: NodeId, incarnation: Incarnation, report: proto::SpaceReport) {
         let Some(leadership) = self.handle.leadership() else { return };
         if self.handle.state().map().nodes.contains_key(&node) {
-            let mut inner = self.lock();
-            inner.leases(leadership.term, self.handle.timing().leader_grace());
-            inner.space.on_report(node, incarnation, report);
+            self.lock().term(leadership.term, &self.handle).on_space(node, incarnation, report);
         }
     }
 
@@ -200,7 +170,7 @@ impl Leader {
         let state = self.handle.state();
         let inner = self.lock();
         let leads = self.handle.leadership().is_some_and(|leadership| leadership.may_grant);
-        let Some((_, leases)) = inner.term.as_ref().filter(|_| leads) else {
+        let Some((_, term)) = inner.term.as_ref().filter(|_| leads) else {
             return Vec::new();
         };
         let health = |node: &NodeId| {
@@ -210,7 +180,7 @@ impl Leader {
             let registered = state.registered(*node);
             proto::NodeHealth {
                 node: node.0,
-                up: match leases.replica_health(now, *node, &state) {
+                up: match term.leases().replica_health(now, *node, &state) {
                     Health::Up => true,
                     // This leader is new. The node has a lease of the previous leader, or will soon get one.
                     Health::Assumed => {
@@ -222,7 +192,7 @@ impl Leader {
                 },
                 heard,
                 heartbeat_age_ms: age.map(|age| age.as_millis() as u64),
-                out: inner.out.contains(node),
+                out: term.planner().out().contains(node),
             }
         };
         state.map().nodes.keys().map(health).collect()
@@ -230,7 +200,7 @@ impl Leader {
 
     /// Replicas that no store has room for, according to this leader's last plan.
     pub fn shortage(&self) -> Shortage {
-        self.lock().shortage
+        self.lock().term.as_ref().map(|(_, term)| term.planner().shortage()).unwrap_or_default()
     }
 
     /// Events that this node recorded while it led, oldest first.
@@ -262,8 +232,8 @@ impl Leader {
                     self.wake.notify_one();
                 }
                 Some(leadership) => {
-                    // `leases` starts the grace time, which must not wait for the first beat.
-                    self.lock().leases(leadership.term, self.handle.timing().leader_grace());
+                    // This starts the grace time, which must not wait for the first beat.
+                    self.lock().term(leadership.term, &self.handle);
                     tokio::time::sleep(ELECTED_POLL).await;
                 }
                 None => self.handle.role_changed(&mut role).await,
@@ -277,27 +247,12 @@ pub struct Controller {
     handle: RaftHandle,
     leader: Arc<Leader>,
     term: u64,
-    planner: Planner,
     observer: Observer,
-    freezes: Freezes,
-    claims: Claims,
-    lock_claims: LockClaims,
-    merges: Merges,
 }
 
 impl Controller {
     pub fn new(handle: RaftHandle, leader: Arc<Leader>) -> Self {
-        Self {
-            handle,
-            leader,
-            term: 0,
-            planner: Planner::default(),
-            observer: Observer::default(),
-            freezes: Freezes::default(),
-            claims: Claims::default(),
-            lock_claims: LockClaims::default(),
-            merges: Merges::default(),
-        }
+        Self { handle, leader, term: 0, observer: Observer::default() }
     }
 
     /// Decides after every change and at every tick. Returns only when the node stops.
@@ -319,67 +274,17 @@ impl Controller {
             };
             if leadership.term != self.term {
                 self.term = leadership.term;
-                self.planner = Planner::default();
                 self.observer = Observer::default();
-                self.freezes = Freezes::new(&self.handle.state());
-                self.claims = Claims::default();
-                self.lock_claims = LockClaims::default();
-                self.merges = Merges::default();
                 self.record_election();
             }
-            self.end_waits().await;
-            let changes = self.plan(BootTime::now());
-            if !changes.is_empty() {
-                self.commit(changes).await;
+            // A commit changes the state, which runs the loop again for the next step.
+            for command in self.decide(crate::clock::now()) {
+                self.commit(command).await;
             }
-            self.detach_from_nodes_marked_out().await;
-            self.continue_moves().await;
-        }
-    }
-
-    /// Ends requests for snapshots, opens of volumes and claims of locks.
-    /// They end when all nodes know the map, or when they take too long.
-    async fn end_waits(&mut self) {
-        loop {
-            let state = self.handle.state();
-            if state.freezes().is_empty() && state.claims().is_empty() && state.lock_claims().is_empty() {
-                return;
+            // The leases were held until the outcome is known: the commands are applied, or this term has ended.
+            if let Some((_, term)) = self.leader.lock().term.as_mut().filter(|(term, _)| *term == self.term) {
+                term.on_committed();
             }
-            let command = {
-                let mut inner = self.leader.lock();
-                let leases = inner.leases(self.term, self.handle.timing().leader_grace());
-                let now = BootTime::now();
-                let freeze = self.freezes.decide(now, &state, leases);
-                let next = freeze.or_else(|| self.claims.decide(now, &state, leases));
-                next.or_else(|| self.lock_claims.decide(now, &state, leases))
-            };
-            let Some(command) = command else { return };
-            if let Err(error) = self.handle.propose_until(self.term, command).await {
-                return tracing::warn!(
-                    code = error.code().number(),
-                    "cannot end a snapshot, an open or a claim: {error}"
-                );
-            }
-        }
-    }
-
-    /// Drops a layer that was merged into the one below, or brings a move between pools forward.
-    /// The commit runs the loop again for the next one.
-    async fn continue_moves(&mut self) {
-        let state = self.handle.state();
-        let command = {
-            let mut inner = self.leader.lock();
-            inner.leases(self.term, self.handle.timing().leader_grace());
-            let inner = &*inner;
-            let searched = |node| inner.space.searched(node, state.registered(node));
-            let leases = inner.term.as_ref().map(|(_, leases)| leases);
-            let next = leases.and_then(|leases| moves::decide(BootTime::now(), &state, leases, searched));
-            next.or_else(|| self.merges.decide(&state, searched))
-        };
-        if let Some(command) = command
-            && let Err(error) = self.handle.propose_until(self.term, command).await
-        {
-            tracing::debug!(code = error.code().number(), "cannot bring a move of data forward: {error}");
         }
     }
 
@@ -391,84 +296,28 @@ impl Controller {
         self.leader.lock().events.add(unix_ms(), "leader-elected", format!("node {name}"), message);
     }
 
-    fn plan(&mut self, now: BootTime) -> Vec<GroupChange> {
+    fn decide(&mut self, now: BootTime) -> Vec<Command> {
         let state = self.handle.state();
         let mut inner = self.leader.lock();
-        // `leases` drops the reports of an earlier term.
-        inner.leases(self.term, self.handle.timing().leader_grace());
-        let mut space = std::mem::take(&mut inner.space);
-        let proposals = std::mem::take(&mut inner.proposals);
-        let mut events = std::mem::take(&mut inner.events);
-        let slow = inner.slow.at(now);
-        let leases = inner.leases(self.term, self.handle.timing().leader_grace());
-        let health = |node| leases.replica_health(now, node, &state);
+        let (mut events, slow) = (std::mem::take(&mut inner.events), inner.slow.at(now));
+        let term = inner.term(self.term, &self.handle);
+        let health = |node| term.leases().replica_health(now, node, &state);
         self.observer.look(unix_ms(), &state, health, &slow, &mut events);
-        let present = |node| state.registered(node).filter(|_| health(node) != Health::Gone);
-        let usage = space.usage(present);
-        let changes = self.planner.plan(now, &state, leases, &proposals, &slow, usage);
-        (inner.events, inner.out) = (events, self.planner.out().clone());
-        (inner.shortage, inner.space) = (self.planner.shortage(), space);
-        changes
+        let commands = term.decide(now, &state, &slow);
+        inner.events = events;
+        commands
     }
 
-    async fn commit(&self, changes: Vec<GroupChange>) {
-        let count = changes.len();
-        let reply = self.handle.propose_until(self.term, Command::ReconfigureGroups(changes)).await;
-        match reply {
+    async fn commit(&self, command: Command) {
+        let what = command.to_string();
+        match self.handle.propose_until(self.term, command).await {
             Ok(reply) => {
-                tracing::debug!(count, ?reply, "groups reconfigured");
+                tracing::debug!(?reply, "committed: {what}");
                 if let Reply::Groups { changed, .. } = reply {
                     self.leader.lock().events.reconfigured(unix_ms(), u64::from(changed));
                 }
             }
-            Err(error) => {
-                tracing::warn!(count, code = error.code().number(), "cannot commit group changes: {error}")
-            }
-        }
-        // The leases are held until the outcome is known: the changes are applied, or this term has ended.
-        let mut inner = self.leader.lock();
-        if let Some((term, leases)) = &mut inner.term
-            && *term == self.term
-        {
-            leases.release();
-        }
-    }
-
-    /// Detaches volumes from nodes that are marked out.
-    /// An attached volume cannot be deleted, and a node with attached volumes cannot be removed.
-    ///
-    /// Clients that are still connected to such a node have to connect again when it returns.
-    /// Each call detaches only one volume.
-    /// The commit changes the state, which runs the loop again after more urgent changes.
-    async fn detach_from_nodes_marked_out(&self) {
-        if self.planner.out().is_empty() {
-            return;
-        }
-        let state = self.handle.state();
-        let mut gone = self.planner.out().clone();
-        {
-            // A node that opens its stores is still marked out, but its gateways serve.
-            let mut inner = self.leader.lock();
-            let leases = inner.leases(self.term, self.handle.timing().leader_grace());
-            gone.retain(|node| {
-                leases.health(BootTime::now(), *node, state.registered(*node)) == Health::Gone
-            });
-        }
-        for volume in state.map().volumes.values() {
-            for &node in volume.attached_nodes.iter().filter(|node| gone.contains(node)) {
-                let Some(incarnation) = state.registered(node) else { continue };
-                let name = volume.name_for(node).expect("the volume is attached to the node");
-                let command = Command::Detach { volume: volume.id, node, incarnation, name };
-                return match self.handle.propose_until(self.term, command).await {
-                    Ok(_) => {
-                        tracing::info!(%node, volume = %volume.name, "volume detached from a gone node");
-                    }
-                    Err(error) => {
-                        let code = error.code().number();
-                        tracing::warn!(code, %node, volume = %volume.name, "cannot detach a volume: {error}");
-                    }
-                };
-            }
+            Err(error) => tracing::warn!(code = error.code().number(), "cannot commit ({what}): {error}"),
         }
     }
 

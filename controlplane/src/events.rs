@@ -24,14 +24,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use xsan_control_core::lease::Health;
+use xsan_control_core::state::{ClusterState, Departure};
 use xsan_protocol::ids::{GroupId, MapVersion, NodeId, StoreId};
 use xsan_protocol::proto;
 use xsan_protocol::proto::ScrubFindings;
-
-use crate::lease::Health;
-use crate::state::{ClusterState, Departure};
-
-pub mod file;
 
 /// The number of events that are kept and listed: weeks of a quiet cluster, and a few hundred KiB.
 pub const EVENTS_MAX: usize = 1000;

@@ -21,6 +21,8 @@ use tokio::task::JoinSet;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
+use xsan_control_core::state::command::{Command, NewNode};
+use xsan_control_core::timing::RaftTiming;
 use xsan_nodekit::config::{NodeConfig, Startup};
 use xsan_nodekit::exit::code_of;
 use xsan_protocol::error::Code;
@@ -31,15 +33,16 @@ use xsan_protocol::proto::cluster_server::ClusterServer;
 use xsan_protocol::proto::raft_server::RaftServer;
 
 use crate::api::internal::Internal;
-use crate::api::{Context, local};
+use crate::api::local;
 use crate::controller::{Controller, Leader};
+use crate::data_process::Link;
 use crate::directories::Directories;
+use crate::event_file::{EventFile, EventSaver};
 use crate::events::EventLog;
-use crate::events::file::{EventFile, EventSaver};
 use crate::guests::Guests;
-use crate::link::Link;
+use crate::heartbeat::Heartbeats;
 use crate::link::server::{LinkServer, bind};
-use crate::membership::heartbeat::Heartbeats;
+use crate::observe::Context;
 use crate::raft::channels::{Channels, ClusterCheck, MESSAGE_BYTES_MAX};
 use crate::raft::encoding::RecordError;
 use crate::raft::handle::{ProposeError, RaftHandle, StartError};
@@ -48,8 +51,6 @@ use crate::raft::rollback::{Evidence, OwnRecord};
 use crate::raft::service::Receiver;
 use crate::raft::state_machine::StateMachine;
 use crate::scrub::Scrubs;
-use crate::state::command::{Command, NewNode};
-use crate::timing::RaftTiming;
 
 /// Threads of Raft's runtime.
 /// Before its thread waits for the disk or a lock, another one takes over: see `raft::blocking`.

@@ -29,6 +29,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use xsan_control_core::state::command::{Command, milliseconds};
+use xsan_control_core::state::scrub::{GroupScrubs, ScrubEnd};
+use xsan_control_core::state::{ClusterState, Settings};
+use xsan_control_core::timing::{SCRUB_AHEAD_MAX, SCRUB_TICK};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{GroupId, NodeId};
 use xsan_protocol::map::Pool;
@@ -36,12 +40,8 @@ use xsan_protocol::proto::link_message::Body;
 use xsan_protocol::proto::{ScrubOrder, ScrubOrders};
 
 use crate::clock::unix_ms;
-use crate::link::Link;
+use crate::data_process::Link;
 use crate::raft::handle::RaftHandle;
-use crate::state::command::{Command, milliseconds};
-use crate::state::scrub::{GroupScrubs, ScrubEnd};
-use crate::state::{ClusterState, Settings};
-use crate::timing::{SCRUB_AHEAD_MAX, SCRUB_TICK};
 
 /// How many scrubs are ordered at the same time. Further ones follow when these have ended.
 const ORDERS_MAX: usize = 1024;

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use xsan_protocol::ids::{ClusterId, NodeId};
+use xsan_protocol::limits::{ELECTION_TIMEOUT_MS_MIN, HEARTBEAT_INTERVAL_MS_MAX};
 use xsan_protocol::proto::PolicyChange;
 use xsan_protocol::units::BLOCK_SIZE;
 
@@ -44,12 +45,6 @@ pub const MEMORY_PER_SHARD_MIN: u64 = 32 << 20;
 const MEMORY_PER_SHARD_DEFAULT: u64 = 64 << 20;
 /// Largest file that people write. A larger one is something else, for example a device.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-
-/// Largest `network.heartbeat_interval`.
-/// Each answered heartbeat renews the node's lease. This limit allows four attempts per lease.
-pub const HEARTBEAT_INTERVAL_MS_MAX: u64 = 375;
-/// Smallest `network.election_timeout`. With a lower value, a busy host would lose its leader without reason.
-pub const ELECTION_TIMEOUT_MS_MIN: u64 = 400;
 
 /// The effective configuration of one node.
 #[derive(Clone, Debug, PartialEq)]

@@ -62,3 +62,8 @@ const _: () = assert!(VOLUME_BYTES_MAX / BLOCK_SIZE as u64 <= u32::MAX as u64);
 
 /// Time for which a gateway retries a request before its NBD client gets an error.
 pub const IO_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
+/// Largest `network.heartbeat_interval`.
+/// Each answered heartbeat renews the node's lease. This limit allows four attempts per lease.
+pub const HEARTBEAT_INTERVAL_MS_MAX: u64 = 375;
+/// Smallest `network.election_timeout`. With a lower value, a busy host would lose its leader without reason.
+pub const ELECTION_TIMEOUT_MS_MIN: u64 = 400;

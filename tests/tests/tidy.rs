@@ -20,7 +20,8 @@ const CRATES: &[(&str, &str, &[&str])] = &[
     ("protocol", "xsan_protocol", &[]),
     ("nodekit", "xsan_nodekit", &["xsan_protocol"]),
     ("dataplane", "xsan_dataplane", &["xsan_protocol", "xsan_nodekit"]),
-    ("controlplane", "xsan_controlplane", &["xsan_protocol", "xsan_nodekit", "xsan_client"]),
+    ("controlplane/core", "xsan_control_core", &["xsan_protocol"]),
+    ("controlplane", "xsan_controlplane", &["xsan_protocol", "xsan_nodekit", "xsan_control_core"]),
     ("client", "xsan_client", &["xsan_protocol"]),
     ("xsan-cli", "xsan_cli", &["xsan_protocol", "xsan_client", "xsan_nodekit"]),
     ("tests", "xsan_tests", &["xsan_protocol"]),
@@ -31,11 +32,30 @@ const CRATES: &[(&str, &str, &[&str])] = &[
 const DATAPLANE_LEVELS: &[&[&str]] =
     &[&["shard"], &["gateway"], &["volume"], &["replication"], &["store"], &["net", "disk"], &["io"]];
 
+/// Modules of the control process, in the same way.
+const CONTROLPLANE_LEVELS: &[&[&str]] = &[
+    &["node"],
+    &["api"],
+    &["observe"],
+    &["link"],
+    &["heartbeat"],
+    &["scrub"],
+    &["guests"],
+    &["event_file"],
+    &["controller"],
+    &["membership"],
+    &["events"],
+    &["data_process"],
+    &["directories"],
+    &["raft"],
+    &["clock"],
+];
+
 /// Modules that every level may import. They hold data that the levels pass to each other.
 const DATAPLANE_SHARED: &[&str] = &["disk::buffers", "config", "stats"];
 
 /// The deterministic core. It must not use a clock, a file, a socket, a random number or a thread.
-const CORE: &[&str] = &["dataplane/src/replication", "dataplane/src/store"];
+const CORE: &[&str] = &["dataplane/src/replication", "dataplane/src/store", "controlplane/core/src"];
 const CORE_FORBIDDEN: &[&str] = &[
     "Instant::now",
     "SystemTime",
@@ -238,11 +258,20 @@ fn contains_word(line: &str, word: &str) -> bool {
 
 #[test]
 fn modules_of_the_data_plane_import_downwards() {
-    let level_of = |module: &str| DATAPLANE_LEVELS.iter().position(|level| level.contains(&module));
+    assert_imports_go_downwards("dataplane/src/", DATAPLANE_LEVELS);
+}
+
+#[test]
+fn modules_of_the_control_plane_import_downwards() {
+    assert_imports_go_downwards("controlplane/src/", CONTROLPLANE_LEVELS);
+}
+
+fn assert_imports_go_downwards(directory: &str, levels: &[&[&str]]) {
+    let level_of = |module: &str| levels.iter().position(|level| level.contains(&module));
     let mut broken = Vec::new();
     let mut seen = BTreeMap::new();
     for file in rust_files() {
-        let Some(inside) = file.name.strip_prefix("dataplane/src/") else { continue };
+        let Some(inside) = file.name.strip_prefix(directory) else { continue };
         let module = inside.split(['/', '.']).next().unwrap();
         let Some(level) = level_of(module) else { continue };
         *seen.entry(module.to_owned()).or_insert(0) += 1;
@@ -381,7 +410,7 @@ fn links_between_documents_are_valid() {
 fn paths_in_the_architecture_document_exist() {
     let root = root();
     let page = fs::read_to_string(root.join("ARCHITECTURE.md")).unwrap();
-    let places = ["", "dataplane/src", "protocol/src", "controlplane/src"];
+    let places = ["", "dataplane/src", "protocol/src", "controlplane/src", "controlplane/core/src"];
     let mut broken = Vec::new();
     let mut checked = 0;
     for name in page.split('`').skip(1).step_by(2) {

@@ -3,15 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use xsan_protocol::feature::FeatureLevel;
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::Command;
+use xsan_control_core::state::error::StateError;
 use xsan_protocol::map::Access;
 use xsan_protocol::proto;
 
 use super::error::ApiError;
-use super::{Context, upgrade, volume_in};
-use crate::state::ClusterState;
-use crate::state::command::Command;
-use crate::state::error::StateError;
+use super::{Context, volume_in};
 
 /// The feature that needs a level, for the message that refuses it.
 pub const WHAT: &str = "volumes can be exclusive";
@@ -23,7 +22,6 @@ pub async fn set(
     request: proto::SetVolumeAccessRequest,
 ) -> Result<proto::Volume, ApiError> {
     let volume = context.volume_id(&request.name).await?;
-    upgrade::check_level(&context.handle.state(), FeatureLevel::POLICIES, WHAT)?;
     let object = || format!("volume {}", request.name);
     let access = Access::from_message(request.access);
     let access = access.ok_or_else(|| ApiError::Invalid { field: "access", object: object() })?;
@@ -39,13 +37,12 @@ pub async fn take_over(
 ) -> Result<proto::Volume, ApiError> {
     let volume = context.named(&request.name).await;
     let volume = volume.ok_or_else(|| ApiError::not_found(&request.name))?;
-    upgrade::check_level(&context.handle.state(), FeatureLevel::POLICIES, WHAT)?;
     let owner = request.owner;
     let taken = context.handle.propose_and_apply(Command::TakeOver { volume, owner: owner.clone() }).await?;
     let taken = volume_in(taken)?;
     let mut state = context.handle.watch_state();
     let is_over = |state: &Arc<ClusterState>| {
-        let is_same = |claim: &crate::state::attach::Claim| {
+        let is_same = |claim: &xsan_control_core::state::attach::Claim| {
             claim.volume == volume && claim.node.is_none() && claim.owner == owner
         };
         !state.claims().iter().any(is_same)

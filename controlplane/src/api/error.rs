@@ -4,12 +4,12 @@
 
 use prost::Message;
 use tonic::Status;
+use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto;
 
 use crate::raft::handle::ProposeError;
-use crate::state::error::Refusal;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApiError {
@@ -156,7 +156,7 @@ const fn grpc_code(code: Code) -> tonic::Code {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::error::StateError;
+    use xsan_control_core::state::error::StateError;
 
     #[test]
     fn a_refusal_names_number_object_and_remedy() {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use xsan_control_core::state::ClusterState;
 use xsan_protocol::limits::{NAME_BYTES_MAX, SNAPSHOT_NAME_BYTES_MAX};
 use xsan_protocol::map::{Access, Volume};
 use xsan_protocol::proto::{self, HoldMode};
@@ -13,7 +14,6 @@ use super::{Context, access, find_volume, snapshot, vhost};
 use crate::guests::disks::{OWNER, Use};
 use crate::guests::libvirt::{self, LibvirtError};
 use crate::guests::messages::{Guest, NewDisk, RAW, Request, Source, State};
-use crate::state::ClusterState;
 
 /// The attachment and the hold of a guest that has given up a disk are gone after this time.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
@@ -26,28 +26,6 @@ fn refusal(guest: &str, message: String) -> ApiError {
 
 fn failed(guest: &str) -> impl FnOnce(LibvirtError) -> ApiError {
     move |error| refusal(guest, error.to_string())
-}
-
-/// Lists the guests on this host that use volumes.
-pub async fn local(context: &Context) -> proto::ListGuestsReply {
-    let listed = libvirt::call::<Vec<Guest>>(Request::List).await;
-    let (state, paths) = (context.handle.state(), context.guests.paths());
-    let node = state.node_name(context.handle.node());
-    let guests = match listed {
-        Ok(guests) => guests,
-        Err(error) => {
-            let silent = vec![proto::SilentHost { node, reason: error.to_string() }];
-            return proto::ListGuestsReply { guests: Vec::new(), silent };
-        }
-    };
-    let guests = guests.iter().map(|guest| proto::Guest {
-        name: guest.name.clone(),
-        node: node.clone(),
-        state: guest.state.name().to_owned(),
-        disks: paths.describe(state.map(), guest),
-    });
-    let guests = guests.filter(|guest| !guest.disks.is_empty()).collect();
-    proto::ListGuestsReply { guests, silent: Vec::new() }
 }
 
 async fn find_guest(name: &str, with_backing: bool) -> Result<Guest, ApiError> {

@@ -1,19 +1,18 @@
 //! The gRPC service between control processes: Raft's messages, joins, forwarded commands and node status.
 
 use tonic::{Request, Response, Status, Streaming};
+use xsan_control_core::state::command::{Command, Reply};
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{Incarnation, NodeId};
 use xsan_protocol::proto;
 use xsan_protocol::proto::raft_server::Raft;
 
 use super::error::{ApiError, status};
-use super::{Context, fan_out, guests};
-use crate::clock::BootTime;
 use crate::link::server::decode_proposals;
 use crate::membership::join;
+use crate::observe::{Context, fan_out};
 use crate::raft::handle::ProposeError;
 use crate::raft::service::Receiver;
-use crate::state::command::{Command, Reply};
 
 /// Raft's messages are handled on Raft's own runtime. All other requests move to the main runtime.
 pub struct Internal {
@@ -109,7 +108,7 @@ impl Raft for Internal {
         }
         let report = request.into_inner();
         let nodes = report.nodes.into_iter().map(NodeId);
-        self.context.leader.on_slow_report(BootTime::now(), NodeId(report.from), nodes);
+        self.context.leader.on_slow_report(crate::clock::now(), NodeId(report.from), nodes);
         Ok(Response::new(proto::SlowReportReply {}))
     }
 
@@ -129,7 +128,7 @@ impl Raft for Internal {
         &self,
         request: Request<proto::LocalStatusRequest>,
     ) -> Result<Response<proto::LocalStatusReply>, Status> {
-        fan_out::check_addressee(self.context.handle.node(), &request)?;
+        self.context.check_addressee(&request)?;
         Ok(Response::new(fan_out::local_status(&self.context)))
     }
 
@@ -137,7 +136,7 @@ impl Raft for Internal {
         &self,
         request: Request<proto::ListEventsRequest>,
     ) -> Result<Response<proto::ListEventsReply>, Status> {
-        fan_out::check_addressee(self.context.handle.node(), &request)?;
+        self.context.check_addressee(&request)?;
         Ok(Response::new(fan_out::local_events(&self.context)))
     }
 
@@ -145,16 +144,16 @@ impl Raft for Internal {
         &self,
         request: Request<proto::ListGuestsRequest>,
     ) -> Result<Response<proto::ListGuestsReply>, Status> {
-        fan_out::check_addressee(self.context.handle.node(), &request)?;
+        self.context.check_addressee(&request)?;
         let context = self.context.clone();
-        self.context.answer(async move { Ok(guests::local(&context).await) }).await
+        self.context.answer(async move { Ok(fan_out::local_guests(&context).await) }).await
     }
 
     async fn local_guest_stays(
         &self,
         request: Request<proto::GuestStaysRequest>,
     ) -> Result<Response<proto::GuestStaysReply>, Status> {
-        fan_out::check_addressee(self.context.handle.node(), &request)?;
+        self.context.check_addressee(&request)?;
         let (guests, request) = (self.context.guests.clone(), request.into_inner());
         self.context.answer(async move { Ok(guests.answer_stays(request).await) }).await
     }
@@ -163,7 +162,7 @@ impl Raft for Internal {
         &self,
         request: Request<proto::UsageRequest>,
     ) -> Result<Response<proto::UsageReply>, Status> {
-        fan_out::check_addressee(self.context.handle.node(), &request)?;
+        self.context.check_addressee(&request)?;
         let context = self.context.clone();
         self.context
             .answer(async move { fan_out::local_usage(&context).await.ok_or(ApiError::NoDataProcess) })
@@ -174,7 +173,7 @@ impl Raft for Internal {
         &self,
         request: Request<proto::PerfStatsRequest>,
     ) -> Result<Response<proto::PerfStatsReply>, Status> {
-        fan_out::check_addressee(self.context.handle.node(), &request)?;
+        self.context.check_addressee(&request)?;
         let (context, reset_volumes) = (self.context.clone(), request.into_inner().reset_volumes);
         self.context
             .answer(async move {
@@ -187,7 +186,7 @@ impl Raft for Internal {
         &self,
         request: Request<proto::FlushRequest>,
     ) -> Result<Response<proto::FlushReply>, Status> {
-        fan_out::check_addressee(self.context.handle.node(), &request)?;
+        self.context.check_addressee(&request)?;
         let (context, request) = (self.context.clone(), request.into_inner());
         self.context
             .answer(
@@ -200,7 +199,7 @@ impl Raft for Internal {
         &self,
         request: Request<proto::BlockQuery>,
     ) -> Result<Response<proto::BlockReplica>, Status> {
-        fan_out::check_addressee(self.context.handle.node(), &request)?;
+        self.context.check_addressee(&request)?;
         let (context, query) = (self.context.clone(), request.into_inner());
         self.context
             .answer(async move { fan_out::local_block(&context, query).await.ok_or(ApiError::NoDataProcess) })

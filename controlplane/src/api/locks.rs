@@ -4,19 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
-use xsan_protocol::feature::FeatureLevel;
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{Command, Reply};
+use xsan_control_core::timing::LEADER_WAIT;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::proto;
 use xsan_protocol::proto::LockAction;
 
+use super::Context;
 use super::error::ApiError;
-use super::{Context, upgrade};
-use crate::state::ClusterState;
-use crate::state::command::{Command, Reply};
-use crate::timing::LEADER_WAIT;
 
-/// The feature that needs a level, for the message that refuses it.
-const WHAT: &str = "files of libvirt pools can be locked";
 /// How long a request waits for the decision whether the host of a conflicting lock is dead.
 const CLAIM_WAIT: Duration = LEADER_WAIT;
 
@@ -24,7 +21,6 @@ pub async fn lock(
     context: &Context,
     request: proto::LockFileRequest,
 ) -> Result<proto::LockFileReply, ApiError> {
-    upgrade::check_level(&context.handle.state(), FeatureLevel::POLICIES, WHAT)?;
     let (node, volume) = (context.handle.node(), VolumeId(request.volume));
     let until = Instant::now() + CLAIM_WAIT;
     loop {
@@ -35,7 +31,7 @@ pub async fn lock(
         };
         let is_final = locks.is_empty() || matches!(request.action(), LockAction::List | LockAction::Unlock);
         let is_over = |state: &Arc<ClusterState>| {
-            let is_refusing = |claim: &crate::state::locks::LockClaim| {
+            let is_refusing = |claim: &xsan_control_core::state::locks::LockClaim| {
                 claim.volume == volume && locks.iter().all(|lock| claim.nodes.contains(&lock.holder.node))
             };
             !state.lock_claims().iter().any(is_refusing)
@@ -61,7 +57,6 @@ pub async fn set_server(
     request: proto::SetPoolServerRequest,
 ) -> Result<proto::SetPoolServerReply, ApiError> {
     let state = context.handle.state();
-    upgrade::check_level(&state, FeatureLevel::POLICIES, WHAT)?;
     let (node, server) = (context.handle.node(), request.server);
     let replaces = if request.replaces == 0 { state.pool_server(node) } else { request.replaces };
     context.propose(Command::SetPoolServer { node, server, replaces }).await?;

@@ -3,21 +3,19 @@
 //! Programs wait for these answers during simple file operations. So they come from this node's state,
 //! and from a recent count of the space.
 
-use xsan_protocol::feature::FeatureLevel;
+use xsan_control_core::state::command::Command;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Volume;
 use xsan_protocol::proto;
 
+use super::Context;
 use super::error::ApiError;
-use super::usage::Usage;
-use super::{Context, upgrade};
 use crate::guests::libvirt;
 use crate::guests::messages::Request;
-use crate::state::command::Command;
+use crate::observe::usage::Usage;
 
 pub async fn serve(context: &Context, request: proto::ServePoolRequest) -> Result<proto::Volume, ApiError> {
     let volume = context.volume_id(&request.volume).await?;
-    upgrade::check_level(&context.handle.state(), FeatureLevel::POLICIES, "libvirt pools can be created")?;
     context.propose_volume(Command::ServePool { volume, pool: request.pool }).await
 }
 
@@ -69,15 +67,10 @@ pub async fn list(
     })
 }
 
-fn check_level(context: &Context, what: &str) -> Result<(), ApiError> {
-    upgrade::check_level(&context.handle.state(), FeatureLevel::HOLDS, what)
-}
-
 pub async fn set_overcommit(
     context: &Context,
     request: proto::SetOvercommitRequest,
 ) -> Result<proto::SetOvercommitReply, ApiError> {
-    check_level(context, "libvirt pools can be overcommitted")?;
     context.propose(Command::SetOvercommit(request)).await.map(|_| proto::SetOvercommitReply {})
 }
 
@@ -85,7 +78,6 @@ pub async fn set_owner(
     context: &Context,
     request: proto::SetFileOwnerRequest,
 ) -> Result<proto::SetFileOwnerReply, ApiError> {
-    check_level(context, "files have the same owner on all hosts")?;
     context.handle.propose_and_apply(Command::SetFileOwner(request)).await?;
     Ok(proto::SetFileOwnerReply {})
 }
@@ -94,7 +86,6 @@ pub async fn resize_file(
     context: &Context,
     request: proto::ResizeFileRequest,
 ) -> Result<proto::Volume, ApiError> {
-    check_level(context, "files are resized with this call")?;
     super::volume_in(context.handle.propose_and_apply(Command::ResizeFile(request)).await?)
 }
 
@@ -102,7 +93,6 @@ pub async fn use_file(
     context: &Context,
     request: proto::UseFileRequest,
 ) -> Result<proto::UseFileReply, ApiError> {
-    check_level(context, "guests hold their files")?;
     let run = context.guests.use_file(VolumeId(request.volume), request.pid, request.r#use()).await?;
     Ok(proto::UseFileReply { run })
 }

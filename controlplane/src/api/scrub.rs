@@ -2,18 +2,19 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{Command, Reply};
 use xsan_protocol::ids::{BlockIndex, GroupId};
 use xsan_protocol::proto;
 use xsan_protocol::proto::ScrubWish;
 use xsan_protocol::units::BLOCK_SIZE;
 
 use super::error::ApiError;
-use super::maintenance::BLOCKS_CHECKED_MAX;
-use super::survey::Survey;
-use super::{Context, find_volume, status};
+use super::{Context, find_volume};
 use crate::clock::unix_ms;
-use crate::state::ClusterState;
-use crate::state::command::{Command, Reply};
+use crate::observe::plans::BLOCKS_CHECKED_MAX;
+use crate::observe::status;
+use crate::observe::survey::Survey;
 
 /// # Errors
 /// 304 `VolumeNotFound`, 2 `InvalidArgument` for an unknown group.
@@ -99,8 +100,8 @@ pub fn show(survey: &Survey) -> proto::ScrubStatusReply {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{answers, state, survey};
     use super::*;
+    use crate::observe::sample::{answers, state, survey};
 
     #[test]
     fn a_volume_has_the_groups_of_its_blocks() {

@@ -1,27 +1,23 @@
-//! Answers requests about snapshots and clones. All of them need feature level `POLICIES`.
+//! Answers requests about snapshots and clones.
 
 use std::time::Duration;
 
 use futures::future::join_all;
-use xsan_protocol::feature::FeatureLevel;
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{Command, NewClone, NewSnapshots};
+use xsan_control_core::state::error::StateError;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Volume;
 use xsan_protocol::proto;
 
+use super::Context;
 use super::error::ApiError;
-use super::usage::Usage;
-use super::{Context, fan_out, upgrade};
 use crate::clock::unix_ms;
-use crate::state::ClusterState;
-use crate::state::command::{Command, NewClone, NewSnapshots};
-use crate::state::error::StateError;
+use crate::observe::fan_out;
+use crate::observe::usage::Usage;
 
 /// How long to wait for the end of a request for snapshots. The leader ends it earlier, unless it fails.
 const END_WAIT: Duration = Duration::from_secs(20);
-
-fn check_level(state: &ClusterState) -> Result<(), ApiError> {
-    upgrade::check_level(state, FeatureLevel::POLICIES, "volumes can have snapshots")
-}
 
 /// Takes snapshots of all named volumes at one point in time, and forces them to stable media.
 pub async fn create(
@@ -62,7 +58,6 @@ pub async fn take(
         let (volume, own) = name.split_once('@').ok_or_else(invalid)?;
         snapshots.push((context.volume_id(volume).await?, own.to_owned()));
     }
-    check_level(&context.handle.state())?;
     let request = xsan_nodekit::random::number();
     let new = NewSnapshots { snapshots, created_unix_ms: unix_ms(), request, content_id };
     context.handle.propose_and_apply(Command::BeginSnapshot(new)).await?;
@@ -101,7 +96,6 @@ fn status(state: &ClusterState, snapshot: &Volume, usage: &Usage) -> proto::Snap
 pub async fn list(context: &Context, volume: &str) -> Result<proto::ListSnapshotsReply, ApiError> {
     let of = if volume.is_empty() { None } else { Some(context.volume_id(volume).await?) };
     let (usage, state) = (Usage::count(context).await, context.handle.state());
-    check_level(&state)?;
     let is_wanted =
         |other: &&Volume| other.snapshot_of.is_some_and(|volume| of.is_none_or(|wanted| wanted == volume));
     let mut snapshots: Vec<&Volume> = state.map().volumes.values().filter(is_wanted).collect();
@@ -113,7 +107,6 @@ pub async fn list(context: &Context, volume: &str) -> Result<proto::ListSnapshot
 
 /// Returns the id of a snapshot. One that was just taken through another node may arrive here late.
 async fn find(context: &Context, name: &str) -> Result<VolumeId, ApiError> {
-    check_level(&context.handle.state())?;
     match context.named(name).await {
         Some(_) if !name.contains('@') => Err(ApiError::NeedsSnapshot { name: name.to_owned() }),
         found => found.ok_or_else(|| ApiError::SnapshotNotFound { name: name.to_owned() }),
@@ -143,6 +136,5 @@ pub async fn clone(
 
 pub async fn flatten(context: &Context, name: &str) -> Result<proto::Volume, ApiError> {
     let volume = context.volume_id(name).await?;
-    check_level(&context.handle.state())?;
     context.propose_volume(Command::Flatten { volume }).await
 }

@@ -4,14 +4,13 @@
 
 use std::time::Duration;
 
+use xsan_control_core::timing::GATHER_WAIT;
 use xsan_protocol::error::Code;
-use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto;
 use xsan_protocol::proto::link_message::Body;
 
+use super::Context;
 use super::error::ApiError;
-use super::{Context, upgrade};
-use crate::timing::GATHER_WAIT;
 
 /// A virtual machine that has just ended may still count as connected.
 const CLOSE_RETRIES: u32 = 10;
@@ -38,11 +37,6 @@ pub async fn close(context: &Context, name: String) -> Result<proto::CloseVhostR
 async fn request(context: &Context, name: &str, close: bool) -> Result<String, ApiError> {
     let found = context.named(name).await;
     let volume = found.ok_or_else(|| ApiError::VolumeNotFound { name: name.to_owned() })?;
-    upgrade::check_level(
-        &context.handle.state(),
-        FeatureLevel::POLICIES,
-        "virtual machines can use sockets",
-    )?;
     let body = Body::VhostSocketRequest(proto::VhostSocketRequest { volume: volume.0, close });
     match context.link.request(body, GATHER_WAIT).await {
         Ok(Body::VhostSocketReply(reply)) => Ok(reply.path),

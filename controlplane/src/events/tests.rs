@@ -1,7 +1,8 @@
+use xsan_control_core::sample;
+use xsan_control_core::state::command::Command;
+use xsan_control_core::state::scrub::ScrubEnd;
+
 use super::*;
-use crate::api::sample;
-use crate::state::command::Command;
-use crate::state::scrub::ScrubEnd;
 
 const NO_SLOW_NODES: BTreeSet<NodeId> = BTreeSet::new();
 
@@ -83,7 +84,7 @@ fn the_oldest_events_are_dropped() {
 
 #[test]
 fn requested_scrubs_and_scrubs_with_findings_are_events() {
-    let mut state = crate::api::sample::state(3, 3);
+    let mut state = xsan_control_core::sample::state(3, 3);
     let (mut observer, mut log) = (Observer::default(), EventLog::default());
     let group = state.groups().next().expect("a group").1.id;
     observer.look(1, &state, |_| Health::Up, &NO_SLOW_NODES, &mut log);

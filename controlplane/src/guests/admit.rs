@@ -8,6 +8,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::timeout;
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::Command;
+use xsan_control_core::state::error::StateError;
+use xsan_control_core::timing::{HOST_HEARD, LEADER_WAIT};
 use xsan_nodekit::process::{self, Program, Qemu};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
@@ -19,10 +23,6 @@ use xsan_protocol::proto::{FileUse, Hold, HoldMode};
 use super::messages::{Guest, Request};
 use super::{Guests, disks, libvirt};
 use crate::raft::handle::ProposeError;
-use crate::state::ClusterState;
-use crate::state::command::Command;
-use crate::state::error::StateError;
-use crate::timing::{HOST_HEARD, LEADER_WAIT};
 
 /// How long a client waits for the end of a hold. Its guest may just have stopped.
 const RELEASE_WAIT: Duration = HOST_HEARD;

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use xsan_control_core::state::ClusterState;
 use xsan_protocol::health::Check;
 use xsan_protocol::proto::HostFinding;
 
@@ -12,7 +13,6 @@ use super::Guests;
 use super::disks::Use;
 use super::holds::owner_of;
 use super::messages::{Guest, Source, State};
-use crate::state::ClusterState;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// QEMU connects again within this time, if it ever does.

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use xsan_control_core::state::ClusterState;
 use xsan_nodekit::process;
 use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::proto::{Hold, HoldMode};
@@ -21,7 +22,6 @@ use super::admit::has_exited;
 use super::disks::{self, OWNER, Use};
 use super::messages::{Guest, Source, State};
 use super::{Guests, Report, TICK};
-use crate::state::ClusterState;
 
 /// libvirt lists a new disk only after QEMU has opened it, but within this time.
 const PLUG_WAIT: Duration = Duration::from_secs(15);

@@ -34,7 +34,7 @@ use tokio::time::Instant;
 
 pub use admit::Opener;
 
-use crate::link::Link;
+use crate::data_process::Link;
 use crate::raft::channels::Channels;
 use crate::raft::handle::RaftHandle;
 use libvirt::{Helper, LibvirtError};

@@ -10,6 +10,8 @@
 
 use std::net::IpAddr;
 
+use xsan_control_core::state::command::Command;
+use xsan_control_core::state::error::StateError;
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::map::{Access, Volume};
 use xsan_protocol::proto::{GuestStaysReply, GuestStaysRequest, Hold};
@@ -18,10 +20,8 @@ use super::Guests;
 use super::disks::OWNER;
 use super::libvirt::{self, LibvirtError};
 use super::messages::{Disk, Guest, Request, Source, State};
-use crate::api::fan_out;
 use crate::raft::handle::ProposeError;
-use crate::state::command::Command;
-use crate::state::error::StateError;
+use crate::raft::peer::{addressed_to, answer_in_time, client};
 
 /// Where a guest is on this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +82,9 @@ impl Guests {
 
     async fn ask_stays(&self, node: NodeId, guest: &str, volume: &str) -> Option<GuestStaysReply> {
         let request = GuestStaysRequest { guest: guest.to_owned(), volume: volume.to_owned() };
-        fan_out::guest_stays(&self.channels, self.handle.state().map().nodes.get(&node)?, request).await
+        let state = self.handle.state();
+        let node = state.map().nodes.get(&node)?;
+        answer_in_time(client(&self.channels, node)?.local_guest_stays(addressed_to(node, request))).await
     }
 
     /// Whether libvirt on the host of a hold confirms that its guest migrates.

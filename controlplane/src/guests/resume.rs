@@ -9,14 +9,13 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use xsan_control_core::state::ClusterState;
 use xsan_protocol::health::Check;
 use xsan_protocol::map::{Access, Volume};
 
 use super::libvirt::{self, LibvirtError};
 use super::messages::{Guest, Request, Source, State};
 use super::{Guests, TICK};
-use crate::clock::BootTime;
-use crate::state::ClusterState;
 
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The pause itself may end the connection of a vhost-user disk. QEMU 7.2 must reconnect before the guest continues.
@@ -126,7 +125,7 @@ impl Guests {
         // QEMU 7.2 starts such a disk only if it is connected when the guest continues.
         if guest.disks.iter().any(|disk| matches!(disk.source, Source::VhostUser(_))) {
             sleep_until(since + VHOST_PAUSE_MIN).await;
-            while self.link.age(BootTime::now()) < RECONNECT_WAIT {
+            while self.link.age(crate::clock::now()) < RECONNECT_WAIT {
                 sleep(TICK).await;
             }
         }

@@ -14,13 +14,12 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{Notify, watch};
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::attach::{Claim, is_owned_by_other};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Layer, NodeId, VolumeId};
 use xsan_protocol::map::{Volume, Volumes};
 use xsan_protocol::proto;
-
-use crate::state::ClusterState;
-use crate::state::attach::{Claim, is_owned_by_other};
 
 /// The open volumes of one connection.
 pub struct Attachments {
@@ -159,8 +158,8 @@ mod tests {
     use xsan_protocol::ids::Incarnation;
 
     use super::*;
-    use crate::api::sample::state;
-    use crate::state::command::Command;
+    use xsan_control_core::sample::state;
+    use xsan_control_core::state::command::Command;
 
     const NODE: NodeId = NodeId(2);
     const VM: VolumeId = VolumeId(1);
@@ -204,7 +203,7 @@ mod tests {
     fn an_open_volume_that_is_not_attached_gets_attached() {
         let attachments = Attachments::default();
         attachments.on_status(&status(&[1], &[]));
-        let old = crate::api::sample::at_level(&cluster(false), FeatureLevel::SPACE);
+        let old = xsan_control_core::sample::at_level(&cluster(false), FeatureLevel::SPACE);
         assert_eq!(attachments.due(&old, NODE), Some(Due::Attach { name: "vm".into() }));
         assert_eq!(attachments.due(&cluster(false), NODE), None, "its sessions were fenced, and end");
         attachments.on_closed(VM);

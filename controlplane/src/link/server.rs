@@ -21,6 +21,11 @@ use tokio::io::BufReader;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
+use xsan_control_core::placement::{Proposal, ProposedChange};
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::Command;
+use xsan_control_core::time::BootTime;
+use xsan_control_core::timing::{SLOW_REPORT_INTERVAL, SPACE_REPORT_INTERVAL};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Epoch, GroupId, Incarnation, MapVersion, NodeId, StoreId, VolumeId};
@@ -34,17 +39,12 @@ use super::attachments::Attachments;
 use super::frame::{self, FrameError};
 use super::pidfd::ProcessWatch;
 use super::sessions::{OPENS_MAX, WaitingOpen};
-use super::{Link, LinkError, Space};
-use crate::clock::BootTime;
 use crate::controller::Leader;
+use crate::data_process::{Link, LinkError, Space};
 use crate::guests::Guests;
-use crate::placement::{Proposal, ProposedChange};
 use crate::raft::channels::Channels;
 use crate::raft::handle::RaftHandle;
 use crate::raft::rollback::OwnRecord;
-use crate::state::ClusterState;
-use crate::state::command::Command;
-use crate::timing::{SLOW_REPORT_INTERVAL, SPACE_REPORT_INTERVAL};
 
 const HELLO_WAIT: Duration = Duration::from_secs(10);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(300);
@@ -144,7 +144,8 @@ impl LinkServer {
         let incarnation = process.incarnation;
         let watch = ProcessWatch::open(pid)?;
         let (outbound, queued) = mpsc::channel(OUTBOUND_MAX);
-        let connection = self.link.on_hello(BootTime::now(), process, damaged, highest, outbound.clone())?;
+        let connection =
+            self.link.on_hello(crate::clock::now(), process, damaged, highest, outbound.clone())?;
         tracing::info!(pid, %incarnation, "data process linked");
         let attachments = Attachments::default();
         tokio::spawn(self.clone().watch_death(watch, incarnation));
@@ -355,7 +356,7 @@ impl LinkServer {
 
     fn on_status(&self, status: proto::DataStatus) {
         let version = MapVersion(status.map_version);
-        let failed = self.link.on_status(BootTime::now(), status);
+        let failed = self.link.on_status(crate::clock::now(), status);
         if self.handle.state().awaits(version) {
             self.link.confirm();
         }
@@ -388,14 +389,14 @@ impl LinkServer {
     pub async fn report_slow(self) {
         loop {
             tokio::time::sleep(SLOW_REPORT_INTERVAL).await;
-            let nodes = self.link.slow_nodes(BootTime::now());
+            let nodes = self.link.slow_nodes(crate::clock::now());
             if nodes.is_empty() {
                 continue;
             }
             let from = self.handle.node();
             match self.handle.leader() {
                 Some((leader, _)) if leader == from => {
-                    self.leader.on_slow_report(BootTime::now(), from, nodes);
+                    self.leader.on_slow_report(crate::clock::now(), from, nodes);
                 }
                 Some((_, address)) => {
                     let Ok(mut client) = self.channels.client(&address) else { continue };

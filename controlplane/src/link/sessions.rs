@@ -15,6 +15,11 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::attach::is_owned_by_other;
+use xsan_control_core::state::command::{Command, Reply};
+use xsan_control_core::state::error::StateError;
+use xsan_control_core::timing::LEADER_WAIT;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Incarnation, Layer, VolumeId};
@@ -27,11 +32,6 @@ use super::attachments::{Attachments, Due};
 use super::server::{LinkServer, RETRY_INTERVAL, link_error};
 use crate::guests::Opener;
 use crate::raft::handle::ProposeError;
-use crate::state::ClusterState;
-use crate::state::attach::is_owned_by_other;
-use crate::state::command::{Command, Reply};
-use crate::state::error::StateError;
-use crate::timing::LEADER_WAIT;
 
 /// Most opens in progress, and most opens that wait in the queue.
 /// Further opens are refused as `Busy`.

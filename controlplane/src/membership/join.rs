@@ -3,13 +3,12 @@
 //! Used by the internal service. xsan-node sends the request before it starts Raft.
 //! It repeats the request with the same `instance` until it gets an answer, so a lost answer costs no id.
 
+use xsan_control_core::state::command::{Command, NewNode};
+use xsan_control_core::state::command_encoding::CommandError;
+use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto;
 use xsan_protocol::wire::header::{VERSION, VERSION_MIN};
-
-use crate::state::command::{Command, NewNode};
-use crate::state::command_encoding::CommandError;
-use crate::state::error::Refusal;
 
 /// Returns the command for a join request.
 ///

@@ -1,55 +1,12 @@
-//! Decides which nodes vote in Raft. The leader adapts Raft's membership to the nodes of the cluster.
-//!
-//! Driven by `controller`. The number of voters is odd and at most `VOTERS_MAX`.
-//! An even number tolerates no more failures and needs more acknowledgements.
-//! The other nodes are learners with the same state.
+//! Adapts Raft's membership to the nodes of the cluster, on the leader. Driven by `controller`.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use xsan_control_core::state::command::{Command, Reply};
+use xsan_control_core::voters::{retiring, wanted};
 use xsan_protocol::ids::NodeId;
-use xsan_protocol::limits::VOTERS_MAX;
 
-use crate::raft::handle::{Members, ProposeError, RaftHandle};
-use crate::state::command::{Command, Reply};
-use crate::state::{ClusterState, Departure};
-
-/// Returns the voters that Raft should have.
-///
-/// Present voters come first, then nodes whose logs are nearly complete, with the lowest ids first.
-/// If a present voter is `retiring`, lagging nodes come last, because the others may have to do without them.
-pub fn wanted(members: &Members, own: u64, retiring: &BTreeSet<u64>) -> BTreeSet<u64> {
-    if members.voters.iter().any(|voter| retiring.contains(voter)) {
-        let stays = |node: &u64| !retiring.contains(node);
-        let rank = |node: &u64| {
-            let votes = members.voters.contains(node);
-            (*node != own, !members.caught_up.contains(node), !votes, *node)
-        };
-        let mut able: Vec<u64> = members.voters.union(&members.caught_up).copied().filter(stays).collect();
-        able.sort_by_key(rank);
-        able.truncate(voter_count(able.len()));
-        return if able.is_empty() { members.voters.clone() } else { able.into_iter().collect() };
-    }
-    let mut able: Vec<u64> = members.voters.iter().copied().collect();
-    able.extend(members.caught_up.difference(&members.voters).filter(|node| !retiring.contains(node)));
-    let count = voter_count(able.len());
-    if count <= members.voters.len() {
-        return members.voters.clone();
-    }
-    able.into_iter().take(count).collect()
-}
-
-/// Number of voters among `able` nodes: odd, at most `VOTERS_MAX`.
-fn voter_count(able: usize) -> usize {
-    let most = able.min(VOTERS_MAX);
-    if most.is_multiple_of(2) { most.saturating_sub(1) } else { most }
-}
-
-/// Nodes that are being removed and no longer hold replicas. Until then they keep their vote.
-pub fn retiring(state: &ClusterState) -> BTreeSet<NodeId> {
-    let nodes = state.map().nodes.keys().copied();
-    nodes.filter(|node| state.departure(*node) != Departure::Stays && !state.has_replicas(*node)).collect()
-}
+use crate::raft::handle::{ProposeError, RaftHandle};
 
 /// Makes one step towards the wanted voters.
 ///
@@ -117,53 +74,7 @@ mod tests {
     use super::*;
     use crate::raft::channels::Channels;
     use crate::raft::tests::{joint_membership, open};
-    use crate::timing::RaftTiming;
-
-    fn members(voters: &[u64], caught_up: &[u64]) -> Members {
-        Members {
-            voters: voters.iter().copied().collect(),
-            caught_up: caught_up.iter().copied().collect(),
-            ..Members::default()
-        }
-    }
-
-    fn check(voters: &[u64], caught_up: &[u64], expected: &[u64]) {
-        let found = wanted(&members(voters, caught_up), 1, &BTreeSet::new());
-        assert_eq!(found, expected.iter().copied().collect());
-    }
-
-    fn check_without(retiring: u64, voters: &[u64], caught_up: &[u64], expected: &[u64]) {
-        let found = wanted(&members(voters, caught_up), 1, &[retiring].into());
-        assert_eq!(found, expected.iter().copied().collect());
-    }
-
-    #[test]
-    fn voters_are_odd_in_number_and_at_most_five() {
-        check(&[1], &[1], &[1]);
-        check(&[1], &[1, 2], &[1]);
-        check(&[1], &[1, 2, 3], &[1, 2, 3]);
-        check(&[1, 2, 3], &[1, 2, 3, 4], &[1, 2, 3]);
-        check(&[1, 2, 3], &[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5]);
-        check(&[1, 2, 3], &[4, 5, 6, 7], &[1, 2, 3, 4, 5]);
-        check(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5, 6, 7], &[1, 2, 3, 4, 5]);
-    }
-
-    #[test]
-    fn a_retiring_voter_is_replaced() {
-        check_without(3, &[1, 2, 3], &[1, 2, 3, 4], &[1, 2, 4]);
-        check_without(1, &[1, 2, 3], &[1, 2, 3, 4], &[2, 3, 4]);
-        check_without(3, &[1, 2, 3], &[1, 2, 3], &[1]);
-        check_without(4, &[1, 2, 3], &[1, 2, 3, 4, 5], &[1, 2, 3]);
-        // A lagging voter is better than none, and worse than a current one.
-        check_without(3, &[1, 2, 3], &[1, 4], &[1, 2, 4]);
-        check_without(3, &[1, 2, 3], &[1, 4, 5], &[1, 4, 5]);
-        check_without(1, &[1], &[1], &[1]);
-    }
-
-    #[test]
-    fn a_lagging_voter_keeps_its_vote() {
-        check(&[1, 2, 3], &[1, 3], &[1, 2, 3]);
-    }
+    use xsan_control_core::timing::RaftTiming;
 
     /// Regression: a leader died between the two steps of a change of the voters.
     /// No later leader completed it, because each took the union of old and new voters for the wanted ones.

@@ -14,14 +14,14 @@ use openraft::impls::BasicNode;
 use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, Membership};
 use prost::Message;
+use xsan_control_core::state::command::Command;
+use xsan_control_core::state::command_encoding::CommandError;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto;
 use xsan_protocol::proto::log_record::Payload;
 
 use super::{Entry, LogId, StoredMembership, TypeConfig, Vote};
-use crate::state::command::Command;
-use crate::state::command_encoding::CommandError;
 
 /// Format of every record of the control plane's databases.
 pub const FORMAT: u8 = 1;

@@ -17,6 +17,11 @@ use openraft::errors::{ClientWriteError, RaftError};
 use openraft::impls::BasicNode;
 use openraft::{ChangeMembers, Instant as _, RaftMetrics, ServerState, SnapshotPolicy};
 use tokio::sync::watch;
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{Command, Reply};
+use xsan_control_core::state::error::Refusal;
+use xsan_control_core::timing::{BEAT_AGE_MAX, LEADER_WAIT, RaftTiming};
+use xsan_control_core::voters::Members;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{ClusterId, MapVersion, NodeId};
 use xsan_protocol::proto;
@@ -27,11 +32,7 @@ use super::network::{COMMAND_BYTES_MAX, Network, SNAPSHOT_WAIT};
 use super::state_machine::StateMachine;
 use super::ticks::{self, LeaderContact};
 use super::{Raft, TypeConfig};
-use crate::clock::{BootTime, Sleep};
-use crate::state::ClusterState;
-use crate::state::command::{Command, Reply};
-use crate::state::error::Refusal;
-use crate::timing::{BEAT_AGE_MAX, LEADER_WAIT, RaftTiming};
+use crate::clock::Sleep;
 
 /// Log entries between two snapshots. A short log makes a restart fast.
 const SNAPSHOT_EVERY: u64 = 1000;
@@ -103,18 +104,6 @@ pub struct RaftHandle {
     contact: LeaderContact,
 }
 
-/// Raft's members: every node it replicates to, and which of them vote.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Members {
-    pub addresses: BTreeMap<u64, String>,
-    /// In a joint membership: the new voters.
-    pub voters: BTreeSet<u64>,
-    /// Whether a change of the voters is in progress. It needs quorums of the old and of the new voters.
-    pub is_joint: bool,
-    /// Nodes that answer and whose log is nearly as long as the leader's. Empty on other nodes.
-    pub caught_up: BTreeSet<u64>,
-}
-
 impl RaftHandle {
     /// Starts Raft as `node`, on the runtime of the caller.
     ///
@@ -132,7 +121,7 @@ impl RaftHandle {
         let network = Network { node: u64::from(node.0), channels: channels.clone() };
         let config = Arc::new(config(&cluster.name, timing)?);
         let raft = Raft::new(u64::from(node.0), config, network, store, machine).await?;
-        let sleep = Arc::new(Mutex::new(Sleep::new(BootTime::now(), Instant::now())));
+        let sleep = Arc::new(Mutex::new(Sleep::new(crate::clock::now(), Instant::now())));
         let contact = LeaderContact::default();
         tokio::spawn(ticks::pause_idle(raft.clone(), contact.clone(), timing));
         Ok(Self { raft, node, timing, channels, state, sleep, contact })
@@ -191,7 +180,7 @@ impl RaftHandle {
         let term = metrics.current_term;
         let age_max = self.timing.quorum_ack_age_max();
         let alone = metrics.membership_config.voter_ids().eq([u64::from(self.node.0)]);
-        let (now, instant) = (BootTime::now(), Instant::now());
+        let (now, instant) = (crate::clock::now(), Instant::now());
         let awake = self.sleep.lock().unwrap_or_else(PoisonError::into_inner).ended(now, instant);
         // Acknowledgements from before a sleep of this host do not count: another node may lead since.
         let age_max = age_max.min(instant.duration_since(awake));

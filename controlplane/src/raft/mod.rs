@@ -22,6 +22,7 @@ pub mod handle;
 pub mod log_store;
 mod log_writer;
 pub mod network;
+pub mod peer;
 pub mod rollback;
 pub mod service;
 pub mod state_machine;
@@ -29,7 +30,7 @@ mod ticks;
 
 use openraft::impls::{BasicNode, leader_id_std};
 
-use crate::state::command::{Command, Reply};
+use xsan_control_core::state::command::{Command, Reply};
 
 pub(crate) use log_writer::blocking;
 

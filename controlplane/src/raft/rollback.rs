@@ -27,6 +27,7 @@ use futures::future::join_all;
 use openraft::storage::RaftLogStorage;
 use openraft::{RaftLogReader, ServerState};
 use tokio::sync::Notify;
+use xsan_control_core::state::ClusterState;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Incarnation, NodeId};
 use xsan_protocol::proto;
@@ -35,7 +36,6 @@ use super::channels::Channels;
 use super::encoding;
 use super::handle::RaftHandle;
 use super::log_store::LogStore;
-use crate::state::ClusterState;
 
 const ANNOUNCED: &str = "announced";
 /// Longest list. A node hardly starts as many data processes while the cluster registers none.

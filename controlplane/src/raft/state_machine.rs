@@ -19,6 +19,9 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use prost::Message;
 use tokio::sync::watch;
+use xsan_control_core::state::command::Reply;
+use xsan_control_core::state::image::ImageError;
+use xsan_control_core::state::{ClusterState, Touched};
 use xsan_protocol::checksum::crc64;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
@@ -29,9 +32,6 @@ use super::encoding::{self, FORMAT, RecordError, seal, unseal};
 use super::log_store::LogStore;
 use super::log_writer::blocking;
 use super::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
-use crate::state::command::Reply;
-use crate::state::image::ImageError;
-use crate::state::{ClusterState, Touched};
 
 const APPLIED: &[u8] = b"applied";
 /// Enough for thousands of groups. The whole state is in memory anyway.

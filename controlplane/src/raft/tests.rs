@@ -13,6 +13,9 @@ use openraft::{
     StorageError, StorageHelper,
 };
 
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{NewNode, Reply};
+use xsan_control_core::timing::RaftTiming;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{ClusterId, NodeId};
@@ -24,9 +27,6 @@ use super::log_store::{LogStore, RaftIdentity};
 use super::network::{APPEND_WAIT, BATCH_BYTES_MAX, COMMAND_BYTES_MAX, Network, SnapshotHead};
 use super::state_machine::StateMachine;
 use super::*;
-use crate::state::ClusterState;
-use crate::state::command::{NewNode, Reply};
-use crate::timing::RaftTiming;
 
 pub fn open(directory: &Path) -> (LogStore, StateMachine) {
     let log = LogStore::open(&directory.join("raft.redb")).expect("a fresh directory");
@@ -238,7 +238,7 @@ async fn a_lost_or_damaged_sled_is_rebuilt_from_snapshot_and_log() {
     {
         let database = sled::open(&sled_path).expect("sled opens the directory");
         database
-            .remove(crate::state::image::Key::Node(xsan_protocol::ids::NodeId(2)).encode())
+            .remove(xsan_control_core::state::image::Key::Node(xsan_protocol::ids::NodeId(2)).encode())
             .expect("removed");
     }
     assert_eq!(restart(directory.path()).await, state, "a missing record is detected");

@@ -28,8 +28,9 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use tokio::time::{Instant, timeout_at};
 
+use xsan_control_core::timing::RaftTiming;
+
 use super::{Raft, TypeConfig};
-use crate::timing::RaftTiming;
 
 /// The time of the last message that this node accepted from its leader.
 #[derive(Clone, Debug, Default)]

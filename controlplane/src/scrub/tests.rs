@@ -1,6 +1,7 @@
+use xsan_control_core::sample::{NOW_UNIX_MS, state};
+use xsan_control_core::state::command::SettingsChange;
+
 use super::*;
-use crate::api::sample::{NOW_UNIX_MS, state};
-use crate::state::command::SettingsChange;
 
 const HOUR: u64 = 3_600_000;
 const DAY: u64 = 24 * HOUR;

@@ -9,7 +9,7 @@ use tokio::io::BufReader;
 use tokio::net::UnixStream;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
-use xsan_controlplane::clock::BootTime;
+use xsan_control_core::time::BootTime;
 use xsan_controlplane::link::frame;
 use xsan_controlplane::node::{ControlNode, Settings};
 use xsan_controlplane::raft::log_store::RaftIdentity;
@@ -156,7 +156,7 @@ impl FakeData {
     }
 
     pub fn has_lease(&self) -> bool {
-        self.received().lease > BootTime::now().0
+        self.received().lease > crate::clock::now().0
     }
 }
 
@@ -196,7 +196,7 @@ async fn run(path: std::path::PathBuf, hello: proto::DataHello, received: Arc<Mu
             tokio::time::sleep(Duration::from_millis(5)).await;
             let mut received = watched.lock().expect("no task panicked");
             if received.lease != 0 {
-                let left = BootTime(received.lease).since(BootTime::now());
+                let left = BootTime(received.lease).since(crate::clock::now());
                 received.lapsed |= left.is_zero();
                 received.margin_min = Some(received.margin_min.map_or(left, |least| least.min(left)));
             }

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use prost::Message;
-use xsan_controlplane::state::command::{Command, GroupChange, SettingsChange};
-use xsan_controlplane::state::scrub::ScrubEnd;
-use xsan_controlplane::state::{ClusterState, Departure};
+use xsan_control_core::state::command::{Command, GroupChange, SettingsChange};
+use xsan_control_core::state::scrub::ScrubEnd;
+use xsan_control_core::state::{ClusterState, Departure};
 use xsan_dataplane::testing::Random;
 use xsan_protocol::checksum::crc64;
 use xsan_protocol::ids::{GroupId, Incarnation, NodeId, StoreId, VolumeId};

@@ -1,6 +1,6 @@
 //! The simulated control plane: links, heartbeats, leases and plans.
 //!
-//! It runs the real cluster state, lease table, planner and link. Only Raft is simulated, in `raft`.
+//! It runs the real cluster state, the leader's `Term` and the nodes' lease holders. Only Raft is simulated, in `raft`.
 
 mod raft;
 
@@ -8,19 +8,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use xsan_controlplane::claims::Claims;
-use xsan_controlplane::clock::BootTime;
-use xsan_controlplane::freeze::{Freezes, Thaws};
-use xsan_controlplane::lease::{Beat, Health, LeaseTable};
-use xsan_controlplane::membership::heartbeat::Grant;
-use xsan_controlplane::merges::Merges;
-use xsan_controlplane::moves;
-use xsan_controlplane::placement::Proposal;
-use xsan_controlplane::placement::planner::Planner;
-use xsan_controlplane::placement::reports::SpaceReports;
-use xsan_controlplane::state::ClusterState;
-use xsan_controlplane::state::command::{Command, GroupChange, NewNode, NewVolume, SettingsChange};
-use xsan_controlplane::timing::{BEAT_INTERVAL, CONTROLLER_TICK, RaftTiming};
+use xsan_control_core::leader::Term;
+use xsan_control_core::lease::Grant;
+use xsan_control_core::lease::{Beat, Health};
+use xsan_control_core::placement::Proposal;
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{Command, GroupChange, NewNode, NewVolume, SettingsChange};
+use xsan_control_core::time::BootTime;
+use xsan_control_core::timing::{BEAT_INTERVAL, CONTROLLER_TICK, RaftTiming};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Incarnation, MapVersion, NodeId, StoreId};
 use xsan_protocol::map::{Durability, Member};
@@ -56,18 +51,10 @@ pub struct Leader {
     /// Generation of the control process that won the election.
     generation: u64,
     pub term: u64,
-    leases: LeaseTable,
-    planner: Planner,
-    freezes: Freezes,
-    thaws: Thaws,
-    claims: Claims,
-    merges: Merges,
-    proposals: Vec<Proposal>,
-    /// The last space report of each host to this leader.
-    pub reports: SpaceReports,
+    pub decisions: Term,
     /// When a quorum last confirmed this leader.
     quorum_at: u64,
-    /// The proposal with its last group changes, until that commits.
+    /// The proposal with the last command of its last decision, until that commits.
     committing: Option<u64>,
     /// The newest state that this leader has applied.
     known: Arc<ClusterState>,
@@ -199,8 +186,7 @@ impl World {
             return;
         }
         let Some((data, damaged)) = this.hello() else { return };
-        let (outbound, _) = tokio::sync::mpsc::channel(1);
-        if this.control.link.on_hello(now, data, damaged, FeatureLevel::HIGHEST, outbound).is_err() {
+        if !this.control.link.on_hello(now, data, damaged) {
             let generation = this.generation;
             return self.after(RETRY, Event::LinkUp { host, generation });
         }
@@ -216,12 +202,11 @@ impl World {
         let this = &self.hosts[host];
         let Some((process, _)) = this.hello().filter(|_| this.generation == generation) else { return };
         if !this.control.known.must_register(this.node, &process) {
-            this.control.link.on_registered();
             let control_generation = this.control.generation;
             return self.after(1, Event::Beat { host, generation: control_generation, again: false });
         }
         if let Some((process, damaged_stores)) = this.control.link.process().filter(|_| runs) {
-            let node = this.node;
+            let (node, process, damaged_stores) = (this.node, process.clone(), damaged_stores.to_vec());
             let replaces = registered(&this.control.known, node);
             self.propose(host, Command::DataStarted { node, process, damaged_stores, replaces });
         }
@@ -256,7 +241,9 @@ impl World {
         let failed = failed && is_registered;
         let store = proto::StoreStatus { id: this.store.0, failed, ..Default::default() };
         let status = proto::DataStatus { map_version: version.0, stores: vec![store], ..Default::default() };
-        let failed_stores = this.control.link.on_status(this.clock(self.now), status);
+        let clock = this.clock(self.now);
+        let this = &mut self.hosts[host];
+        let failed_stores = this.control.link.on_status(clock, &status);
         let (node, control_generation) = (this.node, this.control.generation);
         let incarnation = this.process.as_ref().expect("checked above").incarnation;
         for store in failed_stores {
@@ -298,30 +285,21 @@ impl World {
         }
         let to = leader.host;
         let clock = host.clock(now);
-        let registered = registered(&leader.known, beat.node);
         let may_grant = now - leader.quorum_at < timing().quorum_ack_age_max().as_nanos() as u64;
-        let before = leader.leases.health(clock, beat.node, registered);
-        let length = leader.leases.on_beat(clock, &beat, registered, may_grant);
-        let changed = before != leader.leases.health(clock, beat.node, registered);
-        let version = leader.known.version();
-        let thaws =
-            if may_grant { leader.thaws.due(clock, &leader.known, &leader.leases) } else { Vec::new() };
-        if changed || leader.known.awaits(beat.map_version) {
+        let answer = leader.decisions.on_beat(clock, &leader.known, &beat, may_grant);
+        let thaws = if may_grant { leader.decisions.thaws(clock, &leader.known) } else { Vec::new() };
+        if answer.is_news {
             self.after(1, Event::PlanNow);
         }
         for since in thaws {
             self.send_thaw(to, since);
         }
-        if let Some(incarnation) = beat.incarnation
-            && let Some(length) = length
+        if let Some(grant) = answer.grant
             && self.net.is_open(to, from)
             && !self.random.one_in(100)
         {
             let latency = self.datagram_latency() + self.plan.grant_delay_ns;
-            self.after(
-                latency,
-                Event::Grant { host: from, grant: Grant::answer(&beat, incarnation, length, version) },
-            );
+            self.after(latency, Event::Grant { host: from, grant });
         }
     }
 
@@ -345,14 +323,14 @@ impl World {
         if !self.hosts[host].control_runs(self.now) {
             return;
         }
-        let this = &self.hosts[host];
-        this.control.link.on_grant(this.clock(self.now), grant);
+        let clock = self.hosts[host].clock(self.now);
+        self.hosts[host].control.link.on_grant(clock, grant);
         self.forward_lease(host);
     }
 
     /// Sends the current end of the lease to the host's data process.
     fn forward_lease(&mut self, host: usize) {
-        let until = *self.hosts[host].control.link.watch_lease().borrow();
+        let until = self.hosts[host].control.link.until();
         if let Some(BootTime(until)) = until {
             let generation = self.hosts[host].generation;
             let wait = 10 * US + self.random.below(100 * US);
@@ -364,7 +342,7 @@ impl World {
     pub fn lease_has_ended(&mut self, node: NodeId) -> bool {
         let Some(leader) = &mut self.control.leader else { return false };
         let clock = self.hosts[leader.host].clock(self.now);
-        leader.leases.health(clock, node, registered(&leader.known, node)) == Health::Gone
+        leader.decisions.leases().health(clock, node, registered(&leader.known, node)) == Health::Gone
     }
 
     pub fn on_state(&mut self, host: usize, state: Arc<ClusterState>) {
@@ -400,12 +378,12 @@ impl World {
     pub fn on_proposal(&mut self, host: usize, proposal: Proposal) {
         let Some(leader) = &mut self.control.leader else { return };
         if self.net.is_open_both_ways(host, leader.host) && self.hosts[host].control_runs(self.now) {
-            leader.proposals.push(proposal);
+            leader.decisions.on_proposals([proposal]);
             self.after(1, Event::PlanNow);
         }
     }
 
-    /// The leader plans the members and primaries of all groups, and proposes the changes.
+    /// The leader makes the decisions that are due, and proposes them.
     pub fn plan_groups(&mut self, again: bool) {
         if again {
             self.after(CONTROLLER_TICK.as_nanos() as u64, Event::Plan);
@@ -421,40 +399,19 @@ impl World {
         {
             return;
         }
-        let (clock, known) = (host.clock(now), &leader.known);
-        let freeze = leader.freezes.decide(clock, known, &leader.leases);
-        let searched = |node| leader.reports.searched(node, registered(known, node));
-        let command = freeze
-            .or_else(|| leader.claims.decide(clock, known, &leader.leases))
-            .or_else(|| moves::decide(clock, known, &leader.leases, searched))
-            .or_else(|| leader.merges.decide(known, searched));
-        if let Some(command) = command
-            && !self.control.uncommitted.iter().any(|(_, other)| *other == command)
-        {
-            let term = leader.term;
-            self.on_propose(term, command);
-            return self.after(1, Event::PlanNow);
-        }
-        let proposals = std::mem::take(&mut leader.proposals);
         let slow =
             self.hosts.iter().filter(|host| host.reported_slow_until > now).map(|host| host.node).collect();
         let (clock, known) = (host.clock(now), &leader.known);
-        let leases = &mut leader.leases;
-        let present = |node| {
-            registered(known, node)
-                .filter(|incarnation| leases.health(clock, node, Some(*incarnation)) == Health::Up)
-        };
-        let usage = leader.reports.usage(present);
-        let reported: BTreeSet<NodeId> = usage.stores.keys().map(|(node, _)| *node).collect();
-        let changes = leader.planner.plan(clock, known, leases, &proposals, &slow, usage);
-        let (term, out) = (leader.term, leader.planner.out().clone());
-        let is_short = leader.planner.shortage().replicas > 0;
+        let reported: BTreeSet<NodeId> =
+            leader.decisions.usage(clock, known).stores.keys().map(|(node, _)| *node).collect();
+        let commands = leader.decisions.decide(clock, known, &slow);
+        let (term, out) = (leader.term, leader.decisions.planner().out().clone());
+        let is_short = leader.decisions.planner().shortage().replicas > 0;
         if is_short && !std::mem::replace(&mut self.control.is_short, is_short) {
             self.log(|| "the planner postpones replicas for lack of space".to_owned());
             self.count("no space for replicas");
         }
         self.control.is_short = is_short;
-        self.check_room(&changes, &reported);
         for host in 0..self.hosts.len() {
             let is_out = out.contains(&self.hosts[host].node);
             if is_out && !self.hosts[host].out {
@@ -463,20 +420,24 @@ impl World {
             }
             self.hosts[host].out = is_out;
         }
-        if changes.is_empty() {
-            return;
+        for command in commands {
+            if let Command::ReconfigureGroups(changes) = &command {
+                self.check_room(changes, &reported);
+                self.log(|| {
+                    format!("plan: {}", changes.iter().map(describe_change).collect::<Vec<_>>().join(", "))
+                });
+            }
+            self.control.next_proposal += 1;
+            let number = self.control.next_proposal;
+            self.control.leader.as_mut().expect("the leader was checked above").committing = Some(number);
+            self.control.uncommitted.push((number, command));
+            self.commit_later(term, number);
         }
-        self.control.next_proposal += 1;
-        let number = self.control.next_proposal;
-        self.control.leader.as_mut().expect("the leader was checked above").committing = Some(number);
-        self.log(|| format!("plan: {}", changes.iter().map(describe_change).collect::<Vec<_>>().join(", ")));
-        self.control.uncommitted.push((number, Command::ReconfigureGroups(changes)));
-        self.commit_later(term, number);
     }
 
     /// The control process notices that the host's data process has died.
     pub fn on_death(&mut self, host: usize, incarnation: Incarnation) {
-        let this = &self.hosts[host];
+        let this = &mut self.hosts[host];
         if this.control_runs(self.now) {
             this.control.link.on_death(incarnation);
             let generation = this.control.generation;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use xsan_controlplane::clock::BootTime;
-use xsan_controlplane::link::Link;
-use xsan_controlplane::state::ClusterState;
+use xsan_control_core::lease::holder::Holder;
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::time::BootTime;
 use xsan_dataplane::disk::buffers::BufferPool;
 use xsan_dataplane::io::{Device, DeviceRole, DiskAction};
 use xsan_dataplane::replication::{Driver, Replication};
@@ -99,7 +99,7 @@ pub struct Control {
     /// Grows with each start and each end of the control process.
     pub generation: u64,
     /// The link to the host's data process.
-    pub link: Link,
+    pub link: Holder,
     /// The newest state of the cluster that this host has received.
     pub known: Arc<ClusterState>,
 }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use xsan_controlplane::state::command::Command;
+use xsan_control_core::state::command::Command;
 use xsan_dataplane::replication::GroupOperation;
 use xsan_dataplane::volume::pending::Answer;
 use xsan_protocol::error::{Code, Retry};

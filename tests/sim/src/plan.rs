@@ -3,7 +3,7 @@
 //! A plan is a pure function of the seed. New random draws go to the end of `Plan::of`:
 //! a draw in the middle would change the runs of all seeds.
 
-use xsan_controlplane::timing::DOWN_OUT_MIN;
+use xsan_control_core::timing::DOWN_OUT_MIN;
 use xsan_dataplane::testing::Random;
 
 pub const US: u64 = 1_000;

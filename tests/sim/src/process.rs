@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use xsan_controlplane::placement::{Proposal, ProposedChange};
+use xsan_control_core::placement::{Proposal, ProposedChange};
 use xsan_dataplane::io::DiskCompletion;
 use xsan_dataplane::net::frame::Frame;
 use xsan_dataplane::replication::{

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_controlplane::state::command::GroupChange;
+use xsan_control_core::state::command::GroupChange;
 use xsan_dataplane::store::StoreSpace;
 use xsan_protocol::ids::{GroupId, Incarnation, NodeId};
 use xsan_protocol::map::Member;
@@ -76,7 +76,7 @@ impl World {
 
     pub fn on_space(&mut self, term: u64, report: SpaceReport) {
         if let Some(leader) = self.control.leader.as_mut().filter(|leader| leader.term == term) {
-            leader.reports.on_report(report.node, report.incarnation, report.report);
+            leader.decisions.on_space(report.node, report.incarnation, report.report);
         }
     }
 

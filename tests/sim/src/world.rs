@@ -6,11 +6,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::sync::Arc;
 
-use xsan_controlplane::lease::Beat;
-use xsan_controlplane::membership::heartbeat::Grant;
-use xsan_controlplane::placement::Proposal;
-use xsan_controlplane::state::ClusterState;
-use xsan_controlplane::state::command::Command;
+use xsan_control_core::lease::Beat;
+use xsan_control_core::lease::Grant;
+use xsan_control_core::placement::Proposal;
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::Command;
 use xsan_dataplane::store::StoreStatus;
 use xsan_dataplane::testing::Random;
 use xsan_protocol::ids::{BootId, GroupId, Incarnation, MapVersion, Seq};

@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::time::Instant;
+use xsan_control_core::sample;
+use xsan_control_core::state::command::{NewNode, NewVolume};
+use xsan_control_core::timing::{LEADER_WAIT, RaftTiming};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::ClusterId;
 use xsan_protocol::map::Durability;
 
 use super::*;
-use crate::api::sample;
 use crate::events::EventLog;
 use crate::raft::tests::open;
-use crate::state::command::{NewNode, NewVolume};
-use crate::timing::{LEADER_WAIT, RaftTiming};
 
 const INCARNATION: Incarnation = Incarnation(5);
 const VM: VolumeId = VolumeId(1);
@@ -79,7 +79,7 @@ fn status(open_volumes: &[u32]) -> Body {
 
 async fn wait_until_attached(server: &LinkServer, wanted: bool) {
     let mut state = server.handle.watch_state();
-    let is = |state: &Arc<crate::state::ClusterState>| {
+    let is = |state: &Arc<xsan_control_core::state::ClusterState>| {
         state.map().volumes[&VM].attached_nodes.is_empty() != wanted
     };
     let reached = tokio::time::timeout(Duration::from_secs(20), state.wait_for(is)).await;

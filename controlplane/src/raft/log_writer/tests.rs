@@ -1,6 +1,7 @@
 use std::io;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
+use xsan_control_core::state::command::{Command, NewNode};
 use xsan_protocol::feature::FeatureLevel;
 
 use openraft::alias::LeaderIdOf;
@@ -16,7 +17,6 @@ use tokio::sync::oneshot;
 use super::WAITING_BYTES_MAX;
 use crate::raft::log_store::LogStore;
 use crate::raft::{Entry, LogId, TypeConfig, Vote};
-use crate::state::command::{Command, NewNode};
 
 const HANG_MAX: Duration = Duration::from_secs(10);
 /// Time for a task to finish if it wrongly does not block.

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use prost::Message;
+use xsan_control_core::state::command::{Command, GroupChange, NewNode, NewVolume, Reply, SettingsChange};
+use xsan_control_core::state::error::Refusal;
+use xsan_control_core::state::image::Key;
+use xsan_control_core::state::scrub::ScrubEnd;
+use xsan_control_core::state::{ClusterState, Departure};
 use xsan_controlplane::events::{self, EVENTS_MAX, EventLog};
-use xsan_controlplane::state::command::{Command, GroupChange, NewNode, NewVolume, Reply, SettingsChange};
-use xsan_controlplane::state::error::Refusal;
-use xsan_controlplane::state::image::Key;
-use xsan_controlplane::state::scrub::ScrubEnd;
-use xsan_controlplane::state::{ClusterState, Departure};
 use xsan_protocol::checksum::crc64;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;

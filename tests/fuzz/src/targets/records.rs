@@ -8,14 +8,14 @@ use std::task::{Context, Poll, Waker};
 
 use anyhow::ensure;
 use prost::Message;
-use xsan_controlplane::clock::BootTime;
-use xsan_controlplane::lease::Beat;
+use xsan_control_core::lease::Beat;
+use xsan_control_core::time::BootTime;
+use xsan_control_core::timing::LEASE;
+use xsan_controlplane::heartbeat::{self, Datagram, Grant};
 use xsan_controlplane::link::frame::{self, FrameError};
-use xsan_controlplane::membership::heartbeat::{self, Datagram, Grant};
 use xsan_controlplane::raft::network::SnapshotHead;
 use xsan_controlplane::raft::service::{self, Append, AppendAnswer, SnapshotAnswer, Vote, VoteAnswer};
 use xsan_controlplane::raft::{Entry, LogId, SnapshotMeta, encoding};
-use xsan_controlplane::timing::LEASE;
 use xsan_dataplane::testing::Random;
 use xsan_protocol::checksum::crc32c;
 use xsan_protocol::ids::{Incarnation, MapVersion, NodeId};

@@ -8,16 +8,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use xsan_controlplane::claims::Claims;
-use xsan_controlplane::freeze::{Freezes, Thaws};
-use xsan_controlplane::lease::LeaseTable;
-use xsan_controlplane::membership::voters;
-use xsan_controlplane::merges::Merges;
-use xsan_controlplane::placement::planner::Planner;
-use xsan_controlplane::placement::reports::SpaceReports;
-use xsan_controlplane::raft::handle::Members;
-use xsan_controlplane::state::Departure;
-use xsan_controlplane::state::command::Command;
+use xsan_control_core::leader::Term;
+use xsan_control_core::state::Departure;
+use xsan_control_core::state::command::Command;
+use xsan_control_core::voters::{self, Members};
 use xsan_protocol::ids::{GroupId, NodeId, Seq};
 
 use super::{Leader, RAFT_BEAT, timing};
@@ -149,14 +143,7 @@ impl World {
             host,
             generation: self.hosts[host].control.generation,
             term,
-            leases: LeaseTable::new(clock, timing().leader_grace()),
-            planner: Planner::default(),
-            freezes: Freezes::new(&state),
-            thaws: Thaws::default(),
-            claims: Claims::default(),
-            merges: Merges::default(),
-            proposals: Vec::new(),
-            reports: SpaceReports::default(),
+            decisions: Term::new(clock, timing().leader_grace()),
             quorum_at: self.now,
             committing: None,
             known: state,
@@ -232,7 +219,7 @@ impl World {
             if let Some(leader) = &mut self.control.leader
                 && leader.committing == Some(other)
             {
-                leader.leases.release();
+                leader.decisions.on_committed();
                 leader.committing = None;
             }
         }

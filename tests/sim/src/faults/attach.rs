@@ -3,7 +3,7 @@
 //! The name of the volume in a gateway's requests is part of the map (see `state::attach` in the control plane).
 //! Once an open was granted, no request with a name that had ended before it may take effect.
 
-use xsan_controlplane::state::command::Command;
+use xsan_control_core::state::command::Command;
 use xsan_protocol::ids::{Layer, MapVersion, VolumeId};
 
 use crate::plan::{MS, SECOND};

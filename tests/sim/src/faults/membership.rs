@@ -1,7 +1,7 @@
 //! Membership changes: nodes join, leave, are lost for good, or go into maintenance.
 
-use xsan_controlplane::state::Departure;
-use xsan_controlplane::state::command::Command;
+use xsan_control_core::state::Departure;
+use xsan_control_core::state::command::Command;
 
 use super::OPERATOR_RETRY;
 use crate::world::{Event, World};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use xsan_controlplane::state::ClusterState;
-use xsan_controlplane::state::command::{Command, NewClone, NewSnapshots};
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{Command, NewClone, NewSnapshots};
 use xsan_dataplane::replication::GroupOperation;
 use xsan_protocol::ids::{BlockKey, Layer, VolumeId};
 use xsan_protocol::units::PageRange;

@@ -1,0 +1,79 @@
+//! Decides when a volume that others have used can be opened (see `state::attach`).
+//!
+//! - Attachments of data processes that surely have no lease are fenced first.
+//! - The volume is opened once every data process that may serve knows that.
+//!   After that, no request of a fenced client is carried out, however late it arrives.
+//! - An exclusive volume that another owner has open is refused after `CLAIM_MAX`.
+//!   An owner whose data process has died may come back within this time.
+
+use std::collections::BTreeMap;
+
+use xsan_protocol::ids::{NodeId, VolumeId};
+
+use super::moves::is_known;
+use crate::lease::{Health, LeaseTable};
+use crate::state::ClusterState;
+use crate::state::attach::{Claim, is_owned_by_other};
+use crate::state::command::Command;
+use crate::time::BootTime;
+use crate::timing::CLAIM_MAX;
+
+type Key = (VolumeId, Option<NodeId>, String);
+
+/// The claims that this leader has seen, and since when.
+#[derive(Debug, Default)]
+pub struct Claims(BTreeMap<Key, BootTime>);
+
+fn key(claim: &Claim) -> Key {
+    (claim.volume, claim.node, claim.owner.clone())
+}
+
+impl Claims {
+    /// Returns the next command that brings a claim forward, if there is one now.
+    pub fn decide(&mut self, now: BootTime, state: &ClusterState, leases: &LeaseTable) -> Option<Command> {
+        if state.claims().is_empty() {
+            self.0.clear();
+            return None;
+        }
+        self.0.retain(|known, _| state.claims().iter().any(|claim| key(claim) == *known));
+        state.claims().iter().find_map(|claim| {
+            let seen = *self.0.entry(key(claim)).or_insert(now);
+            decide(claim, now.since(seen) >= CLAIM_MAX, now, state, leases)
+        })
+    }
+}
+
+fn decide(
+    claim: &Claim,
+    is_late: bool,
+    now: BootTime,
+    state: &ClusterState,
+    leases: &LeaseTable,
+) -> Option<Command> {
+    let end = |granted| {
+        let (volume, node) = (claim.volume, claim.node.unwrap_or_default());
+        Some(Command::EndOpen { volume, node, owner: claim.owner.clone(), granted })
+    };
+    let is_gone = |node: NodeId| leases.health(now, node, state.registered(node)) == Health::Gone;
+    let Some(volume) = state.map().volumes.get(&claim.volume) else { return end(false) };
+    if claim.node.is_some_and(|node| !state.is_registered(node, claim.incarnation)) {
+        return end(false);
+    }
+    let others = volume.attached_nodes.iter().copied().filter(|node| Some(*node) != claim.node);
+    let gone: Vec<_> = others
+        .filter(|node| is_gone(*node))
+        .filter_map(|node| Some((node, volume.name_for(node)?)))
+        .collect();
+    if !gone.is_empty() {
+        return Some(Command::Fence { volume: claim.volume, nodes: gone });
+    }
+    if is_owned_by_other(volume, &claim.owner) {
+        // An owner without attachments had a data process that died, and has not come back.
+        let is_free = volume.attached_nodes.is_empty() && !state.is_reserved(claim.volume);
+        return if is_late { end(is_free) } else { None };
+    }
+    if is_known(now, state, leases, claim.since) { end(true) } else { None }
+}
+
+#[cfg(test)]
+mod tests;

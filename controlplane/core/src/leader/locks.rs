@@ -1,0 +1,68 @@
+//! Decides whether the locks of hosts that may be dead end, because another client needs the file (see `state::locks`).
+//!
+//! - The control process of a live host is heard even while its data process restarts. Its locks stay.
+//! - A host counts as dead after `HOST_SILENT`. That leaves time for a restart of the control process.
+//! - The locks end once no request of the host is carried out any more, however late it arrives.
+
+use std::collections::BTreeMap;
+
+use xsan_protocol::ids::{NodeId, VolumeId};
+
+use super::moves::is_known;
+use crate::lease::{Health, LeaseTable};
+use crate::state::ClusterState;
+use crate::state::command::Command;
+use crate::state::locks::LockClaim;
+use crate::time::BootTime;
+use crate::timing::{HOST_HEARD, HOST_SILENT};
+
+/// The claims that this leader has seen, and since when.
+#[derive(Debug, Default)]
+pub struct LockClaims(BTreeMap<(VolumeId, Vec<NodeId>), BootTime>);
+
+impl LockClaims {
+    /// Returns the next command that brings a claim forward, if there is one now.
+    pub fn decide(&mut self, now: BootTime, state: &ClusterState, leases: &LeaseTable) -> Option<Command> {
+        let claims = state.lock_claims();
+        self.0.retain(|(volume, nodes), _| {
+            claims.iter().any(|claim| claim.volume == *volume && claim.nodes == *nodes)
+        });
+        claims.iter().find_map(|claim| {
+            let seen = *self.0.entry((claim.volume, claim.nodes.clone())).or_insert(now);
+            decide(claim, seen, now, state, leases)
+        })
+    }
+}
+
+fn decide(
+    claim: &LockClaim,
+    seen: BootTime,
+    now: BootTime,
+    state: &ClusterState,
+    leases: &LeaseTable,
+) -> Option<Command> {
+    let end =
+        |granted| Some(Command::EndLockClaim { volume: claim.volume, nodes: claim.nodes.clone(), granted });
+    let Some(volume) = state.map().volumes.get(&claim.volume) else { return end(false) };
+    let is_heard = |node: &NodeId| leases.heard(*node).is_some_and(|heard| now.since(heard) < HOST_HEARD);
+    if claim.nodes.iter().any(is_heard) {
+        return end(false);
+    }
+    let is_dead = |node: &NodeId| {
+        // A new leader has heard nothing yet.
+        now.since(leases.heard(*node).unwrap_or(seen)) >= HOST_SILENT
+            && leases.health(now, *node, state.registered(*node)) == Health::Gone
+    };
+    if !claim.nodes.iter().all(is_dead) {
+        return None;
+    }
+    let attached: Vec<_> =
+        claim.nodes.iter().filter_map(|node| Some((*node, volume.name_for(*node)?))).collect();
+    if !attached.is_empty() {
+        return Some(Command::Fence { volume: claim.volume, nodes: attached });
+    }
+    if is_known(now, state, leases, claim.since) { end(true) } else { None }
+}
+
+#[cfg(test)]
+mod tests;

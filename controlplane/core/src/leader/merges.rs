@@ -1,0 +1,59 @@
+//! Decides when an empty layer can be dropped from the map.
+//!
+//! Primaries move the units of some layers into the layers below (`ClusterMap::merges`).
+//! No unit ever returns. So the layer is empty once the present primary of each group has searched
+//! all of its blocks under a map that names the merge.
+
+use std::collections::BTreeMap;
+
+use xsan_protocol::ids::{Lineage, MapVersion, NodeId, PoolId};
+use xsan_protocol::map::Merge;
+use xsan_protocol::mutation::Mutation;
+
+use crate::state::ClusterState;
+use crate::state::command::Command;
+
+/// The merges that this leader has seen, and since which map.
+#[derive(Debug, Default)]
+pub struct Merges(BTreeMap<(Lineage, Merge), MapVersion>);
+
+impl Merges {
+    /// Returns the command that drops an empty layer, if there is one.
+    ///
+    /// `searched` returns the newest map under which a node has searched all groups that it leads.
+    pub fn decide(
+        &mut self,
+        state: &ClusterState,
+        searched: impl Fn(NodeId) -> Option<MapVersion>,
+    ) -> Option<Command> {
+        let merges = state.map().merges();
+        self.0.retain(|(lineage, merge), _| merges.get(lineage) == Some(merge));
+        merges.into_iter().find_map(|(lineage, merge)| {
+            let since = *self.0.entry((lineage, merge)).or_insert(state.version());
+            let pool = state.map().volumes.of_lineage(lineage).next()?.pool;
+            let is_empty = is_searched(state, pool, since, &searched);
+            (is_empty || Mutation::LayerDroppedEarly.is_on()).then_some(Command::DropLayer { lineage, merge })
+        })
+    }
+}
+
+/// Whether the present primaries of a pool have searched all their blocks under the map `since` or a newer one.
+pub fn is_searched(
+    state: &ClusterState,
+    pool: PoolId,
+    since: MapVersion,
+    searched: impl Fn(NodeId) -> Option<MapVersion>,
+) -> bool {
+    let is_searched = |group| {
+        let needed = since.max(state.primary_since(group));
+        let Some(group) = state.map().groups.get(&group) else { return false };
+        let primary = group.primary.and_then(|primary| group.member(primary));
+        // The primary may still be named with an earlier run of its data process.
+        let primary = primary.filter(|member| state.is_registered(member.node, member.incarnation));
+        primary.and_then(|member| searched(member.node)).is_some_and(|version| version >= needed)
+    };
+    state.map().pools.get(&pool).is_some_and(|pool| pool.groups().all(is_searched))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,55 @@
+//! Decides when the next stage of a move between pools begins (see `state::moves`).
+//!
+//! - Every data process that may serve must know a stage before the next one begins.
+//! - Copying ends once the present primary of each group has found no block that still has to move.
+
+use xsan_protocol::ids::{MapVersion, NodeId};
+use xsan_protocol::map::{Move, MoveStage};
+use xsan_protocol::mutation::Mutation;
+
+use super::merges::is_searched;
+use crate::lease::{Health, LeaseTable};
+use crate::state::ClusterState;
+use crate::state::command::Command;
+use crate::time::BootTime;
+
+/// Lineages that are copied at the same time. Others wait, so that each move uses space in both pools only briefly.
+const COPYING_MAX: usize = 64;
+
+/// Returns the command that brings a move forward, if there is one now.
+///
+/// `searched` returns the newest map under which a node has searched all groups that it leads.
+pub fn decide(
+    now: BootTime,
+    state: &ClusterState,
+    leases: &LeaseTable,
+    searched: impl Fn(NodeId) -> Option<MapVersion>,
+) -> Option<Command> {
+    let moves = &state.map().moves;
+    let is_copying = |one: &&Move| one.stage == MoveStage::Copying;
+    let can_copy = moves.values().filter(is_copying).count() < COPYING_MAX;
+    moves.iter().find_map(|(lineage, one)| {
+        let is_over = match one.stage {
+            MoveStage::Announced if !can_copy => false,
+            MoveStage::Announced | MoveStage::Done => {
+                is_known(now, state, leases, one.since) || Mutation::MoveUnconfirmed.is_on()
+            }
+            MoveStage::Copying => {
+                let volume = state.map().volumes.of_lineage(*lineage).next()?;
+                is_searched(state, volume.pool, one.since, &searched)
+            }
+        };
+        is_over.then_some(Command::AdvanceMove { lineage: *lineage, stage: one.stage })
+    })
+}
+
+/// Whether every data process that may serve acts on this map or a newer one.
+pub fn is_known(now: BootTime, state: &ClusterState, leases: &LeaseTable, version: MapVersion) -> bool {
+    let knows = |node: &NodeId| {
+        let registered = state.registered(*node);
+        let confirmed = registered.map(|incarnation| leases.confirmed(*node, incarnation));
+        confirmed.is_some_and(|confirmed| confirmed >= version)
+            || leases.health(now, *node, registered) == Health::Gone
+    };
+    state.map().nodes.keys().all(knows)
+}

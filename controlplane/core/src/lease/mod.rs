@@ -1,0 +1,213 @@
+//! The leases that the Raft leader has granted: which node has one, until when, and which nodes cannot serve.
+//!
+//! Part of `leader::Term`. The side of the nodes is in `holder`.
+//! Each term of leadership has a new table. Knows no socket and reads no clock.
+//!
+//! Invariants
+//! - A node is `Gone` only if no lease of its present incarnation can still be valid on any clock.
+//! - A node is also `Gone` if its own host reported the death of that incarnation.
+//! - A node gets no lease while a decision that treats it as `Gone` is being committed: see `hold`.
+//!
+//! Source: see `timing`.
+
+pub mod holder;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use xsan_protocol::ids::{Incarnation, MapVersion, NodeId};
+use xsan_protocol::mutation::Mutation;
+
+use crate::state::ClusterState;
+use crate::time::BootTime;
+use crate::timing::{DEAF_AFTER, LEASE, LEASE_SLACK};
+
+/// The content of a beat: the state of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Beat {
+    pub node: NodeId,
+    /// Incarnation of the data process that is linked and answers.
+    /// `None` if there is none: the node requests no lease.
+    pub incarnation: Option<Incarnation>,
+    /// The last incarnation that the host knows to be dead.
+    pub stopped: Option<Incarnation>,
+    /// Send time on the sender's clock. The grant returns it.
+    pub sent: BootTime,
+    /// The map that every shard of the data process acts on.
+    pub map_version: MapVersion,
+    /// Send time of the newest beat that was answered, on the sender's clock.
+    /// 0 if the sender runs a release that does not report it.
+    pub heard: BootTime,
+}
+
+/// The leader's answer to a beat: a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Grant {
+    pub node: NodeId,
+    pub incarnation: Incarnation,
+    /// Send time of the beat, on the clock of the node that sent it.
+    pub sent: BootTime,
+    pub length: Duration,
+    /// The lease counts once the data process acts on this map.
+    pub map_version: MapVersion,
+}
+
+impl Grant {
+    /// Builds the answer to `beat`. `map_version` is the version of the applied state of the leader.
+    pub const fn answer(
+        beat: &Beat,
+        incarnation: Incarnation,
+        length: Duration,
+        map_version: MapVersion,
+    ) -> Self {
+        Self { node: beat.node, incarnation, sent: beat.sent, length, map_version }
+    }
+}
+
+/// Whether a node's data process may be serving.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Health {
+    /// The data process has a lease from this leader.
+    Up,
+    /// This leader has no beat of it yet. It may have a lease from an earlier leader.
+    Assumed,
+    /// The data process surely does not serve.
+    Gone,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    incarnation: Option<Incarnation>,
+    /// End of the newest lease on the clock of the leader, including slack.
+    until: BootTime,
+    confirmed: MapVersion,
+    stopped: Option<Incarnation>,
+    /// Arrival of the newest beat.
+    heard: BootTime,
+    /// `Beat::heard` of the newest beat. A change shows that an answer has reached the node.
+    answer_heard: BootTime,
+    /// Time of the oldest grant that no beat has confirmed as received.
+    unheard_since: Option<BootTime>,
+}
+
+#[derive(Debug)]
+pub struct LeaseTable {
+    /// Leases of an earlier leader may be valid until this time.
+    grace_until: BootTime,
+    nodes: BTreeMap<NodeId, Entry>,
+    held: BTreeSet<NodeId>,
+}
+
+impl LeaseTable {
+    /// Creates the table of a leader that was elected at `since`.
+    pub fn new(since: BootTime, grace: Duration) -> Self {
+        Self { grace_until: since + grace, nodes: BTreeMap::new(), held: BTreeSet::new() }
+    }
+
+    /// Takes a beat. Returns the length of the lease to answer with, or `None` for no answer.
+    ///
+    /// A node whose beats arrive but that receives no answers is deaf, and gets no lease.
+    /// Otherwise its groups would stand still for as long as it is deaf.
+    /// It gets answers of length zero, which show when it can receive again.
+    ///
+    /// - `registered`: the incarnation of the node's data process in the cluster state.
+    /// - `may_grant`: whether this leader may grant leases, see `Leadership::may_grant`.
+    pub fn on_beat(
+        &mut self,
+        now: BootTime,
+        beat: &Beat,
+        registered: Option<Incarnation>,
+        may_grant: bool,
+    ) -> Option<Duration> {
+        let fresh = Entry {
+            incarnation: None,
+            until: BootTime(0),
+            confirmed: MapVersion(0),
+            stopped: None,
+            heard: now,
+            answer_heard: beat.heard,
+            unheard_since: None,
+        };
+        let entry = self.nodes.entry(beat.node).or_insert(fresh);
+        // Any change counts, not only a later time: the clock of a host starts again at its boot.
+        // A node that was silent for a while need not be deaf.
+        let hears = beat.heard != entry.answer_heard || now.since(entry.heard) >= DEAF_AFTER;
+        if hears || beat.heard == BootTime(0) {
+            (entry.answer_heard, entry.unheard_since) = (beat.heard, None);
+        }
+        entry.heard = now;
+        entry.stopped = beat.stopped.or(entry.stopped);
+        let incarnation = beat.incarnation.filter(|incarnation| Some(*incarnation) == registered)?;
+        if entry.incarnation != Some(incarnation) {
+            // The earlier incarnation has ended: a data process locks its directory until it ends.
+            entry.incarnation = Some(incarnation);
+            entry.confirmed = MapVersion(0);
+        }
+        // The network may reorder beats.
+        entry.confirmed = entry.confirmed.max(beat.map_version);
+        let held = self.held.contains(&beat.node) && !Mutation::LeaseGrantedMeanwhile.is_on();
+        if !may_grant || entry.stopped == Some(incarnation) || held {
+            return None;
+        }
+        let unheard_since = *entry.unheard_since.get_or_insert(now);
+        if now.since(unheard_since) >= DEAF_AFTER {
+            return Some(Duration::ZERO);
+        }
+        let length = if Mutation::DeadBeforeLeaseEnds.is_on() { LEASE / 2 } else { LEASE + LEASE_SLACK };
+        entry.until = entry.until.max(now + length);
+        Some(LEASE)
+    }
+
+    pub fn health(&self, now: BootTime, node: NodeId, registered: Option<Incarnation>) -> Health {
+        let Some(registered) = registered else { return Health::Gone };
+        let entry = self.nodes.get(&node);
+        if entry.is_some_and(|entry| entry.stopped == Some(registered)) {
+            return Health::Gone;
+        }
+        if entry.is_some_and(|entry| entry.incarnation == Some(registered) && now < entry.until) {
+            return Health::Up;
+        }
+        if now < self.grace_until && !Mutation::LeasesOfOldLeaderIgnored.is_on() {
+            Health::Assumed
+        } else {
+            Health::Gone
+        }
+    }
+
+    /// Whether the replicas on `node` may be serving. A process that opens its stores has a lease, but no replicas.
+    pub fn replica_health(&self, now: BootTime, node: NodeId, state: &ClusterState) -> Health {
+        if state.opens_stores(node) { Health::Gone } else { self.health(now, node, state.registered(node)) }
+    }
+
+    /// Arrival of the newest beat of the control process of `node`, if this leader has one.
+    pub fn heard(&self, node: NodeId) -> Option<BootTime> {
+        self.nodes.get(&node).map(|entry| entry.heard)
+    }
+
+    /// The newest map that the data process `incarnation` of `node` has confirmed to act on.
+    pub fn confirmed(&self, node: NodeId, incarnation: Incarnation) -> MapVersion {
+        let entry = self.nodes.get(&node).filter(|entry| entry.incarnation == Some(incarnation));
+        entry.map_or(MapVersion(0), |entry| entry.confirmed)
+    }
+
+    /// Grants no lease to `nodes` until `release`.
+    ///
+    /// This race is the reason:
+    /// 1. The lease of node A ends.
+    /// 2. The leader proposes to move the groups of A to other nodes.
+    /// 3. A beat of A arrives, and A gets a new lease.
+    /// 4. The proposal commits, and node B serves the groups.
+    /// 5. A still answers reads, with a valid lease and the old map.
+    pub fn hold(&mut self, nodes: BTreeSet<NodeId>) {
+        self.held = nodes;
+    }
+
+    /// Ends `hold`, once the proposal is applied.
+    /// Later grants carry a map version that includes it.
+    pub fn release(&mut self) {
+        self.held.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests;

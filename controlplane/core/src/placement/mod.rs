@@ -1,0 +1,99 @@
+//! Placement: which nodes and stores hold the replicas of each group, and which replica is primary.
+//!
+//! The Raft leader decides this from the cluster's state and the health of the nodes.
+//! `controller` runs `planner`, which calls the pure functions of the other modules:
+//! - `decide` makes changes that are due now, such as replacing a dead member.
+//! - `maintenance` makes changes that an operator asked for.
+//! - `balance` moves primaries and replicas while all groups are healthy.
+//! - `space` chooses where replicas belong; below feature level `SPACE`, `xsan_protocol::placement` does.
+//! - `slow` decides which nodes are far slower than their peers.
+//!
+//! Invariants
+//! - A member that may still act as primary stays in the acting set.
+//! - An acting set below `min_replicas` is made only from members that hold every acknowledged write.
+//! - The former acting set stays the source of the data until all journals of the new set are complete.
+//!
+//! Source: Lin et al., "PacificA: Replication in Log-Based Distributed Storage Systems", 2008.
+
+pub mod balance;
+pub mod decide;
+pub mod maintenance;
+pub mod planner;
+pub mod reports;
+pub mod slow;
+pub mod space;
+pub mod usage;
+mod view;
+
+pub use view::{MemberState, NodeView, PrimaryCounts, View};
+
+use std::collections::{BTreeMap, HashMap};
+
+use xsan_protocol::ids::{Epoch, GroupId, NodeId};
+use xsan_protocol::placement::Replica;
+
+use crate::time::BootTime;
+use crate::timing::SHORT_FOR;
+
+/// The replicas that each group should have, the preferred primary first.
+pub type Targets = HashMap<GroupId, Vec<Replica>>;
+
+/// A change of a group that its primary asks for. It is valid for one epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Proposal {
+    pub group: GroupId,
+    pub epoch: Epoch,
+    pub node: NodeId,
+    pub change: ProposedChange,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProposedChange {
+    /// The learner has every write of the group and can join the acting set.
+    Promote,
+    /// The member does not answer, or makes no progress.
+    /// The primary asks to make it a learner, which needs `min_replicas` other acting members.
+    /// A primary that names itself hands over to another member.
+    Demote,
+    /// The member's journal has diverged from the group's, so the member becomes a learner.
+    /// The other members hold all data of the group, so an exclusion needs no minimum of acting members.
+    Exclude,
+    /// The member's journal has entries that the primary lacks and cannot fetch: the member becomes primary.
+    Lead,
+    /// The learner lacks entries that the primary no longer keeps.
+    /// The learner must start its resync again, which takes a new epoch.
+    Renew,
+    /// Every acting member's journal has all entries that any member had when the epoch began.
+    /// The former acting set is dropped.
+    Settle,
+}
+
+/// State that the controller keeps between decisions, for one term of leadership.
+#[derive(Clone, Debug, Default)]
+pub struct Memory {
+    /// When each group began to wait for members to come back.
+    pub waiting: BTreeMap<GroupId, BootTime>,
+    /// When a demotion was last refused in a group, because too few acting members would remain.
+    pub refused_demotions: BTreeMap<GroupId, BootTime>,
+    /// When all groups became healthy.
+    pub healthy_since: Option<BootTime>,
+    /// When changes for balance were last made.
+    pub balanced_at: BootTime,
+}
+
+impl Memory {
+    /// Whether the plan made at `now` left nothing that becomes due with time.
+    ///
+    /// That plan must have checked the balance, which happens once a second while all groups are healthy.
+    pub fn is_settled(&self, now: BootTime) -> bool {
+        self.waiting.is_empty() && self.refused_demotions.is_empty() && self.balanced_at == now
+    }
+
+    /// Whether a demotion was refused so recently that the group needs every replica it has.
+    pub fn needs_every_replica(&self, now: BootTime, group: GroupId) -> bool {
+        self.refused_demotions.get(&group).is_some_and(|refused| now.since(*refused) < SHORT_FOR)
+    }
+}
+
+#[cfg(test)]
+mod tests;

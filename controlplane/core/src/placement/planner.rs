@@ -1,0 +1,159 @@
+//! The planner: decides which groups change, from the cluster state, the leases and the primaries' proposals.
+//!
+//! `controller` runs it on the Raft leader and commits its changes. The simulator runs the same code.
+//! Each planner serves one term of leadership. It reads no clock.
+//!
+//! Invariants
+//! - Nodes that a plan treats as gone get no lease until the plan is committed: see `LeaseTable::hold`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::{MapVersion, NodeId};
+use xsan_protocol::map::Pool;
+use xsan_protocol::placement::{Candidate, place_what_fits};
+
+use super::balance::balance;
+use super::decide::decide;
+use super::maintenance::apply_operator_requests;
+use super::space::{PlanInput, Shortage, SpacePlanner};
+use super::usage::Usage;
+use super::{Memory, NodeView, Proposal, Targets, View};
+use crate::lease::{Health, LeaseTable};
+use crate::state::command::GroupChange;
+use crate::state::{ClusterState, Departure};
+use crate::time::BootTime;
+use crate::timing::SLOW_REPORT_AGE_MAX;
+
+/// State that is kept between plans, for one term of leadership.
+#[derive(Default)]
+pub struct Planner {
+    memory: Memory,
+    gone_since: BTreeMap<NodeId, BootTime>,
+    /// Nodes that are gone for so long that their groups are rebuilt elsewhere.
+    out: BTreeSet<NodeId>,
+    /// When the first plan was made.
+    began: Option<BootTime>,
+    hashed: HashedTargets,
+    space: SpacePlanner,
+    /// The input of the last plan, if that plan changed nothing and left nothing that becomes due with time.
+    settled: Option<Input>,
+}
+
+/// The input of a plan besides the time, the targets and the proposals.
+#[derive(Debug, PartialEq, Eq)]
+struct Input {
+    version: MapVersion,
+    nodes: BTreeMap<NodeId, NodeView>,
+    just_elected: bool,
+}
+
+/// Targets of clusters below level `SPACE`, hashed as in the first release, and the input they depend on.
+#[derive(Default)]
+struct HashedTargets {
+    pools: Vec<Pool>,
+    candidates: Vec<Candidate>,
+    targets: Targets,
+}
+
+impl HashedTargets {
+    /// Places the groups again if the input has changed. Returns whether it has.
+    fn update(&mut self, state: &ClusterState, out: &BTreeSet<NodeId>) -> bool {
+        let candidates = state.candidates(out);
+        let pools: Vec<_> = state.map().pools.values().cloned().collect();
+        if candidates == self.candidates && pools == self.pools {
+            return false;
+        }
+        let placed = pools.iter().flat_map(|pool| place_what_fits(pool, &candidates, state.feature_level()));
+        self.targets = placed.map(|placement| (placement.group, placement.replicas)).collect();
+        (self.pools, self.candidates) = (pools, candidates);
+        true
+    }
+}
+
+impl Planner {
+    /// Returns the changes that are due. Changes for balance are made only if safety requires no others.
+    ///
+    /// While the cluster is balanced and no input changes, the groups are not checked again.
+    /// The health of the nodes is part of the input, so each call notices leases that have ended.
+    ///
+    /// `slow` are the nodes that are far slower than their peers.
+    pub fn plan(
+        &mut self,
+        now: BootTime,
+        state: &ClusterState,
+        leases: &mut LeaseTable,
+        proposals: &[Proposal],
+        slow: &BTreeSet<NodeId>,
+        usage: &Usage,
+    ) -> Vec<GroupChange> {
+        let demotes = state.settings().demote_slow_nodes;
+        let view = |node: &xsan_protocol::map::Node| {
+            let registered = node.data.as_ref().map(|data| data.incarnation);
+            let confirmed = registered.map(|incarnation| leases.confirmed(node.id, incarnation));
+            let health = leases.replica_health(now, node.id, state);
+            let slow = demotes && slow.contains(&node.id);
+            (node.id, NodeView { health, confirmed: confirmed.unwrap_or_default(), slow })
+        };
+        let nodes: BTreeMap<NodeId, NodeView> = state.map().nodes.values().map(view).collect();
+        let is_gone = |(_, view): &(&NodeId, &NodeView)| view.health == Health::Gone;
+        let gone: BTreeSet<NodeId> = nodes.iter().filter(is_gone).map(|(node, _)| *node).collect();
+        self.mark_out(now, state, &gone);
+        let (has_changed, targets) = if state.feature_level() >= FeatureLevel::SPACE {
+            let input = PlanInput { now, state, nodes: &nodes, out: &self.out, usage };
+            (self.space.update(&input), self.space.targets())
+        } else {
+            (self.hashed.update(state, &self.out), &self.hashed.targets)
+        };
+        let began = *self.began.get_or_insert(now);
+        let just_elected = demotes && now.since(began) < SLOW_REPORT_AGE_MAX;
+        let input = Input { version: state.version(), nodes, just_elected };
+        if !has_changed && proposals.is_empty() && self.settled.as_ref() == Some(&input) {
+            return Vec::new();
+        }
+        let view = View { now, state, nodes: &input.nodes, targets, just_elected };
+        let mut changes = decide(&view, &mut self.memory, proposals);
+        changes.extend(apply_operator_requests(&view, &changes));
+        if changes.is_empty() {
+            changes = balance(&view, &mut self.memory);
+        }
+        if !changes.is_empty() {
+            // No group names a process that opens its stores, and its gateways need the lease.
+            leases.hold(gone.into_iter().filter(|node| !state.opens_stores(*node)).collect());
+        }
+        self.settled = (changes.is_empty() && self.memory.is_settled(now)).then_some(input);
+        changes
+    }
+
+    /// Whether the next plan checks the groups only if the input has changed.
+    #[cfg(test)]
+    pub const fn is_settled(&self) -> bool {
+        self.settled.is_some()
+    }
+
+    /// Nodes that the last plan marked out: their groups are rebuilt on other nodes.
+    pub const fn out(&self) -> &BTreeSet<NodeId> {
+        &self.out
+    }
+
+    /// Replicas that no store had room for in the last plan.
+    pub const fn shortage(&self) -> Shortage {
+        self.space.shortage()
+    }
+
+    /// Updates `out`: the nodes that have been gone for longer than `down_out_interval`.
+    ///
+    /// Time in maintenance does not count, unless the node is leaving the cluster.
+    fn mark_out(&mut self, now: BootTime, state: &ClusterState, gone: &BTreeSet<NodeId>) {
+        let stays = |node: NodeId| state.departure(node) == Departure::Stays;
+        let waits = |node: NodeId| state.is_in_maintenance(node) && stays(node);
+        let counts = |node: &NodeId| gone.contains(node) && !waits(*node);
+        self.gone_since.retain(|node, _| counts(node));
+        gone.iter().filter(|node| counts(node)).for_each(|node| {
+            self.gone_since.entry(*node).or_insert(now);
+        });
+        let interval = state.settings().down_out_interval;
+        let long = self.gone_since.iter().filter(|(_, since)| now.since(**since) >= interval);
+        self.out = long.map(|(node, _)| *node).collect();
+    }
+}

@@ -1,0 +1,95 @@
+//! Small cluster states, for the tests of this crate and of the control process.
+
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::{BootId, Incarnation, NodeId, ShardIndex, StoreId};
+use xsan_protocol::map::{DataProcess, Durability, Store};
+
+use crate::state::ClusterState;
+use crate::state::command::{Command, NewNode, NewVolume};
+
+/// The time of surveys, and also when the volume was created.
+pub const NOW_UNIX_MS: u64 = 1_795_000_000_000;
+/// The capacity of each node's only store.
+pub const CAPACITY: u64 = 1000;
+
+/// A data process with one store, on the first boot of its host.
+pub fn process(store: StoreId, incarnation: Incarnation) -> DataProcess {
+    let store = Store {
+        id: store,
+        capacity_bytes: CAPACITY,
+        shard: ShardIndex(0),
+        device: "/dev/x".into(),
+        media: "ssd".into(),
+        failed: false,
+        failed_before: false,
+    };
+    DataProcess {
+        incarnation,
+        boot_id: BootId(7),
+        shard_ports: vec![9100],
+        nbd_port: 10809,
+        opens_stores: false,
+        stores: vec![store],
+    }
+}
+
+/// A cluster with this number of nodes, of which the first three vote, and one volume.
+pub fn state(node_count: u32, replica_count: u8) -> ClusterState {
+    let mut state = racks(&vec!["default"; node_count as usize], replica_count);
+    state.set_voters([NodeId(1), NodeId(2), NodeId(3)].into());
+    state
+}
+
+/// The same cluster before an upgrade to the present release was finished.
+pub fn at_level(state: &ClusterState, level: FeatureLevel) -> ClusterState {
+    let mut image = state.image();
+    image.head.as_mut().expect("an image has a head").feature_level = level.to_message();
+    ClusterState::from_image(image).expect("the image is complete")
+}
+
+/// A cluster with one node in each of these failure domains, and one volume.
+pub fn racks(failure_domains: &[&str], replica_count: u8) -> ClusterState {
+    let mut state = ClusterState::default();
+    for (node, failure_domain) in (1..).zip(failure_domains) {
+        add_node_in(&mut state, node, failure_domain);
+    }
+    state.apply(&Command::CreateVolume(new_volume("vm", replica_count)));
+    state
+}
+
+pub fn new_volume(name: &str, replica_count: u8) -> NewVolume {
+    NewVolume {
+        name: name.into(),
+        size_bytes: 1 << 30,
+        replica_count,
+        policy: String::new(),
+        durability: Durability::OnFlush,
+        durability_is_given: false,
+        access: Default::default(),
+        default_replica_count: 0,
+        created_unix_ms: NOW_UNIX_MS,
+        request: 1,
+        group_count: 256,
+    }
+}
+
+/// Adds a node with a running data process and no replicas.
+pub fn add_node(state: &mut ClusterState, node: u32) {
+    add_node_in(state, node, "default");
+}
+
+fn add_node_in(state: &mut ClusterState, node: u32, failure_domain: &str) {
+    state.apply(&Command::AddNode(NewNode {
+        cluster_id: "c1".into(),
+        name: format!("n{node}"),
+        address: "127.0.0.1".parse().expect("an address"),
+        control_port: 8080,
+        failure_domain: failure_domain.into(),
+        instance: u64::from(node),
+        founder: node == 1,
+        feature_level: FeatureLevel::HIGHEST,
+    }));
+    let process = process(StoreId(u64::from(node)), Incarnation(u64::from(node)));
+    let node = NodeId(node);
+    state.apply(&Command::DataStarted { node, process, damaged_stores: vec![], replaces: None });
+}

@@ -1,0 +1,99 @@
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::command::{ClaimHolds, EndHold, TakeHold};
+
+use super::*;
+use crate::sample;
+use crate::state::command::{Command, NewSnapshots};
+
+const VM: VolumeId = VolumeId(1);
+
+fn take(guest: &str, node: u32, run: u64, mode: HoldMode, joins: &[u64]) -> Command {
+    let (uuid, guest) = (format!("uuid-{guest}"), guest.to_owned());
+    let hold = Hold { uuid, guest, node, run, mode: mode as i32, ..Hold::default() };
+    Command::TakeHold(TakeHold { volume: VM.0, hold: Some(hold), joins: joins.to_vec() })
+}
+
+/// Applies the command as every node does, and returns the message of a refusal.
+fn refusal(state: &mut ClusterState, command: &Command) -> Option<String> {
+    assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(command));
+    let (reply, _) = state.apply(command);
+    assert_eq!(ClusterState::from_image(state.image()).as_ref(), Ok(&*state));
+    let Reply::Refused(refusal) = reply else { return None };
+    assert!(matches!(refusal.code, Code::VolumeAttached), "{refusal:?}");
+    Some(refusal.message)
+}
+
+fn held_by_web(mode: HoldMode) -> ClusterState {
+    let mut state = sample::state(3, 3);
+    assert_eq!(refusal(&mut state, &take("web", 1, 11, mode, &[])), None);
+    state
+}
+
+/// An idle NBD disk was attached nowhere after a restart, and all these succeeded under the running guest.
+#[test]
+fn any_hold_refuses_delete_rollback_shrink_and_rename() {
+    let mut state = held_by_web(HoldMode::Read);
+    let new = NewSnapshots { snapshots: vec![(VM, "a".into())], request: 7, ..NewSnapshots::default() };
+    state.apply(&Command::BeginSnapshot(new));
+    state.apply(&Command::EndSnapshot { request: 7, taken: true });
+    let shrink = |run| {
+        let kind = proto::FileResize::Shrink as i32;
+        Command::ResizeFile(proto::ResizeFileRequest { volume: VM.0, size_bytes: 4096, kind, run })
+    };
+    let changes = [
+        Command::RollBack { snapshot: VolumeId(2) },
+        Command::ResizeVolume { name: "vm".into(), size_bytes: 512, allow_shrink: true },
+        Command::RenameVolume { volume: VM, name: "other".into() },
+    ];
+    for change in changes.iter().chain(&[Command::DeleteVolume { volume: VM }, shrink(0)]) {
+        assert!(refusal(&mut state, change).is_some_and(|text| text.contains("web at ")), "{change}");
+    }
+    assert_eq!(refusal(&mut state, &shrink(11)), None, "QEMU cuts its own images");
+    refusal(&mut state, &Command::EndHold(EndHold { volume: VM.0, node: 1, run: 12 }));
+    assert_eq!(state.holds(VM).len(), 1, "another run has ended");
+    refusal(&mut state, &Command::EndHold(EndHold { volume: VM.0, node: 1, run: 11 }));
+    changes.iter().for_each(|change| assert_eq!(refusal(&mut state, change), None));
+}
+
+#[test]
+fn only_readers_and_sharers_hold_together() {
+    const MODES: [HoldMode; 3] = [HoldMode::Read, HoldMode::Shared, HoldMode::Exclusive];
+    for (first, second) in MODES.into_iter().flat_map(|first| MODES.map(|second| (first, second))) {
+        let mut state = held_by_web(first);
+        let is_refused = refusal(&mut state, &take("db", 1, 12, second, &[11])).is_some();
+        assert_eq!(is_refused, [first, second].contains(&HoldMode::Exclusive), "{first:?} {second:?}");
+        state.apply(&Command::SetAccess { volume: VM, access: Access::Shared });
+        assert_eq!(refusal(&mut state, &take("db", 1, 12, second, &[])), None);
+    }
+}
+
+#[test]
+fn a_guest_holds_on_two_hosts_only_while_it_migrates() {
+    let mut state = held_by_web(HoldMode::Exclusive);
+    assert!(refusal(&mut state, &take("web", 2, 21, HoldMode::Exclusive, &[])).is_some());
+    assert_eq!(refusal(&mut state, &take("web", 2, 21, HoldMode::Shared, &[11])), None);
+    assert_eq!(refusal(&mut state, &take("web", 2, 21, HoldMode::Exclusive, &[])), None);
+    assert_eq!(state.valid_holds(VM).count(), 2);
+}
+
+#[test]
+fn a_run_never_regains_a_lost_hold() {
+    let fenced = [
+        Command::ClaimHolds(ClaimHolds { volume: VM.0, nodes: vec![1] }),
+        Command::EndLockClaim { volume: VM, nodes: vec![NodeId(1)], granted: true },
+    ];
+    let taken_over = [
+        Command::SetAccess { volume: VM, access: Access::Exclusive },
+        Command::TakeOver { volume: VM, owner: String::new() },
+    ];
+    for commands in [fenced, taken_over] {
+        let mut state = held_by_web(HoldMode::Exclusive);
+        commands.iter().for_each(|command| assert_eq!(refusal(&mut state, command), None));
+        assert_eq!(refusal(&mut state, &take("web", 2, 21, HoldMode::Exclusive, &[])), None);
+        refusal(&mut state, &Command::EndHold(EndHold { volume: VM.0, node: 2, run: 21 }));
+        let again = refusal(&mut state, &take("web", 1, 11, HoldMode::Exclusive, &[]));
+        assert!(again.is_some_and(|text| text.contains("virsh destroy")));
+        assert_eq!(refusal(&mut state, &take("web", 1, 12, HoldMode::Exclusive, &[])), None, "a new start");
+        assert_eq!(state.holds(VM).len(), 1);
+    }
+}

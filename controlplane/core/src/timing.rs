@@ -1,0 +1,189 @@
+//! Time constants of leases, elections, placement and scrubs, with their reasons and relations.
+//!
+//! Used by `raft`, `lease`, `membership`, `controller`, `placement`, `scrub` and `link`.
+//!
+//! Why leases are safe
+//! 1. A lease counts from the time at which the node *sent* the beat that the leader granted.
+//! 2. A leader grants leases only while a quorum has acknowledged it within `QUORUM_ACK_AGE_MAX`.
+//! 3. Let a new leader be elected at time E. One of its voters also belonged to that quorum.
+//! 4. That voter acknowledged the old leader before it voted, so the acknowledged message was sent before E.
+//! 5. So the old leader made its last grant before E + `QUORUM_ACK_AGE_MAX`, for an even earlier beat.
+//! 6. So every lease of the old leader has ended at E + `QUORUM_ACK_AGE_MAX` + `LEASE`.
+//!
+//! A new leader waits for that time, plus some slack, before it treats a node as dead.
+//! The argument does not depend on the leases of the Raft library.
+//! The argument does not depend on election timeouts either, which may differ between nodes.
+//!
+//! The clock of the Raft library stops while a host sleeps.
+//! So acknowledgements from before a sleep do not count (`clock::Sleep`).
+//!
+//! Source: Gray and Cheriton, "Leases", SOSP '89.
+
+use std::time::Duration;
+
+use xsan_protocol::limits::{ELECTION_TIMEOUT_MS_MIN, HEARTBEAT_INTERVAL_MS_MAX};
+
+/// How long a node may serve after it sent a beat that was granted.
+/// A longer lease survives longer elections. A shorter lease makes fail-over from a dead host faster.
+pub const LEASE: Duration = Duration::from_millis(1500);
+/// The leader waits this much longer before it treats a lease as ended.
+/// The slack covers clock drift during one lease: at most 500 ppm with CLOCK_BOOTTIME, so under 1 ms.
+/// The slack also covers late timers on a loaded host.
+pub const LEASE_SLACK: Duration = Duration::from_millis(50);
+/// A leader grants no lease if no quorum has acknowledged it for this long.
+/// The value is the same on every node, because a new leader relies on the value of the old one.
+pub const QUORUM_ACK_AGE_MAX: Duration = Duration::from_millis(250);
+/// Longest interval of Raft's heartbeats. With a longer one, a leader could rarely grant a lease.
+pub const RAFT_HEARTBEAT_MAX: Duration = Duration::from_millis(100);
+/// Default interval of beats. It gives six chances to renew a lease.
+pub const BEAT_INTERVAL: Duration = Duration::from_millis(250);
+/// A data process without a status for this long counts as hanging. No lease is requested for it.
+pub const STATUS_AGE_MAX: Duration = Duration::from_millis(1000);
+/// A node is deaf if its beats arrive but no answer has reached it for this long.
+/// A deaf node gets no lease, because it would not learn of it.
+pub const DEAF_AFTER: Duration = Duration::from_millis(1000);
+/// A control process without a beat for this long is shown as down.
+pub const BEAT_AGE_MAX: Duration = Duration::from_millis(2000);
+/// Groups with fewer live members than `min_replicas` wait this long for the missing ones.
+/// After this time, such groups continue with fewer members.
+pub const REGROUP_AFTER: Duration = Duration::from_secs(10);
+/// Default time after which the groups of a node that is down are rebuilt on other nodes.
+/// The time allows for a reboot, which costs less than a rebuild.
+pub const OUT_AFTER: Duration = Duration::from_secs(600);
+/// Shortest allowed setting. With less, an election or a busy host would start a rebuild.
+pub const DOWN_OUT_MIN: Duration = Duration::from_secs(5);
+/// Longest allowed setting. A node in maintenance is never left out of placement.
+pub const DOWN_OUT_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Interval at which reports of slow nodes are sent to the leader.
+pub const SLOW_REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// A report of a slow node counts for this long.
+pub const SLOW_REPORT_AGE_MAX: Duration = Duration::from_secs(5);
+/// Interval at which a node checks whether the leader has its newest space report.
+/// So a new leader has the reports of all nodes within a second.
+pub const SPACE_REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// A node counts as slow for this long after the last sign of it. A slow node often becomes slow again.
+pub const SLOW_HOLD: Duration = Duration::from_secs(30);
+/// A group counts as short of members for this long after the last such report of its primary.
+/// Slow replicas act in a group that is short of members.
+/// The primary repeats the report twice a second, and needs some seconds after a change of the acting set.
+pub const SHORT_FOR: Duration = Duration::from_secs(10);
+/// Interval at which due scrubs are ordered and ended scrubs are committed.
+pub const SCRUB_TICK: Duration = Duration::from_secs(1);
+/// Default intervals of light and deep scrubs of a group.
+pub const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+pub const DEEP_SCRUB_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
+/// A scrub time further in the future than this came from a wrong clock.
+/// The real time of that scrub is unknown.
+pub const SCRUB_AHEAD_MAX: Duration = Duration::from_secs(60);
+/// Shortest and longest scrub interval that an operator may set.
+pub const SCRUB_INTERVAL_MIN: Duration = Duration::from_secs(10);
+pub const SCRUB_INTERVAL_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+/// Default scrub rate of a shard, in bytes per second. It scrubs one TiB in six hours.
+pub const SCRUB_RATE: u64 = 50 << 20;
+pub const SCRUB_RATE_MIN: u64 = 64 << 10;
+pub const SCRUB_RATE_MAX: u64 = 100 << 30;
+/// The cluster must have been healthy for this long before primaries are moved for balance.
+pub const BALANCE_AFTER: Duration = Duration::from_secs(5);
+/// Interval between two steps that move primaries or replicas for balance.
+pub const BALANCE_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest time for which the writes of a volume wait for a snapshot.
+pub const FREEZE_MAX: Duration = Duration::from_millis(500);
+/// How long a client waits for an exclusive volume that another owner has open.
+/// The time allows for the end of a lease, and for a client that comes back after its data process died.
+pub const CLAIM_MAX: Duration = Duration::from_secs(3);
+/// A host counts as alive for this long after its last beat, so locks of its programs stay.
+pub const HOST_HEARD: Duration = Duration::from_millis(1000);
+/// The locks of a host that is silent for this long end, if another client needs the file.
+/// The time allows for a restart of the control process, while the guests of its host live on.
+pub const HOST_SILENT: Duration = Duration::from_secs(5);
+/// Interval at which the controller checks deadlines. Changes wake it at once.
+pub const CONTROLLER_TICK: Duration = Duration::from_millis(100);
+/// How long an API request may search for a leader.
+pub const LEADER_WAIT: Duration = Duration::from_secs(10);
+/// How long the API waits for another node's part of an answer.
+pub const GATHER_WAIT: Duration = Duration::from_millis(1500);
+/// Longest wait for the flush of a new snapshot. It outlasts a failover, and ends before the SDK gives up.
+pub const FLUSH_WAIT: Duration = Duration::from_secs(8);
+
+const _: () = assert!(LEASE.as_millis() >= 4 * HEARTBEAT_INTERVAL_MS_MAX as u128);
+const _: () = assert!(STATUS_AGE_MAX.as_millis() > 2 * HEARTBEAT_INTERVAL_MS_MAX as u128);
+const _: () = assert!(2 * RAFT_HEARTBEAT_MAX.as_millis() < QUORUM_ACK_AGE_MAX.as_millis());
+const _: () = assert!(LEASE.as_millis() >= 4 * BEAT_INTERVAL.as_millis());
+
+const _: () = assert!(DOWN_OUT_MIN.as_millis() > 2 * LEASE.as_millis());
+const _: () = assert!(DOWN_OUT_MIN.as_millis() <= OUT_AFTER.as_millis());
+const _: () = assert!(OUT_AFTER.as_millis() <= DOWN_OUT_MAX.as_millis());
+const _: () = assert!(2 * SLOW_REPORT_INTERVAL.as_millis() < SLOW_REPORT_AGE_MAX.as_millis());
+const _: () = assert!(CLAIM_MAX.as_millis() > LEASE.as_millis() + LEASE_SLACK.as_millis());
+const _: () = assert!(CLAIM_MAX.as_millis() < LEADER_WAIT.as_millis());
+const _: () = assert!(HOST_HEARD.as_millis() >= 4 * BEAT_INTERVAL.as_millis());
+const _: () = assert!(HOST_SILENT.as_millis() > 2 * (LEASE.as_millis() + LEASE_SLACK.as_millis()));
+const _: () = assert!(HOST_SILENT.as_millis() + 2 * LEASE.as_millis() < LEADER_WAIT.as_millis());
+const _: () = assert!(SCRUB_TICK.as_millis() < SCRUB_INTERVAL_MIN.as_millis());
+const _: () = assert!(LEASE_SLACK.as_micros() > LEASE.as_micros() / 1000);
+const _: () = assert!(STATUS_AGE_MAX.as_millis() < LEASE.as_millis());
+const _: () = assert!(DEAF_AFTER.as_millis() >= 4 * BEAT_INTERVAL.as_millis());
+const _: () = assert!(DEAF_AFTER.as_millis() < LEASE.as_millis());
+
+/// Raft's timing, derived from the configured election timeout T: the longest time without a leader.
+///
+/// A follower starts an election after the Raft lease of the leader and a random delay.
+/// The Raft lease ends T/2 after the last message. The delay is T/4 to T/2.
+/// So an election starts 0.75 T to T after the last message, followed by two rounds of votes.
+/// With T = 1,000 ms, a dead leader is replaced after 0.65 to 1.05 s.
+/// Leases that were renewed 250 ms before its death are still valid then: they have 1,250 ms left.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RaftTiming {
+    pub heartbeat: Duration,
+    pub election_min: Duration,
+    /// Longest random delay of an election, and the length of the leader's Raft lease.
+    pub election_max: Duration,
+}
+
+impl RaftTiming {
+    /// Shortest election timeout. With less, a loaded host would lose its leader for no reason.
+    pub const ELECTION_TIMEOUT_MIN: Duration = Duration::from_millis(ELECTION_TIMEOUT_MS_MIN);
+
+    pub fn new(election_timeout: Duration) -> Self {
+        let total = election_timeout.max(Self::ELECTION_TIMEOUT_MIN);
+        let heartbeat = (total / 10).min(RAFT_HEARTBEAT_MAX);
+        Self { heartbeat, election_min: total / 4, election_max: total / 2 }
+    }
+
+    /// A leader grants leases only if a quorum has acknowledged it within this time.
+    pub fn quorum_ack_age_max(&self) -> Duration {
+        self.election_min.min(QUORUM_ACK_AGE_MAX)
+    }
+
+    /// How long a new leader treats every node as alive, see the argument in the header.
+    /// The grace must not depend on the timing of this node: the old leader may have had a longer timeout.
+    pub fn leader_grace(&self) -> Duration {
+        LEASE + LEASE_SLACK + QUORUM_ACK_AGE_MAX
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: the grace period came from the election timeout of the new leader.
+    /// The last grant depended on the election timeout of the old one.
+    /// With 10 s there and 1 s here, a lease was valid 700 ms longer than the new leader assumed.
+    #[test]
+    fn the_grace_covers_every_lease_of_an_old_leader_with_any_timing() {
+        let all = || (200..=10_000).step_by(100).map(|ms| RaftTiming::new(Duration::from_millis(ms)));
+        for (old, new) in all().flat_map(|old| all().map(move |new| (old, new))) {
+            let leases_end = old.quorum_ack_age_max() + LEASE;
+            assert!(leases_end < new.leader_grace(), "{old:?} before {new:?}");
+            assert!(2 * old.heartbeat < old.quorum_ack_age_max(), "{old:?} can grant");
+        }
+    }
+
+    #[test]
+    fn the_default_election_timeout_gives_the_documented_times() {
+        let timing = RaftTiming::new(Duration::from_secs(1));
+        assert_eq!(timing.quorum_ack_age_max(), Duration::from_millis(250));
+        assert_eq!(timing.heartbeat, Duration::from_millis(100));
+        assert_eq!(timing.leader_grace(), Duration::from_millis(1800));
+    }
+}

@@ -1,0 +1,112 @@
+//! Decides which nodes vote in Raft.
+//!
+//! The number of voters is odd and at most `VOTERS_MAX`.
+//! An even number tolerates no more failures and needs more acknowledgements.
+//! The other nodes are learners with the same state.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use xsan_protocol::ids::NodeId;
+use xsan_protocol::limits::VOTERS_MAX;
+
+use crate::state::{ClusterState, Departure};
+
+/// Raft's members: every node it replicates to, and which of them vote.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Members {
+    pub addresses: BTreeMap<u64, String>,
+    /// In a joint membership: the new voters.
+    pub voters: BTreeSet<u64>,
+    /// Whether a change of the voters is in progress. It needs quorums of the old and of the new voters.
+    pub is_joint: bool,
+    /// Nodes that answer and whose log is nearly as long as the leader's. Empty on other nodes.
+    pub caught_up: BTreeSet<u64>,
+}
+
+/// Returns the voters that Raft should have.
+///
+/// Present voters come first, then nodes whose logs are nearly complete, with the lowest ids first.
+/// If a present voter is `retiring`, lagging nodes come last, because the others may have to do without them.
+pub fn wanted(members: &Members, own: u64, retiring: &BTreeSet<u64>) -> BTreeSet<u64> {
+    if members.voters.iter().any(|voter| retiring.contains(voter)) {
+        let stays = |node: &u64| !retiring.contains(node);
+        let rank = |node: &u64| {
+            let votes = members.voters.contains(node);
+            (*node != own, !members.caught_up.contains(node), !votes, *node)
+        };
+        let mut able: Vec<u64> = members.voters.union(&members.caught_up).copied().filter(stays).collect();
+        able.sort_by_key(rank);
+        able.truncate(voter_count(able.len()));
+        return if able.is_empty() { members.voters.clone() } else { able.into_iter().collect() };
+    }
+    let mut able: Vec<u64> = members.voters.iter().copied().collect();
+    able.extend(members.caught_up.difference(&members.voters).filter(|node| !retiring.contains(node)));
+    let count = voter_count(able.len());
+    if count <= members.voters.len() {
+        return members.voters.clone();
+    }
+    able.into_iter().take(count).collect()
+}
+
+/// Number of voters among `able` nodes: odd, at most `VOTERS_MAX`.
+fn voter_count(able: usize) -> usize {
+    let most = able.min(VOTERS_MAX);
+    if most.is_multiple_of(2) { most.saturating_sub(1) } else { most }
+}
+
+/// Nodes that are being removed and no longer hold replicas. Until then they keep their vote.
+pub fn retiring(state: &ClusterState) -> BTreeSet<NodeId> {
+    let nodes = state.map().nodes.keys().copied();
+    nodes.filter(|node| state.departure(*node) != Departure::Stays && !state.has_replicas(*node)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn members(voters: &[u64], caught_up: &[u64]) -> Members {
+        Members {
+            voters: voters.iter().copied().collect(),
+            caught_up: caught_up.iter().copied().collect(),
+            ..Members::default()
+        }
+    }
+
+    fn check(voters: &[u64], caught_up: &[u64], expected: &[u64]) {
+        let found = wanted(&members(voters, caught_up), 1, &BTreeSet::new());
+        assert_eq!(found, expected.iter().copied().collect());
+    }
+
+    fn check_without(retiring: u64, voters: &[u64], caught_up: &[u64], expected: &[u64]) {
+        let found = wanted(&members(voters, caught_up), 1, &[retiring].into());
+        assert_eq!(found, expected.iter().copied().collect());
+    }
+
+    #[test]
+    fn voters_are_odd_in_number_and_at_most_five() {
+        check(&[1], &[1], &[1]);
+        check(&[1], &[1, 2], &[1]);
+        check(&[1], &[1, 2, 3], &[1, 2, 3]);
+        check(&[1, 2, 3], &[1, 2, 3, 4], &[1, 2, 3]);
+        check(&[1, 2, 3], &[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5]);
+        check(&[1, 2, 3], &[4, 5, 6, 7], &[1, 2, 3, 4, 5]);
+        check(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5, 6, 7], &[1, 2, 3, 4, 5]);
+    }
+
+    #[test]
+    fn a_retiring_voter_is_replaced() {
+        check_without(3, &[1, 2, 3], &[1, 2, 3, 4], &[1, 2, 4]);
+        check_without(1, &[1, 2, 3], &[1, 2, 3, 4], &[2, 3, 4]);
+        check_without(3, &[1, 2, 3], &[1, 2, 3], &[1]);
+        check_without(4, &[1, 2, 3], &[1, 2, 3, 4, 5], &[1, 2, 3]);
+        // A lagging voter is better than none, and worse than a current one.
+        check_without(3, &[1, 2, 3], &[1, 4], &[1, 2, 4]);
+        check_without(3, &[1, 2, 3], &[1, 4, 5], &[1, 4, 5]);
+        check_without(1, &[1], &[1], &[1]);
+    }
+
+    #[test]
+    fn a_lagging_voter_keeps_its_vote() {
+        check(&[1, 2, 3], &[1, 3], &[1, 2, 3]);
+    }
+}

@@ -1,0 +1,143 @@
+//! The table of all calls of the API: the feature level that each one needs, and its handler.
+
+use tonic::{Request, Response, Status};
+use xsan_control_core::state::command::Command;
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::proto;
+use xsan_protocol::proto::cluster_server::Cluster;
+
+use super::{access, cluster, guests, locks, nodes, policy, pools, scrub, snapshot, upgrade, vhost, volumes};
+use crate::observe::survey::Survey;
+use crate::observe::{Context, fan_out, status};
+
+/// Implements the service. The text behind a level names the feature, for the message that refuses it.
+macro_rules! calls {
+    ($(
+        $call:ident($request:ident) -> $reply:ident $(, needs $level:ident $what:expr)?
+            => |$node:ident, $message:pat_param| $handler:expr;
+    )+) => {
+        #[tonic::async_trait]
+        impl Cluster for Context {$(
+            async fn $call(&self, request: Request<proto::$request>) -> Result<Response<proto::$reply>, Status> {
+                $(upgrade::check_level(&self.handle.state(), FeatureLevel::$level, $what)?;)?
+                let (context, $message) = (self.clone(), request.into_inner());
+                self.answer(async move {
+                    let $node = &context;
+                    $handler
+                })
+                .await
+            }
+        )+}
+    };
+}
+
+calls! {
+    cluster_status(ClusterStatusRequest) -> ClusterStatusReply
+        => |node, _| Ok(status::of_cluster(node).await);
+    get_map(GetMapRequest) -> ClusterMap
+        => |node, r| Ok(cluster::map(&node.handle.state(), r));
+    get_node(GetNodeRequest) -> NodeStatus
+        => |node, r| nodes::get(node, r).await;
+    create_volume(CreateVolumeRequest) -> Volume
+        => |node, r| volumes::create(node, r).await;
+    list_volumes(ListVolumesRequest) -> ListVolumesReply
+        => |node, r| volumes::list(node, &r.prefix).await;
+    get_volume(GetVolumeRequest) -> VolumeStatus
+        => |node, r| volumes::get(node, r.name).await;
+    resize_volume(ResizeVolumeRequest) -> Volume
+        => |node, r| volumes::resize(node, r).await;
+    delete_volume(DeleteVolumeRequest) -> DeleteVolumeReply
+        => |node, r| volumes::delete(node, r.name).await;
+    rename_volume(RenameVolumeRequest) -> Volume, needs POLICIES "volumes can be renamed"
+        => |node, r| {
+            let volume = node.volume_id(&r.name).await?;
+            node.propose_volume(Command::RenameVolume { volume, name: r.new_name }).await
+        };
+    limit_volume(LimitVolumeRequest) -> Volume, needs POLICIES "volumes can be limited"
+        => |node, r| {
+            let volume = node.volume_id(&r.name).await?;
+            node.propose_volume(Command::LimitVolume { volume, change: r.change.unwrap_or_default() }).await
+        };
+    list_policies(ListPoliciesRequest) -> ListPoliciesReply, needs POLICIES "volumes can have policies"
+        => |node, r| policy::list(node, r).await;
+    create_policy(PolicyChange) -> Policy, needs POLICIES "volumes can have policies"
+        => |node, r| policy::create(node, r).await;
+    change_policy(PolicyChange) -> Policy, needs POLICIES "volumes can have policies"
+        => |node, r| policy::change(node, r).await;
+    plan_policy_change(PolicyChange) -> PolicyPlan, needs POLICIES "volumes can have policies"
+        => |node, r| policy::plan_change(node, r).await;
+    delete_policy(DeletePolicyRequest) -> DeletePolicyReply, needs POLICIES "volumes can have policies"
+        => |node, r| policy::delete(node, r).await;
+    set_volume_policy(SetVolumePolicyRequest) -> SetVolumePolicyReply, needs POLICIES "volumes can have policies"
+        => |node, r| policy::set(node, r).await;
+    set_volume_access(SetVolumeAccessRequest) -> Volume, needs POLICIES access::WHAT
+        => |node, r| access::set(node, r).await;
+    take_over_volume(TakeOverVolumeRequest) -> Volume, needs POLICIES access::WHAT
+        => |node, r| access::take_over(node, r).await;
+    create_snapshots(CreateSnapshotsRequest) -> ListSnapshotsReply, needs POLICIES "volumes can have snapshots"
+        => |node, r| snapshot::create(node, r).await;
+    list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply, needs POLICIES "volumes can have snapshots"
+        => |node, r| snapshot::list(node, &r.volume).await;
+    delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotReply, needs POLICIES "volumes can have snapshots"
+        => |node, r| snapshot::delete(node, &r.name).await;
+    roll_back_volume(RollBackVolumeRequest) -> Volume, needs POLICIES "volumes can have snapshots"
+        => |node, r| snapshot::roll_back(node, &r.snapshot).await;
+    clone_snapshot(CloneSnapshotRequest) -> Volume, needs POLICIES "volumes can have snapshots"
+        => |node, r| snapshot::clone(node, r).await;
+    flatten_volume(FlattenVolumeRequest) -> Volume, needs POLICIES "volumes can have snapshots"
+        => |node, r| snapshot::flatten(node, &r.name).await;
+    serve_pool(ServePoolRequest) -> Volume, needs POLICIES "libvirt pools can be created"
+        => |node, r| pools::serve(node, r).await;
+    list_pool(ListPoolRequest) -> ListPoolReply
+        => |node, r| pools::list(node, r).await;
+    define_pool(DefinePoolRequest) -> DefinePoolReply
+        => |node, r| pools::define(node, r).await;
+    set_overcommit(SetOvercommitRequest) -> SetOvercommitReply, needs HOLDS "libvirt pools can be overcommitted"
+        => |node, r| pools::set_overcommit(node, r).await;
+    set_file_owner(SetFileOwnerRequest) -> SetFileOwnerReply, needs HOLDS "files have the same owner on all hosts"
+        => |node, r| pools::set_owner(node, r).await;
+    resize_file(ResizeFileRequest) -> Volume, needs HOLDS "files are resized with this call"
+        => |node, r| pools::resize_file(node, r).await;
+    use_file(UseFileRequest) -> UseFileReply, needs HOLDS "guests hold their files"
+        => |node, r| pools::use_file(node, r).await;
+    list_guests(ListGuestsRequest) -> ListGuestsReply
+        => |node, _| Ok(fan_out::guests(node).await);
+    attach_disk(AttachDiskRequest) -> GuestDisk
+        => |node, r| guests::attach(node, r).await;
+    detach_disk(DetachDiskRequest) -> DetachDiskReply
+        => |node, r| guests::detach(node, r).await;
+    snapshot_guest(SnapshotGuestRequest) -> SnapshotGuestReply, needs POLICIES "volumes can have snapshots"
+        => |node, r| guests::take_snapshots(node, r).await;
+    lock_file(LockFileRequest) -> LockFileReply, needs POLICIES "files of libvirt pools can be locked"
+        => |node, r| locks::lock(node, r).await;
+    set_pool_server(SetPoolServerRequest) -> SetPoolServerReply, needs POLICIES "files of libvirt pools can be locked"
+        => |node, r| locks::set_server(node, r).await;
+    open_vhost(OpenVhostRequest) -> OpenVhostReply, needs POLICIES "virtual machines can use sockets"
+        => |node, r| vhost::open(node, r.volume).await;
+    close_vhost(CloseVhostRequest) -> CloseVhostReply, needs POLICIES "virtual machines can use sockets"
+        => |node, r| vhost::close(node, r.volume).await;
+    locate_block(LocateBlockRequest) -> LocateBlockReply
+        => |node, r| volumes::locate_block(node, r).await;
+    perf_stats(PerfStatsRequest) -> PerfStatsReply
+        => |node, r| cluster::perf_stats(node, r).await;
+    set_maintenance(SetMaintenanceRequest) -> NodePlan
+        => |node, r| nodes::set_maintenance(node, r).await;
+    remove_node(RemoveNodeRequest) -> NodePlan
+        => |node, r| nodes::remove(node, r).await;
+    plan_join(PlanJoinRequest) -> NodePlan
+        => |node, r| nodes::plan_join(node, r).await;
+    change_settings(ChangeSettingsRequest) -> ClusterSettings
+        => |node, r| cluster::change_settings(node, r).await;
+    finish_upgrade(FinishUpgradeRequest) -> FinishUpgradeReply
+        => |node, r| upgrade::finish(node, r).await;
+    start_scrub(StartScrubRequest) -> StartScrubReply
+        => |node, r| scrub::start(node, r).await;
+    stop_scrub(StopScrubRequest) -> StopScrubReply
+        => |node, _| scrub::stop(node).await;
+    scrub_status(ScrubStatusRequest) -> ScrubStatusReply
+        => |node, _| Ok(scrub::show(&Survey::take(node).await));
+    health(HealthRequest) -> HealthReply
+        => |node, _| Ok(proto::HealthReply { findings: status::of_cluster(node).await.findings });
+    list_events(ListEventsRequest) -> ListEventsReply
+        => |node, _| Ok(fan_out::events(node).await);
+}

@@ -1,0 +1,69 @@
+//! Answers requests about the whole cluster: its map, its settings and its statistics.
+
+use std::time::Duration;
+
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{Command, SettingsChange};
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::proto;
+
+use super::error::ApiError;
+use super::upgrade::check_level;
+use super::{Context, find_node};
+use crate::observe::{fan_out, status};
+
+pub fn map(state: &ClusterState, request: proto::GetMapRequest) -> proto::ClusterMap {
+    if !request.only_nodes {
+        return state.map().into();
+    }
+    let nodes = state.map().nodes.values().map(proto::Node::from).collect();
+    proto::ClusterMap { nodes, ..proto::ClusterMap::default() }
+}
+
+pub async fn perf_stats(
+    context: &Context,
+    request: proto::PerfStatsRequest,
+) -> Result<proto::PerfStatsReply, ApiError> {
+    let state = context.handle.state();
+    let nodes = match &request.node {
+        None => state.map().nodes.values().collect(),
+        Some(name) => vec![find_node(&state, name)?],
+    };
+    Ok(fan_out::perf(context, &state, &nodes, request.reset_volumes).await)
+}
+
+pub async fn change_settings(
+    context: &Context,
+    request: proto::ChangeSettingsRequest,
+) -> Result<proto::ClusterSettings, ApiError> {
+    let state = context.handle.state();
+    if request.rebuild_weight.or(request.scrub_weight).is_some() {
+        check_level(&state, FeatureLevel::POLICIES, "weights can be set")?;
+    }
+    let interval = request.down_out_interval_ms;
+    let change = SettingsChange {
+        down_out_interval: (interval != 0).then(|| Duration::from_millis(interval)),
+        scrub_bytes_per_second: request.scrub_bytes_per_second,
+        scrub_interval: request.scrub_interval_ms.map(Duration::from_millis),
+        deep_scrub_interval: request.deep_scrub_interval_ms.map(Duration::from_millis),
+        demote_slow_nodes: request.demote_slow_nodes,
+        rebuild_weight: request.rebuild_weight,
+        scrub_weight: request.scrub_weight,
+        fill_limit_percent: fill_limit(&state, request.fill_limit_percent)?,
+    };
+    context.propose(Command::ChangeSettings(change)).await?;
+    Ok(status::settings(&context.handle.state()))
+}
+
+/// Returns the requested fill limit, or `None` if the request does not change it.
+///
+/// # Errors
+/// 120 `UpgradeUnfinished`, 2 `InvalidArgument`.
+fn fill_limit(state: &ClusterState, percent: u32) -> Result<Option<u8>, ApiError> {
+    if percent == 0 {
+        return Ok(None);
+    }
+    check_level(state, FeatureLevel::SPACE, "fill-limit can be set")?;
+    let invalid = |_| ApiError::Invalid { field: "fill-limit", object: "cluster".to_owned() };
+    u8::try_from(percent).map(Some).map_err(invalid)
+}

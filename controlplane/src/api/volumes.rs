@@ -1,0 +1,105 @@
+//! Answers requests that create, describe, resize and delete volumes.
+
+use xsan_control_core::state::command::{Command, NewVolume};
+use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::BlockIndex;
+use xsan_protocol::limits::GROUPS_PER_POOL;
+use xsan_protocol::map::{Access, Durability};
+use xsan_protocol::proto;
+use xsan_protocol::units::BLOCK_SIZE;
+
+use super::error::ApiError;
+use super::{Context, access, find_volume, upgrade};
+use crate::clock::unix_ms;
+use crate::observe::fan_out;
+use crate::observe::status::{self, Wanted};
+
+pub async fn create(
+    context: &Context,
+    request: proto::CreateVolumeRequest,
+) -> Result<proto::Volume, ApiError> {
+    context.propose_volume(Command::CreateVolume(new_volume(context, request)?)).await
+}
+
+/// Checks a request for a new volume, and adds the values that this node chooses.
+pub fn new_volume(context: &Context, request: proto::CreateVolumeRequest) -> Result<NewVolume, ApiError> {
+    let (state, default_replica_count) = (context.handle.state(), context.default_replica_count);
+    let level = state.feature_level();
+    if request.access != Access::default().to_message() {
+        upgrade::check_level(&state, FeatureLevel::POLICIES, access::WHAT)?;
+    }
+    let invalid = |field| ApiError::Invalid { field, object: format!("volume {}", request.name) };
+    let durability = Durability::from_message(request.durability).ok_or_else(|| invalid("durability"))?;
+    let access = Access::from_message(request.access).ok_or_else(|| invalid("access"))?;
+    let replica_count = match u8::try_from(request.replica_count) {
+        // Nodes of older releases know only this number.
+        Ok(0) if level < FeatureLevel::POLICIES => default_replica_count,
+        Ok(count) => count,
+        Err(_) => return Err(invalid("replica_count")),
+    };
+    Ok(NewVolume {
+        name: request.name,
+        size_bytes: request.size_bytes,
+        replica_count,
+        default_replica_count: if level < FeatureLevel::POLICIES { 0 } else { default_replica_count },
+        policy: request.policy,
+        durability,
+        access,
+        durability_is_given: request.durability_is_given && level >= FeatureLevel::POLICIES,
+        created_unix_ms: unix_ms(),
+        request: xsan_nodekit::random::number(),
+        group_count: GROUPS_PER_POOL,
+    })
+}
+
+pub async fn list(context: &Context, prefix: &str) -> Result<proto::ListVolumesReply, ApiError> {
+    Ok(proto::ListVolumesReply { volumes: status::of_volumes(context, Wanted::Prefix(prefix)).await })
+}
+
+pub async fn get(context: &Context, name: String) -> Result<proto::VolumeStatus, ApiError> {
+    let id = context.volume_id(&name).await?;
+    status::of_volumes(context, Wanted::One(id)).await.pop().ok_or(ApiError::VolumeNotFound { name })
+}
+
+pub async fn resize(
+    context: &Context,
+    request: proto::ResizeVolumeRequest,
+) -> Result<proto::Volume, ApiError> {
+    let proto::ResizeVolumeRequest { name, size_bytes, allow_shrink } = request;
+    // Below `FeatureLevel::SPACE` only this check refuses the change.
+    let check = context.handle.state().check_shrink(&name, size_bytes);
+    check.map_err(|error| ApiError::Refused(error.into()))?;
+    context.propose_volume(Command::ResizeVolume { name, size_bytes, allow_shrink }).await
+}
+
+pub async fn delete(context: &Context, name: String) -> Result<proto::DeleteVolumeReply, ApiError> {
+    let mut volume = context.volume_id(&name).await?;
+    loop {
+        match context.propose(Command::DeleteVolume { volume }).await {
+            // This node may have found the id of an earlier volume with the same name.
+            Err(ApiError::Refused(refusal)) if refusal.code == Code::VolumeNotFound => {
+                let known = std::mem::replace(&mut volume, context.volume_id(&name).await?);
+                if volume == known {
+                    return Err(ApiError::VolumeNotFound { name });
+                }
+            }
+            result => return result.map(|_| proto::DeleteVolumeReply {}),
+        }
+    }
+}
+
+pub async fn locate_block(
+    context: &Context,
+    request: proto::LocateBlockRequest,
+) -> Result<proto::LocateBlockReply, ApiError> {
+    context.named(&request.volume).await;
+    let state = context.handle.state();
+    let volume = find_volume(&state, &request.volume)?;
+    let blocks = volume.size_bytes.div_ceil(BLOCK_SIZE as u64);
+    if request.block_index >= blocks {
+        return Err(ApiError::OutOfRange { volume: request.volume, block: request.block_index, blocks });
+    }
+    let index = u32::try_from(request.block_index).expect("limits keep block indexes in 32 bits");
+    fan_out::locate(context, &state, volume, BlockIndex(index)).await.ok_or(ApiError::Unexpected)
+}

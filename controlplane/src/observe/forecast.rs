@@ -1,0 +1,219 @@
+//! Forecasts which replicas move, and how full the stores will be, when nodes join, leave or are marked out.
+//!
+//! Used for dry runs and for the progress of resync, in clusters of level `SPACE` or above.
+//! A forecast runs the leader's own planner on a copy of the cluster state until nothing moves any more.
+//! Every planned replica counts as complete at once. A forecast reads nothing but the survey.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use xsan_control_core::lease::Health;
+use xsan_control_core::placement::space::{PlanInput, Shortage, SpacePlanner};
+use xsan_control_core::placement::usage::{StoreSpace, Usage};
+use xsan_control_core::placement::{NodeView, reports};
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{Command, GroupChange};
+use xsan_control_core::time::BootTime;
+use xsan_protocol::ids::{Epoch, GroupId, NodeId, StoreId};
+use xsan_protocol::map::{Group, Member};
+use xsan_protocol::placement::Replica;
+
+use super::survey::Survey;
+
+/// Limit of planning rounds, each of which moves some groups. Moves of later rounds are not counted.
+const ROUNDS_MAX: usize = 1000;
+
+/// The changes until every replica is on its target.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Forecast {
+    /// The number of replicas that each node receives.
+    pub moves: BTreeMap<NodeId, u64>,
+    pub bytes: u64,
+    pub shortage: Shortage,
+    /// The node with the fullest store, and the fill of that store in percent.
+    pub fullest: Option<(NodeId, u64)>,
+}
+
+/// Forecasts the moves that follow from `state`, a copy of the survey's state that may contain changes.
+///
+/// `joined`: the store of a node that joins, and its capacity. The survey does not contain it.
+pub fn forecast(survey: &Survey, mut state: ClusterState, joined: Option<(Replica, u64)>) -> Forecast {
+    let mut usage = usage(survey);
+    let view = |health| NodeView { health, confirmed: state.version(), slow: false };
+    let health = |node| if survey.serves(node) { Health::Up } else { Health::Gone };
+    let mut nodes: BTreeMap<NodeId, NodeView> =
+        state.map().nodes.keys().map(|node| (*node, view(health(*node)))).collect();
+    if let Some((Replica { node, store }, capacity_bytes)) = joined {
+        nodes.insert(node, view(Health::Up));
+        usage.stores.insert((node, store), StoreSpace { capacity_bytes, used_bytes: 0 });
+    }
+    let out = survey.out();
+    let mut planner = SpacePlanner::default();
+    let mut forecast = Forecast::default();
+    for _ in 0..ROUNDS_MAX {
+        planner.update(&PlanInput {
+            now: BootTime(0),
+            state: &state,
+            nodes: &nodes,
+            out: &out,
+            usage: &usage,
+        });
+        forecast.shortage = planner.shortage();
+        let groups = state.groups().map(|(pool, group)| (usize::from(pool.replica_count), group));
+        let next = |(count, group): (usize, &Group)| {
+            let able = |replica: &&Replica| nodes[&replica.node].health == Health::Up;
+            let targets: Vec<Replica> = planner.targets()[&group.id].iter().filter(able).copied().collect();
+            move_to_targets(&state, group, &targets, count)
+        };
+        let changes: Vec<GroupChange> = groups.filter_map(next).collect();
+        if changes.is_empty() {
+            break;
+        }
+        for change in &changes {
+            forecast.count(&state.map().groups[&change.group], change, &mut usage);
+        }
+        let settled = |change: &GroupChange| {
+            let expected = Epoch(change.expected.0 + 1);
+            GroupChange { expected, settle: true, ..change.clone() }
+        };
+        let settled = changes.iter().map(settled).collect();
+        state.apply(&Command::ReconfigureGroups(changes));
+        state.apply(&Command::ReconfigureGroups(settled));
+    }
+    let percent = |space: &StoreSpace| space.used_bytes.saturating_mul(100) / space.capacity_bytes.max(1);
+    let stays = |node: &NodeId| state.candidates(&out).iter().any(|candidate| candidate.node == *node);
+    let stores = usage.stores.iter().filter(|((node, _), _)| stays(node));
+    forecast.fullest =
+        stores.map(|((node, _), space)| (*node, percent(space))).max_by_key(|(_, percent)| *percent);
+    forecast
+}
+
+/// Estimates the bytes of replicas that are planned but not started yet.
+///
+/// The sum has the bytes that groups lack and, if replicas will move, those of `bytes_below_mean`.
+/// The estimate comes from a single plan, because every cluster status requests it.
+pub fn waiting_bytes(survey: &Survey) -> u64 {
+    let (state, usage, out) = (&*survey.state, usage(survey), survey.out());
+    let view = |health| NodeView { health, confirmed: state.version(), slow: false };
+    let health = |node| if survey.serves(node) { Health::Up } else { Health::Gone };
+    let nodes = state.map().nodes.keys().map(|node| (*node, view(health(*node)))).collect();
+    let mut planner = SpacePlanner::default();
+    planner.update(&PlanInput { now: BootTime(0), state, nodes: &nodes, out: &out, usage: &usage });
+    let (mut lacking, mut moves) = (0, false);
+    for (pool, group) in state.groups() {
+        let is_new = |target: &&Replica| survey.serves(target.node) && group.member(target.node).is_none();
+        let new = planner.targets()[&group.id].iter().filter(is_new).count();
+        let present = group.members.iter().filter(|member| !out.contains(&member.node)).count();
+        if present < usize::from(pool.replica_count) {
+            lacking += new as u64 * bytes_of(&usage, group);
+        } else {
+            moves |= new > 0;
+        }
+    }
+    if moves { lacking + bytes_below_mean(survey, &usage) } else { lacking }
+}
+
+/// Sums the bytes by which the stores of serving nodes are below the mean fill.
+fn bytes_below_mean(survey: &Survey, usage: &Usage) -> u64 {
+    let serving =
+        || usage.stores.iter().filter(|((node, _), _)| survey.serves(*node)).map(|(_, space)| space);
+    let used: u128 = serving().map(|space| u128::from(space.used_bytes)).sum();
+    let capacity: u128 = serving().map(|space| u128::from(space.capacity_bytes)).sum();
+    let mean = |space: &StoreSpace| used * u128::from(space.capacity_bytes) / capacity.max(1);
+    let below = |space: &StoreSpace| mean(space).saturating_sub(u128::from(space.used_bytes));
+    u64::try_from(serving().map(below).sum::<u128>()).unwrap_or(u64::MAX)
+}
+
+/// Returns the change that gives the group its `targets`, or `None` if nothing changes.
+fn move_to_targets(
+    state: &ClusterState,
+    group: &Group,
+    targets: &[Replica],
+    replica_count: usize,
+) -> Option<GroupChange> {
+    let is_target = |member: &&Member| targets.contains(&Replica { node: member.node, store: member.store });
+    let mut members: Vec<Member> = group.members.iter().filter(is_target).copied().collect();
+    let known = members.len();
+    for target in targets {
+        if members.iter().any(|member| member.node == target.node) {
+            continue;
+        }
+        let data = state.map().nodes.get(&target.node)?.data.as_ref()?;
+        let (incarnation, boot_id) = (data.incarnation, data.boot_id);
+        let Replica { node, store } = *target;
+        members.push(Member { node, store, incarnation, boot_id, learner: false, damaged: false });
+    }
+    if members.len() == known {
+        return None;
+    }
+    // Leaving members stay until other replicas have replaced them.
+    let others = group.acting().filter(|member| !is_target(member));
+    let others = others.filter(|member| targets.iter().all(|target| target.node != member.node));
+    let missing = replica_count.saturating_sub(members.len());
+    members.extend(others.take(missing).copied().collect::<Vec<_>>());
+    members.iter_mut().for_each(|member| member.learner = false);
+    let primary = members.first().map(|member| member.node);
+    Some(GroupChange { group: group.id, expected: group.epoch, primary, members, settle: false })
+}
+
+impl Forecast {
+    /// Counts the moves of a change, and updates the space that its replicas take.
+    fn count(&mut self, group: &Group, change: &GroupChange, usage: &mut Usage) {
+        let place = |member: &Member| (member.node, member.store);
+        let bytes = bytes_of(usage, group);
+        let before: BTreeSet<_> = group.members.iter().map(place).collect();
+        let after: BTreeSet<_> = change.members.iter().map(place).collect();
+        for (node, store) in after.difference(&before) {
+            let held = usage.replicas.insert((group.id, *node, *store), bytes).unwrap_or(0);
+            let missing = bytes.saturating_sub(held);
+            *self.moves.entry(*node).or_default() += 1;
+            self.bytes += missing;
+            if let Some(space) = usage.stores.get_mut(&(*node, *store)) {
+                space.used_bytes += missing;
+            }
+        }
+        for (node, store) in before.difference(&after) {
+            let freed = usage.replicas.remove(&(group.id, *node, *store)).unwrap_or(0);
+            if let Some(space) = usage.stores.get_mut(&(*node, *store)) {
+                space.used_bytes = space.used_bytes.saturating_sub(freed);
+            }
+        }
+    }
+
+    pub fn replicas(&self) -> u64 {
+        self.moves.values().sum()
+    }
+}
+
+fn bytes_of(usage: &Usage, group: &Group) -> u64 {
+    let held = |member: &Member| usage.replicas.get(&(group.id, member.node, member.store));
+    group.members.iter().filter_map(held).max().copied().unwrap_or(0)
+}
+
+/// Returns the space that stores and replicas take, from the nodes' answers.
+///
+/// If a node does not report the size of each replica, its replicas count as equally large.
+pub fn usage(survey: &Survey) -> Usage {
+    let mut usage = Usage::default();
+    let mut held: BTreeMap<(NodeId, StoreId), Vec<GroupId>> = BTreeMap::new();
+    for (_, group) in survey.state.groups() {
+        for member in &group.members {
+            held.entry((member.node, member.store)).or_default().push(group.id);
+        }
+    }
+    for (node, answer) in &survey.answers {
+        let Some(data) = &answer.status.data else { continue };
+        if let Some(report) = &data.space {
+            reports::add(&mut usage, *node, report);
+            continue;
+        }
+        for store in &data.stores {
+            let key = (*node, StoreId(store.id));
+            let (capacity_bytes, used_bytes) = (store.capacity_bytes, store.used_bytes);
+            usage.stores.insert(key, StoreSpace { capacity_bytes, used_bytes });
+            let groups = held.get(&key).map_or(&[][..], Vec::as_slice);
+            let each = used_bytes.checked_div(groups.len() as u64).unwrap_or(0);
+            usage.replicas.extend(groups.iter().map(|group| ((*group, key.0, key.1), each)));
+        }
+    }
+    usage
+}

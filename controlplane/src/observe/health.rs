@@ -1,0 +1,307 @@
+//! Runs the checks of `xsan_protocol::health` on a survey of the cluster.
+//!
+//! The findings name problems and their remedies. The checks read nothing but the survey.
+
+use std::collections::BTreeSet;
+
+use xsan_protocol::health::{Check, fill_check, fill_percent};
+use xsan_protocol::ids::NodeId;
+use xsan_protocol::map::{Access, Member};
+use xsan_protocol::policy::Media;
+use xsan_protocol::proto;
+
+use super::levels;
+use super::survey::Survey;
+use crate::scrub::is_overdue;
+
+/// Free space of a node's directories below which they count as nearly full, or full.
+const SPACE_WARNING_BYTES: u64 = 512 << 20;
+const SPACE_ERROR_BYTES: u64 = 64 << 20;
+/// The names of node states in a node's status.
+const UP: &str = "up";
+const DOWN: &str = "down";
+
+/// Returns all findings, the worst first. `status` must come from the same survey.
+pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<proto::Finding> {
+    let mut found = Findings::default();
+    check_cluster(survey, status, &mut found);
+    check_groups(&status.groups.unwrap_or_default(), &mut found);
+    check_space(survey, &mut found);
+    check_devices(survey, &mut found);
+    check_scrubs(survey, &mut found);
+    check_writers(survey, &mut found);
+    for node in &status.nodes {
+        check_node(survey, node, &mut found);
+        node.stores.iter().for_each(|store| check_store(node, store, &mut found));
+    }
+    found.0.sort_by_key(|(check, _)| *check);
+    found.0.into_iter().map(|(_, finding)| finding).collect()
+}
+
+#[derive(Default)]
+struct Findings(Vec<(Check, proto::Finding)>);
+
+impl Findings {
+    fn add(&mut self, check: Check, object: String, message: String) {
+        let finding = proto::Finding {
+            code: check.code().to_owned(),
+            severity: check.severity().name().to_owned(),
+            object,
+            message,
+            remedy: check.remedy().to_owned(),
+        };
+        self.0.push((check, finding));
+    }
+}
+
+fn name(status: &proto::NodeStatus) -> String {
+    status.node.as_ref().map(|node| node.name.clone()).unwrap_or_default()
+}
+
+fn check_cluster(survey: &Survey, status: &proto::ClusterStatusReply, found: &mut Findings) {
+    let cluster = || format!("cluster {}", status.cluster_id);
+    let voters = status.nodes.iter().filter(|node| node.node.as_ref().is_some_and(|node| node.voter));
+    let voters: Vec<_> = voters.collect();
+    let alive = voters.iter().filter(|node| node.state != DOWN).count();
+    let quorum = voters.len() / 2 + 1;
+    let message = || format!("{alive} of {} voters are up, {quorum} are needed", voters.len());
+    if survey.health.is_empty() {
+        found.add(Check::NoLeader, cluster(), format!("no leader has a quorum; {}", message()));
+    } else if alive <= quorum {
+        found.add(Check::NoQuorumMargin, cluster(), message());
+    }
+    let releases: BTreeSet<&str> = status.nodes.iter().map(|node| node.release.as_str()).collect();
+    let releases: Vec<&str> = releases.into_iter().filter(|release| !release.is_empty()).collect();
+    if survey.state.feature_level() < levels::next_level(survey) && levels::lacking(survey).is_empty() {
+        let (level, next) = (status.feature_level, status.feature_level_next);
+        let message = format!("every node can follow feature level {next}, but the cluster uses {level}");
+        found.add(Check::UpgradeUnfinished, cluster(), message);
+    }
+    if releases.len() > 1 {
+        found.add(Check::ReleasesMixed, cluster(), format!("releases {}", releases.join(", ")));
+    }
+}
+
+fn check_groups(groups: &proto::GroupCounts, found: &mut Findings) {
+    let mut add = |check, count: u32, what: &str| {
+        if count > 0 {
+            found.add(check, "groups".to_owned(), format!("{count} of {} groups {what}", groups.total));
+        }
+    };
+    add(Check::GroupsUnavailable, groups.inactive, "have too few live replicas and serve no I/O");
+    add(Check::GroupsDegraded, groups.degraded, "have fewer live replicas than wanted");
+    add(Check::GroupsAtRisk, groups.at_risk, "stop serving I/O after one more failure");
+    let left = groups.resync_bytes_left;
+    add(Check::Resync, groups.resyncing, &format!("bring a replica up to date, {left} bytes are left"));
+}
+
+/// Whether a scrub found damage that no replica can repair, or replicas that differ.
+pub fn has_scrub_errors(findings: &proto::ScrubFindings) -> bool {
+    findings.lost_pages > 0 || findings.differences > 0
+}
+
+fn check_space(survey: &Survey, found: &mut Findings) {
+    let waits = |status: &proto::LocalStatusReply| (status.replicas_without_room, status.bytes_without_room);
+    let leader = survey.answers.get(&survey.leader).map(|answer| waits(&answer.status));
+    if let Some((replicas, bytes)) = leader.filter(|(replicas, _)| *replicas > 0) {
+        let limit = survey.state.settings().fill_limit_percent;
+        let message = format!(
+            "{replicas} replicas wait for {bytes} bytes of space in stores that are less than {limit} % full"
+        );
+        found.add(Check::SpaceMissing, "groups".to_owned(), message);
+    }
+}
+
+/// Reports replicas on other devices than their pool asks for, while a volume uses the pool.
+fn check_devices(survey: &Survey, found: &mut Findings) {
+    let map = survey.state.map();
+    for pool in map.pools.values().filter(|pool| pool.media != Media::Any) {
+        let media_of = |member: &Member| {
+            let data = map.nodes.get(&member.node)?.data.as_ref()?;
+            data.stores.iter().find(|store| store.id == member.store).map(|store| store.media.as_str())
+        };
+        let members = pool.groups().flat_map(|group| map.groups[&group].members.iter());
+        let misplaced =
+            members.filter(|m| media_of(m).is_some_and(|media| !pool.media.includes(media))).count();
+        let policies: BTreeSet<&str> = map
+            .volumes
+            .values()
+            .filter(|volume| volume.pool == pool.id)
+            .map(|volume| volume.policy.as_str())
+            .collect();
+        if misplaced > 0 && !policies.is_empty() {
+            let policies = policies.into_iter().collect::<Vec<_>>().join(", ");
+            let message = format!("{misplaced} replicas are not on {}", pool.media.name());
+            found.add(Check::DevicesMissing, format!("policy {policies}"), message);
+        }
+    }
+}
+
+/// Reports volumes that clients on several nodes write to, unless they are meant for that.
+fn check_writers(survey: &Survey, found: &mut Findings) {
+    let map = survey.state.map();
+    for volume in map.volumes.values().filter(|volume| volume.access == Access::Any) {
+        let writes = |node: &&NodeId| {
+            let data = survey.answers.get(node).and_then(|answer| answer.status.data.as_ref());
+            data.is_some_and(|data| data.written_volumes.contains(&volume.id.0))
+        };
+        let writers = volume.attached_nodes.iter().filter(writes);
+        let writers: Vec<&str> = writers.map(|node| map.nodes[node].name.as_str()).collect();
+        if writers.len() > 1 {
+            let message = format!("clients on {} write to it", writers.join(", "));
+            found.add(Check::SeveralWriters, format!("volume {}", volume.name), message);
+        }
+    }
+}
+
+fn check_scrubs(survey: &Survey, found: &mut Findings) {
+    let (settings, state) = (survey.state.settings(), &survey.state);
+    let (mut total, mut overdue, mut repaired) = (0, 0, 0);
+    for (_, group) in state.groups() {
+        let scrubs = state.scrubs(group.id);
+        total += 1;
+        overdue += u64::from(is_overdue(&settings, &scrubs, survey.unix_ms));
+        let findings = scrubs.found();
+        repaired += u64::from(findings.mended_pages > 0);
+        let (lost, different) = (findings.lost_pages, findings.differences);
+        if has_scrub_errors(&findings) {
+            let message =
+                format!("{lost} pages cannot be repaired, {different} units differ between replicas");
+            found.add(Check::ScrubErrors, format!("group {}", group.id), message);
+        }
+    }
+    let mut add = |check, count: u64, what: &str| {
+        if count > 0 {
+            found.add(check, "groups".to_owned(), format!("{count} of {total} groups {what}"));
+        }
+    };
+    add(Check::ScrubOverdue, overdue, "are overdue for a scrub");
+    add(Check::ScrubRepaired, repaired, "had damaged pages, which were repaired");
+}
+
+fn check_node(survey: &Survey, status: &proto::NodeStatus, found: &mut Findings) {
+    let object = || format!("node {}", name(status));
+    match status.state.as_str() {
+        UP => {}
+        DOWN => {
+            // The age is unknown if the node has sent no heartbeat since this leader was elected.
+            let age_ms = status.last_heartbeat_age_ms;
+            let message = age_ms
+                .map_or_else(|| "no heartbeat".to_owned(), |ms| format!("no heartbeat for {} s", ms / 1000));
+            found.add(Check::NodeDown, object(), message);
+        }
+        _ if status.node.as_ref().is_some_and(|node| survey.state.opens_stores(NodeId(node.id))) => {
+            found.add(Check::DataDown, object(), "its data process has not opened its stores".to_owned());
+        }
+        _ => found.add(Check::DataDown, object(), "its data process has no lease".to_owned()),
+    }
+    if status.maintenance {
+        found.add(Check::NodeMaintenance, object(), "in maintenance".to_owned());
+    }
+    let id = NodeId(status.node.as_ref().map_or(0, |node| node.id));
+    if status.leaving {
+        let replicas = status.member_groups + status.learner_groups;
+        let volumes = survey.state.map().volumes.values();
+        let attached: Vec<&str> = volumes
+            .filter(|volume| {
+                volume.attached_nodes.contains(&id)
+                    || survey.state.valid_holds(volume.id).any(|hold| hold.node == id.0)
+            })
+            .map(|volume| volume.name.as_str())
+            .collect();
+        if replicas == 0 && !attached.is_empty() {
+            found.add(Check::RemovalWaits, object(), format!("attached: {}", attached.join(", ")));
+        } else {
+            found.add(Check::NodeLeaving, object(), format!("{replicas} replicas are still on it"));
+        }
+    }
+    let Some(answer) = survey.answers.get(&id) else { return };
+    check_guests(survey, id, &answer.status.findings, found);
+    if answer.skew_ms > 0 {
+        found.add(
+            Check::ClockSkew,
+            object(),
+            format!("its clock differs by {} ms from that of the node that answers", answer.skew_ms),
+        );
+    }
+    check_directories(&answer.status.directories, object, found);
+    for slow in answer.status.data.iter().flat_map(|data| &data.slow_members) {
+        let nodes = &survey.state.map().nodes;
+        let slow_node =
+            nodes.get(&NodeId(slow.node)).map_or_else(|| slow.node.to_string(), |node| node.name.clone());
+        let (own, peers, seen_by) = (slow.us_p99, slow.us_p99_peers, name(status));
+        let data = survey.answers.get(&NodeId(slow.node)).and_then(|answer| answer.status.data.as_ref());
+        let reason = slow_reason(data.map_or(&[], |data| &data.stores), own);
+        let message = format!("p99 {own} µs, its peers {peers} µs, seen by node {seen_by}{reason}");
+        found.add(Check::SlowMember, format!("node {slow_node}"), message);
+    }
+}
+
+/// Reports the problems of the guests on a host whose node answers.
+fn check_guests(survey: &Survey, node: NodeId, findings: &[proto::HostFinding], found: &mut Findings) {
+    let host = survey.state.node_name(node);
+    for finding in findings {
+        if let Some(check) = Check::ALL.iter().find(|check| check.code() == finding.code) {
+            found.add(*check, finding.object.clone(), format!("at {host}: {}", finding.message));
+        }
+    }
+    for (volume, hold) in survey.state.holds_at(node).filter(|(_, hold)| hold.is_lost) {
+        let volume = survey.state.map().volumes.get(&volume).map_or("", |volume| &volume.name);
+        let message = format!("at {host}: it has lost volume {volume}");
+        found.add(Check::GuestReplaced, format!("guest {}", hold.guest), message);
+    }
+}
+
+fn check_directories(
+    directories: &[proto::DirectorySpace],
+    object: impl Fn() -> String,
+    found: &mut Findings,
+) {
+    for directory in directories {
+        let free_bytes = directory.free_bytes;
+        let check = match free_bytes {
+            ..SPACE_ERROR_BYTES if !directory.logs_only => Check::DataDirFull,
+            ..SPACE_WARNING_BYTES => Check::DirectoryNearfull,
+            _ => continue,
+        };
+        found.add(check, object(), format!("{} has {} MiB left", directory.path, free_bytes >> 20));
+    }
+}
+
+/// Explains a slow write that takes `us_p99` from the primary to these stores and back.
+/// A write is slow because of a device, or of something else such as the network.
+fn slow_reason(stores: &[proto::StoreStatus], us_p99: u64) -> String {
+    let timed = stores.iter().filter_map(|store| {
+        let journal = if store.cache_device.is_empty() { &store.device } else { &store.cache_device };
+        Some((store.write_us_p99?, journal))
+    });
+    match timed.max() {
+        Some((us, device)) if us > us_p99 / 2 => format!("; its device {device} takes {us} µs for a write"),
+        Some((us, _)) => {
+            format!(
+                "; its devices take at most {us} µs for a write: its network is slow, or its host is busy"
+            )
+        }
+        None => String::new(),
+    }
+}
+
+fn check_store(node: &proto::NodeStatus, store: &proto::StoreStatus, found: &mut Findings) {
+    let object = || format!("store {:016x} of node {}", store.id, name(node));
+    if store.failed {
+        let problem = if store.problem.is_empty() { "failed" } else { &store.problem };
+        return found.add(Check::StoreFailed, object(), format!("{} {problem}", store.device));
+    }
+    if let Some(check) = fill_check(store.used_bytes, store.capacity_bytes) {
+        let percent = fill_percent(store.used_bytes, store.capacity_bytes);
+        found.add(check, object(), format!("{} is {percent} % full", store.device));
+    }
+    if store.checksum_errors > 0 {
+        let (bad, good) = (store.checksum_errors, store.repaired_pages);
+        let message = format!("{} returned {bad} bad pages, {good} are repaired", store.device);
+        found.add(Check::ChecksumErrors, object(), message);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,336 @@
+use std::collections::HashMap;
+
+use xsan_control_core::state::command::{Command, GroupChange, NewVolume};
+use xsan_control_core::state::scrub::ScrubEnd;
+use xsan_control_core::state::{ClusterState, Departure};
+use xsan_protocol::ids::{Incarnation, VolumeId};
+
+use super::super::sample::{self, NOW_UNIX_MS, answers, state, survey};
+use super::super::status;
+use super::super::survey::Answer;
+use super::*;
+
+fn found(state: &ClusterState, answers: HashMap<NodeId, Answer>) -> Vec<(String, String)> {
+    status::cluster(&survey(state, answers))
+        .findings
+        .into_iter()
+        .map(|finding| (finding.code, finding.object))
+        .collect()
+}
+
+fn pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
+    expected.iter().map(|(code, object)| ((*code).to_owned(), (*object).to_owned())).collect()
+}
+
+#[test]
+fn a_healthy_cluster_has_no_findings() {
+    assert_eq!(found(&state(3, 3), answers(3, &[])), []);
+}
+
+#[test]
+fn a_dead_node_is_reported_with_its_consequences() {
+    let expected = [
+        ("NODE_DOWN", "node n3"),
+        ("NO_QUORUM_MARGIN", "cluster c1"),
+        ("GROUPS_DEGRADED", "groups"),
+        ("GROUPS_AT_RISK", "groups"),
+    ];
+    assert_eq!(found(&state(3, 3), answers(3, &[3])), pairs(&expected));
+    let two = found(&state(3, 3), answers(3, &[2, 3]));
+    assert_eq!(two[0], ("GROUPS_UNAVAILABLE".to_owned(), "groups".to_owned()));
+}
+
+#[test]
+fn a_missing_leader_is_reported_first() {
+    let mut answers = answers(3, &[]);
+    answers.remove(&NodeId(1));
+    assert_eq!(found(&state(3, 3), answers)[0].0, "NO_LEADER");
+}
+
+#[test]
+fn a_data_process_that_does_not_serve_differs_from_a_dead_node() {
+    let mut answers = answers(3, &[]);
+    let leader = answers.get_mut(&NodeId(1)).expect("the node answers");
+    leader.status.health[1].up = false;
+    let codes: Vec<_> = found(&state(3, 3), answers).into_iter().map(|(code, _)| code).collect();
+    assert_eq!(codes, ["DATA_DOWN", "GROUPS_DEGRADED", "GROUPS_AT_RISK"]);
+}
+
+#[test]
+fn full_failed_and_damaged_stores_are_reported() {
+    let state = state(3, 3);
+    let check = |change: &dyn Fn(&mut proto::StoreStatus), expected: &[&str]| {
+        let mut answers = answers(3, &[]);
+        let data = answers.get_mut(&NodeId(2)).expect("the node answers").status.data.as_mut().expect("data");
+        change(&mut data.stores[0]);
+        let object = "store 0000000000000002 of node n2";
+        let expected: Vec<_> = expected.iter().map(|code| (*code, object)).collect();
+        assert_eq!(found(&state, answers), pairs(&expected));
+    };
+    check(&|store| store.used_bytes = 850, &[]);
+    check(&|store| store.used_bytes = 860, &["STORE_NEARFULL"]);
+    check(&|store| store.used_bytes = 960, &["STORE_FULL"]);
+    check(&|store| store.failed = true, &["STORE_FAILED"]);
+    check(&|store| store.checksum_errors = 1, &["CHECKSUM_ERRORS"]);
+    check(&|store| (store.capacity_bytes, store.used_bytes) = (0, 5), &[]);
+}
+
+#[test]
+fn two_nodes_that_write_to_one_volume_are_reported() {
+    let mut state = state(3, 3);
+    for node in 1..=2 {
+        let (node, incarnation) = (NodeId(node), Incarnation(u64::from(node)));
+        let (volume, owner) = ("vm".to_owned(), String::new());
+        state.apply(&Command::Open { volume, node, incarnation, owner });
+        let end = Command::EndOpen { volume: VolumeId(1), node, owner: String::new(), granted: true };
+        state.apply(&end);
+    }
+    let written = |nodes: &[u32]| {
+        let mut answers = answers(3, &[]);
+        for node in nodes {
+            let status = &mut answers.get_mut(&NodeId(*node)).expect("the node answers").status;
+            status.data.as_mut().expect("data").written_volumes = vec![1];
+        }
+        answers
+    };
+    assert_eq!(found(&state, written(&[2])), []);
+    assert_eq!(found(&state, written(&[1, 2])), pairs(&[("SEVERAL_WRITERS", "volume vm")]));
+    state.apply(&Command::SetAccess { volume: VolumeId(1), access: Access::Shared });
+    assert_eq!(found(&state, written(&[1, 2])), []);
+}
+
+/// Raft could no longer write its log, and no earlier warning said that the space was running out.
+#[test]
+fn a_directory_is_reported_before_it_is_full() {
+    let state = state(3, 3);
+    let check = |free_mib: u64, logs_only, expected: &[&str]| {
+        let mut answers = answers(3, &[]);
+        let status = &mut answers.get_mut(&NodeId(2)).expect("the node answers").status;
+        let path = "/var/lib/xsan".to_owned();
+        status.directories = vec![proto::DirectorySpace { path, free_bytes: free_mib << 20, logs_only }];
+        let expected: Vec<_> = expected.iter().map(|code| (*code, "node n2")).collect();
+        assert_eq!(found(&state, answers), pairs(&expected));
+    };
+    check(512, false, &[]);
+    check(511, false, &["DIRECTORY_NEARFULL"]);
+    check(64, false, &["DIRECTORY_NEARFULL"]);
+    check(63, false, &["DATA_DIR_FULL"]);
+    check(0, true, &["DIRECTORY_NEARFULL"]);
+}
+
+#[test]
+fn a_store_that_could_not_be_opened_is_reported_with_the_reason() {
+    let mut answers = answers(3, &[]);
+    let data = answers.get_mut(&NodeId(2)).expect("the node answers").status.data.as_mut().expect("data");
+    data.stores[0].failed = true;
+    let message = |answers| status::cluster(&survey(&state(3, 3), answers)).findings.remove(0).message;
+    assert_eq!(message(answers.clone()), "/dev/x failed");
+    let data = answers.get_mut(&NodeId(2)).expect("the node answers").status.data.as_mut().expect("data");
+    data.stores[0].problem = "can not be opened: neither checkpoint is valid".to_owned();
+    assert_eq!(message(answers), "/dev/x can not be opened: neither checkpoint is valid");
+}
+
+#[test]
+fn maintenance_removals_slow_members_clocks_and_releases_are_reported() {
+    let mut state = state(3, 3);
+    state.apply(&Command::SetMaintenance { node: NodeId(2), on: true, force: true });
+    state.apply(&Command::LeaveNode { node: NodeId(3), departure: Departure::Lost });
+    let mut answers = answers(3, &[]);
+    let first = answers.get_mut(&NodeId(1)).expect("the node answers");
+    first.skew_ms = 5000;
+    first.status.release = "0.2.0".into();
+    let slow = proto::SlowMember { node: 2, us_p99: 9000, us_p99_peers: 100 };
+    first.status.data.as_mut().expect("data").slow_members.push(slow);
+    let expected = [
+        ("SLOW_MEMBER", "node n2"),
+        ("CLOCK_SKEW", "node n1"),
+        ("NODE_MAINTENANCE", "node n2"),
+        ("NODE_LEAVING", "node n3"),
+        ("RELEASES_MIXED", "cluster c1"),
+    ];
+    assert_eq!(found(&state, answers), pairs(&expected));
+}
+
+/// A reason is given only if the slow node reports how long its devices take.
+#[test]
+fn a_slow_node_is_reported_with_the_part_that_is_slow() {
+    let message = |us_p99: Option<u64>, cache: &str| {
+        let mut answers = answers(3, &[]);
+        let data = |answers: &mut HashMap<NodeId, Answer>, node, change: &dyn Fn(&mut proto::DataStatus)| {
+            change(
+                answers.get_mut(&NodeId(node)).expect("the node answers").status.data.as_mut().expect("data"),
+            );
+        };
+        let slow = proto::SlowMember { node: 2, us_p99: 9000, us_p99_peers: 100 };
+        data(&mut answers, 1, &|data| data.slow_members.push(slow));
+        data(&mut answers, 2, &|data| data.stores[0].write_us_p99 = us_p99);
+        data(&mut answers, 2, &|data| data.stores[0].cache_device = cache.into());
+        let status = status::cluster(&survey(&state(3, 3), answers));
+        status
+            .findings
+            .into_iter()
+            .find(|finding| finding.code == "SLOW_MEMBER")
+            .expect("the slow member is reported")
+            .message
+    };
+    let numbers = "p99 9000 µs, its peers 100 µs, seen by node n1";
+    assert_eq!(message(None, ""), numbers);
+    assert_eq!(message(Some(8000), ""), format!("{numbers}; its device /dev/x takes 8000 µs for a write"));
+    assert_eq!(
+        message(Some(8000), "/dev/y"),
+        format!("{numbers}; its device /dev/y takes 8000 µs for a write")
+    );
+    let elsewhere = "its devices take at most 90 µs for a write: its network is slow, or its host is busy";
+    assert_eq!(message(Some(90), ""), format!("{numbers}; {elsewhere}"));
+}
+
+#[test]
+fn the_removal_of_a_node_waits_for_attached_clients() {
+    let mut state = state(3, 3);
+    sample::add_node(&mut state, 4);
+    state.apply(&Command::LeaveNode { node: NodeId(4), departure: Departure::Leaving });
+    assert_eq!(found(&state, answers(4, &[])), pairs(&[("NODE_LEAVING", "node n4")]));
+    let incarnation = Incarnation(4);
+    state.apply(&Command::Attach { volume: "vm".into(), node: NodeId(4), incarnation });
+    assert_eq!(found(&state, answers(4, &[])), pairs(&[("REMOVAL_WAITS", "node n4")]));
+}
+
+#[test]
+fn replicas_that_are_behind_are_reported() {
+    let mut state = state(3, 3);
+    let group = state.groups().next().expect("a group").1.clone();
+    let mut members = group.members.clone();
+    let primary = group.primary;
+    members.iter_mut().filter(|member| Some(member.node) != primary).for_each(|member| member.learner = true);
+    let change = GroupChange { group: group.id, expected: group.epoch, primary, members, settle: false };
+    state.apply(&Command::ReconfigureGroups(vec![change]));
+    let codes: Vec<_> = found(&state, answers(3, &[])).into_iter().map(|(code, _)| code).collect();
+    assert_eq!(codes, ["GROUPS_UNAVAILABLE", "RESYNC"]);
+}
+
+#[test]
+fn overdue_scrubs_and_scrubs_with_findings_are_reported() {
+    let mut state = state(3, 3);
+    let groups: Vec<_> = state.groups().map(|(_, group)| group.id).collect();
+    let end = |group, findings| ScrubEnd { group, deep: true, number: NOW_UNIX_MS, findings };
+    let repaired = proto::ScrubFindings { damaged_pages: 2, mended_pages: 2, ..Default::default() };
+    let lost = proto::ScrubFindings { damaged_pages: 1, lost_pages: 1, ..Default::default() };
+    let ends = vec![end(groups[3], repaired), end(groups[4], lost)];
+    state.apply(&Command::EndScrubs { unix_ms: NOW_UNIX_MS + 1, ends });
+    let object = format!("group {}", groups[4]);
+    let expected = [("SCRUB_ERRORS", object.as_str()), ("SCRUB_REPAIRED", "groups")];
+    assert_eq!(found(&state, answers(3, &[])), pairs(&expected));
+    let mut late = survey(&state, answers(3, &[]));
+    late.unix_ms += 2 * 24 * 3_600_000 + 1;
+    let codes: Vec<_> = status::cluster(&late).findings.into_iter().map(|finding| finding.code).collect();
+    assert_eq!(codes, ["SCRUB_ERRORS", "SCRUB_OVERDUE", "SCRUB_REPAIRED"]);
+}
+
+/// A rebuild that did not fit filled the stores until clients' writes were refused.
+/// A rebuild that does not fit now waits, and `health` reports it.
+#[test]
+fn replicas_that_wait_for_space_are_reported_with_the_missing_bytes() {
+    let mut answers = answers(3, &[]);
+    let leader = &mut answers.get_mut(&NodeId(1)).expect("the leader answers").status;
+    (leader.replicas_without_room, leader.bytes_without_room) = (12, 50 << 20);
+    let findings = status::cluster(&survey(&state(3, 3), answers)).findings;
+    let [finding] = &findings[..] else { panic!("{findings:?}") };
+    assert_eq!((finding.code.as_str(), finding.severity.as_str()), ("SPACE_MISSING", "warning"));
+    assert!(finding.message.contains("12 replicas wait for 52428800 bytes"), "{}", finding.message);
+}
+
+/// A light scrub reads no pages.
+/// A light scrub a day after a deep one cleared the lost pages that the deep one had found.
+#[test]
+fn a_light_scrub_does_not_clear_what_a_deep_one_found() {
+    let mut state = state(3, 3);
+    let group = state.groups().next().expect("a group").1.id;
+    let lost = proto::ScrubFindings { damaged_pages: 1, lost_pages: 1, ..Default::default() };
+    let mut scrub = |deep, findings| {
+        let number = state.scrubs(group).order_number(deep);
+        let ends = vec![ScrubEnd { group, deep, number, findings }];
+        state.apply(&Command::EndScrubs { unix_ms: number + 1, ends });
+        (found(&state, answers(3, &[])), state.scrubs(group).last().expect("the group was scrubbed").deep)
+    };
+    let object = format!("group {group}");
+    let errors = pairs(&[("SCRUB_ERRORS", &object)]);
+    assert_eq!(scrub(true, lost), (errors.clone(), true));
+    assert_eq!(scrub(false, proto::ScrubFindings::default()), (errors, false));
+    assert_eq!(scrub(true, proto::ScrubFindings::default()), (vec![], true));
+    let different = proto::ScrubFindings { differences: 1, ..Default::default() };
+    assert_eq!(scrub(false, different).0, pairs(&[("SCRUB_ERRORS", &object)]));
+    assert_eq!(scrub(false, proto::ScrubFindings::default()).0, []);
+}
+
+/// Raft alone does not tell a leader that it has lost its quorum.
+/// A leader without a quorum reported that everything but the dead nodes was healthy.
+#[test]
+fn without_a_quorum_there_is_no_leader() {
+    let mut answers = answers(3, &[2, 3]);
+    answers.get_mut(&NodeId(1)).expect("the node answers").status.health.clear();
+    let codes: Vec<_> = found(&state(3, 3), answers).into_iter().map(|(code, _)| code).collect();
+    assert_eq!(codes[..2], ["NO_LEADER", "GROUPS_UNAVAILABLE"]);
+    assert!(!codes.contains(&"NO_QUORUM_MARGIN".to_owned()), "{codes:?}");
+}
+
+#[test]
+fn replicas_on_other_devices_than_the_policy_asks_for_are_reported() {
+    let mut state = state(3, 3);
+    let new = sample::new_volume("archive", 3);
+    state.apply(&Command::CreateVolume(NewVolume { policy: "capacity".into(), ..new }));
+    let found = found(&state, answers(3, &[]));
+    assert_eq!(found, pairs(&[("DEVICES_MISSING", "policy capacity")]));
+}
+
+#[test]
+fn an_upgrade_that_can_be_finished_is_reported() {
+    let mut image = state(3, 3).image();
+    image.head.as_mut().expect("a state has a head").feature_level = 0;
+    let founded_by_the_first_release =
+        ClusterState::from_image(image).expect("the first release made such images");
+    let mut answers = answers(3, &[]);
+    answers.values_mut().for_each(|answer| answer.status.feature_level = 2);
+    assert_eq!(
+        found(&founded_by_the_first_release, answers.clone()),
+        pairs(&[("UPGRADE_UNFINISHED", "cluster c1")])
+    );
+    answers.get_mut(&NodeId(2)).expect("the node answers").status.feature_level = 0;
+    assert_eq!(found(&founded_by_the_first_release, answers), []);
+}
+
+/// The process tests `guests::` provoke these problems on a host.
+#[test]
+fn problems_of_guests_are_reported_for_their_host() {
+    for code in ["GUEST_PAUSED", "DISK_DISCONNECTED", "POOL_SERVER_DOWN", "POOL_INACTIVE"] {
+        let mut answers = answers(3, &[]);
+        let reported = &mut answers.get_mut(&NodeId(2)).expect("the node answers").status.findings;
+        for code in [code, "OF_A_LATER_RELEASE"] {
+            reported.push(proto::HostFinding {
+                code: code.into(),
+                object: "x".into(),
+                message: String::new(),
+            });
+        }
+        assert_eq!(found(&state(3, 3), answers), pairs(&[(code, "x")]));
+    }
+    let mut state = state(3, 3);
+    let hold = proto::Hold { guest: "web".into(), node: 2, run: 7, ..proto::Hold::default() };
+    state.apply(&Command::TakeHold(proto::command::TakeHold {
+        volume: 1,
+        hold: Some(hold),
+        joins: Vec::new(),
+    }));
+    state.apply(&Command::ClaimHolds(proto::command::ClaimHolds { volume: 1, nodes: vec![2] }));
+    assert_eq!(found(&state, answers(3, &[])), []);
+    state.apply(&Command::EndLockClaim { volume: VolumeId(1), nodes: vec![NodeId(2)], granted: true });
+    assert_eq!(found(&state, answers(3, &[])), pairs(&[("GUEST_REPLACED", "guest web")]));
+}
+
+/// A finding that no test provokes might never be reported.
+#[test]
+fn every_finding_occurs_in_some_test() {
+    let tests = include_str!("tests.rs");
+    for check in Check::ALL {
+        assert!(tests.contains(&format!("\"{}\"", check.code())), "{}", check.code());
+    }
+}

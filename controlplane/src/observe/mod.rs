@@ -1,0 +1,42 @@
+//! Observes the cluster: asks the nodes, and derives status, health, forecasts and plans from their answers.
+//!
+//! The API is the only user. Nothing here changes the cluster state.
+//! A node that does not answer within a deadline is marked in the result.
+
+pub mod fan_out;
+pub mod forecast;
+mod health;
+pub mod levels;
+pub mod moves;
+pub mod plans;
+#[cfg(test)]
+pub mod sample;
+pub mod status;
+pub mod survey;
+pub mod usage;
+
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+
+use crate::controller::Leader;
+use crate::data_process::Link;
+use crate::directories::Directories;
+use crate::guests::Guests;
+use crate::raft::channels::Channels;
+use crate::raft::handle::RaftHandle;
+
+/// The parts of a node that observations and the API use.
+#[derive(Clone)]
+pub struct Context {
+    pub handle: RaftHandle,
+    pub leader: Arc<Leader>,
+    pub link: Arc<Link>,
+    pub channels: Channels,
+    pub default_replica_count: u8,
+    pub directories: Directories,
+    pub guests: Guests,
+    pub usage: usage::Recent,
+    /// The runtime that computes answers. Raft has its own runtime, so that its heartbeats are never delayed.
+    pub runtime: Handle,
+}

@@ -1,0 +1,275 @@
+//! Builds the API's description of the cluster, its nodes and its volumes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use xsan_control_core::state::command::milliseconds;
+use xsan_control_core::state::{ClusterState, Departure};
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::health::{Check, fill_check};
+use xsan_protocol::ids::{PoolId, StoreId, VolumeId};
+use xsan_protocol::map::{Group, Node, Pool, Volume};
+use xsan_protocol::proto;
+
+use super::plans::{volumes_of, waiting_bytes};
+use super::survey::{Survey, is_at_risk};
+use super::usage::Usage;
+use super::{Context, health, levels, moves};
+
+/// Whether a group serves I/O, and with how many replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Service {
+    Healthy,
+    Degraded,
+    Inactive,
+}
+
+fn service(pool: &Pool, acting: usize) -> Service {
+    if acting < usize::from(pool.min_replicas) {
+        Service::Inactive
+    } else if acting < usize::from(pool.replica_count) {
+        Service::Degraded
+    } else {
+        Service::Healthy
+    }
+}
+
+/// The state of a volume, from best to worst.
+/// `health` reports a warning or an error for each state except `Healthy`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum VolumeState {
+    #[default]
+    Healthy,
+    /// The volume serves I/O with fewer replicas than wanted.
+    Degraded,
+    /// The store of a replica is full. Writes fail now or soon.
+    Full,
+    /// Scrubs found damage that no replica can repair, or replicas that differ.
+    Damaged,
+    /// There is no leader, so the serving nodes are unknown.
+    Unknown,
+    /// Too few replicas are live to serve I/O.
+    Inactive,
+}
+
+impl VolumeState {
+    const fn word(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::Degraded => "degraded",
+            Self::Full => "full",
+            Self::Damaged => "damaged",
+            Self::Unknown => "unknown",
+            Self::Inactive => "inactive",
+        }
+    }
+}
+
+/// A selection of volumes.
+#[derive(Clone, Copy, Debug)]
+pub enum Wanted<'a> {
+    One(VolumeId),
+    /// All volumes whose name begins with this text.
+    Prefix(&'a str),
+}
+
+/// Asks the nodes for the states and the used space of the wanted volumes.
+pub async fn of_volumes(context: &Context, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> {
+    let (survey, usage) = tokio::join!(Survey::of_serving(context), Usage::count(context));
+    let mut statuses = volumes(&survey, wanted);
+    for status in &mut statuses {
+        let known =
+            status.volume.as_ref().and_then(|volume| survey.state.map().volumes.get(&VolumeId(volume.id)));
+        status.used_bytes = known.and_then(|known| usage.used_bytes(known));
+    }
+    statuses
+}
+
+/// Asks the nodes for the status of the cluster. Findings about full stores name the volumes that use the space.
+pub async fn of_cluster(context: &Context) -> proto::ClusterStatusReply {
+    let survey = Survey::take(context).await;
+    let mut status = cluster(&survey);
+    let is_full = |finding: &proto::Finding| finding.code == Check::StoreFull.code();
+    if status.findings.iter().any(is_full) {
+        let largest = Usage::count(context).await.largest(&survey.state);
+        for finding in status.findings.iter_mut().filter(|finding| is_full(finding) && !largest.is_empty()) {
+            finding.message += &format!("; deleting these frees the most: {largest}");
+        }
+    }
+    status
+}
+
+/// Returns the states of the wanted volumes, by id.
+pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> {
+    let mut worst: BTreeMap<PoolId, VolumeState> = BTreeMap::new();
+    let (full, mut damaged) = (full_stores(survey), Vec::new());
+    for (pool, group) in survey.state.groups() {
+        let is_full = group.acting().any(|member| full.contains(&member.store));
+        let state = match service(pool, survey.acting(group)) {
+            Service::Inactive => VolumeState::Inactive,
+            _ if survey.health.is_empty() => VolumeState::Unknown,
+            _ if is_full => VolumeState::Full,
+            Service::Degraded => VolumeState::Degraded,
+            Service::Healthy => VolumeState::Healthy,
+        };
+        let worst = worst.entry(pool.id).or_default();
+        *worst = state.max(*worst);
+        if health::has_scrub_errors(&survey.state.scrubs(group.id).found()) {
+            damaged.push(group.id);
+        }
+    }
+    let damaged: BTreeSet<String> = volumes_of(survey, &damaged).into_iter().collect();
+    let known = &survey.state.map().volumes;
+    let mut volumes: Vec<&Volume> = match wanted {
+        Wanted::One(id) => known.get(&id).into_iter().collect(),
+        Wanted::Prefix("") => known.values().collect(),
+        Wanted::Prefix(prefix) => known.with_prefix(prefix.to_owned()).collect(),
+    };
+    volumes.retain(|known| known.snapshot_of.is_none());
+    volumes.sort_by_key(|known| known.id);
+    let state = |known: &Volume| {
+        let of_pool = worst.get(&known.pool).copied().unwrap_or_default();
+        if damaged.contains(&known.name) { of_pool.max(VolumeState::Damaged) } else { of_pool }
+    };
+    volumes.into_iter().map(|known| volume(&survey.state, known, state(known))).collect()
+}
+
+fn full_stores(survey: &Survey) -> BTreeSet<StoreId> {
+    let data = survey.answers.values().filter_map(|answer| answer.status.data.as_ref());
+    let is_full = |store: &&proto::StoreStatus| {
+        fill_check(store.used_bytes, store.capacity_bytes) == Some(Check::StoreFull)
+    };
+    data.flat_map(|data| &data.stores).filter(is_full).map(|store| StoreId(store.id)).collect()
+}
+
+fn volume(state: &ClusterState, volume: &Volume, of_volume: VolumeState) -> proto::VolumeStatus {
+    let pool = &state.map().pools[&volume.pool];
+    proto::VolumeStatus {
+        volume: Some(volume.into()),
+        replica_count: u32::from(pool.replica_count),
+        min_replicas: u32::from(pool.min_replicas),
+        state: of_volume.word().to_owned(),
+        attached: state.attached(volume),
+        locked_by: state.locking_nodes(volume.id).into_iter().map(|node| state.node_name(node)).collect(),
+        moving_to: moves::moving_to(state, volume.lineage),
+        holds: state.hold_statuses(volume.id),
+        used_bytes: None,
+    }
+}
+
+pub fn settings(state: &ClusterState) -> proto::ClusterSettings {
+    let settings = state.settings();
+    proto::ClusterSettings {
+        down_out_interval_ms: milliseconds(settings.down_out_interval),
+        scrub_bytes_per_second: settings.scrub_bytes_per_second,
+        scrub_interval_ms: milliseconds(settings.scrub_interval),
+        deep_scrub_interval_ms: milliseconds(settings.deep_scrub_interval),
+        demote_slow_nodes: settings.demote_slow_nodes,
+        rebuild_weight: settings.rebuild_weight,
+        scrub_weight: settings.scrub_weight,
+        fill_limit_percent: u32::from(settings.fill_limit_percent),
+    }
+}
+
+/// Returns the status of the whole cluster, with the findings of `health`.
+pub fn cluster(survey: &Survey) -> proto::ClusterStatusReply {
+    let state = &*survey.state;
+    let statuses: Vec<_> = state.map().nodes.values().map(|known| node(survey, known)).collect();
+    let data = || survey.answers.values().filter_map(|answer| answer.status.data.as_ref());
+    let groups = proto::GroupCounts {
+        resync_bytes_moved: data().map(|data| data.resync_bytes_moved).sum(),
+        resync_bytes_left: data().map(|data| data.resync_bytes_left).sum::<u64>() + waiting_bytes(survey),
+        resync_bytes_per_second: survey.resync_rate(),
+        ..counts(survey)
+    };
+    // A node that reports no used space is left out. Its capacity would make the cluster look emptier.
+    let known = || statuses.iter().filter_map(|node| Some((node.capacity_bytes, node.used_bytes?)));
+    let mut status = proto::ClusterStatusReply {
+        cluster_id: state.map().cluster_id.clone(),
+        map_version: state.version().0,
+        leader: survey.leader.0,
+        raft_term: survey.term,
+        groups: Some(groups),
+        volume_count: u32::try_from(state.map().volumes.values().filter(|v| v.snapshot_of.is_none()).count())
+            .expect("volume ids are 32 bits"),
+        capacity_bytes: known().map(|(capacity, _)| capacity).sum(),
+        used_bytes: known().map(|(_, used)| used).sum(),
+        nodes: statuses,
+        settings: Some(settings(state)),
+        findings: Vec::new(),
+        feature_level: state.feature_level().number(),
+        feature_level_next: levels::next_level(survey).number(),
+    };
+    status.findings = health::findings(survey, &status);
+    status
+}
+
+fn counts(survey: &Survey) -> proto::GroupCounts {
+    let mut counts = proto::GroupCounts::default();
+    for (pool, group) in survey.state.groups() {
+        let acting = survey.acting(group);
+        counts.total += 1;
+        match service(pool, acting) {
+            Service::Healthy => counts.healthy += 1,
+            Service::Degraded => counts.degraded += 1,
+            Service::Inactive => counts.inactive += 1,
+        }
+        counts.resyncing += u32::from(group.learners().count() > 0);
+        counts.at_risk += u32::from(is_at_risk(pool, acting));
+    }
+    counts
+}
+
+fn node(survey: &Survey, node: &Node) -> proto::NodeStatus {
+    let state = &*survey.state;
+    let answer = survey.answers.get(&node.id).map(|answer| &answer.status);
+    let health = survey.health.get(&node.id);
+    let count =
+        |holds: &dyn Fn(&Group) -> bool| state.groups().filter(|(_, group)| holds(group)).count() as u32;
+    let member =
+        |learner: bool| count(&|group| group.member(node.id).is_some_and(|member| member.learner == learner));
+    let departure = state.departure(node.id);
+    let heard = health.map_or(answer.is_some(), |health| health.heard || answer.is_some());
+    let word = match (heard, survey.serves(node.id)) {
+        (_, true) => "up",
+        (true, false) => "data-down",
+        (false, false) => "down",
+    };
+    let data = answer.and_then(|answer| answer.data.as_ref());
+    let stores = data.map_or_else(|| known_stores(node), |data| data.stores.clone());
+    proto::NodeStatus {
+        node: Some(node.into()),
+        state: word.to_owned(),
+        leader: node.id == survey.leader,
+        last_heartbeat_age_ms: health.and_then(|health| health.heartbeat_age_ms),
+        primary_groups: count(&|group| group.primary == Some(node.id)),
+        member_groups: member(false),
+        learner_groups: member(true),
+        used_bytes: data.map(|data| data.stores.iter().map(|store| store.used_bytes).sum()),
+        capacity_bytes: stores.iter().map(|store| store.capacity_bytes).sum(),
+        release: answer.map(|answer| answer.release.clone()).unwrap_or_default(),
+        stores,
+        maintenance: state.is_in_maintenance(node.id),
+        leaving: departure != Departure::Stays,
+        lost: departure == Departure::Lost,
+        feature_level: levels::level_of(survey, node.id).map(FeatureLevel::number),
+    }
+}
+
+/// Returns the stores of a node that does not report them, as recorded in the map.
+fn known_stores(node: &Node) -> Vec<proto::StoreStatus> {
+    let stores = node.data.as_ref().map_or(&[][..], |data| &data.stores);
+    stores
+        .iter()
+        .map(|store| proto::StoreStatus {
+            id: store.id.0,
+            device: store.device.clone(),
+            media: store.media.clone(),
+            capacity_bytes: store.capacity_bytes,
+            failed: store.failed,
+            ..proto::StoreStatus::default()
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,119 @@
+//! The space that each volume and snapshot uses. The primaries count it, and this file adds up their answers.
+//!
+//! A sum that lacks a group is not shown at all: too small a number would mislead.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, FutureExt, Shared, join_all};
+use tokio::time::{Instant, timeout, timeout_at};
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::timing::GATHER_WAIT;
+use xsan_nodekit::size::Size;
+use xsan_protocol::ids::NodeId;
+use xsan_protocol::map::Volume;
+use xsan_protocol::proto;
+
+use super::{Context, fan_out};
+
+/// Programs look at files often. They get a count of this age, or wait this long for a new one.
+const RECENT: Duration = Duration::from_secs(2);
+const RECENT_WAIT: Duration = Duration::from_millis(300);
+/// Number of volumes that a finding about a full store names.
+const LARGEST_COUNT: usize = 3;
+
+/// The counts of all layers, by lineage and layer. `None`: unknown.
+#[derive(Debug, Default)]
+pub struct Usage(Option<HashMap<(u64, u32), (u64, u64)>>);
+
+/// The last count for the files of pools, with the time of its start.
+pub type Recent = Arc<Mutex<Option<(Instant, Shared<BoxFuture<'static, Arc<Usage>>>)>>>;
+
+impl Usage {
+    /// Asks the primaries of all groups.
+    pub async fn count(context: &Context) -> Self {
+        let state = context.handle.state();
+        let primaries: BTreeSet<NodeId> =
+            state.map().groups.values().filter_map(|group| group.primary).collect();
+        let nodes = primaries.iter().filter_map(|node| state.map().nodes.get(node));
+        let replies = timeout(GATHER_WAIT, join_all(nodes.map(|node| fan_out::usage(context, node)))).await;
+        Self::sum(replies.unwrap_or_default().into_iter().flatten(), state.map().groups.len())
+    }
+
+    /// Returns a count that is at most `RECENT` old, or an unknown one if the primaries are slow.
+    ///
+    /// All callers together wait `RECENT_WAIT` for one count, so a silent node does not slow down each of them.
+    pub async fn recent(context: &Context) -> Arc<Self> {
+        let (started, count) = {
+            let mut recent = context.usage.lock().unwrap_or_else(PoisonError::into_inner);
+            recent.take_if(|(started, count)| count.peek().is_some() && started.elapsed() >= RECENT);
+            let start = || {
+                let context = context.clone();
+                let count = async move { Arc::new(Self::count(&context).await) }.boxed().shared();
+                // The task ends the count for the next caller, even if this one gives up.
+                tokio::spawn(count.clone());
+                (Instant::now(), count)
+            };
+            recent.get_or_insert_with(start).clone()
+        };
+        timeout_at(started + RECENT_WAIT, count).await.unwrap_or_default()
+    }
+
+    fn sum(replies: impl Iterator<Item = proto::UsageReply>, groups: usize) -> Self {
+        let (mut layers, mut counted) = (HashMap::<_, (u64, u64)>::new(), 0);
+        for reply in replies {
+            counted += reply.groups as usize;
+            for layer in reply.layers {
+                let (used, freed) = layers.entry((layer.lineage, layer.layer)).or_default();
+                (*used, *freed) =
+                    (used.saturating_add(layer.used_bytes), freed.saturating_add(layer.freed_bytes));
+            }
+        }
+        Self((counted == groups).then_some(layers))
+    }
+
+    fn of(&self, volume: &Volume) -> Option<(u64, u64)> {
+        Some(self.0.as_ref()?.get(&(volume.lineage.0, volume.top.0)).copied().unwrap_or_default())
+    }
+
+    /// The data that a volume or snapshot reads, of one replica.
+    pub fn used_bytes(&self, volume: &Volume) -> Option<u64> {
+        self.of(volume).map(|(used, _)| used)
+    }
+
+    /// The data that only this volume or snapshot reads, of one replica.
+    pub fn freed_bytes(&self, volume: &Volume) -> Option<u64> {
+        self.of(volume).map(|(_, freed)| freed)
+    }
+
+    /// Names the volumes and snapshots whose deletion frees the most. Empty: unknown.
+    pub fn largest(&self, state: &ClusterState) -> String {
+        let freed = |volume: &Volume| self.freed_bytes(volume).unwrap_or_default();
+        let mut volumes: Vec<&Volume> =
+            state.map().volumes.values().filter(|volume| freed(volume) > 0).collect();
+        volumes.sort_by_key(|volume| std::cmp::Reverse(freed(volume)));
+        let named = |volume: &&Volume| format!("{} ({})", volume.name, Size(freed(volume)));
+        volumes.iter().take(LARGEST_COUNT).map(named).collect::<Vec<_>>().join(", ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use xsan_protocol::ids::VolumeId;
+
+    use super::*;
+    use xsan_control_core::sample;
+
+    #[test]
+    fn a_sum_that_lacks_groups_is_unknown() {
+        let state = sample::state(3, 3);
+        let volume = &state.map().volumes[&VolumeId(1)];
+        let layer =
+            proto::LayerUsage { lineage: volume.lineage.0, layer: 0, used_bytes: 2048, freed_bytes: 512 };
+        let replies = || [3, 1].map(|groups| proto::UsageReply { layers: vec![layer], groups }).into_iter();
+        let whole = Usage::sum(replies(), 4);
+        assert_eq!((whole.used_bytes(volume), whole.largest(&state).as_str()), (Some(4096), "vm (1 KiB)"));
+        assert_eq!(Usage::sum(replies(), 5).used_bytes(volume), None);
+    }
+}
