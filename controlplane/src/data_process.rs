@@ -27,7 +27,7 @@ pub struct Link {
     /// Signals that a heartbeat is due at once, because the state of the data process has changed.
     changed: Notify,
     /// Signals that the data process must be registered again, with its stores.
-    stores_open: Notify,
+    pub stores_open: Notify,
     lease: watch::Sender<Option<BootTime>>,
 }
 

@@ -43,6 +43,7 @@ use crate::guests::Guests;
 use crate::heartbeat::Heartbeats;
 use crate::link::server::{LinkServer, bind};
 use crate::observe::Context;
+use crate::observe::tasks::Progress;
 use crate::raft::channels::{Channels, ClusterCheck, MESSAGE_BYTES_MAX};
 use crate::raft::encoding::RecordError;
 use crate::raft::handle::{ProposeError, RaftHandle, StartError};
@@ -262,6 +263,7 @@ impl ControlNode {
         let context = Context {
             guests,
             usage: Default::default(),
+            progress: Default::default(),
             handle: handle.clone(),
             leader,
             link,
@@ -447,6 +449,7 @@ fn spawn_tasks(
     let leader = Arc::clone(&context.leader);
     tasks.spawn_on(async move { leader.watch_elections().await }, raft_runtime);
     tasks.spawn(Controller::new(context.handle.clone(), Arc::clone(&context.leader)).run());
+    tasks.spawn(Progress::watch(context.clone()));
     tasks.spawn(Controller::watch_voters(context.handle.clone()));
     tasks.spawn(Scrubs::new(context.handle.clone(), Arc::clone(&context.link)).run());
     let path = settings.data_dir.join("link.sock");

@@ -133,7 +133,7 @@ errors! {
     317 SnapshotReadOnly    Never   "a snapshot never changes" "clone it with xsan-cli volume clone, and change the clone";
     318 ContentDiffers      Never   "the volume does not have the content that the changes build on" "roll it back to the snapshot that the message names; else import a complete backup into a new volume";
     319 Moved               Refresh "the data was moved to other devices" "refresh the cluster map and send the request again";
-    320 VolumeMoving        Never   "the data of the volume is still moving to other devices" "wait until xsan-cli volume info no longer shows a move, then repeat the command";
+    320 VolumeMoving        Never   "the data of the volume is still moving to other devices" "wait until xsan-cli task list no longer shows the move, or reverse it with xsan-cli task cancel";
     321 DataShared          Never   "other volumes share data with the volume, and would move too" "give all of them one policy: xsan-cli volume set <name> --policy <policy> --related";
     322 MinimumTooHigh      Never   "the devices cannot keep the minimum beside those of other volumes" "choose a lower --iops-min, or lower that of other volumes";
     323 PoolFull            Never   "the files of the libvirt pool would be larger than its parent volume" "enlarge the parent: xsan-cli volume resize <parent> --size <size>; thin volumes need no space for that";
@@ -148,6 +148,11 @@ errors! {
     336 TooManyLocks        Never   "programs hold too many locks of one file, or of all files together" "end some of the programs that use the file; xsan-cli volume info shows their nodes";
     337 PoolServerReplaced  Never   "another run of xsan-pool serves the files on this host" "run only one xsan-pool on each host; programs that still use files of the earlier run must open them again";
     338 LocksLost           Never   "the host was cut off, and another host has taken over the locked file" "end the program that used the file on this host, for example the guest; its data continues on the other host";
+    339 TaskRunning         Never   "an import, restore or export is using the volume or snapshot" "wait until xsan-cli task list no longer shows it, or end it with xsan-cli task cancel";
+    340 VolumeIncomplete    Never   "an import or restore has left the volume incomplete" "repeat that command, delete or roll back the volume, or accept it with xsan-cli task cancel --keep";
+    341 VolumeErasing       Never   "the data behind the end of the volume is still being erased" "wait until xsan-cli task list no longer shows the erasure, then repeat the command";
+    342 MoveTooLarge        Never   "the data would not fit into its new stores below the fill limit" "add devices, delete or trim data, or raise the limit with xsan-cli cluster set fill-limit";
+    343 TaskEnded           Never   "the task was cancelled, or its command did not report for too long" "see the state of the volume with xsan-cli task list, then repeat the command";
 }
 
 impl Code {

@@ -1,7 +1,7 @@
 //! The table of health checks that `xsan-cli health` reports.
 //!
 //! Each check has a code name, a severity, a description and an action for the operator.
-//! The control plane evaluates the checks: `controlplane/src/api/health.rs`.
+//! The control plane evaluates the checks: `controlplane/src/observe/health.rs`.
 //!
 //! Invariants
 //! - Code names never change, because monitoring programs compare them.
@@ -113,6 +113,8 @@ checks! {
     SeveralWriters     "SEVERAL_WRITERS"     Warning "clients on several nodes write to one volume" "stop all clients but one, because a usual file system is destroyed by this; for a cluster file system, run xsan-cli volume set NAME --access shared";
     ClockSkew          "CLOCK_SKEW"          Warning "the clock of a node differs by more than one second" "synchronise the clock, so that the times of logs and events are right; I/O and leases do not depend on it";
     RemovalWaits       "REMOVAL_WAITS"       Warning "a node that is being removed holds no replica, but clients still have volumes open there" "move the clients of the named volumes to another node; if the node is down, its clients are forgotten after down-out-interval, or at once with xsan-cli node remove --force NODE";
+    VolumeIncomplete   "VOLUME_INCOMPLETE"   Warning "an import or restore has stopped; its volume refuses clients" "repeat the command, or end the task with xsan-cli task cancel";
+    TaskStalled        "TASK_STALLED"        Warning "a move or an erasure makes no progress" "follow the other findings; if stores are at the fill limit, free space or reverse the move with xsan-cli task cancel";
     NodeMaintenance    "NODE_MAINTENANCE"    Info    "a node is in maintenance: it leads no group, and its replicas are not rebuilt elsewhere while it is down" "when the work is done: xsan-cli node maintenance NODE off";
     DevicesMissing     "DEVICES_MISSING"     Info    "replicas are on other devices than a policy asks for, because the cluster has too few of these, or they are full" "add devices of this kind; the replicas then move there";
     NodeLeaving        "NODE_LEAVING"        Info    "a node is being removed; its replicas move to other nodes" "wait, or cancel the removal: xsan-cli node remove --cancel NODE";

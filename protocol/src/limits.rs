@@ -16,6 +16,10 @@ pub const MAP_PART_BYTES: usize = 4 * 1024 * 1024;
 pub const API_MESSAGE_MAX: usize = 128 * 1024 * 1024;
 /// Number of groups in a pool.
 pub const GROUPS_PER_POOL: u16 = 256;
+/// Maximum number of pools. One store may hold all their groups, and for a while those of removed pools.
+pub const POOLS_MAX: usize = 24;
+/// Maximum number of imports, restores and exports, including interrupted ones.
+pub const TASKS_MAX: usize = 1024;
 /// Maximum number of replicas of a volume.
 pub const REPLICAS_MAX: usize = 5;
 /// Maximum number of nodes in a cluster.
@@ -57,6 +61,7 @@ const _: () = assert!(FRAME_DATA_MAX <= BLOCK_SIZE);
 // Volumes take at most half of a map message. The other half is for nodes and groups.
 const _: () = assert!(VOLUMES_MAX_OLD * VOLUME_MESSAGE_MAX <= LINK_FRAME_MAX / 2);
 const _: () = assert!(VOLUMES_MAX * VOLUME_MESSAGE_MAX + LINK_FRAME_MAX / 2 <= API_MESSAGE_MAX);
+const _: () = assert!((POOLS_MAX + 7) * GROUPS_PER_POOL as usize <= crate::disk::checkpoint::GROUPS_MAX);
 const _: () = assert!(GROUPS_PER_POOL.is_power_of_two());
 const _: () = assert!(VOLUME_BYTES_MAX / BLOCK_SIZE as u64 <= u32::MAX as u64);
 

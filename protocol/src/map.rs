@@ -31,7 +31,7 @@ use crate::proto;
 pub use merges::Merge;
 use message::narrow;
 pub use message::{MapError, layer_message};
-pub use moves::{MOVED, Move, MoveStage, Moves};
+pub use moves::{MOVED, Move, MoveStage, Moves, Room, bytes_for_moves};
 pub use volumes::Volumes;
 
 /// A copy shares all entries with its original until one of them changes, so copies and comparisons are cheap.
@@ -53,6 +53,10 @@ pub struct ClusterMap {
     pub layer_end: Layer,
     /// Lineages whose data moves to another pool.
     pub moves: Moves,
+    /// The first pool that was never used. 0 below feature level `HOLDS`, where no pool is removed.
+    pub pool_end: PoolId,
+    /// Moves fill stores only up to this level. 0 below feature level `HOLDS`, where they have no limit.
+    pub fill_limit_percent: u8,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -195,6 +199,8 @@ pub struct Volume {
     pub last_opener: Option<NodeId>,
     /// See `Volume::serial`. Volumes that got their name below feature level `HOLDS` lack it.
     pub has_id_serial: bool,
+    /// The map since which primaries erase the data behind the end. Until they are done, the volume does not grow.
+    pub erasing_since: Option<MapVersion>,
 }
 
 /// Which clients may open a volume.
@@ -401,6 +407,20 @@ impl ClusterMap {
     /// The layer that the snapshot of a frozen volume will keep.
     pub fn frozen_layer(&self, volume: &Volume) -> Option<Layer> {
         volume.frozen.and_then(|_| *self.layers.get(&(volume.lineage, volume.top))?)
+    }
+
+    /// Whether the pool existed, and was removed with all its groups.
+    pub fn has_removed(&self, pool: PoolId) -> bool {
+        pool < self.pool_end && !self.pools.contains_key(&pool)
+    }
+
+    /// Removes a pool with its groups. Returns these.
+    pub fn remove_pool(&mut self, pool: PoolId) -> Vec<GroupId> {
+        let groups: Vec<GroupId> = self.pools.remove(&pool).iter().flat_map(Pool::groups).collect();
+        for group in &groups {
+            self.groups.remove(group);
+        }
+        groups
     }
 
     pub fn volume_named(&self, name: &str) -> Option<&Volume> {

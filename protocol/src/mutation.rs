@@ -94,6 +94,8 @@ mutations! {
     MoveUnlocked: "clients write to a block while it is copied to another pool",
     MovePlacedLate: "a pool accepts parts of a moving block from a primary of an old epoch",
     MoveUnflushed: "a block counts as moved before its copy is on stable media",
+    MoveFillIgnored: "a move fills stores beyond the fill limit",
+    MoveTurnedUncleared: "a move is reversed while its new pool has parts of blocks that have not moved",
     ChangesDropped: "the change log is overwritten before whole block records include its changes",
     SlotReusedEarly: "the slot of a deleted block is reused while the change log has the block's older state",
 }

@@ -54,6 +54,12 @@ pub const OUT_AFTER: Duration = Duration::from_secs(600);
 pub const DOWN_OUT_MIN: Duration = Duration::from_secs(5);
 /// Longest allowed setting. A node in maintenance is never left out of placement.
 pub const DOWN_OUT_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+/// A task whose command has not reported for this long ends. Commands report every 2 s.
+pub const TASK_SILENT_MAX: Duration = Duration::from_secs(30);
+/// After this time without a report, a new command may replace the task, and `health` names it.
+pub const TASK_DOUBT_AFTER: Duration = Duration::from_secs(6);
+/// A pool without volumes is removed after this time. A volume that is created again meanwhile needs no new groups.
+pub const POOL_UNUSED_MAX: Duration = Duration::from_secs(15);
 /// Interval at which reports of slow nodes are sent to the leader.
 pub const SLOW_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// A report of a slow node counts for this long.

@@ -48,6 +48,27 @@ pub fn wanted(members: &Members, own: u64, retiring: &BTreeSet<u64>) -> BTreeSet
     able.into_iter().take(count).collect()
 }
 
+/// Gives the votes of nodes in maintenance to other nodes, if the remaining voters are no majority.
+///
+/// A node in maintenance may stop at any time. It keeps its vote if no other node is up to date.
+pub fn hand_over(mut voters: BTreeSet<u64>, members: &Members, state: &ClusterState) -> BTreeSet<u64> {
+    let node = |id: &u64| NodeId(u32::try_from(*id).unwrap_or_default());
+    let mut resting: Vec<u64> =
+        voters.iter().filter(|id| state.is_in_maintenance(node(id))).copied().collect();
+    let is_spare = |id: &&u64| {
+        !voters.contains(id) && state.map().nodes.contains_key(&node(id)) && !state.avoids(node(id))
+    };
+    let spare: Vec<u64> = members.caught_up.iter().filter(is_spare).copied().collect();
+    for other in spare {
+        let working =
+            members.caught_up.iter().filter(|id| voters.contains(id) && !resting.contains(id)).count();
+        let Some(voter) = resting.pop_if(|_| 2 * working <= voters.len()) else { break };
+        voters.remove(&voter);
+        voters.insert(other);
+    }
+    voters
+}
+
 /// Number of voters among `able` nodes: odd, at most `VOTERS_MAX`.
 fn voter_count(able: usize) -> usize {
     let most = able.min(VOTERS_MAX);
@@ -103,6 +124,25 @@ mod tests {
         check_without(3, &[1, 2, 3], &[1, 4], &[1, 2, 4]);
         check_without(3, &[1, 2, 3], &[1, 4, 5], &[1, 4, 5]);
         check_without(1, &[1], &[1], &[1]);
+    }
+
+    /// Regression: with two nodes, the only voter went into maintenance, and all I/O stopped with it.
+    #[test]
+    fn a_voter_in_maintenance_hands_over_a_vote_that_the_majority_needs() {
+        let mut state = crate::sample::state(4, 2);
+        state.apply(&crate::state::command::Command::SetMaintenance {
+            node: NodeId(1),
+            on: true,
+            force: true,
+        });
+        let after = |voters: &[u64], caught_up: &[u64]| {
+            let members = members(voters, caught_up);
+            Vec::from_iter(hand_over(members.voters.clone(), &members, &state))
+        };
+        assert_eq!(after(&[1], &[1, 2]), [2]);
+        assert_eq!(after(&[1], &[1]), [1]);
+        assert_eq!(after(&[1, 2, 3], &[1, 2, 3, 4]), [1, 2, 3]);
+        assert_eq!(after(&[1, 2, 3], &[1, 2, 4]), [2, 3, 4]);
     }
 
     #[test]

@@ -6,7 +6,9 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto;
 use xsan_protocol::proto::cluster_server::Cluster;
 
-use super::{access, cluster, guests, locks, nodes, policy, pools, scrub, snapshot, upgrade, vhost, volumes};
+use super::{
+    access, cluster, guests, locks, nodes, policy, pools, scrub, snapshot, tasks, upgrade, vhost, volumes,
+};
 use crate::observe::survey::Survey;
 use crate::observe::{Context, fan_out, status};
 
@@ -45,7 +47,7 @@ calls! {
     get_volume(GetVolumeRequest) -> VolumeStatus
         => |node, r| volumes::get(node, r.name).await;
     resize_volume(ResizeVolumeRequest) -> Volume
-        => |node, r| volumes::resize(node, r).await;
+        => |node, r| volumes::resize(node, r, None).await;
     delete_volume(DeleteVolumeRequest) -> DeleteVolumeReply
         => |node, r| volumes::delete(node, r.name).await;
     rename_volume(RenameVolumeRequest) -> Volume, needs POLICIES "volumes can be renamed"
@@ -75,13 +77,13 @@ calls! {
     take_over_volume(TakeOverVolumeRequest) -> Volume, needs POLICIES access::WHAT
         => |node, r| access::take_over(node, r).await;
     create_snapshots(CreateSnapshotsRequest) -> ListSnapshotsReply, needs POLICIES "volumes can have snapshots"
-        => |node, r| snapshot::create(node, r).await;
+        => |node, r| snapshot::create(node, r, None).await;
     list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply, needs POLICIES "volumes can have snapshots"
         => |node, r| snapshot::list(node, &r.volume).await;
     delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotReply, needs POLICIES "volumes can have snapshots"
         => |node, r| snapshot::delete(node, &r.name).await;
     roll_back_volume(RollBackVolumeRequest) -> Volume, needs POLICIES "volumes can have snapshots"
-        => |node, r| snapshot::roll_back(node, &r.snapshot).await;
+        => |node, r| snapshot::roll_back(node, &r.snapshot, None).await;
     clone_snapshot(CloneSnapshotRequest) -> Volume, needs POLICIES "volumes can have snapshots"
         => |node, r| snapshot::clone(node, r).await;
     flatten_volume(FlattenVolumeRequest) -> Volume, needs POLICIES "volumes can have snapshots"
@@ -116,6 +118,18 @@ calls! {
         => |node, r| vhost::open(node, r.volume).await;
     close_vhost(CloseVhostRequest) -> CloseVhostReply, needs POLICIES "virtual machines can use sockets"
         => |node, r| vhost::close(node, r.volume).await;
+    list_tasks(ListTasksRequest) -> ListTasksReply, needs HOLDS tasks::WHAT
+        => |node, _| tasks::list(node).await;
+    cancel_task(CancelTaskRequest) -> EndTaskReply, needs HOLDS tasks::WHAT
+        => |node, r| tasks::cancel(node, r).await;
+    begin_task(BeginTaskRequest) -> Task, needs HOLDS tasks::WHAT
+        => |node, r| tasks::begin(node, r).await;
+    report_task(ReportTaskRequest) -> ReportTaskReply, needs HOLDS tasks::WHAT
+        => |node, r| tasks::report(node, r).await;
+    change_in_task(ChangeInTaskRequest) -> ListSnapshotsReply, needs HOLDS tasks::WHAT
+        => |node, r| tasks::change(node, r).await;
+    end_task(EndTaskRequest) -> EndTaskReply, needs HOLDS tasks::WHAT
+        => |node, r| tasks::end(node, r).await;
     locate_block(LocateBlockRequest) -> LocateBlockReply
         => |node, r| volumes::locate_block(node, r).await;
     perf_stats(PerfStatsRequest) -> PerfStatsReply

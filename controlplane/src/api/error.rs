@@ -19,6 +19,12 @@ pub enum ApiError {
     Refused(Refusal),
     #[error("node {name} is not in the cluster; xsan-cli node list shows the nodes")]
     NodeNotFound { name: String },
+    #[error("task {id} does not exist, or has ended; xsan-cli task list shows the tasks")]
+    TaskNotFound { id: String },
+    #[error(
+        "task {id} cannot be cancelled, because the volume must read zeroes where it grows; wait for its end"
+    )]
+    TaskNeeded { id: String },
     #[error("volume {name} does not exist; xsan-cli volume list shows the volumes")]
     VolumeNotFound { name: String },
     #[error("snapshot {name} does not exist; xsan-cli snapshot list shows the snapshots")]
@@ -75,6 +81,8 @@ impl ApiError {
             Self::NodeNotFound { .. } | Self::OtherNode => Code::NodeNotFound,
             Self::VolumeNotFound { .. } | Self::NeedsVolume { .. } => Code::VolumeNotFound,
             Self::SnapshotNotFound { .. } | Self::NeedsSnapshot { .. } => Code::NotFound,
+            Self::TaskNotFound { .. } => Code::NotFound,
+            Self::TaskNeeded { .. } => Code::VolumeErasing,
             Self::SnapshotLate { .. } => Code::SnapshotLate,
             Self::SnapshotUnflushed { .. } => Code::SnapshotUnflushed,
             Self::SnapshotUndecided { .. } | Self::TakeoverLate { .. } => Code::Timeout,
@@ -91,6 +99,7 @@ impl ApiError {
     fn object(&self) -> String {
         match self {
             Self::Refused(refusal) => refusal.object.clone(),
+            Self::TaskNotFound { id } | Self::TaskNeeded { id } => format!("task {id}"),
             Self::NodeNotFound { name } => format!("node {name}"),
             Self::VolumeNotFound { name }
             | Self::TakeoverLate { name }

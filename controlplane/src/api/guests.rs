@@ -14,6 +14,7 @@ use super::{Context, access, find_volume, snapshot, vhost};
 use crate::guests::disks::{OWNER, Use};
 use crate::guests::libvirt::{self, LibvirtError};
 use crate::guests::messages::{Guest, NewDisk, RAW, Request, Source, State};
+use crate::observe::fan_out;
 
 /// The attachment and the hold of a guest that has given up a disk are gone after this time.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
@@ -139,7 +140,7 @@ async fn check_attach(
         );
     }
     let is_same = |disk: &proto::GuestDisk| disk.volume == volume.name && disk.bus == "vhost-user";
-    let others = if is_shared { Vec::new() } else { local(context).await.guests };
+    let others = if is_shared { Vec::new() } else { fan_out::local_guests(context).await.guests };
     match others.iter().find(|other| other.disks.iter().any(is_same)) {
         Some(other) => refuse(format!("volume {} is a disk of guest {}", volume.name, other.name)),
         None => Ok(()),
@@ -195,7 +196,8 @@ pub async fn take_snapshots(
         State::ShutOff => Ok(None),
         other => Err(format!("the guest is {}", other.name())),
     };
-    let snapshots = snapshot::take(context, proto::CreateSnapshotsRequest { names, content_id: 0 }).await?;
+    let snapshots =
+        snapshot::take(context, proto::CreateSnapshotsRequest { names, content_id: 0 }, None).await?;
     let not_frozen = match frozen {
         Ok(Some(frozen)) => frozen.thaw().await.err().map(|error| error.to_string()).unwrap_or_default(),
         Ok(None) => String::new(),

@@ -19,6 +19,7 @@ mod policy;
 mod pools;
 mod scrub;
 mod snapshot;
+mod tasks;
 mod upgrade;
 mod vhost;
 mod volumes;
@@ -87,6 +88,14 @@ impl Context {
 
     async fn propose_volume(&self, command: Command) -> Result<proto::Volume, ApiError> {
         volume_in(self.propose(command).await?)
+    }
+}
+
+/// Makes a command one of a task, if one asks for it.
+fn in_task(task: Option<u64>, command: Command) -> Command {
+    match task {
+        Some(task) => Command::InTask { task, command: Box::new(command) },
+        None => command,
     }
 }
 

@@ -1,6 +1,10 @@
 //! Answers requests about nodes: their status, maintenance, removal and joins.
 
-use xsan_control_core::state::command::Reply;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use xsan_control_core::state::command::{Command, Reply};
+use xsan_protocol::ids::NodeId;
 use xsan_protocol::proto;
 
 use super::error::ApiError;
@@ -8,6 +12,9 @@ use super::{Context, find_node};
 use crate::observe::plans::{self, Planned};
 use crate::observe::status;
 use crate::observe::survey::Survey;
+
+/// How long to wait until another node has the vote of a node in maintenance, and leads.
+const HAND_OVER_WAIT: Duration = Duration::from_secs(8);
 
 pub async fn get(context: &Context, request: proto::GetNodeRequest) -> Result<proto::NodeStatus, ApiError> {
     let id = find_node(&context.handle.state(), &request.name)?.id;
@@ -23,8 +30,37 @@ pub async fn set_maintenance(
     request: proto::SetMaintenanceRequest,
 ) -> Result<proto::NodePlan, ApiError> {
     let survey = Survey::take(context).await;
-    let planned = plans::maintenance(&survey, find_node(&survey.state, &request.node)?, &request);
-    carry_out(context, &survey, planned, request.dry_run).await
+    let node = find_node(&survey.state, &request.node)?;
+    let planned = plans::maintenance(&survey, node, &request);
+    let plan = carry_out(context, &survey, planned, request.dry_run).await?;
+    if !request.on || request.dry_run || !survey.serves(node.id) || plans::has_majority(&survey, node, false)
+    {
+        return Ok(plan);
+    }
+    if request.force && !plans::has_majority(&survey, node, true) {
+        return Ok(plan);
+    }
+    // The operator stops the node next, so its vote must have moved by then.
+    let deadline = Instant::now() + HAND_OVER_WAIT;
+    while Instant::now() < deadline {
+        sleep(HAND_OVER_WAIT / 40).await;
+        let now = Survey::take(context).await;
+        let is_free = |node| {
+            now.leader != NodeId(0)
+                && now.leader != NodeId(plan.node)
+                && plans::has_majority(&now, node, false)
+        };
+        if now.state.map().nodes.get(&node.id).is_none_or(is_free) {
+            return Ok(plan);
+        }
+    }
+    if request.force {
+        return Ok(plan);
+    }
+    if !survey.state.is_in_maintenance(node.id) {
+        context.propose(Command::SetMaintenance { node: node.id, on: false, force: false }).await?;
+    }
+    Err(ApiError::Refused(plans::vote_needed(node)))
 }
 
 /// # Errors

@@ -1,6 +1,7 @@
 //! Answers requests about policies.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, Reply};
@@ -12,8 +13,14 @@ use xsan_protocol::proto;
 
 use super::Context;
 use super::error::ApiError;
+use crate::observe::fit::refuse_too_large;
 use crate::observe::moves::{moving_to, plan};
 use crate::observe::survey::Survey;
+use crate::observe::usage::Usage;
+
+/// A count of the data fails while a group changes its primary, so it is repeated.
+const COUNT_ATTEMPTS: u32 = 3;
+const COUNT_AGAIN: Duration = Duration::from_millis(500);
 
 pub async fn list(
     context: &Context,
@@ -37,7 +44,9 @@ pub async fn create(context: &Context, change: proto::PolicyChange) -> Result<pr
 }
 
 pub async fn change(context: &Context, change: proto::PolicyChange) -> Result<proto::Policy, ApiError> {
-    propose(context, Command::ChangePolicy(change)).await
+    let command = Command::ChangePolicy(change);
+    check_fit(context, &command).await?;
+    propose(context, command).await
 }
 
 async fn propose(context: &Context, command: Command) -> Result<proto::Policy, ApiError> {
@@ -64,6 +73,7 @@ pub async fn set(
     let state = context.handle.state();
     let command = Command::SetPolicy { volume, policy: request.policy, related: request.related };
     if !request.dry_run {
+        check_fit(context, &command).await?;
         let volume = context.propose_volume(command).await?;
         let state = context.handle.state();
         let moves = state.map().moves.contains_key(&Lineage(volume.lineage));
@@ -93,6 +103,32 @@ pub async fn plan_change(
     Ok(proto::PolicyPlan { before, after: Some(proto::Policy::from(&*after)), moves })
 }
 
+/// Refuses a command that begins a move whose data does not fit.
+///
+/// While the data cannot be counted, a move begins anyway. It then stops at the fill limit, and can be reversed.
+async fn check_fit(context: &Context, command: &Command) -> Result<(), ApiError> {
+    let begins_move = |before: &ClusterState| {
+        let mut after = before.clone();
+        after.apply(command);
+        after.map().moves.keys().any(|lineage| !before.map().moves.contains_key(lineage)).then_some(after)
+    };
+    if begins_move(&context.handle.state()).is_none() {
+        return Ok(());
+    }
+    for _ in 0..COUNT_ATTEMPTS {
+        let (survey, usage) = tokio::join!(Survey::of_serving(context), Usage::count(context));
+        let Some(after) = begins_move(&survey.state) else { return Ok(()) };
+        if usage.stored_bytes(Lineage(0)).is_some() {
+            let refusal =
+                refuse_too_large(&survey, &after, |lineage| usage.stored_bytes(lineage).unwrap_or_default());
+            return refusal.map_or(Ok(()), |refusal| Err(ApiError::Refused(refusal)));
+        }
+        tokio::time::sleep(COUNT_AGAIN).await;
+    }
+    tracing::warn!("a move begins without a check of its size, because some groups do not answer");
+    Ok(())
+}
+
 /// Applies a command to a copy of the state. Returns its reply, and the moves that it begins.
 async fn dry_run(
     context: &Context,
@@ -104,6 +140,7 @@ async fn dry_run(
     if let Reply::Refused(refusal) = reply {
         return Err(ApiError::Refused(refusal));
     }
+    check_fit(context, command).await?;
     let survey = Survey::of_serving(context).await;
     let (map, mut moving) = (after.map(), BTreeMap::<_, Vec<&Volume>>::new());
     for (lineage, one) in map.moves.iter().filter(|(lineage, _)| !before.map().moves.contains_key(*lineage)) {

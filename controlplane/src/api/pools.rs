@@ -86,6 +86,11 @@ pub async fn resize_file(
     context: &Context,
     request: proto::ResizeFileRequest,
 ) -> Result<proto::Volume, ApiError> {
+    let id = VolumeId(request.volume);
+    let waits = |file: &Volume| file.erasing_since.is_some() && request.size_bytes > file.size_bytes;
+    if context.handle.state().map().volumes.get(&id).is_some_and(waits) {
+        super::volumes::erase(context, id).await?;
+    }
     super::volume_in(context.handle.propose_and_apply(Command::ResizeFile(request)).await?)
 }
 

@@ -10,8 +10,8 @@ use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Volume;
 use xsan_protocol::proto;
 
-use super::Context;
 use super::error::ApiError;
+use super::{Context, in_task};
 use crate::clock::unix_ms;
 use crate::observe::fan_out;
 use crate::observe::usage::Usage;
@@ -23,8 +23,9 @@ const END_WAIT: Duration = Duration::from_secs(20);
 pub async fn create(
     context: &Context,
     request: proto::CreateSnapshotsRequest,
+    task: Option<u64>,
 ) -> Result<proto::ListSnapshotsReply, ApiError> {
-    let snapshots = take(context, request).await?;
+    let snapshots = take(context, request, task).await?;
     flush(context, &snapshots).await?;
     Ok(proto::ListSnapshotsReply { snapshots })
 }
@@ -47,6 +48,7 @@ pub async fn flush(context: &Context, taken: &[proto::SnapshotStatus]) -> Result
 pub async fn take(
     context: &Context,
     request: proto::CreateSnapshotsRequest,
+    task: Option<u64>,
 ) -> Result<Vec<proto::SnapshotStatus>, ApiError> {
     let proto::CreateSnapshotsRequest { names, content_id } = request;
     if names.is_empty() {
@@ -60,7 +62,7 @@ pub async fn take(
     }
     let request = xsan_nodekit::random::number();
     let new = NewSnapshots { snapshots, created_unix_ms: unix_ms(), request, content_id };
-    context.handle.propose_and_apply(Command::BeginSnapshot(new)).await?;
+    context.handle.propose_and_apply(in_task(task, Command::BeginSnapshot(new))).await?;
     let mut state = context.handle.watch_state();
     let is_over = |state: &std::sync::Arc<ClusterState>| {
         state.freezes().iter().all(|freeze| freeze.new.request != request)
@@ -119,9 +121,9 @@ pub async fn delete(context: &Context, name: &str) -> Result<proto::DeleteSnapsh
     Ok(proto::DeleteSnapshotReply {})
 }
 
-pub async fn roll_back(context: &Context, name: &str) -> Result<proto::Volume, ApiError> {
+pub async fn roll_back(context: &Context, name: &str, task: Option<u64>) -> Result<proto::Volume, ApiError> {
     let snapshot = find(context, name).await?;
-    context.propose_volume(Command::RollBack { snapshot }).await
+    context.propose_volume(in_task(task, Command::RollBack { snapshot })).await
 }
 
 pub async fn clone(

@@ -1,19 +1,24 @@
 //! Answers requests that create, describe, resize and delete volumes.
 
+use std::time::Duration;
+
 use xsan_control_core::state::command::{Command, NewVolume};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::BlockIndex;
+use xsan_protocol::ids::{BlockIndex, VolumeId};
 use xsan_protocol::limits::GROUPS_PER_POOL;
 use xsan_protocol::map::{Access, Durability};
 use xsan_protocol::proto;
 use xsan_protocol::units::BLOCK_SIZE;
 
 use super::error::ApiError;
-use super::{Context, access, find_volume, upgrade};
+use super::{Context, access, find_volume, in_task, upgrade};
 use crate::clock::unix_ms;
 use crate::observe::fan_out;
 use crate::observe::status::{self, Wanted};
+
+/// How long a growth waits for an erasure. Clients wait longer for their answer.
+const ERASE_WAIT: Duration = Duration::from_secs(8);
 
 pub async fn create(
     context: &Context,
@@ -62,15 +67,40 @@ pub async fn get(context: &Context, name: String) -> Result<proto::VolumeStatus,
     status::of_volumes(context, Wanted::One(id)).await.pop().ok_or(ApiError::VolumeNotFound { name })
 }
 
+/// `task`: the task that holds the volume, and asks for the change.
 pub async fn resize(
     context: &Context,
     request: proto::ResizeVolumeRequest,
+    task: Option<u64>,
 ) -> Result<proto::Volume, ApiError> {
     let proto::ResizeVolumeRequest { name, size_bytes, allow_shrink } = request;
-    // Below `FeatureLevel::SPACE` only this check refuses the change.
-    let check = context.handle.state().check_shrink(&name, size_bytes);
-    check.map_err(|error| ApiError::Refused(error.into()))?;
-    context.propose_volume(Command::ResizeVolume { name, size_bytes, allow_shrink }).await
+    let state = context.handle.state();
+    if state.feature_level() < FeatureLevel::SPACE {
+        // There, only this check refuses the change.
+        state.check_shrink(&name, size_bytes).map_err(|error| ApiError::Refused(error.into()))?;
+    }
+    let command = in_task(task, Command::ResizeVolume { name: name.clone(), size_bytes, allow_shrink });
+    match context.propose_volume(command.clone()).await {
+        Err(ApiError::Refused(refusal)) if refusal.code == Code::VolumeErasing => {
+            erase(context, context.volume_id(&name).await?).await?;
+            context.propose_volume(command).await
+        }
+        result => result,
+    }
+}
+
+/// Erases the data behind the end of a volume, so that it can grow. Waits for a while until that is done.
+pub async fn erase(context: &Context, id: VolumeId) -> Result<(), ApiError> {
+    context
+        .handle
+        .propose_and_apply(Command::BeginErasure(proto::command::BeginErasure { volume: id.0 }))
+        .await?;
+    let mut state = context.handle.watch_state();
+    let is_over = state
+        .wait_for(|state| state.map().volumes.get(&id).is_none_or(|volume| volume.erasing_since.is_none()));
+    // Otherwise the growth is refused, with the reason.
+    let _ = tokio::time::timeout(ERASE_WAIT, is_over).await;
+    Ok(())
 }
 
 pub async fn delete(context: &Context, name: String) -> Result<proto::DeleteVolumeReply, ApiError> {

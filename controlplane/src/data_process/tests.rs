@@ -1,4 +1,5 @@
 use super::*;
+use crate::link::frame;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BootId, MapVersion};
 

@@ -65,8 +65,10 @@ async fn answer_by(
     match timeout_at(deadline, answer).await {
         Ok(Ok(body)) => body,
         Ok(Err(ProposeError::Refused(refusal))) => {
-            // The data process explains the refusals that its map shows. It knows no holds.
-            let message = if has_holds() { refusal.message } else { String::new() };
+            // The data process explains the refusals that its map shows. It knows no holds and no tasks.
+            let is_of_task =
+                [Code::TaskRunning, Code::VolumeIncomplete, Code::TaskEnded].contains(&refusal.code);
+            let message = if is_of_task || has_holds() { refusal.message } else { String::new() };
             Body::Error(proto::LinkError {
                 code: refusal.code.number().into(),
                 object: refusal.object,
@@ -163,7 +165,7 @@ impl LinkServer {
         let is_attached = |volume: &Volume| {
             let is_here = volume.attached_nodes.contains(&node);
             let is_alone = volume.attached_nodes.len() == 1 && !is_owned_by_other(volume, &owner);
-            is_here && (is_alone || is_old)
+            is_here && (is_alone || is_old) && self.handle.state().check_may_open(volume, &owner).is_ok()
         };
         // A volume that is attached but not open may have a detach in progress.
         // Propose an attach in that case, so that it follows the detach.
@@ -196,7 +198,7 @@ impl LinkServer {
         let state = state.wait_for(is_over).await.map_err(|_| ProposeError::Stopped)?.clone();
         let volume = state.map().volume_named(name);
         let volume = volume.ok_or_else(|| StateError::VolumeNotFound { name: name.to_owned() });
-        match volume {
+        match volume.and_then(|volume| state.check_may_open(volume, owner).map(|()| volume)) {
             Ok(volume) if is_owned_by_other(volume, owner) => Err(state.owned(volume)),
             Ok(volume) if volume.attached_nodes.contains(&node) => return Ok(volume.clone()),
             // The volume was fenced again, or this data process is not registered any more.

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use xsan_control_core::state::command::{Command, Reply};
-use xsan_control_core::voters::{retiring, wanted};
+use xsan_control_core::voters::{hand_over, retiring, wanted};
 use xsan_protocol::ids::NodeId;
 
 use crate::raft::handle::{ProposeError, RaftHandle};
@@ -31,7 +31,7 @@ pub async fn reconcile(handle: &RaftHandle) -> Result<(), ProposeError> {
     }
     let retiring = retiring(&state);
     let retiring_ids = retiring.iter().map(|node| u64::from(node.0)).collect();
-    let voters = wanted(&members, u64::from(handle.node().0), &retiring_ids);
+    let voters = hand_over(wanted(&members, u64::from(handle.node().0), &retiring_ids), &members, &state);
     if voters != members.voters {
         tracing::info!(?voters, "changing the voters");
         return handle.change_voters(voters).await;

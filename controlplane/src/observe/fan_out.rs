@@ -27,6 +27,7 @@ pub fn local_status(context: &Context) -> proto::LocalStatusReply {
         data: context.link.status(),
         release: RELEASE.to_owned(),
         health,
+        work: context.progress.report(),
         replicas_without_room: shortage.replicas,
         bytes_without_room: shortage.bytes,
         resync_bytes_per_second: context.link.resync_rate(),

@@ -8,10 +8,10 @@ use xsan_protocol::health::{Check, fill_check, fill_percent};
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::map::{Access, Member};
 use xsan_protocol::policy::Media;
-use xsan_protocol::proto;
+use xsan_protocol::proto::{self, TaskKind, TaskState};
 
-use super::levels;
 use super::survey::Survey;
+use super::{levels, tasks};
 use crate::scrub::is_overdue;
 
 /// Free space of a node's directories below which they count as nearly full, or full.
@@ -30,6 +30,7 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
     check_devices(survey, &mut found);
     check_scrubs(survey, &mut found);
     check_writers(survey, &mut found);
+    check_tasks(survey, &mut found);
     for node in &status.nodes {
         check_node(survey, node, &mut found);
         node.stores.iter().for_each(|store| check_store(node, store, &mut found));
@@ -151,6 +152,26 @@ fn check_writers(survey: &Survey, found: &mut Findings) {
             let message = format!("clients on {} write to it", writers.join(", "));
             found.add(Check::SeveralWriters, format!("volume {}", volume.name), message);
         }
+    }
+}
+
+/// Reports long work that has stopped.
+fn check_tasks(survey: &Survey, found: &mut Findings) {
+    for task in tasks::list(survey) {
+        let (id, detail) = (&task.id, &task.detail);
+        let (check, what) = match (task.kind(), task.state()) {
+            (TaskKind::Import | TaskKind::Restore, TaskState::Interrupted) => {
+                (Check::VolumeIncomplete, "was interrupted")
+            }
+            (TaskKind::Import | TaskKind::Restore, TaskState::Stalled) => {
+                (Check::VolumeIncomplete, "does not report")
+            }
+            (TaskKind::Move | TaskKind::Erase, TaskState::Stalled) => {
+                (Check::TaskStalled, "makes no progress")
+            }
+            _ => continue,
+        };
+        found.add(check, task.object.clone(), format!("task {id} ({detail}) {what}"));
     }
 }
 

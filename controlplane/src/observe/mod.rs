@@ -4,6 +4,7 @@
 //! A node that does not answer within a deadline is marked in the result.
 
 pub mod fan_out;
+pub mod fit;
 pub mod forecast;
 mod health;
 pub mod levels;
@@ -13,6 +14,7 @@ pub mod plans;
 pub mod sample;
 pub mod status;
 pub mod survey;
+pub mod tasks;
 pub mod usage;
 
 use std::sync::Arc;
@@ -37,6 +39,7 @@ pub struct Context {
     pub directories: Directories,
     pub guests: Guests,
     pub usage: usage::Recent,
+    pub progress: tasks::Progress,
     /// The runtime that computes answers. Raft has its own runtime, so that its heartbeats are never delayed.
     pub runtime: Handle,
 }

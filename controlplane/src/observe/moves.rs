@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use xsan_control_core::state::ClusterState;
 use xsan_protocol::ids::{Lineage, NodeId, StoreId};
-use xsan_protocol::map::{MoveStage, Pool, Volume};
+use xsan_protocol::map::{Pool, Volume};
 use xsan_protocol::policy::{Media, Spread};
 use xsan_protocol::proto;
 
@@ -13,7 +13,7 @@ use super::plans::at_rate;
 use super::survey::Survey;
 
 /// Describes the replicas and devices of a pool, for example `3 replicas on ssd`.
-fn describe(pool: &Pool) -> String {
+pub fn describe(pool: &Pool) -> String {
     let devices = match pool.media {
         Media::Any => "any devices",
         media => media.name(),
@@ -28,8 +28,9 @@ fn describe(pool: &Pool) -> String {
 
 /// Where the data of a lineage moves. Empty if it does not move.
 pub fn moving_to(state: &ClusterState, lineage: Lineage) -> String {
-    let one = state.map().moves.get(&lineage).filter(|one| one.stage != MoveStage::Done);
-    one.map_or_else(String::new, |one| describe(&state.map().pools[&one.pool]))
+    let volume =
+        state.map().volumes.of_lineage(lineage).next().filter(|_| state.map().moves.contains_key(&lineage));
+    volume.map_or_else(String::new, |volume| describe(&state.map().pools[&state.destination(volume)]))
 }
 
 /// Estimates the move of some volumes from one pool to another.

@@ -50,8 +50,33 @@ pub fn maintenance(survey: &Survey, node: &Node, request: &proto::SetMaintenance
         let (name, groups) = (node.name.clone(), plan.groups_stopped as usize);
         Refusal::from(StateError::MaintenanceStopsIo { name, groups })
     });
+    let refusal = refusal
+        .or_else(|| (request.on && !force && !has_majority(survey, node, true)).then(|| vote_needed(node)));
     let command = Command::SetMaintenance { node: node.id, on: request.on, force };
     Planned { command, plan, refusal }
+}
+
+/// Whether a majority of the voters works without `node` and the other nodes in maintenance.
+///
+/// `may_hand_over`: nodes without a vote count in place of these.
+pub fn has_majority(survey: &Survey, node: &Node, may_hand_over: bool) -> bool {
+    let nodes = || survey.state.map().nodes.values();
+    let rests = |other: &Node| other.id == node.id || survey.state.is_in_maintenance(other.id);
+    let works = |other: &Node| !rests(other) && survey.answers.contains_key(&other.id);
+    let count = |is_counted: &dyn Fn(&Node) -> bool| nodes().filter(|other| is_counted(other)).count();
+    let spare = count(&|other| !other.voter && works(other) && !survey.state.avoids(other.id));
+    let handed = if may_hand_over { spare.min(count(&|other| other.voter && rests(other))) } else { 0 };
+    !node.voter || 2 * (count(&|other| other.voter && works(other)) + handed) > count(&|other| other.voter)
+}
+
+/// The refusal of a maintenance that would end the majority of the voters.
+pub fn vote_needed(node: &Node) -> Refusal {
+    let message = format!(
+        "without node {}, the voters have no majority and all I/O stops, and no other node can take its vote; \
+         start the nodes that are down, or end their maintenance; --force overrides this",
+        node.name
+    );
+    Refusal { code: Code::MaintenanceStopsIo, object: format!("node {}", node.name), message }
 }
 
 /// Plans the removal of a node, or its cancellation.
@@ -103,7 +128,7 @@ fn join_by_hash(survey: &Survey, capacity_bytes: u64, failure_domain: String) ->
     // The node's id decides which groups move, but hardly how many.
     let node = NodeId(newest.map_or(0, |node| node.0) + 1);
     let stores = vec![(StoreId(u64::MAX), capacity_bytes)];
-    let mut candidates = survey.state.candidates(survey.out());
+    let mut candidates = survey.state.candidates(&survey.out());
     candidates.push(Candidate { node, failure_domain, stores });
     let missing = missing(survey, &candidates);
     missing.iter().filter(|(to, _)| **to == node || survey.serves(**to)).map(|(_, count)| count).sum()
@@ -260,7 +285,7 @@ pub fn waiting_bytes(survey: &Survey) -> u64 {
     if survey.state.feature_level() >= FeatureLevel::SPACE {
         return forecast::waiting_bytes(survey);
     }
-    let missing = missing(survey, &survey.state.candidates(survey.out()));
+    let missing = missing(survey, &survey.state.candidates(&survey.out()));
     // A replica on a node that is down waits for the node's return.
     let replicas: u64 =
         missing.iter().filter(|(node, _)| survey.serves(**node)).map(|(_, count)| count).sum();

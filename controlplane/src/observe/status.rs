@@ -34,7 +34,7 @@ fn service(pool: &Pool, acting: usize) -> Service {
 }
 
 /// The state of a volume, from best to worst.
-/// `health` reports a warning or an error for each state except `Healthy`.
+/// `health` reports a warning or an error for each state except `Healthy`, and `Incomplete` while its task runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum VolumeState {
     #[default]
@@ -49,6 +49,8 @@ enum VolumeState {
     Unknown,
     /// Too few replicas are live to serve I/O.
     Inactive,
+    /// An import or restore has not finished, so clients are refused.
+    Incomplete,
 }
 
 impl VolumeState {
@@ -60,6 +62,7 @@ impl VolumeState {
             Self::Damaged => "damaged",
             Self::Unknown => "unknown",
             Self::Inactive => "inactive",
+            Self::Incomplete => "incomplete",
         }
     }
 }
@@ -127,6 +130,9 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
     volumes.retain(|known| known.snapshot_of.is_none());
     volumes.sort_by_key(|known| known.id);
     let state = |known: &Volume| {
+        if survey.state.writing_task(known.id).is_some_and(|task| task.is_incomplete) {
+            return VolumeState::Incomplete;
+        }
         let of_pool = worst.get(&known.pool).copied().unwrap_or_default();
         if damaged.contains(&known.name) { of_pool.max(VolumeState::Damaged) } else { of_pool }
     };

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::timing::GATHER_WAIT;
 use xsan_nodekit::size::Size;
-use xsan_protocol::ids::NodeId;
+use xsan_protocol::ids::{Lineage, NodeId};
 use xsan_protocol::map::Volume;
 use xsan_protocol::proto;
 
@@ -23,9 +23,16 @@ const RECENT_WAIT: Duration = Duration::from_millis(300);
 /// Number of volumes that a finding about a full store names.
 const LARGEST_COUNT: usize = 3;
 
-/// The counts of all layers, by lineage and layer. `None`: unknown.
+/// The counts of all groups. `None`: unknown.
 #[derive(Debug, Default)]
-pub struct Usage(Option<HashMap<(u64, u32), (u64, u64)>>);
+pub struct Usage(Option<Counts>);
+
+#[derive(Debug, Default)]
+struct Counts {
+    /// Used and freed bytes, by lineage and layer.
+    layers: HashMap<(u64, u32), (u64, u64)>,
+    stored_bytes: HashMap<u64, u64>,
+}
 
 /// The last count for the files of pools, with the time of its start.
 pub type Recent = Arc<Mutex<Option<(Instant, Shared<BoxFuture<'static, Arc<Usage>>>)>>>;
@@ -61,20 +68,29 @@ impl Usage {
     }
 
     fn sum(replies: impl Iterator<Item = proto::UsageReply>, groups: usize) -> Self {
-        let (mut layers, mut counted) = (HashMap::<_, (u64, u64)>::new(), 0);
+        let (mut counts, mut counted) = (Counts::default(), 0);
         for reply in replies {
             counted += reply.groups as usize;
+            for (lineage, bytes) in reply.stored_bytes {
+                let sum = counts.stored_bytes.entry(lineage).or_default();
+                *sum = sum.saturating_add(bytes);
+            }
             for layer in reply.layers {
-                let (used, freed) = layers.entry((layer.lineage, layer.layer)).or_default();
+                let (used, freed) = counts.layers.entry((layer.lineage, layer.layer)).or_default();
                 (*used, *freed) =
                     (used.saturating_add(layer.used_bytes), freed.saturating_add(layer.freed_bytes));
             }
         }
-        Self((counted == groups).then_some(layers))
+        Self((counted == groups).then_some(counts))
     }
 
     fn of(&self, volume: &Volume) -> Option<(u64, u64)> {
-        Some(self.0.as_ref()?.get(&(volume.lineage.0, volume.top.0)).copied().unwrap_or_default())
+        Some(self.0.as_ref()?.layers.get(&(volume.lineage.0, volume.top.0)).copied().unwrap_or_default())
+    }
+
+    /// The data of all layers that is stored under a lineage, of one replica.
+    pub fn stored_bytes(&self, lineage: Lineage) -> Option<u64> {
+        Some(self.0.as_ref()?.stored_bytes.get(&lineage.0).copied().unwrap_or_default())
     }
 
     /// The data that a volume or snapshot reads, of one replica.
@@ -111,7 +127,11 @@ mod tests {
         let volume = &state.map().volumes[&VolumeId(1)];
         let layer =
             proto::LayerUsage { lineage: volume.lineage.0, layer: 0, used_bytes: 2048, freed_bytes: 512 };
-        let replies = || [3, 1].map(|groups| proto::UsageReply { layers: vec![layer], groups }).into_iter();
+        let replies = || {
+            [3, 1]
+                .map(|groups| proto::UsageReply { layers: vec![layer], groups, ..Default::default() })
+                .into_iter()
+        };
         let whole = Usage::sum(replies(), 4);
         assert_eq!((whole.used_bytes(volume), whole.largest(&state).as_str()), (Some(4096), "vm (1 KiB)"));
         assert_eq!(Usage::sum(replies(), 5).used_bytes(volume), None);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockKey, GroupId, Incarnation, Layer, MapVersion, NodeId, Seq, StoreId, Version};
 use xsan_protocol::map::Durability;
+use xsan_protocol::map::Room;
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::PageRange;
 
@@ -170,6 +171,8 @@ pub(super) struct Shared {
     pub plans_by_space: bool,
     /// Groups that move a block to another pool.
     pub moving: BTreeSet<GroupId>,
+    /// When a store last had no room for a moving block of this shard.
+    pub move_refused_ns: Option<u64>,
     pub scrubber: Scrubber,
     pub counters: Counters,
     pub latencies: Latencies,
@@ -197,6 +200,7 @@ impl Shared {
             holds: BTreeMap::new(),
             plans_by_space: false,
             moving: BTreeSet::new(),
+            move_refused_ns: None,
             scrubber: Scrubber::default(),
             counters: Counters::default(),
             latencies: Latencies::default(),
@@ -290,6 +294,21 @@ pub(super) struct Context<'a> {
 }
 
 impl Context<'_> {
+    /// The room of a store of this shard for data that moves between pools.
+    pub fn room(&self, store: StoreId) -> Room {
+        let Some(percent) = self.shared.lineages.fill_limit_percent() else { return Room::Free };
+        let view = self.stores.view(store);
+        if view.is_full_for_copies(CopyReserve::Least) {
+            Room::None
+        } else if view.is_full_for_copies(CopyReserve::Small) {
+            Room::Scarce
+        } else if view.is_below(percent) {
+            Room::Free
+        } else {
+            Room::Crowded
+        }
+    }
+
     pub fn node(&self) -> NodeId {
         self.shared.node
     }

@@ -322,7 +322,7 @@ impl Follower {
             Role::Learner => view.is_full_for_copies(self.copy_reserve(context)),
             _ => view.is_full(),
         };
-        if is_full { flags::STORE_FULL } else { 0 }
+        context.room(self.replica.store).to_flags() | if is_full { flags::STORE_FULL } else { 0 }
     }
 
     /// Memory that a learner's entries hold, and whether its journal is late with them.

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use imbl::ordmap::DiffItem;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockKey, Epoch, Layer, Lineage, MapVersion};
-use xsan_protocol::map::{ClusterMap, Merge, MoveStage, Volume};
+use xsan_protocol::map::{ClusterMap, Merge, MoveStage, Room, Volume};
 use xsan_protocol::mutation::Mutation;
 
 pub(super) use space::Units;
@@ -51,6 +51,8 @@ pub(super) struct LineageChanges {
     pub is_any: bool,
     /// Something was deleted or is to be merged, so blocks must be searched.
     pub must_search: bool,
+    /// Lineages whose move was reversed: their blocks no longer leave, and others come back.
+    pub turned: Vec<Lineage>,
     /// Freezes that begin, each by its first map.
     pub frozen: Vec<MapVersion>,
     /// Freezes that end.
@@ -67,6 +69,19 @@ pub(super) struct LayerTree {
     merge: Option<Merge>,
     /// The blocks of the lineage move to another pool.
     is_moving: bool,
+    /// The move is being reversed.
+    is_turning: bool,
+    /// The volumes whose data behind their end is to be erased.
+    erasures: Vec<Erasure>,
+}
+
+/// A volume that must have no data behind its end.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Erasure {
+    /// Names the volume in requests.
+    pub name: Layer,
+    pub size_bytes: u64,
+    since: MapVersion,
 }
 
 /// One layer of a lineage.
@@ -140,7 +155,13 @@ impl Lineages {
             let is_moving = |state: &LineageState| state.tree.as_ref().is_some_and(|tree| tree.is_moving);
             changes.must_search |= merge_of(&new).is_some() && merge_of(&old) != merge_of(&new);
             changes.must_search |= is_moving(&new) && !is_moving(&old);
-            if merge_of(&new).is_some() || is_moving(&new) {
+            let is_turning = |line: &LineageState| line.tree.as_ref().is_some_and(|tree| tree.is_turning);
+            changes.must_search |= is_turning(&new) != is_turning(&old);
+            changes.must_search |= new.erasures().iter().any(|one| !old.erasures().contains(one));
+            if is_moving(&old) && map.copied_from(lineage).is_some() {
+                changes.turned.push(lineage);
+            }
+            if merge_of(&new).is_some() || is_moving(&new) || !new.erasures().is_empty() {
                 self.emptying.insert(lineage);
             } else {
                 self.emptying.remove(&lineage);
@@ -216,6 +237,16 @@ impl Lineages {
         self.map.moves.get(&lineage).map(|one| one.to)
     }
 
+    /// The fill limit of moves. `None`: no data moves, or the cluster's feature level has no such limit.
+    pub fn fill_limit_percent(&self) -> Option<u8> {
+        Some(self.map.fill_limit_percent).filter(|percent| *percent != 0 && !self.map.moves.is_empty())
+    }
+
+    /// The least room with which a store takes data that gets the lineage `to`.
+    pub fn room_needed(&self, to: Lineage) -> Option<Room> {
+        self.map.room_needed(self.map.copied_from(to)?)
+    }
+
     /// Checks whether a part of a moving block still comes from the primary of its old group.
     ///
     /// # Errors
@@ -261,7 +292,11 @@ impl LineageState {
             is_snapshot: volume.snapshot_of.is_some(),
             frozen_since: volume.frozen.map(|frozen| frozen.since),
         };
-        if is_moving && parents.is_empty() {
+        let erasure = |volume: &Volume| {
+            Some(Erasure { name: volume.layer, size_bytes: volume.size_bytes, since: volume.erasing_since? })
+        };
+        let erasures: Vec<Erasure> = volumes().filter_map(erasure).collect();
+        if (is_moving || !erasures.is_empty()) && parents.is_empty() {
             parents.insert(Layer(0), None);
         }
         let tree = (!parents.is_empty()).then(|| {
@@ -269,6 +304,8 @@ impl LineageState {
             Arc::new(LayerTree {
                 merge,
                 is_moving,
+                is_turning: map.moves.get(&lineage).is_some_and(|one| one.stage == MoveStage::Turning),
+                erasures,
                 ..LayerTree::new(&parents, volumes().map(view).chain(taking).collect())
             })
         });
@@ -288,6 +325,10 @@ impl LineageState {
         aliases.sort_unstable();
         aliases.dedup_by_key(|(alias, _)| *alias);
         Self { is_used: volumes().next().is_some(), tree, aliases }
+    }
+
+    fn erasures(&self) -> &[Erasure] {
+        self.tree.as_ref().map_or(&[], |tree| &tree.erasures)
     }
 
     /// Whether `old` had a volume or snapshot, and layers, that do not exist any more.
@@ -335,7 +376,7 @@ impl LayerTree {
             views_xor: xors[index],
             parent: parent[index].map(|parent| parent as u32),
         };
-        Self { layers: (0..numbers.len()).map(generation).collect(), views, merge: None, is_moving: false }
+        Self { layers: (0..numbers.len()).map(generation).collect(), views, ..Self::default() }
     }
 
     fn generation(&self, layer: Layer) -> Option<&Generation> {
@@ -362,6 +403,16 @@ impl LayerTree {
     /// Whether the blocks of the lineage move to another pool.
     pub const fn is_moving(&self) -> bool {
         self.is_moving
+    }
+
+    /// Whether the move is being reversed, so that no further block moves.
+    pub const fn is_turning(&self) -> bool {
+        self.is_turning
+    }
+
+    /// The volumes whose data behind their end is to be erased.
+    pub fn erasures(&self) -> &[Erasure] {
+        &self.erasures
     }
 
     /// Whether a volume or snapshot may read the layer.

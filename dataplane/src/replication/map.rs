@@ -28,6 +28,7 @@ impl Replication {
         self.map_version = Some(map.version);
         // Requests that continue below already need the new layers.
         self.use_lineages(map, stores, now_ns, out);
+        self.leave_removed_pools(map, stores, now_ns, out);
         let epoch_here = |id| self.groups.get(id).map_or(Epoch(0), Group::epoch);
         let changed = map.groups.values().filter(|group| group.epoch > epoch_here(&group.id));
         let mut changed: Vec<_> = changed.collect();
@@ -97,6 +98,24 @@ impl Replication {
         }
     }
 
+    /// Turns the replicas of removed pools into leftovers.
+    fn leave_removed_pools(
+        &mut self,
+        map: &ClusterMap,
+        stores: &dyn Stores,
+        now_ns: u64,
+        out: &mut Vec<Action>,
+    ) {
+        let is_removed = |id: GroupId| map.has_removed(id.pool());
+        self.shared.early.retain(|(_, frame)| !is_removed(frame.header.group));
+        for (id, group) in self.groups.extract_if(.., |id, _| is_removed(*id)) {
+            let replica = group.into_replica(&mut Context { shared: &mut self.shared, stores, now_ns, out });
+            if !self.shared.has_failed(replica.store) {
+                self.leftovers.insert((replica.store, id), Leftover::new(replica));
+            }
+        }
+    }
+
     /// Makes sure that the group's replica is the one in `store`.
     fn place(
         &mut self,
@@ -129,7 +148,7 @@ impl Replication {
     /// Takes over the layers of the map.
     /// Starts the search of `primary::deleted` if the map has deleted a volume or snapshot, or merges a layer.
     fn use_lineages(&mut self, map: &ClusterMap, stores: &dyn Stores, now_ns: u64, out: &mut Vec<Action>) {
-        let LineageChanges { is_any, must_search, frozen, thawed } = self.shared.lineages.update(map);
+        let LineageChanges { is_any, must_search, turned, frozen, thawed } = self.shared.lineages.update(map);
         for since in thawed {
             self.end_hold(since, now_ns);
         }
@@ -142,6 +161,7 @@ impl Replication {
             if must_search {
                 primary.search_for_deleted(&mut context);
             }
+            turned.iter().for_each(|lineage| primary.on_move_turned(&mut context, *lineage));
             primary.on_layers_changed(&mut context);
         }
     }

@@ -39,13 +39,16 @@ pub(super) enum Worth {
     Spare,
     /// It was never complete, and the map no longer has it.
     Unfinished,
-    /// The group has enough replicas without it.
+    /// The group has enough replicas without it, or was removed.
     Surplus,
 }
 
 impl Worth {
     /// The value by this map of the copy in `store` of `node`.
     pub fn of(map: &ClusterMap, group: GroupId, node: NodeId, store: StoreId, is_unfinished: bool) -> Self {
+        if map.has_removed(group.pool()) {
+            return Self::Surplus;
+        }
         let (Some(group), Some(pool)) = (map.groups.get(&group), map.pools.get(&group.pool())) else {
             return Self::Needed;
         };

@@ -50,6 +50,8 @@ pub struct LayerUsage {
 pub struct UsagePart {
     pub number: u64,
     pub layers: Vec<LayerUsage>,
+    /// The bytes of all layers, by the lineage under which they are stored.
+    pub stored: Vec<(Lineage, u64)>,
     /// Only the last part has the number of counted groups.
     pub groups: Option<u32>,
 }
@@ -245,6 +247,7 @@ impl Usage {
             let total = self.totals.entry((lineage, *layer)).or_default();
             total.added += sign * units.added;
             total.alone += sign * units.alone;
+            total.stored += sign * units.stored;
             if *total == Units::default() {
                 self.totals.remove(&(lineage, *layer));
             }
@@ -258,6 +261,7 @@ impl Usage {
     /// Returns the next part of an answer. The request stays first in the queue until its last part.
     fn report(&mut self, mut request: Request, lineages: &Lineages, now_ns: u64) -> UsagePart {
         let (number, mut layers, mut work) = (request.number, Vec::new(), 0);
+        let mut totals = Vec::new();
         while work < 4 * SLICE_WORK {
             let start = request.reported.map_or(Unbounded, |lineage| Excluded((lineage, MOVED)));
             let Some((&(stored, _), _)) = self.totals.range((start, Unbounded)).next() else {
@@ -265,6 +269,7 @@ impl Usage {
                 return UsagePart {
                     number,
                     layers,
+                    stored: totals,
                     groups: Some(self.checked.values().filter(is_new).count() as u32),
                 };
             };
@@ -276,18 +281,20 @@ impl Usage {
                 .totals
                 .range((stored, Layer(0))..=(stored, MOVED))
                 .map(|((_, layer), units)| (*layer, *units));
+            let all: i64 = sums.clone().map(|(_, units)| units.stored).sum();
             let tops = match tree {
                 Some(tree) => tree.units_of_tops(sums),
                 None => sums.take(1).map(|(layer, units)| (layer, units.added, units.alone)).collect(),
             };
             // Counts from before a change of the layers may be inconsistent.
             let bytes = |units: i64| u64::try_from(units).unwrap_or(0) * UNIT_SIZE as u64;
+            totals.push((stored, bytes(all)));
             layers.extend(tops.into_iter().filter(|(_, used, _)| *used > 0).map(|(layer, used, alone)| {
                 LayerUsage { lineage, layer, used_bytes: bytes(used), freed_bytes: bytes(alone.min(used)) }
             }));
         }
         self.requests.push_front(request);
-        UsagePart { number, layers, groups: None }
+        UsagePart { number, layers, stored: totals, groups: None }
     }
 }
 
@@ -300,7 +307,7 @@ fn count_block(tree: Option<&LayerTree>, block: &[LayerUnits], sums: &mut BTreeM
         (None, [only, ..]) if only.layer == Layer(0) => {
             let sum = sums.entry(only.layer).or_default();
             sum.added += i64::from(only.data.count_ones());
-            sum.alone = sum.added;
+            (sum.alone, sum.stored) = (sum.added, sum.added);
         }
         (None, _) => {}
     }

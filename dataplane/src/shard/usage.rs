@@ -49,6 +49,7 @@ struct Sum {
     shards_left: usize,
     groups: u32,
     layers: BTreeMap<(Lineage, Layer), proto::LayerUsage>,
+    stored_bytes: HashMap<u64, u64>,
 }
 
 impl UsageRequests {
@@ -71,12 +72,15 @@ impl UsageRequests {
             all.used_bytes += used_bytes;
             all.freed_bytes += freed_bytes;
         }
+        for (lineage, bytes) in part.stored {
+            *sum.stored_bytes.entry(lineage.0).or_default() += bytes;
+        }
         sum.groups += part.groups?;
         sum.shards_left -= 1;
         if sum.shards_left > 0 {
             return None;
         }
-        let Sum { request_id, groups, layers, .. } = self.0.remove(&part.number)?;
-        Some((request_id, proto::UsageReply { layers: layers.into_values().collect(), groups }))
+        let Sum { request_id, groups, layers, stored_bytes, .. } = self.0.remove(&part.number)?;
+        Some((request_id, proto::UsageReply { layers: layers.into_values().collect(), groups, stored_bytes }))
     }
 }

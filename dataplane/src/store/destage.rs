@@ -330,12 +330,13 @@ impl Store {
     }
 
     pub(super) fn next_checkpoint(&self, tail: u64) -> Checkpoint {
-        let rows = self.groups.iter().map(|(group, state)| GroupRow {
-            group: *group,
-            applied: state.applied_for_checkpoint(),
-            reset_position: state.reset_position,
-            damaged: state.damaged,
-        });
+        let rows =
+            self.groups.iter().filter(|(_, state)| state.needs_row(tail)).map(|(group, state)| GroupRow {
+                group: *group,
+                applied: state.applied_for_checkpoint(),
+                reset_position: state.reset_position,
+                damaged: state.damaged,
+            });
         Checkpoint {
             store: self.id,
             number: self.destage.checkpoint_number + 1,

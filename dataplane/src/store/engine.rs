@@ -18,7 +18,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use xsan_protocol::checksum::crc32c;
+use xsan_protocol::disk::checkpoint::GROUPS_MAX;
 use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Seq, StoreId, Version};
+use xsan_protocol::map::bytes_for_moves;
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE, UNITS_PER_BLOCK};
 use xsan_protocol::wire::replication::block_digest;
@@ -239,6 +241,10 @@ impl Store {
         if self.failed {
             return Err(StoreError::Failed);
         }
+        if !self.has_row_for(record.group()) {
+            // Rows become free as the journal moves on.
+            return Err(StoreError::JournalFull);
+        }
         match record {
             Record::Entry(entry) => {
                 let pages = entry.data.as_ref().map_or(0, |_| usize::from(entry.pages.count));
@@ -272,6 +278,14 @@ impl Store {
             }
             Record::Reset { .. } => Err(StoreError::JournalFull),
         }
+    }
+
+    /// Whether a checkpoint has room for the group. Placement stays far below that limit.
+    fn has_row_for(&self, group: GroupId) -> bool {
+        let needs_row = |group: &Group| group.needs_row(self.journal.tail);
+        self.groups.len() < GROUPS_MAX
+            || self.groups.get(&group).is_some_and(needs_row)
+            || self.groups.values().filter(|group| needs_row(group)).count() < GROUPS_MAX
     }
 
     /// Whether the journal has room for `pages` more pages.
@@ -571,21 +585,29 @@ impl Store {
     ///
     /// A store can run out of slots for blocks before it runs out of units. The scarcer of the two counts.
     pub fn space(&self) -> StoreSpace {
-        let unit = UNIT_SIZE as u64;
-        let (units, slots) = (u64::from(self.units.count()), u64::from(self.slots.count()));
-        let bytes = |used_units: u32, used_slots: u32| {
-            u64::from(used_units).max(u64::from(used_slots) * units / slots) * unit
-        };
-        let used_slots = self.slots.count() - self.slots.free() + self.index.blocks_without_slot();
-        let replicas =
-            self.index.usage().iter().map(|(group, usage)| (*group, bytes(usage.units, usage.blocks)));
-        let open_units = units.saturating_sub(Reserve::ENTRIES.units(self.units.count()).into());
-        let open_slots = slots.saturating_sub(Reserve::ENTRIES.slots(self.slots.count()).into());
+        let replicas = self.index.usage().iter();
+        let replicas = replicas.map(|(group, usage)| (*group, self.bytes_of(usage.units, usage.blocks)));
         StoreSpace {
-            capacity_bytes: open_units.min(open_slots * units / slots) * unit,
-            used_bytes: bytes(self.index.used_units(), used_slots),
+            capacity_bytes: self.open_bytes(),
+            used_bytes: self.bytes_of(self.index.used_units(), self.used_slots()),
             replicas: replicas.collect(),
         }
+    }
+
+    fn bytes_of(&self, units: u32, slots: u32) -> u64 {
+        let of_slots = u64::from(slots) * u64::from(self.units.count()) / u64::from(self.slots.count());
+        u64::from(units).max(of_slots) * UNIT_SIZE as u64
+    }
+
+    fn used_slots(&self) -> u32 {
+        self.slots.count() - self.slots.free() + self.index.blocks_without_slot()
+    }
+
+    /// The capacity that clients may use.
+    fn open_bytes(&self) -> u64 {
+        let (units, slots) = (self.units.count(), self.slots.count());
+        let open_units = self.bytes_of(units.saturating_sub(Reserve::ENTRIES.units(units)), 0);
+        open_units.min(self.bytes_of(0, slots.saturating_sub(Reserve::ENTRIES.slots(slots))))
     }
 
     /// Grows with every change of `space`.
@@ -724,6 +746,12 @@ impl StoreView for Store {
 
     fn has_room(&self, group: GroupId, key: BlockKey, pages: PageRange) -> bool {
         self.check_capacity(self.index.space_needed(group, key, pages).counts(), Reserve::ENTRIES).is_ok()
+    }
+
+    fn is_below(&self, percent: u8) -> bool {
+        let units = self.index.used_units() + self.reservations.units();
+        let used = self.bytes_of(units, self.used_slots() + self.reservations.blocks());
+        used <= bytes_for_moves(self.open_bytes(), percent)
     }
 
     fn is_full_for_copies(&self, reserve: CopyReserve) -> bool {

@@ -119,6 +119,16 @@ impl Group {
         Self { last: applied, applied, acknowledged: applied.seq, damaged, reset_position, ..Self::default() }
     }
 
+    /// Whether a checkpoint with this journal tail must list the group.
+    /// Otherwise recovery finds the same state without it: that of a group that the store never had.
+    pub fn needs_row(&self, tail: u64) -> bool {
+        self.last != Version::ZERO
+            || self.applied != Version::ZERO
+            || self.applied_before_reset.is_some()
+            || self.damaged
+            || self.reset_position >= tail.max(1)
+    }
+
     /// Finds the pending entry with this seq.
     pub fn entry_mut(&mut self, seq: Seq) -> Option<&mut Pending> {
         let first = self.pending.front()?.version.seq.0;

@@ -250,6 +250,10 @@ pub trait StoreView {
     fn has_room_for_copy(&self, group: GroupId, key: BlockKey, unit: u8, _reserve: CopyReserve) -> bool {
         self.has_room(group, key, PageRange::of_unit(unit))
     }
+    /// Whether the store stays below a fill level, even with the parts of moves that are on their way to it.
+    fn is_below(&self, _percent: u8) -> bool {
+        !self.is_full()
+    }
     /// Whether `has_room_for_copy` refuses a unit of a new block.
     fn is_full_for_copies(&self, _reserve: CopyReserve) -> bool {
         self.is_full()

@@ -227,10 +227,10 @@ impl VolumeClient {
             if let Some(code) = failed.get() {
                 return Err(code);
             }
-            let group = self.locate(context, &mut operation)?;
+            let route = self.locate(context, &mut operation)?;
             let sent_ns = self.transport.now_ns();
             let (node, outcome) =
-                match self.start(group, (context.durability, context.is_urgent), operation.clone()) {
+                match self.start(route.group, (context.durability, context.is_urgent), operation.clone()) {
                     Some((node, call)) => (node, call.await),
                     None => (NodeId(0), Err(Code::GroupInactive)),
                 };
@@ -243,7 +243,7 @@ impl VolumeClient {
                     return Ok(reply);
                 }
                 Ok(Answer::Flushed(_)) => return Err(Code::FrameInvalid),
-                Err(Code::Moved) if self.on_moved(context, key) => {}
+                Err(Code::Moved) if self.on_moved(context, key, route) => {}
                 Err(code) => {
                     retried = Some((retried.map_or(sent_ns, |(first_ns, _)| first_ns), code));
                     self.pause(&mut backoff, context, code).await?;

@@ -21,4 +21,4 @@ mod minimum;
 mod moves;
 
 pub use client::{Decision, Target, Transport, VolumeClient};
-pub use moves::MovedBlocks;
+pub use moves::{Direction, MovedBlocks, Route};

@@ -13,47 +13,73 @@ use xsan_protocol::map::{ClusterMap, Durability, Volume};
 use super::client::{Backoff, Context, VolumeClient};
 use crate::replication::GroupOperation;
 
+/// One direction of one move: the lineage that the data gets, and the number of reversals so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Direction(Lineage, u32);
+
+/// Where a request for a block goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Route {
+    pub group: GroupId,
+    pub lineage: Lineage,
+    /// The move of the volume when the route was chosen. An answer `Moved` holds only for this one.
+    pub direction: Option<Direction>,
+}
+
 /// Blocks that primaries have reported as moved, by their lineage before the move.
 #[derive(Clone, Default)]
-pub struct MovedBlocks(Rc<RefCell<HashMap<Lineage, HashSet<BlockIndex>>>>);
+pub struct MovedBlocks(Rc<RefCell<HashMap<Lineage, (Direction, HashSet<BlockIndex>)>>>);
+
+fn direction(map: &ClusterMap, from: Lineage) -> Option<Direction> {
+    map.moves.get(&from).map(|one| Direction(one.to, one.turns))
+}
 
 impl MovedBlocks {
-    /// Returns the group and the lineage of a volume's block.
-    pub fn locate(&self, map: &ClusterMap, volume: &Volume, index: BlockIndex) -> (GroupId, Lineage) {
-        let has_moved = || self.0.borrow().get(&volume.lineage).is_some_and(|moved| moved.contains(&index));
+    /// Returns the route to a volume's block.
+    pub fn locate(&self, map: &ClusterMap, volume: &Volume, index: BlockIndex) -> Route {
+        let direction = direction(map, volume.lineage);
+        let has_moved = || {
+            let lineages = self.0.borrow();
+            lineages
+                .get(&volume.lineage)
+                .is_some_and(|(of, moved)| Some(*of) == direction && moved.contains(&index))
+        };
         let (lineage, pool) = match map.moves.get(&volume.lineage).filter(|_| has_moved()) {
             Some(one) => (one.to, one.pool),
             None => (volume.lineage, volume.pool),
         };
-        (map.pools[&pool].group_of(lineage, index), lineage)
+        Route { group: map.pools[&pool].group_of(lineage, index), lineage, direction }
     }
 
-    /// Notes that a block has moved. Returns `false` if the map does not explain that yet.
-    pub fn add(&self, map: &ClusterMap, volume: &Volume, index: BlockIndex) -> bool {
+    /// Notes that a request on this route got the answer `Moved`. Returns whether the block has a new route now.
+    pub fn add(&self, map: &ClusterMap, volume: &Volume, index: BlockIndex, route: Route) -> bool {
         let mut lineages = self.0.borrow_mut();
-        lineages.retain(|lineage, _| map.moves.contains_key(lineage));
-        map.moves.contains_key(&volume.lineage) && lineages.entry(volume.lineage).or_default().insert(index)
+        lineages.retain(|lineage, (of, _)| Some(*of) == direction(map, *lineage));
+        let is_current = route.lineage == volume.lineage && route.direction == direction(map, volume.lineage);
+        let Some(direction) = route.direction.filter(|_| is_current) else { return false };
+        lineages.entry(volume.lineage).or_insert_with(|| (direction, HashSet::new())).1.insert(index);
+        true
     }
 }
 
 impl VolumeClient {
-    /// Returns the group that has the request's block now, after a change of the request's lineage if needed.
+    /// Returns the route to the request's block, after a change of the request's lineage if needed.
     ///
     /// # Errors
     /// 304 `VolumeNotFound`: the volume was deleted.
-    pub(super) fn locate(&self, context: &Context, operation: &mut GroupOperation) -> Result<GroupId, Code> {
+    pub(super) fn locate(&self, context: &Context, operation: &mut GroupOperation) -> Result<Route, Code> {
         let key = operation.key().expect("a flush has no block");
         let map = self.transport.map();
         let volume = map.volumes.get(&context.volume).ok_or(Code::VolumeNotFound)?;
-        let (group, lineage) = self.moved.locate(&map, volume, key.index);
-        operation.set_lineage(lineage);
-        Ok(group)
+        let route = self.moved.locate(&map, volume, key.index);
+        operation.set_lineage(route.lineage);
+        Ok(route)
     }
 
     /// Takes the answer that a block has moved. Returns whether the request can be sent again at once.
-    pub(super) fn on_moved(&self, context: &Context, key: BlockKey) -> bool {
+    pub(super) fn on_moved(&self, context: &Context, key: BlockKey, route: Route) -> bool {
         let map = self.transport.map();
-        map.volumes.get(&context.volume).is_some_and(|volume| self.moved.add(&map, volume, key.index))
+        map.volumes.get(&context.volume).is_some_and(|volume| self.moved.add(&map, volume, key.index, route))
     }
 
     /// The pools that may have writes of a volume.
@@ -107,15 +133,22 @@ mod tests {
             ..ClusterMap::default()
         };
         let (moved, index) = (MovedBlocks::default(), BlockIndex(7));
-        assert!(!moved.add(&map, &volume, index), "a newer map explains the answer");
+        let early = moved.locate(&map, &volume, index);
+        assert!(!moved.add(&map, &volume, index, early), "a newer map explains the answer");
         let (to, since) = (Lineage(9), MapVersion(1));
-        let one = Move { to, pool: PoolId(2), stage: MoveStage::Copying, since };
+        let one = Move { to, pool: PoolId(2), stage: MoveStage::Copying, since, turns: 0 };
         map.moves.insert(Lineage(1), one);
-        assert_eq!(moved.locate(&map, &volume, index).1, Lineage(1));
-        assert!(moved.add(&map, &volume, index));
-        assert!(!moved.add(&map, &volume, index), "the second time, the answer comes from the new pool");
-        let (group, lineage) = moved.locate(&map, &volume, index);
-        assert_eq!((group.pool(), lineage), (PoolId(2), to));
-        assert_eq!(moved.locate(&map, &volume, BlockIndex(8)).1, Lineage(1));
+        let first = moved.locate(&map, &volume, index);
+        assert_eq!(first.lineage, Lineage(1));
+        assert!(moved.add(&map, &volume, index, first));
+        let second = moved.locate(&map, &volume, index);
+        assert_eq!((second.group.pool(), second.lineage), (PoolId(2), to));
+        assert!(!moved.add(&map, &volume, index, second), "this answer comes from the new pool");
+        assert_eq!(moved.locate(&map, &volume, BlockIndex(8)).lineage, Lineage(1));
+
+        // After two reversals the block may be back, so neither the note nor a late answer counts.
+        map.moves.insert(Lineage(1), Move { turns: 2, ..one });
+        assert_eq!(moved.locate(&map, &volume, index).lineage, Lineage(1));
+        assert!(!moved.add(&map, &volume, index, first));
     }
 }

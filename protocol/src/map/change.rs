@@ -3,15 +3,15 @@
 //! A process that has a map needs only this to get a newer one. Its size depends on what changed.
 //!
 //! Invariants
-//! - Pools and groups are never removed.
+//! - Groups are removed only with their pool.
 
 use std::mem;
 
 use imbl::ordmap::DiffItem;
 use prost::Message;
 
-use super::{ClusterMap, MapError, layer_message};
-use crate::ids::{Layer, Lineage, MapVersion, NodeId, VolumeId};
+use super::{ClusterMap, MapError, layer_message, narrow};
+use crate::ids::{Layer, Lineage, MapVersion, NodeId, PoolId, VolumeId};
 use crate::limits::MAP_PART_BYTES;
 use crate::proto;
 
@@ -29,9 +29,12 @@ impl ClusterMap {
             }
         }
         for item in before.pools.diff(&self.pools) {
-            if let DiffItem::Add(_, pool) | DiffItem::Update { new: (_, pool), .. } = item {
-                let pool = proto::Pool::from(pool);
-                parts.part(pool.encoded_len()).pools.push(pool);
+            match item {
+                DiffItem::Add(_, pool) | DiffItem::Update { new: (_, pool), .. } => {
+                    let pool = proto::Pool::from(pool);
+                    parts.part(pool.encoded_len()).pools.push(pool);
+                }
+                DiffItem::Remove(id, _) => parts.next.removed_pools.push(id.0.into()),
             }
         }
         for item in before.groups.diff(&self.groups) {
@@ -88,6 +91,8 @@ impl ClusterMap {
             lineage_end: self.lineage_end.0,
             feature_level: self.feature_level.to_message(),
             layer_end: self.layer_end.0,
+            pool_end: self.pool_end.0.into(),
+            fill_limit_percent: self.fill_limit_percent.into(),
             ..proto::ClusterMap::default()
         }
     }
@@ -114,8 +119,13 @@ impl ClusterMap {
         for lineage in &change.removed_moves {
             map.moves.remove(&Lineage(*lineage));
         }
+        for pool in &change.removed_pools {
+            map.remove_pool(PoolId(narrow(*pool, "removed_pools", 0)?));
+        }
         // Unchanged entries may refer to what was removed.
-        let check_all = !change.removed_nodes.is_empty() || !change.removed_layers.is_empty();
+        let check_all = !change.removed_nodes.is_empty()
+            || !change.removed_layers.is_empty()
+            || !change.removed_pools.is_empty();
         map.take(change.changed.unwrap_or_default(), check_all)?;
         Ok(map)
     }
@@ -162,6 +172,7 @@ impl proto::MapChange {
         self.removed_layers.extend(next.removed_layers);
         self.removed_volumes.extend(next.removed_volumes);
         self.removed_moves.extend(next.removed_moves);
+        self.removed_pools.extend(next.removed_pools);
         self.is_last = next.is_last;
     }
 }

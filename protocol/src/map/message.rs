@@ -51,6 +51,8 @@ impl ClusterMap {
         self.lineage_end = Lineage(message.lineage_end);
         self.feature_level = FeatureLevel::from_message(message.feature_level);
         self.layer_end = Layer(message.layer_end);
+        self.pool_end = PoolId(narrow(message.pool_end, "pool_end", 0)?);
+        self.fill_limit_percent = narrow(message.fill_limit_percent, "fill_limit_percent", 0)?;
         let mut taken = Taken::default();
         for one in &message.moves {
             let (from, one) = Move::from_message(one)?;
@@ -161,6 +163,8 @@ impl From<&ClusterMap> for proto::ClusterMap {
             feature_level: map.feature_level.to_message(),
             layers: map.layers.iter().map(layer_message).collect(),
             layer_end: map.layer_end.0,
+            pool_end: map.pool_end.0.into(),
+            fill_limit_percent: map.fill_limit_percent.into(),
             moves: map.moves.iter().map(|(from, one)| one.to_message(*from)).collect(),
         }
     }
@@ -422,6 +426,7 @@ impl TryFrom<proto::Volume> for Volume {
             last_home: (volume.last_home != 0).then_some(NodeId(volume.last_home)),
             last_opener: (volume.last_opener != 0).then_some(NodeId(volume.last_opener)),
             has_id_serial: volume.has_id_serial,
+            erasing_since: (volume.erasing_since != 0).then_some(MapVersion(volume.erasing_since)),
         })
     }
 }
@@ -453,6 +458,7 @@ impl From<&Volume> for proto::Volume {
             last_home: volume.last_home.map_or(0, |node| node.0),
             last_opener: volume.last_opener.map_or(0, |node| node.0),
             has_id_serial: volume.has_id_serial,
+            erasing_since: volume.erasing_since.map_or(0, |since| since.0),
         }
     }
 }

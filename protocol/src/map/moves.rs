@@ -2,6 +2,13 @@
 //!
 //! All volumes and snapshots of a lineage move together, block by block, while clients use them.
 //! The data gets a new lineage in the new pool, so nothing in the old pool can be taken for it.
+//!
+//! Requests go to the old pool first, which answers for a block only if it has data of it.
+//!
+//! A reversal swaps the roles of the two lineages:
+//! 1. In the stage `Turning`, no block moves. Primaries of the old pool remove all remains from both pools.
+//! 2. Then each block has data in at most one pool. One commit swaps the lineages, and gives all groups of
+//!    both pools a new epoch. So a request that was routed for the earlier direction is refused.
 
 use std::ops::Deref;
 
@@ -9,7 +16,9 @@ use imbl::OrdMap;
 
 use super::{ClusterMap, MapError, narrow};
 use crate::ids::{Layer, Lineage, MapVersion, PoolId};
+use crate::policy::Media;
 use crate::proto;
+use crate::wire::header::flags;
 
 /// The layer that marks a block as moved, in its old pool. No volume has this layer.
 pub const MOVED: Layer = Layer(u32::MAX);
@@ -23,6 +32,43 @@ pub struct Move {
     pub stage: MoveStage,
     /// The map in which this stage began.
     pub since: MapVersion,
+    /// How often the move was reversed.
+    pub turns: u32,
+}
+
+/// The room of a store for data that moves between pools, from most to least.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Room {
+    /// The store is below the fill limit.
+    Free,
+    /// The store still has room for clients, and for replicas that return.
+    Crowded,
+    /// The store has little more than its reserve.
+    Scarce,
+    None,
+}
+
+/// The used bytes up to which a store is `Room::Free`. The distance to the limit is for parts that are in flight.
+pub fn bytes_for_moves(capacity_bytes: u64, fill_limit_percent: u8) -> u64 {
+    let margin = (capacity_bytes / 32).min(256 << 20);
+    (capacity_bytes / 100 * u64::from(fill_limit_percent)).saturating_sub(margin)
+}
+
+impl Room {
+    /// Encodes the room for the flags of a header.
+    pub const fn to_flags(self) -> u16 {
+        (self as u16) << flags::ROOM.trailing_zeros()
+    }
+
+    /// Decodes the room from the flags of a header.
+    pub const fn from_flags(flags: u16) -> Self {
+        match flags >> flags::ROOM.trailing_zeros() {
+            0 => Self::Free,
+            1 => Self::Crowded,
+            2 => Self::Scarce,
+            _ => Self::None,
+        }
+    }
 }
 
 /// The next stage begins once every data process that may serve knows the present one.
@@ -35,15 +81,23 @@ pub enum MoveStage {
     Copying,
     /// The volumes have the new lineage. Requests for the old one are sent again.
     Done,
+    /// The move is being reversed. Blocks stay where they are. `Copying` in the other direction follows.
+    Turning,
 }
 
 impl MoveStage {
+    /// Whether blocks may be in either pool.
+    pub const fn is_split(self) -> bool {
+        matches!(self, Self::Copying | Self::Turning)
+    }
+
     /// Returns `None` if only a newer release knows the number.
     pub const fn from_number(number: u32) -> Option<Self> {
         match number {
             0 => Some(Self::Announced),
             1 => Some(Self::Copying),
             2 => Some(Self::Done),
+            3 => Some(Self::Turning),
             _ => None,
         }
     }
@@ -89,16 +143,45 @@ impl ClusterMap {
     /// The lineage whose data is being copied to this one.
     pub fn copied_from(&self, to: Lineage) -> Option<Lineage> {
         let (from, one) = self.moves.to(to)?;
-        (one.stage == MoveStage::Copying).then_some(from)
+        one.stage.is_split().then_some(from)
     }
 
     /// Whether primaries move the blocks of a lineage.
     pub fn is_copying(&self, from: Lineage) -> bool {
-        self.moves.get(&from).is_some_and(|one| one.stage == MoveStage::Copying)
+        self.moves.get(&from).is_some_and(|one| one.stage.is_split())
+    }
+
+    /// The least room with which a store still takes the data of a moving lineage.
+    ///
+    /// Only two kinds of moves may exceed the fill limit: one that frees space on the same devices,
+    /// and one that brings data back.
+    pub fn room_needed(&self, from: Lineage) -> Option<Room> {
+        let one = self.moves.get(&from)?;
+        let old = self.pools.get(&self.volumes.of_lineage(from).next()?.pool)?;
+        let new = self.pools.get(&one.pool)?;
+        let media = |pool| if self.has_both_media() { pool } else { Media::Any };
+        Some(if new.replica_count < old.replica_count && media(new.media) == media(old.media) {
+            Room::Scarce
+        } else if one.is_returning() {
+            Room::Crowded
+        } else {
+            Room::Free
+        })
+    }
+
+    /// Whether the cluster has both SSDs and hard disks. Otherwise all pools use the same devices.
+    fn has_both_media(&self) -> bool {
+        let stores = || self.nodes.values().flat_map(|node| &node.data).flat_map(|data| &data.stores);
+        [Media::Ssd, Media::Hdd].iter().all(|media| stores().any(|store| media.includes(&store.media)))
     }
 }
 
 impl Move {
+    /// Whether the data goes back to the pool that it came from, or will after the present turn.
+    pub fn is_returning(&self) -> bool {
+        (self.turns % 2 == 1) != (self.stage == MoveStage::Turning)
+    }
+
     /// # Errors
     /// Only a newer release knows the stage, or the pool has no valid number.
     pub fn from_message(message: &proto::Move) -> Result<(Lineage, Self), MapError> {
@@ -106,7 +189,7 @@ impl Move {
         let stage = MoveStage::from_number(message.stage).ok_or(MapError { field: "moves.stage", entry })?;
         let pool = PoolId(narrow(message.pool, "moves.pool", entry)?);
         let (to, since) = (Lineage(message.to), MapVersion(message.since));
-        Ok((Lineage(message.lineage), Self { to, pool, stage, since }))
+        Ok((Lineage(message.lineage), Self { to, pool, stage, since, turns: message.turns }))
     }
 
     pub fn to_message(self, lineage: Lineage) -> proto::Move {
@@ -116,6 +199,7 @@ impl Move {
             pool: u32::from(self.pool.0),
             stage: self.stage as u32,
             since: self.since.0,
+            turns: self.turns,
         }
     }
 }

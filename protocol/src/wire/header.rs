@@ -132,7 +132,9 @@ pub mod flags {
     pub const HOLDERS: u16 = 32;
     /// The volume is behind its minimum of operations a second. Needs feature level 4.
     pub const URGENT: u16 = 64;
-    pub const ALL: u16 = FUA | NO_HOLE | SUB_PAGE | EVERY_WRITE | STORE_FULL | HOLDERS | URGENT;
+    /// Two bits with the sender's room for moving data, in `AppendOk` and `PeerInfo`. Needs feature level 5.
+    pub const ROOM: u16 = 0xc000;
+    pub const ALL: u16 = ROOM | FUA | NO_HOLE | SUB_PAGE | EVERY_WRITE | STORE_FULL | HOLDERS | URGENT;
 }
 
 /// The encoded header. The comments are offsets in bytes. All fields are little-endian.

@@ -153,6 +153,7 @@ impl World {
         let change = SettingsChange {
             demote_slow_nodes: Some(self.plan.demotes),
             down_out_interval: Some(Duration::from_nanos(self.plan.down_out_ns)),
+            fill_limit_percent: self.plan.crowded,
             ..Default::default()
         };
         self.control.apply(&Command::ChangeSettings(change));

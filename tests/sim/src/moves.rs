@@ -1,4 +1,6 @@
-//! An operator moves the volume to another pool and back, while clients use it.
+//! An operator moves the volume to another pool and back, while clients use it. Some moves are reversed.
+//!
+//! Checked invariant: a store that is clearly above the fill limit takes no part of a move that must obey it.
 //!
 //! Also carries out the parts of a move that primaries send to other groups, as `volume::moves` does.
 
@@ -6,21 +8,26 @@ use std::collections::BTreeMap;
 
 use xsan_control_core::state::command::Command;
 use xsan_dataplane::replication::GroupOperation;
+use xsan_dataplane::store::StoreSpace;
+use xsan_dataplane::volume::Route;
 use xsan_dataplane::volume::pending::Answer;
 use xsan_protocol::error::{Code, Retry};
-use xsan_protocol::ids::{BlockKey, GroupId, Lineage, VolumeId};
-use xsan_protocol::map::{ClusterMap, Durability, Volume};
+use xsan_protocol::ids::{BlockKey, GroupId, VolumeId};
+use xsan_protocol::map::{ClusterMap, Durability, MoveStage, Room, Volume};
 use xsan_protocol::policy::Spread;
 use xsan_protocol::proto::PolicyChange;
+use xsan_protocol::proto::command::CancelMove;
 
 use crate::plan::{MS, SECOND};
 use crate::process::{Input, Process, Purpose};
-use crate::world::{Event, World};
+use crate::world::{Event, SETTLE_MAX, World};
 
 const VOLUME: VolumeId = VolumeId(1);
 /// Policies that ask for different pools. Their failure domains are the same here.
 const POLICIES: [(&str, Spread); 2] = [("here", Spread::Domains), ("there", Spread::Nodes)];
 const PLACE_TIMEOUT: u64 = 30 * SECOND;
+/// Reports sample the fill of a store. It does not change by this many percent between two, and back.
+const SAMPLING_PERCENT: u64 = 8;
 const BACKOFF: u64 = 10 * MS;
 
 /// Parts of moving blocks that have no result yet.
@@ -30,6 +37,8 @@ pub struct Places {
     next: u64,
     /// Blocks of which clients have learned that they moved.
     pub moved: u64,
+    /// Since when the store of each host is clearly above the fill limit.
+    above_since: BTreeMap<usize, u64>,
 }
 
 impl Places {
@@ -46,6 +55,8 @@ struct Place {
     token: u64,
     operation: GroupOperation,
     deadline: u64,
+    /// When it was last sent, and to which host, if its move must obey the fill limit.
+    limited: Option<(u64, usize)>,
 }
 
 /// The volume that clients use. Its snapshots and clones are in the same pool.
@@ -56,7 +67,10 @@ pub fn volume(map: &ClusterMap) -> Option<&Volume> {
 impl World {
     pub fn create_policies(&mut self) {
         for (name, spread) in POLICIES {
-            let replica_count = Some(u32::from(self.plan.replica_count));
+            let replica_count = Some(
+                u32::from(self.plan.replica_count)
+                    + u32::from(self.plan.crowded.is_some() && spread == Spread::Nodes),
+            );
             let spread = Some(spread.to_message());
             let change = PolicyChange { name: name.into(), replica_count, spread, ..PolicyChange::default() };
             self.control.apply(&Command::CreatePolicy(change));
@@ -65,23 +79,65 @@ impl World {
 
     pub fn fault_move(&mut self, host: usize, _: usize) {
         let map = self.control.state.map();
-        let Some(volume) = volume(map).filter(|_| map.moves.is_empty()) else { return };
+        let Some(volume) = volume(map) else { return };
+        let present = map.moves.get(&volume.lineage).map(|_| volume.lineage.0);
         let there = volume.policy == POLICIES[1].0;
         let policy = POLICIES[usize::from(!there)].0.to_owned();
-        self.propose(host, Command::SetPolicy { volume: VOLUME, policy, related: true });
+        match present {
+            Some(_) if self.random.one_in(2) => {}
+            Some(lineage) if self.random.one_in(3) => {
+                self.propose(host, Command::CancelMove(CancelMove { lineage }))
+            }
+            _ => self.propose(host, Command::SetPolicy { volume: VOLUME, policy, related: true }),
+        }
+    }
+
+    /// The operator gives up three replicas, which may not fit.
+    pub fn return_to_two_replicas(&mut self) -> Result<(), String> {
+        let is_back = |world: &Self| {
+            let state = &world.control.state;
+            volume(state.map())
+                .is_some_and(|volume| state.map().pools[&state.destination(volume)].replica_count == 2)
+        };
+        // Commands that were proposed before may still commit.
+        self.run_for(self.now + 5 * SECOND)?;
+        for _ in 0..SETTLE_MAX / SECOND {
+            if is_back(self) {
+                return Ok(());
+            }
+            self.propose(
+                0,
+                Command::SetPolicy { volume: VOLUME, policy: POLICIES[0].0.to_owned(), related: true },
+            );
+            self.run_for(self.now + SECOND)?;
+        }
+        Err("the move to three replicas cannot be reversed".to_owned())
     }
 
     /// Notes the stages of moves that were committed.
     pub fn note_moves(&mut self, command: &Command) {
-        if let Command::AdvanceMove { stage, .. } = command
-            && *stage == xsan_protocol::map::MoveStage::Copying
-        {
-            self.count("volume moved to another pool");
+        match command {
+            Command::AdvanceMove { stage: MoveStage::Copying, .. } => {
+                self.count("volume moved to another pool")
+            }
+            Command::AdvanceMove { stage: MoveStage::Turning, .. } => self.count("move reversed"),
+            Command::RemovePool(_) => self.count("pool removed"),
+            _ => {}
         }
     }
 
-    /// The group and lineage of a block, as a host knows them. `key` names the block by its first lineage.
-    pub fn locate(&self, host: usize, key: BlockKey) -> Option<(GroupId, Lineage)> {
+    /// Notes whether the store of a host is clearly above the fill limit.
+    pub fn note_fill(&mut self, host: usize, space: &StoreSpace) {
+        let limit = u64::from(self.control.state.settings().fill_limit_percent);
+        if space.used_bytes * 100 > space.capacity_bytes * (limit + SAMPLING_PERCENT) {
+            self.places.above_since.entry(host).or_insert(self.now);
+        } else {
+            self.places.above_since.remove(&host);
+        }
+    }
+
+    /// The route to a block, as a host knows it. `key` names the block by its first lineage.
+    pub fn locate(&self, host: usize, key: BlockKey) -> Option<Route> {
         let process = self.hosts[host].process.as_ref()?;
         Some(process.moved.locate(&process.map, volume(&process.map)?, key.index))
     }
@@ -95,11 +151,11 @@ impl World {
     }
 
     /// Takes the answer that a block has moved.
-    pub fn on_moved(&mut self, host: usize, key: BlockKey) {
+    pub fn on_moved(&mut self, host: usize, key: BlockKey, route: Route) {
         if let Some(process) = &self.hosts[host].process
             && let Some(volume) = volume(&process.map)
         {
-            self.places.moved += u64::from(process.moved.add(&process.map, volume, key.index));
+            self.places.moved += u64::from(process.moved.add(&process.map, volume, key.index, route));
         }
     }
 
@@ -108,7 +164,9 @@ impl World {
         self.places.next += 1;
         let number = self.places.next;
         let (generation, deadline) = (self.hosts[host].generation, self.now + PLACE_TIMEOUT);
-        self.places.all.insert(number, Place { host, generation, group, token, operation, deadline });
+        self.places
+            .all
+            .insert(number, Place { host, generation, group, token, operation, deadline, limited: None });
         self.after(1, Event::Place { number });
     }
 
@@ -126,6 +184,12 @@ impl World {
             return self.end_place(number, Err(Code::Fenced));
         };
         let group = pool.group_of(key.lineage, key.index);
+        let has_data = matches!(operation, GroupOperation::Place { data: Some(_), .. });
+        let is_limited =
+            map.copied_from(key.lineage).and_then(|from| map.room_needed(from)) == Some(Room::Free);
+        let primary =
+            map.route(group).filter(|_| has_data && is_limited).map(|(node, ..)| node.0 as usize - 1);
+        self.places.all.get_mut(&number).expect("found above").limited = primary.map(|host| (self.now, host));
         let purpose = Purpose::Place(number);
         if self.start_call(host, purpose, group, Durability::EveryWrite, operation).is_none() {
             self.after(BACKOFF, Event::Place { number });
@@ -146,7 +210,18 @@ impl World {
                 self.after(BACKOFF, Event::Place { number });
             }
             result => {
-                let Place { group, token, .. } = self.places.all.remove(&number).expect("found above");
+                let Place { group, token, limited, .. } =
+                    self.places.all.remove(&number).expect("found above");
+                let was_above = |(sent, host): &(u64, usize)| {
+                    self.places.above_since.get(host).is_some_and(|since| since < sent)
+                };
+                if let Some((_, host)) = limited.filter(|limited| result.is_ok() && was_above(limited)) {
+                    self.ledger.violation =
+                        Some(format!("host {host} takes a part of a move above the fill limit"));
+                }
+                if limited.is_some() && matches!(result, Err(Code::StorageFull)) {
+                    self.count("move stopped at the fill limit");
+                }
                 process.inbox.push_back(Input::Placed { group, token, result: result.map(drop) });
             }
         }

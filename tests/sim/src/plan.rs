@@ -40,6 +40,8 @@ pub struct Plan {
     pub device_bytes: u64,
     /// Whether the hosts together have just enough space for all blocks, and too little without one host.
     pub tight: bool,
+    /// In runs whose volume moves between two and three replicas in nearly full stores: the fill limit in percent.
+    pub crowded: Option<u8>,
     /// Whether the volume has the durability `every-write`.
     pub every_write: bool,
     /// Whether some writes have the FUA flag. An FUA write flushes the whole journal of each member.
@@ -139,7 +141,7 @@ impl Plan {
 
     /// Whether the hosts run out of space, so that clients must free some.
     pub fn is_full(&self) -> bool {
-        self.device_bytes == DEVICE_BYTES_FULL && !self.tight
+        self.device_bytes == DEVICE_BYTES_FULL && !self.tight && self.crowded.is_none()
     }
 
     pub fn of(seed: u64) -> Self {
@@ -210,6 +212,7 @@ impl Plan {
             cached,
             device_bytes: if full { DEVICE_BYTES_FULL } else { DEVICE_BYTES },
             tight: false,
+            crowded: None,
             every_write: random.chance(15),
             fua: true,
             part_ns: match (short, random.chance(50)) {
@@ -327,7 +330,32 @@ impl Plan {
                 plan.nodes = plan.nodes.max(2 * usize::from(plan.replica_count));
             }
         }
+        if !full && !heavy && !calm && !plan.tight && random.chance(7) {
+            plan.crowd(&mut random);
+        }
         plan
+    }
+
+    /// Makes the stores so small that three replicas of all blocks reach the fill limit, or exceed it.
+    fn crowd(&mut self, random: &mut Random) {
+        self.crowded = Some([60, 75, 90][random.index(3)]);
+        (self.device_bytes, self.cached) = (DEVICE_BYTES_FULL, false);
+        (self.nodes, self.replica_count, self.group_count) = (3, 2, 16);
+        self.blocks = 18 + random.below(8) as u32;
+        (self.down_out_ns, self.part_ns, self.parts) =
+            (600 * SECOND, (8 + random.below(12)) * SECOND, 1 + random.below(2) as u32);
+        (self.fault_interval_ns, self.blackout_at) = (SECOND, BlackoutAt::AnyTime);
+        (self.clients, self.readers, self.depth, self.think_ns) = (2, 0, 1, 100 * MS);
+        (self.demotes, self.opens) = (false, false);
+        self.weights = Weights {
+            move_data: 8,
+            kill_data: 2,
+            kill_control: 1,
+            reset: 2,
+            late_maps: 2,
+            heal: 2,
+            ..Weights::default()
+        };
     }
 
     /// Makes the stores small and nearly full.

@@ -49,6 +49,9 @@ impl World {
             return;
         }
         let space = self.space_of(self.hosts[host].node);
+        if let Some(space) = &space {
+            self.note_fill(host, space);
+        }
         if let Some((process, space)) = self.hosts[host].process.as_mut().zip(space) {
             process.reported_space.truncate(1);
             process.reported_space.push_front(space);
@@ -144,7 +147,7 @@ impl World {
 
     /// Checks that writes to all blocks succeed once replicas have moved to stores with free space.
     pub fn check_writes_accepted(&mut self) -> Result<(), String> {
-        if !self.plan.tight {
+        if !self.plan.tight && self.plan.crowded.is_none() {
             return Ok(());
         }
         for _ in 0..ATTEMPTS_MAX {

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use xsan_dataplane::disk::buffers::{Buffer, CLASS_BYTES, Claim};
 use xsan_dataplane::replication::GroupOperation;
 use xsan_dataplane::store::PageData;
+use xsan_dataplane::volume::Route;
 use xsan_dataplane::volume::pending::Answer;
 use xsan_protocol::checksum::page_checksums;
 use xsan_protocol::error::{Code, Retry};
@@ -82,6 +83,8 @@ struct PendingOperation {
     ended_in: Option<MapVersion>,
     /// The last answer was that this block has moved.
     moved: Option<BlockKey>,
+    /// The route of the last attempt.
+    route: Option<Route>,
 }
 
 enum Kind {
@@ -246,7 +249,7 @@ impl World {
         let leads = |block: &u32| {
             let place = self.locate(host, key(*block));
             let process = self.hosts[host].process.as_ref();
-            let route = process.and_then(|process| process.map.route(place?.0));
+            let route = process.and_then(|process| process.map.route(place?.group));
             route.is_some_and(|(node, ..)| node == self.hosts[host].node)
         };
         blocks.find(leads).unwrap_or(client as u32 % count)
@@ -406,6 +409,7 @@ impl World {
             alias,
             ended_in,
             moved: None,
+            route: None,
         };
         self.workload.operations.insert(number, pending);
         self.try_operation(number);
@@ -414,8 +418,8 @@ impl World {
     pub fn try_operation(&mut self, number: u64) {
         let Some(pending) = self.workload.operations.get_mut(&number) else { return };
         let host = pending.host;
-        if let Some(key) = pending.moved.take() {
-            self.on_moved(host, key);
+        if let Some((key, route)) = pending.moved.take().zip(pending.route) {
+            self.on_moved(host, key, route);
         }
         let Some(pending) = self.workload.operations.get(&number) else { return };
         let key = match &pending.kind {
@@ -425,11 +429,11 @@ impl World {
         let place = key.and_then(|key| self.locate(pending.host, key));
         let pending = self.workload.operations.get_mut(&number).expect("found above");
         let (host, alias) = (pending.host, pending.alias);
-        pending.attempts += 1;
+        (pending.attempts, pending.route) = (pending.attempts + 1, place);
         match &mut pending.kind {
             Kind::One { group, operation } => {
                 let mut operation = operation.clone();
-                let Some((located, lineage)) = place else {
+                let Some(Route { group: located, lineage, .. }) = place else {
                     return self.retry_or_fail(number, Code::GroupInactive);
                 };
                 *group = located;
@@ -448,6 +452,11 @@ impl World {
                 }
             }
             Kind::Flush { missing, .. } => {
+                let process = self.hosts[host].process.as_ref();
+                missing.retain(|group| process.is_none_or(|process| !process.map.has_removed(group.pool())));
+                if missing.is_empty() {
+                    return self.end(number, |ledger, repeated| ledger.answered(number, None, repeated));
+                }
                 let missing = missing.clone();
                 let asked = self.start_flushes(host, number, &missing);
                 let pending =
@@ -468,9 +477,13 @@ impl World {
         match (&mut pending.kind, result) {
             (Kind::One { group, .. }, Ok(Answer::Reply(reply, _))) => {
                 let (group, data) = (*group, data_of(reply));
-                let acknowledged = self.acknowledged(&self.control.state.map().groups[&group]);
-                let known = self.acknowledged.entry(group).or_default();
-                *known = acknowledged.max(*known);
+                // The pool of a late answer may be removed.
+                if let Some(acknowledged) =
+                    self.control.state.map().groups.get(&group).map(|group| self.acknowledged(group))
+                {
+                    let known = self.acknowledged.entry(group).or_default();
+                    *known = acknowledged.max(*known);
+                }
                 self.end(number, |ledger, repeated| {
                     ledger.answered(number, data.as_ref().map(|data| &data.bytes[..]), repeated);
                 });
@@ -524,7 +537,7 @@ impl World {
             self.log(|| format!("operation {number} ends with {code}"));
             *self.workload.errors.entry(code.to_string()).or_default() += 1;
             let excused = match code {
-                Code::StorageFull => self.plan.is_full() || self.plan.tight,
+                Code::StorageFull => self.plan.is_full() || self.plan.tight || self.plan.crowded.is_some(),
                 Code::Fenced => ended_in.is_some(),
                 _ => late && self.now < self.faults_end.saturating_add(LATE_AFTER_FAULTS_MAX),
             };

@@ -362,6 +362,9 @@ impl World {
         self.run_until(SETTLE_MAX, |world| world.all_registered())?;
         self.create_volume();
         self.run_until(SETTLE_MAX, Self::is_quiet)?;
+        if self.plan.crowded.is_some() {
+            self.write_everything()?;
+        }
         self.start_clients();
         self.after(1, Event::Fault);
         for part in 1..=self.plan.parts {
@@ -378,6 +381,10 @@ impl World {
             self.read_snapshots()?;
             self.check_checksums()?;
         }
+        // The checks below need a constant set of groups.
+        self.run_until(SETTLE_MAX, |world| {
+            world.control.state.unused_pools().is_empty() && world.is_quiet()
+        })?;
         self.check_destage()?;
         self.check_writes_accepted()?;
         self.write_everything()?;
@@ -397,6 +404,9 @@ impl World {
         (self.no_faults_until, self.faults_end) = (u64::MAX, self.now);
         self.workload.running = false;
         self.end_faults();
+        if self.plan.crowded.is_some() {
+            self.return_to_two_replicas()?;
+        }
         if self.plan.is_full() {
             // A learner may lack space, so clients free some.
             self.zero_blocks(2);
@@ -489,7 +499,7 @@ impl World {
         let is_alone = |world: &Self| {
             groups
                 .iter()
-                .map(|group| &world.control.state.map().groups[group])
+                .filter_map(|group| world.control.state.map().groups.get(group))
                 .any(|group| group.is_settled() && group.acting().map(|member| member.node).eq([node]))
         };
         while !is_alone(self) && self.now < limit {

@@ -11,6 +11,7 @@ mod freeze;
 mod locks;
 mod merges;
 mod moves;
+mod upkeep;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,6 +31,7 @@ use claims::Claims;
 use freeze::{Freezes, Thaws};
 use locks::LockClaims;
 use merges::Merges;
+use upkeep::Upkeep;
 
 /// Limit of proposals that wait for the next decision. Further ones are dropped; primaries repeat them.
 const PROPOSALS_MAX: usize = 4096;
@@ -46,6 +48,7 @@ pub struct Term {
     claims: Claims,
     lock_claims: LockClaims,
     merges: Merges,
+    upkeep: Upkeep,
 }
 
 /// The result of a beat.
@@ -70,6 +73,7 @@ impl Term {
             claims: Claims::default(),
             lock_claims: LockClaims::default(),
             merges: Merges::default(),
+            upkeep: Upkeep::default(),
         }
     }
 
@@ -159,7 +163,9 @@ impl Term {
     /// Brings long work one step forward.
     fn continue_work(&mut self, now: BootTime, state: &ClusterState) -> Option<Command> {
         let searched = |node| self.reports.searched(node, state.registered(node));
-        moves::decide(now, state, &self.leases, searched).or_else(|| self.merges.decide(state, searched))
+        moves::decide(now, state, &self.leases, searched)
+            .or_else(|| self.merges.decide(state, searched))
+            .or_else(|| self.upkeep.decide(now, state, searched))
     }
 
     /// Detaches one volume from a node that is marked out.

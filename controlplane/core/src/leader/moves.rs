@@ -2,6 +2,7 @@
 //!
 //! - Every data process that may serve must know a stage before the next one begins.
 //! - Copying ends once the present primary of each group has found no block that still has to move.
+//! - Turning ends in the same way, once they have removed all remains.
 
 use xsan_protocol::ids::{MapVersion, NodeId};
 use xsan_protocol::map::{Move, MoveStage};
@@ -26,7 +27,7 @@ pub fn decide(
     searched: impl Fn(NodeId) -> Option<MapVersion>,
 ) -> Option<Command> {
     let moves = &state.map().moves;
-    let is_copying = |one: &&Move| one.stage == MoveStage::Copying;
+    let is_copying = |one: &&Move| one.stage.is_split();
     let can_copy = moves.values().filter(is_copying).count() < COPYING_MAX;
     moves.iter().find_map(|(lineage, one)| {
         let is_over = match one.stage {
@@ -34,7 +35,7 @@ pub fn decide(
             MoveStage::Announced | MoveStage::Done => {
                 is_known(now, state, leases, one.since) || Mutation::MoveUnconfirmed.is_on()
             }
-            MoveStage::Copying => {
+            MoveStage::Copying | MoveStage::Turning => {
                 let volume = state.map().volumes.of_lineage(*lineage).next()?;
                 is_searched(state, volume.pool, one.since, &searched)
             }

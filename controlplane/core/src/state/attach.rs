@@ -16,7 +16,7 @@
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Incarnation, Layer, MapVersion, NodeId, VolumeId};
 use xsan_protocol::limits::{CLAIMS_MAX, NAME_BYTES_MAX};
-use xsan_protocol::map::{Access, MoveStage, Volume};
+use xsan_protocol::map::{Access, Volume};
 use xsan_protocol::proto;
 
 use super::command::Reply;
@@ -75,7 +75,7 @@ impl ClusterState {
         self.freezes.iter().any(|freeze| version >= freeze.since)
             || self.claims.iter().any(|claim| version >= claim.since)
             || self.lock_claims.iter().any(|claim| version >= claim.since)
-            || self.map.moves.values().any(|one| version >= one.since && one.stage != MoveStage::Copying)
+            || self.map.moves.values().any(|one| version >= one.since && !one.stage.is_split())
     }
 
     /// Whether only the present owner may open the volume, however long that takes.
@@ -110,6 +110,7 @@ impl ClusterState {
             return Err(StateError::LifeNotRegistered { name: known.name.clone() });
         }
         check_owner(owner)?;
+        self.map.volume_named(name).map_or(Ok(()), |volume| self.check_may_open(volume, owner))?;
         let volume = self.volume_mut(name)?;
         let id = volume.id;
         let is_used = volume.attached_nodes.iter().any(|attached| *attached != node);
@@ -146,6 +147,7 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let known = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
+        self.check_may_open(known, owner)?;
         let is_attached = known.attached_nodes.contains(&node);
         // A snapshot is never written, so nothing has to be fenced.
         let name = match known.snapshot_of {
@@ -245,8 +247,8 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         check_owner(owner)?;
-        let since = self.next_version();
         let known = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
+        self.check_no_task(known)?;
         let is_exclusive = known.access == Access::Exclusive;
         if !is_exclusive && !owner.is_empty() {
             return Err(StateError::NotExclusive { name: known.name.clone() });
@@ -266,12 +268,29 @@ impl ClusterState {
         let is_open = !volume.attached_nodes.is_empty();
         self.reserve(id, !owner.is_empty() && !is_open);
         self.lose_holds(id, |hold| is_taken && hold.guest != owner, touched);
-        let (node, incarnation) = (None, Incarnation(0));
+        self.delay_opens(id, owner);
+        Ok(reply)
+    }
+
+    /// Lets opens of a volume wait until every data process refuses the requests of its ended attachments.
+    fn delay_opens(&mut self, id: VolumeId, owner: &str) {
+        let (node, incarnation, since) = (None, Incarnation(0), self.next_version());
         self.claims.iter_mut().filter(|claim| claim.volume == id).for_each(|claim| claim.since = since);
         if !self.claims.iter().any(|claim| (claim.volume, claim.node) == (id, None) && claim.owner == owner) {
             self.claims.push(Claim { volume: id, node, incarnation, owner: owner.to_owned(), since });
         }
-        Ok(reply)
+    }
+
+    /// Ends all attachments of a volume or snapshot that only a task has used.
+    pub(super) fn fence_all(&mut self, id: VolumeId, touched: &mut Touched) {
+        let Some(volume) = self.map.volumes.get_mut(&id) else { return };
+        let was_attached = !volume.attached_nodes.is_empty();
+        (volume.attached_nodes, volume.attached_as, volume.owner) = Default::default();
+        (volume.last_home, volume.last_opener) = (None, None);
+        touched.volumes.insert(id);
+        if was_attached && volume.snapshot_of.is_none() {
+            self.delay_opens(id, "");
+        }
     }
 
     pub(super) fn set_access(
@@ -281,6 +300,7 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let volume = self.changeable(id)?;
+        self.check_no_running_task(volume)?;
         if access == Access::Exclusive && volume.access != access && !volume.attached_nodes.is_empty() {
             let nodes = self.attached(volume);
             return Err(StateError::VolumeAttached { name: volume.name.clone(), nodes });

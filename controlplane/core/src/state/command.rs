@@ -82,6 +82,18 @@ pub enum Command {
     ResizeFile(proto::ResizeFileRequest),
     SetFileOwner(proto::SetFileOwnerRequest),
     SetOvercommit(proto::SetOvercommitRequest),
+    /// Commands about long work are proposed from feature level `HOLDS` on.
+    BeginTask(proto::command::BeginTask),
+    ReportTask(proto::command::ReportTask),
+    InTask {
+        task: u64,
+        command: Box<Command>,
+    },
+    EndTask(proto::command::EndTask),
+    CancelMove(proto::command::CancelMove),
+    BeginErasure(proto::command::BeginErasure),
+    EndErasure(proto::command::EndErasure),
+    RemovePool(proto::command::RemovePool),
     /// Changes the limits of a volume's I/O. Proposed from feature level `POLICIES` on.
     LimitVolume {
         volume: VolumeId,
@@ -305,6 +317,8 @@ pub enum Reply {
     },
     /// Locks that refuse the request, or all locks if they were asked for.
     Locks(Vec<Lock>),
+    Task(Box<proto::Task>),
+    TaskEnded(proto::TaskOutcome),
     Refused(Refusal),
 }
 
@@ -336,6 +350,14 @@ impl fmt::Display for Command {
             Self::SetPoolServer { node, server, .. } => {
                 write!(f, "run {server:x} of xsan-pool serves at node {node}")
             }
+            Self::BeginTask(_) => f.write_str("begin a task"),
+            Self::ReportTask(_) => f.write_str("a task reports"),
+            Self::InTask { task, command } => write!(f, "in task {task}: {command}"),
+            Self::EndTask(end) => write!(f, "end task {}", end.task),
+            Self::CancelMove(cancel) => write!(f, "cancel the move of lineage {}", cancel.lineage),
+            Self::BeginErasure(begin) => write!(f, "erase behind the end of volume {}", begin.volume),
+            Self::EndErasure(end) => write!(f, "end the erasure of volume {}", end.volume),
+            Self::RemovePool(remove) => write!(f, "remove pool {}", remove.pool),
             Self::TakeHold(take) => write!(f, "a guest holds volume {}", take.volume),
             Self::EndHold(end) => write!(f, "run {:x} no longer holds volume {}", end.run, end.volume),
             Self::ClaimHolds(claim) => {

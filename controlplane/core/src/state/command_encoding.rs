@@ -121,6 +121,17 @@ impl From<&Command> for proto::Command {
             Command::LimitVolume { volume, change } => {
                 Body::LimitVolume(body::LimitVolume { volume: volume.0, change: Some(*change) })
             }
+            Command::BeginTask(one) => Body::BeginTask(one.clone()),
+            Command::ReportTask(one) => Body::ReportTask(*one),
+            Command::EndTask(one) => Body::EndTask(*one),
+            Command::CancelMove(one) => Body::CancelMove(*one),
+            Command::BeginErasure(one) => Body::BeginErasure(*one),
+            Command::EndErasure(one) => Body::EndErasure(*one),
+            Command::RemovePool(one) => Body::RemovePool(*one),
+            Command::InTask { task, command } => Body::InTask(Box::new(body::InTask {
+                task: *task,
+                command: Some(Box::new(Self::from(&**command))),
+            })),
             Command::TakeHold(take) => Body::TakeHold(take.clone()),
             Command::EndHold(end) => Body::EndHold(*end),
             Command::ClaimHolds(claim) => Body::ClaimHolds(claim.clone()),
@@ -345,6 +356,17 @@ impl TryFrom<proto::Command> for Command {
             Body::SetPoolServer(set) => {
                 Self::SetPoolServer { node: NodeId(set.node), server: set.server, replaces: set.replaces }
             }
+            Body::BeginTask(one) => Self::BeginTask(one),
+            Body::ReportTask(one) => Self::ReportTask(one),
+            Body::EndTask(one) => Self::EndTask(one),
+            Body::CancelMove(one) => Self::CancelMove(one),
+            Body::BeginErasure(one) => Self::BeginErasure(one),
+            Body::EndErasure(one) => Self::EndErasure(one),
+            Body::RemovePool(one) => Self::RemovePool(one),
+            Body::InTask(inner) => Self::InTask {
+                task: inner.task,
+                command: Box::new(Self::try_from(*inner.command.ok_or(missing)?)?),
+            },
             Body::TakeHold(take) => Self::TakeHold(take),
             Body::EndHold(end) => Self::EndHold(end),
             Body::ClaimHolds(claim) => Self::ClaimHolds(claim),
@@ -529,6 +551,10 @@ impl Reply {
                 let locks = locks.iter().map(proto::FileLock::from).collect();
                 Some(Body::Locks(proto::LockFileReply { locks, nodes: Vec::new() }))
             }
+            Self::Task(task) => Some(Body::Task((**task).clone())),
+            Self::TaskEnded(outcome) => {
+                Some(Body::TaskEnded(proto::EndTaskReply { outcome: (*outcome).into() }))
+            }
             Self::Refused(refusal) => Some(Body::Refused(refusal.into())),
         };
         proto::CommandReply { body }.encode_to_vec()
@@ -548,6 +574,8 @@ impl Reply {
             )),
             Some(Body::Groups(groups)) => Self::Groups { changed: groups.changed, refused: groups.refused },
             Some(Body::Locks(reply)) => Self::Locks(reply.locks.into_iter().map(Lock::from).collect()),
+            Some(Body::Task(task)) => Self::Task(Box::new(task)),
+            Some(Body::TaskEnded(ended)) => Self::TaskEnded(ended.outcome()),
             Some(Body::Refused(detail)) => Self::Refused(detail.into()),
         })
     }

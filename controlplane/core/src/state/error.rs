@@ -7,8 +7,8 @@ use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{GroupId, NodeId, VolumeId};
 use xsan_protocol::limits::{
-    CLAIMS_MAX, HOLDS_MAX, LAYERS_MAX, NAME_BYTES_MAX, NODES_MAX, POLICIES_MAX, REPLICAS_MAX,
-    SNAPSHOT_NAME_BYTES_MAX, VOLUME_BYTES_MAX,
+    CLAIMS_MAX, HOLDS_MAX, LAYERS_MAX, NAME_BYTES_MAX, NODES_MAX, POLICIES_MAX, POOLS_MAX, REPLICAS_MAX,
+    SNAPSHOT_NAME_BYTES_MAX, TASKS_MAX, VOLUME_BYTES_MAX,
 };
 use xsan_protocol::placement::PlacementError;
 use xsan_protocol::proto;
@@ -103,7 +103,33 @@ pub enum StateError {
         the devices can promise {possible}"
     )]
     MinimumsTooHigh { name: String, promised: u64, possible: u64 },
-    #[error("volume {name} is still moving to other devices")]
+    #[error(
+        "{name} is in use by task {task} ({detail}); wait for its end, or run xsan-cli task cancel {task}"
+    )]
+    TaskRunning { name: String, task: String, detail: String },
+    #[error(
+        "volume {name} is incomplete, because task {task} ({detail}) has not finished; repeat that command, or run xsan-cli task cancel {task}"
+    )]
+    VolumeIncomplete { name: String, task: String, detail: String },
+    #[error("task {number} was cancelled, or its command did not report for too long; repeat the command")]
+    TaskEnded { number: u64 },
+    #[error("the request for task {number} is not valid")]
+    TaskInvalid { number: u64 },
+    #[error(
+        "the cluster has {TASKS_MAX} imports, restores and exports, which is the limit; see xsan-cli task list"
+    )]
+    TooManyTasks,
+    #[error(
+        "the data behind the end of volume {name} is still being erased; wait until xsan-cli task list no longer shows that"
+    )]
+    VolumeErasing { name: String },
+    #[error(
+        "volumes use {POOLS_MAX} different kinds of placement, which is the limit; choose the replicas, media and failure domain of another volume"
+    )]
+    TooManyPools,
+    #[error(
+        "volume {name} is still moving to other devices; wait for the end, or reverse the move with xsan-cli task cancel"
+    )]
     VolumeMoving { name: String },
     #[error("volume {name} shares data with {}, so all of them have to move", others.join(", "))]
     DataShared { name: String, others: Vec<String> },
@@ -197,6 +223,12 @@ impl StateError {
             | Self::OwnerInvalid { .. }
             | Self::LockInvalid { .. }
             | Self::SettingInvalid { .. } => Code::InvalidArgument,
+            Self::TaskInvalid { .. } => Code::InvalidArgument,
+            Self::TaskRunning { .. } => Code::TaskRunning,
+            Self::VolumeIncomplete { .. } => Code::VolumeIncomplete,
+            Self::TaskEnded { .. } => Code::TaskEnded,
+            Self::VolumeErasing { .. } => Code::VolumeErasing,
+            Self::TooManyTasks | Self::TooManyPools => Code::ClusterFull,
             Self::TooManyLocks { .. } => Code::TooManyLocks,
             Self::PoolServerReplaced { .. } => Code::PoolServerReplaced,
             Self::MaintenanceStopsIo { .. } => Code::MaintenanceStopsIo,
@@ -301,6 +333,10 @@ impl StateError {
             | Self::PolicyBuiltIn { name }
             | Self::PolicyField { name, .. }
             | Self::PolicyInUse { name, .. } => format!("policy {name}"),
+            Self::TaskRunning { name, .. }
+            | Self::VolumeIncomplete { name, .. }
+            | Self::VolumeErasing { name } => format!("volume {name}"),
+            Self::TaskEnded { number } | Self::TaskInvalid { number } => format!("task {number}"),
             Self::VolumeIdNotFound { id } => format!("volume {id}"),
             Self::GroupInvalid { group, .. } => format!("group {group}"),
             Self::ClusterFull
@@ -309,6 +345,8 @@ impl StateError {
             | Self::TooManyLayers
             | Self::TooManyClaims
             | Self::OwnerInvalid { .. }
+            | Self::TooManyTasks
+            | Self::TooManyPools
             | Self::NotFounded
             | Self::NodesChanged
             | Self::ReplicaCountInvalid { .. }

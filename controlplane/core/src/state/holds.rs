@@ -91,6 +91,7 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
+        self.check_no_task(volume)?;
         let node = NodeId(wanted.node);
         self.map.nodes.get(&node).ok_or(StateError::NodeNotFound { node })?;
         if self.hold_of(id, node, wanted.run).is_some_and(|hold| hold.is_lost) {

@@ -191,6 +191,8 @@ impl ClusterState {
             frozen_since: self.freezes.iter().map(|freeze| freeze.since.0).collect(),
             claims: self.claims.iter().map(proto::Claim::from).collect(),
             lock_claims: self.lock_claims.iter().map(proto::LockClaim::from).collect(),
+            tasks: self.tasks.all.clone(),
+            succeeded_tasks: self.tasks.succeeded.clone(),
         }
     }
 
@@ -238,6 +240,8 @@ impl ClusterState {
             owner: private.owner,
             overcommit_percent: private.overcommit_percent,
             has_grown: private.has_grown,
+            ends_clean: private.ends_clean,
+            earlier: self.earlier.get(&id).cloned(),
         })
     }
 
@@ -293,6 +297,8 @@ impl ClusterState {
         self.freezes = freezes.map(freeze).collect();
         self.claims = head.claims.into_iter().map(Claim::from).collect();
         self.lock_claims = head.lock_claims.into_iter().map(LockClaim::from).collect();
+        (self.tasks.all, self.tasks.succeeded) = (head.tasks, head.succeeded_tasks);
+        self.publish_settings();
         Ok(())
     }
 
@@ -347,7 +353,9 @@ impl ClusterState {
             owner: record.owner,
             overcommit_percent: record.overcommit_percent,
             has_grown: record.has_grown,
+            ends_clean: record.ends_clean,
         };
+        self.earlier.extend(record.earlier.map(|earlier| (volume.id, earlier)));
         if !record.holds.is_empty() {
             self.holds.insert(volume.id, record.holds);
         }

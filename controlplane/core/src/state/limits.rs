@@ -1,5 +1,8 @@
 //! Limits of the I/O of volumes: their bounds, and commands that change them.
 
+use std::collections::BTreeSet;
+
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::{Limits, Volume};
 use xsan_protocol::proto::LimitsChange;
@@ -44,6 +47,33 @@ impl ClusterState {
         };
         let volumes = self.map.volumes.values().filter(|volume| volume.snapshot_of.is_none());
         volumes.map(needed).fold(0, u64::saturating_add)
+    }
+
+    /// Gives snapshots the limits of their volumes, without the minimum. Each snapshot has them for itself.
+    pub(super) fn limit_snapshots(&mut self, before: &Self, touched: &mut Touched) {
+        if self.feature_level() < FeatureLevel::HOLDS {
+            return;
+        }
+        let limits = |state: &Self, id: &VolumeId| state.map.volumes.get(id).map(|volume| volume.limits);
+        let changed: BTreeSet<VolumeId> = match before.feature_level() < FeatureLevel::HOLDS {
+            true => self.map.volumes.keys().copied().collect(),
+            false => {
+                touched.volumes.iter().filter(|id| limits(self, id) != limits(before, id)).copied().collect()
+            }
+        };
+        let mut wanted = Vec::new();
+        for one in changed.iter().filter_map(|id| self.map.volumes.get(id)) {
+            let limits =
+                Limits { iops_min: 0, ..self.map.volumes[&one.snapshot_of.unwrap_or(one.id)].limits };
+            let snapshots = self.snapshots_of(one.id).chain(one.snapshot_of.map(|_| one));
+            wanted.extend(
+                snapshots.filter(|snapshot| snapshot.limits != limits).map(|snapshot| (snapshot.id, limits)),
+            );
+        }
+        for (id, limits) in wanted {
+            self.map.volumes[&id].limits = limits;
+            touched.volumes.insert(id);
+        }
     }
 
     /// Checks that the stores can keep the minimums of all volumes, if the command has raised any.
@@ -99,8 +129,18 @@ pub(super) fn changed_limits(
     Ok(limits)
 }
 
+/// Returns the limits of a volume whose policy has the limits `base`.
+pub(super) fn with_own(base: Limits, own: LimitsChange) -> Limits {
+    let mut limits = merged(base, own);
+    if limits.iops_max != 0 {
+        // One may come from the policy and the other from the volume.
+        limits.iops_min = limits.iops_min.min(limits.iops_max);
+    }
+    limits
+}
+
 /// Returns `base` with the present fields of `own`. A burst without a limit is left out.
-pub(super) fn merged(base: Limits, own: LimitsChange) -> Limits {
+fn merged(base: Limits, own: LimitsChange) -> Limits {
     let iops_max = own.iops_max.unwrap_or(base.iops_max);
     let rate_max = own.rate_max.unwrap_or(base.rate_max);
     Limits {

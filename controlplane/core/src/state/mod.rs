@@ -14,6 +14,7 @@
 pub mod attach;
 pub mod command;
 pub mod command_encoding;
+mod erase;
 pub mod error;
 mod feature;
 mod group;
@@ -29,17 +30,19 @@ mod pools;
 pub mod scrub;
 mod settings;
 pub mod snapshots;
+pub mod tasks;
 mod volume;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use imbl::OrdMap;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{GroupId, Lineage, MapVersion, NodeId, PoolId, VolumeId};
 use xsan_protocol::limits::NAME_BYTES_MAX;
 use xsan_protocol::map::{ClusterMap, Node, change_where};
 use xsan_protocol::placement::Candidate;
 use xsan_protocol::policy::Policy;
-use xsan_protocol::proto::{FileOwner, Hold, LimitsChange};
+use xsan_protocol::proto::{EarlierPolicy, FileOwner, Hold, LimitsChange};
 
 pub use settings::Settings;
 
@@ -49,6 +52,7 @@ use error::StateError;
 use locks::{Lock, LockClaim};
 use scrub::GroupScrubs;
 use snapshots::Freeze;
+use tasks::Tasks;
 
 /// Copies share everything that has not changed since, as those of the map do.
 #[derive(Clone, Debug, PartialEq)]
@@ -73,6 +77,9 @@ pub struct ClusterState {
     lock_claims: Vec<LockClaim>,
     /// Holds of running guests. A volume without holds has no entry.
     holds: OrdMap<VolumeId, Vec<Hold>>,
+    /// The values of moving volumes before their move.
+    earlier: OrdMap<VolumeId, EarlierPolicy>,
+    tasks: Tasks,
     settings: Settings,
     next: NextIds,
 }
@@ -93,6 +100,8 @@ impl Default for ClusterState {
             locks: OrdMap::new(),
             lock_claims: Vec::new(),
             holds: OrdMap::new(),
+            earlier: OrdMap::new(),
+            tasks: Tasks::default(),
             settings: Settings::default(),
             next,
         }
@@ -139,6 +148,8 @@ struct VolumePrivate {
     overcommit_percent: Option<u32>,
     /// The last change of the size was a write behind the end.
     has_grown: bool,
+    /// The volume surely has no data behind its end. Earlier releases left data there when it shrank.
+    ends_clean: bool,
 }
 
 /// Whether a node is being removed from the cluster, and how.
@@ -175,7 +186,7 @@ pub struct Touched {
     pub policies: BTreeSet<u32>,
     /// Lineages whose layers changed.
     pub lineages: BTreeSet<Lineage>,
-    /// Whether settings or the feature level changed. Both are in the head, which is always written.
+    /// Whether settings, tasks or the feature level changed. All are in the head, which is always written.
     pub settings: bool,
 }
 
@@ -224,104 +235,115 @@ impl ClusterState {
     pub fn apply(&mut self, command: &Command) -> (Reply, Touched) {
         let mut touched = Touched::default();
         let before = self.clone();
-        let result = match command {
-            Command::AddNode(new) => self.add_node(new, &mut touched),
+        let result = self.execute(command, &mut touched);
+        match result.and_then(|reply| self.check_minimums(&before, &touched).map(|()| reply)) {
+            Ok(reply) => {
+                self.limit_snapshots(&before, &mut touched);
+                self.publish_settings();
+                if !touched.is_empty() {
+                    self.map.version = self.next_version();
+                }
+                (reply, touched)
+            }
+            Err(error) => {
+                *self = before;
+                (Reply::Refused(error.into()), Touched::default())
+            }
+        }
+    }
+
+    fn execute(&mut self, command: &Command, touched: &mut Touched) -> Result<Reply, StateError> {
+        match command {
+            Command::AddNode(new) => self.add_node(new, touched),
             Command::DataStarted { node, process, damaged_stores, replaces } => {
-                self.data_started(*node, process, damaged_stores, *replaces, &mut touched)
+                self.data_started(*node, process, damaged_stores, *replaces, touched)
             }
             Command::StoreFailed { node, incarnation, store } => {
-                self.store_failed(*node, *incarnation, *store, &mut touched)
+                self.store_failed(*node, *incarnation, *store, touched)
             }
-            Command::ReconfigureGroups(changes) => Ok(self.reconfigure(changes, &mut touched)),
-            Command::CreateVolume(new) => self.create_volume(new, &mut touched),
+            Command::ReconfigureGroups(changes) => Ok(self.reconfigure(changes, touched)),
+            Command::CreateVolume(new) => self.create_volume(new, touched),
             Command::ResizeVolume { name, size_bytes, allow_shrink } => {
-                self.resize_volume(name, *size_bytes, allow_shrink.then_some(0), &mut touched)
+                self.resize_and_erase(name, *size_bytes, *allow_shrink, touched)
             }
-            Command::DeleteVolume { volume } => self.delete_volume(*volume, &mut touched),
-            Command::RenameVolume { volume, name } => self.rename_volume(*volume, name, &mut touched),
-            Command::ServePool { volume, pool } => self.serve_pool(*volume, pool, &mut touched),
-            Command::LockFile { node, request } => self.lock_file(*node, request, &mut touched),
+            Command::DeleteVolume { volume } => self.delete_volume(*volume, touched),
+            Command::RenameVolume { volume, name } => self.rename_volume(*volume, name, touched),
+            Command::ServePool { volume, pool } => self.serve_pool(*volume, pool, touched),
+            Command::LockFile { node, request } => self.lock_file(*node, request, touched),
             Command::EndLockClaim { volume, nodes, granted } => {
-                Ok(self.end_lock_claim(*volume, nodes, *granted, &mut touched))
+                Ok(self.end_lock_claim(*volume, nodes, *granted, touched))
             }
             Command::SetPoolServer { node, server, replaces } => {
-                self.set_pool_server(*node, *server, *replaces, &mut touched)
+                self.set_pool_server(*node, *server, *replaces, touched)
             }
             Command::TakeHold(take) => {
                 let hold = take.hold.clone().unwrap_or_default();
-                self.take_hold(VolumeId(take.volume), &hold, &take.joins, &mut touched)
+                self.take_hold(VolumeId(take.volume), &hold, &take.joins, touched)
             }
             Command::EndHold(end) => {
-                self.end_holds(VolumeId(end.volume), NodeId(end.node), Some(end.run), &mut touched);
+                self.end_holds(VolumeId(end.volume), NodeId(end.node), Some(end.run), touched);
                 Ok(Reply::Done)
             }
             Command::ClaimHolds(claim) => {
                 let nodes = claim.nodes.iter().copied().map(NodeId).collect();
-                self.claim_from(VolumeId(claim.volume), nodes, &mut touched);
+                self.claim_from(VolumeId(claim.volume), nodes, touched);
                 Ok(Reply::Done)
             }
-            Command::ResizeFile(resize) => self.resize_file(resize, &mut touched),
-            Command::SetFileOwner(set) => self.set_file_owner(set, &mut touched),
-            Command::SetOvercommit(set) => self.set_overcommit(set, &mut touched),
-            Command::LimitVolume { volume, change } => self.limit_volume(*volume, *change, &mut touched),
-            Command::CreatePolicy(change) => self.create_policy(change, &mut touched),
-            Command::ChangePolicy(change) => self.change_policy(change, &mut touched),
-            Command::DeletePolicy { name } => self.delete_policy(name, &mut touched),
+            Command::ResizeFile(resize) => self.resize_file(resize, touched),
+            Command::SetFileOwner(set) => self.set_file_owner(set, touched),
+            Command::SetOvercommit(set) => self.set_overcommit(set, touched),
+            Command::BeginTask(begin) => self.begin_task(begin, touched),
+            Command::ReportTask(report) => self.report_task(report, touched),
+            Command::InTask { task, command } => self.in_task(*task, command, touched),
+            Command::EndTask(end) => self.end_task(end, touched),
+            Command::CancelMove(cancel) => self.cancel_move(cancel, touched),
+            Command::BeginErasure(begin) => self.begin_erasure(begin, touched),
+            Command::EndErasure(end) => self.end_erasure(end, touched),
+            Command::RemovePool(remove) => self.remove_pool(remove, touched),
+            Command::LimitVolume { volume, change } => self.limit_volume(*volume, *change, touched),
+            Command::CreatePolicy(change) => self.create_policy(change, touched),
+            Command::ChangePolicy(change) => self.change_policy(change, touched),
+            Command::DeletePolicy { name } => self.delete_policy(name, touched),
             Command::SetPolicy { volume, policy, related } => {
-                self.set_policy(*volume, policy, *related, &mut touched)
+                self.set_policy(*volume, policy, *related, touched)
             }
-            Command::BeginSnapshot(new) => self.begin_snapshot(new, &mut touched),
-            Command::EndSnapshot { request, taken } => self.end_snapshot(*request, *taken, &mut touched),
-            Command::CloneSnapshot(new) => self.clone_snapshot(new, &mut touched),
-            Command::RollBack { snapshot } => self.roll_back(*snapshot, &mut touched),
-            Command::DropLayer { lineage, merge } => Ok(self.drop_merged(*lineage, *merge, &mut touched)),
-            Command::AdvanceMove { lineage, stage } => Ok(self.advance_move(*lineage, *stage, &mut touched)),
-            Command::Flatten { volume } => self.flatten(*volume, &mut touched),
+            Command::BeginSnapshot(new) => self.begin_snapshot(new, touched),
+            Command::EndSnapshot { request, taken } => self.end_snapshot(*request, *taken, touched),
+            Command::CloneSnapshot(new) => self.clone_snapshot(new, touched),
+            Command::RollBack { snapshot } => self.roll_back(*snapshot, touched),
+            Command::DropLayer { lineage, merge } => Ok(self.drop_merged(*lineage, *merge, touched)),
+            Command::AdvanceMove { lineage, stage } => Ok(self.advance_move(*lineage, *stage, touched)),
+            Command::Flatten { volume } => self.flatten(*volume, touched),
             Command::Open { volume, node, incarnation, owner } => {
-                self.open(volume, *node, *incarnation, owner, &mut touched)
+                self.open(volume, *node, *incarnation, owner, touched)
             }
             Command::EndOpen { volume, node, owner, granted } => {
-                Ok(self.end_open(*volume, *node, owner, *granted, &mut touched))
+                Ok(self.end_open(*volume, *node, owner, *granted, touched))
             }
-            Command::Fence { volume, nodes } => Ok(self.fence(*volume, nodes, &mut touched)),
-            Command::TakeOver { volume, owner } => self.take_over(*volume, owner, &mut touched),
-            Command::SetAccess { volume, access } => self.set_access(*volume, *access, &mut touched),
+            Command::Fence { volume, nodes } => Ok(self.fence(*volume, nodes, touched)),
+            Command::TakeOver { volume, owner } => self.take_over(*volume, owner, touched),
+            Command::SetAccess { volume, access } => self.set_access(*volume, *access, touched),
             Command::Attach { volume, node, incarnation } => {
-                self.attach(volume, *node, *incarnation, &mut touched)
+                self.attach(volume, *node, *incarnation, touched)
             }
             Command::Detach { volume, node, incarnation, name } => {
-                self.detach(*volume, (*node, *name), *incarnation, &mut touched)
+                self.detach(*volume, (*node, *name), *incarnation, touched)
             }
-            Command::SetMaintenance { node, on, force } => {
-                self.set_maintenance(*node, *on, *force, &mut touched)
-            }
-            Command::LeaveNode { node, departure } => self.leave_node(*node, *departure, &mut touched),
-            Command::RemoveNode { node } => self.remove_node(*node, &mut touched),
-            Command::ChangeSettings(change) => self.change_settings(change, &mut touched),
-            Command::RequestScrubs { groups, request } => {
-                Ok(self.request_scrubs(groups, *request, &mut touched))
-            }
-            Command::EndScrubs { unix_ms, ends } => Ok(self.end_scrubs(ends, *unix_ms, &mut touched)),
-            Command::RaiseFeatureLevel { level, nodes } => {
-                self.raise_feature_level(*level, nodes, &mut touched)
-            }
-        };
-        let result = result.and_then(|reply| match self.check_minimums(&before, &touched) {
-            Ok(()) => Ok(reply),
-            Err(error) => {
-                (*self, touched) = (before, Touched::default());
-                Err(error)
-            }
-        });
-        if !touched.is_empty() {
-            self.map.version = self.next_version();
+            Command::SetMaintenance { node, on, force } => self.set_maintenance(*node, *on, *force, touched),
+            Command::LeaveNode { node, departure } => self.leave_node(*node, *departure, touched),
+            Command::RemoveNode { node } => self.remove_node(*node, touched),
+            Command::ChangeSettings(change) => self.change_settings(change, touched),
+            Command::RequestScrubs { groups, request } => Ok(self.request_scrubs(groups, *request, touched)),
+            Command::EndScrubs { unix_ms, ends } => Ok(self.end_scrubs(ends, *unix_ms, touched)),
+            Command::RaiseFeatureLevel { level, nodes } => self.raise_feature_level(*level, nodes, touched),
         }
-        match result {
-            Ok(reply) => (reply, touched),
-            Err(error) => {
-                assert!(touched.is_empty(), "a refused command changes nothing");
-                (Reply::Refused(error.into()), touched)
-            }
+    }
+
+    /// Copies the values that the data processes need into the map.
+    fn publish_settings(&mut self) {
+        if self.feature_level() >= FeatureLevel::HOLDS {
+            (self.map.pool_end, self.map.fill_limit_percent) =
+                (self.next.pool, self.settings.fill_limit_percent);
         }
     }
 

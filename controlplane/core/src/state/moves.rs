@@ -2,27 +2,141 @@
 //!
 //! The leader decides when the next stage begins (`crate::leader::moves`).
 
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Layer, Lineage, PoolId, VolumeId};
-use xsan_protocol::map::{Move, MoveStage, Volume};
+use xsan_protocol::map::{Durability, Move, MoveStage, Pool, Volume};
+use xsan_protocol::proto::command::CancelMove;
+use xsan_protocol::proto::{EarlierPolicy, TaskOutcome};
 
 use super::command::Reply;
 use super::error::StateError;
-use super::{ClusterState, Touched, lineage_of};
+use super::policy::places_alike;
+use super::{ClusterState, Touched, VolumePrivate, lineage_of};
 
 impl ClusterState {
-    /// Refuses a move of the data that a volume shares with others, unless they are to move too.
-    pub(super) fn check_can_move(&self, volume: &Volume, related: bool) -> Result<(), StateError> {
+    /// The pool in which the data of a volume will be when its move has ended.
+    pub fn destination(&self, volume: &Volume) -> PoolId {
+        let one = self.map.moves.get(&volume.lineage).filter(|one| one.stage != MoveStage::Turning);
+        one.map_or(volume.pool, |one| one.pool)
+    }
+
+    /// The pool in which the data of a volume was before its move began.
+    pub(super) fn origin(&self, volume: &Volume) -> PoolId {
+        let one = self.map.moves.get(&volume.lineage).filter(|one| one.turns % 2 == 1);
+        one.map_or(volume.pool, |one| one.pool)
+    }
+
+    /// Lets the data of a volume move to a pool like `wanted`, which is not its destination yet.
+    ///
+    /// Data that the volume shares with others moves only if the `related` volumes are to move too.
+    pub(super) fn move_to(
+        &mut self,
+        volume: &Volume,
+        wanted: &Pool,
+        related: bool,
+        touched: &mut Touched,
+    ) -> Result<(), StateError> {
         let name = || volume.name.clone();
-        if self.map.moves.contains_key(&volume.lineage) {
+        let present = self.map.moves.get(&volume.lineage).copied();
+        let is_end = |pool: PoolId| places_alike(&self.map.pools[&pool], wanted);
+        let can_reverse = self.feature_level() >= FeatureLevel::HOLDS;
+        if present.is_some_and(|one| !can_reverse || !is_end(volume.pool) && !is_end(one.pool)) {
             return Err(StateError::VolumeMoving { name: name() });
         }
         self.next.volume.0.checked_add(1).ok_or(StateError::IdsUsedUp { what: "volume" })?;
         let others = self.volumes_of(volume.lineage).filter(|other| other.id != volume.id);
         let others: Vec<String> = others.map(|other| other.name.clone()).collect();
-        if related || others.is_empty() {
+        if !related && !others.is_empty() {
+            return Err(StateError::DataShared { name: name(), others });
+        }
+        if let Some(one) = present {
+            self.reverse(volume.lineage, one, touched);
             return Ok(());
         }
-        Err(StateError::DataShared { name: name(), others })
+        self.volumes_of(volume.lineage).try_for_each(|one| match one.erasing_since {
+            Some(_) => Err(StateError::VolumeErasing { name: one.name.clone() }),
+            None => Ok(()),
+        })?;
+        let pool = self.pool_for(wanted, touched)?;
+        self.begin_move(volume.lineage, pool, touched);
+        Ok(())
+    }
+
+    /// Changes the destination of a move to its other end.
+    fn reverse(&mut self, from: Lineage, one: Move, touched: &mut Touched) {
+        touched.lineages.insert(from);
+        let stage = match one.stage {
+            MoveStage::Announced => {
+                self.map.moves.remove(&from);
+                return self.forget_earlier(from, touched);
+            }
+            MoveStage::Copying => MoveStage::Turning,
+            MoveStage::Turning => MoveStage::Copying,
+            MoveStage::Done => unreachable!("no volume has the lineage any more"),
+        };
+        self.map.moves.insert(from, Move { stage, since: self.next_version(), ..one });
+    }
+
+    /// Lets the data of a moving lineage go back, and gives its volumes their earlier values.
+    pub(super) fn cancel_move(
+        &mut self,
+        cancel: &CancelMove,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let lineage = Lineage(cancel.lineage);
+        let from = self.map.copied_from(lineage).unwrap_or(lineage);
+        let one = self.map.moves.get(&from).copied().filter(|one| one.stage != MoveStage::Done);
+        let one = one.ok_or(StateError::TaskEnded { number: cancel.lineage })?;
+        if !one.is_returning() {
+            let earlier = |volume: &Volume| (volume.id, self.earlier.get(&volume.id).cloned());
+            let volumes: Vec<_> = self.volumes_of(from).map(earlier).collect();
+            self.reverse(from, one, touched);
+            volumes.into_iter().for_each(|(id, earlier)| self.restore(id, earlier, touched));
+        }
+        Ok(Reply::TaskEnded(TaskOutcome::Reversing))
+    }
+
+    /// Gives a volume its earlier values. It no longer follows a policy that wants its data elsewhere.
+    fn restore(&mut self, id: VolumeId, earlier: Option<EarlierPolicy>, touched: &mut Touched) {
+        let private = self.volumes.entry(id).or_default();
+        if let Some(earlier) = earlier {
+            let EarlierPolicy { follows_policy, own_durability, own_replica_count, .. } = earlier;
+            let own_limits = earlier.own_limits.unwrap_or_default();
+            *private =
+                VolumePrivate { follows_policy, own_durability, own_replica_count, own_limits, ..*private };
+            let volume = &mut self.map.volumes[&id];
+            volume.durability = Durability::from_message(earlier.durability).unwrap_or_default();
+            (volume.policy, volume.limits) = (earlier.policy, earlier.limits.unwrap_or_default().into());
+        }
+        let (volume, keeps_count) = (&self.map.volumes[&id], private.own_replica_count);
+        let policy = self.policy(&volume.policy);
+        let fits = policy.is_some_and(|policy| self.other_pool(volume, &policy, keeps_count).is_none());
+        self.volumes.entry(id).or_default().follows_policy &= fits;
+        touched.volumes.insert(id);
+    }
+
+    fn remember_earlier(&mut self, lineage: Lineage, touched: &mut Touched) {
+        let earlier = |volume: &Volume| {
+            let private = self.volumes.get(&volume.id).copied().unwrap_or_default();
+            let earlier = EarlierPolicy {
+                policy: volume.policy.clone(),
+                durability: volume.durability.to_message(),
+                limits: Some(volume.limits.into()),
+                follows_policy: private.follows_policy,
+                own_durability: private.own_durability,
+                own_replica_count: private.own_replica_count,
+                own_limits: Some(private.own_limits),
+            };
+            (volume.id, earlier)
+        };
+        let all: Vec<_> = self.volumes_of(lineage).map(earlier).collect();
+        touched.volumes.extend(all.iter().map(|(id, _)| *id));
+        self.earlier.extend(all);
+    }
+
+    fn forget_earlier(&mut self, lineage: Lineage, touched: &mut Touched) {
+        let volumes = self.map.volumes.of_lineage(lineage).map(|volume| volume.id);
+        touched.volumes.extend(volumes.filter(|id| self.earlier.remove(id).is_some()));
     }
 
     /// The volumes of a lineage, without snapshots.
@@ -30,13 +144,22 @@ impl ClusterState {
         self.map.volumes.of_lineage(lineage).filter(|volume| volume.snapshot_of.is_none())
     }
 
-    /// Begins to move a lineage to another pool. `check_can_move` has allowed it.
-    pub(super) fn begin_move(&mut self, from: Lineage, pool: PoolId, touched: &mut Touched) {
+    /// Begins to move a lineage to another pool.
+    fn begin_move(&mut self, from: Lineage, pool: PoolId, touched: &mut Touched) {
+        if self.feature_level() >= FeatureLevel::HOLDS {
+            self.remember_earlier(from, touched);
+        }
         // Lineages have the numbers of volumes.
         let to = self.next.volume;
         self.next.volume = VolumeId(to.0 + 1);
         self.map.lineage_end = lineage_of(self.next.volume);
-        let one = Move { to: lineage_of(to), pool, stage: MoveStage::Announced, since: self.next_version() };
+        let one = Move {
+            to: lineage_of(to),
+            pool,
+            stage: MoveStage::Announced,
+            since: self.next_version(),
+            turns: 0,
+        };
         self.map.moves.insert(from, one);
         touched.lineages.insert(from);
     }
@@ -50,8 +173,13 @@ impl ClusterState {
         let next = match stage {
             MoveStage::Announced => MoveStage::Copying,
             MoveStage::Copying => {
+                self.forget_earlier(from, touched);
                 self.switch_to(from, one, touched);
                 MoveStage::Done
+            }
+            MoveStage::Turning => {
+                self.turn(from, one, touched);
+                return Reply::Done;
             }
             MoveStage::Done => {
                 self.map.moves.remove(&from);
@@ -60,6 +188,20 @@ impl ClusterState {
         };
         self.map.moves.insert(from, Move { stage: next, since: self.next_version(), ..one });
         Reply::Done
+    }
+
+    /// Swaps the two ends of a move. The new epochs refuse all requests that were routed before.
+    fn turn(&mut self, from: Lineage, one: Move, touched: &mut Touched) {
+        let pool = self.map.volumes.of_lineage(from).next().expect("a move ends with its last volume").pool;
+        self.switch_to(from, one, touched);
+        self.map.moves.remove(&from);
+        let (stage, since, turns) = (MoveStage::Copying, self.next_version(), one.turns.wrapping_add(1));
+        self.map.moves.insert(one.to, Move { to: from, pool, stage, since, turns });
+        for id in [pool, one.pool].iter().flat_map(|pool| self.map.pools[pool].groups()) {
+            let group = self.map.groups.get_mut(&id).expect("a pool has all its groups");
+            group.epoch = group.epoch.next();
+            touched.groups.insert(id);
+        }
     }
 
     /// Gives all volumes and layers their new lineage.

@@ -18,7 +18,7 @@ use xsan_protocol::proto::{LimitsChange, PolicyChange};
 
 use super::command::{NewVolume, Reply};
 use super::error::StateError;
-use super::limits::{changed_limits, merged};
+use super::limits::{changed_limits, with_own};
 use super::{ClusterState, Touched, VolumePrivate, check_name};
 
 /// The policy of volumes that name none.
@@ -133,11 +133,7 @@ impl ClusterState {
             let private = self.volumes.get(&id).copied().unwrap_or_default();
             let volume = self.map.volumes.get_mut(&id).expect("a follower is a volume");
             let durability = if private.own_durability { volume.durability } else { policy.durability };
-            let mut limits = merged(policy.limits, private.own_limits);
-            if limits.iops_max != 0 {
-                // One comes from the policy and the other from the volume.
-                limits.iops_min = limits.iops_min.min(limits.iops_max);
-            }
+            let limits = with_own(policy.limits, private.own_limits);
             if (durability, limits) != (volume.durability, volume.limits) {
                 (volume.durability, volume.limits) = (durability, limits);
                 touched.volumes.insert(id);
@@ -153,19 +149,14 @@ impl ClusterState {
         policy: &Policy,
         touched: &mut Touched,
     ) -> Result<(), StateError> {
-        let (mut next, mut changes) = (self.clone(), Touched::default());
         for id in followers {
-            let volume = next.map.volumes[id].clone();
-            let keeps_count = next.volumes.get(id).is_some_and(|private| private.own_replica_count);
-            if let Some(wanted) = next.other_pool(&volume, policy, keeps_count) {
-                let all_follow = next.volumes_of(volume.lineage).all(|other| followers.contains(&other.id));
-                next.check_can_move(&volume, all_follow)?;
-                let pool = next.pool_for(&wanted, &mut changes)?;
-                next.begin_move(volume.lineage, pool, &mut changes);
+            let volume = self.map.volumes[id].clone();
+            let keeps_count = self.volumes.get(id).is_some_and(|private| private.own_replica_count);
+            if let Some(wanted) = self.other_pool(&volume, policy, keeps_count) {
+                let all_follow = self.volumes_of(volume.lineage).all(|other| followers.contains(&other.id));
+                self.move_to(&volume, &wanted, all_follow, touched)?;
             }
         }
-        *self = next;
-        touched.add(changes);
         Ok(())
     }
 
@@ -215,9 +206,7 @@ impl ClusterState {
             false => vec![id],
         };
         if let Some(wanted) = self.other_pool(volume, &policy, false) {
-            self.check_can_move(volume, related)?;
-            let pool = self.pool_for(&wanted, touched)?;
-            self.begin_move(lineage, pool, touched);
+            self.move_to(&volume.clone(), &wanted, related, touched)?;
         }
         for id in ids {
             self.follow(id, &policy, touched);
@@ -228,11 +217,13 @@ impl ClusterState {
     /// Returns the pool that a policy asks for, unless the volume's data is in such a pool, or moves to one.
     ///
     /// `keeps_count`: the replica count stays.
-    fn other_pool(&self, volume: &Volume, policy: &Policy, keeps_count: bool) -> Option<Pool> {
-        let moves_to = self.map.moves.get(&volume.lineage).map(|one| one.pool);
-        let pool = &self.map.pools[&moves_to.unwrap_or(volume.pool)];
+    pub(super) fn other_pool(&self, volume: &Volume, policy: &Policy, keeps_count: bool) -> Option<Pool> {
+        let pool = &self.map.pools[&self.destination(volume)];
+        // With its earlier policy, a moving volume gets its earlier replica count.
+        let is_earlier = self.earlier.get(&volume.id).is_some_and(|earlier| earlier.policy == policy.name);
+        let kept = if is_earlier { &self.map.pools[&self.origin(volume)] } else { pool };
         let keeps_count = keeps_count || policy.replica_count == 0;
-        let replica_count = if keeps_count { pool.replica_count } else { policy.replica_count };
+        let replica_count = if keeps_count { kept.replica_count } else { policy.replica_count };
         let wanted = Pool { group_count: pool.group_count, ..pool_of(policy, replica_count) };
         (!places_alike(pool, &wanted)).then_some(wanted)
     }

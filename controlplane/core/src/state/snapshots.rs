@@ -18,12 +18,15 @@
 //! - A layer exists as long as it is the top of a volume or snapshot, or the parent of another layer.
 //! - Layers are never used again. So a stale replica never shows old data in a new layer.
 
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Layer, Lineage, MapVersion, VolumeId};
 use xsan_protocol::limits::{LAYERS_MAX, SNAPSHOT_NAME_BYTES_MAX};
 use xsan_protocol::map::{Access, Frozen, Limits, Merge, Volume};
+use xsan_protocol::proto::LimitsChange;
 
 use super::command::{NewClone, NewSnapshots, Reply};
 use super::error::StateError;
+use super::limits::with_own;
 use super::{ClusterState, Touched, VolumePrivate, check_name, lineage_of};
 
 /// A request for snapshots that has frozen its volumes.
@@ -101,6 +104,7 @@ impl ClusterState {
         }
         for (index, (id, name)) in new.snapshots.iter().enumerate() {
             let volume = self.changeable(*id)?;
+            self.check_no_task(volume)?;
             let full = format!("{}@{name}", volume.name);
             if name.len() > SNAPSHOT_NAME_BYTES_MAX || check_name("snapshot", name).is_err() {
                 return Err(StateError::SnapshotNameInvalid { name: full });
@@ -123,6 +127,7 @@ impl ClusterState {
             (volume.top, volume.frozen) = (top, Some(frozen));
             touched.volumes.insert(*id);
         }
+        self.on_snapshot_begun(new.request);
         self.freezes.push(Freeze { new: new.clone(), since });
         Ok(Reply::Done)
     }
@@ -173,11 +178,21 @@ impl ClusterState {
             last_home: None,
             last_opener: None,
             has_id_serial: self.has_id_serials(),
+            erasing_since: None,
             ..volume.clone()
         };
         self.map.volumes.insert(id, snapshot);
         let (request, content_id) = (new.request, new.content_id);
-        self.volumes.insert(id, VolumePrivate { request, content_id, ..VolumePrivate::default() });
+        self.volumes.insert(
+            id,
+            VolumePrivate {
+                request,
+                content_id,
+                ends_clean: self.ends_clean(of),
+                ..VolumePrivate::default()
+            },
+        );
+        self.on_snapshot_taken(request, id);
         touched.volumes.insert(id);
     }
 
@@ -259,10 +274,15 @@ impl ClusterState {
         self.next.volume = next;
         self.map.lineage_end = lineage_of(next);
         let top = self.add_layer(snapshot.lineage, snapshot.top, touched);
-        // A clone follows the policy of its origin. Limits that the origin was given by itself stay there.
+        // A clone follows the policy of its origin, and has its limits. A minimum of the origin alone stays there.
         let source = &self.map.volumes[&origin];
         let private = self.volumes.get(&origin).copied().unwrap_or_default();
-        let limits = self.policy(&source.policy).map(|policy| policy.limits).unwrap_or_default();
+        let own_limits = match self.feature_level() >= FeatureLevel::HOLDS {
+            true => LimitsChange { iops_min: None, ..private.own_limits },
+            false => LimitsChange::default(),
+        };
+        let limits =
+            with_own(self.policy(&source.policy).map(|policy| policy.limits).unwrap_or_default(), own_limits);
         let volume = Volume {
             id,
             name: new.name.clone(),
@@ -290,9 +310,12 @@ impl ClusterState {
             follows_policy: private.follows_policy,
             own_durability: private.own_durability,
             own_replica_count: private.own_replica_count,
+            own_limits,
+            ends_clean: self.ends_clean(new.snapshot),
             ..VolumePrivate::default()
         };
         self.volumes.insert(id, own);
+        self.earlier.extend(self.earlier.get(&origin).cloned().map(|earlier| (id, earlier)));
         touched.volumes.insert(id);
         Ok(Reply::Volume(Box::new(volume)))
     }
@@ -303,6 +326,7 @@ impl ClusterState {
         let (below, size_bytes) = (snapshot.top, snapshot.size_bytes);
         let present = self.changeable(volume)?;
         self.check_not_held(present, 0)?;
+        self.check_no_running_task(present)?;
         if !present.attached_nodes.is_empty() {
             let nodes = self.attached(present);
             return Err(StateError::VolumeAttached { name: present.name.clone(), nodes });
@@ -316,9 +340,12 @@ impl ClusterState {
         let present = self.map.volumes.get_mut(&volume).expect("`changeable` has found it");
         // With another name in requests, late writes of earlier clients are refused.
         (present.top, present.layer, present.size_bytes) = (top, top, size_bytes);
+        present.erasing_since = None;
         let reply = Reply::Volume(Box::new(present.clone()));
         // A guest on a host that was cut off must not continue with other content.
         self.locks.remove(&volume);
+        self.volumes.entry(volume).or_default().ends_clean = self.ends_clean(id);
+        self.on_rolled_back(volume);
         touched.volumes.insert(volume);
         self.drop_layer(lineage, dropped, touched);
         Ok(reply)

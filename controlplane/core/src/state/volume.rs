@@ -1,14 +1,16 @@
 //! Commands about volumes.
 //!
 //! The first volume with some placement (replica count, media, spread) also creates the pool for it.
+//! The leader removes a pool that has been unused for a while.
 
 use std::collections::BTreeSet;
 
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Epoch, Incarnation, Layer, NodeId, PoolId, VolumeId};
-use xsan_protocol::limits::{REPLICAS_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX, VOLUMES_MAX_OLD};
+use xsan_protocol::limits::{POOLS_MAX, REPLICAS_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX, VOLUMES_MAX_OLD};
 use xsan_protocol::map::{Group, Member, Pool, Volume};
 use xsan_protocol::placement::{self, Placement, PlacementError};
+use xsan_protocol::proto::command::RemovePool;
 use xsan_protocol::units::SECTOR_SIZE;
 
 use super::command::{NewVolume, Reply};
@@ -67,9 +69,17 @@ impl ClusterState {
             last_home: None,
             last_opener: None,
             has_id_serial: self.has_id_serials(),
+            erasing_since: None,
         };
         self.map.volumes.insert(id, volume.clone());
-        self.volumes.insert(id, VolumePrivate { request: new.request, ..first.private });
+        self.volumes.insert(
+            id,
+            VolumePrivate {
+                request: new.request,
+                ends_clean: self.feature_level() >= FeatureLevel::HOLDS,
+                ..first.private
+            },
+        );
         touched.volumes.insert(id);
         Ok(Reply::Volume(Box::new(volume)))
     }
@@ -92,6 +102,9 @@ impl ClusterState {
         }
         if let Some(pool) = self.map.pools.values().find(|pool| places_alike(pool, wanted)) {
             return Ok(pool.id);
+        }
+        if self.feature_level() >= FeatureLevel::HOLDS && self.map.pools.len() >= POOLS_MAX {
+            return Err(StateError::TooManyPools);
         }
         let id = self.next.pool;
         let next = PoolId(id.0.checked_add(1).ok_or(StateError::IdsUsedUp { what: "pool" })?);
@@ -117,6 +130,36 @@ impl ClusterState {
             );
         }
         Ok(id)
+    }
+
+    /// The pools that no volume and no move uses.
+    pub fn unused_pools(&self) -> BTreeSet<PoolId> {
+        let mut unused: BTreeSet<PoolId> = self.map.pools.keys().copied().collect();
+        let of_moves = self.map.moves.values().map(|one| one.pool);
+        for pool in self.map.volumes.values().map(|volume| volume.pool).chain(of_moves) {
+            unused.remove(&pool);
+        }
+        unused
+    }
+
+    /// Removes a pool, unless it is in use again. The data processes then empty the replicas of its groups.
+    pub(super) fn remove_pool(
+        &mut self,
+        remove: &RemovePool,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let unused = self.unused_pools().into_iter().find(|pool| u32::from(pool.0) == remove.pool);
+        let Some(pool) = unused else { return Ok(Reply::Done) };
+        touched.pools.insert(pool);
+        for group in self.map.remove_pool(pool) {
+            self.primary_since.remove(&group);
+            self.scrubs.remove(&group);
+            touched.groups.insert(group);
+            let damaged =
+                self.nodes.iter_mut().filter_map(|(id, node)| node.damaged.remove(&group).then_some(*id));
+            touched.nodes.extend(damaged);
+        }
+        Ok(Reply::Done)
     }
 
     /// Places the groups of a new pool on the devices that it wants. If there are too few, it takes all devices.
@@ -168,6 +211,10 @@ impl ClusterState {
         }
         if let Some(volume) = self.map.volume_named(name) {
             self.changeable(volume.id)?;
+            self.check_no_task(volume)?;
+            if size_bytes > volume.size_bytes && volume.erasing_since.is_some() {
+                return Err(StateError::VolumeErasing { name: name.to_owned() });
+            }
             self.check_pool_size(name, size_bytes, Some(volume.id))?;
             self.check_parent_size(volume, size_bytes)?;
         }
@@ -210,6 +257,7 @@ impl ClusterState {
     pub(super) fn delete_volume(&mut self, id: VolumeId, touched: &mut Touched) -> Result<Reply, StateError> {
         let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
         self.check_not_held(volume, 0)?;
+        self.check_no_running_task(volume)?;
         if !volume.attached_nodes.is_empty() {
             let nodes = self.attached(volume);
             return Err(StateError::VolumeAttached { name: volume.name.clone(), nodes });
@@ -221,6 +269,8 @@ impl ClusterState {
         self.volumes.remove(&id);
         self.locks.remove(&id);
         self.holds.remove(&id);
+        self.earlier.remove(&id);
+        self.forget_tasks_of(id);
         self.drop_layer(lineage, top, touched);
         self.drop_move(lineage, touched);
         touched.volumes.insert(id);
@@ -249,7 +299,7 @@ impl ClusterState {
         self.check_pool_size(name, volume.size_bytes, Some(id))?;
         std::iter::once(volume)
             .chain(self.snapshots_of(id))
-            .try_for_each(|one| self.check_not_held(one, 0))?;
+            .try_for_each(|one| self.check_not_held(one, 0).and_then(|()| self.check_no_running_task(one)))?;
         let is_open = |volume: &&Volume| !volume.attached_nodes.is_empty();
         if let Some(open) = std::iter::once(volume).chain(self.snapshots_of(id)).find(is_open) {
             let nodes = self.attached(open);

@@ -17,6 +17,8 @@ pub struct Units {
     pub added: i64,
     /// Units with data that only one view reads, whose top is this layer.
     pub alone: i64,
+    /// Units with data in this layer.
+    pub stored: i64,
 }
 
 /// One layer's copy of a unit, and the views that read it.
@@ -53,8 +55,10 @@ impl LayerTree {
             }
             readers.extend(below.drain(..).filter_map(only_reader));
         }
-        for (layer, _, added) in layers {
-            sums.entry(layer.layer).or_default().added += added;
+        for (layer, units, added) in layers {
+            let sum = sums.entry(layer.layer).or_default();
+            sum.added += added;
+            sum.stored += i64::from(units.data.count_ones());
         }
         readers.sort_unstable();
         for same in readers.chunk_by(u32::eq) {

@@ -3,7 +3,7 @@
 //! - Blocks of deleted lineages and layers are zeroed as a whole.
 //! - In layers that remain, single units may become unread: every volume that could read them has newer ones.
 //! - The same search also moves the units of layers that can be dropped (see `merges`), and blocks that belong
-//!   in another pool (see `moves`).
+//!   in another pool (see `moves`). It erases the data behind the end of a volume, too (see `erase`).
 //!
 //! All of it is zeroed by ordinary writes of the group, without a client.
 
@@ -36,6 +36,8 @@ impl Primary {
     pub fn search_for_deleted(&mut self, context: &mut Context<'_>) {
         self.search = Search::After(None);
         self.searches_from = self.replica.last.seq;
+        self.cleared = None;
+        self.erased.clear();
         context.shared.ticking.insert(self.id);
     }
 
@@ -74,6 +76,7 @@ impl Primary {
             }
             after = Some(key);
         }
+        self.searched_at = self.replica.last.seq;
         self.search = match (complete, self.has_postponed) {
             (false, _) => Search::After(after),
             (true, false) => Search::Done,
@@ -97,7 +100,10 @@ impl Primary {
         }
         let Some(tree) = context.shared.lineages.get(key.lineage).cloned() else { return true };
         if tree.is_moving() {
-            return self.move_block(context, key, left);
+            return self.move_block(context, key, tree.is_turning(), left);
+        }
+        if !self.erase_block(context, &tree, key, left) {
+            return false;
         }
         let (is_top, into) = (tree.is_top(key.layer), tree.merges_into(key.layer));
         if is_top && into.is_none() {
@@ -138,6 +144,9 @@ impl Primary {
         pages: PageRange,
         left: &mut usize,
     ) -> bool {
+        // A reversal of a move relies on it that freed blocks and marks never come back.
+        let is_moving = context.shared.lineages.get(key.lineage).is_some_and(|tree| tree.is_moving());
+        let durability = if is_moving { map::Durability::EveryWrite } else { map::Durability::OnFlush };
         if *left == 0
             || !self.takes_writes_of(key, pages)
             || context.stores.view(self.replica.store).admit(0).is_err()
@@ -145,7 +154,7 @@ impl Primary {
             return false;
         }
         *left -= 1;
-        self.sequence(context, None, key, pages, None, false, map::Durability::OnFlush);
+        self.sequence(context, None, key, pages, None, false, durability);
         true
     }
 }

@@ -27,6 +27,7 @@ use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 
 use super::Primary;
+use super::erase::is_behind_end;
 use super::reads::answer_read;
 use super::requests::{Waiting, target_of};
 use crate::disk::buffers::{BufferMut, Claim};
@@ -38,11 +39,19 @@ use crate::store::{PageData, ReadPages};
 /// A unit that is being copied to the top layer of a volume, for a write to part of it.
 #[derive(Debug)]
 pub(super) struct Copy {
-    /// The request that needs the copy.
-    request: RequestId,
+    pub cause: CopyCause,
     /// The block, as requests name it.
     pub key: BlockKey,
-    unit: u8,
+    pub unit: u8,
+}
+
+/// Why a unit is read and written again.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum CopyCause {
+    /// This request writes to a part of it.
+    Request(RequestId),
+    /// Its volume ends after this many bytes of it, and the rest is erased.
+    End(usize),
 }
 
 /// A read of pages from several layers.
@@ -62,9 +71,9 @@ pub(super) struct Gather {
 }
 
 /// Some pages of a volume, and the layers of its lineage that may have units there.
-struct Stack {
-    tree: Arc<LayerTree>,
-    view: View,
+pub(super) struct Stack {
+    pub tree: Arc<LayerTree>,
+    pub view: View,
     top: Generation,
     /// In order. Some may belong to other volumes.
     layers: Vec<Layer>,
@@ -74,10 +83,15 @@ struct Stack {
 type Run = (Option<Layer>, PageRange);
 
 /// One entry of a request.
-struct Part {
-    layer: Layer,
-    pages: PageRange,
-    data: Option<PageData>,
+pub(super) struct Part {
+    pub layer: Layer,
+    pub pages: PageRange,
+    pub data: Option<PageData>,
+}
+
+/// Whether writes to a volume wait for its snapshot.
+pub(super) fn is_held(context: &Context<'_>, view: View) -> bool {
+    view.frozen_since.is_some_and(|since| context.shared.holds.contains_key(&since))
 }
 
 /// Appends pages to the last run if they continue it.
@@ -110,7 +124,7 @@ fn slice(data: &PageData, pages: PageRange, part: PageRange) -> PageData {
 
 impl Primary {
     /// The layers that `view` may read for these pages of a block.
-    fn stack(
+    pub(super) fn stack(
         &self,
         context: &Context<'_>,
         tree: Arc<LayerTree>,
@@ -150,7 +164,7 @@ impl Primary {
     }
 
     /// The layers that have the unit when the next entry is applied, newest first.
-    fn holders<'a>(
+    pub(super) fn holders<'a>(
         &'a self,
         context: &'a Context<'_>,
         stack: &'a Stack,
@@ -161,7 +175,13 @@ impl Primary {
     }
 
     /// The layer of each unit, for a read. The store returns only what applied entries wrote.
-    fn runs(&self, context: &Context<'_>, stack: &Stack, key: BlockKey, pages: PageRange) -> Vec<Run> {
+    pub(super) fn runs(
+        &self,
+        context: &Context<'_>,
+        stack: &Stack,
+        key: BlockKey,
+        pages: PageRange,
+    ) -> Vec<Run> {
         let mut runs = Vec::with_capacity(1);
         for unit in pages.units() {
             let mut holders = self.holders_after(context, stack, (key, unit), self.replica.applied);
@@ -227,8 +247,12 @@ impl Primary {
             context.complete(id, Err(Code::SnapshotReadOnly));
             return None;
         }
-        let is_held = view.frozen_since.is_some_and(|since| context.shared.holds.contains_key(&since));
-        if is_held && !Mutation::FrozenWritten.is_on() {
+        if tree.erasures().iter().any(|erasure| is_behind_end(erasure, &waiting.request.operation)) {
+            // Only a newer map has the larger size. With this one, the search would erase the data.
+            context.complete(id, Err(Code::StaleEpoch));
+            return None;
+        }
+        if is_held(context, view) && !Mutation::FrozenWritten.is_on() {
             return Some(waiting);
         }
         let pages = target_of(&waiting.request.operation).expect("a write has pages").pages;
@@ -299,7 +323,7 @@ impl Primary {
             context.complete(request, Err(Code::Busy));
             return None;
         }
-        self.copies.push(Copy { request, key, unit });
+        self.copies.push(Copy { cause: CopyCause::Request(request), key, unit });
         Some(waiting)
     }
 
@@ -322,6 +346,16 @@ impl Primary {
         let Some(view) = tree.view(key.layer).filter(|_| self.is_active() && self.serves()) else { return };
         let stack = self.stack(context, tree, view, key, PageRange::of_unit(unit));
         let holder = self.holders(context, &stack, key, unit).next();
+        if let CopyCause::End(bytes) = copy.cause {
+            let is_current = holder == Some(from.layer);
+            return self.finish_erasure(
+                context,
+                &stack,
+                (key, from),
+                (unit, bytes),
+                is_current.then_some(read),
+            );
+        }
         let to = BlockKey { layer: view.top, ..key };
         let is_current =
             holder == Some(from.layer) && from.layer != view.top || Mutation::CopyUnlocked.is_on();
@@ -351,10 +385,12 @@ impl Primary {
     }
 
     fn fail_copy(&mut self, context: &mut Context<'_>, copy: Copy, code: Code) {
+        // The search tries an erasure again.
+        let CopyCause::Request(request) = copy.cause else { return };
         let before = self.waiting.len();
-        self.waiting.retain(|waiting| waiting.request.id != copy.request);
+        self.waiting.retain(|waiting| waiting.request.id != request);
         if self.waiting.len() < before {
-            context.complete(copy.request, Err(code));
+            context.complete(request, Err(code));
         }
     }
 
@@ -438,7 +474,7 @@ impl Primary {
     }
 
     /// The entries that make pages zero: at least one. `None`: no buffer is free.
-    fn parts_of_zeroing(
+    pub(super) fn parts_of_zeroing(
         &self,
         context: &Context<'_>,
         stack: &Stack,
@@ -619,7 +655,7 @@ impl Primary {
     }
 
     /// Notes a block that may have units that nothing reads any more.
-    fn check_for_unread(&mut self, context: &mut Context<'_>, stack: &Stack, key: BlockKey) {
+    pub(super) fn check_for_unread(&mut self, context: &mut Context<'_>, stack: &Stack, key: BlockKey) {
         if !stack.tree.is_top(key.layer) {
             self.unread.insert(key);
             context.shared.ticking.insert(self.id);

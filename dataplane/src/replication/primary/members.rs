@@ -7,6 +7,7 @@
 
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{NodeId, Seq};
+use xsan_protocol::map::Room;
 use xsan_protocol::wire::header::Opcode;
 use xsan_protocol::wire::replication::PeerInfo;
 
@@ -19,6 +20,8 @@ use crate::replication::frames;
 pub(super) const ASK_AGAIN_NS: u64 = 100_000_000;
 /// A proposal that had no effect is repeated after this time.
 pub(super) const PROPOSE_AGAIN_NS: u64 = 500_000_000;
+/// A report of room for moving data counts for this long.
+const ROOM_AGE_MAX_NS: u64 = 200_000_000;
 /// The primary proposes to demote a member that does not answer for this long.
 const SILENT_MAX_NS: u64 = 300_000_000;
 /// The same for a member that makes nothing durable for this long, with entries waiting.
@@ -44,6 +47,8 @@ pub(super) struct Member {
     proposed_ns: Option<u64>,
     /// When it last reported a full store. `None`: its last answer reported room.
     pub full_ns: Option<u64>,
+    /// The time of its last answer, and its room for moving data then.
+    pub room: Option<(u64, Room)>,
     /// Its journal contradicts the group's, or lacks entries that no node keeps any more.
     pub diverged: bool,
 }
@@ -60,6 +65,7 @@ impl Member {
             progress_ns: now_ns,
             proposed_ns: None,
             full_ns: None,
+            room: None,
             diverged: false,
         }
     }
@@ -99,6 +105,22 @@ impl Primary {
             }
         }
         admitted
+    }
+
+    /// Returns the least room that the store of any member has for moving data.
+    /// `None`: a member has not reported recently, and is asked now.
+    pub(super) fn least_room(&mut self, context: &mut Context<'_>) -> Option<Room> {
+        let (own, now_ns) = (context.node(), context.now_ns);
+        let mut least = Some(context.room(self.replica.store));
+        for member in self.members.iter_mut().filter(|member| member.node != own) {
+            let recent = member.room.filter(|(at_ns, _)| !is_due(Some(*at_ns), ROOM_AGE_MAX_NS, now_ns));
+            least = least.zip(recent).map(|(least, (_, room))| least.max(room));
+            if recent.is_none() && is_due(member.asked_ns, ASK_AGAIN_NS, now_ns) {
+                member.asked_ns = Some(now_ns);
+                context.send(member.node, frames::frame(Opcode::Peer, self.id, self.epoch));
+            }
+        }
+        least
     }
 
     /// A member or learner has entries up to `durable` in its journal, or refused one.

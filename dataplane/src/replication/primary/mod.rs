@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockKey, Epoch, GroupId, Lineage, NodeId, Seq};
+use xsan_protocol::map::Room;
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::wire::header::{Opcode, flags};
 
@@ -31,6 +32,7 @@ use crate::net::frame::Frame;
 
 mod check;
 mod deleted;
+mod erase;
 mod flushes;
 mod layers;
 mod learners;
@@ -116,6 +118,8 @@ pub(super) struct Primary {
     search: Search,
     /// The search begins once this entry is applied.
     searches_from: Seq,
+    /// The newest entry when the last search ended.
+    searched_at: Seq,
     /// The present search has met a block that could not be merged or moved.
     has_postponed: bool,
     /// The next search begins at this time.
@@ -124,8 +128,12 @@ pub(super) struct Primary {
     unread: BTreeSet<BlockKey>,
     /// The block that is being copied to another pool.
     moving: Option<BlockMove>,
-    /// No other block begins to move before this time.
-    moves_again_ns: u64,
+    /// For each lineage whose last attempt failed, the time before which no block of it begins to move.
+    moves_again_ns: BTreeMap<Lineage, u64>,
+    /// The last block whose remains the present search has removed from the new pool.
+    cleared: Option<BlockKey>,
+    /// The last blocks of volumes whose last unit the present search has erased behind their end.
+    erased: BTreeSet<BlockKey>,
     /// For each lineage that moves, an entry of this epoch that came after its last trim.
     barriers: BTreeMap<Lineage, Seq>,
     scrub: Option<Box<Scrub>>,
@@ -182,11 +190,14 @@ impl Primary {
             yielded_ns: None,
             search: Search::Done,
             searches_from: Seq(0),
+            searched_at: Seq(0),
             has_postponed: false,
             searches_again_ns: 0,
             unread: BTreeSet::new(),
             moving: None,
-            moves_again_ns: 0,
+            moves_again_ns: BTreeMap::new(),
+            cleared: None,
+            erased: BTreeSet::new(),
             barriers: BTreeMap::new(),
             scrub: None,
         }
@@ -231,7 +242,11 @@ impl Primary {
 
     /// Whether all blocks were searched for units that nothing reads, or that have to move.
     pub fn is_searched(&self) -> bool {
-        self.is_active() && self.search == Search::Done && self.unread.is_empty() && self.moving.is_none()
+        self.is_active()
+            && self.search == Search::Done
+            && self.unread.is_empty()
+            && self.moving.is_none()
+            && self.replica.acked >= self.searched_at
     }
 
     pub fn add_to(&self, status: &mut ReplicationStatus) {
@@ -256,6 +271,7 @@ impl Primary {
             let is_full = header.flags & flags::STORE_FULL != 0;
             if let Some(member) = self.members.iter_mut().find(|member| member.node == from) {
                 member.full_ns = is_full.then_some(context.now_ns);
+                member.room = Some((context.now_ns, Room::from_flags(header.flags)));
             } else if header.status.is_none() {
                 self.on_learner_room(context, from, !is_full);
             }

@@ -11,9 +11,12 @@
 //! A block without data counts as moved, so no client ever adds one here.
 //! If the block is in one layer only, a single entry both frees it and marks it. That works in a full store too.
 //!
+//! An attempt that fails removes its parts again. So attempts that wait for room hold none.
+//!
 //! Invariants
 //! - Only one of the two groups carries out requests for a block.
 //! - The new group accepts copies only from the present primary of this group.
+//! - The new group accepts a part only if all its members have recently reported enough room.
 //! - While a lineage moves, clients' zeroes leave the versions of units, so a block with data stays one.
 
 use std::collections::BTreeMap;
@@ -21,7 +24,7 @@ use std::collections::BTreeMap;
 use xsan_protocol::checksum;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockIndex, BlockKey, Layer, Lineage, Seq, Version};
-use xsan_protocol::map::{Durability, MOVED};
+use xsan_protocol::map::{Durability, MOVED, Room};
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_BLOCK, PageRange, UNITS_PER_BLOCK};
 
@@ -32,7 +35,7 @@ use crate::disk::buffers::Claim;
 use crate::replication::action::{Action, GroupOperation, Request};
 use crate::replication::context::{Context, ReadJob, ReadPurpose};
 use crate::replication::pace::Work;
-use crate::store::{CopyReserve, PageData, ReadPages};
+use crate::store::{CopyReserve, PageData, ReadPages, StoreError};
 
 /// Blocks that one shard moves at the same time.
 const BLOCKS_MAX: usize = 4;
@@ -42,6 +45,8 @@ const PART_UNITS: u16 = 4;
 const PARTS_MAX: usize = 4;
 /// Wait after a failed attempt.
 const RETRY_NS: u64 = 1_000_000_000;
+/// After a store had no room, the shard moves one block at a time for this long.
+const CAREFUL_NS: u64 = 10_000_000_000;
 /// After this time, the search does not wait for a block any more. It may free the space that the copy needs.
 const SLOW_NS: u64 = 1_000_000_000;
 
@@ -63,7 +68,7 @@ pub(super) struct BlockMove {
     is_cleared: bool,
     /// Parts that are being read or sent.
     running: usize,
-    has_failed: bool,
+    failure: Option<Code>,
     pass: Pass,
     /// The versions of the units when they were copied.
     copied: Versions,
@@ -82,6 +87,8 @@ enum Pass {
     Locked,
     /// The units that clients have changed since are copied again.
     Last,
+    /// The new group removes the parts that it has got. Clients write.
+    Removal,
 }
 
 /// The same block in all layers.
@@ -92,7 +99,9 @@ fn block_of(key: BlockKey) -> BlockKey {
 impl Primary {
     /// Whether writes to the block have to wait, because the last changes of it are being copied.
     pub(super) fn is_moving(&self, key: BlockKey) -> bool {
-        let is_it = |moving: &BlockMove| moving.key == block_of(key) && moving.pass != Pass::First;
+        let is_it = |moving: &BlockMove| {
+            moving.key == block_of(key) && matches!(moving.pass, Pass::Locked | Pass::Last)
+        };
         self.moving.as_ref().is_some_and(is_it) && !Mutation::MoveUnlocked.is_on()
     }
 
@@ -160,7 +169,15 @@ impl Primary {
     }
 
     /// Moves a block of a lineage that moves, or frees it if it has moved. Returns whether the search can go on.
-    pub(super) fn move_block(&mut self, context: &mut Context<'_>, key: BlockKey, left: &mut usize) -> bool {
+    ///
+    /// While the move `is_turning`, the block stays, and only its remains in the new pool are removed.
+    pub(super) fn move_block(
+        &mut self,
+        context: &mut Context<'_>,
+        key: BlockKey,
+        is_turning: bool,
+        left: &mut usize,
+    ) -> bool {
         if !self.is_settled(context, key) {
             return false;
         }
@@ -173,34 +190,48 @@ impl Primary {
             .collect();
         let mark = BlockKey { layer: MOVED, ..key };
         if self.replica.unit_version(context, mark, 0) != Version::ZERO {
-            let is_held = held.iter().any(|(layer, _)| *layer == key.layer);
-            return match held.is_empty() {
-                true => self.zero_unread(context, mark, BLOCK, left),
-                false => !is_held || self.zero_unread(context, key, BLOCK, left),
-            };
+            let layers = held.iter().map(|(layer, _)| *layer).chain([MOVED]);
+            return layers
+                .into_iter()
+                .all(|layer| self.zero_unread(context, BlockKey { layer, ..key }, BLOCK, left));
         }
-        if held.is_empty() {
+        let is_cleared = self.cleared == Some(block_of(key)) || Mutation::MoveTurnedUncleared.is_on();
+        if held.is_empty() || is_turning && is_cleared && self.moving.is_none() {
             return true;
         }
-        let is_slow = |moving: &BlockMove| context.now_ns >= moving.started_ns + SLOW_NS;
-        if self.moving.as_ref().is_some_and(is_slow) || context.now_ns < self.moves_again_ns {
-            self.search_again(context.now_ns);
+        let now_ns = context.now_ns;
+        self.moves_again_ns.retain(|_, again_ns| now_ns < *again_ns);
+        let is_slow = |moving: &BlockMove| now_ns >= moving.started_ns + SLOW_NS;
+        if self.moving.as_ref().is_some_and(is_slow) || self.moves_again_ns.contains_key(&key.lineage) {
+            self.search_again(now_ns);
             return true;
         }
         if self.moving.is_none() {
-            self.start_move(context, key);
+            self.start_move(context, key, if is_turning { Pass::Removal } else { Pass::First });
         }
         false
     }
 
+    /// The move of a lineage was reversed. Requests that wait were routed for the earlier direction.
+    pub fn on_move_turned(&mut self, context: &mut Context<'_>, lineage: Lineage) {
+        self.waiting.retain(|waiting| {
+            let is_concerned = waiting.request.operation.key().is_some_and(|key| key.lineage == lineage);
+            if is_concerned {
+                context.complete(waiting.request.id, Err(Code::StaleEpoch));
+            }
+            !is_concerned
+        });
+    }
+
     /// Whether a client's write to the block has begun and has no entry yet.
-    fn is_changing(&self, block: BlockKey) -> bool {
+    pub(super) fn is_changing(&self, key: BlockKey) -> bool {
+        let block = block_of(key);
         self.copies.iter().any(|copy| block_of(copy.key) == block)
             || self.partial_writes.iter().any(|lock| block_of(lock.key) == block)
     }
 
     /// Whether the store shows all entries of the block.
-    fn is_settled(&self, context: &Context<'_>, key: BlockKey) -> bool {
+    pub(super) fn is_settled(&self, context: &Context<'_>, key: BlockKey) -> bool {
         self.replica.is_view_fresh(context.shared.turn)
             && self.replica.newest_unacked_of_block(key, BLOCK).is_none()
             && self.replica.applied >= self.replica.acked
@@ -245,16 +276,23 @@ impl Primary {
         (parts, versions)
     }
 
-    fn start_move(&mut self, context: &mut Context<'_>, key: BlockKey) {
+    fn start_move(&mut self, context: &mut Context<'_>, key: BlockKey, pass: Pass) {
         let block = block_of(key);
         let Some(to) = context.shared.lineages.moves_to(key.lineage) else { return };
-        if context.shared.moving.len() >= BLOCKS_MAX || !self.is_active() || !self.serves() {
+        // Several half copies could take the room that one whole copy needs.
+        let is_careful = context.room(self.replica.store) != Room::Free
+            || context.shared.move_refused_ns.is_some_and(|at_ns| context.now_ns < at_ns + CAREFUL_NS);
+        let blocks_max = if is_careful && pass == Pass::First { 1 } else { BLOCKS_MAX };
+        if context.shared.moving.len() >= blocks_max || !self.is_active() || !self.serves() {
             return;
         }
-        let (left, copied) = self.parts_to_copy(context, block, &Versions::new());
+        let (left, copied) = match pass {
+            Pass::Removal => Default::default(),
+            _ => self.parts_to_copy(context, block, &Versions::new()),
+        };
         // Later parts do not wait for the pace, because clients may wait for them.
         let bytes = left.iter().map(|(_, pages)| pages.bytes()).sum();
-        if !context.shared.pace.grant(context.now_ns, Work::Rebuild, bytes) {
+        if pass == Pass::First && !context.shared.pace.grant(context.now_ns, Work::Rebuild, bytes) {
             return;
         }
         let token = context.shared.fresh_token();
@@ -267,8 +305,8 @@ impl Primary {
             left,
             is_cleared: false,
             running: 1,
-            has_failed: false,
-            pass: Pass::First,
+            failure: None,
+            pass,
             copied,
             marked: None,
         });
@@ -293,7 +331,7 @@ impl Primary {
             return;
         }
         while let Some((layer, pages)) = moving.left.last().copied() {
-            if moving.has_failed || !moving.is_cleared || moving.running >= PARTS_MAX {
+            if moving.failure.is_some() || !moving.is_cleared || moving.running >= PARTS_MAX {
                 break;
             }
             let (key, purpose) =
@@ -308,8 +346,8 @@ impl Primary {
         if moving.running > 0 {
             return;
         }
-        if moving.has_failed {
-            self.fail_move(context);
+        if let Some(code) = moving.failure {
+            self.fail_move(context, code);
         } else if moving.left.is_empty() {
             self.next_pass(context);
         }
@@ -336,6 +374,10 @@ impl Primary {
                 if is_done { self.mark_moved(context) } else { self.continue_move(context) }
             }
             Pass::Last => self.mark_moved(context),
+            Pass::Removal => {
+                self.cleared = Some(key);
+                self.end_move(context);
+            }
         }
     }
 
@@ -343,6 +385,9 @@ impl Primary {
     fn mark_moved(&mut self, context: &mut Context<'_>) {
         let moving = self.moving.as_ref().expect("the caller has checked that");
         let key = moving.key;
+        if context.shared.lineages.get(key.lineage).is_some_and(|tree| tree.is_turning()) {
+            return self.fail_move(context, Code::Fenced);
+        }
         let through = self.replica.last.seq;
         let has_block =
             |layer: &Layer| self.units_after(context, BlockKey { layer: *layer, ..key }, through) != 0;
@@ -354,7 +399,7 @@ impl Primary {
         // A full store needs the mark to get free space. So it may use the reserve: a group has few marks at once.
         let view = context.stores.view(self.replica.store);
         if has_data && !view.has_room_for_copy(self.id, key, 0, CopyReserve::Least) {
-            return self.fail_move(context);
+            return self.fail_move(context, Code::StorageFull);
         }
         if !self.is_active() || !self.serves() || view.admit(0).is_err() {
             return;
@@ -370,9 +415,21 @@ impl Primary {
         self.moving.iter_mut().for_each(|moving| moving.marked = Some(seq));
     }
 
-    /// Ends an attempt without result. The search begins another one later.
-    fn fail_move(&mut self, context: &mut Context<'_>) {
-        self.moves_again_ns = context.now_ns + RETRY_NS;
+    /// Removes the parts of an attempt, and then ends it. The search begins another one later.
+    fn fail_move(&mut self, context: &mut Context<'_>, code: Code) {
+        let Some(moving) = &mut self.moving else { return };
+        if moving.pass != Pass::Removal {
+            (moving.pass, moving.failure, moving.running) = (Pass::Removal, Some(code), 1);
+            context.shared.deferred.insert(self.id);
+            return self.place(context, (Layer(0), BLOCK), None);
+        }
+        let mut wait_ns = RETRY_NS;
+        if code == Code::StorageFull {
+            // Attempts that took each other's room must not begin together again.
+            wait_ns += moving.token % 16 * RETRY_NS / 4;
+            context.shared.move_refused_ns = Some(context.now_ns);
+        }
+        self.moves_again_ns.insert(moving.key.lineage, context.now_ns + wait_ns);
         self.end_move(context);
     }
 
@@ -402,11 +459,40 @@ impl Primary {
     pub fn on_placed(&mut self, context: &mut Context<'_>, token: u64, result: Result<(), Code>) {
         let Some(moving) = self.moving.as_mut().filter(|moving| moving.token == token) else { return };
         moving.running -= 1;
-        moving.has_failed |= result.is_err();
+        moving.failure = moving.failure.or(result.err());
         // The first answer is the one to the removal.
         moving.is_cleared = true;
         self.continue_move(context);
         self.on_progress(context);
+    }
+
+    /// Checks whether the stores of all members have room for a part of a moving block.
+    fn admit_place(
+        &mut self,
+        context: &mut Context<'_>,
+        key: BlockKey,
+        pages: PageRange,
+        has_data: bool,
+    ) -> Result<(), Code> {
+        let lineages = &context.shared.lineages;
+        let needed = lineages.fill_limit_percent().and_then(|_| lineages.room_needed(key.lineage));
+        let Some(needed) = needed.filter(|_| !Mutation::MoveFillIgnored.is_on()) else {
+            return self.admit_write(context, key, pages, has_data);
+        };
+        // The removal comes first, so the members have answered when the data arrives.
+        let least = self.least_room(context);
+        let view = context.stores.view(self.replica.store);
+        if !has_data {
+            return view.admit(0).map_err(|error| error.code());
+        }
+        if least.ok_or(Code::Busy)? > needed {
+            return Err(Code::StorageFull);
+        }
+        match view.admit_write(self.id, key, pages) {
+            // A full store gets free space only by such a move, so the move may use a part of the reserve.
+            Err(StoreError::Full) if needed == Room::Scarce => Ok(()),
+            admitted => admitted.map_err(|error| error.code()),
+        }
     }
 
     /// Carries out a part of a block that moves to this group.
@@ -416,7 +502,7 @@ impl Primary {
             unreachable!("the caller passes only these")
         };
         let durability = if Mutation::MoveUnflushed.is_on() { Durability::OnFlush } else { durability };
-        if let Err(code) = self.admit_write(context, key, pages, data.is_some()) {
+        if let Err(code) = self.admit_place(context, key, pages, data.is_some()) {
             return context.complete(id, Err(code));
         }
         match data {

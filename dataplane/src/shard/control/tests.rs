@@ -173,9 +173,13 @@ fn the_usage_of_all_shards_is_added_up() {
     for groups in [None, Some(3), Some(4)] {
         assert!(link.take().is_empty());
         let layers = vec![LayerUsage { lineage: Lineage(7), layer: Layer(1), used_bytes: 2, freed_bytes: 1 }];
-        control.on_message(SHARD, Message::Usage(UsagePart { number, layers, groups }));
+        control.on_message(
+            SHARD,
+            Message::Usage(UsagePart { number, layers, stored: vec![(Lineage(7), 4)], groups }),
+        );
     }
     let layers = vec![proto::LayerUsage { lineage: 7, layer: 1, used_bytes: 6, freed_bytes: 3 }];
-    let body = Some(Body::UsageReply(proto::UsageReply { layers, groups: 7 }));
+    let body =
+        Some(Body::UsageReply(proto::UsageReply { layers, groups: 7, stored_bytes: [(7, 12)].into() }));
     assert_eq!(link.take(), [LinkMessage { request_id: 9, body }]);
 }

@@ -30,10 +30,15 @@ impl VolumeClient {
     ///
     /// Each primary reports the groups it has flushed, and the missing groups are asked for again.
     async fn flush_pool(&self, context: &Context, pool: PoolId) -> Result<(), Code> {
-        let mut missing: HashSet<GroupId> = self.transport.map().pools[&pool].groups().collect();
+        let mut missing: HashSet<GroupId> =
+            self.transport.map().pools.get(&pool).into_iter().flat_map(Pool::groups).collect();
         let mut backoff = Backoff::new();
         loop {
             let map = self.transport.map();
+            if map.has_removed(pool) {
+                // Its data has moved, and was on stable media before it was freed.
+                return Ok(());
+            }
             let shards: BTreeSet<_> = missing
                 .iter()
                 .filter_map(|group| map.route(*group))

@@ -50,6 +50,7 @@ impl World {
         let caught_up = caught_up.map(|host| self.hosts[host].node).collect();
         let members = Members { voters: ids(&voters), caught_up: ids(&caught_up), ..Members::default() };
         let wanted = voters::wanted(&members, u64::from(self.hosts[leader].node.0), &ids(&retiring));
+        let wanted = voters::hand_over(wanted, &members, &self.control.state);
         let wanted: BTreeSet<NodeId> = wanted.into_iter().map(|id| NodeId(id as u32)).collect();
         if wanted != voters {
             if self.reaches_majority(leader, &wanted) {

@@ -1,0 +1,94 @@
+//! Decisions that need no haste: the end of erasures, of silent tasks, and of unused pools.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::{MapVersion, NodeId, PoolId, VolumeId};
+use xsan_protocol::map::Volumes;
+use xsan_protocol::proto::TaskEnding;
+use xsan_protocol::proto::command::{EndErasure, EndTask, RemovePool};
+
+use super::merges::is_searched;
+use crate::state::ClusterState;
+use crate::state::command::Command;
+use crate::time::BootTime;
+use crate::timing::{POOL_UNUSED_MAX, TASK_SILENT_MAX};
+
+/// Interval of the search for unused pools, which visits all volumes.
+const POOLS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The erasures, tasks and pools that this leader has seen.
+#[derive(Debug, Default)]
+pub struct Upkeep {
+    /// The erasures in `seen`.
+    erasures: BTreeMap<VolumeId, MapVersion>,
+    seen: Volumes,
+    /// The number of reports of each running task, and since when it has that number.
+    tasks: BTreeMap<u64, (u64, BootTime)>,
+    /// Since when each unused pool is known to be unused.
+    unused: BTreeMap<PoolId, BootTime>,
+    pools_checked: BootTime,
+}
+
+impl Upkeep {
+    /// Returns a command that is due.
+    ///
+    /// `searched` returns the newest map under which a node has searched all groups that it leads.
+    pub fn decide(
+        &mut self,
+        now: BootTime,
+        state: &ClusterState,
+        searched: impl Fn(NodeId) -> Option<MapVersion>,
+    ) -> Option<Command> {
+        if state.feature_level() < FeatureLevel::HOLDS {
+            return None;
+        }
+        self.end_erasure(state, searched)
+            .or_else(|| self.end_task(now, state))
+            .or_else(|| self.remove_pool(now, state))
+    }
+
+    fn end_erasure(
+        &mut self,
+        state: &ClusterState,
+        searched: impl Fn(NodeId) -> Option<MapVersion>,
+    ) -> Option<Command> {
+        let volumes = &state.map().volumes;
+        for (old, new) in volumes.changes_since(&self.seen) {
+            if let Some(old) = old {
+                self.erasures.remove(&old.id);
+            }
+            self.erasures.extend(new.and_then(|new| Some((new.id, new.erasing_since?))));
+        }
+        self.seen = volumes.clone();
+        let (id, since) = self
+            .erasures
+            .iter()
+            .find(|(id, since)| is_searched(state, volumes[*id].pool, **since, &searched))?;
+        Some(Command::EndErasure(EndErasure { volume: id.0, since: since.0 }))
+    }
+
+    fn end_task(&mut self, now: BootTime, state: &ClusterState) -> Option<Command> {
+        let running = state.tasks().iter().filter(|task| !task.is_interrupted);
+        let seen = running.map(|task| {
+            let same = self.tasks.get(&task.number).filter(|(reports, _)| *reports == task.reports);
+            (task.number, same.copied().unwrap_or((task.reports, now)))
+        });
+        self.tasks = seen.collect();
+        let (task, (reports, _)) =
+            self.tasks.iter().find(|(_, (_, since))| now.since(*since) >= TASK_SILENT_MAX)?;
+        Some(Command::EndTask(EndTask { task: *task, ending: TaskEnding::Silent.into(), reports: *reports }))
+    }
+
+    fn remove_pool(&mut self, now: BootTime, state: &ClusterState) -> Option<Command> {
+        if now.since(self.pools_checked) < POOLS_INTERVAL {
+            return None;
+        }
+        self.pools_checked = now;
+        let since = |pool| (pool, self.unused.get(&pool).copied().unwrap_or(now));
+        self.unused = state.unused_pools().into_iter().map(since).collect();
+        let (pool, _) = self.unused.iter().find(|(_, since)| now.since(**since) >= POOL_UNUSED_MAX)?;
+        Some(Command::RemovePool(RemovePool { pool: pool.0.into() }))
+    }
+}

@@ -1,0 +1,92 @@
+//! Erasures: the data behind the end of a volume goes, so that the volume reads zeroes there when it grows.
+//!
+//! A shrink begins one. So does the first growth of a volume from an earlier release, which may have such data.
+//! The primaries carry it out, and the leader ends it. All of this begins at feature level `HOLDS`.
+//!
+//! Invariants
+//! - A volume does not grow while it is erased.
+//! - No erasure runs in a lineage that moves.
+
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::{MapVersion, VolumeId};
+use xsan_protocol::map::Volume;
+use xsan_protocol::proto::command::{BeginErasure, EndErasure};
+
+use super::command::Reply;
+use super::error::StateError;
+use super::{ClusterState, Touched};
+
+impl ClusterState {
+    pub(super) fn ends_clean(&self, id: VolumeId) -> bool {
+        self.volumes.get(&id).is_some_and(|private| private.ends_clean)
+    }
+
+    /// Whether a volume may have data behind its end, so that it can grow only after an erasure.
+    pub fn needs_erasure(&self, volume: &Volume) -> bool {
+        self.feature_level() >= FeatureLevel::HOLDS
+            && volume.snapshot_of.is_none()
+            && !self.ends_clean(volume.id)
+    }
+
+    /// Changes the size of a volume for an operator.
+    pub(super) fn resize_and_erase(
+        &mut self,
+        name: &str,
+        size_bytes: u64,
+        allow_shrink: bool,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let before = self.map.volume_named(name).cloned();
+        let reply = self.resize_volume(name, size_bytes, allow_shrink.then_some(0), touched)?;
+        let Some(before) = before.filter(|_| self.feature_level() >= FeatureLevel::HOLDS) else {
+            return Ok(reply);
+        };
+        if size_bytes > before.size_bytes && self.needs_erasure(&before) {
+            return Err(StateError::VolumeErasing { name: before.name });
+        }
+        if size_bytes < before.size_bytes {
+            self.erase(before.id, touched)?;
+        }
+        Ok(reply)
+    }
+
+    pub(super) fn begin_erasure(
+        &mut self,
+        begin: &BeginErasure,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let id = VolumeId(begin.volume);
+        let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
+        if self.needs_erasure(volume) && volume.erasing_since.is_none() {
+            self.erase(id, touched)?;
+        }
+        Ok(Reply::Done)
+    }
+
+    fn erase(&mut self, id: VolumeId, touched: &mut Touched) -> Result<(), StateError> {
+        let volume = &self.map.volumes[&id];
+        if self.map.moves.contains_key(&volume.lineage) {
+            return Err(StateError::VolumeMoving { name: volume.name.clone() });
+        }
+        self.map.volumes[&id].erasing_since = Some(self.next_version());
+        self.volumes.entry(id).or_default().ends_clean = false;
+        touched.volumes.insert(id);
+        Ok(())
+    }
+
+    /// Ends an erasure, unless it has ended already or a later one has replaced it.
+    pub(super) fn end_erasure(
+        &mut self,
+        end: &EndErasure,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let id = VolumeId(end.volume);
+        if self.map.volumes.get(&id).is_some_and(|volume| volume.erasing_since == Some(MapVersion(end.since)))
+        {
+            self.map.volumes[&id].erasing_since = None;
+            self.volumes.entry(id).or_default().ends_clean = true;
+            touched.volumes.insert(id);
+        }
+        Ok(Reply::Done)
+    }
+}

@@ -1,0 +1,311 @@
+//! Tasks: imports, restores and exports, which a command on some host carries out (see `tasks.proto`).
+//!
+//! The record in the state holds the preconditions of the work, and outlives the command.
+//!
+//! Invariants
+//! - While an import or restore runs, only its own connections have its volume open, and only it changes the volume.
+//! - A volume that such a task has left incomplete refuses all clients, until it has a defined content again.
+//! - The snapshots that a running task reads or builds on are neither deleted nor renamed.
+//! - When a task ends, its connections are fenced. So a command that was only paused changes nothing any more.
+
+use xsan_protocol::ids::VolumeId;
+use xsan_protocol::limits::TASKS_MAX;
+use xsan_protocol::map::Volume;
+use xsan_protocol::proto::command::{BeginTask, EndTask, ReportTask};
+use xsan_protocol::proto::{Task, TaskEnding, TaskKind, TaskOutcome};
+
+use super::command::{Command, NewVolume, Reply};
+use super::error::StateError;
+use super::{ClusterState, Touched};
+
+/// Number of succeeded tasks that are remembered.
+const SUCCEEDED_MAX: usize = 64;
+
+/// All tasks of commands.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Tasks {
+    /// Oldest first.
+    pub all: Vec<Task>,
+    /// The numbers of the last tasks that succeeded, oldest first.
+    pub succeeded: Vec<u64>,
+    /// The task on whose behalf a command is being applied. `None` between commands.
+    acting: Option<u64>,
+}
+
+impl ClusterState {
+    /// All imports, restores and exports, oldest first.
+    pub fn tasks(&self) -> &[Task] {
+        &self.tasks.all
+    }
+
+    /// The import or restore that holds a volume, or has left it incomplete.
+    pub fn writing_task(&self, volume: VolumeId) -> Option<&Task> {
+        self.tasks.all.iter().find(|task| task.volume == volume.0 && task.writes())
+    }
+
+    /// The error for a request that a task refuses.
+    pub fn refused_by(&self, task: &Task, volume: &Volume) -> StateError {
+        let (name, detail) = (volume.name.clone(), task.detail.clone());
+        match task.is_interrupted {
+            true => StateError::VolumeIncomplete { name, task: task.id(), detail },
+            false => StateError::TaskRunning { name, task: task.id(), detail },
+        }
+    }
+
+    /// Refuses an open of a volume, unless it is that of the task that holds the volume.
+    pub fn check_may_open(&self, volume: &Volume, owner: &str) -> Result<(), StateError> {
+        let refusing =
+            self.writing_task(volume.id).filter(|task| task.is_interrupted || task.owner() != owner);
+        if let Some(task) = refusing {
+            return Err(self.refused_by(task, volume));
+        }
+        let is_writing =
+            |number: &u64| self.writing_task(volume.id).is_some_and(|task| task.number == *number);
+        Task::number_of_owner(owner)
+            .filter(|number| !is_writing(number))
+            .map_or(Ok(()), |number| Err(StateError::TaskEnded { number }))
+    }
+
+    /// Refuses a use of a volume's content while a task holds the volume, or has left it incomplete.
+    pub(super) fn check_no_task(&self, volume: &Volume) -> Result<(), StateError> {
+        let other = self.writing_task(volume.id).filter(|task| Some(task.number) != self.tasks.acting);
+        other.map_or(Ok(()), |task| Err(self.refused_by(task, volume)))
+    }
+
+    /// Refuses a change of a volume or snapshot that a running task needs.
+    pub(super) fn check_no_running_task(&self, volume: &Volume) -> Result<(), StateError> {
+        let needs = |task: &&Task| {
+            let id = &volume.id.0;
+            let is_named =
+                task.volume == *id || task.snapshots.contains(id) || task.own_snapshots.contains(id);
+            is_named && !task.is_interrupted && Some(task.number) != self.tasks.acting
+        };
+        self.tasks.all.iter().find(needs).map_or(Ok(()), |task| Err(self.refused_by(task, volume)))
+    }
+
+    pub(super) fn begin_task(
+        &mut self,
+        begin: &BeginTask,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let invalid = StateError::TaskInvalid { number: 0 };
+        let mut task = begin.task.clone().ok_or(invalid.clone())?;
+        if let Some(known) = self.tasks.all.iter().find(|known| known.request == task.request) {
+            return Ok(Reply::Task(Box::new(known.clone())));
+        }
+        let new = begin.create.clone().map(NewVolume::try_from).transpose().map_err(|_| invalid)?;
+        let present = match &new {
+            Some(new) => self.map.volume_named(&new.name),
+            None => self.map.volumes.get(&VolumeId(task.volume)),
+        };
+        if let Some(volume) = present.cloned().filter(|_| task.writes()) {
+            let earlier = self.take_place(&volume, begin, touched)?;
+            (task.is_new, task.is_incomplete) =
+                earlier.map_or((false, false), |one| (one.is_new, one.is_incomplete));
+            if new.is_some() && task.is_new {
+                self.delete_volume(volume.id, touched)?;
+            }
+        }
+        if let Some(new) = &new {
+            let Reply::Volume(volume) = self.create_volume(new, touched)? else {
+                unreachable!("it returns the volume")
+            };
+            (task.volume, task.is_new, task.is_incomplete) = (volume.id.0, true, true);
+        }
+        for id in task.snapshots.iter().chain([&task.volume]).map(|id| VolumeId(*id)) {
+            self.check_no_task(self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?)?;
+        }
+        if self.tasks.all.len() >= TASKS_MAX {
+            return Err(StateError::TooManyTasks);
+        }
+        task.number = self.next_version().0;
+        self.tasks.all.push(task.clone());
+        touched.settings = true;
+        Ok(Reply::Task(Box::new(task)))
+    }
+
+    /// Frees a volume for an import or restore. Returns the earlier one that this replaces.
+    fn take_place(
+        &mut self,
+        volume: &Volume,
+        begin: &BeginTask,
+        touched: &mut Touched,
+    ) -> Result<Option<Task>, StateError> {
+        self.changeable(volume.id)?;
+        if let Some(earlier) = self.writing_task(volume.id).cloned() {
+            if !earlier.is_interrupted
+                && (earlier.number, earlier.reports) != (begin.replaces, begin.replaces_reports)
+            {
+                return Err(self.refused_by(&earlier, volume));
+            }
+            self.tasks.all.retain(|task| task.number != earlier.number);
+            self.fence_all(volume.id, touched);
+            return Ok(Some(earlier));
+        }
+        self.check_not_held(volume, 0)?;
+        let opening =
+            self.claims.iter().filter(|claim| claim.volume == volume.id).filter_map(|claim| claim.node);
+        let users = volume.attached_nodes.iter().copied().chain(opening).chain(self.locking_nodes(volume.id));
+        let nodes: Vec<String> = users.map(|node| self.node_name(node)).collect();
+        if !nodes.is_empty() {
+            return Err(StateError::VolumeAttached { name: volume.name.clone(), nodes });
+        }
+        // The owner of an exclusive volume may come back, for example after a restart of its node.
+        if volume.owner.is_empty() { Ok(None) } else { Err(self.owned(volume)) }
+    }
+
+    fn running_task(&mut self, number: u64) -> Result<&mut Task, StateError> {
+        let task = self.tasks.all.iter_mut().find(|task| task.number == number && !task.is_interrupted);
+        task.ok_or(StateError::TaskEnded { number })
+    }
+
+    pub(super) fn report_task(
+        &mut self,
+        command: &ReportTask,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let report = command.report.unwrap_or_default();
+        let task = self.running_task(report.task)?;
+        (task.reports, task.reported_unix_ms) = (task.reports.wrapping_add(1), command.unix_ms);
+        task.percent = report.percent.min(100);
+        task.is_incomplete |= report.writes && task.writes();
+        touched.settings = true;
+        Ok(Reply::Done)
+    }
+
+    /// Applies a command on behalf of a task.
+    pub(super) fn in_task(
+        &mut self,
+        number: u64,
+        command: &Command,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let task = self.running_task(number)?;
+        let volume = VolumeId(task.volume);
+        match command {
+            Command::BeginSnapshot(_) => {}
+            Command::ResizeVolume { .. } | Command::RollBack { .. } if task.writes() => {
+                self.fence_all(volume, touched)
+            }
+            _ => return Err(StateError::TaskInvalid { number }),
+        }
+        self.tasks.acting = Some(number);
+        let reply = self.execute(command, touched);
+        self.tasks.acting = None;
+        reply
+    }
+
+    pub(super) fn on_snapshot_begun(&mut self, request: u64) {
+        let acting = self.tasks.all.iter_mut().filter(|task| Some(task.number) == self.tasks.acting);
+        acting.for_each(|task| task.snapshot_request = request);
+    }
+
+    /// A snapshot of an export belongs to it. One of an import or restore marks a complete content.
+    pub(super) fn on_snapshot_taken(&mut self, request: u64, snapshot: VolumeId) {
+        let Some(task) =
+            self.tasks.all.iter_mut().find(|task| task.snapshot_request == request && request != 0)
+        else {
+            return;
+        };
+        if task.writes() {
+            (task.is_new, task.is_incomplete, task.snapshots) = (false, false, vec![snapshot.0]);
+        } else {
+            task.own_snapshots.push(snapshot.0);
+        }
+    }
+
+    /// The volume has a defined content again.
+    pub(super) fn on_rolled_back(&mut self, volume: VolumeId) {
+        self.tasks.all.retain(|task| task.volume != volume.0 || !task.is_interrupted);
+        self.tasks
+            .all
+            .iter_mut()
+            .filter(|task| task.volume == volume.0)
+            .for_each(|task| task.is_incomplete = false);
+    }
+
+    pub(super) fn forget_tasks_of(&mut self, volume: VolumeId) {
+        self.tasks.all.retain(|task| task.volume != volume.0);
+    }
+
+    pub(super) fn end_task(&mut self, end: &EndTask, touched: &mut Touched) -> Result<Reply, StateError> {
+        let (number, ending) = (end.task, end.ending());
+        if ending == TaskEnding::Succeeded {
+            if self.tasks.succeeded.contains(&number) {
+                return Ok(Reply::TaskEnded(TaskOutcome::Kept));
+            }
+            self.running_task(number)?;
+            self.tasks.succeeded.push(number);
+            self.tasks.succeeded.drain(..self.tasks.succeeded.len().saturating_sub(SUCCEEDED_MAX));
+        }
+        let index = self.tasks.all.iter().position(|task| task.number == number);
+        let index = index.ok_or(StateError::TaskEnded { number })?;
+        let task = &self.tasks.all[index];
+        if ending == TaskEnding::Silent && (task.is_interrupted || task.reports != end.reports) {
+            return Ok(Reply::Done);
+        }
+        if self.freezes.iter().any(|freeze| freeze.new.request == task.snapshot_request) {
+            return Err(StateError::VolumeFrozen {
+                name: self.map.volumes[&VolumeId(task.volume)].name.clone(),
+            });
+        }
+        let task = self.tasks.all.remove(index);
+        touched.settings = true;
+        for snapshot in task.own_snapshots.iter().map(|id| VolumeId(*id)) {
+            self.fence_all(snapshot, touched);
+            // A snapshot that has got a clone or a guest stays.
+            self.attempt(touched, |state, touched| state.delete_volume(snapshot, touched));
+        }
+        if !task.writes() {
+            return Ok(Reply::TaskEnded(TaskOutcome::Kept));
+        }
+        self.fence_all(VolumeId(task.volume), touched);
+        let outcome = self.settle(&task, ending, touched);
+        if outcome == TaskOutcome::Incomplete {
+            self.tasks.all.insert(index.min(self.tasks.all.len()), Task { is_interrupted: true, ..task });
+        }
+        Ok(Reply::TaskEnded(outcome))
+    }
+
+    /// Gives the volume of an ended import or restore a defined content, if that is possible and wanted.
+    fn settle(&mut self, task: &Task, ending: TaskEnding, touched: &mut Touched) -> TaskOutcome {
+        let (volume, base) = (VolumeId(task.volume), task.snapshots.first().map(|id| VolumeId(*id)));
+        let base =
+            base.filter(|id| self.map.volumes.get(id).is_some_and(|base| base.snapshot_of == Some(volume)));
+        match ending {
+            _ if !task.is_incomplete => TaskOutcome::Kept,
+            TaskEnding::Succeeded | TaskEnding::Kept => TaskOutcome::Kept,
+            TaskEnding::Failed
+                if task.is_new
+                    && self.attempt(touched, |state, touched| state.delete_volume(volume, touched)) =>
+            {
+                TaskOutcome::Deleted
+            }
+            TaskEnding::Failed
+                if base.is_some_and(|base| {
+                    self.attempt(touched, |state, touched| state.roll_back(base, touched))
+                }) =>
+            {
+                TaskOutcome::RolledBack
+            }
+            TaskEnding::Failed | TaskEnding::Silent => TaskOutcome::Incomplete,
+        }
+    }
+
+    /// Makes a change unless it is refused. Returns whether it was made.
+    fn attempt(
+        &mut self,
+        touched: &mut Touched,
+        change: impl FnOnce(&mut Self, &mut Touched) -> Result<Reply, StateError>,
+    ) -> bool {
+        let mut changed = self.clone();
+        let is_made = change(&mut changed, touched).is_ok();
+        if is_made {
+            *self = changed;
+        }
+        is_made
+    }
+}
+
+#[cfg(test)]
+mod tests;

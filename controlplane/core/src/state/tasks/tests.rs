@@ -1,0 +1,122 @@
+use xsan_protocol::error::Code;
+use xsan_protocol::ids::{Incarnation, NodeId};
+use xsan_protocol::proto::ReportTaskRequest;
+
+use super::*;
+use crate::sample;
+use crate::state::command::NewSnapshots;
+
+const VM: VolumeId = VolumeId(1);
+
+fn refusal(state: &mut ClusterState, command: Command) -> Option<Code> {
+    let reply = state.apply(&command).0;
+    assert_eq!(ClusterState::from_image(state.image()).as_ref(), Ok(&*state));
+    if let Reply::Refused(refusal) = reply { Some(refusal.code) } else { None }
+}
+
+fn beginning(state: &ClusterState, kind: TaskKind, snapshots: Vec<u32>) -> BeginTask {
+    let task =
+        Task { kind: kind.into(), volume: VM.0, snapshots, request: state.version().0, ..Task::default() };
+    BeginTask { task: Some(task), ..BeginTask::default() }
+}
+
+fn begin(state: &mut ClusterState, kind: TaskKind, snapshots: Vec<u32>) -> Task {
+    assert_eq!(refusal(state, Command::BeginTask(beginning(state, kind, snapshots))), None);
+    state.tasks().last().expect("it has begun").clone()
+}
+
+fn open(owner: &str) -> Command {
+    Command::Open { volume: "vm".into(), node: NodeId(1), incarnation: Incarnation(1), owner: owner.into() }
+}
+
+fn writes(task: &Task) -> Command {
+    let report = ReportTaskRequest { task: task.number, percent: 5, writes: true };
+    Command::ReportTask(ReportTask { report: Some(report), unix_ms: 1 })
+}
+
+fn end(task: &Task, ending: TaskEnding, reports: u64) -> Command {
+    Command::EndTask(EndTask { task: task.number, ending: ending.into(), reports })
+}
+
+fn snapshot(name: &str, request: u64) -> Command {
+    Command::BeginSnapshot(NewSnapshots {
+        snapshots: vec![(VM, name.into())],
+        request,
+        ..NewSnapshots::default()
+    })
+}
+
+fn take(state: &mut ClusterState, begin: Command, request: u64) -> u32 {
+    assert_eq!(refusal(state, begin), None);
+    state.apply(&Command::EndSnapshot { request, taken: true });
+    state.snapshots_of(VM).last().expect("it was taken").id.0
+}
+
+#[test]
+fn an_import_holds_its_volume_and_leaves_it_incomplete_when_it_falls_silent() {
+    let state = &mut sample::state(3, 3);
+    let task = begin(state, TaskKind::Import, vec![]);
+    let resize = Command::ResizeVolume { name: "vm".into(), size_bytes: 2 << 30, allow_shrink: false };
+    let second = Command::BeginTask(beginning(state, TaskKind::Restore, vec![]));
+    let export = Command::BeginTask(beginning(state, TaskKind::Export, vec![]));
+    for other in [open("n1"), snapshot("a", 7), resize, second, export, Command::DeleteVolume { volume: VM }]
+    {
+        assert_eq!(refusal(state, other), Some(Code::TaskRunning));
+    }
+    assert_eq!([open(&task.owner()), writes(&task)].map(|own| refusal(state, own)), [None, None]);
+    state.apply(&end(&task, TaskEnding::Silent, 0));
+    assert!(!state.tasks()[0].is_interrupted, "it has reported since");
+    state.apply(&end(&task, TaskEnding::Silent, 1));
+    assert!(state.map().volumes[&VM].attached_nodes.is_empty());
+    for other in [open("n1"), open(&task.owner()), snapshot("a", 7)] {
+        assert_eq!(refusal(state, other), Some(Code::VolumeIncomplete));
+    }
+    assert_eq!(refusal(state, end(&task, TaskEnding::Succeeded, 0)), Some(Code::TaskEnded));
+
+    let again = begin(state, TaskKind::Import, vec![]);
+    assert!(again.is_incomplete);
+    assert_eq!([0, 1].map(|_| refusal(state, end(&again, TaskEnding::Succeeded, 0))), [None, None]);
+    assert_eq!(refusal(state, open(&task.owner())), Some(Code::TaskEnded));
+    assert_eq!(refusal(state, open("n1")), None);
+}
+
+#[test]
+fn a_volume_that_a_client_has_open_gets_no_import() {
+    let state = &mut sample::state(3, 3);
+    state.apply(&open("n1"));
+    assert_eq!(
+        refusal(state, Command::BeginTask(beginning(state, TaskKind::Import, vec![]))),
+        Some(Code::VolumeAttached)
+    );
+}
+
+#[test]
+fn a_failure_deletes_a_new_volume_and_rolls_a_restore_back() {
+    let state = &mut sample::state(3, 3);
+    let create = Some((&NewVolume { request: 2, ..sample::new_volume("new", 3) }).into());
+    state.apply(&Command::BeginTask(BeginTask { create, ..beginning(state, TaskKind::Import, vec![]) }));
+    let import = state.tasks()[0].clone();
+    assert_eq!(state.apply(&end(&import, TaskEnding::Failed, 0)).0, Reply::TaskEnded(TaskOutcome::Deleted));
+    assert!(state.map().volume_named("new").is_none());
+
+    let base = take(state, snapshot("a", 7), 7);
+    let restore = begin(state, TaskKind::Restore, vec![base]);
+    assert_eq!(refusal(state, Command::DeleteVolume { volume: VolumeId(base) }), Some(Code::TaskRunning));
+    state.apply(&writes(&restore));
+    assert_eq!(
+        state.apply(&end(&restore, TaskEnding::Failed, 0)).0,
+        Reply::TaskEnded(TaskOutcome::RolledBack)
+    );
+    assert_eq!(state.tasks(), []);
+}
+
+#[test]
+fn the_snapshot_of_an_export_ends_with_it() {
+    let state = &mut sample::state(3, 3);
+    let task = begin(state, TaskKind::Export, vec![]);
+    let own = take(state, Command::InTask { task: task.number, command: Box::new(snapshot("a", 7)) }, 7);
+    assert_eq!(refusal(state, open("n1")), None, "clients go on");
+    assert_eq!(refusal(state, Command::DeleteVolume { volume: VolumeId(own) }), Some(Code::TaskRunning));
+    state.apply(&end(&task, TaskEnding::Silent, 0));
+    assert_eq!((state.tasks().len(), state.snapshots_of(VM).count()), (0, 0));
+}

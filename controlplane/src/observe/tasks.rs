@@ -1,0 +1,186 @@
+//! Lists all long work with its progress, and finds the work that stands still.
+//!
+//! Commands report their progress to the cluster state. The leader measures that of the cluster's own work.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use xsan_control_core::state::command::milliseconds;
+use xsan_control_core::state::{ClusterState, Departure};
+use xsan_control_core::timing::TASK_DOUBT_AFTER;
+use xsan_protocol::ids::{Lineage, VolumeId};
+use xsan_protocol::map::{Move, MoveStage};
+use xsan_protocol::proto::{Task, TaskKind, TaskState, TaskStatus, WorkProgress};
+
+use super::Context;
+use super::moves::moving_to;
+use super::survey::Survey;
+use super::usage::Usage;
+
+/// How often the leader measures the progress.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// A move or an erasure without progress for this long is stalled. A failover takes much less.
+const STALLED_AFTER: Duration = Duration::from_secs(20);
+
+/// The progress of the cluster's own work, by task id. Empty unless this node leads.
+#[derive(Clone, Default)]
+pub struct Progress(Arc<Mutex<BTreeMap<String, Measured>>>);
+
+#[derive(Clone, Copy)]
+struct Measured {
+    /// Changes when the work starts a new stage.
+    stage: u64,
+    /// The least work that was left so far in this stage, and the work that is done.
+    left: u64,
+    done: u64,
+    percent: u32,
+    changed: Instant,
+}
+
+/// A move has the same id in both directions: the number of the newer lineage.
+fn move_id(from: Lineage, one: &Move) -> String {
+    TaskKind::Move.id(from.max(one.to).0)
+}
+
+impl Progress {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Measured>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the last measurements.
+    pub fn report(&self) -> Vec<WorkProgress> {
+        let one = |(id, work): (&String, &Measured)| WorkProgress {
+            id: id.clone(),
+            percent: work.percent,
+            still_ms: milliseconds(work.changed.elapsed()),
+        };
+        self.lock().iter().map(one).collect()
+    }
+
+    /// Measures while this node leads. Never returns.
+    pub async fn watch(context: Context) {
+        let mut role = context.handle.watch_role();
+        loop {
+            if !role.leads() {
+                context.progress.lock().clear();
+                context.handle.wait_until_leader(&mut role).await;
+            }
+            tokio::time::sleep(INTERVAL).await;
+            let state = context.handle.state();
+            let is_erasing = state.map().volumes.values().any(|volume| volume.erasing_since.is_some());
+            let has_data_work = is_erasing || !state.map().moves.is_empty();
+            let usage = if has_data_work { Usage::count(&context).await } else { Usage::default() };
+            context.progress.measure(&state, &usage);
+        }
+    }
+
+    fn measure(&self, state: &ClusterState, usage: &Usage) {
+        let (map, mut all) = (state.map(), self.lock());
+        let mut before = std::mem::take(&mut *all);
+        // `done`: `None` if only the decrease of `left` shows it. Without `left`, the work stands still.
+        let mut add = |id: String, stage: u64, left: Option<u64>, done: Option<u64>| {
+            let fresh = Measured { stage, left: u64::MAX, done: 0, percent: 0, changed: Instant::now() };
+            let mut work = before.remove(&id).filter(|work| work.stage == stage).unwrap_or(fresh);
+            if let Some(left) = left.filter(|left| *left < work.left) {
+                let decrease = if work.left == u64::MAX { 0 } else { work.left - left };
+                (work.done, work.left, work.changed) =
+                    (done.unwrap_or(work.done + decrease), left, Instant::now());
+                work.percent =
+                    (u128::from(work.done) * 100 / u128::from(work.done + left).max(1)).min(99) as u32;
+            }
+            all.insert(id, work);
+        };
+        for (from, one) in map.moves.iter() {
+            add(move_id(*from, one), one.since.0, usage.stored_bytes(*from), usage.stored_bytes(one.to));
+        }
+        for (volume, since) in map.volumes.values().filter_map(|volume| Some((volume, volume.erasing_since?)))
+        {
+            let behind = usage.used_bytes(volume);
+            add(TaskKind::Erase.id(volume.id.0), since.0, behind, None);
+        }
+        for node in map.nodes.keys().filter(|node| state.departure(**node) != Departure::Stays) {
+            let replicas = map.groups.values().filter(|group| group.member(*node).is_some()).count();
+            add(TaskKind::Removal.id(node.0), 0, Some(replicas as u64), None);
+        }
+    }
+}
+
+/// Whether the command of a running task has not reported for a while.
+pub fn is_silent(task: &Task, unix_ms: u64) -> bool {
+    unix_ms.saturating_sub(task.reported_unix_ms) >= milliseconds(TASK_DOUBT_AFTER)
+}
+
+/// Returns all long work: that of commands first.
+pub fn list(survey: &Survey) -> Vec<TaskStatus> {
+    let (state, map) = (&*survey.state, survey.state.map());
+    let of_command = state.tasks().iter().map(|task| {
+        let state = match task.is_interrupted {
+            true => TaskState::Interrupted,
+            false if is_silent(task, survey.unix_ms) => TaskState::Stalled,
+            false => TaskState::Running,
+        };
+        TaskStatus {
+            id: task.id(),
+            kind: task.kind,
+            state: state.into(),
+            object: format!("volume {}", map.volumes[&VolumeId(task.volume)].name),
+            percent: Some(task.percent),
+            detail: task.detail.clone(),
+        }
+    });
+    let measured = survey.answers.get(&survey.leader).map_or(&[][..], |answer| &answer.status.work);
+    let measured: BTreeMap<&str, &WorkProgress> =
+        measured.iter().map(|work| (work.id.as_str(), work)).collect();
+    // A removal has findings of its own, and the other states change no count of bytes.
+    let own = |kind: TaskKind, id: String, (state, can_stall), object, detail| {
+        let work = measured.get(id.as_str());
+        let is_stalled = can_stall && work.is_some_and(|work| work.still_ms >= milliseconds(STALLED_AFTER));
+        let state: TaskState = if is_stalled { TaskState::Stalled } else { state };
+        TaskStatus {
+            id,
+            kind: kind.into(),
+            state: state.into(),
+            object,
+            percent: work.map(|work| work.percent),
+            detail,
+        }
+    };
+    let moves = map.moves.iter().filter_map(|(from, one)| {
+        let volume = state.volumes_of(*from).next()?;
+        let shown = match one.stage {
+            MoveStage::Announced => TaskState::Waiting,
+            _ if one.is_returning() => TaskState::Reversing,
+            _ => TaskState::Running,
+        };
+        let (object, detail) = (format!("volume {}", volume.name), format!("to {}", moving_to(state, *from)));
+        Some(own(
+            TaskKind::Move,
+            move_id(*from, one),
+            (shown, one.stage == MoveStage::Copying),
+            object,
+            detail,
+        ))
+    });
+    let erasures = map.volumes.values().filter(|volume| volume.erasing_since.is_some()).map(|volume| {
+        let (object, detail) = (format!("volume {}", volume.name), "the data behind its end".to_owned());
+        let status =
+            own(TaskKind::Erase, TaskKind::Erase.id(volume.id.0), (TaskState::Running, true), object, detail);
+        // The amount of data behind the end is not known.
+        TaskStatus { percent: None, ..status }
+    });
+    let removals =
+        map.nodes.values().filter(|node| state.departure(node.id) != Departure::Stays).map(|node| {
+            let (object, detail) =
+                (format!("node {}", node.name), "its replicas go to other nodes".to_owned());
+            own(
+                TaskKind::Removal,
+                TaskKind::Removal.id(node.id.0),
+                (TaskState::Running, false),
+                object,
+                detail,
+            )
+        });
+    of_command.chain(moves).chain(erasures).chain(removals).collect()
+}

@@ -1,0 +1,163 @@
+//! Erasures: a volume that has shrunk loses the data behind its end, so that it reads zeroes there when it grows.
+//!
+//! The search of `deleted` finds the blocks. The erasure is a trim of the volume: its snapshots keep their data.
+//! The volume may end inside a unit. That unit is read and written again, like a copy for a write.
+//!
+//! Invariants
+//! - The volume does not grow before all primaries have searched their blocks, and the entries are on stable media.
+//! - A primary that still knows the erasure takes no write behind the end.
+
+use std::sync::Arc;
+
+use xsan_protocol::checksum::page_checksums;
+use xsan_protocol::ids::{BlockKey, Layer};
+use xsan_protocol::map::Durability;
+use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PAGES_PER_BLOCK, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
+
+use super::Primary;
+use super::layers::{Copy, CopyCause, Stack, is_held};
+use crate::replication::action::GroupOperation;
+use crate::replication::context::{Context, ReadPurpose};
+use crate::replication::lineages::{Erasure, LayerTree};
+use crate::store::{PageData, ReadPages};
+
+/// Whether an operation writes behind the end of the volume that is being erased.
+pub(super) fn is_behind_end(erasure: &Erasure, operation: &GroupOperation) -> bool {
+    let (key, end) = match operation {
+        GroupOperation::Write { key, pages, .. } => (key, usize::from(pages.end()) * PAGE_SIZE),
+        GroupOperation::WriteSectors { key, offset, bytes, .. } => (key, *offset as usize + bytes.len()),
+        _ => return false,
+    };
+    key.layer == erasure.name && u64::from(key.index.0) * BLOCK_SIZE as u64 + end as u64 > erasure.size_bytes
+}
+
+impl Primary {
+    /// Erases the parts of a block that are behind the end of their volumes. Returns `false` if that has to wait.
+    pub(super) fn erase_block(
+        &mut self,
+        context: &mut Context<'_>,
+        tree: &Arc<LayerTree>,
+        key: BlockKey,
+        left: &mut usize,
+    ) -> bool {
+        for erasure in tree.erasures() {
+            let kept = erasure.size_bytes.saturating_sub(u64::from(key.index.0) * BLOCK_SIZE as u64);
+            let Some(view) = tree.view(erasure.name).filter(|_| kept < BLOCK_SIZE as u64) else { continue };
+            let (kept, key) = (kept as usize, BlockKey { layer: erasure.name, ..key });
+            if *left == 0 || !self.is_settled(context, key) || is_held(context, view) {
+                return false;
+            }
+            let stack =
+                self.stack(context, Arc::clone(tree), view, key, PageRange::new(0, PAGES_PER_BLOCK as u16));
+            if !self.erase_last_unit(context, &stack, key, kept) {
+                return false;
+            }
+            let first = kept.div_ceil(UNIT_SIZE) * PAGES_PER_UNIT;
+            if first < PAGES_PER_BLOCK {
+                let pages = PageRange::new(first as u16, (PAGES_PER_BLOCK - first) as u16);
+                if !self.erase_units(context, &stack, (key, pages), left) {
+                    return false;
+                }
+            }
+        }
+        true
+    }
+
+    /// Trims whole units. Returns `false` if that has to wait.
+    fn erase_units(
+        &mut self,
+        context: &mut Context<'_>,
+        stack: &Stack,
+        (key, pages): (BlockKey, PageRange),
+        left: &mut usize,
+    ) -> bool {
+        let has_data = |(layer, pages): (Option<Layer>, PageRange)| {
+            layer.is_some_and(|layer| self.held(context, BlockKey { layer, ..key }, pages).contains(&true))
+        };
+        if !self.runs(context, stack, key, pages).into_iter().any(has_data) {
+            return true;
+        }
+        let mut replaced = Vec::new();
+        let Some(parts) = self.parts_of_zeroing(context, stack, (key, pages), &mut replaced) else {
+            return false;
+        };
+        for part in &parts {
+            let to = BlockKey { layer: part.layer, ..key };
+            if !self.takes_writes_of(to, part.pages) {
+                return false;
+            }
+            if self.admit_write(context, to, part.pages, part.data.is_some()).is_err() {
+                self.search_again(context.now_ns);
+                return true;
+            }
+        }
+        *left -= 1;
+        let last = parts.len() - 1;
+        for (index, part) in parts.into_iter().enumerate() {
+            let durability = if index == last { Durability::EveryWrite } else { Durability::OnFlush };
+            self.sequence(
+                context,
+                None,
+                BlockKey { layer: part.layer, ..key },
+                part.pages,
+                part.data,
+                false,
+                durability,
+            );
+        }
+        for layer in replaced {
+            self.check_for_unread(context, stack, BlockKey { layer, ..key });
+        }
+        true
+    }
+
+    /// Erases the rest of the unit in which the volume ends. Returns `false` until that is done.
+    fn erase_last_unit(
+        &mut self,
+        context: &mut Context<'_>,
+        stack: &Stack,
+        key: BlockKey,
+        kept: usize,
+    ) -> bool {
+        let (unit, bytes) = ((kept / UNIT_SIZE) as u8, kept % UNIT_SIZE);
+        if bytes == 0 || self.erased.contains(&key) {
+            return true;
+        }
+        let Some(layer) = self.holders(context, stack, key, unit).next() else { return true };
+        let job =
+            self.read_job(BlockKey { layer, ..key }, PageRange::of_unit(unit), ReadPurpose::Copy { key });
+        if !self.is_changing(key) && context.read(self.replica.store, job) {
+            self.copies.push(Copy { cause: CopyCause::End(bytes), key, unit });
+        }
+        false
+    }
+
+    /// The last unit of a volume was read from the layer of `from`. `None`: it is in another layer now.
+    pub(super) fn finish_erasure(
+        &mut self,
+        context: &mut Context<'_>,
+        stack: &Stack,
+        (key, from): (BlockKey, BlockKey),
+        (unit, bytes): (u8, usize),
+        read: Option<ReadPages>,
+    ) {
+        let end = u64::from(key.index.0) * BLOCK_SIZE as u64 + (usize::from(unit) * UNIT_SIZE + bytes) as u64;
+        let is_wanted =
+            stack.tree.erasures().iter().any(|one| (one.name, one.size_bytes) == (key.layer, end));
+        let Some(mut read) = read.filter(|_| is_wanted && !is_held(context, stack.view)) else { return };
+        if read.buffer[bytes..].iter().all(|byte| *byte == 0) {
+            self.erased.insert(key);
+            return;
+        }
+        let layer = if stack.tree.is_shared(from.layer) { stack.view.top } else { from.layer };
+        let (to, pages) = (BlockKey { layer, ..key }, PageRange::of_unit(unit));
+        if self.is_pushing(to, pages) || self.admit_write(context, to, pages, true).is_err() {
+            return;
+        }
+        read.buffer[bytes..].fill(0);
+        let data = PageData { checksums: page_checksums(&read.buffer), bytes: read.buffer.freeze() };
+        // The search reads the unit again, and then finds the zeroes.
+        self.sequence(context, None, to, pages, Some(data), false, Durability::EveryWrite);
+        self.check_for_unread(context, stack, from);
+    }
+}
