@@ -83,6 +83,8 @@ fn the_writer_measures_a_stall_and_detects_a_lost_write() {
 
 /// Each client has at most one operation in flight.
 /// Counted from sending, each would report a single slow write, even during a long outage.
+///
+/// Regression: this test expected the server to catch up within 300 ms, and failed on a busy host.
 #[test]
 fn the_foreground_counts_every_write_that_was_due_during_a_pause() {
     let (directory, network) = (work_directory(), Network::take().unwrap());
@@ -93,18 +95,25 @@ fn the_foreground_counts_every_write_that_was_due_during_a_pause() {
     let load = foreground::Load { gateway, export: String::new(), pages, rate, clients, seed: 6 };
     let foreground = Foreground::start(load).unwrap();
     let handle = Handle::open(server.pid()).unwrap();
-    let began = foreground.now();
     handle.signal(libc::SIGSTOP).unwrap();
+    handle.wait_stopped(TIMEOUT).unwrap();
+    let stopped = foreground.now();
+    // The fault is a pause of fixed length, so this test has to sleep.
     std::thread::sleep(3 * PAUSE);
+    let resumed = foreground.now();
     handle.signal(libc::SIGCONT).unwrap();
-    let ended = foreground.now();
-    let writes = foreground.writes(began..ended).unwrap();
+    let writes = foreground.writes(stopped..resumed).unwrap();
+    let now = foreground.now();
     // Half of the operations are writes.
-    // A third of the writes were due in the last third of the pause, so they waited less than `PAUSE`.
-    let due = (ended - began).as_secs_f64() * f64::from(rate) / 2.0;
-    let slow = writes.iter().filter(|write| write.wait > PAUSE).count();
+    let due = (resumed - stopped).as_secs_f64() * f64::from(rate) / 2.0;
     assert!((writes.len() as f64 - due).abs() < due / 4.0, "{} writes, not {due}", writes.len());
-    assert!(slow as f64 > due / 2.0 && slow < writes.len(), "{slow} of {due} waited long");
+    assert!(writes.iter().all(|write| write.due + write.wait <= now), "{writes:?} at {now:?}");
+    // The wait of a client's first write counts from sending, which is later than `due`.
+    for client in 0..u64::from(clients) {
+        let own = writes.iter().filter(|write| write.page % u64::from(clients) == client);
+        let early: Vec<_> = own.skip(1).filter(|write| write.due + write.wait < resumed).collect();
+        assert!(early.is_empty(), "{early:?} ended before the server continued at {resumed:?}");
+    }
     assert!(foreground::percentile(&writes, 100).unwrap() > 2 * PAUSE);
     assert_eq!(foreground.finish(gateway).unwrap(), 16 * MIB);
 
@@ -112,7 +121,6 @@ fn the_foreground_counts_every_write_that_was_due_during_a_pause() {
     let load = foreground::Load { gateway, export: String::new(), pages, rate, clients, seed: 7 };
     let foreground = Foreground::start(load).unwrap();
     let mut client = Client::connect(gateway, "", TIMEOUT).unwrap();
-    std::thread::sleep(PAUSE);
     client.write(9 * PAGE_SIZE as u64, &Stamp { page: 9, generation: 99, seed: 7 }.to_page()).unwrap();
     let failed = foreground.finish(gateway).unwrap_err().to_string();
     assert!(failed.contains("page 9") && failed.contains("generation 99"), "{failed}");
