@@ -5,6 +5,11 @@
 //! It keeps the directory and prints its path when nodes fail to start, a test panics or `XSAN_KEEP` is set.
 //! `XSAN_KEEP=caller` leaves the directory to the calling script (`tools/lib.sh`).
 
+pub mod control;
+pub mod network;
+pub mod node;
+pub mod released;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::TcpListener;
@@ -19,15 +24,16 @@ use tempfile::TempDir;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::ClusterStatusReply;
 
-use crate::control::{self, Control};
-use crate::device::LoopDevice;
-use crate::nbd::Client;
-use crate::network::Network;
-use crate::node::{FirstStart, Node, NodeOptions, Part, Paused, binary_directory, node_name, program};
-use crate::process::Usage;
-use crate::released;
-use crate::switch::{Link, Switch};
-use crate::wait::{Look, until};
+use crate::cluster::control::Control;
+use crate::cluster::network::Network;
+use crate::cluster::node::{
+    FirstStart, Node, NodeOptions, Part, Paused, binary_directory, node_name, program,
+};
+use crate::faults::device::LoopDevice;
+use crate::faults::switch::{Link, Switch};
+use crate::load::nbd::Client;
+use crate::support::process::Usage;
+use crate::support::wait::{Look, until};
 
 pub const CLUSTER_ID: &str = "xsan-test";
 /// Deadline for a state that needs only messages between nodes.

@@ -9,16 +9,16 @@ use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use xsan_tests::fio::{Job, Load};
-use xsan_tests::foreground::{self, Foreground};
-use xsan_tests::image::Image;
-use xsan_tests::nbd::{Client, NbdError};
-use xsan_tests::network::Network;
-use xsan_tests::process::{Handle, Running};
-use xsan_tests::stamp::{PAGE_SIZE, Stamp};
-use xsan_tests::switch::Link;
-use xsan_tests::tools::{Export, raw_export, run};
-use xsan_tests::writer::{Work, Writer};
+use xsan_tests::cluster::network::Network;
+use xsan_tests::faults::switch::Link;
+use xsan_tests::load::fio::{Job, Load};
+use xsan_tests::load::foreground::{self, Foreground};
+use xsan_tests::load::image::Image;
+use xsan_tests::load::nbd::{Client, NbdError};
+use xsan_tests::load::stamp::{PAGE_SIZE, Stamp};
+use xsan_tests::load::writer::{Work, Writer};
+use xsan_tests::support::process::{Handle, Running};
+use xsan_tests::support::tools::{Export, raw_export, run};
 
 const MIB: u64 = 1 << 20;
 const TIMEOUT: Duration = Duration::from_secs(20);

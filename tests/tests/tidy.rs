@@ -406,13 +406,14 @@ fn paths_in_the_architecture_document_exist() {
     assert_none("paths in ARCHITECTURE.md that do not exist", &broken);
 }
 
-/// Scripts that people or CI start: all files of `tools` and `benches` that are not sourced, and `.ci/run`.
+/// Scripts that people or CI start: the files of `tools` and `benches` without an ending, and `.ci/run`.
 fn scripts() -> Vec<(String, String)> {
     let listed = ["tools", "benches"].into_iter().flat_map(|directory| {
         let names = fs::read_dir(root().join(directory)).unwrap();
         names.map(move |entry| format!("{directory}/{}", entry.unwrap().file_name().to_string_lossy()))
     });
-    let mut names: Vec<String> = listed.filter(|name| !name.ends_with(".sh")).collect();
+    let mut names: Vec<String> =
+        listed.filter(|name| !name.contains('.') && root().join(name).is_file()).collect();
     names.push(".ci/run".to_owned());
     names.sort();
     assert!(names.len() >= 10, "only {names:?} were found");

@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
+use xsan_tests::cluster::control;
+use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::control;
-use xsan_tests::fio::{Job, Load};
-use xsan_tests::image::Image;
-use xsan_tests::node::NodeOptions;
-use xsan_tests::tools::run;
-use xsan_tests::wait::{Look, until};
-use xsan_tests::writer::{Report, Work, Writer};
+use xsan_tests::load::fio::{Job, Load};
+use xsan_tests::load::image::Image;
+use xsan_tests::load::writer::{Report, Work, Writer};
+use xsan_tests::support::tools::run;
+use xsan_tests::support::wait::{Look, until};
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;

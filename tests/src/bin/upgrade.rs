@@ -13,10 +13,10 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use serde_json::Value;
 use xsan_protocol::error::Code;
+use xsan_tests::cluster::node::{NodeOptions, binary_directory};
+use xsan_tests::cluster::released;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::node::{NodeOptions, binary_directory};
-use xsan_tests::released;
-use xsan_tests::writer::{Pages, Work, Writer};
+use xsan_tests::load::writer::{Pages, Work, Writer};
 
 const VOLUME: &str = "vm-storage-001";
 const SEED: u64 = 1;

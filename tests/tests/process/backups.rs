@@ -5,8 +5,8 @@ use std::process::Command;
 use serde_json::Value;
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::{Answer, Cluster, SETTLE_DEADLINE};
-use xsan_tests::nbd::Client;
-use xsan_tests::tools;
+use xsan_tests::load::nbd::Client;
+use xsan_tests::support::tools;
 
 const PAGE: usize = 4096;
 const UNIT: u64 = 64 * 1024;

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use xsan_protocol::proto::ClusterStatusReply;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
-use xsan_tests::nbd::NbdError;
-use xsan_tests::process;
-use xsan_tests::stamp::{PAGE_SIZE, Stamp};
-use xsan_tests::wait::{Look, until};
+use xsan_tests::load::nbd::NbdError;
+use xsan_tests::load::stamp::{PAGE_SIZE, Stamp};
+use xsan_tests::support::process;
+use xsan_tests::support::wait::{Look, until};
 
 /// Limits for an idle node: 2 % of a core and 200 MiB.
 /// Debug builds get a higher CPU limit, which only detects busy loops.
@@ -50,7 +50,7 @@ fn sectors_zeroes_and_trims_are_exact() {
     let mut client = cluster.connect(1, "exact").unwrap();
     // The model mirrors the first MiB of the volume: every operation changes both.
     let mut model = vec![0_u8; 1 << 20];
-    let mut random = xsan_tests::random::Random::new(42);
+    let mut random = xsan_tests::support::random::Random::new(42);
     for step in 0..400_u64 {
         let sector_count = random.within(1..40);
         let first = random.within(0..(model.len() as u64 / 512) - sector_count);

@@ -5,11 +5,11 @@ use std::thread;
 use std::time::Duration;
 
 use xsan_tests::cluster::Cluster;
-use xsan_tests::fio::Job;
-use xsan_tests::nbd::Client;
-use xsan_tests::random::Random;
-use xsan_tests::stamp::{PAGE_SIZE, Stamp};
-use xsan_tests::tools::run;
+use xsan_tests::load::fio::Job;
+use xsan_tests::load::nbd::Client;
+use xsan_tests::load::stamp::{PAGE_SIZE, Stamp};
+use xsan_tests::support::random::Random;
+use xsan_tests::support::tools::run;
 
 const CONNECTION_COUNT: usize = 100;
 const MIB: u64 = 1 << 20;

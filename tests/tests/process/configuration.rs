@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use xsan_tests::cluster::control::Control;
+use xsan_tests::cluster::node::{Node, NodeOptions, READY_DEADLINE, program};
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
-use xsan_tests::control::Control;
-use xsan_tests::node::{Node, NodeOptions, READY_DEADLINE, program};
-use xsan_tests::process::{Handle, Running, children};
-use xsan_tests::wait::{Look, until};
+use xsan_tests::support::process::{Handle, Running, children};
+use xsan_tests::support::wait::{Look, until};
 
 /// Configuration from XSAN's first design. Regression: its `heartbeat_interval` kept the node from starting.
 const CONFIGURATION: &str = r#"{"cluster": {"cluster_id": "xsan-cluster-001", "node_id": "node-001", "bind_ip": "192.168.1.10", "bind_port": 8080, "data_dir": "/var/lib/xsan"},

@@ -2,12 +2,12 @@
 
 use std::fs::File;
 
+use xsan_tests::cluster::control::repaired_pages;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
-use xsan_tests::control::repaired_pages;
-use xsan_tests::random::Random;
-use xsan_tests::rot::{find_pages, overwrite, wait_destaged};
-use xsan_tests::stamp::{PAGE_SIZE, Stamp};
-use xsan_tests::wait::{Look, until};
+use xsan_tests::faults::rot::{find_pages, overwrite, wait_destaged};
+use xsan_tests::load::stamp::{PAGE_SIZE, Stamp};
+use xsan_tests::support::random::Random;
+use xsan_tests::support::wait::{Look, until};
 
 const PAGE_COUNT: u64 = 32;
 const DAMAGED_COUNT: u64 = 5;

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use xsan_protocol::proto::NodeStatus;
+use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::crowd::{Crowd, Region};
-use xsan_tests::device::LoopDevice;
-use xsan_tests::node::NodeOptions;
-use xsan_tests::stamp::{PAGE_SIZE, Stamp};
-use xsan_tests::wait::{Look, until};
+use xsan_tests::faults::device::LoopDevice;
+use xsan_tests::load::crowd::{Crowd, Region};
+use xsan_tests::load::stamp::{PAGE_SIZE, Stamp};
+use xsan_tests::support::wait::{Look, until};
 
 const VOLUME: &str = "device";
 const VOLUME_PAGES: u64 = (256 << 20) / PAGE_SIZE as u64;

@@ -3,11 +3,11 @@
 //! The kernel counts the flushes of each loop device, so the test does not rely on XSAN's own counters.
 //! Needs root.
 
+use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
-use xsan_tests::device::LoopDevice;
-use xsan_tests::nbd::Client;
-use xsan_tests::node::NodeOptions;
-use xsan_tests::stamp::{PAGE_SIZE, Stamp};
+use xsan_tests::faults::device::LoopDevice;
+use xsan_tests::load::nbd::Client;
+use xsan_tests::load::stamp::{PAGE_SIZE, Stamp};
 
 const NODE_COUNT: usize = 3;
 const DEVICE_BYTES: u64 = 1 << 30;

@@ -8,8 +8,8 @@ use std::process::Command;
 
 use serde_json::json;
 use xsan_protocol::error::Code;
+use xsan_tests::cluster::node::{FirstStart, Node, NodeOptions, program};
 use xsan_tests::cluster::{Answer, CLUSTER_ID, Cluster};
-use xsan_tests::node::{FirstStart, Node, NodeOptions, program};
 
 /// Runs a node's first start and expects it to fail with one of `codes`.
 fn refused(command: &mut Command, codes: &[Code], words: &[&str]) {
@@ -163,7 +163,7 @@ fn a_device_with_data_is_refused_and_unchanged() {
     let device = cluster.directory().join("disk.img");
     fs::File::create(&device).unwrap().set_len(1 << 30).unwrap();
     let name = device.display().to_string();
-    xsan_tests::tools::run("mke2fs", ["-q", "-t", "ext4", &name]).unwrap();
+    xsan_tests::support::tools::run("mke2fs", ["-q", "-t", "ext4", &name]).unwrap();
     let config = json!({
         "cluster": { "bind_port": node.control.port() },
         "storage": { "devices": [{ "path": name, "type": "ssd", "role": "capacity" }] },
@@ -173,7 +173,7 @@ fn a_device_with_data_is_refused_and_unchanged() {
     fs::write(&path, config.to_string()).unwrap();
     let text = path.display().to_string();
     refused(&mut changed(&node, FirstStart::Init, "--config", &text), &[Code::DeviceInUse], &[&name]);
-    xsan_tests::tools::run("e2fsck", ["-fn", &name]).unwrap();
+    xsan_tests::support::tools::run("e2fsck", ["-fn", &name]).unwrap();
 }
 
 #[test]

@@ -9,9 +9,9 @@ use std::ops::Range;
 use serde_json::Value;
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
-use xsan_tests::nbd::Client;
-use xsan_tests::random::Random;
-use xsan_tests::wait::{Look, until};
+use xsan_tests::load::nbd::Client;
+use xsan_tests::support::random::Random;
+use xsan_tests::support::wait::{Look, until};
 
 const STEPS: usize = 500;
 const MEMBERS_MAX: usize = 12;

@@ -5,10 +5,10 @@
 use std::time::{Duration, Instant};
 
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::crowd::{Crowd, Region};
-use xsan_tests::fio::{Job, Load};
-use xsan_tests::tools::Export;
-use xsan_tests::writer::{Work, Writer};
+use xsan_tests::load::crowd::{Crowd, Region};
+use xsan_tests::load::fio::{Job, Load};
+use xsan_tests::load::writer::{Work, Writer};
+use xsan_tests::support::tools::Export;
 
 const MIB: u64 = 1 << 20;
 const RECONNECT: Duration = Duration::from_secs(30);

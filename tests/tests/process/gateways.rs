@@ -3,9 +3,9 @@
 use std::fs::File;
 
 use xsan_protocol::error::Code;
+use xsan_tests::cluster::node::{NodeOptions, Part};
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::nbd::Client;
-use xsan_tests::node::{NodeOptions, Part};
+use xsan_tests::load::nbd::Client;
 
 /// Blocks that the tests use. Each node leads some of them.
 const BLOCKS: u64 = 16;

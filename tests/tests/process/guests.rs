@@ -7,11 +7,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use xsan_protocol::error::Code;
+use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::hypervisor::{Bus, Hypervisor};
-use xsan_tests::libvirt::{Guest, Libvirt};
-use xsan_tests::node::NodeOptions;
-use xsan_tests::wait::{Look, until};
+use xsan_tests::guests::hypervisor::{Bus, Hypervisor};
+use xsan_tests::guests::libvirt::{Guest, Libvirt};
+use xsan_tests::support::wait::{Look, until};
 
 #[path = "guests/failures.rs"]
 mod failures;

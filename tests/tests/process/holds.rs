@@ -6,8 +6,8 @@ use std::io::{ErrorKind, Write};
 use serde_json::json;
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
-use xsan_tests::hypervisor::{Bus, Hypervisor};
-use xsan_tests::wait::{Look, until};
+use xsan_tests::guests::hypervisor::{Bus, Hypervisor};
+use xsan_tests::support::wait::{Look, until};
 
 use crate::guests::assert_no_start;
 
@@ -52,8 +52,10 @@ fn an_idle_guest_keeps_its_disks_across_restarts() {
                 ] {
                     cluster.cli(change).unwrap().refused_with(&[Code::VolumeAttached], &[volume]).unwrap();
                 }
-                let refused =
-                    xsan_tests::tools::try_run("nbdinfo", [cluster.uri(0, &format!("{volume}~other"))]);
+                let refused = xsan_tests::support::tools::try_run(
+                    "nbdinfo",
+                    [cluster.uri(0, &format!("{volume}~other"))],
+                );
                 assert_ne!(refused.unwrap().exit_code, Some(0), "{volume}");
             });
         }

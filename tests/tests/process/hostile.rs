@@ -7,8 +7,8 @@ use xsan_protocol::error::Code;
 use xsan_protocol::ids::ClusterId;
 use xsan_protocol::wire::header::{HEADER_SIZE, Header, Opcode};
 use xsan_tests::cluster::Cluster;
-use xsan_tests::garbage::{Garbage, framed, hello, send_stream};
-use xsan_tests::nbd::{self, Client, NbdError};
+use xsan_tests::faults::garbage::{Garbage, framed, hello, send_stream};
+use xsan_tests::load::nbd::{self, Client, NbdError};
 
 const ROUNDS: u64 = 600;
 

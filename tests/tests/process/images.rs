@@ -5,11 +5,11 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use xsan_protocol::error::Code;
+use xsan_tests::cluster::node::program;
 use xsan_tests::cluster::{Answer, Cluster};
-use xsan_tests::node::program;
-use xsan_tests::random::Random;
-use xsan_tests::tools::run as run_tool;
-use xsan_tests::wait::{Look, until};
+use xsan_tests::support::random::Random;
+use xsan_tests::support::tools::run as run_tool;
+use xsan_tests::support::wait::{Look, until};
 
 const MIB: usize = 1 << 20;
 const SIZE: usize = 64 * MIB;
@@ -234,7 +234,7 @@ fn images_in_files_of_pools_are_not_taken_for_raw_disks() {
 #[test]
 fn the_snapshot_of_an_overlay_is_not_exported_with_a_live_backing_file() {
     let cluster = crate::pools::cluster_with_pool(1);
-    let host = xsan_tests::pool::Host::start(&cluster, 0).unwrap();
+    let host = xsan_tests::guests::pool::Host::start(&cluster, 0).unwrap();
     let file = |name: &str| host.directory.join("images").join(name).display().to_string();
     let (base, top) = (file("base"), file("top"));
     fs::write(&base, vec![1; 2 * MIB]).unwrap();

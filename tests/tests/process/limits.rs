@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::Cluster;
-use xsan_tests::fio::Job;
+use xsan_tests::load::fio::Job;
 
 const IOPS_MAX: f64 = 400.0;
 const RUNTIME: Duration = Duration::from_secs(5);

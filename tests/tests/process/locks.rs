@@ -11,12 +11,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use xsan_tests::cluster::node::Part;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
-use xsan_tests::node::Part;
-use xsan_tests::pool::Host;
-use xsan_tests::process::Running;
-use xsan_tests::tools::{run, try_run};
-use xsan_tests::wait::{Look, until};
+use xsan_tests::guests::pool::Host;
+use xsan_tests::support::process::Running;
+use xsan_tests::support::tools::{run, try_run};
+use xsan_tests::support::wait::{Look, until};
 
 use crate::pools::{cluster_with_pool, create};
 

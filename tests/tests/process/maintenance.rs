@@ -5,10 +5,10 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::NodeStatus;
+use xsan_tests::cluster::control::Control;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::control::Control;
-use xsan_tests::wait::{Look, until};
-use xsan_tests::writer::{Work, Writer};
+use xsan_tests::load::writer::{Work, Writer};
+use xsan_tests::support::wait::{Look, until};
 
 /// Codes of the findings of `xsan-cli health`, and its exit code.
 fn health(cluster: &Cluster) -> (Vec<String>, Option<i32>) {

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde_json::Value;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
-use xsan_tests::fio::Job;
-use xsan_tests::nbd::Client;
-use xsan_tests::wait::{Look, until};
+use xsan_tests::load::fio::Job;
+use xsan_tests::load::nbd::Client;
+use xsan_tests::support::wait::{Look, until};
 
 const MIB: u64 = 1 << 20;
 const RUNTIME: Duration = Duration::from_secs(6);

@@ -7,12 +7,12 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::crowd::{Crowd, Region, Summary};
-use xsan_tests::node::NodeOptions;
-use xsan_tests::switch::Link;
-use xsan_tests::wait::{Look, until};
-use xsan_tests::writer::{Pages, Work, Writer};
+use xsan_tests::faults::switch::Link;
+use xsan_tests::load::crowd::{Crowd, Region, Summary};
+use xsan_tests::load::writer::{Pages, Work, Writer};
+use xsan_tests::support::wait::{Look, until};
 
 const VOLUME: &str = "net";
 const VOLUME_PAGES: u64 = (256 << 20) / 4096;

@@ -5,9 +5,9 @@
 use std::thread;
 use std::time::Duration;
 
+use xsan_tests::cluster::node::Part;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::crowd::{Crowd, Region};
-use xsan_tests::node::Part;
+use xsan_tests::load::crowd::{Crowd, Region};
 
 const VOLUME: &str = "pause";
 const VOLUME_PAGES: u64 = (256 << 20) / 4096;

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{ServePoolRequest, SetOvercommitRequest};
+use xsan_tests::cluster::node::program;
 use xsan_tests::cluster::{Answer, Cluster, SETTLE_DEADLINE};
-use xsan_tests::node::program;
-use xsan_tests::pool::{Host, call};
-use xsan_tests::process::Running;
-use xsan_tests::tools::run;
-use xsan_tests::wait::{Look, until};
+use xsan_tests::guests::pool::{Host, call};
+use xsan_tests::support::process::Running;
+use xsan_tests::support::tools::run;
+use xsan_tests::support::wait::{Look, until};
 
 const UNIT: u64 = 64 << 10;
 

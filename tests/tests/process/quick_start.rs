@@ -5,9 +5,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde_json::json;
+use xsan_tests::cluster::node::{NodeOptions, program};
 use xsan_tests::cluster::{Answer, Cluster};
-use xsan_tests::hypervisor::Hypervisor;
-use xsan_tests::node::{NodeOptions, program};
+use xsan_tests::guests::hypervisor::Hypervisor;
 
 /// A host with its own addresses, processes and system directories. Its argument is an empty directory.
 /// `host N COMMAND` starts a node. The second and the third have their own directories, as on other hosts.

@@ -1,8 +1,8 @@
 //! Opens data directories that earlier releases wrote, before and after the upgrade is finished.
 
+use xsan_tests::cluster::node::NodeOptions;
+use xsan_tests::cluster::released;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
-use xsan_tests::node::NodeOptions;
-use xsan_tests::released;
 
 #[test]
 fn data_of_earlier_releases_is_complete_before_and_after_the_upgrade() {

@@ -8,12 +8,12 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use xsan_tests::cluster::node::{Part, program};
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::fio::{Job, Load};
-use xsan_tests::node::{Part, program};
-use xsan_tests::tools::Export;
-use xsan_tests::wait::{Look, until};
-use xsan_tests::writer::{Work, Writer};
+use xsan_tests::load::fio::{Job, Load};
+use xsan_tests::load::writer::{Work, Writer};
+use xsan_tests::support::tools::Export;
+use xsan_tests::support::wait::{Look, until};
 
 const RECONNECT: Duration = Duration::from_secs(30);
 /// Duration of fio's load. The data process is killed in its first half.

@@ -2,10 +2,10 @@
 
 use std::time::Instant;
 
+use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::fio::{Job, Load, Target};
-use xsan_tests::node::NodeOptions;
-use xsan_tests::writer::{Work, Writer};
+use xsan_tests::load::fio::{Job, Load, Target};
+use xsan_tests::load::writer::{Work, Writer};
 
 const GIB: u64 = 1 << 30;
 const MISSED_BYTES: u64 = 25 << 20;

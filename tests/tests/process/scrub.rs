@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::nbd::Client;
-use xsan_tests::random::Random;
-use xsan_tests::rot::{find_pages, overwrite, wait_destaged};
-use xsan_tests::stamp::{PAGE_SIZE, Stamp};
-use xsan_tests::wait::{Look, until};
+use xsan_tests::faults::rot::{find_pages, overwrite, wait_destaged};
+use xsan_tests::load::nbd::Client;
+use xsan_tests::load::stamp::{PAGE_SIZE, Stamp};
+use xsan_tests::support::random::Random;
+use xsan_tests::support::wait::{Look, until};
 
 /// Number of pages. Each lies in its own block, so their groups have different primaries.
 const PAGE_COUNT: u64 = 48;

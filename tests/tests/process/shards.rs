@@ -7,11 +7,11 @@ use std::path::Path;
 
 use xsan_protocol::disk::checkpoint;
 use xsan_protocol::disk::superblock::Superblock;
+use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::crowd::{Crowd, Region};
-use xsan_tests::node::NodeOptions;
-use xsan_tests::stamp::{PAGE_SIZE, Stamp};
-use xsan_tests::wait::{Look, until};
+use xsan_tests::load::crowd::{Crowd, Region};
+use xsan_tests::load::stamp::{PAGE_SIZE, Stamp};
+use xsan_tests::support::wait::{Look, until};
 
 const VOLUME: &str = "shards";
 const VOLUME_PAGES: u64 = (256 << 20) / PAGE_SIZE as u64;

@@ -9,16 +9,16 @@
 use std::time::{Duration, Instant};
 
 use xsan_protocol::proto::{ClusterStatusReply, NodeStatus};
+use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::crowd::{Crowd, Region};
-use xsan_tests::device::LoopDevice;
-use xsan_tests::flushes::SlowFlushes;
-use xsan_tests::node::NodeOptions;
-use xsan_tests::random::Random;
-use xsan_tests::switch::Link;
-use xsan_tests::throttle::SlowWrites;
-use xsan_tests::wait::{Look, until};
-use xsan_tests::writer::{Pages, Work, Writer};
+use xsan_tests::faults::device::LoopDevice;
+use xsan_tests::faults::flushes::SlowFlushes;
+use xsan_tests::faults::switch::Link;
+use xsan_tests::faults::throttle::SlowWrites;
+use xsan_tests::load::crowd::{Crowd, Region};
+use xsan_tests::load::writer::{Pages, Work, Writer};
+use xsan_tests::support::random::Random;
+use xsan_tests::support::wait::{Look, until};
 
 const VOLUME: &str = "gray";
 const VOLUME_PAGES: u64 = (256 << 20) / 4096;
@@ -36,7 +36,7 @@ const OPERATIONS_AFTER: u64 = 200;
 
 /// Waits until `health` reports the node as slow, with `reason` in its message.
 fn wait_slow(cluster: &Cluster, node: usize, reason: &str) {
-    let object = format!("node {}", xsan_tests::node::node_name(node));
+    let object = format!("node {}", xsan_tests::cluster::node::node_name(node));
     until("health to report the slow node", SETTLE_DEADLINE, || {
         let findings: serde_json::Value = serde_json::from_str(&cluster.cli(&["--json", "health"])?.stdout)?;
         let is_it = |finding: &serde_json::Value| {
@@ -60,7 +60,7 @@ fn wait_event(cluster: &Cluster, kind: &str) {
 }
 
 fn node(status: &ClusterStatusReply, index: usize) -> &NodeStatus {
-    let name = xsan_tests::node::node_name(index);
+    let name = xsan_tests::cluster::node::node_name(index);
     status.nodes.iter().find(|node| node.node.as_ref().is_some_and(|node| node.name == name)).unwrap()
 }
 

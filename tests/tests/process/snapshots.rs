@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use xsan_protocol::error::Code;
+use xsan_tests::cluster::node::Part;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
-use xsan_tests::nbd::Client;
-use xsan_tests::node::Part;
-use xsan_tests::wait::{Look, until};
+use xsan_tests::load::nbd::Client;
+use xsan_tests::support::wait::{Look, until};
 
 const PAGE: usize = 4096;
 const UNIT: u64 = 64 * 1024;

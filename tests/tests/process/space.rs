@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use xsan_protocol::proto::{ClusterStatusReply, NodeStatus};
 use xsan_protocol::units::{BLOCK_SIZE, PAGES_PER_UNIT, UNIT_SIZE};
+use xsan_tests::cluster::control::is_healthy;
+use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::control::is_healthy;
-use xsan_tests::foreground::{Foreground, Load, count_ranges};
-use xsan_tests::nbd::Client;
-use xsan_tests::node::NodeOptions;
+use xsan_tests::load::foreground::{Foreground, Load, count_ranges};
+use xsan_tests::load::nbd::Client;
 
 const MIB: u64 = 1 << 20;
 const VICTIM: usize = 3;

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::writer::{Pages, Work, Writer};
+use xsan_tests::load::writer::{Pages, Work, Writer};
 
 /// Longest allowed stalls for a killed data process, node, and control process of the leader.
 /// The last one may cost one renewal of a lease, which is due every heartbeat interval (250 ms).

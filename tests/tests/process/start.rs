@@ -13,13 +13,13 @@ use std::thread;
 
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::ClusterMap;
+use xsan_tests::cluster::node::{NodeOptions, program};
 use xsan_tests::cluster::{Answer, Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::namespace::Namespace;
-use xsan_tests::node::{NodeOptions, program};
-use xsan_tests::process::{Running, children};
-use xsan_tests::stamp::{PAGE_SIZE, Stamp};
-use xsan_tests::tools::run;
-use xsan_tests::wait::{Look, until};
+use xsan_tests::faults::namespace::Namespace;
+use xsan_tests::load::stamp::{PAGE_SIZE, Stamp};
+use xsan_tests::support::process::{Running, children};
+use xsan_tests::support::tools::run;
+use xsan_tests::support::wait::{Look, until};
 
 const BLOCK_BYTES: u64 = 4 << 20;
 const BLOCKS: u64 = 24;
@@ -215,7 +215,7 @@ fn a_node_reports_to_systemd_when_it_serves() {
     let mut command = Command::new(program("xsan-node"));
     command.arg("--data-dir").arg(&cluster.node(0).data_dir).stdout(Stdio::null()).stderr(Stdio::null());
     command.env("NOTIFY_SOCKET", format!("@{name}")).env("XSAN_RUN_DIR", cluster.directory().join("run"));
-    command.env("LIBVIRT_DEFAULT_URI", xsan_tests::libvirt::uri(cluster.directory(), 0));
+    command.env("LIBVIRT_DEFAULT_URI", xsan_tests::guests::libvirt::uri(cluster.directory(), 0));
     let mut node = Running::start(&mut command).unwrap();
     let mut message = [0; 64];
     let length = systemd.recv(&mut message).unwrap();

@@ -2,7 +2,7 @@
 
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
-use xsan_tests::wait::{Look, until};
+use xsan_tests::support::wait::{Look, until};
 
 /// Regression: `cluster status` showed "healthy: no volumes yet" while a node was down.
 #[test]

@@ -3,8 +3,8 @@
 use serde_json::Value;
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
-use xsan_tests::hypervisor::Hypervisor;
-use xsan_tests::wait::{Look, until};
+use xsan_tests::guests::hypervisor::Hypervisor;
+use xsan_tests::support::wait::{Look, until};
 
 const MIB: u64 = 1 << 20;
 

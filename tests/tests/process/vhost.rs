@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::Cluster;
-use xsan_tests::node::{Part, Paused, node_name};
-use xsan_tests::vhost::{
+use xsan_tests::cluster::node::{Part, Paused, node_name};
+use xsan_tests::guests::vhost::{
     DEPTH, Data, Guest, VIRTIO_BLK_T_DISCARD, VIRTIO_BLK_T_GET_ID, VIRTIO_BLK_T_IN, VIRTIO_BLK_T_OUT,
     VIRTIO_BLK_T_WRITE_ZEROES,
 };
-use xsan_tests::wait::{Look, until};
+use xsan_tests::support::wait::{Look, until};
 
 const MIB: u64 = 1 << 20;
 const SOON: Duration = Duration::from_secs(10);

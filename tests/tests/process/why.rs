@@ -5,14 +5,14 @@ use std::thread;
 use std::time::Duration;
 
 use serde_json::Value;
+use xsan_tests::cluster::node::{NodeOptions, node_name};
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::device::LoopDevice;
-use xsan_tests::fio::Job;
-use xsan_tests::node::{NodeOptions, node_name};
-use xsan_tests::switch::Link;
-use xsan_tests::throttle::SlowWrites;
-use xsan_tests::wait::{Look, until};
-use xsan_tests::writer::{Pages, Work, Writer};
+use xsan_tests::faults::device::LoopDevice;
+use xsan_tests::faults::switch::Link;
+use xsan_tests::faults::throttle::SlowWrites;
+use xsan_tests::load::fio::Job;
+use xsan_tests::load::writer::{Pages, Work, Writer};
+use xsan_tests::support::wait::{Look, until};
 
 const VOLUME: &str = "slow";
 /// Index of the node that has a loop device, or slow links.

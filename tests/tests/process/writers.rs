@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use serde_json::json;
 use xsan_protocol::error::Code;
+use xsan_tests::cluster::node::{NodeOptions, Part};
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
-use xsan_tests::nbd::{COMMAND_WRITE, Client, NbdError, request_header};
-use xsan_tests::node::{NodeOptions, Part};
-use xsan_tests::switch::Link;
-use xsan_tests::wait::{Look, until};
+use xsan_tests::faults::switch::Link;
+use xsan_tests::load::nbd::{COMMAND_WRITE, Client, NbdError, request_header};
+use xsan_tests::support::wait::{Look, until};
 
 const PAGE: usize = 4096;
 /// One page in each of these blocks. Every primary has some of them.

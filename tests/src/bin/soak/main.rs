@@ -22,11 +22,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use clap::Parser;
 use xsan_tests::cluster::Cluster;
-use xsan_tests::crowd::{Region, Summary};
-use xsan_tests::fio::{Job, Load, Outcome};
-use xsan_tests::node::NodeOptions;
-use xsan_tests::tools::Export;
-use xsan_tests::writer::{self, PageState, PageStates};
+use xsan_tests::cluster::node::NodeOptions;
+use xsan_tests::load::crowd::{Region, Summary};
+use xsan_tests::load::fio::{Job, Load, Outcome};
+use xsan_tests::load::writer::{self, PageState, PageStates};
+use xsan_tests::support::tools::Export;
 
 use crate::faults::{ALL, Fault, Faults, KILLS};
 

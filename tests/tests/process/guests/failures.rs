@@ -4,11 +4,11 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
+use xsan_tests::cluster::node::program;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
-use xsan_tests::hypervisor::{Bus, Hypervisor};
-use xsan_tests::node::program;
-use xsan_tests::process::{Handle, Running, children};
-use xsan_tests::wait::{Look, until};
+use xsan_tests::guests::hypervisor::{Bus, Hypervisor};
+use xsan_tests::support::process::{Handle, Running, children};
+use xsan_tests::support::wait::{Look, until};
 
 use super::{assert_rounds_continue, ok, start_rounds};
 use crate::holds::wait_for_holds;
@@ -174,7 +174,10 @@ fn unusual_disks_and_readers_cost_no_guest_its_hold() {
 
     cluster.kill_node(1).unwrap();
     cluster.wait_finding("NODE_DOWN", "node-002", true).unwrap();
-    assert_ne!(xsan_tests::tools::try_run("nbdinfo", [cluster.uri(0, "nbd")]).unwrap().exit_code, Some(0));
+    assert_ne!(
+        xsan_tests::support::tools::try_run("nbdinfo", [cluster.uri(0, "nbd")]).unwrap().exit_code,
+        Some(0)
+    );
     let hold = &cluster.cli_json(&["volume", "info", "nbd"]).unwrap()["holds"][0];
     assert!(hold["node"] == "node-002" && hold["lost"] == false, "{hold}");
 }

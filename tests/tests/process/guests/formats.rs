@@ -1,9 +1,9 @@
 //! Disks of every format, and guests that boot from them.
 
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
-use xsan_tests::hypervisor::{Bus, Hypervisor};
-use xsan_tests::libvirt::Guest;
-use xsan_tests::process::{Handle, children};
+use xsan_tests::guests::hypervisor::{Bus, Hypervisor};
+use xsan_tests::guests::libvirt::Guest;
+use xsan_tests::support::process::{Handle, children};
 
 use super::{assert_rounds_continue, ok, start_rounds, wait_for_size};
 
@@ -100,7 +100,7 @@ fn disks_of_all_formats_keep_data_and_size() {
     libvirt.virsh(&["destroy", "web"]).unwrap();
     for file in ["qcow2", "overlay"] {
         let path = host.pool.directory.join("xsan-pool").join(file);
-        xsan_tests::tools::run(
+        xsan_tests::support::tools::run(
             "qemu-img",
             ["check".as_ref(), "-r".as_ref(), "leaks".as_ref(), path.as_os_str()],
         )

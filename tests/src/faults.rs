@@ -1,0 +1,9 @@
+//! Faults of devices, networks and clients. `cluster` kills and pauses processes itself.
+
+pub mod device;
+pub mod flushes;
+pub mod garbage;
+pub mod namespace;
+pub mod rot;
+pub mod switch;
+pub mod throttle;

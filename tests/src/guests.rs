@@ -1,0 +1,6 @@
+//! Hosts for virtual machines, and guests: real ones of libvirt, and one that the harness plays.
+
+pub mod hypervisor;
+pub mod libvirt;
+pub mod pool;
+pub mod vhost;

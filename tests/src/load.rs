@@ -1,0 +1,10 @@
+//! Clients that load a cluster and verify its answers.
+
+pub mod crowd;
+pub mod fio;
+pub mod foreground;
+pub mod history;
+pub mod image;
+pub mod nbd;
+pub mod stamp;
+pub mod writer;

@@ -1,0 +1,7 @@
+//! Helpers for all parts of the harness: processes, other programs, random numbers and waiting.
+
+pub mod perf;
+pub mod process;
+pub mod random;
+pub mod tools;
+pub mod wait;

@@ -1,0 +1,298 @@
+//! Exact control of processes: signals through pidfds, children and usage from `/proc`.
+//!
+//! Invariants
+//! - A `Handle` always means the same process, even if the kernel reuses its number.
+//! - Signalling a process that has ended does nothing.
+//! - A `Running` process ends with the harness. Dropping it kills and reaps the process.
+
+use std::fs;
+use std::io;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, Command, ExitStatus};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::support::wait::{Look, until};
+
+/// One process, held by its pidfd.
+#[derive(Debug)]
+pub struct Handle {
+    pub pid: u32,
+    fd: OwnedFd,
+}
+
+impl Handle {
+    /// # Errors
+    /// No such process.
+    pub fn open(pid: u32) -> io::Result<Self> {
+        // SAFETY: pidfd_open takes two integers and returns a new descriptor or an error.
+        let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, pid as libc::pid_t, 0) };
+        if fd < 0 {
+            return Err(io::Error::last_os_error());
+        }
+        // SAFETY: the descriptor is new, and nothing else owns it.
+        let fd = unsafe { OwnedFd::from_raw_fd(fd as i32) };
+        Ok(Self { pid, fd })
+    }
+
+    /// Sends a signal. It is no error if the process has ended.
+    pub fn signal(&self, signal: i32) -> io::Result<()> {
+        let no_info = std::ptr::null::<libc::siginfo_t>();
+        // SAFETY: the descriptor is open, and a null siginfo is what plain kill(2) would send.
+        let result =
+            unsafe { libc::syscall(libc::SYS_pidfd_send_signal, self.fd.as_raw_fd(), signal, no_info, 0) };
+        if result == 0 {
+            return Ok(());
+        }
+        let error = io::Error::last_os_error();
+        if error.raw_os_error() == Some(libc::ESRCH) { Ok(()) } else { Err(error) }
+    }
+
+    pub fn has_ended(&self) -> io::Result<bool> {
+        let mut poll = libc::pollfd { fd: self.fd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+        // SAFETY: the argument is one valid pollfd, and a timeout of 0 does not block.
+        let ready = unsafe { libc::poll(&mut poll, 1, 0) };
+        if ready < 0 { Err(io::Error::last_os_error()) } else { Ok(ready > 0) }
+    }
+
+    pub fn wait_ended(&self, deadline: Duration) -> Result<()> {
+        until(&format!("process {} to end", self.pid), deadline, || {
+            Ok(if self.has_ended()? { Look::Done(()) } else { Look::NotYet("it runs".to_owned()) })
+        })
+    }
+
+    /// Waits until SIGSTOP has taken effect. It goes to one thread, and the others run until that one gets a core.
+    ///
+    /// Once a thread has stopped, the kernel has told all others to stop.
+    pub fn wait_stopped(&self, deadline: Duration) -> Result<()> {
+        until(&format!("process {} to stop", self.pid), deadline, || {
+            let is_stopped = self.has_ended()? || stat_fields(self.pid)?[0] == "T";
+            Ok(if is_stopped { Look::Done(()) } else { Look::NotYet("it runs".to_owned()) })
+        })
+    }
+
+    /// Sends SIGKILL and waits until the process has ended.
+    pub fn kill(&self) -> Result<()> {
+        self.signal(libc::SIGKILL)?;
+        self.wait_ended(Duration::from_secs(20))
+    }
+}
+
+/// Children of a process, including ended ones that it has not reaped yet.
+pub fn children(pid: u32) -> Result<Vec<u32>> {
+    let mut found = Vec::new();
+    let tasks =
+        fs::read_dir(format!("/proc/{pid}/task")).with_context(|| format!("process {pid} has ended"))?;
+    for task in tasks {
+        // A thread may end between listing the directory and reading its file.
+        // Another thread then has its children.
+        let text = fs::read_to_string(task?.path().join("children")).unwrap_or_default();
+        for word in text.split_whitespace() {
+            found.push(word.parse().context("/proc/PID/task/TID/children")?);
+        }
+    }
+    Ok(found)
+}
+
+/// The running child of `parent` whose command is `name`.
+pub fn child_named(parent: u32, name: &str) -> Result<Option<Handle>> {
+    for pid in children(parent)? {
+        let Ok(handle) = Handle::open(pid) else { continue };
+        // The name is read after opening the handle, so the number cannot belong to another process by now.
+        let command = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+        if command.trim_end() == name && parent_of(pid) == Some(parent) && !handle.has_ended()? {
+            return Ok(Some(handle));
+        }
+    }
+    Ok(None)
+}
+
+fn parent_of(pid: u32) -> Option<u32> {
+    stat_fields(pid).ok()?.get(1)?.parse().ok()
+}
+
+/// Fields of `/proc/PID/stat` after the command's name. Index 0 is the state.
+fn stat_fields(pid: u32) -> Result<Vec<String>> {
+    let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    let (_, rest) = text.rsplit_once(')').context("/proc/PID/stat has no command")?;
+    Ok(rest.split_whitespace().map(str::to_owned).collect())
+}
+
+/// CPU time and memory that a process uses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    pub cpu: Duration,
+    pub resident_bytes: u64,
+}
+
+impl std::ops::Add for Usage {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self { cpu: self.cpu + other.cpu, resident_bytes: self.resident_bytes + other.resident_bytes }
+    }
+}
+
+pub fn usage(pid: u32) -> Result<Usage> {
+    let fields = stat_fields(pid)?;
+    let field =
+        |index: usize| -> Result<u64> { Ok(fields.get(index).context("/proc/PID/stat is short")?.parse()?) };
+    let ticks = field(11)? + field(12)?;
+    let pages = field(21)?;
+    Ok(Usage {
+        cpu: Duration::from_nanos(ticks * 1_000_000_000 / system_value(libc::_SC_CLK_TCK)),
+        resident_bytes: pages * system_value(libc::_SC_PAGESIZE),
+    })
+}
+
+/// Bytes that a process has written to devices since its start, without those of the file system itself.
+/// The kernel counts them, so the number is comparable between releases and with other servers.
+pub fn written_bytes(pid: u32) -> Result<u64> {
+    written_bytes_in(&fs::read_to_string(format!("/proc/{pid}/io"))?)
+}
+
+fn written_bytes_in(text: &str) -> Result<u64> {
+    let value = text.lines().find_map(|line| line.strip_prefix("write_bytes: "));
+    Ok(value.context("/proc/PID/io has no write_bytes")?.parse()?)
+}
+
+fn system_value(name: i32) -> u64 {
+    // SAFETY: sysconf takes a number and touches no memory.
+    let value = unsafe { libc::sysconf(name) };
+    u64::try_from(value).expect("sysconf knows its standard names")
+}
+
+/// A process that the harness started.
+#[derive(Debug)]
+pub struct Running {
+    child: Child,
+    name: String,
+}
+
+impl Running {
+    /// Starts a process that the kernel kills when the calling thread ends.
+    /// So a killed harness leaves no process behind, and the calling thread must outlive the process.
+    pub fn start(command: &mut Command) -> Result<Self> {
+        let name =
+            Path::new(command.get_program()).file_name().unwrap_or_default().to_string_lossy().into_owned();
+        // SAFETY: prctl is safe to call between fork and exec; it allocates nothing and takes no lock.
+        unsafe {
+            command.pre_exec(|| {
+                if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) == 0 {
+                    Ok(())
+                } else {
+                    Err(io::Error::last_os_error())
+                }
+            });
+        }
+        let child = command.spawn().with_context(|| format!("{name} does not start"))?;
+        Ok(Self { child, name })
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    pub fn exit_status(&mut self) -> Result<Option<ExitStatus>> {
+        Ok(self.child.try_wait()?)
+    }
+
+    pub fn wait(&mut self, deadline: Duration) -> Result<ExitStatus> {
+        let what = format!("{} (process {}) to end", self.name, self.pid());
+        until(&what, deadline, || {
+            Ok(match self.exit_status()? {
+                Some(status) => Look::Done(status),
+                None => Look::NotYet("it runs".to_owned()),
+            })
+        })
+    }
+
+    /// Sends SIGTERM and expects a clean exit.
+    pub fn terminate(&mut self, deadline: Duration) -> Result<()> {
+        if self.exit_status()?.is_none() {
+            Handle::open(self.pid())?.signal(libc::SIGTERM)?;
+        }
+        let status = self.wait(deadline)?;
+        ensure!(status.success(), "{} ended with {status} after SIGTERM", self.name);
+        Ok(())
+    }
+
+    pub fn kill(&mut self) -> Result<()> {
+        self.child.kill()?;
+        self.child.wait()?;
+        Ok(())
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        if let Err(error) = self.kill() {
+            eprintln!("{} (process {}) could not be killed: {error}", self.name, self.pid());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Stdio;
+
+    use super::*;
+
+    fn sleeping_child(parent: u32) -> Handle {
+        until("the child", Duration::from_secs(5), || {
+            Ok(match child_named(parent, "sleep")? {
+                Some(child) => Look::Done(child),
+                None => Look::NotYet("no child".to_owned()),
+            })
+        })
+        .unwrap()
+    }
+
+    #[test]
+    fn children_are_found_by_name_and_killed() {
+        let mut shell = Running::start(Command::new("sh").args(["-c", "sleep 1000 & wait"])).unwrap();
+        let child = sleeping_child(shell.pid());
+        assert!(child_named(shell.pid(), "other").unwrap().is_none());
+        // The child has its name before its memory is mapped.
+        until("memory of the child", Duration::from_secs(5), || {
+            let usage = usage(child.pid)?;
+            Ok(if usage.resident_bytes > 0 { Look::Done(()) } else { Look::NotYet("none".to_owned()) })
+        })
+        .unwrap();
+        child.kill().unwrap();
+        // Signalling an ended process is harmless.
+        child.signal(libc::SIGKILL).unwrap();
+        assert!(shell.wait(Duration::from_secs(5)).unwrap().success());
+    }
+
+    #[test]
+    fn a_killed_child_is_not_found_before_its_parent_waits_for_it() {
+        // `cat` never reaps the child that the shell started.
+        let mut command = Command::new("sh");
+        let parent =
+            Running::start(command.args(["-c", "sleep 1000 & exec cat"]).stdin(Stdio::piped())).unwrap();
+        let child = sleeping_child(parent.pid());
+        child.kill().unwrap();
+        assert_eq!(children(parent.pid()).unwrap(), [child.pid]);
+        assert!(child_named(parent.pid(), "sleep").unwrap().is_none());
+    }
+
+    #[test]
+    fn written_bytes_are_those_of_the_device() {
+        let text = "wchar: 7\nsyscw: 1\nread_bytes: 2\nwrite_bytes: 8192\ncancelled_write_bytes: 4096\n";
+        assert_eq!(written_bytes_in(text).unwrap(), 8192);
+        assert!(written_bytes_in("cancelled_write_bytes: 4096\n").is_err());
+        written_bytes(std::process::id()).unwrap();
+    }
+
+    #[test]
+    fn a_dropped_process_is_gone() {
+        let running = Running::start(Command::new("sleep").arg("1000")).unwrap();
+        let handle = Handle::open(running.pid()).unwrap();
+        drop(running);
+        assert!(handle.has_ended().unwrap());
+    }
+}
