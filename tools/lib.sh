@@ -73,6 +73,12 @@ check_machine() {
     check_memlock "$1"
 }
 
+# A build that is not incremental is faster and smaller. But a change between the two kinds builds all crates
+# of XSAN again, so a directory with an incremental build keeps that kind.
+prefer_whole_builds() {
+    compgen -G "$root/target/debug/incremental/*" >/dev/null || export CARGO_INCREMENTAL=0
+}
+
 # Builds XSAN after checking the machine for nodes with this many MiB of buffers. Further arguments go to cargo.
 build_release() {
     check_machine "$1"

@@ -52,62 +52,67 @@ fn number(status: &tonic::Status) -> Option<Code> {
     Code::from_number(u16::try_from(detail.code).expect("a number of the table"))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_survives_its_leader() {
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let mut members = three(directory.path(), 10).await;
-    let leads = leader(&members).expect("there is a leader");
+mod timed {
+    use super::*;
 
-    let follower = (leads + 1) % 3;
-    let mut api = client(&members[follower].settings).await;
-    let made = api.create_volume(volume("vm-1")).await.expect("through a follower").into_inner();
-    let listed = api.list_volumes(proto::ListVolumesRequest::default()).await.expect("a read").into_inner();
-    assert_eq!(listed.volumes.len(), 1, "a follower shows the volume that was created through it");
-    assert_eq!(listed.volumes[0].state, "healthy");
-    let refused = api.create_volume(volume("vm-1")).await.expect_err("the volume exists");
-    assert_eq!(number(&refused), Some(Code::VolumeExists));
-    wait_for("the map at every data process", async || {
-        members.iter().all(|member| member.data.received().map.volumes.len() == 1)
-    })
-    .await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_cluster_survives_its_leader() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let mut members = three(directory.path(), 10).await;
+        let leads = leader(&members).expect("there is a leader");
 
-    let dead = members.remove(leads);
-    let dead_node = dead.node.handle().node().0;
-    let killed = Instant::now();
-    drop(dead);
-    wait_for("a new leader", async || leader(&members).is_some()).await;
-    let election = killed.elapsed();
-    assert!(election < Duration::from_millis(2500), "{election:?}");
-
-    wait_for("groups without the dead node", async || {
-        members.iter().all(|member| {
-            let map = member.data.received().map;
-            map.groups.iter().all(|g| g.primary != dead_node && g.members.len() == 2)
+        let follower = (leads + 1) % 3;
+        let mut api = client(&members[follower].settings).await;
+        let made = api.create_volume(volume("vm-1")).await.expect("through a follower").into_inner();
+        let listed =
+            api.list_volumes(proto::ListVolumesRequest::default()).await.expect("a read").into_inner();
+        assert_eq!(listed.volumes.len(), 1, "a follower shows the volume that was created through it");
+        assert_eq!(listed.volumes[0].state, "healthy");
+        let refused = api.create_volume(volume("vm-1")).await.expect_err("the volume exists");
+        assert_eq!(number(&refused), Some(Code::VolumeExists));
+        wait_for("the map at every data process", async || {
+            members.iter().all(|member| member.data.received().map.volumes.len() == 1)
         })
-    })
-    .await;
-    let moved = killed.elapsed();
-    println!("new leader after {election:?}, groups moved after {moved:?}");
-    assert!(
-        moved > Duration::from_millis(1500),
-        "groups move only after the lease of the dead node has ended: {moved:?}"
-    );
-    for member in &members {
-        let received = member.data.received();
-        println!("least lease left: {:?}", received.margin_min);
-        assert!(!received.lapsed, "the lease of a live node ended during the election");
-    }
+        .await;
 
-    let mut api = client(&members[0].settings).await;
-    api.create_volume(volume("vm-2")).await.expect("two of three are a quorum");
-    let status = api.cluster_status(proto::ClusterStatusRequest {}).await.expect("a read").into_inner();
-    assert_eq!(status.volume_count, 2);
-    let groups = status.groups.expect("counts");
-    assert_eq!((groups.total, groups.degraded, groups.at_risk), (256, 256, 256));
-    let states: Vec<_> = status.nodes.iter().map(|node| node.state.as_str()).collect();
-    assert_eq!(states.iter().filter(|state| **state == "up").count(), 2, "{states:?}");
-    let found = api.get_volume(proto::GetVolumeRequest { name: "vm-1".into() }).await.expect("a read");
-    assert_eq!(found.into_inner().volume, Some(made));
+        let dead = members.remove(leads);
+        let dead_node = dead.node.handle().node().0;
+        let killed = Instant::now();
+        drop(dead);
+        wait_for("a new leader", async || leader(&members).is_some()).await;
+        let election = killed.elapsed();
+        assert!(election < Duration::from_millis(2500), "{election:?}");
+
+        wait_for("groups without the dead node", async || {
+            members.iter().all(|member| {
+                let map = member.data.received().map;
+                map.groups.iter().all(|g| g.primary != dead_node && g.members.len() == 2)
+            })
+        })
+        .await;
+        let moved = killed.elapsed();
+        println!("new leader after {election:?}, groups moved after {moved:?}");
+        assert!(
+            moved > Duration::from_millis(1500),
+            "groups move only after the lease of the dead node has ended: {moved:?}"
+        );
+        for member in &members {
+            let received = member.data.received();
+            println!("least lease left: {:?}", received.margin_min);
+            assert!(!received.lapsed, "the lease of a live node ended during the election");
+        }
+
+        let mut api = client(&members[0].settings).await;
+        api.create_volume(volume("vm-2")).await.expect("two of three are a quorum");
+        let status = api.cluster_status(proto::ClusterStatusRequest {}).await.expect("a read").into_inner();
+        assert_eq!(status.volume_count, 2);
+        let groups = status.groups.expect("counts");
+        assert_eq!((groups.total, groups.degraded, groups.at_risk), (256, 256, 256));
+        let states: Vec<_> = status.nodes.iter().map(|node| node.state.as_str()).collect();
+        assert_eq!(states.iter().filter(|state| **state == "up").count(), 2, "{states:?}");
+        let found = api.get_volume(proto::GetVolumeRequest { name: "vm-1".into() }).await.expect("a read");
+        assert_eq!(found.into_inner().volume, Some(made));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,6 +1,6 @@
 //! A cluster of real nodes, on loopback or behind a switch: start, faults, waiting, stop.
 //!
-//! Only one cluster runs at a time in a process, because tests measure time.
+//! Only one cluster runs at a time in a process. cargo-nextest gives each test a process of its own.
 //! A cluster removes its directory when it is dropped.
 //! It keeps the directory and prints its path when nodes fail to start, a test panics or `XSAN_KEEP` is set.
 //! `XSAN_KEEP=caller` leaves the directory to the calling script (`tools/lib.sh`).
@@ -70,6 +70,11 @@ impl Cluster {
         Self::start_with(node_count, NodeOptions::default())
     }
 
+    /// Like `start`, for tests that keep less than 100 MiB on a node. Allocating the devices takes most of a start.
+    pub fn start_small(node_count: usize) -> Result<Self> {
+        Self::start_with(node_count, NodeOptions { file_size: "256MiB".to_owned(), ..NodeOptions::default() })
+    }
+
     /// Founds a cluster with node 0 and joins the others. All nodes serve when this returns.
     pub fn start_with(node_count: usize, options: NodeOptions) -> Result<Self> {
         let mut cluster = Self::prepare(options)?;
@@ -104,7 +109,7 @@ impl Cluster {
         let programs = options.programs.clone().unwrap_or_else(binary_directory);
         ensure!(
             programs.join("xsan-node").exists(),
-            "{} holds no xsan-node; build it: cargo build --workspace --bins",
+            "{} holds no xsan-node; tools/test process builds it",
             programs.display()
         );
         let directory = WorkDirectory::create()?;

@@ -3,5 +3,6 @@
 pub mod perf;
 pub mod process;
 pub mod random;
+pub mod strace;
 pub mod tools;
 pub mod wait;

@@ -52,33 +52,96 @@ fn the_client_reads_writes_and_reports_errors() {
     assert!(matches!(absent, Err(NbdError::Refused(_))), "{absent:?}");
 }
 
-#[test]
-fn the_writer_measures_a_stall_and_detects_a_lost_write() {
-    let (directory, network) = (work_directory(), Network::take().unwrap());
-    let path = disk(directory.path());
-    let server = raw_export(network.nbd(0), &path).unwrap();
-    let work =
-        Work { flush_interval: 20, read_percent: 30, ..Work::new(vec![network.nbd(0)], "", 0..500, 4) };
-    let writer = Writer::start(work).unwrap();
-    writer.wait_operations(200, TIMEOUT).unwrap();
-    drop(server);
-    std::thread::sleep(PAUSE);
-    let _server = raw_export(network.nbd(0), &path).unwrap();
-    writer.wait_operations(200, TIMEOUT).unwrap();
-    let mut report = writer.stop().unwrap();
-    assert!(report.stall >= PAUSE, "{:?}", report.stall);
-    assert!(report.disconnects == 1 && report.flushes > 0, "{} {}", report.disconnects, report.flushes);
-    report.history.check().unwrap();
-    let mut client = Client::connect(network.nbd(0), "", TIMEOUT).unwrap();
-    report.verify(&mut client, 4).unwrap();
-    report.verify_flushed(&mut client, 4).unwrap();
+mod timed {
+    use super::*;
 
-    // `verify` must detect a lost acknowledged write.
-    let state = report.pages.values_mut().next().unwrap();
-    state.acknowledged += 1;
-    state.sent += 1;
-    let message = format!("{:#}", report.clone().verify(&mut client, 4).unwrap_err());
-    assert!(message.contains(&format!("page {}", report.pages.keys().next().unwrap())), "{message}");
+    #[test]
+    fn the_writer_measures_a_stall_and_detects_a_lost_write() {
+        let (directory, network) = (work_directory(), Network::take().unwrap());
+        let path = disk(directory.path());
+        let server = raw_export(network.nbd(0), &path).unwrap();
+        let work =
+            Work { flush_interval: 20, read_percent: 30, ..Work::new(vec![network.nbd(0)], "", 0..500, 4) };
+        let writer = Writer::start(work).unwrap();
+        writer.wait_operations(200, TIMEOUT).unwrap();
+        drop(server);
+        std::thread::sleep(PAUSE);
+        let _server = raw_export(network.nbd(0), &path).unwrap();
+        writer.wait_operations(200, TIMEOUT).unwrap();
+        let mut report = writer.stop().unwrap();
+        assert!(report.stall >= PAUSE, "{:?}", report.stall);
+        assert!(report.disconnects == 1 && report.flushes > 0, "{} {}", report.disconnects, report.flushes);
+        report.history.check().unwrap();
+        let mut client = Client::connect(network.nbd(0), "", TIMEOUT).unwrap();
+        report.verify(&mut client, 4).unwrap();
+        report.verify_flushed(&mut client, 4).unwrap();
+
+        // `verify` must detect a lost acknowledged write.
+        let state = report.pages.values_mut().next().unwrap();
+        state.acknowledged += 1;
+        state.sent += 1;
+        let message = format!("{:#}", report.clone().verify(&mut client, 4).unwrap_err());
+        assert!(message.contains(&format!("page {}", report.pages.keys().next().unwrap())), "{message}");
+    }
+
+    #[test]
+    fn fio_behind_a_bridge_survives_a_restart_of_the_gateway() {
+        let (directory, network) = (work_directory(), Network::take().unwrap());
+        let path = disk(directory.path());
+        let server = raw_export(network.nbd(0), &path).unwrap();
+        let bridge = Export::bridge(directory.path(), network.nbd(0), "", TIMEOUT).unwrap();
+        let uri = bridge.uri();
+        let job = Job { runtime: Some(Duration::from_secs(4)), ..Job::verified(&uri, 0, 64 * MIB, 1) };
+        let mut load = Load::start(&job, &directory.path().join("fio.json")).unwrap();
+        std::thread::sleep(PAUSE);
+        drop(server);
+        std::thread::sleep(PAUSE);
+        assert!(load.exit_status().unwrap().is_none(), "fio did not wait for its gateway");
+        let _server = raw_export(network.nbd(0), &path).unwrap();
+        let outcome = load.finish(TIMEOUT).unwrap();
+        assert!(outcome.write.bytes > 0 && outcome.read.bytes > 0, "{outcome:?}");
+    }
+
+    #[test]
+    fn the_switch_cuts_loses_and_delays_packets() {
+        let network = Network::switched(2, 1).unwrap();
+        let switch = network.switch().unwrap();
+        let address = |index| SocketAddr::new(network.address(index), 4000);
+        let sockets = [0, 1].map(|index| {
+            let bind = || {
+                let socket = UdpSocket::bind(address(index))?;
+                socket.set_read_timeout(Some(PAUSE))?;
+                Ok(socket)
+            };
+            network.namespace(index).unwrap().enter(bind).unwrap()
+        });
+        let there = |count| arrivals(&sockets[0], &sockets[1], address(1), count);
+        let back = |count| arrivals(&sockets[1], &sockets[0], address(0), count);
+        assert_eq!((there(100).0, back(100).0), (100, 100));
+        // A cut affects one direction only.
+        switch.set(0, 1, Link::CUT);
+        assert_eq!((there(100).0, back(100).0), (0, 100));
+        switch.set(0, 1, Link::lossy(10));
+        // 200 datagrams fit into the receive buffer of a socket.
+        let arrived: u32 = (0..4).map(|_| there(200).0).sum();
+        assert!((685..=755).contains(&arrived), "{arrived} of 800 arrived");
+        assert_eq!(switch.counts().lost, 100 + u64::from(800 - arrived));
+        let delay = Duration::from_millis(50);
+        switch.set(0, 1, Link::slow(delay));
+        let (arrived, took) = there(100);
+        assert!(
+            arrived == 100 && took >= delay && took < delay * 3,
+            "{arrived} arrived, the first after {took:?}"
+        );
+        // Faults do not affect the harness, and `heal` restores all links.
+        switch.set_all(1, Link::CUT);
+        let host = UdpSocket::bind("0.0.0.0:0").unwrap();
+        assert_eq!(arrivals(&host, &sockets[1], address(1), 10).0, 10);
+        assert_eq!((there(10).0, back(10).0), (0, 0));
+        switch.heal();
+        assert_eq!((there(10).0, back(10).0), (10, 10));
+        assert_eq!(switch.counts().overflowed, 0);
+    }
 }
 
 /// Each client has at most one operation in flight.
@@ -127,24 +190,6 @@ fn the_foreground_counts_every_write_that_was_due_during_a_pause() {
 }
 
 #[test]
-fn fio_behind_a_bridge_survives_a_restart_of_the_gateway() {
-    let (directory, network) = (work_directory(), Network::take().unwrap());
-    let path = disk(directory.path());
-    let server = raw_export(network.nbd(0), &path).unwrap();
-    let bridge = Export::bridge(directory.path(), network.nbd(0), "", TIMEOUT).unwrap();
-    let uri = bridge.uri();
-    let job = Job { runtime: Some(Duration::from_secs(4)), ..Job::verified(&uri, 0, 64 * MIB, 1) };
-    let mut load = Load::start(&job, &directory.path().join("fio.json")).unwrap();
-    std::thread::sleep(PAUSE);
-    drop(server);
-    std::thread::sleep(PAUSE);
-    assert!(load.exit_status().unwrap().is_none(), "fio did not wait for its gateway");
-    let _server = raw_export(network.nbd(0), &path).unwrap();
-    let outcome = load.finish(TIMEOUT).unwrap();
-    assert!(outcome.write.bytes > 0 && outcome.read.bytes > 0, "{outcome:?}");
-}
-
-#[test]
 fn an_image_is_a_file_system_and_a_changed_byte_is_found() {
     let directory = work_directory();
     let image = Image::make(directory.path(), 256 * MIB, 32 * MIB).unwrap();
@@ -179,47 +224,6 @@ fn arrivals(from: &UdpSocket, to: &UdpSocket, address: SocketAddr, count: u32) -
         }
     }
     (arrived, first)
-}
-
-#[test]
-fn the_switch_cuts_loses_and_delays_packets() {
-    let network = Network::switched(2, 1).unwrap();
-    let switch = network.switch().unwrap();
-    let address = |index| SocketAddr::new(network.address(index), 4000);
-    let sockets = [0, 1].map(|index| {
-        let bind = || {
-            let socket = UdpSocket::bind(address(index))?;
-            socket.set_read_timeout(Some(PAUSE))?;
-            Ok(socket)
-        };
-        network.namespace(index).unwrap().enter(bind).unwrap()
-    });
-    let there = |count| arrivals(&sockets[0], &sockets[1], address(1), count);
-    let back = |count| arrivals(&sockets[1], &sockets[0], address(0), count);
-    assert_eq!((there(100).0, back(100).0), (100, 100));
-    // A cut affects one direction only.
-    switch.set(0, 1, Link::CUT);
-    assert_eq!((there(100).0, back(100).0), (0, 100));
-    switch.set(0, 1, Link::lossy(10));
-    // 200 datagrams fit into the receive buffer of a socket.
-    let arrived: u32 = (0..4).map(|_| there(200).0).sum();
-    assert!((685..=755).contains(&arrived), "{arrived} of 800 arrived");
-    assert_eq!(switch.counts().lost, 100 + u64::from(800 - arrived));
-    let delay = Duration::from_millis(50);
-    switch.set(0, 1, Link::slow(delay));
-    let (arrived, took) = there(100);
-    assert!(
-        arrived == 100 && took >= delay && took < delay * 3,
-        "{arrived} arrived, the first after {took:?}"
-    );
-    // Faults do not affect the harness, and `heal` restores all links.
-    switch.set_all(1, Link::CUT);
-    let host = UdpSocket::bind("0.0.0.0:0").unwrap();
-    assert_eq!(arrivals(&host, &sockets[1], address(1), 10).0, 10);
-    assert_eq!((there(10).0, back(10).0), (0, 0));
-    switch.heal();
-    assert_eq!((there(10).0, back(10).0), (10, 10));
-    assert_eq!(switch.counts().overflowed, 0);
 }
 
 #[test]

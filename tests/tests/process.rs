@@ -1,8 +1,20 @@
 //! Process tests: real nodes on loopback or behind a switch, third-party clients, and faults.
 //!
-//! One cluster runs at a time. A failed test keeps its nodes' logs and prints their directory.
+//! `tools/test process` runs several tests at a time, so a test must not depend on the speed of the host.
+//! A test that measures time belongs in a module `timed`, and then runs alone.
+//! A failed test keeps its nodes' logs and prints their directory.
 
 #![expect(clippy::unwrap_used, reason = "a test's unwrap is its assertion")]
+
+/// All tests of these files measure time.
+#[path = "process"]
+mod timed {
+    mod mix;
+    mod pauses;
+    mod slow;
+    mod stalls;
+    mod why;
+}
 
 #[path = "process/backups.rs"]
 mod backups;
@@ -10,6 +22,8 @@ mod backups;
 mod basics;
 #[path = "process/clients.rs"]
 mod clients;
+#[path = "process/commands.rs"]
+mod commands;
 #[path = "process/configuration.rs"]
 mod configuration;
 #[path = "process/corruption.rs"]
@@ -40,14 +54,10 @@ mod limits;
 mod locks;
 #[path = "process/maintenance.rs"]
 mod maintenance;
-#[path = "process/mix.rs"]
-mod mix;
 #[path = "process/moves.rs"]
 mod moves;
 #[path = "process/network.rs"]
 mod network;
-#[path = "process/pauses.rs"]
-mod pauses;
 #[path = "process/policies.rs"]
 mod policies;
 #[path = "process/pools.rs"]
@@ -64,14 +74,10 @@ mod resync;
 mod scrub;
 #[path = "process/shards.rs"]
 mod shards;
-#[path = "process/slow.rs"]
-mod slow;
 #[path = "process/snapshots.rs"]
 mod snapshots;
 #[path = "process/space.rs"]
 mod space;
-#[path = "process/stalls.rs"]
-mod stalls;
 #[path = "process/start.rs"]
 mod start;
 #[path = "process/status.rs"]
@@ -80,7 +86,5 @@ mod status;
 mod usage;
 #[path = "process/vhost.rs"]
 mod vhost;
-#[path = "process/why.rs"]
-mod why;
 #[path = "process/writers.rs"]
 mod writers;

@@ -164,20 +164,20 @@ fn no_unfinished_code_is_left() {
     assert_none("unfinished code, bare allows and ignored tests", &broken);
 }
 
-/// `tools/test` names each test program, because it runs some of them at the same time.
+/// cargo-nextest runs no examples in comments, so a broken one would stay unnoticed.
 #[test]
-fn every_test_program_is_run_by_tools_test() {
-    let steps = fs::read_to_string(root().join("tools/test")).unwrap();
-    let programs: Vec<String> = rust_files()
-        .iter()
-        .filter_map(|file| file.name.strip_suffix(".rs")?.rsplit_once("/tests/"))
-        .filter(|(package, program)| !package.contains("/src") && !program.contains('/'))
-        .map(|(_, program)| program.to_owned())
-        .collect();
-    assert!(programs.len() >= 10, "only {programs:?} were found: the walk is broken");
-    let is_run = |program: &String| contains_word(&steps, &format!("--test {program}"));
-    let missing: Vec<String> = programs.into_iter().filter(|program| !is_run(program)).collect();
-    assert_none("test programs that tools/test does not run", &missing);
+fn comments_contain_no_tests() {
+    let mut broken = Vec::new();
+    for file in rust_files() {
+        let comments = file.text.lines().enumerate().filter_map(|(index, line)| {
+            let line = line.trim_start();
+            Some((index + 1, line.strip_prefix("///").or_else(|| line.strip_prefix("//!"))?.trim()))
+        });
+        let openings = comments.filter(|(_, text)| text.starts_with("```")).step_by(2);
+        let code = openings.filter(|(_, text)| *text != "```text");
+        broken.extend(code.map(|(number, _)| format!("{}:{number}", file.name)));
+    }
+    assert_none("code in comments; mark it as `text`, or make it a test or an example", &broken);
 }
 
 #[test]

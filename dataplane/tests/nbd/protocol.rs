@@ -315,24 +315,31 @@ fn an_exhausted_pool_delays_requests_but_fails_none() {
     server.assert_quiet();
 }
 
-#[test]
-fn a_silent_client_is_disconnected_and_makes_room_for_the_next() {
-    let options =
-        Options { connections_max: 3, handshake_timeout: Duration::from_millis(300), ..Options::default() };
-    let server = Server::with(options, 64 << 20);
-    let mut silent = [Raw::connect(&server), Raw::greet(&server, BOTH)];
-    silent[0].take(18);
-    let good = Raw::open(&server, "disk");
-    let mut refused = Raw::connect(&server);
-    refused.assert_closed();
-    assert_eq!(server.counters.refused_connections.load(Ordering::Relaxed), 1);
-    silent.iter_mut().for_each(Raw::assert_closed);
-    let other = Raw::open(&server, "disk");
-    // A client may be silent after it has opened an export.
-    std::thread::sleep(Duration::from_millis(400));
-    other.disconnect();
-    good.disconnect();
-    server.assert_quiet();
+mod timed {
+    use super::*;
+
+    #[test]
+    fn a_silent_client_is_disconnected_and_makes_room_for_the_next() {
+        let options = Options {
+            connections_max: 3,
+            handshake_timeout: Duration::from_millis(300),
+            ..Options::default()
+        };
+        let server = Server::with(options, 64 << 20);
+        let mut silent = [Raw::connect(&server), Raw::greet(&server, BOTH)];
+        silent[0].take(18);
+        let good = Raw::open(&server, "disk");
+        let mut refused = Raw::connect(&server);
+        refused.assert_closed();
+        assert_eq!(server.counters.refused_connections.load(Ordering::Relaxed), 1);
+        silent.iter_mut().for_each(Raw::assert_closed);
+        let other = Raw::open(&server, "disk");
+        // A client may be silent after it has opened an export.
+        std::thread::sleep(Duration::from_millis(400));
+        other.disconnect();
+        good.disconnect();
+        server.assert_quiet();
+    }
 }
 
 #[test]

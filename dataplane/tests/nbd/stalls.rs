@@ -43,48 +43,52 @@ fn clients_that_send_no_payload_are_disconnected() {
     server.assert_quiet();
 }
 
-/// Clients that sent a few bytes at a time could hold buffers for minutes.
-#[test]
-fn clients_that_trickle_are_disconnected_while_others_wait() {
-    let timeout = Duration::from_millis(800);
-    let server = server(timeout);
-    let mut slow: Vec<Raw> = (0..12).map(|_| Raw::open(&server, "disk")).collect();
-    slow.iter_mut().for_each(|raw| begin_write(raw, 0));
-    let mut good = Raw::open(&server, "disk");
-    let done = AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            // This exceeds the minimum rate by far, but the whole payload takes four seconds.
-            for part in pattern(7, MIB).chunks(MIB / 40) {
-                if done.load(Ordering::Relaxed) {
-                    return;
-                }
-                slow.iter_mut().for_each(|raw| raw.try_send(part));
-                std::thread::sleep(Duration::from_millis(100));
-            }
-        });
-        let started = Instant::now();
-        assert_eq!(good.write(0, &pattern(1, MIB)), 0);
-        let waited = started.elapsed();
-        done.store(true, Ordering::Relaxed);
-        assert!(waited < 3 * timeout, "{waited:?}");
-    });
-    good.disconnect();
-}
+mod timed {
+    use super::*;
 
-#[test]
-fn a_slow_payload_is_received_completely() {
-    let server = server(Duration::from_millis(400));
-    let mut slow = Raw::open(&server, "disk");
-    begin_write(&mut slow, 0);
-    // The whole payload takes longer than the limit, but each pause is shorter.
-    for part in pattern(7, MIB).chunks(MIB / 16) {
-        std::thread::sleep(Duration::from_millis(50));
-        slow.send(part);
+    /// Clients that sent a few bytes at a time could hold buffers for minutes.
+    #[test]
+    fn clients_that_trickle_are_disconnected_while_others_wait() {
+        let timeout = Duration::from_millis(800);
+        let server = server(timeout);
+        let mut slow: Vec<Raw> = (0..12).map(|_| Raw::open(&server, "disk")).collect();
+        slow.iter_mut().for_each(|raw| begin_write(raw, 0));
+        let mut good = Raw::open(&server, "disk");
+        let done = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                // This exceeds the minimum rate by far, but the whole payload takes four seconds.
+                for part in pattern(7, MIB).chunks(MIB / 40) {
+                    if done.load(Ordering::Relaxed) {
+                        return;
+                    }
+                    slow.iter_mut().for_each(|raw| raw.try_send(part));
+                    std::thread::sleep(Duration::from_millis(100));
+                }
+            });
+            let started = Instant::now();
+            assert_eq!(good.write(0, &pattern(1, MIB)), 0);
+            let waited = started.elapsed();
+            done.store(true, Ordering::Relaxed);
+            assert!(waited < 3 * timeout, "{waited:?}");
+        });
+        good.disconnect();
     }
-    assert_eq!(slow.simple(), (99, 0));
-    slow.disconnect();
-    server.assert_quiet();
+
+    #[test]
+    fn a_slow_payload_is_received_completely() {
+        let server = server(Duration::from_millis(400));
+        let mut slow = Raw::open(&server, "disk");
+        begin_write(&mut slow, 0);
+        // The whole payload takes longer than the limit, but each pause is shorter.
+        for part in pattern(7, MIB).chunks(MIB / 16) {
+            std::thread::sleep(Duration::from_millis(50));
+            slow.send(part);
+        }
+        assert_eq!(slow.simple(), (99, 0));
+        slow.disconnect();
+        server.assert_quiet();
+    }
 }
 
 /// One client requested 64 reads of 256 KiB and read no replies. It held every large buffer of the shard.

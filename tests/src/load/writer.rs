@@ -93,6 +93,8 @@ pub struct Report {
     pub flushes: u64,
     /// Number of broken connections. Only the death of a gateway's process may break one.
     pub disconnects: u64,
+    /// Number of attempts to connect again, with or without success.
+    pub reconnects: u64,
     pub stall: Duration,
     pub pages: PageStates,
     pub history: History,
@@ -291,6 +293,7 @@ impl Task {
     }
 
     fn reconnect(&mut self) -> Result<()> {
+        self.report.reconnects += 1;
         let address = self.work.gateways[self.gateway];
         match Client::connect(address, &self.work.export, REQUEST_TIMEOUT) {
             Ok(client) => self.client = Some(client),

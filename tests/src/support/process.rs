@@ -148,6 +148,18 @@ pub fn usage(pid: u32) -> Result<Usage> {
     })
 }
 
+/// Number of times that the present threads of a process have slept. A busy host does not raise it.
+pub fn wake_ups(pid: u32) -> Result<u64> {
+    let mut sum = 0;
+    for task in fs::read_dir(format!("/proc/{pid}/task"))? {
+        // A thread may end between listing the directory and reading its status.
+        let Ok(status) = fs::read_to_string(task?.path().join("status")) else { continue };
+        let value = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+        sum += value.context("/proc/PID/status has no voluntary_ctxt_switches")?.trim().parse::<u64>()?;
+    }
+    Ok(sum)
+}
+
 /// Bytes that a process has written to devices since its start, without those of the file system itself.
 /// The kernel counts them, so the number is comparable between releases and with other servers.
 pub fn written_bytes(pid: u32) -> Result<u64> {

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The pause between two checks grows with the wait, because checks take CPU time from the nodes.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// Result of checking the condition once.
 pub enum Look<T> {
@@ -28,7 +30,7 @@ pub fn until<T>(what: &str, deadline: Duration, mut look: impl FnMut() -> Result
         if started.elapsed() >= deadline {
             bail!("waited {deadline:?} for {what}; last seen: {seen}");
         }
-        thread::sleep(POLL_INTERVAL);
+        thread::sleep((started.elapsed() / 8).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
     }
 }
 

@@ -23,9 +23,7 @@ fn write(client: &mut Client, offset: u64, fill: u8) {
     client.write(offset, &[fill; PAGE]).unwrap();
 }
 
-#[test]
-fn a_copy_follows_a_volume_from_snapshot_to_snapshot() {
-    let cluster = Cluster::start(3).unwrap();
+pub fn a_copy_follows_a_volume_from_snapshot_to_snapshot(cluster: &Cluster) {
     let run = |arguments: &[&str]| -> Answer { cluster.cli(arguments).unwrap() };
     cluster.create_volume("vm", "16MiB", 3).unwrap();
     cluster.create_volume("copy", "16MiB", 2).unwrap();
@@ -82,13 +80,13 @@ fn a_copy_follows_a_volume_from_snapshot_to_snapshot() {
     let import = |file: &str| run(&["volume", "import-diff", "copy", file]);
     import(&step).refused_with(&[Code::ContentDiffers], &["copy@a"]).unwrap();
     import(&full).succeeded().unwrap();
-    assert!(content(&cluster, 1, "copy@a") == content(&cluster, 2, "vm@a"), "the first copy differs");
+    assert!(content(cluster, 1, "copy@a") == content(cluster, 2, "vm@a"), "the first copy differs");
     let mut damaged = std::fs::read(&step).unwrap();
     damaged[1000] ^= 1;
     std::fs::write(path("damaged.diff"), damaged).unwrap();
     import(&path("damaged.diff")).refused_with(&[Code::FileInvalid], &["damaged.diff"]).unwrap();
     import(&step).succeeded().unwrap();
-    assert!(content(&cluster, 0, "copy") == content(&cluster, 0, "vm@b"), "the second copy differs");
+    assert!(content(cluster, 0, "copy") == content(cluster, 0, "vm@b"), "the second copy differs");
     import(&step).refused_with(&[Code::ContentDiffers], &["copy", "snapshot b"]).unwrap();
 }
 
@@ -102,10 +100,8 @@ fn run_line(cluster: &Cluster, line: &str) -> Answer {
 
 /// Only the name of the older snapshot was compared, so last week's `monday` gave a wrong copy.
 /// Also, a last page that is not whole always counted as changed, and a snapshot seemed open after its export.
-#[test]
-fn changes_need_the_snapshot_that_they_build_on() {
-    let cluster = Cluster::start(1).unwrap();
-    let run = |line: &str| run_line(&cluster, line).succeeded().unwrap().stdout;
+pub fn changes_need_the_snapshot_that_they_build_on(cluster: &Cluster) {
+    let run = |line: &str| run_line(cluster, line).succeeded().unwrap().stdout;
     for volume in ["vm", "old", "copy"] {
         cluster.create_volume(volume, "10MB", 1).unwrap();
     }
@@ -120,7 +116,7 @@ fn changes_need_the_snapshot_that_they_build_on() {
     run("volume export-diff vm --from a --to b b.diff");
 
     run("volume import-diff old old.diff");
-    let refused = run_line(&cluster, "volume import-diff old b.diff");
+    let refused = run_line(cluster, "volume import-diff old b.diff");
     refused.refused_with(&[Code::ContentDiffers], &["old@a", "vm@a", "--trust-base"]).unwrap();
     run("volume import-diff old b.diff --trust-base");
 
@@ -134,10 +130,8 @@ fn changes_need_the_snapshot_that_they_build_on() {
 }
 
 /// A pipe was opened twice. Data from before a shrink stayed in the holes of the backup.
-#[test]
-fn a_complete_backup_from_a_pipe_replaces_all_data() {
-    let cluster = Cluster::start(1).unwrap();
-    let run = |line: &str| run_line(&cluster, line).succeeded().unwrap();
+pub fn a_complete_backup_from_a_pipe_replaces_all_data(cluster: &Cluster) {
+    let run = |line: &str| run_line(cluster, line).succeeded().unwrap();
     for (volume, offset) in [("vm", 0), ("copy", 2 * BLOCK)] {
         cluster.create_volume(volume, "16MiB", 1).unwrap();
         write(&mut cluster.connect(0, volume).unwrap(), offset, 1);
@@ -150,13 +144,11 @@ fn a_complete_backup_from_a_pipe_replaces_all_data() {
     let writer = std::thread::spawn(|| std::fs::write(pipe, std::fs::read(file).unwrap()).unwrap());
     run("volume import-diff copy pipe.diff");
     writer.join().unwrap();
-    assert!(content(&cluster, 0, "copy") == content(&cluster, 0, "vm"), "the copy differs");
+    assert!(content(cluster, 0, "copy") == content(cluster, 0, "vm"), "the copy differs");
 }
 
 /// `block-location` showed only the first layer, and called the blocks of snapshots and clones unwritten.
-#[test]
-fn a_block_location_names_the_layer_of_each_unit() {
-    let cluster = Cluster::start(1).unwrap();
+pub fn a_block_location_names_the_layer_of_each_unit(cluster: &Cluster) {
     cluster.create_volume("vm", "64MiB", 1).unwrap();
     let mut client = cluster.connect(0, "vm").unwrap();
     client.write(0, &[1; 128 << 10]).unwrap();
@@ -173,7 +165,7 @@ fn a_block_location_names_the_layer_of_each_unit() {
 
 #[test]
 fn a_snapshot_that_cannot_be_flushed_is_reported_and_kept() {
-    let mut cluster = Cluster::start(3).unwrap();
+    let mut cluster = Cluster::start_small(3).unwrap();
     cluster.create_volume("vm", "64MiB", 1).unwrap();
     cluster.stop_node(2).unwrap();
     let taken = cluster.cli(&["snapshot", "create", "vm@a"]).unwrap();

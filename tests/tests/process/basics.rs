@@ -11,9 +11,13 @@ use xsan_tests::support::process;
 use xsan_tests::support::wait::{Look, until};
 
 /// Limits for an idle node: 2 % of a core and 200 MiB.
-/// Debug builds get a higher CPU limit, which only detects busy loops.
+/// Debug builds get a higher CPU limit, which only detects busy loops. The counts below detect more.
 const IDLE_CPU_SHARE_MAX: f64 = if cfg!(debug_assertions) { 0.25 } else { 0.02 };
 const IDLE_RESIDENT_BYTES_MAX: u64 = 200 << 20;
+/// Limits per second for all threads of an idle node, and for its shards. A busy host does not raise these counts.
+/// Measured: 95 and 23.
+const IDLE_WAKE_UPS_MAX: f64 = 250.0;
+const IDLE_TURNS_MAX: f64 = 60.0;
 
 #[test]
 fn data_written_through_one_node_is_read_through_every_other() {
@@ -86,9 +90,7 @@ fn sectors_zeroes_and_trims_are_exact() {
     client.flush().unwrap();
 }
 
-#[test]
-fn a_request_past_the_end_is_refused_and_the_connection_stays_open() {
-    let cluster = Cluster::start(1).unwrap();
+pub fn a_request_past_the_end_is_refused_and_the_connection_stays_open(cluster: &Cluster) {
     cluster.create_volume("small", "64MiB", 1).unwrap();
     let mut client = cluster.connect(0, "small").unwrap();
     let end = 64 << 20;
@@ -102,9 +104,7 @@ fn a_request_past_the_end_is_refused_and_the_connection_stays_open() {
     assert_eq!(bytes, [1; 4096]);
 }
 
-#[test]
-fn volumes_are_listed_resized_and_deleted() {
-    let cluster = Cluster::start(3).unwrap();
+pub fn volumes_are_listed_resized_and_deleted(cluster: &Cluster) {
     cluster.create_volume("vm-1", "1GiB", 3).unwrap();
     cluster.create_volume("vm-2", "2GiB", 2).unwrap();
 
@@ -169,25 +169,44 @@ fn a_killed_supervisor_takes_its_processes_with_it() {
     cluster.restart(0).unwrap();
 }
 
-#[test]
-fn an_idle_cluster_costs_little() {
-    let cluster = Cluster::start(3).unwrap();
-    cluster.create_volume("idle", "1GiB", 3).unwrap();
-    let span = Duration::from_secs(10);
-    let before: Vec<process::Usage> = cluster.nodes().iter().map(|node| node.usage().unwrap()).collect();
-    // CPU use is measured over a fixed time, so this test has to sleep.
-    thread::sleep(span);
-    for (node, before) in cluster.nodes().iter().zip(before) {
-        let after = node.usage().unwrap();
-        let share = (after.cpu - before.cpu).as_secs_f64() / span.as_secs_f64();
-        println!("{} idle: {:.2} % of a core, {} MiB", node.name, share * 100.0, after.resident_bytes >> 20);
-        assert!(share < IDLE_CPU_SHARE_MAX, "{} uses {:.2} % of a core", node.name, share * 100.0);
-        assert!(
-            after.resident_bytes < IDLE_RESIDENT_BYTES_MAX,
-            "{} uses {} bytes",
-            node.name,
-            after.resident_bytes
-        );
+mod timed {
+    use super::*;
+
+    #[test]
+    fn an_idle_cluster_costs_little() {
+        let cluster = Cluster::start(3).unwrap();
+        cluster.create_volume("idle", "1GiB", 3).unwrap();
+        let span = Duration::from_secs(10);
+        let before: Vec<process::Usage> = cluster.nodes().iter().map(|node| node.usage().unwrap()).collect();
+        let processes = cluster.processes().unwrap();
+        let counts = || {
+            let wake_ups = processes.iter().map(|pid| process::wake_ups(*pid).unwrap()).sum::<u64>();
+            [wake_ups, cluster.control().counter("turns").unwrap()].map(|count| count as f64 / 3.0)
+        };
+        let (began, counted) = (Instant::now(), counts());
+        // CPU use is measured over a fixed time, so this test has to sleep.
+        thread::sleep(span);
+        let (now, span) = (counts(), began.elapsed());
+        let [wake_ups, turns] = [0, 1].map(|index| (now[index] - counted[index]) / span.as_secs_f64());
+        println!("an idle node has {wake_ups:.0} wake-ups and {turns:.0} turns per second");
+        assert!(wake_ups < IDLE_WAKE_UPS_MAX && turns < IDLE_TURNS_MAX);
+        for (node, before) in cluster.nodes().iter().zip(before) {
+            let after = node.usage().unwrap();
+            let share = (after.cpu - before.cpu).as_secs_f64() / span.as_secs_f64();
+            println!(
+                "{} idle: {:.2} % of a core, {} MiB",
+                node.name,
+                share * 100.0,
+                after.resident_bytes >> 20
+            );
+            assert!(share < IDLE_CPU_SHARE_MAX, "{} uses {:.2} % of a core", node.name, share * 100.0);
+            assert!(
+                after.resident_bytes < IDLE_RESIDENT_BYTES_MAX,
+                "{} uses {} bytes",
+                node.name,
+                after.resident_bytes
+            );
+        }
     }
 }
 

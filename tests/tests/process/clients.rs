@@ -41,9 +41,7 @@ fn an_image_is_unchanged_after_copies_by_qemu_and_libnbd() {
     run("qemu-img", ["compare", "-f", "raw", "-F", "raw", &path(&raw), &cluster.uri(1, "image")]).unwrap();
 }
 
-#[test]
-fn nbdinfo_sees_the_export_as_it_is() {
-    let cluster = Cluster::start(3).unwrap();
+pub fn nbdinfo_sees_the_export_as_it_is(cluster: &Cluster) {
     cluster.create_volume("shown", "256MiB", 3).unwrap();
     cluster.connect(0, "shown").unwrap().write(64 * MIB, &[7; 1 << 16]).unwrap();
     // The first write of zeroes keeps its space allocated, as QEMU requests. The second frees its space.
@@ -84,9 +82,7 @@ fn nbdinfo_sees_the_export_as_it_is() {
     assert_eq!(run("nbdinfo", ["--size", &unix]).unwrap().stdout.trim(), (256 * MIB).to_string());
 }
 
-#[test]
-fn qemu_io_does_every_kind_of_request() {
-    let cluster = Cluster::start(3).unwrap();
+pub fn qemu_io_does_every_kind_of_request(cluster: &Cluster) {
     cluster.create_volume("io", "128MiB", 3).unwrap();
     let uri = cluster.uri(1, "io");
     let mut arguments = vec!["-f", "raw"];

@@ -19,7 +19,7 @@ fn content(page: u64) -> Vec<u8> {
 
 #[test]
 fn a_damaged_page_is_never_returned_and_is_repaired() {
-    let cluster = Cluster::start(3).unwrap();
+    let cluster = Cluster::start_small(3).unwrap();
     cluster.create_volume("rot", "256MiB", 3).unwrap();
     let mut client = cluster.connect(0, "rot").unwrap();
     for page in 0..PAGE_COUNT {

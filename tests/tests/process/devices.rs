@@ -73,39 +73,44 @@ fn clients_continue_when_a_device_becomes_read_only() {
     assert_eq!(summary.disconnects, 1, "only the killed process's client lost its connection");
 }
 
-#[test]
-fn replicas_of_a_failed_device_are_rebuilt_on_the_nodes_other_device() {
-    let mut cluster =
-        start(&[&|cluster| over_file(cluster, "disk-1.img"), &|cluster| over_file(cluster, "disk-2.img")]);
-    let processes = cluster.processes().unwrap();
-    let region = Region { first: 0, pages: VOLUME_PAGES, round: 0 };
-    let crowd = Crowd::start(&cluster, VOLUME, region, 92).unwrap();
-    crowd.wait_operations(OPERATIONS_AFTER, SETTLE_DEADLINE, &[]).unwrap();
-    cluster.device(VICTIM).set_read_only(true).unwrap();
-    wait_store_failed_reported(&cluster);
-    let name = &cluster.node(VICTIM).name;
-    cluster
-        .wait_status("every replica of the node to act", RESYNC_DEADLINE, |status| {
-            let groups = status.groups.unwrap_or_default();
-            let is_it = |node: &&NodeStatus| node.node.as_ref().is_some_and(|node| node.name == *name);
-            let node = status.nodes.iter().find(is_it).unwrap();
-            let failed = node.stores.iter().filter(|store| store.failed).count();
-            assert!(failed <= 1, "the other device must not fail");
-            failed == 1 && node.member_groups == groups.total && groups.healthy == groups.total
-        })
-        .unwrap();
-    crowd.wait_operations(OPERATIONS_AFTER, SETTLE_DEADLINE, &[]).unwrap();
-    let summary = crowd.finish(&cluster, &[VICTIM]).unwrap();
-    println!("one of a node's two devices failed, and all of its replicas are on the other: {summary:?}");
-    assert_eq!(
-        (summary.disconnects, cluster.processes().unwrap()),
-        (0, processes),
-        "no connection broke and no process ended"
-    );
-    // Regression: a node with a failed store did not stop until it was killed.
-    let begin = Instant::now();
-    cluster.stop_node(VICTIM).unwrap();
-    assert!(begin.elapsed() < STOP_MAX, "{:?}", begin.elapsed());
+mod timed {
+    use super::*;
+
+    #[test]
+    fn replicas_of_a_failed_device_are_rebuilt_on_the_nodes_other_device() {
+        let mut cluster = start(&[&|cluster| over_file(cluster, "disk-1.img"), &|cluster| {
+            over_file(cluster, "disk-2.img")
+        }]);
+        let processes = cluster.processes().unwrap();
+        let region = Region { first: 0, pages: VOLUME_PAGES, round: 0 };
+        let crowd = Crowd::start(&cluster, VOLUME, region, 92).unwrap();
+        crowd.wait_operations(OPERATIONS_AFTER, SETTLE_DEADLINE, &[]).unwrap();
+        cluster.device(VICTIM).set_read_only(true).unwrap();
+        wait_store_failed_reported(&cluster);
+        let name = &cluster.node(VICTIM).name;
+        cluster
+            .wait_status("every replica of the node to act", RESYNC_DEADLINE, |status| {
+                let groups = status.groups.unwrap_or_default();
+                let is_it = |node: &&NodeStatus| node.node.as_ref().is_some_and(|node| node.name == *name);
+                let node = status.nodes.iter().find(is_it).unwrap();
+                let failed = node.stores.iter().filter(|store| store.failed).count();
+                assert!(failed <= 1, "the other device must not fail");
+                failed == 1 && node.member_groups == groups.total && groups.healthy == groups.total
+            })
+            .unwrap();
+        crowd.wait_operations(OPERATIONS_AFTER, SETTLE_DEADLINE, &[]).unwrap();
+        let summary = crowd.finish(&cluster, &[VICTIM]).unwrap();
+        println!("one of a node's two devices failed, and all of its replicas are on the other: {summary:?}");
+        assert_eq!(
+            (summary.disconnects, cluster.processes().unwrap()),
+            (0, processes),
+            "no connection broke and no process ended"
+        );
+        // Regression: a node with a failed store did not stop until it was killed.
+        let begin = Instant::now();
+        cluster.stop_node(VICTIM).unwrap();
+        assert!(begin.elapsed() < STOP_MAX, "{:?}", begin.elapsed());
+    }
 }
 
 #[test]

@@ -34,7 +34,7 @@ fn assert_no_node_in(data_dir: &Path) {
 
 #[test]
 fn a_refused_join_leaves_nothing_and_can_be_corrected() {
-    let mut cluster = Cluster::start(1).unwrap();
+    let mut cluster = Cluster::start_small(1).unwrap();
     let spare = cluster.spare_node().unwrap();
     let join = cluster.next_start();
 
@@ -58,7 +58,7 @@ fn a_refused_join_leaves_nothing_and_can_be_corrected() {
 
 #[test]
 fn a_data_directory_that_holds_a_node_is_not_founded_again() {
-    let mut cluster = Cluster::start(1).unwrap();
+    let mut cluster = Cluster::start_small(1).unwrap();
     cluster.stop_node(0).unwrap();
     let node = cluster.node(0);
     let command = node.first_command("xsan-other", FirstStart::Init);
@@ -116,9 +116,7 @@ fn a_busy_port_is_named() {
     }
 }
 
-#[test]
-fn a_second_process_in_a_data_directory_is_refused() {
-    let cluster = Cluster::start(1).unwrap();
+pub fn a_second_process_in_a_data_directory_is_refused(cluster: &Cluster) {
     let node = cluster.node(0);
     let mut second = Command::new(program("xsan-node"));
     second.arg("--data-dir").arg(&node.data_dir);
@@ -176,9 +174,7 @@ fn a_device_with_data_is_refused_and_unchanged() {
     xsan_tests::support::tools::run("e2fsck", ["-fn", &name]).unwrap();
 }
 
-#[test]
-fn refused_volume_commands_change_no_volume() {
-    let cluster = Cluster::start(3).unwrap();
+pub fn refused_volume_commands_change_no_volume(cluster: &Cluster) {
     cluster.create_volume("taken", "64MiB", 3).unwrap();
     let refused = |arguments: &[&str], codes: &[Code], words: &[&str]| {
         cluster.cli(arguments).unwrap().refused_with(codes, words).unwrap();

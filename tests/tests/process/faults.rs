@@ -25,79 +25,84 @@ fn still_runs(load: &mut Load) {
     assert!(load.exit_status().unwrap().is_none(), "fio has ended before the fault");
 }
 
-#[test]
-fn a_verifying_client_sees_no_error_when_processes_and_nodes_die() {
-    let mut cluster = Cluster::start(3).unwrap();
-    cluster.create_volume("load", "1GiB", 3).unwrap();
-    // The bridge reconnects, so that the process of the client's own gateway (node 0) may die as well.
-    let bridge = Export::bridge(cluster.directory(), cluster.node(0).nbd, "load", RECONNECT).unwrap();
-    let uri = bridge.uri();
-    let job = Job { runtime: Some(FAULTS_TAKE), ..Job::verified(&uri, 0, 256 * MIB, 11) };
-    let mut load = Load::start(&job, &cluster.directory().join("fio.json")).unwrap();
-    let started = Instant::now();
-    for node in [1, 0] {
+mod timed {
+    use super::*;
+
+    #[test]
+    fn a_verifying_client_sees_no_error_when_processes_and_nodes_die() {
+        let mut cluster = Cluster::start(3).unwrap();
+        cluster.create_volume("load", "1GiB", 3).unwrap();
+        // The bridge reconnects, so that the process of the client's own gateway (node 0) may die as well.
+        let bridge = Export::bridge(cluster.directory(), cluster.node(0).nbd, "load", RECONNECT).unwrap();
+        let uri = bridge.uri();
+        let job = Job { runtime: Some(FAULTS_TAKE), ..Job::verified(&uri, 0, 256 * MIB, 11) };
+        let mut load = Load::start(&job, &cluster.directory().join("fio.json")).unwrap();
+        let started = Instant::now();
+        for node in [1, 0] {
+            still_runs(&mut load);
+            let before = cluster.node(node).child("xsan-data").unwrap().pid;
+            assert_eq!(cluster.kill_data(node).unwrap(), before);
+            assert_ne!(cluster.node(node).child("xsan-data").unwrap().pid, before);
+            cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+        }
         still_runs(&mut load);
-        let before = cluster.node(node).child("xsan-data").unwrap().pid;
-        assert_eq!(cluster.kill_data(node).unwrap(), before);
-        assert_ne!(cluster.node(node).child("xsan-data").unwrap().pid, before);
+        cluster.kill_control(cluster.leader().unwrap()).unwrap();
+        cluster.wait_healthy(SETTLE_DEADLINE).unwrap();
+        still_runs(&mut load);
+        cluster.kill_node(2).unwrap();
+        cluster
+            .wait_status("node-003 to be counted out", SETTLE_DEADLINE, |status| {
+                status.groups.is_some_and(|groups| groups.degraded > 0 && groups.inactive == 0)
+            })
+            .unwrap();
+        still_runs(&mut load);
+        cluster.restart(2).unwrap();
+        let faults = started.elapsed();
+        let outcome = load.finish(FIO_DEADLINE).unwrap();
+        println!(
+            "faults for {faults:?}, verified {} MiB, longest request {:.0} ms",
+            outcome.read.bytes >> 20,
+            outcome.write.latency_us_max / 1e3
+        );
+        assert!(outcome.write.bytes >= 256 * MIB && outcome.read.operations > 0);
         cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
     }
-    still_runs(&mut load);
-    cluster.kill_control(cluster.leader().unwrap()).unwrap();
-    cluster.wait_healthy(SETTLE_DEADLINE).unwrap();
-    still_runs(&mut load);
-    cluster.kill_node(2).unwrap();
-    cluster
-        .wait_status("node-003 to be counted out", SETTLE_DEADLINE, |status| {
-            status.groups.is_some_and(|groups| groups.degraded > 0 && groups.inactive == 0)
-        })
-        .unwrap();
-    still_runs(&mut load);
-    cluster.restart(2).unwrap();
-    let faults = started.elapsed();
-    let outcome = load.finish(FIO_DEADLINE).unwrap();
-    println!(
-        "faults for {faults:?}, verified {} MiB, longest request {:.0} ms",
-        outcome.read.bytes >> 20,
-        outcome.write.latency_us_max / 1e3
-    );
-    assert!(outcome.write.bytes >= 256 * MIB && outcome.read.operations > 0);
-    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
-}
 
-#[test]
-fn all_nodes_killed_at_once_lose_nothing_acknowledged() {
-    let mut cluster = Cluster::start(3).unwrap();
-    cluster.create_volume("crash", "1GiB", 3).unwrap();
-    let mut fastest = Duration::MAX;
-    for round in 1..=3 {
-        let gateways = cluster.nodes().iter().map(|node| node.nbd).collect();
-        let first = round * 10_000;
-        let work = Work { flush_interval: 50, ..Work::new(gateways, "crash", first..first + 2000, round) };
-        let writer = Writer::start(work).unwrap();
-        writer.wait_operations(2000, SETTLE_DEADLINE).unwrap();
-        cluster.kill_all().unwrap();
-        let started = Instant::now();
-        cluster.start_again(&[0, 1, 2]).unwrap();
-        let mut client = cluster.connect(1, "crash").unwrap();
-        client.read(first * 4096, &mut [0; 4096]).unwrap();
-        let served = started.elapsed();
-        let report = writer.stop().unwrap();
-        // Nodes are killed one after the other, so the writer may also lose its second and third gateway.
-        assert!(
-            report.flushes > 0 && (1..=3).contains(&report.disconnects),
-            "{} disconnects",
-            report.disconnects
-        );
-        let bytes = report.verify(&mut client, round).unwrap();
-        println!(
-            "round {round}: served after {served:?}, {} flushes, {bytes} bytes verified",
-            report.flushes
-        );
-        fastest = fastest.min(served);
+    #[test]
+    fn all_nodes_killed_at_once_lose_nothing_acknowledged() {
+        let mut cluster = Cluster::start(3).unwrap();
+        cluster.create_volume("crash", "1GiB", 3).unwrap();
+        let mut fastest = Duration::MAX;
+        for round in 1..=3 {
+            let gateways = cluster.nodes().iter().map(|node| node.nbd).collect();
+            let first = round * 10_000;
+            let work =
+                Work { flush_interval: 50, ..Work::new(gateways, "crash", first..first + 2000, round) };
+            let writer = Writer::start(work).unwrap();
+            writer.wait_operations(2000, SETTLE_DEADLINE).unwrap();
+            cluster.kill_all().unwrap();
+            let started = Instant::now();
+            cluster.start_again(&[0, 1, 2]).unwrap();
+            let mut client = cluster.connect(1, "crash").unwrap();
+            client.read(first * 4096, &mut [0; 4096]).unwrap();
+            let served = started.elapsed();
+            let report = writer.stop().unwrap();
+            // Nodes are killed one after the other, so the writer may also lose its second and third gateway.
+            assert!(
+                report.flushes > 0 && (1..=3).contains(&report.disconnects),
+                "{} disconnects",
+                report.disconnects
+            );
+            let bytes = report.verify(&mut client, round).unwrap();
+            println!(
+                "round {round}: served after {served:?}, {} flushes, {bytes} bytes verified",
+                report.flushes
+            );
+            fastest = fastest.min(served);
+        }
+        assert!(fastest < SERVE_AGAIN_MAX, "served after {fastest:?} at best");
+        cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
     }
-    assert!(fastest < SERVE_AGAIN_MAX, "served after {fastest:?} at best");
-    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
 }
 
 /// Each client uses its own gateway and reads the pages of all clients, so a stale read shows in the history.

@@ -47,7 +47,7 @@ fn a_host_without_disks_serves_volumes() {
 /// A restarted process served no client until it had replayed its journal, which takes seconds after much load.
 #[test]
 fn clients_are_served_while_their_node_cannot_open_its_store() {
-    let cluster = Cluster::start(3).unwrap();
+    let cluster = Cluster::start_small(3).unwrap();
     cluster.create_volume("vm", "64MiB", 3).unwrap();
     write(&mut cluster.connect(2, "vm").unwrap(), 1);
 

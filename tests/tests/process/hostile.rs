@@ -14,7 +14,7 @@ const ROUNDS: u64 = 600;
 
 #[test]
 fn malformed_input_ends_no_process() {
-    let cluster = Cluster::start(3).unwrap();
+    let cluster = Cluster::start_small(3).unwrap();
     cluster.create_volume("target", "64MiB", 3).unwrap();
     // The garbage never names this volume, so its data must stay unchanged.
     cluster.create_volume("kept", "64MiB", 3).unwrap();
@@ -37,7 +37,7 @@ fn malformed_input_ends_no_process() {
 
 #[test]
 fn invalid_requests_get_the_errors_of_the_nbd_protocol() {
-    let cluster = Cluster::start(1).unwrap();
+    let cluster = Cluster::start_small(1).unwrap();
     cluster.create_volume("strict", "64MiB", 1).unwrap();
     let address = cluster.node(0).nbd;
     let connect = |export: &str| Client::connect(address, export, Duration::from_secs(10));
@@ -66,7 +66,7 @@ fn invalid_requests_get_the_errors_of_the_nbd_protocol() {
 
 #[test]
 fn a_peer_of_another_cluster_or_version_gets_an_error() {
-    let cluster = Cluster::start(1).unwrap();
+    let cluster = Cluster::start_small(1).unwrap();
     let status_of = |bytes: &[u8]| {
         let answer = send_stream(cluster.node(0).data, bytes).unwrap();
         let mut header = [0; HEADER_SIZE];

@@ -78,9 +78,7 @@ fn images_of_all_formats_make_the_round_trip() {
     assert!(read(&cluster, "by-url", SIZE) == content, "the copy by URL differs");
 }
 
-#[test]
-fn data_is_replaced_only_on_request() {
-    let cluster = Cluster::start(1).unwrap();
+pub fn data_is_replaced_only_on_request(cluster: &Cluster) {
     let run = |arguments: &[&str]| -> Answer { cluster.cli(arguments).unwrap() };
     let path = |name: &str| cluster.directory().join(name).to_str().unwrap().to_owned();
     let (content, image) = (content(), path("disk.img"));
@@ -99,7 +97,7 @@ fn data_is_replaced_only_on_request() {
     import(&["--policy", "gold"]).refused_with(&[Code::VolumeExists], &["volume vm"]).unwrap();
     import(&["--overwrite"]).succeeded().unwrap();
     let expected = [content.as_slice(), &vec![0; 16 * MIB]].concat();
-    assert!(read(&cluster, "vm", 80 * MIB) == expected, "the rest of the volume does not read as zeroes");
+    assert!(read(cluster, "vm", 80 * MIB) == expected, "the rest of the volume does not read as zeroes");
 
     run(&["volume", "create", "small", "--size", "1MiB", "--replica-count", "1"]).succeeded().unwrap();
     run(&["volume", "import", "small", &image])
@@ -119,9 +117,7 @@ fn data_is_replaced_only_on_request() {
     assert!(fs::read(&image).unwrap() == expected, "the exported file differs");
 }
 
-#[test]
-fn images_that_cannot_be_imported_leave_no_volume() {
-    let cluster = Cluster::start(1).unwrap();
+pub fn images_that_cannot_be_imported_leave_no_volume(cluster: &Cluster) {
     let path = |name: &str| cluster.directory().join(name).to_str().unwrap().to_owned();
     let import = |image: &str, options: &[&str]| {
         let command = ["volume", "import", "vm", image, "--replica-count", "1"];
@@ -137,7 +133,7 @@ fn images_that_cannot_be_imported_leave_no_volume() {
     let file = fs::OpenOptions::new().write(true).open(&qcow2).unwrap();
     file.set_len(file.metadata().unwrap().len() / 2).unwrap();
     import(&qcow2, &[]).refused_with(&[Code::FileInvalid], &[&qcow2, "incomplete"]).unwrap();
-    assert!(!exists(&cluster, "vm"), "the volume of a failed import exists");
+    assert!(!exists(cluster, "vm"), "the volume of a failed import exists");
 
     // The image of a stranger could name a file that only the operator may read.
     let (backed, flat) = (path("backed.qcow2"), path("flat.vmdk"));
@@ -145,17 +141,14 @@ fn images_that_cannot_be_imported_leave_no_volume() {
     run_tool("qemu-img", ["convert", "-O", "vmdk", "-o", "subformat=monolithicFlat", &raw, &flat]).unwrap();
     import(&backed, &[]).refused_with(&[Code::ImageExternal], &[&backed, &raw]).unwrap();
     import(&flat, &[]).refused_with(&[Code::ImageExternal], &[&flat, "flat-flat.vmdk"]).unwrap();
-    assert!(!exists(&cluster, "vm"), "the volume of a refused image exists");
+    assert!(!exists(cluster, "vm"), "the volume of a refused image exists");
     import(&backed, &["--allow-external-files"]).succeeded().unwrap();
-    assert!(
-        read(&cluster, "vm", SIZE) == content(),
-        "the volume differs from the image and its backing file"
-    );
+    assert!(read(cluster, "vm", SIZE) == content(), "the volume differs from the image and its backing file");
     // No content of a raw image counts as a header.
     let import_raw = ["volume", "import", "raw", &backed, "--format", "raw", "--replica-count", "1"];
     cluster.cli(&import_raw).unwrap().succeeded().unwrap();
     let header = &fs::read(&backed).unwrap()[..4096];
-    assert!(read(&cluster, "raw", header.len()) == header, "the volume differs from the raw image");
+    assert!(read(cluster, "raw", header.len()) == header, "the volume differs from the raw image");
 
     let node = cluster.node(0).control.to_string();
     let mut command = Command::new(program("xsan-cli"));
@@ -164,9 +157,7 @@ fn images_that_cannot_be_imported_leave_no_volume() {
     answer.refused_with(&[Code::ProgramMissing], &["qemu-img", "package qemu-utils"]).unwrap();
 }
 
-#[test]
-fn an_interrupted_import_deletes_its_volume() {
-    let cluster = Cluster::start(1).unwrap();
+pub fn an_interrupted_import_deletes_its_volume(cluster: &Cluster) {
     let image = cluster.directory().join("disk.img");
     let mut bytes = vec![0; SIZE];
     Random::new(1).fill(&mut bytes);
@@ -179,7 +170,7 @@ fn an_interrupted_import_deletes_its_volume() {
     command.arg(&image).args(["--policy", "slow"]).stdout(Stdio::piped()).stderr(Stdio::piped());
     let import = command.spawn().unwrap();
     until("data in the volume", Duration::from_secs(30), || {
-        let is_started = exists(&cluster, "vm") && used_bytes(&cluster, "vm") > 0;
+        let is_started = exists(cluster, "vm") && used_bytes(cluster, "vm") > 0;
         Ok(if is_started { Look::Done(()) } else { Look::NotYet("no data".to_owned()) })
     })
     .unwrap();
@@ -188,7 +179,7 @@ fn an_interrupted_import_deletes_its_volume() {
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(errors.contains("error 18 Interrupted") && errors.contains("volume vm was deleted"), "{errors}");
     assert_eq!(output.status.code(), Some(1));
-    assert!(!exists(&cluster, "vm"), "the volume of an interrupted import exists");
+    assert!(!exists(cluster, "vm"), "the volume of an interrupted import exists");
 }
 
 /// Regression: the export of a pool's qcow2 file was a qcow2 image inside a qcow2 image.

@@ -64,64 +64,113 @@ fn finish_after_kills(cluster: &Cluster, crowd: Crowd, touched: &[usize]) -> Sum
     crowd.finish(cluster, touched).unwrap()
 }
 
-#[test]
-fn clients_continue_when_a_node_is_cut_off_and_it_catches_up_later() {
-    let mut cluster = start(1);
-    let leader = cluster.leader().unwrap();
-    let (victim, gateway) = ((leader + 1) % 3, (leader + 2) % 3);
-    // The pages spread over all groups. Their number is small, because a resync sends a whole unit for each.
-    let pages = Pages { first: 0, step: 64, count: VOLUME_PAGES / 64 };
-    let work = Work { flush_interval: 50, ..Work::new(vec![cluster.node(gateway).nbd], VOLUME, pages, 1) };
-    let writer = Writer::start(work).unwrap();
-    writer.wait_operations(OPERATIONS_AFTER, SETTLE_DEADLINE).unwrap();
+mod timed {
+    use super::*;
 
-    cluster.set_links(victim, Link::CUT);
-    cluster
-        .wait_status("the node to be counted out", SETTLE_DEADLINE, |status| {
-            status.groups.is_some_and(|groups| groups.degraded == groups.total && groups.inactive == 0)
-        })
-        .unwrap();
-    writer.wait_operations(5 * OPERATIONS_AFTER, SETTLE_DEADLINE).unwrap();
-    let healed = Instant::now();
-    cluster.heal();
-    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
-    let healthy = healed.elapsed();
-    let report = writer.stop().unwrap();
-    println!(
-        "cut off: stall {:?}; healthy {healthy:?} after the links were restored; {:?}",
-        report.stall,
-        cluster.switch().counts()
-    );
-    assert_eq!(report.disconnects, 0, "the writer's own gateway was not cut off");
-    assert!(report.stall < CUT_STALL_MAX, "stall {:?}", report.stall);
-    // The gateway that was cut off must have all data, also when only one other node is left.
-    report.verify(&mut cluster.connect(victim, VOLUME).unwrap(), 1).unwrap();
-    cluster.kill_node(gateway).unwrap();
-    report.verify(&mut cluster.connect(victim, VOLUME).unwrap(), 1).unwrap();
-}
-
-#[test]
-fn a_leader_that_is_cut_off_serves_no_stale_data() {
-    let mut cluster = start(2);
-    for round in 0..2 {
-        let victim = cluster.leader().unwrap();
-        let crowd = crowd(&cluster, round, 20 + round);
-        let before = cluster.control().map().unwrap().groups;
-        let led = before.iter().filter(|group| group.primary == victim as u32 + 1).count();
+    #[test]
+    fn clients_continue_when_a_node_is_cut_off_and_it_catches_up_later() {
+        let mut cluster = start(1);
+        let leader = cluster.leader().unwrap();
+        let (victim, gateway) = ((leader + 1) % 3, (leader + 2) % 3);
+        // The pages spread over all groups. Their number is small, because a resync sends a whole unit for each.
+        let pages = Pages { first: 0, step: 64, count: VOLUME_PAGES / 64 };
+        let work =
+            Work { flush_interval: 50, ..Work::new(vec![cluster.node(gateway).nbd], VOLUME, pages, 1) };
+        let writer = Writer::start(work).unwrap();
+        writer.wait_operations(OPERATIONS_AFTER, SETTLE_DEADLINE).unwrap();
 
         cluster.set_links(victim, Link::CUT);
-        thread::sleep(LEASE_ENDED);
-        let answered = crowd.operations(victim);
-        crowd.wait_operations(OPERATIONS_AFTER, SETTLE_DEADLINE, &[victim]).unwrap();
-        // The client must not get any answer in the remaining time.
-        thread::sleep(CUT_HELD - LEASE_ENDED);
-        assert_eq!(crowd.operations(victim), answered, "a node without a lease answered");
-        assert_ne!(cluster.leader().unwrap(), victim);
+        cluster
+            .wait_status("the node to be counted out", SETTLE_DEADLINE, |status| {
+                status.groups.is_some_and(|groups| groups.degraded == groups.total && groups.inactive == 0)
+            })
+            .unwrap();
+        writer.wait_operations(5 * OPERATIONS_AFTER, SETTLE_DEADLINE).unwrap();
+        let healed = Instant::now();
         cluster.heal();
-        let summary = finish(&cluster, crowd, &[victim]);
-        println!("leader of the control plane and {led} groups cut off: {summary:?}");
-        assert!(led > 0, "the node was primary of no group");
-        assert!(summary.stall_elsewhere < CUT_STALL_MAX, "stall {:?}", summary.stall_elsewhere);
+        cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+        let healthy = healed.elapsed();
+        let report = writer.stop().unwrap();
+        println!(
+            "cut off: stall {:?}; healthy {healthy:?} after the links were restored; {:?}",
+            report.stall,
+            cluster.switch().counts()
+        );
+        assert_eq!(report.disconnects, 0, "the writer's own gateway was not cut off");
+        assert!(report.stall < CUT_STALL_MAX, "stall {:?}", report.stall);
+        // The gateway that was cut off must have all data, also when only one other node is left.
+        report.verify(&mut cluster.connect(victim, VOLUME).unwrap(), 1).unwrap();
+        cluster.kill_node(gateway).unwrap();
+        report.verify(&mut cluster.connect(victim, VOLUME).unwrap(), 1).unwrap();
+    }
+
+    #[test]
+    fn a_leader_that_is_cut_off_serves_no_stale_data() {
+        let mut cluster = start(2);
+        for round in 0..2 {
+            let victim = cluster.leader().unwrap();
+            let crowd = crowd(&cluster, round, 20 + round);
+            let before = cluster.control().map().unwrap().groups;
+            let led = before.iter().filter(|group| group.primary == victim as u32 + 1).count();
+
+            cluster.set_links(victim, Link::CUT);
+            thread::sleep(LEASE_ENDED);
+            let answered = crowd.operations(victim);
+            crowd.wait_operations(OPERATIONS_AFTER, SETTLE_DEADLINE, &[victim]).unwrap();
+            // The client must not get any answer in the remaining time.
+            thread::sleep(CUT_HELD - LEASE_ENDED);
+            assert_eq!(crowd.operations(victim), answered, "a node without a lease answered");
+            assert_ne!(cluster.leader().unwrap(), victim);
+            cluster.heal();
+            let summary = finish(&cluster, crowd, &[victim]);
+            println!("leader of the control plane and {led} groups cut off: {summary:?}");
+            assert!(led > 0, "the node was primary of no group");
+            assert!(summary.stall_elsewhere < CUT_STALL_MAX, "stall {:?}", summary.stall_elsewhere);
+        }
+    }
+
+    #[test]
+    fn the_groups_adapt_to_a_node_that_is_cut_off_in_one_direction() {
+        let mut cluster = start(3);
+        for round in 0..4 {
+            let (deaf, leads) = (round % 2 == 0, round >= 2);
+            let leader = cluster.leader().unwrap();
+            let victim = if leads { leader } else { (leader + 1) % 3 };
+            let others = [(victim + 1) % 3, (victim + 2) % 3];
+            let cuts = others.map(|other| if deaf { (other, victim) } else { (victim, other) });
+            let crowd = crowd(&cluster, round, 30 + round);
+            let rested = hold_cut(&mut cluster, &crowd, &cuts, ADAPTED_AFTER, others[1]);
+            let summary = finish(&cluster, crowd, &[victim]);
+            let role = if leads { "leader" } else { "follower" };
+            let what = if deaf { "receives nothing" } else { "reaches no other node" };
+            println!("a {role} {what}: at rest after {rested:?}; {summary:?}");
+            assert!(summary.stall_elsewhere < ONE_WAY_STALL_MAX, "stall {:?}", summary.stall_elsewhere);
+        }
+    }
+
+    #[test]
+    fn the_groups_adapt_to_two_nodes_that_reach_only_the_third() {
+        let mut cluster = start(4);
+        for round in 0..3 {
+            let leader = cluster.leader().unwrap();
+            let [second, third] = [(leader + 1) % 3, (leader + 2) % 3];
+            let (what, cuts, adapted_after, untouched) = match round {
+                0 => ("two followers", vec![(second, third), (third, second)], PAIR_ADAPTED_AFTER, leader),
+                1 => (
+                    "the leader and a follower",
+                    vec![(leader, third), (third, leader)],
+                    ADAPTED_AFTER,
+                    second,
+                ),
+                _ => ("one way from a follower to the leader", vec![(third, leader)], ADAPTED_AFTER, second),
+            };
+            let crowd = crowd(&cluster, round, 40 + round);
+            let rested = hold_cut(&mut cluster, &crowd, &cuts, adapted_after, untouched);
+            let touched: Vec<usize> = (0..3).filter(|node| *node != untouched).collect();
+            let summary = finish(&cluster, crowd, &touched);
+            println!("cut: {what}: at rest after {rested:?}; {summary:?}");
+            assert!(summary.stall_elsewhere < CUT_STALL_MAX, "stall {:?}", summary.stall_elsewhere);
+        }
     }
 }
 
@@ -152,45 +201,6 @@ fn hold_cut(
     crowd.wait_operations(OPERATIONS_AFTER, SETTLE_DEADLINE, &but).unwrap();
     cluster.heal();
     rested
-}
-
-#[test]
-fn the_groups_adapt_to_a_node_that_is_cut_off_in_one_direction() {
-    let mut cluster = start(3);
-    for round in 0..4 {
-        let (deaf, leads) = (round % 2 == 0, round >= 2);
-        let leader = cluster.leader().unwrap();
-        let victim = if leads { leader } else { (leader + 1) % 3 };
-        let others = [(victim + 1) % 3, (victim + 2) % 3];
-        let cuts = others.map(|other| if deaf { (other, victim) } else { (victim, other) });
-        let crowd = crowd(&cluster, round, 30 + round);
-        let rested = hold_cut(&mut cluster, &crowd, &cuts, ADAPTED_AFTER, others[1]);
-        let summary = finish(&cluster, crowd, &[victim]);
-        let role = if leads { "leader" } else { "follower" };
-        let what = if deaf { "receives nothing" } else { "reaches no other node" };
-        println!("a {role} {what}: at rest after {rested:?}; {summary:?}");
-        assert!(summary.stall_elsewhere < ONE_WAY_STALL_MAX, "stall {:?}", summary.stall_elsewhere);
-    }
-}
-
-#[test]
-fn the_groups_adapt_to_two_nodes_that_reach_only_the_third() {
-    let mut cluster = start(4);
-    for round in 0..3 {
-        let leader = cluster.leader().unwrap();
-        let [second, third] = [(leader + 1) % 3, (leader + 2) % 3];
-        let (what, cuts, adapted_after, untouched) = match round {
-            0 => ("two followers", vec![(second, third), (third, second)], PAIR_ADAPTED_AFTER, leader),
-            1 => ("the leader and a follower", vec![(leader, third), (third, leader)], ADAPTED_AFTER, second),
-            _ => ("one way from a follower to the leader", vec![(third, leader)], ADAPTED_AFTER, second),
-        };
-        let crowd = crowd(&cluster, round, 40 + round);
-        let rested = hold_cut(&mut cluster, &crowd, &cuts, adapted_after, untouched);
-        let touched: Vec<usize> = (0..3).filter(|node| *node != untouched).collect();
-        let summary = finish(&cluster, crowd, &touched);
-        println!("cut: {what}: at rest after {rested:?}; {summary:?}");
-        assert!(summary.stall_elsewhere < CUT_STALL_MAX, "stall {:?}", summary.stall_elsewhere);
-    }
 }
 
 #[test]

@@ -11,9 +11,7 @@ fn utf16(text: &str) -> Vec<u8> {
     units.flat_map(u16::to_le_bytes).collect()
 }
 
-#[test]
-fn volumes_get_and_follow_the_values_of_a_policy() {
-    let cluster = Cluster::start(3).unwrap();
+pub fn volumes_get_and_follow_the_values_of_a_policy(cluster: &Cluster) {
     let file = cluster.directory().join("gold.json");
     let gold =
         "{\n  \"replica_count\": 3,\n  \"limits\": { \"iops_max\": 5000, \"burst_bytes\": null },\n}\n";

@@ -27,7 +27,7 @@ fn names(host: &Host) -> Vec<String> {
 }
 
 pub fn cluster_with_pool(node_count: usize) -> Cluster {
-    let cluster = Cluster::start(node_count).unwrap();
+    let cluster = Cluster::start_small(node_count).unwrap();
     cluster.create_volume("parent", "64MiB", node_count.min(2)).unwrap();
     let request = ServePoolRequest { volume: "parent".into(), pool: "images".into() };
     call(&cluster, async |mut client| client.serve_pool(request).await).unwrap();

@@ -10,50 +10,47 @@ use std::time::Duration;
 
 use xsan_tests::cluster::node::{Part, program};
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::load::fio::{Job, Load};
 use xsan_tests::load::writer::{Work, Writer};
-use xsan_tests::support::tools::Export;
+use xsan_tests::support::strace;
+use xsan_tests::support::tools::{Export, run};
 use xsan_tests::support::wait::{Look, until};
 
 const RECONNECT: Duration = Duration::from_secs(30);
-/// Duration of fio's load. The data process is killed in its first half.
-const LOAD: Duration = Duration::from_secs(4);
 const OPERATIONS: u64 = 300;
-const ROUNDS: u64 = 3;
-/// Longest pause in one of three rounds. An idle host needs less than 0.5 s, and a busy one delays the start.
-const PAUSE_MAX: Duration = Duration::from_secs(3);
 const GREETING: &[u8; 8] = b"NBDMAGIC";
 
 /// Both clients use the gateway of the killed process. One is QEMU, and the other reconnects every 10 ms.
+/// QEMU waits for 1 s after a refused connection, so the first attempt must succeed. Needs root, for strace.
 #[test]
-fn a_killed_data_process_is_a_short_pause_for_its_own_clients() {
-    let cluster = Cluster::start(3).unwrap();
-    cluster.create_volume("vm", "1GiB", 3).unwrap();
+fn clients_of_a_killed_data_process_connect_again_with_one_attempt() {
+    let cluster = Cluster::start_small(3).unwrap();
+    cluster.create_volume("vm", "64MiB", 3).unwrap();
     let bridge = Export::bridge(cluster.directory(), cluster.node(0).nbd, "vm", RECONNECT).unwrap();
-    let uri = bridge.uri();
-    let mut pauses = Vec::new();
-    for round in 0..ROUNDS {
-        let job = Job { depth: 1, runtime: Some(LOAD), ..Job::plain(&uri, 64 << 20, round) };
-        let mut load = Load::start(&job, &cluster.directory().join("fio.json")).unwrap();
-        let writer =
-            Writer::start(Work::new(vec![cluster.node(0).nbd], "vm", 20_000..21_000, round)).unwrap();
-        writer.wait_operations(OPERATIONS, SETTLE_DEADLINE).unwrap();
-        writer.reset_stall();
-        assert!(load.exit_status().unwrap().is_none(), "fio has ended before the fault");
-        cluster.kill_data(0).unwrap();
-        writer.wait_operations(OPERATIONS, SETTLE_DEADLINE).unwrap();
-        let outcome = load.finish(SETTLE_DEADLINE + LOAD).unwrap();
-        let report = writer.stop().unwrap();
-        assert_eq!(report.disconnects, 1);
-        cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
-        let pause = Duration::from_micros(outcome.write.latency_us_max as u64);
-        println!("round {round}: pause of {pause:?} through QEMU, {:?} for a simple client", report.stall);
-        pauses.push(pause);
-        if pause < PAUSE_MAX {
-            return;
-        }
-    }
-    panic!("pauses {pauses:?}");
+    let (uri, calls) = (bridge.uri(), cluster.directory().join("calls"));
+    let qemu_io = |command| run("qemu-io", ["-f", "raw", "-c", command, &uri]).unwrap().stdout;
+    qemu_io("write -P 1 0 4k");
+    let writer = Writer::start(Work::new(vec![cluster.node(0).nbd], "vm", 1000..2000, 1)).unwrap();
+    let _strace = strace::attach(bridge.pid(), &["trace=connect"], &calls).unwrap();
+    let attempts = || fs::read_to_string(&calls).unwrap().matches("connect(").count();
+
+    // The paused supervisor starts the next process only after QEMU has tried to connect.
+    let paused = cluster.pause(0, Part::All).unwrap();
+    cluster.node(0).kill_data().unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| qemu_io("write -P 2 0 4k"));
+        let look = || Ok(if attempts() > 0 { Look::Done(()) } else { Look::NotYet("none".to_owned()) });
+        until("an attempt of QEMU", SETTLE_DEADLINE, look).unwrap();
+        paused.resume();
+    });
+    writer.wait_operations(OPERATIONS, SETTLE_DEADLINE).unwrap();
+    let report = writer.stop().unwrap();
+    assert_eq!((report.disconnects, report.reconnects, attempts()), (1, 1, 1));
+    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+    let mut client = cluster.connect(1, "vm").unwrap();
+    report.verify(&mut client, 1).unwrap();
+    let mut bytes = [0; 4096];
+    client.read(0, &mut bytes).unwrap();
+    assert_eq!(bytes, [2; 4096]);
 }
 
 /// Creates a directory with the node's programs, in which a test may replace `xsan-data`.
@@ -83,7 +80,7 @@ fn is_greeted(mut client: impl Read) -> bool {
 #[test]
 fn a_gateway_answers_questions_about_volumes_only_with_a_map() {
     const FLAGS_AND_LIST: &[u8] = b"\0\0\0\x03IHAVEOPT\0\0\0\x03\0\0\0\0";
-    let cluster = Cluster::start(1).unwrap();
+    let cluster = Cluster::start_small(1).unwrap();
     cluster.create_volume("vm", "16MiB", 1).unwrap();
     let paused = cluster.pause(0, Part::Control).unwrap();
     cluster.node(0).kill_data().unwrap();
@@ -99,7 +96,7 @@ fn a_gateway_answers_questions_about_volumes_only_with_a_map() {
 
 #[test]
 fn clients_wait_for_the_next_data_process_unless_it_does_not_start() {
-    let mut cluster = Cluster::start(1).unwrap();
+    let mut cluster = Cluster::start_small(1).unwrap();
     let programs = replaceable_programs(cluster.directory());
     cluster.stop_node(0).unwrap();
     cluster.use_programs(0, programs.clone());
@@ -140,7 +137,7 @@ fn clients_wait_for_the_next_data_process_unless_it_does_not_start() {
 /// During an upgrade, a new xsan-node may start a data process that cannot inherit sockets.
 #[test]
 fn a_data_process_of_an_earlier_release_binds_its_own_sockets() {
-    let mut cluster = Cluster::start(1).unwrap();
+    let mut cluster = Cluster::start_small(1).unwrap();
     cluster.create_volume("vm", "64MiB", 1).unwrap();
     let programs = replaceable_programs(cluster.directory());
     let data = programs.join("xsan-data");

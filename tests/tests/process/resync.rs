@@ -81,38 +81,42 @@ fn a_returned_node_holds_everything_when_another_is_killed() {
     }
 }
 
-#[test]
-fn a_node_catches_up_with_large_writes_that_never_pause() {
-    let mut cluster = Cluster::start_with(3, large()).unwrap();
-    cluster.create_volume("stream", "2GiB", 3).unwrap();
-    let known =
-        Work::new(vec![cluster.node(0).nbd], "stream", GIB / WRITE_BYTES..GIB / WRITE_BYTES + 2000, 17);
-    let writer = Writer::start(known).unwrap();
-    // Pushes to a learner and clients both need the large buffers. Neither may starve the other.
-    let uri = cluster.uri(0, "stream");
-    let job = Job {
-        target: Target::Nbd(&uri),
-        pattern: "randwrite",
-        block_size: "256k-1024k",
-        depth: 16,
-        offset: 0,
-        size: GIB,
-        runtime: Some(2 * RESYNC_DEADLINE),
-        verify: false,
-        seed: 3,
-    };
-    let mut load = Load::start(&job, &cluster.directory().join("stream.json")).unwrap();
-    writer.wait_operations(50, SETTLE_DEADLINE).unwrap();
-    cluster.kill_node(2).unwrap();
-    writer.wait_operations(200, SETTLE_DEADLINE).unwrap();
-    let began = Instant::now();
-    cluster.restart(2).unwrap();
-    let healthy = cluster.wait_healthy(RESYNC_DEADLINE);
-    println!("healthy again after {:?}", began.elapsed());
-    assert!(load.exit_status().unwrap().is_none(), "the load must still run");
-    healthy.unwrap();
-    let report = writer.stop().unwrap();
-    println!("stall {:?}, {} operations", report.stall, report.operations);
-    cluster.kill_node(1).unwrap();
-    report.verify(&mut cluster.connect(2, "stream").unwrap(), 17).unwrap();
+mod timed {
+    use super::*;
+
+    #[test]
+    fn a_node_catches_up_with_large_writes_that_never_pause() {
+        let mut cluster = Cluster::start_with(3, large()).unwrap();
+        cluster.create_volume("stream", "2GiB", 3).unwrap();
+        let known =
+            Work::new(vec![cluster.node(0).nbd], "stream", GIB / WRITE_BYTES..GIB / WRITE_BYTES + 2000, 17);
+        let writer = Writer::start(known).unwrap();
+        // Pushes to a learner and clients both need the large buffers. Neither may starve the other.
+        let uri = cluster.uri(0, "stream");
+        let job = Job {
+            target: Target::Nbd(&uri),
+            pattern: "randwrite",
+            block_size: "256k-1024k",
+            depth: 16,
+            offset: 0,
+            size: GIB,
+            runtime: Some(2 * RESYNC_DEADLINE),
+            verify: false,
+            seed: 3,
+        };
+        let mut load = Load::start(&job, &cluster.directory().join("stream.json")).unwrap();
+        writer.wait_operations(50, SETTLE_DEADLINE).unwrap();
+        cluster.kill_node(2).unwrap();
+        writer.wait_operations(200, SETTLE_DEADLINE).unwrap();
+        let began = Instant::now();
+        cluster.restart(2).unwrap();
+        let healthy = cluster.wait_healthy(RESYNC_DEADLINE);
+        println!("healthy again after {:?}", began.elapsed());
+        assert!(load.exit_status().unwrap().is_none(), "the load must still run");
+        healthy.unwrap();
+        let report = writer.stop().unwrap();
+        println!("stall {:?}, {} operations", report.stall, report.operations);
+        cluster.kill_node(1).unwrap();
+        report.verify(&mut cluster.connect(2, "stream").unwrap(), 17).unwrap();
+    }
 }

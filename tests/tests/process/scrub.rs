@@ -158,74 +158,84 @@ fn latencies(client: &mut Client, random: &mut Random) -> (Duration, Duration) {
     (taken[taken.len() / 2], taken[taken.len() * 99 / 100])
 }
 
-#[test]
-fn scrubs_run_beside_writes_stop_on_request_and_start_regularly() {
-    let mut cluster = Cluster::start(3).unwrap();
-    cluster.create_volume("vm", "256MiB", 3).unwrap();
-    let mut client = cluster.connect(0, "vm").unwrap();
-    let chunk = vec![1; 1 << 20];
-    for index in 0..MEBIBYTES {
-        client.write(index << 20, &chunk).unwrap();
-    }
-    client.flush().unwrap();
-    let mut random = Random::new(SEED);
-    let quiet = latencies(&mut client, &mut random);
+mod timed {
+    use super::*;
 
-    cluster.cli(&["cluster", "set", "scrub-rate", RATE]).unwrap().succeeded().unwrap();
-    cluster.cli(&["scrub", "start", "--deep"]).unwrap().succeeded().unwrap();
-    until("the scrub to read", SETTLE_DEADLINE, || {
-        let now = status(&cluster);
-        let reads = now["bytes_per_second"].as_u64().unwrap() > 0;
-        Ok(if reads { Look::Done(()) } else { Look::NotYet(now["wished"].to_string()) })
-    })
-    .unwrap();
-    let before = counter(&cluster, "scrub_bytes");
-    let busy = latencies(&mut client, &mut random);
-    let scrubbed = counter(&cluster, "scrub_bytes") - before;
-    println!("4 KiB writes, p50 and p99: {quiet:?} before, {busy:?} beside a deep scrub of {scrubbed} bytes");
-    assert!(busy.1 < quiet.1 * 2 + SLACK, "writes wait for the scrub");
-    assert!(scrubbed > SCRUBBED_BYTES_MIN, "the scrub waits for writes: it read {scrubbed} bytes");
+    #[test]
+    fn scrubs_run_beside_writes_stop_on_request_and_start_regularly() {
+        let mut cluster = Cluster::start(3).unwrap();
+        cluster.create_volume("vm", "256MiB", 3).unwrap();
+        let mut client = cluster.connect(0, "vm").unwrap();
+        let chunk = vec![1; 1 << 20];
+        for index in 0..MEBIBYTES {
+            client.write(index << 20, &chunk).unwrap();
+        }
+        client.flush().unwrap();
+        let mut random = Random::new(SEED);
+        let quiet = latencies(&mut client, &mut random);
 
-    // Stop a slow scrub. Unfinished groups must not count as scrubbed.
-    cluster.cli(&["cluster", "set", "scrub-rate", "64KiB"]).unwrap().succeeded().unwrap();
-    cluster.cli(&["scrub", "start", "--deep"]).unwrap().succeeded().unwrap();
-    assert!(status(&cluster)["wished"].as_u64().unwrap() > 0);
-    cluster.cli(&["scrub", "stop"]).unwrap().succeeded().unwrap();
-    until("all scrubs to stop", SETTLE_DEADLINE, || {
-        let now = status(&cluster);
-        let runs =
-            now["groups"].as_array().unwrap().iter().filter(|group| !group["running"].is_null()).count();
-        Ok(if runs == 0 && now["wished"] == 0 { Look::Done(()) } else { Look::NotYet(format!("{runs} run")) })
-    })
-    .unwrap();
-
-    // Regular scrubs must start by themselves. Their results must survive the death of every process.
-    cluster.cli(&["cluster", "set", "scrub-rate", "50MiB"]).unwrap().succeeded().unwrap();
-    cluster.cli(&["cluster", "set", "scrub-interval", "10s"]).unwrap().succeeded().unwrap();
-    until("every group to be scrubbed by itself", RESYNC_DEADLINE, || {
-        let now = status(&cluster);
-        let left = now["groups"].as_array().unwrap().iter().filter(|group| !was_scrubbed(group)).count();
-        Ok(if left == 0 { Look::Done(()) } else { Look::NotYet(format!("{left} groups are left")) })
-    })
-    .unwrap();
-    cluster.cli(&["cluster", "set", "scrub-interval", "off"]).unwrap().succeeded().unwrap();
-    let known = status(&cluster);
-    assert_eq!(known["found"]["differences"], 0, "{known}");
-    cluster.kill_all().unwrap();
-    cluster.start_again(&[0, 1, 2]).unwrap();
-    cluster.wait_healthy(SETTLE_DEADLINE).unwrap();
-    // The asked node may not have applied the end of its Raft log yet.
-    until("results and settings to be restored", SETTLE_DEADLINE, || {
-        let now = status(&cluster);
-        let known = now["groups"].as_array().unwrap().iter().all(was_scrubbed);
-        let done = known && now["settings"]["scrub_interval_ms"] == 0;
-        Ok(if done { Look::Done(()) } else { Look::NotYet(now["settings"].to_string()) })
-    })
-    .unwrap();
-    let unknown = ["scrub", "start", "--volume", "vm-9"];
-    cluster
-        .cli(&unknown)
-        .unwrap()
-        .refused_with(&[xsan_protocol::error::Code::VolumeNotFound], &["vm-9"])
+        cluster.cli(&["cluster", "set", "scrub-rate", RATE]).unwrap().succeeded().unwrap();
+        cluster.cli(&["scrub", "start", "--deep"]).unwrap().succeeded().unwrap();
+        until("the scrub to read", SETTLE_DEADLINE, || {
+            let now = status(&cluster);
+            let reads = now["bytes_per_second"].as_u64().unwrap() > 0;
+            Ok(if reads { Look::Done(()) } else { Look::NotYet(now["wished"].to_string()) })
+        })
         .unwrap();
+        let before = counter(&cluster, "scrub_bytes");
+        let busy = latencies(&mut client, &mut random);
+        let scrubbed = counter(&cluster, "scrub_bytes") - before;
+        println!(
+            "4 KiB writes, p50 and p99: {quiet:?} before, {busy:?} beside a deep scrub of {scrubbed} bytes"
+        );
+        assert!(busy.1 < quiet.1 * 2 + SLACK, "writes wait for the scrub");
+        assert!(scrubbed > SCRUBBED_BYTES_MIN, "the scrub waits for writes: it read {scrubbed} bytes");
+
+        // Stop a slow scrub. Unfinished groups must not count as scrubbed.
+        cluster.cli(&["cluster", "set", "scrub-rate", "64KiB"]).unwrap().succeeded().unwrap();
+        cluster.cli(&["scrub", "start", "--deep"]).unwrap().succeeded().unwrap();
+        assert!(status(&cluster)["wished"].as_u64().unwrap() > 0);
+        cluster.cli(&["scrub", "stop"]).unwrap().succeeded().unwrap();
+        until("all scrubs to stop", SETTLE_DEADLINE, || {
+            let now = status(&cluster);
+            let runs =
+                now["groups"].as_array().unwrap().iter().filter(|group| !group["running"].is_null()).count();
+            Ok(if runs == 0 && now["wished"] == 0 {
+                Look::Done(())
+            } else {
+                Look::NotYet(format!("{runs} run"))
+            })
+        })
+        .unwrap();
+
+        // Regular scrubs must start by themselves. Their results must survive the death of every process.
+        cluster.cli(&["cluster", "set", "scrub-rate", "50MiB"]).unwrap().succeeded().unwrap();
+        cluster.cli(&["cluster", "set", "scrub-interval", "10s"]).unwrap().succeeded().unwrap();
+        until("every group to be scrubbed by itself", RESYNC_DEADLINE, || {
+            let now = status(&cluster);
+            let left = now["groups"].as_array().unwrap().iter().filter(|group| !was_scrubbed(group)).count();
+            Ok(if left == 0 { Look::Done(()) } else { Look::NotYet(format!("{left} groups are left")) })
+        })
+        .unwrap();
+        cluster.cli(&["cluster", "set", "scrub-interval", "off"]).unwrap().succeeded().unwrap();
+        let known = status(&cluster);
+        assert_eq!(known["found"]["differences"], 0, "{known}");
+        cluster.kill_all().unwrap();
+        cluster.start_again(&[0, 1, 2]).unwrap();
+        cluster.wait_healthy(SETTLE_DEADLINE).unwrap();
+        // The asked node may not have applied the end of its Raft log yet.
+        until("results and settings to be restored", SETTLE_DEADLINE, || {
+            let now = status(&cluster);
+            let known = now["groups"].as_array().unwrap().iter().all(was_scrubbed);
+            let done = known && now["settings"]["scrub_interval_ms"] == 0;
+            Ok(if done { Look::Done(()) } else { Look::NotYet(now["settings"].to_string()) })
+        })
+        .unwrap();
+        let unknown = ["scrub", "start", "--volume", "vm-9"];
+        cluster
+            .cli(&unknown)
+            .unwrap()
+            .refused_with(&[xsan_protocol::error::Code::VolumeNotFound], &["vm-9"])
+            .unwrap();
+    }
 }

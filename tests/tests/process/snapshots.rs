@@ -41,9 +41,7 @@ fn wait_for_space(cluster: &Cluster, layers: usize, units: u64) {
     .unwrap();
 }
 
-#[test]
-fn snapshots_and_clones_keep_their_data() {
-    let cluster = Cluster::start(3).unwrap();
+pub fn snapshots_and_clones_keep_their_data(cluster: &Cluster) {
     cluster.create_volume("vm", "16MiB", 3).unwrap();
     let run = |arguments: &[&str]| cluster.cli(arguments).unwrap();
     // The pages: one that changes later, one that stays, one that is trimmed, and one that is written later.
@@ -60,9 +58,9 @@ fn snapshots_and_clones_keep_their_data() {
     run(&["snapshot", "create", "vm@b"]).succeeded().unwrap();
     client.write(offsets[1], &page(6)).unwrap();
 
-    assert_eq!(read(&cluster, 1, "vm@a", &offsets), [1, 2, 3, 0]);
-    assert_eq!(read(&cluster, 2, "vm@b", &offsets), [4, 2, 0, 5]);
-    assert_eq!(read(&cluster, 2, "vm", &offsets), [4, 6, 0, 5]);
+    assert_eq!(read(cluster, 1, "vm@a", &offsets), [1, 2, 3, 0]);
+    assert_eq!(read(cluster, 2, "vm@b", &offsets), [4, 2, 0, 5]);
+    assert_eq!(read(cluster, 2, "vm", &offsets), [4, 6, 0, 5]);
     let mut snapshot = cluster.connect(0, "vm@a").unwrap();
     assert!(snapshot.write(0, &page(9)).is_err(), "a snapshot is read-only");
     drop(snapshot);
@@ -72,8 +70,8 @@ fn snapshots_and_clones_keep_their_data() {
     clone.write(offsets[3], &page(7)).unwrap();
     clone.write(offsets[2] + PAGE as u64, &page(8)).unwrap();
     drop(clone);
-    assert_eq!(read(&cluster, 0, "web", &offsets), [1, 2, 3, 7]);
-    assert_eq!(read(&cluster, 0, "vm@a", &offsets), [1, 2, 3, 0]);
+    assert_eq!(read(cluster, 0, "web", &offsets), [1, 2, 3, 7]);
+    assert_eq!(read(cluster, 0, "vm@a", &offsets), [1, 2, 3, 0]);
 
     let delete = || run(&["snapshot", "delete", "--yes", "vm@a"]);
     delete().refused_with(&[Code::HasClones], &["vm@a", "web", "flatten"]).unwrap();
@@ -87,13 +85,13 @@ fn snapshots_and_clones_keep_their_data() {
     drop(client);
     run(&["volume", "delete", "--yes", "vm"]).refused_with(&[Code::HasSnapshots], &["vm@a"]).unwrap();
     rollback().succeeded().unwrap();
-    assert_eq!(read(&cluster, 1, "vm", &offsets), [1, 2, 3, 0]);
-    assert_eq!(read(&cluster, 1, "vm@b", &offsets), [4, 2, 0, 5]);
+    assert_eq!(read(cluster, 1, "vm", &offsets), [1, 2, 3, 0]);
+    assert_eq!(read(cluster, 1, "vm@b", &offsets), [4, 2, 0, 5]);
 
     run(&["volume", "flatten", "web"]).succeeded().unwrap();
     delete().succeeded().unwrap();
-    assert_eq!(read(&cluster, 0, "web", &offsets), [1, 2, 3, 7]);
-    assert_eq!(read(&cluster, 0, "vm", &offsets), [1, 2, 3, 0]);
+    assert_eq!(read(cluster, 0, "web", &offsets), [1, 2, 3, 7]);
+    assert_eq!(read(cluster, 0, "vm", &offsets), [1, 2, 3, 0]);
     let names = |value: &Value| -> Vec<String> {
         value.as_array().unwrap().iter().map(|one| one["name"].as_str().unwrap().to_owned()).collect()
     };
@@ -107,7 +105,7 @@ fn snapshots_and_clones_keep_their_data() {
 /// The first attempts fail, because the node may still serve. After its lease has ended, it no longer counts.
 #[test]
 fn a_snapshot_is_taken_without_a_node_that_hangs() {
-    let cluster = Cluster::start(3).unwrap();
+    let cluster = Cluster::start_small(3).unwrap();
     cluster.create_volume("vm", "16MiB", 3).unwrap();
     let mut client = cluster.connect(0, "vm").unwrap();
     client.write(0, &page(1)).unwrap();
@@ -121,7 +119,7 @@ fn a_snapshot_is_taken_without_a_node_that_hangs() {
 /// Regression: a deleted snapshot left a layer until its volume was deleted, and the number of layers is limited.
 #[test]
 fn the_layers_of_deleted_snapshots_disappear() {
-    let cluster = Cluster::start(3).unwrap();
+    let cluster = Cluster::start_small(3).unwrap();
     cluster.create_volume("vm", "16MiB", 3).unwrap();
     let mut client = cluster.connect(0, "vm").unwrap();
     let names: Vec<String> = (0..6).map(|number| format!("vm@{number}")).collect();
@@ -146,7 +144,7 @@ fn the_layers_of_deleted_snapshots_disappear() {
 /// With fstrim and daily snapshots, no space came back.
 #[test]
 fn trimmed_units_take_no_space_wherever_they_are_copied() {
-    let mut cluster = Cluster::start(3).unwrap();
+    let mut cluster = Cluster::start_small(3).unwrap();
     cluster.create_volume("vm", "16MiB", 3).unwrap();
     let mut client = cluster.connect(0, "vm").unwrap();
     client.write(0, &vec![1; 8 * UNIT as usize]).unwrap();
@@ -205,7 +203,7 @@ fn write_numbers(client: &mut Client, stop: &AtomicBool) -> Vec<(Instant, Instan
 
 #[test]
 fn snapshots_under_load_show_one_point_in_time() {
-    let cluster = Cluster::start(3).unwrap();
+    let cluster = Cluster::start_small(3).unwrap();
     cluster.create_volume("vm", "16MiB", 3).unwrap();
     let stop = AtomicBool::new(false);
     let mut client = cluster.connect(0, "vm").unwrap();

@@ -237,16 +237,16 @@ fn tools_without_an_address_use_the_socket_of_their_host() {
     let cluster = Cluster::start_with(1, options()).unwrap();
     // Nothing listens on the loopback address of a new namespace.
     let (namespace, directory) = (Namespace::create().unwrap(), cluster.directory().join("relay"));
-    let status = || {
+    let status = |timeout: &str| {
         let mut command = Command::new(program("xsan-cli"));
         command
-            .args(["--timeout", "2", "node", "list"])
+            .args(["--timeout", timeout, "node", "list"])
             .env_remove("XSAN_ADDRESS")
             .env("XSAN_RUN_DIR", &directory);
         namespace.confine(&mut command);
         Answer::of(&mut command).unwrap()
     };
-    status().refused_with(&[Code::Unreachable], &["127.0.0.1:8080", "relay/control.sock"]).unwrap();
+    status("2").refused_with(&[Code::Unreachable], &["127.0.0.1:8080", "relay/control.sock"]).unwrap();
 
     fs::create_dir(&directory).unwrap();
     let (listener, node) =
@@ -262,5 +262,5 @@ fn tools_without_an_address_use_the_socket_of_their_host() {
             });
         }
     });
-    assert!(status().succeeded().unwrap().stdout.contains("node-001"));
+    assert!(status("30").succeeded().unwrap().stdout.contains("node-001"));
 }

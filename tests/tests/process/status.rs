@@ -7,7 +7,7 @@ use xsan_tests::support::wait::{Look, until};
 /// Regression: `cluster status` showed "healthy: no volumes yet" while a node was down.
 #[test]
 fn cluster_status_is_not_healthy_while_health_warns() {
-    let mut cluster = Cluster::start(3).unwrap();
+    let mut cluster = Cluster::start_small(3).unwrap();
     let status = cluster.cli_json(&["cluster", "status"]).unwrap();
     assert_eq!((&status["health"], &status["severity"]), (&"healthy".into(), &"info".into()), "{status}");
 
@@ -26,9 +26,7 @@ fn cluster_status_is_not_healthy_while_health_warns() {
 
 /// Regression: shrinking cut off the end of a disk while a guest was using it.
 /// After growing, no message said that a running guest does not see the new size.
-#[test]
-fn a_volume_in_use_grows_for_later_connections_and_does_not_shrink() {
-    let cluster = Cluster::start(3).unwrap();
+pub fn a_volume_in_use_grows_for_later_connections_and_does_not_shrink(cluster: &Cluster) {
     cluster.create_volume("vm", "64MiB", 3).unwrap();
     let client = cluster.connect(1, "vm").unwrap();
     let resize = |options: &[&str]| cluster.cli(&[&["volume", "resize", "vm"], options].concat()).unwrap();
@@ -60,7 +58,7 @@ fn a_volume_in_use_grows_for_later_connections_and_does_not_shrink() {
 #[test]
 fn the_stages_of_a_primary_count_every_write() {
     const WRITES: u64 = 6000;
-    let cluster = Cluster::start(1).unwrap();
+    let cluster = Cluster::start_small(1).unwrap();
     cluster.create_volume("vm", "16MiB", 1).unwrap();
     let mut client = cluster.connect(0, "vm").unwrap();
     (0..WRITES).for_each(|_| client.write(0, &[1; 4096]).unwrap());

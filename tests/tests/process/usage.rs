@@ -18,26 +18,24 @@ fn wait_for(cluster: &Cluster, command: &[&str], pointer: &str, wanted: u64) {
     .unwrap();
 }
 
-#[test]
-fn volumes_and_snapshots_show_their_space() {
-    let cluster = Cluster::start(3).unwrap();
+pub fn volumes_and_snapshots_show_their_space(cluster: &Cluster) {
     cluster.create_volume("vm", "1GiB", 3).unwrap();
     let write = |mibs: std::ops::Range<u64>| {
         let mut client = cluster.connect(0, "vm").unwrap();
         mibs.for_each(|mib| client.write(mib * 5 * MIB, &vec![7; MIB as usize]).unwrap());
     };
-    wait_for(&cluster, &["volume", "info", "vm"], "/used_bytes", 0);
+    wait_for(cluster, &["volume", "info", "vm"], "/used_bytes", 0);
     write(0..8);
     cluster.cli_at(0, &["snapshot", "create", "vm@a"]).unwrap();
     write(5..10);
-    wait_for(&cluster, &["volume", "list"], "/0/used_bytes", 10 * MIB);
-    wait_for(&cluster, &["snapshot", "list"], "/0/used_bytes", 8 * MIB);
-    wait_for(&cluster, &["snapshot", "list"], "/0/freed_bytes", 3 * MIB);
+    wait_for(cluster, &["volume", "list"], "/0/used_bytes", 10 * MIB);
+    wait_for(cluster, &["snapshot", "list"], "/0/used_bytes", 8 * MIB);
+    wait_for(cluster, &["snapshot", "list"], "/0/freed_bytes", 3 * MIB);
     assert!(cluster.cli_at(1, &["volume", "list"]).unwrap().stdout.contains("10 MiB"));
     // The clone reads all data of the snapshot, so deleting that would free nothing.
     cluster.cli_at(0, &["volume", "clone", "vm@a", "clone"]).unwrap();
-    wait_for(&cluster, &["volume", "info", "clone"], "/used_bytes", 8 * MIB);
-    wait_for(&cluster, &["snapshot", "list"], "/0/freed_bytes", 0);
+    wait_for(cluster, &["volume", "info", "clone"], "/used_bytes", 8 * MIB);
+    wait_for(cluster, &["snapshot", "list"], "/0/freed_bytes", 0);
 }
 
 #[test]

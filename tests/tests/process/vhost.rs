@@ -23,7 +23,7 @@ fn socket(cluster: &Cluster, volume: &str) -> PathBuf {
 
 #[test]
 fn a_guest_and_nbd_clients_see_the_same_disk() {
-    let cluster = Cluster::start(3).unwrap();
+    let cluster = Cluster::start_small(3).unwrap();
     cluster.create_volume("a-disk", "128MiB", 3).unwrap();
     let path = socket(&cluster, "a-disk");
     assert_eq!(socket(&cluster, "a-disk"), path, "the command can be repeated");
@@ -84,7 +84,7 @@ fn unanswered(cluster: &Cluster, step: u64) -> (Guest, [Paused; 2]) {
 /// Without the list of requests in flight, the guest would wait for their answers for ever.
 #[test]
 fn a_killed_data_process_is_a_pause_for_the_guest() {
-    let cluster = Cluster::start(3).unwrap();
+    let cluster = Cluster::start_small(3).unwrap();
     cluster.create_volume("vm", "128MiB", 3).unwrap();
     let (mut guest, paused) = unanswered(&cluster, 4096);
     cluster.kill_data(0).unwrap();
@@ -111,7 +111,7 @@ fn a_killed_data_process_is_a_pause_for_the_guest() {
 /// The old connection answered requests that the new one repeated, and both wrote to the same ring.
 #[test]
 fn requests_in_flight_are_answered_once_after_a_new_connection() {
-    let cluster = Cluster::start(3).unwrap();
+    let cluster = Cluster::start_small(3).unwrap();
     cluster.create_volume("vm", "128MiB", 3).unwrap();
     // Each request has a block of its own, so the first node is the primary of some.
     let (mut guest, paused) = unanswered(&cluster, 4 * MIB);
@@ -128,7 +128,7 @@ fn requests_in_flight_are_answered_once_after_a_new_connection() {
 /// The device closed such a connection. So a guest that was paused during a restart lost its disk for good.
 #[test]
 fn a_front_end_continues_without_a_negotiation() {
-    let cluster = Cluster::start(1).unwrap();
+    let cluster = Cluster::start_small(1).unwrap();
     cluster.create_volume("vm", "64MiB", 1).unwrap();
     let mut guest = Guest::connect(&socket(&cluster, "vm"), 1).unwrap();
     guest.write(0, &[7; 4096]).unwrap();
@@ -138,7 +138,7 @@ fn a_front_end_continues_without_a_negotiation() {
 
 #[test]
 fn a_guest_gets_the_new_size_of_its_disk() {
-    let cluster = Cluster::start(1).unwrap();
+    let cluster = Cluster::start_small(1).unwrap();
     cluster.create_volume("vm", "64MiB", 1).unwrap();
     let mut guest = Guest::connect(&socket(&cluster, "vm"), 1).unwrap();
     assert_eq!(guest.size_bytes().unwrap(), 64 * MIB);
@@ -152,7 +152,7 @@ fn a_guest_gets_the_new_size_of_its_disk() {
 
 #[test]
 fn sockets_follow_their_volumes() {
-    let cluster = Cluster::start(1).unwrap();
+    let cluster = Cluster::start_small(1).unwrap();
     cluster.create_volume("vm", "64MiB", 1).unwrap();
     cluster.control().take_snapshot("vm@first").unwrap();
     let path = socket(&cluster, "vm");
@@ -189,7 +189,7 @@ fn sockets_follow_their_volumes() {
 /// A guest controls its ring and its memory, and QEMU is a process that may be taken over by its guest.
 #[test]
 fn rubbish_in_a_ring_hurts_only_its_guest() {
-    let cluster = Cluster::start(1).unwrap();
+    let cluster = Cluster::start_small(1).unwrap();
     cluster.create_volume("bad", "64MiB", 1).unwrap();
     cluster.create_volume("good", "64MiB", 1).unwrap();
     let pid = cluster.node(0).child("xsan-data").unwrap().pid;
@@ -252,7 +252,7 @@ fn expect_only_the_write(guest: &mut Guest, write: usize) {
 /// QEMU continues at the index of the used ring. So the destination lost the write, and repeated the later request.
 #[test]
 fn a_guest_migrates_after_its_data_process_died() {
-    let cluster = Cluster::start(3).unwrap();
+    let cluster = Cluster::start_small(3).unwrap();
     let (mut guest, write, paused) = overtaken(&cluster);
     cluster.kill_data(0).unwrap();
     paused.into_iter().for_each(|paused| paused.resume());
@@ -263,7 +263,7 @@ fn a_guest_migrates_after_its_data_process_died() {
 /// The stop counted recovered requests as taken, although they still waited for the volume.
 #[test]
 fn a_guest_migrates_before_its_recovered_requests_begin() {
-    let cluster = Cluster::start(3).unwrap();
+    let cluster = Cluster::start_small(3).unwrap();
     let (mut guest, write, paused) = overtaken(&cluster);
     let control = cluster.pause(0, Part::Control).unwrap();
     guest.reconnect().unwrap();
@@ -277,7 +277,7 @@ fn a_guest_migrates_before_its_recovered_requests_begin() {
 /// The stop blocked QEMU for the I/O timeout, and then closed the connection.
 #[test]
 fn a_guest_is_saved_while_storage_is_away() {
-    let mut cluster = Cluster::start(3).unwrap();
+    let mut cluster = Cluster::start_small(3).unwrap();
     cluster.create_volume("vm", "256MiB", 1).unwrap();
     let mut guest = Guest::connect(&socket(&cluster, "vm"), 1).unwrap();
     let is_remote =
@@ -299,7 +299,7 @@ fn a_guest_is_saved_while_storage_is_away() {
 /// QEMU ignores a new size while the disk is stopped, and does not read it on a new connection.
 #[test]
 fn a_resize_reaches_a_guest_that_was_stopped_or_disconnected() {
-    let cluster = Cluster::start(1).unwrap();
+    let cluster = Cluster::start_small(1).unwrap();
     cluster.create_volume("vm", "64MiB", 1).unwrap();
     let mut guest = Guest::connect(&socket(&cluster, "vm"), 1).unwrap();
     for (size_mib, continues) in
@@ -322,7 +322,7 @@ fn a_resize_reaches_a_guest_that_was_stopped_or_disconnected() {
 /// UEFI firmware reads a whole initrd with one request, and got an I/O error above 32 MiB.
 #[test]
 fn a_request_may_be_longer_than_all_buffers_of_its_connection() {
-    let cluster = Cluster::start(1).unwrap();
+    let cluster = Cluster::start_small(1).unwrap();
     cluster.create_volume("vm", "64MiB", 1).unwrap();
     let mut guest = Guest::connect(&socket(&cluster, "vm"), 1).unwrap();
     let pages: Vec<[u8; 4096]> = (0..40 * 256).map(|page| [(page % 251) as u8; 4096]).collect();
@@ -333,7 +333,7 @@ fn a_request_may_be_longer_than_all_buffers_of_its_connection() {
 
 #[test]
 fn the_memory_of_a_guest_is_in_no_core_dump() {
-    let cluster = Cluster::start(1).unwrap();
+    let cluster = Cluster::start_small(1).unwrap();
     cluster.create_volume("vm", "64MiB", 1).unwrap();
     let guest = Guest::connect(&socket(&cluster, "vm"), 1).unwrap();
     let pid = cluster.node(0).child("xsan-data").unwrap().pid;
@@ -347,7 +347,7 @@ fn the_memory_of_a_guest_is_in_no_core_dump() {
 /// Both serial numbers were the first 20 bytes of the name, so the guest had one link for two disks.
 #[test]
 fn disks_with_long_names_have_different_serial_numbers() {
-    let cluster = Cluster::start(1).unwrap();
+    let cluster = Cluster::start_small(1).unwrap();
     let [first, second] = ["database-server-disk-1", "database-server-disk-2"].map(|name| {
         cluster.create_volume(name, "64MiB", 1).unwrap();
         let mut guest = Guest::connect(&socket(&cluster, name), 1).unwrap();
@@ -360,7 +360,7 @@ fn disks_with_long_names_have_different_serial_numbers() {
 #[test]
 fn a_driver_without_flush_gets_write_through() {
     const WRITES: u64 = 50;
-    let cluster = Cluster::start(1).unwrap();
+    let cluster = Cluster::start_small(1).unwrap();
     cluster.create_volume("vm", "64MiB", 1).unwrap();
     let mut guest = Guest::connect(&socket(&cluster, "vm"), 1).unwrap();
     let flushes = |guest: &mut Guest| {
@@ -377,7 +377,7 @@ fn a_driver_without_flush_gets_write_through() {
 #[test]
 fn two_guests_of_one_socket_never_have_an_exclusive_volume_together() {
     const WAITS: &str = "another virtual machine on this socket";
-    let cluster = Cluster::start(1).unwrap();
+    let cluster = Cluster::start_small(1).unwrap();
     let create =
         ["volume", "create", "vm", "--size", "64MiB", "--replica-count", "1", "--access", "exclusive"];
     cluster.cli(&create).unwrap().succeeded().unwrap();

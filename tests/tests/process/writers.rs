@@ -79,40 +79,42 @@ fn follower(cluster: &Cluster) -> usize {
     (cluster.leader().unwrap() + 1) % 3
 }
 
-#[test]
-fn no_write_of_a_paused_gateway_lands_after_a_takeover() {
-    let mut cluster = Cluster::start(3).unwrap();
-    cluster.create_volume("vm", "256MiB", REPLICAS).unwrap();
-    let first = follower(&cluster);
-    let mut old = cluster.connect(first, "vm").unwrap();
-    write_all(&mut old, 1);
-    send_writes(&mut old, 2);
-    cluster.avoid(first);
-    let paused = cluster.pause(first, Part::All).unwrap();
-    // These writes wait in the socket until the gateway continues.
-    send_writes(&mut old, 2);
-    check_late_writes(&mut cluster, first, old, |cluster| {
-        drop(paused);
-        cluster.heal();
-    });
+mod timed {
+    use super::*;
+
+    #[test]
+    fn no_write_of_a_paused_gateway_lands_after_a_takeover() {
+        let mut cluster = Cluster::start_small(3).unwrap();
+        cluster.create_volume("vm", "256MiB", REPLICAS).unwrap();
+        let first = follower(&cluster);
+        let mut old = cluster.connect(first, "vm").unwrap();
+        write_all(&mut old, 1);
+        send_writes(&mut old, 2);
+        cluster.avoid(first);
+        let paused = cluster.pause(first, Part::All).unwrap();
+        // These writes wait in the socket until the gateway continues.
+        send_writes(&mut old, 2);
+        check_late_writes(&mut cluster, first, old, |cluster| {
+            drop(paused);
+            cluster.heal();
+        });
+    }
+
+    #[test]
+    fn no_write_of_a_gateway_that_was_cut_off_lands_after_a_takeover() {
+        let mut cluster = Cluster::start_switched(3, NodeOptions::default(), 7).unwrap();
+        cluster.create_volume("vm", "256MiB", REPLICAS).unwrap();
+        let first = follower(&cluster);
+        let mut old = cluster.connect(first, "vm").unwrap();
+        write_all(&mut old, 1);
+        cluster.set_links(first, Link::CUT);
+        // The gateway sends these writes again and again until the links are restored.
+        send_writes(&mut old, 2);
+        check_late_writes(&mut cluster, first, old, Cluster::heal);
+    }
 }
 
-#[test]
-fn no_write_of_a_gateway_that_was_cut_off_lands_after_a_takeover() {
-    let mut cluster = Cluster::start_switched(3, NodeOptions::default(), 7).unwrap();
-    cluster.create_volume("vm", "256MiB", REPLICAS).unwrap();
-    let first = follower(&cluster);
-    let mut old = cluster.connect(first, "vm").unwrap();
-    write_all(&mut old, 1);
-    cluster.set_links(first, Link::CUT);
-    // The gateway sends these writes again and again until the links are restored.
-    send_writes(&mut old, 2);
-    check_late_writes(&mut cluster, first, old, Cluster::heal);
-}
-
-#[test]
-fn an_exclusive_volume_has_one_owner() {
-    let cluster = Cluster::start(3).unwrap();
+pub fn an_exclusive_volume_has_one_owner(cluster: &Cluster) {
     let run = |arguments: &[&str]| cluster.cli(arguments).unwrap();
     let create =
         ["volume", "create", "vm", "--size", "256MiB", "--replica-count", "3", "--access", "exclusive"];
@@ -155,7 +157,7 @@ fn an_exclusive_volume_has_one_owner() {
 /// After the death of a host, its volumes and snapshots could not be changed or deleted for `down-out-interval`.
 #[test]
 fn a_takeover_closes_any_volume_or_snapshot_at_a_dead_node() {
-    let mut cluster = Cluster::start(3).unwrap();
+    let mut cluster = Cluster::start_small(3).unwrap();
     cluster.create_volume("vm", "256MiB", 3).unwrap();
     cluster.control().take_snapshot("vm@a").unwrap();
     let mut clients = ["vm", "vm@a"].map(|name| cluster.connect(2, name).unwrap());
