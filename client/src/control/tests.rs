@@ -237,14 +237,66 @@ async fn a_call_without_a_quorum_is_retried() {
     assert_eq!(calls.load(Ordering::SeqCst), 3);
 }
 
-#[tokio::test]
-async fn a_permanent_loss_of_quorum_ends_the_call_at_the_deadline() {
-    let (address, calls) = node(&[Answer::Refuse(Code::NoQuorum, "", "no leader")]).await;
-    let begin = Instant::now();
-    let error = client(&[&address]).cluster_status().await.expect_err("there is no quorum");
-    assert_eq!(error.code(), Code::NoQuorum);
-    assert!(begin.elapsed() < Duration::from_secs(2));
-    assert!(calls.load(Ordering::SeqCst) > 2);
+mod timed {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_permanent_loss_of_quorum_ends_the_call_at_the_deadline() {
+        let (address, calls) = node(&[Answer::Refuse(Code::NoQuorum, "", "no leader")]).await;
+        let begin = Instant::now();
+        let error = client(&[&address]).cluster_status().await.expect_err("there is no quorum");
+        assert_eq!(error.code(), Code::NoQuorum);
+        assert!(begin.elapsed() < Duration::from_secs(2));
+        assert!(calls.load(Ordering::SeqCst) > 2);
+    }
+
+    /// With `--timeout 10 --address A,B`, node A once used all the time.
+    /// The client then reported for B: "no answer within 0 s".
+    #[tokio::test]
+    async fn a_short_deadline_leaves_time_for_the_next_node() {
+        let (hanging, _) = node(&[Answer::Hang]).await;
+        let (good, _) = node(&[Answer::Good]).await;
+        client_with_deadline(&[&hanging, &good]).get_map().await.expect("the second node answers");
+        client_with_deadline(&[&hanging, &hanging, &good]).get_map().await.expect("the last node answers");
+    }
+
+    #[tokio::test]
+    async fn a_failed_connection_leaves_time_for_the_next_node() {
+        let (unconnected, _queue) = full_listener().await;
+        let (good, calls) = node(&[Answer::Good]).await;
+        client_with_deadline(&[&unconnected, &good])
+            .create_volume(create())
+            .await
+            .expect("the second node answers");
+        assert_eq!(calls.load(Ordering::SeqCst), 1);
+        let begin = Instant::now();
+        let error =
+            client_with_deadline(&[&unconnected, &unconnected]).get_map().await.expect_err("no connection");
+        assert_eq!(error.code(), Code::Unreachable);
+        assert!(begin.elapsed() < Duration::from_secs(3), "{:?}", begin.elapsed());
+    }
+
+    #[tokio::test]
+    async fn when_all_nodes_hang_each_gets_time_and_the_call_ends_at_the_deadline() {
+        let (first, first_calls) = node(&[Answer::Hang]).await;
+        let (last, last_calls) = node(&[Answer::Hang]).await;
+        let begin = Instant::now();
+        let error = client_with_deadline(&[&first, &last]).get_map().await.expect_err("no answer");
+        assert!(begin.elapsed() < Duration::from_secs(3), "{:?}", begin.elapsed());
+        let ClientError::Timeout { address, after, uncertain: false } = &error else { panic!("{error:?}") };
+        assert_eq!(*address, last);
+        assert!(*after >= Duration::from_millis(800), "{error}");
+        assert_eq!([first_calls, last_calls].map(|calls| calls.load(Ordering::SeqCst)), [1, 1]);
+    }
+
+    /// A node may hold a change during an election, and no other node may get the request meanwhile.
+    #[tokio::test]
+    async fn a_change_that_must_not_run_twice_may_use_all_the_time() {
+        let (slow, _) = node(&[Answer::GoodAfter(Duration::from_millis(1400))]).await;
+        let (good, calls) = node(&[Answer::Good]).await;
+        client_with_deadline(&[&slow, &good]).create_volume(create()).await.expect("the first node answers");
+        assert_eq!(calls.load(Ordering::SeqCst), 0);
+    }
 }
 
 /// The next leader may commit the first attempt, so the second one finds the volume that the first created.
@@ -286,54 +338,6 @@ async fn a_change_is_not_repeated_after_a_timeout() {
     assert_eq!(error.code(), Code::Timeout);
     assert!(error.is_uncertain());
     assert!(error.to_string().contains("may or may not"), "{error}");
-    assert_eq!(calls.load(Ordering::SeqCst), 0);
-}
-
-/// With `--timeout 10 --address A,B`, node A once used all the time.
-/// The client then reported for B: "no answer within 0 s".
-#[tokio::test]
-async fn a_short_deadline_leaves_time_for_the_next_node() {
-    let (hanging, _) = node(&[Answer::Hang]).await;
-    let (good, _) = node(&[Answer::Good]).await;
-    client_with_deadline(&[&hanging, &good]).get_map().await.expect("the second node answers");
-    client_with_deadline(&[&hanging, &hanging, &good]).get_map().await.expect("the last node answers");
-}
-
-#[tokio::test]
-async fn a_failed_connection_leaves_time_for_the_next_node() {
-    let (unconnected, _queue) = full_listener().await;
-    let (good, calls) = node(&[Answer::Good]).await;
-    client_with_deadline(&[&unconnected, &good])
-        .create_volume(create())
-        .await
-        .expect("the second node answers");
-    assert_eq!(calls.load(Ordering::SeqCst), 1);
-    let begin = Instant::now();
-    let error =
-        client_with_deadline(&[&unconnected, &unconnected]).get_map().await.expect_err("no connection");
-    assert_eq!(error.code(), Code::Unreachable);
-    assert!(begin.elapsed() < Duration::from_secs(3), "{:?}", begin.elapsed());
-}
-
-#[tokio::test]
-async fn when_all_nodes_hang_each_gets_time_and_the_call_ends_at_the_deadline() {
-    let (first, first_calls) = node(&[Answer::Hang]).await;
-    let (last, last_calls) = node(&[Answer::Hang]).await;
-    let begin = Instant::now();
-    let error = client_with_deadline(&[&first, &last]).get_map().await.expect_err("no answer");
-    assert!(begin.elapsed() < Duration::from_secs(3), "{:?}", begin.elapsed());
-    let ClientError::Timeout { address, after, uncertain: false } = &error else { panic!("{error:?}") };
-    assert_eq!(*address, last);
-    assert!(*after >= Duration::from_millis(800), "{error}");
-    assert_eq!([first_calls, last_calls].map(|calls| calls.load(Ordering::SeqCst)), [1, 1]);
-}
-
-/// A node may hold a change during an election, and no other node may get the request meanwhile.
-#[tokio::test]
-async fn a_change_that_must_not_run_twice_may_use_all_the_time() {
-    let (slow, _) = node(&[Answer::GoodAfter(Duration::from_millis(1400))]).await;
-    let (good, calls) = node(&[Answer::Good]).await;
-    client_with_deadline(&[&slow, &good]).create_volume(create()).await.expect("the first node answers");
     assert_eq!(calls.load(Ordering::SeqCst), 0);
 }
 

@@ -85,26 +85,32 @@ async fn a_follower_gets_as_many_entries_as_fit_into_a_message() {
     assert_eq!(log.try_get_log_entries(1..6).await.expect("the entries exist").len(), 5);
 }
 
-/// Regression: sending entries timed out as early as a heartbeat.
-/// The entries were sent again together with newer ones, and never arrived at a follower on a busy host.
-/// That node then kept using an old map.
-#[tokio::test]
-async fn entries_have_a_longer_deadline_than_heartbeats() {
-    // This listener accepts connections and never answers.
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let address = silent.local_addr().expect("the socket is bound").to_string();
-    let mut network = Network { node: 1, channels: Channels::new(&ClusterId::default()) };
-    let mut peer = network.new_client(2, &BasicNode { addr: address }).await;
-    let heartbeat = Duration::from_millis(100);
-    let mut wait = async |entries| {
-        let vote = encoding::vote(&proto::VoteRecord { term: 1, node: 1, committed: true });
-        let request = AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
-        let began = Instant::now();
-        peer.append_entries(request, RPCOption::new(heartbeat)).await.expect_err("the peer never answers");
-        began.elapsed()
-    };
-    assert!(wait(Vec::new()).await < APPEND_WAIT / 2);
-    assert!(wait(vec![command(1, "a")]).await >= APPEND_WAIT);
+mod timed {
+    use super::*;
+
+    /// Regression: sending entries timed out as early as a heartbeat.
+    /// The entries were sent again together with newer ones, and never arrived at a follower on a busy host.
+    /// That node then kept using an old map.
+    #[tokio::test]
+    async fn entries_have_a_longer_deadline_than_heartbeats() {
+        // This listener accepts connections and never answers.
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = silent.local_addr().expect("the socket is bound").to_string();
+        let mut network = Network { node: 1, channels: Channels::new(&ClusterId::default()) };
+        let mut peer = network.new_client(2, &BasicNode { addr: address }).await;
+        let heartbeat = Duration::from_millis(100);
+        let mut wait = async |entries| {
+            let vote = encoding::vote(&proto::VoteRecord { term: 1, node: 1, committed: true });
+            let request = AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
+            let began = Instant::now();
+            peer.append_entries(request, RPCOption::new(heartbeat))
+                .await
+                .expect_err("the peer never answers");
+            began.elapsed()
+        };
+        assert!(wait(Vec::new()).await < APPEND_WAIT / 2);
+        assert!(wait(vec![command(1, "a")]).await >= APPEND_WAIT);
+    }
 }
 
 /// Regression: a node name of some megabytes was written to the log unchecked.

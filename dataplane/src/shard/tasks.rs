@@ -357,33 +357,37 @@ mod tests {
     use super::super::mailbox::mesh;
     use super::*;
 
-    /// A shard that always got messages did not check its sockets, its timers and the link with its lease.
-    #[test]
-    fn a_busy_shard_still_checks_its_timers() {
-        let driver = monoio::RuntimeBuilder::<monoio::IoUringDriver>::new().enable_timer().build();
-        driver.unwrap().block_on(async {
-            let mut ends = mesh(2, 64);
-            let mut other = ends.pop().unwrap();
-            let own = RefCell::new(ends.pop().unwrap());
-            let (handle, fired, begin) = (Handle::new(), Rc::new(Cell::new(false)), Instant::now());
-            let timer = fired.clone();
-            monoio::spawn(async move {
-                monoio::time::sleep(TICK).await;
-                timer.set(true);
+    mod timed {
+        use super::*;
+
+        /// A shard that always got messages did not check its sockets, its timers and the link with its lease.
+        #[test]
+        fn a_busy_shard_still_checks_its_timers() {
+            let driver = monoio::RuntimeBuilder::<monoio::IoUringDriver>::new().enable_timer().build();
+            driver.unwrap().block_on(async {
+                let mut ends = mesh(2, 64);
+                let mut other = ends.pop().unwrap();
+                let own = RefCell::new(ends.pop().unwrap());
+                let (handle, fired, begin) = (Handle::new(), Rc::new(Cell::new(false)), Instant::now());
+                let timer = fired.clone();
+                monoio::spawn(async move {
+                    monoio::time::sleep(TICK).await;
+                    timer.set(true);
+                });
+                handle.push(Event::Wake);
+                let mut turns = pin!(run_turns(&handle, &own, ShardIndex(0), |events| {
+                    events.clear();
+                    other.send(ShardIndex(0), Message::StatusDue);
+                    other.flush();
+                    assert!(begin.elapsed() < 50 * TICK, "the timer is late");
+                }));
+                poll_fn(|context| match fired.get() {
+                    true => Poll::Ready(()),
+                    false => turns.as_mut().poll(context),
+                })
+                .await;
             });
-            handle.push(Event::Wake);
-            let mut turns = pin!(run_turns(&handle, &own, ShardIndex(0), |events| {
-                events.clear();
-                other.send(ShardIndex(0), Message::StatusDue);
-                other.flush();
-                assert!(begin.elapsed() < 50 * TICK, "the timer is late");
-            }));
-            poll_fn(|context| match fired.get() {
-                true => Poll::Ready(()),
-                false => turns.as_mut().poll(context),
-            })
-            .await;
-        });
+        }
     }
 
     /// Every shard dials all shards of other nodes, so three 16-core hosts could not connect with 1024 files.
