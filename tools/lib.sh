@@ -79,12 +79,14 @@ prefer_whole_builds() {
     compgen -G "$root/target/debug/incremental/*" >/dev/null || export CARGO_INCREMENTAL=0
 }
 
-# Builds XSAN after checking the machine for nodes with this many MiB of buffers. Further arguments go to cargo.
+# Builds XSAN's programs and one that drives them. The arguments: MiB of the nodes' buffers, and that program.
+# Simulator and fuzzer are left out, because they would enable the data plane's feature `testing`.
 build_release() {
     check_machine "$1"
     "$root/tools/setup"
     echo "building XSAN (release; the first time takes some minutes)"
-    (cd "$root" && cargo build --release --locked --workspace --bins --quiet "${@:2}")
+    (cd "$root" && cargo build --release --locked --quiet --workspace --exclude xsan-sim --exclude xsan-fuzz \
+        --bin=xsan-{node,control,data,libvirt,pool,cli,debug} --bin "$2")
 }
 
 # Prints the short hash of a commit.
@@ -123,19 +125,19 @@ help_if_asked() {
     fi
 }
 
-# Runs a program of this build in a new work directory. The directory is removed unless the program fails.
+# Runs a program, given by its path in target/, in a new work directory. That is removed unless the program fails.
 # The program's nodes end with it, so nothing else needs to be stopped.
 run_in_work_directory() {
-    local name=$1 status=0
+    local path=$1 status=0
     shift
     mkdir -p "$base"
-    work=$(mktemp -d "$base/${name#xsan-}-XXXX")
+    work=$(mktemp -d "$base/${path#*/xsan-}-XXXX")
     # libvirt runs QEMU as a user of its own, which has to reach the sockets.
     chmod 711 "$work"
     trap 'clean_up $?' EXIT
     trap 'exit 130' INT
     trap 'exit 143' TERM
-    XSAN_KEEP=caller XSAN_WORK_DIR=$work "$root/target/release/$name" "$@" &
+    XSAN_KEEP=caller XSAN_WORK_DIR=$work "$root/target/$path" "$@" &
     program=$!
     wait "$program" || status=$?
     program=

@@ -180,6 +180,19 @@ fn comments_contain_no_tests() {
     assert_none("code in comments; mark it as `text`, or make it a test or an example", &broken);
 }
 
+/// A release builds the default members. A crate of tests among them would enable `xsan-dataplane/testing`.
+#[test]
+fn the_default_members_are_the_product() {
+    let manifest = fs::read_to_string(root().join("Cargo.toml")).unwrap();
+    let list = |key: &str| -> Vec<&str> {
+        let (_, rest) = manifest.split_once(&format!("\n{key} = [")).unwrap();
+        rest.split(']').next().unwrap().split('"').skip(1).step_by(2).collect()
+    };
+    let mut product = list("members");
+    product.retain(|member| !member.starts_with("tests") && !member.starts_with("benches"));
+    assert_eq!(list("default-members"), product);
+}
+
 #[test]
 fn no_file_contains_a_path_of_one_machine() {
     let roots = ["/root/", "/home/", "/work/"];
