@@ -1,9 +1,14 @@
 //! A cluster of real nodes, on loopback or behind a switch: start, faults, waiting, stop.
 //!
-//! Only one cluster runs at a time in a process, because tests measure time.
+//! Only one cluster runs at a time in a process. cargo-nextest gives each test a process of its own.
 //! A cluster removes its directory when it is dropped.
 //! It keeps the directory and prints its path when nodes fail to start, a test panics or `XSAN_KEEP` is set.
 //! `XSAN_KEEP=caller` leaves the directory to the calling script (`tools/lib.sh`).
+
+pub mod control;
+pub mod network;
+pub mod node;
+pub mod released;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -19,15 +24,16 @@ use tempfile::TempDir;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::ClusterStatusReply;
 
-use crate::control::{self, Control};
-use crate::device::LoopDevice;
-use crate::nbd::Client;
-use crate::network::Network;
-use crate::node::{FirstStart, Node, NodeOptions, Part, Paused, binary_directory, node_name, program};
-use crate::process::Usage;
-use crate::released;
-use crate::switch::{Link, Switch};
-use crate::wait::{Look, until};
+use crate::cluster::control::Control;
+use crate::cluster::network::Network;
+use crate::cluster::node::{
+    FirstStart, Node, NodeOptions, Part, Paused, binary_directory, node_name, program,
+};
+use crate::faults::device::LoopDevice;
+use crate::faults::switch::{Link, Switch};
+use crate::load::nbd::Client;
+use crate::support::process::Usage;
+use crate::support::wait::{Look, until};
 
 pub const CLUSTER_ID: &str = "xsan-test";
 /// Deadline for a state that needs only messages between nodes.
@@ -64,6 +70,11 @@ impl Cluster {
         Self::start_with(node_count, NodeOptions::default())
     }
 
+    /// Like `start`, for tests that keep less than 100 MiB on a node. Allocating the devices takes most of a start.
+    pub fn start_small(node_count: usize) -> Result<Self> {
+        Self::start_with(node_count, NodeOptions { file_size: "256MiB".to_owned(), ..NodeOptions::default() })
+    }
+
     /// Founds a cluster with node 0 and joins the others. All nodes serve when this returns.
     pub fn start_with(node_count: usize, options: NodeOptions) -> Result<Self> {
         let mut cluster = Self::prepare(options)?;
@@ -98,7 +109,7 @@ impl Cluster {
         let programs = options.programs.clone().unwrap_or_else(binary_directory);
         ensure!(
             programs.join("xsan-node").exists(),
-            "{} holds no xsan-node; build it: cargo build --workspace --bins",
+            "{} holds no xsan-node; tools/test process builds it",
             programs.display()
         );
         let directory = WorkDirectory::create()?;

@@ -2,12 +2,12 @@
 
 use std::fs::File;
 
+use xsan_tests::cluster::control::repaired_pages;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
-use xsan_tests::control::repaired_pages;
-use xsan_tests::random::Random;
-use xsan_tests::rot::{find_pages, overwrite, wait_destaged};
-use xsan_tests::stamp::{PAGE_SIZE, Stamp};
-use xsan_tests::wait::{Look, until};
+use xsan_tests::faults::rot::{find_pages, overwrite, wait_destaged};
+use xsan_tests::load::stamp::{PAGE_SIZE, Stamp};
+use xsan_tests::support::random::Random;
+use xsan_tests::support::wait::{Look, until};
 
 const PAGE_COUNT: u64 = 32;
 const DAMAGED_COUNT: u64 = 5;
@@ -19,7 +19,7 @@ fn content(page: u64) -> Vec<u8> {
 
 #[test]
 fn a_damaged_page_is_never_returned_and_is_repaired() {
-    let cluster = Cluster::start(3).unwrap();
+    let cluster = Cluster::start_small(3).unwrap();
     cluster.create_volume("rot", "256MiB", 3).unwrap();
     let mut client = cluster.connect(0, "rot").unwrap();
     for page in 0..PAGE_COUNT {

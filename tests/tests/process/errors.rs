@@ -8,8 +8,8 @@ use std::process::Command;
 
 use serde_json::json;
 use xsan_protocol::error::Code;
+use xsan_tests::cluster::node::{FirstStart, Node, NodeOptions, program};
 use xsan_tests::cluster::{Answer, CLUSTER_ID, Cluster};
-use xsan_tests::node::{FirstStart, Node, NodeOptions, program};
 
 /// Runs a node's first start and expects it to fail with one of `codes`.
 fn refused(command: &mut Command, codes: &[Code], words: &[&str]) {
@@ -34,7 +34,7 @@ fn assert_no_node_in(data_dir: &Path) {
 
 #[test]
 fn a_refused_join_leaves_nothing_and_can_be_corrected() {
-    let mut cluster = Cluster::start(1).unwrap();
+    let mut cluster = Cluster::start_small(1).unwrap();
     let spare = cluster.spare_node().unwrap();
     let join = cluster.next_start();
 
@@ -58,7 +58,7 @@ fn a_refused_join_leaves_nothing_and_can_be_corrected() {
 
 #[test]
 fn a_data_directory_that_holds_a_node_is_not_founded_again() {
-    let mut cluster = Cluster::start(1).unwrap();
+    let mut cluster = Cluster::start_small(1).unwrap();
     cluster.stop_node(0).unwrap();
     let node = cluster.node(0);
     let command = node.first_command("xsan-other", FirstStart::Init);
@@ -116,9 +116,7 @@ fn a_busy_port_is_named() {
     }
 }
 
-#[test]
-fn a_second_process_in_a_data_directory_is_refused() {
-    let cluster = Cluster::start(1).unwrap();
+pub fn a_second_process_in_a_data_directory_is_refused(cluster: &Cluster) {
     let node = cluster.node(0);
     let mut second = Command::new(program("xsan-node"));
     second.arg("--data-dir").arg(&node.data_dir);
@@ -163,7 +161,7 @@ fn a_device_with_data_is_refused_and_unchanged() {
     let device = cluster.directory().join("disk.img");
     fs::File::create(&device).unwrap().set_len(1 << 30).unwrap();
     let name = device.display().to_string();
-    xsan_tests::tools::run("mke2fs", ["-q", "-t", "ext4", &name]).unwrap();
+    xsan_tests::support::tools::run("mke2fs", ["-q", "-t", "ext4", &name]).unwrap();
     let config = json!({
         "cluster": { "bind_port": node.control.port() },
         "storage": { "devices": [{ "path": name, "type": "ssd", "role": "capacity" }] },
@@ -173,12 +171,10 @@ fn a_device_with_data_is_refused_and_unchanged() {
     fs::write(&path, config.to_string()).unwrap();
     let text = path.display().to_string();
     refused(&mut changed(&node, FirstStart::Init, "--config", &text), &[Code::DeviceInUse], &[&name]);
-    xsan_tests::tools::run("e2fsck", ["-fn", &name]).unwrap();
+    xsan_tests::support::tools::run("e2fsck", ["-fn", &name]).unwrap();
 }
 
-#[test]
-fn refused_volume_commands_change_no_volume() {
-    let cluster = Cluster::start(3).unwrap();
+pub fn refused_volume_commands_change_no_volume(cluster: &Cluster) {
     cluster.create_volume("taken", "64MiB", 3).unwrap();
     let refused = |arguments: &[&str], codes: &[Code], words: &[&str]| {
         cluster.cli(arguments).unwrap().refused_with(codes, words).unwrap();
