@@ -156,7 +156,7 @@ impl FakeData {
     }
 
     pub fn has_lease(&self) -> bool {
-        self.received().lease > crate::clock::now().0
+        self.received().lease > xsan_controlplane::clock::now().0
     }
 }
 
@@ -196,7 +196,7 @@ async fn run(path: std::path::PathBuf, hello: proto::DataHello, received: Arc<Mu
             tokio::time::sleep(Duration::from_millis(5)).await;
             let mut received = watched.lock().expect("no task panicked");
             if received.lease != 0 {
-                let left = BootTime(received.lease).since(crate::clock::now());
+                let left = BootTime(received.lease).since(xsan_controlplane::clock::now());
                 received.lapsed |= left.is_zero();
                 received.margin_min = Some(received.margin_min.map_or(left, |least| least.min(left)));
             }

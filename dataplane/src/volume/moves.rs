@@ -28,7 +28,10 @@ pub struct Route {
 
 /// Blocks that primaries have reported as moved, by their lineage before the move.
 #[derive(Clone, Default)]
-pub struct MovedBlocks(Rc<RefCell<HashMap<Lineage, (Direction, HashSet<BlockIndex>)>>>);
+pub struct MovedBlocks(Rc<RefCell<HashMap<Lineage, Moved>>>);
+
+/// The blocks of a lineage that have moved in one direction.
+type Moved = (Direction, HashSet<BlockIndex>);
 
 fn direction(map: &ClusterMap, from: Lineage) -> Option<Direction> {
     map.moves.get(&from).map(|one| Direction(one.to, one.turns))

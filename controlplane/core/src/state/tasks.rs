@@ -12,7 +12,7 @@ use xsan_protocol::ids::VolumeId;
 use xsan_protocol::limits::TASKS_MAX;
 use xsan_protocol::map::Volume;
 use xsan_protocol::proto::command::{BeginTask, EndTask, ReportTask};
-use xsan_protocol::proto::{Task, TaskEnding, TaskKind, TaskOutcome};
+use xsan_protocol::proto::{Task, TaskEnding, TaskOutcome};
 
 use super::command::{Command, NewVolume, Reply};
 use super::error::StateError;

@@ -173,10 +173,10 @@ fn a_moved_block_counts_once_for_the_lineage_of_its_volume() {
     let mut bench = Bench::new();
     (0..2).for_each(|index| bench.write(0, index, 0));
     let to = Lineage(8);
-    bench
-        .map
-        .moves
-        .insert(LINEAGE, Move { to, pool: PoolId(2), stage: MoveStage::Copying, since: MapVersion(1) });
+    bench.map.moves.insert(
+        LINEAGE,
+        Move { to, pool: PoolId(2), stage: MoveStage::Copying, since: MapVersion(1), turns: 0 },
+    );
     bench.use_map();
     bench.change((to, 0, 0), PageRange::new(0, 1), 1);
     bench.write(MOVED.0, 0, 0);

@@ -383,16 +383,16 @@ fn event_file() -> Vec<u8> {
         message: "node node-003 is down: it has no lease".to_owned(),
         seen_by: String::new(),
     };
-    events::file::encode(vec![event(1_795_235_400_000, "node-down"), event(u64::MAX, "node-up")])
+    event_file::encode(vec![event(1_795_235_400_000, "node-down"), event(u64::MAX, "node-up")])
 }
 
 fn check_events(bytes: &[u8]) -> anyhow::Result<Verdict> {
     // The raw input almost never has a valid checksum, so this call only checks for panics.
-    events::file::decode(bytes).ok();
+    event_file::decode(bytes).ok();
     let content = [&crc64(bytes).to_le_bytes()[..], bytes].concat();
-    let decoded = MESSAGE_BOUND.enforce(bytes.len(), || events::file::decode(&content))?;
+    let decoded = MESSAGE_BOUND.enforce(bytes.len(), || event_file::decode(&content))?;
     if let Ok(found) = &decoded {
-        let again = events::file::decode(&events::file::encode(found.clone()))?;
+        let again = event_file::decode(&event_file::encode(found.clone()))?;
         ensure!(again == *found, "events change when they are encoded and decoded");
         let kept = EventLog::after(found.clone()).list();
         ensure!(

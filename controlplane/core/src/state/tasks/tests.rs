@@ -1,6 +1,7 @@
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{Incarnation, NodeId};
 use xsan_protocol::proto::ReportTaskRequest;
+use xsan_protocol::proto::TaskKind;
 
 use super::*;
 use crate::sample;
