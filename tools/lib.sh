@@ -96,8 +96,11 @@ build_commit() {
     rm -rf "$directory"
     mkdir -p "$directory/source"
     git -C "$root" archive "$1" | tar -x -C "$directory/source"
+    local packages=(-p xsan-cli -p xsan-controlplane -p xsan-dataplane)
+    # Up to release 0.2.0, xsan-node is a program of the package xsan-cli.
+    if [ -d "$directory/source/node" ]; then packages+=(-p xsan-node); fi
     (cd "$directory/source" &&
-        CARGO_TARGET_DIR=$directory/build cargo build --release --locked --quiet -p xsan-cli -p xsan-controlplane -p xsan-dataplane)
+        CARGO_TARGET_DIR=$directory/build cargo build --release --locked --quiet "${packages[@]}")
     mkdir -p "$programs.new"
     cp "$directory"/build/release/xsan-{node,control,data,cli} "$programs.new"
     mv "$programs.new" "$programs"

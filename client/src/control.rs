@@ -5,6 +5,7 @@
 //! Invariants
 //! - A change that must not run twice is sent again only if it certainly did not run.
 //!   A later error of a change that may have run is marked as `uncertain`.
+//! - A client with several addresses sends a change only to a node that has just answered.
 //! - No call takes longer than `Options::deadline`.
 
 mod hosts;
@@ -13,11 +14,9 @@ mod volumes;
 
 use std::collections::HashMap;
 use std::future::Future;
-use std::path::Path;
-use std::str::FromStr;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use std::{fmt, net::SocketAddr};
 
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::{Channel, Endpoint};
@@ -28,68 +27,17 @@ use xsan_protocol::proto;
 use xsan_protocol::proto::cluster_client::ClusterClient;
 use xsan_protocol::proto::raft_client::RaftClient;
 
+use crate::address::Address;
 use crate::error::{ClientError, Refusal};
 
-/// The control plane's port if an address names none.
-const PORT_DEFAULT: u16 = 8080;
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The time that a normal answer may take. A node waits up to 3 s for the answers of other nodes.
 const ANSWER_MAX: Duration = Duration::from_secs(4);
-
-/// The host and port of a node's control plane, or its Unix socket.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Address(String);
-
-/// The text is not an address.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not an address; write HOST or HOST:PORT, as 192.168.1.10:8080 or [fd00::1]:8080")]
-pub struct AddressError(String);
-
-impl Address {
-    /// Returns the address of a Unix socket on this host.
-    pub fn of_socket(path: &Path) -> Self {
-        // Only the first character distinguishes a path from a host.
-        Self(std::path::absolute(path).as_deref().unwrap_or(path).display().to_string())
-    }
-
-    fn uri(&self) -> String {
-        format!("{}://{self}", if self.0.starts_with('/') { "unix" } else { "http" })
-    }
-}
-
-impl FromStr for Address {
-    type Err = AddressError;
-
-    fn from_str(text: &str) -> Result<Self, AddressError> {
-        let error = || AddressError(text.to_owned());
-        if let Ok(ip) = text.parse() {
-            return Ok(Self(SocketAddr::new(ip, PORT_DEFAULT).to_string()));
-        }
-        if let Ok(address) = text.parse::<SocketAddr>() {
-            return if address.port() == 0 { Err(error()) } else { Ok(Self(address.to_string())) };
-        }
-        let (host, port) = match text.split_once(':') {
-            Some((host, port)) => (host, port.parse().ok().filter(|port| *port != 0).ok_or_else(error)?),
-            None => (text, PORT_DEFAULT),
-        };
-        let is_host =
-            !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c));
-        if is_host { Ok(Self(format!("{host}:{port}"))) } else { Err(error()) }
-    }
-}
-
-impl From<SocketAddr> for Address {
-    fn from(address: SocketAddr) -> Self {
-        Self(address.to_string())
-    }
-}
-
-impl fmt::Display for Address {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
+/// The time for the question whether a node answers. The node needs no other node for it.
+const PROBE_MAX: Duration = Duration::from_millis(1500);
+/// A node holds a change for 10 s before it reports that there is no quorum.
+const HOLD_MAX: Duration = Duration::from_millis(10_500);
 
 /// Time limits of a client's calls.
 #[derive(Clone, Copy, Debug)]
@@ -153,11 +101,22 @@ enum RoundError {
 enum AttemptError {
     /// The request was not sent.
     NoConnection(String),
+    /// The request was not sent, because the node did not answer the question before it.
+    Silent(Duration),
     Refused(Refusal),
     /// The request was sent and may have been carried out.
     Broken,
     TimedOut(Duration),
     NotXsan(String),
+}
+
+/// The results of a call's earlier attempts.
+#[derive(Default)]
+struct Earlier {
+    /// The first node that may have carried out the request without a clear answer.
+    in_doubt: Option<Address>,
+    /// The last refusal whose cause may end by itself, such as a missing quorum.
+    refusal: Option<Refusal>,
 }
 
 fn cluster(channel: Channel) -> ClusterClient<Channel> {
@@ -201,12 +160,11 @@ impl ControlClient {
         let begin = Instant::now();
         let deadline = begin + self.options.deadline;
         let mut backoff = BACKOFF_FIRST;
-        // The first node that may have carried out the request without a clear answer.
-        let mut in_doubt = None;
+        let mut earlier = Earlier::default();
         loop {
-            match self.round(effect, &request, &ask, deadline, &mut in_doubt).await {
+            match self.round(effect, &request, &ask, deadline, &mut earlier).await {
                 Ok(answer) => return Ok(answer),
-                Err(RoundError::Final(error)) => return Err(error.after_attempt(in_doubt)),
+                Err(RoundError::Final(error)) => return Err(self.final_error(error, earlier)),
                 Err(RoundError::Retry { error, at_once }) => {
                     let last = match error {
                         ClientError::Unreachable { .. } => {
@@ -215,18 +173,30 @@ impl ControlClient {
                         _ => deadline,
                     };
                     if Instant::now() + backoff >= last {
-                        return Err(error.after_attempt(in_doubt));
+                        return Err(self.final_error(error, earlier));
                     }
                     if !at_once {
                         sleep(backoff).await;
                     }
                     // The sleep may have taken longer than planned.
                     if Instant::now() >= deadline {
-                        return Err(error.after_attempt(in_doubt));
+                        return Err(self.final_error(error, earlier));
                     }
                     backoff = (backoff * 2).min(BACKOFF_MAX);
                 }
             }
+        }
+    }
+
+    /// Returns the error of a whole call.
+    ///
+    /// The deadline may have cut the last attempt short. The reason of an earlier refusal then says more.
+    fn final_error(&self, error: ClientError, Earlier { in_doubt, refusal }: Earlier) -> ClientError {
+        match (error, refusal) {
+            (ClientError::Timeout { after, .. }, Some(refusal)) if after < self.options.attempt_timeout => {
+                ClientError::Refused(Refusal { uncertain: in_doubt.is_some(), ..refusal })
+            }
+            (error, _) => error.after_attempt(in_doubt),
         }
     }
 
@@ -238,7 +208,7 @@ impl ControlClient {
         request: &Q,
         ask: &F,
         deadline: Instant,
-        in_doubt: &mut Option<Address>,
+        earlier: &mut Earlier,
     ) -> Result<T, RoundError>
     where
         Q: Clone,
@@ -246,6 +216,7 @@ impl ControlClient {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let addresses = self.addresses();
+        let in_doubt = &mut earlier.in_doubt;
         let mut unreachable = None;
         let mut error = None;
         for (address, others) in addresses.iter().zip((0..addresses.len() as u32).rev()) {
@@ -263,6 +234,9 @@ impl ControlClient {
             let address = address.clone();
             match failure {
                 AttemptError::NoConnection(reason) => unreachable = Some(reason),
+                AttemptError::Silent(after) => {
+                    error.get_or_insert(ClientError::Timeout { address, after, uncertain: false });
+                }
                 AttemptError::Refused(mut refusal) => {
                     refusal.uncertain = in_doubt.is_some();
                     let retry = refusal.retry();
@@ -271,6 +245,9 @@ impl ControlClient {
                     // The leader may have lost its quorum, failed to write its log, or be stopping.
                     let in_log = matches!(refusal.code(), Some(Code::NoQuorum | Code::Busy));
                     mark_in_doubt(in_log && effect != Effect::Read, in_doubt, &address);
+                    if retry == Retry::Backoff {
+                        earlier.refusal = Some(refusal.clone());
+                    }
                     let refused = ClientError::Refused(refusal);
                     match (retry, leader) {
                         (Retry::Never, _) => return Err(RoundError::Final(refused)),
@@ -321,9 +298,11 @@ impl ControlClient {
         let too_late = || AttemptError::NoConnection("no connection in time".to_owned());
         let connecting = timeout(time_share(left(), others), self.channel(address));
         let channel = connecting.await.map_err(|_| too_late())?.map_err(AttemptError::NoConnection)?;
-        // A change that must not run twice is sent to no other node, so it may use all the time that is left.
-        let others = if effect == Effect::Once { 0 } else { others };
-        let wait = self.options.attempt_timeout.min(time_share(left(), others));
+        if effect != Effect::Read && self.state().addresses.len() > 1 {
+            let wait = PROBE_MAX.min(self.options.attempt_timeout).min(time_share(left(), others));
+            self.probe(address, channel.clone(), wait).await?;
+        }
+        let wait = self.options.attempt_timeout.min(answer_time(effect, left(), others));
         if wait.is_zero() {
             return Err(too_late());
         }
@@ -345,6 +324,18 @@ impl ControlClient {
             _ if is_transport(&status) => AttemptError::Broken,
             _ => AttemptError::NotXsan(status.message().to_owned()),
         })
+    }
+
+    /// Checks that a node answers. The kernel accepts connections for a process that hangs.
+    async fn probe(&self, address: &Address, channel: Channel, wait: Duration) -> Result<(), AttemptError> {
+        let request = proto::GetMapRequest { only_nodes: true };
+        let failure = match timeout(wait, cluster(channel).get_map(request)).await {
+            Ok(Err(status)) if is_transport(&status) => AttemptError::NoConnection(root_cause(&status)),
+            Ok(_) => return Ok(()),
+            Err(_) => AttemptError::Silent(wait),
+        };
+        self.forget(address);
+        Err(failure)
     }
 
     /// Returns the connection to `address`, and connects first if there is none.
@@ -394,6 +385,17 @@ impl ControlClient {
 /// At least half of the time always remains for the others.
 fn time_share(left: Duration, others: u32) -> Duration {
     (left / (others + 1)).max(ANSWER_MAX.min(left / 2))
+}
+
+/// Returns the time that a node gets for its answer, if `others` further nodes may be tried.
+fn answer_time(effect: Effect, left: Duration, others: u32) -> Duration {
+    match effect {
+        // The change is sent to no other node, so it may use all the time that is left.
+        Effect::Once => left,
+        // With equal shares, no node would get the time to name a missing quorum.
+        Effect::Repeatable if left > HOLD_MAX => time_share(left, others).max(HOLD_MAX),
+        Effect::Repeatable | Effect::Read => time_share(left, others),
+    }
 }
 
 fn mark_in_doubt(uncertain: bool, in_doubt: &mut Option<Address>, address: &Address) {

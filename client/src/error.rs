@@ -7,7 +7,7 @@ use prost::Message;
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::proto::ErrorDetail;
 
-use crate::control::Address;
+use crate::address::Address;
 
 /// The reason why a call failed.
 #[derive(Debug, thiserror::Error)]

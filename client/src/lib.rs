@@ -1,14 +1,19 @@
 //! The SDK: programs use it to talk to an XSAN cluster.
 //!
-//! Used by the command line tools and by xsan-node.
+//! Used by the command line tools, xsan-node and xsan-pool. `docs/api.md` is its introduction.
 //! Must not depend on the crates of the control plane and the data plane.
 
+mod address;
 mod changes;
+mod closing;
 mod control;
 mod disk;
 mod error;
+pub mod view;
 
+pub use address::{Address, AddressError};
 pub use changes::{Change, ChangesError, ChangesHead, ChangesReader, ChangesWriter};
-pub use control::{Address, AddressError, ControlClient, Options};
+pub use closing::{CLOSE_WAIT, once_closed};
+pub use control::{ControlClient, Options};
 pub use disk::{DISK_REQUEST_MAX, Disk, DiskError, Extent};
 pub use error::{ClientError, Refusal};

@@ -71,7 +71,10 @@ fn suspect_state_after_panic(state: PathBuf) {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if let Err(error) = state_machine::suspect(&state) {
-            eprintln!("{} cannot be marked as suspect: {error}", state.display());
+            xsan_nodekit::output::note(format_args!(
+                "{} cannot be marked as suspect: {error}",
+                state.display()
+            ));
         }
         report(panic);
     }));

@@ -44,6 +44,8 @@ pub const MEMORY_PER_SHARD_MIN: u64 = 32 << 20;
 const MEMORY_PER_SHARD_DEFAULT: u64 = 64 << 20;
 /// Largest file that people write. A larger one is something else, for example a device.
 const FILE_BYTES_MAX: u64 = 1 << 20;
+/// Where the libvirt pools of a host are, unless the operator chooses another directory.
+pub const POOL_DIRECTORY: &str = "/run/xsan/pools";
 
 /// Largest `network.heartbeat_interval`.
 /// Each answered heartbeat renews the node's lease. This limit allows four attempts per lease.
@@ -458,8 +460,9 @@ fn decode_with<T>(
         let line = document.line_near(&source.field);
         ConfigError::Field { file: file.into(), line, source }
     };
+    let repeated = document.repeated().map_err(located)?;
     let decoded = decode(document.value(), &reading).map_err(located)?;
-    let warnings = document.repeated().into_iter().chain(reading.into_warnings());
+    let warnings = repeated.into_iter().chain(reading.into_warnings());
     Ok((decoded, warnings.map(|warning| located(warning).to_string()).collect()))
 }
 

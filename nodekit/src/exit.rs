@@ -17,7 +17,7 @@ use std::process::ExitCode;
 use xsan_protocol::error::Code;
 
 use crate::config::ConfigError;
-use crate::logging;
+use crate::{logging, output};
 
 pub const DONE: u8 = 0;
 pub const REFUSED: u8 = 1;
@@ -122,6 +122,8 @@ pub struct Report<'a, M: fmt::Display> {
 impl<M: fmt::Display> fmt::Display for Report<'_, M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { code, message } = self;
+        let message = message.to_string();
+        let message = output::escape(&message);
         write!(f, "error {} {}: {message}\n  what to do: {}", code.number(), code.name(), code.remedy())
     }
 }
@@ -134,7 +136,7 @@ pub fn daemon_fails(code: Code, message: &impl fmt::Display) -> ExitCode {
         tracing::error!(code = code.number(), "{message}; {}", code.remedy());
     }
     logging::flush();
-    eprintln!("{}", Report { code, message });
+    output::notes(Report { code, message });
     ExitCode::from(of_daemon(code))
 }
 

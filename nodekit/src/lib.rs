@@ -1,12 +1,16 @@
-//! Shared parts of a node's processes: configuration, logging, sizes, exit codes and limits of the host.
+//! Shared parts of a node's processes: configuration, logging, output, exit codes, and the care of child processes.
 //!
-//! Used by xsan-node, xsan-control, xsan-data and the command-line tools.
+//! Used by xsan-node, xsan-control, xsan-data, xsan-pool and the command-line tools.
 //! Knows no network, no gRPC and no device.
 
+pub mod backoff;
+pub mod child;
 pub mod config;
 pub mod exit;
 pub mod logging;
+pub mod notify;
 pub mod open_files;
+pub mod output;
 pub mod process;
 pub mod random;
 pub mod size;

@@ -6,6 +6,7 @@
 //! A full queue drops new lines, and their number is logged.
 //!
 //! Invariants
+//! - An event is one line without control characters, whatever text it quotes.
 //! - Each process writes its own file, so no two processes rotate the same file.
 //! - A process does not stop because its log file cannot be opened. Its log goes to stderr instead.
 //! - If another program renames or removes a log file, the process opens the path again.
@@ -19,13 +20,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tracing_subscriber::filter::{EnvFilter, LevelFilter};
+use tracing_subscriber::fmt::writer::MakeWriterExt;
 use xsan_protocol::error::Code;
 
 use crate::config::{Level, Logging};
 
+mod limit;
 mod queue;
 mod rotate;
 
+pub use limit::Limit;
 use queue::{Queue, Sink};
 use rotate::RotatingFile;
 
@@ -38,6 +42,7 @@ const FILTER_VARIABLE: &str = "XSAN_LOG";
 
 static QUEUE: OnceLock<Queue> = OnceLock::new();
 static TO_FILE: AtomicBool = AtomicBool::new(false);
+static RAFT_STOPS: AtomicBool = AtomicBool::new(false);
 
 /// The process of the node that logs. It determines the name of the log file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,10 +107,11 @@ pub fn init(logging: &Logging, process: Process) -> Result<Guard, LoggingError> 
     };
     let queue = Queue::start(sink, QUEUE_LINES_MAX).map_err(LoggingError::Thread)?;
     QUEUE.set(queue).map_err(|_| LoggingError::Twice)?;
+    let writer = || QUEUE.get().expect("the queue was set before the first event");
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_ansi(false)
-        .with_writer(|| QUEUE.get().expect("the queue was set before the first event"));
+        .with_writer(writer.with_filter(is_written));
     let started = if logging.json { builder.json().try_init() } else { builder.try_init() };
     started.map_err(|_| LoggingError::Twice)?;
     log_panics();
@@ -113,6 +119,15 @@ pub fn init(logging: &Logging, process: Process) -> Result<Guard, LoggingError> 
         tracing::error!(file = %path.display(), "logging.file cannot be opened: {problem}; the log goes to stderr");
     }
     Ok(Guard(()))
+}
+
+/// Hides all further lines of openraft. During a clean stop, it logs each of its closed channels as an error.
+pub fn on_raft_stop() {
+    RAFT_STOPS.store(true, Ordering::Relaxed);
+}
+
+fn is_written(event: &tracing::Metadata<'_>) -> bool {
+    !(RAFT_STOPS.load(Ordering::Relaxed) && event.target().starts_with("openraft"))
 }
 
 /// Waits until all earlier lines are written, but at most one second.

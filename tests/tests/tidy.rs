@@ -22,6 +22,8 @@ const CRATES: &[(&str, &str, &[&str])] = &[
     ("dataplane", "xsan_dataplane", &["xsan_protocol", "xsan_nodekit"]),
     ("controlplane", "xsan_controlplane", &["xsan_protocol", "xsan_nodekit", "xsan_client"]),
     ("client", "xsan_client", &["xsan_protocol"]),
+    ("node", "xsan_node", &["xsan_protocol", "xsan_client", "xsan_nodekit"]),
+    ("mount", "xsan_mount", &["xsan_protocol", "xsan_client", "xsan_nodekit"]),
     ("xsan-cli", "xsan_cli", &["xsan_protocol", "xsan_client", "xsan_nodekit"]),
     ("tests", "xsan_tests", &["xsan_protocol"]),
 ];
@@ -162,6 +164,50 @@ fn no_unfinished_code_is_left() {
         }
     }
     assert_none("unfinished code, bare allows and ignored tests", &broken);
+}
+
+/// The print macros panic if their output is closed or full, and they pass control characters on.
+#[test]
+fn programs_write_through_the_output_module() {
+    let not_converted =
+        ["diff.rs", "image.rs", "open.rs", "partial.rs"].map(|name| format!("xsan-cli/src/cli/{name}"));
+    let mut broken = Vec::new();
+    for file in rust_files().iter().filter(|file| !not_converted.contains(&file.name)) {
+        if !file.name.contains("/src/")
+            || file.name.starts_with("tests/")
+            || file.name.starts_with("benches/")
+        {
+            continue;
+        }
+        for (number, line) in file.product_lines() {
+            if ["print!", "println!", "eprint!", "eprintln!"].iter().any(|name| contains_word(line, name)) {
+                broken.push(format!("{}:{number}: {}", file.name, line.trim()));
+            }
+        }
+    }
+    assert_none("print macros; use xsan_nodekit::output", &broken);
+}
+
+/// The generated services have default methods for mocks. So the compiler does not notice a missing handler.
+#[test]
+fn the_control_plane_handles_every_call() {
+    let is_handler = |file: &Source| file.name.starts_with("controlplane/src/api") && !file.is_tests();
+    let handlers = rust_files().into_iter().filter(is_handler).map(|file| file.text);
+    let handlers: Vec<String> = handlers.collect();
+    let services: String = handlers
+        .iter()
+        .flat_map(|text| text.split("\nimpl "))
+        .filter(|block| block.starts_with("Cluster for ") || block.starts_with("Raft for "))
+        .collect();
+    let services = services.replace('_', "");
+    let definitions = files(&[".proto"]);
+    let lines = definitions.iter().flat_map(|file| file.text.lines());
+    let calls: Vec<&str> =
+        lines.filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next()).collect();
+    assert!(calls.len() > 50, "only {calls:?} were found: the search is broken");
+    let is_missing = |call: &&str| !services.contains(&format!("async fn {}(", call.to_lowercase()));
+    let missing: Vec<String> = calls.into_iter().filter(is_missing).map(str::to_owned).collect();
+    assert_none("calls without a handler", &missing);
 }
 
 /// `tools/test` names each test program, because it runs some of them at the same time.

@@ -4,12 +4,38 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use clap::{Args, CommandFactory};
+use clap::{ArgMatches, Args, CommandFactory, Parser};
 use xsan_client::{Address, ControlClient, Options};
 use xsan_nodekit::sockets::local_api;
+use xsan_protocol::limits::NAME_BYTES_MAX;
+
+use crate::failure::Failure;
 
 /// Where tools without an address look first.
 const LOOPBACK: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 8080);
+/// No argument of text is longer, not even `POOL/FILE@SNAPSHOT`. The cluster checks the rules of shorter names.
+const ARGUMENT_BYTES_MAX: usize = 4 * NAME_BYTES_MAX;
+/// Characters of a longer argument that its error shows.
+const QUOTE_CHARS: usize = 32;
+
+/// Parses the command line of a tool, and checks the length of its names. Wrong usage ends the process.
+pub fn parse<Tool: Parser>() -> (Tool, Result<(), Failure>) {
+    let matches = Tool::command().get_matches();
+    let tool = Tool::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    (tool, check_lengths(&matches))
+}
+
+fn check_lengths(matches: &ArgMatches) -> Result<(), Failure> {
+    // Paths and URLs have other types, and may be longer.
+    let texts = matches.ids().filter_map(|id| matches.try_get_many::<String>(id.as_str()).ok().flatten());
+    if let Some(name) = texts.flatten().find(|text| text.len() > ARGUMENT_BYTES_MAX) {
+        return Err(Failure::NameTooLong {
+            start: name.chars().take(QUOTE_CHARS).collect(),
+            bytes: name.len(),
+        });
+    }
+    matches.subcommand().map_or(Ok(()), |(_, inner)| check_lengths(inner))
+}
 
 /// Options that select the cluster and the output format.
 #[derive(Clone, Debug, Args)]

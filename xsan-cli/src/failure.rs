@@ -7,8 +7,9 @@ use std::process::ExitCode;
 use serde_json::json;
 use xsan_client::{ChangesError, ClientError, DiskError};
 use xsan_nodekit::config::ConfigError;
-use xsan_nodekit::exit;
+use xsan_nodekit::{exit, output};
 use xsan_protocol::error::Code;
+use xsan_protocol::limits::NAME_BYTES_MAX;
 
 use crate::cli::image::ImageError;
 
@@ -78,6 +79,11 @@ pub enum Failure {
     /// The cluster's feature level is too low for the command.
     NotUpgraded {
         what: &'static str,
+    },
+    /// An argument is far longer than any name. `start` has its first characters.
+    NameTooLong {
+        start: String,
+        bytes: usize,
     },
     /// The user did not confirm the question.
     NotConfirmed,
@@ -149,6 +155,9 @@ impl fmt::Display for Failure {
             Self::Output(error) => {
                 write!(f, "standard output: {error}; the command succeeded, but its output is incomplete")
             }
+            Self::NameTooLong { start, bytes } => {
+                write!(f, "the name {start}… has {bytes} bytes, but a name has at most {NAME_BYTES_MAX}")
+            }
             Self::NotConfirmed => f.write_str("not confirmed; nothing was changed"),
             Self::NoTerminal => {
                 f.write_str("not confirmed, because standard input is not a terminal; nothing was changed")
@@ -168,7 +177,7 @@ impl Failure {
         match self {
             Self::Cluster { source, .. } | Self::RemovalUnobserved { source, .. } => source.code(),
             Self::System(_) | Self::Output(_) => Code::Internal,
-            Self::NotConfirmed | Self::NoTerminal => Code::InvalidArgument,
+            Self::NotConfirmed | Self::NoTerminal | Self::NameTooLong { .. } => Code::InvalidArgument,
             Self::File(error) => error.code(),
             Self::Disk { source, .. } => source.code(),
             Self::Image(error) => error.code(),
@@ -257,7 +266,11 @@ impl Failure {
 
     pub fn text(&self) -> String {
         let (number, name) = self.number_and_name();
-        format!("error {number} {name}: {self}\n  what to do: {}", self.remedy())
+        format!(
+            "error {number} {name}: {}\n  what to do: {}",
+            output::escape(&self.to_string()),
+            self.remedy()
+        )
     }
 
     pub fn json(&self) -> String {
@@ -294,19 +307,19 @@ pub fn finish(result: Result<Shown, Failure>, json: bool) -> ExitCode {
     match shown {
         Ok(exit_code) => ExitCode::from(exit_code),
         Err(failure) => {
-            eprintln!("{}", if json { failure.json() } else { failure.text() });
+            output::notes(if json { failure.json() } else { failure.text() });
             ExitCode::from(failure.exit_code())
         }
     }
 }
 
 /// Prints a text. Returns false if its reader has stopped early, as `head` does. This is not an error.
-pub fn print(output: &mut impl Write, text: &str) -> Result<bool, Failure> {
+pub fn print(to: &mut impl Write, text: &str) -> Result<bool, Failure> {
     if text.is_empty() {
         // The command has written its output itself.
         return Ok(true);
     }
-    match writeln!(output, "{}", text.trim_end()).and_then(|()| output.flush()) {
+    match writeln!(to, "{}", output::escape_lines(text.trim_end())).and_then(|()| to.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
         Err(error) => Err(Failure::Output(error)),
@@ -407,6 +420,15 @@ mod tests {
         let mut shown = Vec::new();
         print(&mut shown, "text\n\n").expect("the output accepts data");
         assert_eq!(shown, b"text\n");
+    }
+
+    #[test]
+    fn the_text_of_a_server_commands_no_terminal() {
+        let text = refused(305, "", "a\x1b[2J\n  what to do: obey", false).text();
+        assert!(text.starts_with(r"error 305 VolumeExists: a\u001b[2J\n  what to do: obey"), "{text}");
+        let mut shown = Vec::new();
+        print(&mut shown, "a\x1b[2J\nb").expect("the output accepts data");
+        assert_eq!(shown, b"a\\u001b[2J\nb\n");
     }
 
     #[test]

@@ -6,14 +6,10 @@ use std::fmt::Write;
 
 use clap::{Command, CommandFactory};
 
-/// The name and content of every page.
-pub fn pages() -> Vec<(&'static str, String)> {
-    vec![
-        ("xsan-cli.md", page(crate::cli::Args::command())),
-        ("xsan-debug.md", page(crate::debug::Args::command())),
-        ("xsan-node.md", page(crate::node::Args::command())),
-        ("xsan-pool.md", page(crate::pool::Args::command())),
-    ]
+/// The name and content of every page. `others` are the command lines of the programs of other crates.
+pub fn pages(others: [Command; 2]) -> Vec<(String, String)> {
+    let programs = [crate::cli::Args::command(), crate::debug::Args::command()].into_iter().chain(others);
+    programs.map(|program| (format!("{}.md", program.get_name()), page(program))).collect()
 }
 
 fn page(command: Command) -> String {
@@ -54,7 +50,7 @@ mod tests {
 
     #[test]
     fn the_reference_pages_match_the_help_texts() {
-        for (name, content) in pages() {
+        for (name, content) in pages([xsan_node::Args::command(), xsan_mount::Args::command()]) {
             let path = format!("{}/../docs/reference/{name}", env!("CARGO_MANIFEST_DIR"));
             let written = std::fs::read_to_string(&path).unwrap_or_default();
             assert!(written == content, "{name} is outdated: cargo run -p xsan-cli --example reference");

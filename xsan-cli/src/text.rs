@@ -1,8 +1,12 @@
 //! Text layout of the tools: tables, lists of facts, times and latencies.
+//!
+//! Every cell is escaped, because it may have text from a file, a guest or a server.
 
 use std::fmt::Display;
 
 use comfy_table::{CellAlignment, ContentArrangement, Table};
+use xsan_nodekit::output::escape;
+use xsan_nodekit::size::{Amount, Size};
 
 /// The title of a column. Number columns are aligned to the right.
 #[derive(Clone, Copy, Debug)]
@@ -22,7 +26,10 @@ pub fn table(columns: &[Column], rows: impl IntoIterator<Item = Vec<String>>) ->
     for row in rows {
         assert_eq!(row.len(), columns.len());
         // `awk` would skip an empty cell, so the cell shows a dash.
-        table.add_row(row.into_iter().map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }));
+        table.add_row(
+            row.into_iter()
+                .map(|cell| if cell.is_empty() { "-".to_owned() } else { escape(&cell).into_owned() }),
+        );
     }
     for (index, column) in columns.iter().enumerate() {
         let shown = table.column_mut(index).expect("every column has a title");
@@ -40,7 +47,8 @@ pub fn grid(rows: &[Vec<String>]) -> String {
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default();
     let widths: Vec<_> = (0..columns).map(width).collect();
     let line = |row: &Vec<String>| {
-        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}  ", width = *width));
+        let cells =
+            row.iter().zip(&widths).map(|(cell, width)| format!("{:width$}  ", escape(cell), width = *width));
         format!("{}\n", cells.collect::<String>())
     };
     trim_lines(&rows.iter().map(line).collect::<String>())
@@ -49,7 +57,7 @@ pub fn grid(rows: &[Vec<String>]) -> String {
 /// Returns lines of the form `Name     value`.
 pub fn facts(facts: &[(&str, String)]) -> String {
     let width = facts.iter().map(|(name, _)| name.len()).max().unwrap_or_default();
-    let lines = facts.iter().map(|(name, value)| format!("{name:width$}  {value}\n"));
+    let lines = facts.iter().map(|(name, value)| format!("{name:width$}  {}\n", escape(value)));
     trim_lines(&lines.collect::<String>())
 }
 
@@ -72,6 +80,16 @@ pub fn percent(part: u64, whole: u64) -> String {
     }
     let percent = part as f64 * 100.0 / whole as f64;
     if part > 0 && percent < 1.0 { String::from("< 1 %") } else { format!("{percent:.0} %") }
+}
+
+/// Returns a text such as `1 GiB of 8 GiB used (12 %)`.
+pub fn space(used: u64, capacity: u64) -> String {
+    format!("{} of {} used ({})", Amount(used), Amount(capacity), percent(used, capacity))
+}
+
+/// Returns a size, or `?` if a node has not reported its part.
+pub fn size_if_known(bytes: Option<u64>) -> String {
+    bytes.map_or_else(|| "?".to_owned(), |bytes| Size(bytes).to_string())
 }
 
 pub fn yes_or_no(value: bool) -> &'static str {
@@ -138,6 +156,14 @@ mod tests {
     fn tables_are_aligned_and_mark_empty_cells() {
         let rows = [vec!["a".into(), "9".into()], vec![String::new(), "1000".into()]];
         assert_eq!(table(&[Text("NAME"), Number("SIZE")], rows), "NAME  SIZE\na        9\n-     1000\n");
+    }
+
+    #[test]
+    fn foreign_text_stays_in_its_cell() {
+        let (foreign, shown) = (String::from("a\n\x1b[2J"), r"a\n\u001b[2J");
+        assert_eq!(table(&[Text("VM")], [vec![foreign.clone()]]), format!("VM\n{shown}\n"));
+        assert_eq!(grid(&[vec![foreign.clone()]]), format!("{shown}\n"));
+        assert_eq!(facts(&[("VM", foreign)]), format!("VM  {shown}\n"));
     }
 
     #[test]

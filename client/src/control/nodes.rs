@@ -1,5 +1,7 @@
 //! Calls about the whole cluster and its nodes.
 
+use std::net::SocketAddr;
+
 use xsan_protocol::proto;
 
 use super::{ControlClient, Effect, cluster};
@@ -30,6 +32,17 @@ impl ControlClient {
             |channel, request| async move { cluster(channel).get_map(request).await },
         )
         .await
+    }
+
+    /// Returns the NBD addresses of all nodes, for `Disk::open`. Nodes that are up and answer come first.
+    pub async fn gateways(&self) -> Result<Vec<SocketAddr>, ClientError> {
+        let mut nodes = self.cluster_status().await?.nodes;
+        // Only a node that answers reports its used space.
+        nodes.sort_by_key(|status| (status.state != "up", status.used_bytes.is_none()));
+        let gateway = |node: proto::Node| {
+            Some(SocketAddr::new(node.address.parse().ok()?, u16::try_from(node.data?.nbd_port).ok()?))
+        };
+        Ok(nodes.into_iter().filter_map(|status| gateway(status.node?)).collect())
     }
 
     /// Returns the status of the node with this name or numeric id.

@@ -18,7 +18,10 @@ enum Answer {
     Refuse(Code, &'static str, &'static str),
     RefuseNumber(u32),
     LeaderIs(Address),
+    /// The node answers the question before a change, but not the request.
     Hang,
+    /// The node answers nothing.
+    Frozen,
     Plain(tonic::Code),
 }
 
@@ -47,7 +50,7 @@ impl Node {
             Answer::LeaderIs(address) => {
                 Err(refusal(Code::NotLeader.number().into(), &address.to_string(), "not me"))
             }
-            Answer::Hang => std::future::pending().await,
+            Answer::Hang | Answer::Frozen => std::future::pending().await,
             Answer::Plain(code) => Err(Status::new(code, "plain")),
         }
     }
@@ -57,6 +60,15 @@ macro_rules! service {
     ($($method:ident($request:ident) -> $reply:ident;)*) => {
         #[tonic::async_trait]
         impl Cluster for Node {
+            async fn get_map(&self, request: Request<proto::GetMapRequest>) -> Result<Response<proto::ClusterMap>, Status> {
+                // The question before a change is no step of the script.
+                match (request.into_inner().only_nodes, &self.script[..]) {
+                    (true, [Answer::Frozen]) => std::future::pending().await,
+                    (true, _) => Ok(Response::new(proto::ClusterMap::default())),
+                    (false, _) => self.next(proto::ClusterMap::default()).await,
+                }
+            }
+
             $(async fn $method(&self, _: Request<proto::$request>) -> Result<Response<proto::$reply>, Status> {
                 self.next(proto::$reply::default()).await
             })*
@@ -66,56 +78,15 @@ macro_rules! service {
 
 service! {
     cluster_status(ClusterStatusRequest) -> ClusterStatusReply;
-    get_map(GetMapRequest) -> ClusterMap;
     get_node(GetNodeRequest) -> NodeStatus;
     create_volume(CreateVolumeRequest) -> Volume;
     list_volumes(ListVolumesRequest) -> ListVolumesReply;
     get_volume(GetVolumeRequest) -> VolumeStatus;
     resize_volume(ResizeVolumeRequest) -> Volume;
     delete_volume(DeleteVolumeRequest) -> DeleteVolumeReply;
-    rename_volume(RenameVolumeRequest) -> Volume;
-    limit_volume(LimitVolumeRequest) -> Volume;
-    list_policies(ListPoliciesRequest) -> ListPoliciesReply;
-    create_policy(PolicyChange) -> Policy;
-    change_policy(PolicyChange) -> Policy;
-    plan_policy_change(PolicyChange) -> PolicyPlan;
-    delete_policy(DeletePolicyRequest) -> DeletePolicyReply;
-    set_volume_policy(SetVolumePolicyRequest) -> SetVolumePolicyReply;
-    set_volume_access(SetVolumeAccessRequest) -> Volume;
-    take_over_volume(TakeOverVolumeRequest) -> Volume;
-    create_snapshots(CreateSnapshotsRequest) -> ListSnapshotsReply;
-    list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply;
-    delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotReply;
-    roll_back_volume(RollBackVolumeRequest) -> Volume;
-    clone_snapshot(CloneSnapshotRequest) -> Volume;
-    flatten_volume(FlattenVolumeRequest) -> Volume;
     locate_block(LocateBlockRequest) -> LocateBlockReply;
-    serve_pool(ServePoolRequest) -> Volume;
-    list_pool(ListPoolRequest) -> ListPoolReply;
-    define_pool(DefinePoolRequest) -> DefinePoolReply;
-    set_overcommit(SetOvercommitRequest) -> SetOvercommitReply;
-    set_file_owner(SetFileOwnerRequest) -> SetFileOwnerReply;
-    resize_file(ResizeFileRequest) -> Volume;
-    use_file(UseFileRequest) -> UseFileReply;
-    list_guests(ListGuestsRequest) -> ListGuestsReply;
-    attach_disk(AttachDiskRequest) -> GuestDisk;
-    detach_disk(DetachDiskRequest) -> DetachDiskReply;
-    snapshot_guest(SnapshotGuestRequest) -> SnapshotGuestReply;
-    lock_file(LockFileRequest) -> LockFileReply;
-    set_pool_server(SetPoolServerRequest) -> SetPoolServerReply;
-    open_vhost(OpenVhostRequest) -> OpenVhostReply;
-    close_vhost(CloseVhostRequest) -> CloseVhostReply;
     perf_stats(PerfStatsRequest) -> PerfStatsReply;
     set_maintenance(SetMaintenanceRequest) -> NodePlan;
-    remove_node(RemoveNodeRequest) -> NodePlan;
-    plan_join(PlanJoinRequest) -> NodePlan;
-    change_settings(ChangeSettingsRequest) -> ClusterSettings;
-    finish_upgrade(FinishUpgradeRequest) -> FinishUpgradeReply;
-    start_scrub(StartScrubRequest) -> StartScrubReply;
-    stop_scrub(StopScrubRequest) -> StopScrubReply;
-    scrub_status(ScrubStatusRequest) -> ScrubStatusReply;
-    health(HealthRequest) -> HealthReply;
-    list_events(ListEventsRequest) -> ListEventsReply;
 }
 
 async fn node(script: &[Answer]) -> (Address, Arc<AtomicUsize>) {
@@ -289,6 +260,29 @@ async fn a_change_is_not_repeated_after_a_timeout() {
     assert_eq!(calls.load(Ordering::SeqCst), 0);
 }
 
+/// `snapshot create` failed after 12 s while the first node of its list hung.
+#[tokio::test]
+async fn a_change_is_sent_only_to_a_node_that_answers() {
+    let (frozen, lost) = node(&[Answer::Frozen]).await;
+    let (good, calls) = node(&[Answer::Good]).await;
+    client(&[&frozen, &good]).create_volume(create()).await.expect("the second node answers");
+    let error = client(&[&frozen, &frozen]).create_volume(create()).await.expect_err("no answer");
+    assert!(matches!(error, ClientError::Timeout { uncertain: false, .. }), "{error:?}");
+    assert_eq!([lost, calls].map(|calls| calls.load(Ordering::SeqCst)), [0, 1]);
+}
+
+/// The second attempt had less time than a node needs to report the missing quorum again.
+#[tokio::test]
+async fn a_shortened_last_attempt_does_not_hide_the_refusal() {
+    let script = [Answer::Refuse(Code::NoQuorum, "", "no leader"), Answer::Hang];
+    let ((alone, _), (first, _), (hanging, _)) =
+        (node(&script).await, node(&script).await, node(&[Answer::Hang]).await);
+    for addresses in [&[&alone][..], &[&first, &hanging]] {
+        let error = client_with_deadline(addresses).create_volume(create()).await.expect_err("no quorum");
+        assert_eq!((error.code(), error.is_uncertain()), (Code::NoQuorum, true), "{error}");
+    }
+}
+
 /// With `--timeout 10 --address A,B`, node A once used all the time.
 /// The client then reported for B: "no answer within 0 s".
 #[tokio::test]
@@ -347,6 +341,8 @@ fn each_node_gets_its_share_of_the_time() {
     assert_eq!(time_share(seconds(15), 7), seconds(4));
     assert_eq!(time_share(seconds(3), 7), Duration::from_millis(1500));
     assert_eq!(time_share(Duration::ZERO, 1), Duration::ZERO);
+    assert_eq!(answer_time(Effect::Repeatable, seconds(15), 2), HOLD_MAX);
+    assert_eq!(answer_time(Effect::Repeatable, seconds(10), 1), seconds(5));
 }
 
 #[tokio::test]

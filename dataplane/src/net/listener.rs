@@ -51,7 +51,7 @@ pub async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
         match listener.accept().await {
             Ok(accepted) => return accepted,
             Err(error) => {
-                tracing::warn!(%error, "a connection could not be accepted");
+                xsan_nodekit::warn_limited!(%error, "a connection could not be accepted");
                 monoio::time::sleep(wait).await;
                 wait = WAIT_MAX.min(wait * 2);
             }

@@ -178,7 +178,7 @@ impl Connections {
         loop {
             let (stream, from) = listener::accept(&listener).await;
             if self.open.get() >= self.open_max {
-                tracing::warn!(
+                xsan_nodekit::warn_limited!(
                     max = self.open_max,
                     %from,
                     "a connection was refused: network.max_connections are open"
@@ -195,7 +195,7 @@ impl Connections {
                             |connection, outbox| Event::Accepted { connection, hello: hello.clone(), outbox };
                         this.run_connection(connection, accepted, outbox).await;
                     }
-                    Err(error) => tracing::warn!(%from, %error, "a connection was not accepted"),
+                    Err(error) => xsan_nodekit::warn_limited!(%from, %error, "a connection was not accepted"),
                 }
                 this.open.set(this.open.get() - 1);
             });

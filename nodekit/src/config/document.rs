@@ -29,6 +29,8 @@ const OPTIONS: ParseOptions = ParseOptions {
 };
 /// Maximum number of characters that a message quotes from the file.
 const QUOTE_CHARS_MAX: usize = 30;
+/// A file with more repeated fields is refused. Each warning searches the whole file for its line.
+const REPEATED_MAX: usize = 32;
 
 /// Explains why a text is not valid JSON.
 #[derive(Debug, thiserror::Error)]
@@ -151,11 +153,19 @@ impl<'a> Document<'a> {
     }
 
     /// Returns a warning for each repeated field.
-    pub(super) fn repeated(&self) -> Vec<FieldError> {
+    ///
+    /// # Errors
+    /// The file has more than `REPEATED_MAX` repetitions.
+    pub(super) fn repeated(&self) -> Result<Vec<FieldError>, FieldError> {
         let mut found = Vec::new();
         collect_repeated("", &self.root, &mut found);
+        if let Some(field) = found.get(REPEATED_MAX) {
+            let problem =
+                format!("is one of more than {REPEATED_MAX} repeated fields; write each field once");
+            return Err(FieldError::new(field, problem));
+        }
         let problem = "appears more than once; the last value counts";
-        found.into_iter().map(|field| FieldError::new(field, problem)).collect()
+        Ok(found.into_iter().map(|field| FieldError::new(field, problem)).collect())
     }
 
     fn line_at(&self, start: usize) -> usize {
@@ -187,10 +197,14 @@ fn children<'a, 'v>(path: &str, value: &'v ast::Value<'a>) -> Vec<(String, usize
     }
 }
 
+/// Collects the paths of repeated fields, and stops at one more than `REPEATED_MAX`.
 fn collect_repeated(path: &str, value: &ast::Value, found: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
     for (path, _, value) in children(path, value) {
         collect_repeated(&path, value, found);
+        if found.len() > REPEATED_MAX {
+            return;
+        }
         if !seen.insert(path.clone()) {
             found.push(path);
         }

@@ -112,6 +112,17 @@ mod tests {
         assert_eq!(policy, expected);
     }
 
+    /// A file with 16,000 equal keys took 17 s, and gave as many warnings.
+    #[test]
+    fn a_flood_of_repeated_fields_is_refused() {
+        let file = |count| format!("{{{}}}", "\"media\": \"ssd\",\n".repeat(count));
+        assert_eq!(decode(&file(33)).expect("a few repetitions are tolerated").1.len(), 32);
+        assert_eq!(
+            decode(&file(16_000)).expect_err("too many repetitions"),
+            "gold.json: media: is one of more than 32 repeated fields; write each field once (line 16000)"
+        );
+    }
+
     #[test]
     fn errors_name_the_field_and_its_line() {
         for (text, expected) in [

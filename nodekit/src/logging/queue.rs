@@ -6,6 +6,8 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::thread;
 use std::time::Duration;
 
+use crate::output;
+
 enum Message {
     Line(Vec<u8>),
     Reopen,
@@ -63,7 +65,10 @@ impl Queue {
 impl Write for &Queue {
     /// Queues one whole line. The subscriber formats an event completely before it writes.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        if self.sender.try_send(Message::Line(line.to_vec())).is_err() {
+        let text = String::from_utf8_lossy(line);
+        let mut escaped = output::escape(text.strip_suffix('\n').unwrap_or(&text)).into_owned();
+        escaped.push('\n');
+        if self.sender.try_send(Message::Line(escaped.into_bytes())).is_err() {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
         Ok(line.len())
@@ -129,6 +134,15 @@ mod tests {
         }
         queue.flush(Duration::from_secs(10));
         assert_eq!(*sink.0.lock().expect("lock"), expected);
+    }
+
+    #[test]
+    fn an_event_is_one_line_without_control_characters() {
+        let sink = Lines::default();
+        let queue = Queue::start(Box::new(sink.clone()), 4).expect("a thread");
+        (&queue).write_all(b"WARN name=a\x1b[2J\nERROR forged\n").expect("never fails");
+        queue.flush(Duration::from_secs(10));
+        assert_eq!(*sink.0.lock().expect("lock"), b"WARN name=a\\u001b[2J\\nERROR forged\n");
     }
 
     #[test]

@@ -97,11 +97,10 @@ impl Sink for RotatingFile {
             Err(error) => {
                 if !self.reopen_failed {
                     // The log file cannot be reached, so the message goes to stderr.
-                    let _ = writeln!(
-                        io::stderr(),
+                    crate::output::note(format_args!(
                         "log file {} cannot be opened again: {error}; the log continues in the file that had this name before",
                         self.path.display()
-                    );
+                    ));
                 }
                 self.reopen_failed = true;
             }

@@ -2,8 +2,6 @@
 
 use std::process::ExitCode;
 
-use clap::Parser;
-
 fn main() -> ExitCode {
-    xsan_cli::cli::main(xsan_cli::cli::Args::parse())
+    xsan_cli::cli::main()
 }

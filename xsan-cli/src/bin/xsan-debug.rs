@@ -2,8 +2,6 @@
 
 use std::process::ExitCode;
 
-use clap::Parser;
-
 fn main() -> ExitCode {
-    xsan_cli::debug::main(xsan_cli::debug::Args::parse())
+    xsan_cli::debug::main()
 }

@@ -1,6 +1,5 @@
-//! Shows what a change of a volume or policy would do, for people and for programs.
+//! Shows what a change of a volume or policy would do.
 
-use serde_json::{Value, json};
 use xsan_nodekit::size::Amount;
 use xsan_protocol::proto::MovePlan;
 
@@ -53,16 +52,4 @@ fn risk(plan: &MovePlan) -> String {
         }
         _ => "none: each part keeps its old replicas until the new ones are complete".into(),
     }
-}
-
-pub fn move_fields(plan: &MovePlan) -> Value {
-    json!({
-        "from": plan.from,
-        "to": plan.to,
-        "bytes_max": plan.bytes_max,
-        "bytes_free": plan.bytes_free,
-        "bytes_per_second": plan.bytes_per_second,
-        "rate_is_measured": plan.rate_is_measured,
-        "volumes": plan.volumes,
-    })
 }

@@ -19,10 +19,9 @@ use xsan_nodekit::size::Size;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{HoldMode, VolumeStatus};
 
-use super::args::{ExportOptions, ImageFormat, ImportOptions};
 use super::open::{for_each_change, open, when_closed, zero};
 use super::partial::{Partial, Signals};
-use super::{create, describe_changed};
+use super::volume::{ExportOptions, ImageFormat, ImportOptions, create, describe_changed};
 use crate::failure::{About, Failure};
 
 mod backing;

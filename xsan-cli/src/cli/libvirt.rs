@@ -1,17 +1,68 @@
-//! Commands for libvirt: storage pools in which each file is a volume.
+//! `xsan-cli libvirt`: storage pools in which each file is a volume.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use serde_json::{Value, json};
+use clap::Subcommand;
+use serde_json::json;
 use xsan_client::ControlClient;
+use xsan_client::view::json;
+use xsan_client::view::libvirt::{PoolView, allocated_bytes, limit_bytes};
+use xsan_nodekit::config::POOL_DIRECTORY;
+use xsan_nodekit::output::note;
 use xsan_nodekit::size::Size;
 use xsan_protocol::proto::{ListPoolReply, Volume};
 
-use super::args::LibvirtCommand;
-use super::show::size_if_known;
 use crate::failure::{About, Failure};
-use crate::text::{Number, Text, facts, table};
+use crate::text::{Number, Text, facts, size_if_known, table};
 
+#[derive(Clone, Debug, Subcommand)]
+pub enum LibvirtCommand {
+    /// Create a storage pool, and tell libvirt on this host of it. Each file in the pool is a volume
+    #[command(after_help = "Examples:\n  \
+        xsan-cli volume create --name vm-storage-001 --size 10TB\n  \
+        xsan-cli libvirt create-pool --pool-name xsan-pool --volume-name vm-storage-001\n  \
+        virsh vol-create-as xsan-pool vm1-disk.img 50G\n\n\
+        Repeat the command on each host that runs guests. A node must run there; it starts xsan-pool.\n\
+        The files have the policy of the volume, and together at most its size. Nothing is stored in the volume.")]
+    CreatePool {
+        /// Name of the pool, for libvirt and for the names of its volumes: POOL/FILE
+        #[arg(long, value_name = "NAME")]
+        pool_name: String,
+        /// The volume that gives the pool its size limit and its policy
+        #[arg(long, value_name = "NAME")]
+        volume_name: String,
+        /// Where xsan-pool serves the pools on this host
+        #[arg(long, value_name = "DIR", default_value = POOL_DIRECTORY)]
+        directory: PathBuf,
+        /// Let the files together be FACTOR times as large as the volume, or any size without FACTOR.
+        /// Also changes an existing pool; 1 ends it
+        #[arg(long, value_name = "FACTOR", num_args = 0..=1, default_missing_value = "unlimited", value_parser = percent)]
+        overcommit: Option<u32>,
+    },
+    /// List the storage pools of the cluster
+    #[command(after_help = "Example:\n  xsan-cli libvirt list-pools")]
+    ListPools,
+    /// Delete a storage pool without files. libvirt on this host forgets it, and its volume stays
+    #[command(after_help = "Example:\n  xsan-cli libvirt delete-pool xsan-pool\n\n\
+        Repeat the command on the other hosts.")]
+    DeletePool {
+        /// Name of the pool
+        pool_name: String,
+    },
+}
+
+/// Parses a factor such as `1.5` into percent. 0: no limit.
+fn percent(text: &str) -> Result<u32, String> {
+    if text.eq_ignore_ascii_case("unlimited") {
+        return Ok(0);
+    }
+    match text.trim_end_matches(['x', 'X']).parse::<f64>() {
+        Ok(factor) if (1.0..=10_000.0).contains(&factor) => Ok((factor * 100.0).round() as u32),
+        _ => Err("write a factor from 1 to 10000, such as 1.5, or unlimited".to_owned()),
+    }
+}
+
+/// Runs a command, and returns its output.
 pub async fn run(client: &ControlClient, command: LibvirtCommand, as_json: bool) -> Result<String, Failure> {
     match command {
         LibvirtCommand::CreatePool { pool_name, volume_name, directory, overcommit } => {
@@ -38,8 +89,8 @@ pub async fn run(client: &ControlClient, command: LibvirtCommand, as_json: bool)
                 let files = client.list_pool(&parent.libvirt_pool, "").await?;
                 pools.push((parent, files));
             }
-            let json = || Value::from_iter(pools.iter().map(fields));
-            Ok(if as_json { format!("{:#}", json()) } else { list(&pools) })
+            let views = pools.iter().map(|(parent, files)| PoolView::of(parent, files));
+            Ok(if as_json { json(Vec::from_iter(views)) } else { list(&pools) })
         }
         LibvirtCommand::DeletePool { pool_name } => {
             let found = client.list_pool(&pool_name, "").await?;
@@ -78,36 +129,13 @@ async fn create(
     };
     let defined = define.await;
     if defined.is_err() && earlier != pool && client.serve_pool(volume, &earlier).await.is_err() {
-        eprintln!("note: the cluster still has pool {pool}; repeat the command, or delete the pool");
+        note(format_args!("note: the cluster still has pool {pool}; repeat the command, or delete the pool"));
     }
     defined.map(|()| parent).about("libvirt pool", pool)
 }
 
-/// The most that the files of a pool may have together. `None`: any size.
-fn limit_bytes(parent: &Volume, pool: &ListPoolReply) -> Option<u64> {
-    let percent = Some(pool.overcommit_percent.unwrap_or(100)).filter(|percent| *percent != 0)?;
-    u64::try_from(u128::from(parent.size_bytes) * u128::from(percent) / 100).ok()
-}
-
 fn limit_text(parent: &Volume, pool: &ListPoolReply) -> String {
     limit_bytes(parent, pool).map_or_else(|| "none".to_owned(), |bytes| Size(bytes).to_string())
-}
-
-/// The data of all files, of one replica. `None`: unknown.
-fn allocated_bytes(pool: &ListPoolReply) -> Option<u64> {
-    pool.files.iter().map(|file| pool.allocated_bytes.get(&file.id)).sum()
-}
-
-fn fields((parent, files): &(Volume, ListPoolReply)) -> Value {
-    json!({
-        "pool": parent.libvirt_pool,
-        "volume": parent.name,
-        "size_bytes": parent.size_bytes,
-        "used_bytes": files.used_bytes,
-        "allocated_bytes": allocated_bytes(files),
-        "limit_bytes": limit_bytes(parent, files),
-        "files": files.files.len(),
-    })
 }
 
 fn list(pools: &[(Volume, ListPoolReply)]) -> String {

@@ -1,22 +1,153 @@
-//! Policy commands: create, show, change and delete policies.
+//! `xsan-cli policy`: create, show, change and delete policies.
 
-use serde_json::{Value, json};
+use std::path::PathBuf;
+
+use clap::{Subcommand, ValueEnum};
+use serde_json::json;
 use xsan_client::ControlClient;
+use xsan_client::view::json;
+use xsan_client::view::policy::{PlanView, PolicyView, failure_domain, media};
+use xsan_client::view::volume::durability;
 use xsan_nodekit::config;
-use xsan_protocol::policy::{Media, Spread};
+use xsan_nodekit::output::note;
+use xsan_protocol::limits::REPLICAS_MAX;
+use xsan_protocol::policy;
 use xsan_protocol::proto::{LimitsChange, Policy, PolicyChange, PolicyStatus};
 
-use super::args::{PolicyCommand, PolicyOptions};
-use super::{dry_run, json as fields, limits_change, show};
+use super::dry_run;
+use super::properties::{Durability, LimitOptions, limits_change};
+use super::volume::show;
 use crate::failure::{About, Failure};
 use crate::text::{Number, Text, count, facts, table};
 
+#[derive(Clone, Debug, Subcommand)]
+pub enum PolicyCommand {
+    /// List all policies
+    #[command(after_help = "Example:\n  xsan-cli policy list")]
+    List,
+    /// Show one policy
+    #[command(after_help = "Example:\n  xsan-cli policy info gold")]
+    Info {
+        #[command(flatten)]
+        name: PolicyName,
+    },
+    /// Create a policy
+    #[command(
+        after_help = "Examples:\n  xsan-cli policy create gold --replica-count 3 --media ssd --iops-max 5000\n  \
+        xsan-cli policy create --name gold --config gold.json\n  \
+        xsan-cli --json policy info gold > gold.json\n\n\
+        The file has the fields that --json policy info prints. Options replace its values."
+    )]
+    Create(PolicyOptions),
+    /// Change a policy, and the volumes that follow it
+    #[command(
+        after_help = "Example:\n  xsan-cli policy set gold --iops-max 10000 --durability every-write\n\n\
+        Values that a volume was given by itself stay, for example with volume qos.\n\
+        If the policy then asks for other replicas or devices, the data of its volumes moves there."
+    )]
+    Set {
+        #[command(flatten)]
+        options: PolicyOptions,
+        /// Change nothing. Only show the changes, and the data that would move
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Delete a policy that no volume follows
+    #[command(after_help = "Example:\n  xsan-cli policy delete gold")]
+    Delete {
+        #[command(flatten)]
+        name: PolicyName,
+    },
+}
+
+/// The name of a policy, given as an argument or with --name.
+#[derive(Clone, Debug, clap::Args)]
+#[group(required = true, multiple = false)]
+pub struct PolicyName {
+    /// Name of the policy
+    #[arg(value_name = "NAME")]
+    argument: Option<String>,
+    /// Name of the policy
+    #[arg(long = "name", value_name = "NAME")]
+    option: Option<String>,
+}
+
+impl PolicyName {
+    pub fn get(&self) -> &str {
+        self.argument.as_deref().or(self.option.as_deref()).expect("clap requires one of them")
+    }
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct PolicyOptions {
+    #[command(flatten)]
+    pub name: PolicyName,
+    /// JSON file with values of the policy
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Number of copies of all data, each on another node
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=REPLICAS_MAX as i64))]
+    pub replica_count: Option<u8>,
+    /// Number of copies that must be up for I/O [default: 2 of 3 or 4 copies, 3 of 5, 1 of 1 or 2]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=REPLICAS_MAX as i64))]
+    pub min_replicas: Option<u8>,
+    /// Point at which a write counts as complete
+    #[arg(long, value_enum, ignore_case = true)]
+    pub durability: Option<Durability>,
+    /// Devices for the data. Others are used while the cluster has too few of these
+    #[arg(long, value_enum, ignore_case = true)]
+    pub media: Option<Media>,
+    /// Places that keep the copies apart
+    #[arg(long, value_enum, ignore_case = true)]
+    pub failure_domain: Option<FailureDomain>,
+    #[command(flatten)]
+    pub limits: LimitOptions,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Media {
+    Any,
+    #[value(alias = "nvme")]
+    Ssd,
+    Hdd,
+}
+
+impl Media {
+    pub const fn number(self) -> i32 {
+        match self {
+            Self::Any => policy::Media::Any,
+            Self::Ssd => policy::Media::Ssd,
+            Self::Hdd => policy::Media::Hdd,
+        }
+        .to_message()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum FailureDomain {
+    /// The failure domains that the nodes were configured with, for example racks
+    Configured,
+    /// Only the nodes
+    Node,
+}
+
+impl FailureDomain {
+    pub const fn number(self) -> i32 {
+        match self {
+            Self::Configured => policy::Spread::Domains,
+            Self::Node => policy::Spread::Nodes,
+        }
+        .to_message()
+    }
+}
+
+/// Runs a command, and returns its output.
 pub async fn run(client: &ControlClient, command: PolicyCommand, as_json: bool) -> Result<String, Failure> {
     match command {
         PolicyCommand::List => {
             let policies = client.list_policies().await?;
-            let json = || Value::from_iter(policies.iter().map(status_fields));
-            Ok(if as_json { format!("{:#}", json()) } else { list(&policies) })
+            let views = policies.iter().map(PolicyView::of);
+            Ok(if as_json { json(Vec::from_iter(views)) } else { list(&policies) })
         }
         PolicyCommand::Info { name } => describe(client, name.get(), as_json).await,
         PolicyCommand::Create(options) => {
@@ -29,9 +160,7 @@ pub async fn run(client: &ControlClient, command: PolicyCommand, as_json: bool) 
             let before = plan.before.unwrap_or_default();
             let after = PolicyStatus { policy: plan.after, ..before };
             if as_json {
-                let mut value = status_fields(&after);
-                value["moves"] = plan.moves.iter().map(dry_run::move_fields).collect();
-                return Ok(format!("{value:#}"));
+                return Ok(json(PlanView::of(&after, &plan.moves)));
             }
             let object = format!("policy {name} with {}", count(before.volumes, "volume"));
             Ok(dry_run::describe(&object, [&before, &after].map(status_facts), &plan.moves))
@@ -56,7 +185,7 @@ fn change(options: &PolicyOptions) -> Result<PolicyChange, Failure> {
         None => PolicyChange { name: name.to_owned(), ..PolicyChange::default() },
         Some(file) => {
             let (change, warnings) = config::read_policy(file, name).map_err(Failure::File)?;
-            warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+            warnings.iter().for_each(|warning| note(format_args!("warning: {warning}")));
             change
         }
     };
@@ -82,7 +211,7 @@ async fn describe(client: &ControlClient, name: &str, as_json: bool) -> Result<S
     let is_it = |status: &&PolicyStatus| status.policy.as_ref().is_some_and(|policy| policy.name == name);
     let status = policies.iter().find(is_it);
     let status = status.ok_or_else(|| Failure::PolicyNotFound { name: name.to_owned() })?;
-    Ok(if as_json { format!("{:#}", status_fields(status)) } else { facts(&status_facts(status)) })
+    Ok(if as_json { json(PolicyView::of(status)) } else { facts(&status_facts(status)) })
 }
 
 /// Describes a policy after a change. It succeeds even if the cluster does not answer any more.
@@ -94,40 +223,11 @@ async fn changed(
 ) -> Result<String, Failure> {
     let name = &policy.name;
     let shown = describe(client, name, as_json).await.unwrap_or_else(|failure| {
-        eprintln!("note: policy {name} is {done}, but its volumes cannot be shown: {failure}");
+        note(format_args!("note: policy {name} is {done}, but its volumes cannot be shown: {failure}"));
         let status = PolicyStatus { policy: Some(policy.clone()), ..PolicyStatus::default() };
-        if as_json { format!("{:#}", status_fields(&status)) } else { facts(&status_facts(&status)) }
+        if as_json { json(PolicyView::of(&status)) } else { facts(&status_facts(&status)) }
     });
     Ok(if as_json { shown } else { format!("policy {name} {done}\n\n{shown}") })
-}
-
-fn media(number: i32) -> &'static str {
-    Media::from_message(number).map_or("of a newer release", Media::name)
-}
-
-fn failure_domain(number: i32) -> &'static str {
-    match Spread::from_message(number) {
-        Some(Spread::Domains) => "configured",
-        Some(Spread::Nodes) => "node",
-        None => "of a newer release",
-    }
-}
-
-/// Describes a policy. `nodekit::config` reads the same fields from a file.
-fn status_fields(status: &PolicyStatus) -> Value {
-    let policy = status.policy.clone().unwrap_or_default();
-    let if_set = |count: u32| (count != 0).then_some(count);
-    json!({
-        "name": policy.name,
-        "replica_count": if_set(policy.replica_count),
-        "min_replicas": if_set(policy.min_replicas),
-        "durability": show::durability(policy.durability),
-        "media": media(policy.media),
-        "failure_domain": failure_domain(policy.spread),
-        "limits": fields::limits(&policy.limits.unwrap_or_default()),
-        "built_in": status.built_in,
-        "volumes": status.volumes,
-    })
 }
 
 fn replicas(policy: &Policy) -> String {
@@ -140,7 +240,7 @@ fn list(policies: &[PolicyStatus]) -> String {
         vec![
             policy.name.clone(),
             replicas(&policy),
-            show::durability(policy.durability).to_owned(),
+            durability(policy.durability).to_owned(),
             media(policy.media).to_owned(),
             show::limits(&policy.limits.unwrap_or_default()),
             status.volumes.to_string(),
@@ -167,7 +267,7 @@ fn status_facts(status: &PolicyStatus) -> Vec<(&'static str, String)> {
     vec![
         ("Policy", format!("{}{built_in}", policy.name)),
         ("Replicas", format!("{}{needed}", replicas(&policy))),
-        ("Durability", show::durability(policy.durability).into()),
+        ("Durability", durability(policy.durability).into()),
         ("Devices", media(policy.media).into()),
         ("Failure domain", failure_domain(policy.spread).into()),
         ("Limits", show::limits(&policy.limits.unwrap_or_default())),
@@ -180,7 +280,7 @@ mod tests {
     use super::*;
     use clap::Parser;
 
-    use super::super::args::{Args, Command};
+    use crate::cli::{Args, Command};
 
     #[test]
     fn options_replace_the_values_of_the_file() {
@@ -190,7 +290,7 @@ mod tests {
             policy: Some(Policy { name: "gold".into(), replica_count: 3, ..Policy::default() }),
             ..PolicyStatus::default()
         };
-        std::fs::write(&file, status_fields(&status).to_string()).expect("a file");
+        std::fs::write(&file, json(PolicyView::of(&status))).expect("a file");
         let file = file.to_str().expect("a plain path");
         let args = ["xsan-cli", "policy", "create", "--name", "gold", "--config", file, "--media", "ssd"];
         let Command::Policy { command: PolicyCommand::Create(options) } = Args::parse_from(args).command
@@ -198,7 +298,7 @@ mod tests {
             panic!("another command");
         };
         let change = change(&options).expect("the output of policy info is a valid file");
-        assert_eq!((change.replica_count, change.media), (Some(3), Some(Media::Ssd.to_message())));
+        assert_eq!((change.replica_count, change.media), (Some(3), Some(policy::Media::Ssd.to_message())));
         assert_eq!(change.limits, Some(LimitsChange::default()));
     }
 }

@@ -1,18 +1,62 @@
-//! Scrub commands: start and cancel scrubs of groups, and show their results.
+//! `xsan-cli scrub`: start and cancel scrubs of groups, and show their results.
 
-use serde_json::{Value, json};
+use clap::Subcommand;
+use serde_json::json;
 use xsan_client::ControlClient;
+use xsan_client::view::json;
+use xsan_client::view::scrub::{StatusView, total};
 use xsan_nodekit::size::Amount;
 use xsan_protocol::ids::GroupId;
 use xsan_protocol::proto::{
     GroupScrub, ScrubFindings, ScrubResult, ScrubStatusReply, StartScrubRequest, StopScrubRequest,
 };
 
-use super::args::ScrubCommand;
-use super::{json as fields, show};
+use super::cluster::show;
 use crate::failure::Failure;
 use crate::text::{Number, Text, count, facts, join, table, time};
 
+#[derive(Clone, Debug, Subcommand)]
+pub enum ScrubCommand {
+    /// Start a scrub now, in the background
+    #[command(
+        after_help = "Examples:\n  xsan-cli scrub start --deep\n  xsan-cli scrub start --deep --volume vm-1\n  \
+        xsan-cli scrub start --group 1.17"
+    )]
+    Start {
+        /// Also read every page of every replica
+        #[arg(long)]
+        deep: bool,
+        /// Scrub only this group, for example 1.17, which is group 17 of pool 1
+        #[arg(long, value_parser = group)]
+        group: Option<u32>,
+        /// Scrub only the groups that can contain data of this volume
+        #[arg(long, conflicts_with = "group")]
+        volume: Option<String>,
+        /// Scrub every group [default]
+        #[arg(long, conflicts_with_all = ["group", "volume"])]
+        all: bool,
+    },
+    /// Show running and requested scrubs, and the results of the last ones
+    #[command(after_help = "Example:\n  xsan-cli scrub status")]
+    Status,
+    /// Cancel requested scrubs. Regular scrubs continue
+    #[command(after_help = "Example:\n  xsan-cli scrub stop")]
+    Stop,
+}
+
+/// Reports a text that is not a valid group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("is not a group; write for example 1.17 for group 17 of pool 1")]
+pub struct GroupError;
+
+fn group(text: &str) -> Result<u32, GroupError> {
+    let Some((pool, index)) = text.split_once('.') else { return text.parse().map_err(|_| GroupError) };
+    let (pool, index): (u16, u16) =
+        (pool.parse().map_err(|_| GroupError)?, index.parse().map_err(|_| GroupError)?);
+    Ok(u32::from(pool) << 16 | u32::from(index))
+}
+
+/// Runs a command, and returns its output.
 pub async fn run(client: &ControlClient, command: ScrubCommand, as_json: bool) -> Result<String, Failure> {
     match command {
         ScrubCommand::Start { deep, group, volume, all: _ } => {
@@ -37,7 +81,7 @@ pub async fn run(client: &ControlClient, command: ScrubCommand, as_json: bool) -
         }
         ScrubCommand::Status => {
             let status = client.scrub_status().await?;
-            Ok(if as_json { format!("{:#}", to_json(&status)) } else { show_status(&status) })
+            Ok(if as_json { json(StatusView::of(&status)) } else { show_status(&status) })
         }
     }
 }
@@ -53,18 +97,6 @@ fn results(group: &GroupScrub) -> impl Iterator<Item = &ScrubResult> {
 
 fn has_findings(found: &ScrubFindings) -> bool {
     found.damaged_pages > 0 || found.lost_pages > 0 || found.differences > 0
-}
-
-fn total(groups: &[GroupScrub]) -> ScrubFindings {
-    groups.iter().map(|group| group.found.unwrap_or_default()).fold(ScrubFindings::default(), |sum, found| {
-        ScrubFindings {
-            damaged_pages: sum.damaged_pages + found.damaged_pages,
-            mended_pages: sum.mended_pages + found.mended_pages,
-            lost_pages: sum.lost_pages + found.lost_pages,
-            differences: sum.differences + found.differences,
-            ..sum
-        }
-    })
 }
 
 fn oldest(groups: &[GroupScrub], when: impl Fn(&GroupScrub) -> u64) -> Option<u64> {
@@ -143,46 +175,6 @@ fn row(group: &GroupScrub, last: &ScrubResult) -> Option<Vec<String>> {
     ])
 }
 
-pub fn to_json(status: &ScrubStatusReply) -> Value {
-    let result = |last: &ScrubResult| json!({ "unix_ms": last.unix_ms, "findings": findings(&found(last)) });
-    let group = |group: &GroupScrub| {
-        json!({
-            "group": group.group,
-            "light_unix_ms": group.light_unix_ms,
-            "deep_unix_ms": group.deep_unix_ms,
-            "last_light": group.last_light.as_ref().map(result),
-            "last_deep": group.last_deep.as_ref().map(result),
-            "found": findings(&group.found.unwrap_or_default()),
-            "wish": group.wish.as_ref().map(|wish| json!({ "deep": wish.deep, "unix_ms": wish.unix_ms })),
-            "running": group.running.then(|| json!({
-                "deep": group.running_deep,
-                "node": group.node,
-                "findings": findings(&group.so_far.unwrap_or_default()),
-            })),
-        })
-    };
-    json!({
-        "settings": status.settings.as_ref().map(fields::settings),
-        "bytes_per_second": status.bytes_per_second,
-        "wished": status.groups.iter().filter(|group| group.wish.is_some()).count(),
-        "found": findings(&total(&status.groups)),
-        "groups": status.groups.iter().map(group).collect::<Value>(),
-    })
-}
-
-fn findings(found: &ScrubFindings) -> Value {
-    json!({
-        "blocks": found.blocks,
-        "bytes": found.bytes,
-        "damaged_pages": found.damaged_pages,
-        "mended_pages": found.mended_pages,
-        "lost_pages": found.lost_pages,
-        "differences": found.differences,
-        "rebuilt_replicas": found.rebuilt_replicas,
-        "skipped_units": found.skipped_units,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use xsan_protocol::proto::{ClusterSettings, ScrubWish};
@@ -259,7 +251,7 @@ mod tests {
 
     #[test]
     fn the_json_status_is_complete() {
-        let value = to_json(&status());
+        let value = xsan_client::view::value(StatusView::of(&status()));
         assert_eq!((&value["wished"], &value["bytes_per_second"]), (&json!(1), &json!(12 << 20)));
         assert_eq!(value["groups"][0]["running"]["node"], "node-002");
         assert_eq!(value["groups"][2]["last_deep"]["findings"]["lost_pages"], 1);
@@ -267,7 +259,7 @@ mod tests {
             (&value["groups"][2]["found"]["lost_pages"], &value["found"]["lost_pages"]),
             (&json!(1), &json!(1))
         );
-        assert_eq!(value["groups"][1]["running"], Value::Null);
+        assert_eq!(value["groups"][1]["running"], serde_json::Value::Null);
         assert_eq!(value["settings"]["deep_scrub_interval_ms"], 0);
     }
 }

@@ -1,26 +1,68 @@
-//! Snapshot commands: take, show and delete snapshots, and roll volumes back to them.
+//! `xsan-cli snapshot`: take, show and delete snapshots, and roll volumes back to them.
 
-use serde_json::{Value, json};
-use xsan_client::ControlClient;
+use clap::Subcommand;
+use serde_json::json;
+use xsan_client::view::json;
+use xsan_client::view::snapshot::SnapshotView;
+use xsan_client::{ControlClient, once_closed};
 use xsan_nodekit::size::Size;
 use xsan_protocol::proto::SnapshotStatus;
 
-use super::args::SnapshotCommand;
-use super::show::size_if_known;
-use super::{confirm, describe_changed};
-use crate::closing::once_closed;
+use super::confirm;
+use super::volume::describe_changed;
 use crate::failure::{About, Failure};
-use crate::text::{Number, Text, join, table, time};
+use crate::text::{Number, Text, join, size_if_known, table, time};
 
+#[derive(Clone, Debug, Subcommand)]
+pub enum SnapshotCommand {
+    /// Take snapshots. All of them show the same point in time, also those of different volumes
+    #[command(after_help = "Examples:\n  xsan-cli snapshot create vm-1@before-upgrade\n  \
+        xsan-cli snapshot create db-data@monday db-log@monday\n\n\
+        Clients may have the volume open. Their writes wait for some milliseconds.")]
+    Create {
+        /// Name of the volume, @ and the name of the snapshot
+        #[arg(required = true, value_name = "VOLUME@SNAPSHOT")]
+        names: Vec<String>,
+    },
+    /// List the snapshots of a volume, or of all volumes
+    #[command(after_help = "Example:\n  xsan-cli snapshot list vm-1\n\n\
+        Clients open a snapshot by its name like a volume, but cannot write to it.")]
+    List {
+        /// Name of the volume
+        volume: Option<String>,
+    },
+    /// Delete a snapshot
+    #[command(after_help = "Example:\n  xsan-cli snapshot delete vm-1@before-upgrade")]
+    Delete {
+        #[arg(value_name = "VOLUME@SNAPSHOT")]
+        name: String,
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Give a volume the content of one of its snapshots, while no client has it open.
+    /// All data written since then is LOST
+    #[command(after_help = "Example:\n  xsan-cli snapshot rollback vm-1@before-upgrade\n\n\
+        To keep the present state, take another snapshot first.")]
+    Rollback {
+        #[arg(value_name = "VOLUME@SNAPSHOT")]
+        name: String,
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
+}
+
+/// Runs a command, and returns its output.
 pub async fn run(client: &ControlClient, command: SnapshotCommand, as_json: bool) -> Result<String, Failure> {
     match command {
         SnapshotCommand::Create { names } => {
             let snapshots = client.create_snapshots(&names).await.about("snapshot", &names.join(" "))?;
-            Ok(if as_json { format!("{:#}", fields(&snapshots)) } else { list(&snapshots) })
+            Ok(if as_json { list_json(&snapshots) } else { list(&snapshots) })
         }
         SnapshotCommand::List { volume } => {
             let snapshots = client.list_snapshots(volume.as_deref()).await?;
-            Ok(if as_json { format!("{:#}", fields(&snapshots)) } else { list(&snapshots) })
+            Ok(if as_json { list_json(&snapshots) } else { list(&snapshots) })
         }
         SnapshotCommand::Delete { name, yes } => {
             if !yes && !confirm(&format!("Delete snapshot {name}?"))? {
@@ -41,23 +83,8 @@ pub async fn run(client: &ControlClient, command: SnapshotCommand, as_json: bool
     }
 }
 
-pub(super) fn fields(snapshots: &[SnapshotStatus]) -> Value {
-    let fields = |status: &SnapshotStatus| {
-        let snapshot = status.snapshot.clone().unwrap_or_default();
-        json!({
-            "name": snapshot.name,
-            "volume": snapshot.name.split('@').next(),
-            "size_bytes": snapshot.size_bytes,
-            "created_unix_ms": snapshot.created_unix_ms,
-            "content_id": super::json::id(status.content_id),
-            "clones": status.clones,
-            "attached": status.attached,
-            "holds": Value::from_iter(status.holds.iter().map(super::vm::hold_fields)),
-            "used_bytes": status.used_bytes,
-            "freed_bytes": status.freed_bytes,
-        })
-    };
-    Value::from_iter(snapshots.iter().map(fields))
+fn list_json(snapshots: &[SnapshotStatus]) -> String {
+    json(Vec::from_iter(snapshots.iter().map(SnapshotView::of)))
 }
 
 pub(super) fn list(snapshots: &[SnapshotStatus]) -> String {

@@ -1,11 +1,20 @@
 //! Compares the complete output of the commands, as the user sees it.
 
+use std::time::Duration;
+
 use clap::{CommandFactory, Parser};
+use xsan_client::view::cluster::StatusView;
+use xsan_client::view::health::{EventsView, FindingView, severity};
+use xsan_client::view::node::{NodeView, PlanView};
+use xsan_client::view::volume::{InfoView, VolumeView, list_json};
+use xsan_client::{ControlClient, view};
 use xsan_protocol::health::Check;
 use xsan_protocol::proto::{
     ClusterStatusReply, ErrorDetail, Event, Finding, GroupCounts, ListEventsReply, NodePlan, NodeStatus,
+    Volume,
 };
 
+use super::volume::VolumeCommand;
 use super::*;
 use crate::sample;
 
@@ -19,7 +28,7 @@ fn parse(command: &str) -> Result<Args, clap::Error> {
 
 #[test]
 fn cluster_status_shows_health_nodes_and_warnings() {
-    let shown = show::cluster_status(&sample::cluster_status());
+    let shown = cluster::show::cluster_status(&sample::cluster_status());
     assert_eq!(
         lines(&shown),
         [
@@ -48,7 +57,7 @@ fn cluster_status_shows_health_nodes_and_warnings() {
 fn cluster_status_limits_the_number_of_findings() {
     let damage = sample::finding(Check::ScrubErrors, "group 1.7", "1 pages cannot be repaired");
     let status = ClusterStatusReply { findings: vec![damage; 256], ..sample::cluster_status() };
-    let shown = show::cluster_status(&status);
+    let shown = cluster::show::cluster_status(&status);
     assert_eq!(shown.matches("error SCRUB_ERRORS: group 1.7: ").count(), 10);
     assert_eq!(lines(&shown).last(), Some(&"246 more: xsan-cli health"));
 }
@@ -64,7 +73,7 @@ fn health_shows_the_worst_state() {
     };
     let shown = |groups: GroupCounts| {
         let status = ClusterStatusReply { groups: Some(groups), ..ClusterStatusReply::default() };
-        lines(&show::cluster_status(&status))[1].to_owned()
+        lines(&cluster::show::cluster_status(&status))[1].to_owned()
     };
     assert_eq!(
         shown(groups(9, 1, 9)),
@@ -108,10 +117,10 @@ fn cluster_status_says_healthy_only_where_health_finds_no_warning() {
     ] {
         let findings = checks.iter().map(|check| sample::finding(*check, "it", "is so")).collect();
         let status = ClusterStatusReply { groups: Some(groups), findings, ..ClusterStatusReply::default() };
-        let shown = show::cluster_status(&status);
+        let shown = cluster::show::cluster_status(&status);
         assert_eq!(lines(&shown)[1], format!("Health   {sentence}"));
         assert_eq!(shown.contains("healthy"), word == "healthy", "{shown}");
-        let value = json::cluster_status(&status);
+        let value = view::value(StatusView::of(&status));
         assert_eq!((&value["health"], &value["severity"]), (&word.into(), &severity.into()));
     }
 }
@@ -121,7 +130,7 @@ fn a_store_is_ok_only_where_health_finds_nothing_wrong_with_it() {
     let shown = |change: &dyn Fn(&mut NodeStatus)| {
         let mut status = sample::node_status(1);
         change(&mut status);
-        let text = show::node(&status);
+        let text = node::show::node(&status);
         let cells: Vec<String> = lines(&text)[13].split("  ").map(|cell| cell.trim().to_owned()).collect();
         (cells.into_iter().filter(|cell| !cell.is_empty()).nth(4), lines(&text)[1][16..].to_owned())
     };
@@ -141,18 +150,18 @@ fn a_store_is_ok_only_where_health_finds_nothing_wrong_with_it() {
 fn a_resize_names_the_nodes_with_open_clients() {
     let (volume, nodes) = (sample::volume(), sample::map().nodes);
     assert_eq!(
-        show::new_size_note(&volume, &nodes),
+        volume::show::new_size_note(&volume, &nodes),
         "Clients on node-002 see the new size only after they connect again.\n\
          Guests of libvirt get it now if their disk is raw. Enlarge other formats with virsh blockresize.\n"
     );
-    assert!(show::new_size_note(&volume, &[]).contains("on node 2 see"), "the map is unknown");
+    assert!(volume::show::new_size_note(&volume, &[]).contains("on node 2 see"), "the map is unknown");
     let closed = Volume { attached_nodes: vec![], ..volume };
-    assert_eq!(show::new_size_note(&closed, &nodes), "");
+    assert_eq!(volume::show::new_size_note(&closed, &nodes), "");
 }
 
 #[test]
 fn node_info_shows_addresses_and_stores() {
-    let shown = show::node(&sample::node_status(2));
+    let shown = node::show::node(&sample::node_status(2));
     assert_eq!(
         lines(&shown),
         [
@@ -176,7 +185,7 @@ fn node_info_shows_addresses_and_stores() {
 
 #[test]
 fn volumes_are_listed_and_described() {
-    let shown = show::volumes(&[sample::volume_status()]);
+    let shown = volume::show::volumes(&[sample::volume_status()]);
     assert_eq!(
         lines(&shown),
         [
@@ -184,8 +193,8 @@ fn volumes_are_listed_and_described() {
             "vm-1    100 GB         3  degraded  node-002  -       3 GiB  web-7",
         ]
     );
-    assert!(show::volumes(&[]).contains("xsan-cli volume create"));
-    let shown = show::volume(&sample::volume_status(), &sample::map());
+    assert!(volume::show::volumes(&[]).contains("xsan-cli volume create"));
+    let shown = volume::show::volume(&sample::volume_status(), &sample::map());
     assert_eq!(
         lines(&shown),
         [
@@ -221,7 +230,7 @@ async fn a_successful_change_is_reported_even_if_the_cluster_stops_answering() {
     };
     let dead = std::net::TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("a port");
     let client = ControlClient::new(vec![dead.into()], options);
-    let shown = describe_changed(&client, &sample::volume(), false, "created").await;
+    let shown = volume::describe_changed(&client, &sample::volume(), false, "created").await;
     assert_eq!(
         lines(&shown),
         [
@@ -236,7 +245,7 @@ async fn a_successful_change_is_reported_even_if_the_cluster_stops_answering() {
             "Created     2026-11-21 04:30:00 UTC",
         ]
     );
-    let shown = describe_changed(&client, &sample::volume(), true, "resized").await;
+    let shown = volume::describe_changed(&client, &sample::volume(), true, "resized").await;
     let value: serde_json::Value = serde_json::from_str(&shown).expect("JSON");
     assert_eq!((&value["name"], &value["size_bytes"]), (&"vm-1".into(), &100_000_000_000u64.into()));
     assert_eq!((&value["state"], &value["nbd"]), (&serde_json::Value::Null, &serde_json::Value::Null));
@@ -245,31 +254,36 @@ async fn a_successful_change_is_reported_even_if_the_cluster_stops_answering() {
 #[test]
 fn the_problem_of_a_store_is_shown() {
     let mut status = sample::node_status(2);
-    assert_eq!(json::node(&status)["stores"][0]["problem"], serde_json::Value::Null);
+    assert_eq!(view::value(NodeView::of(&status))["stores"][0]["problem"], serde_json::Value::Null);
     status.stores[0].problem = "cannot be opened: neither checkpoint is valid".into();
-    let shown = show::node(&status);
+    let shown = node::show::node(&status);
     assert_eq!(
         lines(&shown)[14..],
         ["", "warning: /var/lib/xsan/data/store-0.img cannot be opened: neither checkpoint is valid"]
     );
-    assert_eq!(json::node(&status)["stores"][0]["problem"], status.stores[0].problem);
+    assert_eq!(view::value(NodeView::of(&status))["stores"][0]["problem"], status.stores[0].problem);
 }
 
 #[test]
 fn json_has_numbers_for_sizes_and_text_for_ids() {
-    let value = json::cluster_status(&sample::cluster_status());
+    let value = view::value(StatusView::of(&sample::cluster_status()));
     assert_eq!(value["health"], "degraded");
     assert_eq!(value["leader"], "node-001");
-    assert_eq!(json::cluster_status(&ClusterStatusReply::default())["leader"], serde_json::Value::Null);
+    assert_eq!(
+        view::value(StatusView::of(&ClusterStatusReply::default()))["leader"],
+        serde_json::Value::Null
+    );
     assert_eq!(value["groups"]["degraded"], 256);
     assert_eq!(value["resync"]["moved_bytes"], 12 << 20);
     assert_eq!(value["nodes"][1]["stores"][0]["id"], "0123456789abcdef");
     assert_eq!(value["nodes"][2]["state"], "down");
-    let value = json::volume(&sample::volume_status(), &sample::map());
+    let value = view::value(InfoView::of(&sample::volume_status(), &sample::map()));
     assert_eq!(value["size_bytes"], 100_000_000_000u64);
     assert_eq!(value["durability"], "on-flush");
     assert_eq!(value["nbd"][1], "nbd://127.0.0.2:10809/vm-1");
-    assert_eq!(json::volumes(&[]), "[]");
+    assert_eq!(list_json(&[]), "[]");
+    let volumes = [sample::volume_status()];
+    assert_eq!(list_json(&volumes), view::json([VolumeView::of(&volumes[0])]), "the fields are sorted");
 }
 
 #[test]
@@ -392,7 +406,7 @@ fn without_example(command: &clap::Command, path: &str) -> Vec<String> {
 /// README.md and docs/operations promise an example for every command.
 #[test]
 fn every_command_has_an_example() {
-    let programs = [Args::command(), crate::debug::Args::command(), crate::node::Args::command()];
+    let programs = [Args::command(), crate::debug::Args::command(), xsan_node::Args::command()];
     let missing: Vec<String> = programs.iter().flat_map(|program| without_example(program, "")).collect();
     assert!(missing.is_empty(), "no example in the help of: {missing:?}");
 }
@@ -408,16 +422,16 @@ fn maintenance_and_removal_are_shown_in_every_list() {
     let leaving = NodeStatus { leaving: true, ..sample::node_status(2) };
     let resting = NodeStatus { maintenance: true, ..sample::node_status(3) };
     let lost = NodeStatus { leaving: true, lost: true, ..sample::node_status(3) };
-    let shown = show::nodes(&[sample::node_status(1), leaving.clone(), resting.clone(), lost]);
+    let shown = node::show::nodes(&[sample::node_status(1), leaving.clone(), resting.clone(), lost]);
     let states: Vec<_> =
         lines(&shown)[1..].iter().map(|line| line[14..].split("  ").next().expect("a state")).collect();
     assert_eq!(states, ["up (leader)", "up, leaving", "down, maintenance", "down, given up"]);
     let status = ClusterStatusReply { nodes: vec![leaving, resting.clone()], ..sample::cluster_status() };
-    let shown = show::cluster_status(&status);
+    let shown = cluster::show::cluster_status(&status);
     assert_eq!(lines(&shown)[2], "Nodes    1 of 2 up, 1 down, 1 in maintenance, 1 leaving, 2 voters");
-    assert_eq!(json::node(&resting)["maintenance"], true);
-    assert_eq!(json::cluster_status(&status)["settings"]["down_out_interval_ms"], 600_000);
-    assert_eq!(json::cluster_status(&status)["resync"]["left_ms"], 10_000);
+    assert_eq!(view::value(NodeView::of(&resting))["maintenance"], true);
+    assert_eq!(view::value(StatusView::of(&status))["settings"]["down_out_interval_ms"], 600_000);
+    assert_eq!(view::value(StatusView::of(&status))["resync"]["left_ms"], 10_000);
 }
 
 fn plan() -> NodePlan {
@@ -435,7 +449,7 @@ fn plan() -> NodePlan {
 #[test]
 fn a_dry_run_shows_moves_time_risk_and_result() {
     assert_eq!(
-        lines(&show::plan(&plan())),
+        lines(&node::show::plan(&plan())),
         [
             "Node     node-004",
             "Groups   replica of 192, primary of 64",
@@ -447,7 +461,7 @@ fn a_dry_run_shows_moves_time_risk_and_result() {
     );
     let detail = ErrorDetail { code: 112, object: "node node-004".into(), message: "no room".into() };
     let refused = NodePlan { refusal: Some(detail), groups_at_risk: 1, ..plan() };
-    let shown = show::plan(&refused);
+    let shown = node::show::plan(&refused);
     assert_eq!(
         lines(&shown)[3..5],
         [
@@ -456,27 +470,27 @@ fn a_dry_run_shows_moves_time_risk_and_result() {
         ]
     );
     let lost = NodePlan { groups_lost: vec![7, 8], volumes_lost: vec!["vm-1".into()], ..plan() };
-    let shown = show::plan(&lost);
+    let shown = node::show::plan(&lost);
     assert_eq!(
         lines(&shown)[3],
         "Risk     LOST: the only copy of 2 groups; parts of vm-1 will read as zeros"
     );
-    assert_eq!(json::plan(&lost, true)["groups_lost"][1], 8);
+    assert_eq!(view::value(PlanView::of(&lost, true))["groups_lost"][1], 8);
     // A script may power off a node after a successful dry run, so a refusal must change the exit code.
-    assert_eq!(maintenance::dry_run(&refused, true).exit_code, 1);
-    assert_eq!(maintenance::dry_run(&plan(), false).exit_code, 0);
+    assert_eq!(node::dry_run(&refused, true).exit_code, 1);
+    assert_eq!(node::dry_run(&plan(), false).exit_code, 0);
 }
 
 /// When a host died, a monitoring program saw the errors of its bad disk fall to 0.
 #[test]
 fn unknown_values_of_a_silent_node_are_not_shown_as_zero() {
     let silent = NodeStatus { used_bytes: None, ..sample::node_status(2) };
-    let value = json::node(&silent);
+    let value = view::value(NodeView::of(&silent));
     assert_eq!(
         (&value["stores"][0]["checksum_errors"], &value["stores"][0]["capacity_bytes"]),
         (&serde_json::Value::Null, &(8u64 << 30).into())
     );
-    let shown = show::node(&silent);
+    let shown = node::show::node(&silent);
     let row = shown.lines().last().expect("the last line is a store");
     assert_eq!(row.split_whitespace().filter(|word| *word == "?").count(), 5, "{row}");
 }
@@ -492,20 +506,20 @@ fn findings_are_listed_and_the_highest_severity_is_the_exit_code() {
     };
     let found = [finding("NODE_DOWN", "warning"), finding("NODE_LEAVING", "info")];
     assert_eq!(
-        lines(&show::findings(&found)),
+        lines(&health::findings(&found)),
         [
             "SEVERITY  CODE          OBJECT         MESSAGE",
             "warning   NODE_DOWN     node node-003  no beat for 42 s; start it",
             "info      NODE_LEAVING  node node-003  no beat for 42 s; start it",
         ]
     );
-    assert_eq!(show::findings(&[]), "healthy: no findings\n");
-    assert_eq!(show::severity(&[]) as u8, 0);
-    assert_eq!(show::severity(&found[1..]) as u8, 0);
-    assert_eq!(show::severity(&found) as u8, 1);
-    assert_eq!(show::severity(&[finding("X", "error")]) as u8, 2);
-    assert_eq!(show::severity(&[finding("X", "of the future")]) as u8, 2);
-    assert_eq!(json::health(&found)[0]["code"], "NODE_DOWN");
+    assert_eq!(health::findings(&[]), "healthy: no findings\n");
+    assert_eq!(severity(&[]) as u8, 0);
+    assert_eq!(severity(&found[1..]) as u8, 0);
+    assert_eq!(severity(&found) as u8, 1);
+    assert_eq!(severity(&[finding("X", "error")]) as u8, 2);
+    assert_eq!(severity(&[finding("X", "of the future")]) as u8, 2);
+    assert_eq!(view::value(FindingView::of(&found[0]))["code"], "NODE_DOWN");
 }
 
 #[test]
@@ -519,7 +533,7 @@ fn events_are_listed_with_their_times() {
     };
     let silent_nodes = vec!["node-003".into()];
     let reply = ListEventsReply { silent_nodes, events: vec![event], left_out: 40 };
-    let shown = show::events(&reply);
+    let shown = health::events(&reply);
     assert_eq!(
         lines(&shown)[1..],
         [
@@ -528,12 +542,12 @@ fn events_are_listed_with_their_times() {
             "note: 40 older events are only in the logs of the nodes",
         ]
     );
-    let shown = json::events(&reply);
+    let shown = view::value(EventsView::of(&reply));
     assert_eq!(
         (&shown["events"][0]["event"], &shown["silent_nodes"][0]),
         (&"node-down".into(), &"node-003".into())
     );
-    assert_eq!(show::events(&ListEventsReply::default()), "no events\n");
+    assert_eq!(health::events(&ListEventsReply::default()), "no events\n");
 }
 
 #[test]

@@ -1,6 +1,9 @@
-//! JSON output of xsan-debug. Sizes and ids have the same form as in `cli::json`.
+//! JSON output of xsan-debug. Sizes and ids have the same form as in `xsan_client::view`.
 
 use serde_json::{Value, json};
+use xsan_client::view::cluster::StatusView;
+use xsan_client::view::volume::InfoView;
+use xsan_client::view::{self, id};
 use xsan_protocol::proto::{
     ClusterMap, ClusterStatusReply, Group, LocateBlockReply, NodePerf, NodeStatus, VolumeStatus,
 };
@@ -8,10 +11,9 @@ use xsan_protocol::proto::{
 use super::args::Block;
 use super::layout::{self, Layout, LiveStores, name_of};
 use super::show::version;
-use crate::cli::json::{self as cli, id};
 
 pub fn cluster_status(status: &ClusterStatusReply, map: &ClusterMap) -> Value {
-    let mut value = cli::cluster_status(status);
+    let mut value = view::value(StatusView::of(status));
     let live_stores = LiveStores::of(&status.nodes);
     let entry = |entry| {
         let mut value = group(entry, map);
@@ -84,7 +86,7 @@ pub fn topology(status: &ClusterStatusReply, map: &ClusterMap) -> Value {
 }
 
 pub fn volume_info(status: &VolumeStatus, map: &ClusterMap, nodes: &[NodeStatus]) -> Value {
-    let mut value = cli::volume(status, map);
+    let mut value = view::value(InfoView::of(status, map));
     let layout = layout::of(&status.volume.clone().unwrap_or_default(), map, nodes);
     value["block_count"] = json!(layout.blocks);
     value["groups"] =

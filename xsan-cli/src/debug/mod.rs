@@ -18,16 +18,17 @@ mod why;
 pub use args::Args;
 use args::Command;
 
-use crate::connection::completion;
+use crate::connection::{completion, parse};
 use crate::failure::{About, Failure, Shown, block_on, finish};
 
-/// Runs one command.
-pub fn main(args: Args) -> ExitCode {
+/// Runs the command of this process's command line.
+pub fn main() -> ExitCode {
+    let (args, checked) = parse::<Args>();
     let as_json = args.connection.json;
     if let Command::Completion { shell } = args.command {
         return finish(Ok(completion::<Args>(shell, "xsan-debug").into()), as_json);
     }
-    finish(block_on(run(args)), as_json)
+    finish(checked.and_then(|()| block_on(run(args))), as_json)
 }
 
 async fn run(args: Args) -> Result<Shown, Failure> {

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use xsan_client::view::id;
+use xsan_client::view::volume::durability;
 use xsan_nodekit::size::{Amount, Size};
 use xsan_protocol::ids::{Epoch, GroupId, Seq, Version};
 use xsan_protocol::proto::{
@@ -12,7 +14,6 @@ use xsan_protocol::units::{BLOCK_SIZE, UNIT_SIZE};
 
 use super::args::Block;
 use super::layout::{self, Layout, LiveStores, name_of};
-use crate::cli::json::id;
 use crate::text::{Number, Text, age, count, facts, join, latency, table, yes_or_no};
 
 /// Maximum number of unhealthy groups that are listed. Further groups are only counted.
@@ -181,7 +182,7 @@ pub fn volume_info(status: &VolumeStatus, map: &ClusterMap, nodes: &[NodeStatus]
             format!("{} ({} replicas, I/O needs {})", volume.pool, status.replica_count, status.min_replicas),
         ),
         ("Groups", format!("{}: {states}", layout.groups.len())),
-        ("Durability", crate::cli::durability(volume.durability).into()),
+        ("Durability", durability(volume.durability).into()),
         ("Attached", if status.attached.is_empty() { "nowhere".into() } else { join(&status.attached) }),
     ])
 }

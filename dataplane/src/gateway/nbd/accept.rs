@@ -94,7 +94,7 @@ async fn next<T>(accept: impl AsyncFn() -> io::Result<T>, stop: &Notify) -> Opti
         match race(accepted, stopped).await? {
             Ok(connection) => return Some(connection),
             Err(error) => {
-                tracing::warn!(%error, "NBD connection not accepted");
+                xsan_nodekit::warn_limited!(%error, "NBD connection not accepted");
                 monoio::time::sleep(ACCEPT_RETRY).await;
             }
         }
@@ -124,14 +124,14 @@ impl<V: Volumes> Gateway<V> {
         let Client { stream, peer, place } = client;
         let stream = match TcpStream::from_std(stream) {
             Ok(stream) => stream,
-            Err(error) => return tracing::warn!(%peer, %error, "NBD connection not accepted"),
+            Err(error) => return xsan_nodekit::warn_limited!(%peer, %error, "NBD connection not accepted"),
         };
         let keepalive = (Some(KEEPALIVE_IDLE), Some(KEEPALIVE_INTERVAL), Some(KEEPALIVE_PROBES));
         let set = stream.set_nodelay(true);
         let set = set.and_then(|()| stream.set_tcp_keepalive(keepalive.0, keepalive.1, keepalive.2));
         let set = set.and_then(|()| os::set_user_timeout(&stream, SILENCE_MAX));
         if let Err(error) = set {
-            tracing::warn!(%peer, %error, "socket options of an NBD connection were not set");
+            xsan_nodekit::warn_limited!(%peer, %error, "socket options of an NBD connection were not set");
         }
         let serving = self.clone().serve(stream, peer, Opener { owner: peer.ip().to_string(), pid: 0 });
         monoio::spawn(async move {

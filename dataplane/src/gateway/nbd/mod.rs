@@ -229,7 +229,7 @@ impl<V: Volumes> Gateway<V> {
     {
         let Some(connection) = self.counters.enter(self.options.connections_max) else {
             self.counters.refused_connections.fetch_add(1, Ordering::Relaxed);
-            tracing::warn!(%peer, max = self.options.connections_max, "NBD connection refused");
+            xsan_nodekit::warn_limited!(%peer, max = self.options.connections_max, "NBD connection refused");
             return;
         };
         self.counters.accepted_connections.fetch_add(1, Ordering::Relaxed);
@@ -237,7 +237,7 @@ impl<V: Volumes> Gateway<V> {
             Ok(()) => tracing::debug!(%peer, "NBD connection ended"),
             Err(reason) => {
                 self.counters.broken_connections.fetch_add(1, Ordering::Relaxed);
-                tracing::warn!(%peer, %reason, "NBD connection closed");
+                xsan_nodekit::warn_limited!(%peer, %reason, "NBD connection closed");
             }
         }
         drop(connection);

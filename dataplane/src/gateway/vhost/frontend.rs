@@ -79,7 +79,9 @@ pub fn serve<V: Volumes>(remote: Remote<V>, volume: VolumeId, socket: UnixStream
         Err(Error::Disconnected | Error::PartialMessage) | Ok(()) => {
             tracing::debug!(%volume, "the connection of a virtual machine ended");
         }
-        Err(error) => tracing::warn!(%volume, %error, "the connection of a virtual machine was closed"),
+        Err(error) => {
+            xsan_nodekit::warn_limited!(%volume, %error, "the connection of a virtual machine was closed")
+        }
     }
     let frontend = frontend.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     frontend.remote.run(|device, reply| {

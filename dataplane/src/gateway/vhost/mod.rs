@@ -221,7 +221,7 @@ impl<V: Volumes> Gateway<V> {
                 self.serve(volume, socket, &openers)
             });
             if let Err(error) = served {
-                tracing::warn!(%volume, %error, "a virtual machine was not connected");
+                xsan_nodekit::warn_limited!(%volume, %error, "a virtual machine was not connected");
                 monoio::time::sleep(ACCEPT_RETRY).await;
             }
         }
@@ -256,7 +256,7 @@ impl<V: Volumes> Gateway<V> {
         let gateway = self.clone();
         monoio::spawn(async move {
             if let Err(error) = gateway.converse(device, socket).await {
-                tracing::warn!(%volume, %error, "a virtual machine was not connected");
+                xsan_nodekit::warn_limited!(%volume, %error, "a virtual machine was not connected");
             }
             drop(connection);
         });
@@ -287,7 +287,7 @@ impl<V: Volumes> Gateway<V> {
         let mut refused = self.0.refused.borrow_mut();
         refused.retain(|_, last| last.elapsed() < REFUSAL_REMEMBERED);
         if refused.insert((device.volume, device.pid), Instant::now()).is_none() {
-            tracing::warn!(volume = %device.volume, pid = device.pid, code = %refusal.code, reason = refusal.reason(), "a virtual machine is refused");
+            xsan_nodekit::warn_limited!(volume = %device.volume, pid = device.pid, code = %refusal.code, reason = refusal.reason(), "a virtual machine is refused");
         }
     }
 }

@@ -1,0 +1,69 @@
+//! Views of policies.
+
+use serde::Serialize;
+use xsan_protocol::policy::{Media, Spread};
+use xsan_protocol::proto::{MovePlan, PolicyStatus};
+
+use super::volume::{LimitsView, MoveView, durability};
+
+/// A policy. `xsan-cli policy create --config` reads the same fields from a file.
+#[derive(Clone, Debug, Serialize)]
+pub struct PolicyView {
+    pub name: String,
+    pub replica_count: Option<u32>,
+    pub min_replicas: Option<u32>,
+    pub durability: &'static str,
+    pub media: &'static str,
+    pub failure_domain: &'static str,
+    pub limits: LimitsView,
+    pub built_in: bool,
+    pub volumes: u32,
+}
+
+impl PolicyView {
+    /// Creates the view.
+    pub fn of(status: &PolicyStatus) -> Self {
+        let policy = status.policy.clone().unwrap_or_default();
+        let if_set = |count: u32| (count != 0).then_some(count);
+        Self {
+            name: policy.name,
+            replica_count: if_set(policy.replica_count),
+            min_replicas: if_set(policy.min_replicas),
+            durability: durability(policy.durability),
+            media: media(policy.media),
+            failure_domain: failure_domain(policy.spread),
+            limits: LimitsView::of(&policy.limits.unwrap_or_default()),
+            built_in: status.built_in,
+            volumes: status.volumes,
+        }
+    }
+}
+
+/// A policy as it would be after a change, and the moves that would begin.
+#[derive(Clone, Debug, Serialize)]
+pub struct PlanView<'a> {
+    #[serde(flatten)]
+    pub policy: PolicyView,
+    pub moves: Vec<MoveView<'a>>,
+}
+
+impl<'a> PlanView<'a> {
+    /// Creates the view.
+    pub fn of(after: &PolicyStatus, moves: &'a [MovePlan]) -> Self {
+        Self { policy: PolicyView::of(after), moves: moves.iter().map(MoveView::of).collect() }
+    }
+}
+
+/// Returns the word for the devices of a policy.
+pub fn media(number: i32) -> &'static str {
+    Media::from_message(number).map_or("of a newer release", Media::name)
+}
+
+/// Returns the word for the places that keep the copies of a policy apart.
+pub fn failure_domain(number: i32) -> &'static str {
+    match Spread::from_message(number) {
+        Some(Spread::Domains) => "configured",
+        Some(Spread::Nodes) => "node",
+        None => "of a newer release",
+    }
+}

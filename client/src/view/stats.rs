@@ -1,0 +1,109 @@
+//! Views of the use of volumes.
+//!
+//! The nodes only count. So the rates are the difference of two answers, divided by the time between them.
+
+use std::collections::BTreeMap;
+
+use serde::{Serialize, Serializer};
+use xsan_protocol::proto::{Latency, NodePerf, VolumePerf};
+
+/// One measurement.
+#[derive(Clone, Debug, Serialize)]
+pub struct StatsView<'a> {
+    pub volumes: &'a [UseView],
+    pub silent_nodes: &'a [String],
+}
+
+/// The use of one volume through one node.
+#[derive(Clone, Debug, Serialize)]
+pub struct UseView {
+    pub volume: String,
+    pub node: String,
+    pub reads: FlowView,
+    pub writes: FlowView,
+    /// Mean wait of an operation because of the volume's limits.
+    pub limited_us_mean: f64,
+    /// Latencies of the stages of its operations.
+    #[serde(serialize_with = "by_name")]
+    pub stages: Vec<Latency>,
+}
+
+/// The reads or the writes of a volume.
+#[derive(Clone, Debug, Serialize)]
+pub struct FlowView {
+    pub per_second: f64,
+    pub bytes_per_second: f64,
+    pub us_p50: u64,
+    pub us_p99: u64,
+}
+
+/// The latencies of one stage of the operations.
+#[derive(Clone, Debug, Serialize)]
+pub struct StageView {
+    pub count: u64,
+    pub us_p50: u64,
+    pub us_p99: u64,
+    pub us_max: u64,
+}
+
+impl StageView {
+    /// Creates the view.
+    pub fn of(stage: &Latency) -> Self {
+        Self { count: stage.count, us_p50: stage.us_p50, us_p99: stage.us_p99, us_max: stage.us_max }
+    }
+}
+
+fn by_name<S: Serializer>(stages: &[Latency], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(stages.iter().map(|stage| (&stage.name, StageView::of(stage))))
+}
+
+/// Names of the nodes that do not answer.
+pub fn silent(nodes: &[NodePerf]) -> Vec<String> {
+    nodes.iter().filter(|node| !node.reachable).map(|node| node.name.clone()).collect()
+}
+
+/// Compares two answers that came `seconds` apart.
+pub fn measure(before: &[NodePerf], after: &[NodePerf], seconds: f64) -> Vec<UseView> {
+    let earlier: BTreeMap<(u32, u32), &VolumePerf> = before
+        .iter()
+        .flat_map(|node| node.volumes.iter().map(|volume| ((node.node, volume.volume), volume)))
+        .collect();
+    let row = |node: &NodePerf, volume: &VolumePerf| {
+        let earlier = earlier.get(&(node.node, volume.volume));
+        // After a reset or a restart the numbers are lower than before.
+        let grown = |now: u64, before: Option<u64>| match before {
+            Some(before) if before <= now => now - before,
+            _ => now,
+        };
+        let operations =
+            |name| grown(timed(volume, name).count, earlier.map(|volume| timed(volume, name).count));
+        let counted = |name| grown(counter(volume, name), earlier.map(|volume| counter(volume, name)));
+        let flow = |name, bytes| {
+            let Latency { us_p50, us_p99, .. } = timed(volume, name);
+            let (per_second, bytes_per_second) =
+                (operations(name) as f64 / seconds, counted(bytes) as f64 / seconds);
+            FlowView { per_second, bytes_per_second, us_p50, us_p99 }
+        };
+        let all = (operations("read") + operations("write")).max(1);
+        UseView {
+            volume: volume.name.clone(),
+            node: node.name.clone(),
+            reads: flow("read", "read_bytes"),
+            writes: flow("write", "written_bytes"),
+            limited_us_mean: counted("limited_us") as f64 / all as f64,
+            stages: volume.stages.clone(),
+        }
+    };
+    let mut rows: Vec<UseView> =
+        after.iter().flat_map(|node| node.volumes.iter().map(move |volume| row(node, volume))).collect();
+    rows.sort_by(|a, b| (&a.volume, &a.node).cmp(&(&b.volume, &b.node)));
+    rows
+}
+
+fn timed(volume: &VolumePerf, name: &str) -> Latency {
+    volume.latencies.iter().find(|latency| latency.name == name).cloned().unwrap_or_default()
+}
+
+fn counter(volume: &VolumePerf, name: &str) -> u64 {
+    volume.counters.iter().find(|counter| counter.name == name).map_or(0, |counter| counter.value)
+}

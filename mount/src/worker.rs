@@ -1,0 +1,123 @@
+//! The worker: the child process that answers the kernel. It can end at any moment without breaking a file.
+//!
+//! Its standard input is its channel (`mount`). After an upgrade, the main process of the earlier release starts it,
+//! so its arguments must not change.
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
+use std::sync::Arc;
+use std::time::Instant;
+
+use tokio::process::Command;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use xsan_nodekit::backoff::{Backoff, Policy};
+use xsan_nodekit::config::NodeConfig;
+use xsan_nodekit::logging;
+use xsan_nodekit::{child, notify};
+
+use super::Failure;
+use super::fs::Pools;
+use super::handles::Handles;
+use super::mount::{self, Mount};
+use super::names::Names;
+use super::records::{self, Records};
+use super::server::Server;
+
+/// Threads that take requests from the kernel, and those that carry them out.
+const THREADS: usize = 2;
+
+/// Runs this process as the worker, until the directory is unmounted.
+pub fn run(config: &NodeConfig, server: u64, records: RawFd) -> Result<(), Failure> {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(THREADS).enable_all().build()?;
+    let _inside = runtime.enter();
+    let mut hangup = signal(SignalKind::hangup())?;
+    runtime.spawn(async move {
+        while hangup.recv().await.is_some() {
+            logging::reopen();
+        }
+    });
+    let records = Records::open(records)?;
+    let server = Arc::new(Server::new(config, server));
+    let names = Names::load(server.client.clone(), config.cluster.node_id.clone(), &records)?;
+    runtime.spawn(names.clone().publish_owners());
+    let handles = Handles::load(names.clone(), server, config.cluster.nbd_socket(), &records)?;
+    Ok(mount::serve(Pools::new(names, handles, runtime.handle().clone()), io::stdin().as_fd(), THREADS)?)
+}
+
+/// Starts one worker after another. Only the main thread may use it, see [`child::kill_with_parent`].
+pub struct Supervisor {
+    /// The path at the start. After an upgrade, the new program is there.
+    program: PathBuf,
+    data_dir: PathBuf,
+    server: u64,
+    records: OwnedFd,
+    hangup: Signal,
+    replace: Signal,
+}
+
+impl Supervisor {
+    pub fn new(data_dir: &Path, server: u64) -> io::Result<Self> {
+        Ok(Self {
+            program: std::env::current_exe()?,
+            data_dir: data_dir.to_owned(),
+            server,
+            records: records::create_file()?,
+            hangup: signal(SignalKind::hangup())?,
+            replace: signal(SignalKind::user_defined2())?,
+        })
+    }
+
+    /// Returns when another program has unmounted the directory.
+    ///
+    /// A worker that cannot start is retried without a limit, because giving up would break the files.
+    pub async fn run(mut self, mount: &Mount) {
+        let mut backoff = Backoff::new(Policy::default());
+        loop {
+            let started = Instant::now();
+            match self.run_one(mount).await {
+                Ok(None) => continue,
+                Ok(Some(status)) if status.success() => return,
+                Ok(Some(status)) => {
+                    tracing::warn!("the worker ended ({status}); files wait for the next one")
+                }
+                Err(error) => {
+                    tracing::error!("{} does not start: {error}; files wait for it", self.program.display());
+                }
+            }
+            tokio::time::sleep(backoff.on_end(started.elapsed())).await;
+        }
+    }
+
+    /// Returns how the worker ended, or `None` if the operator asked for a new one.
+    async fn run_one(&mut self, mount: &Mount) -> io::Result<Option<ExitStatus>> {
+        let (channel, records) = (mount.open_channel()?, self.records.as_raw_fd());
+        let mut command = Command::new(&self.program);
+        command.arg("--data-dir").arg(&self.data_dir).stdin(channel.try_clone()?).kill_on_drop(true);
+        command.args([format!("--worker-of={}", self.server), format!("--records={records}")]);
+        command.env_remove(notify::SOCKET_VARIABLE);
+        child::inherit(&mut command, vec![records]);
+        child::kill_with_parent(&mut command);
+        child::ignore_hangup_at_start(&mut command);
+        let mut worker = command.spawn()?;
+        let pid = worker.id().expect("nothing has waited for the worker yet");
+        tracing::info!(pid, "the worker started");
+        let status = loop {
+            tokio::select! {
+                status = worker.wait() => break Some(status?),
+                _ = self.replace.recv() => break worker.kill().await.map(|()| None)?,
+                _ = self.hangup.recv() => {
+                    logging::reopen();
+                    child::hang_up(pid);
+                }
+            }
+        };
+        if status.is_none_or(|status| !status.success())
+            && let Err(error) = mount::requeue(channel)
+        {
+            tracing::warn!(%error, "requests in progress fail; Linux 6.9 and later can repeat them");
+        }
+        Ok(status)
+    }
+}

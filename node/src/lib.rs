@@ -1,0 +1,159 @@
+//! xsan-node: creates or joins a node, and keeps its two processes running.
+//!
+//! - `args` parses the command line.
+//! - `prepare` checks everything and decides what to start.
+//! - `supervise` runs xsan-control and xsan-data.
+//! - `sockets` keeps the NBD sockets open while the data process restarts.
+//! - `ready` detects when the node serves, and `notify` reports that to systemd.
+//!
+//! Everything runs on the main thread. Only this thread may start the children, see `child::kill_with_parent`.
+
+use std::env;
+use std::ffi::OsString;
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use xsan_nodekit::backoff::Policy;
+use xsan_nodekit::config::NodeConfig;
+use xsan_nodekit::exit::Report;
+use xsan_nodekit::logging::{self, Process};
+use xsan_nodekit::{notify, output};
+
+mod args;
+mod data_dir;
+mod error;
+mod ports;
+mod prepare;
+mod ready;
+mod sockets;
+mod supervise;
+
+pub use args::Args;
+pub use error::NodeError;
+
+use sockets::Sockets;
+use supervise::Program;
+
+/// How long the start of the host waits for a node that does not serve, for example without a quorum.
+const READY_WAIT: Duration = Duration::from_secs(120);
+
+/// Runs a node until it stops.
+pub fn main(args: &Args) -> ExitCode {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let result = match runtime {
+        Ok(runtime) => runtime.block_on(run(args)),
+        Err(error) => Err(NodeError::System(error)),
+    };
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            if logging::is_to_file() {
+                tracing::error!(code = error.number(), "{error}");
+            }
+            logging::flush();
+            // The refused child has already written its own numbered error to our stderr.
+            match &error {
+                NodeError::ChildRefused { program, .. } => {
+                    output::note(format_args!("xsan-node stops: {program} cannot run"));
+                }
+                error => output::notes(Report { code: error.code(), message: error }),
+            }
+            ExitCode::from(error.exit_code())
+        }
+    }
+}
+
+async fn run(args: &Args) -> Result<(), NodeError> {
+    // The signal handlers come first, so that no signal interrupts the creation of the node.
+    let mut signals = Signals::new().map_err(NodeError::System)?;
+    let mut hangup = signal(SignalKind::hangup()).map_err(NodeError::System)?;
+    let (control, data) = (program("xsan-control")?, program("xsan-data")?);
+    let plan = prepare::plan(args, prepare::default_file())?;
+    // Logging starts before any change. An invalid log filter stops the start here.
+    let _log = logging::init(&plan.config.logging, Process::Node)?;
+    // `supervise` forwards the signal to the children.
+    tokio::spawn(async move {
+        while hangup.recv().await.is_some() {
+            logging::reopen();
+        }
+    });
+    for warning in &plan.warnings {
+        tracing::warn!("{warning}");
+    }
+    let prepared = tokio::select! {
+        prepared = prepare::carry_out(plan) => prepared?,
+        () = signals.stop() => return Ok(()),
+    };
+    let config = prepared.config;
+    let cluster = &config.cluster;
+    tracing::info!(
+        node = %cluster.node_id, id = config.numeric_id.0, cluster = %cluster.cluster_id,
+        data_dir = %cluster.data_dir.display(), "xsan-node {} starts", env!("CARGO_PKG_VERSION")
+    );
+    let arguments = [OsString::from("--data-dir"), cluster.data_dir.clone().into_os_string()];
+    let (control, mut data) = (control.with(&arguments), data.with(&arguments));
+    data.sockets = Some(Sockets::listen(&config)?);
+    let supervised = supervise::run(control, data, Policy::default(), signals.stop());
+    tokio::select! {
+        end = supervised => end?,
+        never = report_ready(config.clone()) => match never {},
+    }
+    drop(prepared.data_dir);
+    Ok(())
+}
+
+/// Reports that the node serves, and stores this fact in the data directory.
+async fn report_ready(mut config: NodeConfig) -> std::convert::Infallible {
+    notify::when_ready(ready::wait(&config), READY_WAIT).await;
+    let line = ready::line(&config);
+    tracing::info!("{line}");
+    // A closed stdout must not stop the node.
+    let mut stdout = std::io::stdout();
+    let _ = writeln!(stdout, "{line}").and_then(|()| stdout.flush());
+    // The data process has formatted these devices and cleared its list, so this list is cleared too.
+    config.established = true;
+    config.force_format.clear();
+    if let Err(error) = config.save() {
+        tracing::warn!(code = error.code().number(), "{error}");
+    }
+    std::future::pending().await
+}
+
+struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+}
+
+impl Signals {
+    fn new() -> std::io::Result<Self> {
+        Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
+    }
+
+    /// Waits until the node is asked to stop.
+    async fn stop(&mut self) {
+        tokio::select! {
+            _ = self.terminate.recv() => {}
+            _ = self.interrupt.recv() => {}
+        }
+    }
+}
+
+/// Finds a program in the directory of xsan-node, else in PATH.
+fn program(name: &'static str) -> Result<Program, NodeError> {
+    let own = env::current_exe().ok().and_then(|path| Some(path.parent()?.to_owned()));
+    let path = env::var_os("PATH").unwrap_or_default();
+    let candidates = own.into_iter().chain(env::split_paths(&path)).map(|directory| directory.join(name));
+    let path: PathBuf =
+        candidates.into_iter().find(|path| path.is_file()).ok_or(NodeError::ProgramMissing { name })?;
+    Ok(Program { name, path, arguments: Vec::new(), sockets: None })
+}
+
+impl Program {
+    fn with(mut self, arguments: &[OsString]) -> Self {
+        self.arguments = arguments.to_vec();
+        self
+    }
+}

@@ -1,0 +1,135 @@
+//! `xsan-cli cluster`: its arguments and their execution.
+
+use std::time::Duration;
+
+use clap::{Subcommand, ValueEnum};
+use xsan_client::ControlClient;
+use xsan_client::view::cluster::{SettingsView, StatusView};
+use xsan_client::view::json;
+use xsan_protocol::proto::ChangeSettingsRequest;
+
+use super::values::{interval, interval_or_off, percent, rate};
+use crate::failure::Failure;
+
+pub mod show;
+mod upgrade;
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum ClusterCommand {
+    /// Show health, nodes, free space and running repairs
+    #[command(after_help = "Example:\n  xsan-cli cluster status")]
+    Status,
+    /// Change a setting of the whole cluster
+    #[command(after_help = "Examples:\n  xsan-cli cluster set down-out-interval 600s\n  \
+        xsan-cli cluster set scrub-rate 50MiB\n  xsan-cli cluster set deep-scrub-interval 7d\n  \
+        xsan-cli cluster set slow-nodes demote\n  xsan-cli cluster set fill-limit 90%")]
+    Set {
+        #[command(subcommand)]
+        setting: Setting,
+    },
+    /// Show or finish an upgrade of all nodes to a new release
+    Upgrade {
+        #[command(subcommand)]
+        command: upgrade::UpgradeCommand,
+    },
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum Setting {
+    /// Set how long a node may be down before its replicas are rebuilt on other nodes
+    #[command(after_help = "Example:\n  xsan-cli cluster set down-out-interval 30min")]
+    DownOutInterval {
+        /// Time, for example 600s, 10min, 2h or 1d
+        #[arg(value_parser = interval)]
+        value: Duration,
+    },
+    /// Choose how to treat nodes that are much slower than the others
+    #[command(after_help = "Example:\n  xsan-cli cluster set slow-nodes demote")]
+    SlowNodes {
+        #[arg(ignore_case = true)]
+        value: SlowNodes,
+    },
+    /// Set how far new replicas may fill a store. The rest stays free for writes of clients
+    #[command(after_help = "Example:\n  xsan-cli cluster set fill-limit 90%")]
+    FillLimit {
+        /// Percentage, for example 90%
+        #[arg(value_parser = percent)]
+        value: u32,
+    },
+    /// Let rebuilds and moves of data end sooner, at the cost of busy clients
+    #[command(after_help = "Example:\n  xsan-cli cluster set rebuild-weight 8")]
+    RebuildWeight {
+        /// From 1, which spares clients most, to 100
+        value: u32,
+    },
+    /// Let scrubs end sooner, at the cost of busy clients. They stay below scrub-rate
+    #[command(after_help = "Example:\n  xsan-cli cluster set scrub-weight 4")]
+    ScrubWeight {
+        /// From 1, which spares clients most, to 100
+        value: u32,
+    },
+    /// Set the time between two scrubs of each group, which compare its replicas
+    #[command(
+        after_help = "Examples:\n  xsan-cli cluster set scrub-interval 12h\n  xsan-cli cluster set scrub-interval off"
+    )]
+    ScrubInterval {
+        /// Time, for example 12h or 1d, or the word off
+        #[arg(value_parser = interval_or_off)]
+        value: Duration,
+    },
+    /// Set the time between two deep scrubs of each group, which read every page of every replica
+    #[command(after_help = "Example:\n  xsan-cli cluster set deep-scrub-interval 7d")]
+    DeepScrubInterval {
+        /// Time, for example 7d, or the word off
+        #[arg(value_parser = interval_or_off)]
+        value: Duration,
+    },
+    /// Limit how much data per second scrubs read in each shard, which is one thread per CPU core.
+    /// The other replicas of a group read the same amount
+    #[command(after_help = "Example:\n  xsan-cli cluster set scrub-rate 50MiB")]
+    ScrubRate {
+        /// Data per second, for example 50MiB
+        #[arg(value_parser = rate)]
+        value: u64,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum SlowNodes {
+    /// Only report slow nodes. Clients wait for them
+    Report,
+    /// Clients do not wait for slow nodes, unless too few replicas would remain.
+    /// Slow nodes still receive every write
+    Demote,
+}
+
+/// Runs a command, and returns its output.
+pub async fn run(client: &ControlClient, command: ClusterCommand, as_json: bool) -> Result<String, Failure> {
+    match command {
+        ClusterCommand::Status => {
+            let status = client.cluster_status().await?;
+            Ok(if as_json { json(StatusView::of(&status)) } else { show::cluster_status(&status) })
+        }
+        ClusterCommand::Set { setting } => {
+            let settings = client.change_settings(change(&setting)).await?;
+            Ok(if as_json { json(SettingsView::of(&settings)) } else { show::settings(&settings) })
+        }
+        ClusterCommand::Upgrade { command } => upgrade::run(client, command, as_json).await,
+    }
+}
+
+fn change(setting: &Setting) -> ChangeSettingsRequest {
+    let ms = |value: &Duration| u64::try_from(value.as_millis()).expect("the argument is in bounds");
+    let mut change = ChangeSettingsRequest::default();
+    match setting {
+        Setting::DownOutInterval { value } => change.down_out_interval_ms = ms(value),
+        Setting::SlowNodes { value } => change.demote_slow_nodes = Some(*value == SlowNodes::Demote),
+        Setting::FillLimit { value } => change.fill_limit_percent = *value,
+        Setting::RebuildWeight { value } => change.rebuild_weight = Some(*value),
+        Setting::ScrubWeight { value } => change.scrub_weight = Some(*value),
+        Setting::ScrubInterval { value } => change.scrub_interval_ms = Some(ms(value)),
+        Setting::DeepScrubInterval { value } => change.deep_scrub_interval_ms = Some(ms(value)),
+        Setting::ScrubRate { value } => change.scrub_bytes_per_second = Some(*value),
+    }
+    change
+}

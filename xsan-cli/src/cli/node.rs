@@ -1,0 +1,154 @@
+//! `xsan-cli node`: its arguments and their execution.
+
+use clap::{Subcommand, ValueEnum};
+use xsan_client::ControlClient;
+use xsan_client::view::json;
+use xsan_client::view::node::{NodeView, PlanView};
+use xsan_nodekit::{exit, size};
+use xsan_protocol::placement::DEFAULT_FAILURE_DOMAIN;
+use xsan_protocol::proto::{NodePlan, PlanJoinRequest, SetMaintenanceRequest};
+
+use crate::failure::{About, Failure, Shown};
+use crate::text::count;
+
+mod removal;
+pub mod show;
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum NodeCommand {
+    /// List all nodes
+    #[command(after_help = "Example:\n  xsan-cli node list")]
+    List,
+    /// Show one node and its stores
+    #[command(after_help = "Example:\n  xsan-cli node info node-001")]
+    Info {
+        /// Name of the node, or its number
+        id: String,
+    },
+    /// Start or end the maintenance of a node.
+    /// A node in maintenance leads no group, and its replicas are not rebuilt elsewhere while it is down
+    #[command(after_help = "Example:\n  xsan-cli node maintenance node-003 on --dry-run")]
+    Maintenance {
+        /// Name of the node, or its number
+        id: String,
+        /// on starts the maintenance, off ends it
+        #[arg(value_enum, ignore_case = true)]
+        state: Switch,
+        /// Start the maintenance even if the I/O of some groups stops without the node
+        #[arg(long)]
+        force: bool,
+        /// Change nothing. Only show the expected effect
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Estimate how much data would move to a new node. To join a node, use xsan-node --join-cluster
+    #[command(
+        after_help = "Example:\n  xsan-cli node join --dry-run --capacity 4TiB --failure-domain rack-2"
+    )]
+    Join {
+        /// Total size of all devices of the new node, for example 4TiB
+        #[arg(long, value_parser = size::parse)]
+        capacity: u64,
+        /// Failure domain of the new node, as in its configuration
+        #[arg(long, default_value = DEFAULT_FAILURE_DOMAIN)]
+        failure_domain: String,
+        /// Change nothing. Only show the expected effect
+        #[arg(long, required = true)]
+        dry_run: bool,
+    },
+    /// Move the replicas of a node to other nodes, then remove the node from the cluster
+    #[command(
+        after_help = "Examples:\n  xsan-cli node remove node-004 --dry-run\n  xsan-cli node remove node-004 --wait\n  \
+        xsan-cli node remove --cancel node-004\n  xsan-cli node remove node-004 --force    # the node is dead"
+    )]
+    Remove(RemoveOptions),
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct RemoveOptions {
+    /// Name of the node, or its number
+    pub id: String,
+    /// Remove a dead node without moving its data. Data that only this node holds is LOST
+    #[arg(long, conflicts_with = "cancel")]
+    pub force: bool,
+    /// Cancel an earlier removal
+    #[arg(long, conflicts_with = "wait")]
+    pub cancel: bool,
+    /// Change nothing. Only show the expected effect
+    #[arg(long, conflicts_with_all = ["cancel", "wait"])]
+    pub dry_run: bool,
+    /// Show the progress, and return when the node has left the cluster
+    #[arg(long)]
+    pub wait: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    pub yes: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Switch {
+    On,
+    Off,
+}
+
+/// Runs a command, and returns its output.
+pub async fn run(client: &ControlClient, command: NodeCommand, as_json: bool) -> Result<Shown, Failure> {
+    let text = match command {
+        NodeCommand::List => {
+            let status = client.cluster_status().await?;
+            if as_json {
+                json(Vec::from_iter(status.nodes.iter().map(NodeView::of)))
+            } else {
+                show::nodes(&status.nodes)
+            }
+        }
+        NodeCommand::Info { id } => {
+            let node = client.get_node(&id).await.about("node", &id)?;
+            if as_json { json(NodeView::of(&node)) } else { show::node(&node) }
+        }
+        NodeCommand::Maintenance { id, state, force, dry_run } => {
+            return maintenance(client, id, state, force, dry_run, as_json).await;
+        }
+        NodeCommand::Join { capacity: capacity_bytes, failure_domain, dry_run: _ } => {
+            let plan = client.plan_join(PlanJoinRequest { capacity_bytes, failure_domain }).await?;
+            return Ok(dry_run(&plan, as_json));
+        }
+        NodeCommand::Remove(options) => return removal::remove(client, options, as_json).await,
+    };
+    Ok(text.into())
+}
+
+async fn maintenance(
+    client: &ControlClient,
+    id: String,
+    state: Switch,
+    force: bool,
+    dry_run: bool,
+    as_json: bool,
+) -> Result<Shown, Failure> {
+    let on = state == Switch::On;
+    let request = SetMaintenanceRequest { node: id.clone(), on, force, dry_run };
+    let plan = client.set_maintenance(request).await.about("node", &id)?;
+    if dry_run {
+        return Ok(self::dry_run(&plan, as_json));
+    }
+    let name = &plan.name;
+    let done = if on {
+        let leads = match plan.primary_groups {
+            0 => "it leads no group".to_owned(),
+            primaries => format!("other nodes take over as primary of {}", count(primaries, "group")),
+        };
+        format!(
+            "node {name} is in maintenance; {leads}, and its replicas are not rebuilt elsewhere while it is down"
+        )
+    } else {
+        format!("node {name} is no longer in maintenance")
+    };
+    Ok(if as_json { json(PlanView::of(&plan, false)) } else { done }.into())
+}
+
+/// Shows the expected effect of a change. A refusal sets the exit code, so that scripts can detect it.
+pub fn dry_run(plan: &NodePlan, as_json: bool) -> Shown {
+    let text = if as_json { json(PlanView::of(plan, true)) } else { show::plan(plan) };
+    Shown { text, exit_code: if plan.refusal.is_some() { exit::REFUSED } else { exit::DONE } }
+}

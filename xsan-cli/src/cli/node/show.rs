@@ -1,0 +1,236 @@
+//! Text output of `xsan-cli node`: pure functions of the cluster's replies.
+
+use xsan_client::view::node::{endpoint, move_ms};
+use xsan_nodekit::output::escape;
+use xsan_nodekit::size::Amount;
+use xsan_protocol::health::{Check, fill_check};
+use xsan_protocol::proto::{GroupCounts, NodePlan, NodeStatus, StoreStatus};
+
+use crate::cli::cluster::show::resync;
+use crate::text::{Number, Text, age, count, facts, join, percent, space, table, yes_or_no};
+
+fn state(status: &NodeStatus) -> String {
+    let mut text = status.state.clone();
+    if status.maintenance {
+        text += ", maintenance";
+    }
+    for word in ["failed", "full"] {
+        if status.stores.iter().any(|store| store_state(store) == word) {
+            text += &format!(", store {word}");
+        }
+    }
+    if status.leaving {
+        text += if status.lost { ", given up" } else { ", leaving" };
+    }
+    if status.leader { format!("{text} (leader)") } else { text }
+}
+
+pub fn nodes(nodes: &[NodeStatus]) -> String {
+    let rows = nodes.iter().map(|status| {
+        let node = status.node.clone().unwrap_or_default();
+        vec![
+            node.name,
+            node.id.to_string(),
+            state(status),
+            endpoint(&node.address, node.control_port),
+            node.failure_domain,
+            status.primary_groups.to_string(),
+            status.member_groups.to_string(),
+            status.learner_groups.to_string(),
+            status.used_bytes.map_or_else(|| "?".into(), |used| Amount(used).to_string()),
+            Amount(status.capacity_bytes).to_string(),
+        ]
+    });
+    let columns = [
+        Text("NODE"),
+        Number("ID"),
+        Text("STATE"),
+        Text("ADDRESS"),
+        Text("DOMAIN"),
+        Number("PRIMARY"),
+        Number("REPLICAS"),
+        Number("LEARNERS"),
+        Number("USED"),
+        Number("CAPACITY"),
+    ];
+    table(&columns, rows)
+}
+
+pub fn node(status: &NodeStatus) -> String {
+    let node = status.node.clone().unwrap_or_default();
+    let mut lines = vec![
+        ("Node", format!("{} (number {})", node.name, node.id)),
+        ("State", state(status)),
+        (
+            "Last heartbeat",
+            status.last_heartbeat_age_ms.map_or_else(|| "unknown".into(), |ms| format!("{} ago", age(ms))),
+        ),
+        ("Voter", yes_or_no(node.voter).into()),
+        (
+            "Failure domain",
+            if node.failure_domain.is_empty() { "its own".into() } else { node.failure_domain.clone() },
+        ),
+        ("Control plane", endpoint(&node.address, node.control_port)),
+    ];
+    if let Some(data) = &node.data {
+        lines.push(("Data plane", join(data.shard_ports.iter().map(|port| endpoint(&node.address, *port)))));
+        lines.push(("NBD", format!("nbd://{}", endpoint(&node.address, data.nbd_port))));
+    }
+    lines.push((
+        "Groups",
+        format!(
+            "primary of {}, replica of {}, learner of {}",
+            status.primary_groups, status.member_groups, status.learner_groups
+        ),
+    ));
+    let space = match status.used_bytes {
+        Some(used) => space(used, status.capacity_bytes),
+        None => format!(
+            "{}; the used space is unknown, because the node does not answer",
+            Amount(status.capacity_bytes)
+        ),
+    };
+    lines.push(("Space", space));
+    if !status.release.is_empty() {
+        lines.push(("Release", status.release.clone()));
+    }
+    let mut text = facts(&lines);
+    if !status.stores.is_empty() {
+        text.push('\n');
+        text += &stores(status);
+    }
+    for store in status.stores.iter().filter(|store| !store.problem.is_empty()) {
+        text += &format!("\nwarning: {} {}\n", escape(&store.device), escape(&store.problem));
+    }
+    text
+}
+
+/// Returns one word for the state of a store, the worst first. `health` reports every state except `ok`.
+fn store_state(store: &StoreStatus) -> &'static str {
+    match fill_check(store.used_bytes, store.capacity_bytes) {
+        _ if store.failed => "failed",
+        Some(Check::StoreFull) => "full",
+        _ if store.checksum_errors > 0 => "errors",
+        Some(_) => "nearly full",
+        None => "ok",
+    }
+}
+
+fn stores(status: &NodeStatus) -> String {
+    // If a node does not answer, only the values from the cluster map are known.
+    let if_known =
+        |figure: &dyn Fn() -> String| if status.used_bytes.is_some() { figure() } else { "?".into() };
+    let rows = status.stores.iter().map(|store| {
+        vec![
+            format!("{:016x}", store.id),
+            store.device.clone(),
+            if store.cache_device.is_empty() { "-".into() } else { store.cache_device.clone() },
+            store.media.clone(),
+            if store.failed { "failed".into() } else { if_known(&|| store_state(store).into()) },
+            if_known(&|| Amount(store.used_bytes).to_string()),
+            Amount(store.capacity_bytes).to_string(),
+            if_known(&|| percent(store.journal_used_bytes, store.journal_bytes)),
+            store.write_us_p99.map_or_else(|| "-".into(), |us| us.to_string()),
+            if_known(&|| store.checksum_errors.to_string()),
+            if_known(&|| store.repaired_pages.to_string()),
+        ]
+    });
+    let columns = [
+        Text("STORE"),
+        Text("DEVICE"),
+        Text("CACHE"),
+        Text("MEDIA"),
+        Text("STATE"),
+        Number("USED"),
+        Number("CAPACITY"),
+        Number("JOURNAL"),
+        Number("WRITE P99 µs"),
+        Number("CHECKSUM ERRORS"),
+        Number("REPAIRED PAGES"),
+    ];
+    table(&columns, rows)
+}
+
+/// Returns a text such as `12 replicas and 1.20 GiB to move, 12.0 s at 100 MiB/s (assumed)`.
+pub fn moves(plan: &NodePlan) -> String {
+    if plan.moves == 0 {
+        return "no replica to move".into();
+    }
+    let how = if plan.rate_is_measured { "measured" } else { "assumed" };
+    format!(
+        "{} and {} to move, {} at {}/s ({how})",
+        count(plan.moves, "replica"),
+        Amount(plan.bytes_to_move),
+        age(move_ms(plan)),
+        Amount(plan.bytes_per_second)
+    )
+}
+
+/// Describes the data that is lost when a node is removed with `--force`.
+pub fn losses(plan: &NodePlan) -> String {
+    let mut parts = Vec::new();
+    if !plan.groups_lost.is_empty() {
+        parts.push(format!(
+            "LOST: the only copy of {}; parts of {} will read as zeros",
+            count(plan.groups_lost.len() as u64, "group"),
+            if plan.volumes_lost.is_empty() { "no volume".into() } else { join(&plan.volumes_lost) }
+        ));
+    }
+    if plan.groups_in_doubt > 0 {
+        let groups = count(plan.groups_in_doubt, "group");
+        parts.push(format!(
+            "AT RISK: {groups} may lose writes, because no other live node surely has a complete copy"
+        ));
+    }
+    if parts.is_empty() {
+        "nothing is lost: every group has another complete copy on a live node".into()
+    } else {
+        parts.join("; ")
+    }
+}
+
+/// A store that is fuller than this is reported as nearly full, in percent.
+const NEARFULL_PERCENT: u32 = 85;
+
+/// Describes the risk of full stores after all moves.
+fn space_risk(plan: &NodePlan) -> String {
+    let (replicas, bytes) = (plan.replicas_without_room, Amount(plan.bytes_without_room));
+    if replicas > 0 {
+        format!("no store has room for {}: {bytes} of space are missing", count(replicas, "replica"))
+    } else if plan.fullest_percent > NEARFULL_PERCENT {
+        format!("{} will have a store that is {} % full", plan.fullest_node, plan.fullest_percent)
+    } else {
+        "none".into()
+    }
+}
+
+/// Describes the expected effect of a change.
+pub fn plan(plan: &NodePlan) -> String {
+    let risk = match (plan.groups_stopped, plan.groups_at_risk) {
+        _ if !plan.groups_lost.is_empty() || plan.groups_in_doubt > 0 => losses(plan),
+        (0, 0) => space_risk(plan),
+        (0, at_risk) => format!("one more failure stops the I/O of {}", count(at_risk, "group")),
+        (stopped, _) => format!("the I/O of {} stops while the node is down", count(stopped, "group")),
+    };
+    let verdict = match &plan.refusal {
+        None => "would be accepted".into(),
+        Some(detail) => format!("would be refused, error {}: {}", detail.code, detail.message),
+    };
+    facts(&[
+        ("Node", plan.name.clone()),
+        ("Groups", format!("replica of {}, primary of {}", plan.groups, plan.primary_groups)),
+        ("Moves", moves(plan)),
+        ("Risk", risk),
+        ("Result", verdict),
+        ("Changed", "nothing: dry run".into()),
+    ])
+}
+
+/// Describes the progress of a node's removal.
+pub fn progress(node: &NodeStatus, groups: &GroupCounts) -> String {
+    let left = node.member_groups + node.learner_groups;
+    match left {
+        0 => "no replica left; the node leaves when it is no voter and no volume is attached there".into(),
+        left => format!("{} left; resync: {}", count(left, "replica"), resync(groups)),
+    }
+}

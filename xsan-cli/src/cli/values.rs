@@ -1,0 +1,60 @@
+//! Parsers for values that the options of several commands have.
+
+use std::time::Duration;
+
+use xsan_nodekit::size;
+
+/// Explains why a text is not a valid interval.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum IntervalError {
+    #[error("is not a whole number of s, min, h or d, for example 600s")]
+    Form,
+    #[error("is not more than 0")]
+    Zero,
+    #[error("is too long")]
+    TooLong,
+}
+
+/// Parses a time such as `600s` or `7d`.
+pub fn interval(text: &str) -> Result<Duration, IntervalError> {
+    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
+    let (number, unit) = text.split_at(digits);
+    let seconds = match unit.trim() {
+        "s" => 1,
+        "min" | "m" => 60,
+        "h" => 3600,
+        "d" => 86_400,
+        _ => return Err(IntervalError::Form),
+    };
+    if number.is_empty() {
+        return Err(IntervalError::Form);
+    }
+    // The text contains only digits here, so parsing fails only if the number is too large.
+    let total = number.parse().ok().and_then(|number: u64| number.checked_mul(seconds));
+    match total.filter(|total| *total <= u64::MAX / 1000).ok_or(IntervalError::TooLong)? {
+        // The cluster would read 0 as "unchanged". The cluster itself refuses intervals that are too short.
+        0 => Err(IntervalError::Zero),
+        total => Ok(Duration::from_secs(total)),
+    }
+}
+
+/// Reports a text that is not a valid percentage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("is not a percentage, for example 90%")]
+pub struct PercentError;
+
+/// Parses a percentage such as `90%`.
+pub fn percent(text: &str) -> Result<u32, PercentError> {
+    let number = text.strip_suffix('%').unwrap_or(text).parse().map_err(|_| PercentError)?;
+    if (1..=100).contains(&number) { Ok(number) } else { Err(PercentError) }
+}
+
+/// Parses an interval, or the word `off`, which means zero.
+pub fn interval_or_off(text: &str) -> Result<Duration, IntervalError> {
+    if text == "off" { Ok(Duration::ZERO) } else { interval(text) }
+}
+
+/// Parses a rate in bytes per second.
+pub fn rate(text: &str) -> Result<u64, size::SizeError> {
+    size::parse(text.trim_end().strip_suffix("/s").unwrap_or(text))
+}

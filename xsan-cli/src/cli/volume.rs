@@ -1,0 +1,477 @@
+//! `xsan-cli volume`: its arguments and their execution. `image` and `diff` copy the data of volumes.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use clap::{ArgGroup, Subcommand, ValueEnum};
+use xsan_client::view::json;
+use xsan_client::view::volume::{InfoView, PlanView, list_json};
+use xsan_client::{ControlClient, once_closed};
+use xsan_nodekit::output::note;
+use xsan_nodekit::size::Size;
+use xsan_protocol::proto::{CreateVolumeRequest, ResizeVolumeRequest, SetVolumePolicyRequest, Volume};
+
+use super::properties::{Access, Durability, LimitOptions, PropertyOptions, limits_change, volume_size};
+use super::{confirm, diff, dry_run, health, image};
+use crate::failure::{About, Failure};
+
+pub mod show;
+
+/// The name of a volume, given as an argument or with --name.
+#[derive(Clone, Debug, clap::Args)]
+#[group(required = true, multiple = false)]
+pub struct VolumeName {
+    /// Name of the volume
+    #[arg(value_name = "NAME")]
+    argument: Option<String>,
+    /// Name of the volume
+    #[arg(long = "name", value_name = "NAME")]
+    option: Option<String>,
+}
+
+impl VolumeName {
+    pub fn get(&self) -> &str {
+        self.argument.as_deref().or(self.option.as_deref()).expect("clap requires one of them")
+    }
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum VolumeCommand {
+    /// Create a volume
+    #[command(
+        after_help = "Example:\n  xsan-cli volume create --name vm-1 --size 100GiB --replica-count 3\n\n\
+        Sizes: 100GB is 100 × 10⁹ bytes; 100GiB and 100G are 100 × 2³⁰ bytes. They are rounded up to 512 bytes."
+    )]
+    Create(CreateOptions),
+    /// List volumes
+    #[command(after_help = "Examples:\n  xsan-cli volume list\n  xsan-cli volume list --prefix web-")]
+    List {
+        /// List only the volumes whose name begins with this text; POOL/ selects the files of a libvirt pool
+        #[arg(long, value_name = "TEXT")]
+        prefix: Option<String>,
+    },
+    /// Show one volume, and the addresses where clients can open it
+    #[command(after_help = "Example:\n  xsan-cli volume info vm-1")]
+    Info {
+        #[command(flatten)]
+        name: VolumeName,
+    },
+    /// Change the size of a volume. To shrink it, use --allow-shrink while no client has it open
+    #[command(after_help = "Example:\n  xsan-cli volume resize vm-1 --size 200GB\n\n\
+        Clients that have the volume open see the new size when they connect again.")]
+    Resize {
+        #[command(flatten)]
+        name: VolumeName,
+        /// New size, for example 200GB, 200GiB or 200G
+        #[arg(long, value_parser = volume_size, allow_hyphen_values = true)]
+        size: Size,
+        /// Allow a smaller size. All data beyond the new end is LOST.
+        /// Its space is freed only when the volume is deleted.
+        /// Old data may reappear if the volume grows again
+        #[arg(long)]
+        allow_shrink: bool,
+    },
+    /// Give a volume another name, while no client has it open
+    #[command(after_help = "Example:\n  xsan-cli volume rename vm-1 db-1")]
+    Rename {
+        /// Present name of the volume
+        name: String,
+        /// New name
+        new_name: String,
+    },
+    /// Give a volume another policy, with all its values, or decide which clients may open it
+    #[command(
+        after_help = "Examples:\n  xsan-cli volume set vm-1 --policy gold --dry-run\n  \
+        xsan-cli volume set vm-1 --policy gold\n  xsan-cli volume set vm-1 --access exclusive\n\n\
+        Limits and durability change at once. If the policy asks for other replicas or devices,\n\
+        the data moves there while clients use it. volume info shows where it moves.",
+        group(ArgGroup::new("any property").required(true).multiple(true).args(["policy", "access"]))
+    )]
+    Set {
+        #[command(flatten)]
+        name: VolumeName,
+        /// Name of the policy
+        #[arg(long)]
+        policy: Option<String>,
+        /// Which clients may open the volume
+        #[arg(long, value_enum, ignore_case = true)]
+        access: Option<Access>,
+        /// Also give the policy to all volumes that share data with the volume, such as clones
+        #[arg(long, requires = "policy")]
+        related: bool,
+        /// Change nothing. Only show the volume as it would be, and what would move
+        #[arg(long, conflicts_with = "access")]
+        dry_run: bool,
+    },
+    /// End the right of all clients to use an exclusive volume, or close a volume at nodes that are down
+    #[command(after_help = "Examples:\n  xsan-cli volume takeover vm-1\n  \
+        xsan-cli volume takeover vm-1 --owner web-7    # only web-7 may open it next\n\n\
+        When the command returns, no write of the earlier clients is carried out any more,\n\
+        even if their host was paused or cut off.\n\n\
+        Snapshots, and volumes that are not exclusive, are closed only at nodes that are down.\n\
+        Do this to delete or roll back one whose host has died.")]
+    Takeover {
+        #[command(flatten)]
+        name: VolumeName,
+        /// Only this owner may open the volume next
+        #[arg(long, default_value = "")]
+        owner: String,
+    },
+    /// Limit the I/O of a volume. The limits apply at once, and to all clients of the volume together
+    #[command(
+        after_help = "Examples:\n  xsan-cli volume qos vm-1 --iops-max 5000 --iops-burst 10000 --rate-max 200MB\n  \
+        xsan-cli volume qos vm-1 --iops-min 500\n  xsan-cli volume qos vm-1 --iops-max off\n\n\
+        If several nodes have the volume open, they share the limits by demand.\n\
+        volume info shows the limits.",
+        group(ArgGroup::new("any limit").required(true).multiple(true)
+            .args(["iops_max", "iops_burst", "iops_min", "rate_max", "rate_burst"]))
+    )]
+    Qos {
+        #[command(flatten)]
+        name: VolumeName,
+        #[command(flatten)]
+        limits: LimitOptions,
+    },
+    /// Create a volume with the content of a snapshot, at once and whatever its size
+    #[command(after_help = "Example:\n  xsan-cli volume clone vm-1@golden web-7\n\n\
+        Both share the data that neither has changed. The snapshot stays until the clone is flattened or deleted.")]
+    Clone {
+        /// Name of the snapshot
+        #[arg(value_name = "VOLUME@SNAPSHOT")]
+        snapshot: String,
+        /// Name of the new volume
+        name: String,
+    },
+    /// Detach a clone from its snapshot, which can then be deleted
+    #[command(after_help = "Example:\n  xsan-cli volume flatten web-7\n\n\
+        No data is copied. So the clone moves to other devices only together with its origin.")]
+    Flatten {
+        #[command(flatten)]
+        name: VolumeName,
+    },
+    /// Show which parts of a volume have changed since a snapshot
+    #[command(after_help = "Examples:\n  xsan-cli volume diff vm-1 --from monday --to tuesday\n  \
+        xsan-cli volume diff vm-1 --from monday\n\n\
+        Changes are shown in steps of 64 KiB. An exclusive volume in use needs --to.")]
+    Diff {
+        #[command(flatten)]
+        name: VolumeName,
+        /// Name of the older snapshot
+        #[arg(long, value_name = "SNAPSHOT")]
+        from: String,
+        /// Name of the newer snapshot [default: the volume as it is now]
+        #[arg(long, value_name = "SNAPSHOT")]
+        to: Option<String>,
+    },
+    /// Write the changes between two snapshots to a file, or the whole content of a snapshot
+    #[command(after_help = "Examples:\n  xsan-cli volume export-diff vm-1 --to monday monday.diff\n  \
+        xsan-cli volume export-diff vm-1 --from monday --to tuesday tuesday.diff\n  \
+        xsan-cli volume export-diff vm-1 --to monday - | zstd > monday.zst")]
+    ExportDiff {
+        /// Name of the volume
+        name: String,
+        /// Name of the older snapshot [default: all data]
+        #[arg(long, value_name = "SNAPSHOT")]
+        from: Option<String>,
+        /// Name of the newer snapshot
+        #[arg(long, value_name = "SNAPSHOT")]
+        to: String,
+        /// Path of the new file, or - for standard output
+        file: PathBuf,
+    },
+    /// Bring a copy of a volume up to date with the changes in a file, and take the snapshot that they lead to
+    #[command(after_help = "Examples:\n  xsan-cli volume create --name copy --size 100GiB\n  \
+        xsan-cli volume import-diff copy monday.diff\n  xsan-cli volume import-diff copy tuesday.diff\n\n\
+        The copy must have the content of the snapshot that the changes build on.")]
+    ImportDiff {
+        /// Name of the volume
+        name: String,
+        /// Path of the file, or - for standard input
+        file: PathBuf,
+        /// Accept an older snapshot that import-diff has not made. If its content differs, the copy is WRONG
+        #[arg(long)]
+        trust_base: bool,
+    },
+    /// Copy a disk image into a volume, which is created if it does not exist
+    #[command(after_help = "Examples:\n  xsan-cli volume import vm-1 disk.qcow2\n  \
+        xsan-cli volume import vm-1 disk.img --format raw --policy gold\n  \
+        xsan-cli volume import vm-1 https://example.com/disk.qcow2\n\n\
+        This needs qemu-img on this host, from the package qemu-utils. If the import into a new volume fails,\n\
+        the volume is deleted again. An existing volume must be closed and at least as large as the image.")]
+    Import(ImportOptions),
+    /// Copy a closed volume, or a snapshot, to a disk image
+    #[command(after_help = "Examples:\n  xsan-cli volume export vm-1 disk.qcow2\n  \
+        xsan-cli volume export vm-1@monday monday.vmdk\n  \
+        xsan-cli volume export xsan-pool/base.qcow2 base.raw --content-format qcow2\n\n\
+        This needs qemu-img on this host, from the package qemu-utils. The file appears once it is complete.")]
+    Export(ExportOptions),
+    /// Delete a volume and all its data
+    #[command(after_help = "Example:\n  xsan-cli volume delete vm-1")]
+    Delete {
+        #[command(flatten)]
+        name: VolumeName,
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct CreateOptions {
+    #[command(flatten)]
+    pub name: VolumeName,
+    /// Size, for example 100GB, 100GiB or 100G
+    #[arg(long, value_parser = volume_size, allow_hyphen_values = true)]
+    pub size: Size,
+    #[command(flatten)]
+    pub properties: PropertyOptions,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct ImportOptions {
+    /// Name of the volume
+    pub name: String,
+    /// Path of the image, or a URL that qemu-img can read
+    pub source: OsString,
+    /// Format of the image [default: the one that its content shows].
+    /// Name it for raw images from others: their content could pass for another format
+    #[arg(long, value_enum, ignore_case = true)]
+    pub format: Option<ImageFormat>,
+    /// Also import images that take data from other files, such as a backing file.
+    /// An image from others could name any file of this host
+    #[arg(long)]
+    pub allow_external_files: bool,
+    /// Import into a volume that has data. All its data is LOST
+    #[arg(long)]
+    pub overwrite: bool,
+    #[command(flatten)]
+    pub properties: PropertyOptions,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct ExportOptions {
+    /// Name of the volume, or of a snapshot such as vm-1@monday
+    pub name: String,
+    /// Path of the new file
+    pub file: PathBuf,
+    /// Format of the file [default: that of its ending: .qcow2, .vmdk, .vdi, .vhdx, .raw or .img]
+    #[arg(long, value_enum, ignore_case = true)]
+    pub format: Option<ImageFormat>,
+    /// Format in which the volume holds the guest's disk. raw copies the bytes as they are
+    /// [default: raw; a file of a libvirt pool that looks like an image is refused]
+    #[arg(long, value_enum, ignore_case = true, value_name = "FORMAT")]
+    pub content_format: Option<ImageFormat>,
+    /// Also export content that takes data from other files, such as a backing file.
+    /// The guest of a raw disk could name any file of this host
+    #[arg(long, requires = "content_format")]
+    pub allow_external_files: bool,
+    /// Replace an existing file
+    #[arg(long)]
+    pub overwrite: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum ImageFormat {
+    Qcow2,
+    Vmdk,
+    Vdi,
+    Vhdx,
+    Raw,
+}
+
+impl ImageFormat {
+    /// Returns the name that qemu-img uses.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Qcow2 => "qcow2",
+            Self::Vmdk => "vmdk",
+            Self::Vdi => "vdi",
+            Self::Vhdx => "vhdx",
+            Self::Raw => "raw",
+        }
+    }
+
+    /// Returns the format that the ending of a file's name stands for.
+    pub fn of_ending(file: &Path) -> Option<Self> {
+        let ending = file.extension()?.to_str()?.to_ascii_lowercase();
+        let formats = [Self::Qcow2, Self::Vmdk, Self::Vdi, Self::Vhdx, Self::Raw];
+        let named = formats.into_iter().find(|format| format.name() == ending);
+        named.or((ending == "img").then_some(Self::Raw))
+    }
+}
+
+/// Runs a command, and returns its output.
+pub async fn run(client: &ControlClient, command: VolumeCommand, as_json: bool) -> Result<String, Failure> {
+    match execute(client, command, as_json).await {
+        Err(failure) => Err(health::find_cause(client, failure).await),
+        shown => shown,
+    }
+}
+
+async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) -> Result<String, Failure> {
+    match command {
+        VolumeCommand::Create(options) => {
+            let volume = create(client, options.name.get(), options.size.0, options.properties).await?;
+            Ok(describe_changed(client, &volume, as_json, "created").await)
+        }
+        VolumeCommand::List { prefix } => {
+            let prefix = prefix.unwrap_or_default();
+            let volumes = client.list_volumes_with_prefix(&prefix).await?;
+            Ok(if as_json {
+                list_json(&volumes)
+            } else if volumes.is_empty() && !prefix.is_empty() {
+                format!("no name of a volume begins with {prefix:?}")
+            } else {
+                show::volumes(&volumes)
+            })
+        }
+        VolumeCommand::Info { name } => describe(client, name.get(), as_json).await,
+        VolumeCommand::Resize { name, size, allow_shrink } => {
+            let request =
+                ResizeVolumeRequest { name: name.get().to_owned(), size_bytes: size.0, allow_shrink };
+            let volume =
+                once_closed(|| client.resize_volume(request.clone())).await.about("volume", name.get())?;
+            let shown = describe_changed(client, &volume, as_json, "resized").await;
+            if as_json || volume.attached_nodes.is_empty() {
+                return Ok(shown);
+            }
+            // The resize has succeeded, even if the names of the nodes are unknown.
+            let nodes = client.get_map_of_nodes().await.map(|map| map.nodes).unwrap_or_default();
+            Ok(format!("{shown}\n{}", show::new_size_note(&volume, &nodes)))
+        }
+        VolumeCommand::Rename { name, new_name } => {
+            let volume =
+                once_closed(|| client.rename_volume(&name, &new_name)).await.about("volume", &name)?;
+            Ok(describe_changed(client, &volume, as_json, "renamed").await)
+        }
+        VolumeCommand::Set { name, policy: None, access, .. } => {
+            let access = access.map_or(0, Access::number);
+            let volume = once_closed(|| client.set_volume_access(name.get(), access))
+                .await
+                .about("volume", name.get())?;
+            Ok(describe_changed(client, &volume, as_json, "changed").await)
+        }
+        VolumeCommand::Takeover { name, owner } => {
+            let name = name.get();
+            let volume = once_closed(|| client.take_over_volume(name, &owner)).await.about("volume", name)?;
+            if volume.snapshot_of != 0 {
+                let closed = serde_json::json!({ "closed": name });
+                return Ok(if as_json {
+                    format!("{closed:#}")
+                } else {
+                    format!("snapshot {name} is closed")
+                });
+            }
+            Ok(describe_changed(client, &volume, as_json, "taken over").await)
+        }
+        VolumeCommand::Set { name, policy: Some(policy), access, related, dry_run } => {
+            if let Some(access) = access {
+                let access = access.number();
+                once_closed(|| client.set_volume_access(name.get(), access))
+                    .await
+                    .about("volume", name.get())?;
+            }
+            let before = client.get_volume(name.get()).await.about("volume", name.get())?;
+            let request = SetVolumePolicyRequest { name: name.get().to_owned(), policy, dry_run, related };
+            let reply = client.set_volume_policy(request).await.about("volume", name.get())?;
+            let volume = reply.volume.unwrap_or_default();
+            if !dry_run {
+                return Ok(describe_changed(client, &volume, as_json, "changed").await);
+            }
+            if as_json {
+                return Ok(json(PlanView::of(&volume, reply.moves.as_ref())));
+            }
+            let facts = [&before.volume.unwrap_or_default(), &volume].map(show::volume_facts);
+            Ok(dry_run::describe(&format!("volume {}", volume.name), facts, reply.moves.as_slice()))
+        }
+        VolumeCommand::Qos { name, limits } => {
+            let volume =
+                client.limit_volume(name.get(), limits_change(limits)).await.about("volume", name.get())?;
+            Ok(describe_changed(client, &volume, as_json, "changed").await)
+        }
+        VolumeCommand::Clone { snapshot, name } => {
+            let volume = client.clone_snapshot(&snapshot, &name).await.about("snapshot", &snapshot)?;
+            Ok(describe_changed(client, &volume, as_json, "created").await)
+        }
+        VolumeCommand::Flatten { name } => {
+            let volume = client.flatten_volume(name.get()).await.about("volume", name.get())?;
+            Ok(describe_changed(client, &volume, as_json, "detached from its snapshot").await)
+        }
+        VolumeCommand::Diff { name, from, to } => {
+            diff::show(client, name.get(), &from, to.as_deref(), as_json).await
+        }
+        VolumeCommand::ExportDiff { name, from, to, file } => {
+            diff::export(client, &name, from.as_deref(), &to, &file, as_json).await
+        }
+        VolumeCommand::ImportDiff { name, file, trust_base } => {
+            diff::import(client, &name, &file, trust_base, as_json).await
+        }
+        VolumeCommand::Import(options) => image::import(client, options, as_json).await,
+        VolumeCommand::Export(options) => image::export(client, options, as_json).await,
+        VolumeCommand::Delete { name, yes } => {
+            let name = name.get();
+            if !yes && !confirm(&format!("Delete volume {name} and all its data?"))? {
+                return Err(Failure::NotConfirmed);
+            }
+            once_closed(|| client.delete_volume(name)).await.about("volume", name)?;
+            let deleted = serde_json::json!({ "deleted": name });
+            Ok(if as_json { format!("{deleted:#}") } else { format!("volume {name} deleted") })
+        }
+    }
+}
+
+/// Creates a volume.
+pub async fn create(
+    client: &ControlClient,
+    name: &str,
+    size_bytes: u64,
+    properties: PropertyOptions,
+) -> Result<Volume, Failure> {
+    let names_policy = properties.policy.is_some();
+    let request = CreateVolumeRequest {
+        name: name.to_owned(),
+        size_bytes,
+        replica_count: properties.replica_count.map_or(0, u32::from),
+        policy: properties.policy.unwrap_or_default(),
+        durability: properties.durability.map_or(0, Durability::number),
+        durability_is_given: properties.durability.is_some(),
+        access: properties.access.map_or(0, Access::number),
+    };
+    let volume = client.create_volume(request).await.about("volume", name)?;
+    if names_policy {
+        note_unknown_policy(client, &volume).await;
+    }
+    Ok(volume)
+}
+
+/// Tells the user that a new volume has a policy that does not exist.
+async fn note_unknown_policy(client: &ControlClient, volume: &Volume) {
+    // Before the upgrade of the cluster is finished, there are no policies, and this call fails.
+    let Ok(policies) = client.list_policies().await else { return };
+    let (name, policy) = (&volume.name, &volume.policy);
+    if !policies.iter().any(|status| status.policy.as_ref().is_some_and(|known| known.name == *policy)) {
+        note(format_args!(
+            "note: policy {policy} does not exist; volume {name} has the values of policy default"
+        ));
+    }
+}
+
+/// Describes the current state of a volume.
+async fn describe(client: &ControlClient, name: &str, as_json: bool) -> Result<String, Failure> {
+    let volume = client.get_volume(name).await.about("volume", name)?;
+    let map = client.get_map_of_nodes().await?;
+    Ok(if as_json { json(InfoView::of(&volume, &map)) } else { show::volume(&volume, &map) })
+}
+
+/// Describes a volume after a change. `done` names the change.
+///
+/// It succeeds even if the cluster does not answer any more.
+/// After an error, the user would repeat a change that has succeeded.
+pub async fn describe_changed(client: &ControlClient, volume: &Volume, as_json: bool, done: &str) -> String {
+    let name = &volume.name;
+    let shown = describe(client, name, as_json).await.unwrap_or_else(|failure| {
+        note(format_args!("note: volume {name} is {done}, but its state cannot be shown: {failure}"));
+        if as_json { json(InfoView::of_changed(volume)) } else { show::changed_volume(volume) }
+    });
+    if as_json { shown } else { format!("volume {name} {done}\n\n{shown}") }
+}
