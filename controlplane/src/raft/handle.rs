@@ -43,6 +43,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const TRY_WAIT: Duration = Duration::from_secs(3);
 /// Longest wait until this node has applied a command that it forwarded to the leader.
 const CATCH_UP_WAIT: Duration = Duration::from_secs(2);
+/// Longest wait for the tasks that send Raft's messages, after Raft has stopped.
+const TASKS_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
@@ -101,6 +103,8 @@ pub struct RaftHandle {
     state: watch::Receiver<Arc<ClusterState>>,
     sleep: Arc<Mutex<Sleep>>,
     contact: LeaderContact,
+    /// Closed when no task of openraft uses the network any more.
+    network_users: watch::Sender<()>,
 }
 
 /// Raft's members: every node it replicates to, and which of them vote.
@@ -129,13 +133,14 @@ impl RaftHandle {
         channels: Channels,
     ) -> Result<Self, StartError> {
         let state = machine.watch();
-        let network = Network { node: u64::from(node.0), channels: channels.clone() };
+        let (network_users, in_use) = watch::channel(());
+        let network = Network { node: u64::from(node.0), channels: channels.clone(), in_use };
         let config = Arc::new(config(&cluster.name, timing)?);
         let raft = Raft::new(u64::from(node.0), config, network, store, machine).await?;
         let sleep = Arc::new(Mutex::new(Sleep::new(BootTime::now(), Instant::now())));
         let contact = LeaderContact::default();
         tokio::spawn(ticks::pause_idle(raft.clone(), contact.clone(), timing));
-        Ok(Self { raft, node, timing, channels, state, sleep, contact })
+        Ok(Self { raft, node, timing, channels, state, sleep, contact, network_users })
     }
 
     /// Makes this node the only voter of a new cluster. Does nothing if the node has a log already.
@@ -402,8 +407,13 @@ impl RaftHandle {
 
     /// Stops Raft's tasks.
     pub async fn shutdown(&self) {
+        xsan_nodekit::logging::on_raft_stop();
         if self.raft.shutdown().await.is_err() {
             tracing::warn!("Raft's main task had failed before it was stopped");
+        }
+        // openraft does not wait for these tasks. One that reads the log would outlive the runtime's timers, and panic.
+        if tokio::time::timeout(TASKS_WAIT, self.network_users.closed()).await.is_err() {
+            tracing::warn!("tasks of Raft have not ended within {TASKS_WAIT:?}");
         }
     }
 }

@@ -22,6 +22,7 @@ pub mod handle;
 pub mod log_store;
 mod log_writer;
 pub mod network;
+mod pipeline;
 pub mod rollback;
 pub mod service;
 pub mod state_machine;

@@ -10,6 +10,9 @@
 use std::future::Future;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{FutureExt, Stream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::impls::BasicNode;
 use openraft::network::RPCOption;
@@ -19,12 +22,14 @@ use openraft::raft::{
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 use xsan_protocol::checksum::crc64;
 use xsan_protocol::proto;
 
 use super::channels::MESSAGE_BYTES_MAX;
 pub use super::channels::{Channels, Client};
+use super::pipeline::{self, Progress};
 use super::{Snapshot, SnapshotMeta, TypeConfig, Vote};
 
 /// Largest command. A change of all groups of all pools needs a quarter of it.
@@ -49,6 +54,8 @@ pub const SNAPSHOT_WAIT: Duration = Duration::from_secs(20);
 pub struct Network {
     pub node: u64,
     pub channels: Channels,
+    /// Every client has a clone. So the sender learns when all tasks that use clients have ended.
+    pub in_use: watch::Receiver<()>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
@@ -103,6 +110,18 @@ impl Peer {
         self.network.channels.client(&self.address).map_err(|status| Unreachable::new(&status).into())
     }
 
+    /// Sends entries or a heartbeat. With `is_ahead`, the answer also waits for the write of earlier entries.
+    async fn append(
+        &self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        option: RPCOption,
+        is_ahead: bool,
+    ) -> CallResult<AppendEntriesResponse<TypeConfig>> {
+        let send = |mut client: Client, request| async move { client.append_entries(request).await };
+        let deadline = if rpc.entries.is_empty() && !is_ahead { option.soft_ttl() } else { APPEND_WAIT };
+        self.call(RPCTypes::AppendEntries, &rpc, deadline, send).await
+    }
+
     /// Makes one call with a deadline. Its messages are JSON.
     async fn call<Q, R, F>(
         &self,
@@ -139,9 +158,20 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> CallResult<AppendEntriesResponse<TypeConfig>> {
-        let send = |mut client: Client, request| async move { client.append_entries(request).await };
-        let deadline = if rpc.entries.is_empty() { option.soft_ttl() } else { APPEND_WAIT };
-        self.call(RPCTypes::AppendEntries, &rpc, deadline, send).await
+        self.append(rpc, option, false).await
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, CallResult<BoxStream<'s, Progress>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        let peer: &'s Self = self;
+        let send = move |rpc, is_ahead| peer.append(rpc, option.clone(), is_ahead).boxed();
+        std::future::ready(Ok(pipeline::run(input, send))).boxed()
     }
 
     async fn vote(

@@ -93,7 +93,8 @@ async fn entries_have_a_longer_deadline_than_heartbeats() {
     // This listener accepts connections and never answers.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = silent.local_addr().expect("the socket is bound").to_string();
-    let mut network = Network { node: 1, channels: Channels::new(&ClusterId::default()) };
+    let (_, in_use) = tokio::sync::watch::channel(());
+    let mut network = Network { node: 1, channels: Channels::new(&ClusterId::default()), in_use };
     let mut peer = network.new_client(2, &BasicNode { addr: address }).await;
     let heartbeat = Duration::from_millis(100);
     let mut wait = async |entries| {

@@ -1,0 +1,111 @@
+//! Sends entries to a follower whose disk has not written the earlier ones yet.
+//!
+//! Used by `network`. A follower answers after its write, but applies committed entries without waiting for it.
+//! With one message at a time, a slow disk would therefore keep its node on an old map. Snapshots would fail,
+//! because every node must confirm their freeze in time.
+//!
+//! Invariants
+//! - A follower that answers within `AHEAD_AFTER` gets one message at a time.
+//! - Answers are reported in the order of their messages.
+//! - A message may overtake another one, which Raft tolerates. Its conflict then proves nothing, so it is sent again.
+//! - A success is reported only when all messages that end at the same entry have succeeded.
+//!   openraft takes the newest of them as the follower's last contact, and leases depend on that time.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream, Fuse, FuturesOrdered};
+use futures::{Stream, StreamExt};
+use openraft::errors::RPCError;
+use openraft::raft::StreamAppendResult;
+
+use super::TypeConfig;
+use super::service::{Append, AppendAnswer};
+
+/// Time without an answer after which the next message is sent. It is small beside `timing::FREEZE_MAX`.
+const AHEAD_AFTER: Duration = Duration::from_millis(20);
+/// No further message is sent while this many entries are unanswered. Such a follower is catching up.
+const UNANSWERED_ENTRIES_MAX: usize = 64;
+
+pub type Answer = Result<AppendAnswer, RPCError<TypeConfig>>;
+pub type Progress = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+
+/// Sends the messages of `input`, and reports the follower's progress until the first failure.
+///
+/// The second argument of `send` says whether earlier messages are unanswered.
+pub fn run<'s>(
+    input: impl Stream<Item = Append> + Send + Unpin + 's,
+    send: impl Fn(Append, bool) -> BoxFuture<'s, Answer> + Send + 's,
+) -> BoxStream<'s, Progress> {
+    let (unanswered, answers) = (VecDeque::new(), FuturesOrdered::new());
+    let pipeline = Pipeline { input: input.fuse(), send, unanswered, answers };
+    Box::pin(stream::unfold(Some(pipeline), |pipeline| async move {
+        let mut pipeline = pipeline?;
+        let (progress, goes_on) = pipeline.next().await?;
+        Some((progress, goes_on.then_some(pipeline)))
+    }))
+}
+
+struct Pipeline<'s, S, F> {
+    input: Fuse<S>,
+    send: F,
+    /// The messages in flight, oldest first, each with whether it was sent ahead.
+    unanswered: VecDeque<(Append, bool)>,
+    answers: FuturesOrdered<BoxFuture<'s, Answer>>,
+}
+
+impl<'s, S, F> Pipeline<'s, S, F>
+where
+    S: Stream<Item = Append> + Unpin,
+    F: Fn(Append, bool) -> BoxFuture<'s, Answer>,
+{
+    /// Returns the next progress, and whether further messages may follow.
+    async fn next(&mut self) -> Option<(Progress, bool)> {
+        if self.unanswered.is_empty() {
+            let message = self.input.next().await?;
+            self.start(message);
+        }
+        loop {
+            let mut answer = self.oldest_answer().await;
+            let (message, was_ahead) = self.unanswered.pop_front().expect("each answer has a message");
+            let previous = message.prev_log_id;
+            let last = message.entries.last().map(|entry| entry.log_id).or(previous);
+            if was_ahead && matches!(answer, Ok(AppendAnswer::Conflict)) {
+                answer = (self.send)(message, true).await;
+            }
+            let is_success = answer.as_ref().is_ok_and(AppendAnswer::is_success);
+            let next_ends_here = self.unanswered.front().is_some_and(|(next, _)| next.entries.is_empty());
+            if !(is_success && next_ends_here) {
+                return Some((answer.map(|answer| answer.into_stream_result(previous, last)), is_success));
+            }
+        }
+    }
+
+    fn start(&mut self, message: Append) {
+        let is_ahead = !self.unanswered.is_empty();
+        self.answers.push_back((self.send)(message.clone(), is_ahead));
+        self.unanswered.push_back((message, is_ahead));
+    }
+
+    /// Waits for the answer to the oldest message, and sends further messages meanwhile.
+    async fn oldest_answer(&mut self) -> Answer {
+        loop {
+            let entries: usize = self.unanswered.iter().map(|(message, _)| message.entries.len()).sum();
+            let input = &mut self.input;
+            let further = async move {
+                tokio::time::sleep(AHEAD_AFTER).await;
+                input.next().await
+            };
+            let message = tokio::select! {
+                biased;
+                answer = self.answers.next() => return answer.expect("a message is in flight"),
+                Some(message) = further, if entries < UNANSWERED_ENTRIES_MAX => message,
+            };
+            self.start(message);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
