@@ -76,6 +76,8 @@ mod stalls;
 mod start;
 #[path = "process/status.rs"]
 mod status;
+#[path = "process/tools.rs"]
+mod tools;
 #[path = "process/usage.rs"]
 mod usage;
 #[path = "process/vhost.rs"]
