@@ -82,6 +82,8 @@ mod space;
 mod start;
 #[path = "process/status.rs"]
 mod status;
+#[path = "process/tools.rs"]
+mod tools;
 #[path = "process/usage.rs"]
 mod usage;
 #[path = "process/vhost.rs"]

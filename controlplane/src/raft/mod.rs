@@ -23,6 +23,7 @@ pub mod log_store;
 mod log_writer;
 pub mod network;
 pub mod peer;
+mod pipeline;
 pub mod rollback;
 pub mod service;
 pub mod state_machine;
