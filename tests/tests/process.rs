@@ -74,6 +74,8 @@ mod resync;
 mod scrub;
 #[path = "process/shards.rs"]
 mod shards;
+#[path = "process/sizes.rs"]
+mod sizes;
 #[path = "process/snapshots.rs"]
 mod snapshots;
 #[path = "process/space.rs"]
@@ -88,5 +90,7 @@ mod tools;
 mod usage;
 #[path = "process/vhost.rs"]
 mod vhost;
+#[path = "process/votes.rs"]
+mod votes;
 #[path = "process/writers.rs"]
 mod writers;

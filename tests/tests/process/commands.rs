@@ -11,7 +11,9 @@ use std::time::Instant;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::support::wait::{Look, until};
 
-use crate::{backups, basics, clients, errors, images, limits, policies, snapshots, status, usage, writers};
+use crate::{
+    backups, basics, clients, errors, images, limits, policies, sizes, snapshots, status, usage, writers,
+};
 
 /// A case and its name.
 type Case = (&'static str, fn(&Cluster));
@@ -46,6 +48,7 @@ fn on_three_nodes() {
         limits::a_closed_volume_is_renamed_with_its_data,
         policies::volumes_get_and_follow_the_values_of_a_policy,
         snapshots::snapshots_and_clones_keep_their_data,
+        sizes::space_that_a_volume_gains_reads_as_zeroes_and_a_shrink_frees_it,
         status::a_volume_in_use_grows_for_later_connections_and_does_not_shrink,
         usage::volumes_and_snapshots_show_their_space,
         writers::an_exclusive_volume_has_one_owner,

@@ -24,12 +24,13 @@ const BLOCK: usize = 4 << 20;
 const USED: [Range<usize>; 3] = [0..4 * UNIT, BLOCK - 2 * UNIT..BLOCK + 2 * UNIT, 2 * BLOCK..SIZE_MAX];
 const SIZE_MAX: usize = 2 * BLOCK + 4 * UNIT;
 /// Refusals that end by themselves.
-const TEMPORARY: [Code; 3] = [Code::VolumeAttached, Code::VolumeMoving, Code::SnapshotLate];
+const TEMPORARY: [Code; 4] =
+    [Code::VolumeAttached, Code::VolumeErasing, Code::VolumeMoving, Code::SnapshotLate];
 
 /// The model of a volume or snapshot.
 #[derive(Clone)]
 struct Member {
-    /// Always `SIZE_MAX` bytes, because a volume that shrinks and grows again shows its old data.
+    /// Always `SIZE_MAX` bytes, with zeroes behind `size`.
     bytes: Vec<u8>,
     size: usize,
     cloned_from: Option<String>,
@@ -162,7 +163,9 @@ impl Lineage {
         let size = SIZE_MAX - SECTOR * self.random.index(USED[2].len() / SECTOR);
         self.close(volume);
         self.run(&format!("volume resize {volume} --size {size} --allow-shrink"));
-        self.members.get_mut(volume).unwrap().size = size;
+        let member = self.members.get_mut(volume).unwrap();
+        member.size = size;
+        member.bytes[size..].fill(0);
     }
 
     /// Deletes a member. Before that, deletes its snapshots and flattens its clones.
@@ -216,14 +219,15 @@ impl Lineage {
             (23..25, _) if volume != other => self.delete(&volume),
             (25..29, Some(snapshot)) => self.roll_back(&snapshot),
             (29..33, Some(snapshot)) => self.check_diff(&snapshot),
-            (33..35, _) => self.resize(&volume),
+            (33..35, _) => self.resize(&other),
             (35, _) => {
                 self.recover();
                 let policy = ["two", "default"][self.random.index(2)];
                 self.run(&format!("volume set {volume} --policy {policy} --related"));
             }
             (36, _) => self.fail(),
-            (37..50, Some(snapshot)) => self.check_content(&snapshot),
+            (37..40, _) => self.resize(&volume),
+            (40..50, Some(snapshot)) => self.check_content(&snapshot),
             (50..60, _) => self.check_content(&volume),
             _ => self.change(&volume),
         }

@@ -4,6 +4,9 @@ use std::thread;
 use std::time::Duration;
 
 use serde_json::Value;
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::ClusterStatusReply;
+use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
 use xsan_tests::load::fio::Job;
 use xsan_tests::load::nbd::Client;
@@ -73,5 +76,110 @@ fn a_volume_with_a_snapshot_moves_while_a_client_writes_and_a_node_dies() {
     assert_eq!(read(&mut client), [2, 1].repeat(16));
     assert_eq!(read(&mut snapshot), [1; 32]);
     drop((client, snapshot));
+    cluster.stop().unwrap();
+}
+
+/// Three stores of 184 MiB, and policies for two and three replicas.
+fn small_cluster() -> Cluster {
+    let cluster =
+        Cluster::start_with(3, NodeOptions { file_size: "256MiB".to_owned(), ..NodeOptions::default() })
+            .unwrap();
+    run(&cluster, "policy create two --replica-count 2");
+    run(&cluster, "policy create three --replica-count 3");
+    cluster
+}
+
+fn run(cluster: &Cluster, line: &str) -> Value {
+    cluster.cli_json(&line.split(' ').collect::<Vec<_>>()).unwrap()
+}
+
+fn content(mib: u64) -> Vec<u8> {
+    (mib + 1).to_le_bytes().repeat(MIB as usize / 8)
+}
+
+/// Creates a volume with this much data.
+fn fill(cluster: &Cluster, volume: &str, policy: &str, mibs: u64) -> Client {
+    run(cluster, &format!("volume create --name {volume} --size 1GiB --policy {policy}"));
+    let mut client = cluster.connect(0, volume).unwrap();
+    (0..mibs).for_each(|mib| client.write(mib * MIB, &content(mib)).unwrap());
+    client.flush().unwrap();
+    client
+}
+
+fn verify(client: &mut Client, mibs: u64) {
+    let mut read = vec![0; MIB as usize];
+    for mib in 0..mibs {
+        client.read(mib * MIB, &mut read).unwrap();
+        assert!(read == content(mib), "MiB {mib} differs");
+    }
+}
+
+fn fullest_percent(cluster: &Cluster) -> u64 {
+    let nodes = cluster.status().unwrap().nodes;
+    nodes.iter().map(|node| node.used_bytes.unwrap_or(0) * 100 / node.capacity_bytes).max().unwrap()
+}
+
+/// Regression: this move was accepted, filled the stores to 99 %, never ended, and could not be taken back.
+#[test]
+fn a_move_that_cannot_fit_is_refused() {
+    let cluster = small_cluster();
+    drop(fill(&cluster, "vm", "two", 184));
+    for line in [
+        "volume set vm --policy three",
+        "volume set vm --policy three --dry-run",
+        "policy set two --replica-count 3",
+    ] {
+        let answer = cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
+        answer.refused_with(&[Code::MoveTooLarge], &["vm", "552 MiB", "fill limit"]).unwrap();
+    }
+    assert_eq!(cluster.control().volume("vm").unwrap().moving_to, "");
+    cluster.stop().unwrap();
+}
+
+/// The limit falls after the move was accepted, as if clients had written meanwhile.
+#[test]
+fn a_move_stops_below_the_fill_limit_is_reported_and_is_reversed() {
+    let cluster = small_cluster();
+    let mut client = fill(&cluster, "vm", "two", 128);
+    run(&cluster, "snapshot create vm@a");
+    client.write(0, &content(0)).unwrap();
+    let mut other = fill(&cluster, "other", "two", 0);
+    run(&cluster, "volume set vm --policy three");
+    run(&cluster, "cluster set fill-limit 65");
+    cluster.wait_finding("TASK_STALLED", "volume vm", true).unwrap();
+    let fullest = fullest_percent(&cluster);
+    assert!((55..=65).contains(&fullest), "the fullest store is at {fullest} %");
+    (0..8).for_each(|mib| other.write(mib * MIB, &content(mib)).unwrap());
+
+    let task = run(&cluster, "task list")[0].clone();
+    assert_eq!((&task["kind"], &task["state"]), (&"move".into(), &"stalled".into()));
+    assert!((1..100).contains(&task["percent"].as_u64().unwrap()), "{task}");
+    run(&cluster, &format!("task cancel {}", task["id"].as_str().unwrap()));
+    let shown = wait_moved(&cluster, "vm");
+    assert_eq!((shown["policy"].as_str(), shown["replica_count"].as_u64()), (Some("two"), Some(2)));
+    verify(&mut client, 128);
+    verify(&mut cluster.connect(1, "vm@a").unwrap(), 128);
+    let is_tidy = |status: &ClusterStatusReply| {
+        status.groups.unwrap().total == 256 && status.used_bytes <= 2 * 138 * MIB
+    };
+    cluster.wait_status("the unused pool to be removed", RESYNC_DEADLINE, is_tidy).unwrap();
+    drop((client, other));
+    cluster.stop().unwrap();
+}
+
+/// Regression: the half copies of many blocks took the last free space, and the move never ended.
+#[test]
+fn fewer_replicas_free_the_space_of_nearly_full_stores() {
+    let cluster = small_cluster();
+    let mut client = fill(&cluster, "vm", "three", 170);
+    let is_full = |status: &ClusterStatusReply| status.used_bytes * 100 >= status.capacity_bytes * 92;
+    cluster.wait_status("the stores to be 92 % full", RESYNC_DEADLINE, is_full).unwrap();
+    run(&cluster, "volume set vm --policy two");
+    wait_moved(&cluster, "vm");
+    verify(&mut client, 170);
+    cluster
+        .wait_status("the space to be free", RESYNC_DEADLINE, |status| status.used_bytes <= 2 * 170 * MIB)
+        .unwrap();
+    drop(client);
     cluster.stop().unwrap();
 }

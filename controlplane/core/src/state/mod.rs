@@ -341,10 +341,10 @@ impl ClusterState {
 
     /// Copies the values that the data processes need into the map.
     fn publish_settings(&mut self) {
-        if self.feature_level() >= FeatureLevel::HOLDS {
-            (self.map.pool_end, self.map.fill_limit_percent) =
-                (self.next.pool, self.settings.fill_limit_percent);
-        }
+        (self.map.pool_end, self.map.fill_limit_percent) = match self.feature_level() >= FeatureLevel::HOLDS {
+            true => (self.next.pool, self.settings.fill_limit_percent),
+            false => Default::default(),
+        };
     }
 
     /// Sets the new voters after a change of Raft's membership.

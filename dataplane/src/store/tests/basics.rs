@@ -593,3 +593,30 @@ fn a_store_opens_with_one_damaged_superblock() {
     let rig = rig.crash(false);
     assert!(!rig.recovered.damaged);
 }
+
+/// Regression: each group that a store ever had kept its row in the checkpoint, and one too many aborted the process.
+#[test]
+fn a_group_beyond_the_rows_of_a_checkpoint_waits_until_another_is_emptied() {
+    use xsan_protocol::disk::checkpoint::GROUPS_MAX;
+    let mut rig = Rig::new(6, false);
+    let reset = |rig: &mut Rig, group: usize, last| {
+        rig.store.append(Record::Reset { group: GroupId(group as u32), last }).map(drop)
+    };
+    for group in 0..GROUPS_MAX {
+        reset(&mut rig, group, version(1, 1)).unwrap();
+        if group % 256 == 0 {
+            rig.idle();
+        }
+    }
+    assert_eq!(reset(&mut rig, GROUPS_MAX, version(1, 1)), Err(StoreError::JournalFull));
+    reset(&mut rig, 0, Version::ZERO).unwrap();
+    rig.idle();
+    // The journal moves on, past the reset.
+    rig.write_through(GroupId(1), key(1), PageRange::new(0, 1), 10);
+    rig.idle();
+    reset(&mut rig, GROUPS_MAX, version(1, 1)).unwrap();
+    rig.idle();
+    let rig = rig.crash(true);
+    let last = |group: usize| rig.store.tail(GroupId(group as u32)).last;
+    assert_eq!([0, 2, GROUPS_MAX].map(last), [Version::ZERO, version(1, 1), version(1, 1)]);
+}

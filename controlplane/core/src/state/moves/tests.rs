@@ -8,8 +8,7 @@ use crate::state::command::{Command, NewClone, NewSnapshots};
 
 /// A cluster with volume `vm`, which has three replicas, and a policy for two.
 fn cluster() -> ClusterState {
-    let mut state = sample::state(3, 3);
-    state.map.feature_level = FeatureLevel::POLICIES;
+    let mut state = sample::at_level(&sample::state(3, 3), FeatureLevel::POLICIES);
     let two = xsan_protocol::proto::PolicyChange {
         name: "two".into(),
         replica_count: Some(2),
@@ -111,4 +110,106 @@ fn a_changed_policy_moves_its_volumes() {
     let vm = volume(&state, "vm").id;
     assert_eq!(state.apply(&Command::DeleteVolume { volume: vm }).0, Reply::Done);
     assert!(state.map.moves.is_empty(), "the data is deleted in both pools");
+}
+
+fn at_level_holds() -> ClusterState {
+    let mut state = cluster();
+    state.map.feature_level = FeatureLevel::HOLDS;
+    state.publish_settings();
+    state
+}
+
+/// Regression: going back was refused with 320, also when the move could never end.
+#[test]
+fn a_move_is_reversed_by_the_earlier_policy_or_by_a_cancellation() {
+    for is_cancelled in [false, true] {
+        let mut state = at_level_holds();
+        let before = volume(&state, "vm");
+        set(&mut state, "vm", "two", false).expect("the policy exists");
+        let Move { to, pool, .. } = state.map.moves[&before.lineage];
+        advance(&mut state, before.lineage, MoveStage::Announced);
+        if is_cancelled {
+            state.apply(&Command::CancelMove(CancelMove { lineage: to.0 }));
+        } else {
+            set(&mut state, "vm", "default", false)
+                .expect("it names no replica count, and the earlier one holds");
+        }
+        let epochs =
+            |state: &ClusterState| state.map.groups.values().map(|group| group.epoch.0).collect::<Vec<_>>();
+        assert_eq!(epochs(&state), [1; 512]);
+        advance(&mut state, before.lineage, MoveStage::Turning);
+        assert_eq!((volume(&state, "vm").lineage, epochs(&state)), (to, vec![2; 512]));
+        advance(&mut state, to, MoveStage::Copying);
+        advance(&mut state, to, MoveStage::Done);
+        assert_eq!((volume(&state, "vm"), state.earlier.len()), (before, 0));
+
+        assert_eq!(state.unused_pools(), [pool].into());
+        let known = state.map.clone();
+        state.apply(&Command::RemovePool(xsan_protocol::proto::command::RemovePool { pool: pool.0.into() }));
+        assert!(state.map.has_removed(pool) && state.map.groups.len() == 256);
+        assert_eq!(known.changed_by(state.map.changes_since(&known).remove(0)).as_ref(), Ok(&state.map));
+    }
+}
+
+#[test]
+fn no_store_can_get_more_groups_than_its_checkpoint_lists() {
+    let mut state = at_level_holds();
+    let mut create = |min_replicas: u8| {
+        let pool = Pool { replica_count: 1, min_replicas, group_count: 1, ..Pool::default() };
+        state.pool_for(&pool, &mut Touched::default()).map(drop)
+    };
+    assert!((1..xsan_protocol::limits::POOLS_MAX as u8).all(|kind| create(kind).is_ok()));
+    assert_eq!(create(u8::MAX), Err(StateError::TooManyPools));
+}
+
+/// Earlier releases left data behind the end of a volume that shrank.
+#[test]
+fn an_older_volume_grows_only_after_an_erasure_and_none_runs_during_a_move() {
+    use xsan_protocol::proto::command::{BeginErasure, EndErasure};
+    let mut state = at_level_holds();
+    let id = volume(&state, "vm").id;
+    state.volumes[&id].ends_clean = false;
+    let resize = |state: &mut ClusterState, size_bytes| match state
+        .apply(&Command::ResizeVolume { name: "vm".into(), size_bytes, allow_shrink: true })
+        .0
+    {
+        Reply::Refused(refusal) => Err(refusal.code),
+        _ => Ok(()),
+    };
+    assert_eq!(resize(&mut state, 2 << 30), Err(Code::VolumeErasing));
+    state.apply(&Command::BeginErasure(BeginErasure { volume: id.0 }));
+    assert_eq!(set(&mut state, "vm", "two", false), Err(Code::VolumeErasing));
+    let since = volume(&state, "vm").erasing_since.expect("it has begun").0;
+    state.apply(&Command::EndErasure(EndErasure { volume: id.0, since }));
+    assert_eq!((resize(&mut state, 2 << 30), set(&mut state, "vm", "two", false)), (Ok(()), Ok(())));
+    assert_eq!(resize(&mut state, 1 << 30), Err(Code::VolumeMoving));
+}
+
+/// Regression: a clone dropped the limits of `volume qos`, and reads of a snapshot had none.
+#[test]
+fn snapshots_and_clones_have_the_limits_of_their_volume() {
+    let mut state = at_level_holds();
+    let id = volume(&state, "vm").id;
+    let limit = |iops| {
+        let change = xsan_protocol::proto::LimitsChange { iops_max: Some(iops), ..Default::default() };
+        Command::LimitVolume { volume: id, change }
+    };
+    state.apply(&limit(500));
+    state.apply(&Command::BeginSnapshot(NewSnapshots {
+        snapshots: vec![(id, "a".into())],
+        request: 7,
+        ..Default::default()
+    }));
+    state.apply(&Command::EndSnapshot { request: 7, taken: true });
+    let snapshot = volume(&state, "vm@a").id;
+    state.apply(&Command::CloneSnapshot(NewClone {
+        snapshot,
+        name: "clone".into(),
+        created_unix_ms: 0,
+        request: 8,
+    }));
+    let limits = |state: &ClusterState| ["vm@a", "clone"].map(|name| volume(state, name).limits.iops_max);
+    assert_eq!(limits(&state), [500, 500]);
+    state.apply(&limit(900));
+    assert_eq!(limits(&state), [900, 500]);
 }
