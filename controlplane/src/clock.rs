@@ -1,6 +1,6 @@
 //! CLOCK_BOOTTIME: the clock of leases, because it continues while a host sleeps.
 //!
-//! Read by `membership`, `link` and `controller`. Code that makes decisions gets the time as an argument.
+//! Read by `heartbeat`, `link` and `controller`. Code that makes decisions gets the time as an argument.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};

@@ -1,6 +1,6 @@
 //! Measures the free space of the directories that this node writes to, for its status.
 //!
-//! Used by `api::fan_out`; `api::health` reports directories that are nearly full.
+//! Used by `observe::fan_out`; `observe::health` reports directories that are nearly full.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

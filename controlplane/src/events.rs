@@ -1,7 +1,7 @@
 //! Events: a record for operators of changes in the cluster, such as a node that went down.
 //!
 //! `controller` compares the cluster's state before each plan and records the changes while this node leads.
-//! `file` saves the events. `xsan-cli events` asks all nodes and merges their events, sorted by time.
+//! `event_file` saves the events. `xsan-cli events` asks all nodes and merges their events, sorted by time.
 //! Decisions never depend on events.
 //!
 //! Each node keeps the events that it recorded, in a file of its own.

@@ -1,6 +1,6 @@
 //! Schedules the scrubs of the groups that this node leads, and records their results in the cluster state.
 //!
-//! The data plane runs the scrubs: see `replication::scrub`.
+//! The data plane runs the scrubs: see `replication::primary::scrub`.
 //!
 //! Each control process orders scrubs from its data process, and looks once a second for groups that are due.
 //! Scrubs are chosen by the cluster state and the node's own clock, without asking the Raft leader.

@@ -1,6 +1,6 @@
 //! Time constants of leases, elections, placement and scrubs, with their reasons and relations.
 //!
-//! Used by `raft`, `lease`, `membership`, `controller`, `placement`, `scrub` and `link`.
+//! Used by `lease`, `leader` and `placement`, and by most modules of the control process.
 //!
 //! Why leases are safe
 //! 1. A lease counts from the time at which the node *sent* the beat that the leader granted.

@@ -1,4 +1,4 @@
-//! The members of the cluster: how nodes join, which of them vote in Raft, and their heartbeats.
+//! The members of the cluster: how nodes join, and which of them vote in Raft.
 
 pub mod join;
 pub mod voters;

@@ -1,7 +1,7 @@
 //! Placement: which nodes and stores hold the replicas of each group, and which replica is primary.
 //!
 //! The Raft leader decides this from the cluster's state and the health of the nodes.
-//! `controller` runs `planner`, which calls the pure functions of the other modules:
+//! `leader::Term` runs `planner`, which calls the pure functions of the other modules:
 //! - `decide` makes changes that are due now, such as replacing a dead member.
 //! - `maintenance` makes changes that an operator asked for.
 //! - `balance` moves primaries and replicas while all groups are healthy.

@@ -1,6 +1,6 @@
 //! The planner: decides which groups change, from the cluster state, the leases and the primaries' proposals.
 //!
-//! `controller` runs it on the Raft leader and commits its changes. The simulator runs the same code.
+//! `leader::Term` runs it, and the Raft leader commits its changes. The simulator runs the same code.
 //! Each planner serves one term of leadership. It reads no clock.
 //!
 //! Invariants

@@ -1,6 +1,6 @@
 //! Collects the nodes' reports of their stores' space, as input for the planner.
 //!
-//! Kept by `controller` on the Raft leader, for one term. Reads no clock and no messages.
+//! Kept by `leader::Term` on the Raft leader, for one term. Reads no clock and no messages.
 //!
 //! Invariants
 //! - A report counts only while the data process that sent it is up.

@@ -1,6 +1,6 @@
 //! Chooses the stores of replicas by free space, in clusters of level `SPACE` or above.
 //!
-//! `planner` runs it on the Raft leader; `api::forecast` runs it on copies of the state.
+//! `planner` runs it on the Raft leader; `observe::forecast` runs it on copies of the state.
 //! `decide` and `balance` change the groups towards these targets. Reads no clock.
 //!
 //! Each plan starts from the present members and changes as little as possible:

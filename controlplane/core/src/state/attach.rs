@@ -6,7 +6,7 @@
 //!
 //! A volume that others have used is opened in steps
 //! 1. `Open` adds a claim.
-//! 2. The leader fences attachments whose data processes surely have no lease (`claims`).
+//! 2. The leader fences attachments whose data processes surely have no lease (`leader::claims`).
 //! 3. Once every process that may serve knows this map, `EndOpen` attaches the volume.
 //!
 //! Invariants

@@ -1,6 +1,6 @@
 //! Commands that change the cluster state, and their replies.
 //!
-//! Created by `api`, `membership`, `link` and `controller`; carried by `raft`; applied by `state`.
+//! Created by `api`, `membership`, `link`, `guests` and `leader`; carried by `raft`; applied by `state`.
 //! `command_encoding` turns them into bytes and back.
 
 use std::fmt;

@@ -1,7 +1,7 @@
 //! Holds: a running guest keeps its disks, whether it is connected or not. They begin at feature level `HOLDS`.
 //!
 //! QEMU connects again only for its next request, so attachments do not show that a volume is in use.
-//! The node on the guest's host takes and ends its holds (`crate::guests`).
+//! The node on the guest's host takes and ends its holds (`xsan_controlplane::guests`).
 //!
 //! A hold is lost through a takeover, or when its host is dead and another client needs the volume (see `locks`).
 //! Its record then stays until the run ends: the memory of that run no longer fits the disk.

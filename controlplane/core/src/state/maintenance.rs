@@ -1,7 +1,7 @@
 //! Commands that put a node into maintenance or remove it from the cluster.
 //!
 //! `placement` then moves replicas and primaries. `membership::voters` finally removes the node.
-//! `api::maintenance` first checks the health of the other nodes. This file knows only the state.
+//! `observe::plans` first checks the health of the other nodes. This file knows only the state.
 //!
 //! Invariants
 //! - A node leaves the map only when it is a member of no group and has no vote.

@@ -1,6 +1,6 @@
 //! The scrub history of each group: time and result of the last scrubs, and requested ones.
 //!
-//! Stored in the record of the group. `crate::scrub` decides from it which scrubs are due.
+//! Stored in the record of the group. `xsan_controlplane::scrub` decides from it which scrubs are due.
 //! This file reads no clock.
 //!
 //! Invariants

@@ -7,7 +7,7 @@
 //! How a snapshot is taken
 //! 1. `BeginSnapshot` gives the volumes new layers and freezes them: primaries with this map let their writes wait.
 //! 2. The leader waits until every data process that may serve has confirmed this map.
-//! 3. It thaws the volumes without a commit (`freeze`). The writes continue in the new layers.
+//! 3. It thaws the volumes without a commit (`leader::freeze`). The writes continue in the new layers.
 //! 4. `EndSnapshot` creates the snapshots.
 //!
 //! So the snapshots hold a write only if they hold all writes that were answered before it was sent.
