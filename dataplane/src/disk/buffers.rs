@@ -63,7 +63,7 @@ struct Class {
     free: ArrayQueue<u32>,
 }
 
-/// Purpose of an allocation. Each purpose leaves some buffers free for the later ones.
+/// Purpose of an allocation. Each purpose leaves some buffers free for the purposes listed after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Claim {
     /// Data that a gateway receives from its clients. Without a buffer, the gateway stops reading.
@@ -254,7 +254,8 @@ impl BufferPool {
         BufferMut { pool: self, slot, length }
     }
 
-    /// Allocates all pages of the arena in RAM. After a failure, the registration with a ring does it or reports why not.
+    /// Allocates all pages of the arena in RAM.
+    /// If that fails, the registration with a ring allocates them or reports the error.
     pub fn populate(&self) {
         // The kernel locks the address space for each call, so other threads could not map memory meanwhile.
         const STEP: usize = 2 << 20;

@@ -49,7 +49,7 @@ pub struct EventWaiter {
 }
 
 impl EventWaiter {
-    /// Returns as soon as there was a signal since the last return.
+    /// Waits for a signal. Returns at once if a signal has arrived since the previous wait.
     ///
     /// # Errors
     /// The kernel refuses the read: the ring of the runtime is broken.

@@ -13,10 +13,10 @@ use super::buffers::{BufferMut, BufferPool};
 use crate::io::Device;
 
 const WINDOW_BYTES: usize = 1 << 20;
-/// A read continues a series if it is shorter than this, and begins at most this far behind the last one.
+/// A read counts as sequential if it is shorter than this, and begins at most this far after the previous read.
 const NEAR_BYTES: u64 = 256 << 10;
 
-/// Wraps a device to which nothing else writes meanwhile.
+/// Wraps a device. No other code may write to the device while the wrapper exists.
 pub struct ReadAhead<'a> {
     device: &'a dyn Device,
     window: RefCell<Window>,

@@ -382,7 +382,7 @@ impl DiskRing {
         entry.user_data(u64::from(index))
     }
 
-    /// Completes the operation, or queues the rest of it.
+    /// Completes the operation, or queues its remainder after a short transfer.
     fn on_result(&mut self, index: u32, result: i32) -> Option<Completed> {
         let operation = self.operations[index as usize].as_mut().expect("the operation is in flight");
         let backlog = &mut self.slots[operation.device].backlog;

@@ -185,7 +185,7 @@ impl Budget {
         let mut place = QueuePlace { class, ticket: None };
         let mut waited = false;
         poll_fn(|context| {
-            // Slots that this connection frees itself can make room, or turn it into a starving one.
+            // When this connection frees its own slots, it may find room, or it may begin to starve.
             let wait_for_own = || self.waiters.borrow_mut().push(context.waker().clone());
             if !self.has_room(slots) {
                 wait_for_own();

@@ -21,8 +21,8 @@ use crate::disk::os;
 use crate::volume::request::{Present, Volumes};
 pub use sharing::Sharing;
 
-/// The smallest burst is what a limit allows in this part of a second: 50 ms.
-/// Connections wait for at least a millisecond, and must not lose what they could have done meanwhile.
+/// The smallest burst is the amount that a limit allows in this fraction of a second: 50 ms.
+/// Connections wait for at least a millisecond, and must not lose the allowance of that time.
 const BURST_PART: u64 = 20;
 
 /// Parts of a limit are counted in this many steps.
@@ -104,7 +104,7 @@ struct Bucket {
     full_at_ns: AtomicU64,
     /// The limit that `full_at_ns` belongs to.
     rate: AtomicU64,
-    /// The part of the limit that other nodes have, below `WHOLE`. Requests cost more by it.
+    /// The share of the limit that other nodes use, below `WHOLE`. A larger share makes each request cost more.
     ceded: AtomicU64,
     /// The amount that was admitted, and whether a request had to wait, since `sharing` last looked.
     used: AtomicU64,

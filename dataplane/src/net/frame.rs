@@ -168,7 +168,7 @@ impl Shape {
         }
         let rest = found.checked_sub(meta).ok_or(error)?;
         if !carries_pages(header.opcode, header.flags) {
-            // Meta and a list never come together, because the payload checksum covers only one of them.
+            // A frame never has both meta and a list, because the payload checksum covers only one of them.
             return if meta == 0 || rest == 0 { Ok(Self { meta, pages: 0, data: rest }) } else { Err(error) };
         }
         let pages = rest / (PAGE_SIZE + 4);

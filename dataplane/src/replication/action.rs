@@ -54,8 +54,8 @@ pub enum Change {
     Exclude,
     /// The member has entries that the primary cannot fetch, so it should lead the group.
     Lead,
-    /// The learner was proposed, but now lacks entries that the primary has dropped.
-    /// It has to start again, which needs a new epoch.
+    /// The primary has proposed the learner as a member, but has since dropped entries that the learner lacks.
+    /// The learner must start again, which needs a new epoch.
     Renew,
     /// Every acting member now has all entries that any member had when the epoch began.
     /// The former acting set no longer counts. docs/durability.md explains settled epochs.
@@ -87,7 +87,7 @@ pub struct Request {
     pub epoch: Epoch,
     pub durability: Durability,
     pub operation: GroupOperation,
-    /// The volume is behind its minimum, so background work has to wait.
+    /// The volume gets fewer operations than its guaranteed minimum, so background work must wait.
     pub is_urgent: bool,
     /// Receives the data of a read. `None`: the read uses a buffer of the primary's shard.
     pub buffer: Option<BufferMut>,

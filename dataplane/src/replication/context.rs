@@ -60,7 +60,7 @@ pub(super) struct ReadJob {
 pub(super) enum ReadPurpose {
     Client {
         request: RequestId,
-        /// The layer that the request named. The unit may be in another one.
+        /// The layer that the request named. The unit may be in another layer.
         name: Layer,
         started_ns: u64,
     },
@@ -116,7 +116,7 @@ pub(super) enum ReadPurpose {
 #[derive(Debug)]
 pub(super) struct PartialWrite {
     pub request: RequestId,
-    /// The layer that the request named. The page may be in another one.
+    /// The layer that the request named. The page may be in another layer.
     pub name: Layer,
     /// The layer that named the volume in the client's request.
     pub alias: Layer,
@@ -155,7 +155,7 @@ pub(super) struct Shared {
     pub stores: BTreeMap<StoreId, bool>,
     /// Groups with work for the next tick.
     pub ticking: BTreeSet<GroupId>,
-    /// Groups that continue in the next call, when the stores show the effects of this one.
+    /// Groups that continue in the next call, when the stores show the effects of the present call.
     pub deferred: BTreeSet<GroupId>,
     /// Frames of a newer epoch than this node's map has.
     pub early: Vec<(NodeId, Frame)>,

@@ -29,7 +29,7 @@ pub(super) enum FlushWaiter {
 struct StoreFlush {
     /// Token of the flush in progress.
     token: Option<u64>,
-    /// Waiters for the flush in progress, and for the one after it.
+    /// Waiters for the flush in progress, and waiters for the next flush.
     current: Vec<FlushWaiter>,
     next: Vec<FlushWaiter>,
 }

@@ -27,13 +27,13 @@ use crate::store::{CopyReserve, Entry};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// The map does not have this replica: it is obsolete, or its map entry is still to come.
+    /// The map does not list this replica: the replica is obsolete, or only a newer map lists it.
     None,
     Learner,
     Acting,
 }
 
-/// The primary that this member answered last. Frames of any other one are refused.
+/// The primary that this member answered last. The member refuses frames of any other primary.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Fence {
     pub epoch: Epoch,
@@ -50,7 +50,7 @@ pub(super) struct Follower {
     pub fence: Option<Fence>,
     /// The newest entry that was reported as durable to the fence's primary.
     reported: Seq,
-    /// The primary knows that an entry is missing here: it will send Peer again.
+    /// This replica lacks an entry. The primary knows that, and will send Peer again.
     broken: bool,
     /// The group has too few acting members for I/O, and may be waiting for this learner.
     is_awaited: bool,
@@ -263,7 +263,7 @@ impl Follower {
         }
     }
 
-    /// The primary sends copies of pages that are damaged here. The store accepts those that it expects.
+    /// Takes the primary's copies of pages that are damaged here. The store accepts only copies that it expects.
     fn on_repair(&mut self, context: &mut Context<'_>, from: NodeId, mut frame: Frame) {
         let header = frame.header;
         let pages = frames::pages_of(&header);
@@ -273,7 +273,8 @@ impl Follower {
         context.out.push(Action::Repair { store, token, group: self.id, key: header.key, pages, data });
     }
 
-    /// Asks the primary for pages that destage found damaged here. Destage repeats this until it knows one.
+    /// Asks the primary for pages that destage found damaged here.
+    /// While no primary is known, nothing is sent, and destage reports the damage again later.
     pub fn report_damage(&self, context: &mut Context<'_>, key: BlockKey, pages: PageRange) {
         let fence = self.fence.filter(|fence| fence.epoch == self.epoch && self.role != Role::None);
         if let Some(fence) = fence {
@@ -314,8 +315,8 @@ impl Follower {
         }
     }
 
-    /// Header flags that tell the primary whether this store has room for new places.
-    /// A learner needs them for missing units, an acting member for clients' writes.
+    /// Header flags that report whether this store has room for new data.
+    /// A learner needs the room for missing units, and an acting member needs it for clients' writes.
     fn room_flags(&self, context: &Context<'_>) -> u16 {
         let view = context.stores.view(self.replica.store);
         let is_full = match self.role {
@@ -331,7 +332,7 @@ impl Follower {
         learner.then(|| (self.replica.held_bytes(), self.replica.is_late(now_ns)))
     }
 
-    /// The store has dropped a late learner's entries behind `last`, which were not on their way to the device.
+    /// The store has dropped a late learner's entries after `last`, which it had not submitted to the device.
     /// The primary sends them again, or starts the learner again.
     pub fn on_withdrawn(&mut self, context: &mut Context<'_>, last: Version) {
         if last == self.replica.last {

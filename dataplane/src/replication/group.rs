@@ -120,7 +120,7 @@ impl Group {
         match (self, is_command(frame.header.opcode)) {
             (Self::Primary(primary), false) => primary.on_answer(context, from, frame),
             (Self::Follower(follower), true) => follower.on_command(context, from, frame),
-            // This node no longer leads the group: the answer comes too late.
+            // This node no longer leads the group, so it ignores the late answer.
             (Self::Follower(_), false) => {}
             (Self::Primary(primary), true) => {
                 let epoch = primary.epoch;
@@ -184,7 +184,7 @@ impl Group {
         }
     }
 
-    /// A replica will not send the pages that it was asked for.
+    /// Handles a repair for which a replica will not send the requested pages.
     pub fn on_unanswered_repair(&mut self, context: &mut Context<'_>, repair: RepairJob) {
         match self {
             Self::Primary(primary) => primary.on_unanswered_repair(context, repair),
@@ -208,7 +208,7 @@ impl Group {
     }
 }
 
-/// Whether a frame goes from a primary to its members. Other frames of replication answer it.
+/// Whether primaries send this kind of frame to their members. All other replication frames are answers.
 const fn is_command(opcode: Opcode) -> bool {
     matches!(
         opcode,
@@ -248,7 +248,7 @@ pub(super) fn refuse(context: &mut Context<'_>, to: NodeId, header: &Header, cod
 pub(super) fn hold_early(context: &mut Context<'_>, from: NodeId, frame: Frame) {
     let worth = matches!(frame.header.opcode, Opcode::Peer | Opcode::LearnStart);
     if worth && context.shared.early.len() < EARLY_FRAMES_MAX {
-        // A primary repeats itself until it is answered: the newest frame of a kind is enough.
+        // A primary repeats a frame until it gets an answer. So only the newest frame of each kind is kept.
         let same = |(node, held): &(NodeId, Frame)| {
             *node == from
                 && held.header.group == frame.header.group

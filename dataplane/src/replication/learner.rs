@@ -54,7 +54,7 @@ struct Starting {
 }
 
 impl Learning {
-    /// Whether it takes appends.
+    /// Whether the learner accepts appends.
     pub fn is_started(&self) -> bool {
         self.attempt.is_some()
     }
@@ -170,7 +170,7 @@ impl Follower {
         context.send(from, answer);
     }
 
-    /// Puts a unit into the journal between the entries that it contains and the later ones.
+    /// Appends a pushed unit to the journal, after the entries that the unit includes and before all later entries.
     /// Replay keeps that order.
     fn on_push(&mut self, context: &mut Context<'_>, from: NodeId, mut frame: Frame) {
         let header = frame.header;

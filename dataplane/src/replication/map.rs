@@ -55,7 +55,7 @@ impl Replication {
         }
     }
 
-    /// Lets the writes continue that the map `since` froze. Does nothing without that map.
+    /// Releases the writes that the map of version `since` froze. Does nothing if this shard lacks that map.
     pub fn on_thaw(&mut self, since: MapVersion, stores: &dyn Stores, now_ns: u64, out: &mut Vec<Action>) {
         self.begin(stores, now_ns, out);
         self.end_hold(since, now_ns);

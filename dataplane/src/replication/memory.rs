@@ -14,10 +14,10 @@ use super::group::{self, Group};
 use super::primary::{Learner, LearnerFilter};
 use crate::store::Withdrawn;
 
-/// Entries kept for late learners may take one part in this many of the shard's memory.
+/// Entries kept for late learners may take the shard's memory divided by this number.
 /// The same bound holds for entries that late learners on this shard have not journaled.
 pub(super) const LATE_PART: usize = 16;
-/// The part for learners that are up to date: they are slow, or act in a moment.
+/// The same divisor for learners that are up to date. Such a learner is slow, or will soon be an acting member.
 const UP_TO_DATE_PART: usize = 8;
 
 impl Replication {
@@ -59,8 +59,8 @@ impl Replication {
         }
     }
 
-    /// Withdraws entries of late learners on this shard that are not on their way to the device yet.
-    /// These actions must be the last of a call: a later one could rely on a withdrawn entry.
+    /// Withdraws entries of late learners on this shard, unless the store has submitted them to the device.
+    /// These actions must be the last of a call, because a later action could rely on a withdrawn entry.
     pub(super) fn bound_learned(&mut self, bound: usize, now_ns: u64, out: &mut Vec<Action>) {
         let (mut total, mut late) = (0, Vec::new());
         // Every group that holds entries is ticking.
@@ -78,7 +78,7 @@ impl Replication {
     }
 
     /// The stores have withdrawn entries and units.
-    /// This comes before any other call, because groups and stores disagree until then.
+    /// The caller must report this before any other call, because groups and stores disagree until then.
     pub fn on_withdrawn(
         &mut self,
         withdrawn: Vec<(GroupId, Withdrawn)>,

@@ -87,7 +87,7 @@ pub struct Replication {
     /// Replicas in stores where the map no longer places their group.
     leftovers: BTreeMap<(StoreId, GroupId), Leftover>,
     map_version: Option<MapVersion>,
-    /// Groups that this shard leads according to the map, also if they wait for this run of the process.
+    /// Number of groups that the map makes this shard lead, including groups that still name an earlier incarnation.
     groups_to_lead: usize,
 }
 
@@ -389,7 +389,7 @@ impl Replication {
         }
     }
 
-    /// Another group has carried out a part of a move, or it never will.
+    /// Takes the final result of a part of a moving block, which was sent to another group.
     pub fn on_placed(
         &mut self,
         group: GroupId,
@@ -437,7 +437,8 @@ impl Replication {
         flushed.collect()
     }
 
-    /// The map under which this node has searched all groups that it leads, if layers are merged or data moves.
+    /// The map under which this node has searched all groups that it leads.
+    /// `None` while a search is unfinished, or while no merge, move or erasure is in progress.
     pub fn searched(&self) -> Option<MapVersion> {
         if !self.shared.lineages.is_emptying() {
             return None;
@@ -447,7 +448,7 @@ impl Replication {
         self.map_version.filter(|_| searched == self.groups_to_lead)
     }
 
-    /// The running scrub, and the outcomes of those that ended.
+    /// The running scrub, and the outcomes of finished scrubs.
     pub fn scrub_status(&self) -> ScrubStatus {
         let findings = |order: &ScrubOrder| match self.groups.get(&order.group)? {
             Group::Primary(primary) => primary.scrub_findings(),
@@ -469,7 +470,7 @@ impl Replication {
         self.groups.get(&group).map_or_else(String::new, |group| format!("{group:?}"))
     }
 
-    /// How far this node knows a group to be acknowledged, and how far its own journal goes.
+    /// The newest entry of a group that this node knows to be acknowledged, and the newest durable entry here.
     pub fn journal(&self, group: GroupId) -> Option<(Seq, Seq)> {
         self.groups.get(&group).map(|group| (group.replica().acked, group.replica().durable))
     }

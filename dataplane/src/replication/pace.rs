@@ -40,13 +40,13 @@ const RATE_MIN: u64 = 4 << 20;
 const RATE_MAX: u64 = 2 << 30;
 const RATE_URGENT: u64 = 512 << 10;
 const RATE_FIRST: u64 = 32 << 20;
-/// In each window the rate grows by one part in this many. So it doubles in five seconds.
+/// In each window the rate grows by itself divided by this number. So it doubles in five seconds.
 const RATE_GROWTH_PART: u64 = 64;
-/// A burst has at most the bytes that one part in this many of a second allows.
+/// A burst has at most the bytes of one second divided by this number.
 const BURSTS_A_SECOND: u64 = 40;
 /// An operation is slow if it takes more than this many times the baseline.
 const SLOW_FACTOR: u64 = 2;
-/// One slow operation in this many is normal.
+/// It is normal that one of this many operations is slow.
 const SLOW_ONE_IN: u64 = 200;
 /// This many slow operations above the normal number halve the rate.
 const SLOW_EXCESS: u64 = 3;
@@ -56,7 +56,7 @@ const IDLE_WINDOWS: u64 = 20;
 /// Earlier pushes still end in the first of them. The second one measures the baseline.
 const PROBE_EVERY: u64 = 32;
 const PROBE_WINDOWS: u64 = 2;
-/// The largest operation of each class of sizes, in pages. One more class has all larger ones.
+/// The largest operation of each size class, in pages. A last class holds all larger operations.
 const CLASS_PAGES_MAX: [u16; 2] = [4, 32];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,7 +115,7 @@ struct Percentile99 {
 }
 
 impl Percentile99 {
-    /// The estimate changes by steps of one part in this many.
+    /// Each step changes the estimate by itself divided by this number.
     /// A step up is 99 times a step down, so they balance when 99 of 100 latencies are lower.
     const STEP_PART: u64 = 512;
 

@@ -25,7 +25,7 @@ impl Replica {
         pages.units().map(|unit| view.unit_version(self.group, key, unit)).collect()
     }
 
-    /// The primary's own copy of these pages is damaged: reads them for it.
+    /// Reads pages for the primary, whose own copy of them is damaged.
     pub fn on_fetch_pages(&self, context: &mut Context<'_>, from: NodeId, header: &Header) {
         let pages = frames::pages_of(header).filter(|pages| pages.bytes() <= FRAME_DATA_MAX);
         let Some(pages) = pages else { return refuse(context, from, header, Code::FrameInvalid) };
@@ -122,8 +122,8 @@ pub(super) fn answer_check(
     context.send(to, answer);
 }
 
-/// A read with zeroes for its damaged pages: the asker may need only the others.
-/// The changed checksums keep it from taking the zeroes for data.
+/// Replaces the damaged pages of a read with zeroes, because the requester may need only the intact pages.
+/// The checksums are changed, so that the requester does not treat the zeroes as data.
 pub(super) fn with_zeroes(mut buffer: BufferMut, damaged: &[u16], expected: &[u32]) -> ReadPages {
     let mut checksums = expected.to_vec();
     for index in damaged.iter().map(|index| usize::from(*index)) {

@@ -33,13 +33,13 @@ const OFFER_AGAIN_NS: u64 = 200_000_000;
 /// Value of a store's copy of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Worth {
-    /// A member uses it, or is likely to use it again.
+    /// A member uses the copy, or is likely to use it again.
     Needed,
-    /// Other nodes were chosen in its place, and are not complete yet.
+    /// The map has chosen other nodes to replace the copy, and their replicas are not complete yet.
     Spare,
-    /// It was never complete, and the map no longer has it.
+    /// The copy was never complete, and the map no longer lists it.
     Unfinished,
-    /// The group has enough replicas without it, or was removed.
+    /// The group has enough replicas without the copy, or was removed.
     Surplus,
 }
 
@@ -72,9 +72,9 @@ impl Worth {
 #[derive(Debug)]
 pub(super) struct Leftover {
     pub replica: Replica,
-    /// Its value by the newest map.
+    /// The replica's value according to the newest map.
     worth: Worth,
-    /// Since when nothing needs it.
+    /// The time since which no group needs the replica.
     since_ns: u64,
     /// The last block that the store must empty, and when.
     offered: Option<(BlockKey, u64)>,
@@ -85,7 +85,7 @@ impl Leftover {
         Self { replica, worth: Worth::Needed, since_ns: 0, offered: None }
     }
 
-    /// Judges it again by a newer map.
+    /// Determines the replica's value again from a newer map.
     pub fn judge(&mut self, map: &ClusterMap, node: NodeId, now_ns: u64) {
         let Replica { group, store, is_unfinished, .. } = self.replica;
         let before = std::mem::replace(&mut self.worth, Worth::of(map, group, node, store, is_unfinished));
@@ -94,7 +94,7 @@ impl Leftover {
         }
     }
 
-    /// Whether it will be emptied soon.
+    /// Whether the replica will be emptied soon.
     pub const fn is_going(&self) -> bool {
         matches!(self.worth, Worth::Unfinished | Worth::Surplus)
     }
@@ -112,7 +112,7 @@ impl Leftover {
         }
     }
 
-    /// Empties the next few blocks, at most `left`. Returns `true` when it is empty.
+    /// Empties the next few blocks, at most `left`. Returns `true` when the replica is empty.
     pub fn on_tick(&mut self, context: &mut Context<'_>, left: &mut usize) -> bool {
         let is_due = *left > 0 && self.is_due(context);
         let replica = &mut self.replica;
@@ -122,7 +122,7 @@ impl Leftover {
             return false;
         }
         if replica.last != Version::ZERO {
-            // Its pending entries would occupy the journal for ever, and are useless without the blocks.
+            // The replica's pending entries would occupy the journal for ever, and are useless without the blocks.
             replica.reset(context, Version::ZERO);
             return false;
         }

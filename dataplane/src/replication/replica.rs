@@ -45,7 +45,7 @@ pub(super) struct Replica {
     pending: VecDeque<Entry>,
     /// Version of the entry before `pending`, if it is known.
     base: Option<Version>,
-    /// The store refused this entry. The next tick offers it again, with all later ones.
+    /// The store refused this entry. The next tick offers it again, with all later entries.
     refused: Option<Seq>,
     reset: ResetState,
     /// How long the journal has been missing received entries.
@@ -416,7 +416,7 @@ impl Replica {
         self.reset = ResetState::Done;
     }
 
-    /// The store refused an entry. The next tick offers it again, with all later ones.
+    /// Handles an entry that the store refused. The next tick offers it again, with all later entries.
     pub fn on_refused(&mut self, context: &mut Context<'_>, seq: Seq) {
         if seq > self.durable && seq <= self.last.seq {
             self.refused = Some(self.refused.map_or(seq, |refused| refused.min(seq)));

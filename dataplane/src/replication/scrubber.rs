@@ -7,7 +7,7 @@ use xsan_protocol::ids::GroupId;
 
 /// Unused rate is kept for this long.
 const BURST_NS: u64 = 40_000_000;
-/// Outcomes that wait for the control plane; with so many no other scrub starts.
+/// Most outcomes that wait for the control plane. At this limit, no further scrub starts.
 const OUTCOMES_MAX: usize = 64;
 
 /// A group that is to be scrubbed, if this shard leads it.
@@ -16,7 +16,7 @@ pub struct ScrubOrder {
     pub group: GroupId,
     /// Read and verify all data, instead of comparing versions only.
     pub deep: bool,
-    /// Tells this order from earlier ones of the group.
+    /// Distinguishes this order from earlier orders for the group.
     pub number: u64,
 }
 

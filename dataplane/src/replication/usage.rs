@@ -25,9 +25,9 @@ use crate::store::{ContentStamp, LayerUnits, Store};
 const SLICE_WORK: u64 = 256;
 /// The pause between two slices.
 const PAUSE_NS: u64 = 1_000_000;
-/// Lasting work gets this time for each block, which limits it to about 2 % of the shard's time.
+/// Sustained counting gets this time for each block, which limits it to about 2 % of the shard's time.
 const BLOCK_NS: u64 = 60_000;
-/// Work may be this far ahead of that pace. It is enough for about 1 TiB.
+/// Counting may run this far ahead of the pace of `BLOCK_NS`. That is enough for about 1 TiB.
 const BURST_NS: u64 = 262_144 * BLOCK_NS;
 /// A request waits at most this long for new counts. The control plane waits 1.5 s.
 const REQUEST_WAIT_NS: u64 = 1_000_000_000;
@@ -41,7 +41,7 @@ pub struct LayerUsage {
     pub layer: Layer,
     /// Data that is read through the layer.
     pub used_bytes: u64,
-    /// Of that, the data that no other volume or snapshot reads.
+    /// The part of the used bytes that no other volume or snapshot reads.
     pub freed_bytes: u64,
 }
 
@@ -88,7 +88,7 @@ struct Request {
 /// The state of a group when a check began.
 #[derive(Clone, Copy, Debug)]
 struct Check {
-    /// `None`: this shard does not lead it.
+    /// `None`: this shard does not lead the group.
     content: Option<ContentStamp>,
     map: MapVersion,
     at_ns: u64,
@@ -192,7 +192,7 @@ impl Usage {
         let (group, content) = (scan.group, scan.check.content);
         let store = led(group).filter(|_| content.is_some());
         if store.is_none() {
-            // Without the store, the check only removes counts. The next one must not trust them.
+            // Without the store, this check only removes counts. The next check must not trust the counts.
             scan.check.content = None;
         }
         let next = store.and_then(|store| Some((store, store.key_after(group, scan.after)?)));
@@ -301,7 +301,7 @@ impl Usage {
 /// Adds all layers of one block to the sums of its lineage.
 fn count_block(tree: Option<&LayerTree>, block: &[LayerUnits], sums: &mut BTreeMap<Layer, Units>) {
     match (tree, block) {
-        // The block's new group counts it.
+        // The block has moved, so its new group counts it.
         (_, [.., mark]) if mark.layer == MOVED && mark.held != 0 => {}
         (Some(tree), _) => tree.count_block(block, sums),
         (None, [only, ..]) if only.layer == Layer(0) => {

@@ -63,8 +63,8 @@ struct Open {
 
 /// An attached volume whose client must still wait for the old sessions of the volume on this node.
 ///
-/// The client may have reconnected after closing one of them.
-/// An old write that is still in flight could then overwrite newer ones.
+/// The client may have reconnected after it closed an old session.
+/// An old write that is still in flight could then overwrite newer writes.
 struct Sweep {
     /// Number of shards that have not answered.
     waiting: usize,

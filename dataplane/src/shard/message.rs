@@ -69,7 +69,7 @@ pub enum Message {
         number: u64,
         volume: VolumeId,
     },
-    /// From shard 0: the clients of the volume must connect again, as soon as they wait for nothing.
+    /// From shard 0: each client of the volume must connect again, as soon as it has no request in flight.
     Renew(VolumeId),
     /// From shard 0: the writes that this map froze may continue.
     Thaw(MapVersion),
@@ -111,7 +111,7 @@ pub enum Message {
 #[derive(Clone, Copy, Debug)]
 pub enum Question {
     /// Latencies and counters since the process started.
-    /// With `reset_volumes`, those of the volumes start again at 0.
+    /// With `reset_volumes`, the latencies and counters of the volumes restart at 0.
     Perf { reset_volumes: bool },
     /// State of the stores and of resync, and the map version in use.
     Status,

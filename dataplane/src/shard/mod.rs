@@ -112,7 +112,7 @@ pub enum Event {
         groups: Vec<GroupId>,
     },
     Link(LinkEvent),
-    /// Another group has carried out a part of a move of this group, or it never will.
+    /// The final result of a part of a moving block, which this group sent to another group.
     Placed {
         group: GroupId,
         token: u64,
@@ -184,7 +184,7 @@ pub struct Shard {
     /// Sockets whose clients still wait in the kernel's queue. Only shard 0 has them, and only at the start.
     nbd_sockets: Option<sockets::NbdSockets>,
     vhost: vhost::Gateway<VolumeClient>,
-    /// Only shard 0 uses it.
+    /// Shares the limits of volumes with other nodes. Only shard 0 uses it.
     sharing: Sharing,
     driver: Driver,
     devices: HashMap<StoreId, Devices>,

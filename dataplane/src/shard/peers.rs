@@ -56,7 +56,7 @@ pub struct Peers {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Dialled {
     Kept,
-    /// The connection is kept, and this older one is closed.
+    /// The new connection is kept, and this older connection is closed.
     Replaces(Closed),
     /// The connection leads to an older incarnation of the peer and is closed.
     Unwanted,
@@ -65,7 +65,7 @@ pub enum Dialled {
 /// The result of adding an accepted connection.
 pub enum Accepted {
     Kept,
-    /// The connection is kept. These older ones of the same sender or node must be closed.
+    /// The new connection is kept. The caller must close these older connections of the same sender or node.
     Replaces(Vec<ConnectionId>),
     /// The sender has a newer session, or its node a newer incarnation. This connection must be closed.
     Outdated(Outbox),

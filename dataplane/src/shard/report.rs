@@ -45,7 +45,7 @@ impl Shard {
         }
     }
 
-    /// The shard's latencies and counters, including those that its stores, connections and replication keep.
+    /// The shard's latencies and counters, including the values of its stores, connections and replication.
     fn stats_now(&mut self) -> Stats {
         self.record_latencies();
         let mut kept = self.stats.borrow_mut();
@@ -115,7 +115,7 @@ impl Shard {
         }
     }
 
-    /// The used space of stores for which it has changed, at most once in each interval.
+    /// The used space of each store whose use has changed. Reported at most once in each interval.
     fn space_now(&mut self) -> Vec<proto::StoreSpace> {
         // All shards report in the same interval, because shard 0 sends their answers as one message.
         let period = os::boottime_ns() / SPACE_INTERVAL_NS;

@@ -306,7 +306,7 @@ fn grow(capacity: &FileDevice, cache: Option<&FileDevice>, pool: &'static Buffer
     let device = capacity.path().display();
     let grown = Store::unused_bytes(capacity, pool).and_then(|unused| {
         unused.map_or(Ok(()), |bytes| capacity.allocate_end(bytes))?;
-        // A format leaves a few units unused. To take them is no news for the operator.
+        // A format leaves a few units unused. A growth by only these units is not reported to the operator.
         Ok(Store::grow(capacity, pool)?.filter(|_| unused.is_some()))
     });
     match grown {

@@ -113,7 +113,7 @@ pub(super) async fn status(handle: Handle, interval: Duration) {
 /// Limits the warnings about missing file descriptors.
 #[derive(Default)]
 pub(super) struct FileWarnings {
-    /// The highest number of needed files in a warning so far.
+    /// The highest number of needed files that a warning has reported so far.
     needed: Cell<u64>,
     exhausted: Cell<Option<Instant>>,
 }
@@ -264,7 +264,7 @@ impl Connections {
 
 /// Limits the warnings about one unreachable peer.
 ///
-/// The first warning comes when the problem outlasts a restart. Another follows if the error changes.
+/// The first warning is logged when the problem lasts longer than a restart. Another follows if the error changes.
 #[derive(Default)]
 struct UnreachableWarnings {
     since: Option<Instant>,
@@ -300,7 +300,7 @@ pub(super) struct Dialling {
 impl Shard {
     /// Warns if the connections of this map may exceed the limit on open files.
     ///
-    /// The limit is one of the whole process, so only shard 0 checks it.
+    /// The limit applies to the whole process, so only shard 0 checks it.
     fn warn_of_short_files(&self, peer_shards: u64) {
         let (shards, clients_max) =
             (u64::from(self.identity.shard_count), u64::from(self.connections.open_max));

@@ -445,7 +445,7 @@ impl Shard {
         if map.feature_level >= FeatureLevel::POLICIES {
             self.maybe_accept_clients();
         }
-        // The registration of the stores makes a newer map, so replication needs none of the earlier ones.
+        // The registration of the stores creates a newer map, so replication needs no earlier map.
         if self.ring.is_some() {
             self.driver.use_features(map.feature_level);
             self.replicate(|replication, stores, now, out| replication.on_map(&map, stores, now, out));

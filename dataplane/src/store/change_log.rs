@@ -24,7 +24,7 @@ use xsan_protocol::disk::changes::{CHUNK_BYTES_MAX, change_bytes, chunk_bytes};
 use xsan_protocol::disk::checkpoint::ChangeLogMark;
 use xsan_protocol::units::PAGE_SIZE;
 
-/// The log takes one in this many slots, which is about 0.4 % of the device.
+/// The log takes the number of slots divided by this value, which is about 0.4 % of the device.
 /// A larger log holds more small blocks, and lets more changes of a block share one whole record.
 const SLOTS_DIVISOR: u32 = 8;
 const SLOTS_MIN: u32 = 8;
@@ -93,7 +93,7 @@ impl ChangeLog {
     /// Blocks with changes below this position are written again, so that the ring can be reused.
     ///
     /// Small blocks may take three eighths of the ring, and a jump over its end another eighth.
-    /// So all of them can be written again before the first ones are due again.
+    /// So destage can rewrite all small blocks before the first of them are due again.
     pub const fn rewrite_below(&self) -> u64 {
         self.head.saturating_sub(self.ring_bytes() / 8 * 5)
     }

@@ -120,7 +120,7 @@ impl Change<'_> {
 pub struct GroupUsage {
     /// Units that have capacity, or will get it at the next destage.
     pub units: u32,
-    /// Blocks, without small ones.
+    /// Number of blocks, excluding small blocks.
     pub blocks: u32,
 }
 
@@ -567,7 +567,7 @@ impl Index {
     }
 
     /// Takes the complete state of a small block from the change log when the store is opened.
-    /// It replaces all earlier ones. Without units, the block was deleted.
+    /// This state replaces all earlier states. A state without units means that the block was deleted.
     pub fn insert_recovered_small(&mut self, change: &BlockChange, log_position: u64) {
         if let Some(id) = self.by_key.get(&(change.group, change.key)) {
             self.remove_recovered(*id);
@@ -581,7 +581,7 @@ impl Index {
         self.insert_recovered_change(change, log_position);
     }
 
-    /// The change log still has a state of this block from before it moved to its slot.
+    /// Records that the change log still has a state of this block from before the block moved to its slot.
     pub fn set_stale(&mut self, group: GroupId, key: BlockKey, log_position: u64) {
         if let Some(id) = self.by_key.get(&(group, key)) {
             let id = *id;

@@ -114,7 +114,7 @@ pub struct Queued {
     pub item: Item,
     pub reset_count: u32,
     /// Only for a reset: the newest entry that the group had applied before it.
-    /// Replay drops the entries above it that come before the reset.
+    /// Replay drops the entries that have a higher seq and precede the reset.
     pub applied: Seq,
     /// The capacity units for the data. Empty when the data goes into the journal.
     pub units: Vec<u32>,

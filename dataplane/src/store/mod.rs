@@ -250,7 +250,7 @@ pub trait StoreView {
     fn has_room_for_copy(&self, group: GroupId, key: BlockKey, unit: u8, _reserve: CopyReserve) -> bool {
         self.has_room(group, key, PageRange::of_unit(unit))
     }
-    /// Whether the store stays below a fill level, even with the parts of moves that are on their way to it.
+    /// Whether the store stays below a fill level, including the parts of moving blocks that are in flight.
     fn is_below(&self, _percent: u8) -> bool {
         !self.is_full()
     }

@@ -28,7 +28,7 @@ use crate::io::DeviceRole;
 
 /// Most replaced units that wait until they are free: 1 GiB.
 const REPLACED_MAX: u32 = 16_384;
-/// The store flushes after this many bytes of placed data, because replay reads what was not flushed.
+/// The store flushes after this many bytes of placed data, because replay must read all unflushed data.
 const UNFLUSHED_MAX: u64 = 1 << 30;
 
 #[derive(Debug, Default)]
@@ -46,7 +46,7 @@ impl Placing {
         Self { logged_checkpoints: checkpoint.change_log.is_some().into(), ..Self::default() }
     }
 
-    /// Whether both checkpoints of the store keep older releases away.
+    /// Whether older releases refuse both checkpoints of the store.
     ///
     /// An older release would open the other checkpoint, and take placed data for the torn end of the journal.
     pub fn is_allowed(&self) -> bool {

@@ -270,7 +270,7 @@ struct Recovery<'a> {
     changes_end: u64,
     /// Cycle of the oldest chunk of the change log. Older records never contradict it.
     changes_since_cycle: u64,
-    /// Blocks that were deleted from these slots since then, with the cycle of the deletion plus 1.
+    /// Blocks deleted since `changes_since_cycle`, each with its slot and the cycle of its deletion plus 1.
     deleted: DeterministicMap<(GroupId, BlockKey), (u32, u64)>,
     held_slots: Vec<(u32, u64)>,
     /// Device offsets of slot halves to blank, because they are invalid or contradict other records.

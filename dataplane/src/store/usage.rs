@@ -12,7 +12,7 @@ pub struct LayerUnits {
     pub layer: Layer,
     /// Units that hide the layers below.
     pub held: u64,
-    /// Of these, the units with data, in the journal or in capacity.
+    /// The subset of the units that have data, in the journal or in capacity.
     pub data: u64,
 }
 

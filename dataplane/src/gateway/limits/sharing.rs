@@ -109,7 +109,7 @@ impl Excess {
     }
 }
 
-/// The rate of a node that wants more, beside `others`.
+/// The fair rate for a node that wants more than it gets, given the use of the `others`.
 fn fair_rate(mut available: f64, others: &[Use]) -> f64 {
     let mut satisfied: Vec<u64> =
         others.iter().filter(|one| !one.wants_more).map(|one| one.per_second).collect();

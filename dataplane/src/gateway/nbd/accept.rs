@@ -67,7 +67,7 @@ impl Places {
     }
 }
 
-/// Tells the tasks that accept connections to end.
+/// A handle that stops the tasks that accept connections.
 #[derive(Clone, Default)]
 pub(super) struct Listening(Rc<RefCell<Vec<Rc<Notify>>>>);
 

@@ -93,7 +93,7 @@ async fn next_option<R: AsyncReadRent>(receiver: &mut Receiver<R>) -> Result<Opt
 
 /// The metadata contexts that the client has selected.
 struct Selected {
-    /// The export that they are for.
+    /// The export for which the client selected the contexts.
     export: String,
     allocation: bool,
     since: Option<Layer>,
@@ -245,7 +245,7 @@ impl<'a, V: Volumes> Handshake<'a, V> {
         }
         let mut since = None;
         for (snapshot, layer) in self.volumes.snapshots(export) {
-            // One of them can be selected: each would need an id of its own.
+            // A client can select only one snapshot's context, because all these contexts have the same id.
             let name = format!("{}{snapshot}", wire::CONTEXT_CHANGED);
             if is_wanted(&name) && (!sets || since.is_none()) {
                 reply_context(wire::CONTEXT_CHANGED_ID, &name);
@@ -293,7 +293,7 @@ fn refuse(out: &mut Vec<u8>, option: u32, kind: u32, reason: &str) {
     wire::option_reply(out, option, kind, reason.as_bytes());
 }
 
-/// The option reply that reports a failed open. The client may go on with another option.
+/// The option reply that reports a failed open. The client may continue with another option.
 fn open_refusal(code: Code) -> u32 {
     match code {
         Code::VolumeAttached | Code::Fenced => reply::ERR_POLICY,

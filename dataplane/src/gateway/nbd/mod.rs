@@ -49,7 +49,7 @@ pub use accept::Client;
 use accept::Listening;
 use wire::{Errno, Malformed};
 
-/// How long the end of a session is delayed until its client waits for nothing.
+/// How long a renewal waits for a moment in which the session's client has no request in flight.
 const RENEW_WAIT: Duration = Duration::from_millis(500);
 const RENEW_CHECKED: Duration = Duration::from_millis(1);
 
@@ -180,9 +180,9 @@ impl<V: Volumes> Gateway<V> {
         }
     }
 
-    /// Ends each session of `volume` at a moment when its client waits for nothing.
+    /// Ends each session of `volume` at a moment when its client has no request in flight.
     ///
-    /// Its client connects again for its next request, and then learns the volume's new size.
+    /// The client connects again for its next request, and then learns the volume's new size.
     /// Sessions that are never idle for `RENEW_WAIT` continue.
     pub async fn renew(&self, volume: VolumeId) {
         let sessions = self.sessions.borrow().clone();

@@ -23,7 +23,7 @@ use crate::volume::request::Segment;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Open,
-    /// No further reply will be added; the gathered ones are still sent.
+    /// The outbox accepts no further reply, but still sends the gathered replies.
     Closing,
     /// Nothing more is sent, and replies are dropped.
     Aborted,

@@ -21,7 +21,7 @@ use crate::gateway::budget::{Permit, Slots};
 use crate::gateway::pieces::{self, Piece};
 use crate::volume::request::{BlockOperation, BlockReply, BlockRequest, Segment, Volumes};
 
-/// Longest range that one block status request examines. The client asks again for the range behind it.
+/// Longest range that one block status request examines. The client asks again for the rest.
 const BLOCK_STATUS_BYTES_MAX: u64 = 256 << 20;
 /// Most extents of one block status reply.
 const EXTENTS_MAX: usize = 4096;

@@ -45,7 +45,7 @@ use crate::volume::request::{BlockOperation, Client, Volumes, ZEROES_BYTES, ZERO
 
 /// Number of times that a client's progress is checked within the stall timeout.
 const STALL_CHECKS: u32 = 4;
-/// A connection seen starving at so many checks has waited for at least half of the stall timeout.
+/// A connection that starves during this many checks has waited for at least half of the stall timeout.
 const STARVING_CHECKS: u32 = STALL_CHECKS / 2 + 1;
 /// A client that must send or receive is stalled if it moves fewer bytes than this within the timeout.
 const STALL_BYTES_MIN: u64 = 64 * 1024;
@@ -74,7 +74,7 @@ pub(super) struct Context<V: Volumes> {
 /// Why a session was ended from outside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
-    /// Its client had closed the connection.
+    /// The client had closed the connection.
     ClientClosed,
     /// Other clients have taken the volume over.
     Fenced,
@@ -92,7 +92,7 @@ impl<V: Volumes> Context<V> {
         self.outbox.wake_reader();
     }
 
-    /// Ends the session if its client waits for nothing and has sent nothing. Returns whether it has ended.
+    /// Ends the session if no request is in flight and the client has sent no new one. Returns whether it has ended.
     pub fn end_if_idle(&self) -> bool {
         let is_idle =
             self.budget.is_idle() && self.socket.get().is_some_and(|socket| !os::has_unread_bytes(socket));

@@ -26,8 +26,8 @@ pub const STRING_BYTES_MAX: usize = 4096;
 /// The metadata context that reports which parts of a volume hold data.
 pub const CONTEXT_ALLOCATION: &str = "base:allocation";
 pub const CONTEXT_ALLOCATION_ID: u32 = 1;
-/// The name of a snapshot follows: `xsan:changed-since:vm-1@monday`.
-/// The states are those of a dirty bitmap, so that programs for these understand them.
+/// Prefix of a context name, which a snapshot's name completes: `xsan:changed-since:vm-1@monday`.
+/// The context uses the states of a dirty bitmap, so that programs for dirty bitmaps understand it.
 pub const CONTEXT_CHANGED: &str = "xsan:changed-since:";
 pub const CONTEXT_CHANGED_ID: u32 = 2;
 /// Number of zero bytes that end the reply to `EXPORT_NAME`, unless both sides agreed to omit them.
@@ -278,7 +278,7 @@ impl OptionHeader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExportQuery<'a> {
     pub name: &'a str,
-    /// Whether the client asked for [`info::NAME`]. The other kinds are sent always or never.
+    /// Whether the client asked for [`info::NAME`]. Other kinds of information do not depend on the request.
     pub wants_name: bool,
 }
 

@@ -28,7 +28,7 @@ pub fn negotiated<S: VhostUserBackendReqHandler>(
     socket: &UnixStream,
     backend: Arc<S>,
 ) -> Result<BackendReqHandler<S>> {
-    // The handler learns features only from messages. So it gets those first, through a socket of its own.
+    // The handler learns features only from messages. So a private socket sends it the feature messages first.
     let (mut sender, receiver) = UnixStream::pair().map_err(Error::SocketError)?;
     let mut handler = BackendReqHandler::from_stream(receiver, backend);
     let features = config::protocol_features().bits().to_ne_bytes();

@@ -44,7 +44,7 @@ pub struct Job<V: Volumes> {
     memory: Arc<Memory>,
     head: u16,
     request: Request,
-    /// Pieces that have not ended, and one more until all pieces are started.
+    /// Number of pieces that have not ended, plus one until all pieces have started.
     left: Cell<usize>,
     status: Cell<Status>,
     is_repeated: Cell<bool>,
@@ -175,7 +175,7 @@ impl<V: Volumes> Job<V> {
             panic!("a read is answered with Data")
         };
         if self.queue.device.has_ended() {
-            // The guest may have reset the disk, and use this memory for something else.
+            // The guest may have reset the disk and reused this memory.
             return Err(Failure::Repeated);
         }
         let mut write = |bytes: &[u8]| {
@@ -228,7 +228,7 @@ impl<V: Volumes> Job<V> {
             let operation = BlockOperation::WriteZeroes { fua: self.queue.is_write_through, no_hole: false };
             return self.change((range.offset, range.length.into()), operation, Slots::NONE).await;
         }
-        // They count as if they took buffers here, because they take buffers on the nodes that store them.
+        // The zeroes count against this node's budget, because they take buffers on the nodes that store them.
         for part in pieces::zero_pieces(range.offset, range.length) {
             let operation = BlockOperation::WriteZeroes { fua: self.queue.is_write_through, no_hole: true };
             self.change(part, operation, Slots::new(ZEROES_PARTS_MAX, ZEROES_BYTES)).await;
@@ -263,7 +263,7 @@ impl<V: Volumes> Job<V> {
             operation,
             client: client.with_alias(attachment.export.alias),
         };
-        // QEMU cannot pause a guest for an error of this disk. So requests wait for as long as storage is away.
+        // QEMU cannot pause a guest for an error of this disk. So requests wait until storage is available again.
         let result = loop {
             match attachment.volumes.submit(request.clone()).await {
                 Err(Code::Timeout) if self.queue.device.end_if_closed() || client.is_cancelled() => {

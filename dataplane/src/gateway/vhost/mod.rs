@@ -66,7 +66,7 @@ const CONNECTIONS_PER_SOCKET_MAX: usize = 4;
 /// A process that is refused again within this time causes no further line in the log.
 const REFUSAL_REMEMBERED: Duration = Duration::from_secs(60);
 
-/// Bounds of the gateway. They have the same meaning as those of the NBD gateway.
+/// Limits of the gateway. Each field means the same as in the options of the NBD gateway.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The directory of the sockets.

@@ -16,7 +16,7 @@ impl Kick {
     /// # Errors
     /// The runtime cannot take the file.
     pub fn new(file: File) -> io::Result<Self> {
-        // The runtime can poll only sockets. To the kernel, it makes no difference.
+        // The runtime can poll only sockets, so the eventfd is wrapped as a socket. The kernel polls both alike.
         UnixStream::from_std(OwnedFd::from(file).into()).map(Self)
     }
 
@@ -25,7 +25,7 @@ impl Kick {
     /// # Errors
     /// The file is no eventfd, or it is broken.
     pub async fn wait(&self) -> io::Result<()> {
-        // The eventfds of QEMU are non-blocking. The ring of the runtime does not wait for those when it reads.
+        // QEMU's eventfds are non-blocking. The runtime's ring does not wait when it reads such a descriptor.
         self.0.readable(false).await?;
         let mut counter = [0u8; 8];
         let vector = libc::iovec { iov_base: counter.as_mut_ptr().cast(), iov_len: counter.len() };

@@ -37,7 +37,7 @@ use super::unanswered::Unanswered;
 use crate::net::notify::Notify;
 use crate::volume::request::{Client, Volumes};
 
-/// A guest may send so many signals or requests without effect before the queue pauses.
+/// A guest may send this many signals or requests without effect before the queue pauses.
 const IDLE_EVENTS_MAX: u32 = 64;
 const PAUSE: Duration = Duration::from_millis(1);
 
@@ -84,7 +84,7 @@ pub struct Queue<V: Volumes> {
     pub client: Client,
     call: RefCell<Option<Rc<Call>>>,
     pub stop: Stop,
-    /// Requests that are taken and not finished, and one more while answers are not signalled.
+    /// Number of requests that are taken and not finished, plus one while answers are not signalled.
     unfinished: Cell<usize>,
     idle: RefCell<Option<Waker>>,
     /// Some answers are not signalled yet.
@@ -211,7 +211,7 @@ impl<V: Volumes> Queue<V> {
         }
     }
 
-    /// Whether the queue must take no more requests. After the end of the connection, another one may have the ring.
+    /// Whether the queue must take no more requests. After this connection ends, another connection may own the ring.
     fn is_over(&self) -> bool {
         self.stop.is_set() || self.device.has_ended()
     }

@@ -65,7 +65,7 @@ impl<V: Volumes> Worker<V> {
 
 impl<V: Volumes> Drop for Remote<V> {
     fn drop(&mut self) {
-        // The queue must be gone when the shard wakes up.
+        // The shard ends its loop when it holds the last reference to the queue. So drop this one before the wake.
         self.queue = Arc::default();
         self.wake.signal();
     }

@@ -13,9 +13,9 @@ use crate::store::LayerUnits;
 /// The share of one layer in the space of its lineage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Units {
-    /// Units with data that are read through this layer, less those that are read through its parent.
+    /// Number of units with data that this layer reads, minus the number that its parent reads.
     pub added: i64,
-    /// Units with data that only one view reads, whose top is this layer.
+    /// Number of units with data that only one view reads. This layer is the top of that view.
     pub alone: i64,
     /// Units with data in this layer.
     pub stored: i64,
@@ -66,7 +66,7 @@ impl LayerTree {
         }
     }
 
-    /// Returns each top layer, with the units that are read through it, and those that its view reads alone.
+    /// Returns each top layer, with the number of units that it reads and the number that only its view reads.
     ///
     /// - `sums`: the sums of `count_block`, ordered by layer.
     pub fn units_of_tops(&self, sums: impl Iterator<Item = (Layer, Units)>) -> Vec<(Layer, i64, i64)> {

@@ -23,7 +23,7 @@ use crate::replication::context::{Context, ReadPurpose};
 use crate::replication::frames;
 use crate::store::PageData;
 
-/// Checks of a range that clients keep writing, before it is left uncompared.
+/// Most checks of a range that clients keep writing. After these, the scrub skips the comparison of the range.
 const CHECKS_WRITTEN_MAX: u32 = 4;
 /// Checks of a damaged range: a repair waits for the end of a destage cycle.
 const CHECKS_DAMAGED_MAX: u32 = 50;
@@ -95,7 +95,8 @@ impl Primary {
         }
     }
 
-    /// This node has read its part: `repaired` pages were damaged, and `lost` ones have no good copy.
+    /// Takes this node's read of the range.
+    /// `repaired` lists repaired pages, and `lost` lists pages without a good copy.
     pub(super) fn on_check_read(
         &mut self,
         context: &mut Context<'_>,
@@ -158,7 +159,7 @@ impl Primary {
         self.continue_scrub(context);
     }
 
-    /// The primary's pages for damaged ones of members, where their checksums match.
+    /// The primary's copies of pages that are damaged at members, if the checksums match.
     fn repairs(&self, check: &Check) -> Vec<(NodeId, Frame)> {
         let Own::Read { data, lost, .. } = &check.own else { return Vec::new() };
         let mut frames = Vec::new();
@@ -231,7 +232,7 @@ impl Scrub {
 }
 
 impl Check {
-    /// Whether a member has a page, counted from the first of the range, as this node expects it.
+    /// Whether a member has the content that this node expects for a page. `page` counts from the start of the range.
     fn has_at_member(&self, page: u16) -> bool {
         let Own::Read { data, .. } = &self.own else { return false };
         let has = |units| {

@@ -19,7 +19,7 @@ use super::{Done, Primary};
 #[derive(Debug)]
 pub(super) struct FlushWait {
     pub request: RequestId,
-    /// The newest entry concerned. `None`: the newest one when the group becomes active.
+    /// The newest entry that the flush must cover. `None`: the group's newest entry when it becomes active.
     pub through: Option<Seq>,
     pub started_ns: u64,
 }

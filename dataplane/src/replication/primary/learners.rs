@@ -30,14 +30,14 @@ const REST_NS: u64 = 1_000_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// It has not started, or lost its state.
+    /// The learner has not started, or has lost its state.
     Lost,
-    /// It was asked to drop its journal behind this entry, and to take the later ones.
+    /// The primary has asked the learner to drop its journal after this entry, and to accept the following entries.
     Starting(Version),
     Running(Version),
-    /// The connection broke after the learner was proposed: it is asked where its journal ends.
+    /// The connection broke after the learner was proposed. The primary asks where the learner's journal ends.
     Resuming(Version),
-    /// It was proposed, and lacks entries that are not kept any more: it starts again with the next epoch.
+    /// The learner was proposed, but lacks entries that the primary has dropped. It starts again in the next epoch.
     Behind,
 }
 
@@ -46,22 +46,22 @@ pub(in crate::replication) struct Learner {
     pub node: NodeId,
     pub store: StoreId,
     pub(super) step: Step,
-    /// Tells this start from earlier ones.
+    /// Distinguishes this start of the learner from earlier starts.
     pub(super) attempt: u32,
     asked_ns: Option<u64>,
     pub(super) sent: Seq,
     pub(super) durable: Seq,
-    /// How far it is behind the acknowledged entries.
+    /// How far the learner lags behind the acknowledged entries.
     lag: Lag,
     /// An entry whose time to the learner's journal is measured, and when it was sent.
     timed: Option<(Seq, u64)>,
     pub(super) pass: Pass,
     pub(super) differences: u64,
-    /// A block whose units have no known version here: no complete learner can be made of this replica.
+    /// A block whose units have no known version here. This replica therefore cannot complete the learner.
     pub(super) unknown: Option<BlockKey>,
     pub(super) compare: Option<Compare>,
     pub(super) to_push: VecDeque<Difference>,
-    /// Its store has no room for some missing units: the next pass waits until it has.
+    /// The learner's store has no room for some missing units. The next pass waits until the store has room.
     pub(super) waits_for_room: bool,
     /// Number of units that the learner's store refused in this pass, because it is full.
     pub(super) refused: usize,
@@ -102,12 +102,12 @@ impl Learner {
         }
     }
 
-    /// Whether it gets new entries.
+    /// Whether the learner gets new entries.
     pub fn is_running(&self) -> bool {
         matches!(self.step, Step::Running(_))
     }
 
-    /// A new entry is sent to it.
+    /// Records that a new entry was sent to the learner.
     pub fn on_sent(&mut self, seq: Seq, now_ns: u64) {
         self.sent = seq;
         // Before the learner is complete, pushed units would distort the measured time.
@@ -116,19 +116,19 @@ impl Learner {
         }
     }
 
-    /// It has the entries up to `durable` in its journal. Returns how long the measured entry took.
+    /// Records that the learner's journal has the entries up to `durable`. Returns how long the measured entry took.
     pub fn on_durable(&mut self, durable: Seq, now_ns: u64) -> Option<u64> {
         self.durable = self.durable.max(durable);
         let (_, sent_ns) = self.timed.take_if(|(seq, _)| *seq <= durable)?;
         Some(now_ns.saturating_sub(sent_ns))
     }
 
-    /// Whether it is complete and gets every new entry.
+    /// Whether the learner is complete and gets every new entry.
     pub fn has_everything(&self) -> bool {
         self.is_running() && self.proposed_ns.is_some()
     }
 
-    /// The primary keeps the entries behind this one for the learner.
+    /// The primary keeps the entries after the returned seq for this learner.
     pub fn needs_after(&self) -> Option<Seq> {
         match self.step {
             Step::Starting(start) => Some(start.seq),
@@ -137,7 +137,7 @@ impl Learner {
         }
     }
 
-    /// Notes how far it is behind the acknowledged entries.
+    /// Records how far the learner lags behind the acknowledged entries.
     pub fn watch(&mut self, acked: Seq, now_ns: u64) {
         match self.needs_after() {
             Some(after) => self.lag.watch(after, acked, now_ns),
@@ -145,12 +145,12 @@ impl Learner {
         }
     }
 
-    /// Whether it lacks entries that were acknowledged some time ago.
+    /// Whether the learner lacks entries that were acknowledged some time ago.
     pub fn is_late(&self, now_ns: u64) -> bool {
         self.lag.is_late(now_ns)
     }
 
-    /// The connection to it broke, or it lacks an entry.
+    /// Handles a broken connection to the learner, or a gap in its entries.
     fn lose(&mut self, context: &mut Context<'_>) {
         self.timed = None;
         match self.step {
@@ -168,7 +168,7 @@ impl Learner {
         self.asked_ns = Some(context.now_ns + REST_NS);
     }
 
-    /// Drops the entries kept for it: it is too far behind.
+    /// Drops the entries kept for a learner that lags too far behind.
     fn give_up(&mut self, context: &mut Context<'_>) {
         if self.proposed_ns.is_some() {
             self.step = Step::Behind;
@@ -178,7 +178,7 @@ impl Learner {
         }
     }
 
-    /// Forgets its progress: it starts again.
+    /// Forgets the learner's progress, so that it starts again.
     fn restart(&mut self, context: &mut Context<'_>) {
         context.shared.push_window.end(self.store, self.pushing);
         *self = Self { attempt: self.attempt, ..Self::new(self.node, self.store) };
@@ -238,7 +238,7 @@ impl Primary {
         }
     }
 
-    /// The learner has dropped the end of its journal: it gets every entry behind the start.
+    /// The learner has dropped the end of its journal. The primary now sends it every entry after the start.
     pub(super) fn on_learner_started(&mut self, context: &mut Context<'_>, from: NodeId, header: &Header) {
         let (last, epoch, acked) = (self.replica.last.seq, self.epoch, self.replica.acked);
         let Some(learner) = self.learners.iter_mut().find(|learner| learner.node == from) else { return };
@@ -264,7 +264,7 @@ impl Primary {
         let resumable = known && self.replica.has_from(info.last.seq.next());
         let Some(learner) = self.learner(from) else { return };
         if learner.is_running() {
-            // It was asked for room. It will not report this progress again in an AppendOk.
+            // The learner answers a question about its room. It will not report this progress again in an AppendOk.
             return self.on_append_answer(context, from, None, info.durable);
         }
         let Step::Resuming(start) = learner.step else { return };

@@ -24,7 +24,7 @@ pub(super) const PROPOSE_AGAIN_NS: u64 = 500_000_000;
 const ROOM_AGE_MAX_NS: u64 = 200_000_000;
 /// The primary proposes to demote a member that does not answer for this long.
 const SILENT_MAX_NS: u64 = 300_000_000;
-/// The same for a member that makes nothing durable for this long, with entries waiting.
+/// The primary also proposes to demote a member that has waiting entries and makes none durable for this long.
 const STALLED_MAX_NS: u64 = 2_000_000_000;
 
 /// Whether it is time to repeat an action that was last taken at `last_ns`.
@@ -35,21 +35,21 @@ pub(super) fn is_due(last_ns: Option<u64>, every_ns: u64, now_ns: u64) -> bool {
 #[derive(Debug)]
 pub(super) struct Member {
     pub node: NodeId,
-    /// Its answer to Peer: where its journal ends.
+    /// The member's answer to Peer, which says where its journal ends.
     pub info: Option<PeerInfo>,
-    /// It has answered, and gets every entry since.
+    /// The member has answered Peer, and has been sent every entry since.
     pub synced: bool,
-    /// The newest entry sent to it.
+    /// The newest entry that was sent to the member.
     pub sent: Seq,
     pub asked_ns: Option<u64>,
     pub silent_since_ns: u64,
     pub progress_ns: u64,
     proposed_ns: Option<u64>,
-    /// When it last reported a full store. `None`: its last answer reported room.
+    /// When the member last reported a full store. `None`: its last answer reported room.
     pub full_ns: Option<u64>,
-    /// The time of its last answer, and its room for moving data then.
+    /// The time of the member's last answer, and the room for moving data that it reported.
     pub room: Option<(u64, Room)>,
-    /// Its journal contradicts the group's, or lacks entries that no node keeps any more.
+    /// The member's journal contradicts the group's, or lacks entries that no node keeps any more.
     pub diverged: bool,
 }
 
@@ -133,7 +133,7 @@ impl Primary {
     ) {
         if let Some(learner) = self.learners.iter_mut().find(|learner| learner.node == from) {
             return match status {
-                // The entries behind a lost one are refused as well: the learner is lost already.
+                // A learner also refuses all entries after a missing entry. The primary has already marked it as lost.
                 Some(_) if !learner.is_running() => {}
                 Some(code) => self.lose_learner(context, from, Some(code)),
                 None => {

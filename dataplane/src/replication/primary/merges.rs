@@ -28,7 +28,7 @@ pub(super) struct Merge {
 }
 
 impl Primary {
-    /// Moves the units of a block to the layer `into`. Returns whether the search can go on.
+    /// Moves the units of a block to the layer `into`. Returns whether the search can continue.
     ///
     /// The caller has checked that no entry of the block is unacknowledged.
     pub(super) fn merge_block(
@@ -98,12 +98,12 @@ impl Primary {
                 self.sequence(context, None, to, pages, None, false, Durability::OnFlush);
             }
             // All these entries are on stable media before this one is acknowledged.
-            // Else a power loss could undo the move after the map has dropped the layer.
+            // Otherwise a power loss could undo the move after the map has dropped the layer.
             self.sequence(context, None, key, pages, None, false, Durability::EveryWrite);
         }
     }
 
-    /// Whether the layer `into` needs the unit: it has data, or may hide that of an older layer.
+    /// Whether the layer `into` needs the unit, because the unit has data or may hide data of an older layer.
     fn is_needed(&self, context: &Context<'_>, Merge { key, unit }: Merge, into: Layer) -> bool {
         let has =
             |layer| self.replica.unit_version(context, BlockKey { layer, ..key }, unit) != Version::ZERO;

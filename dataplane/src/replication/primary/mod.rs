@@ -70,7 +70,7 @@ pub(super) struct Primary {
     pub id: GroupId,
     pub epoch: Epoch,
     pub replica: Replica,
-    /// Tells this stay as primary from others: reads that began in another one are abandoned.
+    /// Identifies this period as primary. Reads that began in another tenure are abandoned.
     tenure: u64,
     phase: Phase,
     /// When the epoch began here.
@@ -124,7 +124,7 @@ pub(super) struct Primary {
     has_postponed: bool,
     /// The next search begins at this time.
     searches_again_ns: u64,
-    /// Blocks that may have units that nothing reads any more.
+    /// Blocks that may have units that no volume or snapshot reads any more.
     unread: BTreeSet<BlockKey>,
     /// The block that is being copied to another pool.
     moving: Option<BlockMove>,
@@ -134,7 +134,7 @@ pub(super) struct Primary {
     cleared: Option<BlockKey>,
     /// The last blocks of volumes whose last unit the present search has erased behind their end.
     erased: BTreeSet<BlockKey>,
-    /// For each lineage that moves, an entry of this epoch that came after its last trim.
+    /// For each moving lineage, an entry of this epoch that follows the lineage's last trim.
     barriers: BTreeMap<Lineage, Seq>,
     scrub: Option<Box<Scrub>>,
 }
@@ -155,7 +155,7 @@ impl Done {
 }
 
 impl Primary {
-    /// A primary that serves nothing yet: `begin_epoch` comes next.
+    /// Creates a primary that serves no requests until the caller calls `begin_epoch`.
     pub fn new(context: &mut Context<'_>, replica: Replica) -> Self {
         Self {
             id: replica.group,
@@ -240,7 +240,7 @@ impl Primary {
             || self.replica.is_busy()
     }
 
-    /// Whether all blocks were searched for units that nothing reads, or that have to move.
+    /// Whether the search has visited all blocks, and found no more units to free, move or erase.
     pub fn is_searched(&self) -> bool {
         self.is_active()
             && self.search == Search::Done
@@ -336,7 +336,7 @@ impl Primary {
         context.shared.ticking.insert(self.id);
     }
 
-    /// The layers of volumes have changed: their requests may have waited for that.
+    /// Handles a change of the volumes' layers, for which requests may have waited.
     pub fn on_layers_changed(&mut self, context: &mut Context<'_>) {
         if !self.waiting.is_empty() {
             context.shared.deferred.insert(self.id);
@@ -385,7 +385,7 @@ impl Primary {
         self.replica
     }
 
-    /// Gives back what this group holds of the shard's push window.
+    /// Releases this group's share of the shard's push window.
     fn end_pushes(&self, context: &mut Context<'_>) {
         for learner in &self.learners {
             context.shared.push_window.end(learner.store, learner.pushing);
@@ -420,7 +420,7 @@ impl Primary {
     }
 
     /// Drops entries that no member of the next acting set lacks. Learners start again anyway.
-    /// Until the members have answered, which may take several epochs, nothing else is dropped.
+    /// The primary drops no further entries until the members have answered, which may take several epochs.
     fn trim_for(&mut self, context: &mut Context<'_>, acting: impl Iterator<Item = NodeId>) {
         if let Some(quorum) = &self.quorum {
             let learners = self.learners.iter();

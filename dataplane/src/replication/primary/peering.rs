@@ -34,10 +34,10 @@ use crate::replication::frames;
 use crate::replication::quorum::Quorum;
 use crate::replication::status::Stage;
 
-/// The group stands still until its epoch is settled, so the primary repeats the request this soon.
+/// The group makes no progress until its epoch is settled, so the primary repeats the request after this time.
 const SETTLE_AGAIN_NS: u64 = 100_000_000;
 
-/// How far a primary has come in its epoch.
+/// The progress of a primary in its epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     /// Some members have not answered yet.
@@ -96,7 +96,7 @@ impl Primary {
             return self.on_learner_info(context, from, info);
         };
         if member.synced {
-            // It was asked twice. It will not report this progress again in an AppendOk.
+            // The member was asked twice. It will not report this progress again in an AppendOk.
             return self.on_append_answer(context, from, None, info.durable);
         }
         if info.durable > info.last.seq || info.last.epoch > self.epoch {
@@ -174,7 +174,7 @@ impl Primary {
         if acked > last {
             tracing::error!(group = %self.id, %acked, %last, "an acknowledged entry is in no journal");
         }
-        // A missing entry stops counting as acknowledged: another one will get its seq.
+        // A missing entry no longer counts as acknowledged, because a new entry will get its seq.
         let acked = acked.min(last);
         self.replica.acked = self.replica.acked.min(acked);
         let nodes: Vec<NodeId> = self.members.iter().map(|member| member.node).collect();
@@ -242,7 +242,7 @@ impl Primary {
     /// 3. B returns without its unflushed writes, and counts as the only complete replica.
     ///
     /// With it, A still counts in step 3, because B never answered in that epoch.
-    /// A primary with a failed store does not know what its journal holds, and settles nothing.
+    /// A primary with a failed store does not know the content of its journal, so it does not settle the epoch.
     pub(super) fn settle(&mut self, context: &mut Context<'_>) {
         if context.shared.has_failed(self.replica.store) {
             return;

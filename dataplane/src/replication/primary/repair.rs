@@ -29,7 +29,7 @@ use crate::replication::group::abandon_read;
 use crate::replication::peer_reads::with_zeroes;
 use crate::store::{PageData, ReadPages};
 
-/// Reads of the store for one request: a client may overwrite the page while its old content is repaired.
+/// Most reads of the store for one request. A client may overwrite a page while its old content is repaired.
 const READ_ATTEMPTS_MAX: u8 = 3;
 /// Repairs in progress for destage. Destage, reads and scrubs meet the remaining damage again.
 const REPAIRS_MAX: usize = 32;
@@ -53,7 +53,7 @@ impl Primary {
         }
     }
 
-    /// A read met damaged pages: their copies are fetched before the read goes on.
+    /// Fetches copies of the damaged pages that a read has found. The read continues afterwards.
     pub(super) fn start_repair(
         &mut self,
         context: &mut Context<'_>,
@@ -64,7 +64,7 @@ impl Primary {
     ) {
         let damaged: Vec<u16> = damaged.into_iter().map(|index| job.pages.first + index).collect();
         if let ReadPurpose::Scrub { damaged: reported, .. } = &mut job.purpose {
-            // A page that one attempt repairs is sound in the next: the scrub counts all attempts.
+            // The next attempt finds a repaired page intact. So the scrub counts the damaged pages of all attempts.
             let news: Vec<u16> = damaged.iter().copied().filter(|page| !reported.contains(page)).collect();
             reported.extend(news);
         }
@@ -94,7 +94,7 @@ impl Primary {
         let own = context.node();
         let members = self.members.iter().filter(|member| member.synced && member.node != own);
         let learners = self.learners.iter().filter(|learner| learner.is_running());
-        // A learner's page is as good when its checksum matches, and may be the only other copy.
+        // A learner's copy is valid if its checksum matches, and it may be the only other copy.
         let mut nodes = members.map(|member| member.node).chain(learners.map(|learner| learner.node));
         let Some(next) = nodes.find(|node| !repair.tried.contains(node)) else {
             return self.give_up_repair(context, repair);
@@ -123,7 +123,7 @@ impl Primary {
     fn give_up_repair(&mut self, context: &mut Context<'_>, repair: RepairJob) {
         let RepairJob { mut read, mut buffer, damaged, expected, is_unsure, .. } = repair;
         if read.attempt < READ_ATTEMPTS_MAX && !matches!(read.purpose, ReadPurpose::Dropped) {
-            // The others may hold newer content of these pages. This store has it by now, too.
+            // The other replicas may hold newer content of these pages. This store now has that content too.
             read.attempt += 1;
             return context.read_into(self.replica.store, read, buffer);
         }
@@ -148,7 +148,7 @@ impl Primary {
                 self.send_push(context, (learner, attempt), (read.key, unit), meta, Some(data));
                 self.on_progress(context);
             }
-            // The other pages of the range are sound: they can be compared, and can repair members.
+            // The other pages of the range are intact. The scrub can compare them, and repair members with them.
             ReadPurpose::Scrub { check, damaged: mut reported } => {
                 reported.retain(|page| !damaged.contains(page));
                 let data = PageData { bytes: buffer.freeze(), checksums: expected };

@@ -66,9 +66,9 @@ pub(super) enum Pass {
 pub(super) struct Difference {
     key: BlockKey,
     unit: u8,
-    /// The learner has nothing there: the unit takes new room.
+    /// The learner has no data in this unit, so the unit needs new capacity.
     is_new: bool,
-    /// The learner has nothing of the whole block.
+    /// The learner has no data in the whole block.
     in_new_block: bool,
 }
 
@@ -83,7 +83,7 @@ pub(super) struct PushLock {
 }
 
 impl Primary {
-    /// Takes every learner as far as it can go now.
+    /// Continues the resync of every learner as far as possible.
     pub fn continue_resync(&mut self, context: &mut Context<'_>) {
         if !self.is_active() {
             return;
@@ -154,7 +154,7 @@ impl Primary {
         }
     }
 
-    /// The last pass found differences: another one follows, once nothing stands in its way.
+    /// Begins another pass as soon as possible, because the last pass found differences.
     fn begin_next_pass(&mut self, context: &mut Context<'_>, index: usize) {
         let learner = &mut self.learners[index];
         if let Some(block) = learner.unknown.take() {
@@ -326,7 +326,7 @@ impl Primary {
         self.pushes.len() < before
     }
 
-    /// The unit cannot be read now: the next pass finds it again.
+    /// Drops the push of a unit that cannot be read now. The next pass finds the unit again.
     pub(super) fn drop_push(
         &mut self,
         context: &mut Context<'_>,

@@ -33,7 +33,7 @@ use crate::store::StoreView;
 const RANGE_UNITS: usize = 2;
 /// The comparison of a batch takes this much of the scrub's rate.
 const COMPARE_BYTES: usize = 64 << 10;
-/// A scrub gives way to others, and starts again later, when its group is unstable for this long.
+/// If its group is unstable for this long, a scrub lets other scrubs run, and starts again later.
 const BLOCKED_MAX_NS: u64 = 10_000_000_000;
 /// A question without an answer is repeated after this time.
 const ASK_AGAIN_NS: u64 = 5_000_000_000;
@@ -49,14 +49,14 @@ struct Differences {
 
 #[derive(Debug)]
 pub(super) enum Step {
-    /// The next batch of blocks comes.
+    /// The next step compares a batch of blocks.
     Compare,
     Comparing {
         number: u64,
         since_ns: u64,
         waiting: Vec<NodeId>,
     },
-    /// The next range of the batch comes.
+    /// The next step checks a range of the batch.
     Check,
     Checking(Check),
 }
@@ -75,7 +75,7 @@ pub(super) struct Scrub {
     end: BlockKey,
     differences: BTreeMap<NodeId, Differences>,
     pub ranges: VecDeque<(BlockKey, PageRange)>,
-    /// Checks of the first range so far.
+    /// Number of checks of the first range so far.
     pub checks: u32,
     /// Damaged pages of the first range at its last check.
     pub damaged: BTreeSet<(NodeId, u16)>,
@@ -112,7 +112,7 @@ impl Scrub {
         self.step_back();
     }
 
-    /// Repeats the last question, because its answer will not come.
+    /// Repeats the last request, because its answer will not arrive.
     pub fn step_back(&mut self) {
         match self.step {
             Step::Comparing { .. } => self.step = Step::Compare,
@@ -232,7 +232,7 @@ impl Primary {
         }
     }
 
-    /// Takes the scrub as far as it can go now.
+    /// Continues the scrub as far as possible.
     pub(super) fn continue_scrub(&mut self, context: &mut Context<'_>) {
         let ready = self.can_scrub(context);
         let Some(scrub) = &mut self.scrub else { return };

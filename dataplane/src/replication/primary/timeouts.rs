@@ -12,7 +12,7 @@ use super::Primary;
 use crate::replication::action::RequestId;
 use crate::replication::context::Context;
 
-/// How long a request waits for a lease, a member or a flush that may never come.
+/// Longest time that a request waits for a lease, a member or a flush.
 const WAIT_MAX_NS: u64 = 10_000_000_000;
 
 impl Primary {

@@ -50,8 +50,8 @@ pub enum BootError {
 }
 
 impl BootError {
-    /// The error code. It separates causes that may pass from those that need an operator.
-    /// `xsan_nodekit::exit::START_ERRORS` decides by it whether the process is restarted.
+    /// The error code, which separates temporary causes from causes that need an operator.
+    /// `xsan_nodekit::exit::START_ERRORS` uses the code to decide whether the process is restarted.
     pub fn code(&self) -> Code {
         match self {
             Self::Topology(TopologyError::Memory { bytes, .. }) if *bytes as u64 <= host_memory_bytes() => {

@@ -83,7 +83,7 @@ fn opener(plan: &ShardPlan, shard_pool: &'static BufferPool) -> impl FnOnce(&'st
     let (shard, inbox, main) = (plan.shard, plan.mesh.inbox(), plan.ready.clone());
     move |scratch| match stores::open(&plans, &owner, &failures, scratch) {
         Ok(mut opened) => {
-            // Otherwise the shard would wait for this when it registers its buffers.
+            // Otherwise the shard would wait for the allocation of the pages when it registers its buffers.
             shard_pool.populate();
             let ready = Ready {
                 stores: opened.for_map(shard, &failed_before),
@@ -111,7 +111,7 @@ pub(super) fn wait(
         all.damaged_stores.extend(shard.damaged_stores);
         all.lost_device = all.lost_device.or(shard.lost_device);
     }
-    // If all devices are missing, the supervisor restarts the process. One may be back then.
+    // If all devices are missing, the supervisor restarts the process. A device may have returned by then.
     match all.lost_device.take() {
         Some(error) if all.stores.is_empty() => Err(error),
         _ => Ok(all),

@@ -20,14 +20,14 @@ const CYCLE_BLOCKS_LOGGED_MAX: usize = 4096;
 pub(super) enum Home {
     /// Only the change log: the block is small.
     Log,
-    /// The slot that it already has.
+    /// The slot that the block already has.
     Slot,
-    /// A slot that it gets in this cycle.
+    /// A slot that the block gets in this cycle.
     NewSlot,
 }
 
 impl Store {
-    /// Slots that large blocks may need one day. New small blocks leave them free.
+    /// Number of slots that large blocks may need later. New small blocks leave these slots free.
     fn slots_for_large_blocks(&self) -> u32 {
         let small_units = self.index.small_bytes() / change_bytes(1) as u64;
         (u64::from(self.units.free()) + small_units).div_ceil(u64::from(SMALL_UNITS_MAX) + 1) as u32
@@ -45,7 +45,8 @@ impl Store {
         in_log + self.slots.free().saturating_sub(self.slots_for_large_blocks())
     }
 
-    /// Where the state of a block goes. `small_bytes` and `slots` were promised to others in this cycle.
+    /// Chooses the place for a block's state.
+    /// This cycle has already promised `small_bytes` and `slots` to other blocks.
     fn home_of(&self, block: &Block, small_bytes: u64, slots: u32) -> Home {
         if block.slot != NO_SLOT && block.slot != IN_LOG {
             return Home::Slot;
@@ -78,7 +79,7 @@ impl Store {
             let home = self.home_of(block, small_bytes, slots);
             let needed = (block.units_needed(), u32::from(home == Home::NewSlot));
             let state_bytes = if home == Home::Log { change_bytes(block.unit_count()) as u64 } else { 0 };
-            // Only new states wait for room. Writing old ones again makes room.
+            // Only new states wait for room in the change log. A rewrite of an old state frees room.
             let is_old = block.logged_since() < rewrite_below;
             let has_room = state_bytes == 0 || is_old || small_bytes + state_bytes <= room;
             let fits =

@@ -139,7 +139,7 @@ impl Store {
                 *part = Some(buffer.freeze());
                 bad
             }
-            // The next cycle reads page by page and finds the unreadable ones.
+            // The next cycle reads page by page and finds the unreadable pages.
             Err(_) if pages.len() > 1 => Vec::new(),
             Err(_) => vec![0],
         };

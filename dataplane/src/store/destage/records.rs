@@ -75,7 +75,7 @@ impl Store {
         }
         let log = self.change_log.as_ref().expect("`is_logged` found a log");
         if !log.has_room(chunk_bytes(bytes)) {
-            // A small block has no other place. It stays in the journal until the log has room.
+            // A small block has no slot. Its changes stay in the journal until the change log has room.
             self.destage.blocks[first..end].iter_mut().for_each(|snapshot| snapshot.failed = true);
             self.destage.next_record = end;
             return true;

@@ -124,7 +124,7 @@ pub struct Block {
     pub(super) emptied_units: u8,
     /// Units of a small block in the change log.
     pub small_units: u8,
-    /// The change log has older states of the block below this position, from when it was small.
+    /// Below this position, the change log has older states from the time when the block was small.
     pub(super) stale_until: u64,
 }
 

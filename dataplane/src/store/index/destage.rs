@@ -66,7 +66,7 @@ impl Index {
         self.logged.insert((position, id));
     }
 
-    /// Position in the change log from which on it is needed; `None` when nothing is.
+    /// The oldest position of the change log that a block still needs; `None` if no block needs the log.
     pub fn oldest_logged(&self) -> Option<u64> {
         self.logged.first().map(|(position, _)| *position)
     }
@@ -185,7 +185,7 @@ impl Index {
 
     /// Ends a block's destage, after its record is on stable media or after the copy failed.
     ///
-    /// The copied pages leave the journal list, except those with newer changes.
+    /// The copied pages leave the journal list, unless they have newer changes.
     pub fn end_destage(&mut self, snapshot: &Snapshot) -> Freed {
         let mut freed = Freed::default();
         let block = self.blocks[snapshot.id as usize].as_mut().expect("a block stays while it is in a cycle");
@@ -200,7 +200,7 @@ impl Index {
             }
             self.dirty_from(snapshot.id, snapshot.dirty_since);
             if snapshot.was_small {
-                // Its only state on disk is still that in the change log.
+                // The change log still holds the block's only state on disk.
                 let slot = snapshot.record.slot;
                 self.set_small(snapshot.id, snapshot.record.unit_mask().count_ones());
                 freed.slot = Some((slot, 0));

@@ -128,7 +128,7 @@ impl Recovery<'_> {
         if let Some((slot, cycle)) = self.deleted.get(&name).copied()
             && header.cycle < cycle
         {
-            // The slot shows that the block was deleted. It is kept as long as this older state.
+            // The slot shows that the block was deleted. The slot stays reserved while the log has this older state.
             self.held_slots.retain(|(held, _)| *held != slot);
             self.held_slots.push((slot, header.position + 1));
             self.slots.take(slot);
