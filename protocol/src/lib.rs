@@ -18,6 +18,7 @@ pub mod map;
 pub mod mutation;
 pub mod placement;
 pub mod policy;
+mod searched;
 mod task;
 pub mod units;
 pub mod wire;

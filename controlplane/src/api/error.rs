@@ -7,6 +7,7 @@ use tonic::Status;
 use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::VolumeId;
 use xsan_protocol::proto;
 
 use crate::raft::handle::ProposeError;
@@ -59,6 +60,8 @@ pub enum ApiError {
     Libvirt { object: String, message: String },
     #[error("volume {name}: {}", .code.what())]
     VhostSocket { name: String, code: Code },
+    #[error("the data behind the end of file {id} is being erased; try again in a moment")]
+    FileErasing { id: VolumeId },
     #[error("the node is stopping; use another one")]
     Stopping,
     #[error("the data process of this node does not answer")]
@@ -92,7 +95,7 @@ impl ApiError {
             Self::Unexpected => Code::Internal,
             Self::Libvirt { .. } => Code::LibvirtFailed,
             Self::VhostSocket { code, .. } => *code,
-            Self::Stopping | Self::NoDataProcess => Code::Busy,
+            Self::FileErasing { .. } | Self::Stopping | Self::NoDataProcess => Code::Busy,
         }
     }
 
@@ -100,6 +103,7 @@ impl ApiError {
         match self {
             Self::Refused(refusal) => refusal.object.clone(),
             Self::TaskNotFound { id } | Self::TaskNeeded { id } => format!("task {id}"),
+            Self::FileErasing { id } => format!("volume {id}"),
             Self::NodeNotFound { name } => format!("node {name}"),
             Self::VolumeNotFound { name }
             | Self::TakeoverLate { name }

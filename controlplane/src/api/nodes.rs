@@ -13,7 +13,7 @@ use crate::observe::plans::{self, Planned};
 use crate::observe::status;
 use crate::observe::survey::Survey;
 
-/// How long to wait until another node has the vote of a node in maintenance, and leads.
+/// How long to wait until another node has the vote of a node in maintenance.
 const HAND_OVER_WAIT: Duration = Duration::from_secs(8);
 
 pub async fn get(context: &Context, request: proto::GetNodeRequest) -> Result<proto::NodeStatus, ApiError> {
@@ -45,11 +45,7 @@ pub async fn set_maintenance(
     while Instant::now() < deadline {
         sleep(HAND_OVER_WAIT / 40).await;
         let now = Survey::take(context).await;
-        let is_free = |node| {
-            now.leader != NodeId(0)
-                && now.leader != NodeId(plan.node)
-                && plans::has_majority(&now, node, false)
-        };
+        let is_free = |node| now.leader != NodeId(0) && plans::has_majority(&now, node, false);
         if now.state.map().nodes.get(&node.id).is_none_or(is_free) {
             return Ok(plan);
         }

@@ -3,6 +3,7 @@
 //! Programs wait for these answers during simple file operations. So they come from this node's state,
 //! and from a recent count of the space.
 
+use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::Command;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Volume;
@@ -87,9 +88,15 @@ pub async fn resize_file(
     request: proto::ResizeFileRequest,
 ) -> Result<proto::Volume, ApiError> {
     let id = VolumeId(request.volume);
-    let waits = |file: &Volume| file.erasing_since.is_some() && request.size_bytes > file.size_bytes;
-    if context.handle.state().map().volumes.get(&id).is_some_and(waits) {
+    let waits = |state: &ClusterState| {
+        let file = state.map().volumes.get(&id);
+        file.is_some_and(|file| request.size_bytes > file.size_bytes && state.file_waits_for_erasure(file))
+    };
+    if waits(&context.handle.state()) {
         super::volumes::erase(context, id).await?;
+        if waits(&context.handle.state()) {
+            return Err(ApiError::FileErasing { id });
+        }
     }
     super::volume_in(context.handle.propose_and_apply(Command::ResizeFile(request)).await?)
 }

@@ -232,6 +232,11 @@ impl Lineages {
         !self.emptying.is_empty()
     }
 
+    /// Some lineage with a volume whose data behind its end is being erased.
+    pub fn erased_lineage(&self) -> Option<Lineage> {
+        self.emptying.iter().copied().find(|lineage| !self.states[lineage].erasures().is_empty())
+    }
+
     /// The lineage that the data of a moving lineage gets.
     pub fn moves_to(&self, lineage: Lineage) -> Option<Lineage> {
         self.map.moves.get(&lineage).map(|one| one.to)

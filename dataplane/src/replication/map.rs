@@ -107,6 +107,7 @@ impl Replication {
         out: &mut Vec<Action>,
     ) {
         let is_removed = |id: GroupId| map.has_removed(id.pool());
+        drop(self.shared.take_repairs(|repair| is_removed(repair.read.group)));
         self.shared.early.retain(|(_, frame)| !is_removed(frame.header.group));
         for (id, group) in self.groups.extract_if(.., |id, _| is_removed(*id)) {
             let replica = group.into_replica(&mut Context { shared: &mut self.shared, stores, now_ns, out });

@@ -14,10 +14,12 @@
 //!
 //! Source: Lin et al., "PacificA", 2008, for leaving the configuration to a separate consensus.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{GroupId, Incarnation, MapVersion, NodeId, PoolId, Seq, ShardIndex, StoreId};
+use xsan_protocol::ids::{
+    GroupId, Incarnation, Lineage, MapVersion, NodeId, PoolId, Seq, ShardIndex, StoreId,
+};
 use xsan_protocol::wire::header::Opcode;
 
 mod action;
@@ -437,15 +439,22 @@ impl Replication {
         flushed.collect()
     }
 
-    /// The map under which this node has searched all groups that it leads.
-    /// `None` while a search is unfinished, or while no merge, move or erasure is in progress.
-    pub fn searched(&self) -> Option<MapVersion> {
+    /// The map under which this node has searched all groups that it leads, and the lineages that still have work.
+    /// `None` unless layers are merged, or data is moved or erased.
+    pub fn searched(&self) -> Option<(MapVersion, BTreeSet<Lineage>)> {
         if !self.shared.lineages.is_emptying() {
             return None;
         }
-        let is_searched = |group: &&Group| matches!(group, Group::Primary(primary) if primary.is_searched());
-        let searched = self.groups.values().filter(is_searched).count();
-        self.map_version.filter(|_| searched == self.groups_to_lead)
+        let (mut searched, mut lineages) = (0, BTreeSet::new());
+        for group in self.groups.values() {
+            if let Group::Primary(primary) = group
+                && let Some(unfinished) = primary.unfinished()
+            {
+                searched += 1;
+                lineages.extend(unfinished);
+            }
+        }
+        self.map_version.filter(|_| searched == self.groups_to_lead).map(|version| (version, lineages))
     }
 
     /// The running scrub, and the outcomes of finished scrubs.

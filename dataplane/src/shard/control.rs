@@ -3,6 +3,7 @@
 //! The shard's turn drives it, and other shards reach it by messages. Knows no group, store or socket.
 //! It passes each question of the control process to every shard and combines their reports into one answer.
 
+use std::collections::BTreeSet;
 use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -90,7 +91,7 @@ pub struct Control {
     /// Used space of every store, as last reported by its shard.
     space: BTreeMap<u64, proto::StoreSpace>,
     /// See `proto::SpaceReport`.
-    searched: u64,
+    searched: (u64, BTreeSet<u64>),
     /// The linked control process does not have the latest values of `space` or `searched`.
     space_pending: bool,
     /// The last map of the control process.
@@ -123,7 +124,7 @@ impl Control {
             sweeps: HashMap::new(),
             usage: UsageRequests::default(),
             space: BTreeMap::new(),
-            searched: 0,
+            searched: Default::default(),
             space_pending: false,
             map: Arc::default(),
             map_parts: None,
@@ -406,17 +407,21 @@ impl Control {
 
     /// Sends the used space of all stores if any of it has changed or the control process is new.
     fn send_space(&mut self, reports: &mut [Report]) {
-        let mut searched = u64::MAX;
+        let mut searched = (u64::MAX, BTreeSet::new());
         for report in reports {
             let Report::Status(status, space) = report else { return };
-            searched = searched.min(status.searched);
+            searched.0 = searched.0.min(status.searched);
+            searched.1.extend(&status.unfinished);
             self.space_pending |= !space.is_empty();
             self.space.extend(space.drain(..).map(|store| (store.store, store)));
         }
-        self.space_pending |= searched != std::mem::replace(&mut self.searched, searched);
+        self.space_pending |= searched != self.searched;
+        self.searched = searched;
         if self.space_pending && !self.space.is_empty() {
             let stores = self.space.values().cloned().collect();
-            self.space_pending = !self.send(0, Body::Space(proto::SpaceReport { stores, searched }));
+            let report =
+                proto::SpaceReport::new(stores, self.searched.0, self.searched.1.iter().copied().collect());
+            self.space_pending = !self.send(0, Body::Space(report));
         }
     }
 }
@@ -474,6 +479,7 @@ fn add_status(all: &mut proto::DataStatus, one: proto::DataStatus) {
     all.written_volumes.extend(one.written_volumes);
     all.vhost_volumes.extend(one.vhost_volumes);
     all.searched = all.searched.min(one.searched);
+    all.unfinished.extend(&one.unfinished);
 }
 
 #[cfg(test)]

@@ -98,6 +98,7 @@ impl Shard {
                 && self.map.volumes.get(volume).is_some_and(|volume| volume.attached_nodes.len() > 1)
         };
         let open = self.driver.stores().map(|store| self.devices[&store.id()].message(store));
+        let (searched, unfinished) = self.driver.replication.searched().unwrap_or_default();
         proto::DataStatus {
             map_version: self.map.version.0,
             stores: open.chain(self.broken_stores.iter().map(BrokenStore::message)).collect(),
@@ -108,7 +109,8 @@ impl Shard {
             scrubs_running: scrubs.running.iter().map(scrub_report).collect(),
             scrubs_ended: scrubs.outcomes.iter().map(scrub_report).collect(),
             written_volumes: written.into_iter().filter(is_open_elsewhere).map(|volume| volume.0).collect(),
-            searched: self.driver.replication.searched().map_or(0, |version| version.0),
+            searched: searched.0,
+            unfinished: unfinished.into_iter().map(|lineage| lineage.0).collect(),
             vhost_volumes: self.vhost.connected().into_iter().map(|volume| volume.0).collect(),
             // Shard 0 adds the open volumes of all shards.
             ..proto::DataStatus::default()

@@ -119,7 +119,9 @@ impl Store {
         let units = &mut self.units;
         self.placing.dropped.retain(|(group, position, unit)| {
             let row = checkpoint.groups.binary_search_by_key(group, |row| row.group);
-            let has_reset = row.is_ok_and(|row| checkpoint.groups[row].reset_position >= *position);
+            // A group without a row has its reset before the tail.
+            let has_reset = *position < checkpoint.tail
+                || row.is_ok_and(|row| checkpoint.groups[row].reset_position >= *position);
             let is_free = has_reset && *position < checkpoint.flushed;
             if is_free {
                 units.release(*unit);

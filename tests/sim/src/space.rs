@@ -70,8 +70,9 @@ impl World {
             replicas.iter().map(|(group, bytes)| proto::ReplicaSpace { group: group.0, bytes: *bytes });
         let replicas = replicas.collect();
         let stores = vec![proto::StoreSpace { store, capacity_bytes, used_bytes, replicas }];
-        let searched = process.driver.replication.searched().map_or(0, |version| version.0);
-        let report = proto::SpaceReport { stores, searched };
+        let (searched, unfinished) = process.driver.replication.searched().unwrap_or_default();
+        let report =
+            proto::SpaceReport::new(stores, searched.0, unfinished.iter().map(|lineage| lineage.0).collect());
         let report = Box::new(SpaceReport { node, incarnation, report });
         let latency = self.latency();
         self.after(latency, Event::Space { term, report });

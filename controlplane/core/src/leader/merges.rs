@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::ids::{Lineage, MapVersion, NodeId, PoolId};
-use xsan_protocol::map::Merge;
+use xsan_protocol::ids::{Lineage, MapVersion, NodeId};
+use xsan_protocol::map::{Merge, Volume};
 use xsan_protocol::mutation::Mutation;
 
 use crate::state::ClusterState;
@@ -20,29 +20,29 @@ pub struct Merges(BTreeMap<(Lineage, Merge), MapVersion>);
 impl Merges {
     /// Returns the command that drops an empty layer, if there is one.
     ///
-    /// `searched` returns the newest map under which a node has searched all groups that it leads.
+    /// `searched` returns the newest map under which a node has searched a lineage in all groups that it leads.
     pub fn decide(
         &mut self,
         state: &ClusterState,
-        searched: impl Fn(NodeId) -> Option<MapVersion>,
+        searched: impl Fn(NodeId, Lineage) -> Option<MapVersion>,
     ) -> Option<Command> {
         let merges = state.map().merges();
         self.0.retain(|(lineage, merge), _| merges.get(lineage) == Some(merge));
         merges.into_iter().find_map(|(lineage, merge)| {
             let since = *self.0.entry((lineage, merge)).or_insert(state.version());
-            let pool = state.map().volumes.of_lineage(lineage).next()?.pool;
-            let is_empty = is_searched(state, pool, since, &searched);
+            let volume = state.map().volumes.of_lineage(lineage).next()?;
+            let is_empty = is_searched(state, volume, since, &searched);
             (is_empty || Mutation::LayerDroppedEarly.is_on()).then_some(Command::DropLayer { lineage, merge })
         })
     }
 }
 
-/// Whether the present primaries of a pool have searched all their blocks under the map `since` or a newer one.
+/// Whether the present primaries have searched all blocks of a volume's lineage under the map `since` or a newer one.
 pub fn is_searched(
     state: &ClusterState,
-    pool: PoolId,
+    volume: &Volume,
     since: MapVersion,
-    searched: impl Fn(NodeId) -> Option<MapVersion>,
+    searched: impl Fn(NodeId, Lineage) -> Option<MapVersion>,
 ) -> bool {
     let is_searched = |group| {
         let needed = since.max(state.primary_since(group));
@@ -50,9 +50,11 @@ pub fn is_searched(
         let primary = group.primary.and_then(|primary| group.member(primary));
         // The primary may still be named with an earlier run of its data process.
         let primary = primary.filter(|member| state.is_registered(member.node, member.incarnation));
-        primary.and_then(|member| searched(member.node)).is_some_and(|version| version >= needed)
+        primary
+            .and_then(|member| searched(member.node, volume.lineage))
+            .is_some_and(|version| version >= needed)
     };
-    state.map().pools.get(&pool).is_some_and(|pool| pool.groups().all(is_searched))
+    state.map().pools.get(&volume.pool).is_some_and(|pool| pool.groups().all(is_searched))
 }
 
 #[cfg(test)]

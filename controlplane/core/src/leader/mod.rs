@@ -162,7 +162,7 @@ impl Term {
 
     /// Brings long work one step forward.
     fn continue_work(&mut self, now: BootTime, state: &ClusterState) -> Option<Command> {
-        let searched = |node| self.reports.searched(node, state.registered(node));
+        let searched = |node, lineage| self.reports.searched(node, state.registered(node), lineage);
         moves::decide(now, state, &self.leases, searched)
             .or_else(|| self.merges.decide(state, searched))
             .or_else(|| self.upkeep.decide(now, state, searched))

@@ -4,7 +4,7 @@
 //! - Copying ends once the present primary of each group has found no block that still has to move.
 //! - Turning ends in the same way, once they have removed all remains.
 
-use xsan_protocol::ids::{MapVersion, NodeId};
+use xsan_protocol::ids::{Lineage, MapVersion, NodeId};
 use xsan_protocol::map::{Move, MoveStage};
 use xsan_protocol::mutation::Mutation;
 
@@ -19,12 +19,12 @@ const COPYING_MAX: usize = 64;
 
 /// Returns the command that brings a move forward, if there is one now.
 ///
-/// `searched` returns the newest map under which a node has searched all groups that it leads.
+/// `searched` returns the newest map under which a node has searched a lineage in all groups that it leads.
 pub fn decide(
     now: BootTime,
     state: &ClusterState,
     leases: &LeaseTable,
-    searched: impl Fn(NodeId) -> Option<MapVersion>,
+    searched: impl Fn(NodeId, Lineage) -> Option<MapVersion>,
 ) -> Option<Command> {
     let moves = &state.map().moves;
     let is_copying = |one: &&Move| one.stage.is_split();
@@ -37,7 +37,7 @@ pub fn decide(
             }
             MoveStage::Copying | MoveStage::Turning => {
                 let volume = state.map().volumes.of_lineage(*lineage).next()?;
-                is_searched(state, volume.pool, one.since, &searched)
+                is_searched(state, volume, one.since, &searched)
             }
         };
         is_over.then_some(Command::AdvanceMove { lineage: *lineage, stage: one.stage })

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{MapVersion, NodeId, PoolId, VolumeId};
+use xsan_protocol::ids::{Lineage, MapVersion, NodeId, PoolId, VolumeId};
 use xsan_protocol::map::Volumes;
 use xsan_protocol::proto::TaskEnding;
 use xsan_protocol::proto::command::{EndErasure, EndTask, RemovePool};
@@ -34,12 +34,12 @@ pub struct Upkeep {
 impl Upkeep {
     /// Returns a command that is due.
     ///
-    /// `searched` returns the newest map under which a node has searched all groups that it leads.
+    /// `searched` returns the newest map under which a node has searched a lineage in all groups that it leads.
     pub fn decide(
         &mut self,
         now: BootTime,
         state: &ClusterState,
-        searched: impl Fn(NodeId) -> Option<MapVersion>,
+        searched: impl Fn(NodeId, Lineage) -> Option<MapVersion>,
     ) -> Option<Command> {
         if state.feature_level() < FeatureLevel::HOLDS {
             return None;
@@ -52,7 +52,7 @@ impl Upkeep {
     fn end_erasure(
         &mut self,
         state: &ClusterState,
-        searched: impl Fn(NodeId) -> Option<MapVersion>,
+        searched: impl Fn(NodeId, Lineage) -> Option<MapVersion>,
     ) -> Option<Command> {
         let volumes = &state.map().volumes;
         for (old, new) in volumes.changes_since(&self.seen) {
@@ -62,10 +62,8 @@ impl Upkeep {
             self.erasures.extend(new.and_then(|new| Some((new.id, new.erasing_since?))));
         }
         self.seen = volumes.clone();
-        let (id, since) = self
-            .erasures
-            .iter()
-            .find(|(id, since)| is_searched(state, volumes[*id].pool, **since, &searched))?;
+        let (id, since) =
+            self.erasures.iter().find(|(id, since)| is_searched(state, &volumes[*id], **since, &searched))?;
         Some(Command::EndErasure(EndErasure { volume: id.0, since: since.0 }))
     }
 

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::ids::{GroupId, Incarnation, MapVersion, NodeId, StoreId};
+use xsan_protocol::ids::{GroupId, Incarnation, Lineage, MapVersion, NodeId, StoreId};
 use xsan_protocol::proto;
 
 use super::usage::{StoreSpace, Usage};
@@ -28,10 +28,15 @@ impl SpaceReports {
         self.counted = None;
     }
 
-    /// The map under which a data process has searched all groups that it leads.
-    pub fn searched(&self, node: NodeId, incarnation: Option<Incarnation>) -> Option<MapVersion> {
+    /// The map under which a data process has searched a lineage in all groups that it leads.
+    pub fn searched(
+        &self,
+        node: NodeId,
+        incarnation: Option<Incarnation>,
+        lineage: Lineage,
+    ) -> Option<MapVersion> {
         let (of, report) = self.reports.get(&node)?;
-        (Some(*of) == incarnation).then_some(MapVersion(report.searched))
+        (Some(*of) == incarnation).then(|| report.searched_for(lineage))
     }
 
     /// Returns the space that is known now.
@@ -72,7 +77,7 @@ mod tests {
     fn report(store: u64, bytes: u64) -> proto::SpaceReport {
         let replicas = vec![proto::ReplicaSpace { group: GROUP.0, bytes }];
         let store = proto::StoreSpace { store, capacity_bytes: 1000, used_bytes: bytes + 1, replicas };
-        proto::SpaceReport { stores: vec![store], searched: 0 }
+        proto::SpaceReport::new(vec![store], 0, Vec::new())
     }
 
     #[test]

@@ -28,6 +28,11 @@ impl ClusterState {
             && !self.ends_clean(volume.id)
     }
 
+    /// Like `needs_erasure`, for a program's file. Its writes cannot wait for the end of a move.
+    pub fn file_waits_for_erasure(&self, file: &Volume) -> bool {
+        self.needs_erasure(file) && !self.map.moves.contains_key(&file.lineage)
+    }
+
     /// Changes the size of a volume for an operator.
     pub(super) fn resize_and_erase(
         &mut self,

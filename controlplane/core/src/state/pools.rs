@@ -174,6 +174,9 @@ impl ClusterState {
         if shrinker.is_none() && resize.size_bytes <= volume.size_bytes {
             return Ok(Reply::Volume(Box::new(volume)));
         }
+        if resize.size_bytes > volume.size_bytes && self.file_waits_for_erasure(&volume) {
+            return Err(StateError::VolumeErasing { name: volume.name });
+        }
         let reply = self.resize_volume(&volume.name, resize.size_bytes, shrinker, touched)?;
         self.set_grown(id, resize.kind() == FileResize::Grow, touched);
         Ok(reply)

@@ -8,6 +8,7 @@
 //! - The snapshots that a running task reads or builds on are neither deleted nor renamed.
 //! - When a task ends, its connections are fenced. So a command that was only paused changes nothing any more.
 
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::limits::TASKS_MAX;
 use xsan_protocol::map::Volume;
@@ -54,6 +55,9 @@ impl ClusterState {
 
     /// Refuses an open of a volume, unless it is that of the task that holds the volume.
     pub fn check_may_open(&self, volume: &Volume, owner: &str) -> Result<(), StateError> {
+        if self.feature_level() < FeatureLevel::HOLDS {
+            return Ok(());
+        }
         let refusing =
             self.writing_task(volume.id).filter(|task| task.is_interrupted || task.owner() != owner);
         if let Some(task) = refusing {

@@ -6,9 +6,11 @@
 //!   in another pool (see `moves`). It erases the data behind the end of a volume, too (see `erase`).
 //!
 //! All of it is zeroed by ordinary writes of the group, without a client.
+//!
+//! A lineage that moves, or whose blocks have to wait, gets a search of its own. So it delays no other lineage.
 
-use xsan_protocol::ids::BlockKey;
-use xsan_protocol::map;
+use xsan_protocol::ids::{BlockIndex, BlockKey, Lineage};
+use xsan_protocol::map::{self, MOVED};
 use xsan_protocol::units::{PAGES_PER_BLOCK, PAGES_PER_UNIT, PageRange};
 
 use super::Primary;
@@ -17,6 +19,8 @@ use crate::replication::reclaim::BLOCKS_ZEROED;
 
 /// Blocks looked at in one tick of a group.
 const BLOCKS_SCANNED: usize = 256;
+/// The same for the search of one lineage, which mostly waits at its first block.
+const LINEAGE_BLOCKS_SCANNED: usize = 32;
 /// Blocks with unread units that are noted one by one. With more, the search looks at all blocks.
 const UNREAD_MAX: usize = 1024;
 
@@ -31,12 +35,40 @@ pub(super) enum Search {
     After(Option<BlockKey>),
 }
 
+/// The search of one lineage.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct LineageSearch {
+    /// It continues after this block; `None`: it starts with the first, at `again_ns`.
+    after: Option<BlockKey>,
+    again_ns: u64,
+    /// It has passed a block that had to wait, so it starts again at the end.
+    has_postponed: bool,
+    /// Whether the lineage moves, and whether that move is turning. Each change starts the search again.
+    mode: (bool, bool),
+}
+
+/// The key behind all blocks of a lineage.
+const fn end_of(lineage: Lineage) -> BlockKey {
+    BlockKey { lineage, layer: MOVED, index: BlockIndex(u32::MAX) }
+}
+
+fn mode_of(context: &Context<'_>, lineage: Lineage) -> (bool, bool) {
+    context.shared.lineages.get(lineage).map_or((false, false), |tree| (tree.is_moving(), tree.is_turning()))
+}
+
 impl Primary {
+    /// The lineages that still have work, once all others are searched. `None`: these are not searched yet.
+    pub fn unfinished(&self) -> Option<impl Iterator<Item = Lineage>> {
+        let is_searched =
+            self.is_active() && self.search == Search::Done && self.replica.acked >= self.searched_at;
+        let unread = self.unread.iter().map(|key| key.lineage);
+        is_searched.then(|| self.lineage_searches.keys().copied().chain(unread).chain(self.moving_lineage()))
+    }
+
     /// Starts the search: data was deleted, or may have been before this node led the group.
     pub fn search_for_deleted(&mut self, context: &mut Context<'_>) {
         self.search = Search::After(None);
         self.searches_from = self.replica.last.seq;
-        self.cleared = None;
         self.erased.clear();
         context.shared.ticking.insert(self.id);
     }
@@ -56,40 +88,106 @@ impl Primary {
                 self.unread.insert(key);
             }
         }
-        let Search::After(mut after) = self.search else { return };
         // The store shows only blocks of applied entries. Layers that are merged get no blocks after these.
         if self.replica.applied < self.searches_from || !self.replica.is_view_fresh(context.shared.turn) {
             return;
         }
-        if after.is_none() {
-            if context.now_ns < self.searches_again_ns {
-                return;
-            }
-            self.has_postponed = false;
+        self.search_all(context, &mut left);
+        let mut lineages: Vec<Lineage> = self.lineage_searches.keys().copied().collect();
+        // A reversal is short, and may free the space that other moves wait for.
+        lineages.sort_by_key(|lineage| !mode_of(context, *lineage).1);
+        for lineage in lineages {
+            self.search_lineage(context, lineage, &mut left);
         }
-        let found = context.stores.view(self.replica.store).blocks_after(self.id, after, BLOCKS_SCANNED);
-        let complete = found.len() < BLOCKS_SCANNED;
-        for (key, _) in found {
-            if !self.free_unread(context, key, &mut left) {
-                self.search = Search::After(after);
-                return;
-            }
-            after = Some(key);
-        }
-        self.searched_at = self.replica.last.seq;
-        self.search = match (complete, self.has_postponed) {
-            (false, _) => Search::After(after),
-            (true, false) => Search::Done,
-            (true, true) => Search::After(None),
-        };
     }
 
-    /// A block cannot be merged or moved now. The search goes on, because it may free the space that this needs.
-    pub(super) fn search_again(&mut self, now_ns: u64) {
-        (self.has_postponed, self.searches_again_ns) = (true, now_ns + SEARCH_AGAIN_NS);
-        if self.search == Search::Done {
-            self.search = Search::After(None);
+    fn search_all(&mut self, context: &mut Context<'_>, left: &mut usize) {
+        let Search::After(after) = self.search else { return };
+        let found = context.stores.view(self.replica.store).blocks_after(self.id, after, BLOCKS_SCANNED);
+        let is_complete = found.len() < BLOCKS_SCANNED;
+        for (key, _) in found {
+            if mode_of(context, key.lineage).0 {
+                self.lineage_searches.entry(key.lineage).or_default();
+                self.search = Search::After(Some(end_of(key.lineage)));
+            } else if self.free_unread(context, key, left) {
+                self.search = Search::After(Some(key));
+            } else {
+                return;
+            }
         }
+        if is_complete && self.end_search(context) {
+            self.search = Search::Done;
+        }
+    }
+
+    fn search_lineage(&mut self, context: &mut Context<'_>, lineage: Lineage, left: &mut usize) {
+        let mode = mode_of(context, lineage);
+        let search = self.lineage_searches.get_mut(&lineage).expect("the caller has listed it");
+        if search.mode != mode {
+            *search = LineageSearch { mode, ..LineageSearch::default() };
+            self.cleared = None;
+        }
+        if search.after.is_none() {
+            if context.now_ns < search.again_ns {
+                return;
+            }
+            search.has_postponed = false;
+        }
+        let after = search.after.or(lineage.0.checked_sub(1).map(Lineage).map(end_of));
+        let mut found =
+            context.stores.view(self.replica.store).blocks_after(self.id, after, LINEAGE_BLOCKS_SCANNED);
+        found.retain(|(key, _)| key.lineage == lineage);
+        let is_complete = found.len() < LINEAGE_BLOCKS_SCANNED;
+        for (key, _) in found {
+            if !self.free_unread(context, key, left) {
+                return;
+            }
+            self.lineage_searches.entry(lineage).or_default().after = Some(key);
+        }
+        if is_complete && self.lineage_searches[&lineage].has_postponed {
+            self.lineage_searches.entry(lineage).or_default().after = None;
+        } else if is_complete && self.end_search(context) {
+            self.lineage_searches.remove(&lineage);
+        }
+    }
+
+    /// Notes the entries that must be acknowledged before a search counts. Returns `false` if that has to wait.
+    fn end_search(&mut self, context: &mut Context<'_>) -> bool {
+        // An erasure has skipped the data that clients have trimmed. A power loss must not bring that back.
+        let is_flushed =
+            self.replica.last.seq.0 == 0 || self.flushed.is_some_and(|seq| seq >= self.replica.last.seq);
+        if let Some(lineage) = context.shared.lineages.erased_lineage().filter(|_| !is_flushed)
+            && !self.write_barrier(context, lineage)
+        {
+            return false;
+        }
+        self.searched_at = self.replica.last.seq;
+        true
+    }
+
+    /// Adds an entry that changes nothing. All earlier ones are on stable media before it is acknowledged.
+    /// Returns `false` if that has to wait.
+    pub(super) fn write_barrier(&mut self, context: &mut Context<'_>, lineage: Lineage) -> bool {
+        let can_write =
+            self.is_active() && self.serves() && context.stores.view(self.replica.store).admit(0).is_ok();
+        if can_write {
+            self.sequence(
+                context,
+                None,
+                end_of(lineage),
+                PageRange::new(0, 1),
+                None,
+                false,
+                map::Durability::EveryWrite,
+            );
+        }
+        can_write
+    }
+
+    /// A block cannot be merged, moved or erased now. The search goes on, because it may free the space for that.
+    pub(super) fn search_again(&mut self, lineage: Lineage, now_ns: u64) {
+        let search = self.lineage_searches.entry(lineage).or_default();
+        (search.has_postponed, search.again_ns) = (true, now_ns + SEARCH_AGAIN_NS);
     }
 
     /// Zeroes the units of a block that nothing reads. Returns `false` if that has to wait.

@@ -49,10 +49,13 @@ impl Primary {
             }
             let stack =
                 self.stack(context, Arc::clone(tree), view, key, PageRange::new(0, PAGES_PER_BLOCK as u16));
-            if !self.erase_last_unit(context, &stack, key, kept) {
+            // Whole pages of a unit that no snapshot shares need no read, so damage there does not matter.
+            let last = self.holders(context, &stack, key, (kept / UNIT_SIZE) as u8).next();
+            let is_direct = kept.is_multiple_of(PAGE_SIZE) && last.is_none_or(|layer| !tree.is_shared(layer));
+            if !is_direct && !self.erase_last_unit(context, &stack, key, kept) {
                 return false;
             }
-            let first = kept.div_ceil(UNIT_SIZE) * PAGES_PER_UNIT;
+            let first = if is_direct { kept / PAGE_SIZE } else { kept.div_ceil(UNIT_SIZE) * PAGES_PER_UNIT };
             if first < PAGES_PER_BLOCK {
                 let pages = PageRange::new(first as u16, (PAGES_PER_BLOCK - first) as u16);
                 if !self.erase_units(context, &stack, (key, pages), left) {
@@ -63,7 +66,7 @@ impl Primary {
         true
     }
 
-    /// Trims whole units. Returns `false` if that has to wait.
+    /// Trims pages, of which only whole units may be shared. Returns `false` if that has to wait.
     fn erase_units(
         &mut self,
         context: &mut Context<'_>,
@@ -87,7 +90,7 @@ impl Primary {
                 return false;
             }
             if self.admit_write(context, to, part.pages, part.data.is_some()).is_err() {
-                self.search_again(context.now_ns);
+                self.search_again(key.lineage, context.now_ns);
                 return true;
             }
         }
@@ -120,7 +123,12 @@ impl Primary {
         kept: usize,
     ) -> bool {
         let (unit, bytes) = ((kept / UNIT_SIZE) as u8, kept % UNIT_SIZE);
-        if bytes == 0 || self.erased.contains(&key) {
+        if self.erased.get(&key) == Some(&false) {
+            self.erased.remove(&key);
+            self.search_again(key.lineage, context.now_ns);
+            return true;
+        }
+        if bytes == 0 || self.erased.contains_key(&key) {
             return true;
         }
         let Some(layer) = self.holders(context, stack, key, unit).next() else { return true };
@@ -146,12 +154,13 @@ impl Primary {
             stack.tree.erasures().iter().any(|one| (one.name, one.size_bytes) == (key.layer, end));
         let Some(mut read) = read.filter(|_| is_wanted && !is_held(context, stack.view)) else { return };
         if read.buffer[bytes..].iter().all(|byte| *byte == 0) {
-            self.erased.insert(key);
+            self.erased.insert(key, true);
             return;
         }
         let layer = if stack.tree.is_shared(from.layer) { stack.view.top } else { from.layer };
         let (to, pages) = (BlockKey { layer, ..key }, PageRange::of_unit(unit));
         if self.is_pushing(to, pages) || self.admit_write(context, to, pages, true).is_err() {
+            self.erased.insert(key, false);
             return;
         }
         read.buffer[bytes..].fill(0);

@@ -385,8 +385,10 @@ impl Primary {
     }
 
     fn fail_copy(&mut self, context: &mut Context<'_>, copy: Copy, code: Code) {
-        // The search tries an erasure again.
-        let CopyCause::Request(request) = copy.cause else { return };
+        let CopyCause::Request(request) = copy.cause else {
+            self.erased.insert(copy.key, false);
+            return;
+        };
         let before = self.waiting.len();
         self.waiting.retain(|waiting| waiting.request.id != request);
         if self.waiting.len() < before {

@@ -57,7 +57,7 @@ impl Primary {
             let job = self.read_job(key, pages, purpose);
             if !can_start || !context.read(self.replica.store, job) {
                 if !is_moving {
-                    self.search_again(context.now_ns);
+                    self.search_again(key.lineage, context.now_ns);
                 }
                 return !is_moving;
             }

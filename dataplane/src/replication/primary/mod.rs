@@ -48,7 +48,7 @@ mod scrub;
 mod timeouts;
 mod whiteouts;
 
-use deleted::Search;
+use deleted::{LineageSearch, Search};
 use flushes::{FlushRound, FlushWait};
 use layers::{Copy, Gather};
 pub(super) use learners::Learner;
@@ -120,10 +120,8 @@ pub(super) struct Primary {
     searches_from: Seq,
     /// The newest entry when the last search ended.
     searched_at: Seq,
-    /// The present search has met a block that could not be merged or moved.
-    has_postponed: bool,
-    /// The next search begins at this time.
-    searches_again_ns: u64,
+    /// The searches of lineages that move, or that have blocks which had to wait.
+    lineage_searches: BTreeMap<Lineage, LineageSearch>,
     /// Blocks that may have units that no volume or snapshot reads any more.
     unread: BTreeSet<BlockKey>,
     /// The block that is being copied to another pool.
@@ -132,8 +130,9 @@ pub(super) struct Primary {
     moves_again_ns: BTreeMap<Lineage, u64>,
     /// The last block whose remains the present search has removed from the new pool.
     cleared: Option<BlockKey>,
-    /// The last blocks of volumes whose last unit the present search has erased behind their end.
-    erased: BTreeSet<BlockKey>,
+    /// The last blocks of volumes whose last unit the present search has tried to erase behind their end.
+    /// `false`: that has failed.
+    erased: BTreeMap<BlockKey, bool>,
     /// For each moving lineage, an entry of this epoch that follows the lineage's last trim.
     barriers: BTreeMap<Lineage, Seq>,
     scrub: Option<Box<Scrub>>,
@@ -191,13 +190,12 @@ impl Primary {
             search: Search::Done,
             searches_from: Seq(0),
             searched_at: Seq(0),
-            has_postponed: false,
-            searches_again_ns: 0,
+            lineage_searches: BTreeMap::new(),
             unread: BTreeSet::new(),
             moving: None,
             moves_again_ns: BTreeMap::new(),
             cleared: None,
-            erased: BTreeSet::new(),
+            erased: BTreeMap::new(),
             barriers: BTreeMap::new(),
             scrub: None,
         }
@@ -233,20 +231,12 @@ impl Primary {
             || !self.flushes.is_empty()
             || self.announced < self.replica.acked
             || self.search != Search::Done
+            || !self.lineage_searches.is_empty()
             || !self.unread.is_empty()
             || self.moving.is_some()
             || self.scrub.is_some()
             || self.members.iter().any(|member| !member.synced)
             || self.replica.is_busy()
-    }
-
-    /// Whether the search has visited all blocks, and found no more units to free, move or erase.
-    pub fn is_searched(&self) -> bool {
-        self.is_active()
-            && self.search == Search::Done
-            && self.unread.is_empty()
-            && self.moving.is_none()
-            && self.replica.acked >= self.searched_at
     }
 
     pub fn add_to(&self, status: &mut ReplicationStatus) {

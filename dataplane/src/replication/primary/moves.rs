@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 
 use xsan_protocol::checksum;
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockIndex, BlockKey, Layer, Lineage, Seq, Version};
+use xsan_protocol::ids::{BlockKey, Layer, Lineage, Seq, Version};
 use xsan_protocol::map::{Durability, MOVED, Room};
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_BLOCK, PageRange, UNITS_PER_BLOCK};
@@ -105,6 +105,11 @@ impl Primary {
         self.moving.as_ref().is_some_and(is_it) && !Mutation::MoveUnlocked.is_on()
     }
 
+    /// The lineage of the block that is being copied.
+    pub(super) fn moving_lineage(&self) -> Option<Lineage> {
+        self.moving.as_ref().map(|moving| moving.key.lineage)
+    }
+
     /// The layers that may have the block, without the mark.
     pub(super) fn layers_of(&self, context: &Context<'_>, key: BlockKey) -> Vec<Layer> {
         let mut layers = context.stores.view(self.replica.store).layers(self.id, key.lineage, key.index);
@@ -151,17 +156,9 @@ impl Primary {
         let barrier = match self.barriers.get(&key.lineage) {
             Some(barrier) => *barrier,
             None => {
-                if !self.is_active()
-                    || !self.serves()
-                    || self.admit_write(context, mark, BLOCK, false).is_err()
-                {
-                    return None;
+                if self.write_barrier(context, key.lineage) {
+                    self.barriers.insert(key.lineage, self.replica.last.seq);
                 }
-                // All earlier entries are on stable media before this one is acknowledged.
-                let (nothing, first) =
-                    (BlockKey { index: BlockIndex(u32::MAX), ..mark }, PageRange::new(0, 1));
-                self.sequence(context, None, nothing, first, None, false, Durability::EveryWrite);
-                self.barriers.insert(key.lineage, self.replica.last.seq);
                 return None;
             }
         };
@@ -203,7 +200,7 @@ impl Primary {
         self.moves_again_ns.retain(|_, again_ns| now_ns < *again_ns);
         let is_slow = |moving: &BlockMove| now_ns >= moving.started_ns + SLOW_NS;
         if self.moving.as_ref().is_some_and(is_slow) || self.moves_again_ns.contains_key(&key.lineage) {
-            self.search_again(now_ns);
+            self.search_again(key.lineage, now_ns);
             return true;
         }
         if self.moving.is_none() {

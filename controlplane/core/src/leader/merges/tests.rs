@@ -42,16 +42,20 @@ fn a_layer_is_dropped_once_all_primaries_have_searched() {
     assert_eq!((chain(&state), state.map().merges().len()), (4, 1));
     let mut merges = Merges::default();
     let (now, old) = (state.version(), MapVersion(state.version().0 - 1));
-    assert_eq!(merges.decide(&state, |_| None), None);
-    assert_eq!(merges.decide(&state, |_| Some(old)), None, "the nodes searched before they knew the merge");
-    assert_eq!(merges.decide(&state, |node| (node != NodeId(2)).then_some(now)), None);
-    let first = merges.decide(&state, |_| Some(now)).expect("all nodes have searched");
+    assert_eq!(merges.decide(&state, |_, _| None), None);
+    assert_eq!(
+        merges.decide(&state, |_, _| Some(old)),
+        None,
+        "the nodes searched before they knew the merge"
+    );
+    assert_eq!(merges.decide(&state, |node, _| (node != NodeId(2)).then_some(now)), None);
+    let first = merges.decide(&state, |_, _| Some(now)).expect("all nodes have searched");
     state.apply(&first);
     assert_eq!(chain(&state), 3);
     assert!(state.apply(&first).1.is_empty(), "a repeated command");
-    assert_eq!(merges.decide(&state, |_| Some(now)), None, "the next merge needs a new search");
+    assert_eq!(merges.decide(&state, |_, _| Some(now)), None, "the next merge needs a new search");
     let now = state.version();
-    let second = merges.decide(&state, |_| Some(now)).expect("all nodes have searched");
+    let second = merges.decide(&state, |_, _| Some(now)).expect("all nodes have searched");
     state.apply(&second);
     // The snapshot reads the lowest layer now, and the volume builds on it.
     assert_eq!((chain(&state), top(&state, "c").top, state.map().merges().len()), (2, Layer(0), 0));
