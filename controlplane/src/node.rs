@@ -481,7 +481,7 @@ async fn keep_registered(handle: RaftHandle, new: NewNode) {
         tokio::time::sleep(RETRY_INTERVAL).await;
         let leads = handle.leadership().is_some_and(|leadership| leadership.may_grant);
         if leads && !known(&handle) {
-            match handle.propose_here(Command::AddNode(new.clone())).await {
+            match handle.propose_here(Command::AddNode(new.clone().into())).await {
                 Ok(reply) => tracing::info!(?reply, "the cluster is founded"),
                 Err(error @ (ProposeError::NotLeader | ProposeError::NoQuorum)) => {
                     tracing::debug!("the cluster is not founded yet: {error}");

@@ -29,7 +29,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use xsan_control_core::state::command::{Command, milliseconds};
+use xsan_control_core::state::command::{Command, EndScrubs, milliseconds};
 use xsan_control_core::state::scrub::{GroupScrubs, ScrubEnd};
 use xsan_control_core::state::{ClusterState, Settings};
 use xsan_control_core::timing::{SCRUB_AHEAD_MAX, SCRUB_TICK};
@@ -80,7 +80,10 @@ impl Scrubs {
         let ends: Vec<ScrubEnd> = ends.filter(|end| is_unrecorded(&state, end)).collect();
         if !ends.is_empty() {
             let count = ends.len();
-            let command = Command::EndScrubs { unix_ms: unix_ms(), ends };
+            let command = Command::EndScrubs(EndScrubs {
+                unix_ms: unix_ms(),
+                scrubs: ends.iter().map(Into::into).collect(),
+            });
             if let Err(error) = self.handle.propose(command).await {
                 tracing::warn!(
                     count,

@@ -2,12 +2,14 @@
 //!
 //! - Ids, units, limits, feature levels, error numbers and health checks.
 //! - Wire frames and on-disk records.
+//! - The encoding of commands of the cluster state.
 //! - The cluster map, policies, and placement of replicas.
 //!
 //! Every other crate uses this crate.
 //! The crate does no I/O, starts no threads and reads no clock.
 
 pub mod checksum;
+pub mod command;
 pub mod disk;
 pub mod error;
 pub mod feature;

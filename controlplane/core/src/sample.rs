@@ -5,7 +5,7 @@ use xsan_protocol::ids::{BootId, Incarnation, NodeId, ShardIndex, StoreId};
 use xsan_protocol::map::{DataProcess, Durability, Store};
 
 use crate::state::ClusterState;
-use crate::state::command::{Command, NewNode, NewVolume};
+use crate::state::command::{Command, DataStarted, NewNode, NewVolume};
 
 /// The time of surveys, and also when the volume was created.
 pub const NOW_UNIX_MS: u64 = 1_795_000_000_000;
@@ -53,7 +53,7 @@ pub fn racks(failure_domains: &[&str], replica_count: u8) -> ClusterState {
     for (node, failure_domain) in (1..).zip(failure_domains) {
         add_node_in(&mut state, node, failure_domain);
     }
-    state.apply(&Command::CreateVolume(new_volume("vm", replica_count)));
+    state.apply(&Command::CreateVolume(new_volume("vm", replica_count).into()));
     state
 }
 
@@ -79,17 +79,25 @@ pub fn add_node(state: &mut ClusterState, node: u32) {
 }
 
 fn add_node_in(state: &mut ClusterState, node: u32, failure_domain: &str) {
-    state.apply(&Command::AddNode(NewNode {
-        cluster_id: "c1".into(),
-        name: format!("n{node}"),
-        address: "127.0.0.1".parse().expect("an address"),
-        control_port: 8080,
-        failure_domain: failure_domain.into(),
-        instance: u64::from(node),
-        founder: node == 1,
-        feature_level: FeatureLevel::HIGHEST,
-    }));
+    state.apply(&Command::AddNode(
+        NewNode {
+            cluster_id: "c1".into(),
+            name: format!("n{node}"),
+            address: "127.0.0.1".parse().expect("an address"),
+            control_port: 8080,
+            failure_domain: failure_domain.into(),
+            instance: u64::from(node),
+            founder: node == 1,
+            feature_level: FeatureLevel::HIGHEST,
+        }
+        .into(),
+    ));
     let process = process(StoreId(u64::from(node)), Incarnation(u64::from(node)));
     let node = NodeId(node);
-    state.apply(&Command::DataStarted { node, process, damaged_stores: vec![], replaces: None });
+    state.apply(&Command::DataStarted(DataStarted {
+        node: node.0,
+        process: Some((&process).into()),
+        damaged_stores: vec![],
+        replaces: 0,
+    }));
 }

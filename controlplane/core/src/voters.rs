@@ -84,6 +84,7 @@ pub fn retiring(state: &ClusterState) -> BTreeSet<NodeId> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::command::{Command, SetMaintenance};
 
     fn members(voters: &[u64], caught_up: &[u64]) -> Members {
         Members {
@@ -130,11 +131,7 @@ mod tests {
     #[test]
     fn a_voter_in_maintenance_hands_over_a_vote_that_the_majority_needs() {
         let mut state = crate::sample::state(4, 2);
-        state.apply(&crate::state::command::Command::SetMaintenance {
-            node: NodeId(1),
-            on: true,
-            force: true,
-        });
+        state.apply(&Command::SetMaintenance(SetMaintenance { node: 1, on: true, force: true }));
         let after = |voters: &[u64], caught_up: &[u64]| {
             let members = members(voters, caught_up);
             Vec::from_iter(hand_over(members.voters.clone(), &members, &state))

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use xsan_control_core::state::ClusterState;
-use xsan_control_core::state::command::Command;
+use xsan_control_core::state::command::{Command, SetAccess, TakeOver};
 use xsan_control_core::state::error::StateError;
 use xsan_protocol::map::Access;
 use xsan_protocol::proto;
@@ -25,7 +25,9 @@ pub async fn set(
     let object = || format!("volume {}", request.name);
     let access = Access::from_message(request.access);
     let access = access.ok_or_else(|| ApiError::Invalid { field: "access", object: object() })?;
-    context.propose_volume(Command::SetAccess { volume, access }).await
+    context
+        .propose_volume(Command::SetAccess(SetAccess { volume: volume.0, access: access.to_message() }))
+        .await
 }
 
 /// Takes a volume or snapshot over. Returns once no data process carries out writes of its earlier clients.
@@ -38,7 +40,10 @@ pub async fn take_over(
     let volume = context.named(&request.name).await;
     let volume = volume.ok_or_else(|| ApiError::not_found(&request.name))?;
     let owner = request.owner;
-    let taken = context.handle.propose_and_apply(Command::TakeOver { volume, owner: owner.clone() }).await?;
+    let taken = context
+        .handle
+        .propose_and_apply(Command::TakeOver(TakeOver { volume: volume.0, owner: owner.clone() }))
+        .await?;
     let taken = volume_in(taken)?;
     let mut state = context.handle.watch_state();
     let is_over = |state: &Arc<ClusterState>| {

@@ -1,7 +1,7 @@
 //! The table of all calls of the API: the feature level that each one needs, and its handler.
 
 use tonic::{Request, Response, Status};
-use xsan_control_core::state::command::Command;
+use xsan_control_core::state::command::{Command, LimitVolume, RenameVolume};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto;
 use xsan_protocol::proto::cluster_server::Cluster;
@@ -53,12 +53,14 @@ calls! {
     rename_volume(RenameVolumeRequest) -> Volume, needs POLICIES "volumes can be renamed"
         => |node, r| {
             let volume = node.volume_id(&r.name).await?;
-            node.propose_volume(Command::RenameVolume { volume, name: r.new_name }).await
+            let rename = RenameVolume { volume: volume.0, name: r.new_name };
+            node.propose_volume(Command::RenameVolume(rename)).await
         };
     limit_volume(LimitVolumeRequest) -> Volume, needs POLICIES "volumes can be limited"
         => |node, r| {
             let volume = node.volume_id(&r.name).await?;
-            node.propose_volume(Command::LimitVolume { volume, change: r.change.unwrap_or_default() }).await
+            let change = Some(r.change.unwrap_or_default());
+            node.propose_volume(Command::LimitVolume(LimitVolume { volume: volume.0, change })).await
         };
     list_policies(ListPoliciesRequest) -> ListPoliciesReply, needs POLICIES "volumes can have policies"
         => |node, r| policy::list(node, r).await;

@@ -51,7 +51,7 @@ pub async fn change_settings(
         scrub_weight: request.scrub_weight,
         fill_limit_percent: fill_limit(&state, request.fill_limit_percent)?,
     };
-    context.propose(Command::ChangeSettings(change)).await?;
+    context.propose(Command::ChangeSettings(change.into())).await?;
     Ok(status::settings(&context.handle.state()))
 }
 

@@ -73,7 +73,7 @@ impl Raft for Internal {
         &self,
         request: Request<proto::ProposeRequest>,
     ) -> Result<Response<proto::ProposeReply>, Status> {
-        let command = Command::decode(&request.into_inner().command)
+        let command = Command::from_bytes(&request.into_inner().command)
             .map_err(|_| ApiError::Invalid { field: "command", object: "cluster".to_owned() })?;
         let context = self.context.clone();
         self.context

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use xsan_control_core::state::ClusterState;
-use xsan_control_core::state::command::{Command, Reply};
+use xsan_control_core::state::command::{Command, LockFile, Reply, SetPoolServer};
 use xsan_control_core::timing::LEADER_WAIT;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::proto;
@@ -24,8 +24,10 @@ pub async fn lock(
     let (node, volume) = (context.handle.node(), VolumeId(request.volume));
     let until = Instant::now() + CLAIM_WAIT;
     loop {
-        let Reply::Locks(locks) =
-            context.handle.propose_and_apply(Command::LockFile { node, request }).await?
+        let Reply::Locks(locks) = context
+            .handle
+            .propose_and_apply(Command::LockFile(LockFile { node: node.0, request: Some(request) }))
+            .await?
         else {
             return Err(ApiError::Unexpected);
         };
@@ -59,6 +61,6 @@ pub async fn set_server(
     let state = context.handle.state();
     let (node, server) = (context.handle.node(), request.server);
     let replaces = if request.replaces == 0 { state.pool_server(node) } else { request.replaces };
-    context.propose(Command::SetPoolServer { node, server, replaces }).await?;
+    context.propose(Command::SetPoolServer(SetPoolServer { node: node.0, server, replaces })).await?;
     Ok(proto::SetPoolServerReply {})
 }

@@ -29,7 +29,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tonic::{Request, Response, Status};
 use xsan_control_core::state::ClusterState;
-use xsan_control_core::state::command::{Command, Reply};
+use xsan_control_core::state::command::{Command, InTask, Reply};
 use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::map::{Node, Volume};
 use xsan_protocol::proto;
@@ -94,7 +94,7 @@ impl Context {
 /// Makes a command one of a task, if one asks for it.
 fn in_task(task: Option<u64>, command: Command) -> Command {
     match task {
-        Some(task) => Command::InTask { task, command: Box::new(command) },
+        Some(task) => Command::InTask(Box::new(InTask { task, command: Some(Box::new(command.into())) })),
         None => command,
     }
 }

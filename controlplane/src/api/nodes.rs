@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use xsan_control_core::state::command::{Command, Reply};
+use xsan_control_core::state::command::{Command, Reply, SetMaintenance};
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::proto;
 
@@ -58,7 +58,9 @@ pub async fn set_maintenance(
         return Ok(plan);
     }
     if !survey.state.is_in_maintenance(node.id) {
-        context.propose(Command::SetMaintenance { node: node.id, on: false, force: false }).await?;
+        context
+            .propose(Command::SetMaintenance(SetMaintenance { node: node.id.0, on: false, force: false }))
+            .await?;
     }
     Err(ApiError::Refused(plans::vote_needed(node)))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use xsan_control_core::state::ClusterState;
-use xsan_control_core::state::command::{Command, Reply};
+use xsan_control_core::state::command::{Command, DeletePolicy, Reply, SetPolicy};
 use xsan_control_core::state::policy::is_built_in;
 use xsan_protocol::ids::Lineage;
 use xsan_protocol::map::Volume;
@@ -60,7 +60,7 @@ pub async fn delete(
     context: &Context,
     request: proto::DeletePolicyRequest,
 ) -> Result<proto::DeletePolicyReply, ApiError> {
-    context.propose(Command::DeletePolicy { name: request.name }).await?;
+    context.propose(Command::DeletePolicy(DeletePolicy { name: request.name })).await?;
     Ok(proto::DeletePolicyReply {})
 }
 
@@ -71,7 +71,8 @@ pub async fn set(
 ) -> Result<proto::SetVolumePolicyReply, ApiError> {
     let volume = context.volume_id(&request.name).await?;
     let state = context.handle.state();
-    let command = Command::SetPolicy { volume, policy: request.policy, related: request.related };
+    let command =
+        Command::SetPolicy(SetPolicy { volume: volume.0, policy: request.policy, related: request.related });
     if !request.dry_run {
         check_fit(context, &command).await?;
         let volume = context.propose_volume(command).await?;

@@ -3,7 +3,7 @@
 //! Programs wait for these answers during simple file operations. So they come from this node's state,
 //! and from a recent count of the space.
 
-use xsan_control_core::state::command::Command;
+use xsan_control_core::state::command::{Command, ServePool};
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Volume;
 use xsan_protocol::proto;
@@ -16,7 +16,7 @@ use crate::observe::usage::Usage;
 
 pub async fn serve(context: &Context, request: proto::ServePoolRequest) -> Result<proto::Volume, ApiError> {
     let volume = context.volume_id(&request.volume).await?;
-    context.propose_volume(Command::ServePool { volume, pool: request.pool }).await
+    context.propose_volume(Command::ServePool(ServePool { volume: volume.0, pool: request.pool })).await
 }
 
 /// Changes the pool at the libvirtd of this host.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use xsan_control_core::state::ClusterState;
-use xsan_control_core::state::command::{Command, Reply};
+use xsan_control_core::state::command::{Command, Reply, WishScrubs};
 use xsan_protocol::ids::{BlockIndex, GroupId};
 use xsan_protocol::proto;
 use xsan_protocol::proto::ScrubWish;
@@ -28,7 +28,12 @@ pub async fn start(
     let groups = requested_groups(&context.handle.state(), &request)?;
     let count = groups.len() as u32;
     let scrub = ScrubWish { deep: request.deep, unix_ms: unix_ms() };
-    context.propose(Command::RequestScrubs { groups, request: Some(scrub) }).await?;
+    context
+        .propose(Command::WishScrubs(WishScrubs {
+            groups: groups.iter().map(|group| group.0).collect(),
+            wish: Some(scrub),
+        }))
+        .await?;
     Ok(proto::StartScrubReply { groups: count })
 }
 
@@ -55,8 +60,8 @@ fn requested_groups(
 
 /// Cancels all requested scrubs, including requests that this node does not know yet.
 pub async fn stop(context: &Context) -> Result<proto::StopScrubReply, ApiError> {
-    let groups = context.handle.state().groups().map(|(_, group)| group.id).collect();
-    match context.propose(Command::RequestScrubs { groups, request: None }).await? {
+    let groups = context.handle.state().groups().map(|(_, group)| group.id.0).collect();
+    match context.propose(Command::WishScrubs(WishScrubs { groups, wish: None })).await? {
         Reply::Groups { changed, .. } => Ok(proto::StopScrubReply { groups: changed }),
         _ => Err(ApiError::Unexpected),
     }

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use xsan_control_core::state::ClusterState;
-use xsan_control_core::state::command::{Command, NewClone, NewSnapshots};
+use xsan_control_core::state::command::{
+    CloneSnapshot, Command, DeleteVolume, Flatten, NewSnapshots, RollBack,
+};
 use xsan_control_core::state::error::StateError;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Volume;
@@ -62,7 +64,7 @@ pub async fn take(
     }
     let request = xsan_nodekit::random::number();
     let new = NewSnapshots { snapshots, created_unix_ms: unix_ms(), request, content_id };
-    context.handle.propose_and_apply(in_task(task, Command::BeginSnapshot(new))).await?;
+    context.handle.propose_and_apply(in_task(task, Command::BeginSnapshot(new.into()))).await?;
     let mut state = context.handle.watch_state();
     let is_over = |state: &std::sync::Arc<ClusterState>| {
         state.freezes().iter().all(|freeze| freeze.new.request != request)
@@ -117,13 +119,13 @@ async fn find(context: &Context, name: &str) -> Result<VolumeId, ApiError> {
 
 pub async fn delete(context: &Context, name: &str) -> Result<proto::DeleteSnapshotReply, ApiError> {
     let volume = find(context, name).await?;
-    context.propose(Command::DeleteVolume { volume }).await?;
+    context.propose(Command::DeleteVolume(DeleteVolume { volume: volume.0 })).await?;
     Ok(proto::DeleteSnapshotReply {})
 }
 
 pub async fn roll_back(context: &Context, name: &str, task: Option<u64>) -> Result<proto::Volume, ApiError> {
     let snapshot = find(context, name).await?;
-    context.propose_volume(in_task(task, Command::RollBack { snapshot })).await
+    context.propose_volume(in_task(task, Command::RollBack(RollBack { snapshot: snapshot.0 }))).await
 }
 
 pub async fn clone(
@@ -132,11 +134,11 @@ pub async fn clone(
 ) -> Result<proto::Volume, ApiError> {
     let snapshot = find(context, &request.snapshot).await?;
     let (name, request) = (request.name, xsan_nodekit::random::number());
-    let new = NewClone { snapshot, name, created_unix_ms: unix_ms(), request };
+    let new = CloneSnapshot { snapshot: snapshot.0, name, created_unix_ms: unix_ms(), request };
     context.propose_volume(Command::CloneSnapshot(new)).await
 }
 
 pub async fn flatten(context: &Context, name: &str) -> Result<proto::Volume, ApiError> {
     let volume = context.volume_id(name).await?;
-    context.propose_volume(Command::Flatten { volume }).await
+    context.propose_volume(Command::Flatten(Flatten { volume: volume.0 })).await
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use xsan_control_core::state::Departure;
-use xsan_control_core::state::command::{Command, Reply};
+use xsan_control_core::state::command::{Command, LeaveNode, Reply};
 use xsan_control_core::timing::TASK_DOUBT_AFTER;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{NodeId, VolumeId};
@@ -65,8 +65,7 @@ pub async fn begin(context: &Context, request: proto::BeginTaskRequest) -> Resul
         request: xsan_nodekit::random::number(),
         ..proto::Task::default()
     };
-    let begin =
-        BeginTask { task: Some(task), create: create.as_ref().map(Into::into), replaces, replaces_reports };
+    let begin = BeginTask { task: Some(task), create: create.map(Into::into), replaces, replaces_reports };
     match context.handle.propose_and_apply(Command::BeginTask(begin)).await? {
         Reply::Task(task) => Ok(*task),
         _ => Err(ApiError::Unexpected),
@@ -146,7 +145,11 @@ pub async fn cancel(
         TaskKind::Move => outcome_of(context, Command::CancelMove(CancelMove { lineage: number })).await,
         TaskKind::Removal => {
             let node = NodeId(u32::try_from(number).expect("the list has the node"));
-            outcome_of(context, Command::LeaveNode { node, departure: Departure::Stays }).await
+            outcome_of(
+                context,
+                Command::LeaveNode(LeaveNode { node: node.0, departure: Departure::Stays.to_message() }),
+            )
+            .await
         }
         TaskKind::Erase => return Err(ApiError::TaskNeeded { id }),
     };

@@ -1,7 +1,7 @@
 //! Finishes an upgrade: raises the feature level once every node can follow.
 
 use xsan_control_core::state::ClusterState;
-use xsan_control_core::state::command::Command;
+use xsan_control_core::state::command::{Command, RaiseFeatureLevel};
 use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
@@ -38,8 +38,10 @@ pub async fn finish(
         if !nodes.is_empty() {
             return Err(ApiError::UpgradeUnfinished { level, nodes });
         }
-        let nodes = survey.state.map().nodes.keys().copied().collect();
-        context.propose(Command::RaiseFeatureLevel { level, nodes }).await?;
+        let nodes = survey.state.map().nodes.keys().map(|node| node.0).collect();
+        context
+            .propose(Command::RaiseFeatureLevel(RaiseFeatureLevel { level: level.to_message(), nodes }))
+            .await?;
         tracing::info!(%level, "the upgrade is finished");
     }
     Ok(proto::FinishUpgradeReply { feature_level: level.number() })

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use xsan_control_core::state::command::{Command, NewVolume};
+use xsan_control_core::state::command::{Command, DeleteVolume, NewVolume, ResizeVolume};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BlockIndex, VolumeId};
@@ -24,7 +24,7 @@ pub async fn create(
     context: &Context,
     request: proto::CreateVolumeRequest,
 ) -> Result<proto::Volume, ApiError> {
-    context.propose_volume(Command::CreateVolume(new_volume(context, request)?)).await
+    context.propose_volume(Command::CreateVolume(new_volume(context, request)?.into())).await
 }
 
 /// Checks a request for a new volume, and adds the values that this node chooses.
@@ -79,7 +79,8 @@ pub async fn resize(
         // There, only this check refuses the change.
         state.check_shrink(&name, size_bytes).map_err(|error| ApiError::Refused(error.into()))?;
     }
-    let command = in_task(task, Command::ResizeVolume { name: name.clone(), size_bytes, allow_shrink });
+    let command =
+        in_task(task, Command::ResizeVolume(ResizeVolume { name: name.clone(), size_bytes, allow_shrink }));
     match context.propose_volume(command.clone()).await {
         Err(ApiError::Refused(refusal)) if refusal.code == Code::VolumeErasing => {
             erase(context, context.volume_id(&name).await?).await?;
@@ -106,7 +107,7 @@ pub async fn erase(context: &Context, id: VolumeId) -> Result<(), ApiError> {
 pub async fn delete(context: &Context, name: String) -> Result<proto::DeleteVolumeReply, ApiError> {
     let mut volume = context.volume_id(&name).await?;
     loop {
-        match context.propose(Command::DeleteVolume { volume }).await {
+        match context.propose(Command::DeleteVolume(DeleteVolume { volume: volume.0 })).await {
             // This node may have found the id of an earlier volume with the same name.
             Err(ApiError::Refused(refusal)) if refusal.code == Code::VolumeNotFound => {
                 let known = std::mem::replace(&mut volume, context.volume_id(&name).await?);

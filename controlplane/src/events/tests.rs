@@ -1,5 +1,7 @@
 use xsan_control_core::sample;
-use xsan_control_core::state::command::Command;
+use xsan_control_core::state::command::{
+    Command, EndScrubs, LeaveNode, RemoveNode, SetMaintenance, WishScrubs,
+};
 use xsan_control_core::state::scrub::ScrubEnd;
 
 use super::*;
@@ -35,10 +37,10 @@ fn a_change_between_two_comparisons_is_an_event() {
     assert_eq!(kinds(&log), pairs(&[("node-down", "node n2"), ("node-up", "node n2")]));
 
     let mut log = EventLog::default();
-    state.apply(&Command::SetMaintenance { node: NodeId(1), on: true, force: false });
-    state.apply(&Command::LeaveNode { node: NodeId(2), departure: Departure::Leaving });
+    state.apply(&Command::SetMaintenance(SetMaintenance { node: 1, on: true, force: false }));
+    state.apply(&Command::LeaveNode(LeaveNode { node: 2, departure: Departure::Leaving.to_message() }));
     observer.look(6, &state, |_| Health::Up, &[NodeId(1)].into(), &mut log);
-    state.apply(&Command::RemoveNode { node: NodeId(2) });
+    state.apply(&Command::RemoveNode(RemoveNode { node: 2 }));
     observer.look(7, &state, |_| Health::Up, &NO_SLOW_NODES, &mut log);
     let expected = [
         ("maintenance-on", "node n1"),
@@ -89,18 +91,18 @@ fn requested_scrubs_and_scrubs_with_findings_are_events() {
     let group = state.groups().next().expect("a group").1.id;
     observer.look(1, &state, |_| Health::Up, &NO_SLOW_NODES, &mut log);
     let scrub = proto::ScrubWish { deep: true, unix_ms: 5 };
-    state.apply(&Command::RequestScrubs { groups: vec![group], request: Some(scrub) });
+    state.apply(&Command::WishScrubs(WishScrubs { groups: vec![group.0], wish: Some(scrub) }));
     observer.look(2, &state, |_| Health::Up, &NO_SLOW_NODES, &mut log);
     let findings = ScrubFindings { damaged_pages: 2, mended_pages: 2, ..Default::default() };
     let mut end = ScrubEnd { group, deep: true, number: 5, findings };
-    state.apply(&Command::EndScrubs { unix_ms: 6, ends: vec![end] });
+    state.apply(&Command::EndScrubs(EndScrubs { unix_ms: 6, scrubs: vec![(&end).into()] }));
     observer.look(3, &state, |_| Health::Up, &NO_SLOW_NODES, &mut log);
     // A periodic scrub that finds nothing, then one that finds a difference.
     (end.number, end.findings) = (state.scrubs(group).deep_unix_ms, ScrubFindings::default());
-    state.apply(&Command::EndScrubs { unix_ms: u64::MAX - 9, ends: vec![end] });
+    state.apply(&Command::EndScrubs(EndScrubs { unix_ms: u64::MAX - 9, scrubs: vec![(&end).into()] }));
     observer.look(4, &state, |_| Health::Up, &NO_SLOW_NODES, &mut log);
     (end.number, end.findings.differences) = (state.scrubs(group).deep_unix_ms, 1);
-    state.apply(&Command::EndScrubs { unix_ms: u64::MAX - 8, ends: vec![end] });
+    state.apply(&Command::EndScrubs(EndScrubs { unix_ms: u64::MAX - 8, scrubs: vec![(&end).into()] }));
     observer.look(5, &state, |_| Health::Up, &NO_SLOW_NODES, &mut log);
     let object = format!("group {group}");
     let expected = [

@@ -10,7 +10,7 @@
 
 use std::net::IpAddr;
 
-use xsan_control_core::state::command::Command;
+use xsan_control_core::state::command::{Command, Fence};
 use xsan_control_core::state::error::StateError;
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::map::{Access, Volume};
@@ -98,7 +98,13 @@ impl Guests {
         let volume = state.map().volume_named(name).filter(|volume| may_be_guest(volume, owner));
         let Some(volume) = volume.filter(|_| libvirt::is_installed()) else { return Ok(()) };
         // A node that was cut off has an old state. After this command, which changes nothing, it has caught up.
-        self.handle.propose_and_apply(Command::Fence { volume: volume.id, nodes: Vec::new() }).await?;
+        self.handle
+            .propose_and_apply(Command::Fence(Fence {
+                volume: volume.id.0,
+                nodes: Vec::new(),
+                names: Vec::new(),
+            }))
+            .await?;
         let (state, own) = (self.handle.state(), self.handle.node());
         match state.map().volumes.get(&volume.id).and_then(|volume| volume.successor_of(own)) {
             Some(home) if self.phase(owner, name).await == Phase::Running => {

@@ -159,7 +159,7 @@ mod tests {
 
     use super::*;
     use xsan_control_core::sample::state;
-    use xsan_control_core::state::command::Command;
+    use xsan_control_core::state::command::{Attach, Command};
 
     const NODE: NodeId = NodeId(2);
     const VM: VolumeId = VolumeId(1);
@@ -178,7 +178,12 @@ mod tests {
         let mut state = state(3, 3);
         if attached {
             let (volume, incarnation) = ("vm".to_owned(), Incarnation(2));
-            assert!(!state.apply(&Command::Attach { volume, node: NODE, incarnation }).1.is_empty());
+            assert!(
+                !state
+                    .apply(&Command::Attach(Attach { volume, node: NODE.0, incarnation: incarnation.0 }))
+                    .1
+                    .is_empty()
+            );
         }
         state
     }

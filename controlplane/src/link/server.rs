@@ -23,7 +23,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
 use xsan_control_core::placement::{Proposal, ProposedChange};
 use xsan_control_core::state::ClusterState;
-use xsan_control_core::state::command::Command;
+use xsan_control_core::state::command::{Command, DataStarted, StoreFailed};
 use xsan_control_core::time::BootTime;
 use xsan_control_core::timing::{SLOW_REPORT_INTERVAL, SPACE_REPORT_INTERVAL};
 use xsan_protocol::error::Code;
@@ -227,7 +227,12 @@ impl LinkServer {
                 }
                 continue;
             }
-            let command = Command::DataStarted { node, process, damaged_stores, replaces };
+            let command = Command::DataStarted(DataStarted {
+                node: node.0,
+                process: Some((&process).into()),
+                damaged_stores: damaged_stores.iter().map(Into::into).collect(),
+                replaces: replaces.map_or(0, |run| run.0),
+            });
             if let Err(error) = self.handle.propose(command).await {
                 tracing::warn!(
                     code = error.code().number(),
@@ -378,7 +383,8 @@ impl LinkServer {
         if self.handle.watch_state().wait_for(is_due).await.is_err() {
             return;
         }
-        let command = Command::StoreFailed { node, incarnation, store };
+        let command =
+            Command::StoreFailed(StoreFailed { node: node.0, incarnation: incarnation.0, store: store.0 });
         while let Err(error) = self.handle.propose(command.clone()).await {
             tracing::warn!(code = error.code().number(), "the failed store is not reported yet: {error}");
             tokio::time::sleep(RETRY_INTERVAL).await;

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::attach::is_owned_by_other;
-use xsan_control_core::state::command::{Command, Reply};
+use xsan_control_core::state::command::{Attach, Command, Detach, Fence, Open, Reply};
 use xsan_control_core::state::error::StateError;
 use xsan_control_core::timing::LEADER_WAIT;
 use xsan_protocol::error::Code;
@@ -174,9 +174,9 @@ impl LinkServer {
         }
         let volume = name.clone();
         let command = if is_old {
-            Command::Attach { volume, node, incarnation }
+            Command::Attach(Attach { volume, node: node.0, incarnation: incarnation.0 })
         } else {
-            Command::Open { volume, node, incarnation, owner: owner.clone() }
+            Command::Open(Open { volume, node: node.0, incarnation: incarnation.0, owner: owner.clone() })
         };
         match self.handle.propose_and_apply(command).await? {
             Reply::Volume(volume) => Ok(*volume),
@@ -245,7 +245,11 @@ impl LinkServer {
                     }
                     Some(Due::Attach { name }) => {
                         tracing::warn!(%name, "an open volume is not attached; attaching it again");
-                        let command = Command::Attach { volume: name, node, incarnation };
+                        let command = Command::Attach(Attach {
+                            volume: name,
+                            node: node.0,
+                            incarnation: incarnation.0,
+                        });
                         self.handle.propose(command).await.map(drop)
                     }
                     None => break,
@@ -269,7 +273,13 @@ impl LinkServer {
         name: Layer,
         incarnation: Incarnation,
     ) -> Result<(), ProposeError> {
-        self.end_attachment(Command::Detach { volume, node: self.handle.node(), incarnation, name }).await
+        self.end_attachment(Command::Detach(Detach {
+            volume: volume.0,
+            node: self.handle.node().0,
+            incarnation: incarnation.0,
+            name: name.0,
+        }))
+        .await
     }
 
     async fn end_attachment(&self, command: Command) -> Result<(), ProposeError> {
@@ -295,10 +305,15 @@ impl LinkServer {
             // A snapshot has the same name in each run of the data process.
             let command = if state.feature_level() < FeatureLevel::POLICIES || attached.snapshot_of.is_some()
             {
-                Command::Detach { volume, node, incarnation, name }
+                Command::Detach(Detach {
+                    volume: volume.0,
+                    node: node.0,
+                    incarnation: incarnation.0,
+                    name: name.0,
+                })
             } else {
                 // The owner may come back.
-                Command::Fence { volume, nodes: vec![(node, name)] }
+                Command::Fence(Fence { volume: volume.0, nodes: vec![node.0], names: vec![name.0] })
             };
             if let Err(error) = self.end_attachment(command).await {
                 let code = error.code().number();

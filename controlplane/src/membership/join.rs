@@ -3,8 +3,7 @@
 //! Used by the internal service. xsan-node sends the request before it starts Raft.
 //! It repeats the request with the same `instance` until it gets an answer, so a lost answer costs no id.
 
-use xsan_control_core::state::command::{Command, NewNode};
-use xsan_control_core::state::command_encoding::CommandError;
+use xsan_control_core::state::command::{Command, CommandError, NewNode};
 use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto;
@@ -43,10 +42,10 @@ pub fn command(request: proto::JoinRequest) -> Result<Command, Refusal> {
         founder: false,
         feature_level: request.feature_level,
     };
-    let new = NewNode::try_from(message).map_err(|error: CommandError| Refusal {
+    let new = NewNode::try_from(&message).map_err(|error: CommandError| Refusal {
         code: Code::InvalidArgument,
         object,
         message: error.to_string(),
     })?;
-    Ok(Command::AddNode(new))
+    Ok(Command::AddNode(new.into()))
 }

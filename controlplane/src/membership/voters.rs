@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use xsan_control_core::state::command::{Command, Reply};
+use xsan_control_core::state::command::{Command, RemoveNode, Reply};
 use xsan_control_core::voters::{hand_over, retiring, wanted};
 use xsan_protocol::ids::NodeId;
 
@@ -52,7 +52,7 @@ pub async fn reconcile(handle: &RaftHandle) -> Result<(), ProposeError> {
 /// Removes a node from the map.
 /// The node learns of its removal from its own log, or from the answer to its next beat.
 async fn remove(handle: &RaftHandle, node: NodeId) -> Result<(), ProposeError> {
-    match handle.propose_here(Command::RemoveNode { node }).await? {
+    match handle.propose_here(Command::RemoveNode(RemoveNode { node: node.0 })).await? {
         Reply::Refused(refusal) => {
             tracing::debug!(
                 code = refusal.code.number(),

@@ -76,7 +76,7 @@ pub fn forecast(survey: &Survey, mut state: ClusterState, joined: Option<(Replic
             GroupChange { expected, settle: true, ..change.clone() }
         };
         let settled = changes.iter().map(settled).collect();
-        state.apply(&Command::ReconfigureGroups(changes));
+        state.apply(&Command::ReconfigureGroups(changes.into_iter().collect()));
         state.apply(&Command::ReconfigureGroups(settled));
     }
     let percent = |space: &StoreSpace| space.used_bytes.saturating_mul(100) / space.capacity_bytes.max(1);

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_control_core::state::command::{Command, NewNode, Reply};
+use xsan_control_core::state::command::{Command, DataStarted, LeaveNode, NewNode, Reply, SetMaintenance};
 use xsan_control_core::state::error::{Refusal, StateError};
 use xsan_control_core::state::{ClusterState, Departure};
 use xsan_protocol::error::Code;
@@ -52,7 +52,7 @@ pub fn maintenance(survey: &Survey, node: &Node, request: &proto::SetMaintenance
     });
     let refusal = refusal
         .or_else(|| (request.on && !force && !has_majority(survey, node, true)).then(|| vote_needed(node)));
-    let command = Command::SetMaintenance { node: node.id, on: request.on, force };
+    let command = Command::SetMaintenance(SetMaintenance { node: node.id.0, on: request.on, force });
     Planned { command, plan, refusal }
 }
 
@@ -83,7 +83,8 @@ pub fn vote_needed(node: &Node) -> Refusal {
 pub fn removal(survey: &Survey, node: &Node, request: &proto::RemoveNodeRequest) -> Planned {
     let mut plan = plan(survey, node);
     if request.cancel {
-        let command = Command::LeaveNode { node: node.id, departure: Departure::Stays };
+        let command =
+            Command::LeaveNode(LeaveNode { node: node.id.0, departure: Departure::Stays.to_message() });
         return Planned { command, plan, refusal: None };
     }
     let full = plan_moves(survey, node, request.force, &mut plan);
@@ -99,7 +100,7 @@ pub fn removal(survey: &Survey, node: &Node, request: &proto::RemoveNodeRequest)
             .or(full)
             .or_else(|| refuse_dead_only_copy(survey, node, lost.len()))
     };
-    let command = Command::LeaveNode { node: node.id, departure };
+    let command = Command::LeaveNode(LeaveNode { node: node.id.0, departure: departure.to_message() });
     Planned { command, plan, refusal }
 }
 
@@ -148,7 +149,7 @@ fn join(state: &mut ClusterState, capacity_bytes: u64, failure_domain: String) -
         founder: false,
         feature_level: state.feature_level(),
     };
-    let node = match state.apply(&Command::AddNode(new)).0 {
+    let node = match state.apply(&Command::AddNode(new.into())).0 {
         Reply::Node(node) => node,
         Reply::Refused(refusal) => return Err(refusal),
         reply => unreachable!("a join succeeds or is refused: {reply:?}"),
@@ -171,7 +172,12 @@ fn join(state: &mut ClusterState, capacity_bytes: u64, failure_domain: String) -
         opens_stores: false,
         stores: vec![store],
     };
-    state.apply(&Command::DataStarted { node, process, damaged_stores: Vec::new(), replaces: None });
+    state.apply(&Command::DataStarted(DataStarted {
+        node: node.0,
+        process: Some((&process).into()),
+        damaged_stores: Vec::new(),
+        replaces: 0,
+    }));
     Ok(replica)
 }
 
@@ -203,7 +209,7 @@ fn plan_moves(survey: &Survey, node: &Node, is_lost: bool, plan: &mut proto::Nod
     let mut state = (*survey.state).clone();
     let before = forecast(survey, state.clone(), None).shortage;
     // If the state refuses the command, nothing moves, and the API returns the reason.
-    state.apply(&Command::LeaveNode { node: node.id, departure });
+    state.apply(&Command::LeaveNode(LeaveNode { node: node.id.0, departure: departure.to_message() }));
     let after = forecast(survey, state, None);
     add_forecast(plan, survey, &after);
     let Forecast { shortage, .. } = after;

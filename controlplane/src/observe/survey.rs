@@ -154,7 +154,7 @@ fn skew_ms(asked: u64, remote: u64, answered: u64) -> u64 {
 mod tests {
     use super::super::sample::{answers, process, state, survey};
     use super::*;
-    use xsan_control_core::state::command::Command;
+    use xsan_control_core::state::command::{Command, DataStarted, StoreFailed};
     use xsan_protocol::ids::{Incarnation, StoreId};
 
     /// The map keeps its acting members when no member is left that could replace them.
@@ -168,14 +168,18 @@ mod tests {
         };
         assert_eq!((acting(&state, &[]), acting(&state, &[2]), acting(&state, &[1, 2, 3])), (3, 2, 0));
         let (node, incarnation, store) = (NodeId(2), Incarnation(2), StoreId(2));
-        state.apply(&Command::StoreFailed { node, incarnation, store });
+        state.apply(&Command::StoreFailed(StoreFailed {
+            node: node.0,
+            incarnation: incarnation.0,
+            store: store.0,
+        }));
         assert_eq!(acting(&state, &[]), 2);
-        state.apply(&Command::DataStarted {
-            node: NodeId(3),
-            process: process(StoreId(3), Incarnation(9)),
+        state.apply(&Command::DataStarted(DataStarted {
+            node: 3,
+            process: Some((&process(StoreId(3), Incarnation(9))).into()),
             damaged_stores: vec![],
-            replaces: Some(Incarnation(3)),
-        });
+            replaces: 3,
+        }));
         assert_eq!(acting(&state, &[]), 1, "node 3 has restarted with a new incarnation");
     }
 

@@ -14,8 +14,7 @@ use openraft::impls::BasicNode;
 use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, Membership};
 use prost::Message;
-use xsan_control_core::state::command::Command;
-use xsan_control_core::state::command_encoding::CommandError;
+use xsan_control_core::state::command::{Command, CommandError};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto;
@@ -164,7 +163,7 @@ pub fn entry_record(entry: &Entry) -> proto::LogRecord {
     let position = position(&entry.log_id);
     let payload = match &entry.payload {
         EntryPayload::Blank => None,
-        EntryPayload::Normal(command) => Some(Payload::Command(command.into())),
+        EntryPayload::Normal(command) => Some(Payload::Command(command.clone().into())),
         EntryPayload::Membership(membership) => Some(Payload::Membership(membership_record(membership))),
     };
     proto::LogRecord { term: position.term, index: position.index, payload }

@@ -374,7 +374,7 @@ impl RaftHandle {
 
     async fn forward(&self, address: &str, command: &Command) -> Result<(Reply, MapVersion), ProposeError> {
         let mut client = self.channels.client(address).map_err(|_| ProposeError::NotLeader)?;
-        let call = client.propose(proto::ProposeRequest { command: command.encode() });
+        let call = client.propose(proto::ProposeRequest { command: command.to_bytes() });
         let answer = match tokio::time::timeout(TRY_WAIT + RETRY_INTERVAL, call).await {
             Ok(Ok(answer)) => answer.into_inner(),
             Ok(Err(status)) if status.code() == tonic::Code::FailedPrecondition => {
@@ -429,13 +429,13 @@ fn unless_refused(reply: Reply) -> Result<Reply, ProposeError> {
 /// Whether an earlier attempt with an unknown outcome may have done the work already.
 /// A volume that is not found now may have been deleted by that attempt.
 fn already_done(command: &Command, refusal: &Refusal) -> bool {
-    matches!(command, Command::DeleteVolume { .. }) && refusal.code == Code::VolumeNotFound
+    matches!(command, Command::DeleteVolume(_)) && refusal.code == Code::VolumeNotFound
 }
 
 /// Refuses a command that does not fit into a message between nodes.
 /// Once in the log, it could never be replicated, and it would block every later entry.
 fn too_large(command: &Command) -> Option<Refusal> {
-    let bytes = command.encode().len();
+    let bytes = command.encoded_len();
     (bytes > COMMAND_BYTES_MAX).then(|| Refusal {
         code: Code::InvalidArgument,
         object: "cluster".to_owned(),

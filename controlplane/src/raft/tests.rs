@@ -60,7 +60,7 @@ fn command(index: u64, name: &str) -> Entry {
         founder: index == 1,
         feature_level: FeatureLevel::HIGHEST,
     };
-    Entry::new(LogId::new_term_index(1, index), EntryPayload::Normal(Command::AddNode(new)))
+    Entry::new(LogId::new_term_index(1, index), EntryPayload::Normal(Command::AddNode(new.into())))
 }
 
 /// Regression: all entries that a follower lacked were sent in one message.

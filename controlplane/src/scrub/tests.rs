@@ -1,5 +1,5 @@
 use xsan_control_core::sample::{NOW_UNIX_MS, state};
-use xsan_control_core::state::command::SettingsChange;
+use xsan_control_core::state::command::{EndScrubs, SettingsChange, WishScrubs};
 
 use super::*;
 
@@ -15,9 +15,14 @@ fn end(state: &mut ClusterState, order: &ScrubOrder, now: u64) {
     let group = GroupId(order.group);
     let end = ScrubEnd { group, deep: order.deep, number: order.number, findings };
     assert!(is_unrecorded(state, &end));
-    state.apply(&Command::EndScrubs { unix_ms: now, ends: vec![end] });
+    state.apply(&Command::EndScrubs(EndScrubs { unix_ms: now, scrubs: vec![(&end).into()] }));
     assert!(!is_unrecorded(state, &end), "a result counts once");
-    assert!(state.apply(&Command::EndScrubs { unix_ms: now, ends: vec![end] }).1.is_empty());
+    assert!(
+        state
+            .apply(&Command::EndScrubs(EndScrubs { unix_ms: now, scrubs: vec![(&end).into()] }))
+            .1
+            .is_empty()
+    );
 }
 
 #[test]
@@ -50,7 +55,7 @@ fn a_requested_scrub_comes_first_and_stays_due_until_it_ends() {
     let before =
         all_orders(&state, now).into_iter().find(|order| order.group == group.0).expect("the group is due");
     let scrub = xsan_protocol::proto::ScrubWish { deep: true, unix_ms: now };
-    state.apply(&Command::RequestScrubs { groups: vec![group, GroupId(1)], request: Some(scrub) });
+    state.apply(&Command::WishScrubs(WishScrubs { groups: vec![group.0, 1], wish: Some(scrub) }));
     let primary = state.map().groups[&group].primary.expect("the group has a primary");
     let requested = orders(&state, primary, now).orders[0];
     assert_eq!(requested, ScrubOrder { group: group.0, deep: true, number: now });
@@ -59,8 +64,8 @@ fn a_requested_scrub_comes_first_and_stays_due_until_it_ends() {
     assert_eq!(orders(&state, primary, now).orders[0], requested);
     end(&mut state, &requested, now + 2);
     assert!(all_orders(&state, now + 2).iter().all(|order| order.group != group.0));
-    state.apply(&Command::RequestScrubs { groups: vec![group], request: Some(scrub) });
-    state.apply(&Command::RequestScrubs { groups: vec![group], request: None });
+    state.apply(&Command::WishScrubs(WishScrubs { groups: vec![group.0], wish: Some(scrub) }));
+    state.apply(&Command::WishScrubs(WishScrubs { groups: vec![group.0], wish: None }));
     assert!(all_orders(&state, now + 2).iter().all(|order| order.group != group.0));
 }
 
@@ -76,12 +81,12 @@ fn disabled_scrubs_are_never_due_and_overdue_ones_are_reported() {
     assert_eq!(late(&state, NOW_UNIX_MS + 2 * DAY), 0);
     assert_eq!(late(&state, NOW_UNIX_MS + 2 * DAY + 1), 256);
     let off = SettingsChange { scrub_interval: Some(Duration::ZERO), ..SettingsChange::default() };
-    state.apply(&Command::ChangeSettings(off));
+    state.apply(&Command::ChangeSettings(off.into()));
     assert_eq!(late(&state, NOW_UNIX_MS + 3 * DAY), 0);
     assert!(all_orders(&state, NOW_UNIX_MS + 3 * DAY).iter().all(|order| order.deep));
     assert_eq!(late(&state, NOW_UNIX_MS + 15 * DAY), 256);
     let off = SettingsChange { deep_scrub_interval: Some(Duration::ZERO), ..off };
-    state.apply(&Command::ChangeSettings(off));
+    state.apply(&Command::ChangeSettings(off.into()));
     assert_eq!(all_orders(&state, NOW_UNIX_MS + 99 * DAY), []);
 }
 

@@ -10,7 +10,10 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use prost::Message;
-use xsan_control_core::state::command::{Command, GroupChange, SettingsChange};
+use xsan_control_core::state::command::{
+    Attach, Command, DataStarted, DeleteVolume, Detach, EndScrubs, GroupChange, LeaveNode, RemoveNode,
+    ResizeVolume, SetMaintenance, SettingsChange, StoreFailed, WishScrubs,
+};
 use xsan_control_core::state::scrub::ScrubEnd;
 use xsan_control_core::state::{ClusterState, Departure};
 use xsan_dataplane::testing::Random;
@@ -50,7 +53,7 @@ pub fn replay(history: &str) -> anyhow::Result<()> {
     let mut state = ClusterState::default();
     for (number, recorded) in history.lines().enumerate() {
         let (encoded, _) = recorded.split_once(' ').context("a line has three words")?;
-        let command = Command::decode(&unhex(encoded).context("a command is in hexadecimal")?)?;
+        let command = Command::from_bytes(&unhex(encoded).context("a command is in hexadecimal")?)?;
         let found = line(&mut state, &command);
         anyhow::ensure!(found.trim_end() == recorded, "command {number}, {command}: the state differs");
     }
@@ -60,7 +63,12 @@ pub fn replay(history: &str) -> anyhow::Result<()> {
 /// Applies a command and returns its line of the history.
 fn line(state: &mut ClusterState, command: &Command) -> String {
     state.apply(command);
-    format!("{} {} {:016x}\n", hex(&command.encode()), state.version(), crc64(&state.image().encode_to_vec()))
+    format!(
+        "{} {} {:016x}\n",
+        hex(&command.to_bytes()),
+        state.version(),
+        crc64(&state.image().encode_to_vec())
+    )
 }
 
 pub fn hex(bytes: &[u8]) -> String {
@@ -87,15 +95,19 @@ fn add_node(node: u32) -> Command {
         founder: node == 1,
         ..Default::default()
     };
-    let command = proto::Command { body: Some(proto::command::Body::AddNode(new)) };
-    Command::try_from(command).expect("a node with an address")
+    Command::AddNode(new)
 }
 
 fn started(state: &ClusterState, node: u32, start: u64) -> Command {
     let mut process = process(node);
     process.incarnation = Incarnation(u64::from(node) * 1000 + start);
     let replaces = state.registered(NodeId(node));
-    Command::DataStarted { node: NodeId(node), process, damaged_stores: Vec::new(), replaces }
+    Command::DataStarted(DataStarted {
+        node,
+        process: Some((&process).into()),
+        damaged_stores: Vec::new(),
+        replaces: replaces.map_or(0, |run| run.0),
+    })
 }
 
 fn random_command(random: &mut Random, state: &ClusterState, number: u64) -> Command {
@@ -106,41 +118,56 @@ fn random_command(random: &mut Random, state: &ClusterState, number: u64) -> Com
     let store = StoreId(u64::from(node.0) * 100 + random.below(2));
     match random.below(20) {
         0 => started(state, node.0, number),
-        1 => Command::StoreFailed { node, incarnation, store },
+        1 => Command::StoreFailed(StoreFailed { node: node.0, incarnation: incarnation.0, store: store.0 }),
         2 | 3 => new_volume(&name, volume, number),
-        4 => Command::ResizeVolume {
+        4 => Command::ResizeVolume(ResizeVolume {
             name,
             size_bytes: (1 + random.below(9)) << 20,
             allow_shrink: random.below(2) == 0,
-        },
-        5 => Command::DeleteVolume { volume: VolumeId(volume) },
-        6 => Command::Attach { volume: name, node, incarnation },
+        }),
+        5 => Command::DeleteVolume(DeleteVolume { volume }),
+        6 => Command::Attach(Attach { volume: name, node: node.0, incarnation: incarnation.0 }),
         7 => {
             let volume = VolumeId(volume);
             let known = state.map().volumes.get(&volume);
             let name = known.and_then(|volume| volume.name_for(node)).unwrap_or_default();
-            Command::Detach { volume, node, incarnation, name }
+            Command::Detach(Detach {
+                volume: volume.0,
+                node: node.0,
+                incarnation: incarnation.0,
+                name: name.0,
+            })
         }
-        8 => Command::SetMaintenance { node, on: random.below(2) == 0, force: random.below(4) == 0 },
-        9 => Command::LeaveNode {
-            node,
-            departure: [Departure::Stays, Departure::Leaving][random.below(2) as usize],
-        },
-        10 => Command::RemoveNode { node },
-        11 => Command::ChangeSettings(SettingsChange {
-            down_out_interval: Some(Duration::from_secs(60 + random.below(600))),
-            scrub_bytes_per_second: Some((1 + random.below(90)) << 20),
-            demote_slow_nodes: Some(random.below(2) == 0),
-            ..SettingsChange::default()
+        8 => Command::SetMaintenance(SetMaintenance {
+            node: node.0,
+            on: random.below(2) == 0,
+            force: random.below(4) == 0,
         }),
-        12 => Command::RequestScrubs {
-            groups: groups(random, state, 2).into_iter().map(|group| group.id).collect(),
-            request: Some(proto::ScrubWish { deep: random.below(2) == 0, unix_ms: number }),
-        },
-        13 => Command::EndScrubs {
+        9 => Command::LeaveNode(LeaveNode {
+            node: node.0,
+            departure: [Departure::Stays, Departure::Leaving][random.below(2) as usize].to_message(),
+        }),
+        10 => Command::RemoveNode(RemoveNode { node: node.0 }),
+        11 => Command::ChangeSettings(
+            SettingsChange {
+                down_out_interval: Some(Duration::from_secs(60 + random.below(600))),
+                scrub_bytes_per_second: Some((1 + random.below(90)) << 20),
+                demote_slow_nodes: Some(random.below(2) == 0),
+                ..SettingsChange::default()
+            }
+            .into(),
+        ),
+        12 => Command::WishScrubs(WishScrubs {
+            groups: groups(random, state, 2).into_iter().map(|group| group.id.0).collect(),
+            wish: Some(proto::ScrubWish { deep: random.below(2) == 0, unix_ms: number }),
+        }),
+        13 => Command::EndScrubs(EndScrubs {
             unix_ms: number,
-            ends: groups(random, state, 1).into_iter().map(|group| end(group.id, number)).collect(),
-        },
+            scrubs: groups(random, state, 1)
+                .into_iter()
+                .map(|group| (&end(group.id, number)).into())
+                .collect(),
+        }),
         _ => {
             let changes = groups(random, state, 3).into_iter().map(|group| change(random, state, &group));
             Command::ReconfigureGroups(changes.collect())
@@ -159,8 +186,7 @@ fn new_volume(name: &str, volume: u32, number: u64) -> Command {
         group_count: 4,
         ..Default::default()
     };
-    let command = proto::Command { body: Some(proto::command::Body::CreateVolume(new)) };
-    Command::try_from(command).expect("the number of groups is a power of two")
+    Command::CreateVolume(new)
 }
 
 fn end(group: GroupId, number: u64) -> ScrubEnd {

@@ -13,7 +13,9 @@ use xsan_control_core::lease::Grant;
 use xsan_control_core::lease::{Beat, Health};
 use xsan_control_core::placement::Proposal;
 use xsan_control_core::state::ClusterState;
-use xsan_control_core::state::command::{Command, GroupChange, NewNode, NewVolume, SettingsChange};
+use xsan_control_core::state::command::{
+    Command, DataStarted, GroupChange, NewNode, NewVolume, SettingsChange, StoreFailed,
+};
 use xsan_control_core::time::BootTime;
 use xsan_control_core::timing::{BEAT_INTERVAL, CONTROLLER_TICK, RaftTiming};
 use xsan_protocol::feature::FeatureLevel;
@@ -121,33 +123,39 @@ impl World {
 
     pub fn add_to_cluster(&mut self, host: usize) {
         let node = self.hosts[host].node;
-        self.control.apply(&Command::AddNode(NewNode {
-            cluster_id: "sim".to_owned(),
-            name: format!("node-{node}"),
-            address: "127.0.0.1".parse().expect("an address"),
-            control_port: 8080,
-            failure_domain: String::new(),
-            instance: u64::from(node.0),
-            founder: true,
-            feature_level: FeatureLevel::HIGHEST,
-        }));
+        self.control.apply(&Command::AddNode(
+            NewNode {
+                cluster_id: "sim".to_owned(),
+                name: format!("node-{node}"),
+                address: "127.0.0.1".parse().expect("an address"),
+                control_port: 8080,
+                failure_domain: String::new(),
+                instance: u64::from(node.0),
+                founder: true,
+                feature_level: FeatureLevel::HIGHEST,
+            }
+            .into(),
+        ));
         assert!(self.control.state.map().nodes.contains_key(&node));
     }
 
     pub fn create_volume(&mut self) {
-        self.control.apply(&Command::CreateVolume(NewVolume {
-            name: "v".to_owned(),
-            size_bytes: 64 << 30,
-            replica_count: self.plan.replica_count,
-            policy: String::new(),
-            durability: if self.plan.every_write { Durability::EveryWrite } else { Durability::OnFlush },
-            durability_is_given: false,
-            access: Default::default(),
-            default_replica_count: 0,
-            created_unix_ms: 0,
-            request: 1,
-            group_count: self.plan.group_count,
-        }));
+        self.control.apply(&Command::CreateVolume(
+            NewVolume {
+                name: "v".to_owned(),
+                size_bytes: 64 << 30,
+                replica_count: self.plan.replica_count,
+                policy: String::new(),
+                durability: if self.plan.every_write { Durability::EveryWrite } else { Durability::OnFlush },
+                durability_is_given: false,
+                access: Default::default(),
+                default_replica_count: 0,
+                created_unix_ms: 0,
+                request: 1,
+                group_count: self.plan.group_count,
+            }
+            .into(),
+        ));
         assert_eq!(self.control.state.map().volumes.len(), 1);
         self.create_policies();
         let change = SettingsChange {
@@ -156,7 +164,7 @@ impl World {
             fill_limit_percent: self.plan.crowded,
             ..Default::default()
         };
-        self.control.apply(&Command::ChangeSettings(change));
+        self.control.apply(&Command::ChangeSettings(change.into()));
         assert_eq!(
             self.control.state.settings().down_out_interval.as_nanos(),
             u128::from(self.plan.down_out_ns)
@@ -209,7 +217,15 @@ impl World {
         if let Some((process, damaged_stores)) = this.control.link.process().filter(|_| runs) {
             let (node, process, damaged_stores) = (this.node, process.clone(), damaged_stores.to_vec());
             let replaces = registered(&this.control.known, node);
-            self.propose(host, Command::DataStarted { node, process, damaged_stores, replaces });
+            self.propose(
+                host,
+                Command::DataStarted(DataStarted {
+                    node: node.0,
+                    process: Some((&process).into()),
+                    damaged_stores: damaged_stores.iter().map(Into::into).collect(),
+                    replaces: replaces.map_or(0, |run| run.0),
+                }),
+            );
         }
         self.after(RETRY, Event::Register { host, generation });
     }
@@ -248,7 +264,14 @@ impl World {
         let (node, control_generation) = (this.node, this.control.generation);
         let incarnation = this.process.as_ref().expect("checked above").incarnation;
         for store in failed_stores {
-            self.propose(host, Command::StoreFailed { node, incarnation, store });
+            self.propose(
+                host,
+                Command::StoreFailed(StoreFailed {
+                    node: node.0,
+                    incarnation: incarnation.0,
+                    store: store.0,
+                }),
+            );
         }
         self.after(1, Event::Beat { host, generation: control_generation, again: false });
         self.forward_lease(host);
@@ -422,8 +445,9 @@ impl World {
             self.hosts[host].out = is_out;
         }
         for command in commands {
-            if let Command::ReconfigureGroups(changes) = &command {
-                self.check_room(changes, &reported);
+            if let Command::ReconfigureGroups(batch) = &command {
+                let changes: Vec<_> = batch.changes.iter().map(GroupChange::from).collect();
+                self.check_room(&changes, &reported);
                 self.log(|| {
                     format!("plan: {}", changes.iter().map(describe_change).collect::<Vec<_>>().join(", "))
                 });

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use xsan_control_core::state::command::Command;
+use xsan_control_core::state::command::{Command, SetPolicy};
 use xsan_dataplane::replication::GroupOperation;
 use xsan_dataplane::store::StoreSpace;
 use xsan_dataplane::volume::Route;
@@ -88,7 +88,9 @@ impl World {
             Some(lineage) if self.random.one_in(3) => {
                 self.propose(host, Command::CancelMove(CancelMove { lineage }))
             }
-            _ => self.propose(host, Command::SetPolicy { volume: VOLUME, policy, related: true }),
+            _ => {
+                self.propose(host, Command::SetPolicy(SetPolicy { volume: VOLUME.0, policy, related: true }))
+            }
         }
     }
 
@@ -107,7 +109,11 @@ impl World {
             }
             self.propose(
                 0,
-                Command::SetPolicy { volume: VOLUME, policy: POLICIES[0].0.to_owned(), related: true },
+                Command::SetPolicy(SetPolicy {
+                    volume: VOLUME.0,
+                    policy: POLICIES[0].0.to_owned(),
+                    related: true,
+                }),
             );
             self.run_for(self.now + SECOND)?;
         }
@@ -117,10 +123,12 @@ impl World {
     /// Notes the stages of moves that were committed.
     pub fn note_moves(&mut self, command: &Command) {
         match command {
-            Command::AdvanceMove { stage: MoveStage::Copying, .. } => {
+            Command::AdvanceMove(advance) if advance.stage == MoveStage::Copying as u32 => {
                 self.count("volume moved to another pool")
             }
-            Command::AdvanceMove { stage: MoveStage::Turning, .. } => self.count("move reversed"),
+            Command::AdvanceMove(advance) if advance.stage == MoveStage::Turning as u32 => {
+                self.count("move reversed")
+            }
             Command::RemovePool(_) => self.count("pool removed"),
             _ => {}
         }

@@ -14,7 +14,7 @@ use super::moves::is_known;
 use crate::lease::{Health, LeaseTable};
 use crate::state::ClusterState;
 use crate::state::attach::{Claim, is_owned_by_other};
-use crate::state::command::Command;
+use crate::state::command::{Command, EndOpen, Fence};
 use crate::time::BootTime;
 use crate::timing::CLAIM_MAX;
 
@@ -52,7 +52,12 @@ fn decide(
 ) -> Option<Command> {
     let end = |granted| {
         let (volume, node) = (claim.volume, claim.node.unwrap_or_default());
-        Some(Command::EndOpen { volume, node, owner: claim.owner.clone(), granted })
+        Some(Command::EndOpen(EndOpen {
+            volume: volume.0,
+            node: node.0,
+            owner: claim.owner.clone(),
+            granted,
+        }))
     };
     let is_gone = |node: NodeId| leases.health(now, node, state.registered(node)) == Health::Gone;
     let Some(volume) = state.map().volumes.get(&claim.volume) else { return end(false) };
@@ -65,7 +70,11 @@ fn decide(
         .filter_map(|node| Some((node, volume.name_for(node)?)))
         .collect();
     if !gone.is_empty() {
-        return Some(Command::Fence { volume: claim.volume, nodes: gone });
+        return Some(Command::Fence(Fence {
+            volume: claim.volume.0,
+            nodes: gone.iter().map(|(node, _)| node.0).collect(),
+            names: gone.iter().map(|(_, name)| name.0).collect(),
+        }));
     }
     if is_owned_by_other(volume, &claim.owner) {
         // An owner without attachments had a data process that died, and has not come back.

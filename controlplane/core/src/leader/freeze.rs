@@ -18,7 +18,7 @@ use xsan_protocol::mutation::Mutation;
 use super::moves::is_known;
 use crate::lease::LeaseTable;
 use crate::state::ClusterState;
-use crate::state::command::Command;
+use crate::state::command::{Command, EndSnapshot};
 use crate::time::BootTime;
 use crate::timing::FREEZE_MAX;
 
@@ -44,7 +44,7 @@ impl Freezes {
             let seen = *self.seen.entry(request).or_insert(now);
             let taken = is_complete(now, state, leases, freeze.since);
             let is_late = freeze.since <= self.inherited || now.since(seen) >= FREEZE_MAX;
-            (taken || is_late).then_some(Command::EndSnapshot { request, taken })
+            (taken || is_late).then_some(Command::EndSnapshot(EndSnapshot { request, taken }))
         })
     }
 }
@@ -75,7 +75,7 @@ mod tests {
 
     use super::*;
     use crate::sample;
-    use crate::state::command::NewSnapshots;
+    use crate::state::command::{EndSnapshot, NewSnapshots};
 
     /// Regression: a new leader waited for `FREEZE_MAX` again, although the writes had waited for its election.
     #[test]
@@ -84,10 +84,10 @@ mod tests {
         let mut first = Freezes::new(&state);
         let snapshots = vec![(VolumeId(1), "a".to_owned())];
         let new = NewSnapshots { snapshots, created_unix_ms: 0, request: 7, content_id: 0 };
-        state.apply(&Command::BeginSnapshot(new));
+        state.apply(&Command::BeginSnapshot(new.into()));
         // No node has confirmed the map, and all may have leases.
         let (start, leases) = (BootTime(0), LeaseTable::new(BootTime(0), Duration::from_secs(2)));
-        let failed = Some(Command::EndSnapshot { request: 7, taken: false });
+        let failed = Some(Command::EndSnapshot(EndSnapshot { request: 7, taken: false }));
         assert_eq!(first.decide(start, &state, &leases), None);
         assert_eq!(first.decide(start + FREEZE_MAX, &state, &leases), failed);
         assert_eq!(Freezes::new(&state).decide(start, &state, &leases), failed);

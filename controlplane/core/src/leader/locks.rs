@@ -11,7 +11,7 @@ use xsan_protocol::ids::{NodeId, VolumeId};
 use super::moves::is_known;
 use crate::lease::{Health, LeaseTable};
 use crate::state::ClusterState;
-use crate::state::command::Command;
+use crate::state::command::{Command, EndLockClaim, Fence};
 use crate::state::locks::LockClaim;
 use crate::time::BootTime;
 use crate::timing::{HOST_HEARD, HOST_SILENT};
@@ -41,8 +41,13 @@ fn decide(
     state: &ClusterState,
     leases: &LeaseTable,
 ) -> Option<Command> {
-    let end =
-        |granted| Some(Command::EndLockClaim { volume: claim.volume, nodes: claim.nodes.clone(), granted });
+    let end = |granted| {
+        Some(Command::EndLockClaim(EndLockClaim {
+            volume: claim.volume.0,
+            nodes: claim.nodes.iter().map(|node| node.0).collect(),
+            granted,
+        }))
+    };
     let Some(volume) = state.map().volumes.get(&claim.volume) else { return end(false) };
     let is_heard = |node: &NodeId| leases.heard(*node).is_some_and(|heard| now.since(heard) < HOST_HEARD);
     if claim.nodes.iter().any(is_heard) {
@@ -59,7 +64,11 @@ fn decide(
     let attached: Vec<_> =
         claim.nodes.iter().filter_map(|node| Some((*node, volume.name_for(*node)?))).collect();
     if !attached.is_empty() {
-        return Some(Command::Fence { volume: claim.volume, nodes: attached });
+        return Some(Command::Fence(Fence {
+            volume: claim.volume.0,
+            nodes: attached.iter().map(|(node, _)| node.0).collect(),
+            names: attached.iter().map(|(_, name)| name.0).collect(),
+        }));
     }
     if is_known(now, state, leases, claim.since) { end(true) } else { None }
 }

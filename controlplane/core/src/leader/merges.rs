@@ -11,7 +11,7 @@ use xsan_protocol::map::Merge;
 use xsan_protocol::mutation::Mutation;
 
 use crate::state::ClusterState;
-use crate::state::command::Command;
+use crate::state::command::{Command, DropLayer};
 
 /// The merges that this leader has seen, and since which map.
 #[derive(Debug, Default)]
@@ -32,7 +32,11 @@ impl Merges {
             let since = *self.0.entry((lineage, merge)).or_insert(state.version());
             let pool = state.map().volumes.of_lineage(lineage).next()?.pool;
             let is_empty = is_searched(state, pool, since, &searched);
-            (is_empty || Mutation::LayerDroppedEarly.is_on()).then_some(Command::DropLayer { lineage, merge })
+            (is_empty || Mutation::LayerDroppedEarly.is_on()).then_some(Command::DropLayer(DropLayer {
+                lineage: lineage.0,
+                from: merge.from.0,
+                into: merge.into.0,
+            }))
         })
     }
 }

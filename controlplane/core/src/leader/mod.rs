@@ -25,7 +25,7 @@ use crate::placement::planner::Planner;
 use crate::placement::reports::SpaceReports;
 use crate::placement::usage::Usage;
 use crate::state::ClusterState;
-use crate::state::command::Command;
+use crate::state::command::{Command, Detach};
 use crate::time::BootTime;
 use claims::Claims;
 use freeze::{Freezes, Thaws};
@@ -138,7 +138,8 @@ impl Term {
         let proposals = std::mem::take(&mut self.proposals);
         let usage = self.reports.usage(|node| serving(now, state, &self.leases, node));
         let changes = self.planner.plan(now, state, &mut self.leases, &proposals, slow, usage);
-        let changes = (!changes.is_empty()).then_some(Command::ReconfigureGroups(changes));
+        let changes =
+            (!changes.is_empty()).then_some(Command::ReconfigureGroups(changes.into_iter().collect()));
         [changes, self.detach_from_node_marked_out(now, state), self.continue_work(now, state)]
             .into_iter()
             .flatten()
@@ -179,7 +180,12 @@ impl Term {
         self.planner.out().iter().filter(is_gone).find_map(|&node| {
             let incarnation = state.registered(node)?;
             state.map().volumes.values().find_map(|volume| {
-                Some(Command::Detach { volume: volume.id, node, incarnation, name: volume.name_for(node)? })
+                Some(Command::Detach(Detach {
+                    volume: volume.id.0,
+                    node: node.0,
+                    incarnation: incarnation.0,
+                    name: volume.name_for(node)?.0,
+                }))
             })
         })
     }

@@ -11,7 +11,7 @@ use xsan_protocol::mutation::Mutation;
 use super::merges::is_searched;
 use crate::lease::{Health, LeaseTable};
 use crate::state::ClusterState;
-use crate::state::command::Command;
+use crate::state::command::{AdvanceMove, Command};
 use crate::time::BootTime;
 
 /// Lineages that are copied at the same time. Others wait, so that each move uses space in both pools only briefly.
@@ -40,7 +40,7 @@ pub fn decide(
                 is_searched(state, volume.pool, one.since, &searched)
             }
         };
-        is_over.then_some(Command::AdvanceMove { lineage: *lineage, stage: one.stage })
+        is_over.then_some(Command::AdvanceMove(AdvanceMove { lineage: lineage.0, stage: one.stage as u32 }))
     })
 }
 

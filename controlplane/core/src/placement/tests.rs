@@ -14,7 +14,10 @@ use super::decide::decide;
 use super::*;
 use crate::lease::Health;
 use crate::sample;
-use crate::state::command::{Command, GroupChange, NewNode, NewVolume, SettingsChange};
+use crate::state::command::{
+    Command, DataStarted, GroupChange, LeaveNode, NewNode, NewVolume, SetMaintenance, SettingsChange,
+    StoreFailed,
+};
 use crate::state::{ClusterState, Departure};
 use crate::timing::BALANCE_AFTER;
 
@@ -48,35 +51,41 @@ impl Cluster {
             settles: true,
         };
         (1..=node_count).for_each(|node| cluster.add_node(node));
-        cluster.state.apply(&Command::CreateVolume(NewVolume {
-            name: "vm".into(),
-            size_bytes: 1 << 30,
-            replica_count,
-            policy: String::new(),
-            durability: Durability::OnFlush,
-            durability_is_given: false,
-            access: Default::default(),
-            default_replica_count: 0,
-            created_unix_ms: 1,
-            request: 1,
-            group_count: GROUPS_PER_POOL,
-        }));
+        cluster.state.apply(&Command::CreateVolume(
+            NewVolume {
+                name: "vm".into(),
+                size_bytes: 1 << 30,
+                replica_count,
+                policy: String::new(),
+                durability: Durability::OnFlush,
+                durability_is_given: false,
+                access: Default::default(),
+                default_replica_count: 0,
+                created_unix_ms: 1,
+                request: 1,
+                group_count: GROUPS_PER_POOL,
+            }
+            .into(),
+        ));
         cluster.place();
         cluster.confirm_all();
         cluster
     }
 
     fn add_node(&mut self, node: u32) {
-        self.state.apply(&Command::AddNode(NewNode {
-            cluster_id: "c1".into(),
-            name: format!("node-{node}"),
-            address: "127.0.0.1".parse().expect("an address"),
-            control_port: 8080,
-            failure_domain: String::new(),
-            instance: u64::from(node),
-            founder: node == 1,
-            feature_level: FeatureLevel::HIGHEST,
-        }));
+        self.state.apply(&Command::AddNode(
+            NewNode {
+                cluster_id: "c1".into(),
+                name: format!("node-{node}"),
+                address: "127.0.0.1".parse().expect("an address"),
+                control_port: 8080,
+                failure_domain: String::new(),
+                instance: u64::from(node),
+                founder: node == 1,
+                feature_level: FeatureLevel::HIGHEST,
+            }
+            .into(),
+        ));
         self.start(node, 1, 7, false);
     }
 
@@ -94,10 +103,15 @@ impl Cluster {
         let process =
             DataProcess { boot_id: BootId(boot), ..sample::process(StoreId(u64::from(node)), incarnation) };
         let damaged = DamagedStore { store: process.stores[0].id, intact_groups: Vec::new() };
-        let damaged_stores = is_damaged.then_some(damaged).into_iter().collect();
+        let damaged_stores = is_damaged.then_some(&damaged).into_iter().map(Into::into).collect();
         let present = self.state.map().nodes[&NodeId(node)].data.as_ref();
         let replaces = present.map(|data| data.incarnation);
-        self.state.apply(&Command::DataStarted { node: NodeId(node), process, damaged_stores, replaces });
+        self.state.apply(&Command::DataStarted(DataStarted {
+            node,
+            process: Some((&process).into()),
+            damaged_stores,
+            replaces: replaces.map_or(0, |run| run.0),
+        }));
         let confirmed = MapVersion(0);
         self.nodes.insert(NodeId(node), NodeView { health: Health::Up, confirmed, slow: false });
     }
@@ -113,7 +127,11 @@ impl Cluster {
     fn fail_store(&mut self, node: NodeId) {
         let incarnation = self.state.map().nodes[&node].data.as_ref().expect("a data process").incarnation;
         let store = StoreId(u64::from(node.0));
-        self.state.apply(&Command::StoreFailed { node, incarnation, store });
+        self.state.apply(&Command::StoreFailed(StoreFailed {
+            node: node.0,
+            incarnation: incarnation.0,
+            store: store.0,
+        }));
     }
 
     fn confirm_all(&mut self) {
@@ -193,7 +211,7 @@ impl Cluster {
     fn apply(&mut self, changes: Vec<GroupChange>) {
         if !changes.is_empty() {
             let count = u32::try_from(changes.len()).expect("few");
-            let reply = self.state.apply(&Command::ReconfigureGroups(changes)).0;
+            let reply = self.state.apply(&Command::ReconfigureGroups(changes.into_iter().collect())).0;
             assert_eq!(reply, crate::state::command::Reply::Groups { changed: count, refused: 0 });
         }
     }
@@ -221,12 +239,15 @@ impl Cluster {
     }
 
     fn set_maintenance(&mut self, node: NodeId, on: bool) {
-        self.state.apply(&Command::SetMaintenance { node, on, force: true });
+        self.state.apply(&Command::SetMaintenance(SetMaintenance { node: node.0, on, force: true }));
         assert_eq!(self.state.is_in_maintenance(node), on);
     }
 
     fn leave(&mut self, node: NodeId, departure: Departure) {
-        let reply = self.state.apply(&Command::LeaveNode { node, departure }).0;
+        let reply = self
+            .state
+            .apply(&Command::LeaveNode(LeaveNode { node: node.0, departure: departure.to_message() }))
+            .0;
         assert_eq!(reply, crate::state::command::Reply::Done);
         self.place();
     }

@@ -19,7 +19,7 @@ use xsan_protocol::limits::{CLAIMS_MAX, NAME_BYTES_MAX};
 use xsan_protocol::map::{Access, Volume};
 use xsan_protocol::proto;
 
-use super::command::Reply;
+use super::command::{Attach, CommandError, Detach, EndOpen, Fence, Open, Reply, SetAccess, TakeOver};
 use super::error::StateError;
 use super::{ClusterState, Touched};
 
@@ -97,14 +97,9 @@ impl ClusterState {
     }
 
     /// Attaches a volume to a node, or adds a claim if others have used the volume.
-    pub(super) fn open(
-        &mut self,
-        name: &str,
-        node: NodeId,
-        incarnation: Incarnation,
-        owner: &str,
-        touched: &mut Touched,
-    ) -> Result<Reply, StateError> {
+    pub(super) fn open(&mut self, command: &Open, touched: &mut Touched) -> Result<Reply, StateError> {
+        let (name, owner) = (command.volume.as_str(), command.owner.as_str());
+        let (node, incarnation) = (NodeId(command.node), Incarnation(command.incarnation));
         let known = self.map.nodes.get(&node).ok_or(StateError::NodeNotFound { node })?;
         if !self.is_registered(node, incarnation) {
             return Err(StateError::LifeNotRegistered { name: known.name.clone() });
@@ -193,38 +188,33 @@ impl ClusterState {
     }
 
     /// Ends a claim. Does nothing if it has ended already.
-    pub(super) fn end_open(
-        &mut self,
-        id: VolumeId,
-        node: NodeId,
-        owner: &str,
-        granted: bool,
-        touched: &mut Touched,
-    ) -> Reply {
-        let node = (node != NodeId(0)).then_some(node);
+    pub(super) fn end_open(&mut self, command: &EndOpen, touched: &mut Touched) -> Result<Reply, StateError> {
+        let (id, owner, granted) = (VolumeId(command.volume), command.owner.as_str(), command.granted);
+        let node = (command.node != 0).then_some(NodeId(command.node));
         let is_meant = |claim: &Claim| (claim.volume, claim.node, claim.owner.as_str()) == (id, node, owner);
-        let Some(index) = self.claims.iter().position(is_meant) else { return Reply::Done };
+        let Some(index) = self.claims.iter().position(is_meant) else { return Ok(Reply::Done) };
         let claim = self.claims.remove(index);
         touched.volumes.insert(id);
         let Some(node) = node.filter(|node| granted && self.is_registered(*node, claim.incarnation)) else {
-            return Reply::Done;
+            return Ok(Reply::Done);
         };
         let is_reserved = self.is_reserved(id);
         let is_taken = |volume: &Volume| {
             (is_reserved || !volume.attached_nodes.is_empty()) && is_owned_by_other(volume, owner)
         };
         if self.map.volumes.get(&id).is_none_or(is_taken) {
-            return Reply::Done;
+            return Ok(Reply::Done);
         }
-        self.grant(id, node, owner, touched).unwrap_or(Reply::Done)
+        self.grant(id, node, owner, touched).or(Ok(Reply::Done))
     }
 
     /// Ends attachments of data processes that are dead or have no lease. The owner can come back.
-    pub(super) fn fence(&mut self, id: VolumeId, nodes: &[(NodeId, Layer)], touched: &mut Touched) -> Reply {
+    pub(super) fn fence(&mut self, command: &Fence, touched: &mut Touched) -> Result<Reply, StateError> {
+        let id = VolumeId(command.volume);
         let since = self.next_version();
-        let Some(volume) = self.map.volumes.get_mut(&id) else { return Reply::Done };
-        for (node, name) in nodes {
-            if volume.name_for(*node) == Some(*name) && volume.detach(*node) {
+        let Some(volume) = self.map.volumes.get_mut(&id) else { return Ok(Reply::Done) };
+        for (node, name) in command.nodes.iter().zip(&command.names) {
+            if volume.name_for(NodeId(*node)) == Some(Layer(*name)) && volume.detach(NodeId(*node)) {
                 touched.volumes.insert(id);
             }
         }
@@ -233,7 +223,7 @@ impl ClusterState {
             let locks = self.lock_claims.iter_mut().filter(|claim| claim.volume == id);
             locks.for_each(|claim| claim.since = since);
         }
-        Reply::Done
+        Ok(Reply::Done)
     }
 
     /// Fences all clients of an exclusive volume, except those of `owner`.
@@ -242,10 +232,10 @@ impl ClusterState {
     /// So these only get the claim, which fences the nodes that are down.
     pub(super) fn take_over(
         &mut self,
-        id: VolumeId,
-        owner: &str,
+        command: &TakeOver,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let (id, owner) = (VolumeId(command.volume), command.owner.as_str());
         check_owner(owner)?;
         let known = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
         self.check_no_task(known)?;
@@ -295,10 +285,11 @@ impl ClusterState {
 
     pub(super) fn set_access(
         &mut self,
-        id: VolumeId,
-        access: Access,
+        command: &SetAccess,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let id = VolumeId(command.volume);
+        let access = Access::from_message(command.access).ok_or(CommandError::Field { field: "access" })?;
         let volume = self.changeable(id)?;
         self.check_no_running_task(volume)?;
         if access == Access::Exclusive && volume.access != access && !volume.attached_nodes.is_empty() {
@@ -315,13 +306,9 @@ impl ClusterState {
         Ok(Reply::Volume(Box::new(self.map.volumes[&id].clone())))
     }
 
-    pub(super) fn attach(
-        &mut self,
-        name: &str,
-        node: NodeId,
-        incarnation: Incarnation,
-        touched: &mut Touched,
-    ) -> Result<Reply, StateError> {
+    pub(super) fn attach(&mut self, command: &Attach, touched: &mut Touched) -> Result<Reply, StateError> {
+        let (name, node, incarnation) =
+            (command.volume.as_str(), NodeId(command.node), Incarnation(command.incarnation));
         let known = self.map.nodes.get(&node).ok_or(StateError::NodeNotFound { node })?;
         if !self.is_registered(node, incarnation) {
             return Err(StateError::LifeNotRegistered { name: known.name.clone() });
@@ -340,14 +327,9 @@ impl ClusterState {
         Ok(Reply::Volume(Box::new(volume.clone())))
     }
 
-    pub(super) fn detach(
-        &mut self,
-        id: VolumeId,
-        (node, name): (NodeId, Layer),
-        incarnation: Incarnation,
-        touched: &mut Touched,
-    ) -> Result<Reply, StateError> {
-        let is_present = self.is_registered(node, incarnation);
+    pub(super) fn detach(&mut self, command: &Detach, touched: &mut Touched) -> Result<Reply, StateError> {
+        let (id, node, name) = (VolumeId(command.volume), NodeId(command.node), Layer(command.name));
+        let is_present = self.is_registered(node, Incarnation(command.incarnation));
         let volume = self.map.volumes.get_mut(&id).ok_or(StateError::VolumeIdNotFound { id })?;
         if is_present && volume.name_for(node) == Some(name) && volume.detach(node) {
             if volume.attached_nodes.is_empty() {

@@ -1,225 +1,27 @@
 //! Commands that change the cluster state, and their replies.
 //!
+//! A command is a message of `raft.proto`. Its handler is the method of `ClusterState` with the name of its field.
 //! Created by `api`, `membership`, `link`, `guests` and `leader`; carried by `raft`; applied by `state`.
-//! `command_encoding` turns them into bytes and back.
+//!
+//! A few messages also have a typed form here, for code that computes with their values.
 
-use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use prost::Message;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+pub use xsan_protocol::command::{Command, CommandError};
+use xsan_protocol::command::{deserialize_hex, serialize_hex};
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Epoch, GroupId, Incarnation, Layer, Lineage, NodeId, StoreId, VolumeId};
-use xsan_protocol::map::{Access, DamagedStore, DataProcess, Durability, Member, Merge, MoveStage, Volume};
+use xsan_protocol::ids::{Epoch, GroupId, NodeId, VolumeId};
+use xsan_protocol::limits::GROUPS_PER_POOL;
+use xsan_protocol::map::{Access, Durability, Member, Volume};
 use xsan_protocol::policy::Policy;
 use xsan_protocol::proto;
+pub use xsan_protocol::proto::command::*;
 
-use super::Departure;
 use super::error::Refusal;
 use super::locks::Lock;
-use super::scrub::ScrubEnd;
-
-#[derive(Clone, Debug, PartialEq)]
-pub enum Command {
-    AddNode(NewNode),
-    /// A data process has started.
-    /// Refused unless the node is still registered with the incarnation `replaces`.
-    DataStarted {
-        node: NodeId,
-        process: DataProcess,
-        damaged_stores: Vec<DamagedStore>,
-        replaces: Option<Incarnation>,
-    },
-    StoreFailed {
-        node: NodeId,
-        incarnation: Incarnation,
-        store: StoreId,
-    },
-    ReconfigureGroups(Vec<GroupChange>),
-    CreateVolume(NewVolume),
-    ResizeVolume {
-        name: String,
-        size_bytes: u64,
-        allow_shrink: bool,
-    },
-    /// Deletes a volume by its id, not by its name.
-    /// Before a retry, another volume may have taken the name.
-    DeleteVolume {
-        volume: VolumeId,
-    },
-    /// Renames a volume by its id. Proposed from feature level `POLICIES` on.
-    RenameVolume {
-        volume: VolumeId,
-        name: String,
-    },
-    /// Makes a volume the parent of a libvirt pool. Proposed from feature level `POLICIES` on.
-    ServePool {
-        volume: VolumeId,
-        pool: String,
-    },
-    /// Locks bytes of a file for a program on the host of `node`, or unlocks, tests or lists them.
-    /// Commands about locks are proposed from feature level `POLICIES` on.
-    LockFile {
-        node: NodeId,
-        request: proto::LockFileRequest,
-    },
-    /// Ends a claim to a file that is locked by nodes whose hosts may be dead.
-    EndLockClaim {
-        volume: VolumeId,
-        nodes: Vec<NodeId>,
-        /// The locks of these nodes end.
-        granted: bool,
-    },
-    /// Registers a run of xsan-pool in place of `replaces`. 0: none.
-    SetPoolServer {
-        node: NodeId,
-        server: u64,
-        replaces: u64,
-    },
-    /// Commands about holds and files are proposed from feature level `HOLDS` on.
-    TakeHold(proto::command::TakeHold),
-    EndHold(proto::command::EndHold),
-    ClaimHolds(proto::command::ClaimHolds),
-    ResizeFile(proto::ResizeFileRequest),
-    SetFileOwner(proto::SetFileOwnerRequest),
-    SetOvercommit(proto::SetOvercommitRequest),
-    /// Commands about long work are proposed from feature level `HOLDS` on.
-    BeginTask(proto::command::BeginTask),
-    ReportTask(proto::command::ReportTask),
-    InTask {
-        task: u64,
-        command: Box<Command>,
-    },
-    EndTask(proto::command::EndTask),
-    CancelMove(proto::command::CancelMove),
-    BeginErasure(proto::command::BeginErasure),
-    EndErasure(proto::command::EndErasure),
-    RemovePool(proto::command::RemovePool),
-    /// Changes the limits of a volume's I/O. Proposed from feature level `POLICIES` on.
-    LimitVolume {
-        volume: VolumeId,
-        change: proto::LimitsChange,
-    },
-    /// Commands about policies are proposed from feature level `POLICIES` on.
-    CreatePolicy(proto::PolicyChange),
-    ChangePolicy(proto::PolicyChange),
-    DeletePolicy {
-        name: String,
-    },
-    /// Gives a volume another policy, with all its values.
-    SetPolicy {
-        volume: VolumeId,
-        policy: String,
-        /// Also for all volumes that share its data.
-        related: bool,
-    },
-    /// Freezes volumes, to take snapshots of all of them at one point in time.
-    /// Commands about snapshots are proposed from feature level `POLICIES` on.
-    BeginSnapshot(NewSnapshots),
-    /// Ends the request: the snapshots exist now, or were not taken. The volumes take writes again.
-    EndSnapshot {
-        request: u64,
-        taken: bool,
-    },
-    /// Creates a volume with the content of a snapshot.
-    CloneSnapshot(NewClone),
-    /// Gives a volume the content of one of its snapshots.
-    RollBack {
-        snapshot: VolumeId,
-    },
-    /// Drops an empty layer: its units have moved to the layer below.
-    DropLayer {
-        lineage: Lineage,
-        merge: Merge,
-    },
-    /// Begins the next stage of a move between pools.
-    AdvanceMove {
-        lineage: Lineage,
-        /// The present stage.
-        stage: MoveStage,
-    },
-    /// Detaches a clone from its snapshot, which can then be deleted.
-    Flatten {
-        volume: VolumeId,
-    },
-    /// Attaches a volume to a data process, from feature level `POLICIES` on.
-    /// If others have used the volume, this takes effect with `EndOpen`.
-    Open {
-        volume: String,
-        node: NodeId,
-        incarnation: Incarnation,
-        owner: String,
-    },
-    /// Ends an open that had to wait.
-    EndOpen {
-        volume: VolumeId,
-        node: NodeId,
-        owner: String,
-        granted: bool,
-    },
-    /// Ends the right of nodes to use a volume: their data processes are dead, or surely have no lease.
-    /// Each node comes with the layer that names the volume in its requests.
-    Fence {
-        volume: VolumeId,
-        nodes: Vec<(NodeId, Layer)>,
-    },
-    /// Ends the right of all other owners to use an exclusive volume, or that of dead nodes to use another one.
-    TakeOver {
-        volume: VolumeId,
-        owner: String,
-    },
-    SetAccess {
-        volume: VolumeId,
-        access: Access,
-    },
-    /// Attaches a volume to a data process, below feature level `POLICIES`.
-    /// Refused unless that incarnation is registered.
-    Attach {
-        volume: String,
-        node: NodeId,
-        incarnation: Incarnation,
-    },
-    /// Detaches a volume from a data process that has closed it.
-    /// Ignored unless that incarnation is registered: an earlier one has no attached volumes.
-    Detach {
-        volume: VolumeId,
-        node: NodeId,
-        incarnation: Incarnation,
-        /// The layer that named the volume in its requests. If the node has attached it again, nothing happens.
-        name: Layer,
-    },
-    SetMaintenance {
-        node: NodeId,
-        on: bool,
-        /// Starts maintenance even if groups then have too few live replicas.
-        force: bool,
-    },
-    /// Starts the removal of a node, or cancels it.
-    LeaveNode {
-        node: NodeId,
-        departure: Departure,
-    },
-    /// Removes a node from the map, once it holds no replica and has no vote.
-    RemoveNode {
-        node: NodeId,
-    },
-    ChangeSettings(SettingsChange),
-    /// Requests scrubs of groups. Without `request`, an earlier one is cancelled.
-    RequestScrubs {
-        groups: Vec<GroupId>,
-        request: Option<proto::ScrubWish>,
-    },
-    /// Records the ended scrubs of one node.
-    EndScrubs {
-        unix_ms: u64,
-        ends: Vec<ScrubEnd>,
-    },
-    /// Raises the feature level at the end of an upgrade.
-    /// Refused unless `nodes` are exactly the nodes of the cluster. The proposer asked them all.
-    RaiseFeatureLevel {
-        level: FeatureLevel,
-        nodes: Vec<NodeId>,
-    },
-}
 
 /// New values of settings. `None` keeps the present value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -237,6 +39,43 @@ pub struct SettingsChange {
     pub scrub_weight: Option<u32>,
 }
 
+impl From<SettingsChange> for ChangeSettings {
+    fn from(change: SettingsChange) -> Self {
+        Self {
+            down_out_interval_ms: change.down_out_interval.map_or(0, milliseconds),
+            scrub_bytes_per_second: change.scrub_bytes_per_second,
+            scrub_interval_ms: change.scrub_interval.map(milliseconds),
+            deep_scrub_interval_ms: change.deep_scrub_interval.map(milliseconds),
+            demote_slow_nodes: change.demote_slow_nodes,
+            rebuild_weight: change.rebuild_weight,
+            scrub_weight: change.scrub_weight,
+            fill_limit_percent: change.fill_limit_percent.map_or(0, u32::from),
+        }
+    }
+}
+
+impl TryFrom<&ChangeSettings> for SettingsChange {
+    type Error = CommandError;
+
+    fn try_from(settings: &ChangeSettings) -> Result<Self, CommandError> {
+        let interval = settings.down_out_interval_ms;
+        Ok(Self {
+            down_out_interval: (interval != 0).then(|| Duration::from_millis(interval)),
+            scrub_bytes_per_second: settings.scrub_bytes_per_second,
+            scrub_interval: settings.scrub_interval_ms.map(Duration::from_millis),
+            deep_scrub_interval: settings.deep_scrub_interval_ms.map(Duration::from_millis),
+            demote_slow_nodes: settings.demote_slow_nodes,
+            rebuild_weight: settings.rebuild_weight,
+            scrub_weight: settings.scrub_weight,
+            fill_limit_percent: match settings.fill_limit_percent {
+                0 => None,
+                percent => Some(narrow(percent, "fill_limit_percent")?),
+            },
+        })
+    }
+}
+
+/// The typed form of `AddNode`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NewNode {
     pub cluster_id: String,
@@ -253,6 +92,38 @@ pub struct NewNode {
     pub feature_level: FeatureLevel,
 }
 
+impl From<NewNode> for AddNode {
+    fn from(new: NewNode) -> Self {
+        Self {
+            cluster_id: new.cluster_id,
+            name: new.name,
+            address: new.address.to_string(),
+            control_port: u32::from(new.control_port),
+            failure_domain: new.failure_domain,
+            instance: new.instance,
+            founder: new.founder,
+            feature_level: new.feature_level.to_message(),
+        }
+    }
+}
+
+impl TryFrom<&AddNode> for NewNode {
+    type Error = CommandError;
+
+    fn try_from(new: &AddNode) -> Result<Self, CommandError> {
+        Ok(Self {
+            cluster_id: new.cluster_id.clone(),
+            name: new.name.clone(),
+            address: new.address.parse().map_err(|_| CommandError::Field { field: "address" })?,
+            control_port: narrow(new.control_port, "control_port")?,
+            failure_domain: new.failure_domain.clone(),
+            instance: new.instance,
+            founder: new.founder,
+            feature_level: FeatureLevel::from_message(new.feature_level),
+        })
+    }
+}
+
 /// The next configuration of one group. Refused unless the group is at epoch `expected`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct GroupChange {
@@ -264,6 +135,32 @@ pub struct GroupChange {
     pub settle: bool,
 }
 
+impl FromIterator<GroupChange> for ReconfigureGroups {
+    fn from_iter<I: IntoIterator<Item = GroupChange>>(changes: I) -> Self {
+        let message = |change: GroupChange| proto::command::GroupChange {
+            group: change.group.0,
+            expected_epoch: change.expected.0,
+            primary: change.primary.map_or(0, |node| node.0),
+            members: change.members.iter().map(proto::Member::from).collect(),
+            settle: change.settle,
+        };
+        Self { changes: changes.into_iter().map(message).collect() }
+    }
+}
+
+impl From<&proto::command::GroupChange> for GroupChange {
+    fn from(change: &proto::command::GroupChange) -> Self {
+        Self {
+            group: GroupId(change.group),
+            expected: Epoch(change.expected_epoch),
+            primary: (change.primary != 0).then_some(NodeId(change.primary)),
+            members: change.members.iter().copied().map(Member::from).collect(),
+            settle: change.settle,
+        }
+    }
+}
+
+/// The typed form of `CreateVolume`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NewVolume {
     pub name: String,
@@ -284,6 +181,52 @@ pub struct NewVolume {
     pub group_count: u16,
 }
 
+impl From<NewVolume> for CreateVolume {
+    fn from(new: NewVolume) -> Self {
+        Self {
+            name: new.name,
+            size_bytes: new.size_bytes,
+            replica_count: u32::from(new.replica_count),
+            policy: new.policy,
+            durability: new.durability.to_message(),
+            created_unix_ms: new.created_unix_ms,
+            request: new.request,
+            group_count: u32::from(new.group_count),
+            default_replica_count: u32::from(new.default_replica_count),
+            durability_is_given: new.durability_is_given,
+            access: new.access.to_message(),
+        }
+    }
+}
+
+impl TryFrom<&CreateVolume> for NewVolume {
+    type Error = CommandError;
+
+    fn try_from(new: &CreateVolume) -> Result<Self, CommandError> {
+        let group_count = match new.group_count {
+            0 => GROUPS_PER_POOL,
+            count => narrow(count, "group_count")?,
+        };
+        if !group_count.is_power_of_two() {
+            return Err(CommandError::Field { field: "group_count" });
+        }
+        Ok(Self {
+            name: new.name.clone(),
+            size_bytes: new.size_bytes,
+            replica_count: narrow(new.replica_count, "replica_count")?,
+            policy: new.policy.clone(),
+            durability: Durability::from_message(new.durability)
+                .ok_or(CommandError::Field { field: "durability" })?,
+            durability_is_given: new.durability_is_given,
+            access: Access::from_message(new.access).ok_or(CommandError::Field { field: "access" })?,
+            default_replica_count: narrow(new.default_replica_count, "default_replica_count")?,
+            created_unix_ms: new.created_unix_ms,
+            request: new.request,
+            group_count,
+        })
+    }
+}
+
 /// A request for snapshots at one point in time.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NewSnapshots {
@@ -296,13 +239,28 @@ pub struct NewSnapshots {
     pub content_id: u64,
 }
 
-#[derive(Clone, Debug, PartialEq)]
-pub struct NewClone {
-    pub snapshot: VolumeId,
-    pub name: String,
-    pub created_unix_ms: u64,
-    /// Random number of the request. A repeated request creates no second volume.
-    pub request: u64,
+impl From<NewSnapshots> for BeginSnapshot {
+    fn from(new: NewSnapshots) -> Self {
+        let snapshot = |(volume, name): (VolumeId, String)| NewSnapshot { volume: volume.0, name };
+        Self {
+            snapshots: new.snapshots.into_iter().map(snapshot).collect(),
+            content_id: new.content_id,
+            created_unix_ms: new.created_unix_ms,
+            request: new.request,
+        }
+    }
+}
+
+impl From<BeginSnapshot> for NewSnapshots {
+    fn from(new: BeginSnapshot) -> Self {
+        let snapshots = new.snapshots.into_iter().map(|new| (VolumeId(new.volume), new.name)).collect();
+        Self {
+            snapshots,
+            content_id: new.content_id,
+            created_unix_ms: new.created_unix_ms,
+            request: new.request,
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -322,94 +280,68 @@ pub enum Reply {
     Refused(Refusal),
 }
 
+impl Reply {
+    pub fn encode(&self) -> Vec<u8> {
+        use proto::command_reply::{Body, GroupsReconfigured};
+        let body = match self {
+            Self::Done => None,
+            Self::Node(node) => Some(Body::Node(node.0)),
+            Self::Volume(volume) => Some(Body::Volume(proto::Volume::from(&**volume))),
+            Self::Policy(policy) => Some(Body::Policy(proto::Policy::from(&**policy))),
+            Self::Groups { changed, refused } => {
+                Some(Body::Groups(GroupsReconfigured { changed: *changed, refused: *refused }))
+            }
+            Self::Locks(locks) => {
+                let locks = locks.iter().map(proto::FileLock::from).collect();
+                Some(Body::Locks(proto::LockFileReply { locks, nodes: Vec::new() }))
+            }
+            Self::Task(task) => Some(Body::Task((**task).clone())),
+            Self::TaskEnded(outcome) => {
+                Some(Body::TaskEnded(proto::EndTaskReply { outcome: (*outcome).into() }))
+            }
+            Self::Refused(refusal) => Some(Body::Refused(refusal.into())),
+        };
+        proto::CommandReply { body }.encode_to_vec()
+    }
+
+    /// # Errors
+    /// 308 `FrameInvalid`: the bytes are not a reply, or a newer release wrote them.
+    pub fn decode(bytes: &[u8]) -> Result<Self, CommandError> {
+        use proto::command_reply::Body;
+        let reply = proto::CommandReply::decode(bytes).map_err(|_| CommandError::Encoding)?;
+        Ok(match reply.body {
+            None => Self::Done,
+            Some(Body::Node(node)) => Self::Node(NodeId(node)),
+            Some(Body::Volume(volume)) => Self::Volume(Box::new(Volume::try_from(volume)?)),
+            Some(Body::Policy(policy)) => Self::Policy(Box::new(
+                Policy::from_message(policy).ok_or(CommandError::Field { field: "policy" })?,
+            )),
+            Some(Body::Groups(groups)) => Self::Groups { changed: groups.changed, refused: groups.refused },
+            Some(Body::Locks(reply)) => Self::Locks(reply.locks.into_iter().map(Lock::from).collect()),
+            Some(Body::Task(task)) => Self::Task(Box::new(task)),
+            Some(Body::TaskEnded(ended)) => Self::TaskEnded(ended.outcome()),
+            Some(Body::Refused(detail)) => Self::Refused(detail.into()),
+        })
+    }
+}
+
+impl Serialize for Reply {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serialize_hex(&self.encode(), serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Reply {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserialize_hex(deserializer, Self::decode)
+    }
+}
+
 /// Whole milliseconds, the unit in which settings are stored.
 pub fn milliseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-impl fmt::Display for Command {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::AddNode(new) => write!(f, "add node {}", new.name),
-            Self::DataStarted { node, process, .. } => {
-                write!(f, "data process {} of node {node} started", process.incarnation)
-            }
-            Self::StoreFailed { node, store, .. } => write!(f, "store {store} of node {node} failed"),
-            Self::ReconfigureGroups(changes) => write!(f, "reconfigure {} groups", changes.len()),
-            Self::CreateVolume(new) => write!(f, "create volume {}", new.name),
-            Self::ResizeVolume { name, size_bytes, .. } => write!(f, "resize volume {name} to {size_bytes}"),
-            Self::DeleteVolume { volume } => write!(f, "delete volume {volume}"),
-            Self::ServePool { volume, pool } => write!(f, "volume {volume} serves pool {pool}"),
-            Self::LockFile { node, request } => {
-                write!(f, "{:?} for file {} at node {node}", request.action(), request.volume)
-            }
-            Self::EndLockClaim { volume, nodes, granted } => {
-                let result = if *granted { "end" } else { "stay" };
-                write!(f, "locks of volume {volume} by nodes {nodes:?} {result}")
-            }
-            Self::SetPoolServer { node, server, .. } => {
-                write!(f, "run {server:x} of xsan-pool serves at node {node}")
-            }
-            Self::BeginTask(_) => f.write_str("begin a task"),
-            Self::ReportTask(_) => f.write_str("a task reports"),
-            Self::InTask { task, command } => write!(f, "in task {task}: {command}"),
-            Self::EndTask(end) => write!(f, "end task {}", end.task),
-            Self::CancelMove(cancel) => write!(f, "cancel the move of lineage {}", cancel.lineage),
-            Self::BeginErasure(begin) => write!(f, "erase behind the end of volume {}", begin.volume),
-            Self::EndErasure(end) => write!(f, "end the erasure of volume {}", end.volume),
-            Self::RemovePool(remove) => write!(f, "remove pool {}", remove.pool),
-            Self::TakeHold(take) => write!(f, "a guest holds volume {}", take.volume),
-            Self::EndHold(end) => write!(f, "run {:x} no longer holds volume {}", end.run, end.volume),
-            Self::ClaimHolds(claim) => {
-                write!(f, "claim volume {} from nodes {:?}", claim.volume, claim.nodes)
-            }
-            Self::ResizeFile(resize) => write!(f, "resize file {} to {}", resize.volume, resize.size_bytes),
-            Self::SetFileOwner(set) => write!(f, "set the owner of file {}", set.volume),
-            Self::SetOvercommit(set) => write!(f, "overcommit pool {} to {} %", set.pool, set.percent),
-            Self::RenameVolume { volume, name } => write!(f, "rename volume {volume} to {name}"),
-            Self::LimitVolume { volume, .. } => write!(f, "limit volume {volume}"),
-            Self::CreatePolicy(change) => write!(f, "create policy {}", change.name),
-            Self::ChangePolicy(change) => write!(f, "change policy {}", change.name),
-            Self::DeletePolicy { name } => write!(f, "delete policy {name}"),
-            Self::SetPolicy { volume, policy, .. } => write!(f, "give volume {volume} policy {policy}"),
-            Self::BeginSnapshot(new) => {
-                let volumes: Vec<_> =
-                    new.snapshots.iter().map(|(volume, name)| format!("{volume}@{name}")).collect();
-                write!(f, "begin snapshots {}", volumes.join(" "))
-            }
-            Self::EndSnapshot { request, taken } => {
-                write!(
-                    f,
-                    "end snapshots of request {request:x}, {}",
-                    if *taken { "taken" } else { "not taken" }
-                )
-            }
-            Self::CloneSnapshot(new) => write!(f, "clone snapshot {} as {}", new.snapshot, new.name),
-            Self::RollBack { snapshot } => write!(f, "roll back to snapshot {snapshot}"),
-            Self::DropLayer { lineage, merge } => write!(f, "drop layer {} of lineage {lineage}", merge.from),
-            Self::AdvanceMove { lineage, stage } => {
-                write!(f, "end stage {stage:?} of the move of lineage {lineage}")
-            }
-            Self::Flatten { volume } => write!(f, "flatten volume {volume}"),
-            Self::Open { volume, node, .. } => write!(f, "open volume {volume} at node {node}"),
-            Self::EndOpen { volume, node, granted, .. } => {
-                let result = if *granted { "granted" } else { "refused" };
-                write!(f, "open of volume {volume} at node {node} {result}")
-            }
-            Self::Fence { volume, nodes } => write!(f, "fence volume {volume} from nodes {nodes:?}"),
-            Self::TakeOver { volume, owner } => write!(f, "take over volume {volume} for {owner:?}"),
-            Self::SetAccess { volume, access } => write!(f, "access to volume {volume}: {access:?}"),
-            Self::Attach { volume, node, .. } => write!(f, "attach volume {volume} to node {node}"),
-            Self::Detach { volume, node, .. } => write!(f, "detach volume {volume} from node {node}"),
-            Self::SetMaintenance { node, on, .. } => {
-                write!(f, "maintenance of node {node} {}", if *on { "on" } else { "off" })
-            }
-            Self::LeaveNode { node, departure } => write!(f, "node {node}: {departure:?}"),
-            Self::RemoveNode { node } => write!(f, "remove node {node}"),
-            Self::ChangeSettings(_) => f.write_str("change settings"),
-            Self::RequestScrubs { groups, .. } => write!(f, "request scrubs of {} groups", groups.len()),
-            Self::EndScrubs { ends, .. } => write!(f, "{} scrubs ended", ends.len()),
-            Self::RaiseFeatureLevel { level, .. } => write!(f, "raise the feature level to {level}"),
-        }
-    }
+fn narrow<T: TryFrom<u32>>(value: u32, field: &'static str) -> Result<T, CommandError> {
+    T::try_from(value).map_err(|_| CommandError::Field { field })
 }

@@ -12,7 +12,7 @@ use xsan_protocol::ids::{MapVersion, VolumeId};
 use xsan_protocol::map::Volume;
 use xsan_protocol::proto::command::{BeginErasure, EndErasure};
 
-use super::command::Reply;
+use super::command::{Reply, ResizeVolume};
 use super::error::StateError;
 use super::{ClusterState, Touched};
 
@@ -29,15 +29,14 @@ impl ClusterState {
     }
 
     /// Changes the size of a volume for an operator.
-    pub(super) fn resize_and_erase(
+    pub(super) fn resize_volume(
         &mut self,
-        name: &str,
-        size_bytes: u64,
-        allow_shrink: bool,
+        command: &ResizeVolume,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let ResizeVolume { ref name, size_bytes, allow_shrink } = *command;
         let before = self.map.volume_named(name).cloned();
-        let reply = self.resize_volume(name, size_bytes, allow_shrink.then_some(0), touched)?;
+        let reply = self.set_size(name, size_bytes, allow_shrink.then_some(0), touched)?;
         let Some(before) = before.filter(|_| self.feature_level() >= FeatureLevel::HOLDS) else {
             return Ok(reply);
         };

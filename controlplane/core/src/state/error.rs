@@ -3,6 +3,7 @@
 //! A `StateError` becomes a `Refusal` (number, object, sentence) when the reply is created.
 //! The `Refusal` crosses the wire and reaches the user.
 
+use xsan_protocol::command::CommandError;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{GroupId, NodeId, VolumeId};
@@ -203,6 +204,8 @@ pub enum StateError {
     NodesChanged,
     #[error("group {group}: {problem}")]
     GroupInvalid { group: GroupId, problem: &'static str },
+    #[error("the command is invalid: {0}; check that all nodes run a supported release")]
+    CommandInvalid(#[from] CommandError),
 }
 
 impl StateError {
@@ -223,7 +226,7 @@ impl StateError {
             | Self::OwnerInvalid { .. }
             | Self::LockInvalid { .. }
             | Self::SettingInvalid { .. } => Code::InvalidArgument,
-            Self::TaskInvalid { .. } => Code::InvalidArgument,
+            Self::TaskInvalid { .. } | Self::CommandInvalid(_) => Code::InvalidArgument,
             Self::TaskRunning { .. } => Code::TaskRunning,
             Self::VolumeIncomplete { .. } => Code::VolumeIncomplete,
             Self::TaskEnded { .. } => Code::TaskEnded,
@@ -349,6 +352,7 @@ impl StateError {
             | Self::TooManyPools
             | Self::NotFounded
             | Self::NodesChanged
+            | Self::CommandInvalid(_)
             | Self::ReplicaCountInvalid { .. }
             | Self::SettingInvalid { .. }
             | Self::Placement { .. }

@@ -3,9 +3,8 @@
 //! `api::upgrade` asks all nodes which level they can follow. This file knows only the state.
 
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::NodeId;
 
-use super::command::Reply;
+use super::command::{RaiseFeatureLevel, Reply};
 use super::error::StateError;
 use super::{ClusterState, Touched};
 
@@ -18,14 +17,14 @@ impl ClusterState {
     /// Refused if a node has joined or left since `nodes` were asked: a new node may not be able to follow.
     pub(super) fn raise_feature_level(
         &mut self,
-        level: FeatureLevel,
-        nodes: &[NodeId],
+        command: &RaiseFeatureLevel,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let level = FeatureLevel::from_message(command.level);
         if level <= self.feature_level() {
             return Ok(Reply::Done);
         }
-        if !self.map.nodes.keys().eq(nodes) {
+        if !self.map.nodes.keys().map(|node| &node.0).eq(&command.nodes) {
             return Err(StateError::NodesChanged);
         }
         self.map.feature_level = level;

@@ -11,17 +11,21 @@ use xsan_protocol::limits::REPLICAS_MAX;
 use xsan_protocol::map::{Group, Member};
 use xsan_protocol::mutation::Mutation;
 
-use super::command::{GroupChange, Reply};
+use super::command::{GroupChange, ReconfigureGroups, Reply};
 use super::error::StateError;
 use super::{ClusterState, Touched};
 
 impl ClusterState {
     /// Applies the changes of a batch whose group is still at the expected epoch.
-    pub(super) fn reconfigure(&mut self, changes: &[GroupChange], touched: &mut Touched) -> Reply {
+    pub(super) fn reconfigure_groups(
+        &mut self,
+        command: &ReconfigureGroups,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
         let mut changed = 0;
         let mut refused = 0;
-        for change in changes {
-            match self.reconfigure_one(change, touched) {
+        for change in &command.changes {
+            match self.reconfigure_one(&change.into(), touched) {
                 Ok(true) => changed += 1,
                 Ok(false) => refused += 1,
                 Err(error) => {
@@ -31,7 +35,7 @@ impl ClusterState {
                 }
             }
         }
-        Reply::Groups { changed, refused }
+        Ok(Reply::Groups { changed, refused })
     }
 
     fn reconfigure_one(&mut self, change: &GroupChange, touched: &mut Touched) -> Result<bool, StateError> {

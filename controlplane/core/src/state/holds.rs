@@ -16,7 +16,7 @@ use xsan_protocol::limits::HOLDS_MAX;
 use xsan_protocol::map::{Access, Volume};
 use xsan_protocol::proto::{self, Hold, HoldMode};
 
-use super::command::Reply;
+use super::command::{ClaimHolds, EndHold, Reply, TakeHold};
 use super::error::StateError;
 use super::{ClusterState, Touched};
 
@@ -85,11 +85,11 @@ impl ClusterState {
     /// Takes a hold, or changes its mode. `joins`: runs of the same guest that migrate to this one.
     pub(super) fn take_hold(
         &mut self,
-        id: VolumeId,
-        wanted: &Hold,
-        joins: &[u64],
+        command: &TakeHold,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let (id, joins) = (VolumeId(command.volume), &command.joins);
+        let wanted = &command.hold.clone().unwrap_or_default();
         let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
         self.check_no_task(volume)?;
         let node = NodeId(wanted.node);
@@ -118,6 +118,24 @@ impl ClusterState {
         let mut holds = self.holds(id).to_vec();
         holds.retain(|hold| hold.node != node.0 || run.is_some_and(|run| run != hold.run));
         self.set_holds(id, holds, touched);
+    }
+
+    pub(super) fn end_hold(&mut self, command: &EndHold, touched: &mut Touched) -> Result<Reply, StateError> {
+        self.end_holds(VolumeId(command.volume), NodeId(command.node), Some(command.run), touched);
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn claim_holds(
+        &mut self,
+        command: &ClaimHolds,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        self.claim_from(
+            VolumeId(command.volume),
+            command.nodes.iter().copied().map(NodeId).collect(),
+            touched,
+        );
+        Ok(Reply::Done)
     }
 
     /// Ends holds against the will of their guests.

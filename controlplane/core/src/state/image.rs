@@ -187,7 +187,7 @@ impl ClusterState {
                 percent => u32::from(percent),
             },
             next_layer: self.map.layer_end.0,
-            snapshots: self.freezes.iter().map(|freeze| (&freeze.new).into()).collect(),
+            snapshots: self.freezes.iter().map(|freeze| freeze.new.clone().into()).collect(),
             frozen_since: self.freezes.iter().map(|freeze| freeze.since.0).collect(),
             claims: self.claims.iter().map(proto::Claim::from).collect(),
             lock_claims: self.lock_claims.iter().map(proto::LockClaim::from).collect(),
@@ -282,7 +282,7 @@ impl ClusterState {
         };
         // Set the feature level first: it decides which settings exist.
         self.map.feature_level = FeatureLevel::from_message(head.feature_level);
-        self.change_settings(&change, &mut Touched::default())
+        self.change_settings(&change.into(), &mut Touched::default())
             .map_err(|_| ImageError::Field { field: "settings" })?;
         self.map.version = MapVersion(head.map_version);
         self.map.cluster_id = head.cluster_id;

@@ -7,7 +7,7 @@ use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::{Limits, Volume};
 use xsan_protocol::proto::LimitsChange;
 
-use super::command::Reply;
+use super::command::{CommandError, LimitVolume, Reply};
 use super::error::StateError;
 use super::{ClusterState, Touched};
 
@@ -23,10 +23,11 @@ const HDD_IOPS: u64 = 100;
 impl ClusterState {
     pub(super) fn limit_volume(
         &mut self,
-        id: VolumeId,
-        change: LimitsChange,
+        command: &LimitVolume,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let id = VolumeId(command.volume);
+        let change = command.change.ok_or(CommandError::Field { field: "change" })?;
         self.check_is_volume(id)?;
         let volume = self.map.volumes.get_mut(&id).ok_or(StateError::VolumeIdNotFound { id })?;
         let limits = changed_limits(&format!("volume {}", volume.name), volume.limits, change)?;

@@ -21,7 +21,7 @@ use xsan_protocol::limits::{CLAIMS_MAX, FILE_LOCKS_MAX, LOCKS_MAX};
 use xsan_protocol::proto;
 use xsan_protocol::proto::LockAction;
 
-use super::command::Reply;
+use super::command::{CommandError, EndLockClaim, LockFile, Reply, SetPoolServer};
 use super::error::StateError;
 use super::{ClusterState, Touched};
 pub use ranges::{Holder, Lock};
@@ -89,10 +89,11 @@ impl ClusterState {
     /// After an unlock, replies with the other locks of the same holder.
     pub(super) fn lock_file(
         &mut self,
-        node: NodeId,
-        request: &proto::LockFileRequest,
+        command: &LockFile,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let node = NodeId(command.node);
+        let request = command.request.as_ref().ok_or(CommandError::Field { field: "request" })?;
         let id = VolumeId(request.volume);
         let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
         let known = self.map.nodes.get(&node).ok_or(StateError::NodeNotFound { node })?;
@@ -172,13 +173,13 @@ impl ClusterState {
     /// Ends a claim. Does nothing if it has ended already.
     pub(super) fn end_lock_claim(
         &mut self,
-        id: VolumeId,
-        nodes: &[NodeId],
-        granted: bool,
+        command: &EndLockClaim,
         touched: &mut Touched,
-    ) -> Reply {
+    ) -> Result<Reply, StateError> {
+        let (id, granted) = (VolumeId(command.volume), command.granted);
+        let nodes: Vec<_> = command.nodes.iter().copied().map(NodeId).collect();
         let is_meant = |claim: &LockClaim| claim.volume == id && claim.nodes == nodes;
-        let Some(index) = self.lock_claims.iter().position(is_meant) else { return Reply::Done };
+        let Some(index) = self.lock_claims.iter().position(is_meant) else { return Ok(Reply::Done) };
         self.lock_claims.remove(index);
         touched.volumes.insert(id);
         // A node that is back and has attached the volume again keeps its locks.
@@ -190,17 +191,16 @@ impl ClusterState {
             self.set_locks(id, others.copied().collect(), touched);
             self.lose_holds(id, |hold| nodes.contains(&NodeId(hold.node)), touched);
         }
-        Reply::Done
+        Ok(Reply::Done)
     }
 
     /// Registers a run of xsan-pool in place of `replaces`, whose locks end.
     pub(super) fn set_pool_server(
         &mut self,
-        node: NodeId,
-        server: u64,
-        replaces: u64,
+        command: &SetPoolServer,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let (node, server, replaces) = (NodeId(command.node), command.server, command.replaces);
         let known = self.map.nodes.get(&node).ok_or(StateError::NodeNotFound { node })?;
         let present = self.pool_server(node);
         if present == server {

@@ -9,11 +9,37 @@
 
 use xsan_protocol::ids::{GroupId, NodeId};
 use xsan_protocol::map::{Group, Pool};
-use xsan_protocol::placement;
+use xsan_protocol::{placement, proto};
 
-use super::command::Reply;
+use super::command::{CommandError, LeaveNode, RemoveNode, Reply, SetMaintenance};
 use super::error::StateError;
 use super::{ClusterState, Departure, NodePrivate, Touched};
+
+impl From<Departure> for proto::Departure {
+    fn from(departure: Departure) -> Self {
+        match departure {
+            Departure::Stays => Self::Stays,
+            Departure::Leaving => Self::Leaving,
+            Departure::Lost => Self::Lost,
+        }
+    }
+}
+
+impl Departure {
+    /// The number for a message field.
+    pub fn to_message(self) -> i32 {
+        proto::Departure::from(self).into()
+    }
+
+    /// `None` if a newer release wrote the number.
+    pub fn from_number(number: i32) -> Option<Self> {
+        Some(match proto::Departure::try_from(number).ok()? {
+            proto::Departure::Stays => Self::Stays,
+            proto::Departure::Leaving => Self::Leaving,
+            proto::Departure::Lost => Self::Lost,
+        })
+    }
+}
 
 impl ClusterState {
     pub fn is_in_maintenance(&self, node: NodeId) -> bool {
@@ -68,11 +94,10 @@ impl ClusterState {
 
     pub(super) fn set_maintenance(
         &mut self,
-        id: NodeId,
-        on: bool,
-        force: bool,
+        command: &SetMaintenance,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let (id, on, force) = (NodeId(command.node), command.on, command.force);
         let (private, name) = self.private_mut(id)?;
         if private.maintenance == on {
             return Ok(Reply::Done);
@@ -92,10 +117,12 @@ impl ClusterState {
     /// Starts or cancels the removal of a node, or gives the node up as lost.
     pub(super) fn leave_node(
         &mut self,
-        id: NodeId,
-        departure: Departure,
+        command: &LeaveNode,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let id = NodeId(command.node);
+        let departure =
+            Departure::from_number(command.departure).ok_or(CommandError::Field { field: "departure" })?;
         let (private, name) = self.private_mut(id)?;
         if private.departure == departure {
             return Ok(Reply::Done);
@@ -120,7 +147,12 @@ impl ClusterState {
 
     /// Removes a node from the map, once its removal was requested and it holds nothing.
     /// A repeated command succeeds.
-    pub(super) fn remove_node(&mut self, id: NodeId, touched: &mut Touched) -> Result<Reply, StateError> {
+    pub(super) fn remove_node(
+        &mut self,
+        command: &RemoveNode,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let id = NodeId(command.node);
         if self.was_removed(id) {
             return Ok(Reply::Done);
         }

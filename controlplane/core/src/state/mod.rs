@@ -13,7 +13,6 @@
 
 pub mod attach;
 pub mod command;
-pub mod command_encoding;
 mod erase;
 pub mod error;
 mod feature;
@@ -252,91 +251,9 @@ impl ClusterState {
         }
     }
 
+    /// Calls the handler of a command: the method with the name of its field in `raft.proto`.
     fn execute(&mut self, command: &Command, touched: &mut Touched) -> Result<Reply, StateError> {
-        match command {
-            Command::AddNode(new) => self.add_node(new, touched),
-            Command::DataStarted { node, process, damaged_stores, replaces } => {
-                self.data_started(*node, process, damaged_stores, *replaces, touched)
-            }
-            Command::StoreFailed { node, incarnation, store } => {
-                self.store_failed(*node, *incarnation, *store, touched)
-            }
-            Command::ReconfigureGroups(changes) => Ok(self.reconfigure(changes, touched)),
-            Command::CreateVolume(new) => self.create_volume(new, touched),
-            Command::ResizeVolume { name, size_bytes, allow_shrink } => {
-                self.resize_and_erase(name, *size_bytes, *allow_shrink, touched)
-            }
-            Command::DeleteVolume { volume } => self.delete_volume(*volume, touched),
-            Command::RenameVolume { volume, name } => self.rename_volume(*volume, name, touched),
-            Command::ServePool { volume, pool } => self.serve_pool(*volume, pool, touched),
-            Command::LockFile { node, request } => self.lock_file(*node, request, touched),
-            Command::EndLockClaim { volume, nodes, granted } => {
-                Ok(self.end_lock_claim(*volume, nodes, *granted, touched))
-            }
-            Command::SetPoolServer { node, server, replaces } => {
-                self.set_pool_server(*node, *server, *replaces, touched)
-            }
-            Command::TakeHold(take) => {
-                let hold = take.hold.clone().unwrap_or_default();
-                self.take_hold(VolumeId(take.volume), &hold, &take.joins, touched)
-            }
-            Command::EndHold(end) => {
-                self.end_holds(VolumeId(end.volume), NodeId(end.node), Some(end.run), touched);
-                Ok(Reply::Done)
-            }
-            Command::ClaimHolds(claim) => {
-                let nodes = claim.nodes.iter().copied().map(NodeId).collect();
-                self.claim_from(VolumeId(claim.volume), nodes, touched);
-                Ok(Reply::Done)
-            }
-            Command::ResizeFile(resize) => self.resize_file(resize, touched),
-            Command::SetFileOwner(set) => self.set_file_owner(set, touched),
-            Command::SetOvercommit(set) => self.set_overcommit(set, touched),
-            Command::BeginTask(begin) => self.begin_task(begin, touched),
-            Command::ReportTask(report) => self.report_task(report, touched),
-            Command::InTask { task, command } => self.in_task(*task, command, touched),
-            Command::EndTask(end) => self.end_task(end, touched),
-            Command::CancelMove(cancel) => self.cancel_move(cancel, touched),
-            Command::BeginErasure(begin) => self.begin_erasure(begin, touched),
-            Command::EndErasure(end) => self.end_erasure(end, touched),
-            Command::RemovePool(remove) => self.remove_pool(remove, touched),
-            Command::LimitVolume { volume, change } => self.limit_volume(*volume, *change, touched),
-            Command::CreatePolicy(change) => self.create_policy(change, touched),
-            Command::ChangePolicy(change) => self.change_policy(change, touched),
-            Command::DeletePolicy { name } => self.delete_policy(name, touched),
-            Command::SetPolicy { volume, policy, related } => {
-                self.set_policy(*volume, policy, *related, touched)
-            }
-            Command::BeginSnapshot(new) => self.begin_snapshot(new, touched),
-            Command::EndSnapshot { request, taken } => self.end_snapshot(*request, *taken, touched),
-            Command::CloneSnapshot(new) => self.clone_snapshot(new, touched),
-            Command::RollBack { snapshot } => self.roll_back(*snapshot, touched),
-            Command::DropLayer { lineage, merge } => Ok(self.drop_merged(*lineage, *merge, touched)),
-            Command::AdvanceMove { lineage, stage } => Ok(self.advance_move(*lineage, *stage, touched)),
-            Command::Flatten { volume } => self.flatten(*volume, touched),
-            Command::Open { volume, node, incarnation, owner } => {
-                self.open(volume, *node, *incarnation, owner, touched)
-            }
-            Command::EndOpen { volume, node, owner, granted } => {
-                Ok(self.end_open(*volume, *node, owner, *granted, touched))
-            }
-            Command::Fence { volume, nodes } => Ok(self.fence(*volume, nodes, touched)),
-            Command::TakeOver { volume, owner } => self.take_over(*volume, owner, touched),
-            Command::SetAccess { volume, access } => self.set_access(*volume, *access, touched),
-            Command::Attach { volume, node, incarnation } => {
-                self.attach(volume, *node, *incarnation, touched)
-            }
-            Command::Detach { volume, node, incarnation, name } => {
-                self.detach(*volume, (*node, *name), *incarnation, touched)
-            }
-            Command::SetMaintenance { node, on, force } => self.set_maintenance(*node, *on, *force, touched),
-            Command::LeaveNode { node, departure } => self.leave_node(*node, *departure, touched),
-            Command::RemoveNode { node } => self.remove_node(*node, touched),
-            Command::ChangeSettings(change) => self.change_settings(change, touched),
-            Command::RequestScrubs { groups, request } => Ok(self.request_scrubs(groups, *request, touched)),
-            Command::EndScrubs { unix_ms, ends } => Ok(self.end_scrubs(ends, *unix_ms, touched)),
-            Command::RaiseFeatureLevel { level, nodes } => self.raise_feature_level(*level, nodes, touched),
-        }
+        xsan_protocol::dispatch_command!(self, command, touched)
     }
 
     /// Copies the values that the data processes need into the map.

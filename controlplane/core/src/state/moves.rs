@@ -8,7 +8,7 @@ use xsan_protocol::map::{Durability, Move, MoveStage, Pool, Volume};
 use xsan_protocol::proto::command::CancelMove;
 use xsan_protocol::proto::{EarlierPolicy, TaskOutcome};
 
-use super::command::Reply;
+use super::command::{AdvanceMove, CommandError, Reply};
 use super::error::StateError;
 use super::policy::places_alike;
 use super::{ClusterState, Touched, VolumePrivate, lineage_of};
@@ -165,9 +165,15 @@ impl ClusterState {
     }
 
     /// Begins the next stage of a move, unless that has happened already.
-    pub(super) fn advance_move(&mut self, from: Lineage, stage: MoveStage, touched: &mut Touched) -> Reply {
+    pub(super) fn advance_move(
+        &mut self,
+        command: &AdvanceMove,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let from = Lineage(command.lineage);
+        let stage = MoveStage::from_number(command.stage).ok_or(CommandError::Field { field: "stage" })?;
         let Some(one) = self.map.moves.get(&from).copied().filter(|one| one.stage == stage) else {
-            return Reply::Done;
+            return Ok(Reply::Done);
         };
         touched.lineages.insert(from);
         let next = match stage {
@@ -179,15 +185,15 @@ impl ClusterState {
             }
             MoveStage::Turning => {
                 self.turn(from, one, touched);
-                return Reply::Done;
+                return Ok(Reply::Done);
             }
             MoveStage::Done => {
                 self.map.moves.remove(&from);
-                return Reply::Done;
+                return Ok(Reply::Done);
             }
         };
         self.map.moves.insert(from, Move { stage: next, since: self.next_version(), ..one });
-        Reply::Done
+        Ok(Reply::Done)
     }
 
     /// Swaps the two ends of a move. The new epochs refuse all requests that were routed before.

@@ -5,14 +5,15 @@ use xsan_protocol::ids::{BootId, GroupId, Incarnation, NodeId, ShardIndex, Store
 use xsan_protocol::limits::NODES_MAX;
 use xsan_protocol::map::{DamagedStore, DataProcess, Group, Member, Node, Volume, change_where};
 
-use super::command::{NewNode, Reply};
+use super::command::{AddNode, CommandError, DataStarted, NewNode, Reply, StoreFailed};
 use super::error::StateError;
 use super::{ClusterState, NodePrivate, Touched, check_name};
 
 impl ClusterState {
     /// Adds a node. The first node names the cluster.
     /// A repeated request of the same node gets the same id.
-    pub(super) fn add_node(&mut self, new: &NewNode, touched: &mut Touched) -> Result<Reply, StateError> {
+    pub(super) fn add_node(&mut self, command: &AddNode, touched: &mut Touched) -> Result<Reply, StateError> {
+        let new = NewNode::try_from(command)?;
         check_name("cluster", &new.cluster_id)?;
         check_name("node", &new.name)?;
         if !new.failure_domain.is_empty() {
@@ -68,12 +69,15 @@ impl ClusterState {
     /// The volumes that it has opened in between stay attached.
     pub(super) fn data_started(
         &mut self,
-        id: NodeId,
-        process: &DataProcess,
-        damaged_stores: &[DamagedStore],
-        replaces: Option<Incarnation>,
+        command: &DataStarted,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let id = NodeId(command.node);
+        let process = command.process.clone().ok_or(CommandError::Field { field: "process" })?;
+        let process =
+            &DataProcess::from_message(process, u64::from(command.node)).map_err(CommandError::from)?;
+        let damaged_stores: Vec<_> = command.damaged_stores.iter().cloned().map(DamagedStore::from).collect();
+        let replaces = (command.replaces != 0).then_some(Incarnation(command.replaces));
         let node = self.map.nodes.get_mut(&id).ok_or(StateError::NodeNotFound { node: id })?;
         let present = node.data.as_ref().map(|data| data.incarnation);
         let is_new = present != Some(process.incarnation);
@@ -89,7 +93,7 @@ impl ClusterState {
             node.data = Some(with_earlier_stores(process, node.data.take()));
         } else {
             node.data = Some(process.clone());
-            self.note_losses(id, process, damaged_stores, touched);
+            self.note_losses(id, process, &damaged_stores, touched);
         }
         touched.nodes.insert(id);
         if is_new {
@@ -127,11 +131,11 @@ impl ClusterState {
     /// Marks a store as failed. Ignores late reports of an earlier incarnation.
     pub(super) fn store_failed(
         &mut self,
-        id: NodeId,
-        incarnation: Incarnation,
-        store: StoreId,
+        command: &StoreFailed,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let (id, incarnation, store) =
+            (NodeId(command.node), Incarnation(command.incarnation), StoreId(command.store));
         let node = self.map.nodes.get_mut(&id).ok_or(StateError::NodeNotFound { node: id })?;
         let data = node.data.as_mut().filter(|data| data.incarnation == incarnation);
         let store = data.and_then(|data| data.stores.iter_mut().find(|s| s.id == store && !s.failed));

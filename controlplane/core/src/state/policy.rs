@@ -16,7 +16,7 @@ use xsan_protocol::map::{Durability, Limits, Pool, Volume, min_replicas};
 use xsan_protocol::policy::{Media, Policy, Spread};
 use xsan_protocol::proto::{LimitsChange, PolicyChange};
 
-use super::command::{NewVolume, Reply};
+use super::command::{DeletePolicy, NewVolume, Reply, SetPolicy};
 use super::error::StateError;
 use super::limits::{changed_limits, with_own};
 use super::{ClusterState, Touched, VolumePrivate, check_name};
@@ -172,7 +172,12 @@ impl ClusterState {
         Ok(Reply::Policy(Box::new(policy)))
     }
 
-    pub(super) fn delete_policy(&mut self, name: &str, touched: &mut Touched) -> Result<Reply, StateError> {
+    pub(super) fn delete_policy(
+        &mut self,
+        command: &DeletePolicy,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let name = command.name.as_str();
         if is_built_in(name) {
             return Err(StateError::PolicyBuiltIn { name: name.to_owned() });
         }
@@ -192,11 +197,10 @@ impl ClusterState {
     /// `related`: also gives the policy to all volumes that share the data.
     pub(super) fn set_policy(
         &mut self,
-        id: VolumeId,
-        name: &str,
-        related: bool,
+        command: &SetPolicy,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let (id, name, related) = (VolumeId(command.volume), command.policy.as_str(), command.related);
         let policy = self.policy(name).ok_or_else(|| StateError::PolicyNotFound { name: name.to_owned() })?;
         self.check_is_volume(id)?;
         let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;

@@ -11,7 +11,7 @@ use xsan_protocol::limits::NAME_BYTES_MAX;
 use xsan_protocol::map::Volume;
 use xsan_protocol::proto::{self, FileOwner, FileResize};
 
-use super::command::{NewVolume, Reply};
+use super::command::{NewVolume, Reply, ServePool};
 use super::error::StateError;
 use super::{ClusterState, Touched, check_name};
 
@@ -174,7 +174,7 @@ impl ClusterState {
         if shrinker.is_none() && resize.size_bytes <= volume.size_bytes {
             return Ok(Reply::Volume(Box::new(volume)));
         }
-        let reply = self.resize_volume(&volume.name, resize.size_bytes, shrinker, touched)?;
+        let reply = self.set_size(&volume.name, resize.size_bytes, shrinker, touched)?;
         self.set_grown(id, resize.kind() == FileResize::Grow, touched);
         Ok(reply)
     }
@@ -206,10 +206,10 @@ impl ClusterState {
     /// Makes a volume the parent of a pool, or ends that.
     pub(super) fn serve_pool(
         &mut self,
-        id: VolumeId,
-        pool: &str,
+        command: &ServePool,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let (id, pool) = (VolumeId(command.volume), command.pool.as_str());
         self.check_is_volume(id)?;
         let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
         if volume.libvirt_pool != pool {

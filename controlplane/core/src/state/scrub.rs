@@ -10,8 +10,8 @@ use xsan_protocol::ids::GroupId;
 use xsan_protocol::proto;
 use xsan_protocol::proto::{ScrubFindings, ScrubResult, ScrubWish};
 
-use super::command::Reply;
-use super::command_encoding::CommandError;
+use super::command::{CommandError, EndScrubs, Reply, WishScrubs};
+use super::error::StateError;
 use super::{ClusterState, Touched};
 
 /// The scrub history of one group.
@@ -100,17 +100,17 @@ impl ClusterState {
         }
     }
 
-    /// Requests scrubs of the groups. Without `request`, cancels earlier ones.
-    pub(super) fn request_scrubs(
+    /// Requests scrubs of the groups. Without a wish, cancels earlier ones.
+    pub(super) fn wish_scrubs(
         &mut self,
-        groups: &[GroupId],
-        request: Option<ScrubWish>,
+        command: &WishScrubs,
         touched: &mut Touched,
-    ) -> Reply {
+    ) -> Result<Reply, StateError> {
+        let request = command.wish;
         let mut changed = 0;
-        for group in groups {
-            let scrubs = self.scrubs(*group);
-            if scrubs.request == request || !self.map.groups.contains_key(group) {
+        for group in command.groups.iter().copied().map(GroupId) {
+            let scrubs = self.scrubs(group);
+            if scrubs.request == request || !self.map.groups.contains_key(&group) {
                 continue;
             }
             changed += 1;
@@ -119,21 +119,26 @@ impl ClusterState {
             if is_light && scrubs.request.is_some_and(|request| request.deep) {
                 continue;
             }
-            self.set_scrubs(*group, GroupScrubs { request, ..scrubs });
-            touched.groups.insert(*group);
+            self.set_scrubs(group, GroupScrubs { request, ..scrubs });
+            touched.groups.insert(group);
         }
-        Reply::Groups { changed, refused: 0 }
+        Ok(Reply::Groups { changed, refused: 0 })
     }
 
-    pub(super) fn end_scrubs(&mut self, ends: &[ScrubEnd], unix_ms: u64, touched: &mut Touched) -> Reply {
-        for end in ends {
+    pub(super) fn end_scrubs(
+        &mut self,
+        command: &EndScrubs,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        for report in &command.scrubs {
+            let end = ScrubEnd::try_from(*report)?;
             let mut scrubs = self.scrubs(end.group);
-            if self.map.groups.contains_key(&end.group) && scrubs.record(end, unix_ms) {
+            if self.map.groups.contains_key(&end.group) && scrubs.record(&end, command.unix_ms) {
                 self.set_scrubs(end.group, scrubs);
                 touched.groups.insert(end.group);
             }
         }
-        Reply::Done
+        Ok(Reply::Done)
     }
 
     /// Sets the last scrub of new groups to their creation, so that their first scrub is one interval later.

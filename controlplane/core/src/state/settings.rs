@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use xsan_protocol::feature::FeatureLevel;
 
-use super::command::{Reply, SettingsChange, milliseconds};
+use super::command::{ChangeSettings, Reply, SettingsChange, milliseconds};
 use super::error::StateError;
 use super::{ClusterState, Touched};
 use crate::timing::{
@@ -65,9 +65,10 @@ impl ClusterState {
 
     pub(super) fn change_settings(
         &mut self,
-        change: &SettingsChange,
+        command: &ChangeSettings,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let change = &SettingsChange::try_from(command)?;
         let intervals = DOWN_OUT_MIN..=DOWN_OUT_MAX;
         if let Some(interval) = change.down_out_interval.filter(|interval| !intervals.contains(interval)) {
             return Err(StateError::SettingInvalid {

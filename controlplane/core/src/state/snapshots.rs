@@ -24,7 +24,9 @@ use xsan_protocol::limits::{LAYERS_MAX, SNAPSHOT_NAME_BYTES_MAX};
 use xsan_protocol::map::{Access, Frozen, Limits, Merge, Volume};
 use xsan_protocol::proto::LimitsChange;
 
-use super::command::{NewClone, NewSnapshots, Reply};
+use super::command::{
+    BeginSnapshot, CloneSnapshot, DropLayer, EndSnapshot, Flatten, NewSnapshots, Reply, RollBack,
+};
 use super::error::StateError;
 use super::limits::with_own;
 use super::{ClusterState, Touched, VolumePrivate, check_name, lineage_of};
@@ -86,9 +88,10 @@ impl ClusterState {
 
     pub(super) fn begin_snapshot(
         &mut self,
-        new: &NewSnapshots,
+        command: &BeginSnapshot,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let new = NewSnapshots::from(command.clone());
         let is_known = |volume: &VolumePrivate| volume.request == new.request;
         if self.freezes.iter().any(|freeze| freeze.new.request == new.request)
             || new.request != 0 && self.volumes.values().any(is_known)
@@ -128,17 +131,17 @@ impl ClusterState {
             touched.volumes.insert(*id);
         }
         self.on_snapshot_begun(new.request);
-        self.freezes.push(Freeze { new: new.clone(), since });
+        self.freezes.push(Freeze { new, since });
         Ok(Reply::Done)
     }
 
     /// Ends a request for snapshots. Does nothing if it has ended already.
     pub(super) fn end_snapshot(
         &mut self,
-        request: u64,
-        taken: bool,
+        command: &EndSnapshot,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let EndSnapshot { request, taken } = *command;
         let Some(index) = self.freezes.iter().position(|freeze| freeze.new.request == request) else {
             return Ok(Reply::Done);
         };
@@ -214,7 +217,7 @@ impl ClusterState {
     }
 
     /// Removes a layer that nothing uses any more, with all such layers below it.
-    pub(super) fn drop_layer(&mut self, lineage: Lineage, layer: Layer, touched: &mut Touched) {
+    pub(super) fn drop_unused_layer(&mut self, lineage: Lineage, layer: Layer, touched: &mut Touched) {
         let mut next = Some(layer);
         while let Some(layer) = next {
             let is_top = self.map.volumes.of_lineage(lineage).any(|volume| volume.top == layer);
@@ -230,9 +233,15 @@ impl ClusterState {
     }
 
     /// Removes a layer whose units have moved into the one below. Does nothing if the merge has changed.
-    pub(super) fn drop_merged(&mut self, lineage: Lineage, merge: Merge, touched: &mut Touched) -> Reply {
+    pub(super) fn drop_layer(
+        &mut self,
+        command: &DropLayer,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let lineage = Lineage(command.lineage);
+        let merge = Merge { from: Layer(command.from), into: Layer(command.into) };
         if self.map.merge_of(lineage) != Some(merge) {
-            return Reply::Done;
+            return Ok(Reply::Done);
         }
         self.map.layers.remove(&(lineage, merge.from));
         let above = self.map.layers.range((lineage, merge.from)..=(lineage, Layer(u32::MAX)));
@@ -245,12 +254,12 @@ impl ClusterState {
             touched.volumes.insert(volume.id);
         });
         touched.lineages.insert(lineage);
-        Reply::Done
+        Ok(Reply::Done)
     }
 
     pub(super) fn clone_snapshot(
         &mut self,
-        new: &NewClone,
+        new: &CloneSnapshot,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         self.check_volume_name(&new.name)?;
@@ -259,7 +268,7 @@ impl ClusterState {
             let exists = StateError::VolumeExists { name: new.name.clone() };
             return if same { Ok(Reply::Volume(Box::new(volume.clone()))) } else { Err(exists) };
         }
-        let (snapshot, origin) = self.snapshot(new.snapshot)?;
+        let (snapshot, origin) = self.snapshot(VolumeId(new.snapshot))?;
         let snapshot = snapshot.clone();
         if self.map.volumes.len() >= self.volumes_max() {
             return Err(StateError::TooManyVolumes { max: self.volumes_max() });
@@ -311,7 +320,7 @@ impl ClusterState {
             own_durability: private.own_durability,
             own_replica_count: private.own_replica_count,
             own_limits,
-            ends_clean: self.ends_clean(new.snapshot),
+            ends_clean: self.ends_clean(VolumeId(new.snapshot)),
             ..VolumePrivate::default()
         };
         self.volumes.insert(id, own);
@@ -321,7 +330,12 @@ impl ClusterState {
     }
 
     /// Gives a volume the content and the size of one of its snapshots.
-    pub(super) fn roll_back(&mut self, id: VolumeId, touched: &mut Touched) -> Result<Reply, StateError> {
+    pub(super) fn roll_back(
+        &mut self,
+        command: &RollBack,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let id = VolumeId(command.snapshot);
         let (snapshot, volume) = self.snapshot(id)?;
         let (below, size_bytes) = (snapshot.top, snapshot.size_bytes);
         let present = self.changeable(volume)?;
@@ -347,12 +361,13 @@ impl ClusterState {
         self.volumes.entry(volume).or_default().ends_clean = self.ends_clean(id);
         self.on_rolled_back(volume);
         touched.volumes.insert(volume);
-        self.drop_layer(lineage, dropped, touched);
+        self.drop_unused_layer(lineage, dropped, touched);
         Ok(reply)
     }
 
     /// Detaches a clone from its snapshot. Both keep their data: a layer stays as long as one of them uses it.
-    pub(super) fn flatten(&mut self, id: VolumeId, touched: &mut Touched) -> Result<Reply, StateError> {
+    pub(super) fn flatten(&mut self, command: &Flatten, touched: &mut Touched) -> Result<Reply, StateError> {
+        let id = VolumeId(command.volume);
         self.changeable(id)?;
         let volume = self.map.volumes.get_mut(&id).expect("`changeable` has found it");
         if volume.cloned_from.take().is_some() {

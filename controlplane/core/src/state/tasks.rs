@@ -14,7 +14,7 @@ use xsan_protocol::map::Volume;
 use xsan_protocol::proto::command::{BeginTask, EndTask, ReportTask};
 use xsan_protocol::proto::{Task, TaskEnding, TaskOutcome};
 
-use super::command::{Command, NewVolume, Reply};
+use super::command::{Command, CommandError, DeleteVolume, InTask, NewVolume, Reply, RollBack};
 use super::error::StateError;
 use super::{ClusterState, Touched};
 
@@ -93,7 +93,7 @@ impl ClusterState {
         if let Some(known) = self.tasks.all.iter().find(|known| known.request == task.request) {
             return Ok(Reply::Task(Box::new(known.clone())));
         }
-        let new = begin.create.clone().map(NewVolume::try_from).transpose().map_err(|_| invalid)?;
+        let new = begin.create.as_ref().map(NewVolume::try_from).transpose().map_err(|_| invalid)?;
         let present = match &new {
             Some(new) => self.map.volume_named(&new.name),
             None => self.map.volumes.get(&VolumeId(task.volume)),
@@ -103,10 +103,10 @@ impl ClusterState {
             (task.is_new, task.is_incomplete) =
                 earlier.map_or((false, false), |one| (one.is_new, one.is_incomplete));
             if new.is_some() && task.is_new {
-                self.delete_volume(volume.id, touched)?;
+                self.delete_volume(&DeleteVolume { volume: volume.id.0 }, touched)?;
             }
         }
-        if let Some(new) = &new {
+        if let Some(new) = &begin.create {
             let Reply::Volume(volume) = self.create_volume(new, touched)? else {
                 unreachable!("it returns the volume")
             };
@@ -174,17 +174,14 @@ impl ClusterState {
     }
 
     /// Applies a command on behalf of a task.
-    pub(super) fn in_task(
-        &mut self,
-        number: u64,
-        command: &Command,
-        touched: &mut Touched,
-    ) -> Result<Reply, StateError> {
+    pub(super) fn in_task(&mut self, in_task: &InTask, touched: &mut Touched) -> Result<Reply, StateError> {
+        let number = in_task.task;
+        let command = in_task.inner().ok_or(CommandError::Field { field: "command.body" })?;
         let task = self.running_task(number)?;
         let volume = VolumeId(task.volume);
         match command {
             Command::BeginSnapshot(_) => {}
-            Command::ResizeVolume { .. } | Command::RollBack { .. } if task.writes() => {
+            Command::ResizeVolume(_) | Command::RollBack(_) if task.writes() => {
                 self.fence_all(volume, touched)
             }
             _ => return Err(StateError::TaskInvalid { number }),
@@ -254,7 +251,9 @@ impl ClusterState {
         for snapshot in task.own_snapshots.iter().map(|id| VolumeId(*id)) {
             self.fence_all(snapshot, touched);
             // A snapshot that has got a clone or a guest stays.
-            self.attempt(touched, |state, touched| state.delete_volume(snapshot, touched));
+            self.attempt(touched, |state, touched| {
+                state.delete_volume(&DeleteVolume { volume: snapshot.0 }, touched)
+            });
         }
         if !task.writes() {
             return Ok(Reply::TaskEnded(TaskOutcome::Kept));
@@ -277,13 +276,17 @@ impl ClusterState {
             TaskEnding::Succeeded | TaskEnding::Kept => TaskOutcome::Kept,
             TaskEnding::Failed
                 if task.is_new
-                    && self.attempt(touched, |state, touched| state.delete_volume(volume, touched)) =>
+                    && self.attempt(touched, |state, touched| {
+                        state.delete_volume(&DeleteVolume { volume: volume.0 }, touched)
+                    }) =>
             {
                 TaskOutcome::Deleted
             }
             TaskEnding::Failed
                 if base.is_some_and(|base| {
-                    self.attempt(touched, |state, touched| state.roll_back(base, touched))
+                    self.attempt(touched, |state, touched| {
+                        state.roll_back(&RollBack { snapshot: base.0 }, touched)
+                    })
                 }) =>
             {
                 TaskOutcome::RolledBack

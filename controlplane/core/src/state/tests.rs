@@ -1,6 +1,11 @@
 use std::time::Duration;
 
-use super::command::{GroupChange, NewClone, NewNode, NewSnapshots, NewVolume, SettingsChange};
+use super::command::{
+    Attach, CloneSnapshot, CreateVolume, DataStarted, DeleteVolume, Detach, EndLockClaim, EndScrubs,
+    EndSnapshot, Flatten, GroupChange, LeaveNode, LimitVolume, LockFile, NewNode, NewSnapshots, NewVolume,
+    RaiseFeatureLevel, RemoveNode, RenameVolume, ResizeVolume, RollBack, ServePool, SetMaintenance,
+    SetPoolServer, SettingsChange, StoreFailed, WishScrubs,
+};
 use super::locks::{Holder, Lock};
 use super::scrub::ScrubEnd;
 use super::settings::FILL_LIMIT_PERCENT;
@@ -15,16 +20,19 @@ use xsan_protocol::map::{DamagedStore, Durability};
 use xsan_protocol::proto;
 
 fn new_node(name: &str, instance: u64) -> Command {
-    Command::AddNode(NewNode {
-        cluster_id: "c1".into(),
-        name: name.into(),
-        address: "127.0.0.1".parse().expect("an address"),
-        control_port: 8080,
-        failure_domain: "default".into(),
-        instance,
-        founder: instance == 1,
-        feature_level: FeatureLevel::HIGHEST,
-    })
+    Command::AddNode(
+        NewNode {
+            cluster_id: "c1".into(),
+            name: name.into(),
+            address: "127.0.0.1".parse().expect("an address"),
+            control_port: 8080,
+            failure_domain: "default".into(),
+            instance,
+            founder: instance == 1,
+            feature_level: FeatureLevel::HIGHEST,
+        }
+        .into(),
+    )
 }
 
 fn started(node: u32, incarnation: u64, is_damaged: bool) -> Command {
@@ -36,13 +44,18 @@ fn started(node: u32, incarnation: u64, is_damaged: bool) -> Command {
 fn started_after(replaces: Option<u64>, node: u32, incarnation: u64, is_damaged: bool) -> Command {
     let process = sample::process(StoreId(u64::from(node) * 100), Incarnation(incarnation));
     let damaged = DamagedStore { store: process.stores[0].id, intact_groups: vec![GroupId(1 << 16 | 6)] };
-    let damaged_stores = is_damaged.then_some(damaged).into_iter().collect();
+    let damaged_stores = is_damaged.then_some(&damaged).into_iter().map(Into::into).collect();
     let replaces = replaces.map(Incarnation);
-    Command::DataStarted { node: NodeId(node), process, damaged_stores, replaces }
+    Command::DataStarted(DataStarted {
+        node,
+        process: Some((&process).into()),
+        damaged_stores,
+        replaces: replaces.map_or(0, |run| run.0),
+    })
 }
 
 fn attach(volume: &str, node: u32, incarnation: u64) -> Command {
-    Command::Attach { volume: volume.into(), node: NodeId(node), incarnation: Incarnation(incarnation) }
+    Command::Attach(Attach { volume: volume.into(), node, incarnation })
 }
 
 /// The first attachment of any volume.
@@ -51,23 +64,26 @@ const NAME: xsan_protocol::ids::Layer = xsan_protocol::ids::Layer(1);
 /// Detaches the first volume.
 fn detach(node: u32, incarnation: u64) -> Command {
     let incarnation = Incarnation(incarnation);
-    Command::Detach { volume: VolumeId(1), node: NodeId(node), incarnation, name: NAME }
+    Command::Detach(Detach { volume: 1, node, incarnation: incarnation.0, name: NAME.0 })
 }
 
 pub(super) fn new_volume(name: &str, request: u64) -> Command {
-    Command::CreateVolume(NewVolume {
-        name: name.into(),
-        size_bytes: 1 << 30,
-        replica_count: 3,
-        policy: String::new(),
-        durability: Durability::OnFlush,
-        durability_is_given: false,
-        access: Default::default(),
-        default_replica_count: 0,
-        created_unix_ms: 1,
-        request,
-        group_count: GROUPS_PER_POOL,
-    })
+    Command::CreateVolume(
+        NewVolume {
+            name: name.into(),
+            size_bytes: 1 << 30,
+            replica_count: 3,
+            policy: String::new(),
+            durability: Durability::OnFlush,
+            durability_is_given: false,
+            access: Default::default(),
+            default_replica_count: 0,
+            created_unix_ms: 1,
+            request,
+            group_count: GROUPS_PER_POOL,
+        }
+        .into(),
+    )
 }
 
 /// A cluster of three nodes with one store each.
@@ -116,7 +132,10 @@ fn nodes_join_once_and_the_first_names_the_cluster() {
 #[test]
 fn the_feature_level_rises_only_with_the_nodes_that_were_asked() {
     let Command::AddNode(founder) = new_node("node-1", 1) else { unreachable!() };
-    let old = |new: &NewNode| Command::AddNode(NewNode { feature_level: FeatureLevel::FIRST, ..new.clone() });
+    let founder = NewNode::try_from(&founder).expect("the node is valid");
+    let old = |new: &NewNode| {
+        Command::AddNode(NewNode { feature_level: FeatureLevel::FIRST, ..new.clone() }.into())
+    };
     let mut state = ClusterState::default();
     state.apply(&old(&founder));
     assert_eq!(
@@ -124,9 +143,11 @@ fn the_feature_level_rises_only_with_the_nodes_that_were_asked() {
         FeatureLevel::FIRST,
         "the first release founds a cluster of that level"
     );
-    let raise = |nodes: &[u32]| Command::RaiseFeatureLevel {
-        level: FeatureLevel::HIGHEST,
-        nodes: nodes.iter().copied().map(NodeId).collect(),
+    let raise = |nodes: &[u32]| {
+        Command::RaiseFeatureLevel(RaiseFeatureLevel {
+            level: FeatureLevel::HIGHEST.to_message(),
+            nodes: nodes.to_vec(),
+        })
     };
     let late = NewNode { name: "node-2".into(), instance: 2, founder: false, ..founder };
     state.apply(&old(&late));
@@ -137,7 +158,7 @@ fn the_feature_level_rises_only_with_the_nodes_that_were_asked() {
     assert!(state.feature_level() == FeatureLevel::HIGHEST && state.version() > version);
     let later = NewNode { name: "node-3".into(), instance: 3, ..late };
     assert_eq!(refused(&mut state, old(&later)), Code::ReleaseTooOld);
-    assert_eq!(state.apply(&Command::AddNode(later)).0, Reply::Node(NodeId(3)));
+    assert_eq!(state.apply(&Command::AddNode(later.into())).0, Reply::Node(NodeId(3)));
 }
 
 #[test]
@@ -178,15 +199,54 @@ fn a_repeated_request_makes_one_volume_and_ids_are_not_reused() {
     let (again, touched) = state.apply(&new_volume("vm-1", 11));
     assert_eq!((again, touched.is_empty()), (Reply::Volume(first.clone()), true));
     assert_eq!(refused(&mut state, new_volume("vm-1", 12)), Code::VolumeExists);
-    assert_eq!(state.apply(&Command::DeleteVolume { volume: VolumeId(1) }).0, Reply::Done);
+    assert_eq!(state.apply(&Command::DeleteVolume(DeleteVolume { volume: 1 })).0, Reply::Done);
     let (Reply::Volume(second), _) = state.apply(&new_volume("vm-1", 13)) else { panic!() };
     assert!(second.id > first.id && second.lineage != first.lineage);
 }
 
 #[test]
+fn commands_with_invalid_fields_are_refused() {
+    use super::command as message;
+    let mut state = cluster();
+    state.apply(&new_volume("vm", 1));
+    let Command::AddNode(node) = new_node("other", 9) else { unreachable!() };
+    let Command::CreateVolume(new) = new_volume("other", 1) else { unreachable!() };
+    let Command::DataStarted(mut start) = started(2, 2001, false) else { unreachable!() };
+    start.process.as_mut().expect("it has a process").nbd_port = 1 << 16;
+    let commands = [
+        Command::AddNode(message::AddNode { address: "nowhere".into(), ..node.clone() }),
+        Command::AddNode(message::AddNode { control_port: 1 << 16, ..node }),
+        Command::DataStarted(message::DataStarted { process: None, ..start.clone() }),
+        Command::DataStarted(start),
+        Command::CreateVolume(CreateVolume { group_count: 3, ..new.clone() }),
+        Command::CreateVolume(CreateVolume { replica_count: 257, ..new.clone() }),
+        Command::CreateVolume(CreateVolume { durability: 99, ..new.clone() }),
+        Command::CreateVolume(CreateVolume { access: 99, ..new }),
+        Command::LockFile(message::LockFile { node: 1, request: None }),
+        Command::LimitVolume(message::LimitVolume { volume: 1, change: None }),
+        Command::AdvanceMove(message::AdvanceMove { lineage: 1, stage: 99 }),
+        Command::SetAccess(message::SetAccess { volume: 1, access: 99 }),
+        Command::LeaveNode(message::LeaveNode { node: 1, departure: 99 }),
+        Command::ChangeSettings(message::ChangeSettings {
+            fill_limit_percent: 256 + 75,
+            ..Default::default()
+        }),
+        Command::EndScrubs(message::EndScrubs { unix_ms: 1, scrubs: vec![Default::default()] }),
+        Command::InTask(Box::default()),
+    ];
+    let before = state.clone();
+    for command in commands {
+        let (Reply::Refused(refusal), _) = state.apply(&command) else { panic!("{command} was accepted") };
+        assert_eq!(refusal.code, Code::InvalidArgument, "{command}");
+        assert!(refusal.message.starts_with("the command is invalid"), "{command}: {}", refusal.message);
+        assert_eq!(state, before, "{command}");
+    }
+}
+
+#[test]
 fn invalid_volumes_are_refused() {
     let mut state = cluster();
-    let with = |change: fn(&mut NewVolume)| {
+    let with = |change: fn(&mut CreateVolume)| {
         let Command::CreateVolume(mut new) = new_volume("vm", 1) else { unreachable!() };
         change(&mut new);
         Command::CreateVolume(new)
@@ -198,12 +258,13 @@ fn invalid_volumes_are_refused() {
     assert_eq!(refused(&mut state, with(|v| v.replica_count = 4)), Code::TooFewNodes);
 
     state.apply(&new_volume("vm", 1));
-    let resize =
-        |size_bytes, allow_shrink| Command::ResizeVolume { name: "vm".into(), size_bytes, allow_shrink };
+    let resize = |size_bytes, allow_shrink| {
+        Command::ResizeVolume(ResizeVolume { name: "vm".into(), size_bytes, allow_shrink })
+    };
     assert_eq!(refused(&mut state, resize(1 << 20, false)), Code::ShrinkLosesData);
     let (Reply::Volume(volume), _) = state.apply(&resize(1 << 20, true)) else { panic!() };
     assert_eq!(volume.size_bytes, 1 << 20);
-    assert_eq!(refused(&mut state, Command::DeleteVolume { volume: VolumeId(9) }), Code::VolumeNotFound);
+    assert_eq!(refused(&mut state, Command::DeleteVolume(DeleteVolume { volume: 9 })), Code::VolumeNotFound);
 }
 
 #[test]
@@ -213,9 +274,9 @@ fn an_attached_volume_is_not_deleted_until_its_data_process_ends() {
     let attach = attach("vm", 2, 2000);
     state.apply(&attach);
     assert!(state.apply(&attach).1.is_empty(), "the volume is attached already");
-    assert_eq!(refused(&mut state, Command::DeleteVolume { volume: VolumeId(1) }), Code::VolumeAttached);
+    assert_eq!(refused(&mut state, Command::DeleteVolume(DeleteVolume { volume: 1 })), Code::VolumeAttached);
     state.apply(&started(2, 2001, false));
-    assert_eq!(state.apply(&Command::DeleteVolume { volume: VolumeId(1) }).0, Reply::Done);
+    assert_eq!(state.apply(&Command::DeleteVolume(DeleteVolume { volume: 1 })).0, Reply::Done);
 }
 
 /// Regression: a data process proposed a command, and its successor was registered before it was applied.
@@ -242,7 +303,7 @@ fn commands_of_an_earlier_incarnation_do_not_affect_the_present_one() {
 fn a_retried_delete_spares_a_new_volume_of_the_same_name() {
     let mut state = cluster();
     state.apply(&new_volume("vm", 1));
-    let delete = Command::DeleteVolume { volume: VolumeId(1) };
+    let delete = Command::DeleteVolume(DeleteVolume { volume: 1 });
     assert_eq!(state.apply(&delete).0, Reply::Done);
     state.apply(&new_volume("vm", 2));
     assert_eq!(refused(&mut state, delete), Code::VolumeNotFound);
@@ -301,7 +362,7 @@ fn a_group_changes_by_compare_and_set_on_its_epoch() {
         members: group.members.clone(),
         settle: false,
     };
-    let batch = Command::ReconfigureGroups(vec![change.clone(), change]);
+    let batch = Command::ReconfigureGroups([change.clone(), change].into_iter().collect());
     assert_eq!(state.apply(&batch).0, Reply::Groups { changed: 1, refused: 1 });
     let changed = any_group(&state);
     assert_eq!((changed.epoch, changed.primary), (group.epoch.next(), Some(other)));
@@ -334,7 +395,7 @@ fn invalid_group_changes_are_refused() {
     for break_it in broken {
         let mut change = valid.clone();
         break_it(&mut change);
-        let reply = state.apply(&Command::ReconfigureGroups(vec![change])).0;
+        let reply = state.apply(&Command::ReconfigureGroups([change].into_iter().collect())).0;
         assert_eq!(reply, Reply::Groups { changed: 0, refused: 1 });
     }
 }
@@ -357,7 +418,7 @@ fn a_group_stays_damaged_until_its_learner_is_promoted() {
     for member in change.members.iter_mut().filter(|m| m.node == NodeId(2)) {
         (member.learner, member.damaged, member.incarnation) = (true, true, Incarnation(2001));
     }
-    state.apply(&Command::ReconfigureGroups(vec![change.clone()]));
+    state.apply(&Command::ReconfigureGroups([change.clone()].into_iter().collect()));
     assert!(state.is_damaged(NodeId(2), group.id));
     // The store may have recovered the groups that it still listed, and now report no damage.
     state.apply(&started(2, 2002, false));
@@ -366,7 +427,7 @@ fn a_group_stays_damaged_until_its_learner_is_promoted() {
     for member in change.members.iter_mut().filter(|m| m.node == NodeId(2)) {
         (member.learner, member.damaged, member.incarnation) = (false, false, Incarnation(2002));
     }
-    state.apply(&Command::ReconfigureGroups(vec![change]));
+    state.apply(&Command::ReconfigureGroups([change].into_iter().collect()));
     assert!(!state.is_damaged(NodeId(2), group.id));
 }
 
@@ -385,23 +446,19 @@ fn a_promotion_clears_the_damage_of_the_promoted_incarnation_only() {
         settle: false,
     };
     change.members.iter_mut().filter(|m| m.node == NodeId(2)).for_each(|member| member.learner = true);
-    state.apply(&Command::ReconfigureGroups(vec![change.clone()]));
+    state.apply(&Command::ReconfigureGroups([change.clone()].into_iter().collect()));
     state.apply(&started(2, 2001, true));
     assert!(state.is_damaged(NodeId(2), group.id));
     change.expected = group.epoch.next();
     change.members.iter_mut().for_each(|member| member.learner = false);
-    state.apply(&Command::ReconfigureGroups(vec![change]));
+    state.apply(&Command::ReconfigureGroups([change].into_iter().collect()));
     assert!(state.is_damaged(NodeId(2), group.id));
 }
 
 #[test]
 fn a_failed_store_of_an_earlier_incarnation_is_ignored() {
     let mut state = cluster();
-    let failed = |incarnation| Command::StoreFailed {
-        node: NodeId(2),
-        incarnation: Incarnation(incarnation),
-        store: StoreId(200),
-    };
+    let failed = |incarnation| Command::StoreFailed(StoreFailed { node: 2, incarnation, store: 200 });
     assert!(state.apply(&failed(1)).1.is_empty());
     assert_eq!(state.candidates(&BTreeSet::new()).len(), 3);
     assert!(!state.apply(&failed(2000)).1.is_empty());
@@ -419,10 +476,8 @@ fn a_store_that_failed_before_a_restart_may_lack_writes() {
     assert!(members(&state, 2).contains(&BootId(7)));
     let group = any_group(&state);
     let mut again = started(2, 2001, false);
-    let Command::DataStarted { process, .. } = &mut again else {
-        unreachable!("the command starts a process")
-    };
-    process.stores[0].failed_before = true;
+    let Command::DataStarted(start) = &mut again else { unreachable!("the command starts a process") };
+    start.process.as_mut().expect("it has a process").stores[0].failed_before = true;
     state.apply(&again);
     assert!(members(&state, 2).iter().all(|boot| *boot == BootId(0)));
     assert!(members(&state, 3).iter().all(|boot| *boot == BootId(7)));
@@ -435,7 +490,7 @@ fn a_store_that_failed_before_a_restart_may_lack_writes() {
         settle: false,
     };
     assert_eq!(
-        state.apply(&Command::ReconfigureGroups(vec![change])).0,
+        state.apply(&Command::ReconfigureGroups([change].into_iter().collect())).0,
         Reply::Groups { changed: 1, refused: 0 }
     );
     assert!(members(&state, 2).iter().all(|boot| *boot == BootId(0)));
@@ -454,23 +509,25 @@ fn records_and_images_restore_the_same_state() {
     state.apply(&started(2, 2001, true));
     state.apply(&maintenance(3, true));
     state.apply(&leave(2, Departure::Lost));
-    state.apply(&Command::ChangeSettings(SettingsChange {
-        down_out_interval: Some(Duration::from_secs(60)),
-        ..Default::default()
-    }));
-    state.apply(&Command::ChangeSettings(SettingsChange {
-        scrub_interval: Some(Duration::ZERO),
-        scrub_bytes_per_second: Some(1 << 20),
-        demote_slow_nodes: Some(true),
-        fill_limit_percent: Some(80),
-        rebuild_weight: Some(8),
-        scrub_weight: Some(2),
-        ..Default::default()
-    }));
+    state.apply(&Command::ChangeSettings(
+        SettingsChange { down_out_interval: Some(Duration::from_secs(60)), ..Default::default() }.into(),
+    ));
+    state.apply(&Command::ChangeSettings(
+        SettingsChange {
+            scrub_interval: Some(Duration::ZERO),
+            scrub_bytes_per_second: Some(1 << 20),
+            demote_slow_nodes: Some(true),
+            fill_limit_percent: Some(80),
+            rebuild_weight: Some(8),
+            scrub_weight: Some(2),
+            ..Default::default()
+        }
+        .into(),
+    ));
     let group = any_group(&state).id;
     let scrub = proto::ScrubWish { deep: true, unix_ms: 6 };
-    state.apply(&Command::RequestScrubs { groups: vec![group, GroupId(group.0 + 1)], request: Some(scrub) });
-    state.apply(&Command::EndScrubs { unix_ms: 8, ends: vec![scrub_end(group, 6)] });
+    state.apply(&Command::WishScrubs(WishScrubs { groups: vec![group.0, group.0 + 1], wish: Some(scrub) }));
+    state.apply(&Command::EndScrubs(EndScrubs { unix_ms: 8, scrubs: vec![(&scrub_end(group, 6)).into()] }));
     assert_eq!(ClusterState::from_image(state.image()).expect("a good image"), state);
     let records: Vec<_> = state.records(&state.all()).into_iter().map(|(k, v)| (k.encode(), v)).collect();
     let pairs = records.iter().map(|(k, v)| (k.as_slice(), v.as_deref().expect("all exist")));
@@ -496,11 +553,16 @@ fn records_without_maintenance_and_settings_are_read() {
 fn a_requested_light_scrub_keeps_a_pending_deep_one() {
     let mut state = cluster();
     state.apply(&new_volume("vm", 1));
-    let groups = vec![any_group(&state).id];
+    let groups = [any_group(&state).id];
     let [deep, light, later] =
         [(true, 6), (false, 7), (true, 8)].map(|(deep, unix_ms)| proto::ScrubWish { deep, unix_ms });
     let ask = |state: &mut ClusterState, request| {
-        state.apply(&Command::RequestScrubs { groups: groups.clone(), request }).0
+        state
+            .apply(&Command::WishScrubs(WishScrubs {
+                groups: groups.iter().map(|group| group.0).collect(),
+                wish: request,
+            }))
+            .0
     };
     let changed = Reply::Groups { changed: 1, refused: 0 };
     for (asked, kept) in [
@@ -528,71 +590,87 @@ fn commands_and_replies_survive_their_encoding() {
         new_node("a", 1),
         started(1, 2, true),
         new_volume("v", 3),
-        Command::StoreFailed { node: NodeId(1), incarnation: Incarnation(2), store: StoreId(3) },
-        Command::ReconfigureGroups(vec![GroupChange {
-            group: group.id,
-            expected: group.epoch,
-            primary: group.primary,
-            members: group.members,
-            settle: false,
-        }]),
-        Command::ResizeVolume { name: "v".into(), size_bytes: 5, allow_shrink: true },
-        Command::DeleteVolume { volume: VolumeId(1) },
-        Command::RenameVolume { volume: VolumeId(1), name: "w".into() },
-        Command::ServePool { volume: VolumeId(1), pool: "p".into() },
-        Command::LockFile {
-            node: NodeId(2),
-            request: proto::LockFileRequest { server: 3, volume: 1, owner: 4, start: 5, end: 6, action: 1 },
-        },
-        Command::EndLockClaim { volume: VolumeId(1), nodes: vec![NodeId(2), NodeId(3)], granted: true },
-        Command::SetPoolServer { node: NodeId(2), server: 3, replaces: 4 },
-        Command::LimitVolume {
-            volume: VolumeId(1),
-            change: proto::LimitsChange { iops_max: Some(0), rate_max: Some(7), ..Default::default() },
-        },
-        Command::BeginSnapshot(NewSnapshots {
-            snapshots: vec![(VolumeId(1), "a".into()), (VolumeId(2), "a".into())],
-            created_unix_ms: 5,
-            request: 6,
-            content_id: 7,
+        Command::StoreFailed(StoreFailed { node: 1, incarnation: 2, store: 3 }),
+        Command::ReconfigureGroups(
+            [GroupChange {
+                group: group.id,
+                expected: group.epoch,
+                primary: group.primary,
+                members: group.members,
+                settle: false,
+            }]
+            .into_iter()
+            .collect(),
+        ),
+        Command::ResizeVolume(ResizeVolume { name: "v".into(), size_bytes: 5, allow_shrink: true }),
+        Command::DeleteVolume(DeleteVolume { volume: 1 }),
+        Command::RenameVolume(RenameVolume { volume: 1, name: "w".into() }),
+        Command::ServePool(ServePool { volume: 1, pool: "p".into() }),
+        Command::LockFile(LockFile {
+            node: 2,
+            request: Some(proto::LockFileRequest {
+                server: 3,
+                volume: 1,
+                owner: 4,
+                start: 5,
+                end: 6,
+                action: 1,
+            }),
         }),
-        Command::EndSnapshot { request: 6, taken: true },
-        Command::CloneSnapshot(NewClone {
-            snapshot: VolumeId(2),
+        Command::EndLockClaim(EndLockClaim { volume: 1, nodes: vec![2, 3], granted: true }),
+        Command::SetPoolServer(SetPoolServer { node: 2, server: 3, replaces: 4 }),
+        Command::LimitVolume(LimitVolume {
+            volume: 1,
+            change: Some(proto::LimitsChange { iops_max: Some(0), rate_max: Some(7), ..Default::default() }),
+        }),
+        Command::BeginSnapshot(
+            NewSnapshots {
+                snapshots: vec![(VolumeId(1), "a".into()), (VolumeId(2), "a".into())],
+                created_unix_ms: 5,
+                request: 6,
+                content_id: 7,
+            }
+            .into(),
+        ),
+        Command::EndSnapshot(EndSnapshot { request: 6, taken: true }),
+        Command::CloneSnapshot(CloneSnapshot {
+            snapshot: 2,
             name: "web".into(),
             created_unix_ms: 5,
             request: 7,
         }),
-        Command::RollBack { snapshot: VolumeId(2) },
-        Command::Flatten { volume: VolumeId(3) },
+        Command::RollBack(RollBack { snapshot: 2 }),
+        Command::Flatten(Flatten { volume: 3 }),
         attach("v", 1, 1000),
         detach(1, 1000),
         maintenance(3, true),
         leave(3, Departure::Leaving),
         leave(3, Departure::Lost),
         leave(3, Departure::Stays),
-        Command::RemoveNode { node: NodeId(3) },
-        Command::ChangeSettings(SettingsChange {
-            down_out_interval: Some(Duration::from_secs(60)),
-            ..Default::default()
-        }),
-        Command::ChangeSettings(SettingsChange::default()),
-        Command::ChangeSettings(SettingsChange {
-            scrub_bytes_per_second: Some(1 << 20),
-            scrub_interval: Some(Duration::ZERO),
-            deep_scrub_interval: Some(Duration::from_secs(60)),
-            demote_slow_nodes: Some(true),
-            fill_limit_percent: Some(80),
-            rebuild_weight: Some(8),
-            scrub_weight: Some(2),
-            ..Default::default()
-        }),
-        Command::RequestScrubs { groups: vec![GroupId(7)], request: Some(scrub) },
-        Command::RequestScrubs { groups: vec![], request: None },
-        Command::EndScrubs { unix_ms: 8, ends: vec![scrub_end(GroupId(7), 6)] },
+        Command::RemoveNode(RemoveNode { node: 3 }),
+        Command::ChangeSettings(
+            SettingsChange { down_out_interval: Some(Duration::from_secs(60)), ..Default::default() }.into(),
+        ),
+        Command::ChangeSettings(SettingsChange::default().into()),
+        Command::ChangeSettings(
+            SettingsChange {
+                scrub_bytes_per_second: Some(1 << 20),
+                scrub_interval: Some(Duration::ZERO),
+                deep_scrub_interval: Some(Duration::from_secs(60)),
+                demote_slow_nodes: Some(true),
+                fill_limit_percent: Some(80),
+                rebuild_weight: Some(8),
+                scrub_weight: Some(2),
+                ..Default::default()
+            }
+            .into(),
+        ),
+        Command::WishScrubs(WishScrubs { groups: vec![7], wish: Some(scrub) }),
+        Command::WishScrubs(WishScrubs { groups: vec![], wish: None }),
+        Command::EndScrubs(EndScrubs { unix_ms: 8, scrubs: vec![(&scrub_end(GroupId(7), 6)).into()] }),
     ];
     for command in commands {
-        assert_eq!(Command::decode(&command.encode()), Ok(command.clone()));
+        assert_eq!(Command::from_bytes(&command.to_bytes()), Ok(command.clone()));
         let json = serde_json::to_string(&command).expect("commands are JSON strings");
         assert_eq!(serde_json::from_str::<Command>(&json).expect("the JSON is a command"), command);
     }
@@ -616,11 +694,11 @@ fn commands_and_replies_survive_their_encoding() {
 }
 
 fn maintenance(node: u32, on: bool) -> Command {
-    Command::SetMaintenance { node: NodeId(node), on, force: false }
+    Command::SetMaintenance(SetMaintenance { node, on, force: false })
 }
 
 fn leave(node: u32, departure: Departure) -> Command {
-    Command::LeaveNode { node: NodeId(node), departure }
+    Command::LeaveNode(LeaveNode { node, departure: departure.to_message() })
 }
 
 /// Moves all replicas of `node` to the other nodes.
@@ -637,7 +715,7 @@ fn evacuate(state: &mut ClusterState, node: u32) {
         ..change.clone()
     };
     let settled = changes.iter().map(settle).collect();
-    state.apply(&Command::ReconfigureGroups(changes));
+    state.apply(&Command::ReconfigureGroups(changes.into_iter().collect()));
     assert!(state.has_replicas(NodeId(node)), "a former member counts until the epoch is settled");
     state.apply(&Command::ReconfigureGroups(settled));
 }
@@ -651,7 +729,7 @@ fn maintenance_that_would_stop_groups_is_refused_unless_forced() {
     assert!(state.apply(&maintenance(1, true)).1.is_empty(), "maintenance is on already");
     // Two of three replicas are needed, so a second node in maintenance would stop the groups.
     assert_eq!(refused(&mut state, maintenance(2, true)), Code::MaintenanceStopsIo);
-    let forced = Command::SetMaintenance { node: NodeId(2), on: true, force: true };
+    let forced = Command::SetMaintenance(SetMaintenance { node: 2, on: true, force: true });
     assert_eq!(state.apply(&forced).0, Reply::Done);
     assert_eq!(state.apply(&maintenance(1, false)).0, Reply::Done);
     assert!(!state.avoids(NodeId(1)));
@@ -670,7 +748,7 @@ fn a_node_can_leave_if_the_others_can_hold_its_replicas() {
         "node 4 has no store yet"
     );
     state.apply(&started(4, 4000, false));
-    assert_eq!(refused(&mut state, Command::RemoveNode { node: NodeId(3) }), Code::InvalidArgument);
+    assert_eq!(refused(&mut state, Command::RemoveNode(RemoveNode { node: 3 })), Code::InvalidArgument);
     assert_eq!(state.apply(&leave(3, Departure::Leaving)).0, Reply::Done);
     let candidates: Vec<_> = state.candidates(&BTreeSet::new()).iter().map(|c| c.node.0).collect();
     assert_eq!(candidates, [1, 2, 4]);
@@ -679,7 +757,7 @@ fn a_node_can_leave_if_the_others_can_hold_its_replicas() {
         Code::NodeNeeded,
         "another node is leaving"
     );
-    assert_eq!(refused(&mut state, Command::RemoveNode { node: NodeId(3) }), Code::NodeBusy);
+    assert_eq!(refused(&mut state, Command::RemoveNode(RemoveNode { node: 3 })), Code::NodeBusy);
     assert_eq!(state.apply(&leave(3, Departure::Stays)).0, Reply::Done);
     assert_eq!(state.candidates(&BTreeSet::new()).len(), 4);
 }
@@ -693,7 +771,7 @@ fn a_node_is_removed_once_it_has_no_replica_vote_or_volume() {
     state.set_voters([NodeId(1), NodeId(3)].into());
     state.apply(&attach("vm", 3, 3000));
     state.apply(&leave(3, Departure::Leaving));
-    let remove = Command::RemoveNode { node: NodeId(3) };
+    let remove = Command::RemoveNode(RemoveNode { node: 3 });
     assert_eq!(refused(&mut state, remove.clone()), Code::NodeBusy, "the node has replicas");
     evacuate(&mut state, 3);
     assert_eq!(refused(&mut state, remove.clone()), Code::NodeBusy, "the node votes");
@@ -720,7 +798,7 @@ fn a_lost_node_is_detached_and_the_last_node_stays() {
     state.apply(&attach("vm", 3, 3000));
     assert_eq!(state.apply(&leave(3, Departure::Lost)).0, Reply::Done);
     evacuate(&mut state, 3);
-    assert_eq!(state.apply(&Command::RemoveNode { node: NodeId(3) }).0, Reply::Done);
+    assert_eq!(state.apply(&Command::RemoveNode(RemoveNode { node: 3 })).0, Reply::Done);
     assert!(state.map.volumes[&VolumeId(1)].attached_nodes.is_empty());
     state.apply(&leave(2, Departure::Lost));
     assert_eq!(refused(&mut state, leave(1, Departure::Lost)), Code::LastNode);
@@ -731,10 +809,10 @@ fn a_lost_node_is_detached_and_the_last_node_stays() {
 fn settings_are_kept_within_bounds() {
     let mut state = cluster();
     let set = |seconds| {
-        Command::ChangeSettings(SettingsChange {
-            down_out_interval: Some(Duration::from_secs(seconds)),
-            ..Default::default()
-        })
+        Command::ChangeSettings(
+            SettingsChange { down_out_interval: Some(Duration::from_secs(seconds)), ..Default::default() }
+                .into(),
+        )
     };
     let version = state.version();
     assert_eq!(state.apply(&set(60)).0, Reply::Done);
@@ -751,7 +829,9 @@ fn settings_are_kept_within_bounds() {
 fn the_fill_limit_is_ignored_below_its_feature_level() {
     let mut state = cluster();
     let set = |percent| {
-        Command::ChangeSettings(SettingsChange { fill_limit_percent: Some(percent), ..Default::default() })
+        Command::ChangeSettings(
+            SettingsChange { fill_limit_percent: Some(percent), ..Default::default() }.into(),
+        )
     };
     assert_eq!(state.settings().fill_limit_percent, FILL_LIMIT_PERCENT);
     assert_eq!(refused(&mut state, set(96)), Code::InvalidArgument);
@@ -770,7 +850,7 @@ fn the_fill_limit_is_ignored_below_its_feature_level() {
 fn weights_have_bounds_and_a_feature_level() {
     let mut state = cluster();
     let set = |rebuild_weight, scrub_weight| {
-        Command::ChangeSettings(SettingsChange { rebuild_weight, scrub_weight, ..Default::default() })
+        Command::ChangeSettings(SettingsChange { rebuild_weight, scrub_weight, ..Default::default() }.into())
     };
     assert_eq!(state.apply(&set(Some(8), None)).0, Reply::Done);
     assert_eq!(refused(&mut state, set(Some(0), None)), Code::InvalidArgument);

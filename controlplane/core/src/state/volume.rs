@@ -13,7 +13,7 @@ use xsan_protocol::placement::{self, Placement, PlacementError};
 use xsan_protocol::proto::command::RemovePool;
 use xsan_protocol::units::SECTOR_SIZE;
 
-use super::command::{NewVolume, Reply};
+use super::command::{CreateVolume, DeleteVolume, NewVolume, RenameVolume, Reply};
 use super::error::StateError;
 use super::policy::places_alike;
 use super::{ClusterState, Touched, VolumePrivate, check_name, lineage_of};
@@ -21,9 +21,10 @@ use super::{ClusterState, Touched, VolumePrivate, check_name, lineage_of};
 impl ClusterState {
     pub(super) fn create_volume(
         &mut self,
-        new: &NewVolume,
+        command: &CreateVolume,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let new = &NewVolume::try_from(command)?;
         self.check_volume_name(&new.name)?;
         if !new.policy.is_empty() {
             check_name("policy", &new.policy)?;
@@ -194,7 +195,7 @@ impl ClusterState {
     }
 
     /// `shrinker`: the run of a guest whose hold does not refuse a smaller size, or 0. `None`: it is refused.
-    pub(super) fn resize_volume(
+    pub(super) fn set_size(
         &mut self,
         name: &str,
         size_bytes: u64,
@@ -254,7 +255,12 @@ impl ClusterState {
         self.map.nodes.get(&node).map_or_else(|| node.to_string(), |known| known.name.clone())
     }
 
-    pub(super) fn delete_volume(&mut self, id: VolumeId, touched: &mut Touched) -> Result<Reply, StateError> {
+    pub(super) fn delete_volume(
+        &mut self,
+        command: &DeleteVolume,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let id = VolumeId(command.volume);
         let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
         self.check_not_held(volume, 0)?;
         self.check_no_running_task(volume)?;
@@ -271,7 +277,7 @@ impl ClusterState {
         self.holds.remove(&id);
         self.earlier.remove(&id);
         self.forget_tasks_of(id);
-        self.drop_layer(lineage, top, touched);
+        self.drop_unused_layer(lineage, top, touched);
         self.drop_move(lineage, touched);
         touched.volumes.insert(id);
         Ok(Reply::Done)
@@ -280,10 +286,10 @@ impl ClusterState {
     /// Refuses to rename an attached volume: its clients would not find it again after a lost connection.
     pub(super) fn rename_volume(
         &mut self,
-        id: VolumeId,
-        name: &str,
+        command: &RenameVolume,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let (id, name) = (VolumeId(command.volume), command.name.as_str());
         self.check_volume_name(name)?;
         let volume = self.changeable(id)?;
         if !volume.libvirt_pool.is_empty() {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::time::Instant;
 use xsan_control_core::sample;
-use xsan_control_core::state::command::{NewNode, NewVolume};
+use xsan_control_core::state::command::{DataStarted, NewNode, NewVolume};
 use xsan_control_core::timing::{LEADER_WAIT, RaftTiming};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::ClusterId;
@@ -34,32 +34,43 @@ async fn server(directory: &Path) -> LinkServer {
 /// Founds the cluster, and registers the node, its data process and a volume.
 async fn found_cluster(server: &LinkServer) {
     server.handle.found_cluster("127.0.0.1:1").await.expect("the node has no log yet");
-    let node = Command::AddNode(NewNode {
-        cluster_id: "c1".into(),
-        name: "n1".into(),
-        address: "127.0.0.1".parse().expect("an address"),
-        control_port: 1,
-        failure_domain: String::new(),
-        instance: 1,
-        founder: true,
-        feature_level: FeatureLevel::HIGHEST,
-    });
+    let node = Command::AddNode(
+        NewNode {
+            cluster_id: "c1".into(),
+            name: "n1".into(),
+            address: "127.0.0.1".parse().expect("an address"),
+            control_port: 1,
+            failure_domain: String::new(),
+            instance: 1,
+            founder: true,
+            feature_level: FeatureLevel::HIGHEST,
+        }
+        .into(),
+    );
     let process = sample::process(StoreId(1), INCARNATION);
     let node_id = NodeId(1);
-    let started = Command::DataStarted { node: node_id, process, damaged_stores: vec![], replaces: None };
-    let volume = Command::CreateVolume(NewVolume {
-        name: "vm".into(),
-        size_bytes: 1 << 30,
-        replica_count: 1,
-        policy: String::new(),
-        durability: Durability::OnFlush,
-        durability_is_given: false,
-        access: Default::default(),
-        default_replica_count: 0,
-        created_unix_ms: 1,
-        request: 1,
-        group_count: 4,
+    let started = Command::DataStarted(DataStarted {
+        node: node_id.0,
+        process: Some((&process).into()),
+        damaged_stores: vec![],
+        replaces: 0,
     });
+    let volume = Command::CreateVolume(
+        NewVolume {
+            name: "vm".into(),
+            size_bytes: 1 << 30,
+            replica_count: 1,
+            policy: String::new(),
+            durability: Durability::OnFlush,
+            durability_is_given: false,
+            access: Default::default(),
+            default_replica_count: 0,
+            created_unix_ms: 1,
+            request: 1,
+            group_count: 4,
+        }
+        .into(),
+    );
     for command in [node, started, volume] {
         server.handle.propose(command).await.expect("the command is committed");
     }

@@ -1,9 +1,12 @@
 use std::collections::HashMap;
 
-use xsan_control_core::state::command::{Command, GroupChange, NewVolume};
+use xsan_control_core::state::command::{
+    Attach, Command, EndLockClaim, EndOpen, EndScrubs, GroupChange, LeaveNode, NewVolume, Open, SetAccess,
+    SetMaintenance,
+};
 use xsan_control_core::state::scrub::ScrubEnd;
 use xsan_control_core::state::{ClusterState, Departure};
-use xsan_protocol::ids::{Incarnation, VolumeId};
+use xsan_protocol::ids::Incarnation;
 
 use super::super::sample::{self, NOW_UNIX_MS, answers, state, survey};
 use super::super::status;
@@ -81,8 +84,8 @@ fn two_nodes_that_write_to_one_volume_are_reported() {
     for node in 1..=2 {
         let (node, incarnation) = (NodeId(node), Incarnation(u64::from(node)));
         let (volume, owner) = ("vm".to_owned(), String::new());
-        state.apply(&Command::Open { volume, node, incarnation, owner });
-        let end = Command::EndOpen { volume: VolumeId(1), node, owner: String::new(), granted: true };
+        state.apply(&Command::Open(Open { volume, node: node.0, incarnation: incarnation.0, owner }));
+        let end = Command::EndOpen(EndOpen { volume: 1, node: node.0, owner: String::new(), granted: true });
         state.apply(&end);
     }
     let written = |nodes: &[u32]| {
@@ -95,7 +98,7 @@ fn two_nodes_that_write_to_one_volume_are_reported() {
     };
     assert_eq!(found(&state, written(&[2])), []);
     assert_eq!(found(&state, written(&[1, 2])), pairs(&[("SEVERAL_WRITERS", "volume vm")]));
-    state.apply(&Command::SetAccess { volume: VolumeId(1), access: Access::Shared });
+    state.apply(&Command::SetAccess(SetAccess { volume: 1, access: Access::Shared.to_message() }));
     assert_eq!(found(&state, written(&[1, 2])), []);
 }
 
@@ -133,8 +136,8 @@ fn a_store_that_could_not_be_opened_is_reported_with_the_reason() {
 #[test]
 fn maintenance_removals_slow_members_clocks_and_releases_are_reported() {
     let mut state = state(3, 3);
-    state.apply(&Command::SetMaintenance { node: NodeId(2), on: true, force: true });
-    state.apply(&Command::LeaveNode { node: NodeId(3), departure: Departure::Lost });
+    state.apply(&Command::SetMaintenance(SetMaintenance { node: 2, on: true, force: true }));
+    state.apply(&Command::LeaveNode(LeaveNode { node: 3, departure: Departure::Lost.to_message() }));
     let mut answers = answers(3, &[]);
     let first = answers.get_mut(&NodeId(1)).expect("the node answers");
     first.skew_ms = 5000;
@@ -188,10 +191,10 @@ fn a_slow_node_is_reported_with_the_part_that_is_slow() {
 fn the_removal_of_a_node_waits_for_attached_clients() {
     let mut state = state(3, 3);
     sample::add_node(&mut state, 4);
-    state.apply(&Command::LeaveNode { node: NodeId(4), departure: Departure::Leaving });
+    state.apply(&Command::LeaveNode(LeaveNode { node: 4, departure: Departure::Leaving.to_message() }));
     assert_eq!(found(&state, answers(4, &[])), pairs(&[("NODE_LEAVING", "node n4")]));
     let incarnation = Incarnation(4);
-    state.apply(&Command::Attach { volume: "vm".into(), node: NodeId(4), incarnation });
+    state.apply(&Command::Attach(Attach { volume: "vm".into(), node: 4, incarnation: incarnation.0 }));
     assert_eq!(found(&state, answers(4, &[])), pairs(&[("REMOVAL_WAITS", "node n4")]));
 }
 
@@ -203,7 +206,7 @@ fn replicas_that_are_behind_are_reported() {
     let primary = group.primary;
     members.iter_mut().filter(|member| Some(member.node) != primary).for_each(|member| member.learner = true);
     let change = GroupChange { group: group.id, expected: group.epoch, primary, members, settle: false };
-    state.apply(&Command::ReconfigureGroups(vec![change]));
+    state.apply(&Command::ReconfigureGroups([change].into_iter().collect()));
     let codes: Vec<_> = found(&state, answers(3, &[])).into_iter().map(|(code, _)| code).collect();
     assert_eq!(codes, ["GROUPS_UNAVAILABLE", "RESYNC"]);
 }
@@ -215,8 +218,11 @@ fn overdue_scrubs_and_scrubs_with_findings_are_reported() {
     let end = |group, findings| ScrubEnd { group, deep: true, number: NOW_UNIX_MS, findings };
     let repaired = proto::ScrubFindings { damaged_pages: 2, mended_pages: 2, ..Default::default() };
     let lost = proto::ScrubFindings { damaged_pages: 1, lost_pages: 1, ..Default::default() };
-    let ends = vec![end(groups[3], repaired), end(groups[4], lost)];
-    state.apply(&Command::EndScrubs { unix_ms: NOW_UNIX_MS + 1, ends });
+    let ends = [end(groups[3], repaired), end(groups[4], lost)];
+    state.apply(&Command::EndScrubs(EndScrubs {
+        unix_ms: NOW_UNIX_MS + 1,
+        scrubs: ends.iter().map(Into::into).collect(),
+    }));
     let object = format!("group {}", groups[4]);
     let expected = [("SCRUB_ERRORS", object.as_str()), ("SCRUB_REPAIRED", "groups")];
     assert_eq!(found(&state, answers(3, &[])), pairs(&expected));
@@ -248,8 +254,11 @@ fn a_light_scrub_does_not_clear_what_a_deep_one_found() {
     let lost = proto::ScrubFindings { damaged_pages: 1, lost_pages: 1, ..Default::default() };
     let mut scrub = |deep, findings| {
         let number = state.scrubs(group).order_number(deep);
-        let ends = vec![ScrubEnd { group, deep, number, findings }];
-        state.apply(&Command::EndScrubs { unix_ms: number + 1, ends });
+        let ends = [ScrubEnd { group, deep, number, findings }];
+        state.apply(&Command::EndScrubs(EndScrubs {
+            unix_ms: number + 1,
+            scrubs: ends.iter().map(Into::into).collect(),
+        }));
         (found(&state, answers(3, &[])), state.scrubs(group).last().expect("the group was scrubbed").deep)
     };
     let object = format!("group {group}");
@@ -277,7 +286,7 @@ fn without_a_quorum_there_is_no_leader() {
 fn replicas_on_other_devices_than_the_policy_asks_for_are_reported() {
     let mut state = state(3, 3);
     let new = sample::new_volume("archive", 3);
-    state.apply(&Command::CreateVolume(NewVolume { policy: "capacity".into(), ..new }));
+    state.apply(&Command::CreateVolume(NewVolume { policy: "capacity".into(), ..new }.into()));
     let found = found(&state, answers(3, &[]));
     assert_eq!(found, pairs(&[("DEVICES_MISSING", "policy capacity")]));
 }
@@ -322,7 +331,7 @@ fn problems_of_guests_are_reported_for_their_host() {
     }));
     state.apply(&Command::ClaimHolds(proto::command::ClaimHolds { volume: 1, nodes: vec![2] }));
     assert_eq!(found(&state, answers(3, &[])), []);
-    state.apply(&Command::EndLockClaim { volume: VolumeId(1), nodes: vec![NodeId(2)], granted: true });
+    state.apply(&Command::EndLockClaim(EndLockClaim { volume: 1, nodes: vec![2], granted: true }));
     assert_eq!(found(&state, answers(3, &[])), pairs(&[("GUEST_REPLACED", "guest web")]));
 }
 

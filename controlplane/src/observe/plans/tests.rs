@@ -1,5 +1,5 @@
 use xsan_control_core::state::ClusterState;
-use xsan_control_core::state::command::{Command, GroupChange};
+use xsan_control_core::state::command::{Command, DataStarted, GroupChange, StoreFailed};
 use xsan_protocol::ids::{BootId, Incarnation};
 use xsan_protocol::map::{DamagedStore, DataProcess};
 
@@ -104,12 +104,12 @@ fn a_copy_that_may_be_incomplete_does_not_count() {
         .expect("each node leads some groups");
     members.extend(&other.members);
     let change = GroupChange { group: id, expected, primary: Some(NodeId(1)), members, settle: false };
-    state.apply(&Command::ReconfigureGroups(vec![change.clone()]));
+    state.apply(&Command::ReconfigureGroups([change.clone()].into_iter().collect()));
     let joined = survey(&state, answers(2, &[1]));
     assert!(groups_held_alone(&joined, NodeId(1)).contains(&id));
     assert!(!groups_held_alone(&joined, NodeId(2)).contains(&id));
     let settled = GroupChange { expected: expected.next(), settle: true, ..change };
-    state.apply(&Command::ReconfigureGroups(vec![settled]));
+    state.apply(&Command::ReconfigureGroups([settled].into_iter().collect()));
     assert!(!groups_held_alone(&survey(&state, answers(2, &[1])), NodeId(1)).contains(&id));
 }
 
@@ -190,7 +190,7 @@ fn copies_on_other_dead_nodes_are_in_doubt() {
     let mut failed = super::super::sample::state(3, 3);
     let third = failed.map().nodes[&NodeId(3)].data.clone().expect("a data process");
     let (incarnation, store) = (third.incarnation, third.stores[0].id);
-    failed.apply(&Command::StoreFailed { node: NodeId(3), incarnation, store });
+    failed.apply(&Command::StoreFailed(StoreFailed { node: 3, incarnation: incarnation.0, store: store.0 }));
     assert_eq!(
         groups_in_doubt(&survey(&failed, answers(3, &[1, 2])), NodeId(2)),
         256,
@@ -214,7 +214,12 @@ fn a_copy_that_came_back_with_losses_is_in_doubt() {
         let damaged_stores =
             if damaged { vec![DamagedStore { store: StoreId(2), intact_groups: vec![] }] } else { vec![] };
         let replaces = Some(Incarnation(2));
-        state.apply(&Command::DataStarted { node: NodeId(2), process, damaged_stores, replaces });
+        state.apply(&Command::DataStarted(DataStarted {
+            node: 2,
+            process: Some((&process).into()),
+            damaged_stores: damaged_stores.iter().map(Into::into).collect(),
+            replaces: replaces.map_or(0, |run| run.0),
+        }));
         groups_in_doubt(&survey(&state, answers(2, &[1])), NodeId(1))
     };
     assert_eq!(restarted(7, false), 0, "only the data process restarted");

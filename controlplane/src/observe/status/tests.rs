@@ -1,6 +1,6 @@
 use std::collections::HashMap;
 
-use xsan_control_core::state::command::Command;
+use xsan_control_core::state::command::{Command, EndScrubs};
 use xsan_control_core::state::scrub::ScrubEnd;
 use xsan_protocol::ids::NodeId;
 
@@ -48,7 +48,10 @@ fn a_volume_with_a_block_in_a_damaged_group_is_damaged() {
     let volume = state.map().volumes.values().next().expect("a volume").clone();
     let used = state.map().pools[&volume.pool].group_of(volume.lineage, xsan_protocol::ids::BlockIndex(0));
     let findings = proto::ScrubFindings { damaged_pages: 1, lost_pages: 1, ..Default::default() };
-    let ends = vec![ScrubEnd { group: used, deep: true, number: NOW_UNIX_MS, findings }];
-    state.apply(&Command::EndScrubs { unix_ms: NOW_UNIX_MS + 1, ends });
+    let ends = [ScrubEnd { group: used, deep: true, number: NOW_UNIX_MS, findings }];
+    state.apply(&Command::EndScrubs(EndScrubs {
+        unix_ms: NOW_UNIX_MS + 1,
+        scrubs: ends.iter().map(Into::into).collect(),
+    }));
     expect(seen(&state, answers(3, &[])), "damaged", "error");
 }

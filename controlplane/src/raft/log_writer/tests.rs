@@ -238,7 +238,7 @@ async fn the_queue_is_bounded() {
             founder: false,
             feature_level: FeatureLevel::HIGHEST,
         };
-        Entry::new(id(index), EntryPayload::Normal(Command::AddNode(new)))
+        Entry::new(id(index), EntryPayload::Normal(Command::AddNode(new.into())))
     };
     for index in 0..3 {
         drop(append_entry(&mut log, large(index)).await);

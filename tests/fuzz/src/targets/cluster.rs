@@ -8,7 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use prost::Message;
-use xsan_control_core::state::command::{Command, GroupChange, NewNode, NewVolume, Reply, SettingsChange};
+use xsan_control_core::state::command::{
+    Attach, Command, DataStarted, DeleteVolume, Detach, EndLockClaim, EndScrubs, GroupChange, LeaveNode,
+    LimitVolume, LockFile, NewNode, NewVolume, RaiseFeatureLevel, RemoveNode, RenameVolume, Reply,
+    ResizeVolume, SetMaintenance, SetPoolServer, SettingsChange, StoreFailed, WishScrubs,
+};
 use xsan_control_core::state::error::Refusal;
 use xsan_control_core::state::image::Key;
 use xsan_control_core::state::scrub::ScrubEnd;
@@ -19,7 +23,7 @@ use xsan_protocol::checksum::crc64;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{
-    BlockIndex, BootId, GroupId, Incarnation, Layer, NodeId, PoolId, ShardIndex, StoreId, VolumeId,
+    BlockIndex, BootId, GroupId, Incarnation, NodeId, PoolId, ShardIndex, StoreId, VolumeId,
 };
 use xsan_protocol::map::{ClusterMap, DamagedStore, DataProcess, Durability, Group, Member, Store};
 use xsan_protocol::proto;
@@ -33,7 +37,7 @@ pub const TARGETS: &[Target] = &[
     Target {
         name: "command",
         description: "a command of Raft's log, which is then applied to a cluster's state",
-        seeds: || commands().iter().map(Command::encode).collect(),
+        seeds: || commands().iter().map(Command::to_bytes).collect(),
         check: check_command,
         ..MESSAGE
     },
@@ -108,32 +112,38 @@ pub fn process(node: u32) -> DataProcess {
 
 fn new_node(node: u32) -> Command {
     let address = if node == 3 { "fd00::3" } else { "10.0.0.1" };
-    Command::AddNode(NewNode {
-        cluster_id: "c1".to_owned(),
-        name: format!("node-{node}"),
-        address: address.parse().expect("the address is valid"),
-        control_port: 8080,
-        failure_domain: if node == 2 { "rack-2".to_owned() } else { String::new() },
-        instance: u64::from(node),
-        founder: node == 1,
-        feature_level: FeatureLevel::HIGHEST,
-    })
+    Command::AddNode(
+        NewNode {
+            cluster_id: "c1".to_owned(),
+            name: format!("node-{node}"),
+            address: address.parse().expect("the address is valid"),
+            control_port: 8080,
+            failure_domain: if node == 2 { "rack-2".to_owned() } else { String::new() },
+            instance: u64::from(node),
+            founder: node == 1,
+            feature_level: FeatureLevel::HIGHEST,
+        }
+        .into(),
+    )
 }
 
 fn new_volume(name: &str, replica_count: u8) -> Command {
-    Command::CreateVolume(NewVolume {
-        name: name.to_owned(),
-        size_bytes: 1 << 30,
-        replica_count,
-        policy: "gold".to_owned(),
-        durability: Durability::EveryWrite,
-        durability_is_given: false,
-        access: Default::default(),
-        default_replica_count: 0,
-        created_unix_ms: 1,
-        request: 77,
-        group_count: 4,
-    })
+    Command::CreateVolume(
+        NewVolume {
+            name: name.to_owned(),
+            size_bytes: 1 << 30,
+            replica_count,
+            policy: "gold".to_owned(),
+            durability: Durability::EveryWrite,
+            durability_is_given: false,
+            access: Default::default(),
+            default_replica_count: 0,
+            created_unix_ms: 1,
+            request: 77,
+            group_count: 4,
+        }
+        .into(),
+    )
 }
 
 fn damaged_stores() -> Vec<DamagedStore> {
@@ -147,17 +157,22 @@ pub fn state() -> ClusterState {
         state.apply(&new_node(node));
         let damaged_stores = if node == 3 { damaged_stores() } else { Vec::new() };
         let process = process(node);
-        state.apply(&Command::DataStarted { node: NodeId(node), process, damaged_stores, replaces: None });
+        state.apply(&Command::DataStarted(DataStarted {
+            node,
+            process: Some((&process).into()),
+            damaged_stores: damaged_stores.iter().map(Into::into).collect(),
+            replaces: 0,
+        }));
     }
     state.set_voters([NodeId(1), NodeId(2)].into());
     state.apply(&new_volume("vm-1", 3));
     state.apply(&new_volume("vm-2", 2));
-    state.apply(&Command::Attach {
+    state.apply(&Command::Attach(Attach {
         volume: "vm-1".to_owned(),
-        node: NodeId(1),
-        incarnation: process(1).incarnation,
-    });
-    state.apply(&Command::SetPoolServer { node: NodeId(1), server: 5, replaces: 0 });
+        node: 1,
+        incarnation: process(1).incarnation.0,
+    }));
+    state.apply(&Command::SetPoolServer(SetPoolServer { node: 1, server: 5, replaces: 0 }));
     state.apply(&lock(LockAction::Shared));
     state
 }
@@ -165,7 +180,7 @@ pub fn state() -> ClusterState {
 fn lock(action: LockAction) -> Command {
     let (server, owner, action) = (5, 6, action as i32);
     let request = proto::LockFileRequest { server, volume: 1, owner, start: 100, end: 103, action };
-    Command::LockFile { node: NodeId(1), request }
+    Command::LockFile(LockFile { node: 1, request: Some(request) })
 }
 
 pub fn commands() -> Vec<Command> {
@@ -181,65 +196,69 @@ pub fn commands() -> Vec<Command> {
     vec![
         new_node(1),
         new_node(4),
-        Command::DataStarted {
-            node: NodeId(2),
-            process: process(4),
-            damaged_stores: damaged_stores(),
-            replaces: Some(process(2).incarnation),
-        },
-        Command::StoreFailed { node: NodeId(1), incarnation: Incarnation(1000), store: StoreId(100) },
+        Command::DataStarted(DataStarted {
+            node: 2,
+            process: Some((&process(4)).into()),
+            damaged_stores: damaged_stores().iter().map(Into::into).collect(),
+            replaces: process(2).incarnation.0,
+        }),
+        Command::StoreFailed(StoreFailed { node: 1, incarnation: 1000, store: 100 }),
         Command::ReconfigureGroups(groups.iter().take(3).map(change).collect()),
         new_volume("vm-3", 1),
         new_volume("vm-1", 3),
-        Command::ResizeVolume { name: "vm-2".to_owned(), size_bytes: 2 << 30, allow_shrink: false },
-        Command::DeleteVolume { volume: VolumeId(2) },
-        Command::RenameVolume { volume: VolumeId(2), name: "db-2".to_owned() },
+        Command::ResizeVolume(ResizeVolume {
+            name: "vm-2".to_owned(),
+            size_bytes: 2 << 30,
+            allow_shrink: false,
+        }),
+        Command::DeleteVolume(DeleteVolume { volume: 2 }),
+        Command::RenameVolume(RenameVolume { volume: 2, name: "db-2".to_owned() }),
         lock(LockAction::Exclusive),
         lock(LockAction::Unlock),
-        Command::EndLockClaim { volume: VolumeId(1), nodes: vec![NodeId(1)], granted: true },
-        Command::SetPoolServer { node: NodeId(1), server: 7, replaces: 5 },
-        Command::LimitVolume {
-            volume: VolumeId(1),
-            change: proto::LimitsChange { iops_max: Some(5000), ..Default::default() },
-        },
-        Command::Attach { volume: "vm-2".to_owned(), node: NodeId(3), incarnation: process(3).incarnation },
-        Command::Detach {
-            volume: VolumeId(1),
-            node: NodeId(1),
-            incarnation: process(1).incarnation,
-            name: Layer(3),
-        },
-        Command::SetMaintenance { node: NodeId(2), on: true, force: false },
-        Command::LeaveNode { node: NodeId(3), departure: Departure::Lost },
-        Command::RemoveNode { node: NodeId(3) },
-        Command::ChangeSettings(SettingsChange {
-            down_out_interval: Some(Duration::from_secs(60)),
-            ..Default::default()
+        Command::EndLockClaim(EndLockClaim { volume: 1, nodes: vec![1], granted: true }),
+        Command::SetPoolServer(SetPoolServer { node: 1, server: 7, replaces: 5 }),
+        Command::LimitVolume(LimitVolume {
+            volume: 1,
+            change: Some(proto::LimitsChange { iops_max: Some(5000), ..Default::default() }),
         }),
-        Command::ChangeSettings(SettingsChange {
-            scrub_bytes_per_second: Some(1 << 20),
-            scrub_interval: Some(Duration::ZERO),
-            deep_scrub_interval: Some(Duration::from_secs(60)),
-            demote_slow_nodes: Some(true),
-            ..Default::default()
+        Command::Attach(Attach { volume: "vm-2".to_owned(), node: 3, incarnation: process(3).incarnation.0 }),
+        Command::Detach(Detach { volume: 1, node: 1, incarnation: process(1).incarnation.0, name: 3 }),
+        Command::SetMaintenance(SetMaintenance { node: 2, on: true, force: false }),
+        Command::LeaveNode(LeaveNode { node: 3, departure: Departure::Lost.to_message() }),
+        Command::RemoveNode(RemoveNode { node: 3 }),
+        Command::ChangeSettings(
+            SettingsChange { down_out_interval: Some(Duration::from_secs(60)), ..Default::default() }.into(),
+        ),
+        Command::ChangeSettings(
+            SettingsChange {
+                scrub_bytes_per_second: Some(1 << 20),
+                scrub_interval: Some(Duration::ZERO),
+                deep_scrub_interval: Some(Duration::from_secs(60)),
+                demote_slow_nodes: Some(true),
+                ..Default::default()
+            }
+            .into(),
+        ),
+        Command::WishScrubs(WishScrubs {
+            groups: groups.iter().take(2).map(|group| group.id.0).collect(),
+            wish: Some(proto::ScrubWish { deep: true, unix_ms: 9 }),
         }),
-        Command::RequestScrubs {
-            groups: groups.iter().take(2).map(|group| group.id).collect(),
-            request: Some(proto::ScrubWish { deep: true, unix_ms: 9 }),
-        },
-        Command::RaiseFeatureLevel {
-            level: FeatureLevel::HIGHEST,
-            nodes: vec![NodeId(1), NodeId(2), NodeId(3)],
-        },
-        Command::EndScrubs {
+        Command::RaiseFeatureLevel(RaiseFeatureLevel {
+            level: FeatureLevel::HIGHEST.to_message(),
+            nodes: vec![1, 2, 3],
+        }),
+        Command::EndScrubs(EndScrubs {
             unix_ms: 10,
-            ends: vec![ScrubEnd {
-                group: groups[0].id,
-                deep: true,
-                number: 9,
-                findings: proto::ScrubFindings { bytes: 77, lost_pages: 1, ..Default::default() },
-            }],
-        },
+            scrubs: vec![
+                (&ScrubEnd {
+                    group: groups[0].id,
+                    deep: true,
+                    number: 9,
+                    findings: proto::ScrubFindings { bytes: 77, lost_pages: 1, ..Default::default() },
+                })
+                    .into(),
+            ],
+        }),
     ]
 }
 
@@ -307,10 +326,10 @@ fn check_routes(map: &ClusterMap) -> anyhow::Result<()> {
 }
 
 fn check_command(bytes: &[u8]) -> anyhow::Result<Verdict> {
-    let decoded = MESSAGE_BOUND.enforce(bytes.len(), || Command::decode(bytes))?;
+    let decoded = MESSAGE_BOUND.enforce(bytes.len(), || Command::from_bytes(bytes))?;
     if let Ok(command) = &decoded {
         ensure!(
-            Command::decode(&command.encode()).as_ref() == Ok(command),
+            Command::from_bytes(&command.to_bytes()).as_ref() == Ok(command),
             "a command changes when it is encoded and decoded"
         );
         let json = serde_json::to_vec(command)?;

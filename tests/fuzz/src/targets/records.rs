@@ -248,7 +248,9 @@ fn log_seeds() -> Vec<Vec<u8>> {
     };
     let mut payloads = vec![None, Some(proto::log_record::Payload::Membership(membership))];
     let commands = commands();
-    payloads.extend(commands.iter().map(|command| Some(proto::log_record::Payload::Command(command.into()))));
+    payloads.extend(
+        commands.iter().map(|command| Some(proto::log_record::Payload::Command(command.clone().into()))),
+    );
     let record = |payload| proto::LogRecord { term: 3, index: 99, payload };
     payloads.into_iter().map(|payload| record(payload).encode_to_vec()).collect()
 }

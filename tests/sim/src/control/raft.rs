@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use xsan_control_core::leader::Term;
 use xsan_control_core::state::Departure;
-use xsan_control_core::state::command::Command;
+use xsan_control_core::state::command::{Command, RemoveNode};
 use xsan_control_core::voters::{self, Members};
-use xsan_protocol::ids::{GroupId, NodeId, Seq};
+use xsan_protocol::ids::{GroupId, NodeId, Seq, VolumeId};
 
 use super::{Leader, RAFT_BEAT, timing};
 use crate::plan::{MS, US};
@@ -60,11 +60,12 @@ impl World {
             return;
         }
         for node in retiring.difference(&voters).copied() {
-            let is_removal = |(_, command): &(u64, Command)| *command == Command::RemoveNode { node };
+            let is_removal =
+                |(_, command): &(u64, Command)| *command == Command::RemoveNode(RemoveNode { node: node.0 });
             // An operator moves the guests away from a node before it is removed.
             if !self.workload.uses(node.0 as usize - 1) && !self.control.uncommitted.iter().any(is_removal) {
                 let term = self.control.term;
-                self.on_propose(term, Command::RemoveNode { node });
+                self.on_propose(term, Command::RemoveNode(RemoveNode { node: node.0 }));
             }
         }
     }
@@ -159,9 +160,10 @@ impl World {
         let groups = &self.control.state.map().groups;
         let leads = |group: &GroupId| groups.get(group).is_some_and(|group| group.primary == Some(node));
         let replaces_primary = |command: &Command| match command {
-            Command::ReconfigureGroups(changes) => changes
+            Command::ReconfigureGroups(batch) => batch
+                .changes
                 .iter()
-                .any(|change| !change.settle && change.primary != Some(node) && leads(&change.group)),
+                .any(|change| !change.settle && change.primary != node.0 && leads(&GroupId(change.group))),
             _ => false,
         };
         let is_decided =
@@ -237,24 +239,26 @@ impl World {
         self.note_snapshots(&before, command);
         self.note_moves(command);
         let claim = before.claims().iter().find(|claim| match command {
-            Command::EndOpen { volume, node, owner, .. } => {
-                (claim.volume, claim.node, &claim.owner) == (*volume, Some(*node), owner)
+            Command::EndOpen(end) => {
+                (claim.volume, claim.node, &claim.owner)
+                    == (VolumeId(end.volume), Some(NodeId(end.node)), &end.owner)
             }
             _ => false,
         });
         self.note_attachments(claim.map(|claim| claim.since), command);
         match command {
-            Command::ReconfigureGroups(changes) => {
-                let settles = changes.iter().filter(|change| change.settle);
-                settles.for_each(|change| self.check_settled(change.group));
+            Command::ReconfigureGroups(batch) => {
+                let settles = batch.changes.iter().filter(|change| change.settle);
+                settles.for_each(|change| self.check_settled(GroupId(change.group)));
             }
-            Command::SetMaintenance { node, .. }
-                if before.is_in_maintenance(*node) && !now.is_in_maintenance(*node) =>
+            Command::SetMaintenance(set)
+                if before.is_in_maintenance(NodeId(set.node)) && !now.is_in_maintenance(NodeId(set.node)) =>
             {
                 self.count("maintenance ended");
             }
-            Command::LeaveNode { node, departure: Departure::Stays }
-                if before.departure(*node) != now.departure(*node) =>
+            Command::LeaveNode(leave)
+                if Departure::from_number(leave.departure) == Some(Departure::Stays)
+                    && before.departure(NodeId(leave.node)) != now.departure(NodeId(leave.node)) =>
             {
                 self.count("removal cancelled");
             }

@@ -3,7 +3,7 @@
 //! The name of the volume in a gateway's requests is part of the map (see `state::attach` in the control plane).
 //! Once an open was granted, no request with a name that had ended before it may take effect.
 
-use xsan_control_core::state::command::Command;
+use xsan_control_core::state::command::{Command, Detach, Open};
 use xsan_protocol::ids::{Layer, MapVersion, VolumeId};
 
 use crate::plan::{MS, SECOND};
@@ -49,7 +49,7 @@ impl World {
         let (node, incarnation) = (this.node, process.incarnation);
         self.workload.opened_at.insert(host, self.now);
         let (volume, owner) = ("v".to_owned(), String::new());
-        self.propose(host, Command::Open { volume, node, incarnation, owner });
+        self.propose(host, Command::Open(Open { volume, node: node.0, incarnation: incarnation.0, owner }));
     }
 
     /// The last client of a host closes the volume. The host opens it again for the next one.
@@ -64,7 +64,15 @@ impl World {
         let volume = &self.control.state.map().volumes[&VOLUME];
         if let (Some(name), Some(process)) = (volume.name_for(node), &self.hosts[host].process) {
             let incarnation = process.incarnation;
-            self.propose(host, Command::Detach { volume: VOLUME, node, incarnation, name });
+            self.propose(
+                host,
+                Command::Detach(Detach {
+                    volume: VOLUME.0,
+                    node: node.0,
+                    incarnation: incarnation.0,
+                    name: name.0,
+                }),
+            );
         }
     }
 
@@ -92,8 +100,8 @@ impl World {
         let Some(volume) = state.map().volumes.get(&VOLUME) else { return };
         self.workload.note_ended(volume, state.version());
         match (command, since) {
-            (Command::Fence { .. }, _) => self.count("gateway fenced"),
-            (Command::EndOpen { granted: true, .. }, Some(since)) => {
+            (Command::Fence(_), _) => self.count("gateway fenced"),
+            (Command::EndOpen(end), Some(since)) if end.granted => {
                 self.count("volume opened after others");
                 let ended = self.workload.ended_before(since);
                 self.ledger.fence(ended);

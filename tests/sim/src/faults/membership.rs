@@ -1,7 +1,7 @@
 //! Membership changes: nodes join, leave, are lost for good, or go into maintenance.
 
 use xsan_control_core::state::Departure;
-use xsan_control_core::state::command::Command;
+use xsan_control_core::state::command::{Command, LeaveNode, SetMaintenance};
 
 use super::OPERATOR_RETRY;
 use crate::world::{Event, World};
@@ -35,7 +35,10 @@ impl World {
             _ => return,
         };
         let node = self.hosts[host].node;
-        self.propose(other, Command::LeaveNode { node, departure });
+        self.propose(
+            other,
+            Command::LeaveNode(LeaveNode { node: node.0, departure: departure.to_message() }),
+        );
     }
 
     fn may_remove_another(&self) -> bool {
@@ -67,7 +70,10 @@ impl World {
         self.after(OPERATOR_RETRY, Event::RemoveLostHost { host });
         let proposer = self.random_host();
         if self.lease_has_ended(node) && !self.is_leaving(host) {
-            self.propose(proposer, Command::LeaveNode { node, departure: Departure::Lost });
+            self.propose(
+                proposer,
+                Command::LeaveNode(LeaveNode { node: node.0, departure: Departure::Lost.to_message() }),
+            );
         }
     }
 
@@ -76,7 +82,7 @@ impl World {
         let node = self.hosts[host].node;
         let on = !self.control.state.is_in_maintenance(node);
         let force = self.random.one_in(4);
-        self.propose(other, Command::SetMaintenance { node, on, force });
+        self.propose(other, Command::SetMaintenance(SetMaintenance { node: node.0, on, force }));
         if on && self.random.one_in(2) {
             self.fault_kill_host(host, other);
         }
@@ -93,7 +99,10 @@ impl World {
         let mut nodes = state.map().nodes.keys().filter(|node| state.is_in_maintenance(**node));
         if let Some(&node) = nodes.next() {
             let proposer = self.random_host();
-            self.propose(proposer, Command::SetMaintenance { node, on: false, force: false });
+            self.propose(
+                proposer,
+                Command::SetMaintenance(SetMaintenance { node: node.0, on: false, force: false }),
+            );
         }
     }
 }

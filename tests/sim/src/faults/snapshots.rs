@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use xsan_control_core::state::ClusterState;
-use xsan_control_core::state::command::{Command, NewClone, NewSnapshots};
+use xsan_control_core::state::command::{CloneSnapshot, Command, DeleteVolume, Flatten, NewSnapshots};
 use xsan_dataplane::replication::GroupOperation;
 use xsan_protocol::ids::{BlockKey, Layer, VolumeId};
 use xsan_protocol::units::PageRange;
@@ -25,12 +25,12 @@ impl World {
                 let request = 1 + self.random.below(u64::MAX - 1);
                 let snapshots = vec![(VOLUME, format!("s{request:x}"))];
                 let new = NewSnapshots { snapshots, created_unix_ms: 0, request, content_id: 0 };
-                self.propose(host, Command::BeginSnapshot(new));
+                self.propose(host, Command::BeginSnapshot(new.into()));
             }
             (4, Some((volume, layer))) if self.clones().is_empty() => {
                 if self.ledger.snapshots.is_read(layer, self.plan.blocks) {
                     let (name, request) = ("clone".to_owned(), self.random.below(u64::MAX));
-                    let new = NewClone { snapshot: volume, name, created_unix_ms: 0, request };
+                    let new = CloneSnapshot { snapshot: volume.0, name, created_unix_ms: 0, request };
                     return self.propose(host, Command::CloneSnapshot(new));
                 }
                 self.read_snapshot(layer);
@@ -40,10 +40,11 @@ impl World {
             (_, Some((volume, layer))) if !self.workload.reads_layer(layer) => {
                 // Nothing else keeps the snapshot of a flattened clone.
                 let clones = self.clones();
-                let flatten = clones.first().map(|(volume, _)| Command::Flatten { volume: *volume });
+                let flatten =
+                    clones.first().map(|(volume, _)| Command::Flatten(Flatten { volume: volume.0 }));
                 flatten.into_iter().for_each(|flatten| self.propose(host, flatten));
                 self.workload.doomed.insert(layer);
-                self.propose(host, Command::DeleteVolume { volume });
+                self.propose(host, Command::DeleteVolume(DeleteVolume { volume: volume.0 }));
             }
             _ => {}
         }
@@ -62,7 +63,7 @@ impl World {
         if let Some((volume, layer)) = self.clones().first().copied()
             && !self.workload.reads_layer(layer)
         {
-            self.propose(host, Command::DeleteVolume { volume });
+            self.propose(host, Command::DeleteVolume(DeleteVolume { volume: volume.0 }));
         }
     }
 
@@ -103,14 +104,14 @@ impl World {
         let mut left = self.snapshots();
         for (volume, _) in self.clones() {
             let host = self.random_host();
-            self.propose(host, Command::Flatten { volume });
+            self.propose(host, Command::Flatten(Flatten { volume: volume.0 }));
             self.run_until(60 * SECOND, Self::is_quiet)?;
             left.push((volume, Layer(0)));
         }
         while !left.is_empty() {
             let (volume, _) = left.swap_remove(self.random.index(left.len()));
             let host = self.random_host();
-            self.propose(host, Command::DeleteVolume { volume });
+            self.propose(host, Command::DeleteVolume(DeleteVolume { volume: volume.0 }));
             self.run_until(60 * SECOND, |world| {
                 world.is_quiet() && !world.control.state.map().volumes.contains_key(&volume)
             })?;
@@ -126,15 +127,15 @@ impl World {
         let (before, now) = (names(before), names(&self.control.state));
         match command {
             Command::BeginSnapshot(new) => self.ledger.begin_snapshot(new.request),
-            Command::EndSnapshot { request, .. } => {
+            Command::EndSnapshot(end) => {
                 self.count(if now == before { "snapshot not taken" } else { "snapshot taken" });
                 for layer in now.difference(&before) {
-                    self.ledger.end_snapshot(*request, *layer);
+                    self.ledger.end_snapshot(end.request, *layer);
                 }
             }
             Command::CloneSnapshot(new) if now != before => {
                 let volumes = &self.control.state.map().volumes;
-                let (clone, snapshot) = (self.clones()[0], volumes.get(&new.snapshot));
+                let (clone, snapshot) = (self.clones()[0], volumes.get(&VolumeId(new.snapshot)));
                 // A power loss of all hosts may have come between the request and its commit.
                 let read = |layer: &Layer| self.ledger.snapshots.is_read(*layer, self.plan.blocks);
                 let layer = snapshot.map(|snapshot| snapshot.layer).filter(read);
@@ -144,7 +145,7 @@ impl World {
                 self.workload.clone = Some(clone);
                 self.count("snapshot cloned");
             }
-            Command::DeleteVolume { .. } => {
+            Command::DeleteVolume(_) => {
                 if self.clones().is_empty() {
                     self.ledger.forget_clone();
                 }

@@ -6,6 +6,7 @@ use xsan_protocol::map::Access;
 use super::*;
 use crate::lease::Beat;
 use crate::sample;
+use crate::state::command::{DataStarted, Open, SetAccess, TakeOver};
 
 const VM: VolumeId = VolumeId(1);
 const OWNER: &str = "web";
@@ -24,7 +25,7 @@ struct Rig {
 impl Rig {
     fn new(access: Access) -> Self {
         let mut state = sample::state(3, 3);
-        state.apply(&Command::SetAccess { volume: VM, access });
+        state.apply(&Command::SetAccess(SetAccess { volume: VM.0, access: access.to_message() }));
         let mut rig =
             Self { state, leases: LeaseTable::new(at(0), Duration::ZERO), claims: Claims::default() };
         rig.open(1, OWNER);
@@ -33,7 +34,12 @@ impl Rig {
 
     fn open(&mut self, node: u32, owner: &str) {
         let (node, incarnation) = (NodeId(node), self.state.registered(NodeId(node)).expect("it runs"));
-        self.state.apply(&Command::Open { volume: "vm".into(), node, incarnation, owner: owner.to_owned() });
+        self.state.apply(&Command::Open(Open {
+            volume: "vm".into(),
+            node: node.0,
+            incarnation: incarnation.0,
+            owner: owner.to_owned(),
+        }));
     }
 
     /// The node uses the newest map now.
@@ -137,7 +143,7 @@ fn an_owner_that_does_not_come_back_loses_the_volume() {
 #[test]
 fn a_volume_stays_reserved_after_a_takeover() {
     let mut rig = Rig::new(Access::Exclusive);
-    rig.state.apply(&Command::TakeOver { volume: VM, owner: "db".to_owned() });
+    rig.state.apply(&Command::TakeOver(TakeOver { volume: VM.0, owner: "db".to_owned() }));
     (1..=3).for_each(|node| rig.beat(100, node));
     rig.open(1, OWNER);
     assert!(rig.decide(101), "the takeover is known everywhere");
@@ -157,7 +163,12 @@ fn an_open_of_a_dead_process_ends() {
     rig.open(2, "db");
     let (process, replaces) =
         (sample::process(xsan_protocol::ids::StoreId(7), Incarnation(77)), rig.state.registered(NodeId(2)));
-    let started = Command::DataStarted { node: NodeId(2), process, damaged_stores: Vec::new(), replaces };
+    let started = Command::DataStarted(DataStarted {
+        node: 2,
+        process: Some((&process).into()),
+        damaged_stores: Vec::new(),
+        replaces: replaces.map_or(0, |run| run.0),
+    });
     assert_ne!(rig.state.apply(&started).1, Default::default());
     assert!(rig.decide(101));
     assert_eq!((rig.attached(), rig.state.claims().len()), (vec![1], 0));

@@ -1,9 +1,9 @@
-use xsan_protocol::ids::Incarnation;
 use xsan_protocol::proto::{LockAction, LockFileRequest};
 
 use super::*;
 use crate::lease::Beat;
 use crate::sample;
+use crate::state::command::{LockFile, Open, SetPoolServer};
 
 const VM: VolumeId = VolumeId(1);
 
@@ -22,10 +22,10 @@ impl Rig {
     fn new() -> Self {
         let mut state = sample::state(3, 3);
         for node in [NodeId(1), NodeId(2)] {
-            state.apply(&Command::SetPoolServer { node, server: 5, replaces: 0 });
+            state.apply(&Command::SetPoolServer(SetPoolServer { node: node.0, server: 5, replaces: 0 }));
         }
         let (volume, owner) = ("vm".to_owned(), String::new());
-        state.apply(&Command::Open { volume, node: NodeId(1), incarnation: Incarnation(1), owner });
+        state.apply(&Command::Open(Open { volume, node: 1, incarnation: 1, owner }));
         let leases = LeaseTable::new(at(0), std::time::Duration::ZERO);
         let mut rig = Self { state, leases, claims: LockClaims::default() };
         rig.lock(1);
@@ -35,7 +35,7 @@ impl Rig {
     fn lock(&mut self, node: u32) {
         let action = LockAction::Exclusive as i32;
         let request = LockFileRequest { server: 5, volume: VM.0, owner: 1, start: 0, end: 9, action };
-        self.state.apply(&Command::LockFile { node: NodeId(node), request });
+        self.state.apply(&Command::LockFile(LockFile { node, request: Some(request) }));
     }
 
     /// A beat of the node. `is_serving`: its data process runs, and uses the newest map.

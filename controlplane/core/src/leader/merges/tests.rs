@@ -3,24 +3,21 @@ use xsan_protocol::map::Volume;
 
 use super::*;
 use crate::sample;
-use crate::state::command::NewSnapshots;
+use crate::state::command::{DeleteVolume, EndSnapshot, NewSnapshots, RollBack};
 
 /// A cluster with volume `vm`, which had snapshots `a`, `b` and `c`. All but these are deleted.
 fn state(kept: &[&str]) -> ClusterState {
     let mut state = sample::state(3, 3);
     for (request, name) in (101..).zip(["a", "b", "c"]) {
         let snapshots = vec![(VolumeId(1), name.to_owned())];
-        state.apply(&Command::BeginSnapshot(NewSnapshots {
-            snapshots,
-            created_unix_ms: 1,
-            request,
-            content_id: 0,
-        }));
-        state.apply(&Command::EndSnapshot { request, taken: true });
+        state.apply(&Command::BeginSnapshot(
+            NewSnapshots { snapshots, created_unix_ms: 1, request, content_id: 0 }.into(),
+        ));
+        state.apply(&Command::EndSnapshot(EndSnapshot { request, taken: true }));
     }
     for name in ["a", "b", "c"].into_iter().filter(|name| !kept.contains(name)) {
         let volume = top(&state, name).id;
-        state.apply(&Command::DeleteVolume { volume });
+        state.apply(&Command::DeleteVolume(DeleteVolume { volume: volume.0 }));
     }
     state
 }
@@ -70,6 +67,6 @@ fn layers_that_something_starts_at_stay() {
     };
     assert_eq!(top(&kept, "c").top, merge.from);
     // A volume that restarts with other data has no merges that it knew before.
-    kept.apply(&Command::RollBack { snapshot: top(&kept, "a").id });
+    kept.apply(&Command::RollBack(RollBack { snapshot: top(&kept, "a").id.0 }));
     assert!(kept.map().merges().contains_key(&top(&kept, "a").lineage));
 }

@@ -286,10 +286,9 @@ mod planner {
     fn the_time_is_a_setting_of_the_cluster() {
         let mut cluster = Cluster4::new();
         let down_out_interval = Some(Duration::from_secs(30));
-        cluster
-            .cluster
-            .state
-            .apply(&Command::ChangeSettings(SettingsChange { down_out_interval, ..Default::default() }));
+        cluster.cluster.state.apply(&Command::ChangeSettings(
+            SettingsChange { down_out_interval, ..Default::default() }.into(),
+        ));
         assert_eq!(cluster.pass(25), 0);
         assert!(cluster.pass(15) > 0);
     }

@@ -1,6 +1,8 @@
 use xsan_protocol::error::Code;
 
-use super::super::command::{Command, NewSnapshots};
+use super::super::command::{
+    Attach, Command, Detach, EndOpen, EndSnapshot, Fence, NewSnapshots, Open, SetAccess, TakeOver,
+};
 use super::super::tests::{cluster, new_volume};
 use super::*;
 
@@ -11,7 +13,7 @@ fn state(access: Access) -> ClusterState {
     let mut state = cluster();
     state.map.feature_level = FeatureLevel::HIGHEST;
     assert!(matches!(state.apply(&new_volume("vm", 1)).0, Reply::Volume(_)));
-    state.apply(&Command::SetAccess { volume: VM, access });
+    state.apply(&Command::SetAccess(SetAccess { volume: VM.0, access: access.to_message() }));
     state
 }
 
@@ -21,11 +23,11 @@ fn incarnation(node: u32) -> Incarnation {
 
 fn open(state: &mut ClusterState, volume: &str, node: u32, owner: &str) -> Reply {
     let (volume, owner) = (volume.to_owned(), owner.to_owned());
-    state.apply(&Command::Open { volume, node: NodeId(node), incarnation: incarnation(node), owner }).0
+    state.apply(&Command::Open(Open { volume, node, incarnation: incarnation(node).0, owner })).0
 }
 
 fn end(state: &mut ClusterState, node: u32, owner: &str, granted: bool) -> Reply {
-    state.apply(&Command::EndOpen { volume: VM, node: NodeId(node), owner: owner.to_owned(), granted }).0
+    state.apply(&Command::EndOpen(EndOpen { volume: VM.0, node, owner: owner.to_owned(), granted })).0
 }
 
 fn detach(state: &mut ClusterState, node: u32) {
@@ -35,7 +37,12 @@ fn detach(state: &mut ClusterState, node: u32) {
 
 fn detach_named(state: &mut ClusterState, node: u32, name: Layer) {
     let (node, incarnation) = (NodeId(node), incarnation(node));
-    state.apply(&Command::Detach { volume: VM, node, incarnation, name });
+    state.apply(&Command::Detach(Detach {
+        volume: VM.0,
+        node: node.0,
+        incarnation: incarnation.0,
+        name: name.0,
+    }));
 }
 
 /// The name of the volume in requests of a node's clients.
@@ -69,7 +76,7 @@ fn a_volume_in_use_is_opened_in_steps() {
     assert_eq!((state.claims().len(), name(&state, 2)), (1, None));
     assert!(state.awaits(state.version()));
     // The fence names another attachment of the node: that one has ended already.
-    let fence = |name| Command::Fence { volume: VM, nodes: vec![(NodeId(1), name)] };
+    let fence = |name: Layer| Command::Fence(Fence { volume: VM.0, nodes: vec![1], names: vec![name.0] });
     assert!(state.apply(&fence(Layer(first.0 + 1))).1.is_empty());
     state.apply(&fence(first));
     assert_eq!(name(&state, 1), None);
@@ -103,7 +110,7 @@ fn the_owner_of_a_dead_process_can_come_back() {
     let mut state = state(Access::Exclusive);
     open(&mut state, "vm", 1, "web");
     let first = name(&state, 1).expect("the volume is attached");
-    state.apply(&Command::Fence { volume: VM, nodes: vec![(NodeId(1), first)] });
+    state.apply(&Command::Fence(Fence { volume: VM.0, nodes: vec![1], names: vec![first.0] }));
     assert_eq!(state.map.volumes[&VM].owner, "web");
     assert_eq!(open(&mut state, "vm", 2, "db"), Reply::Done, "`db` has to wait");
     assert_eq!(open(&mut state, "vm", 3, "web"), Reply::Done);
@@ -116,10 +123,10 @@ fn the_owner_of_a_dead_process_can_come_back() {
 fn a_takeover_ends_all_other_attachments() {
     let mut state = state(Access::Any);
     open(&mut state, "vm", 1, "web");
-    let take = |owner: &str| Command::TakeOver { volume: VM, owner: owner.to_owned() };
+    let take = |owner: &str| Command::TakeOver(TakeOver { volume: VM.0, owner: owner.to_owned() });
     let Reply::Refused(refusal) = state.apply(&take("db")).0 else { panic!("any client may open it") };
     assert_eq!(refusal.code, Code::InvalidArgument);
-    let exclusive = Command::SetAccess { volume: VM, access: Access::Exclusive };
+    let exclusive = Command::SetAccess(SetAccess { volume: VM.0, access: Access::Exclusive.to_message() });
     let Reply::Refused(refusal) = state.apply(&exclusive).0 else { panic!("a client has it open") };
     assert_eq!(refusal.code, Code::VolumeAttached);
     detach(&mut state, 1);
@@ -136,13 +143,10 @@ fn a_takeover_ends_all_other_attachments() {
 fn a_snapshot_is_open_to_all() {
     let mut state = state(Access::Exclusive);
     let snapshots = vec![(VM, "a".to_owned())];
-    state.apply(&Command::BeginSnapshot(NewSnapshots {
-        snapshots,
-        created_unix_ms: 1,
-        request: 9,
-        content_id: 0,
-    }));
-    state.apply(&Command::EndSnapshot { request: 9, taken: true });
+    state.apply(&Command::BeginSnapshot(
+        NewSnapshots { snapshots, created_unix_ms: 1, request: 9, content_id: 0 }.into(),
+    ));
+    state.apply(&Command::EndSnapshot(EndSnapshot { request: 9, taken: true }));
     for node in 1..=2 {
         let Reply::Volume(snapshot) = open(&mut state, "vm@a", node, "a") else { panic!("it is refused") };
         assert_eq!(snapshot.name_for(NodeId(node)), Some(snapshot.layer));
@@ -156,7 +160,7 @@ fn clients_stay_when_the_feature_level_rises() {
     let mut state = state(Access::Any);
     state.map.feature_level = FeatureLevel::SPACE;
     let attach =
-        |node| Command::Attach { volume: "vm".into(), node: NodeId(node), incarnation: incarnation(node) };
+        |node| Command::Attach(Attach { volume: "vm".into(), node, incarnation: incarnation(node).0 });
     state.apply(&attach(1));
     state.apply(&attach(2));
     assert!(state.map.volumes[&VM].attached_as.is_empty());
@@ -175,11 +179,11 @@ fn clients_stay_when_the_feature_level_rises() {
 fn a_takeover_fences_a_dead_node_that_opened_the_volume_before_an_upgrade() {
     let mut state = state(Access::Any);
     state.map.feature_level = FeatureLevel::SPACE;
-    state.apply(&Command::Attach { volume: "vm".into(), node: NodeId(1), incarnation: incarnation(1) });
+    state.apply(&Command::Attach(Attach { volume: "vm".into(), node: 1, incarnation: incarnation(1).0 }));
     state.map.feature_level = FeatureLevel::POLICIES;
-    state.apply(&Command::TakeOver { volume: VM, owner: String::new() });
+    state.apply(&Command::TakeOver(TakeOver { volume: VM.0, owner: String::new() }));
     assert!(state.map.volumes[&VM].accepts(Layer(0)), "the node may be live");
-    state.apply(&Command::Fence { volume: VM, nodes: vec![(NodeId(1), Layer(0))] });
+    state.apply(&Command::Fence(Fence { volume: VM.0, nodes: vec![1], names: vec![0] }));
     assert!(!state.map.volumes[&VM].accepts(Layer(0)));
 }
 
@@ -202,6 +206,6 @@ fn a_node_is_replaced_by_a_migration_but_not_by_a_refused_start() {
             assert_eq!(successors(&state), expected);
         }
     }
-    state.take_over(VM, "", &mut Touched::default()).unwrap();
+    state.take_over(&TakeOver { volume: VM.0, owner: String::new() }, &mut Touched::default()).unwrap();
     assert_eq!(successors(&state), [None, None]);
 }

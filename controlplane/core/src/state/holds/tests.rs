@@ -3,7 +3,10 @@ use xsan_protocol::proto::command::{ClaimHolds, EndHold, TakeHold};
 
 use super::*;
 use crate::sample;
-use crate::state::command::{Command, NewSnapshots};
+use crate::state::command::{
+    Command, DeleteVolume, EndLockClaim, EndSnapshot, NewSnapshots, RenameVolume, ResizeVolume, RollBack,
+    SetAccess, TakeOver,
+};
 
 const VM: VolumeId = VolumeId(1);
 
@@ -15,7 +18,7 @@ fn take(guest: &str, node: u32, run: u64, mode: HoldMode, joins: &[u64]) -> Comm
 
 /// Applies the command as every node does, and returns the message of a refusal.
 fn refusal(state: &mut ClusterState, command: &Command) -> Option<String> {
-    assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(command));
+    assert_eq!(Command::from_bytes(&command.to_bytes()).as_ref(), Ok(command));
     let (reply, _) = state.apply(command);
     assert_eq!(ClusterState::from_image(state.image()).as_ref(), Ok(&*state));
     let Reply::Refused(refusal) = reply else { return None };
@@ -34,18 +37,18 @@ fn held_by_web(mode: HoldMode) -> ClusterState {
 fn any_hold_refuses_delete_rollback_shrink_and_rename() {
     let mut state = held_by_web(HoldMode::Read);
     let new = NewSnapshots { snapshots: vec![(VM, "a".into())], request: 7, ..NewSnapshots::default() };
-    state.apply(&Command::BeginSnapshot(new));
-    state.apply(&Command::EndSnapshot { request: 7, taken: true });
+    state.apply(&Command::BeginSnapshot(new.into()));
+    state.apply(&Command::EndSnapshot(EndSnapshot { request: 7, taken: true }));
     let shrink = |run| {
         let kind = proto::FileResize::Shrink as i32;
         Command::ResizeFile(proto::ResizeFileRequest { volume: VM.0, size_bytes: 4096, kind, run })
     };
     let changes = [
-        Command::RollBack { snapshot: VolumeId(2) },
-        Command::ResizeVolume { name: "vm".into(), size_bytes: 512, allow_shrink: true },
-        Command::RenameVolume { volume: VM, name: "other".into() },
+        Command::RollBack(RollBack { snapshot: 2 }),
+        Command::ResizeVolume(ResizeVolume { name: "vm".into(), size_bytes: 512, allow_shrink: true }),
+        Command::RenameVolume(RenameVolume { volume: VM.0, name: "other".into() }),
     ];
-    for change in changes.iter().chain(&[Command::DeleteVolume { volume: VM }, shrink(0)]) {
+    for change in changes.iter().chain(&[Command::DeleteVolume(DeleteVolume { volume: VM.0 }), shrink(0)]) {
         assert!(refusal(&mut state, change).is_some_and(|text| text.contains("web at ")), "{change}");
     }
     assert_eq!(refusal(&mut state, &shrink(11)), None, "QEMU cuts its own images");
@@ -62,7 +65,7 @@ fn only_readers_and_sharers_hold_together() {
         let mut state = held_by_web(first);
         let is_refused = refusal(&mut state, &take("db", 1, 12, second, &[11])).is_some();
         assert_eq!(is_refused, [first, second].contains(&HoldMode::Exclusive), "{first:?} {second:?}");
-        state.apply(&Command::SetAccess { volume: VM, access: Access::Shared });
+        state.apply(&Command::SetAccess(SetAccess { volume: VM.0, access: Access::Shared.to_message() }));
         assert_eq!(refusal(&mut state, &take("db", 1, 12, second, &[])), None);
     }
 }
@@ -80,11 +83,11 @@ fn a_guest_holds_on_two_hosts_only_while_it_migrates() {
 fn a_run_never_regains_a_lost_hold() {
     let fenced = [
         Command::ClaimHolds(ClaimHolds { volume: VM.0, nodes: vec![1] }),
-        Command::EndLockClaim { volume: VM, nodes: vec![NodeId(1)], granted: true },
+        Command::EndLockClaim(EndLockClaim { volume: VM.0, nodes: vec![1], granted: true }),
     ];
     let taken_over = [
-        Command::SetAccess { volume: VM, access: Access::Exclusive },
-        Command::TakeOver { volume: VM, owner: String::new() },
+        Command::SetAccess(SetAccess { volume: VM.0, access: Access::Exclusive.to_message() }),
+        Command::TakeOver(TakeOver { volume: VM.0, owner: String::new() }),
     ];
     for commands in [fenced, taken_over] {
         let mut state = held_by_web(HoldMode::Exclusive);

@@ -1,9 +1,12 @@
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{Incarnation, Layer};
+use xsan_protocol::ids::Layer;
 
 use super::*;
 use crate::sample;
-use crate::state::command::{Command, NewSnapshots};
+use crate::state::command::{
+    Command, DeleteVolume, EndLockClaim, EndSnapshot, Fence, LockFile, NewSnapshots, Open, RollBack,
+    SetPoolServer,
+};
 
 const VM: VolumeId = VolumeId(1);
 const END: u64 = i64::MAX as u64;
@@ -18,7 +21,7 @@ fn cluster() -> ClusterState {
 }
 
 fn server(node: u32, server: u64, replaces: u64) -> Command {
-    Command::SetPoolServer { node: NodeId(node), server, replaces }
+    Command::SetPoolServer(SetPoolServer { node, server, replaces })
 }
 
 fn apply(state: &mut ClusterState, command: Command) -> Result<Reply, Code> {
@@ -37,7 +40,7 @@ fn lock(
 ) -> Result<Vec<u32>, Code> {
     let (server, action) = (u64::from(node) * 10, action as i32);
     let request = proto::LockFileRequest { server, volume: VM.0, owner, start, end, action };
-    match apply(state, Command::LockFile { node: NodeId(node), request })? {
+    match apply(state, Command::LockFile(LockFile { node, request: Some(request) }))? {
         Reply::Locks(locks) => Ok(nodes_of(&locks).into_iter().map(|node| node.0).collect()),
         reply => panic!("{reply:?}"),
     }
@@ -76,17 +79,14 @@ fn only_locks_of_other_hosts_add_a_claim() {
     assert_eq!(state.lock_claims().len(), 1);
     assert!(state.awaits(state.version()));
     assert_eq!(ClusterState::from_image(state.image()).expect("a whole image"), state);
-    let end = |granted| Command::EndLockClaim { volume: VM, nodes: vec![NodeId(1)], granted };
+    let end = |granted| Command::EndLockClaim(EndLockClaim { volume: VM.0, nodes: vec![1], granted });
     state.apply(&end(false));
     assert_eq!((state.locking_nodes(VM), state.lock_claims().len()), (vec![NodeId(1)], 0));
 
     // The node was cut off, and has just attached the volume again.
     assert_eq!(lock(&mut state, (2, 8), LockAction::Shared, (0, 9)), Ok(vec![1]));
-    let open = |node| Command::Open {
-        volume: "vm".into(),
-        node: NodeId(node),
-        incarnation: Incarnation(u64::from(node)),
-        owner: String::new(),
+    let open = |node| {
+        Command::Open(Open { volume: "vm".into(), node, incarnation: u64::from(node), owner: String::new() })
     };
     state.apply(&open(1));
     state.apply(&end(true));
@@ -96,7 +96,7 @@ fn only_locks_of_other_hosts_add_a_claim() {
     assert_eq!(lock(&mut state, (2, 8), LockAction::Shared, (0, 9)), Ok(vec![1]));
     let name: Layer = state.map().volumes[&VM].name_for(NodeId(1)).expect("it is attached");
     let before = state.lock_claims()[0].since;
-    state.apply(&Command::Fence { volume: VM, nodes: vec![(NodeId(1), name)] });
+    state.apply(&Command::Fence(Fence { volume: VM.0, nodes: vec![1], names: vec![name.0] }));
     assert!(state.lock_claims()[0].since > before, "every process must know that it has ended");
     state.apply(&end(true));
     assert_eq!((state.locks(VM), state.lock_claims().len()), (&[][..], 0));
@@ -118,7 +118,7 @@ fn locks_end_with_the_server_the_node_and_the_volume() {
     apply(&mut state, server(2, 0, 20)).expect("it has stopped");
     assert_eq!(share(&mut state, 2), Err(Code::PoolServerReplaced));
     assert_eq!(state.locking_nodes(VM), [NodeId(3)]);
-    apply(&mut state, Command::DeleteVolume { volume: VM }).expect("nobody has it open");
+    apply(&mut state, Command::DeleteVolume(DeleteVolume { volume: VM.0 })).expect("nobody has it open");
     assert_eq!(state.lock_count(), 0);
     assert_eq!(share(&mut state, 3), Err(Code::VolumeNotFound));
 }
@@ -129,11 +129,12 @@ fn a_rollback_ends_the_locks() {
     let mut state = cluster();
     let snapshots = vec![(VM, "a".to_owned())];
     let new = NewSnapshots { snapshots, created_unix_ms: 0, request: 9, content_id: 0 };
-    state.apply(&Command::BeginSnapshot(new));
-    state.apply(&Command::EndSnapshot { request: 9, taken: true });
+    state.apply(&Command::BeginSnapshot(new.into()));
+    state.apply(&Command::EndSnapshot(EndSnapshot { request: 9, taken: true }));
     assert_eq!(lock(&mut state, (1, 7), LockAction::Shared, (0, END)), Ok(vec![]));
     let snapshot = state.snapshots_of(VM).next().expect("it was taken").id;
-    apply(&mut state, Command::RollBack { snapshot }).expect("no client has the volume open");
+    apply(&mut state, Command::RollBack(RollBack { snapshot: snapshot.0 }))
+        .expect("no client has the volume open");
     assert_eq!(state.lock_count(), 0);
 }
 

@@ -4,7 +4,10 @@ use xsan_protocol::map::ClusterMap;
 
 use super::*;
 use crate::sample;
-use crate::state::command::{Command, NewClone, NewSnapshots};
+use crate::state::command::{
+    AdvanceMove, CloneSnapshot, Command, DeleteVolume, EndSnapshot, LimitVolume, NewSnapshots, ResizeVolume,
+    SetPolicy,
+};
 
 /// A cluster with volume `vm`, which has three replicas, and a policy for two.
 fn cluster() -> ClusterState {
@@ -23,7 +26,8 @@ fn volume(state: &ClusterState, name: &str) -> Volume {
 }
 
 fn set(state: &mut ClusterState, name: &str, policy: &str, related: bool) -> Result<(), Code> {
-    let command = Command::SetPolicy { volume: volume(state, name).id, policy: policy.into(), related };
+    let command =
+        Command::SetPolicy(SetPolicy { volume: volume(state, name).id.0, policy: policy.into(), related });
     match state.apply(&command).0 {
         Reply::Refused(refusal) => Err(refusal.code),
         _ => Ok(()),
@@ -33,9 +37,12 @@ fn set(state: &mut ClusterState, name: &str, policy: &str, related: bool) -> Res
 /// Brings a move from this stage to the next one.
 fn advance(state: &mut ClusterState, lineage: Lineage, stage: MoveStage) {
     let version = state.version();
-    assert_eq!(state.apply(&Command::AdvanceMove { lineage, stage }).0, Reply::Done);
+    assert_eq!(
+        state.apply(&Command::AdvanceMove(AdvanceMove { lineage: lineage.0, stage: stage as u32 })).0,
+        Reply::Done
+    );
     assert!(state.version() > version);
-    let again = state.apply(&Command::AdvanceMove { lineage, stage });
+    let again = state.apply(&Command::AdvanceMove(AdvanceMove { lineage: lineage.0, stage: stage as u32 }));
     assert!(again.1.is_empty(), "a stage ends once");
     assert_eq!(ClusterState::from_image(state.image()).expect("a valid state"), *state);
 }
@@ -50,8 +57,8 @@ fn a_volume_gets_a_new_lineage_with_its_snapshots() {
         request: 7,
         content_id: 0,
     };
-    state.apply(&Command::BeginSnapshot(new));
-    state.apply(&Command::EndSnapshot { request: 7, taken: true });
+    state.apply(&Command::BeginSnapshot(new.into()));
+    state.apply(&Command::EndSnapshot(EndSnapshot { request: 7, taken: true }));
     set(&mut state, "vm", "two", false).expect("the policy exists");
     let (lineage, layers) = (before.lineage, state.map.layers.len());
     let one = state.map.moves[&lineage];
@@ -77,10 +84,10 @@ fn volumes_that_share_data_move_together() {
     let vm = volume(&state, "vm");
     let new =
         NewSnapshots { snapshots: vec![(vm.id, "a".into())], created_unix_ms: 0, request: 7, content_id: 0 };
-    state.apply(&Command::BeginSnapshot(new));
-    state.apply(&Command::EndSnapshot { request: 7, taken: true });
+    state.apply(&Command::BeginSnapshot(new.into()));
+    state.apply(&Command::EndSnapshot(EndSnapshot { request: 7, taken: true }));
     let snapshot = volume(&state, "vm@a").id;
-    let clone = NewClone { snapshot, name: "web".into(), created_unix_ms: 0, request: 8 };
+    let clone = CloneSnapshot { snapshot: snapshot.0, name: "web".into(), created_unix_ms: 0, request: 8 };
     assert!(matches!(state.apply(&Command::CloneSnapshot(clone)).0, Reply::Volume(_)));
     assert_eq!(set(&mut state, "web", "two", false), Err(Code::DataShared));
     assert_eq!(set(&mut state, "web", "two", true), Ok(()));
@@ -108,7 +115,7 @@ fn a_changed_policy_moves_its_volumes() {
     };
     assert_eq!(refusal.code, Code::VolumeMoving);
     let vm = volume(&state, "vm").id;
-    assert_eq!(state.apply(&Command::DeleteVolume { volume: vm }).0, Reply::Done);
+    assert_eq!(state.apply(&Command::DeleteVolume(DeleteVolume { volume: vm.0 })).0, Reply::Done);
     assert!(state.map.moves.is_empty(), "the data is deleted in both pools");
 }
 
@@ -170,7 +177,7 @@ fn an_older_volume_grows_only_after_an_erasure_and_none_runs_during_a_move() {
     let id = volume(&state, "vm").id;
     state.volumes[&id].ends_clean = false;
     let resize = |state: &mut ClusterState, size_bytes| match state
-        .apply(&Command::ResizeVolume { name: "vm".into(), size_bytes, allow_shrink: true })
+        .apply(&Command::ResizeVolume(ResizeVolume { name: "vm".into(), size_bytes, allow_shrink: true }))
         .0
     {
         Reply::Refused(refusal) => Err(refusal.code),
@@ -192,18 +199,16 @@ fn snapshots_and_clones_have_the_limits_of_their_volume() {
     let id = volume(&state, "vm").id;
     let limit = |iops| {
         let change = xsan_protocol::proto::LimitsChange { iops_max: Some(iops), ..Default::default() };
-        Command::LimitVolume { volume: id, change }
+        Command::LimitVolume(LimitVolume { volume: id.0, change: Some(change) })
     };
     state.apply(&limit(500));
-    state.apply(&Command::BeginSnapshot(NewSnapshots {
-        snapshots: vec![(id, "a".into())],
-        request: 7,
-        ..Default::default()
-    }));
-    state.apply(&Command::EndSnapshot { request: 7, taken: true });
+    state.apply(&Command::BeginSnapshot(
+        NewSnapshots { snapshots: vec![(id, "a".into())], request: 7, ..Default::default() }.into(),
+    ));
+    state.apply(&Command::EndSnapshot(EndSnapshot { request: 7, taken: true }));
     let snapshot = volume(&state, "vm@a").id;
-    state.apply(&Command::CloneSnapshot(NewClone {
-        snapshot,
+    state.apply(&Command::CloneSnapshot(CloneSnapshot {
+        snapshot: snapshot.0,
         name: "clone".into(),
         created_unix_ms: 0,
         request: 8,

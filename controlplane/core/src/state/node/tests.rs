@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::super::command::Command;
+use super::super::command::{Command, DataStarted, Open};
 use super::*;
 use crate::lease::{Beat, LeaseTable};
 use crate::placement::planner::Planner;
@@ -23,7 +23,12 @@ fn opening() -> DataProcess {
 
 fn register(state: &mut ClusterState, process: DataProcess, damaged_stores: Vec<DamagedStore>) {
     let replaces = state.registered(NODE);
-    let command = Command::DataStarted { node: NODE, process, damaged_stores, replaces };
+    let command = Command::DataStarted(DataStarted {
+        node: NODE.0,
+        process: Some((&process).into()),
+        damaged_stores: damaged_stores.iter().map(Into::into).collect(),
+        replaces: replaces.map_or(0, |run| run.0),
+    });
     assert!(matches!(state.apply(&command).0, Reply::Done));
 }
 
@@ -37,7 +42,7 @@ fn plan(state: &mut ClusterState) {
         leases.on_beat(now, &beat, incarnation, true).expect("a lease");
     }
     let changes = Planner::default().plan(now, state, &mut leases, &[], &BTreeSet::new(), &Usage::default());
-    state.apply(&Command::ReconfigureGroups(changes));
+    state.apply(&Command::ReconfigureGroups(changes.into_iter().collect()));
 }
 
 fn is_in_a_group(state: &ClusterState) -> bool {
@@ -52,7 +57,12 @@ fn the_second_registration_keeps_attachments_and_reports_damage() {
     assert_eq!((data.stores.len(), data.boot_id), (1, BootId(7)), "as while the node was down");
     assert_eq!([opening(), open()].map(|process| state.must_register(NODE, &process)), [false, true]);
     assert!(ClusterState::from_image(state.image()).unwrap().opens_stores(NODE));
-    state.apply(&Command::Open { volume: "vm".into(), node: NODE, incarnation: NEXT, owner: String::new() });
+    state.apply(&Command::Open(Open {
+        volume: "vm".into(),
+        node: NODE.0,
+        incarnation: NEXT.0,
+        owner: String::new(),
+    }));
 
     register(&mut state, open(), vec![DamagedStore { store: StoreId(2), intact_groups: Vec::new() }]);
     // A copy of the first registration may be committed late.
@@ -66,7 +76,7 @@ fn the_second_registration_keeps_attachments_and_reports_damage() {
 fn no_group_names_a_process_before_its_stores_are_open() {
     let mut state = sample::state(3, 3);
     register(&mut state, opening(), Vec::new());
-    let created = state.apply(&Command::CreateVolume(sample::new_volume("single", 1))).0;
+    let created = state.apply(&Command::CreateVolume(sample::new_volume("single", 1).into())).0;
     assert!(matches!(created, Reply::Volume(_)));
     plan(&mut state);
     assert!(!is_in_a_group(&state));

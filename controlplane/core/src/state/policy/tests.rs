@@ -3,7 +3,7 @@ use xsan_protocol::map::{Store, change_where};
 
 use super::*;
 use crate::sample;
-use crate::state::command::Command;
+use crate::state::command::{Command, DeletePolicy, DeleteVolume, LimitVolume, SetPolicy};
 
 /// A cluster with volume `vm`, which has three replicas. The nodes of `hdd` have hard disks.
 fn cluster(nodes: u32, hdd: impl Fn(u32) -> bool) -> ClusterState {
@@ -34,7 +34,7 @@ fn create(state: &mut ClusterState, name: &str, policy: &str) -> Volume {
 fn create_with(state: &mut ClusterState, name: &str, policy: &str, replica_count: u8) -> Volume {
     let new = NewVolume { policy: policy.into(), replica_count, ..sample::new_volume(name, 0) };
     let new = NewVolume { default_replica_count: 2, ..new };
-    match apply(state, Command::CreateVolume(new)) {
+    match apply(state, Command::CreateVolume(new.into())) {
         Ok(Reply::Volume(volume)) => *volume,
         reply => panic!("{reply:?}"),
     }
@@ -60,14 +60,18 @@ fn a_volume_gets_the_values_of_its_policy_and_follows_it() {
     assert_eq!(state.map.pools[&follower.pool].replica_count, 3);
     let other = create(&mut state, "other", "gold");
     let change = LimitsChange { iops_burst: Some(9000), ..iops(700) };
-    apply(&mut state, Command::LimitVolume { volume: other.id, change }).expect("valid");
+    apply(&mut state, Command::LimitVolume(LimitVolume { volume: other.id.0, change: Some(change) }))
+        .expect("valid");
 
     apply(&mut state, Command::ChangePolicy(gold(iops(6000)))).expect("limits can change");
     let limits = |state: &ClusterState, volume: &Volume| state.map.volumes[&volume.id].limits;
     assert_eq!(limits(&state, &follower).iops_max, 6000);
     assert_eq!(limits(&state, &other), Limits { iops_max: 700, iops_burst: 9000, ..Limits::default() });
-    apply(&mut state, Command::SetPolicy { volume: other.id, policy: "gold".into(), related: false })
-        .expect("no data moves");
+    apply(
+        &mut state,
+        Command::SetPolicy(SetPolicy { volume: other.id.0, policy: "gold".into(), related: false }),
+    )
+    .expect("no data moves");
     assert_eq!(limits(&state, &other), Limits { iops_max: 6000, ..Limits::default() });
 
     let lone = PolicyChange { name: DEFAULT.into(), min_replicas: Some(1), ..PolicyChange::default() };
@@ -76,15 +80,15 @@ fn a_volume_gets_the_values_of_its_policy_and_follows_it() {
     let fewer = PolicyChange { replica_count: Some(2), ..gold(LimitsChange::default()) };
     apply(&mut state, Command::ChangePolicy(fewer)).expect("the volumes can move");
     assert_eq!(state.map.moves.len(), 2);
-    let delete = Command::DeletePolicy { name: "gold".into() };
+    let delete = Command::DeletePolicy(DeletePolicy { name: "gold".into() });
     let (code, message) = apply(&mut state, delete.clone()).expect_err("volumes follow it");
     assert!(code == Code::PolicyInUse && message.contains("follower"), "{message}");
     for volume in [follower.id, other.id] {
-        apply(&mut state, Command::DeleteVolume { volume }).expect("it is closed");
+        apply(&mut state, Command::DeleteVolume(DeleteVolume { volume: volume.0 })).expect("it is closed");
     }
     apply(&mut state, delete.clone()).expect("no volume follows it");
     assert_eq!(apply(&mut state, delete).expect_err("it is gone").0, Code::NotFound);
-    let built_in = Command::DeletePolicy { name: "default".into() };
+    let built_in = Command::DeletePolicy(DeletePolicy { name: "default".into() });
     assert_eq!(apply(&mut state, built_in).expect_err("built in").0, Code::InvalidArgument);
 }
 
@@ -112,7 +116,8 @@ fn a_minimum_of_the_policy_stays_below_a_volumes_own_maximum() {
     let mut state = cluster(3, |_| false);
     apply(&mut state, Command::CreatePolicy(gold(LimitsChange::default()))).expect("the name is free");
     let volume = create(&mut state, "follower", "gold").id;
-    apply(&mut state, Command::LimitVolume { volume, change: iops(70) }).expect("valid");
+    apply(&mut state, Command::LimitVolume(LimitVolume { volume: volume.0, change: Some(iops(70)) }))
+        .expect("valid");
     let min = LimitsChange { iops_min: Some(200), ..LimitsChange::default() };
     apply(&mut state, Command::ChangePolicy(gold(min))).expect("valid");
     let limits = state.map.volumes[&volume].limits;
@@ -147,7 +152,7 @@ fn a_policy_with_hard_disks_uses_them_if_there_are_enough() {
         let least = groups.map(|group| group.members.iter().filter(|m| m.node.0 <= disks).count()).min();
         assert_eq!(least, Some(suited.min(2)), "{disks} nodes with hard disks");
         let policy = "high-performance".to_owned();
-        let moves = Command::SetPolicy { volume: volume.id, policy, related: false };
+        let moves = Command::SetPolicy(SetPolicy { volume: volume.id.0, policy, related: false });
         apply(&mut state, moves).expect("the policy exists");
         let to = state.map.moves[&volume.lineage].pool;
         assert_eq!(state.map.pools[&to].media, Media::Ssd);
@@ -159,7 +164,8 @@ fn policies_survive_a_snapshot() {
     let mut state = cluster(3, |_| false);
     apply(&mut state, Command::CreatePolicy(gold(iops(5000)))).expect("valid");
     let volume = create(&mut state, "follower", "gold").id;
-    apply(&mut state, Command::LimitVolume { volume, change: iops(70) }).expect("valid");
+    apply(&mut state, Command::LimitVolume(LimitVolume { volume: volume.0, change: Some(iops(70)) }))
+        .expect("valid");
     assert_eq!(ClusterState::from_image(state.image()).expect("a whole image"), state);
     let records = state.records(&state.all());
     let records: Vec<_> = records.iter().map(|(key, value)| (key.encode(), value.clone())).collect();

@@ -3,14 +3,14 @@ use xsan_protocol::feature::FeatureLevel;
 
 use super::*;
 use crate::sample;
-use crate::state::command::Command;
+use crate::state::command::{Command, DeleteVolume, RenameVolume, ResizeVolume, ServePool};
 
 /// A cluster whose volume `vm` is the parent of the pool `pool`.
 fn cluster() -> (ClusterState, VolumeId) {
     let mut state = sample::state(3, 3);
     state.map.feature_level = FeatureLevel::POLICIES;
     let parent = state.map.volume_named("vm").expect("the sample has it").id;
-    let serve = Command::ServePool { volume: parent, pool: "pool".into() };
+    let serve = Command::ServePool(ServePool { volume: parent.0, pool: "pool".into() });
     apply(&mut state, serve).expect("the name is free");
     (state, parent)
 }
@@ -25,7 +25,7 @@ fn apply(state: &mut ClusterState, command: Command) -> Result<Reply, Code> {
 fn create(state: &mut ClusterState, name: &str, size_bytes: u64) -> Result<VolumeId, Code> {
     let new = NewVolume { size_bytes, ..sample::new_volume(name, 0) };
     let new = NewVolume { default_replica_count: 2, ..new };
-    match apply(state, Command::CreateVolume(new))? {
+    match apply(state, Command::CreateVolume(new.into()))? {
         Reply::Volume(volume) => Ok(volume.id),
         reply => panic!("{reply:?}"),
     }
@@ -37,14 +37,20 @@ fn the_files_of_a_pool_are_together_at_most_as_large_as_its_parent() {
     let limit = state.map.volumes[&parent].size_bytes;
     let first = create(&mut state, "pool/first.img", 0).expect("a file begins without a size");
     let resize = |state: &mut ClusterState, name: &str, size_bytes| {
-        apply(state, Command::ResizeVolume { name: name.into(), size_bytes, allow_shrink: true }).err()
+        apply(
+            state,
+            Command::ResizeVolume(ResizeVolume { name: name.into(), size_bytes, allow_shrink: true }),
+        )
+        .err()
     };
     assert_eq!(resize(&mut state, "pool/first.img", limit - 4096), None);
     assert_eq!(create(&mut state, "pool/second.img", 8192), Err(Code::PoolFull));
     let second = create(&mut state, "pool/second.img", 4096).expect("it fits exactly");
     assert_eq!(resize(&mut state, "pool/second.img", 8192), Some(Code::PoolFull));
     assert_eq!(resize(&mut state, "vm", limit - 4096), Some(Code::PoolFull));
-    let rename = |volume, name: &str| Command::RenameVolume { volume, name: name.into() };
+    let rename = |volume: VolumeId, name: &str| {
+        Command::RenameVolume(RenameVolume { volume: volume.0, name: name.into() })
+    };
     apply(&mut state, rename(first, "outside")).expect("a file can leave the pool");
     assert_eq!(resize(&mut state, "pool/second.img", 8192), None);
     assert_eq!(apply(&mut state, rename(first, "pool/first.img")), Err(Code::PoolFull));
@@ -54,7 +60,8 @@ fn the_files_of_a_pool_are_together_at_most_as_large_as_its_parent() {
 #[test]
 fn a_pool_exists_as_long_as_it_has_files() {
     let (mut state, parent) = cluster();
-    let serve = |volume, pool: &str| Command::ServePool { volume, pool: pool.into() };
+    let serve =
+        |volume: VolumeId, pool: &str| Command::ServePool(ServePool { volume: volume.0, pool: pool.into() });
     let file = create(&mut state, "pool/Büro 10.img", 4096).expect("people's names are allowed");
     for name in ["pool/", "pool/..", "pool/a/b", "pool/a@b", "pool/a~b", "pool/a\nb"] {
         assert_eq!(create(&mut state, name, 4096), Err(Code::InvalidArgument), "{name:?}");
@@ -63,12 +70,15 @@ fn a_pool_exists_as_long_as_it_has_files() {
     let plain = create(&mut state, "plain", 4096).expect("a volume outside of all pools");
     assert_eq!(apply(&mut state, serve(plain, "pool")), Err(Code::AlreadyExists));
     assert_eq!(apply(&mut state, serve(parent, "")), Err(Code::PoolInUse));
-    assert_eq!(apply(&mut state, Command::DeleteVolume { volume: parent }), Err(Code::PoolInUse));
+    assert_eq!(
+        apply(&mut state, Command::DeleteVolume(DeleteVolume { volume: parent.0 })),
+        Err(Code::PoolInUse)
+    );
     apply(&mut state, serve(parent, "pool")).expect("the same again, from another host");
-    let rename = Command::RenameVolume { volume: parent, name: "pool/parent".into() };
+    let rename = Command::RenameVolume(RenameVolume { volume: parent.0, name: "pool/parent".into() });
     assert_eq!(apply(&mut state, rename), Err(Code::InvalidArgument), "a parent is no file");
     assert_eq!(ClusterState::from_image(state.image()).expect("a whole image"), state);
-    apply(&mut state, Command::DeleteVolume { volume: file }).expect("it is closed");
-    apply(&mut state, Command::DeleteVolume { volume: parent }).expect("the pool is empty");
+    apply(&mut state, Command::DeleteVolume(DeleteVolume { volume: file.0 })).expect("it is closed");
+    apply(&mut state, Command::DeleteVolume(DeleteVolume { volume: parent.0 })).expect("the pool is empty");
     assert_eq!(state.pool_parents().count(), 0);
 }

@@ -2,7 +2,10 @@ use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto;
 
-use super::super::command::Command;
+use super::super::command::{
+    CloneSnapshot, Command, DeleteVolume, DropLayer, EndSnapshot, Flatten, LimitVolume, RenameVolume,
+    ResizeVolume, RollBack, SetPolicy,
+};
 use super::super::tests::{cluster, new_volume};
 use super::*;
 
@@ -19,18 +22,15 @@ fn state() -> ClusterState {
 fn begin(state: &mut ClusterState, snapshots: &[(VolumeId, &str)], request: u64) -> Reply {
     let snapshots = snapshots.iter().map(|(volume, name)| (*volume, (*name).to_owned())).collect();
     state
-        .apply(&Command::BeginSnapshot(NewSnapshots {
-            snapshots,
-            created_unix_ms: 7,
-            request,
-            content_id: 0,
-        }))
+        .apply(&Command::BeginSnapshot(
+            NewSnapshots { snapshots, created_unix_ms: 7, request, content_id: 0 }.into(),
+        ))
         .0
 }
 
 fn take(state: &mut ClusterState, name: &str, request: u64) -> Volume {
     assert_eq!(begin(state, &[(VOLUME, name)], request), Reply::Done);
-    assert_eq!(state.apply(&Command::EndSnapshot { request, taken: true }).0, Reply::Done);
+    assert_eq!(state.apply(&Command::EndSnapshot(EndSnapshot { request, taken: true })).0, Reply::Done);
     named(state, &format!("vm@{name}"))
 }
 
@@ -46,7 +46,7 @@ fn code(reply: Reply) -> Code {
 }
 
 fn clone(state: &mut ClusterState, snapshot: VolumeId, name: &str) -> Reply {
-    let new = NewClone { snapshot, name: name.to_owned(), created_unix_ms: 8, request: 99 };
+    let new = CloneSnapshot { snapshot: snapshot.0, name: name.to_owned(), created_unix_ms: 8, request: 99 };
     state.apply(&Command::CloneSnapshot(new)).0
 }
 
@@ -70,7 +70,7 @@ fn a_snapshot_keeps_the_layer_and_the_volume_gets_a_new_one() {
     check_image(&state);
     assert_eq!(code(begin(&mut state, &[(VOLUME, "b")], 6)), Code::Busy);
     assert_eq!(begin(&mut state, &[(VOLUME, "a")], 5), Reply::Done, "a repeated request changes nothing");
-    let end = Command::EndSnapshot { request: 5, taken: true };
+    let end = Command::EndSnapshot(EndSnapshot { request: 5, taken: true });
     assert_eq!(state.apply(&end).0, Reply::Done);
     assert!(state.apply(&end).1.is_empty(), "a repeated end changes nothing");
     let (volume, snapshot) = (named(&state, "vm"), named(&state, "vm@a"));
@@ -88,9 +88,10 @@ fn the_layers_of_snapshots_that_were_not_taken_are_merged() {
     for request in 5..10 {
         begin(&mut state, &[(VOLUME, "a")], request);
         assert_eq!(state.map.merge_of(before.lineage), None, "a primary may still write to the frozen layer");
-        state.apply(&Command::EndSnapshot { request, taken: false });
+        state.apply(&Command::EndSnapshot(EndSnapshot { request, taken: false }));
         if let Some(merge) = state.map.merge_of(before.lineage) {
-            state.drop_merged(before.lineage, merge, &mut Touched::default());
+            let drop = DropLayer { lineage: before.lineage.0, from: merge.from.0, into: merge.into.0 };
+            state.drop_layer(&drop, &mut Touched::default()).expect("it is never refused");
         }
         let after = named(&state, "vm");
         assert_eq!(layers(&state), [before.top.0, after.top.0]);
@@ -107,15 +108,18 @@ fn layers_are_removed_with_their_last_user() {
     assert!(matches!(clone(&mut state, a.id, "web"), Reply::Volume(_)));
     let web = named(&state, "web");
     assert_eq!(layers(&state).len(), 4);
-    assert_eq!(code(state.apply(&Command::DeleteVolume { volume: VOLUME }).0), Code::HasSnapshots);
-    assert_eq!(code(state.apply(&Command::DeleteVolume { volume: a.id }).0), Code::HasClones);
-    assert!(matches!(state.apply(&Command::Flatten { volume: web.id }).0, Reply::Volume(_)));
+    assert_eq!(
+        code(state.apply(&Command::DeleteVolume(DeleteVolume { volume: VOLUME.0 })).0),
+        Code::HasSnapshots
+    );
+    assert_eq!(code(state.apply(&Command::DeleteVolume(DeleteVolume { volume: a.id.0 })).0), Code::HasClones);
+    assert!(matches!(state.apply(&Command::Flatten(Flatten { volume: web.id.0 })).0, Reply::Volume(_)));
     for volume in [a.id, b.id, VOLUME] {
-        assert_eq!(state.apply(&Command::DeleteVolume { volume }).0, Reply::Done);
+        assert_eq!(state.apply(&Command::DeleteVolume(DeleteVolume { volume: volume.0 })).0, Reply::Done);
         check_image(&state);
     }
     assert_eq!(layers(&state), [a.top.0, web.top.0], "the clone still reads the layer of its snapshot");
-    assert_eq!(state.apply(&Command::DeleteVolume { volume: web.id }).0, Reply::Done);
+    assert_eq!(state.apply(&Command::DeleteVolume(DeleteVolume { volume: web.id.0 })).0, Reply::Done);
     assert!(layers(&state).is_empty());
     check_image(&state);
 }
@@ -124,19 +128,25 @@ fn layers_are_removed_with_their_last_user() {
 fn a_rollback_returns_to_the_snapshot_and_keeps_newer_ones() {
     let mut state = state();
     let a = take(&mut state, "a", 5);
-    let grown =
-        Command::ResizeVolume { name: "vm".into(), size_bytes: 2 * a.size_bytes, allow_shrink: false };
+    let grown = Command::ResizeVolume(ResizeVolume {
+        name: "vm".into(),
+        size_bytes: 2 * a.size_bytes,
+        allow_shrink: false,
+    });
     assert!(matches!(state.apply(&grown).0, Reply::Volume(_)));
     let b = take(&mut state, "b", 6);
     let before = named(&state, "vm");
-    assert!(matches!(state.apply(&Command::RollBack { snapshot: a.id }).0, Reply::Volume(_)));
+    assert!(matches!(state.apply(&Command::RollBack(RollBack { snapshot: a.id.0 })).0, Reply::Volume(_)));
     let after = named(&state, "vm");
     assert_eq!((after.size_bytes, after.id), (a.size_bytes, before.id));
     assert_eq!(state.map.layers.get(&(after.lineage, after.top)), Some(&Some(a.top)));
     assert_ne!(after.layer, before.layer, "late writes of earlier clients are refused");
     assert!(!state.map.layers.contains_key(&(after.lineage, before.top)));
     assert_eq!(named(&state, "vm@b"), b);
-    assert_eq!(code(state.apply(&Command::RollBack { snapshot: VOLUME }).0), Code::InvalidArgument);
+    assert_eq!(
+        code(state.apply(&Command::RollBack(RollBack { snapshot: VOLUME.0 })).0),
+        Code::InvalidArgument
+    );
     check_image(&state);
 }
 
@@ -146,11 +156,11 @@ fn snapshots_never_change_and_names_are_checked() {
     let a = take(&mut state, "a", 5);
     let limit = proto::LimitsChange { iops_max: Some(1000), ..proto::LimitsChange::default() };
     for command in [
-        Command::RenameVolume { volume: a.id, name: "x".into() },
-        Command::ResizeVolume { name: a.name.clone(), size_bytes: 512, allow_shrink: true },
-        Command::LimitVolume { volume: a.id, change: limit },
-        Command::SetPolicy { volume: a.id, policy: "default".into(), related: false },
-        Command::Flatten { volume: a.id },
+        Command::RenameVolume(RenameVolume { volume: a.id.0, name: "x".into() }),
+        Command::ResizeVolume(ResizeVolume { name: a.name.clone(), size_bytes: 512, allow_shrink: true }),
+        Command::LimitVolume(LimitVolume { volume: a.id.0, change: Some(limit) }),
+        Command::SetPolicy(SetPolicy { volume: a.id.0, policy: "default".into(), related: false }),
+        Command::Flatten(Flatten { volume: a.id.0 }),
     ] {
         assert_eq!(code(state.apply(&command).0), Code::SnapshotReadOnly, "{command}");
     }
@@ -159,7 +169,7 @@ fn snapshots_never_change_and_names_are_checked() {
     for name in ["", "a b", "a@b", &"x".repeat(65)] {
         assert_eq!(code(begin(&mut state, &[(VOLUME, name)], 6)), Code::InvalidArgument);
     }
-    let rename = Command::RenameVolume { volume: VOLUME, name: "db".into() };
+    let rename = Command::RenameVolume(RenameVolume { volume: VOLUME.0, name: "db".into() });
     assert!(matches!(state.apply(&rename).0, Reply::Volume(_)));
     assert_eq!(named(&state, "db@a").id, a.id);
 }

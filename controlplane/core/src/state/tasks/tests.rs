@@ -1,11 +1,10 @@
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{Incarnation, NodeId};
 use xsan_protocol::proto::ReportTaskRequest;
 use xsan_protocol::proto::TaskKind;
 
 use super::*;
 use crate::sample;
-use crate::state::command::NewSnapshots;
+use crate::state::command::{DeleteVolume, EndSnapshot, InTask, NewSnapshots, Open, ResizeVolume};
 
 const VM: VolumeId = VolumeId(1);
 
@@ -27,7 +26,7 @@ fn begin(state: &mut ClusterState, kind: TaskKind, snapshots: Vec<u32>) -> Task 
 }
 
 fn open(owner: &str) -> Command {
-    Command::Open { volume: "vm".into(), node: NodeId(1), incarnation: Incarnation(1), owner: owner.into() }
+    Command::Open(Open { volume: "vm".into(), node: 1, incarnation: 1, owner: owner.into() })
 }
 
 fn writes(task: &Task) -> Command {
@@ -40,16 +39,14 @@ fn end(task: &Task, ending: TaskEnding, reports: u64) -> Command {
 }
 
 fn snapshot(name: &str, request: u64) -> Command {
-    Command::BeginSnapshot(NewSnapshots {
-        snapshots: vec![(VM, name.into())],
-        request,
-        ..NewSnapshots::default()
-    })
+    Command::BeginSnapshot(
+        NewSnapshots { snapshots: vec![(VM, name.into())], request, ..NewSnapshots::default() }.into(),
+    )
 }
 
 fn take(state: &mut ClusterState, begin: Command, request: u64) -> u32 {
     assert_eq!(refusal(state, begin), None);
-    state.apply(&Command::EndSnapshot { request, taken: true });
+    state.apply(&Command::EndSnapshot(EndSnapshot { request, taken: true }));
     state.snapshots_of(VM).last().expect("it was taken").id.0
 }
 
@@ -57,11 +54,18 @@ fn take(state: &mut ClusterState, begin: Command, request: u64) -> u32 {
 fn an_import_holds_its_volume_and_leaves_it_incomplete_when_it_falls_silent() {
     let state = &mut sample::state(3, 3);
     let task = begin(state, TaskKind::Import, vec![]);
-    let resize = Command::ResizeVolume { name: "vm".into(), size_bytes: 2 << 30, allow_shrink: false };
+    let resize =
+        Command::ResizeVolume(ResizeVolume { name: "vm".into(), size_bytes: 2 << 30, allow_shrink: false });
     let second = Command::BeginTask(beginning(state, TaskKind::Restore, vec![]));
     let export = Command::BeginTask(beginning(state, TaskKind::Export, vec![]));
-    for other in [open("n1"), snapshot("a", 7), resize, second, export, Command::DeleteVolume { volume: VM }]
-    {
+    for other in [
+        open("n1"),
+        snapshot("a", 7),
+        resize,
+        second,
+        export,
+        Command::DeleteVolume(DeleteVolume { volume: VM.0 }),
+    ] {
         assert_eq!(refusal(state, other), Some(Code::TaskRunning));
     }
     assert_eq!([open(&task.owner()), writes(&task)].map(|own| refusal(state, own)), [None, None]);
@@ -94,7 +98,7 @@ fn a_volume_that_a_client_has_open_gets_no_import() {
 #[test]
 fn a_failure_deletes_a_new_volume_and_rolls_a_restore_back() {
     let state = &mut sample::state(3, 3);
-    let create = Some((&NewVolume { request: 2, ..sample::new_volume("new", 3) }).into());
+    let create = Some(NewVolume { request: 2, ..sample::new_volume("new", 3) }.into());
     state.apply(&Command::BeginTask(BeginTask { create, ..beginning(state, TaskKind::Import, vec![]) }));
     let import = state.tasks()[0].clone();
     assert_eq!(state.apply(&end(&import, TaskEnding::Failed, 0)).0, Reply::TaskEnded(TaskOutcome::Deleted));
@@ -102,7 +106,7 @@ fn a_failure_deletes_a_new_volume_and_rolls_a_restore_back() {
 
     let base = take(state, snapshot("a", 7), 7);
     let restore = begin(state, TaskKind::Restore, vec![base]);
-    assert_eq!(refusal(state, Command::DeleteVolume { volume: VolumeId(base) }), Some(Code::TaskRunning));
+    assert_eq!(refusal(state, Command::DeleteVolume(DeleteVolume { volume: base })), Some(Code::TaskRunning));
     state.apply(&writes(&restore));
     assert_eq!(
         state.apply(&end(&restore, TaskEnding::Failed, 0)).0,
@@ -115,9 +119,16 @@ fn a_failure_deletes_a_new_volume_and_rolls_a_restore_back() {
 fn the_snapshot_of_an_export_ends_with_it() {
     let state = &mut sample::state(3, 3);
     let task = begin(state, TaskKind::Export, vec![]);
-    let own = take(state, Command::InTask { task: task.number, command: Box::new(snapshot("a", 7)) }, 7);
+    let own = take(
+        state,
+        Command::InTask(Box::new(InTask {
+            task: task.number,
+            command: Some(Box::new(snapshot("a", 7).into())),
+        })),
+        7,
+    );
     assert_eq!(refusal(state, open("n1")), None, "clients go on");
-    assert_eq!(refusal(state, Command::DeleteVolume { volume: VolumeId(own) }), Some(Code::TaskRunning));
+    assert_eq!(refusal(state, Command::DeleteVolume(DeleteVolume { volume: own })), Some(Code::TaskRunning));
     state.apply(&end(&task, TaskEnding::Silent, 0));
     assert_eq!((state.tasks().len(), state.snapshots_of(VM).count()), (0, 0));
 }

@@ -1,9 +1,8 @@
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::Incarnation;
 
 use super::*;
 use crate::sample;
-use crate::state::command::Command;
+use crate::state::command::{Attach, Command, Detach, LimitVolume, RenameVolume, ResizeVolume};
 use xsan_protocol::map::Limits;
 use xsan_protocol::proto::LimitsChange;
 
@@ -13,13 +12,14 @@ const SIZE: u64 = 1 << 30;
 fn attached(level: FeatureLevel) -> ClusterState {
     let mut state = sample::state(3, 3);
     state.map.feature_level = level;
-    state.apply(&Command::Attach { volume: "vm".into(), node: NodeId(2), incarnation: Incarnation(2) });
+    state.apply(&Command::Attach(Attach { volume: "vm".into(), node: 2, incarnation: 2 }));
     assert_eq!(state.map.volume_named("vm").expect("the volume exists").attached_nodes, [NodeId(2)]);
     state
 }
 
 fn resize(state: &mut ClusterState, size_bytes: u64, allow_shrink: bool) -> Result<u64, Code> {
-    match state.apply(&Command::ResizeVolume { name: "vm".into(), size_bytes, allow_shrink }).0 {
+    match state.apply(&Command::ResizeVolume(ResizeVolume { name: "vm".into(), size_bytes, allow_shrink })).0
+    {
         Reply::Volume(volume) => Ok(volume.size_bytes),
         Reply::Refused(refusal) => Err(refusal.code),
         reply => panic!("{reply:?}"),
@@ -39,7 +39,7 @@ fn an_attached_volume_grows_and_does_not_shrink() {
     assert_eq!(resize(&mut state, SIZE * 2, false), Ok(SIZE * 2));
     let volume = state.map.volume_named("vm").expect("the volume exists").id;
     let name = state.map.volumes[&volume].name_for(NodeId(2)).expect("it is attached");
-    state.apply(&Command::Detach { volume, node: NodeId(2), incarnation: Incarnation(2), name });
+    state.apply(&Command::Detach(Detach { volume: volume.0, node: 2, incarnation: 2, name: name.0 }));
     assert_eq!(resize(&mut state, SIZE / 2, false), Err(Code::ShrinkLosesData));
     assert_eq!(resize(&mut state, SIZE / 2, true), Ok(SIZE / 2));
 }
@@ -66,19 +66,19 @@ fn a_volume_is_renamed_while_it_is_closed() {
     let mut state = attached(FeatureLevel::POLICIES);
     let volume = state.map.volume_named("vm").expect("the volume exists").id;
     let rename = |state: &mut ClusterState, name: &str| {
-        volume_of(state.apply(&Command::RenameVolume { volume, name: name.into() }).0)
+        volume_of(state.apply(&Command::RenameVolume(RenameVolume { volume: volume.0, name: name.into() })).0)
     };
     let (code, message) = rename(&mut state, "db").expect_err("it is attached");
     assert_eq!(code, Code::VolumeAttached);
     assert!(message.contains("volume vm") && message.contains("n2"), "{message}");
     let name = state.map.volumes[&volume].name_for(NodeId(2)).expect("it is attached");
-    state.apply(&Command::Detach { volume, node: NodeId(2), incarnation: Incarnation(2), name });
+    state.apply(&Command::Detach(Detach { volume: volume.0, node: 2, incarnation: 2, name: name.0 }));
     assert_eq!(rename(&mut state, "d b").expect_err("a space").0, Code::InvalidArgument);
     let version = state.version();
     assert_eq!(rename(&mut state, "db").expect("it is closed").name, "db");
     assert!(state.map.volume_named("vm").is_none() && state.version() > version);
     assert_eq!(rename(&mut state, "db").expect("a repeated request").name, "db");
-    let other = Command::CreateVolume(sample::new_volume("other", 3));
+    let other = Command::CreateVolume(sample::new_volume("other", 3).into());
     volume_of(state.apply(&other).0).expect("the name is free");
     assert_eq!(rename(&mut state, "other").expect_err("the name is taken").0, Code::VolumeExists);
 }
@@ -88,7 +88,10 @@ fn limits_change_one_by_one() {
     let mut state = attached(FeatureLevel::POLICIES);
     let volume = state.map.volume_named("vm").expect("the volume exists").id;
     let mut limit = |change: LimitsChange| {
-        volume_of(state.apply(&Command::LimitVolume { volume, change }).0).map(|volume| volume.limits)
+        volume_of(
+            state.apply(&Command::LimitVolume(LimitVolume { volume: volume.0, change: Some(change) })).0,
+        )
+        .map(|volume| volume.limits)
     };
     let none = LimitsChange::default();
     let (iops_max, iops_burst) = (5000, 10_000);
@@ -113,7 +116,7 @@ fn minimums_are_promised_only_as_far_as_the_devices_go() {
     let mut limit = |iops_min, iops_max| {
         let change =
             LimitsChange { iops_min: Some(iops_min), iops_max: Some(iops_max), ..LimitsChange::default() };
-        match state.apply(&Command::LimitVolume { volume, change }).0 {
+        match state.apply(&Command::LimitVolume(LimitVolume { volume: volume.0, change: Some(change) })).0 {
             Reply::Refused(refusal) => Err(refusal.code),
             _ => Ok(()),
         }
@@ -128,7 +131,7 @@ fn minimums_are_promised_only_as_far_as_the_devices_go() {
 #[test]
 fn an_image_with_two_volumes_of_one_name_is_refused() {
     let mut state = crate::sample::state(3, 3);
-    state.apply(&Command::CreateVolume(crate::sample::new_volume("other", 3)));
+    state.apply(&Command::CreateVolume(crate::sample::new_volume("other", 3).into()));
     let mut image = state.image();
     image.volumes[1].volume.as_mut().unwrap().name = "vm".into();
     for _ in 0..2 {

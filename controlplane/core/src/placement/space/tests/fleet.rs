@@ -12,7 +12,9 @@ use crate::placement::planner::Planner;
 use crate::placement::usage::{StoreSpace, Usage};
 use crate::placement::{Proposal, ProposedChange};
 use crate::sample;
-use crate::state::command::{Command, GroupChange, NewNode, NewVolume, Reply, SettingsChange};
+use crate::state::command::{
+    Command, DataStarted, GroupChange, LeaveNode, NewNode, NewVolume, Reply, SettingsChange,
+};
 use crate::state::{ClusterState, Departure};
 use crate::time::BootTime;
 
@@ -79,37 +81,43 @@ impl Fleet {
             next_incarnation: 0,
         };
         (0..nodes).for_each(|_| fleet.add_node(level, CAPACITY, ""));
-        fleet.state.apply(&Command::CreateVolume(NewVolume {
-            name: "vm".into(),
-            size_bytes: 1 << 30,
-            replica_count,
-            policy: policy.to_owned(),
-            durability: Durability::OnFlush,
-            durability_is_given: false,
-            access: Default::default(),
-            default_replica_count: 0,
-            created_unix_ms: 1,
-            request: 1,
-            group_count: GROUP_COUNT,
-        }));
+        fleet.state.apply(&Command::CreateVolume(
+            NewVolume {
+                name: "vm".into(),
+                size_bytes: 1 << 30,
+                replica_count,
+                policy: policy.to_owned(),
+                durability: Durability::OnFlush,
+                durability_is_given: false,
+                access: Default::default(),
+                default_replica_count: 0,
+                created_unix_ms: 1,
+                request: 1,
+                group_count: GROUP_COUNT,
+            }
+            .into(),
+        ));
         assert_eq!(fleet.groups(), usize::from(GROUP_COUNT));
         let change = SettingsChange { down_out_interval: Some(DOWN_OUT), ..Default::default() };
-        fleet.state.apply(&Command::ChangeSettings(change));
+        fleet.state.apply(&Command::ChangeSettings(change.into()));
         fleet
     }
 
     fn add_node(&mut self, level: FeatureLevel, capacity: u64, failure_domain: &str) {
         let number = self.state.map().nodes.len() + 1;
-        let reply = self.state.apply(&Command::AddNode(NewNode {
-            cluster_id: "c1".into(),
-            name: format!("node-{number}"),
-            address: "127.0.0.1".parse().expect("an address"),
-            control_port: 8080,
-            failure_domain: failure_domain.into(),
-            instance: number as u64,
-            founder: number == 1,
-            feature_level: level,
-        }));
+        let reply = self.state.apply(&Command::AddNode(
+            NewNode {
+                cluster_id: "c1".into(),
+                name: format!("node-{number}"),
+                address: "127.0.0.1".parse().expect("an address"),
+                control_port: 8080,
+                failure_domain: failure_domain.into(),
+                instance: number as u64,
+                founder: number == 1,
+                feature_level: level,
+            }
+            .into(),
+        ));
         let Reply::Node(node) = reply.0 else { panic!("{reply:?}") };
         self.stores.insert((node, StoreId(u64::from(node.0) * 10)), capacity);
         self.start(node);
@@ -140,7 +148,12 @@ impl Fleet {
         };
         let process = DataProcess { stores: own.map(store).collect(), ..process.clone() };
         let replaces = self.state.map().nodes[&node].data.as_ref().map(|data| data.incarnation);
-        self.state.apply(&Command::DataStarted { node, process, damaged_stores: vec![], replaces });
+        self.state.apply(&Command::DataStarted(DataStarted {
+            node: node.0,
+            process: Some((&process).into()),
+            damaged_stores: vec![],
+            replaces: replaces.map_or(0, |run| run.0),
+        }));
         self.stopped.remove(&node);
     }
 
@@ -155,7 +168,10 @@ impl Fleet {
     }
 
     pub fn leave(&mut self, node: NodeId, departure: Departure) {
-        let reply = self.state.apply(&Command::LeaveNode { node, departure }).0;
+        let reply = self
+            .state
+            .apply(&Command::LeaveNode(LeaveNode { node: node.0, departure: departure.to_message() }))
+            .0;
         assert_eq!(reply, Reply::Done);
     }
 
@@ -231,7 +247,7 @@ impl Fleet {
             change.members.iter().filter(|member| is_new(change, member)).map(|member| place(change, member))
         });
         begun.collect::<Vec<Place>>().into_iter().for_each(|place| self.start_copy(place));
-        self.state.apply(&Command::ReconfigureGroups(changes));
+        self.state.apply(&Command::ReconfigureGroups(changes.into_iter().collect()));
         self.leases.release();
         self.write();
         self.free();
