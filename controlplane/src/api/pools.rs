@@ -4,7 +4,7 @@
 //! and from a recent count of the space.
 
 use xsan_control_core::state::ClusterState;
-use xsan_control_core::state::command::Command;
+use xsan_control_core::state::command::{Command, ServePool};
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Volume;
 use xsan_protocol::proto;
@@ -17,7 +17,7 @@ use crate::observe::usage::Usage;
 
 pub async fn serve(context: &Context, request: proto::ServePoolRequest) -> Result<proto::Volume, ApiError> {
     let volume = context.volume_id(&request.volume).await?;
-    context.propose_volume(Command::ServePool { volume, pool: request.pool }).await
+    context.propose_volume(Command::ServePool(ServePool { volume: volume.0, pool: request.pool })).await
 }
 
 /// Changes the pool at the libvirtd of this host.

@@ -4,6 +4,7 @@
 //! - Copying ends once the present primary of each group has found no block that still has to move.
 //! - Turning ends in the same way, once they have removed all remains.
 
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Lineage, MapVersion, NodeId};
 use xsan_protocol::map::{Move, MoveStage};
 use xsan_protocol::mutation::Mutation;
@@ -11,7 +12,7 @@ use xsan_protocol::mutation::Mutation;
 use super::merges::is_searched;
 use crate::lease::{Health, LeaseTable};
 use crate::state::ClusterState;
-use crate::state::command::Command;
+use crate::state::command::{AdvanceMove, Command};
 use crate::time::BootTime;
 
 /// Lineages that are copied at the same time. Others wait, so that each move uses space in both pools only briefly.
@@ -40,7 +41,12 @@ pub fn decide(
                 is_searched(state, volume, one.since, &searched)
             }
         };
-        is_over.then_some(Command::AdvanceMove { lineage: *lineage, stage: one.stage })
+        let since = if state.feature_level() >= FeatureLevel::HOLDS { one.since.0 } else { 0 };
+        is_over.then_some(Command::AdvanceMove(AdvanceMove {
+            lineage: lineage.0,
+            stage: one.stage as u32,
+            since,
+        }))
     })
 }
 

@@ -600,7 +600,10 @@ fn a_group_beyond_the_rows_of_a_checkpoint_waits_until_another_is_emptied() {
     use xsan_protocol::disk::checkpoint::GROUPS_MAX;
     let mut rig = Rig::new(6, false);
     let reset = |rig: &mut Rig, group: usize, last| {
-        rig.store.append(Record::Reset { group: GroupId(group as u32), last }).map(drop)
+        rig.store
+            .append(Record::Reset { group: GroupId(group as u32), last })
+            .map(drop)
+            .map_err(|refused| refused.error)
     };
     for group in 0..GROUPS_MAX {
         reset(&mut rig, group, version(1, 1)).unwrap();
