@@ -77,6 +77,10 @@ errors! {
     17  ImageExternal       Never   "the disk image takes data from other files" "check that these files may be read, then repeat the command with --allow-external-files; refuse images from others";
     18  Interrupted         Never   "the user interrupted the command" "repeat the command";
     19  FileUnusable        Never   "a file of the command cannot be read or written" "check the path, its permissions and its free space";
+    20  NotADisk            Never   "the file is no disk image" "check where the file came from; to copy its bytes as they are, repeat the command with --format raw";
+    21  ImageEncrypted      Never   "the disk image is encrypted" "decrypt it first, for example with qemu-img convert; to copy the encrypted bytes, repeat the command with --format raw";
+    22  BackingMissing      Never   "the disk image takes data from another file, which is not available" "put that file where the image expects it, or get an image that is complete in itself";
+    23  SeveralDisks        Never   "the archive contains several disks" "import each into a volume of its own, with --member NAME";
 
     100 ClusterIdMismatch   Never   "the node belongs to another cluster" "correct --cluster-id or --join-address";
     101 NodeIdTaken         Never   "another node of the cluster already has this name" "give this node another name with --node-id";

@@ -24,6 +24,7 @@ impl FeatureLevel {
     /// Volumes have policies and limits, and can be renamed.
     pub const POLICIES: Self = Self(4);
     /// Running guests hold their volumes. Files of pools have owners, and pools can be overcommitted.
+    /// Primaries list the changed blocks of a volume.
     pub const HOLDS: Self = Self(5);
     /// The highest level that this release supports. New clusters start with it.
     pub const HIGHEST: Self = Self::HOLDS;

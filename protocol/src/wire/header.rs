@@ -132,7 +132,10 @@ pub mod flags {
     pub const HOLDERS: u16 = 32;
     /// The volume is behind its minimum of operations a second. Needs feature level 4.
     pub const URGENT: u16 = 64;
-    pub const ALL: u16 = FUA | NO_HOLE | SUB_PAGE | EVERY_WRITE | STORE_FULL | HOLDERS | URGENT;
+    /// `BlockStatus` asks for the blocks of a group, from the block of its key on. Needs feature level 5.
+    /// `offset` names the snapshot to compare with, or is `u32::MAX`.
+    pub const BLOCKS: u16 = 128;
+    pub const ALL: u16 = FUA | NO_HOLE | SUB_PAGE | EVERY_WRITE | STORE_FULL | HOLDERS | URGENT | BLOCKS;
 }
 
 /// The encoded header. The comments are offsets in bytes. All fields are little-endian.
