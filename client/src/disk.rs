@@ -18,6 +18,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use xsan_protocol::error::Code;
+use xsan_protocol::units::{BLOCK_SIZE, SECTOR_SIZE};
 
 const OPTION_MAGIC: u64 = u64::from_be_bytes(*b"IHAVEOPT");
 const OPTION_REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
@@ -42,6 +43,9 @@ const DISCONNECT: u16 = 2;
 const FLUSH: u16 = 3;
 const WRITE_ZEROES: u16 = 6;
 const BLOCK_STATUS: u16 = 7;
+/// A command of XSAN: block status for whole blocks, up to the end of the volume.
+const LIST_BLOCKS: u16 = 0x5801;
+const EINVAL: u32 = 22;
 
 const CHUNK_DONE: u16 = 1;
 const CHUNK_DATA: u16 = 1;
@@ -98,7 +102,7 @@ impl DiskError {
 const fn code_of(errno: u32) -> Code {
     match errno {
         1 => Code::SnapshotReadOnly,
-        22 => Code::InvalidArgument,
+        EINVAL => Code::InvalidArgument,
         28 => Code::StorageFull,
         108 => Code::Fenced,
         _ => Code::Timeout,
@@ -269,6 +273,28 @@ impl Disk {
             (left.0, left_changed.0) = (left.0 - length, left_changed.0 - length);
         }
         if extents.is_empty() { Err(DiskError::Protocol("a block status is empty")) } else { Ok(extents) }
+    }
+
+    /// Returns rough extents from `offset` on. They may end before the disk does.
+    ///
+    /// The effort depends on the changes, or without a snapshot on the data, and not on the size of the disk.
+    /// An extent with `is_changed` and `is_data` may be neither: [`Disk::extents`] has the details.
+    pub async fn outline(&self, offset: u64) -> Result<Vec<Extent>, DiskError> {
+        let runs = match self.request(LIST_BLOCKS, offset, SECTOR_SIZE, &[], Vec::new()).await {
+            // A node of release 0.2.0 does not know the command.
+            Err(DiskError::Request(EINVAL)) => vec![(u32::MAX, STATE_CHANGED)],
+            answer => answer?.extents.remove(&0).unwrap_or_default(),
+        };
+        let (mut extents, mut at, block) = (Vec::new(), offset, BLOCK_SIZE as u64);
+        for (count, state) in runs {
+            let end = (at / block + u64::from(count)).saturating_mul(block).min(self.size_bytes);
+            if end > at {
+                let (is_data, is_changed) = (state & STATE_ZERO == 0, state & STATE_CHANGED != 0);
+                extents.push(Extent { offset: at, length: end - at, is_data, is_changed });
+                at = end;
+            }
+        }
+        if extents.is_empty() { Err(DiskError::Protocol("a list of blocks is empty")) } else { Ok(extents) }
     }
 
     async fn request(

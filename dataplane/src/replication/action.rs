@@ -3,7 +3,9 @@
 //! Plain data, used by `shard`, `volume` and `gateway`.
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, Epoch, GroupId, Layer, Lineage, NodeId, Seq, ShardIndex, StoreId};
+use xsan_protocol::ids::{
+    BlockIndex, BlockKey, Epoch, GroupId, Layer, Lineage, NodeId, Seq, ShardIndex, StoreId,
+};
 use xsan_protocol::map::Durability;
 use xsan_protocol::units::PageRange;
 
@@ -128,6 +130,11 @@ pub enum GroupOperation {
         key: BlockKey,
         pages: PageRange,
     },
+    /// Asks for the group's blocks from `key` on that have data, or may differ from the snapshot `since`.
+    Blocks {
+        key: BlockKey,
+        since: Option<Layer>,
+    },
     /// Places a part of a block that moves from another pool. `key` names its layer.
     /// A part consists of whole units, or of a single page that stands for a blank unit.
     /// Without data, removes everything that the block has in any layer.
@@ -152,6 +159,7 @@ impl GroupOperation {
             | Self::Zero { key, .. }
             | Self::BlockStatus { key, .. }
             | Self::Holders { key, .. }
+            | Self::Blocks { key, .. }
             | Self::Place { key, .. } => Some(*key),
             Self::Flush => None,
         }
@@ -178,6 +186,7 @@ impl GroupOperation {
         | Self::Zero { key, .. }
         | Self::BlockStatus { key, .. }
         | Self::Holders { key, .. }
+        | Self::Blocks { key, .. }
         | Self::Place { key, .. } = self
         {
             return Some(key);
@@ -211,4 +220,9 @@ pub enum Reply {
     Status(Vec<bool>),
     /// The layer that holds each unit of the range. `None`: the unit was never written, or is zeroed.
     Holders(Vec<Option<Layer>>),
+    /// Blocks in order. If there are [`LISTED_BLOCKS_MAX`], the group may have more.
+    Blocks(Vec<BlockIndex>),
 }
+
+/// Most blocks of one [`Reply::Blocks`].
+pub const LISTED_BLOCKS_MAX: usize = 64;

@@ -359,6 +359,20 @@ impl Family {
         self.generation(layer).is_some_and(|layer| (layer.first..layer.end).contains(&above.first))
     }
 
+    /// The layers that only one of two views may read, in order. Without `other`, all layers of the first.
+    /// `None`: a view is unknown.
+    pub fn layers_apart(&self, name: Layer, other: Option<Layer>) -> Option<Vec<Layer>> {
+        let top = self.top_of(self.view(name)?);
+        let other = match other {
+            Some(other) => Some(self.top_of(self.view(other)?)),
+            None => None,
+        };
+        let is_apart = |layer: &Layer| {
+            self.reaches(&top, *layer) != other.is_some_and(|other| self.reaches(&other, *layer))
+        };
+        Some(self.layers.iter().map(|one| one.layer).filter(is_apart).collect())
+    }
+
     /// Whether the blocks of the lineage move to another pool.
     pub const fn is_moving(&self) -> bool {
         self.is_moving

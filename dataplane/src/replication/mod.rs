@@ -43,7 +43,9 @@ mod scrubber;
 mod status;
 mod usage;
 
-pub use action::{Action, Change, GroupOperation, Origin, Reply, Request, RequestId, Served};
+pub use action::{
+    Action, Change, GroupOperation, LISTED_BLOCKS_MAX, Origin, Reply, Request, RequestId, Served,
+};
 pub use context::Stores;
 pub use driver::{Driver, Output, StoreTable};
 pub use frames::is_content;

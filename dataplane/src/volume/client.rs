@@ -15,6 +15,7 @@
 
 mod extents;
 mod flush;
+mod listing;
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -490,6 +491,9 @@ impl Volumes for VolumeClient {
             BlockOperation::Flush => (Stage::Flush, self.flush(&context).await),
             BlockOperation::BlockStatus { extents_max, since } => {
                 (Stage::BlockStatus, self.extents(&context, range, extents_max, since).await)
+            }
+            BlockOperation::ListBlocks { since } => {
+                (Stage::BlockStatus, self.list_blocks(&context, offset, since).await)
             }
         };
         let now_ns = self.transport.now_ns();

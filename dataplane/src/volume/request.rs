@@ -83,6 +83,20 @@ pub enum BlockOperation {
         extents_max: usize,
         since: Option<Layer>,
     },
+    /// Asks what is known about whole blocks, from the first block of the range up to the end of the volume.
+    ListBlocks {
+        since: Option<Layer>,
+    },
+}
+
+/// The content of a block, as far as it is known without block status.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BlockContent {
+    /// It equals the snapshot.
+    Same,
+    /// It has no data. It lies behind the end of the snapshot, or no snapshot was named.
+    Zero,
+    Unknown,
 }
 
 #[derive(Clone, Debug)]
@@ -93,6 +107,8 @@ pub enum BlockReply {
     /// Extents in order from the start of the range: length in bytes, and the answer to the question.
     /// They cover the range, unless `extents_max` was reached. Neighbours differ.
     Extents(Vec<(u64, bool)>),
+    /// Runs of blocks in order: their count and content. They may end before the volume does.
+    Blocks(Vec<(u32, BlockContent)>),
 }
 
 #[derive(Clone, Debug)]

@@ -3,7 +3,7 @@
 //! Pure functions. Values received from the network are checked here before they are used as ranges.
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{Epoch, GroupId, Layer, NodeId};
+use xsan_protocol::ids::{BlockIndex, Epoch, GroupId, Layer, NodeId};
 use xsan_protocol::limits::{FRAME_DATA_MAX, PAGES_PER_WRITE_MAX};
 use xsan_protocol::map::Durability;
 use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PageRange, SECTOR_SIZE};
@@ -51,6 +51,10 @@ pub fn request_frame(request: &Request) -> Frame {
         GroupOperation::Holders { key, pages } => {
             pages_of(Opcode::BlockStatus, *key, *pages, false);
             header.flags |= flags::HOLDERS;
+        }
+        GroupOperation::Blocks { key, since } => {
+            set(Opcode::BlockStatus, *key, since.map_or(NO_LAYER, |layer| layer.0), 0, false);
+            header.flags |= flags::BLOCKS;
         }
         GroupOperation::Zero { key, pages, fua } => pages_of(Opcode::WriteZeroes, *key, *pages, *fua),
         GroupOperation::Write { key, pages, data: content, fua } => {
@@ -107,6 +111,9 @@ pub fn frame_request(id: RequestId, frame: Frame) -> Result<Request, Code> {
     let carries = frame.data.as_ref().map_or(0, |data| data.len());
     let operation = match header.opcode {
         Opcode::Read => GroupOperation::Read { key, pages: pages(&header, PAGES_PER_WRITE_MAX)? },
+        Opcode::BlockStatus if header.flags & flags::BLOCKS != 0 => {
+            GroupOperation::Blocks { key, since: (header.offset != NO_LAYER).then_some(Layer(header.offset)) }
+        }
         Opcode::BlockStatus if header.flags & flags::HOLDERS != 0 => {
             GroupOperation::Holders { key, pages: pages(&header, usize::MAX / PAGE_SIZE)? }
         }
@@ -198,7 +205,7 @@ pub fn reply_frame(
     let opcode = match &reply {
         Reply::Done => Opcode::WriteReply,
         Reply::Data(_) => Opcode::ReadReply,
-        Reply::Status(_) | Reply::Holders(_) => Opcode::BlockStatusReply,
+        Reply::Status(_) | Reply::Holders(_) | Reply::Blocks(_) => Opcode::BlockStatusReply,
     };
     let mut header = Header::new(opcode);
     header.request_id = number;
@@ -219,6 +226,17 @@ pub fn reply_frame(
                 bits[page / 8] |= u8::from(*held) << (page % 8);
             }
             frame.data = Some(bits.freeze());
+        }
+        Reply::Blocks(blocks) => {
+            frame.header.length = blocks.len() as u32;
+            frame.header.flags |= flags::BLOCKS;
+            if !blocks.is_empty() {
+                let mut list = pool.alloc(blocks.len() * 4).ok_or(Code::Busy)?;
+                for (entry, index) in list.chunks_exact_mut(4).zip(blocks) {
+                    entry.copy_from_slice(&index.0.to_le_bytes());
+                }
+                frame.data = Some(list.freeze());
+            }
         }
         Reply::Holders(units) => {
             frame.header.length = units.len() as u32;
@@ -269,6 +287,16 @@ pub fn frame_answer(frame: Frame) -> Result<Answer, Code> {
             let checksums = frame.checksums.ok_or(Code::FrameInvalid)?;
             let data = PageData { bytes: bytes(frame.data)?, checksums };
             Ok(Answer::Reply(Reply::Data(Some(data)), served))
+        }
+        Opcode::BlockStatusReply if frame.header.flags & flags::BLOCKS != 0 => {
+            let list = frame.data.as_deref().unwrap_or_default();
+            if list.len() != frame.header.length as usize * 4 {
+                return Err(Code::FrameInvalid);
+            }
+            let index = |entry: &[u8]| {
+                BlockIndex(u32::from_le_bytes(entry.try_into().expect("chunks of four bytes")))
+            };
+            Ok(Answer::Reply(Reply::Blocks(list.chunks_exact(4).map(index).collect()), served))
         }
         Opcode::BlockStatusReply if frame.header.flags & flags::HOLDERS != 0 => {
             let list = bytes(frame.data)?;

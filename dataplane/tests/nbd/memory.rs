@@ -177,6 +177,7 @@ impl MemoryVolumes {
                 assert_eq!((offset, length), (0, 0));
                 volume.shared.flushes.fetch_add(1, Ordering::Relaxed);
             }
+            BlockOperation::ListBlocks { .. } => return Err(Code::InvalidArgument),
             BlockOperation::BlockStatus { extents_max, .. } => {
                 let units = volume.units.borrow();
                 let mut extents: Vec<(u64, bool)> = Vec::new();

@@ -603,6 +603,6 @@ impl World {
 pub fn data_of(reply: Reply) -> Option<xsan_dataplane::store::PageData> {
     match reply {
         Reply::Data(data) => data,
-        Reply::Done | Reply::Status(_) | Reply::Holders(_) => None,
+        Reply::Done | Reply::Status(_) | Reply::Holders(_) | Reply::Blocks(_) => None,
     }
 }

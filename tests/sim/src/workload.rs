@@ -167,6 +167,7 @@ const fn name(operation: &GroupOperation) -> &'static str {
         GroupOperation::Zero { .. } => "write-zeroes",
         GroupOperation::BlockStatus { .. } => "block status",
         GroupOperation::Holders { .. } => "question about layers",
+        GroupOperation::Blocks { .. } => "list of blocks",
         GroupOperation::Place { .. } => "part of a move",
         GroupOperation::Flush => "flush",
     }

@@ -251,6 +251,20 @@ impl<V: Volumes> Context<V> {
         }
         self.outbox.push([permit], |out| out.push_head(&chunks));
     }
+
+    /// Answers which blocks need block status.
+    pub async fn list_blocks(self: Rc<Self>, request: Request, permit: Permit) {
+        let operation = BlockOperation::ListBlocks { since: self.agreed.since };
+        match self.submit((request.offset, request.length.into()), operation, false).await {
+            Ok(BlockReply::Blocks(runs)) => {
+                let mut chunk = Vec::new();
+                wire::chunk_blocks(&mut chunk, request.cookie, &runs);
+                self.outbox.push([permit], |out| out.push_head(&chunk));
+            }
+            Ok(reply) => panic!("a list of blocks is answered with Blocks, not {reply:?}"),
+            Err(error) => self.refuse(&request, error, permit),
+        }
+    }
 }
 
 fn segment_bytes(segment: &Segment) -> usize {

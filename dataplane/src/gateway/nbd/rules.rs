@@ -27,6 +27,7 @@ pub enum Command {
     Cache,
     WriteZeroes { fua: bool, no_hole: bool },
     BlockStatus { one: bool },
+    ListBlocks,
 }
 
 /// Options that the client negotiated in the handshake.
@@ -72,6 +73,7 @@ pub fn check(request: &Request, agreed: Agreed, size_bytes: u64) -> Result<Comma
         command::BLOCK_STATUS if agreed.allocation || agreed.since.is_some() => {
             (Command::BlockStatus { one: has(flag::REQ_ONE) }, Errno::Inval)
         }
+        command::LIST_BLOCKS if agreed.allocation => (Command::ListBlocks, Errno::Inval),
         command::FLUSH if request.offset == 0 && request.length == 0 => return Ok(Command::Flush),
         _ => return Err(Errno::Inval),
     };

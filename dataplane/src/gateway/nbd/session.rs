@@ -312,6 +312,11 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
                 monoio::spawn(context.block_status(request, one, permit));
                 Ok(())
             }
+            Ok(Command::ListBlocks) => {
+                let permit = context.budget.admit(Slots::new(1, BLOCK_STATUS_HELD_BYTES)).await;
+                monoio::spawn(context.list_blocks(request, permit));
+                Ok(())
+            }
             Ok(Command::Cache) => {
                 // No cache above the stores could be filled in advance, so the hint is accepted and ignored.
                 let permit = context.budget.admit(Slots::NONE).await;
@@ -432,7 +437,7 @@ impl<V: Volumes> Context<V> {
                 length
             }
             Command::Trim { .. } | Command::WriteZeroes { .. } => 0,
-            Command::Flush | Command::Cache | Command::BlockStatus { .. } => return,
+            Command::Flush | Command::Cache | Command::BlockStatus { .. } | Command::ListBlocks => return,
         };
         let is_stopping = || self.counters.is_stopping();
         self.throttle.wait(&self.attachment.volumes, self.volume(), bytes.into(), is_stopping).await;

@@ -11,6 +11,8 @@
 use zerocopy::big_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+use crate::volume::request::BlockContent;
+
 #[cfg(test)]
 mod tests;
 
@@ -104,6 +106,11 @@ pub mod command {
     pub const CACHE: u16 = 5;
     pub const WRITE_ZEROES: u16 = 6;
     pub const BLOCK_STATUS: u16 = 7;
+    /// A command of XSAN, far from the numbers of the protocol. Earlier releases answer it with `EINVAL`.
+    ///
+    /// It asks about all blocks from `offset` on, because block status cannot describe more than 4 GiB.
+    /// The reply is [`super::chunk_blocks`].
+    pub const LIST_BLOCKS: u16 = 0x5801;
 }
 
 /// Kinds of chunks of a structured reply.
@@ -520,6 +527,23 @@ pub fn chunk_block_status(out: &mut Vec<u8>, cookie: u64, context: u32, extents:
             (_, false) => STATE_HOLE | STATE_ZERO,
         };
         out.extend_from_slice(&length.to_be_bytes());
+        out.extend_from_slice(&state.to_be_bytes());
+    }
+}
+
+/// The reply to `LIST_BLOCKS`: a chunk of block status for context 0, whose lengths count blocks.
+///
+/// State 0: the blocks equal the selected snapshot. 1: only block status can say. 3: they count as changed, and are zeroes.
+pub fn chunk_blocks(out: &mut Vec<u8>, cookie: u64, runs: &[(u32, BlockContent)]) {
+    out.extend_from_slice(chunk_head(cookie, chunk::BLOCK_STATUS, true, 4 + 8 * runs.len()).as_bytes());
+    out.extend_from_slice(&0_u32.to_be_bytes());
+    for (count, content) in runs {
+        let state = match content {
+            BlockContent::Same => 0,
+            BlockContent::Unknown => STATE_CHANGED,
+            BlockContent::Zero => STATE_CHANGED | STATE_ZERO,
+        };
+        out.extend_from_slice(&count.to_be_bytes());
         out.extend_from_slice(&state.to_be_bytes());
     }
 }

@@ -36,6 +36,7 @@ mod flushes;
 mod folds;
 mod layers;
 mod learners;
+mod listing;
 mod members;
 mod moves;
 mod peering;

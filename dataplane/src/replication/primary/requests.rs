@@ -16,8 +16,9 @@ use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PageRange};
 use xsan_protocol::wire::header::Opcode;
 
 use super::flushes::FlushWait;
+use super::reads::answer_read;
 use super::{Done, Primary};
-use crate::replication::action::{GroupOperation, Request, RequestId};
+use crate::replication::action::{GroupOperation, Reply, Request, RequestId};
 use crate::replication::context::{Context, Merge};
 use crate::replication::frames;
 use crate::replication::pace::ClientOperation;
@@ -84,6 +85,10 @@ pub(super) fn target_of(operation: &GroupOperation) -> Option<Target> {
             Some(Target { key, pages: PageRange::around(offset, bytes.len() as u32), writes: true })
         }
         GroupOperation::Place { key, pages, .. } => Some(Target { key, pages, writes: true }),
+        // The list also covers entries that are not acknowledged yet, so any page will do.
+        GroupOperation::Blocks { key, .. } => {
+            Some(Target { key, pages: PageRange::new(0, 1), writes: false })
+        }
         GroupOperation::Flush => None,
     }
 }
@@ -122,6 +127,7 @@ fn check_operation(operation: &GroupOperation) -> Result<(), Code> {
         | GroupOperation::Place { .. }
         | GroupOperation::BlockStatus { .. }
         | GroupOperation::Holders { .. }
+        | GroupOperation::Blocks { .. }
         | GroupOperation::Flush => true,
     };
     fits.then_some(()).ok_or(Code::InvalidArgument)
@@ -218,6 +224,13 @@ impl Primary {
             self.start_place(context, waiting);
             return None;
         }
+        if let GroupOperation::Blocks { key, since } = waiting.request.operation {
+            match self.list_blocks(context, key, since) {
+                Ok(list) => answer_read(context, waiting.request.id, Reply::Blocks(list), context.now_ns),
+                Err(code) => context.complete(waiting.request.id, Err(code)),
+            }
+            return None;
+        }
         if let Some(family) = context.shared.families.get(target.key.lineage).cloned() {
             return self.start_in_layers(context, family, waiting);
         }
@@ -244,7 +257,9 @@ impl Primary {
                 let merge = Merge { request: id, name: key.layer, alias, offset, bytes, fua, durability };
                 self.start_merge(context, key, target.pages, merge);
             }
-            GroupOperation::Place { .. } => unreachable!("it was started above"),
+            GroupOperation::Place { .. } | GroupOperation::Blocks { .. } => {
+                unreachable!("it was started above")
+            }
             GroupOperation::Flush => unreachable!("a flush has no target"),
         }
         None

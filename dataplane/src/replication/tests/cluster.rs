@@ -310,7 +310,7 @@ impl Cluster {
                 }
             }
             Ok(Reply::Done) => self.record_write(&outstanding, span),
-            Ok(Reply::Status(_) | Reply::Holders(_)) => {}
+            Ok(Reply::Status(_) | Reply::Holders(_) | Reply::Blocks(_)) => {}
             Err(code) => {
                 assert!(
                     matches!(
@@ -425,6 +425,7 @@ impl Cluster {
             GroupOperation::Flush
             | GroupOperation::BlockStatus { .. }
             | GroupOperation::Holders { .. }
+            | GroupOperation::Blocks { .. }
             | GroupOperation::Place { .. } => (Vec::new(), true),
         };
         self.outstanding.insert(number, Outstanding { node, start: self.step, group, key, sectors, is_read });

@@ -161,6 +161,7 @@ impl Script {
                         let shown: String = held.iter().map(|held| if *held { '#' } else { '.' }).collect();
                         format!("answer {name}: {shown}")
                     }
+                    Ok(Reply::Blocks(blocks)) => format!("answer {name}: {blocks:?}"),
                     Ok(Reply::Holders(holders)) => format!("answer {name}: {holders:?}"),
                     Err(code) => format!("answer {name}: {code:?}"),
                 }

@@ -1,0 +1,152 @@
+//! Finds the blocks of a volume that have data, or may differ from a snapshot, with one request for each group.
+//!
+//! Block status needs requests for each block. Backups use it only for the blocks that are listed here.
+//!
+//! Groups cannot list blocks below feature level 5, or while the volume moves. Then every block is `Unknown`.
+
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
+
+use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer};
+use xsan_protocol::units::BLOCK_SIZE;
+
+use super::{Backoff, Context, PARTS_MAX, VolumeClient};
+use crate::replication::{GroupOperation, LISTED_BLOCKS_MAX, Reply};
+use crate::volume::pending::Answer;
+use crate::volume::request::{BlockContent, BlockReply};
+use crate::volume::split::Address;
+
+const BLOCK: u64 = BLOCK_SIZE as u64;
+/// Most runs of one answer.
+const RUNS_MAX: usize = 4096;
+/// Most blocks of an answer without lists. The client then asks again, and a move may have ended.
+const UNLISTED_MAX: u32 = 16_384;
+
+impl VolumeClient {
+    /// Returns runs of blocks, from the block of `offset` on. They may end before the volume does.
+    pub(super) async fn list_blocks(
+        &self,
+        context: &Context,
+        offset: u64,
+        since: Option<Layer>,
+    ) -> Result<BlockReply, Code> {
+        let map = self.transport.map();
+        let volume = map.volumes.get(&context.volume).ok_or(Code::VolumeNotFound)?;
+        let pool = map.pools.get(&volume.pool).ok_or(Code::VolumeNotFound)?;
+        let (first, mut end) = ((offset / BLOCK) as u32, volume.size_bytes.div_ceil(BLOCK) as u32);
+        let mut compared = since;
+        if let Some(since) = since {
+            let snapshot = map.volumes.of_lineage(volume.lineage).find(|one| one.layer == since);
+            let size_bytes = snapshot.ok_or(Code::NotFound)?.size_bytes;
+            // Everything behind the end of the snapshot counts as changed, as in block status.
+            if size_bytes < volume.size_bytes {
+                let last = (size_bytes / BLOCK) as u32;
+                match first.cmp(&last) {
+                    Ordering::Less => end = last,
+                    Ordering::Equal => end = last + 1,
+                    Ordering::Greater => compared = None,
+                }
+            }
+        }
+        let unlisted = BlockReply::Blocks(vec![((end - first).min(UNLISTED_MAX), BlockContent::Unknown)]);
+        // Block status for a few blocks is cheaper than a request to each group.
+        if map.feature_level < FeatureLevel::HOLDS || end - first <= u32::from(pool.group_count) {
+            return Ok(unlisted);
+        }
+        let Address { lineage, layer } = context.address;
+        let key = BlockKey { lineage, layer, index: BlockIndex(first) };
+        let mut blocks = BTreeSet::new();
+        for groups in pool.groups().collect::<Vec<_>>().chunks(PARTS_MAX) {
+            let ask = |group: &GroupId| {
+                let (this, context, group) = (self.clone(), context.clone(), *group);
+                monoio::spawn(async move { this.list_group(&context, group, key, compared).await })
+            };
+            for list in groups.iter().map(ask).collect::<Vec<_>>() {
+                let list = match list.await {
+                    Err(Code::Moved) => return Ok(unlisted),
+                    list => list?,
+                };
+                if list.iter().any(|index| index.0 < first) {
+                    return Err(Code::FrameInvalid);
+                }
+                // The group may have more blocks behind a full list.
+                if let Some(last) = list.get(LISTED_BLOCKS_MAX - 1) {
+                    end = end.min(last.0.saturating_add(1));
+                }
+                blocks.extend(list.into_iter().map(|index| index.0));
+            }
+        }
+        let others = if compared.is_some() { BlockContent::Same } else { BlockContent::Zero };
+        Ok(BlockReply::Blocks(runs(&blocks, first, end, others)))
+    }
+
+    /// Asks one group, with retries.
+    ///
+    /// # Errors
+    /// 319 `Moved`: the volume moves to another pool, or has just moved.
+    async fn list_group(
+        &self,
+        context: &Context,
+        group: GroupId,
+        key: BlockKey,
+        since: Option<Layer>,
+    ) -> Result<Vec<BlockIndex>, Code> {
+        let mut backoff = Backoff::new();
+        loop {
+            let map = self.transport.map();
+            let volume = map.volumes.get(&context.volume).ok_or(Code::VolumeNotFound)?;
+            if volume.lineage != key.lineage || map.moves.contains_key(&key.lineage) {
+                return Err(Code::Moved);
+            }
+            if since.is_some_and(|since| map.volumes.of_lineage(key.lineage).all(|one| one.layer != since)) {
+                return Err(Code::NotFound);
+            }
+            let outcome =
+                match self.start(group, (context.durability, false), GroupOperation::Blocks { key, since }) {
+                    Some((_, call)) => call.await,
+                    None => Err(Code::GroupInactive),
+                };
+            match outcome {
+                Ok(Answer::Reply(Reply::Blocks(list), _)) => return Ok(list),
+                Ok(_) => return Err(Code::FrameInvalid),
+                Err(Code::Moved) => return Err(Code::Moved),
+                Err(code) => self.pause(&mut backoff, context, code).await?,
+            }
+        }
+    }
+}
+
+/// Describes `first..end` in at most `RUNS_MAX` runs. Blocks that are not `listed` have the content `others`.
+fn runs(listed: &BTreeSet<u32>, first: u32, end: u32, others: BlockContent) -> Vec<(u32, BlockContent)> {
+    let (mut runs, mut at) = (Vec::new(), first);
+    for index in listed.range(first..end) {
+        if *index > at {
+            runs.push((index - at, others));
+        }
+        match runs.last_mut() {
+            Some((count, BlockContent::Unknown)) => *count += 1,
+            _ => runs.push((1, BlockContent::Unknown)),
+        }
+        at = index + 1;
+    }
+    if end > at {
+        runs.push((end - at, others));
+    }
+    runs.truncate(RUNS_MAX);
+    runs
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use BlockContent::{Same, Unknown};
+
+    #[test]
+    fn runs_cover_the_range_and_join_neighbours() {
+        let listed = BTreeSet::from([2, 3, 7, 9]);
+        assert_eq!(runs(&listed, 2, 9, Same), [(2, Unknown), (3, Same), (1, Unknown), (1, Same)]);
+        assert_eq!(runs(&listed, 4, 8, Same), [(3, Same), (1, Unknown)]);
+    }
+}
