@@ -69,6 +69,7 @@ pub enum Failure {
     ContentDiffers {
         volume: String,
         why: String,
+        remedy: &'static str,
     },
     /// The snapshot has the name of the one that the changes build on, but is not known as a copy of it.
     OtherBase {
@@ -141,7 +142,9 @@ impl fmt::Display for Failure {
             Self::ImportIncomplete { volume, source, .. } => {
                 write!(f, "{source}; volume {volume} has only a part of the changes")
             }
-            Self::ContentDiffers { volume, why } => write!(f, "volume {volume} {why}; nothing was changed"),
+            Self::ContentDiffers { volume, why, .. } => {
+                write!(f, "volume {volume} {why}; nothing was changed")
+            }
             Self::OtherBase { snapshot, origin } => write!(
                 f,
                 "snapshot {snapshot} was not imported from the {origin} that the changes build on; nothing was changed"
@@ -232,6 +235,7 @@ impl Failure {
             Self::OtherBase { .. } => {
                 "import the files of one series in order; if you know that the content is the same, give --trust-base"
             }
+            Self::ContentDiffers { remedy, .. } => remedy,
             Self::Image(error) => error.remedy(),
             Self::Output(_) => "free space where the output is written",
             Self::NotConfirmed => "answer y, or give --yes",

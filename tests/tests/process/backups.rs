@@ -2,11 +2,15 @@
 
 use std::process::Command;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use xsan_protocol::error::Code;
+use xsan_protocol::ids::{BlockIndex, Lineage, PoolId};
+use xsan_protocol::map::Pool;
 use xsan_tests::cluster::{Answer, Cluster, SETTLE_DEADLINE};
 use xsan_tests::nbd::Client;
 use xsan_tests::tools;
+
+use crate::images::shell;
 
 const PAGE: usize = 4096;
 const UNIT: u64 = 64 * 1024;
@@ -184,4 +188,136 @@ fn a_snapshot_that_cannot_be_flushed_is_reported_and_kept() {
     cluster.wait_healthy(SETTLE_DEADLINE).unwrap();
     cluster.cli_at(0, &["snapshot", "delete", "--yes", "vm@a"]).unwrap();
     cluster.cli_at(0, &["snapshot", "create", "vm@a"]).unwrap();
+}
+
+/// `cat mon.diff tue.diff` applied only Monday, and reported success.
+#[test]
+fn joined_files_are_applied_in_turn() {
+    let cluster = Cluster::start(1).unwrap();
+    let run = |script: &str| shell(&cluster, script).succeeded().unwrap().stdout;
+    for volume in ["vm", "copy", "again"] {
+        cluster.create_volume(volume, "16MiB", 1).unwrap();
+    }
+    for (day, offset) in [("mon", 0), ("tue", BLOCK)] {
+        write(&mut cluster.connect(0, "vm").unwrap(), offset, 1);
+        run(&format!("xsan-cli snapshot create vm@{day}"));
+    }
+    run(
+        "xsan-cli volume export-diff vm --to mon mon.diff; xsan-cli volume export-diff vm --from mon --to tue tue.diff",
+    );
+    run("cat mon.diff tue.diff | zstd | xsan-cli volume import-diff copy -");
+    assert!(content(&cluster, 0, "copy@tue") == content(&cluster, 0, "vm"), "the copy lacks Tuesday");
+
+    let file =
+        shell(&cluster, "(cat mon.diff; echo more) > bad.diff; xsan-cli volume import-diff again bad.diff");
+    file.refused_with(&[Code::FileInvalid], &["bad.diff", "other bytes"]).unwrap();
+    assert!(cluster.connect(0, "again@mon").is_err(), "a damaged file was applied");
+    let pipe = shell(&cluster, "cat bad.diff | xsan-cli volume import-diff again -");
+    pipe.refused_with(&[Code::FileInvalid], &["imported up to again@mon", "other bytes"]).unwrap();
+    let shown = run("cat mon.diff tue.diff | xsan-cli --json volume import-diff again -");
+    let shown: Value = serde_json::from_str(&shown).unwrap();
+    assert_eq!((&shown["skipped"], &shown["snapshots"]), (&json!(["again@mon"]), &json!(["again@tue"])));
+    assert!(content(&cluster, 0, "again") == content(&cluster, 0, "vm"), "the repeated chain lacks Tuesday");
+}
+
+/// Error 318 advised a rollback for a copy that only had another size.
+#[test]
+fn a_copy_takes_the_size_of_the_changes() {
+    let cluster = Cluster::start(1).unwrap();
+    let run = |line: &str| run_line(&cluster, line).succeeded().unwrap().stdout;
+    let size = || cluster.cli_json(&["volume", "info", "copy"]).unwrap()["size_bytes"].clone();
+    cluster.create_volume("vm", "10MB", 1).unwrap();
+    cluster.create_volume("copy", "1GiB", 1).unwrap();
+    write(&mut cluster.connect(0, "vm").unwrap(), 0, 1);
+    run("snapshot create vm@a");
+    run("volume resize vm --size 16MiB");
+    write(&mut cluster.connect(0, "vm").unwrap(), 3 * BLOCK, 2);
+    run("snapshot create vm@b");
+    run("volume resize vm --size 4MiB --allow-shrink");
+    run("snapshot create vm@c");
+    for line in ["--to a a.diff", "--from a --to b b.diff", "--from b --to c c.diff"] {
+        run(&format!("volume export-diff vm {line}"));
+    }
+    run("volume import-diff copy a.diff");
+    assert_eq!(size(), cluster.cli_json(&["volume", "info", "vm@a"]).unwrap()["size_bytes"]);
+
+    run("volume resize copy --size 1MiB --allow-shrink");
+    let import = || run_line(&cluster, "volume import-diff copy b.diff");
+    import().refused_with(&[Code::ContentDiffers], &["was shrunk", "rollback"]).unwrap();
+    run("snapshot rollback --yes copy@a");
+    run("volume resize copy --size 20MiB");
+    write(&mut cluster.connect(0, "copy").unwrap(), 4 * BLOCK, 3);
+    import().refused_with(&[Code::ContentDiffers], &["has changed", "rollback"]).unwrap();
+    run("snapshot rollback --yes copy@a");
+    run("volume resize copy --size 20MiB");
+    import().succeeded().unwrap();
+    assert!(content(&cluster, 0, "copy") == content(&cluster, 0, "vm@b"), "the enlarged copy differs");
+    run("volume import-diff copy c.diff");
+    assert_eq!(size(), BLOCK);
+}
+
+/// A change of 4 KiB cost two requests for each 256 MiB of the volume.
+#[test]
+fn the_requests_of_a_backup_depend_on_the_change_and_not_on_the_size() {
+    const TIB: u64 = 1 << 40;
+    let cluster = Cluster::start(2).unwrap();
+    let run = |line: &str| run_line(&cluster, line).succeeded().unwrap().stdout;
+    let requests = || -> u64 {
+        let shown = cluster.debug(&["--json", "perf-stats"]).unwrap().succeeded().unwrap().stdout;
+        let nodes: Value = serde_json::from_str(&shown).unwrap();
+        let counts =
+            nodes.as_array().unwrap().iter().map(|node| &node["latencies"]["block_status.total"]["count"]);
+        counts.filter_map(Value::as_u64).sum()
+    };
+    cluster.create_volume("vm", "100TiB", 1).unwrap();
+    cluster.create_volume("copy", "1GiB", 1).unwrap();
+    let change = |offset, fill| write(&mut cluster.connect(0, "vm").unwrap(), offset, fill);
+    let old = (0..40).map(|index| index * 2 * TIB);
+    old.clone().for_each(|offset| change(offset, 1));
+    run("snapshot create vm@a");
+    change(77 * TIB, 2);
+    run("snapshot create vm@b");
+    let before = requests();
+    run("volume export-diff vm --from a --to b b.diff");
+    // One list of blocks, and block status for two contexts.
+    assert_eq!(requests() - before, 3);
+
+    // Changes in several layers, a trim, and new space.
+    cluster.connect(0, "vm").unwrap().trim(2 * TIB, UNIT as u32).unwrap();
+    run("snapshot create vm@between");
+    run("volume resize vm --size 200TiB");
+    for offset in [0, 100 * TIB, 200 * TIB - PAGE as u64] {
+        change(offset, 3);
+    }
+    run("snapshot create vm@c");
+    run("volume export-diff vm --to a a.diff");
+    run("volume export-diff vm --from b --to c c.diff");
+    shell(&cluster, "cat a.diff b.diff c.diff | xsan-cli volume import-diff copy -").succeeded().unwrap();
+    let mut clients = ["vm", "copy"].map(|volume| cluster.connect(1, volume).unwrap());
+    for offset in old.chain([77 * TIB, 100 * TIB, 200 * TIB - PAGE as u64]) {
+        let [original, copy] = clients.each_mut().map(|client| {
+            let mut page = vec![0; PAGE];
+            client.read(offset, &mut page).unwrap();
+            page
+        });
+        assert!(original == copy, "the copy differs at {offset}");
+    }
+}
+
+#[test]
+fn a_backup_finds_more_blocks_of_a_group_than_one_list_has() {
+    const BLOCKS: u32 = 1 << 18;
+    let cluster = Cluster::start(1).unwrap();
+    cluster.create_volume("vm", "1TiB", 1).unwrap();
+    cluster.cli_json(&["snapshot", "create", "vm@a"]).unwrap();
+    // Blocks that share a group do so in every lineage, because the checksum that places them is linear.
+    let group = |index| Pool::group_in(PoolId(1), 256, Lineage(1), BlockIndex(index));
+    let blocks: Vec<u32> =
+        (0..BLOCKS).filter(|index| group(*index) == group(0)).take(150).chain([BLOCKS - 1]).collect();
+    let mut client = cluster.connect(0, "vm").unwrap();
+    blocks.iter().for_each(|index| write(&mut client, u64::from(*index) * BLOCK, 1));
+    let shown = cluster.cli_json(&["volume", "diff", "vm", "--from", "a"]).unwrap();
+    let data = shown.as_array().unwrap().iter().filter(|change| change["content"] == "data");
+    let found: Vec<u32> = data.map(|change| (change["offset"].as_u64().unwrap() / BLOCK) as u32).collect();
+    assert_eq!(found, blocks);
 }

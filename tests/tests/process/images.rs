@@ -11,6 +11,9 @@ use xsan_tests::random::Random;
 use xsan_tests::tools::run as run_tool;
 use xsan_tests::wait::{Look, until};
 
+#[path = "images/shipped.rs"]
+mod shipped;
+
 const MIB: usize = 1 << 20;
 const SIZE: usize = 64 * MIB;
 const READ_BYTES: usize = 16 * MIB;
@@ -31,6 +34,15 @@ fn read(cluster: &Cluster, volume: &str, size: usize) -> Vec<u8> {
         client.read((index * READ_BYTES) as u64, piece).unwrap();
     }
     bytes
+}
+
+/// Runs a script in the cluster's directory, until its first error. `xsan-cli` reaches the cluster.
+pub fn shell(cluster: &Cluster, script: &str) -> Answer {
+    let cli = program("xsan-cli");
+    let path = format!("{}:{}", cli.parent().unwrap().display(), std::env::var("PATH").unwrap());
+    let mut command = Command::new("sh");
+    command.args(["-ec", script]).current_dir(cluster.directory()).env("PATH", path);
+    Answer::of(command.env("XSAN_ADDRESS", cluster.node(0).control.to_string())).unwrap()
 }
 
 fn exists(cluster: &Cluster, volume: &str) -> bool {

@@ -5,52 +5,55 @@
 //! Invariants
 //! - An import writes only to a volume that reads as zeroes. So holes and zeroes of the image use no space.
 //! - A new volume exists after the command only if it has the whole image, or the command says otherwise.
-//! - An exported file has its name only once it is complete and on stable media.
-//! - Only the user decides that a volume holds an image. A guest can write any header to a raw disk.
+//! - An existing volume changes only after the whole image was read and checked.
 
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use serde_json::json;
-use xsan_client::{ClientError, ControlClient};
-use xsan_nodekit::size::Size;
+use xsan_client::{Change, ClientError, ControlClient};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{HoldMode, VolumeStatus};
+use xsan_protocol::units::SECTOR_SIZE;
 
-use super::args::{ExportOptions, ImageFormat, ImportOptions};
-use super::open::{for_each_change, open, when_closed, zero};
-use super::partial::{Partial, Signals};
+use super::args::{ImageFormat, ImportOptions};
+use super::open::{Progress, Writer, erase, for_each_change, note, open, resize, when_closed};
+use super::partial::Signals;
 use super::{create, describe_changed};
 use crate::failure::{About, Failure};
 
 mod backing;
+pub(super) mod compressed;
 mod content;
+mod ends;
 mod error;
+mod export;
+mod header;
 mod qemu;
+mod sniff;
+mod source;
+mod sparse;
+mod unpack;
 
 pub use error::ImageError;
+pub use export::export;
 use qemu::{Image, Info};
+use source::Source;
+use unpack::{Piece, Pieces};
 
+/// Data of a stream that is written between two enlargements of its volume.
+const BATCH_BYTES: usize = 64 << 20;
 /// How long to try to delete an incomplete volume. Its node may still be busy with the last requests.
 const DELETE_WAIT: Duration = Duration::from_secs(15);
 
+/// Copies a disk image into a volume, which is created if it does not exist.
 pub async fn import(
     client: &ControlClient,
     options: ImportOptions,
     as_json: bool,
 ) -> Result<String, Failure> {
+    let progress = &mut Progress::new("imported");
     let name = options.name.as_str();
-    let image = Image::new(&options.source)?;
-    let info = image.info(options.format.map(ImageFormat::name)).await?;
-    if let Some(other) = info.other_file.clone().filter(|_| !options.allow_external_files) {
-        return Err(ImageError::External { image: image.shown, other }.into());
-    }
-    if info.size_bytes == 0 {
-        return Err(ImageError::Empty { image: image.shown }.into());
-    }
-    image.check(&info.format).await?;
+    let (found, source) = source::open(&options).await?;
     let existing = match client.get_volume(name).await {
         Err(ClientError::Refused(refusal)) if refusal.code() == Some(Code::VolumeNotFound) => None,
         found => Some(found.about("volume", name)?),
@@ -59,19 +62,43 @@ pub async fn import(
     if !is_new && options.properties.is_any_given() {
         return Err(ImageError::VolumeExists { volume: name.to_owned() }.into());
     }
-    let present = if is_new { None } else { Some(check_target(client, &info, &options).await?) };
-    check_format(client, &image, &info, name, is_new).await?;
+    let source = match source {
+        // The format of a pool's file is checked with qemu-img.
+        Source::Stream(pieces) if found.format != "raw" || !is_new || is_pool_file(name) => {
+            source::spool(pieces, found.format, options.source.display().to_string(), progress).await?
+        }
+        source => source,
+    };
+    let (present, size_bytes) = match &source {
+        Source::Checked(image, info) => {
+            let present = if is_new { None } else { Some(check_target(client, info, &options).await?) };
+            check_format(client, image, info, name, is_new).await?;
+            (present, info.size_bytes)
+        }
+        Source::Stream(_) => (None, SECTOR_SIZE.into()),
+    };
     // From here on, an interrupted command cleans up.
     let mut signals = Signals::new().map_err(Failure::System)?;
-    let volume = match present {
+    let mut volume = match present {
         Some(status) => status.volume.unwrap_or_default(),
-        None => create(client, name, info.size_bytes, options.properties).await?,
+        None => create(client, name, size_bytes, options.properties).await?,
     };
-    match signals.unless_interrupted(fill(client, name, is_new, &image, &info)).await {
+    let work = async {
+        match source {
+            Source::Checked(image, info) => fill(client, name, is_new, &image, &info, progress).await?,
+            Source::Stream(pieces) => {
+                volume.size_bytes = fill_from_stream(client, name, pieces, progress).await?
+            }
+        }
+        Ok(())
+    };
+    let result = signals.unless_interrupted(work).await;
+    progress.clear();
+    match result {
         Ok(()) => {
             // Otherwise, the description would show this command's own connection. It may also do so after an error.
             let _ = when_closed(client, name).await;
-            Ok(describe_changed(client, &volume, as_json, "imported").await)
+            Ok(found.add_to(&describe_changed(client, &volume, as_json, "imported").await, as_json))
         }
         Err(cause) => Err(clean_up(client, name, is_new, Box::new(cause)).await.into()),
     }
@@ -158,24 +185,59 @@ async fn fill(
     is_new: bool,
     image: &Image,
     info: &Info,
+    progress: &mut Progress,
 ) -> Result<(), Failure> {
     let failed = |source| Failure::Disk { volume: name.to_owned(), source };
     let disk = open(client, name, None).await?;
     if !is_new {
-        let erase = async |extent: xsan_client::Extent| match extent.is_data {
-            true => zero(&disk, extent.offset, extent.length).await.map_err(failed),
-            false => Ok(()),
-        };
-        for_each_change(&disk, erase, name).await?;
+        erase(&disk, 0..disk.size_bytes, name).await?;
     }
     let address = disk.address.expect("`open` uses TCP");
     disk.close().await;
-    image.copy_to(info, address, name).await?;
+    image.copy_to(info, address, name, progress).await?;
     // qemu-img ignores errors of its last flush. A flush covers the writes of all connections.
     let disk = open(client, name, None).await?;
     disk.flush().await.map_err(failed)?;
     disk.close().await;
     Ok(())
+}
+
+/// Writes a raw disk to a new volume, and returns its size.
+///
+/// Only the end of the stream shows the size, so the volume grows with each batch of data.
+async fn fill_from_stream(
+    client: &ControlClient,
+    name: &str,
+    mut pieces: Pieces,
+    progress: &mut Progress,
+) -> Result<u64, Failure> {
+    let (mut end, mut is_over) = (0, false);
+    while !is_over {
+        let (mut batch, mut batch_bytes) = (Vec::new(), 0);
+        while !is_over && batch_bytes < BATCH_BYTES {
+            match pieces.next().await? {
+                Piece::Data { offset, mut data } => {
+                    data.resize(data.len().next_multiple_of(SECTOR_SIZE as usize), 0);
+                    (end, batch_bytes) = (offset + data.len() as u64, batch_bytes + data.len());
+                    batch.push(Change::Data { offset, data });
+                }
+                Piece::End { size_bytes } => {
+                    (end, is_over) = (size_bytes.next_multiple_of(SECTOR_SIZE.into()), true)
+                }
+                Piece::Begin(_) => unreachable!("only one disk begins"),
+            }
+        }
+        resize(client, name, end, false).await?;
+        let disk = open(client, name, None).await?;
+        let mut writer = Writer::new(&disk, name);
+        for change in batch {
+            writer.add(change).await?;
+        }
+        writer.finish().await?;
+        disk.close().await;
+        progress.at(end, None);
+    }
+    Ok(end)
 }
 
 /// Deletes the volume of a failed import, if the import has created it.
@@ -192,90 +254,9 @@ async fn clean_up(client: &ControlClient, name: &str, is_new: bool, cause: Box<F
                 tokio::time::sleep(DELETE_WAIT / 60).await;
             }
             Err(error) => {
-                eprintln!("note: volume {name} cannot be deleted: {error}");
+                note(format_args!("note: volume {name} cannot be deleted: {error}"));
                 return ImageError::Incomplete { volume, cause };
             }
         }
-    }
-}
-
-pub async fn export(
-    client: &ControlClient,
-    options: ExportOptions,
-    as_json: bool,
-) -> Result<String, Failure> {
-    let ExportOptions { name, file, format, content_format, allow_external_files, overwrite } = options;
-    let shown = file.display().to_string();
-    let format = format.or_else(|| ImageFormat::of_ending(&file));
-    let format = format.ok_or_else(|| ImageError::FormatUnknown { file: shown.clone() })?.name();
-    check_replaceable(&file, overwrite)?;
-    if !name.contains('@') {
-        closed(client, &name, true).await?;
-    }
-    let (source, size_bytes) = source(client, &name, content_format, allow_external_files).await?;
-    let mut signals = Signals::new().map_err(Failure::System)?;
-    let of_file = |source| ImageError::File { file: shown.clone(), source };
-    let partial = Partial::new(&file).map_err(of_file)?;
-    let image = Image::file(&partial.file, shown.clone())?;
-    let copy = async { Ok(image.copy_from(format, &source).await?) };
-    signals.unless_interrupted(copy).await?;
-    check_replaceable(&file, overwrite)?;
-    let used_bytes = partial.finish(&file).map_err(of_file)?;
-    if as_json {
-        let fields = json!({
-            "exported": name, "file": shown, "format": format, "size_bytes": size_bytes, "used_bytes": used_bytes,
-        });
-        return Ok(format!("{fields:#}"));
-    }
-    Ok(format!("{name} exported to {shown}, which uses {}", Size(used_bytes)))
-}
-
-/// Returns the guest's disk in a volume or snapshot, and its size.
-async fn source(
-    client: &ControlClient,
-    name: &str,
-    format: Option<ImageFormat>,
-    allow_external_files: bool,
-) -> Result<(Image, u64), Failure> {
-    let disk = open(client, name, None).await?;
-    let (address, size_bytes) = (disk.address.expect("`open` uses TCP"), disk.size_bytes);
-    let seen = if format.is_none() { content::format_of(&disk, name).await? } else { None };
-    disk.close().await;
-    match seen {
-        Some(format) if is_pool_file(name) => {
-            return Err(ImageError::ContentIsImage { volume: name.to_owned(), format }.into());
-        }
-        // XSAN attaches other volumes as raw disks, and a guest must not be able to stop its own backup.
-        Some(format) => eprintln!(
-            "note: {name} begins like a {format} image and is copied as a raw disk; see --content-format"
-        ),
-        None => {}
-    }
-    let format = format.unwrap_or(ImageFormat::Raw);
-    let image = Image::volume(format.name(), address, name);
-    if format == ImageFormat::Raw {
-        return Ok((image, size_bytes));
-    }
-    let info = image.info(None).await?;
-    match info.other_file {
-        Some(other) if !allow_external_files => {
-            return Err(ImageError::External { image: image.shown, other }.into());
-        }
-        Some(other) if name.contains('@') => backing::check(client, name, &other).await?,
-        _ => {}
-    }
-    Ok((image, info.size_bytes))
-}
-
-/// Checks that an export may create the file, or replace it.
-fn check_replaceable(file: &Path, overwrite: bool) -> Result<(), ImageError> {
-    let shown = || file.display().to_string();
-    match fs::metadata(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(source) => Err(ImageError::File { file: shown(), source }),
-        // The rename at the end would replace a device by a file.
-        Ok(found) if !found.is_file() => Err(ImageError::NotRegular { file: shown() }),
-        Ok(_) if !overwrite => Err(ImageError::FileExists { file: shown() }),
-        Ok(_) => Ok(()),
     }
 }

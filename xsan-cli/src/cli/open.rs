@@ -1,15 +1,22 @@
 //! Opens volumes for the commands that read or write their data, and shows the progress.
 
-use std::io::{self, IsTerminal};
+use std::fmt;
+use std::io::{self, IsTerminal, Write};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use xsan_client::{ControlClient, Disk, DiskError, Extent};
-use xsan_protocol::proto::VolumeStatus;
+use tokio::task::JoinSet;
+use xsan_client::{Change, ControlClient, Disk, DiskError, Extent};
+use xsan_nodekit::size::Size;
+use xsan_protocol::proto::{ResizeVolumeRequest, VolumeStatus};
 
+use crate::closing::once_closed;
 use crate::failure::{About, Failure};
 
 /// Longest range of one request that carries no data.
 const RANGE_MAX: u64 = 1 << 30;
+/// Writes in flight.
+const WRITES_MAX: usize = 8;
 /// How long to wait until a volume is closed.
 const CLOSE_WAIT: Duration = Duration::from_secs(5);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,34 +44,115 @@ pub async fn open(client: &ControlClient, name: &str, since: Option<&str>) -> Re
     Err(Failure::Disk { volume: volume(), source: last })
 }
 
-/// Returns the next wanted extents from `at` on, and the place behind them.
-async fn next_extents(disk: &Disk, at: u64) -> Result<(Vec<Extent>, u64), DiskError> {
-    let length = (disk.size_bytes - at).min(RANGE_MAX) as u32;
-    let extents = disk.extents(at, length).await?;
-    let end = extents.last().map_or(at, |last| last.offset + last.length);
-    Ok((extents, end))
-}
-
-/// Calls `act` with each changed extent, in order.
+/// Calls `act` with each changed extent, in order. The effort depends on the changes, not on the size of the disk.
 pub async fn for_each_change(
     disk: &Disk,
+    act: impl AsyncFnMut(Extent) -> Result<(), Failure>,
+    volume: &str,
+) -> Result<(), Failure> {
+    for_each_change_in(disk, 0..disk.size_bytes, act, volume).await
+}
+
+async fn for_each_change_in(
+    disk: &Disk,
+    range: Range<u64>,
     mut act: impl AsyncFnMut(Extent) -> Result<(), Failure>,
     volume: &str,
 ) -> Result<(), Failure> {
-    let mut at = 0;
-    while at < disk.size_bytes {
-        let found = next_extents(disk, at).await;
-        let (extents, end) = found.map_err(|source| Failure::Disk { volume: volume.to_owned(), source })?;
-        for extent in extents.into_iter().filter(|extent| extent.is_changed) {
-            act(extent).await?;
+    let failed = |source| Failure::Disk { volume: volume.to_owned(), source };
+    let mut at = range.start;
+    while at < range.end {
+        let outline = disk.outline(at).await.map_err(failed)?;
+        for rough in outline.into_iter().take_while(|rough| rough.offset < range.end) {
+            let end = range.end.min(rough.offset + rough.length);
+            while at < end {
+                let extents = match rough.is_changed && rough.is_data {
+                    true => disk.extents(at, (end - at).min(RANGE_MAX) as u32).await.map_err(failed)?,
+                    false => vec![Extent { length: end - at, ..rough }],
+                };
+                for extent in extents {
+                    at = extent.offset + extent.length;
+                    if extent.is_changed {
+                        act(extent).await?;
+                    }
+                }
+            }
         }
-        at = end;
     }
     Ok(())
 }
 
+/// Zeroes the parts of a range that have data. The disk must have been opened without a snapshot to compare with.
+pub async fn erase(disk: &Disk, range: Range<u64>, volume: &str) -> Result<(), Failure> {
+    let failed = |source| Failure::Disk { volume: volume.to_owned(), source };
+    let zero_data = async |extent: Extent| match extent.is_data {
+        true => zero(disk, extent.offset, extent.length).await.map_err(failed),
+        false => Ok(()),
+    };
+    for_each_change_in(disk, range, zero_data, volume).await
+}
+
+/// Writes to a disk with several requests in flight.
+pub struct Writer<'a> {
+    disk: &'a Disk,
+    volume: &'a str,
+    writes: JoinSet<Result<(), DiskError>>,
+}
+
+impl<'a> Writer<'a> {
+    pub fn new(disk: &'a Disk, volume: &'a str) -> Self {
+        Self { disk, volume, writes: JoinSet::new() }
+    }
+
+    /// Starts a change. It must not overlap an earlier one.
+    pub async fn add(&mut self, change: Change) -> Result<(), Failure> {
+        // A volume that has grown by terabytes has few blocks with data there.
+        if let Change::Zero { offset, length } = change
+            && length > RANGE_MAX
+        {
+            return erase(self.disk, offset..offset + length, self.volume).await;
+        }
+        self.wait(WRITES_MAX - 1).await?;
+        let disk = self.disk.clone();
+        self.writes.spawn(async move {
+            match change {
+                Change::Data { offset, data } => disk.write(offset, &data).await,
+                Change::Zero { offset, length } => zero(&disk, offset, length).await,
+            }
+        });
+        Ok(())
+    }
+
+    /// Puts all changes on stable media.
+    pub async fn finish(mut self) -> Result<(), Failure> {
+        self.wait(0).await?;
+        self.disk.flush().await.map_err(|source| Failure::Disk { volume: self.volume.to_owned(), source })
+    }
+
+    async fn wait(&mut self, left: usize) -> Result<(), Failure> {
+        while self.writes.len() > left
+            && let Some(write) = self.writes.join_next().await
+        {
+            let write = write.map_err(|error| Failure::System(error.into()))?;
+            write.map_err(|source| Failure::Disk { volume: self.volume.to_owned(), source })?;
+        }
+        Ok(())
+    }
+}
+
+/// Gives a closed volume another size.
+pub async fn resize(
+    client: &ControlClient,
+    volume: &str,
+    size_bytes: u64,
+    allow_shrink: bool,
+) -> Result<(), Failure> {
+    let request = ResizeVolumeRequest { name: volume.to_owned(), size_bytes, allow_shrink };
+    once_closed(|| client.resize_volume(request.clone())).await.about("volume", volume).map(drop)
+}
+
 /// Makes a range of any length read as zeroes, and frees its space.
-pub async fn zero(disk: &Disk, offset: u64, length: u64) -> Result<(), DiskError> {
+async fn zero(disk: &Disk, offset: u64, length: u64) -> Result<(), DiskError> {
     for start in (offset..offset + length).step_by(RANGE_MAX as usize) {
         disk.zero(start, (offset + length - start).min(RANGE_MAX) as u32).await?;
     }
@@ -84,32 +172,43 @@ pub async fn when_closed(client: &ControlClient, volume: &str) -> Result<VolumeS
     }
 }
 
+/// Writes a line to standard error. The command goes on if that is closed.
+pub fn note(line: fmt::Arguments<'_>) {
+    let _ = writeln!(io::stderr(), "{line}");
+}
+
 /// Shows how far a long command has come, if a user watches it.
 pub struct Progress {
     what: &'static str,
-    total: u64,
     shown: Instant,
     is_shown: bool,
 }
 
 impl Progress {
-    pub fn new(what: &'static str, total: u64) -> Self {
-        Self { what, total, shown: Instant::now(), is_shown: false }
+    pub fn new(what: &'static str) -> Self {
+        Self { what, shown: Instant::now(), is_shown: false }
     }
 
-    pub fn at(&mut self, bytes: u64) {
+    /// Reports `done` of `total`, in any unit. If the total is unknown, `done` counts bytes.
+    pub fn at(&mut self, done: u64, total: Option<u64>) {
         if self.shown.elapsed() >= PROGRESS_INTERVAL && io::stderr().is_terminal() {
             (self.shown, self.is_shown) = (Instant::now(), true);
-            eprint!("\r{}: {} % ", self.what, bytes * 100 / self.total.max(1));
+            let percent = |total: u64| format!("{} %", done * 100 / total.max(1));
+            let amount = total.map_or_else(|| Size(done).to_string(), percent);
+            let _ = write!(io::stderr(), "\r{}: {amount} \x1b[K", self.what);
+        }
+    }
+
+    /// Removes the progress from the terminal, so that another line can take its place.
+    pub fn clear(&mut self) {
+        if std::mem::take(&mut self.is_shown) {
+            let _ = write!(io::stderr(), "\r\x1b[K");
         }
     }
 }
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if self.is_shown {
-            // The result or the error takes the place of the progress.
-            eprint!("\r\x1b[K");
-        }
+        self.clear();
     }
 }

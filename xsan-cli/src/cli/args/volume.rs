@@ -180,7 +180,7 @@ pub enum VolumeCommand {
     ImportDiff {
         /// Name of the volume
         name: String,
-        /// Path of the file, or - for standard input
+        /// Path of the file, or - for standard input. It may be compressed, and may join several files
         file: PathBuf,
         /// Accept an older snapshot that import-diff has not made. If its content differs, the copy is WRONG
         #[arg(long)]
@@ -189,6 +189,8 @@ pub enum VolumeCommand {
     /// Copy a disk image into a volume, which is created if it does not exist
     #[command(after_help = "Examples:\n  xsan-cli volume import vm-1 disk.qcow2\n  \
         xsan-cli volume import vm-1 disk.img --format raw --policy gold\n  \
+        xsan-cli volume import vm-1 appliance.ova --member disk1.vmdk\n  \
+        curl -fL https://example.com/disk.raw.xz | xsan-cli volume import vm-1 -\n  \
         xsan-cli volume import vm-1 https://example.com/disk.qcow2\n\n\
         This needs qemu-img on this host, from the package qemu-utils. If the import into a new volume fails,\n\
         the volume is deleted again. An existing volume must be closed and at least as large as the image.")]
@@ -269,8 +271,12 @@ impl PropertyOptions {
 pub struct ImportOptions {
     /// Name of the volume
     pub name: String,
-    /// Path of the image, or a URL that qemu-img can read
+    /// Path of the image, - for standard input, or a URL that qemu-img can read.
+    /// Files and pipes may be packed: gz, xz, zst, bz2, tar, zip, OVA or a Vagrant box
     pub source: OsString,
+    /// Name of the disk in an archive that has several
+    #[arg(long, value_name = "NAME")]
+    pub member: Option<String>,
     /// Format of the image [default: the one that its content shows].
     /// Name it for raw images from others: their content could pass for another format
     #[arg(long, value_enum, ignore_case = true)]
@@ -290,9 +296,9 @@ pub struct ImportOptions {
 pub struct ExportOptions {
     /// Name of the volume, or of a snapshot such as vm-1@monday
     pub name: String,
-    /// Path of the new file
+    /// Path of the new file, or - for standard output
     pub file: PathBuf,
-    /// Format of the file [default: that of its ending: .qcow2, .vmdk, .vdi, .vhdx, .raw or .img]
+    /// Format of the file [default: that of its ending: .qcow2, .vmdk, .vdi, .vhdx, .raw or .img; raw for -]
     #[arg(long, value_enum, ignore_case = true)]
     pub format: Option<ImageFormat>,
     /// Format in which the volume holds the guest's disk. raw copies the bytes as they are

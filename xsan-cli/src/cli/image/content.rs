@@ -27,6 +27,11 @@ pub async fn format_of(disk: &Disk, volume: &str) -> Result<Option<&'static str>
     }
     let sector = disk.read(0, SECTOR_SIZE).await;
     let sector = sector.map_err(|source| Failure::Disk { volume: volume.to_owned(), source })?;
-    let found = SIGNATURES.iter().find(|(_, offset, signature)| sector[*offset..].starts_with(signature));
-    Ok(found.map(|(format, ..)| *format))
+    Ok(signature(&sector))
+}
+
+/// Returns the format whose signature is in these first bytes.
+pub fn signature(head: &[u8]) -> Option<&'static str> {
+    let has = |offset: usize, signature| head.get(offset..).is_some_and(|rest| rest.starts_with(signature));
+    SIGNATURES.iter().find(|(_, offset, signature)| has(*offset, *signature)).map(|(format, ..)| *format)
 }

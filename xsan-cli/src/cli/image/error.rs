@@ -21,6 +21,44 @@ pub enum ImageError {
     Damaged { image: String, message: String },
     #[error("{image}: the image takes data from another file, {other}")]
     External { image: String, other: String },
+    #[error("{image}: the image is incomplete: {why}")]
+    CutOff { image: String, why: String },
+    /// A decoder has refused a compressed file or an archive.
+    #[error("{image}: the file is damaged or incomplete: {source}")]
+    Corrupt { image: String, source: io::Error },
+    #[error("{image} is no disk image: {why}")]
+    NotADisk { image: String, why: String },
+    /// The source is a URL, or has too many layers.
+    #[error("{image} is compressed or an archive, and cannot be unpacked here")]
+    Packed { image: String },
+    #[error("{image}: the archive cannot be unpacked here: {what}")]
+    ArchiveUnsupported { image: String, what: String },
+    #[error("{image} is encrypted with {with}")]
+    Encrypted { image: String, with: &'static str },
+    /// `message` comes from qemu-img.
+    #[error("{image}: a file that the image needs cannot be opened: {message}")]
+    BackingMissing { image: String, message: String },
+    #[error("{image}: the VHD has only the changes since its parent")]
+    VhdParent { image: String },
+    #[error(
+        "{image}: the image takes data from another file, {other}, but comes from a pipe or a packed file"
+    )]
+    ExternalInStream { image: String, other: String },
+    #[error("{image} contains several disks: {disks}")]
+    SeveralDisks { image: String, disks: String },
+    #[error("{image} contains no {}; it has {members}", wanted.as_deref().unwrap_or("disk image"))]
+    NoMember { image: String, wanted: Option<String>, members: String },
+    #[error("{image} is no archive, so it has no members")]
+    NoArchive { image: String },
+    #[error("standard {stream} is a terminal")]
+    Terminal { stream: &'static str },
+    #[error("temporary file in {directory}: {source}")]
+    Temporary { directory: String, source: io::Error },
+    #[error("{file}: other bytes follow the changes that lead to {snapshot}")]
+    BytesBehindChanges { file: String, snapshot: String },
+    /// A file has the changes of several snapshots, and only the first were applied.
+    #[error("imported up to {snapshot}, but not the rest: {cause}")]
+    ChainBroken { snapshot: String, cause: Box<Failure> },
     #[error("{image}: the image has no content")]
     Empty { image: String },
     #[error("{file}: the ending of the name stands for no format")]
@@ -60,25 +98,49 @@ pub enum ImageError {
 }
 
 impl ImageError {
+    /// The error for a failed read. Errors that do not come from the kernel come from a decoder.
+    pub fn unreadable(image: &str, source: io::Error) -> Self {
+        match source.raw_os_error() {
+            Some(_) => Self::File { file: image.to_owned(), source },
+            None => Self::Corrupt { image: image.to_owned(), source },
+        }
+    }
+
     pub fn code(&self) -> Code {
         match self {
             Self::ProgramMissing => Code::ProgramMissing,
             Self::Tool { .. } => Code::ImageFailed,
-            Self::External { .. } => Code::ImageExternal,
-            Self::Empty { .. } | Self::Damaged { .. } => Code::FileInvalid,
+            Self::External { .. } | Self::ExternalInStream { .. } => Code::ImageExternal,
+            Self::Empty { .. }
+            | Self::Damaged { .. }
+            | Self::CutOff { .. }
+            | Self::Corrupt { .. }
+            | Self::BytesBehindChanges { .. } => Code::FileInvalid,
+            Self::NotADisk { .. } | Self::Packed { .. } | Self::NoMember { wanted: None, .. } => {
+                Code::NotADisk
+            }
+            Self::NoMember { .. } => Code::NotFound,
+            Self::ArchiveUnsupported { .. } => Code::Unsupported,
+            Self::Encrypted { .. } => Code::ImageEncrypted,
+            Self::BackingMissing { .. } | Self::VhdParent { .. } => Code::BackingMissing,
+            Self::SeveralDisks { .. } => Code::SeveralDisks,
             Self::FormatUnknown { .. }
             | Self::NotRegular { .. }
+            | Self::NoArchive { .. }
+            | Self::Terminal { .. }
             | Self::ContentIsImage { .. }
             | Self::BackingIsLive { .. }
             | Self::TargetIsImage { .. } => Code::InvalidArgument,
             Self::FileExists { .. } => Code::AlreadyExists,
-            Self::File { .. } => Code::FileUnusable,
+            Self::File { .. } | Self::Temporary { .. } => Code::FileUnusable,
             Self::VolumeExists { .. } => Code::VolumeExists,
             Self::VolumeHasData { .. } => Code::VolumeHasData,
             Self::VolumeTooSmall { .. } => Code::VolumeTooSmall,
             Self::VolumeOpen { .. } | Self::VolumeHeld { .. } => Code::VolumeAttached,
             Self::Interrupted => Code::Interrupted,
-            Self::Deleted { cause, .. } | Self::Incomplete { cause, .. } => cause.code(),
+            Self::Deleted { cause, .. }
+            | Self::Incomplete { cause, .. }
+            | Self::ChainBroken { cause, .. } => cause.code(),
         }
     }
 
@@ -87,9 +149,23 @@ impl ImageError {
             Self::Damaged { .. } => {
                 "copy the image again from its origin, or repair it with qemu-img check -r all"
             }
+            Self::CutOff { .. } | Self::Corrupt { .. } => "copy the file again from its origin",
+            Self::Packed { .. } => {
+                "unpack it first, or pass a download through a pipe: curl -fL URL | xsan-cli volume import NAME -"
+            }
+            Self::ArchiveUnsupported { .. } => "unpack the archive with tar or unzip, and import the disk",
+            Self::VhdParent { .. } => "merge it with its parent in the program that wrote it",
+            Self::ExternalInStream { .. } => {
+                "unpack the image beside its other files, and import it with --allow-external-files; refuse images from others"
+            }
+            Self::NoMember { .. } => "name the disk with --member, or name another file",
+            Self::NoArchive { .. } => "leave out --member",
+            Self::Terminal { .. } => "name a file, or use a pipe",
+            Self::Temporary { .. } => "set TMPDIR to a directory with room for the data of the image",
+            Self::BytesBehindChanges { .. } => "join only whole files of export-diff",
             Self::FormatUnknown { .. } => "name the format with --format",
             Self::FileExists { .. } => "choose another name, or replace the file with --overwrite",
-            Self::NotRegular { .. } => "name a new file",
+            Self::NotRegular { .. } => "name a new file, or - for standard output",
             Self::VolumeExists { .. } => "choose another name, or leave these options out",
             Self::ContentIsImage { .. } => {
                 "give --content-format with the format that the guest's definition names for this disk; raw copies the bytes"
@@ -104,7 +180,7 @@ impl ImageError {
             Self::VolumeOpen { is_export: true, .. } | Self::VolumeHeld { is_export: true, .. } => {
                 "export a snapshot, because a copy of a volume in use mixes old and new data"
             }
-            Self::Deleted { cause, .. } => cause.remedy(),
+            Self::Deleted { cause, .. } | Self::ChainBroken { cause, .. } => cause.remedy(),
             Self::Incomplete { .. } => "remove the cause, then import again with --overwrite",
             _ => self.code().remedy(),
         }
@@ -115,10 +191,26 @@ impl ImageError {
         match self {
             Self::ProgramMissing => "program qemu-img".to_owned(),
             Self::Interrupted => String::new(),
+            Self::Terminal { .. } => "file -".to_owned(),
+            Self::Temporary { directory, .. } => format!("directory {directory}"),
+            Self::ChainBroken { snapshot, .. } => format!("snapshot {snapshot}"),
             Self::Tool { image: file, .. }
             | Self::External { image: file, .. }
             | Self::Damaged { image: file, .. }
             | Self::Empty { image: file }
+            | Self::CutOff { image: file, .. }
+            | Self::Corrupt { image: file, .. }
+            | Self::NotADisk { image: file, .. }
+            | Self::ArchiveUnsupported { image: file, .. }
+            | Self::Encrypted { image: file, .. }
+            | Self::BackingMissing { image: file, .. }
+            | Self::ExternalInStream { image: file, .. }
+            | Self::SeveralDisks { image: file, .. }
+            | Self::NoMember { image: file, .. }
+            | Self::Packed { image: file }
+            | Self::VhdParent { image: file }
+            | Self::NoArchive { image: file }
+            | Self::BytesBehindChanges { file, .. }
             | Self::FormatUnknown { file }
             | Self::FileExists { file }
             | Self::NotRegular { file }

@@ -7,22 +7,28 @@
 //! Source: `glance/common/format_inspector.py` in <https://github.com/openstack/glance>
 
 use std::ffi::{OsStr, OsString};
-use std::io::ErrorKind;
+use std::fs::File;
+use std::io::{ErrorKind, Read};
 use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
+use std::sync::Arc;
 
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::Command;
 
 use super::error::ImageError;
+use super::source::{spool_error, temporary_file};
+use crate::child;
 use crate::cli::open::Progress;
 
 /// Seconds that qemu-img tries to reach a node again, for example while the node restarts.
 const RECONNECT_SECONDS: u32 = 60;
 /// Writes in flight, of 2 MiB each. Without `-W`, qemu-img waits for each write before it sends the next.
 const WRITES: &str = "16";
+const SECTOR_BYTES: usize = 512;
 const MESSAGE_LINES_MAX: usize = 3;
 
 // Exit codes of `qemu-img check`.
@@ -38,6 +44,8 @@ pub struct Image {
     argument: OsString,
     /// Whether `argument` is a list of options, which names the format too.
     is_options: bool,
+    /// A file without a name, which qemu-img inherits.
+    unnamed: Option<Arc<File>>,
     /// As the user named it.
     pub shown: String,
 }
@@ -49,6 +57,11 @@ pub struct Info {
     pub size_bytes: u64,
     /// A file from which the image takes data, beside its own.
     pub other_file: Option<String>,
+    /// The image's own file.
+    pub file: String,
+    /// The files of a VMDK. A flat one has its least length.
+    pub extents: Vec<(String, Option<u64>)>,
+    pub is_encrypted: bool,
 }
 
 impl Image {
@@ -56,7 +69,7 @@ impl Image {
     pub fn new(name: &OsStr) -> Result<Self, ImageError> {
         let shown = name.to_string_lossy().into_owned();
         if is_url(&shown) {
-            Ok(Self { argument: name.to_owned(), is_options: false, shown })
+            Ok(Self { argument: name.to_owned(), is_options: false, unnamed: None, shown })
         } else {
             Self::file(name, shown)
         }
@@ -64,36 +77,89 @@ impl Image {
 
     pub fn file(path: impl AsRef<Path>, shown: String) -> Result<Self, ImageError> {
         match std::path::absolute(path) {
-            Ok(path) => Ok(Self { argument: path.into(), is_options: false, shown }),
+            Ok(path) => Ok(Self { argument: path.into(), is_options: false, unnamed: None, shown }),
             Err(source) => Err(ImageError::File { file: shown, source }),
         }
     }
 
+    /// Describes a temporary file.
+    pub fn unnamed(file: impl Into<Arc<File>>, shown: String) -> Self {
+        let file = file.into();
+        let argument = format!("/proc/self/fd/{}", file.as_raw_fd()).into();
+        Self { argument, is_options: false, unnamed: Some(file), shown }
+    }
+
     /// Describes the content of a volume or snapshot as an image in `format`.
     pub fn volume(format: &str, address: SocketAddr, name: &str) -> Self {
-        Self { argument: options(format, address, name).into(), is_options: true, shown: name.to_owned() }
+        Self {
+            argument: options(format, address, name).into(),
+            is_options: true,
+            unnamed: None,
+            shown: name.to_owned(),
+        }
     }
 
     /// Reads the header. Without `format`, qemu-img finds the format by the content.
     pub async fn info(&self, format: Option<&str>) -> Result<Info, ImageError> {
-        let mut command = command("info");
-        command.arg("--output=json").args(self.is_options.then_some("--image-opts"));
+        parse(&self.describe(format, &[]).await?).ok_or_else(|| self.not_understood())
+    }
+
+    /// Reads the headers of the image and of all its backing files.
+    pub async fn chain(&self, format: &str) -> Result<Vec<Info>, ImageError> {
+        let chain = self.describe(Some(format), &["--backing-chain"]).await;
+        // The image itself opens, so the cause is in one of the others.
+        let chain = chain.map_err(|error| match error {
+            ImageError::Tool { image, message } => ImageError::BackingMissing { image, message },
+            error => error,
+        })?;
+        chain
+            .as_array()
+            .and_then(|chain| chain.iter().map(parse).collect())
+            .ok_or_else(|| self.not_understood())
+    }
+
+    async fn describe(&self, format: Option<&str>, options: &[&str]) -> Result<Value, ImageError> {
+        let mut command = self.command("info");
+        command.arg("--output=json").args(options).args(self.is_options.then_some("--image-opts"));
         if let Some(format) = format {
             command.args(["-f", format]);
         }
-        let output = command.arg(&self.argument).output().await.map_err(|error| self.not_run(&error))?;
-        if !output.status.success() {
-            return Err(self.failed(output.status, &output.stderr));
-        }
-        let info = serde_json::from_slice(&output.stdout).ok();
-        info.as_ref()
-            .and_then(parse)
-            .ok_or_else(|| self.tool("the output of qemu-img info is not understood"))
+        serde_json::from_slice(&self.output(command.arg(&self.argument)).await?)
+            .map_err(|_| self.not_understood())
     }
 
-    /// Checks that the image is whole. `qemu-img convert` reads a part behind the end of a cut-off file as zeroes.
+    /// Reads the first `length` bytes of a URL.
+    pub async fn head(&self, length: usize) -> Result<Vec<u8>, ImageError> {
+        let file = Arc::new(temporary_file()?);
+        let copy = Self::unnamed(Arc::clone(&file), self.shown.clone());
+        let mut command = copy.command("dd");
+        command.args(["-f", "raw", "-O", "raw", "count=1"]).arg(format!("bs={length}"));
+        command.arg(format!("if={}", self.argument.display())).arg(format!("of={}", copy.argument.display()));
+        self.output(&mut command).await?;
+        let mut head = Vec::new();
+        (&*file).read_to_end(&mut head).map_err(spool_error)?;
+        // qemu-img fills the last sector with zeroes.
+        if let Some(last) =
+            head.iter().rposition(|byte| *byte != 0).filter(|last| head.len() - last <= SECTOR_BYTES)
+            && head.len() < length
+        {
+            head.truncate(last + 1);
+        }
+        Ok(head)
+    }
+
+    async fn output(&self, command: &mut Command) -> Result<Vec<u8>, ImageError> {
+        let output = command.output().await.map_err(|error| self.not_run(&error))?;
+        if output.status.success() {
+            Ok(output.stdout)
+        } else {
+            Err(self.failed(output.status, &output.stderr))
+        }
+    }
+
+    /// Checks that the tables of the image agree.
     pub async fn check(&self, format: &str) -> Result<(), ImageError> {
-        let mut command = command("check");
+        let mut command = self.command("check");
         command.args(["-q", "-f", format]).arg(&self.argument);
         let output = command.output().await.map_err(|error| self.not_run(&error))?;
         match output.status.code() {
@@ -106,30 +172,41 @@ impl Image {
     }
 
     /// Copies the image into a volume that reads as zeroes, and shows the progress.
-    pub async fn copy_to(&self, info: &Info, address: SocketAddr, volume: &str) -> Result<(), ImageError> {
-        let mut command = command("convert");
+    pub async fn copy_to(
+        &self,
+        info: &Info,
+        address: SocketAddr,
+        volume: &str,
+        progress: &mut Progress,
+    ) -> Result<(), ImageError> {
+        let mut command = self.command("convert");
         command.args(["-p", "-n", "--target-is-zero", "-W", "-m", WRITES, "-f", &info.format]);
         command.arg("--target-image-opts").arg(&self.argument).arg(options("raw", address, volume));
-        self.convert(command, "imported").await
+        self.convert(command, progress).await
     }
 
     /// Makes the image from the result of [`Image::volume`], and shows the progress.
-    pub async fn copy_from(&self, format: &str, volume: &Self) -> Result<(), ImageError> {
+    pub async fn copy_from(
+        &self,
+        format: &str,
+        volume: &Self,
+        progress: &mut Progress,
+    ) -> Result<(), ImageError> {
         assert!(volume.is_options);
-        let mut command = command("convert");
+        let mut command = self.command("convert");
         command.args(["-p", "--image-opts", "-O", format]).arg(&volume.argument).arg(&self.argument);
-        self.convert(command, "exported").await
+        self.convert(command, progress).await
     }
 
     /// Runs `qemu-img convert`. It ends if this call is dropped.
-    async fn convert(&self, mut command: Command, done: &'static str) -> Result<(), ImageError> {
+    async fn convert(&self, mut command: Command, progress: &mut Progress) -> Result<(), ImageError> {
         let mut child = command.spawn().map_err(|error| self.not_run(&error))?;
         let mut output = BufReader::new(child.stdout.take().expect("it is a pipe"));
         let mut errors = child.stderr.take().expect("it is a pipe");
         let show = async {
-            let (mut progress, mut text) = (Progress::new(done, 100), Vec::new());
+            let mut text = Vec::new();
             while output.read_until(b'\r', &mut text).await.is_ok_and(|count| count > 0) {
-                percent(&text).into_iter().for_each(|percent| progress.at(percent));
+                percent(&text).into_iter().for_each(|percent| progress.at(percent, Some(100)));
                 text.clear();
             }
         };
@@ -151,7 +228,37 @@ impl Image {
     }
 
     fn failed(&self, status: ExitStatus, errors: &[u8]) -> ImageError {
-        self.tool(&message(status, errors))
+        let (image, mut message) = (self.shown.clone(), message(status, errors));
+        if self.unnamed.is_some() {
+            message = message.replace(&*self.argument.to_string_lossy(), &image);
+        }
+        // The image itself exists, unless it is a URL.
+        let lacks_file = message.contains("No such file") && Path::new(&self.argument).exists();
+        if lacks_file || message.contains("Could not open backing") {
+            ImageError::BackingMissing { image, message }
+        } else if message.contains("truncated") {
+            ImageError::CutOff { image, why: message }
+        } else {
+            ImageError::Tool { image, message }
+        }
+    }
+
+    fn not_understood(&self) -> ImageError {
+        self.tool("the output of qemu-img info is not understood")
+    }
+
+    /// qemu-img ends with this process, even after SIGKILL. It would go on writing, and keep temporary files.
+    fn command(&self, name: &str) -> Command {
+        let mut command = Command::new("qemu-img");
+        command
+            .arg(name)
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true);
+        child::kill_with_parent(&mut command);
+        child::inherit(&mut command, self.unnamed.iter().map(|file| file.as_raw_fd()).collect());
+        command
     }
 }
 
@@ -163,14 +270,8 @@ fn message(status: ExitStatus, errors: &[u8]) -> String {
     if lines.is_empty() { format!("qemu-img: {status}") } else { lines.join("; ") }
 }
 
-fn command(name: &str) -> Command {
-    let mut command = Command::new("qemu-img");
-    command.arg(name).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-    command
-}
-
 /// Whether a name is a URL, such as `https://…` or `nbd+unix://…`.
-fn is_url(name: &str) -> bool {
+pub fn is_url(name: &str) -> bool {
     let is_scheme =
         |text: &str| !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '+');
     name.split_once("://").is_some_and(|(scheme, _)| is_scheme(scheme))
@@ -195,6 +296,11 @@ fn parse(info: &Value) -> Option<Info> {
     let own_name = info["filename"].as_str();
     let details = &info["format-specific"]["data"];
     let extents = details["extents"].as_array().into_iter().flatten();
+    let file_of = |extent: &Value| {
+        let is_flat = extent["format"] == "FLAT" || extent["format"] == "VMFS";
+        Some((extent["filename"].as_str()?.to_owned(), extent["virtual-size"].as_u64().filter(|_| is_flat)))
+    };
+    let files = extents.clone().filter_map(file_of).collect();
     // A VMDK names its extents, also the one in its own file.
     let extents = extents.map(|extent| &extent["filename"]).filter(|name| name.as_str() != own_name);
     let mut others = [&info["backing-filename"], &details["data-file"]].into_iter().chain(extents);
@@ -202,6 +308,9 @@ fn parse(info: &Value) -> Option<Info> {
         format: info["format"].as_str()?.to_owned(),
         size_bytes: info["virtual-size"].as_u64()?,
         other_file: others.find_map(|name| name.as_str().map(str::to_owned)),
+        file: own_name?.to_owned(),
+        extents: files,
+        is_encrypted: info["encrypted"] == true,
     })
 }
 
