@@ -230,6 +230,7 @@ fn a_copy_takes_the_size_of_the_changes() {
     cluster.create_volume("copy", "1GiB", 1).unwrap();
     write(&mut cluster.connect(0, "vm").unwrap(), 0, 1);
     run("snapshot create vm@a");
+    let first_size = cluster.cli_json(&["volume", "info", "vm"]).unwrap()["size_bytes"].clone();
     run("volume resize vm --size 16MiB");
     write(&mut cluster.connect(0, "vm").unwrap(), 3 * BLOCK, 2);
     run("snapshot create vm@b");
@@ -239,7 +240,7 @@ fn a_copy_takes_the_size_of_the_changes() {
         run(&format!("volume export-diff vm {line}"));
     }
     run("volume import-diff copy a.diff");
-    assert_eq!(size(), cluster.cli_json(&["volume", "info", "vm@a"]).unwrap()["size_bytes"]);
+    assert_eq!(size(), first_size);
 
     run("volume resize copy --size 1MiB --allow-shrink");
     let import = || run_line(&cluster, "volume import-diff copy b.diff");

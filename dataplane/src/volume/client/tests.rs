@@ -512,3 +512,29 @@ fn a_flush_fails_if_one_primary_never_completes_it() {
         });
     }
 }
+
+/// A node of release 0.2.0 would refuse the frame, and a group of a moving volume has only some of its blocks.
+#[test]
+fn groups_list_blocks_only_from_feature_level_five_on_and_not_during_a_move() {
+    use crate::volume::request::BlockContent::{Unknown, Zero};
+    run(async {
+        for (feature_level, answer, expected) in [
+            (FeatureLevel::POLICIES, None, vec![(256, Unknown)]),
+            (FeatureLevel::HOLDS, Some(Err(Code::Moved)), vec![(256, Unknown)]),
+            (FeatureLevel::HOLDS, Some(Ok(6)), vec![(6, Zero), (1, Unknown), (249, Zero)]),
+        ] {
+            let rig = Rig::with(ClusterMap { feature_level, ..map(&[NODE]) });
+            let result = rig.start(BlockOperation::ListBlocks { since: None }, 0, 512);
+            if let Some(answer) = answer {
+                rig.until_sent(1).await;
+                let number = rig.transport.sent.borrow()[0];
+                let list = |index| Reply::Blocks(vec![xsan_protocol::ids::BlockIndex(index)]);
+                rig.pending
+                    .complete(number, answer.map(|index| Answer::Reply(list(index), Served::default())));
+            }
+            monoio::time::sleep(LONG).await;
+            let Some(Ok(BlockReply::Blocks(runs))) = result.take() else { panic!("no blocks") };
+            assert_eq!((runs, rig.sent()), (expected, usize::from(answer.is_some())));
+        }
+    });
+}
