@@ -21,6 +21,8 @@ use tokio::task::JoinSet;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
+use xsan_control_core::state::command::{Command, NewNode};
+use xsan_control_core::timing::RaftTiming;
 use xsan_nodekit::config::{NodeConfig, Startup};
 use xsan_nodekit::exit::code_of;
 use xsan_protocol::error::Code;
@@ -31,15 +33,17 @@ use xsan_protocol::proto::cluster_server::ClusterServer;
 use xsan_protocol::proto::raft_server::RaftServer;
 
 use crate::api::internal::Internal;
-use crate::api::{Context, local};
+use crate::api::local;
 use crate::controller::{Controller, Leader};
+use crate::data_process::Link;
 use crate::directories::Directories;
+use crate::event_file::{EventFile, EventSaver};
 use crate::events::EventLog;
-use crate::events::file::{EventFile, EventSaver};
 use crate::guests::Guests;
-use crate::link::Link;
+use crate::heartbeat::Heartbeats;
 use crate::link::server::{LinkServer, bind};
-use crate::membership::heartbeat::Heartbeats;
+use crate::observe::Context;
+use crate::observe::tasks::Progress;
 use crate::raft::channels::{Channels, ClusterCheck, MESSAGE_BYTES_MAX};
 use crate::raft::encoding::RecordError;
 use crate::raft::handle::{ProposeError, RaftHandle, StartError};
@@ -48,8 +52,6 @@ use crate::raft::rollback::{Evidence, OwnRecord};
 use crate::raft::service::Receiver;
 use crate::raft::state_machine::StateMachine;
 use crate::scrub::Scrubs;
-use crate::state::command::{Command, NewNode};
-use crate::timing::RaftTiming;
 
 /// Threads of Raft's runtime.
 /// Before its thread waits for the disk or a lock, another one takes over: see `raft::blocking`.
@@ -261,6 +263,7 @@ impl ControlNode {
         let context = Context {
             guests,
             usage: Default::default(),
+            progress: Default::default(),
             handle: handle.clone(),
             leader,
             link,
@@ -446,6 +449,7 @@ fn spawn_tasks(
     let leader = Arc::clone(&context.leader);
     tasks.spawn_on(async move { leader.watch_elections().await }, raft_runtime);
     tasks.spawn(Controller::new(context.handle.clone(), Arc::clone(&context.leader)).run());
+    tasks.spawn(Progress::watch(context.clone()));
     tasks.spawn(Controller::watch_voters(context.handle.clone()));
     tasks.spawn(Scrubs::new(context.handle.clone(), Arc::clone(&context.link)).run());
     let path = settings.data_dir.join("link.sock");

@@ -20,8 +20,11 @@ const CRATES: &[(&str, &str, &[&str])] = &[
     ("protocol", "xsan_protocol", &[]),
     ("nodekit", "xsan_nodekit", &["xsan_protocol"]),
     ("dataplane", "xsan_dataplane", &["xsan_protocol", "xsan_nodekit"]),
-    ("controlplane", "xsan_controlplane", &["xsan_protocol", "xsan_nodekit", "xsan_client"]),
+    ("controlplane/core", "xsan_control_core", &["xsan_protocol"]),
+    ("controlplane", "xsan_controlplane", &["xsan_protocol", "xsan_nodekit", "xsan_control_core"]),
     ("client", "xsan_client", &["xsan_protocol"]),
+    ("node", "xsan_node", &["xsan_protocol", "xsan_client", "xsan_nodekit"]),
+    ("mount", "xsan_mount", &["xsan_protocol", "xsan_client", "xsan_nodekit"]),
     ("xsan-cli", "xsan_cli", &["xsan_protocol", "xsan_client", "xsan_nodekit"]),
     ("tests", "xsan_tests", &["xsan_protocol"]),
 ];
@@ -31,11 +34,30 @@ const CRATES: &[(&str, &str, &[&str])] = &[
 const DATAPLANE_LEVELS: &[&[&str]] =
     &[&["shard"], &["gateway"], &["volume"], &["replication"], &["store"], &["net", "disk"], &["io"]];
 
+/// Modules of the control process, in the same way.
+const CONTROLPLANE_LEVELS: &[&[&str]] = &[
+    &["node"],
+    &["api"],
+    &["observe"],
+    &["link"],
+    &["heartbeat"],
+    &["scrub"],
+    &["guests"],
+    &["event_file"],
+    &["controller"],
+    &["membership"],
+    &["events"],
+    &["data_process"],
+    &["directories"],
+    &["raft"],
+    &["clock"],
+];
+
 /// Modules that every level may import. They hold data that the levels pass to each other.
 const DATAPLANE_SHARED: &[&str] = &["disk::buffers", "config", "stats"];
 
 /// The deterministic core. It must not use a clock, a file, a socket, a random number or a thread.
-const CORE: &[&str] = &["dataplane/src/replication", "dataplane/src/store"];
+const CORE: &[&str] = &["dataplane/src/replication", "dataplane/src/store", "controlplane/core/src"];
 const CORE_FORBIDDEN: &[&str] = &[
     "Instant::now",
     "SystemTime",
@@ -164,20 +186,74 @@ fn no_unfinished_code_is_left() {
     assert_none("unfinished code, bare allows and ignored tests", &broken);
 }
 
-/// `tools/test` names each test program, because it runs some of them at the same time.
+/// The print macros panic if their output is closed or full, and they pass control characters on.
 #[test]
-fn every_test_program_is_run_by_tools_test() {
-    let steps = fs::read_to_string(root().join("tools/test")).unwrap();
-    let programs: Vec<String> = rust_files()
-        .iter()
-        .filter_map(|file| file.name.strip_suffix(".rs")?.rsplit_once("/tests/"))
-        .filter(|(package, program)| !package.contains("/src") && !program.contains('/'))
-        .map(|(_, program)| program.to_owned())
-        .collect();
-    assert!(programs.len() >= 10, "only {programs:?} were found: the walk is broken");
-    let is_run = |program: &String| contains_word(&steps, &format!("--test {program}"));
-    let missing: Vec<String> = programs.into_iter().filter(|program| !is_run(program)).collect();
-    assert_none("test programs that tools/test does not run", &missing);
+fn programs_write_through_the_output_module() {
+    let mut broken = Vec::new();
+    for file in rust_files().iter() {
+        if !file.name.contains("/src/")
+            || file.name.starts_with("tests/")
+            || file.name.starts_with("benches/")
+        {
+            continue;
+        }
+        for (number, line) in file.product_lines() {
+            if ["print!", "println!", "eprint!", "eprintln!"].iter().any(|name| contains_word(line, name)) {
+                broken.push(format!("{}:{number}: {}", file.name, line.trim()));
+            }
+        }
+    }
+    assert_none("print macros; use xsan_nodekit::output", &broken);
+}
+
+/// The generated services have default methods for mocks. So the compiler does not notice a missing handler.
+#[test]
+fn the_control_plane_handles_every_call() {
+    let is_handler = |file: &Source| file.name.starts_with("controlplane/src/api") && !file.is_tests();
+    let handlers = rust_files().into_iter().filter(is_handler).map(|file| file.text);
+    let handlers: Vec<String> = handlers.collect();
+    let blocks =
+        handlers.iter().flat_map(|text| text.split("\nimpl ").flat_map(|text| text.split("\ncalls! ")));
+    let services: String =
+        blocks.filter(|block| block.starts_with('{') || block.starts_with("Raft for ")).collect();
+    let services = services.replace('_', "");
+    let definitions = files(&[".proto"]);
+    let lines = definitions.iter().flat_map(|file| file.text.lines());
+    let calls: Vec<&str> =
+        lines.filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next()).collect();
+    assert!(calls.len() > 50, "only {calls:?} were found: the search is broken");
+    let is_missing = |call: &&str| !services.contains(&format!(" {}(", call.to_lowercase()));
+    let missing: Vec<String> = calls.into_iter().filter(is_missing).map(str::to_owned).collect();
+    assert_none("calls without a handler", &missing);
+}
+
+/// cargo-nextest runs no examples in comments, so a broken one would stay unnoticed.
+#[test]
+fn comments_contain_no_tests() {
+    let mut broken = Vec::new();
+    for file in rust_files() {
+        let comments = file.text.lines().enumerate().filter_map(|(index, line)| {
+            let line = line.trim_start();
+            Some((index + 1, line.strip_prefix("///").or_else(|| line.strip_prefix("//!"))?.trim()))
+        });
+        let openings = comments.filter(|(_, text)| text.starts_with("```")).step_by(2);
+        let code = openings.filter(|(_, text)| *text != "```text");
+        broken.extend(code.map(|(number, _)| format!("{}:{number}", file.name)));
+    }
+    assert_none("code in comments; mark it as `text`, or make it a test or an example", &broken);
+}
+
+/// A release builds the default members. A crate of tests among them would enable `xsan-dataplane/testing`.
+#[test]
+fn the_default_members_are_the_product() {
+    let manifest = fs::read_to_string(root().join("Cargo.toml")).unwrap();
+    let list = |key: &str| -> Vec<&str> {
+        let (_, rest) = manifest.split_once(&format!("\n{key} = [")).unwrap();
+        rest.split(']').next().unwrap().split('"').skip(1).step_by(2).collect()
+    };
+    let mut product = list("members");
+    product.retain(|member| !member.starts_with("tests") && !member.starts_with("benches"));
+    assert_eq!(list("default-members"), product);
 }
 
 #[test]
@@ -238,11 +314,20 @@ fn contains_word(line: &str, word: &str) -> bool {
 
 #[test]
 fn modules_of_the_data_plane_import_downwards() {
-    let level_of = |module: &str| DATAPLANE_LEVELS.iter().position(|level| level.contains(&module));
+    assert_imports_go_downwards("dataplane/src/", DATAPLANE_LEVELS);
+}
+
+#[test]
+fn modules_of_the_control_plane_import_downwards() {
+    assert_imports_go_downwards("controlplane/src/", CONTROLPLANE_LEVELS);
+}
+
+fn assert_imports_go_downwards(directory: &str, levels: &[&[&str]]) {
+    let level_of = |module: &str| levels.iter().position(|level| level.contains(&module));
     let mut broken = Vec::new();
     let mut seen = BTreeMap::new();
     for file in rust_files() {
-        let Some(inside) = file.name.strip_prefix("dataplane/src/") else { continue };
+        let Some(inside) = file.name.strip_prefix(directory) else { continue };
         let module = inside.split(['/', '.']).next().unwrap();
         let Some(level) = level_of(module) else { continue };
         *seen.entry(module.to_owned()).or_insert(0) += 1;
@@ -381,7 +466,7 @@ fn links_between_documents_are_valid() {
 fn paths_in_the_architecture_document_exist() {
     let root = root();
     let page = fs::read_to_string(root.join("ARCHITECTURE.md")).unwrap();
-    let places = ["", "dataplane/src", "protocol/src", "controlplane/src"];
+    let places = ["", "dataplane/src", "protocol/src", "controlplane/src", "controlplane/core/src"];
     let mut broken = Vec::new();
     let mut checked = 0;
     for name in page.split('`').skip(1).step_by(2) {
@@ -406,13 +491,14 @@ fn paths_in_the_architecture_document_exist() {
     assert_none("paths in ARCHITECTURE.md that do not exist", &broken);
 }
 
-/// Scripts that people or CI start: all files of `tools` and `benches` that are not sourced, and `.ci/run`.
+/// Scripts that people or CI start: the files of `tools` and `benches` without an ending, and `.ci/run`.
 fn scripts() -> Vec<(String, String)> {
     let listed = ["tools", "benches"].into_iter().flat_map(|directory| {
         let names = fs::read_dir(root().join(directory)).unwrap();
         names.map(move |entry| format!("{directory}/{}", entry.unwrap().file_name().to_string_lossy()))
     });
-    let mut names: Vec<String> = listed.filter(|name| !name.ends_with(".sh")).collect();
+    let mut names: Vec<String> =
+        listed.filter(|name| !name.contains('.') && root().join(name).is_file()).collect();
     names.push(".ci/run".to_owned());
     names.sort();
     assert!(names.len() >= 10, "only {names:?} were found");

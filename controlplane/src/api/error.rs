@@ -4,12 +4,12 @@
 
 use prost::Message;
 use tonic::Status;
+use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto;
 
 use crate::raft::handle::ProposeError;
-use crate::state::error::Refusal;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApiError {
@@ -19,6 +19,12 @@ pub enum ApiError {
     Refused(Refusal),
     #[error("node {name} is not in the cluster; xsan-cli node list shows the nodes")]
     NodeNotFound { name: String },
+    #[error("task {id} does not exist, or has ended; xsan-cli task list shows the tasks")]
+    TaskNotFound { id: String },
+    #[error(
+        "task {id} cannot be cancelled, because the volume must read zeroes where it grows; wait for its end"
+    )]
+    TaskNeeded { id: String },
     #[error("volume {name} does not exist; xsan-cli volume list shows the volumes")]
     VolumeNotFound { name: String },
     #[error("snapshot {name} does not exist; xsan-cli snapshot list shows the snapshots")]
@@ -75,6 +81,8 @@ impl ApiError {
             Self::NodeNotFound { .. } | Self::OtherNode => Code::NodeNotFound,
             Self::VolumeNotFound { .. } | Self::NeedsVolume { .. } => Code::VolumeNotFound,
             Self::SnapshotNotFound { .. } | Self::NeedsSnapshot { .. } => Code::NotFound,
+            Self::TaskNotFound { .. } => Code::NotFound,
+            Self::TaskNeeded { .. } => Code::VolumeErasing,
             Self::SnapshotLate { .. } => Code::SnapshotLate,
             Self::SnapshotUnflushed { .. } => Code::SnapshotUnflushed,
             Self::SnapshotUndecided { .. } | Self::TakeoverLate { .. } => Code::Timeout,
@@ -91,6 +99,7 @@ impl ApiError {
     fn object(&self) -> String {
         match self {
             Self::Refused(refusal) => refusal.object.clone(),
+            Self::TaskNotFound { id } | Self::TaskNeeded { id } => format!("task {id}"),
             Self::NodeNotFound { name } => format!("node {name}"),
             Self::VolumeNotFound { name }
             | Self::TakeoverLate { name }
@@ -130,9 +139,25 @@ impl From<ApiError> for Status {
 
 /// Builds the gRPC status of an error number.
 pub fn status(code: Code, object: String, message: &str) -> Status {
-    let detail = proto::ErrorDetail { code: u32::from(code.number()), object, message: message.to_owned() };
+    let (object, message) = (shorten(&object, OBJECT_BYTES_MAX), shorten(message, MESSAGE_BYTES_MAX));
     let line = format!("error {} {}: {message}", code.number(), code.name());
+    let detail = proto::ErrorDetail { code: u32::from(code.number()), object, message };
     Status::with_details(grpc_code(code), line, detail.encode_to_vec().into())
+}
+
+/// A status travels in headers, with up to five bytes for each byte of its message.
+/// Common clients break the connection at 8 KiB of headers.
+const MESSAGE_BYTES_MAX: usize = 1400;
+const OBJECT_BYTES_MAX: usize = 400;
+
+/// Leaves out the middle of a long text. Its start names the object, and its end gives the reason.
+fn shorten(text: &str, bytes_max: usize) -> String {
+    if text.len() <= bytes_max {
+        return text.to_owned();
+    }
+    let start = text.floor_char_boundary(bytes_max / 2);
+    let end = text.ceil_char_boundary(text.len() - bytes_max / 2);
+    format!("{}…{}", &text[..start], &text[end..])
 }
 
 /// The gRPC code closest to an error number, for clients that do not know the numbers.
@@ -156,7 +181,7 @@ const fn grpc_code(code: Code) -> tonic::Code {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::error::StateError;
+    use xsan_control_core::state::error::StateError;
 
     #[test]
     fn a_refusal_names_number_object_and_remedy() {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use xsan_control_core::state::ClusterState;
 use xsan_protocol::limits::{NAME_BYTES_MAX, SNAPSHOT_NAME_BYTES_MAX};
 use xsan_protocol::map::{Access, Volume};
 use xsan_protocol::proto::{self, HoldMode};
@@ -13,7 +14,7 @@ use super::{Context, access, find_volume, snapshot, vhost};
 use crate::guests::disks::{OWNER, Use};
 use crate::guests::libvirt::{self, LibvirtError};
 use crate::guests::messages::{Guest, NewDisk, RAW, Request, Source, State};
-use crate::state::ClusterState;
+use crate::observe::fan_out;
 
 /// The attachment and the hold of a guest that has given up a disk are gone after this time.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
@@ -26,28 +27,6 @@ fn refusal(guest: &str, message: String) -> ApiError {
 
 fn failed(guest: &str) -> impl FnOnce(LibvirtError) -> ApiError {
     move |error| refusal(guest, error.to_string())
-}
-
-/// Lists the guests on this host that use volumes.
-pub async fn local(context: &Context) -> proto::ListGuestsReply {
-    let listed = libvirt::call::<Vec<Guest>>(Request::List).await;
-    let (state, paths) = (context.handle.state(), context.guests.paths());
-    let node = state.node_name(context.handle.node());
-    let guests = match listed {
-        Ok(guests) => guests,
-        Err(error) => {
-            let silent = vec![proto::SilentHost { node, reason: error.to_string() }];
-            return proto::ListGuestsReply { guests: Vec::new(), silent };
-        }
-    };
-    let guests = guests.iter().map(|guest| proto::Guest {
-        name: guest.name.clone(),
-        node: node.clone(),
-        state: guest.state.name().to_owned(),
-        disks: paths.describe(state.map(), guest),
-    });
-    let guests = guests.filter(|guest| !guest.disks.is_empty()).collect();
-    proto::ListGuestsReply { guests, silent: Vec::new() }
 }
 
 async fn find_guest(name: &str, with_backing: bool) -> Result<Guest, ApiError> {
@@ -161,7 +140,7 @@ async fn check_attach(
         );
     }
     let is_same = |disk: &proto::GuestDisk| disk.volume == volume.name && disk.bus == "vhost-user";
-    let others = if is_shared { Vec::new() } else { local(context).await.guests };
+    let others = if is_shared { Vec::new() } else { fan_out::local_guests(context).await.guests };
     match others.iter().find(|other| other.disks.iter().any(is_same)) {
         Some(other) => refuse(format!("volume {} is a disk of guest {}", volume.name, other.name)),
         None => Ok(()),
@@ -217,7 +196,8 @@ pub async fn take_snapshots(
         State::ShutOff => Ok(None),
         other => Err(format!("the guest is {}", other.name())),
     };
-    let snapshots = snapshot::take(context, proto::CreateSnapshotsRequest { names, content_id: 0 }).await?;
+    let snapshots =
+        snapshot::take(context, proto::CreateSnapshotsRequest { names, content_id: 0 }, None).await?;
     let not_frozen = match frozen {
         Ok(Some(frozen)) => frozen.thaw().await.err().map(|error| error.to_string()).unwrap_or_default(),
         Ok(None) => String::new(),

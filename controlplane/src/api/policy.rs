@@ -1,31 +1,33 @@
-//! Answers requests about policies. All of them need feature level `POLICIES`.
+//! Answers requests about policies.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Lineage, NodeId, StoreId};
-use xsan_protocol::map::{MoveStage, Pool, Volume};
-use xsan_protocol::policy::{Media, Policy, Spread};
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{Command, Reply};
+use xsan_control_core::state::policy::is_built_in;
+use xsan_protocol::ids::Lineage;
+use xsan_protocol::map::Volume;
+use xsan_protocol::policy::Policy;
 use xsan_protocol::proto;
 
+use super::Context;
 use super::error::ApiError;
-use super::forecast::usage;
-use super::maintenance::at_rate;
-use super::survey::Survey;
-use super::{Context, upgrade};
-use crate::state::ClusterState;
-use crate::state::command::{Command, Reply};
-use crate::state::policy::is_built_in;
+use crate::observe::fit::refuse_too_large;
+use crate::observe::moves::{moving_to, plan};
+use crate::observe::survey::Survey;
+use crate::observe::usage::Usage;
 
-fn check_level(state: &ClusterState) -> Result<(), ApiError> {
-    upgrade::check_level(state, FeatureLevel::POLICIES, "volumes can have policies")
-}
+/// A count of the data fails while a group changes its primary, so it is repeated.
+const COUNT_ATTEMPTS: u32 = 3;
+const COUNT_AGAIN: Duration = Duration::from_millis(500);
 
-/// # Errors
-/// 120 `UpgradeUnfinished`: the cluster has no policies yet.
-pub fn list(state: &ClusterState) -> Result<proto::ListPoliciesReply, ApiError> {
-    check_level(state)?;
-    let policies = state.policies().iter().map(|policy| status(state, policy)).collect();
+pub async fn list(
+    context: &Context,
+    _: proto::ListPoliciesRequest,
+) -> Result<proto::ListPoliciesReply, ApiError> {
+    let state = context.handle.state();
+    let policies = state.policies().iter().map(|policy| status(&state, policy)).collect();
     Ok(proto::ListPoliciesReply { policies })
 }
 
@@ -37,18 +39,28 @@ fn status(state: &ClusterState, policy: &Policy) -> proto::PolicyStatus {
     }
 }
 
-/// Creates or changes a policy.
-pub async fn propose(context: &Context, command: Command) -> Result<proto::Policy, ApiError> {
-    check_level(&context.handle.state())?;
+pub async fn create(context: &Context, change: proto::PolicyChange) -> Result<proto::Policy, ApiError> {
+    propose(context, Command::CreatePolicy(change)).await
+}
+
+pub async fn change(context: &Context, change: proto::PolicyChange) -> Result<proto::Policy, ApiError> {
+    let command = Command::ChangePolicy(change);
+    check_fit(context, &command).await?;
+    propose(context, command).await
+}
+
+async fn propose(context: &Context, command: Command) -> Result<proto::Policy, ApiError> {
     match context.propose(command).await? {
         Reply::Policy(policy) => Ok(proto::Policy::from(&*policy)),
         _ => Err(ApiError::Unexpected),
     }
 }
 
-pub async fn delete(context: &Context, name: String) -> Result<proto::DeletePolicyReply, ApiError> {
-    check_level(&context.handle.state())?;
-    context.propose(Command::DeletePolicy { name }).await?;
+pub async fn delete(
+    context: &Context,
+    request: proto::DeletePolicyRequest,
+) -> Result<proto::DeletePolicyReply, ApiError> {
+    context.propose(Command::DeletePolicy { name: request.name }).await?;
     Ok(proto::DeletePolicyReply {})
 }
 
@@ -59,9 +71,9 @@ pub async fn set(
 ) -> Result<proto::SetVolumePolicyReply, ApiError> {
     let volume = context.volume_id(&request.name).await?;
     let state = context.handle.state();
-    check_level(&state)?;
     let command = Command::SetPolicy { volume, policy: request.policy, related: request.related };
     if !request.dry_run {
+        check_fit(context, &command).await?;
         let volume = context.propose_volume(command).await?;
         let state = context.handle.state();
         let moves = state.map().moves.contains_key(&Lineage(volume.lineage));
@@ -83,13 +95,38 @@ pub async fn plan_change(
     change: proto::PolicyChange,
 ) -> Result<proto::PolicyPlan, ApiError> {
     let state = context.handle.state();
-    check_level(&state)?;
     let (Reply::Policy(after), moves) = dry_run(context, &state, &Command::ChangePolicy(change)).await?
     else {
         return Err(ApiError::Unexpected);
     };
     let before = state.policy(&after.name).map(|policy| status(&state, &policy));
     Ok(proto::PolicyPlan { before, after: Some(proto::Policy::from(&*after)), moves })
+}
+
+/// Refuses a command that begins a move whose data does not fit.
+///
+/// While the data cannot be counted, a move begins anyway. It then stops at the fill limit, and can be reversed.
+async fn check_fit(context: &Context, command: &Command) -> Result<(), ApiError> {
+    let begins_move = |before: &ClusterState| {
+        let mut after = before.clone();
+        after.apply(command);
+        after.map().moves.keys().any(|lineage| !before.map().moves.contains_key(lineage)).then_some(after)
+    };
+    if begins_move(&context.handle.state()).is_none() {
+        return Ok(());
+    }
+    for _ in 0..COUNT_ATTEMPTS {
+        let (survey, usage) = tokio::join!(Survey::of_serving(context), Usage::count(context));
+        let Some(after) = begins_move(&survey.state) else { return Ok(()) };
+        if usage.stored_bytes(Lineage(0)).is_some() {
+            let refusal =
+                refuse_too_large(&survey, &after, |lineage| usage.stored_bytes(lineage).unwrap_or_default());
+            return refusal.map_or(Ok(()), |refusal| Err(ApiError::Refused(refusal)));
+        }
+        tokio::time::sleep(COUNT_AGAIN).await;
+    }
+    tracing::warn!("a move begins without a check of its size, because some groups do not answer");
+    Ok(())
 }
 
 /// Applies a command to a copy of the state. Returns its reply, and the moves that it begins.
@@ -103,6 +140,7 @@ async fn dry_run(
     if let Reply::Refused(refusal) = reply {
         return Err(ApiError::Refused(refusal));
     }
+    check_fit(context, command).await?;
     let survey = Survey::of_serving(context).await;
     let (map, mut moving) = (after.map(), BTreeMap::<_, Vec<&Volume>>::new());
     for (lineage, one) in map.moves.iter().filter(|(lineage, _)| !before.map().moves.contains_key(*lineage)) {
@@ -114,57 +152,4 @@ async fn dry_run(
         .iter()
         .map(|((from, to), volumes)| plan(&survey, &after, (&map.pools[from], &map.pools[to]), volumes));
     Ok((reply, plans.collect()))
-}
-
-/// Describes the replicas and devices of a pool, for example `3 replicas on ssd`.
-fn describe(pool: &Pool) -> String {
-    let devices = match pool.media {
-        Media::Any => "any devices",
-        media => media.name(),
-    };
-    let apart = match pool.spread {
-        Spread::Domains => "",
-        Spread::Nodes => ", whatever the failure domain",
-    };
-    let replicas = if pool.replica_count == 1 { "replica" } else { "replicas" };
-    format!("{} {replicas} on {devices}{apart}", pool.replica_count)
-}
-
-/// Where the data of a lineage moves. Empty if it does not move.
-pub fn moving_to(state: &ClusterState, lineage: Lineage) -> String {
-    let one = state.map().moves.get(&lineage).filter(|one| one.stage != MoveStage::Done);
-    one.map_or_else(String::new, |one| describe(&state.map().pools[&one.pool]))
-}
-
-/// Estimates the move of some volumes from one pool to another.
-fn plan(
-    survey: &Survey,
-    after: &ClusterState,
-    (from, to): (&Pool, &Pool),
-    volumes: &[&Volume],
-) -> proto::MovePlan {
-    let usage = usage(survey);
-    // The pool may have the data of other volumes too.
-    let of_group = |group| usage.replicas.range((group, NodeId(0), StoreId(0))..).next();
-    let of_pool = from.groups().filter_map(|group| of_group(group).filter(|((of, ..), _)| *of == group));
-    let of_pool: u64 = of_pool.map(|(_, bytes)| *bytes).sum();
-    let size = volumes.iter().fold(0u64, |sum, volume| sum.saturating_add(volume.size_bytes));
-    let members: BTreeSet<(NodeId, StoreId)> = to
-        .groups()
-        .filter_map(|group| after.map().groups.get(&group))
-        .flat_map(|group| group.members.iter().map(|member| (member.node, member.store)))
-        .collect();
-    let free = usage.stores.iter().filter(|(store, _)| members.contains(store));
-    let rate = at_rate(survey);
-    proto::MovePlan {
-        from: describe(from),
-        to: describe(to),
-        bytes_max: of_pool.min(size).saturating_mul(u64::from(to.replica_count)),
-        bytes_per_second: rate.bytes_per_second,
-        rate_is_measured: rate.rate_is_measured,
-        bytes_free: free.map(|(_, space)| space.capacity_bytes.saturating_sub(space.used_bytes)).sum(),
-        volumes: volumes.iter().map(|volume| volume.name.clone()).collect(),
-        replicas_before: u32::from(from.replica_count),
-        replicas_after: u32::from(to.replica_count),
-    }
 }

@@ -2,18 +2,19 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{Command, Reply};
 use xsan_protocol::ids::{BlockIndex, GroupId};
 use xsan_protocol::proto;
 use xsan_protocol::proto::ScrubWish;
 use xsan_protocol::units::BLOCK_SIZE;
 
 use super::error::ApiError;
-use super::maintenance::BLOCKS_CHECKED_MAX;
-use super::survey::Survey;
-use super::{Context, find_volume, status};
+use super::{Context, find_volume};
 use crate::clock::unix_ms;
-use crate::state::ClusterState;
-use crate::state::command::{Command, Reply};
+use crate::observe::plans::BLOCKS_CHECKED_MAX;
+use crate::observe::status;
+use crate::observe::survey::Survey;
 
 /// # Errors
 /// 304 `VolumeNotFound`, 2 `InvalidArgument` for an unknown group.
@@ -26,8 +27,8 @@ pub async fn start(
     }
     let groups = requested_groups(&context.handle.state(), &request)?;
     let count = groups.len() as u32;
-    let wish = Some(ScrubWish { deep: request.deep, unix_ms: unix_ms() });
-    context.propose(Command::WishScrubs { groups, wish }).await?;
+    let scrub = ScrubWish { deep: request.deep, unix_ms: unix_ms() };
+    context.propose(Command::RequestScrubs { groups, request: Some(scrub) }).await?;
     Ok(proto::StartScrubReply { groups: count })
 }
 
@@ -55,7 +56,7 @@ fn requested_groups(
 /// Cancels all requested scrubs, including requests that this node does not know yet.
 pub async fn stop(context: &Context) -> Result<proto::StopScrubReply, ApiError> {
     let groups = context.handle.state().groups().map(|(_, group)| group.id).collect();
-    match context.propose(Command::WishScrubs { groups, wish: None }).await? {
+    match context.propose(Command::RequestScrubs { groups, request: None }).await? {
         Reply::Groups { changed, .. } => Ok(proto::StopScrubReply { groups: changed }),
         _ => Err(ApiError::Unexpected),
     }
@@ -83,7 +84,7 @@ pub fn show(survey: &Survey) -> proto::ScrubStatusReply {
             last_light: scrubs.last_light,
             last_deep: scrubs.last_deep,
             found: Some(scrubs.found()),
-            wish: scrubs.wish,
+            wish: scrubs.request,
             running: running.is_some(),
             running_deep: running.is_some_and(|(_, report)| report.order.unwrap_or_default().deep),
             node: running.map(|(name, _)| name.clone()).unwrap_or_default(),
@@ -99,8 +100,8 @@ pub fn show(survey: &Survey) -> proto::ScrubStatusReply {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::{answers, state, survey};
     use super::*;
+    use crate::observe::sample::{answers, state, survey};
 
     #[test]
     fn a_volume_has_the_groups_of_its_blocks() {

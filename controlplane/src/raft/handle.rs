@@ -17,6 +17,11 @@ use openraft::errors::{ClientWriteError, RaftError};
 use openraft::impls::BasicNode;
 use openraft::{ChangeMembers, Instant as _, RaftMetrics, ServerState, SnapshotPolicy};
 use tokio::sync::watch;
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{Command, Reply};
+use xsan_control_core::state::error::Refusal;
+use xsan_control_core::timing::{BEAT_AGE_MAX, LEADER_WAIT, RaftTiming};
+use xsan_control_core::voters::Members;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{ClusterId, MapVersion, NodeId};
 use xsan_protocol::proto;
@@ -27,11 +32,7 @@ use super::network::{COMMAND_BYTES_MAX, Network, SNAPSHOT_WAIT};
 use super::state_machine::StateMachine;
 use super::ticks::{self, LeaderContact};
 use super::{Raft, TypeConfig};
-use crate::clock::{BootTime, Sleep};
-use crate::state::ClusterState;
-use crate::state::command::{Command, Reply};
-use crate::state::error::Refusal;
-use crate::timing::{BEAT_AGE_MAX, LEADER_WAIT, RaftTiming};
+use crate::clock::Sleep;
 
 /// Log entries between two snapshots. A short log makes a restart fast.
 const SNAPSHOT_EVERY: u64 = 1000;
@@ -43,6 +44,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const TRY_WAIT: Duration = Duration::from_secs(3);
 /// Longest wait until this node has applied a command that it forwarded to the leader.
 const CATCH_UP_WAIT: Duration = Duration::from_secs(2);
+/// Longest wait for the tasks that send Raft's messages, after Raft has stopped.
+const TASKS_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
@@ -101,18 +104,8 @@ pub struct RaftHandle {
     state: watch::Receiver<Arc<ClusterState>>,
     sleep: Arc<Mutex<Sleep>>,
     contact: LeaderContact,
-}
-
-/// Raft's members: every node it replicates to, and which of them vote.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Members {
-    pub addresses: BTreeMap<u64, String>,
-    /// In a joint membership: the new voters.
-    pub voters: BTreeSet<u64>,
-    /// Whether a change of the voters is in progress. It needs quorums of the old and of the new voters.
-    pub is_joint: bool,
-    /// Nodes that answer and whose log is nearly as long as the leader's. Empty on other nodes.
-    pub caught_up: BTreeSet<u64>,
+    /// Closed when no task of openraft uses the network any more.
+    network_users: watch::Sender<()>,
 }
 
 impl RaftHandle {
@@ -129,13 +122,14 @@ impl RaftHandle {
         channels: Channels,
     ) -> Result<Self, StartError> {
         let state = machine.watch();
-        let network = Network { node: u64::from(node.0), channels: channels.clone() };
+        let (network_users, in_use) = watch::channel(());
+        let network = Network { node: u64::from(node.0), channels: channels.clone(), in_use };
         let config = Arc::new(config(&cluster.name, timing)?);
         let raft = Raft::new(u64::from(node.0), config, network, store, machine).await?;
-        let sleep = Arc::new(Mutex::new(Sleep::new(BootTime::now(), Instant::now())));
+        let sleep = Arc::new(Mutex::new(Sleep::new(crate::clock::now(), Instant::now())));
         let contact = LeaderContact::default();
         tokio::spawn(ticks::pause_idle(raft.clone(), contact.clone(), timing));
-        Ok(Self { raft, node, timing, channels, state, sleep, contact })
+        Ok(Self { raft, node, timing, channels, state, sleep, contact, network_users })
     }
 
     /// Makes this node the only voter of a new cluster. Does nothing if the node has a log already.
@@ -191,7 +185,7 @@ impl RaftHandle {
         let term = metrics.current_term;
         let age_max = self.timing.quorum_ack_age_max();
         let alone = metrics.membership_config.voter_ids().eq([u64::from(self.node.0)]);
-        let (now, instant) = (BootTime::now(), Instant::now());
+        let (now, instant) = (crate::clock::now(), Instant::now());
         let awake = self.sleep.lock().unwrap_or_else(PoisonError::into_inner).ended(now, instant);
         // Acknowledgements from before a sleep of this host do not count: another node may lead since.
         let age_max = age_max.min(instant.duration_since(awake));
@@ -402,8 +396,13 @@ impl RaftHandle {
 
     /// Stops Raft's tasks.
     pub async fn shutdown(&self) {
+        xsan_nodekit::logging::on_raft_stop();
         if self.raft.shutdown().await.is_err() {
             tracing::warn!("Raft's main task had failed before it was stopped");
+        }
+        // openraft does not wait for these tasks. One that reads the log would outlive the runtime's timers, and panic.
+        if tokio::time::timeout(TASKS_WAIT, self.network_users.closed()).await.is_err() {
+            tracing::warn!("tasks of Raft have not ended within {TASKS_WAIT:?}");
         }
     }
 }

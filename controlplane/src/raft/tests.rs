@@ -13,6 +13,9 @@ use openraft::{
     StorageError, StorageHelper,
 };
 
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{NewNode, Reply};
+use xsan_control_core::timing::RaftTiming;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{ClusterId, NodeId};
@@ -24,9 +27,6 @@ use super::log_store::{LogStore, RaftIdentity};
 use super::network::{APPEND_WAIT, BATCH_BYTES_MAX, COMMAND_BYTES_MAX, Network, SnapshotHead};
 use super::state_machine::StateMachine;
 use super::*;
-use crate::state::ClusterState;
-use crate::state::command::{NewNode, Reply};
-use crate::timing::RaftTiming;
 
 pub fn open(directory: &Path) -> (LogStore, StateMachine) {
     let log = LogStore::open(&directory.join("raft.redb")).expect("a fresh directory");
@@ -85,26 +85,33 @@ async fn a_follower_gets_as_many_entries_as_fit_into_a_message() {
     assert_eq!(log.try_get_log_entries(1..6).await.expect("the entries exist").len(), 5);
 }
 
-/// Regression: sending entries timed out as early as a heartbeat.
-/// The entries were sent again together with newer ones, and never arrived at a follower on a busy host.
-/// That node then kept using an old map.
-#[tokio::test]
-async fn entries_have_a_longer_deadline_than_heartbeats() {
-    // This listener accepts connections and never answers.
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let address = silent.local_addr().expect("the socket is bound").to_string();
-    let mut network = Network { node: 1, channels: Channels::new(&ClusterId::default()) };
-    let mut peer = network.new_client(2, &BasicNode { addr: address }).await;
-    let heartbeat = Duration::from_millis(100);
-    let mut wait = async |entries| {
-        let vote = encoding::vote(&proto::VoteRecord { term: 1, node: 1, committed: true });
-        let request = AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
-        let began = Instant::now();
-        peer.append_entries(request, RPCOption::new(heartbeat)).await.expect_err("the peer never answers");
-        began.elapsed()
-    };
-    assert!(wait(Vec::new()).await < APPEND_WAIT / 2);
-    assert!(wait(vec![command(1, "a")]).await >= APPEND_WAIT);
+mod timed {
+    use super::*;
+
+    /// Regression: sending entries timed out as early as a heartbeat.
+    /// The entries were sent again together with newer ones, and never arrived at a follower on a busy host.
+    /// That node then kept using an old map.
+    #[tokio::test]
+    async fn entries_have_a_longer_deadline_than_heartbeats() {
+        // This listener accepts connections and never answers.
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = silent.local_addr().expect("the socket is bound").to_string();
+        let (_, in_use) = tokio::sync::watch::channel(());
+        let mut network = Network { node: 1, channels: Channels::new(&ClusterId::default()), in_use };
+        let mut peer = network.new_client(2, &BasicNode { addr: address }).await;
+        let heartbeat = Duration::from_millis(100);
+        let mut wait = async |entries| {
+            let vote = encoding::vote(&proto::VoteRecord { term: 1, node: 1, committed: true });
+            let request = AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
+            let began = Instant::now();
+            peer.append_entries(request, RPCOption::new(heartbeat))
+                .await
+                .expect_err("the peer never answers");
+            began.elapsed()
+        };
+        assert!(wait(Vec::new()).await < APPEND_WAIT / 2);
+        assert!(wait(vec![command(1, "a")]).await >= APPEND_WAIT);
+    }
 }
 
 /// Regression: a node name of some megabytes was written to the log unchecked.
@@ -238,7 +245,7 @@ async fn a_lost_or_damaged_sled_is_rebuilt_from_snapshot_and_log() {
     {
         let database = sled::open(&sled_path).expect("sled opens the directory");
         database
-            .remove(crate::state::image::Key::Node(xsan_protocol::ids::NodeId(2)).encode())
+            .remove(xsan_control_core::state::image::Key::Node(xsan_protocol::ids::NodeId(2)).encode())
             .expect("removed");
     }
     assert_eq!(restart(directory.path()).await, state, "a missing record is detected");

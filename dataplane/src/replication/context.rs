@@ -8,12 +8,13 @@ use std::sync::Arc;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockKey, GroupId, Incarnation, Layer, MapVersion, NodeId, Seq, StoreId, Version};
 use xsan_protocol::map::Durability;
+use xsan_protocol::map::Room;
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::PageRange;
 
 use super::action::{Action, Change, Reply, RequestId, Served};
-use super::families::Families;
 use super::flush::{FlushWaiter, Flushes};
+use super::lineages::Lineages;
 use super::pace::{Pace, Work};
 use super::push_window::PushWindow;
 use super::scrubber::Scrubber;
@@ -67,13 +68,13 @@ pub(super) enum ReadPurpose {
     Part {
         gather: u64,
     },
-    Merge(Merge),
+    PartialWrite(PartialWrite),
     /// A unit that is copied to the top layer of the volume that `key` names.
     Copy {
         key: BlockKey,
     },
     /// A unit that moves to the layer `into`, unless it has another version then.
-    Fold {
+    Merge {
         into: Layer,
         version: Version,
     },
@@ -113,7 +114,7 @@ pub(super) enum ReadPurpose {
 
 /// A write of some sectors of a page. It waits until the rest of the page is read.
 #[derive(Debug)]
-pub(super) struct Merge {
+pub(super) struct PartialWrite {
     pub request: RequestId,
     /// The layer that the request named. The page may be in another one.
     pub name: Layer,
@@ -163,13 +164,15 @@ pub(super) struct Shared {
     /// Groups whose next push waits for the pace.
     pub paced: BTreeSet<GroupId>,
     /// The lineages and layers of the newest map.
-    pub families: Families,
+    pub lineages: Lineages,
     /// Snapshots that let writes wait, each by its first map, with the time at which that map arrived.
     pub holds: BTreeMap<MapVersion, u64>,
     /// Whether the control plane places replicas by the free space of the stores.
     pub plans_by_space: bool,
     /// Groups that move a block to another pool.
     pub moving: BTreeSet<GroupId>,
+    /// When a store last had no room for a moving block of this shard.
+    pub move_refused_ns: Option<u64>,
     pub scrubber: Scrubber,
     pub counters: Counters,
     pub latencies: Latencies,
@@ -193,10 +196,11 @@ impl Shared {
             push_window: PushWindow::default(),
             pace: Pace::default(),
             paced: BTreeSet::new(),
-            families: Families::default(),
+            lineages: Lineages::default(),
             holds: BTreeMap::new(),
             plans_by_space: false,
             moving: BTreeSet::new(),
+            move_refused_ns: None,
             scrubber: Scrubber::default(),
             counters: Counters::default(),
             latencies: Latencies::default(),
@@ -231,7 +235,7 @@ impl Shared {
             let (Token::Read(job) | Token::Repair(RepairJob { read: job, .. })) = token else { continue };
             let request = match &job.purpose {
                 ReadPurpose::Client { request, .. } => request,
-                ReadPurpose::Merge(merge) => &merge.request,
+                ReadPurpose::PartialWrite(partial) => &partial.request,
                 _ => continue,
             };
             if is_fenced(request) {
@@ -290,6 +294,21 @@ pub(super) struct Context<'a> {
 }
 
 impl Context<'_> {
+    /// The room of a store of this shard for data that moves between pools.
+    pub fn room(&self, store: StoreId) -> Room {
+        let Some(percent) = self.shared.lineages.fill_limit_percent() else { return Room::Free };
+        let view = self.stores.view(store);
+        if view.is_full_for_copies(CopyReserve::Least) {
+            Room::None
+        } else if view.is_full_for_copies(CopyReserve::Small) {
+            Room::Scarce
+        } else if view.is_below(percent) {
+            Room::Free
+        } else {
+            Room::Crowded
+        }
+    }
+
     pub fn node(&self) -> NodeId {
         self.shared.node
     }

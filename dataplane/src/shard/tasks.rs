@@ -178,7 +178,7 @@ impl Connections {
         loop {
             let (stream, from) = listener::accept(&listener).await;
             if self.open.get() >= self.open_max {
-                tracing::warn!(
+                xsan_nodekit::warn_limited!(
                     max = self.open_max,
                     %from,
                     "a connection was refused: network.max_connections are open"
@@ -195,7 +195,7 @@ impl Connections {
                             |connection, outbox| Event::Accepted { connection, hello: hello.clone(), outbox };
                         this.run_connection(connection, accepted, outbox).await;
                     }
-                    Err(error) => tracing::warn!(%from, %error, "a connection was not accepted"),
+                    Err(error) => xsan_nodekit::warn_limited!(%from, %error, "a connection was not accepted"),
                 }
                 this.open.set(this.open.get() - 1);
             });
@@ -357,33 +357,37 @@ mod tests {
     use super::super::mailbox::mesh;
     use super::*;
 
-    /// A shard that always got messages did not check its sockets, its timers and the link with its lease.
-    #[test]
-    fn a_busy_shard_still_checks_its_timers() {
-        let driver = monoio::RuntimeBuilder::<monoio::IoUringDriver>::new().enable_timer().build();
-        driver.unwrap().block_on(async {
-            let mut ends = mesh(2, 64);
-            let mut other = ends.pop().unwrap();
-            let own = RefCell::new(ends.pop().unwrap());
-            let (handle, fired, begin) = (Handle::new(), Rc::new(Cell::new(false)), Instant::now());
-            let timer = fired.clone();
-            monoio::spawn(async move {
-                monoio::time::sleep(TICK).await;
-                timer.set(true);
+    mod timed {
+        use super::*;
+
+        /// A shard that always got messages did not check its sockets, its timers and the link with its lease.
+        #[test]
+        fn a_busy_shard_still_checks_its_timers() {
+            let driver = monoio::RuntimeBuilder::<monoio::IoUringDriver>::new().enable_timer().build();
+            driver.unwrap().block_on(async {
+                let mut ends = mesh(2, 64);
+                let mut other = ends.pop().unwrap();
+                let own = RefCell::new(ends.pop().unwrap());
+                let (handle, fired, begin) = (Handle::new(), Rc::new(Cell::new(false)), Instant::now());
+                let timer = fired.clone();
+                monoio::spawn(async move {
+                    monoio::time::sleep(TICK).await;
+                    timer.set(true);
+                });
+                handle.push(Event::Wake);
+                let mut turns = pin!(run_turns(&handle, &own, ShardIndex(0), |events| {
+                    events.clear();
+                    other.send(ShardIndex(0), Message::StatusDue);
+                    other.flush();
+                    assert!(begin.elapsed() < 50 * TICK, "the timer is late");
+                }));
+                poll_fn(|context| match fired.get() {
+                    true => Poll::Ready(()),
+                    false => turns.as_mut().poll(context),
+                })
+                .await;
             });
-            handle.push(Event::Wake);
-            let mut turns = pin!(run_turns(&handle, &own, ShardIndex(0), |events| {
-                events.clear();
-                other.send(ShardIndex(0), Message::StatusDue);
-                other.flush();
-                assert!(begin.elapsed() < 50 * TICK, "the timer is late");
-            }));
-            poll_fn(|context| match fired.get() {
-                true => Poll::Ready(()),
-                false => turns.as_mut().poll(context),
-            })
-            .await;
-        });
+        }
     }
 
     /// Every shard dials all shards of other nodes, so three 16-core hosts could not connect with 1024 files.

@@ -18,13 +18,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use xsan_protocol::checksum::crc32c;
+use xsan_protocol::disk::checkpoint::GROUPS_MAX;
 use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Seq, StoreId, Version};
+use xsan_protocol::map::bytes_for_moves;
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE, UNITS_PER_BLOCK};
 use xsan_protocol::wire::replication::block_digest;
 
 use super::allocator::{Slots, Units};
-use super::carry::{CarryPlace, pages_to_carry};
 use super::change_log::ChangeLog;
 use super::destage::Destage;
 use super::group::{Group, Pending};
@@ -35,6 +36,7 @@ use super::payloads::Payloads;
 use super::placed::Placing;
 use super::read::Reads;
 use super::recover::StoreMark;
+use super::relog::{RelogPlace, pages_to_relog};
 use super::reserve::{Reservation, Reservations, SpaceNeeded};
 use super::status::{Counters, StoreSpace, StoreStatus, UnitLocation};
 use super::{CopyReserve, GroupTail, Record, Refused, StoreError, StoreEvent, StoreView, Withdrawn};
@@ -155,10 +157,10 @@ pub struct Store {
     pub(super) groups: BTreeMap<GroupId, Group>,
     /// Reservations of all pending entries.
     pub(super) reservations: Reservations,
-    /// Journal position at which the store next looks for entries to carry; 0 means now.
-    pub(super) carry_at_position: u64,
-    /// Time at which the store retries a carry that had no room.
-    pub(super) carry_retry_ns: u64,
+    /// Journal position at which the store next looks for entries to relog; 0 means now.
+    pub(super) relog_at_position: u64,
+    /// Time at which the store retries a relog that had no room.
+    pub(super) relog_retry_ns: u64,
     pub(super) flushes: Flushes,
     pub(super) reads: Reads,
     pub(super) destage: Destage,
@@ -191,7 +193,7 @@ impl Store {
         let units = self.place_whole_units(&record);
         if !units.is_empty() {
             reservation.space.units = 0;
-            reservation.journal_pages = pages_to_carry(0);
+            reservation.journal_pages = pages_to_relog(0);
         }
         let group = self.groups.entry(record.group()).or_default();
         let (reset_count, applied) = match &record {
@@ -210,7 +212,7 @@ impl Store {
             Record::Reset { last, .. } => {
                 let applied = group.applied.seq;
                 group.reset(record.group(), *last, &mut self.reservations);
-                self.carry_at_position = 0;
+                self.relog_at_position = 0;
                 (group.reset_count, applied)
             }
         };
@@ -227,9 +229,9 @@ impl Store {
         };
         let units = state.withdraw(group, &mut self.reservations);
         units.into_iter().chain(taken.units).for_each(|unit| self.units.release(unit));
-        if taken.carry {
-            state.cancel_carry();
-            self.carry_at_position = 0;
+        if taken.relog {
+            state.cancel_relog();
+            self.relog_at_position = 0;
         }
         Withdrawn { last: state.last, pushes: taken.pushes }
     }
@@ -238,6 +240,10 @@ impl Store {
     fn check(&self, record: &Record) -> Result<Reservation, StoreError> {
         if self.failed {
             return Err(StoreError::Failed);
+        }
+        if !self.has_row_for(record.group()) {
+            // Rows become free as the journal moves on.
+            return Err(StoreError::JournalFull);
         }
         match record {
             Record::Entry(entry) => {
@@ -252,7 +258,7 @@ impl Store {
                 // Capacity is not checked here: the primary checks it before it assigns a seq.
                 // An entry that does not fit waits in the journal until capacity is freed.
                 self.check_journal(pages, if entry.data.is_some() { 16 } else { 64 })?;
-                Ok(Reservation { space, journal_pages: pages_to_carry(pages) })
+                Ok(Reservation { space, journal_pages: pages_to_relog(pages) })
             }
             Record::Push { group, key, unit, version, data, .. } => {
                 self.check_journal(data.as_ref().map_or(0, |_| PAGES_PER_UNIT), 16)?;
@@ -267,21 +273,29 @@ impl Store {
                 Ok(Reservation::default())
             }
             // A reset releases reservations, and there are few resets.
-            Record::Reset { .. } if self.journal.has_room(1 + self.carry_ends_due(), 0) => {
+            Record::Reset { .. } if self.journal.has_room(1 + self.relog_ends_due(), 0) => {
                 Ok(Reservation::default())
             }
             Record::Reset { .. } => Err(StoreError::JournalFull),
         }
     }
 
+    /// Whether a checkpoint has room for the group. Placement stays far below that limit.
+    fn has_row_for(&self, group: GroupId) -> bool {
+        let needs_row = |group: &Group| group.needs_row(self.journal.tail);
+        self.groups.len() < GROUPS_MAX
+            || self.groups.get(&group).is_some_and(needs_row)
+            || self.groups.values().filter(|group| needs_row(group)).count() < GROUPS_MAX
+    }
+
     /// Whether the journal has room for `pages` more pages.
     ///
     /// One `share`-th of the ring must stay free for records with a larger `share`.
-    /// The space to carry all pending entries must also stay free.
+    /// The space to relog all pending entries must also stay free.
     fn check_journal(&self, pages: usize, share: u64) -> Result<(), StoreError> {
         let reserve = self.journal.ring_bytes() / share;
-        let carry = self.carry_reserve(pages_to_carry(pages));
-        if self.journal.has_room(pages + 1, reserve + carry) { Ok(()) } else { Err(StoreError::JournalFull) }
+        let relog = self.relog_reserve(pages_to_relog(pages));
+        if self.journal.has_room(pages + 1, reserve + relog) { Ok(()) } else { Err(StoreError::JournalFull) }
     }
 
     /// Whether new units and blocks fit without using the reserve.
@@ -336,7 +350,7 @@ impl Store {
     /// Returns the device operations of this turn.
     pub fn end_turn(&mut self, out: &mut Vec<DiskAction>) {
         if !self.failed {
-            self.carry_old_entries();
+            self.relog_old_entries();
             self.issue_batch();
             self.issue_flush();
             self.retry_stalled_reads();
@@ -357,8 +371,8 @@ impl Store {
         let is_busy = !self.journal.is_quiet() || !self.reads.are_done() || !self.destage.is_idle();
         let has_changes =
             self.index.oldest_dirty().is_some() || self.destage.drain || self.placing.has_dropped_units();
-        let retries_carry = self.carry_retry_ns != u64::MAX;
-        !self.failed && (is_busy || has_changes || retries_carry)
+        let retries_relog = self.relog_retry_ns != u64::MAX;
+        !self.failed && (is_busy || has_changes || retries_relog)
     }
 
     pub fn take_events(&mut self, out: &mut Vec<StoreEvent>) {
@@ -460,7 +474,7 @@ impl Store {
         let (groups, index, events) = (&mut self.groups, &mut self.index, &mut self.events);
         let (reservations, mut relearned) = (&mut self.reservations, false);
         let payloads = &mut self.payloads;
-        let (mut carried, mut ended) = (Vec::new(), false);
+        let (mut relogged, mut ended) = (Vec::new(), false);
         let placing = &mut self.placing;
         self.journal.on_written(position, |record| match record {
             BatchRecord::Entry { group, seq, reset_count } => {
@@ -479,15 +493,15 @@ impl Store {
                     None => durable.push((group, seq)),
                 }
             }
-            BatchRecord::Carry { group, carry, place } => {
+            BatchRecord::Relog { group, relog, place } => {
                 let state = groups.get_mut(&group).expect("a group with entries in flight is kept");
-                if state.on_copy_durable(carry, place) {
-                    carried.push(group);
+                if state.on_copy_durable(relog, place) {
+                    relogged.push(group);
                 }
             }
-            BatchRecord::Carried { group, carry } => {
+            BatchRecord::Relogged { group, relog } => {
                 let state = groups.get_mut(&group).expect("a group with entries in flight is kept");
-                state.on_carry_end_durable(carry);
+                state.on_relog_end_durable(relog);
                 ended = true;
             }
             BatchRecord::Push {
@@ -539,9 +553,9 @@ impl Store {
             self.damaged = self.groups.values().any(|group| group.damaged);
         }
         if ended {
-            self.carry_at_position = 0;
+            self.relog_at_position = 0;
         }
-        carried.into_iter().for_each(|group| self.end_carry(group));
+        relogged.into_iter().for_each(|group| self.end_relog(group));
         self.events.extend(durable.into_iter().map(|(group, seq)| StoreEvent::Durable { group, seq }));
     }
 
@@ -571,21 +585,29 @@ impl Store {
     ///
     /// A store can run out of slots for blocks before it runs out of units. The scarcer of the two counts.
     pub fn space(&self) -> StoreSpace {
-        let unit = UNIT_SIZE as u64;
-        let (units, slots) = (u64::from(self.units.count()), u64::from(self.slots.count()));
-        let bytes = |used_units: u32, used_slots: u32| {
-            u64::from(used_units).max(u64::from(used_slots) * units / slots) * unit
-        };
-        let used_slots = self.slots.count() - self.slots.free() + self.index.blocks_without_slot();
-        let replicas =
-            self.index.usage().iter().map(|(group, usage)| (*group, bytes(usage.units, usage.blocks)));
-        let open_units = units.saturating_sub(Reserve::ENTRIES.units(self.units.count()).into());
-        let open_slots = slots.saturating_sub(Reserve::ENTRIES.slots(self.slots.count()).into());
+        let replicas = self.index.usage().iter();
+        let replicas = replicas.map(|(group, usage)| (*group, self.bytes_of(usage.units, usage.blocks)));
         StoreSpace {
-            capacity_bytes: open_units.min(open_slots * units / slots) * unit,
-            used_bytes: bytes(self.index.used_units(), used_slots),
+            capacity_bytes: self.open_bytes(),
+            used_bytes: self.bytes_of(self.index.used_units(), self.used_slots()),
             replicas: replicas.collect(),
         }
+    }
+
+    fn bytes_of(&self, units: u32, slots: u32) -> u64 {
+        let of_slots = u64::from(slots) * u64::from(self.units.count()) / u64::from(self.slots.count());
+        u64::from(units).max(of_slots) * UNIT_SIZE as u64
+    }
+
+    fn used_slots(&self) -> u32 {
+        self.slots.count() - self.slots.free() + self.index.blocks_without_slot()
+    }
+
+    /// The capacity that clients may use.
+    fn open_bytes(&self) -> u64 {
+        let (units, slots) = (self.units.count(), self.slots.count());
+        let open_units = self.bytes_of(units.saturating_sub(Reserve::ENTRIES.units(units)), 0);
+        open_units.min(self.bytes_of(0, slots.saturating_sub(Reserve::ENTRIES.slots(slots))))
     }
 
     /// Grows with every change of `space`.
@@ -630,11 +652,11 @@ fn place(
 ) -> BatchRecord {
     let reset_count = queued.reset_count;
     match &queued.item {
-        Item::Carry(entry, carry) => {
-            let place = CarryPlace { seq: entry.version.seq, position, data_position };
-            BatchRecord::Carry { group: entry.group, carry: *carry, place }
+        Item::Relog(entry, relog) => {
+            let place = RelogPlace { seq: entry.version.seq, position, data_position };
+            BatchRecord::Relog { group: entry.group, relog: *relog, place }
         }
-        Item::Carried { group, carry, .. } => BatchRecord::Carried { group: *group, carry: *carry },
+        Item::Relogged { group, relog, .. } => BatchRecord::Relogged { group: *group, relog: *relog },
         Item::Record(Record::Entry(entry)) => {
             let state =
                 groups.get_mut(&entry.group).expect("the group was created when the entry was queued");
@@ -724,6 +746,12 @@ impl StoreView for Store {
 
     fn has_room(&self, group: GroupId, key: BlockKey, pages: PageRange) -> bool {
         self.check_capacity(self.index.space_needed(group, key, pages).counts(), Reserve::ENTRIES).is_ok()
+    }
+
+    fn is_below(&self, percent: u8) -> bool {
+        let units = self.index.used_units() + self.reservations.units();
+        let used = self.bytes_of(units, self.used_slots() + self.reservations.blocks());
+        used <= bytes_for_moves(self.open_bytes(), percent)
     }
 
     fn is_full_for_copies(&self, reserve: CopyReserve) -> bool {

@@ -14,8 +14,8 @@ use xsan_protocol::disk::checkpoint::GroupRow;
 use xsan_protocol::ids::{BlockKey, GroupId, Seq, Version};
 use xsan_protocol::units::PageRange;
 
-use super::carry::Carry;
 use super::index::{Change, Index};
+use super::relog::Relog;
 use super::reserve::{Reservation, Reservations};
 use super::{Entry, PageData};
 use crate::disk::buffers::Buffer;
@@ -108,15 +108,25 @@ pub struct Group {
     dropped_position: Option<u64>,
     /// Capacity units of the entries that resets dropped.
     dropped_units: Vec<u32>,
-    /// The carry in progress.
-    pub(super) carry: Option<Carry>,
-    pub(super) carries: u32,
+    /// The relog in progress.
+    pub(super) relog: Option<Relog>,
+    pub(super) relogs: u32,
 }
 
 impl Group {
     pub fn recovered(row: &GroupRow) -> Self {
         let GroupRow { applied, reset_position, damaged, .. } = *row;
         Self { last: applied, applied, acknowledged: applied.seq, damaged, reset_position, ..Self::default() }
+    }
+
+    /// Whether a checkpoint with this journal tail must list the group.
+    /// Otherwise recovery finds the same state without it: that of a group that the store never had.
+    pub fn needs_row(&self, tail: u64) -> bool {
+        self.last != Version::ZERO
+            || self.applied != Version::ZERO
+            || self.applied_before_reset.is_some()
+            || self.damaged
+            || self.reset_position >= tail.max(1)
     }
 
     /// Finds the pending entry with this seq.
@@ -172,7 +182,7 @@ impl Group {
     pub fn reset(&mut self, group: GroupId, last: Version, reservations: &mut Reservations) {
         self.applied_before_reset = Some(self.applied_for_checkpoint());
         self.dropped_position = self.oldest_position();
-        self.cancel_carry();
+        self.cancel_relog();
         for entry in self.pending.drain(..) {
             reservations.release(group, entry.key, entry.reservation);
             self.dropped_units.extend(entry.units);
@@ -202,9 +212,9 @@ impl Group {
     }
 
     /// Journal position of the oldest entry that replay may still need.
-    /// The entry is pending, or was dropped by a reset or replaced by a carry that is not durable yet.
+    /// The entry is pending, or was dropped by a reset or replaced by a relog that is not durable yet.
     pub fn oldest_position(&self) -> Option<u64> {
-        self.dropped_position.or_else(|| self.carry_kept_position()).or_else(|| self.oldest_pending())
+        self.dropped_position.or_else(|| self.relog_kept_position()).or_else(|| self.oldest_pending())
     }
 
     /// Whether a reset is queued or in flight.

@@ -135,7 +135,10 @@ pub mod flags {
     /// `BlockStatus` asks for the blocks of a group, from the block of its key on. Needs feature level 5.
     /// `offset` names the snapshot to compare with, or is `u32::MAX`.
     pub const BLOCKS: u16 = 128;
-    pub const ALL: u16 = FUA | NO_HOLE | SUB_PAGE | EVERY_WRITE | STORE_FULL | HOLDERS | URGENT | BLOCKS;
+    /// Two bits with the sender's room for moving data, in `AppendOk` and `PeerInfo`. Needs feature level 5.
+    pub const ROOM: u16 = 0xc000;
+    pub const ALL: u16 =
+        ROOM | FUA | NO_HOLE | SUB_PAGE | EVERY_WRITE | STORE_FULL | HOLDERS | URGENT | BLOCKS;
 }
 
 /// The encoded header. The comments are offsets in bytes. All fields are little-endian.

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use prost::Message;
-use xsan_controlplane::state::command::{Command, GroupChange, SettingsChange};
-use xsan_controlplane::state::scrub::ScrubEnd;
-use xsan_controlplane::state::{ClusterState, Departure};
+use xsan_control_core::state::command::{Command, GroupChange, SettingsChange};
+use xsan_control_core::state::scrub::ScrubEnd;
+use xsan_control_core::state::{ClusterState, Departure};
 use xsan_dataplane::testing::Random;
 use xsan_protocol::checksum::crc64;
 use xsan_protocol::ids::{GroupId, Incarnation, NodeId, StoreId, VolumeId};
@@ -133,9 +133,9 @@ fn random_command(random: &mut Random, state: &ClusterState, number: u64) -> Com
             demote_slow_nodes: Some(random.below(2) == 0),
             ..SettingsChange::default()
         }),
-        12 => Command::WishScrubs {
+        12 => Command::RequestScrubs {
             groups: groups(random, state, 2).into_iter().map(|group| group.id).collect(),
-            wish: Some(proto::ScrubWish { deep: random.below(2) == 0, unix_ms: number }),
+            request: Some(proto::ScrubWish { deep: random.below(2) == 0, unix_ms: number }),
         },
         13 => Command::EndScrubs {
             unix_ms: number,

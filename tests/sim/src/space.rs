@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_controlplane::state::command::GroupChange;
+use xsan_control_core::state::command::GroupChange;
 use xsan_dataplane::store::StoreSpace;
 use xsan_protocol::ids::{GroupId, Incarnation, NodeId};
 use xsan_protocol::map::Member;
@@ -49,6 +49,9 @@ impl World {
             return;
         }
         let space = self.space_of(self.hosts[host].node);
+        if let Some(space) = &space {
+            self.note_fill(host, space);
+        }
         if let Some((process, space)) = self.hosts[host].process.as_mut().zip(space) {
             process.reported_space.truncate(1);
             process.reported_space.push_front(space);
@@ -76,7 +79,7 @@ impl World {
 
     pub fn on_space(&mut self, term: u64, report: SpaceReport) {
         if let Some(leader) = self.control.leader.as_mut().filter(|leader| leader.term == term) {
-            leader.reports.on_report(report.node, report.incarnation, report.report);
+            leader.decisions.on_space(report.node, report.incarnation, report.report);
         }
     }
 
@@ -144,7 +147,7 @@ impl World {
 
     /// Checks that writes to all blocks succeed once replicas have moved to stores with free space.
     pub fn check_writes_accepted(&mut self) -> Result<(), String> {
-        if !self.plan.tight {
+        if !self.plan.tight && self.plan.crowded.is_none() {
             return Ok(());
         }
         for _ in 0..ATTEMPTS_MAX {

@@ -5,14 +5,16 @@ use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::Path;
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::task::JoinHandle;
+use xsan_client::view::{self, volume::ExtentView};
 use xsan_client::{Change, ChangesError, ChangesHead, ChangesWriter, ControlClient, Disk, DiskError, Extent};
+use xsan_nodekit::output::note;
 use xsan_nodekit::size::Size;
 use xsan_protocol::proto::SnapshotStatus;
 
 use super::image::ImageError;
-use super::open::{Progress, for_each_change, note, open};
+use super::open::{Progress, for_each_change, open};
 use super::partial::{Partial, Signals, is_standard_output};
 use crate::failure::{About, Failure};
 use crate::text::{Number, Text, table};
@@ -48,14 +50,12 @@ pub async fn show(
     };
     for_each_change(&disk, collect, &name).await?;
     disk.close().await;
-    let content = |extent: &Extent| if extent.is_data { "data" } else { "zero" };
     if as_json {
-        let fields =
-            |one: &Extent| json!({ "offset": one.offset, "length": one.length, "content": content(one) });
-        return Ok(format!("{:#}", Value::from_iter(changes.iter().map(fields))));
+        return Ok(view::json(Vec::from_iter(changes.iter().map(ExtentView::of))));
     }
-    let rows =
-        changes.iter().map(|one| vec![one.offset.to_string(), one.length.to_string(), content(one).into()]);
+    let rows = changes
+        .iter()
+        .map(|one| vec![one.offset.to_string(), one.length.to_string(), ExtentView::of(one).content.into()]);
     let total = changes.iter().map(|one| one.length).sum();
     let shown = table(&[Number("OFFSET"), Number("LENGTH"), Text("CONTENT")], rows);
     Ok(format!("{shown}\n{} changed", Size(total)))

@@ -11,14 +11,14 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use xsan_client::{Change, ClientError, ControlClient};
+use xsan_nodekit::output::note;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{HoldMode, VolumeStatus};
 use xsan_protocol::units::SECTOR_SIZE;
 
-use super::args::{ImageFormat, ImportOptions};
-use super::open::{Progress, Writer, erase, for_each_change, note, open, resize, when_closed};
+use super::open::{Progress, Writer, erase, for_each_change, open, resize, when_closed};
 use super::partial::Signals;
-use super::{create, describe_changed};
+use super::volume::{ImageFormat, ImportOptions, create, describe_changed};
 use crate::failure::{About, Failure};
 
 mod backing;

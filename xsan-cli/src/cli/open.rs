@@ -1,16 +1,15 @@
 //! Opens volumes for the commands that read or write their data, and shows the progress.
 
-use std::fmt;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
-use xsan_client::{Change, ControlClient, Disk, DiskError, Extent};
+use xsan_client::{Change, ControlClient, Disk, DiskError, Extent, once_closed};
+use xsan_nodekit::output::replace_line;
 use xsan_nodekit::size::Size;
 use xsan_protocol::proto::{ResizeVolumeRequest, VolumeStatus};
 
-use crate::closing::once_closed;
 use crate::failure::{About, Failure};
 
 /// Longest range of one request that carries no data.
@@ -23,11 +22,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Opens a volume or snapshot through the first node that answers.
 pub async fn open(client: &ControlClient, name: &str, since: Option<&str>) -> Result<Disk, Failure> {
-    let map = client.get_map_of_nodes().await?;
-    let addresses = map.nodes.iter().filter_map(|node| {
-        let port = u16::try_from(node.data.as_ref()?.nbd_port).ok()?;
-        Some((node.address.parse::<std::net::IpAddr>().ok()?, port).into())
-    });
+    let addresses = client.gateways().await?;
     let volume = || name.to_owned();
     let mut last = DiskError::Protocol("no node serves volumes");
     for address in addresses {
@@ -172,11 +167,6 @@ pub async fn when_closed(client: &ControlClient, volume: &str) -> Result<VolumeS
     }
 }
 
-/// Writes a line to standard error. The command goes on if that is closed.
-pub fn note(line: fmt::Arguments<'_>) {
-    let _ = writeln!(io::stderr(), "{line}");
-}
-
 /// Shows how far a long command has come, if a user watches it.
 pub struct Progress {
     what: &'static str,
@@ -195,14 +185,14 @@ impl Progress {
             (self.shown, self.is_shown) = (Instant::now(), true);
             let percent = |total: u64| format!("{} %", done * 100 / total.max(1));
             let amount = total.map_or_else(|| Size(done).to_string(), percent);
-            let _ = write!(io::stderr(), "\r{}: {amount} \x1b[K", self.what);
+            replace_line(format_args!("{}: {amount} ", self.what));
         }
     }
 
     /// Removes the progress from the terminal, so that another line can take its place.
     pub fn clear(&mut self) {
         if std::mem::take(&mut self.is_shown) {
-            let _ = write!(io::stderr(), "\r\x1b[K");
+            replace_line("");
         }
     }
 }

@@ -7,9 +7,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use xsan_nodekit::output::note;
 
 use super::image::ImageError;
-use super::open::note;
 use crate::failure::Failure;
 
 /// Separates the name of the file from the process id, in the name of the directory.

@@ -26,12 +26,12 @@ impl Primary {
         key: BlockKey,
         since: Option<Layer>,
     ) -> Result<Vec<BlockIndex>, Code> {
-        let families = &context.shared.families;
-        if families.moves_to(key.lineage).is_some() {
+        let lineages = &context.shared.lineages;
+        if lineages.moves_to(key.lineage).is_some() {
             return Err(Code::Moved);
         }
-        let layers = match families.get(key.lineage) {
-            Some(family) => family.layers_apart(key.layer, since).ok_or(Code::StaleEpoch)?,
+        let layers = match lineages.get(key.lineage) {
+            Some(tree) => tree.layers_apart(key.layer, since).ok_or(Code::StaleEpoch)?,
             None if key.layer == Layer(0) && since.is_none() => vec![Layer(0)],
             None => return Err(Code::StaleEpoch),
         };

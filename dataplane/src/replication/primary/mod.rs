@@ -2,10 +2,10 @@
 //!
 //! - `peering` completes the journals at the start of an epoch, and `members` watches the acting set.
 //! - `requests` orders clients' writes, `reads` serves their reads, `flushes` makes writes stable.
-//! - `layers` finds the data of volumes with snapshots, and `blanks` keeps their trimmed units empty.
+//! - `layers` finds the data of volumes with snapshots, and `whiteouts` keeps their trimmed units empty.
 //! - `learners` and `resync` bring learners up to date.
 //! - `repair` restores damaged pages; `scrub` and `check` look for them; `deleted` frees deleted volumes.
-//! - `moves` copies blocks to another pool.
+//! - `merges` empties the layers of deleted snapshots, and `moves` copies blocks to another pool.
 //!
 //! [`Phase`] is the state of the group: requests wait, in order, until it is `Active`.
 //!
@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockKey, Epoch, GroupId, Lineage, NodeId, Seq};
+use xsan_protocol::map::Room;
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::wire::header::{Opcode, flags};
 
@@ -29,15 +30,15 @@ use super::scrubber::ScrubFindings;
 use super::status::ReplicationStatus;
 use crate::net::frame::Frame;
 
-mod blanks;
 mod check;
 mod deleted;
+mod erase;
 mod flushes;
-mod folds;
 mod layers;
 mod learners;
 mod listing;
 mod members;
+mod merges;
 mod moves;
 mod peering;
 mod reads;
@@ -46,16 +47,17 @@ mod requests;
 mod resync;
 mod scrub;
 mod timeouts;
+mod whiteouts;
 
 use deleted::Search;
 use flushes::{FlushRound, FlushWait};
-use folds::Fold;
 use layers::{Copy, Gather};
 pub(super) use learners::Learner;
 use members::Member;
+use merges::Merge;
 use moves::BlockMove;
 use peering::Phase;
-use requests::{InFlight, MergeLock, Waiting};
+use requests::{InFlight, PartialWriteLock, Waiting};
 use resync::PushLock;
 use scrub::Scrub;
 
@@ -85,9 +87,9 @@ pub(super) struct Primary {
     journals: BTreeMap<NodeId, Seq>,
     in_flight: VecDeque<InFlight>,
     waiting: VecDeque<Waiting>,
-    merges: Vec<MergeLock>,
+    partial_writes: Vec<PartialWriteLock>,
     copies: Vec<Copy>,
-    folds: Vec<Fold>,
+    merges: Vec<Merge>,
     gathers: Vec<Gather>,
     pushes: Vec<PushLock>,
     flushes: Vec<FlushWait>,
@@ -117,7 +119,9 @@ pub(super) struct Primary {
     search: Search,
     /// The search begins once this entry is applied.
     searches_from: Seq,
-    /// The present search has met a block that could not be folded or moved.
+    /// The newest entry when the last search ended.
+    searched_at: Seq,
+    /// The present search has met a block that could not be merged or moved.
     has_postponed: bool,
     /// The next search begins at this time.
     searches_again_ns: u64,
@@ -125,8 +129,12 @@ pub(super) struct Primary {
     unread: BTreeSet<BlockKey>,
     /// The block that is being copied to another pool.
     moving: Option<BlockMove>,
-    /// No other block begins to move before this time.
-    moves_again_ns: u64,
+    /// For each lineage whose last attempt failed, the time before which no block of it begins to move.
+    moves_again_ns: BTreeMap<Lineage, u64>,
+    /// The last block whose remains the present search has removed from the new pool.
+    cleared: Option<BlockKey>,
+    /// The last blocks of volumes whose last unit the present search has erased behind their end.
+    erased: BTreeSet<BlockKey>,
     /// For each lineage that moves, an entry of this epoch that came after its last trim.
     barriers: BTreeMap<Lineage, Seq>,
     scrub: Option<Box<Scrub>>,
@@ -164,9 +172,9 @@ impl Primary {
             journals: BTreeMap::new(),
             in_flight: VecDeque::new(),
             waiting: VecDeque::new(),
-            merges: Vec::new(),
+            partial_writes: Vec::new(),
             copies: Vec::new(),
-            folds: Vec::new(),
+            merges: Vec::new(),
             gathers: Vec::new(),
             pushes: Vec::new(),
             flushes: Vec::new(),
@@ -183,11 +191,14 @@ impl Primary {
             yielded_ns: None,
             search: Search::Done,
             searches_from: Seq(0),
+            searched_at: Seq(0),
             has_postponed: false,
             searches_again_ns: 0,
             unread: BTreeSet::new(),
             moving: None,
-            moves_again_ns: 0,
+            moves_again_ns: BTreeMap::new(),
+            cleared: None,
+            erased: BTreeSet::new(),
             barriers: BTreeMap::new(),
             scrub: None,
         }
@@ -232,7 +243,11 @@ impl Primary {
 
     /// Whether all blocks were searched for units that nothing reads, or that have to move.
     pub fn is_searched(&self) -> bool {
-        self.is_active() && self.search == Search::Done && self.unread.is_empty() && self.moving.is_none()
+        self.is_active()
+            && self.search == Search::Done
+            && self.unread.is_empty()
+            && self.moving.is_none()
+            && self.replica.acked >= self.searched_at
     }
 
     pub fn add_to(&self, status: &mut ReplicationStatus) {
@@ -257,6 +272,7 @@ impl Primary {
             let is_full = header.flags & flags::STORE_FULL != 0;
             if let Some(member) = self.members.iter_mut().find(|member| member.node == from) {
                 member.full_ns = is_full.then_some(context.now_ns);
+                member.room = Some((context.now_ns, Room::from_flags(header.flags)));
             } else if header.status.is_none() {
                 self.on_learner_room(context, from, !is_full);
             }
@@ -345,7 +361,7 @@ impl Primary {
         requests.extend(self.held.drain(..).map(|done| done.request));
         requests.extend(self.flushes.drain(..).map(|wait| wait.request));
         requests.extend(self.waiting.drain(..).map(|waiting| waiting.request.id));
-        requests.extend(self.merges.drain(..).map(|lock| lock.request));
+        requests.extend(self.partial_writes.drain(..).map(|lock| lock.request));
         requests.extend(self.gathers.drain(..).map(|gather| gather.request));
         for request in requests {
             context.complete(request, Err(code));
@@ -387,13 +403,13 @@ impl Primary {
         for flight in &mut self.in_flight {
             flight.request = flight.request.filter(|request| !gone(request));
         }
-        let before = self.waiting.len() + self.merges.len() + self.flushes.len();
+        let before = self.waiting.len() + self.partial_writes.len() + self.flushes.len();
         self.held.retain(|done| !gone(&done.request));
         self.waiting.retain(|waiting| !gone(&waiting.request.id));
-        self.merges.retain(|lock| !gone(&lock.request));
+        self.partial_writes.retain(|lock| !gone(&lock.request));
         self.gathers.retain(|gather| !gone(&gather.request));
         self.flushes.retain(|wait| !gone(&wait.request));
-        before != self.waiting.len() + self.merges.len() + self.flushes.len()
+        before != self.waiting.len() + self.partial_writes.len() + self.flushes.len()
     }
 
     /// Drops entries that are applied here and in the journal of every member and learner.

@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use prost::Message;
-use xsan_controlplane::events::{self, EVENTS_MAX, EventLog};
-use xsan_controlplane::state::command::{Command, GroupChange, NewNode, NewVolume, Reply, SettingsChange};
-use xsan_controlplane::state::error::Refusal;
-use xsan_controlplane::state::image::Key;
-use xsan_controlplane::state::scrub::ScrubEnd;
-use xsan_controlplane::state::{ClusterState, Departure};
+use xsan_control_core::state::command::{Command, GroupChange, NewNode, NewVolume, Reply, SettingsChange};
+use xsan_control_core::state::error::Refusal;
+use xsan_control_core::state::image::Key;
+use xsan_control_core::state::scrub::ScrubEnd;
+use xsan_control_core::state::{ClusterState, Departure};
+use xsan_controlplane::event_file;
+use xsan_controlplane::events::{EVENTS_MAX, EventLog};
 use xsan_protocol::checksum::crc64;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
@@ -222,9 +223,9 @@ pub fn commands() -> Vec<Command> {
             demote_slow_nodes: Some(true),
             ..Default::default()
         }),
-        Command::WishScrubs {
+        Command::RequestScrubs {
             groups: groups.iter().take(2).map(|group| group.id).collect(),
-            wish: Some(proto::ScrubWish { deep: true, unix_ms: 9 }),
+            request: Some(proto::ScrubWish { deep: true, unix_ms: 9 }),
         },
         Command::RaiseFeatureLevel {
             level: FeatureLevel::HIGHEST,
@@ -383,16 +384,16 @@ fn event_file() -> Vec<u8> {
         message: "node node-003 is down: it has no lease".to_owned(),
         seen_by: String::new(),
     };
-    events::file::encode(vec![event(1_795_235_400_000, "node-down"), event(u64::MAX, "node-up")])
+    event_file::encode(vec![event(1_795_235_400_000, "node-down"), event(u64::MAX, "node-up")])
 }
 
 fn check_events(bytes: &[u8]) -> anyhow::Result<Verdict> {
     // The raw input almost never has a valid checksum, so this call only checks for panics.
-    events::file::decode(bytes).ok();
+    event_file::decode(bytes).ok();
     let content = [&crc64(bytes).to_le_bytes()[..], bytes].concat();
-    let decoded = MESSAGE_BOUND.enforce(bytes.len(), || events::file::decode(&content))?;
+    let decoded = MESSAGE_BOUND.enforce(bytes.len(), || event_file::decode(&content))?;
     if let Ok(found) = &decoded {
-        let again = events::file::decode(&events::file::encode(found.clone()))?;
+        let again = event_file::decode(&event_file::encode(found.clone()))?;
         ensure!(again == *found, "events change when they are encoded and decoded");
         let kept = EventLog::after(found.clone()).list();
         ensure!(

@@ -8,16 +8,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use xsan_controlplane::claims::Claims;
-use xsan_controlplane::folds::Folds;
-use xsan_controlplane::freeze::{Freezes, Thaws};
-use xsan_controlplane::lease::LeaseTable;
-use xsan_controlplane::membership::voters;
-use xsan_controlplane::placement::planner::Planner;
-use xsan_controlplane::placement::reports::SpaceReports;
-use xsan_controlplane::raft::handle::Members;
-use xsan_controlplane::state::Departure;
-use xsan_controlplane::state::command::Command;
+use xsan_control_core::leader::Term;
+use xsan_control_core::state::Departure;
+use xsan_control_core::state::command::Command;
+use xsan_control_core::voters::{self, Members};
 use xsan_protocol::ids::{GroupId, NodeId, Seq};
 
 use super::{Leader, RAFT_BEAT, timing};
@@ -56,6 +50,7 @@ impl World {
         let caught_up = caught_up.map(|host| self.hosts[host].node).collect();
         let members = Members { voters: ids(&voters), caught_up: ids(&caught_up), ..Members::default() };
         let wanted = voters::wanted(&members, u64::from(self.hosts[leader].node.0), &ids(&retiring));
+        let wanted = voters::hand_over(wanted, &members, &self.control.state);
         let wanted: BTreeSet<NodeId> = wanted.into_iter().map(|id| NodeId(id as u32)).collect();
         if wanted != voters {
             if self.reaches_majority(leader, &wanted) {
@@ -149,14 +144,7 @@ impl World {
             host,
             generation: self.hosts[host].control.generation,
             term,
-            leases: LeaseTable::new(clock, timing().leader_grace()),
-            planner: Planner::default(),
-            freezes: Freezes::new(&state),
-            thaws: Thaws::default(),
-            claims: Claims::default(),
-            folds: Folds::default(),
-            proposals: Vec::new(),
-            reports: SpaceReports::default(),
+            decisions: Term::new(clock, timing().leader_grace()),
             quorum_at: self.now,
             committing: None,
             known: state,
@@ -232,7 +220,7 @@ impl World {
             if let Some(leader) = &mut self.control.leader
                 && leader.committing == Some(other)
             {
-                leader.leases.release();
+                leader.decisions.on_committed();
                 leader.committing = None;
             }
         }

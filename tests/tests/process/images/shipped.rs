@@ -6,8 +6,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::Cluster;
-use xsan_tests::random::Random;
-use xsan_tests::wait::{Look, until};
+use xsan_tests::support::random::Random;
+use xsan_tests::support::wait::{Look, until};
 
 use super::{MIB, exists, read, shell, used_bytes};
 
@@ -258,7 +258,7 @@ fn the_next_export_deletes_only_abandoned_partial_files() {
     cluster.cli_json(&["volume", "qos", "slow", "--rate-max", "1MiB"]).unwrap();
     let directory = cluster.directory().join("out");
     fs::create_dir(&directory).unwrap();
-    let mut command = std::process::Command::new(xsan_tests::node::program("xsan-cli"));
+    let mut command = std::process::Command::new(xsan_tests::cluster::node::program("xsan-cli"));
     command.args(["--address", &cluster.node(0).control.to_string(), "volume", "export", "slow"]);
     let mut export = command.arg(directory.join("a.raw")).spawn().unwrap();
     let partial = directory.join(format!(".a.raw.partial-{}", export.id()));

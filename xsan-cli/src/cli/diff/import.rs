@@ -11,6 +11,7 @@ use std::path::Path;
 
 use serde_json::json;
 use xsan_client::{Change, ChangesError, ChangesHead, ChangesReader, ControlClient, Disk, Extent};
+use xsan_nodekit::output::note;
 use xsan_nodekit::size::Size;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::SnapshotStatus;
@@ -19,7 +20,7 @@ use xsan_protocol::units::PAGE_SIZE;
 use super::{of_file, snapshot_named};
 use crate::cli::image::ImageError;
 use crate::cli::image::compressed::{Compression, Input, peek};
-use crate::cli::open::{Progress, Writer, erase, for_each_change, note, open, resize, when_closed};
+use crate::cli::open::{Progress, Writer, erase, for_each_change, open, resize, when_closed};
 use crate::failure::{About, Failure};
 
 const ROLL_BACK: &str = "roll it back to that snapshot with xsan-cli snapshot rollback; else import a complete backup into a new volume";

@@ -11,15 +11,16 @@ use std::sync::Arc;
 
 use serde_json::json;
 use xsan_client::{ControlClient, Extent};
+use xsan_nodekit::output::note;
 use xsan_nodekit::size::Size;
 
 use super::error::ImageError;
 use super::qemu::Image;
 use super::source::temporary_file;
 use super::{backing, closed, content, is_pool_file};
-use crate::cli::args::{ExportOptions, ImageFormat};
-use crate::cli::open::{Progress, for_each_change, note, open};
+use crate::cli::open::{Progress, for_each_change, open};
 use crate::cli::partial::{Partial, Signals, is_standard_output};
+use crate::cli::volume::{ExportOptions, ImageFormat};
 use crate::failure::Failure;
 
 /// Bytes of one read. The node reads its parts at the same time.

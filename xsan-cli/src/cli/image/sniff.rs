@@ -5,7 +5,7 @@
 use super::compressed::Compression;
 use super::content;
 use super::error::ImageError;
-use crate::cli::args::ImageFormat;
+use crate::cli::volume::ImageFormat;
 
 /// Bytes that [`kind`] needs, unless the file is shorter.
 pub const HEAD_BYTES: usize = 64 << 10;

@@ -13,14 +13,15 @@ use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
+use xsan_nodekit::output::note;
 
 use super::error::ImageError;
 use super::qemu::{Image, Info, is_url};
 use super::sniff::{self, HEAD_BYTES, Kind};
 use super::unpack::{self, Piece, Pieces, Request};
 use super::{ends, header};
-use crate::cli::args::ImportOptions;
-use crate::cli::open::{Progress, note};
+use crate::cli::open::Progress;
+use crate::cli::volume::ImportOptions;
 
 /// The result of the search for a disk.
 #[derive(Clone, Debug)]

@@ -17,7 +17,7 @@ use super::error::ImageError;
 use super::sniff::{self, HEAD_BYTES, Kind};
 use super::source::{Found, spool_error, temporary_file};
 use super::sparse::Expanded;
-use crate::cli::args::ImageFormat;
+use crate::cli::volume::ImageFormat;
 
 const PIECE_BYTES: usize = 1 << 20;
 /// Zeroes are left out in units of this size, in which volumes allocate.

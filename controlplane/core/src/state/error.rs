@@ -1,0 +1,389 @@
+//! Why the cluster state refuses a command: typed errors that name their object.
+//!
+//! A `StateError` becomes a `Refusal` (number, object, sentence) when the reply is created.
+//! The `Refusal` crosses the wire and reaches the user.
+
+use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::{GroupId, NodeId, VolumeId};
+use xsan_protocol::limits::{
+    CLAIMS_MAX, HOLDS_MAX, LAYERS_MAX, NAME_BYTES_MAX, NODES_MAX, POLICIES_MAX, POOLS_MAX, REPLICAS_MAX,
+    SNAPSHOT_NAME_BYTES_MAX, TASKS_MAX, VOLUME_BYTES_MAX,
+};
+use xsan_protocol::placement::PlacementError;
+use xsan_protocol::proto;
+use xsan_protocol::units::SECTOR_SIZE;
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StateError {
+    #[error(
+        "{what} name {name:?} must be 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' or '-', the first a letter or digit"
+    )]
+    NameInvalid { what: &'static str, name: String },
+    #[error(
+        "file name {name:?} must be 1 to {NAME_BYTES_MAX} bytes with its pool, without control characters and any of / @ ~"
+    )]
+    FileNameInvalid { name: String },
+    #[error("there is no libvirt pool {pool}; xsan-cli libvirt list-pools shows the pools")]
+    PoolNotFound { pool: String },
+    #[error("libvirt pool {pool} belongs to volume {parent} already")]
+    PoolExists { pool: String, parent: String },
+    #[error("libvirt pool {pool} still has files, for example {file}")]
+    PoolInUse { pool: String, file: String },
+    #[error(
+        "the files of libvirt pool {pool} would have {wanted} bytes together, and its parent volume {parent} allows {limit}"
+    )]
+    PoolFull { pool: String, parent: String, wanted: u64, limit: u64 },
+    #[error("the request is for cluster {found}, this is cluster {expected}")]
+    ClusterIdMismatch { found: String, expected: String },
+    #[error("the cluster is being founded; try again in a moment")]
+    NotFounded,
+    #[error("node id {name} belongs to another node of the cluster already; choose another")]
+    NodeIdTaken { name: String },
+    #[error("the cluster has {NODES_MAX} nodes already")]
+    ClusterFull,
+    #[error("node {node} is not in the cluster")]
+    NodeNotFound { node: NodeId },
+    #[error("volume {name} exists already; choose another name")]
+    VolumeExists { name: String },
+    #[error("volume {name} does not exist; xsan-cli volume list shows the volumes")]
+    VolumeNotFound { name: String },
+    #[error("volume {id} does not exist")]
+    VolumeIdNotFound { id: VolumeId },
+    #[error("volume {name} is attached to {}; detach it first", nodes.join(", "))]
+    VolumeAttached { name: String, nodes: Vec<String> },
+    #[error(
+        "volume {name} is exclusive, and {owner} has it open at {}; close it there, or take it over with xsan-cli volume takeover",
+        nodes.join(", ")
+    )]
+    VolumeOwned { name: String, owner: String, nodes: Vec<String> },
+    #[error(
+        "volume {name} is a disk of running guest {}; stop the guest or detach the disk; to read it, take a snapshot; \
+         if its host is dead, run volume takeover",
+        guests.join(", ")
+    )]
+    VolumeHeld { name: String, guests: Vec<String> },
+    #[error("guest {guest} has lost volume {name} to another client; end the guest with virsh destroy")]
+    HoldLost { name: String, guest: String },
+    #[error("{HOLDS_MAX} guests use volume {name}, which is the limit; give further guests a clone")]
+    TooManyHolds { name: String },
+    #[error(
+        "any client may open volume {name}; make it exclusive first, with xsan-cli volume set --access exclusive"
+    )]
+    NotExclusive { name: String },
+    #[error(
+        "{name} has live clients at {}; close it there: a takeover ends live clients of exclusive volumes only",
+        nodes.join(", ")
+    )]
+    LiveClients { name: String, nodes: Vec<String> },
+    #[error("the owner of a volume is named {name:?}; it must have 1 to {NAME_BYTES_MAX} visible characters")]
+    OwnerInvalid { name: String },
+    #[error("{CLAIMS_MAX} clients wait to open a volume; try again in a moment")]
+    TooManyClaims,
+    #[error("volume {name} is attached to {}, where clients know it by its name; close it there first", nodes.join(", "))]
+    RenameAttached { name: String, nodes: Vec<String> },
+    #[error("{object}: {field}: {value} {unit} is not between {min} and {max}")]
+    FieldInvalid { object: String, field: &'static str, value: u64, unit: &'static str, min: u64, max: u64 },
+    #[error("{object}: {field} needs {missing}")]
+    FieldAlone { object: String, field: &'static str, missing: &'static str },
+    #[error("policy {name} exists already; choose another name, or change it with xsan-cli policy set")]
+    PolicyExists { name: String },
+    #[error("policy {name} does not exist; xsan-cli policy list shows the policies")]
+    PolicyNotFound { name: String },
+    #[error("policy {name} is built in and cannot be deleted")]
+    PolicyBuiltIn { name: String },
+    #[error("policy {name}: this release does not know the value of {field}")]
+    PolicyField { name: String, field: &'static str },
+    #[error("policy {name} is used by {} volumes, for example {}", volumes.len(), volumes.first().map_or("", String::as_str))]
+    PolicyInUse { name: String, volumes: Vec<String> },
+    #[error("the minimum of {object} is {min} operations a second, and its maximum {max}")]
+    MinimumAboveMaximum { object: String, min: u64, max: u64 },
+    #[error(
+        "with volume {name}, the minimums of all replicas add up to {promised} operations a second; \
+        the devices can promise {possible}"
+    )]
+    MinimumsTooHigh { name: String, promised: u64, possible: u64 },
+    #[error(
+        "{name} is in use by task {task} ({detail}); wait for its end, or run xsan-cli task cancel {task}"
+    )]
+    TaskRunning { name: String, task: String, detail: String },
+    #[error(
+        "volume {name} is incomplete, because task {task} ({detail}) has not finished; repeat that command, or run xsan-cli task cancel {task}"
+    )]
+    VolumeIncomplete { name: String, task: String, detail: String },
+    #[error("task {number} was cancelled, or its command did not report for too long; repeat the command")]
+    TaskEnded { number: u64 },
+    #[error("the request for task {number} is not valid")]
+    TaskInvalid { number: u64 },
+    #[error(
+        "the cluster has {TASKS_MAX} imports, restores and exports, which is the limit; see xsan-cli task list"
+    )]
+    TooManyTasks,
+    #[error(
+        "the data behind the end of volume {name} is still being erased; wait until xsan-cli task list no longer shows that"
+    )]
+    VolumeErasing { name: String },
+    #[error(
+        "volumes use {POOLS_MAX} different kinds of placement, which is the limit; choose the replicas, media and failure domain of another volume"
+    )]
+    TooManyPools,
+    #[error(
+        "volume {name} is still moving to other devices; wait for the end, or reverse the move with xsan-cli task cancel"
+    )]
+    VolumeMoving { name: String },
+    #[error("volume {name} shares data with {}, so all of them have to move", others.join(", "))]
+    DataShared { name: String, others: Vec<String> },
+    #[error(
+        "snapshot name {name:?} must be VOLUME@SNAPSHOT, with 1 to {SNAPSHOT_NAME_BYTES_MAX} letters, digits, '.', '_' or '-' behind the @"
+    )]
+    SnapshotNameInvalid { name: String },
+    #[error("snapshot {name} exists already; choose another name")]
+    SnapshotExists { name: String },
+    #[error("volume {name} is named twice; one command takes one snapshot of each volume")]
+    VolumeTwice { name: String },
+    #[error("a snapshot of volume {name} is being taken; try again in a moment")]
+    VolumeFrozen { name: String },
+    #[error("volume {name} has {} snapshots, for example {}; delete them first", snapshots.len(), snapshots.first().map_or("", String::as_str))]
+    HasSnapshots { name: String, snapshots: Vec<String> },
+    #[error("{} volumes were cloned from snapshot {name}, for example {}; detach them first with xsan-cli volume flatten", clones.len(), clones.first().map_or("", String::as_str))]
+    HasClones { name: String, clones: Vec<String> },
+    #[error("{name} is a snapshot, which never changes; clone it, and change the clone")]
+    SnapshotReadOnly { name: String },
+    #[error("{name} is a volume; name one of its snapshots")]
+    NotASnapshot { name: String },
+    #[error(
+        "the cluster has {LAYERS_MAX} layers, which is the limit; delete snapshots, and wait until their layers are empty"
+    )]
+    TooManyLayers,
+    #[error("the cluster has {POLICIES_MAX} policies, which is the limit")]
+    TooManyPolicies,
+    #[error("volume {name} is attached to {} and can only grow; to shrink it, close it there first", nodes.join(", "))]
+    ShrinkAttached { name: String, nodes: Vec<String> },
+    #[error(
+        "volume {name}: {size_bytes} bytes is not between {SECTOR_SIZE} and {VOLUME_BYTES_MAX}, in steps of {SECTOR_SIZE}"
+    )]
+    SizeInvalid { name: String, size_bytes: u64 },
+    #[error("volume {name} has {old_bytes} bytes, {new_bytes} would lose data; confirm with --allow-shrink")]
+    ShrinkLosesData { name: String, old_bytes: u64, new_bytes: u64 },
+    #[error("{replica_count} replicas were requested, 1 to {REPLICAS_MAX} are possible")]
+    ReplicaCountInvalid { replica_count: u8 },
+    #[error("{error}; add nodes, or lower the replica count")]
+    Placement { error: PlacementError },
+    #[error("the cluster has no id left for another {what}")]
+    IdsUsedUp { what: &'static str },
+    #[error(
+        "without node {name}, {groups} groups have too few live replicas and stop; --force overrides this"
+    )]
+    MaintenanceStopsIo { name: String, groups: usize },
+    #[error("node {name} cannot be removed: {error}")]
+    NodeNeeded { name: String, error: PlacementError },
+    #[error("node {name} is the last one that is not being removed")]
+    LastNode { name: String },
+    #[error("the removal of node {name} was not requested")]
+    NodeStays { name: String },
+    #[error("node {name} cannot be removed yet: {reason}")]
+    NodeBusy { name: String, reason: &'static str },
+    #[error("node {name} is registered with another incarnation of its data process")]
+    LifeNotRegistered { name: String },
+    #[error("the cluster has {max} volumes, which is the limit")]
+    TooManyVolumes { max: usize },
+    #[error("{field}: {value} {unit} is not between {min} and {max}")]
+    SettingInvalid { field: &'static str, value: u64, unit: &'static str, min: u64, max: u64 },
+    #[error(
+        "too many bytes of file {name} are locked, or of all files together; end some programs that use it"
+    )]
+    TooManyLocks { name: String },
+    #[error("the range of bytes to lock in file {name} ends before it starts, or its kind is unknown")]
+    LockInvalid { name: String },
+    #[error("another run of xsan-pool serves the files on the host of node {name}")]
+    PoolServerReplaced { name: String },
+    #[error("the release of node {name} can follow feature level {highest}, and the cluster uses {level}")]
+    ReleaseTooOld { name: String, highest: FeatureLevel, level: FeatureLevel },
+    #[error("the cluster's nodes changed while the upgrade was being finished; try again")]
+    NodesChanged,
+    #[error("group {group}: {problem}")]
+    GroupInvalid { group: GroupId, problem: &'static str },
+}
+
+impl StateError {
+    pub const fn code(&self) -> Code {
+        match self {
+            Self::NameInvalid { .. }
+            | Self::SizeInvalid { .. }
+            | Self::ReplicaCountInvalid { .. }
+            | Self::NodeStays { .. }
+            | Self::FieldAlone { .. }
+            | Self::PolicyBuiltIn { .. }
+            | Self::PolicyField { .. }
+            | Self::SnapshotNameInvalid { .. }
+            | Self::NotASnapshot { .. }
+            | Self::VolumeTwice { .. }
+            | Self::FieldInvalid { .. }
+            | Self::NotExclusive { .. }
+            | Self::OwnerInvalid { .. }
+            | Self::LockInvalid { .. }
+            | Self::SettingInvalid { .. } => Code::InvalidArgument,
+            Self::TaskInvalid { .. } => Code::InvalidArgument,
+            Self::TaskRunning { .. } => Code::TaskRunning,
+            Self::VolumeIncomplete { .. } => Code::VolumeIncomplete,
+            Self::TaskEnded { .. } => Code::TaskEnded,
+            Self::VolumeErasing { .. } => Code::VolumeErasing,
+            Self::TooManyTasks | Self::TooManyPools => Code::ClusterFull,
+            Self::TooManyLocks { .. } => Code::TooManyLocks,
+            Self::PoolServerReplaced { .. } => Code::PoolServerReplaced,
+            Self::MaintenanceStopsIo { .. } => Code::MaintenanceStopsIo,
+            Self::NodeNeeded { .. } => Code::NodeNeeded,
+            Self::LastNode { .. } => Code::LastNode,
+            Self::NodeBusy { .. } => Code::NodeBusy,
+            Self::ClusterIdMismatch { .. } => Code::ClusterIdMismatch,
+            // Retry: the founder is the only voter and has not registered itself yet.
+            Self::NotFounded => Code::NoQuorum,
+            Self::NodeIdTaken { .. } => Code::NodeIdTaken,
+            Self::ClusterFull
+            | Self::TooManyVolumes { .. }
+            | Self::TooManyPolicies
+            | Self::TooManyLayers
+            | Self::TooManyHolds { .. }
+            | Self::IdsUsedUp { .. } => Code::ClusterFull,
+            Self::LifeNotRegistered { .. } => Code::LifeNotRegistered,
+            Self::NodeNotFound { .. } => Code::NodeNotFound,
+            Self::PolicyExists { .. } | Self::SnapshotExists { .. } | Self::PoolExists { .. } => {
+                Code::AlreadyExists
+            }
+            // The first release refuses all names with a slash with this number.
+            Self::FileNameInvalid { .. } | Self::PoolNotFound { .. } => Code::InvalidArgument,
+            Self::PoolInUse { .. } => Code::PoolInUse,
+            Self::PoolFull { .. } => Code::PoolFull,
+            Self::VolumeFrozen { .. } | Self::TooManyClaims => Code::Busy,
+            Self::HasSnapshots { .. } => Code::HasSnapshots,
+            Self::HasClones { .. } => Code::HasClones,
+            Self::SnapshotReadOnly { .. } => Code::SnapshotReadOnly,
+            Self::PolicyNotFound { .. } => Code::NotFound,
+            Self::PolicyInUse { .. } => Code::PolicyInUse,
+            Self::MinimumAboveMaximum { .. } => Code::InvalidArgument,
+            Self::MinimumsTooHigh { .. } => Code::MinimumTooHigh,
+            Self::VolumeMoving { .. } => Code::VolumeMoving,
+            Self::DataShared { .. } => Code::DataShared,
+            Self::VolumeExists { .. } => Code::VolumeExists,
+            Self::VolumeNotFound { .. } | Self::VolumeIdNotFound { .. } => Code::VolumeNotFound,
+            Self::VolumeAttached { .. }
+            | Self::VolumeOwned { .. }
+            | Self::VolumeHeld { .. }
+            | Self::HoldLost { .. }
+            | Self::LiveClients { .. }
+            | Self::ShrinkAttached { .. }
+            | Self::RenameAttached { .. } => Code::VolumeAttached,
+            Self::ShrinkLosesData { .. } => Code::ShrinkLosesData,
+            Self::Placement { error } => error.code(),
+            Self::GroupInvalid { .. } => Code::Internal,
+            Self::ReleaseTooOld { .. } => Code::ReleaseTooOld,
+            Self::NodesChanged => Code::UpgradeUnfinished,
+        }
+    }
+
+    /// The object of the error, for example `volume vm-1`.
+    pub fn object(&self) -> String {
+        match self {
+            Self::NameInvalid { what, name } => format!("{what} {name}"),
+            Self::FileNameInvalid { name } => format!("file {name}"),
+            Self::PoolNotFound { pool }
+            | Self::PoolExists { pool, .. }
+            | Self::PoolInUse { pool, .. }
+            | Self::PoolFull { pool, .. } => format!("libvirt pool {pool}"),
+            Self::ClusterIdMismatch { found, .. } => format!("cluster {found}"),
+            Self::NodeIdTaken { name }
+            | Self::MaintenanceStopsIo { name, .. }
+            | Self::NodeNeeded { name, .. }
+            | Self::LastNode { name }
+            | Self::ReleaseTooOld { name, .. }
+            | Self::NodeStays { name }
+            | Self::LifeNotRegistered { name }
+            | Self::PoolServerReplaced { name }
+            | Self::NodeBusy { name, .. } => format!("node {name}"),
+            Self::NodeNotFound { node } => format!("node {node}"),
+            Self::VolumeExists { name }
+            | Self::VolumeNotFound { name }
+            | Self::VolumeAttached { name, .. }
+            | Self::VolumeOwned { name, .. }
+            | Self::VolumeHeld { name, .. }
+            | Self::HoldLost { name, .. }
+            | Self::TooManyHolds { name }
+            | Self::NotExclusive { name }
+            | Self::LiveClients { name, .. }
+            | Self::ShrinkAttached { name, .. }
+            | Self::RenameAttached { name, .. }
+            | Self::VolumeFrozen { name }
+            | Self::HasSnapshots { name, .. }
+            | Self::NotASnapshot { name }
+            | Self::VolumeTwice { name }
+            | Self::MinimumsTooHigh { name, .. }
+            | Self::SizeInvalid { name, .. }
+            | Self::TooManyLocks { name }
+            | Self::LockInvalid { name }
+            | Self::ShrinkLosesData { name, .. } => format!("volume {name}"),
+            Self::SnapshotNameInvalid { name }
+            | Self::SnapshotExists { name }
+            | Self::HasClones { name, .. }
+            | Self::SnapshotReadOnly { name } => format!("snapshot {name}"),
+            Self::MinimumAboveMaximum { object, .. } => object.clone(),
+            Self::VolumeMoving { name } | Self::DataShared { name, .. } => format!("volume {name}"),
+            Self::FieldAlone { object, .. } | Self::FieldInvalid { object, .. } => object.clone(),
+            Self::PolicyExists { name }
+            | Self::PolicyNotFound { name }
+            | Self::PolicyBuiltIn { name }
+            | Self::PolicyField { name, .. }
+            | Self::PolicyInUse { name, .. } => format!("policy {name}"),
+            Self::TaskRunning { name, .. }
+            | Self::VolumeIncomplete { name, .. }
+            | Self::VolumeErasing { name } => format!("volume {name}"),
+            Self::TaskEnded { number } | Self::TaskInvalid { number } => format!("task {number}"),
+            Self::VolumeIdNotFound { id } => format!("volume {id}"),
+            Self::GroupInvalid { group, .. } => format!("group {group}"),
+            Self::ClusterFull
+            | Self::TooManyVolumes { .. }
+            | Self::TooManyPolicies
+            | Self::TooManyLayers
+            | Self::TooManyClaims
+            | Self::OwnerInvalid { .. }
+            | Self::TooManyTasks
+            | Self::TooManyPools
+            | Self::NotFounded
+            | Self::NodesChanged
+            | Self::ReplicaCountInvalid { .. }
+            | Self::SettingInvalid { .. }
+            | Self::Placement { .. }
+            | Self::IdsUsedUp { .. } => "cluster".to_owned(),
+        }
+    }
+}
+
+/// A refused command, as it crosses the wire.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    pub code: Code,
+    pub object: String,
+    pub message: String,
+}
+
+impl From<StateError> for Refusal {
+    fn from(error: StateError) -> Self {
+        Self { code: error.code(), object: error.object(), message: error.to_string() }
+    }
+}
+
+impl From<&Refusal> for proto::ErrorDetail {
+    fn from(refusal: &Refusal) -> Self {
+        Self {
+            code: u32::from(refusal.code.number()),
+            object: refusal.object.clone(),
+            message: refusal.message.clone(),
+        }
+    }
+}
+
+impl From<proto::ErrorDetail> for Refusal {
+    fn from(detail: proto::ErrorDetail) -> Self {
+        let known = u16::try_from(detail.code).ok().and_then(Code::from_number);
+        Self { code: known.unwrap_or(Code::Internal), object: detail.object, message: detail.message }
+    }
+}

@@ -1,0 +1,391 @@
+//! The cluster state as records: one per object for sled, all together for snapshots.
+//!
+//! Used by `raft::state_machine`.
+//! A key is one letter and the id of the object, big-endian. A record is a message of `raft.proto`.
+//!
+//! Invariants
+//! - `ClusterState::load` restores a state from all its records.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use prost::Message;
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::{GroupId, Layer, Lineage, MapVersion, NodeId, PoolId, VolumeId};
+use xsan_protocol::map::{Group, MapError, Move, Node, Pool, Volume, layer_message};
+use xsan_protocol::policy::Policy;
+use xsan_protocol::proto;
+use xsan_protocol::proto::LimitsChange;
+
+use super::attach::Claim;
+use super::command::{NewSnapshots, SettingsChange, milliseconds};
+use super::locks::{Lock, LockClaim};
+use super::scrub::GroupScrubs;
+use super::settings::FILL_LIMIT_PERCENT;
+use super::snapshots::Freeze;
+use super::{ClusterState, Departure, NextIds, NodePrivate, Touched, VolumePrivate, lineage_of};
+
+/// The key of a record of the applied state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Key {
+    Head,
+    Node(NodeId),
+    Pool(PoolId),
+    Group(GroupId),
+    Volume(VolumeId),
+    Policy(u32),
+    /// The layers of a lineage that had snapshots.
+    Lineage(Lineage),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ImageError {
+    #[error("a record cannot be decoded")]
+    Encoding,
+    #[error("a record has an unknown key of {length} bytes")]
+    Key { length: usize },
+    #[error("{0}")]
+    Map(#[from] MapError),
+    #[error("{field} is missing or out of range")]
+    Field { field: &'static str },
+}
+
+impl Key {
+    pub fn encode(self) -> Vec<u8> {
+        let (letter, id) = match self {
+            Self::Head => (b'h', 0),
+            Self::Node(id) => (b'n', id.0),
+            Self::Pool(id) => (b'p', u32::from(id.0)),
+            Self::Group(id) => (b'g', id.0),
+            Self::Volume(id) => (b'v', id.0),
+            // The letter `p` is that of the pools.
+            Self::Policy(id) => (b'r', id),
+            Self::Lineage(id) => (b'l', u32::try_from(id.0).expect("a lineage has the number of a volume")),
+        };
+        let mut bytes = vec![letter];
+        bytes.extend_from_slice(&id.to_be_bytes());
+        bytes
+    }
+}
+
+impl ClusterState {
+    /// Returns the records of the head and of every touched object.
+    /// The record of a deleted object is `None`.
+    pub fn records(&self, touched: &Touched) -> Vec<(Key, Option<Vec<u8>>)> {
+        let mut records = vec![(Key::Head, Some(self.head().encode_to_vec()))];
+        let node = |id: &NodeId| (Key::Node(*id), self.node_record(*id).map(|r| r.encode_to_vec()));
+        let pool = |id: &PoolId| {
+            (Key::Pool(*id), self.map.pools.get(id).map(|p| proto::Pool::from(p).encode_to_vec()))
+        };
+        let group = |id: &GroupId| (Key::Group(*id), self.group_record(*id).map(|r| r.encode_to_vec()));
+        let volume = |id: &VolumeId| (Key::Volume(*id), self.volume_record(*id).map(|r| r.encode_to_vec()));
+        let policy = |id: &u32| (Key::Policy(*id), self.policy_record(*id).map(|r| r.encode_to_vec()));
+        records.extend(touched.nodes.iter().map(node));
+        records.extend(touched.pools.iter().map(pool));
+        records.extend(touched.groups.iter().map(group));
+        records.extend(touched.volumes.iter().map(volume));
+        records.extend(touched.policies.iter().map(policy));
+        let lineage = |id: &Lineage| (Key::Lineage(*id), self.lineage_record(*id).map(|r| r.encode_to_vec()));
+        records.extend(touched.lineages.iter().map(lineage));
+        records
+    }
+
+    /// Returns all objects as touched.
+    pub fn all(&self) -> Touched {
+        Touched {
+            nodes: self.map.nodes.keys().copied().collect(),
+            pools: self.map.pools.keys().copied().collect(),
+            groups: self.map.groups.keys().copied().collect(),
+            volumes: self.map.volumes.keys().copied().collect(),
+            policies: self.policies.keys().copied().collect(),
+            lineages: self.lineages(),
+            settings: true,
+        }
+    }
+
+    pub fn image(&self) -> proto::StateImage {
+        let mut groups: Vec<_> = self.map.groups.keys().copied().collect();
+        groups.sort_unstable();
+        proto::StateImage {
+            head: Some(self.head()),
+            nodes: self.map.nodes.keys().filter_map(|id| self.node_record(*id)).collect(),
+            pools: self.map.pools.values().map(proto::Pool::from).collect(),
+            groups: groups.into_iter().filter_map(|id| self.group_record(id)).collect(),
+            volumes: self.map.volumes.keys().filter_map(|id| self.volume_record(*id)).collect(),
+            policies: self.policies.keys().filter_map(|id| self.policy_record(*id)).collect(),
+            lineages: self.lineages().into_iter().filter_map(|id| self.lineage_record(id)).collect(),
+        }
+    }
+
+    /// # Errors
+    /// The image is damaged, or a newer release wrote it.
+    pub fn from_image(image: proto::StateImage) -> Result<Self, ImageError> {
+        let mut state = Self::default();
+        state.load_head(image.head.ok_or(ImageError::Field { field: "head" })?)?;
+        image.nodes.into_iter().try_for_each(|record| state.load_node(record))?;
+        image.pools.into_iter().try_for_each(|pool| state.load_pool(pool))?;
+        image.groups.into_iter().try_for_each(|record| state.load_group(record))?;
+        image.volumes.into_iter().try_for_each(|record| state.load_volume(record))?;
+        image.policies.into_iter().try_for_each(|record| state.load_policy(record))?;
+        image.lineages.into_iter().try_for_each(|record| state.load_lineage(record))?;
+        state.check()?;
+        Ok(state)
+    }
+
+    /// Restores the state from its records, in any order.
+    ///
+    /// # Errors
+    /// A record is damaged, or the records contradict each other.
+    pub fn load<'a>(records: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Result<Self, ImageError> {
+        let mut state = Self::default();
+        for (key, value) in records {
+            match key.first() {
+                Some(b'h') => state.load_head(decode(value)?)?,
+                Some(b'n') => state.load_node(decode(value)?)?,
+                Some(b'p') => state.load_pool(decode(value)?)?,
+                Some(b'g') => state.load_group(decode(value)?)?,
+                Some(b'v') => state.load_volume(decode(value)?)?,
+                Some(b'r') => state.load_policy(decode(value)?)?,
+                Some(b'l') => state.load_lineage(decode(value)?)?,
+                _ => return Err(ImageError::Key { length: key.len() }),
+            }
+        }
+        state.check()?;
+        Ok(state)
+    }
+
+    /// Checks that the loaded records form a valid map.
+    fn check(&self) -> Result<(), ImageError> {
+        let map = xsan_protocol::map::ClusterMap::try_from(proto::ClusterMap::from(&self.map))?;
+        let is_named =
+            |volume: &Volume| map.volume_named(&volume.name).is_some_and(|named| named.id == volume.id);
+        if map == self.map && map.volumes.values().all(is_named) {
+            Ok(())
+        } else {
+            Err(ImageError::Field { field: "volumes" })
+        }
+    }
+
+    fn head(&self) -> proto::StateHead {
+        proto::StateHead {
+            map_version: self.map.version.0,
+            cluster_id: self.map.cluster_id.clone(),
+            next_node: self.next.node.0,
+            next_volume: self.next.volume.0,
+            next_pool: u32::from(self.next.pool.0),
+            voters: self.voters.iter().map(|node| node.0).collect(),
+            down_out_interval_ms: milliseconds(self.settings.down_out_interval),
+            scrub_bytes_per_second: Some(self.settings.scrub_bytes_per_second),
+            scrub_interval_ms: Some(milliseconds(self.settings.scrub_interval)),
+            deep_scrub_interval_ms: Some(milliseconds(self.settings.deep_scrub_interval)),
+            demote_slow_nodes: self.settings.demote_slow_nodes,
+            rebuild_weight: Some(self.settings.rebuild_weight).filter(|weight| *weight != 1),
+            scrub_weight: Some(self.settings.scrub_weight).filter(|weight| *weight != 1),
+            feature_level: self.map.feature_level.to_message(),
+            fill_limit_percent: match self.settings.fill_limit_percent {
+                FILL_LIMIT_PERCENT => 0,
+                percent => u32::from(percent),
+            },
+            next_layer: self.map.layer_end.0,
+            snapshots: self.freezes.iter().map(|freeze| (&freeze.new).into()).collect(),
+            frozen_since: self.freezes.iter().map(|freeze| freeze.since.0).collect(),
+            claims: self.claims.iter().map(proto::Claim::from).collect(),
+            lock_claims: self.lock_claims.iter().map(proto::LockClaim::from).collect(),
+            tasks: self.tasks.all.clone(),
+            succeeded_tasks: self.tasks.succeeded.clone(),
+        }
+    }
+
+    fn node_record(&self, id: NodeId) -> Option<proto::NodeRecord> {
+        let node = self.map.nodes.get(&id)?;
+        let private = self.nodes.get(&id).expect("every node of the map has a private part");
+        Some(proto::NodeRecord {
+            node: Some(node.into()),
+            instance: private.instance,
+            damaged: private.damaged.iter().map(|group| group.0).collect(),
+            maintenance: private.maintenance,
+            departure: proto::Departure::from(private.departure) as i32,
+            pool_server: private.pool_server,
+        })
+    }
+
+    fn group_record(&self, id: GroupId) -> Option<proto::GroupRecord> {
+        let group = self.map.groups.get(&id)?;
+        let scrubs = self.scrubs(id);
+        Some(proto::GroupRecord {
+            group: Some(group.into()),
+            primary_since: self.primary_since(id).0,
+            light_scrub_unix_ms: scrubs.light_unix_ms,
+            deep_scrub_unix_ms: scrubs.deep_unix_ms,
+            last_light_scrub: scrubs.last_light,
+            last_deep_scrub: scrubs.last_deep,
+            scrub_wish: scrubs.request,
+        })
+    }
+
+    fn volume_record(&self, id: VolumeId) -> Option<proto::VolumeRecord> {
+        let volume = self.map.volumes.get(&id)?;
+        let private = self.volumes.get(&id).copied().unwrap_or_default();
+        Some(proto::VolumeRecord {
+            volume: Some(volume.into()),
+            request: private.request,
+            follows_policy: private.follows_policy,
+            own_durability: private.own_durability,
+            own_replica_count: private.own_replica_count,
+            is_reserved: private.is_reserved,
+            content_id: private.content_id,
+            own_limits: (private.own_limits != LimitsChange::default()).then_some(private.own_limits),
+            locks: self.locks(id).iter().map(proto::FileLock::from).collect(),
+            holds: self.holds(id).to_vec(),
+            owner: private.owner,
+            overcommit_percent: private.overcommit_percent,
+            has_grown: private.has_grown,
+            ends_clean: private.ends_clean,
+            earlier: self.earlier.get(&id).cloned(),
+        })
+    }
+
+    fn policy_record(&self, id: u32) -> Option<proto::PolicyRecord> {
+        Some(proto::PolicyRecord { id, policy: Some(self.policies.get(&id)?.into()) })
+    }
+
+    /// The lineages that have a record.
+    fn lineages(&self) -> BTreeSet<Lineage> {
+        let with_layers = self.map.layers.keys().map(|(lineage, _)| *lineage);
+        with_layers.chain(self.map.moves.keys().copied()).collect()
+    }
+
+    fn lineage_record(&self, id: Lineage) -> Option<proto::LineageRecord> {
+        let layers = self.map.layers.range((id, Layer(0))..=(id, Layer(u32::MAX)));
+        let layers: Vec<_> = layers.map(layer_message).collect();
+        let moves = self.map.moves.get(&id).map(|one| one.to_message(id));
+        let is_known = !layers.is_empty() || moves.is_some();
+        is_known.then_some(proto::LineageRecord { lineage: id.0, layers, moves })
+    }
+
+    fn load_head(&mut self, head: proto::StateHead) -> Result<(), ImageError> {
+        let pool = u16::try_from(head.next_pool).map_err(|_| ImageError::Field { field: "next_pool" })?;
+        let change = SettingsChange {
+            down_out_interval: Some(head.down_out_interval_ms)
+                .filter(|interval| *interval != 0)
+                .map(Duration::from_millis),
+            scrub_bytes_per_second: head.scrub_bytes_per_second,
+            scrub_interval: head.scrub_interval_ms.map(Duration::from_millis),
+            deep_scrub_interval: head.deep_scrub_interval_ms.map(Duration::from_millis),
+            demote_slow_nodes: Some(head.demote_slow_nodes),
+            rebuild_weight: head.rebuild_weight,
+            scrub_weight: head.scrub_weight,
+            fill_limit_percent: match head.fill_limit_percent {
+                0 => None,
+                percent => Some(u8::try_from(percent).map_err(|_| ImageError::Field { field: "settings" })?),
+            },
+        };
+        // Set the feature level first: it decides which settings exist.
+        self.map.feature_level = FeatureLevel::from_message(head.feature_level);
+        self.change_settings(&change, &mut Touched::default())
+            .map_err(|_| ImageError::Field { field: "settings" })?;
+        self.map.version = MapVersion(head.map_version);
+        self.map.cluster_id = head.cluster_id;
+        self.voters = head.voters.into_iter().map(NodeId).collect::<BTreeSet<_>>();
+        self.next =
+            NextIds { node: NodeId(head.next_node), volume: VolumeId(head.next_volume), pool: PoolId(pool) };
+        self.map.lineage_end = lineage_of(self.next.volume);
+        self.map.layer_end = Layer(head.next_layer);
+        let freezes = head.snapshots.into_iter().zip(head.frozen_since);
+        let freeze =
+            |(new, since): (_, u64)| Freeze { new: NewSnapshots::from(new), since: MapVersion(since) };
+        self.freezes = freezes.map(freeze).collect();
+        self.claims = head.claims.into_iter().map(Claim::from).collect();
+        self.lock_claims = head.lock_claims.into_iter().map(LockClaim::from).collect();
+        (self.tasks.all, self.tasks.succeeded) = (head.tasks, head.succeeded_tasks);
+        self.publish_settings();
+        Ok(())
+    }
+
+    fn load_node(&mut self, record: proto::NodeRecord) -> Result<(), ImageError> {
+        let node = Node::try_from(record.node.ok_or(ImageError::Field { field: "node" })?)?;
+        let damaged = record.damaged.into_iter().map(GroupId).collect();
+        let departure =
+            Departure::from_number(record.departure).ok_or(ImageError::Field { field: "departure" })?;
+        let private = NodePrivate {
+            instance: record.instance,
+            damaged,
+            maintenance: record.maintenance,
+            departure,
+            pool_server: record.pool_server,
+        };
+        self.nodes.insert(node.id, private);
+        self.map.nodes.insert(node.id, node);
+        Ok(())
+    }
+
+    fn load_pool(&mut self, pool: proto::Pool) -> Result<(), ImageError> {
+        let pool = Pool::try_from(pool)?;
+        self.map.pools.insert(pool.id, pool);
+        Ok(())
+    }
+
+    fn load_group(&mut self, record: proto::GroupRecord) -> Result<(), ImageError> {
+        let group = Group::try_from(record.group.ok_or(ImageError::Field { field: "group" })?)?;
+        let scrubs = GroupScrubs {
+            light_unix_ms: record.light_scrub_unix_ms,
+            deep_unix_ms: record.deep_scrub_unix_ms,
+            last_light: record.last_light_scrub,
+            last_deep: record.last_deep_scrub,
+            request: record.scrub_wish,
+        };
+        self.set_scrubs(group.id, scrubs);
+        self.primary_since.insert(group.id, MapVersion(record.primary_since));
+        self.map.groups.insert(group.id, group);
+        Ok(())
+    }
+
+    fn load_volume(&mut self, record: proto::VolumeRecord) -> Result<(), ImageError> {
+        let volume = Volume::try_from(record.volume.ok_or(ImageError::Field { field: "volume" })?)?;
+        let private = VolumePrivate {
+            request: record.request,
+            follows_policy: record.follows_policy,
+            own_durability: record.own_durability,
+            own_replica_count: record.own_replica_count,
+            own_limits: record.own_limits.unwrap_or_default(),
+            is_reserved: record.is_reserved,
+            content_id: record.content_id,
+            owner: record.owner,
+            overcommit_percent: record.overcommit_percent,
+            has_grown: record.has_grown,
+            ends_clean: record.ends_clean,
+        };
+        self.earlier.extend(record.earlier.map(|earlier| (volume.id, earlier)));
+        if !record.holds.is_empty() {
+            self.holds.insert(volume.id, record.holds);
+        }
+        let locks: Vec<Lock> = record.locks.into_iter().map(Lock::from).collect();
+        if !locks.is_empty() {
+            self.locks.insert(volume.id, locks);
+        }
+        self.volumes.insert(volume.id, private);
+        self.map.volumes.insert(volume.id, volume);
+        Ok(())
+    }
+
+    fn load_policy(&mut self, record: proto::PolicyRecord) -> Result<(), ImageError> {
+        let policy = record.policy.and_then(Policy::from_message);
+        self.policies.insert(record.id, policy.ok_or(ImageError::Field { field: "policy" })?);
+        Ok(())
+    }
+
+    fn load_lineage(&mut self, record: proto::LineageRecord) -> Result<(), ImageError> {
+        for layer in record.layers {
+            self.map.layers.insert((Lineage(layer.lineage), Layer(layer.layer)), layer.parent.map(Layer));
+        }
+        if let Some(one) = &record.moves {
+            let (lineage, one) = Move::from_message(one)?;
+            self.map.moves.insert(lineage, one);
+        }
+        Ok(())
+    }
+}
+
+fn decode<M: Message + Default>(bytes: &[u8]) -> Result<M, ImageError> {
+    M::decode(bytes).map_err(|_| ImageError::Encoding)
+}

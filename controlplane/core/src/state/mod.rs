@@ -1,0 +1,397 @@
+//! The cluster state: nodes, pools, groups and volumes. Only commands from Raft's log change it.
+//!
+//! `raft::state_machine` applies and stores it. All others read snapshots of it.
+//! Deterministic: it knows no clock, no random number and no health of any node.
+//! Two nodes that applied the same log have equal states.
+//!
+//! Invariants
+//! - The map version grows with every command that changes something, and only then.
+//! - Ids of nodes, volumes and pools are never reused.
+//! - Every member of a group is on a node of the map. The primary is an acting member. The epoch only grows.
+//!
+//! ARCHITECTURE.md explains why Raft holds only the configuration.
+
+pub mod attach;
+pub mod command;
+pub mod command_encoding;
+mod erase;
+pub mod error;
+mod feature;
+mod group;
+mod holds;
+pub mod image;
+mod limits;
+pub mod locks;
+mod maintenance;
+mod moves;
+mod node;
+pub mod policy;
+mod pools;
+pub mod scrub;
+mod settings;
+pub mod snapshots;
+pub mod tasks;
+mod volume;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use imbl::OrdMap;
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::{GroupId, Lineage, MapVersion, NodeId, PoolId, VolumeId};
+use xsan_protocol::limits::NAME_BYTES_MAX;
+use xsan_protocol::map::{ClusterMap, Node, change_where};
+use xsan_protocol::placement::Candidate;
+use xsan_protocol::policy::Policy;
+use xsan_protocol::proto::{EarlierPolicy, FileOwner, Hold, LimitsChange};
+
+pub use settings::Settings;
+
+use attach::Claim;
+use command::{Command, Reply};
+use error::StateError;
+use locks::{Lock, LockClaim};
+use scrub::GroupScrubs;
+use snapshots::Freeze;
+use tasks::Tasks;
+
+/// Copies share everything that has not changed since, as those of the map do.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ClusterState {
+    map: ClusterMap,
+    voters: BTreeSet<NodeId>,
+    nodes: BTreeMap<NodeId, NodePrivate>,
+    /// Map version at which the present primary of each group took over.
+    /// A former primary that acts on this version or a newer one knows that it no longer leads.
+    primary_since: OrdMap<GroupId, MapVersion>,
+    volumes: OrdMap<VolumeId, VolumePrivate>,
+    /// Policies that operators created or changed, by the number of their record.
+    policies: BTreeMap<u32, Policy>,
+    scrubs: OrdMap<GroupId, GroupScrubs>,
+    /// Requests for snapshots that have not ended, oldest first.
+    freezes: Vec<Freeze>,
+    /// Opens of volumes that have to wait, oldest first.
+    claims: Vec<Claim>,
+    /// Locks of files. A file without locks has no entry.
+    locks: OrdMap<VolumeId, Vec<Lock>>,
+    /// Locks and holds that have to wait, oldest first.
+    lock_claims: Vec<LockClaim>,
+    /// Holds of running guests. A volume without holds has no entry.
+    holds: OrdMap<VolumeId, Vec<Hold>>,
+    /// The values of moving volumes before their move.
+    earlier: OrdMap<VolumeId, EarlierPolicy>,
+    tasks: Tasks,
+    settings: Settings,
+    next: NextIds,
+}
+
+impl Default for ClusterState {
+    fn default() -> Self {
+        let next = NextIds::default();
+        Self {
+            map: ClusterMap { lineage_end: lineage_of(next.volume), ..ClusterMap::default() },
+            voters: BTreeSet::new(),
+            nodes: BTreeMap::new(),
+            primary_since: OrdMap::new(),
+            volumes: OrdMap::new(),
+            policies: BTreeMap::new(),
+            scrubs: OrdMap::new(),
+            freezes: Vec::new(),
+            claims: Vec::new(),
+            locks: OrdMap::new(),
+            lock_claims: Vec::new(),
+            holds: OrdMap::new(),
+            earlier: OrdMap::new(),
+            tasks: Tasks::default(),
+            settings: Settings::default(),
+            next,
+        }
+    }
+}
+
+/// The lineage of a volume that is not a clone.
+fn lineage_of(volume: VolumeId) -> Lineage {
+    Lineage(u64::from(volume.0))
+}
+
+/// State of a node that is not part of the map.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct NodePrivate {
+    instance: u64,
+    /// Groups whose records the registered incarnation of its data process has lost.
+    damaged: BTreeSet<GroupId>,
+    maintenance: bool,
+    departure: Departure,
+    /// The run of xsan-pool on the host of the node. 0: none.
+    pool_server: u64,
+}
+
+/// State of a volume that is not part of the map.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+struct VolumePrivate {
+    /// The request that created the volume.
+    request: u64,
+    /// A change of its policy changes the volume.
+    follows_policy: bool,
+    /// The durability was chosen for this volume.
+    own_durability: bool,
+    /// The replica count was chosen for this volume.
+    own_replica_count: bool,
+    /// Limits that were chosen for this volume.
+    own_limits: LimitsChange,
+    /// A takeover has named the owner, who has not opened the volume yet.
+    is_reserved: bool,
+    /// The id of the snapshot that this snapshot is a copy of. 0: none.
+    content_id: u64,
+    /// Owner and permissions of a file, or of the directory of a parent's pool.
+    owner: Option<FileOwner>,
+    /// The limit of a parent's pool in percent of its size. 0: no limit. `None`: 100.
+    overcommit_percent: Option<u32>,
+    /// The last change of the size was a write behind the end.
+    has_grown: bool,
+    /// The volume surely has no data behind its end. Earlier releases left data there when it shrank.
+    ends_clean: bool,
+}
+
+/// Whether a node is being removed from the cluster, and how.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Departure {
+    #[default]
+    Stays,
+    /// The node is removed once its replicas have moved to other nodes.
+    Leaving,
+    /// The node is dead and does not return. Data that only this node held is lost.
+    Lost,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+struct NextIds {
+    node: NodeId,
+    volume: VolumeId,
+    pool: PoolId,
+}
+
+impl Default for NextIds {
+    fn default() -> Self {
+        Self { node: NodeId(1), volume: VolumeId(1), pool: PoolId(1) }
+    }
+}
+
+/// The objects that a command changed. Only these are written to disk.
+#[derive(Debug, Default, PartialEq)]
+pub struct Touched {
+    pub nodes: BTreeSet<NodeId>,
+    pub pools: BTreeSet<PoolId>,
+    pub groups: BTreeSet<GroupId>,
+    pub volumes: BTreeSet<VolumeId>,
+    pub policies: BTreeSet<u32>,
+    /// Lineages whose layers changed.
+    pub lineages: BTreeSet<Lineage>,
+    /// Whether settings, tasks or the feature level changed. All are in the head, which is always written.
+    pub settings: bool,
+}
+
+impl Touched {
+    pub fn is_empty(&self) -> bool {
+        let no_object = self.nodes.is_empty()
+            && self.pools.is_empty()
+            && self.groups.is_empty()
+            && self.volumes.is_empty()
+            && self.policies.is_empty()
+            && self.lineages.is_empty();
+        no_object && !self.settings
+    }
+
+    pub fn add(&mut self, other: Self) {
+        self.nodes.extend(other.nodes);
+        self.pools.extend(other.pools);
+        self.groups.extend(other.groups);
+        self.volumes.extend(other.volumes);
+        self.policies.extend(other.policies);
+        self.lineages.extend(other.lineages);
+        self.settings |= other.settings;
+    }
+}
+
+impl ClusterState {
+    pub const fn map(&self) -> &ClusterMap {
+        &self.map
+    }
+
+    pub const fn version(&self) -> MapVersion {
+        self.map.version
+    }
+
+    /// Map version at which the present primary of the group took over.
+    pub fn primary_since(&self, group: GroupId) -> MapVersion {
+        self.primary_since.get(&group).copied().unwrap_or_default()
+    }
+
+    /// Whether the registered data process of `node` has lost records of `group`.
+    pub fn is_damaged(&self, node: NodeId, group: GroupId) -> bool {
+        self.nodes.get(&node).is_some_and(|private| private.damaged.contains(&group))
+    }
+
+    /// Applies one committed command. A refused command changes nothing.
+    pub fn apply(&mut self, command: &Command) -> (Reply, Touched) {
+        let mut touched = Touched::default();
+        let before = self.clone();
+        let result = self.execute(command, &mut touched);
+        match result.and_then(|reply| self.check_minimums(&before, &touched).map(|()| reply)) {
+            Ok(reply) => {
+                self.limit_snapshots(&before, &mut touched);
+                self.publish_settings();
+                if !touched.is_empty() {
+                    self.map.version = self.next_version();
+                }
+                (reply, touched)
+            }
+            Err(error) => {
+                *self = before;
+                (Reply::Refused(error.into()), Touched::default())
+            }
+        }
+    }
+
+    fn execute(&mut self, command: &Command, touched: &mut Touched) -> Result<Reply, StateError> {
+        match command {
+            Command::AddNode(new) => self.add_node(new, touched),
+            Command::DataStarted { node, process, damaged_stores, replaces } => {
+                self.data_started(*node, process, damaged_stores, *replaces, touched)
+            }
+            Command::StoreFailed { node, incarnation, store } => {
+                self.store_failed(*node, *incarnation, *store, touched)
+            }
+            Command::ReconfigureGroups(changes) => Ok(self.reconfigure(changes, touched)),
+            Command::CreateVolume(new) => self.create_volume(new, touched),
+            Command::ResizeVolume { name, size_bytes, allow_shrink } => {
+                self.resize_and_erase(name, *size_bytes, *allow_shrink, touched)
+            }
+            Command::DeleteVolume { volume } => self.delete_volume(*volume, touched),
+            Command::RenameVolume { volume, name } => self.rename_volume(*volume, name, touched),
+            Command::ServePool { volume, pool } => self.serve_pool(*volume, pool, touched),
+            Command::LockFile { node, request } => self.lock_file(*node, request, touched),
+            Command::EndLockClaim { volume, nodes, granted } => {
+                Ok(self.end_lock_claim(*volume, nodes, *granted, touched))
+            }
+            Command::SetPoolServer { node, server, replaces } => {
+                self.set_pool_server(*node, *server, *replaces, touched)
+            }
+            Command::TakeHold(take) => {
+                let hold = take.hold.clone().unwrap_or_default();
+                self.take_hold(VolumeId(take.volume), &hold, &take.joins, touched)
+            }
+            Command::EndHold(end) => {
+                self.end_holds(VolumeId(end.volume), NodeId(end.node), Some(end.run), touched);
+                Ok(Reply::Done)
+            }
+            Command::ClaimHolds(claim) => {
+                let nodes = claim.nodes.iter().copied().map(NodeId).collect();
+                self.claim_from(VolumeId(claim.volume), nodes, touched);
+                Ok(Reply::Done)
+            }
+            Command::ResizeFile(resize) => self.resize_file(resize, touched),
+            Command::SetFileOwner(set) => self.set_file_owner(set, touched),
+            Command::SetOvercommit(set) => self.set_overcommit(set, touched),
+            Command::BeginTask(begin) => self.begin_task(begin, touched),
+            Command::ReportTask(report) => self.report_task(report, touched),
+            Command::InTask { task, command } => self.in_task(*task, command, touched),
+            Command::EndTask(end) => self.end_task(end, touched),
+            Command::CancelMove(cancel) => self.cancel_move(cancel, touched),
+            Command::BeginErasure(begin) => self.begin_erasure(begin, touched),
+            Command::EndErasure(end) => self.end_erasure(end, touched),
+            Command::RemovePool(remove) => self.remove_pool(remove, touched),
+            Command::LimitVolume { volume, change } => self.limit_volume(*volume, *change, touched),
+            Command::CreatePolicy(change) => self.create_policy(change, touched),
+            Command::ChangePolicy(change) => self.change_policy(change, touched),
+            Command::DeletePolicy { name } => self.delete_policy(name, touched),
+            Command::SetPolicy { volume, policy, related } => {
+                self.set_policy(*volume, policy, *related, touched)
+            }
+            Command::BeginSnapshot(new) => self.begin_snapshot(new, touched),
+            Command::EndSnapshot { request, taken } => self.end_snapshot(*request, *taken, touched),
+            Command::CloneSnapshot(new) => self.clone_snapshot(new, touched),
+            Command::RollBack { snapshot } => self.roll_back(*snapshot, touched),
+            Command::DropLayer { lineage, merge } => Ok(self.drop_merged(*lineage, *merge, touched)),
+            Command::AdvanceMove { lineage, stage } => Ok(self.advance_move(*lineage, *stage, touched)),
+            Command::Flatten { volume } => self.flatten(*volume, touched),
+            Command::Open { volume, node, incarnation, owner } => {
+                self.open(volume, *node, *incarnation, owner, touched)
+            }
+            Command::EndOpen { volume, node, owner, granted } => {
+                Ok(self.end_open(*volume, *node, owner, *granted, touched))
+            }
+            Command::Fence { volume, nodes } => Ok(self.fence(*volume, nodes, touched)),
+            Command::TakeOver { volume, owner } => self.take_over(*volume, owner, touched),
+            Command::SetAccess { volume, access } => self.set_access(*volume, *access, touched),
+            Command::Attach { volume, node, incarnation } => {
+                self.attach(volume, *node, *incarnation, touched)
+            }
+            Command::Detach { volume, node, incarnation, name } => {
+                self.detach(*volume, (*node, *name), *incarnation, touched)
+            }
+            Command::SetMaintenance { node, on, force } => self.set_maintenance(*node, *on, *force, touched),
+            Command::LeaveNode { node, departure } => self.leave_node(*node, *departure, touched),
+            Command::RemoveNode { node } => self.remove_node(*node, touched),
+            Command::ChangeSettings(change) => self.change_settings(change, touched),
+            Command::RequestScrubs { groups, request } => Ok(self.request_scrubs(groups, *request, touched)),
+            Command::EndScrubs { unix_ms, ends } => Ok(self.end_scrubs(ends, *unix_ms, touched)),
+            Command::RaiseFeatureLevel { level, nodes } => self.raise_feature_level(*level, nodes, touched),
+        }
+    }
+
+    /// Copies the values that the data processes need into the map.
+    fn publish_settings(&mut self) {
+        if self.feature_level() >= FeatureLevel::HOLDS {
+            (self.map.pool_end, self.map.fill_limit_percent) =
+                (self.next.pool, self.settings.fill_limit_percent);
+        }
+    }
+
+    /// Sets the new voters after a change of Raft's membership.
+    pub fn set_voters(&mut self, voters: BTreeSet<NodeId>) -> Touched {
+        let mut touched = Touched::default();
+        let is_changed = |node: &Node| node.voter != voters.contains(&node.id);
+        change_where(&mut self.map.nodes, is_changed, |node| {
+            node.voter = !node.voter;
+            touched.nodes.insert(node.id);
+        });
+        self.voters = voters;
+        if !touched.is_empty() {
+            self.map.version = self.next_version();
+        }
+        touched
+    }
+
+    /// Nodes that can hold replicas: those with a working store.
+    /// Nodes in `left_out` and nodes that are being removed are excluded.
+    pub fn candidates(&self, left_out: &BTreeSet<NodeId>) -> Vec<Candidate> {
+        let stays = |id| self.departure(id) == Departure::Stays && !left_out.contains(&id);
+        let nodes = self.map.nodes.values().filter(|node| stays(node.id));
+        nodes
+            .filter_map(|node| {
+                let data = node.data.as_ref()?;
+                let working = data.stores.iter().filter(|store| !store.failed);
+                let stores: Vec<_> = working.map(|store| (store.id, store.capacity_bytes)).collect();
+                let failure_domain = node.failure_domain.clone();
+                (!stores.is_empty()).then_some(Candidate { node: node.id, failure_domain, stores })
+            })
+            .collect()
+    }
+
+    /// The map version after the command that is being applied.
+    fn next_version(&self) -> MapVersion {
+        MapVersion(self.map.version.0 + 1)
+    }
+}
+
+/// Names appear in logs and file names, so only plain characters are allowed.
+fn check_name(what: &'static str, name: &str) -> Result<(), StateError> {
+    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
+    let valid = name.len() <= NAME_BYTES_MAX
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(plain);
+    if valid { Ok(()) } else { Err(StateError::NameInvalid { what, name: name.to_owned() }) }
+}
+
+#[cfg(test)]
+mod tests;

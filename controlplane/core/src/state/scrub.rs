@@ -1,0 +1,164 @@
+//! The scrub history of each group: time and result of the last scrubs, and requested ones.
+//!
+//! Stored in the record of the group. `crate::scrub` decides from it which scrubs are due.
+//! This file reads no clock.
+//!
+//! Invariants
+//! - The end of a scrub counts once, even if it is reported again: the next order has another number.
+
+use xsan_protocol::ids::GroupId;
+use xsan_protocol::proto;
+use xsan_protocol::proto::{ScrubFindings, ScrubResult, ScrubWish};
+
+use super::command::Reply;
+use super::command_encoding::CommandError;
+use super::{ClusterState, Touched};
+
+/// The scrub history of one group.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct GroupScrubs {
+    /// End of the last light scrub, or creation of the group. 0 if unknown.
+    /// A deep scrub counts as a light one too.
+    pub light_unix_ms: u64,
+    /// End of the last deep scrub, or creation of the group. 0 if unknown.
+    pub deep_unix_ms: u64,
+    /// Result of the last light scrub. `None` if a deep scrub has ended since.
+    pub last_light: Option<ScrubResult>,
+    pub last_deep: Option<ScrubResult>,
+    /// The requested scrub. The released messages call a request a `wish`.
+    pub request: Option<ScrubWish>,
+}
+
+/// A scrub that has ended.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct ScrubEnd {
+    pub group: GroupId,
+    pub deep: bool,
+    /// The number of its order.
+    pub number: u64,
+    pub findings: ScrubFindings,
+}
+
+impl GroupScrubs {
+    /// Number of the next order: for the requested scrub, else for the periodic one of this kind.
+    pub fn order_number(&self, deep: bool) -> u64 {
+        match self.request {
+            Some(request) => request.unix_ms,
+            None if deep => self.deep_unix_ms,
+            None => self.light_unix_ms,
+        }
+    }
+
+    pub fn last(&self) -> Option<ScrubResult> {
+        self.last_light.or(self.last_deep)
+    }
+
+    /// The present findings of both kinds of scrub.
+    /// A light scrub checks less, so the other findings come from the last deep scrub.
+    pub fn found(&self) -> ScrubFindings {
+        let of = |result: Option<ScrubResult>| result.and_then(|result| result.findings);
+        let deep = of(self.last_deep).unwrap_or_default();
+        let light = of(self.last_light).unwrap_or_default();
+        ScrubFindings { differences: deep.differences.max(light.differences), ..deep }
+    }
+
+    /// Records the end of a scrub. Returns `false` if it is not the ordered one.
+    fn record(&mut self, end: &ScrubEnd, unix_ms: u64) -> bool {
+        let is_requested =
+            self.request.is_some_and(|request| request.deep == end.deep && request.unix_ms == end.number);
+        let periodic = GroupScrubs { request: None, ..*self };
+        if !is_requested && periodic.order_number(end.deep) != end.number {
+            return false;
+        }
+        // Take the reported time even if it is earlier than the last one.
+        // A clock that was ahead once would otherwise leave its time here forever.
+        // Any unused number makes the next order different.
+        let taken = [self.light_unix_ms, self.deep_unix_ms];
+        let unix_ms = (unix_ms..=u64::MAX).find(|time| !taken.contains(time)).unwrap_or(unix_ms);
+        self.light_unix_ms = unix_ms;
+        if end.deep {
+            self.deep_unix_ms = unix_ms;
+        }
+        let result = Some(ScrubResult { deep: end.deep, unix_ms, findings: Some(end.findings) });
+        (self.last_light, self.last_deep) = if end.deep { (None, result) } else { (result, self.last_deep) };
+        self.request = self.request.filter(|_| !is_requested);
+        true
+    }
+}
+
+impl ClusterState {
+    pub fn scrubs(&self, group: GroupId) -> GroupScrubs {
+        self.scrubs.get(&group).copied().unwrap_or_default()
+    }
+
+    /// A group without history has no entry, so that equal states compare as equal.
+    pub(super) fn set_scrubs(&mut self, group: GroupId, scrubs: GroupScrubs) {
+        if scrubs == GroupScrubs::default() {
+            self.scrubs.remove(&group);
+        } else {
+            self.scrubs.insert(group, scrubs);
+        }
+    }
+
+    /// Requests scrubs of the groups. Without `request`, cancels earlier ones.
+    pub(super) fn request_scrubs(
+        &mut self,
+        groups: &[GroupId],
+        request: Option<ScrubWish>,
+        touched: &mut Touched,
+    ) -> Reply {
+        let mut changed = 0;
+        for group in groups {
+            let scrubs = self.scrubs(*group);
+            if scrubs.request == request || !self.map.groups.contains_key(group) {
+                continue;
+            }
+            changed += 1;
+            // A pending deep scrub covers the light one.
+            let is_light = request.is_some_and(|request| !request.deep);
+            if is_light && scrubs.request.is_some_and(|request| request.deep) {
+                continue;
+            }
+            self.set_scrubs(*group, GroupScrubs { request, ..scrubs });
+            touched.groups.insert(*group);
+        }
+        Reply::Groups { changed, refused: 0 }
+    }
+
+    pub(super) fn end_scrubs(&mut self, ends: &[ScrubEnd], unix_ms: u64, touched: &mut Touched) -> Reply {
+        for end in ends {
+            let mut scrubs = self.scrubs(end.group);
+            if self.map.groups.contains_key(&end.group) && scrubs.record(end, unix_ms) {
+                self.set_scrubs(end.group, scrubs);
+                touched.groups.insert(end.group);
+            }
+        }
+        Reply::Done
+    }
+
+    /// Sets the last scrub of new groups to their creation, so that their first scrub is one interval later.
+    pub(super) fn count_scrubs_from(&mut self, groups: &Touched, unix_ms: u64) {
+        for group in &groups.groups {
+            let made =
+                GroupScrubs { light_unix_ms: unix_ms, deep_unix_ms: unix_ms, ..GroupScrubs::default() };
+            self.set_scrubs(*group, made);
+        }
+    }
+}
+
+impl From<&ScrubEnd> for proto::ScrubReport {
+    fn from(end: &ScrubEnd) -> Self {
+        let order = proto::ScrubOrder { group: end.group.0, deep: end.deep, number: end.number };
+        Self { order: Some(order), findings: Some(end.findings) }
+    }
+}
+
+impl TryFrom<proto::ScrubReport> for ScrubEnd {
+    type Error = CommandError;
+
+    fn try_from(report: proto::ScrubReport) -> Result<Self, CommandError> {
+        let order = report.order.ok_or(CommandError::Field { field: "order" })?;
+        let findings = report.findings.ok_or(CommandError::Field { field: "findings" })?;
+        Ok(Self { group: GroupId(order.group), deep: order.deep, number: order.number, findings })
+    }
+}

@@ -1,0 +1,384 @@
+//! Commands about snapshots and clones.
+//!
+//! A lineage is a tree of layers. A unit that a layer lacks is read from its parent.
+//! A snapshot keeps the present top layer of a volume, and the volume goes on in a new one.
+//! A clone is a volume with a new layer on top of a snapshot. So both take the same time whatever the size.
+//!
+//! How a snapshot is taken
+//! 1. `BeginSnapshot` gives the volumes new layers and freezes them: primaries with this map let their writes wait.
+//! 2. The leader waits until every data process that may serve has confirmed this map.
+//! 3. It thaws the volumes without a commit (`freeze`). The writes continue in the new layers.
+//! 4. `EndSnapshot` creates the snapshots.
+//!
+//! So the snapshots hold a write only if they hold all writes that were answered before it was sent.
+//! If a process does not confirm in time, `EndSnapshot` only ends the freeze.
+//! The layers are then as after the deletion of a snapshot.
+//!
+//! Invariants
+//! - A layer exists as long as it is the top of a volume or snapshot, or the parent of another layer.
+//! - Layers are never used again. So a stale replica never shows old data in a new layer.
+
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::{Layer, Lineage, MapVersion, VolumeId};
+use xsan_protocol::limits::{LAYERS_MAX, SNAPSHOT_NAME_BYTES_MAX};
+use xsan_protocol::map::{Access, Frozen, Limits, Merge, Volume};
+use xsan_protocol::proto::LimitsChange;
+
+use super::command::{NewClone, NewSnapshots, Reply};
+use super::error::StateError;
+use super::limits::with_own;
+use super::{ClusterState, Touched, VolumePrivate, check_name, lineage_of};
+
+/// A request for snapshots that has frozen its volumes.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Freeze {
+    pub new: NewSnapshots,
+    /// The first map with the frozen volumes.
+    pub since: MapVersion,
+}
+
+impl ClusterState {
+    /// Requests for snapshots that have not ended, oldest first.
+    pub fn freezes(&self) -> &[Freeze] {
+        &self.freezes
+    }
+
+    /// Returns the snapshots of a volume, oldest first.
+    pub fn snapshots_of(&self, volume: VolumeId) -> impl Iterator<Item = &Volume> {
+        let lineage = self.map.volumes.get(&volume).map(|volume| volume.lineage);
+        let related = lineage.into_iter().flat_map(|lineage| self.map.volumes.of_lineage(lineage));
+        related.filter(move |other| other.snapshot_of == Some(volume))
+    }
+
+    /// A number that a snapshot shares only with its copies. Its name may be used again for other content.
+    pub fn content_id(&self, snapshot: VolumeId) -> u64 {
+        match self.volumes.get(&snapshot).copied().unwrap_or_default() {
+            // The request is random, but may have taken several snapshots.
+            VolumePrivate { content_id: 0, request, .. } => request ^ u64::from(snapshot.0),
+            copy => copy.content_id,
+        }
+    }
+
+    /// Refuses a change of a snapshot.
+    pub(super) fn check_is_volume(&self, id: VolumeId) -> Result<(), StateError> {
+        match self.map.volumes.get(&id).filter(|volume| volume.snapshot_of.is_some()) {
+            Some(snapshot) => Err(StateError::SnapshotReadOnly { name: snapshot.name.clone() }),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns a volume whose name, size and layers may change: no snapshot, and not frozen.
+    pub(super) fn changeable(&self, id: VolumeId) -> Result<&Volume, StateError> {
+        self.check_is_volume(id)?;
+        let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
+        if volume.frozen.is_some() {
+            Err(StateError::VolumeFrozen { name: volume.name.clone() })
+        } else {
+            Ok(volume)
+        }
+    }
+
+    fn snapshot(&self, id: VolumeId) -> Result<(&Volume, VolumeId), StateError> {
+        let snapshot = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
+        let volume = snapshot.snapshot_of.ok_or(StateError::NotASnapshot { name: snapshot.name.clone() })?;
+        Ok((snapshot, volume))
+    }
+
+    pub(super) fn begin_snapshot(
+        &mut self,
+        new: &NewSnapshots,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let is_known = |volume: &VolumePrivate| volume.request == new.request;
+        if self.freezes.iter().any(|freeze| freeze.new.request == new.request)
+            || new.request != 0 && self.volumes.values().any(is_known)
+        {
+            return Ok(Reply::Done);
+        }
+        if self.map.volumes.len() + new.snapshots.len() > self.volumes_max() {
+            return Err(StateError::TooManyVolumes { max: self.volumes_max() });
+        }
+        // The first snapshot of a volume also lists its first layer.
+        if self.map.layers.len() + 2 * new.snapshots.len() > LAYERS_MAX {
+            return Err(StateError::TooManyLayers);
+        }
+        for (index, (id, name)) in new.snapshots.iter().enumerate() {
+            let volume = self.changeable(*id)?;
+            self.check_no_task(volume)?;
+            let full = format!("{}@{name}", volume.name);
+            if name.len() > SNAPSHOT_NAME_BYTES_MAX || check_name("snapshot", name).is_err() {
+                return Err(StateError::SnapshotNameInvalid { name: full });
+            }
+            if new.snapshots[..index].iter().any(|(other, _)| other == id) {
+                return Err(StateError::VolumeTwice { name: volume.name.clone() });
+            }
+            if self.map.volume_named(&full).is_some() {
+                return Err(StateError::SnapshotExists { name: full });
+            }
+        }
+        let ids = 2 * new.snapshots.len() as u32 + 1;
+        self.map.layer_end.0.checked_add(ids).ok_or(StateError::IdsUsedUp { what: "layer" })?;
+        let since = self.next_version();
+        for (id, _) in &new.snapshots {
+            let frozen = Frozen { since, snapshot: self.new_layer() };
+            let Volume { lineage, top: below, .. } = self.map.volumes[id];
+            let top = self.add_layer(lineage, below, touched);
+            let volume = self.map.volumes.get_mut(id).expect("`changeable` has found it");
+            (volume.top, volume.frozen) = (top, Some(frozen));
+            touched.volumes.insert(*id);
+        }
+        self.on_snapshot_begun(new.request);
+        self.freezes.push(Freeze { new: new.clone(), since });
+        Ok(Reply::Done)
+    }
+
+    /// Ends a request for snapshots. Does nothing if it has ended already.
+    pub(super) fn end_snapshot(
+        &mut self,
+        request: u64,
+        taken: bool,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let Some(index) = self.freezes.iter().position(|freeze| freeze.new.request == request) else {
+            return Ok(Reply::Done);
+        };
+        let count = self.freezes[index].new.snapshots.len() as u32;
+        let has_ids = self.next.volume.0.checked_add(count).is_some();
+        let freeze = self.freezes.remove(index);
+        for (id, name) in &freeze.new.snapshots {
+            if taken && has_ids {
+                self.add_snapshot(*id, name, &freeze.new, touched);
+            }
+            self.map.volumes.get_mut(id).expect("a frozen volume is not deleted").frozen = None;
+            touched.volumes.insert(*id);
+        }
+        Ok(Reply::Done)
+    }
+
+    fn add_snapshot(&mut self, of: VolumeId, name: &str, new: &NewSnapshots, touched: &mut Touched) {
+        let id = self.next.volume;
+        self.next.volume = VolumeId(id.0 + 1);
+        self.map.lineage_end = lineage_of(self.next.volume);
+        let volume = &self.map.volumes[&of];
+        let snapshot = Volume {
+            id,
+            name: format!("{}@{name}", volume.name),
+            layer: volume.frozen.expect("the request has frozen it").snapshot,
+            top: self.map.frozen_layer(volume).expect("no merge removes this layer"),
+            created_unix_ms: new.created_unix_ms,
+            attached_nodes: Vec::new(),
+            attached_as: Vec::new(),
+            access: Access::default(),
+            owner: String::new(),
+            limits: Limits::default(),
+            snapshot_of: Some(of),
+            cloned_from: None,
+            frozen: None,
+            libvirt_pool: String::new(),
+            last_home: None,
+            last_opener: None,
+            has_id_serial: self.has_id_serials(),
+            erasing_since: None,
+            ..volume.clone()
+        };
+        self.map.volumes.insert(id, snapshot);
+        let (request, content_id) = (new.request, new.content_id);
+        self.volumes.insert(
+            id,
+            VolumePrivate {
+                request,
+                content_id,
+                ends_clean: self.ends_clean(of),
+                ..VolumePrivate::default()
+            },
+        );
+        self.on_snapshot_taken(request, id);
+        touched.volumes.insert(id);
+    }
+
+    /// Takes the next unused layer.
+    pub(super) fn new_layer(&mut self) -> Layer {
+        let layer = self.map.layer_end.max(Layer(1));
+        self.map.layer_end = Layer(layer.0 + 1);
+        layer
+    }
+
+    /// Adds a layer on top of `below`.
+    fn add_layer(&mut self, lineage: Lineage, below: Layer, touched: &mut Touched) -> Layer {
+        // Lineages without snapshots list no layer.
+        self.map.layers.entry((lineage, below)).or_insert(None);
+        let layer = self.new_layer();
+        self.map.layers.insert((lineage, layer), Some(below));
+        touched.lineages.insert(lineage);
+        layer
+    }
+
+    /// Removes a layer that nothing uses any more, with all such layers below it.
+    pub(super) fn drop_layer(&mut self, lineage: Lineage, layer: Layer, touched: &mut Touched) {
+        let mut next = Some(layer);
+        while let Some(layer) = next {
+            let is_top = self.map.volumes.of_lineage(lineage).any(|volume| volume.top == layer);
+            let mut above = self.map.layers.range((lineage, layer)..=(lineage, Layer(u32::MAX)));
+            if is_top || above.any(|(_, parent)| *parent == Some(layer)) {
+                return;
+            }
+            // Lineages without snapshots list no layer.
+            let Some(parent) = self.map.layers.remove(&(lineage, layer)) else { return };
+            touched.lineages.insert(lineage);
+            next = parent;
+        }
+    }
+
+    /// Removes a layer whose units have moved into the one below. Does nothing if the merge has changed.
+    pub(super) fn drop_merged(&mut self, lineage: Lineage, merge: Merge, touched: &mut Touched) -> Reply {
+        if self.map.merge_of(lineage) != Some(merge) {
+            return Reply::Done;
+        }
+        self.map.layers.remove(&(lineage, merge.from));
+        let above = self.map.layers.range((lineage, merge.from)..=(lineage, Layer(u32::MAX)));
+        let above = above.filter(|(_, parent)| **parent == Some(merge.from));
+        let above: Vec<_> = above.map(|(key, _)| *key).collect();
+        self.map.layers.extend(above.into_iter().map(|key| (key, Some(merge.into))));
+        let is_above = |volume: &Volume| (volume.lineage, volume.top) == (lineage, merge.from);
+        self.map.volumes.change_where(is_above, |volume| {
+            volume.top = merge.into;
+            touched.volumes.insert(volume.id);
+        });
+        touched.lineages.insert(lineage);
+        Reply::Done
+    }
+
+    pub(super) fn clone_snapshot(
+        &mut self,
+        new: &NewClone,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        self.check_volume_name(&new.name)?;
+        if let Some(volume) = self.map.volume_named(&new.name) {
+            let same = self.volumes.get(&volume.id).is_some_and(|private| private.request == new.request);
+            let exists = StateError::VolumeExists { name: new.name.clone() };
+            return if same { Ok(Reply::Volume(Box::new(volume.clone()))) } else { Err(exists) };
+        }
+        let (snapshot, origin) = self.snapshot(new.snapshot)?;
+        let snapshot = snapshot.clone();
+        if self.map.volumes.len() >= self.volumes_max() {
+            return Err(StateError::TooManyVolumes { max: self.volumes_max() });
+        }
+        if self.map.layers.len() >= LAYERS_MAX {
+            return Err(StateError::TooManyLayers);
+        }
+        self.check_pool_size(&new.name, snapshot.size_bytes, None)?;
+        let id = self.next.volume;
+        let next = VolumeId(id.0.checked_add(1).ok_or(StateError::IdsUsedUp { what: "volume" })?);
+        self.map.layer_end.0.checked_add(2).ok_or(StateError::IdsUsedUp { what: "layer" })?;
+        self.next.volume = next;
+        self.map.lineage_end = lineage_of(next);
+        let top = self.add_layer(snapshot.lineage, snapshot.top, touched);
+        // A clone follows the policy of its origin, and has its limits. A minimum of the origin alone stays there.
+        let source = &self.map.volumes[&origin];
+        let private = self.volumes.get(&origin).copied().unwrap_or_default();
+        let own_limits = match self.feature_level() >= FeatureLevel::HOLDS {
+            true => LimitsChange { iops_min: None, ..private.own_limits },
+            false => LimitsChange::default(),
+        };
+        let limits =
+            with_own(self.policy(&source.policy).map(|policy| policy.limits).unwrap_or_default(), own_limits);
+        let volume = Volume {
+            id,
+            name: new.name.clone(),
+            layer: top,
+            top,
+            durability: source.durability,
+            policy: source.policy.clone(),
+            created_unix_ms: new.created_unix_ms,
+            attached_nodes: Vec::new(),
+            attached_as: Vec::new(),
+            access: source.access,
+            owner: String::new(),
+            limits,
+            snapshot_of: None,
+            cloned_from: Some(snapshot.id),
+            libvirt_pool: String::new(),
+            last_home: None,
+            last_opener: None,
+            has_id_serial: self.has_id_serials(),
+            ..snapshot
+        };
+        self.map.volumes.insert(id, volume.clone());
+        let own = VolumePrivate {
+            request: new.request,
+            follows_policy: private.follows_policy,
+            own_durability: private.own_durability,
+            own_replica_count: private.own_replica_count,
+            own_limits,
+            ends_clean: self.ends_clean(new.snapshot),
+            ..VolumePrivate::default()
+        };
+        self.volumes.insert(id, own);
+        self.earlier.extend(self.earlier.get(&origin).cloned().map(|earlier| (id, earlier)));
+        touched.volumes.insert(id);
+        Ok(Reply::Volume(Box::new(volume)))
+    }
+
+    /// Gives a volume the content and the size of one of its snapshots.
+    pub(super) fn roll_back(&mut self, id: VolumeId, touched: &mut Touched) -> Result<Reply, StateError> {
+        let (snapshot, volume) = self.snapshot(id)?;
+        let (below, size_bytes) = (snapshot.top, snapshot.size_bytes);
+        let present = self.changeable(volume)?;
+        self.check_not_held(present, 0)?;
+        self.check_no_running_task(present)?;
+        if !present.attached_nodes.is_empty() {
+            let nodes = self.attached(present);
+            return Err(StateError::VolumeAttached { name: present.name.clone(), nodes });
+        }
+        let (lineage, dropped) = (present.lineage, present.top);
+        self.map.layer_end.0.checked_add(3).ok_or(StateError::IdsUsedUp { what: "layer" })?;
+        if self.map.layers.len() >= LAYERS_MAX {
+            return Err(StateError::TooManyLayers);
+        }
+        let top = self.add_layer(lineage, below, touched);
+        let present = self.map.volumes.get_mut(&volume).expect("`changeable` has found it");
+        // With another name in requests, late writes of earlier clients are refused.
+        (present.top, present.layer, present.size_bytes) = (top, top, size_bytes);
+        present.erasing_since = None;
+        let reply = Reply::Volume(Box::new(present.clone()));
+        // A guest on a host that was cut off must not continue with other content.
+        self.locks.remove(&volume);
+        self.volumes.entry(volume).or_default().ends_clean = self.ends_clean(id);
+        self.on_rolled_back(volume);
+        touched.volumes.insert(volume);
+        self.drop_layer(lineage, dropped, touched);
+        Ok(reply)
+    }
+
+    /// Detaches a clone from its snapshot. Both keep their data: a layer stays as long as one of them uses it.
+    pub(super) fn flatten(&mut self, id: VolumeId, touched: &mut Touched) -> Result<Reply, StateError> {
+        self.changeable(id)?;
+        let volume = self.map.volumes.get_mut(&id).expect("`changeable` has found it");
+        if volume.cloned_from.take().is_some() {
+            touched.volumes.insert(id);
+        }
+        Ok(Reply::Volume(Box::new(volume.clone())))
+    }
+
+    /// Why a volume or snapshot cannot be deleted, besides clients that have it open.
+    pub(super) fn check_unused(&self, volume: &Volume) -> Result<(), StateError> {
+        if volume.frozen.is_some() {
+            return Err(StateError::VolumeFrozen { name: volume.name.clone() });
+        }
+        let snapshots: Vec<String> = self.snapshots_of(volume.id).map(|other| other.name.clone()).collect();
+        if !snapshots.is_empty() {
+            return Err(StateError::HasSnapshots { name: volume.name.clone(), snapshots });
+        }
+        let clones = self.map.volumes.of_lineage(volume.lineage);
+        let clones = clones.filter(|other| other.cloned_from == Some(volume.id));
+        let clones: Vec<String> = clones.map(|other| other.name.clone()).collect();
+        if clones.is_empty() {
+            return Ok(());
+        }
+        Err(StateError::HasClones { name: volume.name.clone(), clones })
+    }
+}
+
+#[cfg(test)]
+mod tests;

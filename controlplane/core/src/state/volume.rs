@@ -1,0 +1,340 @@
+//! Commands about volumes.
+//!
+//! The first volume with some placement (replica count, media, spread) also creates the pool for it.
+//! The leader removes a pool that has been unused for a while.
+
+use std::collections::BTreeSet;
+
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::{Epoch, Incarnation, Layer, NodeId, PoolId, VolumeId};
+use xsan_protocol::limits::{POOLS_MAX, REPLICAS_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX, VOLUMES_MAX_OLD};
+use xsan_protocol::map::{Group, Member, Pool, Volume};
+use xsan_protocol::placement::{self, Placement, PlacementError};
+use xsan_protocol::proto::command::RemovePool;
+use xsan_protocol::units::SECTOR_SIZE;
+
+use super::command::{NewVolume, Reply};
+use super::error::StateError;
+use super::policy::places_alike;
+use super::{ClusterState, Touched, VolumePrivate, check_name, lineage_of};
+
+impl ClusterState {
+    pub(super) fn create_volume(
+        &mut self,
+        new: &NewVolume,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        self.check_volume_name(&new.name)?;
+        if !new.policy.is_empty() {
+            check_name("policy", &new.policy)?;
+        }
+        check_size(&new.name, new.size_bytes)?;
+        let new = &self.with_policy_of_pool(new);
+        if let Some(volume) = self.map.volume_named(&new.name) {
+            let same = self.volumes.get(&volume.id).is_some_and(|private| private.request == new.request);
+            let exists = StateError::VolumeExists { name: new.name.clone() };
+            return if same { Ok(Reply::Volume(Box::new(volume.clone()))) } else { Err(exists) };
+        }
+        if self.map.volumes.len() >= self.volumes_max() {
+            return Err(StateError::TooManyVolumes { max: self.volumes_max() });
+        }
+        self.check_pool_size(&new.name, new.size_bytes, None)?;
+        let id = self.next.volume;
+        let next = VolumeId(id.0.checked_add(1).ok_or(StateError::IdsUsedUp { what: "volume" })?);
+        let first = self.first_values(new);
+        let pool = self.pool_for(&first.pool, touched)?;
+        self.count_scrubs_from(touched, new.created_unix_ms);
+        self.next.volume = next;
+        self.map.lineage_end = lineage_of(next);
+        let volume = Volume {
+            id,
+            name: new.name.clone(),
+            lineage: lineage_of(id),
+            layer: Layer(0),
+            size_bytes: new.size_bytes,
+            pool,
+            durability: first.durability,
+            policy: first.policy,
+            created_unix_ms: new.created_unix_ms,
+            attached_nodes: Vec::new(),
+            limits: first.limits,
+            top: Layer(0),
+            snapshot_of: None,
+            cloned_from: None,
+            frozen: None,
+            attached_as: Vec::new(),
+            access: new.access,
+            owner: String::new(),
+            libvirt_pool: String::new(),
+            last_home: None,
+            last_opener: None,
+            has_id_serial: self.has_id_serials(),
+            erasing_since: None,
+        };
+        self.map.volumes.insert(id, volume.clone());
+        self.volumes.insert(
+            id,
+            VolumePrivate {
+                request: new.request,
+                ends_clean: self.feature_level() >= FeatureLevel::HOLDS,
+                ..first.private
+            },
+        );
+        touched.volumes.insert(id);
+        Ok(Reply::Volume(Box::new(volume)))
+    }
+
+    /// Whether a volume that gets its name now has a serial number that no other has.
+    pub(super) fn has_id_serials(&self) -> bool {
+        self.feature_level() >= FeatureLevel::HOLDS
+    }
+
+    /// Maximum number of volumes and snapshots.
+    pub(super) fn volumes_max(&self) -> usize {
+        if self.map.feature_level < FeatureLevel::POLICIES { VOLUMES_MAX_OLD } else { VOLUMES_MAX }
+    }
+
+    /// Returns the pool with the properties of `wanted`. Creates it with all its groups on first use.
+    pub(super) fn pool_for(&mut self, wanted: &Pool, touched: &mut Touched) -> Result<PoolId, StateError> {
+        let replica_count = wanted.replica_count;
+        if replica_count == 0 || usize::from(replica_count) > REPLICAS_MAX {
+            return Err(StateError::ReplicaCountInvalid { replica_count });
+        }
+        if let Some(pool) = self.map.pools.values().find(|pool| places_alike(pool, wanted)) {
+            return Ok(pool.id);
+        }
+        if self.feature_level() >= FeatureLevel::HOLDS && self.map.pools.len() >= POOLS_MAX {
+            return Err(StateError::TooManyPools);
+        }
+        let id = self.next.pool;
+        let next = PoolId(id.0.checked_add(1).ok_or(StateError::IdsUsedUp { what: "pool" })?);
+        let pool = Pool { id, ..wanted.clone() };
+        let placed = self.place(&pool).map_err(|error| StateError::Placement { error })?;
+        self.next.pool = next;
+        self.map.pools.insert(id, pool);
+        touched.pools.insert(id);
+        for placement in placed {
+            let members: Vec<_> =
+                placement.replicas.iter().map(|replica| self.first_member(*replica)).collect();
+            let primary = members.first().map(|member| member.node);
+            self.insert_group(
+                Group {
+                    id: placement.group,
+                    epoch: Epoch(1),
+                    primary,
+                    members,
+                    former: Vec::new(),
+                    dropped: Vec::new(),
+                },
+                touched,
+            );
+        }
+        Ok(id)
+    }
+
+    /// The pools that no volume and no move uses.
+    pub fn unused_pools(&self) -> BTreeSet<PoolId> {
+        let mut unused: BTreeSet<PoolId> = self.map.pools.keys().copied().collect();
+        let of_moves = self.map.moves.values().map(|one| one.pool);
+        for pool in self.map.volumes.values().map(|volume| volume.pool).chain(of_moves) {
+            unused.remove(&pool);
+        }
+        unused
+    }
+
+    /// Removes a pool, unless it is in use again. The data processes then empty the replicas of its groups.
+    pub(super) fn remove_pool(
+        &mut self,
+        remove: &RemovePool,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let unused = self.unused_pools().into_iter().find(|pool| u32::from(pool.0) == remove.pool);
+        let Some(pool) = unused else { return Ok(Reply::Done) };
+        touched.pools.insert(pool);
+        for group in self.map.remove_pool(pool) {
+            self.primary_since.remove(&group);
+            self.scrubs.remove(&group);
+            touched.groups.insert(group);
+            let damaged =
+                self.nodes.iter_mut().filter_map(|(id, node)| node.damaged.remove(&group).then_some(*id));
+            touched.nodes.extend(damaged);
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Places the groups of a new pool on the devices that it wants. If there are too few, it takes all devices.
+    fn place(&self, pool: &Pool) -> Result<Vec<Placement>, PlacementError> {
+        let all = self.candidates(&BTreeSet::new());
+        let mut suited = all.clone();
+        for candidate in &mut suited {
+            let data = self.map.nodes.get(&candidate.node).and_then(|node| node.data.as_ref());
+            let known = &data.expect("candidates have a data process").stores;
+            candidate.stores.retain(|(id, _)| {
+                known.iter().any(|store| store.id == *id && pool.media.includes(&store.media))
+            });
+        }
+        placement::place(pool, &suited, self.feature_level())
+            .or_else(|_| placement::place(pool, &all, self.feature_level()))
+    }
+
+    /// An acting member of a new, empty group.
+    fn first_member(&self, replica: placement::Replica) -> Member {
+        let data = self.map.nodes.get(&replica.node).and_then(|node| node.data.as_ref());
+        let data = data.expect("candidates have a data process");
+        Member {
+            node: replica.node,
+            store: replica.store,
+            // Placement relies on it that no group names a process before its stores are open.
+            // Such a member counts as restarted once they are.
+            incarnation: if data.opens_stores { Incarnation(0) } else { data.incarnation },
+            boot_id: data.boot_id,
+            learner: false,
+            damaged: false,
+        }
+    }
+
+    /// `shrinker`: the run of a guest whose hold does not refuse a smaller size, or 0. `None`: it is refused.
+    pub(super) fn resize_volume(
+        &mut self,
+        name: &str,
+        size_bytes: u64,
+        shrinker: Option<u64>,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        check_size(name, size_bytes)?;
+        if let Some(volume) = self.map.volume_named(name).filter(|volume| size_bytes < volume.size_bytes) {
+            self.check_not_held(volume, shrinker.unwrap_or_default())?;
+        }
+        // The first release shrinks attached volumes. Nodes of both releases must reach the same state.
+        if self.feature_level() >= FeatureLevel::SPACE {
+            self.check_shrink(name, size_bytes)?;
+        }
+        if let Some(volume) = self.map.volume_named(name) {
+            self.changeable(volume.id)?;
+            self.check_no_task(volume)?;
+            if size_bytes > volume.size_bytes && volume.erasing_since.is_some() {
+                return Err(StateError::VolumeErasing { name: name.to_owned() });
+            }
+            self.check_pool_size(name, size_bytes, Some(volume.id))?;
+            self.check_parent_size(volume, size_bytes)?;
+        }
+        let volume = self.volume_mut(name)?;
+        if size_bytes < volume.size_bytes && shrinker.is_none() {
+            let (old_bytes, new_bytes) = (volume.size_bytes, size_bytes);
+            return Err(StateError::ShrinkLosesData { name: name.to_owned(), old_bytes, new_bytes });
+        }
+        if size_bytes != volume.size_bytes {
+            volume.size_bytes = size_bytes;
+            touched.volumes.insert(volume.id);
+        }
+        let volume = volume.clone();
+        self.set_grown(volume.id, false, touched);
+        Ok(Reply::Volume(Box::new(volume)))
+    }
+
+    /// Refuses to shrink an attached volume: its clients would still use the space behind the new end.
+    ///
+    /// `api` calls this at every feature level, on a state that may be slightly outdated.
+    pub fn check_shrink(&self, name: &str, size_bytes: u64) -> Result<(), StateError> {
+        let shrinks = |volume: &&Volume| size_bytes < volume.size_bytes && !volume.attached_nodes.is_empty();
+        match self.map.volume_named(name).filter(shrinks) {
+            Some(volume) => {
+                Err(StateError::ShrinkAttached { name: name.to_owned(), nodes: self.attached(volume) })
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Names of the nodes where clients have the volume open.
+    pub fn attached(&self, volume: &Volume) -> Vec<String> {
+        volume.attached_nodes.iter().map(|node| self.node_name(*node)).collect()
+    }
+
+    pub fn node_name(&self, node: NodeId) -> String {
+        self.map.nodes.get(&node).map_or_else(|| node.to_string(), |known| known.name.clone())
+    }
+
+    pub(super) fn delete_volume(&mut self, id: VolumeId, touched: &mut Touched) -> Result<Reply, StateError> {
+        let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
+        self.check_not_held(volume, 0)?;
+        self.check_no_running_task(volume)?;
+        if !volume.attached_nodes.is_empty() {
+            let nodes = self.attached(volume);
+            return Err(StateError::VolumeAttached { name: volume.name.clone(), nodes });
+        }
+        self.check_unused(volume)?;
+        self.check_no_files(&volume.libvirt_pool)?;
+        let (lineage, top) = (volume.lineage, volume.top);
+        self.map.volumes.remove(&id);
+        self.volumes.remove(&id);
+        self.locks.remove(&id);
+        self.holds.remove(&id);
+        self.earlier.remove(&id);
+        self.forget_tasks_of(id);
+        self.drop_layer(lineage, top, touched);
+        self.drop_move(lineage, touched);
+        touched.volumes.insert(id);
+        Ok(Reply::Done)
+    }
+
+    /// Refuses to rename an attached volume: its clients would not find it again after a lost connection.
+    pub(super) fn rename_volume(
+        &mut self,
+        id: VolumeId,
+        name: &str,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        self.check_volume_name(name)?;
+        let volume = self.changeable(id)?;
+        if !volume.libvirt_pool.is_empty() {
+            // The parent of a pool is no file itself.
+            check_name("volume", name)?;
+        }
+        if volume.name == name {
+            return Ok(Reply::Volume(Box::new(volume.clone())));
+        }
+        if self.map.volume_named(name).is_some() {
+            return Err(StateError::VolumeExists { name: name.to_owned() });
+        }
+        self.check_pool_size(name, volume.size_bytes, Some(id))?;
+        std::iter::once(volume)
+            .chain(self.snapshots_of(id))
+            .try_for_each(|one| self.check_not_held(one, 0).and_then(|()| self.check_no_running_task(one)))?;
+        let is_open = |volume: &&Volume| !volume.attached_nodes.is_empty();
+        if let Some(open) = std::iter::once(volume).chain(self.snapshots_of(id)).find(is_open) {
+            let nodes = self.attached(open);
+            return Err(StateError::RenameAttached { name: open.name.clone(), nodes });
+        }
+        let snapshots: Vec<VolumeId> = self.snapshots_of(id).map(|snapshot| snapshot.id).collect();
+        for snapshot in snapshots {
+            let mut snapshot = self.map.volumes[&snapshot].clone();
+            let (_, own) = snapshot.name.split_once('@').expect("a snapshot has a name behind its volume's");
+            (snapshot.name, snapshot.has_id_serial) = (format!("{name}@{own}"), self.has_id_serials());
+            touched.volumes.insert(snapshot.id);
+            self.map.volumes.insert(snapshot.id, snapshot);
+        }
+        let mut volume = self.map.volumes[&id].clone();
+        name.clone_into(&mut volume.name);
+        volume.has_id_serial = self.has_id_serials();
+        touched.volumes.insert(id);
+        self.map.volumes.insert(id, volume.clone());
+        Ok(Reply::Volume(Box::new(volume)))
+    }
+
+    pub(super) fn volume_mut(&mut self, name: &str) -> Result<&mut Volume, StateError> {
+        let found = self.map.volume_named(name).map(|volume| volume.id);
+        let found = found.and_then(|id| self.map.volumes.get_mut(&id));
+        found.ok_or_else(|| StateError::VolumeNotFound { name: name.to_owned() })
+    }
+}
+
+fn check_size(name: &str, size_bytes: u64) -> Result<(), StateError> {
+    // A program creates a file first, and gives it a size afterwards.
+    let min = if name.contains('/') { 0 } else { u64::from(SECTOR_SIZE) };
+    let valid =
+        (min..=VOLUME_BYTES_MAX).contains(&size_bytes) && size_bytes.is_multiple_of(u64::from(SECTOR_SIZE));
+    if valid { Ok(()) } else { Err(StateError::SizeInvalid { name: name.to_owned(), size_bytes }) }
+}
+
+#[cfg(test)]
+mod tests;

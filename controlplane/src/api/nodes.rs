@@ -1,0 +1,110 @@
+//! Answers requests about nodes: their status, maintenance, removal and joins.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use xsan_control_core::state::command::{Command, Reply};
+use xsan_protocol::ids::NodeId;
+use xsan_protocol::proto;
+
+use super::error::ApiError;
+use super::{Context, find_node};
+use crate::observe::plans::{self, Planned};
+use crate::observe::status;
+use crate::observe::survey::Survey;
+
+/// How long to wait until another node has the vote of a node in maintenance, and leads.
+const HAND_OVER_WAIT: Duration = Duration::from_secs(8);
+
+pub async fn get(context: &Context, request: proto::GetNodeRequest) -> Result<proto::NodeStatus, ApiError> {
+    let id = find_node(&context.handle.state(), &request.name)?.id;
+    let nodes = status::cluster(&Survey::take(context).await).nodes;
+    let found = nodes.into_iter().find(|status| status.node.as_ref().is_some_and(|node| node.id == id.0));
+    found.ok_or(ApiError::NodeNotFound { name: request.name })
+}
+
+/// # Errors
+/// 111 `MaintenanceStopsIo`, 106 `NodeNotFound`.
+pub async fn set_maintenance(
+    context: &Context,
+    request: proto::SetMaintenanceRequest,
+) -> Result<proto::NodePlan, ApiError> {
+    let survey = Survey::take(context).await;
+    let node = find_node(&survey.state, &request.node)?;
+    let planned = plans::maintenance(&survey, node, &request);
+    let plan = carry_out(context, &survey, planned, request.dry_run).await?;
+    if !request.on || request.dry_run || !survey.serves(node.id) || plans::has_majority(&survey, node, false)
+    {
+        return Ok(plan);
+    }
+    if request.force && !plans::has_majority(&survey, node, true) {
+        return Ok(plan);
+    }
+    // The operator stops the node next, so its vote must have moved by then.
+    let deadline = Instant::now() + HAND_OVER_WAIT;
+    while Instant::now() < deadline {
+        sleep(HAND_OVER_WAIT / 40).await;
+        let now = Survey::take(context).await;
+        let is_free = |node| {
+            now.leader != NodeId(0)
+                && now.leader != NodeId(plan.node)
+                && plans::has_majority(&now, node, false)
+        };
+        if now.state.map().nodes.get(&node.id).is_none_or(is_free) {
+            return Ok(plan);
+        }
+    }
+    if request.force {
+        return Ok(plan);
+    }
+    if !survey.state.is_in_maintenance(node.id) {
+        context.propose(Command::SetMaintenance { node: node.id, on: false, force: false }).await?;
+    }
+    Err(ApiError::Refused(plans::vote_needed(node)))
+}
+
+/// # Errors
+/// 112 `NodeNeeded`: also if more groups would be lost than the operator agreed to.
+/// 113 `LastNode`, 114 `NodeIsUp`, 106 `NodeNotFound`.
+pub async fn remove(
+    context: &Context,
+    request: proto::RemoveNodeRequest,
+) -> Result<proto::NodePlan, ApiError> {
+    let survey = Survey::take(context).await;
+    let planned = plans::removal(&survey, find_node(&survey.state, &request.node)?, &request);
+    carry_out(context, &survey, planned, request.dry_run).await
+}
+
+/// # Errors
+/// 2 `InvalidArgument`: the capacity is 0.
+pub async fn plan_join(
+    context: &Context,
+    request: proto::PlanJoinRequest,
+) -> Result<proto::NodePlan, ApiError> {
+    if request.capacity_bytes == 0 {
+        return Err(ApiError::Invalid { field: "capacity_bytes", object: "a new node".to_owned() });
+    }
+    plans::plan_join(&Survey::take(context).await, request).map_err(ApiError::Refused)
+}
+
+/// Proposes `command`. A dry run only returns the plan, with a refusal if there is one.
+async fn carry_out(
+    context: &Context,
+    survey: &Survey,
+    Planned { command, mut plan, refusal }: Planned,
+    dry_run: bool,
+) -> Result<proto::NodePlan, ApiError> {
+    if dry_run {
+        let refusal = refusal.or_else(|| match (*survey.state).clone().apply(&command).0 {
+            Reply::Refused(refusal) => Some(refusal),
+            _ => None,
+        });
+        plan.refusal = refusal.as_ref().map(proto::ErrorDetail::from);
+        return Ok(plan);
+    }
+    if let Some(refusal) = refusal {
+        return Err(ApiError::Refused(refusal));
+    }
+    context.propose(command).await?;
+    Ok(plan)
+}
