@@ -10,6 +10,7 @@
 
 mod hosts;
 mod nodes;
+mod tasks;
 mod volumes;
 
 use std::collections::HashMap;

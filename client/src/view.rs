@@ -18,6 +18,7 @@ pub mod policy;
 pub mod scrub;
 pub mod snapshot;
 pub mod stats;
+pub mod task;
 pub mod vm;
 pub mod volume;
 

@@ -22,6 +22,7 @@ fn errno(object: &str, error: &ClientError) -> Errno {
         Code::VolumeExists | Code::AlreadyExists => libc::EEXIST,
         Code::VolumeNotFound | Code::NotFound => libc::ENOENT,
         Code::VolumeAttached | Code::HasSnapshots | Code::HasClones | Code::Busy => libc::EBUSY,
+        Code::TaskRunning | Code::VolumeIncomplete | Code::VolumeErasing => libc::EBUSY,
         Code::PoolFull | Code::StorageFull => libc::ENOSPC,
         Code::InvalidArgument => libc::EINVAL,
         Code::TooManyLocks => libc::ENOLCK,

@@ -82,6 +82,8 @@ mod space;
 mod start;
 #[path = "process/status.rs"]
 mod status;
+#[path = "process/tasks.rs"]
+mod tasks;
 #[path = "process/tools.rs"]
 mod tools;
 #[path = "process/usage.rs"]

@@ -57,12 +57,11 @@ pub enum Failure {
         path: String,
         source: ChangesError,
     },
-    /// Some of the changes in a file were written to the volume.
-    ImportIncomplete {
+    /// An import or restore has failed after it had changed its volume.
+    Unfinished {
         volume: String,
-        /// The snapshot that the changes build on. Empty: the volume was empty.
-        base: String,
-        source: Box<Failure>,
+        left: Left,
+        cause: Box<Failure>,
     },
     /// A disk image could not be imported or exported.
     Image(ImageError),
@@ -99,6 +98,19 @@ pub enum Failure {
         node: String,
         source: ClientError,
     },
+}
+
+/// The state in which a failed import or restore has left its volume.
+#[derive(Clone, Copy, Debug)]
+pub enum Left {
+    Deleted,
+    RolledBack,
+    /// It refuses clients.
+    Incomplete,
+    /// It has a part of the content, and a cluster without tasks does not know that.
+    Unprotected,
+    /// The cluster has not confirmed the end of the task.
+    Unknown,
 }
 
 impl From<ClientError> for Failure {
@@ -145,9 +157,18 @@ impl fmt::Display for Failure {
             }
             Self::Disk { volume, source } => write!(f, "volume {volume}: {source}"),
             Self::Changes { path, source } => write!(f, "{path}: {source}"),
-            Self::ImportIncomplete { volume, source, .. } => {
-                write!(f, "{source}; volume {volume} has only a part of the changes")
-            }
+            Self::Unfinished { volume, left, cause } => match left {
+                Left::Deleted => write!(f, "{cause}; the new volume {volume} was deleted again"),
+                Left::RolledBack => {
+                    write!(
+                        f,
+                        "{cause}; volume {volume} was rolled back to the snapshot that the changes build on"
+                    )
+                }
+                Left::Incomplete => write!(f, "{cause}; volume {volume} is incomplete, and refuses clients"),
+                Left::Unprotected => write!(f, "{cause}; volume {volume} has only a part of its new content"),
+                Left::Unknown => write!(f, "{cause}; volume {volume} may be incomplete"),
+            },
             Self::ContentDiffers { volume, why, .. } => {
                 write!(f, "volume {volume} {why}; nothing was changed")
             }
@@ -191,7 +212,7 @@ impl Failure {
             }
             Self::Changes { source: ChangesError::Io(_), .. } => Code::FileUnusable,
             Self::Changes { .. } => Code::FileInvalid,
-            Self::ImportIncomplete { source, .. } => source.code(),
+            Self::Unfinished { cause, .. } => cause.code(),
             Self::ContentDiffers { .. } | Self::OtherBase { .. } => Code::ContentDiffers,
             Self::NotUpgraded { .. } => Code::UpgradeUnfinished,
             Self::RemovalCancelled { .. } | Self::PolicyNotFound { .. } | Self::PoolNotFound { .. } => {
@@ -235,11 +256,12 @@ impl Failure {
             Self::Cluster { .. } if self.is_uncertain() => {
                 "check whether the change was made before you try again; without a quorum, it may still be made later"
             }
-            Self::ImportIncomplete { base, .. } if base.is_empty() => {
-                "remove the cause, delete the volume, and import into a new one"
+            Self::Unfinished { left: Left::Deleted | Left::RolledBack, cause, .. } => cause.remedy(),
+            Self::Unfinished { left: Left::Incomplete | Left::Unknown, .. } => {
+                "remove the cause, then repeat the command; xsan-cli task list shows the state of the volume"
             }
-            Self::ImportIncomplete { .. } => {
-                "remove the cause, roll the volume back to its last snapshot, and import again"
+            Self::Unfinished { left: Left::Unprotected, .. } => {
+                "remove the cause; then repeat import with --overwrite, or import-diff after a rollback or into a new volume"
             }
             Self::OtherBase { .. } => {
                 "import the files of one series in order; if you know that the content is the same, give --trust-base"
@@ -287,7 +309,7 @@ impl Failure {
             Self::PoolNotFound { name } => format!("libvirt pool {name}"),
             Self::Image(error) => error.object(),
             Self::Disk { volume, .. }
-            | Self::ImportIncomplete { volume, .. }
+            | Self::Unfinished { volume, .. }
             | Self::ContentDiffers { volume, .. } => format!("volume {volume}"),
             Self::OtherBase { snapshot, .. } => format!("snapshot {snapshot}"),
             Self::Changes { path, .. } => format!("file {path}"),
@@ -337,7 +359,10 @@ pub fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, 
         .enable_all()
         .build()
         .map_err(Failure::System)?;
-    runtime.block_on(work)
+    let result = runtime.block_on(work);
+    // A thread may still wait for a pipe.
+    runtime.shutdown_background();
+    result
 }
 
 #[cfg(test)]

@@ -11,7 +11,9 @@ use std::time::Instant;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::support::wait::{Look, until};
 
-use crate::{backups, basics, clients, errors, images, limits, policies, snapshots, status, usage, writers};
+use crate::{
+    backups, basics, clients, errors, images, limits, policies, snapshots, status, tasks, usage, writers,
+};
 
 /// A case and its name.
 type Case = (&'static str, fn(&Cluster));
@@ -33,6 +35,19 @@ fn on_one_node() {
         images::an_interrupted_import_deletes_its_volume,
     ];
     run(1, cases);
+}
+
+#[test]
+fn tasks_on_two_nodes() {
+    let cases: &[Case] = cases![
+        tasks::a_writer_in_the_middle_of_a_restore_is_refused,
+        tasks::a_killed_import_leaves_an_incomplete_volume_and_can_be_repeated,
+        tasks::a_killed_restore_can_be_repeated,
+        tasks::a_cancelled_command_stops_and_its_work_is_undone_or_kept,
+        tasks::a_write_during_an_export_does_not_change_the_file,
+        tasks::snapshots_stay_while_their_changes_are_exported,
+    ];
+    run(2, cases);
 }
 
 #[test]

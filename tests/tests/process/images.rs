@@ -182,7 +182,7 @@ pub fn an_interrupted_import_deletes_its_volume(cluster: &Cluster) {
     command.arg(&image).args(["--policy", "slow"]).stdout(Stdio::piped()).stderr(Stdio::piped());
     let import = command.spawn().unwrap();
     until("data in the volume", Duration::from_secs(30), || {
-        let is_started = exists(cluster, "vm") && used_bytes(cluster, "vm") > 0;
+        let is_started = cluster.control().volume("vm").is_ok_and(|status| status.used_bytes > Some(0));
         Ok(if is_started { Look::Done(()) } else { Look::NotYet("no data".to_owned()) })
     })
     .unwrap();
@@ -257,4 +257,14 @@ fn the_snapshot_of_an_overlay_is_not_exported_with_a_live_backing_file() {
     run_tool("qemu-img", ["rebase", "-u", "-b", &file("base-s"), "-F", "raw", &file("top-s")]).unwrap();
     export("images/top-s").succeeded().unwrap();
     assert!(fs::read(&out).unwrap() == [vec![2; MIB], vec![1; MIB]].concat(), "the export has later data");
+
+    // Only the snapshots of the export can supply these backing files: qemu-img cannot resolve their names.
+    run_tool("qemu-img", ["create", "-f", "qcow2", "-b", "top-s", "-F", "qcow2", &file("third")]).unwrap();
+    run_tool("qemu-io", ["-c", "write -P 4 0 64k", &file("third")]).unwrap();
+    run_tool("qemu-img", ["rebase", "-u", "-b", "base-s", "-F", "raw", &file("top-s")]).unwrap();
+    fs::remove_file(&out).unwrap();
+    export("images/third").succeeded().unwrap();
+    let expected = [vec![4; 64 << 10], vec![2; MIB - (64 << 10)], vec![1; MIB]].concat();
+    assert!(fs::read(&out).unwrap() == expected, "the export of three files differs");
+    assert_eq!(cluster.cli_json(&["snapshot", "list"]).unwrap().as_array().unwrap().len(), 2);
 }

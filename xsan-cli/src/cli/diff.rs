@@ -6,19 +6,22 @@ use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::Path;
 
 use serde_json::json;
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use xsan_client::view::{self, volume::ExtentView};
 use xsan_client::{Change, ChangesError, ChangesHead, ChangesWriter, ControlClient, Disk, DiskError, Extent};
 use xsan_nodekit::output::note;
 use xsan_nodekit::size::Size;
-use xsan_protocol::proto::SnapshotStatus;
+use xsan_protocol::proto::{SnapshotStatus, TaskKind};
 
 use super::image::ImageError;
-use super::open::{Progress, for_each_change, open};
-use super::partial::{Partial, Signals, is_standard_output};
+use super::job::{self, Job, unblocked};
+use super::open::{Progress, for_each_change, open, open_as};
+use super::partial::{Partial, is_standard_output};
 use crate::failure::{About, Failure};
 use crate::text::{Number, Text, table};
 
+mod chain;
 mod import;
 
 pub use import::import;
@@ -27,6 +30,8 @@ pub use import::import;
 const PIECE: u64 = 1 << 20;
 /// Reads in flight.
 const PIECES: usize = 8;
+
+type Output = Box<dyn Write + Send>;
 
 pub async fn show(
     client: &ControlClient,
@@ -37,7 +42,10 @@ pub async fn show(
 ) -> Result<String, Failure> {
     let (from, to) = (short_name(volume, from), to.map(|to| short_name(volume, to)));
     let name = to.map_or_else(|| volume.to_owned(), |to| format!("{volume}@{to}"));
-    let disk = open(client, &name, Some(&format!("{volume}@{from}"))).await?;
+    let since = format!("{volume}@{from}");
+    let mut request = job::request(TaskKind::Export, &name, "diff", None);
+    request.snapshots.push(since.clone());
+    let job = Job::begin(client, request, &Progress::new("compared")).await?;
     let mut changes: Vec<Extent> = Vec::new();
     let collect = async |extent: Extent| {
         match changes.last_mut() {
@@ -48,8 +56,18 @@ pub async fn show(
         }
         Ok(())
     };
-    for_each_change(&disk, collect, &name).await?;
-    disk.close().await;
+    let work = async {
+        let ending = if to.is_some() {
+            String::new()
+        } else {
+            job.take_own_snapshots(std::slice::from_ref(&name)).await?
+        };
+        let disk = open_as(client, &name, &format!("{name}{ending}"), Some(&since)).await?;
+        for_each_change(&disk, collect, &name).await?;
+        disk.close().await;
+        Ok(())
+    };
+    job.run(work).await?;
     if as_json {
         return Ok(view::json(Vec::from_iter(changes.iter().map(ExtentView::of))));
     }
@@ -87,29 +105,50 @@ pub async fn export(
     let (from, to) = (from.map(|from| short_name(volume, from)), short_name(volume, to));
     let name = format!("{volume}@{to}");
     let since = from.map(|from| format!("{volume}@{from}"));
-    let disk = open(client, &name, since.as_deref()).await?;
-    // If one of the names gets another snapshot from now on, the export fails.
-    let snapshots = client.list_snapshots(Some(volume)).await.about("volume", volume)?;
-    let id_of = |name: &str| {
-        let missing = || Failure::Disk {
-            volume: volume.to_owned(),
-            source: DiskError::NotFound(format!("snapshot {name} does not exist")),
+    let is_piped = is_standard_output(path);
+    if !is_piped {
+        check_absent(path)?;
+    } else if io::stdout().is_terminal() {
+        return Err(ImageError::Terminal { stream: "output" }.into());
+    }
+    let mut request = job::request(TaskKind::Export, &name, "export-diff", Some(path));
+    request.snapshots = since.iter().chain([&name]).cloned().collect();
+    let job = Job::begin(client, request, progress).await?;
+    let work = async {
+        let disk = open(client, &name, since.as_deref()).await?;
+        let snapshots = client.list_snapshots(Some(volume)).await.about("volume", volume)?;
+        let id_of = |name: &str| {
+            let missing = || Failure::Disk {
+                volume: volume.to_owned(),
+                source: DiskError::NotFound(format!("snapshot {name} does not exist")),
+            };
+            snapshot_named(&snapshots, name).map(|status| status.content_id).ok_or_else(missing)
         };
-        snapshot_named(&snapshots, name).map(|status| status.content_id).ok_or_else(missing)
+        let head = ChangesHead {
+            volume: volume.to_owned(),
+            from: from.unwrap_or_default().to_owned(),
+            to: to.to_owned(),
+            size_bytes: disk.size_bytes,
+            content_ids: [since.as_deref().map_or(Ok(0), id_of)?, id_of(&name)?],
+        };
+        let partial = if is_piped { None } else { Some(of_file(path, Partial::new(path))?) };
+        let output: Output = match &partial {
+            Some(partial) => Box::new(of_file(path, File::create_new(&partial.file))?),
+            None => Box::new(io::stdout()),
+        };
+        let written = write_changes(&disk, &head, output, path, progress).await?;
+        disk.close().await;
+        Ok((partial, written))
     };
-    let head = ChangesHead {
-        volume: volume.to_owned(),
-        from: from.unwrap_or_default().to_owned(),
-        to: to.to_owned(),
-        size_bytes: disk.size_bytes,
-        content_ids: [since.as_deref().map_or(Ok(0), id_of)?, id_of(&name)?],
-    };
-    let written = write_file(&disk, &head, path, progress).await?;
+    let (partial, written) = job.run(work).await?;
     progress.clear();
-    disk.close().await;
+    if let Some(partial) = partial {
+        check_absent(path)?;
+        of_file(path, partial.finish())?;
+    }
     let done = format!("{} of data exported from {name}", Size(written));
     let file = path.display().to_string();
-    if is_standard_output(path) {
+    if is_piped {
         note(format_args!("{done}"));
         return Ok(String::new());
     }
@@ -117,44 +156,50 @@ pub async fn export(
     Ok(if as_json { format!("{fields:#}") } else { format!("{done} to {file}") })
 }
 
-/// Writes the changes to standard output, or to a new file that appears once it is on stable media.
-async fn write_file(
-    disk: &Disk,
-    head: &ChangesHead,
-    path: &Path,
-    progress: &mut Progress,
-) -> Result<u64, Failure> {
-    if is_standard_output(path) {
-        if io::stdout().is_terminal() {
-            return Err(ImageError::Terminal { stream: "output" }.into());
-        }
-        return write_changes(disk, head, io::stdout().lock(), path, progress).await;
-    }
-    // An existing file may be the only backup.
-    let check_absent = || match path.metadata() {
+/// An existing file may be the only backup.
+fn check_absent(path: &Path) -> Result<(), Failure> {
+    match path.metadata() {
         Ok(_) => of_file(path, Err(io::Error::new(io::ErrorKind::AlreadyExists, "it exists already"))),
         Err(_) => Ok(()),
-    };
-    check_absent()?;
-    let mut signals = Signals::new().map_err(Failure::System)?;
-    let partial = of_file(path, Partial::new(path))?;
-    let file = of_file(path, File::create_new(&partial.file))?;
-    let written = signals.unless_interrupted(write_changes(disk, head, file, path, progress)).await?;
-    check_absent()?;
-    of_file(path, partial.finish())?;
-    Ok(written)
+    }
 }
 
 /// Returns the bytes of data among the changes.
 async fn write_changes(
     disk: &Disk,
     head: &ChangesHead,
-    output: impl Write,
+    output: Output,
     path: &Path,
     progress: &mut Progress,
 ) -> Result<u64, Failure> {
+    let (sender, mut receiver) = mpsc::channel::<Option<Change>>(1);
+    let own_head = head.clone();
+    // `None` ends the changes. Without it, the file gets no end, so that readers know that it is incomplete.
+    let write = unblocked(move || {
+        let mut writer = ChangesWriter::new(BufWriter::new(output), &own_head)?;
+        while let Some(change) = receiver.blocking_recv().ok_or(io::ErrorKind::Interrupted)? {
+            writer.add(&change)?;
+        }
+        writer.finish().map(drop)
+    });
+    let write = async { of_file(path, write.await) };
+    let read = async {
+        let written = read_changes(disk, head, &sender, progress).await?;
+        // If the writer has ended, its error counts.
+        let _ = sender.send(None).await;
+        Ok(written)
+    };
+    Ok(tokio::try_join!(write, read)?.1)
+}
+
+/// Sends all changes in order. Returns the bytes of data among them.
+async fn read_changes(
+    disk: &Disk,
+    head: &ChangesHead,
+    sender: &mpsc::Sender<Option<Change>>,
+    progress: &mut Progress,
+) -> Result<u64, Failure> {
     let name = format!("{}@{}", head.volume, head.to);
-    let mut writer = of_file(path, ChangesWriter::new(BufWriter::new(output), head))?;
     let mut written = 0;
     let mut reads: VecDeque<JoinHandle<Result<Change, DiskError>>> = VecDeque::new();
     let mut finish_one = async |read: JoinHandle<Result<Change, DiskError>>| {
@@ -165,7 +210,9 @@ async fn write_changes(
         if let Change::Data { data, .. } = &change {
             written += data.len() as u64;
         }
-        of_file(path, writer.add(&change))
+        // If the writer has ended, its error counts.
+        let _ = sender.send(Some(change)).await;
+        Ok::<(), Failure>(())
     };
     let add = async |extent: Extent| {
         if !extent.is_data && head.from.is_empty() {
@@ -193,6 +240,5 @@ async fn write_changes(
     while let Some(read) = reads.pop_front() {
         finish_one(read).await?;
     }
-    of_file(path, writer.finish())?;
     Ok(written)
 }

@@ -4,21 +4,19 @@
 //!
 //! Invariants
 //! - An import writes only to a volume that reads as zeroes. So holes and zeroes of the image use no space.
-//! - A new volume exists after the command only if it has the whole image, or the command says otherwise.
+//! - A new volume exists after the command only if it has the whole image, or is marked as incomplete.
 //! - An existing volume changes only after the whole image was read and checked.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use xsan_client::{Change, ClientError, ControlClient};
-use xsan_nodekit::output::note;
 use xsan_protocol::error::Code;
-use xsan_protocol::proto::{HoldMode, VolumeStatus};
+use xsan_protocol::proto::{BeginTaskRequest, HoldMode, TaskKind, Volume};
 use xsan_protocol::units::SECTOR_SIZE;
 
-use super::open::{Progress, Writer, erase, for_each_change, open, resize, when_closed};
-use super::partial::Signals;
-use super::volume::{ImageFormat, ImportOptions, create, describe_changed};
+use super::job::{self, Job};
+use super::open::{Progress, Writer, erase, for_each_change, is_incomplete, when_closed};
+use super::volume::{ImageFormat, ImportOptions, describe_changed, new_volume, note_unknown_policy};
 use crate::failure::{About, Failure};
 
 mod backing;
@@ -42,8 +40,6 @@ use unpack::{Piece, Pieces};
 
 /// Data of a stream that is written between two enlargements of its volume.
 const BATCH_BYTES: usize = 64 << 20;
-/// How long to try to delete an incomplete volume. Its node may still be busy with the last requests.
-const DELETE_WAIT: Duration = Duration::from_secs(15);
 
 /// Copies a disk image into a volume, which is created if it does not exist.
 pub async fn import(
@@ -54,74 +50,88 @@ pub async fn import(
     let progress = &mut Progress::new("imported");
     let name = options.name.as_str();
     let (found, source) = source::open(&options).await?;
-    let existing = match client.get_volume(name).await {
-        Err(ClientError::Refused(refusal)) if refusal.code() == Some(Code::VolumeNotFound) => None,
-        found => Some(found.about("volume", name)?),
-    };
-    let is_new = existing.is_none();
-    if !is_new && options.properties.is_any_given() {
-        return Err(ImageError::VolumeExists { volume: name.to_owned() }.into());
-    }
     let source = match source {
         // The format of a pool's file is checked with qemu-img.
-        Source::Stream(pieces) if found.format != "raw" || !is_new || is_pool_file(name) => {
+        Source::Stream(pieces) if found.format != "raw" || is_pool_file(name) => {
             source::spool(pieces, found.format, options.source.display().to_string(), progress).await?
         }
         source => source,
     };
-    let (present, size_bytes) = match &source {
+    let size_bytes = match &source {
         Source::Checked(image, info) => {
-            let present = if is_new { None } else { Some(check_target(client, info, &options).await?) };
-            check_format(client, image, info, name, is_new).await?;
-            (present, info.size_bytes)
+            check_format(image, info, name, format_by_name(name)).await?;
+            info.size_bytes
         }
-        Source::Stream(_) => (None, SECTOR_SIZE.into()),
+        Source::Stream(_) => SECTOR_SIZE.into(),
     };
-    // From here on, an interrupted command cleans up.
-    let mut signals = Signals::new().map_err(Failure::System)?;
-    let mut volume = match present {
-        Some(status) => status.volume.unwrap_or_default(),
-        None => create(client, name, size_bytes, options.properties).await?,
-    };
+    let job = begin(client, &options, size_bytes, progress).await?;
     let work = async {
-        match source {
-            Source::Checked(image, info) => fill(client, name, is_new, &image, &info, progress).await?,
-            Source::Stream(pieces) => {
-                volume.size_bytes = fill_from_stream(client, name, pieces, progress).await?
+        let mut volume = client.get_volume(name).await.about("volume", name)?.volume.unwrap_or_default();
+        if options.properties.policy.is_some() {
+            note_unknown_policy(client, &volume).await;
+        }
+        let source = match source {
+            Source::Stream(pieces) if !job.is_new => {
+                source::spool(pieces, found.format, options.source.display().to_string(), progress).await?
             }
+            source => source,
+        };
+        match source {
+            Source::Checked(image, info) => {
+                check_target(&job, &volume, &image, &info, options.overwrite).await?;
+                fill(&job, &image, &info, progress).await?;
+            }
+            Source::Stream(pieces) => volume.size_bytes = fill_from_stream(&job, pieces, progress).await?,
         }
-        Ok(())
+        Ok(volume)
     };
-    let result = signals.unless_interrupted(work).await;
+    let volume = job.run(work).await?;
     progress.clear();
-    match result {
-        Ok(()) => {
-            // Otherwise, the description would show this command's own connection. It may also do so after an error.
-            let _ = when_closed(client, name).await;
-            Ok(found.add_to(&describe_changed(client, &volume, as_json, "imported").await, as_json))
+    // Without a task, the description would show this command's own connection. It may also do so after an error.
+    let _ = when_closed(client, name).await;
+    Ok(found.add_to(&describe_changed(client, &volume, as_json, "imported").await, as_json))
+}
+
+/// Begins the task. It creates the volume if that is missing, or if an earlier import has created it and failed.
+async fn begin<'a>(
+    client: &'a ControlClient,
+    options: &ImportOptions,
+    size_bytes: u64,
+    progress: &Progress,
+) -> Result<Job<'a>, Failure> {
+    let name = options.name.as_str();
+    let request = job::request(TaskKind::Import, name, "import", Some(Path::new(&options.source)));
+    let may_be_new = match client.get_volume(name).await {
+        Err(ClientError::Refused(refusal)) if refusal.code() == Some(Code::VolumeNotFound) => true,
+        found => is_incomplete(&found.about("volume", name)?),
+    };
+    if may_be_new {
+        let create = Some(new_volume(name, size_bytes, options.properties.clone()));
+        match Job::begin(client, BeginTaskRequest { create, ..request.clone() }, progress).await {
+            Err(failure) if failure.code() == Code::VolumeExists => {}
+            begun => return begun,
         }
-        Err(cause) => Err(clean_up(client, name, is_new, Box::new(cause)).await.into()),
     }
+    if options.properties.is_any_given() {
+        return Err(ImageError::VolumeExists { volume: name.to_owned() }.into());
+    }
+    check_closed(client, name, false).await?;
+    Job::begin(client, request, progress).await
+}
+
+/// The format that the name of a pool's file promises to libvirt.
+fn format_by_name(name: &str) -> Option<&'static str> {
+    let format = ImageFormat::of_ending(Path::new(name));
+    format.filter(|format| is_pool_file(name) && *format != ImageFormat::Raw).map(ImageFormat::name)
 }
 
 /// Checks that a file of a pool gets the format that its name, or else its present content, promises to libvirt.
 async fn check_format(
-    client: &ControlClient,
     image: &Image,
     info: &Info,
     name: &str,
-    is_new: bool,
+    promised: Option<&'static str>,
 ) -> Result<(), Failure> {
-    if !is_pool_file(name) {
-        return Ok(());
-    }
-    let by_name = ImageFormat::of_ending(Path::new(name)).filter(|format| *format != ImageFormat::Raw);
-    let mut promised = by_name.map(ImageFormat::name);
-    if promised.is_none() && !is_new {
-        let disk = open(client, name, None).await?;
-        promised = content::format_of(&disk, name).await?;
-        disk.close().await;
-    }
     let Some(format) = promised else { return Ok(()) };
     // With `--format raw`, the file gets the bytes of the image.
     if info.format == "raw" && image.info(Some(format)).await.is_ok() {
@@ -135,33 +145,40 @@ fn is_pool_file(name: &str) -> bool {
     name.contains('/')
 }
 
-/// Checks that an existing volume can take the image.
+/// Checks that the volume can take the image.
 async fn check_target(
-    client: &ControlClient,
+    job: &Job<'_>,
+    volume: &Volume,
+    image: &Image,
     info: &Info,
-    options: &ImportOptions,
-) -> Result<VolumeStatus, Failure> {
-    let name = options.name.as_str();
-    let status = closed(client, name, false).await?;
-    let volume_bytes = status.volume.as_ref().map_or(0, |volume| volume.size_bytes);
-    if volume_bytes < info.size_bytes {
-        let (volume, image_bytes) = (name.to_owned(), info.size_bytes);
-        return Err(ImageError::VolumeTooSmall { volume, volume_bytes, image_bytes }.into());
+    overwrite: bool,
+) -> Result<(), Failure> {
+    let name = job.volume.as_str();
+    if volume.size_bytes < info.size_bytes {
+        let (volume_bytes, image_bytes) = (volume.size_bytes, info.size_bytes);
+        return Err(ImageError::VolumeTooSmall { volume: name.to_owned(), volume_bytes, image_bytes }.into());
     }
-    if !options.overwrite {
-        let disk = open(client, name, None).await?;
+    // A new or incomplete volume has no content to protect.
+    if job.is_incomplete() {
+        return Ok(());
+    }
+    let disk = job.open(None).await?;
+    if !overwrite {
         let refuse_data = async |extent: xsan_client::Extent| match extent.is_data {
             true => Err(ImageError::VolumeHasData { volume: name.to_owned() }.into()),
             false => Ok(()),
         };
         for_each_change(&disk, refuse_data, name).await?;
-        disk.close().await;
     }
-    Ok(status)
+    if is_pool_file(name) && format_by_name(name).is_none() {
+        check_format(image, info, name, content::format_of(&disk, name).await?).await?;
+    }
+    disk.close().await;
+    Ok(())
 }
 
-/// Returns the state of a volume that no client has open, and no guest holds. Readers do not refuse an export.
-async fn closed(client: &ControlClient, name: &str, is_export: bool) -> Result<VolumeStatus, Failure> {
+/// Checks that no client has a volume open, and no guest holds it. Readers do not refuse an export.
+async fn check_closed(client: &ControlClient, name: &str, is_export: bool) -> Result<(), Failure> {
     let status = when_closed(client, name).await?;
     let holds = status.holds.iter().filter_map(|status| Some((status.hold.as_ref()?, &status.node)));
     let refusing = holds.filter(|(hold, _)| !hold.is_lost && (!is_export || hold.mode() != HoldMode::Read));
@@ -171,32 +188,28 @@ async fn closed(client: &ControlClient, name: &str, is_export: bool) -> Result<V
             ImageError::VolumeHeld { volume: name.to_owned(), guests: guests.join(", "), is_export }.into()
         );
     }
-    if status.attached.is_empty() {
-        return Ok(status);
+    // For an incomplete volume, the cluster decides, and names the other task.
+    if status.attached.is_empty() || is_incomplete(&status) {
+        return Ok(());
     }
     let (volume, nodes) = (name.to_owned(), status.attached.join(", "));
     Err(ImageError::VolumeOpen { volume, nodes, is_export }.into())
 }
 
 /// Replaces the content of a volume by that of the image.
-async fn fill(
-    client: &ControlClient,
-    name: &str,
-    is_new: bool,
-    image: &Image,
-    info: &Info,
-    progress: &mut Progress,
-) -> Result<(), Failure> {
+async fn fill(job: &Job<'_>, image: &Image, info: &Info, progress: &mut Progress) -> Result<(), Failure> {
+    let name = job.volume.as_str();
     let failed = |source| Failure::Disk { volume: name.to_owned(), source };
-    let disk = open(client, name, None).await?;
-    if !is_new {
+    let disk = job.open(None).await?;
+    job.begin_writing().await?;
+    if !job.is_new {
         erase(&disk, 0..disk.size_bytes, name).await?;
     }
     let address = disk.address.expect("`open` uses TCP");
     disk.close().await;
-    image.copy_to(info, address, name, progress).await?;
+    image.copy_to(info, address, &job.export(), progress).await?;
     // qemu-img ignores errors of its last flush. A flush covers the writes of all connections.
-    let disk = open(client, name, None).await?;
+    let disk = job.open(None).await?;
     disk.flush().await.map_err(failed)?;
     disk.close().await;
     Ok(())
@@ -206,8 +219,7 @@ async fn fill(
 ///
 /// Only the end of the stream shows the size, so the volume grows with each batch of data.
 async fn fill_from_stream(
-    client: &ControlClient,
-    name: &str,
+    job: &Job<'_>,
     mut pieces: Pieces,
     progress: &mut Progress,
 ) -> Result<u64, Failure> {
@@ -227,9 +239,9 @@ async fn fill_from_stream(
                 Piece::Begin(_) => unreachable!("only one disk begins"),
             }
         }
-        resize(client, name, end, false).await?;
-        let disk = open(client, name, None).await?;
-        let mut writer = Writer::new(&disk, name);
+        job.resize(end, false).await?;
+        let disk = job.open(None).await?;
+        let mut writer = Writer::new(&disk, &job.volume);
         for change in batch {
             writer.add(change).await?;
         }
@@ -238,25 +250,4 @@ async fn fill_from_stream(
         progress.at(end, None);
     }
     Ok(end)
-}
-
-/// Deletes the volume of a failed import, if the import has created it.
-async fn clean_up(client: &ControlClient, name: &str, is_new: bool, cause: Box<Failure>) -> ImageError {
-    let volume = name.to_owned();
-    if !is_new {
-        return ImageError::Incomplete { volume, cause };
-    }
-    let begin = Instant::now();
-    loop {
-        match client.delete_volume(name).await {
-            Ok(()) => return ImageError::Deleted { volume, cause },
-            Err(error) if error.code() == Code::VolumeAttached && begin.elapsed() < DELETE_WAIT => {
-                tokio::time::sleep(DELETE_WAIT / 60).await;
-            }
-            Err(error) => {
-                note(format_args!("note: volume {name} cannot be deleted: {error}"));
-                return ImageError::Incomplete { volume, cause };
-            }
-        }
-    }
 }

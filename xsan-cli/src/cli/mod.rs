@@ -14,6 +14,7 @@ mod diff;
 mod dry_run;
 mod health;
 pub(crate) mod image;
+mod job;
 mod libvirt;
 mod node;
 mod open;
@@ -23,6 +24,7 @@ mod properties;
 mod scrub;
 mod snapshot;
 mod stats;
+mod task;
 mod values;
 mod vm;
 mod volume;
@@ -93,6 +95,11 @@ pub enum Command {
         #[command(subcommand)]
         command: policy::PolicyCommand,
     },
+    /// Show and cancel long work, such as imports, exports and moves of data
+    Task {
+        #[command(subcommand)]
+        command: task::TaskCommand,
+    },
     /// Compare all replicas in the background, to find damaged data
     Scrub {
         #[command(subcommand)]
@@ -147,6 +154,7 @@ async fn run(args: Args) -> Result<Shown, Failure> {
         Command::Volume { command } => volume::run(client, command, as_json).await?,
         Command::Snapshot { command } => snapshot::run(client, command, as_json).await?,
         Command::Policy { command } => policy::run(client, command, as_json).await?,
+        Command::Task { command } => task::run(client, command, as_json).await?,
         Command::Scrub { command } => scrub::run(client, command, as_json).await?,
         Command::Libvirt { command } => libvirt::run(client, command, as_json).await?,
         Command::Vm { command } => vm::run(client, command, as_json).await?,

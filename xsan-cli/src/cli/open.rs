@@ -2,13 +2,15 @@
 
 use std::io::{self, IsTerminal};
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
-use xsan_client::{Change, ControlClient, Disk, DiskError, Extent, once_closed};
+use xsan_client::{Change, ControlClient, Disk, DiskError, Extent};
 use xsan_nodekit::output::replace_line;
 use xsan_nodekit::size::Size;
-use xsan_protocol::proto::{ResizeVolumeRequest, VolumeStatus};
+use xsan_protocol::proto::VolumeStatus;
 
 use crate::failure::{About, Failure};
 
@@ -22,11 +24,30 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Opens a volume or snapshot through the first node that answers.
 pub async fn open(client: &ControlClient, name: &str, since: Option<&str>) -> Result<Disk, Failure> {
+    open_as(client, name, name, since).await
+}
+
+/// Like `open`. `export` is the name of the volume, which may be followed by that of an owner.
+pub async fn open_as(
+    client: &ControlClient,
+    name: &str,
+    export: &str,
+    since: Option<&str>,
+) -> Result<Disk, Failure> {
     let addresses = client.gateways().await?;
     let volume = || name.to_owned();
     let mut last = DiskError::Protocol("no node serves volumes");
     for address in addresses {
-        match Disk::open(address, name, since).await {
+        let mut opened = Disk::open(address, export, since).await;
+        // The node may not know a new snapshot yet. An open without one waits for the present map.
+        if since.is_some()
+            && matches!(opened, Err(DiskError::NotFound(_)))
+            && let Ok(plain) = Disk::open(address, export, None).await
+        {
+            opened = Disk::open(address, export, since).await;
+            plain.close().await;
+        }
+        match opened {
             Ok(disk) => return Ok(disk),
             Err(refused @ DiskError::Refused(_)) => {
                 return Err(Failure::Disk { volume: volume(), source: refused });
@@ -135,17 +156,6 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Gives a closed volume another size.
-pub async fn resize(
-    client: &ControlClient,
-    volume: &str,
-    size_bytes: u64,
-    allow_shrink: bool,
-) -> Result<(), Failure> {
-    let request = ResizeVolumeRequest { name: volume.to_owned(), size_bytes, allow_shrink };
-    once_closed(|| client.resize_volume(request.clone())).await.about("volume", volume).map(drop)
-}
-
 /// Makes a range of any length read as zeroes, and frees its space.
 async fn zero(disk: &Disk, offset: u64, length: u64) -> Result<(), DiskError> {
     for start in (offset..offset + length).step_by(RANGE_MAX as usize) {
@@ -160,31 +170,43 @@ pub async fn when_closed(client: &ControlClient, volume: &str) -> Result<VolumeS
     loop {
         let status = client.get_volume(volume).await.about("volume", volume)?;
         // The cluster may not know yet that the last client has gone.
-        if status.attached.is_empty() || begin.elapsed() > CLOSE_WAIT {
+        if status.attached.is_empty() || is_incomplete(&status) || begin.elapsed() > CLOSE_WAIT {
             return Ok(status);
         }
         tokio::time::sleep(CLOSE_WAIT / 20).await;
     }
 }
 
-/// Shows how far a long command has come, if a user watches it.
+/// Whether an import or restore writes the volume, or has left it incomplete. Only its task can have it open.
+pub fn is_incomplete(status: &VolumeStatus) -> bool {
+    status.state == "incomplete"
+}
+
+/// Shows how far a long command has come, if a user watches it, and keeps that for the reports of its task.
 pub struct Progress {
     what: &'static str,
     shown: Instant,
     is_shown: bool,
+    percent: Arc<AtomicU32>,
 }
 
 impl Progress {
     pub fn new(what: &'static str) -> Self {
-        Self { what, shown: Instant::now(), is_shown: false }
+        Self { what, shown: Instant::now(), is_shown: false, percent: Arc::default() }
+    }
+
+    /// The latest progress. It stays 0 while the total is unknown.
+    pub fn percent(&self) -> Arc<AtomicU32> {
+        Arc::clone(&self.percent)
     }
 
     /// Reports `done` of `total`, in any unit. If the total is unknown, `done` counts bytes.
     pub fn at(&mut self, done: u64, total: Option<u64>) {
+        let percent = total.map(|total| (u128::from(done) * 100 / u128::from(total.max(1))).min(100) as u32);
+        self.percent.store(percent.unwrap_or(0), Ordering::Relaxed);
         if self.shown.elapsed() >= PROGRESS_INTERVAL && io::stderr().is_terminal() {
             (self.shown, self.is_shown) = (Instant::now(), true);
-            let percent = |total: u64| format!("{} %", done * 100 / total.max(1));
-            let amount = total.map_or_else(|| Size(done).to_string(), percent);
+            let amount = percent.map_or_else(|| Size(done).to_string(), |percent| format!("{percent} %"));
             replace_line(format_args!("{}: {amount} ", self.what));
         }
     }

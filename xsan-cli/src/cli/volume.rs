@@ -152,7 +152,7 @@ pub enum VolumeCommand {
     /// Show which parts of a volume have changed since a snapshot
     #[command(after_help = "Examples:\n  xsan-cli volume diff vm-1 --from monday --to tuesday\n  \
         xsan-cli volume diff vm-1 --from monday\n\n\
-        Changes are shown in steps of 64 KiB. An exclusive volume in use needs --to.")]
+        Changes are shown in steps of 64 KiB.")]
     Diff {
         #[command(flatten)]
         name: VolumeName,
@@ -199,7 +199,8 @@ pub enum VolumeCommand {
         curl -fL https://example.com/disk.raw.xz | xsan-cli volume import vm-1 -\n  \
         xsan-cli volume import vm-1 https://example.com/disk.qcow2\n\n\
         This needs qemu-img on this host, from the package qemu-utils. If the import into a new volume fails,\n\
-        the volume is deleted again. An existing volume must be closed and at least as large as the image.")]
+        the volume is deleted again. An existing volume must be closed and at least as large as the image.\n\
+        The volume refuses other clients until the import is complete. If the command is killed, repeat it.")]
     Import(ImportOptions),
     /// Copy a closed volume, or a snapshot, to a disk image
     #[command(after_help = "Examples:\n  xsan-cli volume export vm-1 disk.qcow2\n  \
@@ -427,14 +428,24 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
 }
 
 /// Creates a volume.
-pub async fn create(
+async fn create(
     client: &ControlClient,
     name: &str,
     size_bytes: u64,
     properties: PropertyOptions,
 ) -> Result<Volume, Failure> {
     let names_policy = properties.policy.is_some();
-    let request = CreateVolumeRequest {
+    let volume =
+        client.create_volume(new_volume(name, size_bytes, properties)).await.about("volume", name)?;
+    if names_policy {
+        note_unknown_policy(client, &volume).await;
+    }
+    Ok(volume)
+}
+
+/// Describes a new volume to the cluster.
+pub fn new_volume(name: &str, size_bytes: u64, properties: PropertyOptions) -> CreateVolumeRequest {
+    CreateVolumeRequest {
         name: name.to_owned(),
         size_bytes,
         replica_count: properties.replica_count.map_or(0, u32::from),
@@ -442,16 +453,11 @@ pub async fn create(
         durability: properties.durability.map_or(0, Durability::number),
         durability_is_given: properties.durability.is_some(),
         access: properties.access.map_or(0, Access::number),
-    };
-    let volume = client.create_volume(request).await.about("volume", name)?;
-    if names_policy {
-        note_unknown_policy(client, &volume).await;
     }
-    Ok(volume)
 }
 
 /// Tells the user that a new volume has a policy that does not exist.
-async fn note_unknown_policy(client: &ControlClient, volume: &Volume) {
+pub async fn note_unknown_policy(client: &ControlClient, volume: &Volume) {
     // Before the upgrade of the cluster is finished, there are no policies, and this call fails.
     let Ok(policies) = client.list_policies().await else { return };
     let (name, policy) = (&volume.name, &volume.policy);

@@ -296,7 +296,11 @@ fn refuse(out: &mut Vec<u8>, option: u32, kind: u32, reason: &str) {
 /// The option reply that reports a failed open. The client may go on with another option.
 fn open_refusal(code: Code) -> u32 {
     match code {
-        Code::VolumeAttached | Code::Fenced => reply::ERR_POLICY,
+        Code::VolumeAttached
+        | Code::Fenced
+        | Code::TaskRunning
+        | Code::VolumeIncomplete
+        | Code::TaskEnded => reply::ERR_POLICY,
         _ => reply::ERR_UNKNOWN,
     }
 }

@@ -2,97 +2,26 @@
 //!
 //! Invariants
 //! - A snapshot is taken only after all changes that lead to it were applied and checked.
-//! - A regular file is read once before anything changes, so a damaged one changes nothing.
+//! - A task holds the copy from before its checks until its last snapshot.
 //! - A copy shrinks only while it is empty or equals its snapshot, so no data is lost.
 
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::path::Path;
 
 use serde_json::json;
-use xsan_client::{Change, ChangesError, ChangesHead, ChangesReader, ControlClient, Disk, Extent};
+use xsan_client::{Change, ChangesHead, ControlClient, Disk, Extent};
 use xsan_nodekit::output::note;
 use xsan_nodekit::size::Size;
-use xsan_protocol::error::Code;
-use xsan_protocol::proto::SnapshotStatus;
+use xsan_protocol::proto::{SnapshotStatus, TaskKind};
 use xsan_protocol::units::PAGE_SIZE;
 
-use super::{of_file, snapshot_named};
+use super::chain::Chain;
+use super::snapshot_named;
 use crate::cli::image::ImageError;
-use crate::cli::image::compressed::{Compression, Input, peek};
-use crate::cli::open::{Progress, Writer, erase, for_each_change, open, resize, when_closed};
+use crate::cli::job::{self, Job};
+use crate::cli::open::{Progress, Writer, erase, for_each_change, is_incomplete, open, when_closed};
 use crate::failure::{About, Failure};
 
 const ROLL_BACK: &str = "roll it back to that snapshot with xsan-cli snapshot rollback; else import a complete backup into a new volume";
-
-/// The files of one input, one after the other.
-struct Chain<'a> {
-    input: BufReader<Input<'a>>,
-    path: &'a Path,
-    /// The snapshot that the last file leads to.
-    last: Option<String>,
-}
-
-impl<'a> Chain<'a> {
-    fn new(input: Input<'a>, path: &'a Path) -> Result<Self, Failure> {
-        let (head, input) = of_file(path, peek(input, Compression::HEAD_BYTES))?;
-        let input = match Compression::of(&head) {
-            Some(compression) => compression.decoder(input),
-            None => input,
-        };
-        Ok(Self { input: BufReader::new(input), path, last: None })
-    }
-
-    /// Opens a file or a pipe.
-    fn open(path: &'a Path) -> Result<Self, Failure> {
-        if path == Path::new("-") {
-            return Self::new(Box::new(io::stdin().lock()), path);
-        }
-        let mut file = of_file(path, File::open(path))?;
-        if of_file(path, file.metadata())?.is_file() {
-            let mut chain = Chain::new(Box::new(&file), path)?;
-            while let Some(changes) = chain.next_file()? {
-                skip(changes, path)?;
-            }
-            drop(chain);
-            of_file(path, file.rewind())?;
-        }
-        Self::new(Box::new(file), path)
-    }
-
-    /// Begins the next file. All changes of the last one must have been read.
-    fn next_file(&mut self) -> Result<Option<ChangesReader<&mut BufReader<Input<'a>>>>, Failure> {
-        let path = self.path;
-        if self.last.is_some()
-            && self.input.fill_buf().map_err(|error| unreadable(path, error.into()))?.is_empty()
-        {
-            return Ok(None);
-        }
-        match (ChangesReader::new(&mut self.input), self.last.take()) {
-            (Ok(changes), _) => {
-                self.last = Some(format!("{}@{}", changes.head.volume, changes.head.to));
-                Ok(Some(changes))
-            }
-            (Err(ChangesError::Kind), Some(snapshot)) => {
-                Err(ImageError::BytesBehindChanges { file: path.display().to_string(), snapshot }.into())
-            }
-            (Err(error), _) => Err(unreadable(path, error)),
-        }
-    }
-}
-
-fn unreadable(path: &Path, error: ChangesError) -> Failure {
-    let path = path.display().to_string();
-    match error {
-        ChangesError::Io(error) => ImageError::unreadable(&path, error).into(),
-        source => Failure::Changes { path, source },
-    }
-}
-
-/// Reads and checks changes without applying them.
-fn skip(mut changes: ChangesReader<impl Read>, path: &Path) -> Result<(), Failure> {
-    changes.try_for_each(|change| change.map(drop)).map_err(|error| unreadable(path, error))
-}
 
 /// The outcome for one file of the input.
 struct Step {
@@ -100,6 +29,16 @@ struct Step {
     snapshot: String,
     /// `None`: an earlier command has imported it.
     data_bytes: Option<u64>,
+}
+
+impl Step {
+    fn new(volume: &str, head: &ChangesHead, data_bytes: Option<u64>) -> Self {
+        Self {
+            origin: format!("{}@{}", head.volume, head.to),
+            snapshot: format!("{volume}@{}", head.to),
+            data_bytes,
+        }
+    }
 }
 
 /// Applies the changes in a file to a volume, and takes the snapshots that they lead to.
@@ -111,14 +50,8 @@ pub async fn import(
     as_json: bool,
 ) -> Result<String, Failure> {
     let progress = &mut Progress::new("imported");
-    let (mut chain, mut steps) = (Chain::open(path)?, Vec::new());
-    let work = async {
-        while let Some(changes) = chain.next_file()? {
-            steps.push(import_one(client, volume, changes, path, trust_base, progress).await?);
-        }
-        Ok(())
-    };
-    let result: Result<(), Failure> = work.await;
+    let mut steps = Vec::new();
+    let result = import_all(client, volume, path, trust_base, &mut steps, progress).await;
     if let Err(cause) = result {
         return Err(match steps.pop() {
             Some(Step { snapshot, .. }) => {
@@ -158,66 +91,110 @@ fn describe(steps: &[Step], as_json: bool) -> String {
     steps.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
-async fn import_one(
+/// Adds a step for each file that is done.
+async fn import_all(
     client: &ControlClient,
     volume: &str,
-    changes: ChangesReader<impl Read>,
     path: &Path,
     trust_base: bool,
+    steps: &mut Vec<Step>,
     progress: &mut Progress,
-) -> Result<Step, Failure> {
-    let head = changes.head.clone();
-    let (origin, snapshot) = (format!("{}@{}", head.volume, head.to), format!("{volume}@{}", head.to));
-    let snapshots = client.list_snapshots(Some(volume)).await.about("volume", volume)?;
-    if let Some(present) = snapshot_named(&snapshots, &snapshot) {
+) -> Result<(), Failure> {
+    let chain = &mut Chain::open(path.to_owned())?;
+    let Some((head, snapshots)) = next_new_file(client, volume, chain, steps).await? else { return Ok(()) };
+    let status = when_closed(client, volume).await?;
+    if !status.attached.is_empty() && !is_incomplete(&status) {
+        let why = format!("is open at {}", status.attached.join(", "));
+        return Err(differs(volume, why, "close it there, then repeat the command"));
+    }
+    let mut request = job::request(TaskKind::Restore, volume, "import-diff", Some(path));
+    // The task protects the base, and a failure rolls back to it.
+    request.snapshots.extend(base_of(volume, &head, &snapshots, trust_base)?.map(|(name, _)| name));
+    let job = Job::begin(client, request, progress).await?;
+    let work = async {
+        // They may have changed before the task began.
+        let snapshots = client.list_snapshots(Some(volume)).await.about("volume", volume)?;
+        if snapshot_named(&snapshots, &format!("{volume}@{}", head.to)).is_some() {
+            return Err(has_snapshot(volume, &head.to));
+        }
+        let mut next = Some((head, snapshots));
+        while let Some((head, snapshots)) = next {
+            let base = base_of(volume, &head, &snapshots, trust_base)?;
+            let written = import_one(&job, &head, base, chain, progress).await?;
+            steps.push(Step::new(volume, &head, Some(written)));
+            next = next_new_file(client, volume, chain, steps).await?;
+        }
+        Ok(())
+    };
+    job.run(work).await
+}
+
+/// Skips the files that were imported earlier. Returns the head of the next one, and the snapshots of the volume.
+async fn next_new_file(
+    client: &ControlClient,
+    volume: &str,
+    chain: &mut Chain,
+    steps: &mut Vec<Step>,
+) -> Result<Option<(ChangesHead, Vec<SnapshotStatus>)>, Failure> {
+    while let Some(head) = chain.next_file().await? {
+        let snapshots = client.list_snapshots(Some(volume)).await.about("volume", volume)?;
+        let Some(present) = snapshot_named(&snapshots, &format!("{volume}@{}", head.to)) else {
+            return Ok(Some((head, snapshots)));
+        };
         if head.content_ids[1] == 0 || present.content_id != head.content_ids[1] {
             return Err(has_snapshot(volume, &head.to));
         }
-        skip(changes, path)?;
-        return Ok(Step { origin, snapshot, data_bytes: None });
+        while chain.next_change().await?.is_some() {}
+        steps.push(Step::new(volume, &head, None));
     }
-    let size_bytes = check_copy(client, volume, &head, &snapshots, trust_base).await?;
-    if size_bytes != head.size_bytes {
-        resize(client, volume, head.size_bytes, true).await?;
-    }
-    let work = async {
-        let disk = open(client, volume, None).await?;
-        if head.from.is_empty() {
-            // A volume that was shrunk may have old data there, and a complete backup lists no zeroes.
-            erase(&disk, size_bytes..head.size_bytes, volume).await?;
-        }
-        let written = apply(&disk, volume, changes, path, progress).await?;
-        disk.close().await;
-        Ok(written)
-    };
-    let written = work.await.map_err(|source: Failure| Failure::ImportIncomplete {
-        volume: volume.to_owned(),
-        base: head.from.clone(),
-        source: Box::new(source),
-    })?;
-    progress.clear();
-    let taken = client.create_snapshots_of_copies(std::slice::from_ref(&snapshot), head.content_ids[1]).await;
-    if taken.as_ref().is_err_and(|error| error.code() != Code::SnapshotUnflushed) {
-        note(format_args!(
-            "note: all changes are imported; only the snapshot is missing: xsan-cli snapshot create {snapshot}; \
-            the next import then needs --trust-base"
-        ));
-    }
-    taken.about("snapshot", &snapshot)?;
-    Ok(Step { origin, snapshot, data_bytes: Some(written) })
+    Ok(None)
 }
 
-/// Writes all changes to the volume. Returns the bytes of data among them.
+/// Applies one file, and takes its snapshot. Returns the bytes of data among its changes.
+async fn import_one(
+    job: &Job<'_>,
+    head: &ChangesHead,
+    base: Option<(String, u64)>,
+    chain: &mut Chain,
+    progress: &mut Progress,
+) -> Result<u64, Failure> {
+    let volume = job.volume.as_str();
+    if let Some((since, _)) = &base {
+        if head.content_ids[0] == 0 {
+            note(format_args!(
+                "warning: the file has no id of its older snapshot; only the name {since} is checked"
+            ));
+        }
+        if job.is_incomplete() {
+            job.roll_back(since).await?;
+        }
+    }
+    let size_bytes = check_copy(job, head, base).await?;
+    job.begin_writing().await?;
+    if size_bytes != head.size_bytes {
+        job.resize(head.size_bytes, true).await?;
+    }
+    let disk = job.open(None).await?;
+    if head.from.is_empty() {
+        // A complete backup lists no zeroes. A volume that is incomplete or was shrunk may have old data.
+        erase(&disk, 0..head.size_bytes, volume).await?;
+    }
+    let written = apply(&disk, volume, chain, progress).await?;
+    disk.close().await;
+    progress.clear();
+    job.take_snapshot(&format!("{volume}@{}", head.to), head.content_ids[1]).await?;
+    Ok(written)
+}
+
+/// Writes all changes of the present file to the volume. Returns the bytes of data among them.
 async fn apply(
     disk: &Disk,
     volume: &str,
-    changes: ChangesReader<impl Read>,
-    path: &Path,
+    chain: &mut Chain,
     progress: &mut Progress,
 ) -> Result<u64, Failure> {
     let (mut writer, mut written) = (Writer::new(disk, volume), 0);
-    for change in changes {
-        let change = change.map_err(|error| unreadable(path, error))?;
+    while let Some(change) = chain.next_change().await? {
         if let Change::Data { offset, data } = &change {
             written += data.len() as u64;
             progress.at(*offset, Some(disk.size_bytes));
@@ -237,64 +214,66 @@ fn has_snapshot(volume: &str, name: &str) -> Failure {
     differs(volume, format!("has a snapshot {name} already"), remedy)
 }
 
-/// Checks that a volume has the content that the changes build on. Returns its size.
-async fn check_copy(
-    client: &ControlClient,
+/// Returns the name and the size of the snapshot that the changes build on. `None`: they are a complete backup.
+fn base_of(
     volume: &str,
     head: &ChangesHead,
     snapshots: &[SnapshotStatus],
     trust_base: bool,
-) -> Result<u64, Failure> {
-    let status = when_closed(client, volume).await?;
-    if !status.attached.is_empty() {
-        let why = format!("is open at {}", status.attached.join(", "));
-        return Err(differs(volume, why, "close it there, then repeat the command"));
-    }
-    let size_bytes = status.volume.unwrap_or_default().size_bytes;
+) -> Result<Option<(String, u64)>, Failure> {
     if head.from.is_empty() {
-        let disk = open(client, volume, None).await?;
-        let refuse_data = async |extent: Extent| match extent.is_data {
-            true => {
-                let why = "has data; a complete backup needs an empty volume".to_owned();
-                Err(differs(volume, why, "create a new volume, and import into that"))
-            }
-            false => Ok(()),
-        };
-        for_each_change(&disk, refuse_data, volume).await?;
-        disk.close().await;
-        return Ok(size_bytes);
+        return Ok(None);
     }
     let since = format!("{volume}@{}", head.from);
     let base = snapshot_named(snapshots, &since).ok_or_else(|| {
         let why = format!("lacks the snapshot {since}, which the changes build on");
         differs(volume, why, "import the earlier files of the series first")
     })?;
-    if head.content_ids[0] == 0 {
-        note(format_args!(
-            "warning: the file has no id of its older snapshot; only the name {since} is checked"
-        ));
-    } else if base.content_id != head.content_ids[0] && !trust_base {
+    if head.content_ids[0] != 0 && base.content_id != head.content_ids[0] && !trust_base {
         return Err(Failure::OtherBase { snapshot: since, origin: format!("{}@{}", head.volume, head.from) });
     }
-    let base_bytes = base.snapshot.as_ref().map_or(0, |snapshot| snapshot.size_bytes);
-    if size_bytes < base_bytes.min(head.size_bytes) {
-        let why = format!("was shrunk since its snapshot {since}, and lacks data that the changes build on");
-        return Err(differs(volume, why, ROLL_BACK));
+    Ok(Some((since, base.snapshot.as_ref().map_or(0, |snapshot| snapshot.size_bytes))))
+}
+
+/// Checks that a volume has the content that the changes build on. Returns its size.
+async fn check_copy(job: &Job<'_>, head: &ChangesHead, base: Option<(String, u64)>) -> Result<u64, Failure> {
+    let volume = job.volume.as_str();
+    let disk = job.open(base.as_ref().map(|(since, _)| since.as_str())).await?;
+    let size_bytes = disk.size_bytes;
+    match base {
+        Some((since, base_bytes)) if size_bytes < base_bytes.min(head.size_bytes) => {
+            let why =
+                format!("was shrunk since its snapshot {since}, and lacks data that the changes build on");
+            return Err(differs(volume, why, ROLL_BACK));
+        }
+        Some((since, base_bytes)) => check_unchanged(job.client, &disk, volume, &since, base_bytes).await?,
+        // An earlier command has left the data, and it will be erased.
+        None if job.is_incomplete() => {}
+        None => {
+            let refuse_data = async |extent: Extent| match extent.is_data {
+                true => {
+                    let why = "has data; a complete backup needs an empty volume".to_owned();
+                    Err(differs(volume, why, "create a new volume, and import into that"))
+                }
+                false => Ok(()),
+            };
+            for_each_change(&disk, refuse_data, volume).await?;
+        }
     }
-    check_unchanged(client, volume, &since, base_bytes).await?;
+    disk.close().await;
     Ok(size_bytes)
 }
 
 /// Checks that a volume reads as its snapshot `since` of `base_bytes`, followed by zeroes.
 async fn check_unchanged(
     client: &ControlClient,
+    disk: &Disk,
     volume: &str,
     since: &str,
     base_bytes: u64,
 ) -> Result<(), Failure> {
     let changed = || differs(volume, format!("has changed since its snapshot {since}"), ROLL_BACK);
     let failed = |source| Failure::Disk { volume: volume.to_owned(), source };
-    let disk = open(client, volume, Some(since)).await?;
     // In a larger volume, everything from the page with the end of the snapshot on counts as changed.
     let page = PAGE_SIZE as u64;
     let (start, end) = (base_bytes / page * page, base_bytes.next_multiple_of(page).min(disk.size_bytes));
@@ -303,7 +282,7 @@ async fn check_unchanged(
         let has_new_data = extent.is_data && extent.offset + extent.length > end;
         if !has_grown || extent.offset < start || has_new_data { Err(changed()) } else { Ok(()) }
     };
-    for_each_change(&disk, check, volume).await?;
+    for_each_change(disk, check, volume).await?;
     if has_grown && start < base_bytes {
         let snapshot = open(client, since, None).await?;
         let mut before = snapshot.read(start, (base_bytes - start) as u32).await.map_err(failed)?;
@@ -313,6 +292,5 @@ async fn check_unchanged(
             return Err(changed());
         }
     }
-    disk.close().await;
     Ok(())
 }

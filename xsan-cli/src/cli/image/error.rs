@@ -89,12 +89,8 @@ pub enum ImageError {
     BackingIsLive { volume: String, backing: String },
     #[error("interrupted")]
     Interrupted,
-    /// An import ended early, and the command has deleted the volume that it had created.
-    #[error("{cause}; the new volume {volume} was deleted again")]
-    Deleted { volume: String, cause: Box<Failure> },
-    /// An import ended early, and the volume is still there.
-    #[error("{cause}; volume {volume} has only a part of the image")]
-    Incomplete { volume: String, cause: Box<Failure> },
+    #[error("the backing files of {volume} form a loop at {backing}")]
+    BackingLoop { volume: String, backing: String },
 }
 
 impl ImageError {
@@ -115,6 +111,7 @@ impl ImageError {
             | Self::Damaged { .. }
             | Self::CutOff { .. }
             | Self::Corrupt { .. }
+            | Self::BackingLoop { .. }
             | Self::BytesBehindChanges { .. } => Code::FileInvalid,
             Self::NotADisk { .. } | Self::Packed { .. } | Self::NoMember { wanted: None, .. } => {
                 Code::NotADisk
@@ -138,9 +135,7 @@ impl ImageError {
             Self::VolumeTooSmall { .. } => Code::VolumeTooSmall,
             Self::VolumeOpen { .. } | Self::VolumeHeld { .. } => Code::VolumeAttached,
             Self::Interrupted => Code::Interrupted,
-            Self::Deleted { cause, .. }
-            | Self::Incomplete { cause, .. }
-            | Self::ChainBroken { cause, .. } => cause.code(),
+            Self::ChainBroken { cause, .. } => cause.code(),
         }
     }
 
@@ -180,8 +175,8 @@ impl ImageError {
             Self::VolumeOpen { is_export: true, .. } | Self::VolumeHeld { is_export: true, .. } => {
                 "export a snapshot, because a copy of a volume in use mixes old and new data"
             }
-            Self::Deleted { cause, .. } | Self::ChainBroken { cause, .. } => cause.remedy(),
-            Self::Incomplete { .. } => "remove the cause, then import again with --overwrite",
+            Self::ChainBroken { cause, .. } => cause.remedy(),
+            Self::BackingLoop { .. } => "correct the backing file with qemu-img rebase -u",
             _ => self.code().remedy(),
         }
     }
@@ -223,8 +218,7 @@ impl ImageError {
             | Self::ContentIsImage { volume, .. }
             | Self::TargetIsImage { volume, .. }
             | Self::BackingIsLive { volume, .. }
-            | Self::Deleted { volume, .. }
-            | Self::Incomplete { volume, .. } => format!("volume {volume}"),
+            | Self::BackingLoop { volume, .. } => format!("volume {volume}"),
         }
     }
 }

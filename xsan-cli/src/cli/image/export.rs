@@ -2,6 +2,7 @@
 //!
 //! Invariants
 //! - An exported file has its name only once it is complete and on stable media.
+//! - A volume is read from a snapshot of the export's task, so later writes do not change the file.
 //! - Only the user decides that a volume holds an image. A guest can write any header to a raw disk.
 
 use std::fs;
@@ -13,13 +14,16 @@ use serde_json::json;
 use xsan_client::{ControlClient, Extent};
 use xsan_nodekit::output::note;
 use xsan_nodekit::size::Size;
+use xsan_protocol::proto::TaskKind;
 
+use super::backing::{self, Chain};
 use super::error::ImageError;
 use super::qemu::Image;
 use super::source::temporary_file;
-use super::{backing, closed, content, is_pool_file};
+use super::{check_closed, content, is_pool_file};
+use crate::cli::job::{self, Job, unblocked};
 use crate::cli::open::{Progress, for_each_change, open};
-use crate::cli::partial::{Partial, Signals, is_standard_output};
+use crate::cli::partial::{Partial, is_standard_output};
 use crate::cli::volume::{ExportOptions, ImageFormat};
 use crate::failure::Failure;
 
@@ -42,26 +46,34 @@ pub async fn export(
     } else if io::stdout().is_terminal() {
         return Err(ImageError::Terminal { stream: "output" }.into());
     }
-    if !name.contains('@') {
-        closed(client, &name, true).await?;
+    let mut request = job::request(TaskKind::Export, &name, "export", Some(&file));
+    if name.contains('@') {
+        request.snapshots.push(name.clone());
+    } else {
+        check_closed(client, &name, true).await?;
     }
-    let (source, size_bytes) = source(client, &name, content_format, allow_external_files).await?;
-    if is_piped {
-        if format == "raw" && content_format.is_none_or(|format| format == ImageFormat::Raw) {
-            pipe_bytes(client, &name, progress).await?;
-        } else {
-            pipe_image(&source, format, progress).await?;
+    let of_file = |source| ImageError::File { file: shown.clone(), source };
+    let job = Job::begin(client, request, progress).await?;
+    let work = async {
+        let source = source(&job, content_format, allow_external_files).await?;
+        if !is_piped {
+            let partial = Partial::new(&file).map_err(of_file)?;
+            Image::file(&partial.file, shown.clone())?.copy_from(format, &source.image, progress).await?;
+            return Ok(Some((partial, source.size_bytes)));
         }
-        progress.clear();
+        if format == "raw" && content_format.is_none_or(|format| format == ImageFormat::Raw) {
+            pipe_bytes(client, &source.name, progress).await?;
+        } else {
+            pipe_image(&source.image, format, progress).await?;
+        }
+        Ok(None)
+    };
+    let written = job.run(work).await?;
+    progress.clear();
+    let Some((partial, size_bytes)) = written else {
         note(format_args!("{name} exported in the format {format}"));
         return Ok(String::new());
-    }
-    let mut signals = Signals::new().map_err(Failure::System)?;
-    let of_file = |source| ImageError::File { file: shown.clone(), source };
-    let partial = Partial::new(&file).map_err(of_file)?;
-    let image = Image::file(&partial.file, shown.clone())?;
-    let copy = async { Ok(image.copy_from(format, &source, progress).await?) };
-    signals.unless_interrupted(copy).await?;
+    };
     check_replaceable(&file, overwrite)?;
     let used_bytes = partial.finish().map_err(of_file)?;
     if as_json {
@@ -89,14 +101,14 @@ async fn pipe_bytes(client: &ControlClient, name: &str, progress: &mut Progress)
                 true => disk.read(offset, length as u32).await.map_err(failed)?,
                 false => vec![0; length as usize],
             };
-            io::stdout().write_all(&bytes).map_err(of_output)?;
+            unblocked(move || io::stdout().write_all(&bytes)).await.map_err(of_output)?;
             progress.at(offset, Some(disk.size_bytes));
         }
         Ok(())
     };
     for_each_change(&disk, write, name).await?;
     disk.close().await;
-    io::stdout().flush().map_err(of_output)
+    unblocked(|| io::stdout().flush()).await.map_err(of_output)
 }
 
 /// Writes an image to standard output. qemu-img needs random access, so it writes a temporary file.
@@ -104,17 +116,67 @@ async fn pipe_image(source: &Image, format: &str, progress: &mut Progress) -> Re
     let file = Arc::new(temporary_file()?);
     let image = Image::unnamed(Arc::clone(&file), "the temporary file in TMPDIR".to_owned());
     image.copy_from(format, source, progress).await?;
-    io::copy(&mut &*file, &mut io::stdout()).and_then(|_| io::stdout().flush()).map_err(of_output)
+    unblocked(move || io::copy(&mut &*file, &mut io::stdout()).and_then(|_| io::stdout().flush()))
+        .await
+        .map_err(of_output)
 }
 
-/// Returns the guest's disk in a volume or snapshot, and its size.
+/// The guest's disk in a volume or snapshot.
+struct Source {
+    image: Image,
+    size_bytes: u64,
+    /// The snapshot that is read. In a cluster without tasks, it may be a volume.
+    name: String,
+}
+
+/// Finds the guest's disk. Takes snapshots of a volume and of its backing files in pools.
 async fn source(
-    client: &ControlClient,
-    name: &str,
+    job: &Job<'_>,
     format: Option<ImageFormat>,
     allow_external_files: bool,
-) -> Result<(Image, u64), Failure> {
-    let disk = open(client, name, None).await?;
+) -> Result<Source, Failure> {
+    let (client, name) = (job.client, job.volume.as_str());
+    let mut volumes = vec![name.to_owned()];
+    // Only a snapshot shows the next backing file for certain. So each further one needs new snapshots of all.
+    loop {
+        let ending =
+            if name.contains('@') { String::new() } else { job.take_own_snapshots(&volumes).await? };
+        let source = top(client, name, format!("{name}{ending}"), format).await?;
+        if format.is_none_or(|format| format == ImageFormat::Raw) {
+            return Ok(source);
+        }
+        let info = source.image.info(None).await?;
+        let source = Source { size_bytes: info.size_bytes, ..source };
+        match &info.other_file {
+            Some(other) if !allow_external_files => {
+                return Err(ImageError::External { image: name.to_owned(), other: other.clone() }.into());
+            }
+            Some(other) if name.contains('@') => backing::check(client, name, other).await?,
+            _ => {}
+        }
+        if ending.is_empty() {
+            return Ok(source);
+        }
+        match backing::chain(client, &volumes, &ending, &info).await? {
+            Chain::Lacks(volume) => volumes.push(volume),
+            Chain::Whole(below) => {
+                return Ok(Source {
+                    image: source.image.with_backing(&below, info.size_bytes).await?,
+                    ..source
+                });
+            }
+        }
+    }
+}
+
+/// Describes the content of `name`, as its snapshot `read` has it.
+async fn top(
+    client: &ControlClient,
+    name: &str,
+    read: String,
+    format: Option<ImageFormat>,
+) -> Result<Source, Failure> {
+    let disk = open(client, &read, None).await?;
     let (address, size_bytes) = (disk.address.expect("`open` uses TCP"), disk.size_bytes);
     let seen = if format.is_none() { content::format_of(&disk, name).await? } else { None };
     disk.close().await;
@@ -128,20 +190,9 @@ async fn source(
         )),
         None => {}
     }
-    let format = format.unwrap_or(ImageFormat::Raw);
-    let image = Image::volume(format.name(), address, name);
-    if format == ImageFormat::Raw {
-        return Ok((image, size_bytes));
-    }
-    let info = image.info(None).await?;
-    match info.other_file {
-        Some(other) if !allow_external_files => {
-            return Err(ImageError::External { image: image.shown, other }.into());
-        }
-        Some(other) if name.contains('@') => backing::check(client, name, &other).await?,
-        _ => {}
-    }
-    Ok((image, info.size_bytes))
+    let mut image = Image::volume(format.unwrap_or(ImageFormat::Raw).name(), address, &read);
+    name.clone_into(&mut image.shown);
+    Ok(Source { image, size_bytes, name: read })
 }
 
 /// Checks that an export may create the file, or replace it.

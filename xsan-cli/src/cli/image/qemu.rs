@@ -21,8 +21,8 @@ use tokio::process::Command;
 
 use super::error::ImageError;
 use super::source::{spool_error, temporary_file};
-use crate::child;
 use crate::cli::open::Progress;
+use xsan_nodekit::child;
 
 /// Seconds that qemu-img tries to reach a node again, for example while the node restarts.
 const RECONNECT_SECONDS: u32 = 60;
@@ -57,6 +57,8 @@ pub struct Info {
     pub size_bytes: u64,
     /// A file from which the image takes data, beside its own.
     pub other_file: Option<String>,
+    /// The name of the backing file, and its format if the header has that.
+    pub backing: Option<(String, Option<String>)>,
     /// The image's own file.
     pub file: String,
     /// The files of a VMDK. A flat one has its least length.
@@ -97,6 +99,31 @@ impl Image {
             unnamed: None,
             shown: name.to_owned(),
         }
+    }
+
+    /// Makes the result of [`Image::volume`] read these volumes in place of its backing files, the nearest first.
+    ///
+    /// Options replace the name in a header only if they name another file.
+    /// So an empty overlay without such a name stands above each volume.
+    pub async fn with_backing(mut self, volumes: &[Self], size_bytes: u64) -> Result<Self, ImageError> {
+        if volumes.is_empty() {
+            return Ok(self);
+        }
+        let empty = Self::unnamed(temporary_file()?, self.shown.clone());
+        let mut command = empty.command("create");
+        empty.output(command.args(["-f", "qcow2"]).arg(&empty.argument).arg(size_bytes.to_string())).await?;
+        let (mut level, file) = (String::new(), empty.argument.display());
+        for volume in volumes {
+            level += "backing.";
+            self.argument.push(format!(",{level}driver=qcow2,{level}file.filename={file}"));
+            level += "backing.";
+            // A doubled comma is a part of a name.
+            let options = volume.argument.to_string_lossy().replace(",,", "\0");
+            for option in options.split(',') {
+                self.argument.push(format!(",{level}{}", option.replace('\0', ",,")));
+            }
+        }
+        Ok(Self { unnamed: empty.unnamed, ..self })
     }
 
     /// Reads the header. Without `format`, qemu-img finds the format by the content.
@@ -194,6 +221,7 @@ impl Image {
     ) -> Result<(), ImageError> {
         assert!(volume.is_options);
         let mut command = self.command("convert");
+        child::inherit(&mut command, volume.unnamed.iter().map(|file| file.as_raw_fd()).collect());
         command.args(["-p", "--image-opts", "-O", format]).arg(&volume.argument).arg(&self.argument);
         self.convert(command, progress).await
     }
@@ -308,6 +336,9 @@ fn parse(info: &Value) -> Option<Info> {
         format: info["format"].as_str()?.to_owned(),
         size_bytes: info["virtual-size"].as_u64()?,
         other_file: others.find_map(|name| name.as_str().map(str::to_owned)),
+        backing: info["backing-filename"]
+            .as_str()
+            .map(|name| (name.to_owned(), info["backing-filename-format"].as_str().map(str::to_owned))),
         file: own_name?.to_owned(),
         extents: files,
         is_encrypted: info["encrypted"] == true,

@@ -1,0 +1,115 @@
+//! Reads the joined files with changes of one input, on a thread of its own: a pipe may be silent for any time.
+//!
+//! Invariant: a regular file is read once before its first change is passed on, so a damaged one changes nothing.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Seek};
+use std::path::{Path, PathBuf};
+
+use tokio::sync::mpsc;
+use xsan_client::{Change, ChangesError, ChangesHead, ChangesReader};
+
+use super::of_file;
+use crate::cli::image::ImageError;
+use crate::cli::image::compressed::{Compression, Input, peek};
+use crate::failure::Failure;
+
+const PARTS_QUEUED: usize = 4;
+
+enum Part {
+    Head(ChangesHead),
+    Change(Change),
+    FileEnd,
+    InputEnd,
+}
+
+/// The files of one input, one after the other.
+pub struct Chain(mpsc::Receiver<Result<Part, Failure>>);
+
+impl Chain {
+    /// Starts to read a file or a pipe.
+    pub fn open(path: PathBuf) -> Result<Self, Failure> {
+        let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
+        let thread = std::thread::Builder::new().name("changes".to_owned()).spawn(move || {
+            let end = read_path(&path, &|part| sender.blocking_send(Ok(part)).is_ok());
+            // The command may have ended.
+            let _ = sender.blocking_send(end.map(|()| Part::InputEnd));
+        });
+        thread.map(|_| Self(receiver)).map_err(Failure::System)
+    }
+
+    async fn next(&mut self) -> Result<Part, Failure> {
+        self.0.recv().await.expect("the last part is an end or an error")
+    }
+
+    /// Begins the next file. All changes of the last one must have been read.
+    pub async fn next_file(&mut self) -> Result<Option<ChangesHead>, Failure> {
+        match self.next().await? {
+            Part::Head(head) => Ok(Some(head)),
+            Part::InputEnd => Ok(None),
+            Part::Change(_) | Part::FileEnd => unreachable!("the last file was read to its end"),
+        }
+    }
+
+    /// Returns the next change of the present file, or `None` once the whole file is checked.
+    pub async fn next_change(&mut self) -> Result<Option<Change>, Failure> {
+        match self.next().await? {
+            Part::Change(change) => Ok(Some(change)),
+            Part::FileEnd => Ok(None),
+            Part::Head(_) | Part::InputEnd => unreachable!("a file has begun"),
+        }
+    }
+}
+
+fn read_path(path: &Path, send: &dyn Fn(Part) -> bool) -> Result<(), Failure> {
+    if path == Path::new("-") {
+        return read(Box::new(io::stdin().lock()), path, send);
+    }
+    let mut file = of_file(path, File::open(path))?;
+    if of_file(path, file.metadata())?.is_file() {
+        read(Box::new(&file), path, &|_| true)?;
+        of_file(path, file.rewind())?;
+    }
+    read(Box::new(file), path, send)
+}
+
+/// Passes on all parts, until `send` returns false.
+fn read(input: Input<'_>, path: &Path, send: &dyn Fn(Part) -> bool) -> Result<(), Failure> {
+    let (head, input) = of_file(path, peek(input, Compression::HEAD_BYTES))?;
+    let mut input = BufReader::new(match Compression::of(&head) {
+        Some(compression) => compression.decoder(input),
+        None => input,
+    });
+    // The snapshot that the last file leads to.
+    let mut last = None;
+    loop {
+        let changes = match (ChangesReader::new(&mut input), last) {
+            (Ok(changes), _) => changes,
+            (Err(ChangesError::Kind), Some(snapshot)) => {
+                return Err(
+                    ImageError::BytesBehindChanges { file: path.display().to_string(), snapshot }.into()
+                );
+            }
+            (Err(error), _) => return Err(unreadable(path, error)),
+        };
+        last = Some(format!("{}@{}", changes.head.volume, changes.head.to));
+        let head = Part::Head(changes.head.clone());
+        let changes = changes.map(|change| change.map(Part::Change));
+        for part in [Ok(head)].into_iter().chain(changes).chain([Ok(Part::FileEnd)]) {
+            if !send(part.map_err(|error| unreadable(path, error))?) {
+                return Ok(());
+            }
+        }
+        if input.fill_buf().map_err(|error| unreadable(path, error.into()))?.is_empty() {
+            return Ok(());
+        }
+    }
+}
+
+fn unreadable(path: &Path, error: ChangesError) -> Failure {
+    let path = path.display().to_string();
+    match error {
+        ChangesError::Io(error) => ImageError::unreadable(&path, error).into(),
+        source => Failure::Changes { path, source },
+    }
+}
