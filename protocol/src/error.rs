@@ -77,6 +77,10 @@ errors! {
     17  ImageExternal       Never   "the disk image takes data from other files" "check that these files may be read, then repeat the command with --allow-external-files; refuse images from others";
     18  Interrupted         Never   "the user interrupted the command" "repeat the command";
     19  FileUnusable        Never   "a file of the command cannot be read or written" "check the path, its permissions and its free space";
+    20  NotADisk            Never   "the file is no disk image" "check where the file came from; to copy its bytes as they are, repeat the command with --format raw";
+    21  ImageEncrypted      Never   "the disk image is encrypted" "decrypt it first, for example with qemu-img convert; to copy the encrypted bytes, repeat the command with --format raw";
+    22  BackingMissing      Never   "the disk image takes data from another file, which is not available" "put that file where the image expects it, or get an image that is complete in itself";
+    23  SeveralDisks        Never   "the archive contains several disks" "import each into a volume of its own, with --member NAME";
 
     100 ClusterIdMismatch   Never   "the node belongs to another cluster" "correct --cluster-id or --join-address";
     101 NodeIdTaken         Never   "another node of the cluster already has this name" "give this node another name with --node-id";
@@ -88,7 +92,7 @@ errors! {
     107 ClusterExists       Never   "the data directory already contains a node" "start without --init-cluster and --join-cluster, or choose another --data-dir";
     108 TooFewNodes         Never   "the cluster has fewer nodes or failure domains than the volume needs replicas" "add nodes, or lower the replica count";
     109 LeaseEnded          Backoff "the lease of the node has ended, because the node cannot reach the leader" "check the network between the node and the leader";
-    110 ClusterFull         Never   "the cluster has reached its maximum number of nodes or volumes" "delete volumes that are no longer needed, or create a second cluster";
+    110 ClusterFull         Never   "the cluster has reached its maximum number of nodes, volumes, pools or tasks" "delete those that are no longer needed, or create a second cluster";
     111 MaintenanceStopsIo  Never   "the I/O of some groups would stop without this node" "wait until xsan-cli cluster status shows no degraded group, or repeat the command with --force";
     112 NodeNeeded          Never   "the other nodes cannot take over the replicas of this node" "add a node or storage first; if this node is dead, remove it with --force";
     113 LastNode            Never   "this node is the only node of the cluster" "to end the cluster, stop the node and delete its data directory";

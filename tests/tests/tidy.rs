@@ -189,10 +189,8 @@ fn no_unfinished_code_is_left() {
 /// The print macros panic if their output is closed or full, and they pass control characters on.
 #[test]
 fn programs_write_through_the_output_module() {
-    let not_converted =
-        ["diff.rs", "image.rs", "open.rs", "partial.rs"].map(|name| format!("xsan-cli/src/cli/{name}"));
     let mut broken = Vec::new();
-    for file in rust_files().iter().filter(|file| !not_converted.contains(&file.name)) {
+    for file in rust_files().iter() {
         if !file.name.contains("/src/")
             || file.name.starts_with("tests/")
             || file.name.starts_with("benches/")

@@ -6,6 +6,7 @@ use xsan_protocol::proto::{Access, ClusterMap, Durability, Limits, MovePlan, Nod
 use super::node::endpoint;
 use super::vm::HoldView;
 use super::{id, unless_empty};
+use crate::Extent;
 
 /// A volume. The fields are sorted by name, because `list_json` does not sort them.
 #[derive(Clone, Debug, Serialize)]
@@ -104,6 +105,26 @@ impl<'a> PlanView<'a> {
     /// Creates the view.
     pub fn of(volume: &Volume, moves: Option<&'a MovePlan>) -> Self {
         Self { volume: InfoView::of_changed(volume), moves: moves.map(MoveView::of) }
+    }
+}
+
+/// A changed range of a volume.
+#[derive(Clone, Debug, Serialize)]
+pub struct ExtentView {
+    pub offset: u64,
+    pub length: u64,
+    /// `data` or `zero`.
+    pub content: &'static str,
+}
+
+impl ExtentView {
+    /// Creates the view.
+    pub fn of(extent: &Extent) -> Self {
+        Self {
+            offset: extent.offset,
+            length: extent.length,
+            content: if extent.is_data { "data" } else { "zero" },
+        }
     }
 }
 

@@ -2,27 +2,36 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
+use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::Path;
 
-use serde_json::{Value, json};
-use tokio::task::{JoinHandle, JoinSet};
-use xsan_client::{
-    Change, ChangesError, ChangesHead, ChangesReader, ChangesWriter, ControlClient, Disk, DiskError, Extent,
-};
+use serde_json::json;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use xsan_client::view::{self, volume::ExtentView};
+use xsan_client::{Change, ChangesError, ChangesHead, ChangesWriter, ControlClient, Disk, DiskError, Extent};
+use xsan_nodekit::output::note;
 use xsan_nodekit::size::Size;
-use xsan_protocol::error::Code;
-use xsan_protocol::proto::{ResizeVolumeRequest, SnapshotStatus};
+use xsan_protocol::proto::{SnapshotStatus, TaskKind};
 
-use super::open::{Progress, for_each_change, open, when_closed, zero};
-use super::partial::{Partial, Signals};
+use super::image::ImageError;
+use super::job::{self, Job, unblocked};
+use super::open::{Progress, for_each_change, open, open_as};
+use super::partial::{Partial, is_standard_output};
 use crate::failure::{About, Failure};
 use crate::text::{Number, Text, table};
 
-/// Bytes of one read or write.
+mod chain;
+mod import;
+
+pub use import::import;
+
+/// Bytes of one read.
 const PIECE: u64 = 1 << 20;
-/// Reads or writes in flight.
+/// Reads in flight.
 const PIECES: usize = 8;
+
+type Output = Box<dyn Write + Send>;
 
 pub async fn show(
     client: &ControlClient,
@@ -33,7 +42,10 @@ pub async fn show(
 ) -> Result<String, Failure> {
     let (from, to) = (short_name(volume, from), to.map(|to| short_name(volume, to)));
     let name = to.map_or_else(|| volume.to_owned(), |to| format!("{volume}@{to}"));
-    let disk = open(client, &name, Some(&format!("{volume}@{from}"))).await?;
+    let since = format!("{volume}@{from}");
+    let mut request = job::request(TaskKind::Export, &name, "diff", None);
+    request.snapshots.push(since.clone());
+    let job = Job::begin(client, request, &Progress::new("compared")).await?;
     let mut changes: Vec<Extent> = Vec::new();
     let collect = async |extent: Extent| {
         match changes.last_mut() {
@@ -44,16 +56,24 @@ pub async fn show(
         }
         Ok(())
     };
-    for_each_change(&disk, collect, &name).await?;
-    disk.close().await;
-    let content = |extent: &Extent| if extent.is_data { "data" } else { "zero" };
+    let work = async {
+        let ending = if to.is_some() {
+            String::new()
+        } else {
+            job.take_own_snapshots(std::slice::from_ref(&name)).await?
+        };
+        let disk = open_as(client, &name, &format!("{name}{ending}"), Some(&since)).await?;
+        for_each_change(&disk, collect, &name).await?;
+        disk.close().await;
+        Ok(())
+    };
+    job.run(work).await?;
     if as_json {
-        let fields =
-            |one: &Extent| json!({ "offset": one.offset, "length": one.length, "content": content(one) });
-        return Ok(format!("{:#}", Value::from_iter(changes.iter().map(fields))));
+        return Ok(view::json(Vec::from_iter(changes.iter().map(ExtentView::of))));
     }
-    let rows =
-        changes.iter().map(|one| vec![one.offset.to_string(), one.length.to_string(), content(one).into()]);
+    let rows = changes
+        .iter()
+        .map(|one| vec![one.offset.to_string(), one.length.to_string(), ExtentView::of(one).content.into()]);
     let total = changes.iter().map(|one| one.length).sum();
     let shown = table(&[Number("OFFSET"), Number("LENGTH"), Text("CONTENT")], rows);
     Ok(format!("{shown}\n{} changed", Size(total)))
@@ -64,13 +84,8 @@ fn short_name<'a>(volume: &str, snapshot: &'a str) -> &'a str {
     snapshot.strip_prefix(volume).and_then(|rest| rest.strip_prefix('@')).unwrap_or(snapshot)
 }
 
-fn content_id(snapshots: &[SnapshotStatus], name: &str) -> Option<u64> {
-    let is_it = |status: &&SnapshotStatus| status.snapshot.as_ref().is_some_and(|one| one.name == name);
-    snapshots.iter().find(is_it).map(|status| status.content_id)
-}
-
-fn is_standard(path: &Path) -> bool {
-    path == Path::new("-")
+fn snapshot_named<'a>(snapshots: &'a [SnapshotStatus], name: &str) -> Option<&'a SnapshotStatus> {
+    snapshots.iter().find(|status| status.snapshot.as_ref().is_some_and(|one| one.name == name))
 }
 
 fn of_file<T>(path: &Path, result: Result<T, impl Into<ChangesError>>) -> Result<T, Failure> {
@@ -86,78 +101,118 @@ pub async fn export(
     path: &Path,
     as_json: bool,
 ) -> Result<String, Failure> {
+    let progress = &mut Progress::new("exported");
     let (from, to) = (from.map(|from| short_name(volume, from)), short_name(volume, to));
     let name = format!("{volume}@{to}");
     let since = from.map(|from| format!("{volume}@{from}"));
-    let disk = open(client, &name, since.as_deref()).await?;
-    // If one of the names gets another snapshot from now on, the export fails.
-    let snapshots = client.list_snapshots(Some(volume)).await.about("volume", volume)?;
-    let id_of = |name: &str| {
-        let missing = || Failure::Disk {
-            volume: volume.to_owned(),
-            source: DiskError::NotFound(format!("snapshot {name} does not exist")),
+    let is_piped = is_standard_output(path);
+    if !is_piped {
+        check_absent(path)?;
+    } else if io::stdout().is_terminal() {
+        return Err(ImageError::Terminal { stream: "output" }.into());
+    }
+    let mut request = job::request(TaskKind::Export, &name, "export-diff", Some(path));
+    request.snapshots = since.iter().chain([&name]).cloned().collect();
+    let job = Job::begin(client, request, progress).await?;
+    let work = async {
+        let disk = open(client, &name, since.as_deref()).await?;
+        let snapshots = client.list_snapshots(Some(volume)).await.about("volume", volume)?;
+        let id_of = |name: &str| {
+            let missing = || Failure::Disk {
+                volume: volume.to_owned(),
+                source: DiskError::NotFound(format!("snapshot {name} does not exist")),
+            };
+            snapshot_named(&snapshots, name).map(|status| status.content_id).ok_or_else(missing)
         };
-        content_id(&snapshots, name).ok_or_else(missing)
+        let head = ChangesHead {
+            volume: volume.to_owned(),
+            from: from.unwrap_or_default().to_owned(),
+            to: to.to_owned(),
+            size_bytes: disk.size_bytes,
+            content_ids: [since.as_deref().map_or(Ok(0), id_of)?, id_of(&name)?],
+        };
+        let partial = if is_piped { None } else { Some(of_file(path, Partial::new(path))?) };
+        let output: Output = match &partial {
+            Some(partial) => Box::new(of_file(path, File::create_new(&partial.file))?),
+            None => Box::new(io::stdout()),
+        };
+        let written = write_changes(&disk, &head, output, path, progress).await?;
+        disk.close().await;
+        Ok((partial, written))
     };
-    let head = ChangesHead {
-        volume: volume.to_owned(),
-        from: from.unwrap_or_default().to_owned(),
-        to: to.to_owned(),
-        size_bytes: disk.size_bytes,
-        content_ids: [since.as_deref().map_or(Ok(0), id_of)?, id_of(&name)?],
-    };
-    let written = write_file(&disk, &head, path).await?;
-    disk.close().await;
+    let (partial, written) = job.run(work).await?;
+    progress.clear();
+    if let Some(partial) = partial {
+        check_absent(path)?;
+        of_file(path, partial.finish())?;
+    }
     let done = format!("{} of data exported from {name}", Size(written));
     let file = path.display().to_string();
-    if is_standard(path) {
-        eprintln!("{done}");
+    if is_piped {
+        note(format_args!("{done}"));
         return Ok(String::new());
     }
     let fields = json!({ "exported": name, "from": since, "file": file, "data_bytes": written });
     Ok(if as_json { format!("{fields:#}") } else { format!("{done} to {file}") })
 }
 
-/// Writes the changes to standard output, or to a new file that appears once it is on stable media.
-async fn write_file(disk: &Disk, head: &ChangesHead, path: &Path) -> Result<u64, Failure> {
-    if is_standard(path) {
-        return write_changes(disk, head, io::stdout().lock(), path).await;
-    }
-    // An existing file may be the only backup.
-    let check_absent = || match path.symlink_metadata() {
+/// An existing file may be the only backup.
+fn check_absent(path: &Path) -> Result<(), Failure> {
+    match path.metadata() {
         Ok(_) => of_file(path, Err(io::Error::new(io::ErrorKind::AlreadyExists, "it exists already"))),
         Err(_) => Ok(()),
-    };
-    check_absent()?;
-    let mut signals = Signals::new().map_err(Failure::System)?;
-    let partial = of_file(path, Partial::new(path))?;
-    let file = of_file(path, File::create_new(&partial.file))?;
-    let written = signals.unless_interrupted(write_changes(disk, head, file, path)).await?;
-    check_absent()?;
-    of_file(path, partial.finish(path))?;
-    Ok(written)
+    }
 }
 
 /// Returns the bytes of data among the changes.
 async fn write_changes(
     disk: &Disk,
     head: &ChangesHead,
-    output: impl Write,
+    output: Output,
     path: &Path,
+    progress: &mut Progress,
+) -> Result<u64, Failure> {
+    let (sender, mut receiver) = mpsc::channel::<Option<Change>>(1);
+    let own_head = head.clone();
+    // `None` ends the changes. Without it, the file gets no end, so that readers know that it is incomplete.
+    let write = unblocked(move || {
+        let mut writer = ChangesWriter::new(BufWriter::new(output), &own_head)?;
+        while let Some(change) = receiver.blocking_recv().ok_or(io::ErrorKind::Interrupted)? {
+            writer.add(&change)?;
+        }
+        writer.finish().map(drop)
+    });
+    let write = async { of_file(path, write.await) };
+    let read = async {
+        let written = read_changes(disk, head, &sender, progress).await?;
+        // If the writer has ended, its error counts.
+        let _ = sender.send(None).await;
+        Ok(written)
+    };
+    Ok(tokio::try_join!(write, read)?.1)
+}
+
+/// Sends all changes in order. Returns the bytes of data among them.
+async fn read_changes(
+    disk: &Disk,
+    head: &ChangesHead,
+    sender: &mpsc::Sender<Option<Change>>,
+    progress: &mut Progress,
 ) -> Result<u64, Failure> {
     let name = format!("{}@{}", head.volume, head.to);
-    let mut writer = of_file(path, ChangesWriter::new(BufWriter::new(output), head))?;
-    let (mut progress, mut written) = (Progress::new("exported", disk.size_bytes), 0);
+    let mut written = 0;
     let mut reads: VecDeque<JoinHandle<Result<Change, DiskError>>> = VecDeque::new();
     let mut finish_one = async |read: JoinHandle<Result<Change, DiskError>>| {
         let change = read.await.map_err(|error| Failure::System(error.into()))?;
         let change = change.map_err(|source| Failure::Disk { volume: name.clone(), source })?;
         let (Change::Data { offset, .. } | Change::Zero { offset, .. }) = &change;
-        progress.at(*offset);
+        progress.at(*offset, Some(disk.size_bytes));
         if let Change::Data { data, .. } = &change {
             written += data.len() as u64;
         }
-        of_file(path, writer.add(&change))
+        // If the writer has ended, its error counts.
+        let _ = sender.send(Some(change)).await;
+        Ok::<(), Failure>(())
     };
     let add = async |extent: Extent| {
         if !extent.is_data && head.from.is_empty() {
@@ -185,158 +240,5 @@ async fn write_changes(
     while let Some(read) = reads.pop_front() {
         finish_one(read).await?;
     }
-    of_file(path, writer.finish())?;
     Ok(written)
-}
-
-/// Opens a file or a pipe. A file is checked first, so that a damaged one changes nothing.
-fn open_checked(path: &Path) -> Result<Box<dyn Read>, ChangesError> {
-    if is_standard(path) {
-        return Ok(Box::new(io::stdin().lock()));
-    }
-    let mut file = File::open(path)?;
-    if file.metadata()?.is_file() {
-        ChangesReader::new(BufReader::new(&file))?.try_for_each(|change| change.map(drop))?;
-        file.rewind()?;
-    }
-    Ok(Box::new(file))
-}
-
-/// Applies the changes in a file to a volume, and takes the snapshot that they lead to.
-pub async fn import(
-    client: &ControlClient,
-    volume: &str,
-    path: &Path,
-    trust_base: bool,
-    as_json: bool,
-) -> Result<String, Failure> {
-    let changes = of_file(path, open_checked(path).map(BufReader::new).and_then(ChangesReader::new))?;
-    let head = changes.head.clone();
-    let disk = open_copy(client, volume, &head, trust_base).await?;
-    let snapshot = format!("{volume}@{}", head.to);
-    let work = async {
-        let written = apply(&disk, volume, changes, path).await?;
-        disk.close().await;
-        Ok(written)
-    };
-    let written = work.await.map_err(|source: Failure| Failure::ImportIncomplete {
-        volume: volume.to_owned(),
-        base: head.from.clone(),
-        source: Box::new(source),
-    })?;
-    let taken = client.create_snapshots_of_copies(std::slice::from_ref(&snapshot), head.content_ids[1]).await;
-    if taken.as_ref().is_err_and(|error| error.code() != Code::SnapshotUnflushed) {
-        eprintln!(
-            "note: all changes are imported; only the snapshot is missing: xsan-cli snapshot create {snapshot}; \
-            the next import then needs --trust-base"
-        );
-    }
-    taken.about("snapshot", &snapshot)?;
-    let origin = format!("{}@{}", head.volume, head.to);
-    if as_json {
-        return Ok(format!(
-            "{:#}",
-            json!({ "imported": origin, "snapshot": snapshot, "data_bytes": written })
-        ));
-    }
-    Ok(format!("{} of data imported; {snapshot} has the content of {origin}", Size(written)))
-}
-
-/// Writes all changes to the volume. Returns the bytes of data among them.
-async fn apply(
-    disk: &Disk,
-    volume: &str,
-    changes: ChangesReader<impl Read>,
-    path: &Path,
-) -> Result<u64, Failure> {
-    let failed = |source| Failure::Disk { volume: volume.to_owned(), source };
-    let (mut progress, mut written) = (Progress::new("imported", disk.size_bytes), 0);
-    let mut writes = JoinSet::new();
-    let ended = |write: Result<Result<(), DiskError>, tokio::task::JoinError>| {
-        write.map_err(|error| Failure::System(error.into()))?.map_err(failed)
-    };
-    for change in changes {
-        let change = of_file(path, change)?;
-        if writes.len() >= PIECES
-            && let Some(write) = writes.join_next().await
-        {
-            ended(write)?;
-        }
-        if let Change::Data { offset, data } = &change {
-            written += data.len() as u64;
-            progress.at(*offset);
-        }
-        let disk = disk.clone();
-        writes.spawn(async move {
-            match change {
-                Change::Data { offset, data } => disk.write(offset, &data).await,
-                Change::Zero { offset, length } => zero(&disk, offset, length).await,
-            }
-        });
-    }
-    while let Some(write) = writes.join_next().await {
-        ended(write)?;
-    }
-    disk.flush().await.map_err(failed)?;
-    Ok(written)
-}
-
-/// Opens a volume, and checks that it has the content that the changes build on.
-async fn open_copy(
-    client: &ControlClient,
-    volume: &str,
-    head: &ChangesHead,
-    trust_base: bool,
-) -> Result<Disk, Failure> {
-    let differs = |why: String| Failure::ContentDiffers { volume: volume.to_owned(), why };
-    let status = when_closed(client, volume).await?;
-    if !status.attached.is_empty() {
-        return Err(differs(format!("is open at {}; close it there first", status.attached.join(", "))));
-    }
-    let size_bytes = status.volume.unwrap_or_default().size_bytes;
-    if size_bytes > head.size_bytes {
-        let (own, other) = (Size(size_bytes), Size(head.size_bytes));
-        let shrink = format!("xsan-cli volume resize {volume} --size {} --allow-shrink", head.size_bytes);
-        return Err(differs(format!(
-            "has {own}, and the changes are for a volume of {other}; shrink it with {shrink}"
-        )));
-    }
-    let since = (!head.from.is_empty()).then(|| format!("{volume}@{}", head.from));
-    let snapshots = client.list_snapshots(Some(volume)).await.about("volume", volume)?;
-    if let Some(since) = &since {
-        let missing = || differs(format!("lacks the snapshot {since}, which the changes build on"));
-        let (own, wanted) = (content_id(&snapshots, since).ok_or_else(missing)?, head.content_ids[0]);
-        if wanted == 0 {
-            eprintln!("warning: the file has no id of its older snapshot; only the name {since} is checked");
-        } else if own != wanted && !trust_base {
-            let origin = format!("{}@{}", head.volume, head.from);
-            return Err(Failure::OtherBase { snapshot: since.clone(), origin });
-        }
-    }
-    if content_id(&snapshots, &format!("{volume}@{}", head.to)).is_some() {
-        return Err(differs(format!("has a snapshot {} already", head.to)));
-    }
-    let disk = open(client, volume, since.as_deref()).await?;
-    let check = async |extent: Extent| match &since {
-        Some(since) => Err(differs(format!("has changed since its snapshot {since}; roll it back first"))),
-        None if extent.is_data => {
-            Err(differs("has data; a complete backup needs an empty volume".to_owned()))
-        }
-        None => Ok(()),
-    };
-    for_each_change(&disk, check, volume).await?;
-    if size_bytes == head.size_bytes {
-        return Ok(disk);
-    }
-    disk.close().await;
-    let request =
-        ResizeVolumeRequest { name: volume.to_owned(), size_bytes: head.size_bytes, allow_shrink: false };
-    client.resize_volume(request).await.about("volume", volume)?;
-    let disk = open(client, volume, None).await?;
-    if since.is_none() {
-        // A volume that was shrunk has old data there, and a complete backup lists no zeroes.
-        let zeroed = zero(&disk, size_bytes, head.size_bytes - size_bytes).await;
-        zeroed.map_err(|source| Failure::Disk { volume: volume.to_owned(), source })?;
-    }
-    Ok(disk)
 }

@@ -66,8 +66,7 @@ pub enum VolumeCommand {
         #[arg(long, value_parser = volume_size, allow_hyphen_values = true)]
         size: Size,
         /// Allow a smaller size. All data beyond the new end is LOST.
-        /// Its space is freed only when the volume is deleted.
-        /// Old data may reappear if the volume grows again
+        /// Its space is freed, and it reads as zeroes if the volume grows again
         #[arg(long)]
         allow_shrink: bool,
     },
@@ -152,7 +151,7 @@ pub enum VolumeCommand {
     /// Show which parts of a volume have changed since a snapshot
     #[command(after_help = "Examples:\n  xsan-cli volume diff vm-1 --from monday --to tuesday\n  \
         xsan-cli volume diff vm-1 --from monday\n\n\
-        Changes are shown in steps of 64 KiB. An exclusive volume in use needs --to.")]
+        Changes are shown in steps of 64 KiB.")]
     Diff {
         #[command(flatten)]
         name: VolumeName,
@@ -186,7 +185,7 @@ pub enum VolumeCommand {
     ImportDiff {
         /// Name of the volume
         name: String,
-        /// Path of the file, or - for standard input
+        /// Path of the file, or - for standard input. It may be compressed, and may join several files
         file: PathBuf,
         /// Accept an older snapshot that import-diff has not made. If its content differs, the copy is WRONG
         #[arg(long)]
@@ -195,9 +194,12 @@ pub enum VolumeCommand {
     /// Copy a disk image into a volume, which is created if it does not exist
     #[command(after_help = "Examples:\n  xsan-cli volume import vm-1 disk.qcow2\n  \
         xsan-cli volume import vm-1 disk.img --format raw --policy gold\n  \
+        xsan-cli volume import vm-1 appliance.ova --member disk1.vmdk\n  \
+        curl -fL https://example.com/disk.raw.xz | xsan-cli volume import vm-1 -\n  \
         xsan-cli volume import vm-1 https://example.com/disk.qcow2\n\n\
         This needs qemu-img on this host, from the package qemu-utils. If the import into a new volume fails,\n\
-        the volume is deleted again. An existing volume must be closed and at least as large as the image.")]
+        the volume is deleted again. An existing volume must be closed and at least as large as the image.\n\
+        The volume refuses other clients until the import is complete. If the command is killed, repeat it.")]
     Import(ImportOptions),
     /// Copy a closed volume, or a snapshot, to a disk image
     #[command(after_help = "Examples:\n  xsan-cli volume export vm-1 disk.qcow2\n  \
@@ -231,8 +233,12 @@ pub struct CreateOptions {
 pub struct ImportOptions {
     /// Name of the volume
     pub name: String,
-    /// Path of the image, or a URL that qemu-img can read
+    /// Path of the image, - for standard input, or a URL that qemu-img can read.
+    /// Files and pipes may be packed: gz, xz, zst, bz2, tar, zip, OVA or a Vagrant box
     pub source: OsString,
+    /// Name of the disk in an archive that has several
+    #[arg(long, value_name = "NAME")]
+    pub member: Option<String>,
     /// Format of the image [default: the one that its content shows].
     /// Name it for raw images from others: their content could pass for another format
     #[arg(long, value_enum, ignore_case = true)]
@@ -252,9 +258,9 @@ pub struct ImportOptions {
 pub struct ExportOptions {
     /// Name of the volume, or of a snapshot such as vm-1@monday
     pub name: String,
-    /// Path of the new file
+    /// Path of the new file, or - for standard output
     pub file: PathBuf,
-    /// Format of the file [default: that of its ending: .qcow2, .vmdk, .vdi, .vhdx, .raw or .img]
+    /// Format of the file [default: that of its ending: .qcow2, .vmdk, .vdi, .vhdx, .raw or .img; raw for -]
     #[arg(long, value_enum, ignore_case = true)]
     pub format: Option<ImageFormat>,
     /// Format in which the volume holds the guest's disk. raw copies the bytes as they are
@@ -421,14 +427,24 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
 }
 
 /// Creates a volume.
-pub async fn create(
+async fn create(
     client: &ControlClient,
     name: &str,
     size_bytes: u64,
     properties: PropertyOptions,
 ) -> Result<Volume, Failure> {
     let names_policy = properties.policy.is_some();
-    let request = CreateVolumeRequest {
+    let volume =
+        client.create_volume(new_volume(name, size_bytes, properties)).await.about("volume", name)?;
+    if names_policy {
+        note_unknown_policy(client, &volume).await;
+    }
+    Ok(volume)
+}
+
+/// Describes a new volume to the cluster.
+pub fn new_volume(name: &str, size_bytes: u64, properties: PropertyOptions) -> CreateVolumeRequest {
+    CreateVolumeRequest {
         name: name.to_owned(),
         size_bytes,
         replica_count: properties.replica_count.map_or(0, u32::from),
@@ -436,16 +452,11 @@ pub async fn create(
         durability: properties.durability.map_or(0, Durability::number),
         durability_is_given: properties.durability.is_some(),
         access: properties.access.map_or(0, Access::number),
-    };
-    let volume = client.create_volume(request).await.about("volume", name)?;
-    if names_policy {
-        note_unknown_policy(client, &volume).await;
     }
-    Ok(volume)
 }
 
 /// Tells the user that a new volume has a policy that does not exist.
-async fn note_unknown_policy(client: &ControlClient, volume: &Volume) {
+pub async fn note_unknown_policy(client: &ControlClient, volume: &Volume) {
     // Before the upgrade of the cluster is finished, there are no policies, and this call fails.
     let Ok(policies) = client.list_policies().await else { return };
     let (name, policy) = (&volume.name, &volume.policy);

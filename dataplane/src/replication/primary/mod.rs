@@ -36,6 +36,7 @@ mod erase;
 mod flushes;
 mod layers;
 mod learners;
+mod listing;
 mod members;
 mod merges;
 mod moves;
