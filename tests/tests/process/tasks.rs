@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use xsan_protocol::error::Code;
-use xsan_tests::cluster::node::program;
-use xsan_tests::cluster::{Answer, Cluster};
+use xsan_tests::cluster::node::{NodeOptions, program};
+use xsan_tests::cluster::{Answer, Cluster, released};
 use xsan_tests::support::random::Random;
 use xsan_tests::support::tools;
 use xsan_tests::support::wait::{Look, until};
@@ -245,4 +245,25 @@ pub fn snapshots_stay_while_their_changes_are_exported(cluster: &Cluster) {
     json(cluster, &format!("task cancel {id}"));
     export.fails_with(&["error 343"]);
     json(cluster, "snapshot delete --yes src@a");
+}
+
+#[test]
+fn before_the_end_of_an_upgrade_commands_work_without_a_hold() {
+    let mut cluster = Cluster::prepare_recorded(NodeOptions::default()).unwrap();
+    cluster.add_released_node(&released::archives().unwrap()[0]).unwrap();
+    let (line, disk) = ("volume import vm - --replica-count 1", data(3));
+    let mut import = Cli::start(&cluster, line, &disk);
+    drop(import.0.stdin.take());
+    let (code, errors) = import.end();
+    assert!(code == Some(0) && errors.contains("vm is not held"), "{errors}");
+    assert!(Cli::start(&cluster, "volume export vm -", &[]).finish() == disk, "the export differs");
+
+    let import = Cli::start(&cluster, "volume import half - --replica-count 1", &disk[..5 * MIB]);
+    let look = || {
+        Ok(cluster.control().volume("half").map_or_else(|error| Look::NotYet(error.to_string()), Look::Done))
+    };
+    until("the new volume", DEADLINE, look).unwrap();
+    tools::run("kill", ["-TERM", &import.0.id().to_string()]).unwrap();
+    import.fails_with(&["error 18", "volume half was deleted"]);
+    run(&cluster, "task list").refused_with(&[Code::UpgradeUnfinished], &[]).unwrap();
 }
