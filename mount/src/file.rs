@@ -20,7 +20,7 @@ use xsan_protocol::proto::{FileLock, FileResize, FileUse};
 use xsan_protocol::units::{PAGE_SIZE, SECTOR_SIZE};
 
 use super::calls::{Errno, WAIT_MAX};
-use super::locks::{Holder, Locks, OwnerRecord, Wish};
+use super::locks::{Holder, LockRequest, Locks, OwnerRecord};
 use super::names::{Names, whole_sectors};
 use super::signals::{self, Signals};
 
@@ -91,8 +91,12 @@ impl File {
     }
 
     /// See [`Locks::change`].
-    pub async fn lock(&self, wish: Wish, waiting: Option<Signals>) -> Result<Option<FileLock>, Errno> {
-        self.volume.locks.change(&self.holder, wish, waiting).await
+    pub async fn lock(
+        &self,
+        request: LockRequest,
+        waiting: Option<Signals>,
+    ) -> Result<Option<FileLock>, Errno> {
+        self.volume.locks.change(&self.holder, request, waiting).await
     }
 
     /// Ends the locks of a process that closes the file.

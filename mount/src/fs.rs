@@ -20,7 +20,7 @@ use xsan_protocol::proto::LockAction;
 
 use super::calls;
 use super::handles::Handles;
-use super::locks::Wish;
+use super::locks::LockRequest;
 use super::mount;
 use super::names::{self, Names, VALID};
 use super::signals::{self, Signals};
@@ -298,7 +298,7 @@ impl Filesystem for Pools {
         let file = self.handles.get(handle);
         let action = if kind == libc::F_RDLCK { LockAction::TestShared } else { LockAction::TestExclusive };
         self.spawn(request, async move {
-            let test = async { file?.lock(Wish { owner: owner.0, start, end, action }, None).await };
+            let test = async { file?.lock(LockRequest { owner: owner.0, start, end, action }, None).await };
             match test.await {
                 Ok(None) => reply.locked(start, end, libc::F_UNLCK, 0),
                 Ok(Some(lock)) => {
@@ -330,7 +330,8 @@ impl Filesystem for Pools {
             _ => LockAction::Unlock,
         };
         self.spawn(request, async move {
-            let lock = async { file?.lock(Wish { owner: owner.0, start, end, action }, waiting).await };
+            let lock =
+                async { file?.lock(LockRequest { owner: owner.0, start, end, action }, waiting).await };
             match lock.await {
                 Ok(None) => reply.ok(),
                 Ok(Some(_)) => reply.error(Errno::EAGAIN),

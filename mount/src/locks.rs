@@ -72,7 +72,7 @@ pub struct OwnerRecord {
 
 /// A range of bytes, with its last one, and what a program wants to do with it.
 #[derive(Clone, Copy, Debug)]
-pub struct Wish {
+pub struct LockRequest {
     pub owner: u64,
     pub start: u64,
     pub end: u64,
@@ -96,23 +96,23 @@ pub struct Locks {
 }
 
 impl Shared {
-    fn message(&self, owner: u64, wish: Wish) -> LockFileRequest {
+    fn message(&self, owner: u64, request: LockRequest) -> LockFileRequest {
         LockFileRequest {
             server: self.server.number,
             volume: volume_of(self.ino),
             owner,
-            start: wish.start,
-            end: wish.end,
-            action: wish.action as i32,
+            start: request.start,
+            end: request.end,
+            action: request.action as i32,
         }
     }
 
-    async fn request(&self, owner: u64, wish: Wish) -> Result<LockFileReply, Errno> {
+    async fn request(&self, owner: u64, request: LockRequest) -> Result<LockFileReply, Errno> {
         let name = self.names.name_of(self.ino).map_err(|_| libc::ESTALE)?;
-        let request = self.message(owner, wish);
+        let message = self.message(owner, request);
         let call = async || {
             self.server.register().await?;
-            self.server.client.lock_file(request).await
+            self.server.client.lock_file(message).await
         };
         for_content(&name, call).await
     }
@@ -120,7 +120,7 @@ impl Shared {
     /// Ends all locks of an owner, however long the cluster does not answer. A lock that stays would keep a guest
     /// from its next start.
     async fn unlock(self, owner: u64) {
-        let all = Wish { owner, start: 0, end: LAST, action: LockAction::Unlock };
+        let all = LockRequest { owner, start: 0, end: LAST, action: LockAction::Unlock };
         // Without the file, or after another mount, the locks have ended.
         let has_ended = |error: &ClientError| {
             matches!(error.code(), Code::VolumeNotFound | Code::NotFound | Code::PoolServerReplaced)
@@ -163,19 +163,19 @@ impl Locks {
     }
 
     /// Carries out one request of a program. Returns the locks that refuse it.
-    async fn attempt(&self, file: &Arc<Holder>, wish: Wish) -> Result<LockFileReply, Errno> {
+    async fn attempt(&self, file: &Arc<Holder>, request: LockRequest) -> Result<LockFileReply, Errno> {
         let _alone = self.change.lock().await;
-        if matches!(wish.action, LockAction::Shared | LockAction::Exclusive | LockAction::Unlock) {
+        if matches!(request.action, LockAction::Shared | LockAction::Exclusive | LockAction::Unlock) {
             // After this change, a loss of the earlier locks could no longer be seen.
             self.find_lost().await?;
             if file.is_lost.load(Ordering::Relaxed) {
                 return Err(libc::EIO);
             }
         }
-        let known = self.owners().iter().find(|owner| owner.kernel == Some(wish.owner)).cloned();
-        let number = match (known, wish.action) {
+        let known = self.owners().iter().find(|owner| owner.kernel == Some(request.owner)).cloned();
+        let number = match (known, request.action) {
             (Some(owner), LockAction::Shared | LockAction::Exclusive | LockAction::Unlock) => {
-                self.shared.record(&owner, owner.has_locks && wish.action != LockAction::Unlock);
+                self.shared.record(&owner, owner.has_locks && request.action != LockAction::Unlock);
                 owner.number
             }
             (Some(owner), _) => owner.number,
@@ -183,7 +183,7 @@ impl Locks {
             (None, LockAction::Shared | LockAction::Exclusive) => {
                 let number = random::number();
                 let file = Arc::clone(file);
-                let kernel = Some(wish.owner);
+                let kernel = Some(request.owner);
                 let owner = Owner { kernel, number, file, has_locks: false, is_unknown: false };
                 self.shared.record(&owner, false);
                 self.owners().push(owner);
@@ -191,10 +191,10 @@ impl Locks {
             }
             (None, _) => random::number(),
         };
-        let result = self.shared.request(number, wish).await;
+        let result = self.shared.request(number, request).await;
         let mut owners = self.owners();
         if let Some(owner) = owners.iter_mut().find(|owner| owner.number == number) {
-            match (&result, wish.action) {
+            match (&result, request.action) {
                 (Ok(reply), LockAction::Shared | LockAction::Exclusive) => {
                     owner.has_locks |= reply.locks.is_empty();
                 }
@@ -206,7 +206,8 @@ impl Locks {
         }
         drop(owners);
         // For an unlock, these are the other locks of the same owner.
-        result.map(|reply| if wish.action == LockAction::Unlock { LockFileReply::default() } else { reply })
+        result
+            .map(|reply| if request.action == LockAction::Unlock { LockFileReply::default() } else { reply })
     }
 
     /// Carries out a request of a program. Returns a lock that refuses it.
@@ -218,12 +219,12 @@ impl Locks {
     pub async fn change(
         &self,
         file: &Arc<Holder>,
-        wish: Wish,
+        request: LockRequest,
         mut waiting: Option<Signals>,
     ) -> Result<Option<FileLock>, Errno> {
         let (started, mut retry) = (Instant::now(), RETRY);
         loop {
-            let reply = self.attempt(file, wish).await?;
+            let reply = self.attempt(file, request).await?;
             let Some(refusing) = reply.locks.first() else { return Ok(None) };
             if waiting.is_none() && started.elapsed() >= RELEASE_WAIT {
                 let name = self.shared.names.name_of(self.shared.ino).unwrap_or_default();
@@ -290,7 +291,7 @@ impl Locks {
         if !self.owners().iter().any(|owner| owner.has_locks) {
             return Ok(());
         }
-        let list = Wish { owner: 0, start: 0, end: LAST, action: LockAction::List };
+        let list = LockRequest { owner: 0, start: 0, end: LAST, action: LockAction::List };
         let present = self.shared.request(0, list).await?;
         let is_present = |owner: &Owner| present.locks.iter().any(|lock| lock.owner == owner.number);
         for owner in self.owners().iter_mut().filter(|owner| owner.has_locks && !is_present(owner)) {
