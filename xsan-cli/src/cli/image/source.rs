@@ -72,7 +72,7 @@ impl Found {
 
 pub enum Source {
     /// qemu-img can read it. It is whole, and names only files that the user allows.
-    Checked(Image, Info),
+    Checked(Image, Box<Info>),
     /// Its bytes are still arriving.
     Stream(Pieces),
 }
@@ -176,7 +176,7 @@ async fn checked(image: Image, info: Info) -> Result<Source, ImageError> {
         return Err(ImageError::Empty { image: image.shown });
     }
     image.check(&info.format).await?;
-    Ok(Source::Checked(image, info))
+    Ok(Source::Checked(image, Box::new(info)))
 }
 
 /// Writes a stream to a sparse temporary file, and checks it.
