@@ -19,6 +19,7 @@ const PHRASES: &[(&str, &str)] = &[
     ("mended", "\"repaired\""),
     ("mending", "\"repair\""),
     ("sow", "\"inject\""),
+    ("sown", "\"injected\""),
     ("sows", "\"injects\""),
     ("sowing", "\"injecting\""),
     ("under way", "\"in progress\" or \"in flight\""),
