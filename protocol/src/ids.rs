@@ -48,8 +48,20 @@ id!(
     Lineage(u64)
 );
 id!(
-    /// One generation of a lineage: the current state of a volume, or a snapshot.
+    /// One generation of a lineage's data: the writes between two snapshots.
+    ///
+    /// Layers, [`VolumeHandle`]s and [`FencingToken`]s take their numbers from one counter, `ClusterMap::layer_end`.
     Layer(u32)
+);
+id!(
+    /// Identifies a volume or snapshot within its lineage.
+    /// Snapshots of a volume do not change its handle. A rollback does.
+    VolumeHandle(u32)
+);
+id!(
+    /// Identifies one attachment of a volume. Every request of the attachment's clients carries it.
+    /// Primaries refuse a token that the map does not list any more.
+    FencingToken(u32)
 );
 id!(
     /// Index of a 4 MiB block in its volume, from 0.
@@ -139,6 +151,28 @@ impl GroupId {
     }
 }
 
+impl VolumeHandle {
+    /// The handle of a newly created volume, in every lineage. The counter never assigns this number.
+    pub const FIRST: Self = Self(0);
+
+    /// The handle with a number that was taken from the counter of layers.
+    pub const fn from_counter(number: Layer) -> Self {
+        Self(number.0)
+    }
+
+    /// The token of clients that have none of their own: those of a snapshot, or of a volume that lists no tokens.
+    pub const fn as_token(self) -> FencingToken {
+        FencingToken(self.0)
+    }
+}
+
+impl FencingToken {
+    /// The token with a number that was taken from the counter of layers.
+    pub const fn from_counter(number: Layer) -> Self {
+        Self(number.0)
+    }
+}
+
 impl Epoch {
     #[must_use]
     pub fn next(self) -> Self {
@@ -187,6 +221,13 @@ impl fmt::Display for Version {
 }
 
 /// Identifies a block: 4 MiB of one layer of a lineage.
+///
+/// A client does not know the layer of its data. So the `layer` field of its request has three meanings in turn:
+/// 1. The gateway puts the client's [`FencingToken`] there.
+/// 2. The primary checks the token, and replaces it with the [`VolumeHandle`].
+/// 3. The primary finds the [`Layer`] of each unit. Entries and stores have only such keys.
+///
+/// In a lineage without snapshots, step 2 gives [`VolumeHandle::FIRST`], and that key is already the one of layer 0.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
@@ -194,6 +235,29 @@ pub struct BlockKey {
     pub lineage: Lineage,
     pub layer: Layer,
     pub index: BlockIndex,
+}
+
+impl BlockKey {
+    /// The key that a gateway sends for a client with this token.
+    pub const fn for_client(lineage: Lineage, token: FencingToken, index: BlockIndex) -> Self {
+        Self { lineage, layer: Layer(token.0), index }
+    }
+
+    /// The token in a key that a gateway has sent.
+    pub const fn token(self) -> FencingToken {
+        FencingToken(self.layer.0)
+    }
+
+    /// The key of the same block in a request to the volume or snapshot with this handle.
+    #[must_use]
+    pub const fn with_handle(self, handle: VolumeHandle) -> Self {
+        Self { layer: Layer(handle.0), ..self }
+    }
+
+    /// The handle in a key from [`Self::with_handle`].
+    pub const fn handle(self) -> VolumeHandle {
+        VolumeHandle(self.layer.0)
+    }
 }
 
 impl fmt::Display for BlockKey {

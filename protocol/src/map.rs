@@ -21,8 +21,8 @@ use imbl::OrdMap;
 use crate::checksum::crc32c;
 use crate::feature::FeatureLevel;
 use crate::ids::{
-    BlockIndex, BootId, Epoch, GroupId, Incarnation, Layer, Lineage, MapVersion, NodeId, PoolId, ShardIndex,
-    StoreId, VolumeId,
+    BlockIndex, BootId, Epoch, FencingToken, GroupId, Incarnation, Layer, Lineage, MapVersion, NodeId,
+    PoolId, ShardIndex, StoreId, VolumeHandle, VolumeId,
 };
 use crate::limits::SERIAL_BYTES_MAX;
 use crate::policy::{Media, Spread};
@@ -50,6 +50,7 @@ pub struct ClusterMap {
     /// All other lineages have only layer 0.
     pub layers: OrdMap<(Lineage, Layer), Option<Layer>>,
     /// The first layer that was never used. Layer 0 belongs to every lineage.
+    /// Handles and fencing tokens take their numbers from this counter, too.
     pub layer_end: Layer,
     /// Lineages whose data moves to another pool.
     pub moves: Moves,
@@ -158,8 +159,8 @@ pub enum Durability {
 pub struct Frozen {
     /// The first map with this snapshot.
     pub since: MapVersion,
-    /// Will name the snapshot in requests.
-    pub snapshot: Layer,
+    /// The handle that the snapshot will have.
+    pub snapshot: VolumeHandle,
 }
 
 /// A volume or a snapshot of one.
@@ -169,8 +170,8 @@ pub struct Volume {
     /// The name of a snapshot contains that of its volume: `vm-1@before-upgrade`.
     pub name: String,
     pub lineage: Lineage,
-    /// Names the volume in requests to its blocks. Snapshots of the volume do not change it.
-    pub layer: Layer,
+    /// Identifies the volume within its lineage.
+    pub handle: VolumeHandle,
     /// The newest layer with data of the volume.
     pub top: Layer,
     pub size_bytes: u64,
@@ -185,9 +186,9 @@ pub struct Volume {
     /// The snapshot that this volume was cloned from, unless it was detached since.
     pub cloned_from: Option<VolumeId>,
     pub frozen: Option<Frozen>,
-    /// Names the volume in requests of `attached_nodes`, in the same order.
-    /// Empty below feature level `POLICIES`, where all nodes use `layer`.
-    pub attached_as: Vec<Layer>,
+    /// The fencing tokens of `attached_nodes`, in the same order.
+    /// Empty below feature level `POLICIES`, where all nodes use `handle` as their token.
+    pub tokens: Vec<FencingToken>,
     pub access: Access,
     /// May write to an exclusive volume. Empty: the next client that opens it.
     pub owner: String,
@@ -277,15 +278,15 @@ impl Volume {
         self.name.bytes().take(SERIAL_BYTES_MAX).collect()
     }
 
-    /// The layer that names the volume in requests of `node`'s clients.
-    pub fn name_for(&self, node: NodeId) -> Option<Layer> {
+    /// The token in requests of `node`'s clients. `None`: the volume is not attached there.
+    pub fn token_for(&self, node: NodeId) -> Option<FencingToken> {
         let index = self.attached_nodes.iter().position(|attached| *attached == node)?;
-        Some(self.attached_as.get(index).copied().unwrap_or(self.layer))
+        Some(self.tokens.get(index).copied().unwrap_or(self.handle.as_token()))
     }
 
-    /// Whether a client that opened the volume under this name may still use it.
-    pub fn accepts(&self, name: Layer) -> bool {
-        if self.attached_as.is_empty() { name == self.layer } else { self.attached_as.contains(&name) }
+    /// Whether a client that opened the volume with this token may still use it.
+    pub fn accepts(&self, token: FencingToken) -> bool {
+        if self.tokens.is_empty() { token == self.handle.as_token() } else { self.tokens.contains(&token) }
     }
 
     /// The node with the oldest attachment of an exclusive volume, or else the one that had the volume last.
@@ -308,8 +309,8 @@ impl Volume {
         };
         self.last_home = self.home().filter(|_| self.access == Access::Exclusive);
         self.attached_nodes.remove(index);
-        if !self.attached_as.is_empty() {
-            self.attached_as.remove(index);
+        if !self.tokens.is_empty() {
+            self.tokens.remove(index);
         }
         true
     }

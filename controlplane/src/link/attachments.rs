@@ -17,7 +17,7 @@ use tokio::sync::{Notify, watch};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::attach::{Claim, is_owned_by_other};
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Layer, NodeId, VolumeId};
+use xsan_protocol::ids::{FencingToken, NodeId, VolumeId};
 use xsan_protocol::map::{Volume, Volumes};
 use xsan_protocol::proto;
 
@@ -51,8 +51,8 @@ pub enum Due {
     /// An open of this volume waits until `end_detach`.
     Detach {
         volume: VolumeId,
-        /// The layer that names the volume in requests of this node.
-        name: Layer,
+        /// The token of this node's attachment.
+        token: FencingToken,
     },
 }
 
@@ -120,9 +120,9 @@ impl Attachments {
             inner.open.contains(&volume.id) || inner.opening.contains(&volume.name) && !has_waiting(volume)
         };
         let mut stale = inner.attached.iter().map(|id| &volumes[id]).filter(|volume| !is_wanted(volume));
-        if let Some((volume, name)) = stale.find_map(|volume| Some((volume.id, volume.name_for(node)?))) {
+        if let Some((volume, token)) = stale.find_map(|volume| Some((volume.id, volume.token_for(node)?))) {
             inner.detaching = Some(volume);
-            return Some(Due::Detach { volume, name });
+            return Some(Due::Detach { volume, token });
         }
         if state.feature_level() >= FeatureLevel::POLICIES {
             // The data process ends the sessions of volumes that are not attached to its node.
@@ -163,7 +163,7 @@ mod tests {
 
     const NODE: NodeId = NodeId(2);
     const VM: VolumeId = VolumeId(1);
-    const NAME: Layer = Layer(1);
+    const TOKEN: FencingToken = FencingToken(1);
 
     fn status(open: &[u32], opening: &[&str]) -> proto::DataStatus {
         proto::DataStatus {
@@ -200,7 +200,7 @@ mod tests {
         attachments.on_status(&status(&[1], &[]));
         assert_eq!(attachments.due(&attached, NODE), None);
         attachments.on_status(&status(&[], &[]));
-        assert_eq!(attachments.due(&attached, NODE), Some(Due::Detach { volume: VM, name: NAME }));
+        assert_eq!(attachments.due(&attached, NODE), Some(Due::Detach { volume: VM, token: TOKEN }));
         assert_eq!(attachments.due(&cluster(false), NODE), None);
     }
 
@@ -213,7 +213,7 @@ mod tests {
         assert_eq!(attachments.due(&cluster(false), NODE), None, "its sessions were fenced, and end");
         attachments.on_closed(VM);
         assert_eq!(attachments.due(&cluster(false), NODE), None);
-        assert_eq!(attachments.due(&cluster(true), NODE), Some(Due::Detach { volume: VM, name: NAME }));
+        assert_eq!(attachments.due(&cluster(true), NODE), Some(Due::Detach { volume: VM, token: TOKEN }));
     }
 
     #[test]
@@ -226,14 +226,14 @@ mod tests {
         attachments.on_status(&status(&[], &["vm"]));
         assert_eq!(attachments.due(&attached, NODE), None);
         attachments.on_status(&status(&[], &[]));
-        assert_eq!(attachments.due(&attached, NODE), Some(Due::Detach { volume: VM, name: NAME }));
+        assert_eq!(attachments.due(&attached, NODE), Some(Due::Detach { volume: VM, token: TOKEN }));
     }
 
     #[tokio::test]
     async fn an_open_waits_for_a_detach_and_attaches_again() {
         let attachments = Attachments::default();
         attachments.on_status(&status(&[], &[]));
-        assert_eq!(attachments.due(&cluster(true), NODE), Some(Due::Detach { volume: VM, name: NAME }));
+        assert_eq!(attachments.due(&cluster(true), NODE), Some(Due::Detach { volume: VM, token: TOKEN }));
         attachments.on_open("vm");
         let waits = attachments.wait_for_detach(VM);
         tokio::pin!(waits);

@@ -22,7 +22,7 @@ use xsan_control_core::state::error::StateError;
 use xsan_control_core::timing::LEADER_WAIT;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Incarnation, Layer, VolumeId};
+use xsan_protocol::ids::{FencingToken, Incarnation, VolumeId};
 use xsan_protocol::map::Volume;
 use xsan_protocol::proto;
 use xsan_protocol::proto::LinkMessage;
@@ -238,8 +238,8 @@ impl LinkServer {
                     break;
                 }
                 let result = match attachments.due(&state, node) {
-                    Some(Due::Detach { volume, name }) => {
-                        let result = self.detach(volume, name, incarnation).await;
+                    Some(Due::Detach { volume, token }) => {
+                        let result = self.detach(volume, token, incarnation).await;
                         attachments.end_detach();
                         result
                     }
@@ -270,14 +270,14 @@ impl LinkServer {
     async fn detach(
         &self,
         volume: VolumeId,
-        name: Layer,
+        token: FencingToken,
         incarnation: Incarnation,
     ) -> Result<(), ProposeError> {
         self.end_attachment(Command::Detach(Detach {
             volume: volume.0,
             node: self.handle.node().0,
             incarnation: incarnation.0,
-            name: name.0,
+            name: token.0,
         }))
         .await
     }
@@ -297,23 +297,23 @@ impl LinkServer {
         loop {
             let state = self.handle.state();
             let mut volumes = state.map().volumes.values();
-            let attached = volumes.find_map(|volume| Some((volume, volume.name_for(node)?)));
-            let Some((attached, name)) = attached.filter(|_| state.is_registered(node, incarnation)) else {
+            let attached = volumes.find_map(|volume| Some((volume, volume.token_for(node)?)));
+            let Some((attached, token)) = attached.filter(|_| state.is_registered(node, incarnation)) else {
                 return;
             };
             let volume = attached.id;
-            // A snapshot has the same name in each run of the data process.
+            // A snapshot has the same token in each run of the data process.
             let command = if state.feature_level() < FeatureLevel::POLICIES || attached.snapshot_of.is_some()
             {
                 Command::Detach(Detach {
                     volume: volume.0,
                     node: node.0,
                     incarnation: incarnation.0,
-                    name: name.0,
+                    name: token.0,
                 })
             } else {
                 // The owner may come back.
-                Command::Fence(Fence { volume: volume.0, nodes: vec![node.0], names: vec![name.0] })
+                Command::Fence(Fence { volume: volume.0, nodes: vec![node.0], names: vec![token.0] })
             };
             if let Err(error) = self.end_attachment(command).await {
                 let code = error.code().number();

@@ -4,7 +4,8 @@
 
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{
-    BlockIndex, BlockKey, Epoch, GroupId, Layer, Lineage, NodeId, Seq, ShardIndex, StoreId,
+    BlockIndex, BlockKey, Epoch, FencingToken, GroupId, Layer, Lineage, NodeId, Seq, ShardIndex, StoreId,
+    VolumeHandle,
 };
 use xsan_protocol::map::Durability;
 use xsan_protocol::units::PageRange;
@@ -133,7 +134,7 @@ pub enum GroupOperation {
     /// Asks for the group's blocks from `key` on that have data, or may differ from the snapshot `since`.
     Blocks {
         key: BlockKey,
-        since: Option<Layer>,
+        since: Option<VolumeHandle>,
     },
     /// Places a part of a block that moves from another pool. `key` names its layer.
     /// A part consists of whole units, or of a single page that stands for a whiteout.
@@ -165,10 +166,17 @@ impl GroupOperation {
         }
     }
 
-    /// Changes the layer of the request's block.
-    pub fn set_layer(&mut self, layer: Layer) {
+    /// Puts a client's token into the key of the request's block.
+    pub fn set_token(&mut self, token: FencingToken) {
         if let Some(key) = self.key_mut() {
-            key.layer = layer;
+            *key = BlockKey::for_client(key.lineage, token, key.index);
+        }
+    }
+
+    /// Replaces the token in the key of the request's block with the handle of its volume.
+    pub(super) fn set_handle(&mut self, handle: VolumeHandle) {
+        if let Some(key) = self.key_mut() {
+            *key = key.with_handle(handle);
         }
     }
 

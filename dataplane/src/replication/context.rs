@@ -6,7 +6,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, GroupId, Incarnation, Layer, MapVersion, NodeId, Seq, StoreId, Version};
+use xsan_protocol::ids::{
+    BlockKey, FencingToken, GroupId, Incarnation, Layer, MapVersion, NodeId, Seq, StoreId, Version,
+    VolumeHandle,
+};
 use xsan_protocol::map::Durability;
 use xsan_protocol::map::Room;
 use xsan_protocol::mutation::Mutation;
@@ -60,8 +63,8 @@ pub(super) struct ReadJob {
 pub(super) enum ReadPurpose {
     Client {
         request: RequestId,
-        /// The layer that the request named. The unit may be in another layer.
-        name: Layer,
+        /// The volume or snapshot that is read. The key of the job has the layer of the unit.
+        handle: VolumeHandle,
         started_ns: u64,
     },
     /// A part of a read from several layers.
@@ -69,7 +72,7 @@ pub(super) enum ReadPurpose {
         gather: u64,
     },
     PartialWrite(PartialWrite),
-    /// A unit that is copied to the top layer of the volume that `key` names.
+    /// A unit that is copied to the top layer of the volume whose handle is in `key`.
     Copy {
         key: BlockKey,
     },
@@ -116,10 +119,10 @@ pub(super) enum ReadPurpose {
 #[derive(Debug)]
 pub(super) struct PartialWrite {
     pub request: RequestId,
-    /// The layer that the request named. The page may be in another layer.
-    pub name: Layer,
-    /// The layer that named the volume in the client's request.
-    pub alias: Layer,
+    /// The volume that is written. The key of the read has the layer of the page.
+    pub handle: VolumeHandle,
+    /// The token of the client's request. It is checked again after the read.
+    pub token: FencingToken,
     pub offset: u32,
     pub bytes: Buffer,
     pub fua: bool,

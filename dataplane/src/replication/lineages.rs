@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, Epoch, Layer, Lineage, MapVersion};
+use xsan_protocol::ids::{BlockKey, Epoch, FencingToken, Layer, Lineage, MapVersion, VolumeHandle};
 use xsan_protocol::map::{ClusterMap, Merge, MoveStage, Room, Volume};
 use xsan_protocol::mutation::Mutation;
 
@@ -40,9 +40,8 @@ struct LineageState {
     /// A volume uses it.
     is_used: bool,
     tree: Option<Arc<LayerTree>>,
-    /// The names under which clients may use volumes and snapshots, in order.
-    /// Each leads to the name that all layers know.
-    aliases: Vec<(Layer, Layer)>,
+    /// The valid tokens in order, each with the handle of its volume or snapshot.
+    tokens: Vec<(FencingToken, VolumeHandle)>,
 }
 
 /// The meaning of a newer map for the layers.
@@ -64,7 +63,7 @@ pub(super) struct LineageChanges {
 pub(super) struct LayerTree {
     /// In the order of their numbers.
     layers: Vec<Generation>,
-    /// In the order of their names.
+    /// In the order of their handles.
     views: Vec<View>,
     merge: Option<Merge>,
     /// The blocks of the lineage move to another pool.
@@ -78,8 +77,7 @@ pub(super) struct LayerTree {
 /// A volume that must have no data behind its end.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Erasure {
-    /// Names the volume in requests.
-    pub name: Layer,
+    pub handle: VolumeHandle,
     pub size_bytes: u64,
     since: MapVersion,
 }
@@ -104,8 +102,7 @@ pub(super) struct Generation {
 /// A volume or snapshot.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct View {
-    /// Names it in requests.
-    pub name: Layer,
+    pub handle: VolumeHandle,
     pub top: Layer,
     pub is_snapshot: bool,
     /// The first map of the snapshot that is being taken.
@@ -173,19 +170,19 @@ impl Lineages {
         changes
     }
 
-    /// Returns the name of the volume that a client's request is for.
+    /// Returns the handle of the volume that a client's request is for.
     ///
     /// # Errors
     /// - 307 `Fenced`: the client's attachment has ended.
     /// - 301 `StaleEpoch`: only a newer map has the volume or the attachment.
-    pub fn resolve(&self, lineage: Lineage, alias: Layer) -> Result<Layer, Code> {
+    pub fn resolve(&self, lineage: Lineage, token: FencingToken) -> Result<VolumeHandle, Code> {
         let state = self.states.get(&lineage);
         let found = state.and_then(|state| {
-            let index = state.aliases.binary_search_by_key(&alias, |(alias, _)| *alias).ok()?;
-            Some(state.aliases[index].1)
+            let index = state.tokens.binary_search_by_key(&token, |(token, _)| *token).ok()?;
+            Some(state.tokens[index].1)
         });
         match found {
-            Some(name) => Ok(name),
+            Some(handle) => Ok(handle),
             None if self.map.moves.get(&lineage).is_some_and(|one| one.stage == MoveStage::Done) => {
                 Err(Code::Moved)
             }
@@ -193,8 +190,10 @@ impl Lineages {
             None if self.map.moves.to(lineage).is_some() => Err(Code::StaleEpoch),
             None if !self.is_used(lineage) && lineage < self.map.lineage_end => Err(Code::StaleEpoch),
             // The lineage is new.
-            None if alias == Layer(0) && !self.is_used(lineage) => Ok(alias),
-            None if alias < self.map.layer_end.max(Layer(1)) => Err(Code::Fenced),
+            None if token == VolumeHandle::FIRST.as_token() && !self.is_used(lineage) => {
+                Ok(VolumeHandle::FIRST)
+            }
+            None if token < FencingToken::from_counter(self.map.layer_end.max(Layer(1))) => Err(Code::Fenced),
             None => Err(Code::StaleEpoch),
         }
     }
@@ -286,19 +285,24 @@ impl LineageState {
             layers.map(|((_, layer), parent)| (*layer, *parent)).collect();
         // A snapshot that is being taken already keeps its layer: writes continue before the map lists it.
         let taking = volumes().filter(|_| !Mutation::FrozenLayerUnshared.is_on()).filter_map(|volume| {
-            let (name, top) = (volume.frozen?.snapshot, map.frozen_layer(volume)?);
-            Some(View { name, top, is_snapshot: true, frozen_since: None })
+            let (handle, top) = (volume.frozen?.snapshot, map.frozen_layer(volume)?);
+            Some(View { handle, top, is_snapshot: true, frozen_since: None })
         });
         let taking: Vec<View> = taking.collect();
-        let mut aliases: Vec<(Layer, Layer)> = taking.iter().map(|view| (view.name, view.name)).collect();
+        let mut tokens: Vec<(FencingToken, VolumeHandle)> =
+            taking.iter().map(|view| (view.handle.as_token(), view.handle)).collect();
         let view = |volume: &Volume| View {
-            name: volume.layer,
+            handle: volume.handle,
             top: volume.top,
             is_snapshot: volume.snapshot_of.is_some(),
             frozen_since: volume.frozen.map(|frozen| frozen.since),
         };
         let erasure = |volume: &Volume| {
-            Some(Erasure { name: volume.layer, size_bytes: volume.size_bytes, since: volume.erasing_since? })
+            Some(Erasure {
+                handle: volume.handle,
+                size_bytes: volume.size_bytes,
+                since: volume.erasing_since?,
+            })
         };
         let erasures: Vec<Erasure> = volumes().filter_map(erasure).collect();
         if (is_moving || !erasures.is_empty()) && parents.is_empty() {
@@ -316,20 +320,20 @@ impl LineageState {
         });
         for volume in volumes() {
             // Without snapshots, all data is in layer 0.
-            let name = if tree.is_some() { volume.layer } else { Layer(0) };
-            match &volume.attached_as[..] {
-                [] => aliases.push((volume.layer, name)),
-                names => aliases.extend(names.iter().map(|alias| (*alias, name))),
+            let handle = if tree.is_some() { volume.handle } else { VolumeHandle::FIRST };
+            match &volume.tokens[..] {
+                [] => tokens.push((volume.handle.as_token(), handle)),
+                listed => tokens.extend(listed.iter().map(|token| (*token, handle))),
             }
         }
         if Mutation::FencedWriterKept.is_on() {
-            let is_there = |name| aliases.iter().any(|(_, there)| *there == name);
-            let kept: Vec<_> = old.aliases.iter().copied().filter(|(_, name)| is_there(*name)).collect();
-            aliases.extend(kept);
+            let is_there = |handle| tokens.iter().any(|(_, there)| *there == handle);
+            let kept: Vec<_> = old.tokens.iter().copied().filter(|(_, handle)| is_there(*handle)).collect();
+            tokens.extend(kept);
         }
-        aliases.sort_unstable();
-        aliases.dedup_by_key(|(alias, _)| *alias);
-        Self { is_used: volumes().next().is_some(), tree, aliases }
+        tokens.sort_unstable();
+        tokens.dedup_by_key(|(token, _)| *token);
+        Self { is_used: volumes().next().is_some(), tree, tokens }
     }
 
     fn erasures(&self) -> &[Erasure] {
@@ -339,7 +343,7 @@ impl LineageState {
     /// Whether `old` had a volume or snapshot, and layers, that do not exist any more.
     fn lost_view_of(&self, old: &Self) -> bool {
         old.tree.as_ref().is_some_and(|old| {
-            let is_lost = |now: &Arc<LayerTree>| old.views.iter().any(|view| now.view(view.name).is_none());
+            let is_lost = |now: &Arc<LayerTree>| old.views.iter().any(|view| now.view(view.handle).is_none());
             self.tree.as_ref().is_none_or(is_lost)
         })
     }
@@ -347,7 +351,7 @@ impl LineageState {
 
 impl LayerTree {
     fn new(parents: &BTreeMap<Layer, Option<Layer>>, mut views: Vec<View>) -> Self {
-        views.sort_unstable_by_key(|view| view.name);
+        views.sort_unstable_by_key(|view| view.handle);
         let numbers: Vec<Layer> = parents.keys().copied().collect();
         let index = |layer: Layer| numbers.binary_search(&layer).expect("the map lists every parent and top");
         let parent: Vec<Option<usize>> = parents.values().map(|parent| parent.map(index)).collect();
@@ -389,9 +393,9 @@ impl LayerTree {
         Some(&self.layers[index])
     }
 
-    /// The volume or snapshot with this name in requests.
-    pub fn view(&self, name: Layer) -> Option<View> {
-        let index = self.views.binary_search_by_key(&name, |view| view.name).ok()?;
+    /// The volume or snapshot with this handle.
+    pub fn view(&self, handle: VolumeHandle) -> Option<View> {
+        let index = self.views.binary_search_by_key(&handle, |view| view.handle).ok()?;
         Some(self.views[index])
     }
 
@@ -407,8 +411,8 @@ impl LayerTree {
 
     /// The layers that only one of two views may read, in order. Without `other`, all layers of the first.
     /// `None`: a view is unknown.
-    pub fn layers_apart(&self, name: Layer, other: Option<Layer>) -> Option<Vec<Layer>> {
-        let top = self.top_of(self.view(name)?);
+    pub fn layers_apart(&self, handle: VolumeHandle, other: Option<VolumeHandle>) -> Option<Vec<Layer>> {
+        let top = self.top_of(self.view(handle)?);
         let other = match other {
             Some(other) => Some(self.top_of(self.view(other)?)),
             None => None,

@@ -202,7 +202,7 @@ impl Drop for Attached<'_> {
 mod tests {
     use std::future::Future;
 
-    use xsan_protocol::ids::{Layer, Lineage};
+    use xsan_protocol::ids::{Lineage, VolumeHandle};
 
     use super::*;
 
@@ -213,7 +213,7 @@ mod tests {
             id: VolumeId(7),
             name: "disk".to_owned(),
             lineage: Lineage(1),
-            layer: Layer(0),
+            handle: VolumeHandle::FIRST,
             size_bytes: 1 << 30,
             pool: PoolId(1),
             durability: Durability::OnFlush,

@@ -28,7 +28,7 @@ use std::time::Duration;
 use xsan_protocol::checksum::page_checksums;
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Epoch, GroupId, Layer, NodeId, PoolId, ShardIndex, VolumeId};
+use xsan_protocol::ids::{Epoch, FencingToken, GroupId, NodeId, PoolId, ShardIndex, VolumeHandle, VolumeId};
 use xsan_protocol::limits::{FRAME_DATA_MAX, IO_TIMEOUT};
 use xsan_protocol::map::{Access, ClusterMap, Durability, Volume};
 use xsan_protocol::units::BLOCK_SIZE;
@@ -167,7 +167,7 @@ impl VolumeClient {
     fn admit(&self, request: &BlockRequest) -> Result<Context, Code> {
         let map = self.transport.map();
         let volume = map.volumes.get(&request.volume).ok_or(Code::VolumeNotFound)?;
-        if !volume.accepts(request.client.alias) {
+        if !volume.accepts(request.client.token) {
             return Err(Code::Fenced);
         }
         let end = request.offset.checked_add(request.length).ok_or(Code::OutOfRange)?;
@@ -180,7 +180,7 @@ impl VolumeClient {
     fn context(&self, volume: &Volume, client: Client) -> Context {
         Context {
             volume: volume.id,
-            address: Address { lineage: volume.lineage, layer: client.alias },
+            address: Address { lineage: volume.lineage, token: client.token },
             pool: volume.pool,
             durability: volume.durability,
             is_urgent: self.minimums.is_behind(volume.id),
@@ -416,15 +416,15 @@ impl Volumes for VolumeClient {
     }
 
     fn exports(&self) -> Vec<Export> {
-        self.transport.map().volumes.values().map(|volume| export(volume, volume.layer)).collect()
+        self.transport.map().volumes.values().map(|volume| export(volume, volume.handle.as_token())).collect()
     }
 
     fn export(&self, name: &str) -> Option<Export> {
-        self.transport.map().volume_named(name).map(|volume| export(volume, volume.layer))
+        self.transport.map().volume_named(name).map(|volume| export(volume, volume.handle.as_token()))
     }
 
     fn export_of(&self, volume: VolumeId) -> Option<Export> {
-        self.transport.map().volumes.get(&volume).map(|volume| export(volume, volume.layer))
+        self.transport.map().volumes.get(&volume).map(|volume| export(volume, volume.handle.as_token()))
     }
 
     async fn open(&self, name: &str, opener: Opener) -> Result<Export, Refusal> {
@@ -432,8 +432,8 @@ impl Volumes for VolumeClient {
             Refusal { code, message: message.or_else(|| Some(self.explain(name, code))) }
         })?;
         // Without an attachment, the volume was taken over since.
-        let alias = volume.name_for(self.transport.node()).unwrap_or(volume.layer);
-        Ok(export(&volume, alias))
+        let token = volume.token_for(self.transport.node()).unwrap_or(volume.handle.as_token());
+        Ok(export(&volume, token))
     }
 
     async fn admit_guest(&self, volume: VolumeId, pid: u32) -> Result<(), Refusal> {
@@ -446,15 +446,15 @@ impl Volumes for VolumeClient {
         }
     }
 
-    fn snapshots(&self, name: &str) -> Vec<(String, Layer)> {
+    fn snapshots(&self, name: &str) -> Vec<(String, VolumeHandle)> {
         let map = self.transport.map();
         let Some(volume) = map.volume_named(name) else { return Vec::new() };
         let snapshots = map.volumes.of_lineage(volume.lineage).filter(|other| other.snapshot_of.is_some());
-        snapshots.map(|snapshot| (snapshot.name.clone(), snapshot.layer)).collect()
+        snapshots.map(|snapshot| (snapshot.name.clone(), snapshot.handle)).collect()
     }
 
-    fn is_fenced(&self, volume: VolumeId, alias: Layer) -> bool {
-        self.transport.map().volumes.get(&volume).is_none_or(|volume| !volume.accepts(alias))
+    fn is_fenced(&self, volume: VolumeId, token: FencingToken) -> bool {
+        self.transport.map().volumes.get(&volume).is_none_or(|volume| !volume.accepts(token))
     }
 
     fn close(&self, volume: VolumeId) {
@@ -503,13 +503,13 @@ impl Volumes for VolumeClient {
     }
 }
 
-fn export(volume: &Volume, alias: Layer) -> Export {
+fn export(volume: &Volume, token: FencingToken) -> Export {
     Export {
         volume: volume.id,
         name: volume.name.clone(),
         size_bytes: volume.size_bytes,
         is_read_only: volume.snapshot_of.is_some(),
-        alias,
+        token,
         is_exclusive: volume.access == Access::Exclusive && volume.snapshot_of.is_none(),
         serial: volume.serial(),
     }

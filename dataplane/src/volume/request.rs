@@ -5,7 +5,7 @@ use std::future::Future;
 use std::rc::Rc;
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{Layer, VolumeId};
+use xsan_protocol::ids::{FencingToken, VolumeHandle, VolumeId};
 use xsan_protocol::map::Limits;
 
 use crate::disk::buffers::Buffer;
@@ -32,18 +32,18 @@ pub struct BlockRequest {
 #[derive(Clone, Debug, Default)]
 pub struct Client {
     is_cancelled: Rc<Cell<bool>>,
-    /// The layer that names the volume in the client's requests.
-    pub alias: Layer,
+    /// The token in the client's requests.
+    pub token: FencingToken,
 }
 
 impl Client {
-    pub fn new(alias: Layer) -> Self {
-        Self { alias, ..Self::default() }
+    pub fn new(token: FencingToken) -> Self {
+        Self { token, ..Self::default() }
     }
 
-    /// The same client under another name. Both are cancelled together.
-    pub fn with_alias(&self, alias: Layer) -> Self {
-        Self { alias, ..self.clone() }
+    /// The same client with another token. Both are cancelled together.
+    pub fn with_token(&self, token: FencingToken) -> Self {
+        Self { token, ..self.clone() }
     }
 
     /// Cancels all requests of the client: they send nothing more, and end when their sent parts have ended.
@@ -78,14 +78,14 @@ pub enum BlockOperation {
     /// Flushes the whole volume; `offset` and `length` are 0.
     Flush,
     /// Asks which parts of the range hold data.
-    /// With `since`, asks which parts may differ from the snapshot with this name in requests.
+    /// With `since`, asks which parts may differ from the snapshot with this handle.
     BlockStatus {
         extents_max: usize,
-        since: Option<Layer>,
+        since: Option<VolumeHandle>,
     },
     /// Asks what is known about whole blocks, from the first block of the range up to the end of the volume.
     ListBlocks {
-        since: Option<Layer>,
+        since: Option<VolumeHandle>,
     },
 }
 
@@ -126,8 +126,8 @@ pub struct Export {
     pub size_bytes: u64,
     /// It is a snapshot.
     pub is_read_only: bool,
-    /// The layer that names the volume in requests of clients that opened it now.
-    pub alias: Layer,
+    /// The token of clients that open the volume now.
+    pub token: FencingToken,
     /// Only one owner may have it open.
     pub is_exclusive: bool,
     /// The serial number that a guest sees.
@@ -204,13 +204,13 @@ pub trait Volumes: Clone + 'static {
         async { Ok(()) }
     }
 
-    /// The snapshots that a volume or snapshot can be compared with: each name, and the layer for `BlockStatus`.
-    fn snapshots(&self, _name: &str) -> Vec<(String, Layer)> {
+    /// The snapshots that a volume or snapshot can be compared with: each name, and the handle for `BlockStatus`.
+    fn snapshots(&self, _name: &str) -> Vec<(String, VolumeHandle)> {
         Vec::new()
     }
 
-    /// Whether other clients have taken the volume over since a client opened it under this alias.
-    fn is_fenced(&self, _volume: VolumeId, _alias: Layer) -> bool {
+    /// Whether other clients have taken the volume over since a client opened it with this token.
+    fn is_fenced(&self, _volume: VolumeId, _token: FencingToken) -> bool {
         false
     }
 

@@ -6,7 +6,7 @@
 //! The whole units of a large write are one part, because stores write them straight to their place.
 
 use xsan_protocol::checksum::page_checksums;
-use xsan_protocol::ids::{BlockIndex, BlockKey, Layer, Lineage};
+use xsan_protocol::ids::{BlockIndex, BlockKey, FencingToken, Lineage};
 use xsan_protocol::limits::PAGES_PER_WRITE_MAX;
 use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PageRange, UNIT_SIZE};
 
@@ -20,16 +20,16 @@ const UNIT: u64 = UNIT_SIZE as u64;
 /// Fewest whole units that are worth a part of their own.
 const UNITS_CUT_MIN: u64 = 2;
 
-/// The cluster-wide address of a volume's data: its lineage and the layer that is written.
+/// The cluster-wide address of a volume's data: its lineage and the client's token.
 #[derive(Clone, Copy, Debug)]
 pub struct Address {
     pub lineage: Lineage,
-    pub layer: Layer,
+    pub token: FencingToken,
 }
 
 impl Address {
     fn key(self, offset: u64) -> BlockKey {
-        BlockKey { lineage: self.lineage, layer: self.layer, index: BlockIndex((offset / BLOCK) as u32) }
+        BlockKey::for_client(self.lineage, self.token, BlockIndex((offset / BLOCK) as u32))
     }
 }
 
@@ -101,9 +101,10 @@ impl CoverPart {
         GroupOperation::BlockStatus { key: self.key, pages: self.pages }
     }
 
-    /// The operation that asks which layers hold the part, of the volume or snapshot `name`.
-    pub fn holders(&self, name: Layer) -> GroupOperation {
-        GroupOperation::Holders { key: BlockKey { layer: name, ..self.key }, pages: self.pages }
+    /// The operation that asks which layers hold the part, of the volume or snapshot that accepts `token`.
+    pub fn holders(&self, token: FencingToken) -> GroupOperation {
+        let key = BlockKey::for_client(self.key.lineage, token, self.key.index);
+        GroupOperation::Holders { key, pages: self.pages }
     }
 
     /// Number of requested bytes in page `index` of the part.

@@ -3,7 +3,7 @@
 //! Pure functions. Values received from the network are checked here before they are used as ranges.
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockIndex, Epoch, GroupId, Layer, NodeId};
+use xsan_protocol::ids::{BlockIndex, Epoch, GroupId, Layer, NodeId, VolumeHandle};
 use xsan_protocol::limits::{FRAME_DATA_MAX, PAGES_PER_WRITE_MAX};
 use xsan_protocol::map::Durability;
 use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PageRange, SECTOR_SIZE};
@@ -17,7 +17,7 @@ use crate::replication::{GroupOperation, Reply, Request, RequestId, Served};
 use crate::store::PageData;
 
 const PAGE: u32 = PAGE_SIZE as u32;
-/// Stands for no layer. Layers never have this number.
+/// Stands for no layer, or no handle. Their counter never assigns this number.
 const NO_LAYER: u32 = u32::MAX;
 
 /// The frame that sends `request` to its group's primary.
@@ -53,7 +53,7 @@ pub fn request_frame(request: &Request) -> Frame {
             header.flags |= flags::HOLDERS;
         }
         GroupOperation::Blocks { key, since } => {
-            set(Opcode::BlockStatus, *key, since.map_or(NO_LAYER, |layer| layer.0), 0, false);
+            set(Opcode::BlockStatus, *key, since.map_or(NO_LAYER, |handle| handle.0), 0, false);
             header.flags |= flags::BLOCKS;
         }
         GroupOperation::Zero { key, pages, fua } => pages_of(Opcode::WriteZeroes, *key, *pages, *fua),
@@ -111,9 +111,10 @@ pub fn frame_request(id: RequestId, frame: Frame) -> Result<Request, Code> {
     let carries = frame.data.as_ref().map_or(0, |data| data.len());
     let operation = match header.opcode {
         Opcode::Read => GroupOperation::Read { key, pages: pages(&header, PAGES_PER_WRITE_MAX)? },
-        Opcode::BlockStatus if header.flags & flags::BLOCKS != 0 => {
-            GroupOperation::Blocks { key, since: (header.offset != NO_LAYER).then_some(Layer(header.offset)) }
-        }
+        Opcode::BlockStatus if header.flags & flags::BLOCKS != 0 => GroupOperation::Blocks {
+            key,
+            since: (header.offset != NO_LAYER).then_some(VolumeHandle(header.offset)),
+        },
         Opcode::BlockStatus if header.flags & flags::HOLDERS != 0 => {
             GroupOperation::Holders { key, pages: pages(&header, usize::MAX / PAGE_SIZE)? }
         }

@@ -62,7 +62,7 @@ impl Volume {
                 name: name.to_owned(),
                 size_bytes,
                 is_read_only: false,
-                alias: Default::default(),
+                token: Default::default(),
                 is_exclusive: false,
                 serial: Vec::new(),
             },

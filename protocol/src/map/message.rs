@@ -7,8 +7,8 @@ use super::{
 use crate::error::Code;
 use crate::feature::FeatureLevel;
 use crate::ids::{
-    BootId, Epoch, GroupId, Incarnation, Layer, Lineage, MapVersion, NodeId, PoolId, ShardIndex, StoreId,
-    VolumeId,
+    BootId, Epoch, FencingToken, GroupId, Incarnation, Layer, Lineage, MapVersion, NodeId, PoolId,
+    ShardIndex, StoreId, VolumeHandle, VolumeId,
 };
 use crate::policy::{Media, Spread};
 use crate::proto;
@@ -404,7 +404,7 @@ impl TryFrom<proto::Volume> for Volume {
             id: VolumeId(volume.id),
             name: volume.name,
             lineage: Lineage(volume.lineage),
-            layer: Layer(volume.layer),
+            handle: VolumeHandle(volume.layer),
             size_bytes: volume.size_bytes,
             pool: PoolId(narrow(volume.pool, "volumes.pool", entry)?),
             durability,
@@ -417,9 +417,9 @@ impl TryFrom<proto::Volume> for Volume {
             cloned_from: (volume.cloned_from != 0).then_some(VolumeId(volume.cloned_from)),
             frozen: volume.frozen.map(|frozen| Frozen {
                 since: MapVersion(frozen.since),
-                snapshot: Layer(frozen.snapshot_layer),
+                snapshot: VolumeHandle(frozen.snapshot_layer),
             }),
-            attached_as: volume.attached_as.into_iter().map(Layer).collect(),
+            tokens: volume.attached_as.into_iter().map(FencingToken).collect(),
             access: Access::from_message(volume.access).ok_or(MapError { field: "volumes.access", entry })?,
             owner: volume.owner,
             libvirt_pool: volume.libvirt_pool,
@@ -437,7 +437,7 @@ impl From<&Volume> for proto::Volume {
             id: volume.id.0,
             name: volume.name.clone(),
             lineage: volume.lineage.0,
-            layer: volume.layer.0,
+            layer: volume.handle.0,
             size_bytes: volume.size_bytes,
             pool: u32::from(volume.pool.0),
             durability: volume.durability.to_message(),
@@ -451,7 +451,7 @@ impl From<&Volume> for proto::Volume {
             frozen: volume
                 .frozen
                 .map(|frozen| proto::Frozen { since: frozen.since.0, snapshot_layer: frozen.snapshot.0 }),
-            attached_as: volume.attached_as.iter().map(|name| name.0).collect(),
+            attached_as: volume.tokens.iter().map(|token| token.0).collect(),
             access: volume.access.to_message(),
             owner: volume.owner.clone(),
             libvirt_pool: volume.libvirt_pool.clone(),

@@ -156,7 +156,7 @@ struct RawHeader {
     group: U32,          // 24
     epoch: U32,          // 28
     lineage: U64,        // 32
-    layer: U32,          // 40
+    layer: U32,          // 40, a fencing token in the request of a client
     block: U32,          // 44
     offset: U32,         // 48, offset in the block
     length: U32,         // 52, number of affected bytes of the block

@@ -130,12 +130,12 @@ fn random_command(random: &mut Random, state: &ClusterState, number: u64) -> Com
         7 => {
             let volume = VolumeId(volume);
             let known = state.map().volumes.get(&volume);
-            let name = known.and_then(|volume| volume.name_for(node)).unwrap_or_default();
+            let token = known.and_then(|volume| volume.token_for(node)).unwrap_or_default();
             Command::Detach(Detach {
                 volume: volume.0,
                 node: node.0,
                 incarnation: incarnation.0,
-                name: name.0,
+                name: token.0,
             })
         }
         8 => Command::SetMaintenance(SetMaintenance {

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use xsan_dataplane::io::{Device, DiskAction};
 use xsan_dataplane::store::{Options, Store, StoreEvent, StoreView};
 use xsan_dataplane::testing::{History, Span, value_of};
-use xsan_protocol::ids::{BlockKey, GroupId, Layer, NodeId, Version};
+use xsan_protocol::ids::{BlockKey, GroupId, NodeId, Version, VolumeHandle};
 use xsan_protocol::map::ClusterMap;
 use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, SECTOR_SIZE, UNITS_PER_BLOCK};
 
@@ -67,8 +67,8 @@ pub enum Access {
         durable: bool,
     },
     Flush,
-    /// A read of the snapshot that this layer names.
-    ReadSnapshot(Layer, SectorRange),
+    /// A read of the snapshot with this handle.
+    ReadSnapshot(VolumeHandle, SectorRange),
 }
 
 /// One write of a sector, with the facts that matter after a power loss.
@@ -145,12 +145,12 @@ impl Ledger {
                 self.stable += u64::from(durable);
                 self.record_write(sectors, Written { value, span, answered: true, durable, repeated });
             }
-            Access::ReadSnapshot(layer, range) => {
+            Access::ReadSnapshot(handle, range) => {
                 for (index, sector) in range.sectors().enumerate() {
                     let offset = index * SECTOR_SIZE as usize;
                     let bytes = data.map(|data| &data[offset..offset + SECTOR_SIZE as usize]);
                     let value = bytes.map_or(Ok(0), |bytes| value_of(bytes, in_pattern(sector)));
-                    if let Err(violation) = value.and_then(|value| self.snapshots.read(layer, sector, value))
+                    if let Err(violation) = value.and_then(|value| self.snapshots.read(handle, sector, value))
                     {
                         self.violation = Some(violation);
                     }
@@ -235,9 +235,9 @@ impl Ledger {
     }
 
     /// Records that a snapshot was taken since its request began.
-    pub fn end_snapshot(&mut self, request: u64, layer: Layer) {
+    pub fn end_snapshot(&mut self, request: u64, handle: VolumeHandle) {
         self.clock += 1;
-        self.snapshots.end(request, layer, self.clock);
+        self.snapshots.end(request, handle, self.clock);
     }
 
     /// Records that the clone now exists. It has the content of a snapshot that was read completely.
@@ -259,10 +259,10 @@ impl Ledger {
     /// Checks that some order of all operations explains the results of all reads.
     pub fn check(&self) -> Result<(), String> {
         self.history.check()?;
-        for (layer, content) in &self.snapshots.contents {
+        for (handle, content) in &self.snapshots.contents {
             if let Some(taken) = content.taken.filter(|_| !content.values.is_empty()) {
                 self.check_snapshot(taken, &content.values)
-                    .map_err(|violation| format!("snapshot {layer}: {violation}"))?;
+                    .map_err(|violation| format!("snapshot {handle}: {violation}"))?;
             }
         }
         Ok(())

@@ -14,7 +14,9 @@ use xsan_dataplane::volume::Route;
 use xsan_dataplane::volume::pending::Answer;
 use xsan_protocol::checksum::page_checksums;
 use xsan_protocol::error::{Code, Retry};
-use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, MapVersion, VolumeId};
+use xsan_protocol::ids::{
+    BlockIndex, BlockKey, FencingToken, GroupId, Layer, Lineage, MapVersion, VolumeHandle, VolumeId,
+};
 use xsan_protocol::map::{Durability, Pool, Volume};
 use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, SECTOR_SIZE};
 
@@ -50,10 +52,10 @@ pub struct Workload {
     next: u64,
     /// Failed operations by error.
     pub errors: BTreeMap<String, u64>,
-    /// The clone that clients use, and the layer that names it in requests.
-    pub clone: Option<(VolumeId, Layer)>,
+    /// The clone that clients use, and its handle.
+    pub clone: Option<(VolumeId, VolumeHandle)>,
     /// Snapshots that an operator has asked to delete. Clients no longer read them.
-    pub doomed: BTreeSet<Layer>,
+    pub doomed: BTreeSet<VolumeHandle>,
     /// When each host last asked to open the volume.
     pub opened_at: BTreeMap<usize, u64>,
     /// Ticks for which a host has had no free buffer for its clients, by host and buffer size.
@@ -77,9 +79,9 @@ struct PendingOperation {
     backoff: u64,
     /// Number of attempts so far.
     attempts: u32,
-    /// The name of the volume in its requests. `None`: it is for a snapshot or clone, or a flush.
-    alias: Option<Layer>,
-    /// The first map in which this name has ended.
+    /// The token in its requests. `None`: it is for a snapshot or clone, or a flush.
+    token: Option<FencingToken>,
+    /// The first map in which this token has ended.
     ended_in: Option<MapVersion>,
     /// The last answer was that this block has moved.
     moved: Option<BlockKey>,
@@ -129,7 +131,7 @@ impl Workload {
     /// Notes the operations in flight whose attachment has ended in this version of the map.
     pub fn note_ended(&mut self, volume: &Volume, version: MapVersion) {
         let is_ended =
-            |pending: &&mut PendingOperation| pending.alias.is_some_and(|alias| !volume.accepts(alias));
+            |pending: &&mut PendingOperation| pending.token.is_some_and(|token| !volume.accepts(token));
         let ended = self.operations.values_mut().filter(is_ended);
         ended.for_each(|pending| {
             pending.ended_in.get_or_insert(version);
@@ -142,13 +144,13 @@ impl Workload {
         self.operations.iter().filter(|(_, pending)| is_ended(pending)).map(|(number, _)| *number).collect()
     }
 
-    /// Whether an operation in flight names this layer.
-    pub fn reads_layer(&self, layer: Layer) -> bool {
-        let names = |pending: &PendingOperation| match &pending.kind {
-            Kind::One { operation, .. } => operation.key().is_some_and(|key| key.layer == layer),
+    /// Whether an operation in flight is for the snapshot or clone with this handle.
+    pub fn uses_handle(&self, handle: VolumeHandle) -> bool {
+        let uses = |pending: &PendingOperation| match &pending.kind {
+            Kind::One { operation, .. } => operation.key().is_some_and(|key| key.handle() == handle),
             Kind::Flush { .. } => false,
         };
-        self.operations.values().any(names)
+        self.operations.values().any(uses)
     }
 
     /// Describes the oldest operation in flight; `None` if there is none.
@@ -182,14 +184,14 @@ pub fn key(block: u32) -> BlockKey {
 
 /// Whether this is a block of the volume, and not of a snapshot or clone.
 fn is_volume(key: BlockKey) -> bool {
-    key.layer == Layer(0)
+    key.handle() == VolumeHandle::FIRST
 }
 
 impl Workload {
     /// The key of a block of the volume or the clone.
     fn key(&self, block: u32) -> BlockKey {
         match self.clone {
-            Some((_, layer)) if block >= CLONE => BlockKey { layer, ..key(block - CLONE) },
+            Some((_, handle)) if block >= CLONE => key(block - CLONE).with_handle(handle),
             _ => key(block),
         }
     }
@@ -197,8 +199,8 @@ impl Workload {
     /// The number of a block of the volume or the clone; `None` for one of a snapshot.
     fn block(&self, key: BlockKey) -> Option<u32> {
         match self.clone {
-            _ if key.layer == Layer(0) => Some(key.index.0),
-            Some((_, layer)) if key.layer == layer => Some(key.index.0 + CLONE),
+            _ if key.handle() == VolumeHandle::FIRST => Some(key.index.0),
+            Some((_, handle)) if key.handle() == handle => Some(key.index.0 + CLONE),
             _ => None,
         }
     }
@@ -226,7 +228,7 @@ impl World {
             self.workload.clients[client].host = self.random_host();
             return;
         }
-        if self.alias(host).is_none() {
+        if self.token(host).is_none() {
             return self.open_volume(host);
         }
         let operation = match reads {
@@ -394,11 +396,11 @@ impl World {
             }
         };
         // The host's map may be old, so the attachment may have ended already.
-        // Snapshots and clones are not opened, and keep their names.
+        // Snapshots and clones are not opened, so their handles are their tokens.
         let is_opened =
             matches!(&kind, Kind::One { operation, .. } if operation.key().is_some_and(is_volume));
-        let alias = is_opened.then(|| self.alias(host).unwrap_or(Layer(0)));
-        let ended_in = alias.and_then(|alias| self.ended_in(alias));
+        let token = is_opened.then(|| self.token(host).unwrap_or(VolumeHandle::FIRST.as_token()));
+        let ended_in = token.and_then(|token| self.ended_in(token));
         let pending = PendingOperation {
             client,
             host,
@@ -407,7 +409,7 @@ impl World {
             deadline: self.now + IO_TIMEOUT,
             backoff: BACKOFF_FIRST,
             attempts: 0,
-            alias,
+            token,
             ended_in,
             moved: None,
             route: None,
@@ -429,7 +431,7 @@ impl World {
         };
         let place = key.and_then(|key| self.locate(pending.host, key));
         let pending = self.workload.operations.get_mut(&number).expect("found above");
-        let (host, alias) = (pending.host, pending.alias);
+        let (host, token) = (pending.host, pending.token);
         (pending.attempts, pending.route) = (pending.attempts + 1, place);
         match &mut pending.kind {
             Kind::One { group, operation } => {
@@ -440,9 +442,9 @@ impl World {
                 *group = located;
                 operation.set_lineage(lineage);
                 let group = located;
-                if let Some(alias) = alias {
-                    operation.set_layer(alias);
-                    if !self.accepts(host, alias) {
+                if let Some(token) = token {
+                    operation.set_token(token);
+                    if !self.accepts(host, token) {
                         return self.retry_or_fail(number, Code::Fenced);
                     }
                 }
@@ -665,7 +667,7 @@ impl World {
         let write = |sectors, value, fua| Access::Write { sectors, value, durable: fua || every_write };
         match (operation, block) {
             (GroupOperation::Read { key, pages }, None) => {
-                Access::ReadSnapshot(key.layer, sectors_of(key.index.0, *pages))
+                Access::ReadSnapshot(key.handle(), sectors_of(key.index.0, *pages))
             }
             (GroupOperation::Read { pages, .. }, Some(block)) => Access::Read(sectors_of(block, *pages)),
             (GroupOperation::Write { pages, fua, .. }, Some(block)) => {

@@ -67,13 +67,13 @@ fn decide(
     let others = volume.attached_nodes.iter().copied().filter(|node| Some(*node) != claim.node);
     let gone: Vec<_> = others
         .filter(|node| is_gone(*node))
-        .filter_map(|node| Some((node, volume.name_for(node)?)))
+        .filter_map(|node| Some((node, volume.token_for(node)?)))
         .collect();
     if !gone.is_empty() {
         return Some(Command::Fence(Fence {
             volume: claim.volume.0,
             nodes: gone.iter().map(|(node, _)| node.0).collect(),
-            names: gone.iter().map(|(_, name)| name.0).collect(),
+            names: gone.iter().map(|(_, token)| token.0).collect(),
         }));
     }
     if is_owned_by_other(volume, &claim.owner) {

@@ -62,12 +62,12 @@ fn decide(
         return None;
     }
     let attached: Vec<_> =
-        claim.nodes.iter().filter_map(|node| Some((*node, volume.name_for(*node)?))).collect();
+        claim.nodes.iter().filter_map(|node| Some((*node, volume.token_for(*node)?))).collect();
     if !attached.is_empty() {
         return Some(Command::Fence(Fence {
             volume: claim.volume.0,
             nodes: attached.iter().map(|(node, _)| node.0).collect(),
-            names: attached.iter().map(|(_, name)| name.0).collect(),
+            names: attached.iter().map(|(_, token)| token.0).collect(),
         }));
     }
     if is_known(now, state, leases, claim.since) { end(true) } else { None }

@@ -184,7 +184,7 @@ impl Term {
                     volume: volume.id.0,
                     node: node.0,
                     incarnation: incarnation.0,
-                    name: volume.name_for(node)?.0,
+                    name: volume.token_for(node)?.0,
                 }))
             })
         })

@@ -1,7 +1,7 @@
 //! Commands that attach volumes to data processes, and decide which clients may use them.
 //!
-//! Each attachment gets a name of its own, a layer that no data uses. Every request of its clients carries it.
-//! Primaries refuse requests with names that the map does not list. So an attachment ends for good:
+//! Each attachment gets a fencing token of its own. Every request of its clients carries it.
+//! Primaries refuse requests with tokens that the map does not list. So an attachment ends for good:
 //! late requests never land, even if the gateway was paused or cut off.
 //!
 //! A volume that others have used is opened in steps
@@ -11,10 +11,10 @@
 //!
 //! Invariants
 //! - All nodes where an exclusive volume is attached belong to the same owner.
-//! - A name is never used again.
+//! - A token is never used again.
 
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Incarnation, Layer, MapVersion, NodeId, VolumeId};
+use xsan_protocol::ids::{FencingToken, Incarnation, MapVersion, NodeId, VolumeHandle, VolumeId};
 use xsan_protocol::limits::{CLAIMS_MAX, NAME_BYTES_MAX};
 use xsan_protocol::map::{Access, Volume};
 use xsan_protocol::proto;
@@ -133,7 +133,7 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    /// Attaches the volume under a new name, unless it is attached to the node already.
+    /// Attaches the volume with a new token, unless it is attached to the node already.
     fn grant(
         &mut self,
         id: VolumeId,
@@ -145,25 +145,25 @@ impl ClusterState {
         self.check_may_open(known, owner)?;
         let is_attached = known.attached_nodes.contains(&node);
         // A snapshot is never written, so nothing has to be fenced.
-        let name = match known.snapshot_of {
-            _ if is_attached => Layer(0),
-            Some(_) => known.layer,
+        let token = match known.snapshot_of {
+            _ if is_attached => None,
+            Some(_) => Some(known.handle.as_token()),
             None => {
                 self.map.layer_end.0.checked_add(3).ok_or(StateError::IdsUsedUp { what: "layer" })?;
-                self.new_layer()
+                Some(FencingToken::from_counter(self.new_layer()))
             }
         };
         if !is_attached {
-            self.name_old_attachments(id);
+            self.list_old_tokens(id);
         }
         if self.is_reserved(id) {
             self.reserve(id, false);
             touched.volumes.insert(id);
         }
         let volume = self.map.volumes.get_mut(&id).expect("found above");
-        if !is_attached {
+        if let Some(token) = token {
             volume.attached_nodes.push(node);
-            volume.attached_as.push(name);
+            volume.tokens.push(token);
             volume.last_opener = (volume.access == Access::Exclusive).then_some(node);
             touched.volumes.insert(id);
         }
@@ -174,17 +174,17 @@ impl ClusterState {
         Ok(Reply::Volume(Box::new(volume.clone())))
     }
 
-    /// Lists the name of the nodes that opened the volume below feature level `POLICIES`: its first one.
-    /// The volume gets another, so that theirs is not valid any more once they have closed it.
-    fn name_old_attachments(&mut self, id: VolumeId) {
+    /// Lists the token of the nodes that opened the volume below feature level `POLICIES`: its handle.
+    /// The volume gets another handle, so that their token is not valid any more once they have closed it.
+    fn list_old_tokens(&mut self, id: VolumeId) {
         let known = &self.map.volumes[&id];
-        if known.attached_as.len() == known.attached_nodes.len() {
+        if known.tokens.len() == known.attached_nodes.len() {
             return;
         }
-        let fresh = self.new_layer();
+        let fresh = VolumeHandle::from_counter(self.new_layer());
         let volume = &mut self.map.volumes[&id];
-        volume.attached_as.resize(volume.attached_nodes.len(), volume.layer);
-        volume.layer = fresh;
+        volume.tokens.resize(volume.attached_nodes.len(), volume.handle.as_token());
+        volume.handle = fresh;
     }
 
     /// Ends a claim. Does nothing if it has ended already.
@@ -213,8 +213,8 @@ impl ClusterState {
         let id = VolumeId(command.volume);
         let since = self.next_version();
         let Some(volume) = self.map.volumes.get_mut(&id) else { return Ok(Reply::Done) };
-        for (node, name) in command.nodes.iter().zip(&command.names) {
-            if volume.name_for(NodeId(*node)) == Some(Layer(*name)) && volume.detach(NodeId(*node)) {
+        for (node, token) in command.nodes.iter().zip(&command.names) {
+            if volume.token_for(NodeId(*node)) == Some(FencingToken(*token)) && volume.detach(NodeId(*node)) {
                 touched.volumes.insert(id);
             }
         }
@@ -244,13 +244,13 @@ impl ClusterState {
             return Err(StateError::NotExclusive { name: known.name.clone() });
         }
         self.map.layer_end.0.checked_add(2).ok_or(StateError::IdsUsedUp { what: "layer" })?;
-        self.name_old_attachments(id);
+        self.list_old_tokens(id);
         let volume = &mut self.map.volumes[&id];
         (volume.last_home, volume.last_opener) = (None, None);
         let is_taken = is_exclusive && (volume.owner != owner || owner.is_empty());
         if is_taken {
             volume.attached_nodes.clear();
-            volume.attached_as.clear();
+            volume.tokens.clear();
             owner.clone_into(&mut volume.owner);
         }
         touched.volumes.insert(id);
@@ -275,7 +275,7 @@ impl ClusterState {
     pub(super) fn fence_all(&mut self, id: VolumeId, touched: &mut Touched) {
         let Some(volume) = self.map.volumes.get_mut(&id) else { return };
         let was_attached = !volume.attached_nodes.is_empty();
-        (volume.attached_nodes, volume.attached_as, volume.owner) = Default::default();
+        (volume.attached_nodes, volume.tokens, volume.owner) = Default::default();
         (volume.last_home, volume.last_opener) = (None, None);
         touched.volumes.insert(id);
         if was_attached && volume.snapshot_of.is_none() {
@@ -328,10 +328,10 @@ impl ClusterState {
     }
 
     pub(super) fn detach(&mut self, command: &Detach, touched: &mut Touched) -> Result<Reply, StateError> {
-        let (id, node, name) = (VolumeId(command.volume), NodeId(command.node), Layer(command.name));
+        let (id, node, token) = (VolumeId(command.volume), NodeId(command.node), FencingToken(command.name));
         let is_present = self.is_registered(node, Incarnation(command.incarnation));
         let volume = self.map.volumes.get_mut(&id).ok_or(StateError::VolumeIdNotFound { id })?;
-        if is_present && volume.name_for(node) == Some(name) && volume.detach(node) {
+        if is_present && volume.token_for(node) == Some(token) && volume.detach(node) {
             if volume.attached_nodes.is_empty() {
                 volume.owner.clear();
             }

@@ -19,7 +19,7 @@
 //! - Layers are never used again. So a stale replica never shows old data in a new layer.
 
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Layer, Lineage, MapVersion, VolumeId};
+use xsan_protocol::ids::{Layer, Lineage, MapVersion, VolumeHandle, VolumeId};
 use xsan_protocol::limits::{LAYERS_MAX, SNAPSHOT_NAME_BYTES_MAX};
 use xsan_protocol::map::{Access, Frozen, Limits, Merge, Volume};
 use xsan_protocol::proto::LimitsChange;
@@ -123,7 +123,7 @@ impl ClusterState {
         self.map.layer_end.0.checked_add(ids).ok_or(StateError::IdsUsedUp { what: "layer" })?;
         let since = self.next_version();
         for (id, _) in &new.snapshots {
-            let frozen = Frozen { since, snapshot: self.new_layer() };
+            let frozen = Frozen { since, snapshot: VolumeHandle::from_counter(self.new_layer()) };
             let Volume { lineage, top: below, .. } = self.map.volumes[id];
             let top = self.add_layer(lineage, below, touched);
             let volume = self.map.volumes.get_mut(id).expect("`changeable` has found it");
@@ -166,11 +166,11 @@ impl ClusterState {
         let snapshot = Volume {
             id,
             name: format!("{}@{name}", volume.name),
-            layer: volume.frozen.expect("the request has frozen it").snapshot,
+            handle: volume.frozen.expect("the request has frozen it").snapshot,
             top: self.map.frozen_layer(volume).expect("no merge removes this layer"),
             created_unix_ms: new.created_unix_ms,
             attached_nodes: Vec::new(),
-            attached_as: Vec::new(),
+            tokens: Vec::new(),
             access: Access::default(),
             owner: String::new(),
             limits: Limits::default(),
@@ -199,7 +199,7 @@ impl ClusterState {
         touched.volumes.insert(id);
     }
 
-    /// Takes the next unused layer.
+    /// Takes the next unused number for a layer, a handle or a fencing token.
     pub(super) fn new_layer(&mut self) -> Layer {
         let layer = self.map.layer_end.max(Layer(1));
         self.map.layer_end = Layer(layer.0 + 1);
@@ -295,13 +295,13 @@ impl ClusterState {
         let volume = Volume {
             id,
             name: new.name.clone(),
-            layer: top,
+            handle: VolumeHandle::from_counter(top),
             top,
             durability: source.durability,
             policy: source.policy.clone(),
             created_unix_ms: new.created_unix_ms,
             attached_nodes: Vec::new(),
-            attached_as: Vec::new(),
+            tokens: Vec::new(),
             access: source.access,
             owner: String::new(),
             limits,
@@ -352,8 +352,9 @@ impl ClusterState {
         }
         let top = self.add_layer(lineage, below, touched);
         let present = self.map.volumes.get_mut(&volume).expect("`changeable` has found it");
-        // With another name in requests, late writes of earlier clients are refused.
-        (present.top, present.layer, present.size_bytes) = (top, top, size_bytes);
+        // With another handle, late writes of earlier clients are refused.
+        present.handle = VolumeHandle::from_counter(top);
+        (present.top, present.size_bytes) = (top, size_bytes);
         present.erasing_since = None;
         let reply = Reply::Volume(Box::new(present.clone()));
         // A guest on a host that was cut off must not continue with other content.

@@ -14,7 +14,7 @@ use crate::sample;
 use crate::timing::OUT_AFTER;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{BootId, Incarnation, StoreId};
+use xsan_protocol::ids::{BootId, FencingToken, Incarnation, StoreId};
 use xsan_protocol::limits::GROUPS_PER_POOL;
 use xsan_protocol::map::{DamagedStore, Durability};
 use xsan_protocol::proto;
@@ -59,12 +59,12 @@ fn attach(volume: &str, node: u32, incarnation: u64) -> Command {
 }
 
 /// The first attachment of any volume.
-const NAME: xsan_protocol::ids::Layer = xsan_protocol::ids::Layer(1);
+const TOKEN: FencingToken = FencingToken(1);
 
 /// Detaches the first volume.
 fn detach(node: u32, incarnation: u64) -> Command {
     let incarnation = Incarnation(incarnation);
-    Command::Detach(Detach { volume: 1, node, incarnation: incarnation.0, name: NAME.0 })
+    Command::Detach(Detach { volume: 1, node, incarnation: incarnation.0, name: TOKEN.0 })
 }
 
 pub(super) fn new_volume(name: &str, request: u64) -> Command {
@@ -327,7 +327,7 @@ fn a_map_with_the_largest_number_of_volumes_can_be_sent() {
     largest.policy = "p".repeat(NAME_BYTES_MAX);
     (largest.size_bytes, largest.created_unix_ms) = (u64::MAX, u64::MAX);
     largest.attached_nodes = vec![NodeId(u32::MAX); NODES_MAX];
-    largest.attached_as = vec![xsan_protocol::ids::Layer(u32::MAX); NODES_MAX];
+    largest.tokens = vec![FencingToken(u32::MAX); NODES_MAX];
     largest.owner = "o".repeat(NAME_BYTES_MAX);
     for number in 2..=VOLUMES_MAX {
         let id = VolumeId(number as u32);

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Epoch, Incarnation, Layer, NodeId, PoolId, VolumeId};
+use xsan_protocol::ids::{Epoch, Incarnation, Layer, NodeId, PoolId, VolumeHandle, VolumeId};
 use xsan_protocol::limits::{POOLS_MAX, REPLICAS_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX, VOLUMES_MAX_OLD};
 use xsan_protocol::map::{Group, Member, Pool, Volume};
 use xsan_protocol::placement::{self, Placement, PlacementError};
@@ -51,7 +51,7 @@ impl ClusterState {
             id,
             name: new.name.clone(),
             lineage: lineage_of(id),
-            layer: Layer(0),
+            handle: VolumeHandle::FIRST,
             size_bytes: new.size_bytes,
             pool,
             durability: first.durability,
@@ -63,7 +63,7 @@ impl ClusterState {
             snapshot_of: None,
             cloned_from: None,
             frozen: None,
-            attached_as: Vec::new(),
+            tokens: Vec::new(),
             access: new.access,
             owner: String::new(),
             libvirt_pool: String::new(),

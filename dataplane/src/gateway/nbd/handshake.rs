@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use monoio::io::{AsyncReadRent, AsyncWriteRent, AsyncWriteRentExt};
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::Layer;
+use xsan_protocol::ids::VolumeHandle;
 use xsan_protocol::units::{PAGE_SIZE, SECTOR_SIZE};
 
 use super::Closed;
@@ -96,7 +96,7 @@ struct Selected {
     /// The export for which the client selected the contexts.
     export: String,
     allocation: bool,
-    since: Option<Layer>,
+    since: Option<VolumeHandle>,
 }
 
 struct Handshake<'a, V> {
@@ -244,12 +244,12 @@ impl<'a, V: Volumes> Handshake<'a, V> {
             reply_context(wire::CONTEXT_ALLOCATION_ID, wire::CONTEXT_ALLOCATION);
         }
         let mut since = None;
-        for (snapshot, layer) in self.volumes.snapshots(export) {
+        for (snapshot, handle) in self.volumes.snapshots(export) {
             // A client can select only one snapshot's context, because all these contexts have the same id.
             let name = format!("{}{snapshot}", wire::CONTEXT_CHANGED);
             if is_wanted(&name) && (!sets || since.is_none()) {
                 reply_context(wire::CONTEXT_CHANGED_ID, &name);
-                since = Some(layer);
+                since = Some(handle);
             }
         }
         if sets && (allocation || since.is_some()) {

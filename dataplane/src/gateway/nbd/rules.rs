@@ -3,7 +3,7 @@
 //! Pure functions for `session` and `request`. They know the protocol and the error table, but no sockets.
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::Layer;
+use xsan_protocol::ids::VolumeHandle;
 use xsan_protocol::units::SECTOR_SIZE;
 
 use super::wire::{Errno, Request, command, flag};
@@ -36,8 +36,8 @@ pub struct Agreed {
     pub structured: bool,
     /// Block status shows which parts hold data.
     pub allocation: bool,
-    /// Block status shows which parts have changed since a snapshot, which has this name in requests.
-    pub since: Option<Layer>,
+    /// Block status shows which parts have changed since the snapshot with this handle.
+    pub since: Option<VolumeHandle>,
     pub read_only: bool,
 }
 

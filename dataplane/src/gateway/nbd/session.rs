@@ -118,7 +118,7 @@ impl<V: Volumes> Context<V> {
     /// Ends the session if other clients have taken its volume over.
     /// The client gets no error, which a guest would see. It can connect again.
     pub fn end_if_fenced(&self) {
-        if self.attachment.volumes.is_fenced(self.volume(), self.client.alias) {
+        if self.attachment.volumes.is_fenced(self.volume(), self.client.token) {
             self.end_because(End::Fenced);
         }
     }
@@ -159,7 +159,7 @@ where
     receiver.grow(options.receive_bytes);
     let context = Rc::new(Context {
         throttle: gateway.counters.throttles.of(negotiated.attachment.export.volume),
-        client: Client::new(negotiated.attachment.export.alias),
+        client: Client::new(negotiated.attachment.export.token),
         attachment: negotiated.attachment,
         socket: Cell::new(Some(socket)),
         ended: Cell::new(None),

@@ -322,7 +322,7 @@ impl<V: Volumes> Device<V> {
             return self.hang_up();
         }
         let is_fenced = match &*self.opening.borrow() {
-            Opening::Open(opened) => self.volumes.is_fenced(self.volume, opened.attachment.export.alias),
+            Opening::Open(opened) => self.volumes.is_fenced(self.volume, opened.attachment.export.token),
             _ => false,
         };
         if is_fenced {

@@ -261,7 +261,7 @@ impl<V: Volumes> Job<V> {
             offset,
             length,
             operation,
-            client: client.with_alias(attachment.export.alias),
+            client: client.with_token(attachment.export.token),
         };
         // QEMU cannot pause a guest for an error of this disk. So requests wait until storage is available again.
         let result = loop {

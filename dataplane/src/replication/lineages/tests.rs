@@ -4,11 +4,11 @@ use super::*;
 fn tree() -> LayerTree {
     let parents = [(0, None), (1, Some(0)), (2, Some(1)), (3, Some(1)), (4, Some(2))];
     let parents = parents.into_iter().map(|(layer, parent)| (Layer(layer), parent.map(Layer))).collect();
-    let view = |name, top, is_snapshot| View { name, top, is_snapshot, frozen_since: None };
+    let view = |handle, top, is_snapshot| View { handle, top, is_snapshot, frozen_since: None };
     let views = vec![
-        view(Layer(9), Layer(1), true),
-        view(Layer(0), Layer(4), false),
-        view(Layer(3), Layer(3), false),
+        view(VolumeHandle(9), Layer(1), true),
+        view(VolumeHandle(0), Layer(4), false),
+        view(VolumeHandle(3), Layer(3), false),
     ];
     LayerTree::new(&parents, views)
 }
@@ -36,8 +36,8 @@ fn layers_are_shared_as_long_as_several_views_read_them() {
         (0..=4).map(|layer| tree.is_top(Layer(layer))).collect::<Vec<_>>(),
         [false, true, false, true, true]
     );
-    assert_eq!(tree.view(Layer(0)).map(|view| view.top), Some(Layer(4)));
-    assert_eq!(tree.view(Layer(1)), None);
+    assert_eq!(tree.view(VolumeHandle(0)).map(|view| view.top), Some(Layer(4)));
+    assert_eq!(tree.view(VolumeHandle(1)), None);
 }
 
 #[test]

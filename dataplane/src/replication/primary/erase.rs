@@ -28,7 +28,8 @@ pub(super) fn is_behind_end(erasure: &Erasure, operation: &GroupOperation) -> bo
         GroupOperation::WriteSectors { key, offset, bytes, .. } => (key, *offset as usize + bytes.len()),
         _ => return false,
     };
-    key.layer == erasure.name && u64::from(key.index.0) * BLOCK_SIZE as u64 + end as u64 > erasure.size_bytes
+    key.handle() == erasure.handle
+        && u64::from(key.index.0) * BLOCK_SIZE as u64 + end as u64 > erasure.size_bytes
 }
 
 impl Primary {
@@ -42,8 +43,8 @@ impl Primary {
     ) -> bool {
         for erasure in tree.erasures() {
             let kept = erasure.size_bytes.saturating_sub(u64::from(key.index.0) * BLOCK_SIZE as u64);
-            let Some(view) = tree.view(erasure.name).filter(|_| kept < BLOCK_SIZE as u64) else { continue };
-            let (kept, key) = (kept as usize, BlockKey { layer: erasure.name, ..key });
+            let Some(view) = tree.view(erasure.handle).filter(|_| kept < BLOCK_SIZE as u64) else { continue };
+            let (kept, key) = (kept as usize, key.with_handle(erasure.handle));
             if *left == 0 || !self.is_settled(context, key) || is_held(context, view) {
                 return false;
             }
@@ -151,7 +152,7 @@ impl Primary {
     ) {
         let end = u64::from(key.index.0) * BLOCK_SIZE as u64 + (usize::from(unit) * UNIT_SIZE + bytes) as u64;
         let is_wanted =
-            stack.tree.erasures().iter().any(|one| (one.name, one.size_bytes) == (key.layer, end));
+            stack.tree.erasures().iter().any(|one| (one.handle, one.size_bytes) == (key.handle(), end));
         let Some(mut read) = read.filter(|_| is_wanted && !is_held(context, stack.view)) else { return };
         if read.buffer[bytes..].iter().all(|byte| *byte == 0) {
             self.erased.insert(key, true);

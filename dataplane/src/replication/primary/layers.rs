@@ -40,7 +40,7 @@ use crate::store::{PageData, ReadPages};
 #[derive(Debug)]
 pub(super) struct Copy {
     pub cause: CopyCause,
-    /// The block, as requests name it.
+    /// The block, with the handle of the volume.
     pub key: BlockKey,
     pub unit: u8,
 }
@@ -198,7 +198,7 @@ impl Primary {
         waiting: Waiting,
     ) -> Option<Waiting> {
         let key = waiting.request.operation.key().expect("a flush has no block");
-        let Some(view) = tree.view(key.layer) else {
+        let Some(view) = tree.view(key.handle()) else {
             // The gateway's map or this one is outdated, or the volume was rolled back.
             context.complete(waiting.request.id, Err(Code::StaleEpoch));
             return None;
@@ -213,7 +213,7 @@ impl Primary {
                 None => return Some(waiting),
             }
         }
-        let (alias, Request { id, durability, .. }) = (waiting.alias, &waiting.request);
+        let (token, Request { id, durability, .. }) = (waiting.token, &waiting.request);
         let (id, durability) = (*id, *durability);
         match waiting.request.operation {
             GroupOperation::Read { pages, .. } => {
@@ -267,9 +267,9 @@ impl Primary {
                     return Some(waiting);
                 }
                 let (offset, bytes, fua) = (*offset, bytes.clone(), *fua);
-                let alias = alias.unwrap_or(key.layer);
-                let partial =
-                    PartialWrite { request: id, name: key.layer, alias, offset, bytes, fua, durability };
+                let handle = key.handle();
+                let token = token.unwrap_or(handle.as_token());
+                let partial = PartialWrite { request: id, handle, token, offset, bytes, fua, durability };
                 let holder = self.holders(context, &stack, key, pages.first_unit()).next();
                 let key = BlockKey { layer: holder.unwrap_or(view.top), ..key };
                 self.start_partial_write(context, key, pages, partial);
@@ -343,7 +343,9 @@ impl Primary {
         let copy = self.copies.swap_remove(index);
         // If something has changed meanwhile, the write that waits starts another copy, or needs none.
         let Some(tree) = context.shared.lineages.get(key.lineage).cloned() else { return };
-        let Some(view) = tree.view(key.layer).filter(|_| self.is_active() && self.serves()) else { return };
+        let Some(view) = tree.view(key.handle()).filter(|_| self.is_active() && self.serves()) else {
+            return;
+        };
         let stack = self.stack(context, tree, view, key, PageRange::of_unit(unit));
         let holder = self.holders(context, &stack, key, unit).next();
         if let CopyCause::End(bytes) = copy.cause {
@@ -547,7 +549,13 @@ impl Primary {
                 context.shared.counters.reads += 1;
                 return answer_read(context, request, Reply::Data(None), context.now_ns);
             };
-            return self.start_read(context, request, (BlockKey { layer, ..key }, pages), key.layer, buffer);
+            return self.start_read(
+                context,
+                request,
+                (BlockKey { layer, ..key }, pages),
+                key.handle(),
+                buffer,
+            );
         }
         context.shared.counters.reads += 1;
         let buffer = buffer.or_else(|| context.shared.pool.alloc_for(Claim::Request, pages.bytes()));
@@ -629,7 +637,7 @@ impl Primary {
         let operation = GroupOperation::Read { key, pages };
         let (group, epoch, durability) = (self.id, self.epoch, Durability::OnFlush);
         let request = Request { id, group, epoch, durability, operation, is_urgent: false, buffer: None };
-        self.waiting.push_front(Waiting { request, alias: None, after: Seq(0) });
+        self.waiting.push_front(Waiting { request, token: None, after: Seq(0) });
         context.shared.deferred.insert(self.id);
     }
 
@@ -640,9 +648,8 @@ impl Primary {
         key: BlockKey,
         partial: PartialWrite,
     ) {
-        let PartialWrite { request: id, name, alias, offset, bytes, fua, durability } = partial;
-        let operation =
-            GroupOperation::WriteSectors { key: BlockKey { layer: name, ..key }, offset, bytes, fua };
+        let PartialWrite { request: id, handle, token, offset, bytes, fua, durability } = partial;
+        let operation = GroupOperation::WriteSectors { key: key.with_handle(handle), offset, bytes, fua };
         let request = Request {
             id,
             group: self.id,
@@ -652,7 +659,7 @@ impl Primary {
             is_urgent: false,
             buffer: None,
         };
-        self.waiting.push_front(Waiting { request, alias: Some(alias), after: Seq(0) });
+        self.waiting.push_front(Waiting { request, token: Some(token), after: Seq(0) });
         context.shared.deferred.insert(self.id);
     }
 

@@ -8,14 +8,14 @@
 use std::collections::BTreeSet;
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockIndex, BlockKey, Layer, Lineage};
+use xsan_protocol::ids::{BlockIndex, BlockKey, Layer, Lineage, VolumeHandle};
 
 use super::Primary;
 use crate::replication::action::LISTED_BLOCKS_MAX;
 use crate::replication::context::Context;
 
 impl Primary {
-    /// Returns the first blocks from `key` on, in order. `key.layer` and `since` name views.
+    /// Returns the first blocks from `key` on, in order. `key` and `since` have the handles of views.
     ///
     /// # Errors
     /// - 319 `Moved`: the lineage moves between pools, so the list of one group proves nothing.
@@ -24,15 +24,15 @@ impl Primary {
         &self,
         context: &Context<'_>,
         key: BlockKey,
-        since: Option<Layer>,
+        since: Option<VolumeHandle>,
     ) -> Result<Vec<BlockIndex>, Code> {
         let lineages = &context.shared.lineages;
         if lineages.moves_to(key.lineage).is_some() {
             return Err(Code::Moved);
         }
         let layers = match lineages.get(key.lineage) {
-            Some(tree) => tree.layers_apart(key.layer, since).ok_or(Code::StaleEpoch)?,
-            None if key.layer == Layer(0) && since.is_none() => vec![Layer(0)],
+            Some(tree) => tree.layers_apart(key.handle(), since).ok_or(Code::StaleEpoch)?,
+            None if key.handle() == VolumeHandle::FIRST && since.is_none() => vec![Layer(0)],
             None => return Err(Code::StaleEpoch),
         };
         let store = context.stores.view(self.replica.store);

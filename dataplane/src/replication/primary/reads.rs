@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use xsan_protocol::checksum::crc32c;
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, Layer, NodeId, Seq, Version};
+use xsan_protocol::ids::{BlockKey, NodeId, Seq, Version, VolumeHandle};
 use xsan_protocol::units::{PAGE_SIZE, PageRange};
 use xsan_protocol::wire::header::Opcode;
 use xsan_protocol::wire::replication::PushMeta;
@@ -47,14 +47,14 @@ impl Primary {
         context: &mut Context<'_>,
         request: RequestId,
         (key, pages): (BlockKey, PageRange),
-        name: Layer,
+        handle: VolumeHandle,
         buffer: Option<BufferMut>,
     ) {
         context.shared.counters.reads += 1;
         if self.is_empty(context, key, pages) {
             return answer_read(context, request, Reply::Data(None), context.now_ns);
         }
-        let purpose = ReadPurpose::Client { request, name, started_ns: context.now_ns };
+        let purpose = ReadPurpose::Client { request, handle, started_ns: context.now_ns };
         let job = self.read_job(key, pages, purpose);
         if let Some(buffer) = buffer {
             context.read_into(self.replica.store, job, buffer);
@@ -111,7 +111,7 @@ impl Primary {
         partial: PartialWrite,
     ) {
         let request = partial.request;
-        let named = BlockKey { layer: partial.name, ..key };
+        let requested = key.with_handle(partial.handle);
         if self.is_empty(context, key, pages) {
             let Some(mut buffer) = context.shared.pool.alloc(PAGE_SIZE) else {
                 return context.complete(request, Err(Code::Busy));
@@ -123,7 +123,7 @@ impl Primary {
         if !context.read(self.replica.store, job) {
             return context.complete(request, Err(Code::Busy));
         }
-        self.partial_writes.push(PartialWriteLock { request, key: named, pages });
+        self.partial_writes.push(PartialWriteLock { request, key: requested, pages });
     }
 
     /// Copies the sectors into the page that was read, and continues with a write of the whole page.
@@ -139,9 +139,9 @@ impl Primary {
         buffer[start..start + partial.bytes.len()].copy_from_slice(&partial.bytes);
         let checksums = Arc::from([crc32c(&buffer)]);
         let data = PageData { bytes: buffer.freeze(), checksums };
-        let PartialWrite { request, name, alias, fua, durability, .. } = partial;
-        let key = BlockKey { layer: name, ..key };
-        if let Err(code) = context.shared.lineages.resolve(key.lineage, alias) {
+        let PartialWrite { request, handle, token, fua, durability, .. } = partial;
+        let key = key.with_handle(handle);
+        if let Err(code) = context.shared.lineages.resolve(key.lineage, token) {
             return context.complete(request, Err(code));
         }
         if self.is_active() && context.shared.lineages.get(key.lineage).is_none() {
@@ -153,7 +153,7 @@ impl Primary {
         let (group, epoch) = (self.id, self.epoch);
         let request =
             Request { id: request, group, epoch, durability, operation, is_urgent: false, buffer: None };
-        self.waiting.push_front(Waiting { request, alias: Some(alias), after: Seq(0) });
+        self.waiting.push_front(Waiting { request, token: Some(token), after: Seq(0) });
         context.shared.deferred.insert(self.id);
     }
 
@@ -176,8 +176,8 @@ impl Primary {
     pub(super) fn finish_read(&mut self, context: &mut Context<'_>, job: ReadJob, read: ReadPages) {
         let ReadJob { key, pages, .. } = job;
         match job.purpose {
-            ReadPurpose::Client { request, name, .. } if self.is_freed(context, key, pages) => {
-                self.read_again(context, request, BlockKey { layer: name, ..key }, pages);
+            ReadPurpose::Client { request, handle, .. } if self.is_freed(context, key, pages) => {
+                self.read_again(context, request, key.with_handle(handle), pages);
             }
             ReadPurpose::Client { request, started_ns, .. } => {
                 context.sample(Stage::Read, started_ns);
@@ -188,8 +188,8 @@ impl Primary {
                 answer_read(context, request, Reply::Data(Some(data)), started_ns);
             }
             ReadPurpose::Part { gather } => self.finish_part(context, gather, (key, pages), &read),
-            ReadPurpose::Copy { key: named } => {
-                self.finish_copy(context, named, key, pages, read);
+            ReadPurpose::Copy { key: requested } => {
+                self.finish_copy(context, requested, key, pages, read);
                 self.on_progress(context);
             }
             ReadPurpose::Merge { into, version } => {

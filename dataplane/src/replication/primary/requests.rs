@@ -8,7 +8,7 @@
 //! - A read returns only acknowledged content. A client reads the same content again after a failover.
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, Layer, NodeId, Seq, Version};
+use xsan_protocol::ids::{BlockKey, FencingToken, NodeId, Seq, Version, VolumeHandle};
 use xsan_protocol::limits::{GROUP_WRITES_MAX, PAGES_PER_WRITE_MAX};
 use xsan_protocol::map::Durability;
 use xsan_protocol::mutation::Mutation;
@@ -42,10 +42,11 @@ pub(super) struct InFlight {
 /// A request that could not start yet.
 #[derive(Debug)]
 pub(super) struct Waiting {
-    /// Its block has the name of the volume that `Lineages::resolve` returned.
+    /// Its key has the handle that `Lineages::resolve` returned.
     pub request: Request,
-    /// The layer that named the volume in the client's request. `None`: a read that had started already.
-    pub alias: Option<Layer>,
+    /// The token of the request, which is checked again before it starts. `None`: a read that had started already.
+    /// A part of a move has no client, so its check ignores the value.
+    pub token: Option<FencingToken>,
     /// Entries up to this one must be acknowledged first.
     pub after: Seq,
 }
@@ -93,16 +94,21 @@ pub(super) fn target_of(operation: &GroupOperation) -> Option<Target> {
     }
 }
 
-/// Returns the name of the volume that a request is for, or the layer of a part that moves here.
-fn resolve(context: &Context<'_>, operation: &GroupOperation, alias: Layer) -> Result<Layer, Code> {
+/// Checks that the sender of a request is not fenced, and returns the handle of its volume.
+/// `None`: a part that moves here, whose key has its layer already.
+fn resolve(
+    context: &Context<'_>,
+    operation: &GroupOperation,
+    token: FencingToken,
+) -> Result<Option<VolumeHandle>, Code> {
     let lineages = &context.shared.lineages;
     match operation {
         GroupOperation::Place { key, source_epoch, .. } => {
-            lineages.check_place(*key, *source_epoch).map(|()| key.layer)
+            lineages.check_place(*key, *source_epoch).map(|()| None)
         }
         operation => {
-            let lineage = operation.key().expect("a flush has no name").lineage;
-            lineages.resolve(lineage, alias)
+            let lineage = operation.key().expect("a flush has no block").lineage;
+            lineages.resolve(lineage, token).map(Some)
         }
     }
 }
@@ -135,13 +141,14 @@ fn check_operation(operation: &GroupOperation) -> Result<(), Code> {
 
 impl Primary {
     pub fn on_request(&mut self, context: &mut Context<'_>, mut request: Request) {
-        let key = request.operation.key();
-        let resolved = self.admit(context, &request).and_then(|()| match key {
-            Some(key) => resolve(context, &request.operation, key.layer),
-            None => Ok(Layer(0)),
+        let token = request.operation.key().map(BlockKey::token);
+        let resolved = self.admit(context, &request).and_then(|()| match token {
+            Some(token) => resolve(context, &request.operation, token),
+            None => Ok(None),
         });
         match resolved {
-            Ok(name) => request.operation.set_layer(name),
+            Ok(Some(handle)) => request.operation.set_handle(handle),
+            Ok(None) => {}
             Err(code) => return context.complete(request.id, Err(code)),
         }
         if matches!(request.operation, GroupOperation::Flush) {
@@ -157,8 +164,7 @@ impl Primary {
         if request.is_urgent {
             context.shared.pace.on_urgent(context.now_ns);
         }
-        let alias = key.map(|key| key.layer);
-        let waiting = Waiting { request, alias, after: Seq(0) };
+        let waiting = Waiting { request, token, after: Seq(0) };
         if let Some(waiting) = self.try_start(context, waiting) {
             if self.waiting.len() >= GROUP_WAITING_MAX {
                 return context.complete(waiting.request.id, Err(Code::Busy));
@@ -192,8 +198,8 @@ impl Primary {
         }
         for waiting in std::mem::take(&mut self.waiting) {
             // The client may have been fenced since.
-            let refusal = |alias| resolve(context, &waiting.request.operation, alias).err();
-            if let Some(code) = waiting.alias.and_then(refusal) {
+            let refusal = |token| resolve(context, &waiting.request.operation, token).err();
+            if let Some(code) = waiting.token.and_then(refusal) {
                 context.complete(waiting.request.id, Err(code));
                 continue;
             }
@@ -234,15 +240,15 @@ impl Primary {
         if let Some(tree) = context.shared.lineages.get(target.key.lineage).cloned() {
             return self.start_in_layers(context, tree, waiting);
         }
-        if target.key.layer != Layer(0) {
-            // Only a newer map has this layer.
+        if target.key.handle() != VolumeHandle::FIRST {
+            // Only a newer map has this handle.
             context.complete(waiting.request.id, Err(Code::StaleEpoch));
             return None;
         }
-        let (alias, Request { id, durability, operation, buffer, .. }) = (waiting.alias, waiting.request);
+        let (token, Request { id, durability, operation, buffer, .. }) = (waiting.token, waiting.request);
         match operation {
             GroupOperation::Read { key, pages } => {
-                self.start_read(context, id, (key, pages), key.layer, buffer);
+                self.start_read(context, id, (key, pages), key.handle(), buffer);
             }
             GroupOperation::BlockStatus { key, pages } => self.answer_status(context, id, key, pages),
             GroupOperation::Holders { key, pages } => self.answer_holders(context, id, key, pages),
@@ -253,9 +259,9 @@ impl Primary {
                 self.on_write(context, id, key, pages, None, fua, durability);
             }
             GroupOperation::WriteSectors { key, offset, bytes, fua } => {
-                let alias = alias.unwrap_or(key.layer);
-                let partial =
-                    PartialWrite { request: id, name: key.layer, alias, offset, bytes, fua, durability };
+                let handle = key.handle();
+                let token = token.unwrap_or(handle.as_token());
+                let partial = PartialWrite { request: id, handle, token, offset, bytes, fua, durability };
                 self.start_partial_write(context, key, target.pages, partial);
             }
             GroupOperation::Place { .. } | GroupOperation::Blocks { .. } => {

@@ -1,6 +1,6 @@
 //! Tests of counting, on a real store with a simulated device.
 
-use xsan_protocol::ids::{PoolId, VolumeId};
+use xsan_protocol::ids::{PoolId, VolumeHandle, VolumeId};
 use xsan_protocol::map::{ClusterMap, Move, MoveStage, Volume};
 use xsan_protocol::units::PageRange;
 
@@ -42,10 +42,10 @@ impl Bench {
         self.map.layers =
             layers.chain((!parents.is_empty()).then_some(((LINEAGE, Layer(0)), None))).collect();
         let volume = |(id, top): (u32, &u32)| {
-            let (name, layer, top) = (id.to_string(), Layer(id), Layer(*top));
+            let (name, handle, top) = (id.to_string(), VolumeHandle(id), Layer(*top));
             (
                 VolumeId(id),
-                Volume { id: VolumeId(id), name, lineage: LINEAGE, layer, top, ..Volume::default() },
+                Volume { id: VolumeId(id), name, lineage: LINEAGE, handle, top, ..Volume::default() },
             )
         };
         self.map.volumes = (0..).zip(tops).map(volume).collect();

@@ -1,6 +1,6 @@
 //! Tests of the messages that shard 0 exchanges with the control process.
 
-use xsan_protocol::ids::PoolId;
+use xsan_protocol::ids::{PoolId, VolumeHandle};
 
 use super::*;
 
@@ -11,7 +11,7 @@ fn volume() -> Volume {
         id: VolumeId(7),
         name: "vm".into(),
         lineage: Lineage(7),
-        layer: Layer(0),
+        handle: VolumeHandle::FIRST,
         size_bytes: 1 << 30,
         pool: PoolId(1),
         durability: Default::default(),

@@ -1,7 +1,7 @@
 //! Block status: which ranges of a volume hold data, or differ from a snapshot.
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::Layer;
+use xsan_protocol::ids::VolumeHandle;
 use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PAGES_PER_BLOCK, PAGES_PER_UNIT};
 
 use super::{Context, PARTS_MAX, VolumeClient};
@@ -20,7 +20,7 @@ impl VolumeClient {
         context: &Context,
         (offset, length): (u64, u64),
         extents_max: usize,
-        since: Option<Layer>,
+        since: Option<VolumeHandle>,
     ) -> Result<BlockReply, Code> {
         assert!(extents_max > 0);
         let parts = split::cover(context.address, offset, length);
@@ -58,22 +58,23 @@ impl VolumeClient {
         replies.into_iter().map(held).collect()
     }
 
-    /// For each part, whether each of its pages may differ from the snapshot that `since` names.
+    /// For each part, whether each of its pages may differ from the snapshot with the handle `since`.
     ///
     /// Both have the same content in units that they read from the same layer.
     async fn changed(
         &self,
         context: &Context,
         parts: &[CoverPart],
-        since: Layer,
+        since: VolumeHandle,
     ) -> Result<Vec<Vec<bool>>, Code> {
         let map = self.transport.map();
         // The lineage may have changed since the request began.
         let volume = map.volumes.get(&context.volume).ok_or(Code::NotFound)?;
-        let snapshot = map.volumes.of_lineage(volume.lineage).find(|one| one.layer == since);
+        let snapshot = map.volumes.of_lineage(volume.lineage).find(|one| one.handle == since);
         // The snapshot may have been deleted since the client selected it.
         let size_bytes = snapshot.ok_or(Code::NotFound)?.size_bytes;
-        let operations = parts.iter().flat_map(|part| [part.holders(part.key.layer), part.holders(since)]);
+        let operations =
+            parts.iter().flat_map(|part| [part.holders(part.key.token()), part.holders(since.as_token())]);
         let replies = self.carry_out_all(context, operations, PARTS_MAX).await?;
         let mut changed = Vec::with_capacity(parts.len());
         for (part, pair) in parts.iter().zip(replies.chunks_exact(2)) {

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer};
+use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, VolumeHandle};
 use xsan_protocol::units::BLOCK_SIZE;
 
 use super::{Backoff, Context, PARTS_MAX, VolumeClient};
@@ -30,7 +30,7 @@ impl VolumeClient {
         &self,
         context: &Context,
         offset: u64,
-        since: Option<Layer>,
+        since: Option<VolumeHandle>,
     ) -> Result<BlockReply, Code> {
         let map = self.transport.map();
         let volume = map.volumes.get(&context.volume).ok_or(Code::VolumeNotFound)?;
@@ -38,7 +38,7 @@ impl VolumeClient {
         let (first, mut end) = ((offset / BLOCK) as u32, volume.size_bytes.div_ceil(BLOCK) as u32);
         let mut compared = since;
         if let Some(since) = since {
-            let snapshot = map.volumes.of_lineage(volume.lineage).find(|one| one.layer == since);
+            let snapshot = map.volumes.of_lineage(volume.lineage).find(|one| one.handle == since);
             let size_bytes = snapshot.ok_or(Code::NotFound)?.size_bytes;
             // Everything behind the end of the snapshot counts as changed, as in block status.
             if size_bytes < volume.size_bytes {
@@ -55,8 +55,8 @@ impl VolumeClient {
         if map.feature_level < FeatureLevel::HOLDS || end - first <= u32::from(pool.group_count) {
             return Ok(unlisted);
         }
-        let Address { lineage, layer } = context.address;
-        let key = BlockKey { lineage, layer, index: BlockIndex(first) };
+        let Address { lineage, token } = context.address;
+        let key = BlockKey::for_client(lineage, token, BlockIndex(first));
         let mut blocks = BTreeSet::new();
         for groups in pool.groups().collect::<Vec<_>>().chunks(PARTS_MAX) {
             let ask = |group: &GroupId| {
@@ -91,7 +91,7 @@ impl VolumeClient {
         context: &Context,
         group: GroupId,
         key: BlockKey,
-        since: Option<Layer>,
+        since: Option<VolumeHandle>,
     ) -> Result<Vec<BlockIndex>, Code> {
         let mut backoff = Backoff::new();
         loop {
@@ -100,7 +100,7 @@ impl VolumeClient {
             if volume.lineage != key.lineage || map.moves.contains_key(&key.lineage) {
                 return Err(Code::Moved);
             }
-            if since.is_some_and(|since| map.volumes.of_lineage(key.lineage).all(|one| one.layer != since)) {
+            if since.is_some_and(|since| map.volumes.of_lineage(key.lineage).all(|one| one.handle != since)) {
                 return Err(Code::NotFound);
             }
             let outcome =

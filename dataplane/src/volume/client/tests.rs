@@ -1,6 +1,6 @@
 use std::cell::RefCell;
 
-use xsan_protocol::ids::{BootId, Incarnation, Layer, Lineage, StoreId};
+use xsan_protocol::ids::{BootId, Incarnation, Lineage, StoreId};
 use xsan_protocol::map::{Group, Limits, Member, Pool, Store};
 use xsan_protocol::units::{BLOCK_SIZE, PAGES_PER_BLOCK};
 
@@ -42,7 +42,7 @@ fn map(primaries: &[NodeId]) -> ClusterMap {
         id: VOLUME,
         name: "disk".to_owned(),
         lineage: Lineage(1),
-        layer: Layer(0),
+        handle: VolumeHandle::FIRST,
         size_bytes: 1 << 30,
         pool: POOL,
         durability: Durability::OnFlush,

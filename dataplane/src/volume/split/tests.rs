@@ -4,7 +4,7 @@ use xsan_protocol::limits::FRAME_DATA_MAX;
 use super::*;
 use crate::disk::buffers::BufferPool;
 
-const ADDRESS: Address = Address { lineage: Lineage(9), layer: Layer(1) };
+const ADDRESS: Address = Address { lineage: Lineage(9), token: FencingToken(1) };
 const SECTOR: u64 = 512;
 
 fn volume_offset(key: BlockKey, in_block: u32) -> u64 {

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use xsan_dataplane::testing::Span;
-use xsan_protocol::ids::Layer;
+use xsan_protocol::ids::VolumeHandle;
 
 use super::{SECTORS_PER_PAGE, Sector};
 use crate::workload::PAGES_USED;
@@ -20,12 +20,12 @@ pub struct Content {
     pub values: BTreeMap<Sector, u64>,
 }
 
-/// All snapshots, by the layer that names them in requests.
+/// All snapshots, by their handles.
 #[derive(Debug, Default)]
 pub struct Snapshots {
     /// Requests that have begun, and when.
     begun: BTreeMap<u64, u64>,
-    pub contents: BTreeMap<Layer, Content>,
+    pub contents: BTreeMap<VolumeHandle, Content>,
 }
 
 impl Snapshots {
@@ -33,15 +33,15 @@ impl Snapshots {
         self.begun.entry(request).or_insert(moment);
     }
 
-    pub fn end(&mut self, request: u64, layer: Layer, moment: u64) {
+    pub fn end(&mut self, request: u64, handle: VolumeHandle, moment: u64) {
         let taken = self.begun.get(&request).map(|start| Span { start: *start, end: moment });
-        self.contents.insert(layer, Content { taken, values: BTreeMap::new() });
+        self.contents.insert(handle, Content { taken, values: BTreeMap::new() });
     }
 
     /// Whether clients have read all of a snapshot of this many blocks.
-    pub fn is_read(&self, layer: Layer, blocks: u32) -> bool {
+    pub fn is_read(&self, handle: VolumeHandle, blocks: u32) -> bool {
         let sectors = blocks as usize * usize::from(PAGES_USED * SECTORS_PER_PAGE);
-        self.contents.get(&layer).is_some_and(|content| content.values.len() == sectors)
+        self.contents.get(&handle).is_some_and(|content| content.values.len() == sectors)
     }
 
     /// All hosts lost power. Snapshots may have lost writes that were not flushed, like the volume.
@@ -53,12 +53,12 @@ impl Snapshots {
     }
 
     /// Records a read. Returns an error if an earlier read of the same snapshot returned another value.
-    pub fn read(&mut self, layer: Layer, sector: Sector, value: u64) -> Result<(), String> {
-        let Some(content) = self.contents.get_mut(&layer) else { return Ok(()) };
+    pub fn read(&mut self, handle: VolumeHandle, sector: Sector, value: u64) -> Result<(), String> {
+        let Some(content) = self.contents.get_mut(&handle) else { return Ok(()) };
         let first = *content.values.entry(sector).or_insert(value);
         if first == value {
             return Ok(());
         }
-        Err(format!("snapshot {layer} sector {sector:?} has changed from {first} to {value}"))
+        Err(format!("snapshot {handle} sector {sector:?} has changed from {first} to {value}"))
     }
 }

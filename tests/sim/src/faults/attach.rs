@@ -1,10 +1,10 @@
 //! Gateways open and close the volume. Others take it over while they are paused or cut off.
 //!
-//! The name of the volume in a gateway's requests is part of the map (see `state::attach` in the control plane).
-//! Once an open was granted, no request with a name that had ended before it may take effect.
+//! The fencing token in a gateway's requests is part of the map (see `state::attach` in the control plane).
+//! Once an open was granted, no request with a token that had ended before it may take effect.
 
 use xsan_control_core::state::command::{Command, Detach, Open};
-use xsan_protocol::ids::{Layer, MapVersion, VolumeId};
+use xsan_protocol::ids::{FencingToken, MapVersion, VolumeHandle, VolumeId};
 
 use crate::plan::{MS, SECOND};
 use crate::world::World;
@@ -15,28 +15,28 @@ const VOLUME: VolumeId = VolumeId(1);
 const OPEN_RETRY: u64 = 100 * MS;
 
 impl World {
-    /// The name of the volume in requests of a host's clients, according to its map.
+    /// The token in requests of a host's clients, according to its map.
     /// `None`: the host has to open the volume first.
-    pub fn alias(&self, host: usize) -> Option<Layer> {
+    pub fn token(&self, host: usize) -> Option<FencingToken> {
         if !self.plan.opens {
-            return Some(Layer(0));
+            return Some(VolumeHandle::FIRST.as_token());
         }
         let map = &self.hosts[host].process.as_ref()?.map;
-        map.volumes.get(&VOLUME)?.name_for(self.hosts[host].node)
+        map.volumes.get(&VOLUME)?.token_for(self.hosts[host].node)
     }
 
-    /// Whether a host's map still has the attachment with this name.
-    pub fn accepts(&self, host: usize, alias: Layer) -> bool {
+    /// Whether a host's map still has the attachment with this token.
+    pub fn accepts(&self, host: usize, token: FencingToken) -> bool {
         let process = self.hosts[host].process.as_ref();
         let volume = process.and_then(|process| process.map.volumes.get(&VOLUME));
-        !self.plan.opens || volume.is_none_or(|volume| volume.accepts(alias))
+        !self.plan.opens || volume.is_none_or(|volume| volume.accepts(token))
     }
 
-    /// The present map version if the attachment with this name has ended.
-    pub fn ended_in(&self, alias: Layer) -> Option<MapVersion> {
+    /// The present map version if the attachment with this token has ended.
+    pub fn ended_in(&self, token: FencingToken) -> Option<MapVersion> {
         let state = &self.control.state;
         let volume = state.map().volumes.get(&VOLUME).filter(|_| self.plan.opens)?;
-        (!volume.accepts(alias)).then_some(state.version())
+        (!volume.accepts(token)).then_some(state.version())
     }
 
     /// A client asks a host to open the volume.
@@ -62,7 +62,7 @@ impl World {
         }
         let node = self.hosts[host].node;
         let volume = &self.control.state.map().volumes[&VOLUME];
-        if let (Some(name), Some(process)) = (volume.name_for(node), &self.hosts[host].process) {
+        if let (Some(token), Some(process)) = (volume.token_for(node), &self.hosts[host].process) {
             let incarnation = process.incarnation;
             self.propose(
                 host,
@@ -70,7 +70,7 @@ impl World {
                     volume: VOLUME.0,
                     node: node.0,
                     incarnation: incarnation.0,
-                    name: name.0,
+                    name: token.0,
                 }),
             );
         }
@@ -80,7 +80,7 @@ impl World {
     pub fn open_everywhere(&mut self) -> Result<(), String> {
         let end = self.now + 60 * SECOND;
         loop {
-            let lacking = self.present().find(|host| self.alias(*host).is_none());
+            let lacking = self.present().find(|host| self.token(*host).is_none());
             let Some(host) = lacking else { break };
             if self.now > end {
                 return Err(format!("host {host} cannot open the volume on an idle cluster"));

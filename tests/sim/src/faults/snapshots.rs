@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{CloneSnapshot, Command, DeleteVolume, Flatten, NewSnapshots};
 use xsan_dataplane::replication::GroupOperation;
-use xsan_protocol::ids::{BlockKey, Layer, VolumeId};
+use xsan_protocol::ids::{VolumeHandle, VolumeId};
 use xsan_protocol::units::PageRange;
 
 use crate::plan::SECOND;
@@ -27,23 +27,23 @@ impl World {
                 let new = NewSnapshots { snapshots, created_unix_ms: 0, request, content_id: 0 };
                 self.propose(host, Command::BeginSnapshot(new.into()));
             }
-            (4, Some((volume, layer))) if self.clones().is_empty() => {
-                if self.ledger.snapshots.is_read(layer, self.plan.blocks) {
+            (4, Some((volume, handle))) if self.clones().is_empty() => {
+                if self.ledger.snapshots.is_read(handle, self.plan.blocks) {
                     let (name, request) = ("clone".to_owned(), self.random.below(u64::MAX));
                     let new = CloneSnapshot { snapshot: volume.0, name, created_unix_ms: 0, request };
                     return self.propose(host, Command::CloneSnapshot(new));
                 }
-                self.read_snapshot(layer);
+                self.read_snapshot(handle);
             }
             (5, _) => self.end_clone(host),
-            (0..7, Some((_, layer))) => self.read_snapshot(layer),
-            (_, Some((volume, layer))) if !self.workload.reads_layer(layer) => {
+            (0..7, Some((_, handle))) => self.read_snapshot(handle),
+            (_, Some((volume, handle))) if !self.workload.uses_handle(handle) => {
                 // Nothing else keeps the snapshot of a flattened clone.
                 let clones = self.clones();
                 let flatten =
                     clones.first().map(|(volume, _)| Command::Flatten(Flatten { volume: volume.0 }));
                 flatten.into_iter().for_each(|flatten| self.propose(host, flatten));
-                self.workload.doomed.insert(layer);
+                self.workload.doomed.insert(handle);
                 self.propose(host, Command::DeleteVolume(DeleteVolume { volume: volume.0 }));
             }
             _ => {}
@@ -51,33 +51,33 @@ impl World {
     }
 
     /// Volumes besides the first one: at most one clone.
-    fn clones(&self) -> Vec<(VolumeId, Layer)> {
+    fn clones(&self) -> Vec<(VolumeId, VolumeHandle)> {
         let volumes = self.control.state.map().volumes.values();
         let clones = volumes.filter(|volume| volume.snapshot_of.is_none() && volume.id != VOLUME);
-        clones.map(|volume| (volume.id, volume.layer)).collect()
+        clones.map(|volume| (volume.id, volume.handle)).collect()
     }
 
     /// Clients stop to use the clone. Once they have, an operator deletes it.
     fn end_clone(&mut self, host: usize) {
         self.workload.clone = None;
-        if let Some((volume, layer)) = self.clones().first().copied()
-            && !self.workload.reads_layer(layer)
+        if let Some((volume, handle)) = self.clones().first().copied()
+            && !self.workload.uses_handle(handle)
         {
             self.propose(host, Command::DeleteVolume(DeleteVolume { volume: volume.0 }));
         }
     }
 
-    /// All snapshots, each with the layer that names it in requests.
-    fn snapshots(&self) -> Vec<(VolumeId, Layer)> {
+    /// All snapshots, each with its handle.
+    fn snapshots(&self) -> Vec<(VolumeId, VolumeHandle)> {
         let volumes = self.control.state.map().volumes.values();
         volumes
             .filter(|volume| volume.snapshot_of.is_some())
-            .map(|volume| (volume.id, volume.layer))
+            .map(|volume| (volume.id, volume.handle))
             .collect()
     }
 
-    fn read_snapshot(&mut self, layer: Layer) {
-        if self.workload.doomed.contains(&layer) {
+    fn read_snapshot(&mut self, handle: VolumeHandle) {
+        if self.workload.doomed.contains(&handle) {
             return;
         }
         for block in 0..self.plan.blocks {
@@ -85,15 +85,15 @@ impl World {
             if self.hosts[host].process.is_none() {
                 continue;
             }
-            let (key, pages) = (BlockKey { layer, ..key(block) }, PageRange::new(0, PAGES_USED));
+            let (key, pages) = (key(block).with_handle(handle), PageRange::new(0, PAGES_USED));
             self.submit_operation(None, host, GroupOperation::Read { key, pages });
         }
     }
 
     /// Reads all snapshots on an idle cluster.
     pub fn read_snapshots(&mut self) -> Result<(), String> {
-        for (_, layer) in self.snapshots() {
-            self.read_snapshot(layer);
+        for (_, handle) in self.snapshots() {
+            self.read_snapshot(handle);
             self.run_until(60 * SECOND, Self::is_quiet)?;
         }
         Ok(())
@@ -106,7 +106,7 @@ impl World {
             let host = self.random_host();
             self.propose(host, Command::Flatten(Flatten { volume: volume.0 }));
             self.run_until(60 * SECOND, Self::is_quiet)?;
-            left.push((volume, Layer(0)));
+            left.push((volume, VolumeHandle::FIRST));
         }
         while !left.is_empty() {
             let (volume, _) = left.swap_remove(self.random.index(left.len()));
@@ -121,25 +121,25 @@ impl World {
 
     /// Notes the effect of a committed command for the checks of the snapshots.
     pub fn note_snapshots(&mut self, before: &ClusterState, command: &Command) {
-        let names = |state: &ClusterState| -> BTreeSet<Layer> {
-            state.map().volumes.values().map(|volume| volume.layer).collect()
+        let handles = |state: &ClusterState| -> BTreeSet<VolumeHandle> {
+            state.map().volumes.values().map(|volume| volume.handle).collect()
         };
-        let (before, now) = (names(before), names(&self.control.state));
+        let (before, now) = (handles(before), handles(&self.control.state));
         match command {
             Command::BeginSnapshot(new) => self.ledger.begin_snapshot(new.request),
             Command::EndSnapshot(end) => {
                 self.count(if now == before { "snapshot not taken" } else { "snapshot taken" });
-                for layer in now.difference(&before) {
-                    self.ledger.end_snapshot(end.request, *layer);
+                for handle in now.difference(&before) {
+                    self.ledger.end_snapshot(end.request, *handle);
                 }
             }
             Command::CloneSnapshot(new) if now != before => {
                 let volumes = &self.control.state.map().volumes;
                 let (clone, snapshot) = (self.clones()[0], volumes.get(&VolumeId(new.snapshot)));
                 // A power loss of all hosts may have come between the request and its commit.
-                let read = |layer: &Layer| self.ledger.snapshots.is_read(*layer, self.plan.blocks);
-                let layer = snapshot.map(|snapshot| snapshot.layer).filter(read);
-                let content = layer.and_then(|layer| self.ledger.snapshots.contents.get(&layer));
+                let read = |handle: &VolumeHandle| self.ledger.snapshots.is_read(*handle, self.plan.blocks);
+                let handle = snapshot.map(|snapshot| snapshot.handle).filter(read);
+                let content = handle.and_then(|handle| self.ledger.snapshots.contents.get(&handle));
                 let Some(values) = content.map(|content| content.values.clone()) else { return };
                 self.ledger.begin_clone(values.into_iter());
                 self.workload.clone = Some(clone);
@@ -149,8 +149,8 @@ impl World {
                 if self.clones().is_empty() {
                     self.ledger.forget_clone();
                 }
-                for layer in before.difference(&now) {
-                    if self.ledger.snapshots.contents.remove(layer).is_some() {
+                for handle in before.difference(&now) {
+                    if self.ledger.snapshots.contents.remove(handle).is_some() {
                         self.count("snapshot deleted");
                     }
                 }

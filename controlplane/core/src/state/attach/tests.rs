@@ -31,58 +31,59 @@ fn end(state: &mut ClusterState, node: u32, owner: &str, granted: bool) -> Reply
 }
 
 fn detach(state: &mut ClusterState, node: u32) {
-    let name = name(state, node).expect("the volume is attached");
-    detach_named(state, node, name);
+    let token = token(state, node).expect("the volume is attached");
+    detach_with(state, node, token);
 }
 
-fn detach_named(state: &mut ClusterState, node: u32, name: Layer) {
+fn detach_with(state: &mut ClusterState, node: u32, token: FencingToken) {
     let (node, incarnation) = (NodeId(node), incarnation(node));
     state.apply(&Command::Detach(Detach {
         volume: VM.0,
         node: node.0,
         incarnation: incarnation.0,
-        name: name.0,
+        name: token.0,
     }));
 }
 
-/// The name of the volume in requests of a node's clients.
-fn name(state: &ClusterState, node: u32) -> Option<Layer> {
-    state.map.volumes[&VM].name_for(NodeId(node))
+/// The token in requests of a node's clients.
+fn token(state: &ClusterState, node: u32) -> Option<FencingToken> {
+    state.map.volumes[&VM].token_for(NodeId(node))
 }
 
 #[test]
-fn each_attachment_has_a_name_that_is_never_used_again() {
+fn each_attachment_has_a_token_that_is_never_used_again() {
     let mut state = state(Access::Any);
     assert!(matches!(open(&mut state, "vm", 2, "a"), Reply::Volume(_)));
-    let first = name(&state, 2).expect("the volume is attached");
+    let first = token(&state, 2).expect("the volume is attached");
     assert!(matches!(open(&mut state, "vm", 2, "b"), Reply::Volume(_)), "another client on the same node");
-    assert_eq!(name(&state, 2), Some(first));
-    assert!(state.map.volumes[&VM].accepts(first) && !state.map.volumes[&VM].accepts(Layer(0)));
+    assert_eq!(token(&state, 2), Some(first));
+    assert!(state.map.volumes[&VM].accepts(first) && !state.map.volumes[&VM].accepts(FencingToken(0)));
     detach(&mut state, 2);
     assert!(!state.map.volumes[&VM].accepts(first), "a late request is refused");
     open(&mut state, "vm", 2, "a");
-    assert!(name(&state, 2) > Some(first));
-    detach_named(&mut state, 2, first);
-    assert!(name(&state, 2) > Some(first), "a late detach does not end the new attachment");
+    assert!(token(&state, 2) > Some(first));
+    detach_with(&mut state, 2, first);
+    assert!(token(&state, 2) > Some(first), "a late detach does not end the new attachment");
 }
 
 #[test]
 fn a_volume_in_use_is_opened_in_steps() {
     let mut state = state(Access::Any);
     open(&mut state, "vm", 1, "a");
-    let first = name(&state, 1).expect("the volume is attached");
+    let first = token(&state, 1).expect("the volume is attached");
     assert_eq!(open(&mut state, "vm", 2, "b"), Reply::Done);
     assert_eq!(open(&mut state, "vm", 2, "b"), Reply::Done, "a repeated request");
-    assert_eq!((state.claims().len(), name(&state, 2)), (1, None));
+    assert_eq!((state.claims().len(), token(&state, 2)), (1, None));
     assert!(state.awaits(state.version()));
     // The fence names another attachment of the node: that one has ended already.
-    let fence = |name: Layer| Command::Fence(Fence { volume: VM.0, nodes: vec![1], names: vec![name.0] });
-    assert!(state.apply(&fence(Layer(first.0 + 1))).1.is_empty());
+    let fence =
+        |token: FencingToken| Command::Fence(Fence { volume: VM.0, nodes: vec![1], names: vec![token.0] });
+    assert!(state.apply(&fence(FencingToken(first.0 + 1))).1.is_empty());
     state.apply(&fence(first));
-    assert_eq!(name(&state, 1), None);
+    assert_eq!(token(&state, 1), None);
     assert_eq!(state.claims()[0].since, state.version(), "all nodes must know of the fence");
     assert!(matches!(end(&mut state, 2, "b", true), Reply::Volume(_)));
-    assert!(state.claims().is_empty() && name(&state, 2) > Some(first));
+    assert!(state.claims().is_empty() && token(&state, 2) > Some(first));
     let image = ClusterState::from_image(state.image()).expect("the image is complete");
     assert_eq!(image, state);
 }
@@ -109,14 +110,14 @@ fn an_exclusive_volume_belongs_to_one_owner() {
 fn the_owner_of_a_dead_process_can_come_back() {
     let mut state = state(Access::Exclusive);
     open(&mut state, "vm", 1, "web");
-    let first = name(&state, 1).expect("the volume is attached");
+    let first = token(&state, 1).expect("the volume is attached");
     state.apply(&Command::Fence(Fence { volume: VM.0, nodes: vec![1], names: vec![first.0] }));
     assert_eq!(state.map.volumes[&VM].owner, "web");
     assert_eq!(open(&mut state, "vm", 2, "db"), Reply::Done, "`db` has to wait");
     assert_eq!(open(&mut state, "vm", 3, "web"), Reply::Done);
     assert!(matches!(end(&mut state, 3, "web", true), Reply::Volume(_)));
     assert_eq!(end(&mut state, 2, "db", false), Reply::Done);
-    assert_eq!((name(&state, 2), state.claims().len()), (None, 0));
+    assert_eq!((token(&state, 2), state.claims().len()), (None, 0));
 }
 
 #[test]
@@ -133,7 +134,7 @@ fn a_takeover_ends_all_other_attachments() {
     state.apply(&exclusive);
     open(&mut state, "vm", 1, "web");
     state.apply(&take("db"));
-    assert_eq!((name(&state, 1), state.claims().len()), (None, 1));
+    assert_eq!((token(&state, 1), state.claims().len()), (None, 1));
     assert_eq!(open(&mut state, "vm", 1, "web"), Reply::Done, "`web` has to wait");
     assert_eq!(end(&mut state, 0, "db", true), Reply::Done);
     assert!(matches!(open(&mut state, "vm", 2, "db"), Reply::Done), "`web` still waits");
@@ -149,12 +150,12 @@ fn a_snapshot_is_open_to_all() {
     state.apply(&Command::EndSnapshot(EndSnapshot { request: 9, taken: true }));
     for node in 1..=2 {
         let Reply::Volume(snapshot) = open(&mut state, "vm@a", node, "a") else { panic!("it is refused") };
-        assert_eq!(snapshot.name_for(NodeId(node)), Some(snapshot.layer));
-        assert!(snapshot.accepts(snapshot.layer));
+        assert_eq!(snapshot.token_for(NodeId(node)), Some(snapshot.handle.as_token()));
+        assert!(snapshot.accepts(snapshot.handle.as_token()));
     }
 }
 
-/// A volume that was opened before the upgrade was finished has no name of its own.
+/// A volume that was opened before the upgrade was finished has no token of its own.
 #[test]
 fn clients_stay_when_the_feature_level_rises() {
     let mut state = state(Access::Any);
@@ -163,16 +164,16 @@ fn clients_stay_when_the_feature_level_rises() {
         |node| Command::Attach(Attach { volume: "vm".into(), node, incarnation: incarnation(node).0 });
     state.apply(&attach(1));
     state.apply(&attach(2));
-    assert!(state.map.volumes[&VM].attached_as.is_empty());
+    assert!(state.map.volumes[&VM].tokens.is_empty());
     state.map.feature_level = FeatureLevel::POLICIES;
     open(&mut state, "vm", 3, "c");
     end(&mut state, 3, "c", true);
     let volume = &state.map.volumes[&VM];
-    assert_eq!((volume.name_for(NodeId(1)), volume.attached_as.len()), (Some(Layer(0)), 3));
-    assert!(volume.accepts(Layer(0)));
+    assert_eq!((volume.token_for(NodeId(1)), volume.tokens.len()), (Some(FencingToken(0)), 3));
+    assert!(volume.accepts(FencingToken(0)));
     (1..=3).for_each(|node| detach(&mut state, node));
     let volume = &state.map.volumes[&VM];
-    assert!(!volume.accepts(Layer(0)), "late requests from before the upgrade are refused");
+    assert!(!volume.accepts(FencingToken(0)), "late requests from before the upgrade are refused");
 }
 
 #[test]
@@ -182,9 +183,9 @@ fn a_takeover_fences_a_dead_node_that_opened_the_volume_before_an_upgrade() {
     state.apply(&Command::Attach(Attach { volume: "vm".into(), node: 1, incarnation: incarnation(1).0 }));
     state.map.feature_level = FeatureLevel::POLICIES;
     state.apply(&Command::TakeOver(TakeOver { volume: VM.0, owner: String::new() }));
-    assert!(state.map.volumes[&VM].accepts(Layer(0)), "the node may be live");
+    assert!(state.map.volumes[&VM].accepts(FencingToken(0)), "the node may be live");
     state.apply(&Command::Fence(Fence { volume: VM.0, nodes: vec![1], names: vec![0] }));
-    assert!(!state.map.volumes[&VM].accepts(Layer(0)));
+    assert!(!state.map.volumes[&VM].accepts(FencingToken(0)));
 }
 
 #[test]

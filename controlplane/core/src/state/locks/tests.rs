@@ -1,5 +1,4 @@
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::Layer;
 
 use super::*;
 use crate::sample;
@@ -94,9 +93,9 @@ fn only_locks_of_other_hosts_add_a_claim() {
 
     // Its attachment has ended.
     assert_eq!(lock(&mut state, (2, 8), LockAction::Shared, (0, 9)), Ok(vec![1]));
-    let name: Layer = state.map().volumes[&VM].name_for(NodeId(1)).expect("it is attached");
+    let token = state.map().volumes[&VM].token_for(NodeId(1)).expect("it is attached");
     let before = state.lock_claims()[0].since;
-    state.apply(&Command::Fence(Fence { volume: VM.0, nodes: vec![1], names: vec![name.0] }));
+    state.apply(&Command::Fence(Fence { volume: VM.0, nodes: vec![1], names: vec![token.0] }));
     assert!(state.lock_claims()[0].since > before, "every process must know that it has ended");
     state.apply(&end(true));
     assert_eq!((state.locks(VM), state.lock_claims().len()), (&[][..], 0));

@@ -75,9 +75,9 @@ fn a_snapshot_keeps_the_layer_and_the_volume_gets_a_new_one() {
     assert!(state.apply(&end).1.is_empty(), "a repeated end changes nothing");
     let (volume, snapshot) = (named(&state, "vm"), named(&state, "vm@a"));
     assert_eq!((snapshot.top, snapshot.snapshot_of), (before.top, Some(VOLUME)));
-    assert_eq!(volume.layer, before.layer, "clients of the volume notice nothing");
+    assert_eq!(volume.handle, before.handle, "clients of the volume notice nothing");
     assert_eq!(state.map.layers.get(&(volume.lineage, volume.top)), Some(&Some(before.top)));
-    assert!(snapshot.layer != volume.layer && volume.frozen.is_none());
+    assert!(snapshot.handle != volume.handle && volume.frozen.is_none());
     check_image(&state);
 }
 
@@ -140,7 +140,7 @@ fn a_rollback_returns_to_the_snapshot_and_keeps_newer_ones() {
     let after = named(&state, "vm");
     assert_eq!((after.size_bytes, after.id), (a.size_bytes, before.id));
     assert_eq!(state.map.layers.get(&(after.lineage, after.top)), Some(&Some(a.top)));
-    assert_ne!(after.layer, before.layer, "late writes of earlier clients are refused");
+    assert_ne!(after.handle, before.handle, "late writes of earlier clients are refused");
     assert!(!state.map.layers.contains_key(&(after.lineage, before.top)));
     assert_eq!(named(&state, "vm@b"), b);
     assert_eq!(
