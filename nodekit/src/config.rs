@@ -455,8 +455,8 @@ fn decode_with<T>(
         let line = document.line_near(&source.field);
         ConfigError::Field { file: file.into(), line, source }
     };
-    let repeated = document.repeated().map_err(located)?;
     let decoded = decode(document.value(), &reading).map_err(located)?;
+    let repeated = document.repeated().map_err(located)?;
     let warnings = repeated.into_iter().chain(reading.into_warnings());
     Ok((decoded, warnings.map(|warning| located(warning).to_string()).collect()))
 }

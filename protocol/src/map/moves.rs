@@ -62,7 +62,7 @@ impl Room {
 
     /// Decodes the room from the flags of a header.
     pub const fn from_flags(flags: u16) -> Self {
-        match flags >> flags::ROOM.trailing_zeros() {
+        match (flags & flags::ROOM) >> flags::ROOM.trailing_zeros() {
             0 => Self::Free,
             1 => Self::Crowded,
             2 => Self::Scarce,

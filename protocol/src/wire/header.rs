@@ -136,7 +136,7 @@ pub mod flags {
     /// `offset` names the snapshot to compare with, or is `u32::MAX`.
     pub const BLOCKS: u16 = 128;
     /// Two bits with the sender's room for moving data, in `AppendOk` and `PeerInfo`. Needs feature level 5.
-    pub const ROOM: u16 = 0xc000;
+    pub const ROOM: u16 = 256 | 512;
     pub const ALL: u16 =
         ROOM | FUA | NO_HOLE | SUB_PAGE | EVERY_WRITE | STORE_FULL | HOLDERS | URGENT | BLOCKS;
 }

@@ -335,6 +335,31 @@ fn problems_of_guests_are_reported_for_their_host() {
     assert_eq!(found(&state, answers(3, &[])), pairs(&[("GUEST_REPLACED", "guest web")]));
 }
 
+#[test]
+fn work_that_stands_still_is_reported() {
+    let mut importing = state(3, 3);
+    let begin = |state: &mut ClusterState, reported_unix_ms| {
+        let kind = proto::TaskKind::Import.into();
+        let task = Some(proto::Task { kind, volume: 1, reported_unix_ms, ..proto::Task::default() });
+        state.apply(&Command::BeginTask(proto::command::BeginTask { task, ..Default::default() }));
+    };
+    let mut silent = importing.clone();
+    begin(&mut importing, NOW_UNIX_MS - 1000);
+    begin(&mut silent, NOW_UNIX_MS - 10_000);
+    assert_eq!(found(&importing, answers(3, &[])), []);
+    assert_eq!(found(&silent, answers(3, &[])), pairs(&[("VOLUME_INCOMPLETE", "volume vm")]));
+
+    let mut erasing = state(3, 3);
+    let shrink = proto::command::ResizeVolume { name: "vm".into(), size_bytes: 512, allow_shrink: true };
+    erasing.apply(&Command::ResizeVolume(shrink));
+    for (still_ms, expected) in [(1000, &[][..]), (60_000, &[("TASK_STALLED", "volume vm")])] {
+        let mut answers = answers(3, &[]);
+        let work = proto::WorkProgress { id: "erase-1".into(), percent: 0, still_ms };
+        answers.get_mut(&NodeId(1)).expect("the leader answers").status.work.push(work);
+        assert_eq!(found(&erasing, answers), pairs(expected));
+    }
+}
+
 /// A finding that no test provokes might never be reported.
 #[test]
 fn every_finding_occurs_in_some_test() {

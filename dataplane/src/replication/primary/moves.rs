@@ -415,7 +415,7 @@ impl Primary {
     /// Removes the parts of an attempt, and then ends it. The search begins another one later.
     fn fail_move(&mut self, context: &mut Context<'_>, code: Code) {
         let Some(moving) = &mut self.moving else { return };
-        if moving.pass != Pass::Removal {
+        if moving.pass != Pass::Removal && !Mutation::MoveTurnedUncleared.is_on() {
             (moving.pass, moving.failure, moving.running) = (Pass::Removal, Some(code), 1);
             context.shared.deferred.insert(self.id);
             return self.place(context, (Layer(0), BLOCK), None);

@@ -618,6 +618,7 @@ fn a_group_beyond_the_rows_of_a_checkpoint_waits_until_another_is_emptied() {
     rig.write_through(GroupId(1), key(1), PageRange::new(0, 1), 10);
     rig.idle();
     reset(&mut rig, GROUPS_MAX, version(1, 1)).unwrap();
+    rig.flush();
     rig.idle();
     let rig = rig.crash(true);
     let last = |group: usize| rig.store.tail(GroupId(group as u32)).last;
