@@ -87,6 +87,12 @@ impl ClusterState {
         self.volumes.entry(volume).or_default().is_reserved = is_reserved;
     }
 
+    /// Refuses to replace the content of an exclusive volume whose owner may come back, as after a restart of its node.
+    pub(super) fn check_not_owned(&self, volume: &Volume) -> Result<(), StateError> {
+        let may_return = self.feature_level() >= FeatureLevel::HOLDS && !volume.owner.is_empty();
+        if may_return { Err(self.owned(volume)) } else { Ok(()) }
+    }
+
     /// The error for an open that was refused, because another owner has the volume.
     pub fn owned(&self, volume: &Volume) -> StateError {
         StateError::VolumeOwned {

@@ -345,6 +345,9 @@ impl ClusterState {
             let nodes = self.attached(present);
             return Err(StateError::VolumeAttached { name: present.name.clone(), nodes });
         }
+        if !self.is_reserved(volume) {
+            self.check_not_owned(present)?;
+        }
         let (lineage, dropped) = (present.lineage, present.top);
         self.map.layer_end.0.checked_add(3).ok_or(StateError::IdsUsedUp { what: "layer" })?;
         if self.map.layers.len() >= LAYERS_MAX {

@@ -154,8 +154,7 @@ impl ClusterState {
         if !nodes.is_empty() {
             return Err(StateError::VolumeAttached { name: volume.name.clone(), nodes });
         }
-        // The owner of an exclusive volume may come back, for example after a restart of its node.
-        if volume.owner.is_empty() { Ok(None) } else { Err(self.owned(volume)) }
+        self.check_not_owned(volume).map(|()| None)
     }
 
     fn running_task(&mut self, number: u64) -> Result<&mut Task, StateError> {

@@ -132,3 +132,21 @@ fn the_snapshot_of_an_export_ends_with_it() {
     state.apply(&end(&task, TaskEnding::Silent, 0));
     assert_eq!((state.tasks().len(), state.snapshots_of(VM).count()), (0, 0));
 }
+
+/// Regression: after a restart of its node, an idle client came back to a volume that was rolled back meanwhile.
+#[test]
+fn the_owner_of_an_exclusive_volume_keeps_its_content_until_a_takeover() {
+    use xsan_protocol::proto::command::{Fence, RollBack, SetAccess, TakeOver};
+    let state = &mut sample::state(3, 3);
+    let snapshot = take(state, snapshot("a", 7), 7);
+    state.apply(&Command::SetAccess(SetAccess { volume: VM.0, access: xsan_protocol::proto::Access::Exclusive.into() }));
+    state.apply(&open("web"));
+    let token = state.map().volumes[&VM].token_for(NodeId(1)).expect("it is attached");
+    state.apply(&Command::Fence(Fence { volume: VM.0, nodes: vec![1], names: vec![token.0] }));
+    let import = Command::BeginTask(beginning(state, TaskKind::Import, vec![]));
+    for change in [import, Command::RollBack(RollBack { snapshot })] {
+        assert_eq!(refusal(state, change), Some(Code::VolumeAttached));
+    }
+    state.apply(&Command::TakeOver(TakeOver { volume: VM.0, owner: String::new() }));
+    assert_eq!(refusal(state, Command::RollBack(RollBack { snapshot })), None);
+}
