@@ -200,7 +200,8 @@ impl Failure {
     pub fn code(&self) -> Code {
         match self {
             Self::Cluster { source, .. } | Self::RemovalUnobserved { source, .. } => source.code(),
-            Self::System(_) | Self::Output(_) => Code::Internal,
+            Self::System(_) => Code::Internal,
+            Self::Output(_) => Code::FileUnusable,
             Self::NotConfirmed | Self::NoTerminal | Self::NameTooLong { .. } => Code::InvalidArgument,
             Self::File(error) => error.code(),
             Self::Disk { source, .. } => source.code(),
@@ -443,7 +444,7 @@ mod tests {
     #[test]
     fn lost_output_is_a_failure_but_a_closed_pipe_is_not() {
         let failure = print(&mut Full(ErrorKind::StorageFull), "text").expect_err("nothing is taken");
-        assert_eq!(failure.exit_code(), exit::NOT_SHOWN);
+        assert_eq!((failure.code(), failure.exit_code()), (Code::FileUnusable, exit::NOT_SHOWN));
         assert!(failure.to_string().starts_with("standard output: no storage space"), "{failure}");
         print(&mut Full(ErrorKind::BrokenPipe), "text").expect("a closed pipe is not a failure");
         let mut shown = Vec::new();

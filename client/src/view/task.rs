@@ -41,11 +41,19 @@ impl<'a> TaskView<'a> {
 pub struct CancelledView<'a> {
     pub cancelled: &'a str,
     pub outcome: &'static str,
+    /// The next step, if the volume still refuses clients.
+    pub remedy: Option<String>,
 }
 
 impl<'a> CancelledView<'a> {
     /// Creates the view.
-    pub const fn of(id: &'a str, outcome: TaskOutcome) -> Self {
+    pub fn of(id: &'a str, outcome: TaskOutcome) -> Self {
+        let remedy = (outcome == TaskOutcome::Incomplete).then(|| {
+            format!(
+                "repeat the import, delete the volume or roll it back, \
+                or accept its partial content with xsan-cli task cancel {id} --keep"
+            )
+        });
         let outcome = match outcome {
             TaskOutcome::Kept => "kept",
             TaskOutcome::Deleted => "deleted",
@@ -53,6 +61,6 @@ impl<'a> CancelledView<'a> {
             TaskOutcome::Incomplete => "incomplete",
             TaskOutcome::Reversing => "reversing",
         };
-        Self { cancelled: id, outcome }
+        Self { cancelled: id, outcome, remedy }
     }
 }

@@ -210,6 +210,19 @@ fn joined_files_are_applied_in_turn() {
     let shown: Value = serde_json::from_str(&shown).unwrap();
     assert_eq!((&shown["skipped"], &shown["snapshots"]), (&json!(["again@mon"]), &json!(["again@tue"])));
     assert!(content(&cluster, 0, "again") == content(&cluster, 0, "vm"), "the repeated chain lacks Tuesday");
+
+    let single = shell(&cluster, "xsan-cli volume import-diff again tue.diff");
+    single.refused_with(&[Code::ContentDiffers], &["this file was imported already"]).unwrap();
+    assert!(single.exit_code == Some(1) && !single.stderr.contains("delete"), "{single:?}");
+    let mixed = "(cat mon.diff; gzip < tue.diff) | xsan-cli volume import-diff again -";
+    let repeat = || shell(&cluster, mixed).succeeded().unwrap();
+    let same = repeat();
+    assert!(same.stdout.contains("again@tue has the content") && same.stderr.is_empty(), "{same:?}");
+    write(&mut cluster.connect(0, "again").unwrap(), 0, 9);
+    let changed = repeat();
+    assert!(changed.stderr.contains("volume again itself has changed since again@tue"), "{changed:?}");
+    let reversed = shell(&cluster, "(gzip < mon.diff; cat tue.diff) | xsan-cli volume import-diff again -");
+    reversed.refused_with(&[Code::FileInvalid], &["same compression"]).unwrap();
 }
 
 /// Error 318 advised a rollback for a copy that only had another size.

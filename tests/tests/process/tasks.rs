@@ -192,6 +192,11 @@ pub fn a_cancelled_command_stops_and_its_work_is_undone_or_kept(cluster: &Cluste
     let (restore, id) = half_restore(cluster, &full);
     assert_eq!(cancel(&id), "incomplete");
     restore.fails_with(&["error 343", "volume copy is incomplete"]);
+    for flag in ["", "--json "] {
+        let again = run(cluster, &format!("{flag}task cancel {id}")).succeeded().unwrap().stdout;
+        let steps = ["repeat the import", "delete the volume", &format!("task cancel {id} --keep")];
+        assert!(steps.iter().all(|step| again.contains(step)), "{again}");
+    }
     assert_refuses_clients(cluster, "copy", "is incomplete");
     run(cluster, "snapshot create copy@x").refused_with(&[Code::VolumeIncomplete], &[&id]).unwrap();
     // An import replaces the part without --overwrite, and keeps the volume.

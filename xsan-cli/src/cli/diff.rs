@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, BufWriter, IsTerminal, Write};
+use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
 use serde_json::json;
@@ -14,10 +14,10 @@ use xsan_nodekit::output::note;
 use xsan_nodekit::size::Size;
 use xsan_protocol::proto::{SnapshotStatus, TaskKind};
 
-use super::image::ImageError;
 use super::job::{self, Job, unblocked};
 use super::open::{Progress, for_each_change, open, open_as};
 use super::partial::{Partial, is_standard_output};
+use super::stdout;
 use crate::failure::{About, Failure};
 use crate::text::{Number, Text, table};
 
@@ -108,8 +108,8 @@ pub async fn export(
     let is_piped = is_standard_output(path);
     if !is_piped {
         check_absent(path)?;
-    } else if io::stdout().is_terminal() {
-        return Err(ImageError::Terminal { stream: "output" }.into());
+    } else {
+        stdout::check()?;
     }
     let mut request = job::request(TaskKind::Export, &name, "export-diff", Some(path));
     request.snapshots = since.iter().chain([&name]).cloned().collect();

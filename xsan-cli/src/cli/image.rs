@@ -30,6 +30,7 @@ mod qemu;
 mod sniff;
 mod source;
 mod sparse;
+mod tail;
 mod unpack;
 
 pub use error::ImageError;

@@ -24,6 +24,7 @@ mod properties;
 mod scrub;
 mod snapshot;
 mod stats;
+mod stdout;
 mod task;
 mod values;
 mod vm;

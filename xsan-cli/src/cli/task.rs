@@ -59,10 +59,9 @@ fn cancelled(id: &str, outcome: TaskOutcome, keep: bool) -> String {
         TaskOutcome::Kept => "",
         TaskOutcome::Deleted => "; its new volume was deleted",
         TaskOutcome::RolledBack => "; its volume was rolled back to the snapshot that the changes build on",
-        TaskOutcome::Incomplete => {
-            "; its volume stays incomplete: repeat the command, delete or roll back the volume, or cancel with --keep"
-        }
+        TaskOutcome::Incomplete => "; its volume stays incomplete, and refuses clients",
         TaskOutcome::Reversing => "; its data moves back",
     };
-    format!("task {id} cancelled{left}")
+    let remedy = CancelledView::of(id, outcome).remedy.map(|remedy| format!("\n  what to do: {remedy}"));
+    format!("task {id} cancelled{left}{}", remedy.unwrap_or_default())
 }

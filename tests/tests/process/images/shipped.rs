@@ -47,6 +47,9 @@ fn packed_images_are_unpacked() {
     let vhd = "qemu-img convert -O vpc -o subformat=fixed,force_size disk.raw a.vhd; zip -q - a.vhd >";
     let cases = [
         ("xz < disk.qcow2 >".to_owned(), "disk.qcow2.xz", "qcow2", json!(["xz"])),
+        ("xz --format=lzma < disk.qcow2 >".to_owned(), "x.qcow2.lzma", "qcow2", json!(["lzma"])),
+        ("xz --format=lzma -0 < disk.raw >".to_owned(), "d.raw.lzma", "raw", json!(["lzma"])),
+        ("zip -q - - < disk.raw >".to_owned(), "dash.zip", "raw", json!(["zip"])),
         (halves("gzip"), "a.img.gz", "raw", json!(["gzip"])),
         (halves("xz --check=sha256"), "a.img.xz", "raw", json!(["xz"])),
         (halves("zstd"), "a.img.zst", "raw", json!(["zstd"])),
@@ -61,7 +64,7 @@ fn packed_images_are_unpacked() {
     for (index, (make, file, format, packing)) in cases.into_iter().enumerate() {
         shell(&cluster, &format!("{make} {file}")).succeeded().unwrap();
         // A raw disk needs no temporary file.
-        let spool = if format == "raw" { "none" } else { "spool" };
+        let spool = if format == "raw" && file != "dash.zip" { "none" } else { "spool" };
         for (volume, before, source) in
             [("file", String::new(), file), ("pipe", format!("cat {file} |"), "-")]
         {
@@ -88,6 +91,17 @@ fn packed_images_are_unpacked() {
             format!("cp {file} bad; printf 12345678 | dd of=bad bs=1 seek=30000 conv=notrunc status=none");
         refuse(&cluster, &format!("{damage}; {IMPORT} vm bad"), Code::FileInvalid, &["bad", "damaged"]);
         refuse(&cluster, &format!("head -c -2 {file} | {IMPORT} vm -"), Code::FileInvalid, &["incomplete"]);
+    }
+    refuse(&cluster, &format!("head -c -2 d.raw.lzma | {IMPORT} vm -"), Code::FileInvalid, &["incomplete"]);
+    let twice = format!("cat d.raw.lzma d.raw.lzma | {IMPORT} vm -");
+    refuse(&cluster, &twice, Code::FileInvalid, &["other bytes"]);
+    // Only its footer shows a fixed VHD.
+    shell(&cluster, "xz -k a.vhd; cp a.vhd unnamed").succeeded().unwrap();
+    for (index, source) in ["- < a.vhd", "- < a.vhd.xz", "a.vhd.xz", "unnamed"].into_iter().enumerate() {
+        let answer = shell(&cluster, &format!("{IMPORT} --json vhd-{index} {source}")).succeeded().unwrap();
+        let shown: Value = serde_json::from_str(&answer.stdout).unwrap();
+        assert!(shown["size_bytes"] == SIZE && shown["image"]["format"] == "vhd", "{source}: {shown}");
+        assert!(read(&cluster, &format!("vhd-{index}"), SIZE) == content, "{source} differs");
     }
     assert_eq!(fs::read_dir(cluster.directory().join("spool")).unwrap().count(), 0);
 
@@ -133,7 +147,7 @@ fn an_archive_must_have_one_disk_or_the_user_chooses() {
         &["lacks its end"],
     );
     refuse(&cluster, &format!("{IMPORT} vm none.tar"), Code::NotADisk, &["README"]);
-    refuse(&cluster, &format!("{IMPORT} vm locked.zip"), Code::ImageEncrypted, &["password"]);
+    refuse(&cluster, &format!("{IMPORT} vm locked.zip"), Code::ImageEncrypted, &["password", "unzip"]);
     refuse(&cluster, &format!("{IMPORT} vm disk.raw --member a"), Code::InvalidArgument, &["no archive"]);
 }
 
@@ -150,6 +164,12 @@ fn files_that_are_no_disks_are_refused_with_their_cause() {
         ("echo version https://git-lfs.github.com/spec/v1 >", "d.img", "Git LFS"),
         ("(printf XSANDIFF; cat disk.raw) >", "e.img", "import-diff"),
         ("cp /bin/sh", "f.img", "program"),
+        ("cp disk.raw", "h.raw.br", "promises a packed file"),
+        ("zip -q -s 64k split.zip disk.raw; test -f", "split.zip", "split archive"),
+        ("test -f", "split.z01", "zip -s 0"),
+        ("test -f", "split.z02", "split archive"),
+        ("cat split.z0* split.zip >", "joined", "zip -s 0"),
+        ("cp split.zip", "last", "zip -s 0"),
         ("cp disk.raw", "g.vmdk", "promises the format vmdk"),
     ] {
         refuse(
@@ -158,6 +178,9 @@ fn files_that_are_no_disks_are_refused_with_their_cause() {
             Code::NotADisk,
             &[file, cause, "--format raw"],
         );
+    }
+    for file in ["split.z01", "split.zip", "joined"] {
+        refuse(&cluster, &format!("cat {file} | {IMPORT} vm -"), Code::NotADisk, &["zip -s 0"]);
     }
     refuse(&cluster, &format!("touch empty; {IMPORT} vm empty"), Code::FileInvalid, &["no content"]);
     refuse(&cluster, &format!("true | {IMPORT} vm -"), Code::FileInvalid, &["no content"]);
@@ -245,6 +268,12 @@ fn exports_reach_pipes_and_the_targets_of_links() {
     assert!(read(&cluster, "copy", SIZE) == content, "the copy through a pipe differs");
     let full = shell(&cluster, "xsan-cli volume export vm - > /dev/full");
     full.refused_with(&[Code::FileUnusable], &["standard output"]).unwrap();
+    shell(&cluster, "xsan-cli snapshot create vm@1").succeeded().unwrap();
+    for export in ["xsan-cli volume export vm@1 -", "xsan-cli volume export-diff vm --to 1 -"] {
+        let closed = shell(&cluster, &format!("{export} >&-"));
+        closed.refused_with(&[Code::FileUnusable], &["standard output", "closed"]).unwrap();
+        shell(&cluster, &format!("{export} > /dev/null; {export} 1<> /dev/null")).succeeded().unwrap();
+    }
 }
 
 /// Regression: each killed export left its partial file for ever.

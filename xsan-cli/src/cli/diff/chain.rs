@@ -3,7 +3,7 @@
 //! Invariant: a regular file is read once before its first change is passed on, so a damaged one changes nothing.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Seek};
+use std::io::{self, BufReader, Cursor, Read, Seek};
 use std::path::{Path, PathBuf};
 
 use tokio::sync::mpsc;
@@ -11,10 +11,15 @@ use xsan_client::{Change, ChangesError, ChangesHead, ChangesReader};
 
 use super::of_file;
 use crate::cli::image::ImageError;
-use crate::cli::image::compressed::{Compression, Input, peek};
+use crate::cli::image::compressed::{Compression, Input};
 use crate::failure::Failure;
 
 const PARTS_QUEUED: usize = 4;
+/// Most layers of compression. A file can contain itself.
+const LAYERS_MAX: usize = 4;
+/// A decoder cannot tell a file of another kind from damage.
+const MIXED: &str = "if it joins whole files, import them one by one: \
+    only files with the same compression can follow a compressed one";
 
 enum Part {
     Head(ChangesHead),
@@ -75,15 +80,25 @@ fn read_path(path: &Path, send: &dyn Fn(Part) -> bool) -> Result<(), Failure> {
 
 /// Passes on all parts, until `send` returns false.
 fn read(input: Input<'_>, path: &Path, send: &dyn Fn(Part) -> bool) -> Result<(), Failure> {
-    let (head, input) = of_file(path, peek(input, Compression::HEAD_BYTES))?;
-    let mut input = BufReader::new(match Compression::of(&head) {
-        Some(compression) => compression.decoder(input),
-        None => input,
-    });
+    let (mut input, mut layers) = (BufReader::new(input), 0);
     // The snapshot that the last file leads to.
-    let mut last = None;
+    let mut last: Option<String> = None;
     loop {
-        let changes = match (ChangesReader::new(&mut input), last) {
+        let mut start = Vec::new();
+        if let Err(error) = input.by_ref().take(Compression::HEAD_BYTES as u64).read_to_end(&mut start) {
+            let is_behind_file = last.is_some() && error.raw_os_error().is_none();
+            let error = if is_behind_file { io::Error::other(format!("{error}; {MIXED}")) } else { error };
+            return Err(unreadable(path, error.into()));
+        }
+        if start.is_empty() && last.is_some() {
+            return Ok(());
+        }
+        if let Some(compression) = Compression::of(&start).filter(|_| layers < LAYERS_MAX) {
+            input = BufReader::new(compression.decoder(Box::new(Cursor::new(start).chain(input))));
+            layers += 1;
+            continue;
+        }
+        let changes = match (ChangesReader::new(Cursor::new(start).chain(&mut input)), last) {
             (Ok(changes), _) => changes,
             (Err(ChangesError::Kind), Some(snapshot)) => {
                 return Err(
@@ -99,9 +114,6 @@ fn read(input: Input<'_>, path: &Path, send: &dyn Fn(Part) -> bool) -> Result<()
             if !send(part.map_err(|error| unreadable(path, error))?) {
                 return Ok(());
             }
-        }
-        if input.fill_buf().map_err(|error| unreadable(path, error.into()))?.is_empty() {
-            return Ok(());
         }
     }
 }

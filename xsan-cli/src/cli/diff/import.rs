@@ -61,10 +61,50 @@ pub async fn import(
         });
     }
     // A single file that changes nothing is most likely the wrong one.
-    if let [Step { snapshot, data_bytes: None, .. }] = &steps[..] {
-        return Err(has_snapshot(volume, super::short_name(volume, snapshot)));
+    if let [Step { origin, snapshot, data_bytes: None }] = &steps[..] {
+        let name = super::short_name(volume, snapshot);
+        let why = format!(
+            "has a snapshot {name} already, with the content of {origin}: this file was imported already"
+        );
+        return Err(differs(volume, why, "import the next file of the series"));
+    }
+    if let Some(Step { snapshot, data_bytes: None, .. }) = steps.last() {
+        match difference(client, volume, snapshot).await {
+            Ok(None) => {}
+            Ok(Some(how)) => note(format_args!(
+                "note: volume {volume} itself {how}; xsan-cli snapshot rollback {snapshot} gives it that content"
+            )),
+            Err(cause) => {
+                note(format_args!("note: volume {volume} was not compared with {snapshot}: {cause}"))
+            }
+        }
     }
     Ok(describe(&steps, as_json))
+}
+
+/// Describes how a volume differs from its snapshot, or may differ. The text completes "the volume".
+async fn difference(client: &ControlClient, volume: &str, snapshot: &str) -> Result<Option<String>, Failure> {
+    let status = when_closed(client, volume).await?;
+    if !status.attached.is_empty() {
+        return Ok(Some(format!(
+            "is open at {}, and may differ from {snapshot}",
+            status.attached.join(", ")
+        )));
+    }
+    if is_incomplete(&status) {
+        return Ok(Some(format!("is incomplete, unlike {snapshot}")));
+    }
+    let snapshots = client.list_snapshots(Some(volume)).await.about("volume", volume)?;
+    let base = snapshot_named(&snapshots, snapshot).and_then(|status| status.snapshot.as_ref());
+    let disk = open(client, volume, Some(snapshot)).await?;
+    let mut has_changed = base.is_none_or(|base| base.size_bytes != disk.size_bytes);
+    let record = async |_: Extent| {
+        has_changed = true;
+        Ok(())
+    };
+    for_each_change(&disk, record, volume).await?;
+    disk.close().await;
+    Ok(has_changed.then(|| format!("has changed since {snapshot}")))
 }
 
 fn describe(steps: &[Step], as_json: bool) -> String {

@@ -7,6 +7,9 @@ use xsan_protocol::error::Code;
 
 use crate::failure::Failure;
 
+/// The encryption of a zip archive, in [`ImageError::Encrypted`].
+pub const ZIP_PASSWORD: &str = "a zip password";
+
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
     #[error(
@@ -149,6 +152,12 @@ impl ImageError {
                 "unpack it first, or pass a download through a pipe: curl -fL URL | xsan-cli volume import NAME -"
             }
             Self::ArchiveUnsupported { .. } => "unpack the archive with tar or unzip, and import the disk",
+            Self::Encrypted { with: ZIP_PASSWORD, .. } => {
+                "unpack the archive with unzip or 7z, which ask for the password, and import the disk"
+            }
+            Self::Encrypted { with: "OpenSSL" | "age" | "PGP", .. } => {
+                "decrypt it with that program, and import the result from a file or a pipe"
+            }
             Self::VhdParent { .. } => "merge it with its parent in the program that wrote it",
             Self::ExternalInStream { .. } => {
                 "unpack the image beside its other files, and import it with --allow-external-files; refuse images from others"

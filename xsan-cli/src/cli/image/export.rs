@@ -6,7 +6,7 @@
 //! - Only the user decides that a volume holds an image. A guest can write any header to a raw disk.
 
 use std::fs;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -24,6 +24,7 @@ use super::{check_closed, content, is_pool_file};
 use crate::cli::job::{self, Job, unblocked};
 use crate::cli::open::{Progress, for_each_change, open};
 use crate::cli::partial::{Partial, is_standard_output};
+use crate::cli::stdout;
 use crate::cli::volume::{ExportOptions, ImageFormat};
 use crate::failure::Failure;
 
@@ -43,8 +44,8 @@ pub async fn export(
     let format = format.ok_or_else(|| ImageError::FormatUnknown { file: shown.clone() })?.name();
     if !is_piped {
         check_replaceable(&file, overwrite)?;
-    } else if io::stdout().is_terminal() {
-        return Err(ImageError::Terminal { stream: "output" }.into());
+    } else {
+        stdout::check()?;
     }
     let mut request = job::request(TaskKind::Export, &name, "export", Some(&file));
     if name.contains('@') {

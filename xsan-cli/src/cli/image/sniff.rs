@@ -25,6 +25,8 @@ pub enum Kind {
     Raw,
 }
 
+const SPLIT_ZIP: &str = "a split zip archive; join its parts first: zip -s 0 NAME.zip --out whole.zip";
+
 const SIGNATURES: &[(&[u8], Kind)] = &[
     (b"QFI\xfb\0\0\0\x01", Kind::Image("qcow")),
     (b"WithoutFreeSpace", Kind::Image("parallels")),
@@ -33,6 +35,8 @@ const SIGNATURES: &[(&[u8], Kind)] = &[
     (b"#!/bin/sh\n#V2.0 Format\n", Kind::Image("cloop")),
     (b"PK\x03\x04", Kind::Zip),
     (b"PK\x05\x06", Kind::Zip),
+    (b"PK\x07\x08", Kind::Other(SPLIT_ZIP)),
+    (b"PK00PK\x03\x04", Kind::Other(SPLIT_ZIP)),
     (b"LUKS\xba\xbe", Kind::Encrypted("LUKS")),
     (b"Salted__", Kind::Encrypted("OpenSSL")),
     (b"age-encryption.org/", Kind::Encrypted("age")),
@@ -46,7 +50,14 @@ const SIGNATURES: &[(&[u8], Kind)] = &[
     (b"\x04\x22\x4d\x18", Kind::Other("compressed with lz4, which you must unpack first")),
     (b"LZIP\x01", Kind::Other("compressed with lzip, which you must unpack first")),
     (b"\x89LZO\0", Kind::Other("compressed with lzop, which you must unpack first")),
-    (b"\x5d\0\0\x80\0", Kind::Other("compressed with lzma, which you must unpack first")),
+    (b"\x02\x21\x4c\x18", Kind::Other("compressed with lz4, which you must unpack first")),
+    (b"LRZI\0", Kind::Other("compressed with lrzip, which you must unpack first")),
+    (b"BZ3v1", Kind::Other("compressed with bzip3, which you must unpack first")),
+    (b"\xff\x06\0\0sNaPpY", Kind::Other("compressed with snappy, which you must unpack first")),
+    (b"7kSt\xa0\x31\x83\xd3", Kind::Other("a zpaq archive, which you must unpack first")),
+    (b"xar!\0\x1c", Kind::Other("a xar archive, which you must unpack first")),
+    (b"070702", Kind::Other("a cpio archive, which you must unpack first")),
+    (b"070707", Kind::Other("a cpio archive, which you must unpack first")),
     (b"\x1f\x9d\x90", Kind::Other("compressed with compress, which you must unpack first")),
     (b"VMA\0\0\0\0\x01", Kind::Other("a backup of Proxmox, which you must unpack with vma extract")),
     (b"\x3a\xff\x26\xed", Kind::Other("a sparse image of Android, which you must unpack with simg2img")),
@@ -79,9 +90,15 @@ const IMAGE_ENDINGS: &[(&str, &str)] = &[
     (".vhdx", "vhdx"),
     (".dmg", "dmg"),
 ];
-const COMPRESSED_ENDINGS: &[&str] = &[".gz", ".xz", ".zst", ".zstd", ".bz2"];
-const COMPRESSED_TAR_ENDINGS: &[&str] = &[".tgz", ".txz", ".tzst", ".tbz", ".tbz2"];
+const COMPRESSED_ENDINGS: &[&str] = &[".gz", ".xz", ".zst", ".zstd", ".bz2", ".lzma"];
+const COMPRESSED_TAR_ENDINGS: &[&str] = &[".tgz", ".txz", ".tzst", ".tbz", ".tbz2", ".tlz"];
 const ARCHIVE_ENDINGS: &[&str] = &[".tar", ".ova", ".box", ".zip"];
+/// The endings of packed files that cannot be unpacked here. Some of these formats have no signature.
+const FOREIGN_ENDINGS: &[&str] = &[
+    ".7z", ".rar", ".lz", ".lz4", ".lzo", ".lrz", ".z", ".zz", ".br", ".bz", ".bz3", ".sz", ".gzip",
+    ".bzip2", ".taz", ".tzo", ".zipx", ".zpaq", ".cab", ".cpio", ".arj", ".lzh", ".xar", ".wim", ".vma",
+    ".xva",
+];
 
 pub fn kind(head: &[u8]) -> Kind {
     // A tar archive begins with the name of a file, which may look like any signature.
@@ -135,6 +152,11 @@ pub fn format(
         (Kind::Encrypted(with), _) => return Err(ImageError::Encrypted { image, with }),
         (Kind::Other(what), _) => return Err(ImageError::NotADisk { image, why: format!("it is {what}") }),
         (Kind::Compressed(_) | Kind::Tar | Kind::Zip, _) => return Err(ImageError::Packed { image }),
+        (Kind::Raw, None) if promises_packing(name) => {
+            let why = "its name promises a packed file or an archive, but it does not begin like a known one; \
+                unpack it first, and join the parts of a split archive before that";
+            return Err(ImageError::NotADisk { image, why: why.to_owned() });
+        }
         (Kind::Raw, None) => "raw",
         (Kind::Raw, Some(_)) if given.is_some() => "raw",
         // These two may have their signature only at the end.
@@ -161,6 +183,17 @@ fn has_ending(name: &str, endings: &[&str]) -> bool {
 fn promised(name: &str) -> Option<&'static str> {
     let found = IMAGE_ENDINGS.iter().find(|(ending, _)| has_ending(name, &[ending]));
     found.filter(|_| !has_ending(name, &["-flat.vmdk"])).map(|(_, format)| *format)
+}
+
+/// Whether a name is that of a packed file or an archive, or of a part such as `a.z01`, `a.r00` or `a.7z.002`.
+fn promises_packing(name: &str) -> bool {
+    let is_number = |text: &str| text.len() >= 2 && text.bytes().all(|byte| byte.is_ascii_digit());
+    let Some((stem, ending)) = name.rsplit_once('.') else { return false };
+    let whole = if is_number(ending) { stem } else { name };
+    ending.strip_prefix(['z', 'Z', 'r', 'R']).is_some_and(is_number)
+        || [COMPRESSED_ENDINGS, COMPRESSED_TAR_ENDINGS, ARCHIVE_ENDINGS, FOREIGN_ENDINGS]
+            .iter()
+            .any(|endings| has_ending(whole, endings))
 }
 
 /// Whether a file is to be unpacked. With `--format raw`, its content alone does not decide: a guest can write any.
@@ -190,7 +223,9 @@ pub fn is_appliance(name: &str) -> bool {
 pub fn is_disk(name: &str, head: &[u8]) -> bool {
     // macOS stores the attributes of `a.img` as `._a.img`.
     let is_attributes = name.rsplit('/').next().is_some_and(|file| file.starts_with("._"));
-    let is_named = promised(name).is_some() || has_ending(name, &[".img", ".raw", "-flat.vmdk"]);
+    // zip calls its standard input `-`.
+    let is_named =
+        name == "-" || promised(name).is_some() || has_ending(name, &[".img", ".raw", "-flat.vmdk"]);
     let has_boot_sector = head.get(SECTOR - 2..SECTOR).is_some_and(|end| end == b"\x55\xaa");
     !is_attributes && (is_named || has_boot_sector || matches!(kind(head), Kind::Image(_)))
 }
@@ -205,6 +240,18 @@ mod tests {
         for head in [&vec![b'B'; HEAD_BYTES], &vec![b'<'; 512], &vec![b' '; 512], &vec![0xff; 512], &labelled]
         {
             assert_eq!(kind(head), Kind::Raw);
+        }
+    }
+
+    #[test]
+    fn unknown_content_with_the_name_of_a_packed_file_needs_format_raw() {
+        for ending in "lzma zip z01 Z100 7z 7z.002 rar r00 lz Z br tgz tar gz ova".split(' ') {
+            let of = |given| format("a", &format!("a.{ending}"), &[7; 512], given);
+            assert!(matches!(of(None), Err(ImageError::NotADisk { .. })), "{ending}");
+            assert_eq!(of(Some(ImageFormat::Raw)).ok(), Some("raw"));
+        }
+        for name in ["-", "a.raw", "a.gz.img", "debian-12.04", "a.r1", "a.zip/disk", "quiz"] {
+            assert_eq!(format("a", name, &[7; 512], None).ok(), Some("raw"), "{name}");
         }
     }
 

@@ -11,6 +11,8 @@ use std::io::{self, IsTerminal, Read};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::{Value, json};
 use xsan_nodekit::output::note;
@@ -19,7 +21,7 @@ use super::error::ImageError;
 use super::qemu::{Image, Info, is_url};
 use super::sniff::{self, HEAD_BYTES, Kind};
 use super::unpack::{self, Piece, Pieces, Request};
-use super::{ends, header};
+use super::{ends, header, tail};
 use crate::cli::open::Progress;
 use crate::cli::volume::ImportOptions;
 
@@ -33,6 +35,8 @@ pub struct Found {
     member: Option<String>,
     /// The user has called it raw, but it begins like a compressed file or an archive.
     looks_packed: bool,
+    /// Set at the end of a raw stream, if the footer of a fixed VHD was left out there.
+    pub had_vhd_footer: Arc<AtomicBool>,
 }
 
 impl Found {
@@ -43,11 +47,11 @@ impl Found {
         member: Option<String>,
     ) -> Self {
         let looks_packed = matches!(sniff::kind(head), Kind::Compressed(_) | Kind::Tar | Kind::Zip);
-        Self { format, packing, member, looks_packed }
+        Self { format, packing, member, looks_packed, had_vhd_footer: Arc::default() }
     }
 
     fn format_name(&self) -> &'static str {
-        if self.format == "vpc" { "vhd" } else { self.format }
+        if self.format == "vpc" || self.had_vhd_footer.load(Ordering::Relaxed) { "vhd" } else { self.format }
     }
 
     /// Adds itself to the description of the volume, which is text or a JSON object.
@@ -122,7 +126,14 @@ async fn find(options: &ImportOptions) -> Result<(Found, Source), ImageError> {
     if options.member.is_some() {
         return Err(ImageError::NoArchive { image: shown });
     }
-    let format = sniff::format(&shown, name, &head, options.format)?;
+    let mut format = sniff::format(&shown, name, &head, options.format)?;
+    if let Some(file) = local.as_ref().filter(|_| format == "raw" && options.format.is_none()) {
+        let (last, length) = tail::read(file).map_err(unreadable)?;
+        tail::check_no_zip(&last, &shown)?;
+        if tail::is_fixed_vhd(&last, length) {
+            format = "vpc";
+        }
+    }
     header::check(format, &head, &shown)?;
     if let Some(file) = &local {
         ends::check(file, format, &shown)?;

@@ -7,16 +7,18 @@
 //! - The names of members are never used as paths.
 
 use std::fs::File;
-use std::io::{self, BufReader, Read, Seek};
+use std::io::{self, BufRead, BufReader, Read, Seek};
+use std::sync::atomic::Ordering;
 
 use tokio::sync::mpsc;
 use zip::result::ZipError;
 
 use super::compressed::{Input, peek};
-use super::error::ImageError;
+use super::error::{ImageError, ZIP_PASSWORD};
 use super::sniff::{self, HEAD_BYTES, Kind};
 use super::source::{Found, spool_error, temporary_file};
 use super::sparse::Expanded;
+use super::tail::{self, TAIL_BYTES, VHD_FOOTER_BYTES};
 use crate::cli::volume::ImageFormat;
 
 const PIECE_BYTES: usize = 1 << 20;
@@ -196,7 +198,7 @@ impl Unpacker {
         match error {
             ZipError::Io(error) => self.unreadable(error),
             ZipError::UnsupportedArchive(ZipError::PASSWORD_REQUIRED) => {
-                ImageError::Encrypted { image: self.request.image.clone(), with: "a zip password" }
+                ImageError::Encrypted { image: self.request.image.clone(), with: ZIP_PASSWORD }
             }
             ZipError::InvalidArchive(_) => self.unreadable(io::Error::other(error)),
             _ => self.unsupported(error.to_string()),
@@ -243,8 +245,8 @@ impl Unpacker {
             self.outcome = Some(match sniff::format(&image, name, head, self.request.format) {
                 Ok(format) => {
                     let found = Found::new(format, head, self.packing.clone(), member.map(str::to_owned));
-                    self.send(Piece::Begin(found))?;
-                    Ok(self.send_data(input)?)
+                    self.send(Piece::Begin(found.clone()))?;
+                    Ok(self.send_data(input, &found, &image)?)
                 }
                 Err(refusal) => Err(refusal),
             });
@@ -252,15 +254,29 @@ impl Unpacker {
         Ok(())
     }
 
-    /// Returns the length of the input.
-    fn send_data(&self, mut input: Input<'_>) -> Result<u64, ImageError> {
+    /// Returns the length of the data. Only its end shows whether a file without a signature is a raw disk.
+    fn send_data(&self, input: Input<'_>, found: &Found, image: &str) -> Result<u64, ImageError> {
+        let is_guessed = found.format == "raw" && self.request.format.is_none();
+        let (mut input, mut last) = (BufReader::new(input), Vec::new());
         let (mut at, mut bytes) = (0, Vec::with_capacity(PIECE_BYTES));
         loop {
             bytes.clear();
             let read = input.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut bytes);
             if read.map_err(|error| self.unreadable(error))? == 0 {
+                if is_guessed {
+                    tail::check_no_zip(&last, image)?;
+                }
                 return Ok(at);
             }
+            if is_guessed
+                && tail::is_fixed_vhd(&bytes, at + bytes.len() as u64)
+                && input.fill_buf().map_err(|error| self.unreadable(error))?.is_empty()
+            {
+                bytes.truncate(bytes.len() - VHD_FOOTER_BYTES);
+                found.had_vhd_footer.store(true, Ordering::Relaxed);
+            }
+            last.extend_from_slice(&bytes[bytes.len().saturating_sub(TAIL_BYTES)..]);
+            last.drain(..last.len().saturating_sub(TAIL_BYTES));
             let units: Vec<(bool, &[u8])> =
                 bytes.chunks(ZEROES.len()).map(|unit| (unit != &ZEROES[..unit.len()], unit)).collect();
             for run in units.chunk_by(|one, next| one.0 == next.0) {
