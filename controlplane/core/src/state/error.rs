@@ -54,8 +54,8 @@ pub enum StateError {
     #[error("volume {name} is attached to {}; detach it first", nodes.join(", "))]
     VolumeAttached { name: String, nodes: Vec<String> },
     #[error(
-        "volume {name} is exclusive, and {owner} has it open at {}; close it there, or take it over with xsan-cli volume takeover",
-        nodes.join(", ")
+        "volume {name} is exclusive, and {owner} {}, or take it over with xsan-cli volume takeover",
+        if nodes.is_empty() { "has not closed it and may come back; stop that client".to_owned() } else { format!("has it open at {}; close it there", nodes.join(", ")) }
     )]
     VolumeOwned { name: String, owner: String, nodes: Vec<String> },
     #[error(

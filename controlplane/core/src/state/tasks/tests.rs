@@ -139,7 +139,10 @@ fn the_owner_of_an_exclusive_volume_keeps_its_content_until_a_takeover() {
     use xsan_protocol::proto::command::{Fence, RollBack, SetAccess, TakeOver};
     let state = &mut sample::state(3, 3);
     let snapshot = take(state, snapshot("a", 7), 7);
-    state.apply(&Command::SetAccess(SetAccess { volume: VM.0, access: xsan_protocol::proto::Access::Exclusive.into() }));
+    state.apply(&Command::SetAccess(SetAccess {
+        volume: VM.0,
+        access: xsan_protocol::proto::Access::Exclusive.into(),
+    }));
     state.apply(&open("web"));
     let token = state.map().volumes[&VM].token_for(NodeId(1)).expect("it is attached");
     state.apply(&Command::Fence(Fence { volume: VM.0, nodes: vec![1], names: vec![token.0] }));
