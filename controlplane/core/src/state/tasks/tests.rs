@@ -144,7 +144,7 @@ fn the_owner_of_an_exclusive_volume_keeps_its_content_until_a_takeover() {
         access: xsan_protocol::proto::Access::Exclusive.into(),
     }));
     state.apply(&open("web"));
-    let token = state.map().volumes[&VM].token_for(NodeId(1)).expect("it is attached");
+    let token = state.map().volumes[&VM].token_for(xsan_protocol::ids::NodeId(1)).expect("it is attached");
     state.apply(&Command::Fence(Fence { volume: VM.0, nodes: vec![1], names: vec![token.0] }));
     let import = Command::BeginTask(beginning(state, TaskKind::Import, vec![]));
     for change in [import, Command::RollBack(RollBack { snapshot })] {
