@@ -618,6 +618,8 @@ fn a_group_beyond_the_rows_of_a_checkpoint_waits_until_another_is_emptied() {
     rig.write_through(GroupId(1), key(1), PageRange::new(0, 1), 10);
     rig.idle();
     reset(&mut rig, GROUPS_MAX, version(1, 1)).unwrap();
+    // A flush covers only the entries that are written.
+    rig.settle();
     rig.flush();
     rig.idle();
     let rig = rig.crash(true);
