@@ -120,8 +120,20 @@ impl ClusterState {
         self.set_holds(id, holds, touched);
     }
 
+    /// Ends the hold of a run. The last exclusive one also ends the ownership, because that guest will not come back.
     pub(super) fn end_hold(&mut self, command: &EndHold, touched: &mut Touched) -> Result<Reply, StateError> {
-        self.end_holds(VolumeId(command.volume), NodeId(command.node), Some(command.run), touched);
+        let (id, node) = (VolumeId(command.volume), NodeId(command.node));
+        let hold = self.hold_of(id, node, command.run);
+        let was_owner = hold.is_some_and(|hold| hold.mode() == HoldMode::Exclusive && !hold.is_lost);
+        self.end_holds(id, node, Some(command.run), touched);
+        if was_owner
+            && self.valid_holds(id).next().is_none()
+            && !self.is_reserved(id)
+            && let Some(volume) = self.map.volumes.get_mut(&id)
+            && volume.attached_nodes.is_empty()
+        {
+            volume.owner.clear();
+        }
         Ok(Reply::Done)
     }
 

@@ -133,23 +133,43 @@ fn the_snapshot_of_an_export_ends_with_it() {
     assert_eq!((state.tasks().len(), state.snapshots_of(VM).count()), (0, 0));
 }
 
+/// Makes the volume exclusive. Its owner `web` loses the connection without closing it. Returns a snapshot.
+fn with_idle_owner(state: &mut ClusterState) -> u32 {
+    use xsan_protocol::ids::NodeId;
+    use xsan_protocol::proto::command::{Fence, SetAccess};
+    let snapshot = take(state, snapshot("a", 7), 7);
+    let access = xsan_protocol::proto::Access::Exclusive.into();
+    state.apply(&Command::SetAccess(SetAccess { volume: VM.0, access }));
+    state.apply(&open("web"));
+    let token = state.map().volumes[&VM].token_for(NodeId(1)).expect("it is attached");
+    state.apply(&Command::Fence(Fence { volume: VM.0, nodes: vec![1], names: vec![token.0] }));
+    snapshot
+}
+
 /// Regression: after a restart of its node, an idle client came back to a volume that was rolled back meanwhile.
 #[test]
 fn the_owner_of_an_exclusive_volume_keeps_its_content_until_a_takeover() {
-    use xsan_protocol::proto::command::{Fence, RollBack, SetAccess, TakeOver};
+    use xsan_protocol::proto::command::{RollBack, TakeOver};
     let state = &mut sample::state(3, 3);
-    let snapshot = take(state, snapshot("a", 7), 7);
-    state.apply(&Command::SetAccess(SetAccess {
-        volume: VM.0,
-        access: xsan_protocol::proto::Access::Exclusive.into(),
-    }));
-    state.apply(&open("web"));
-    let token = state.map().volumes[&VM].token_for(xsan_protocol::ids::NodeId(1)).expect("it is attached");
-    state.apply(&Command::Fence(Fence { volume: VM.0, nodes: vec![1], names: vec![token.0] }));
+    let snapshot = with_idle_owner(state);
     let import = Command::BeginTask(beginning(state, TaskKind::Import, vec![]));
     for change in [import, Command::RollBack(RollBack { snapshot })] {
         assert_eq!(refusal(state, change), Some(Code::VolumeAttached));
     }
     state.apply(&Command::TakeOver(TakeOver { volume: VM.0, owner: String::new() }));
     assert_eq!(refusal(state, Command::RollBack(RollBack { snapshot })), None);
+}
+
+#[test]
+fn an_idle_guest_that_has_ended_owns_nothing() {
+    use xsan_protocol::proto::command::{EndHold, RollBack, TakeHold};
+    use xsan_protocol::proto::{Hold, HoldMode};
+    for (mode, refused) in [(HoldMode::Exclusive, None), (HoldMode::Read, Some(Code::VolumeAttached))] {
+        let state = &mut sample::state(3, 3);
+        let snapshot = with_idle_owner(state);
+        let hold = Hold { guest: "web".into(), node: 1, run: 11, mode: mode.into(), ..Hold::default() };
+        state.apply(&Command::TakeHold(TakeHold { volume: VM.0, hold: Some(hold), joins: vec![] }));
+        state.apply(&Command::EndHold(EndHold { volume: VM.0, node: 1, run: 11 }));
+        assert_eq!(refusal(state, Command::RollBack(RollBack { snapshot })), refused, "{mode:?}");
+    }
 }
