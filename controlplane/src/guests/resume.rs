@@ -20,6 +20,9 @@ use super::{Guests, TICK};
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The pause itself may end the connection of a vhost-user disk. QEMU 7.2 must reconnect before the guest continues.
 const VHOST_PAUSE_MIN: Duration = Duration::from_millis(1500);
+/// QEMU 10 reports a disk's errors up to a second late. If the guest runs again by then, libvirt
+/// still marks it as paused, and no later resume corrects this.
+const ERROR_EVENT_DELAY: Duration = Duration::from_millis(1200);
 /// QEMU has reconnected its vhost-user disks this long after the start of a data process. It tries once a second.
 const RECONNECT_WAIT: Duration = Duration::from_secs(2);
 /// A guest that has run for this long has its storage back.
@@ -122,6 +125,7 @@ impl Guests {
             let message = format!("paused, because {}", reasons.join(", or "));
             self.findings.add(Check::GuestPaused, format!("guest {}", guest.name), message)
         });
+        sleep(ERROR_EVENT_DELAY).await;
         // QEMU 7.2 starts such a disk only if it is connected when the guest continues.
         if guest.disks.iter().any(|disk| matches!(disk.source, Source::VhostUser(_))) {
             sleep_until(since + VHOST_PAUSE_MIN).await;
