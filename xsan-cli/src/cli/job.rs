@@ -128,7 +128,7 @@ impl<'a> Job<'a> {
             Ok(TaskOutcome::Deleted) => Left::Deleted,
             Ok(TaskOutcome::RolledBack) => Left::RolledBack,
             Ok(TaskOutcome::Incomplete) => Left::Incomplete,
-            // The operator who has cancelled the task has got its outcome.
+            // The cancel command has already reported the outcome.
             Err(error) if error.code() == Code::TaskEnded || !task.writes() => return Err(cause),
             Err(_) => Left::Unknown,
         };
