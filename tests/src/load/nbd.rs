@@ -129,10 +129,10 @@ impl Client {
         Ok(self.stream.write_all(bytes)?)
     }
 
-    /// Whether the server closed the connection. Waits up to the timeout for it.
+    /// Whether the server closed the connection. Waits up to the timeout for it, and drops unread replies.
     pub fn is_closed_by_server(&mut self) -> bool {
-        match self.stream.read(&mut [0; 1]) {
-            Ok(count) => count == 0,
+        match io::copy(&mut self.stream, &mut io::sink()) {
+            Ok(_) => true,
             Err(error) => matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe),
         }
     }
