@@ -30,10 +30,7 @@ pub fn refuse_too_large(
     stored: impl Fn(Lineage) -> u64,
 ) -> Option<Refusal> {
     let (map, limit) = (after.map(), after.settings().fill_limit_percent);
-    let stores = forecast::usage(survey).stores;
-    let room = |capacity, used| i128::from(bytes_for_moves(capacity, limit)) - i128::from(used);
-    let mut rooms: Rooms =
-        stores.iter().map(|(store, space)| (*store, room(space.capacity_bytes, space.used_bytes))).collect();
+    let mut rooms = rooms(survey, &stored);
     let is_new = |lineage: &Lineage| !survey.state.map().moves.contains_key(lineage);
     let mut moves: Vec<Lineage> = map.moves.keys().copied().collect();
     moves.sort_by_key(is_new);
@@ -64,6 +61,33 @@ pub fn refuse_too_large(
     None
 }
 
+/// The room of each store now.
+///
+/// A store's report is up to a second old, and may be missing. The counted data is exact, but lacks the overhead.
+/// So the smaller of the two rooms applies.
+fn rooms(survey: &Survey, stored: impl Fn(Lineage) -> u64) -> Rooms {
+    let (map, limit) = (survey.state.map(), survey.state.settings().fill_limit_percent);
+    let room = |capacity, used| i128::from(bytes_for_moves(capacity, limit)) - i128::from(used);
+    let mut rooms = Rooms::new();
+    for node in map.nodes.values() {
+        let stores = node.data.iter().flat_map(|data| &data.stores);
+        rooms.extend(stores.map(|store| ((node.id, store.id), room(store.capacity_bytes, 0))));
+    }
+    let lineages: BTreeMap<_, _> = map.volumes.values().map(|volume| (volume.lineage, volume.pool)).collect();
+    let mut pools = BTreeMap::new();
+    for (lineage, pool) in lineages {
+        *pools.entry(pool).or_insert(0) += i128::from(stored(lineage));
+    }
+    for (pool, bytes) in pools {
+        spread(&survey.state, &map.pools[&pool], -bytes, &mut rooms);
+    }
+    for (store, space) in forecast::usage(survey).stores {
+        let reported = room(space.capacity_bytes, space.used_bytes);
+        rooms.entry(store).and_modify(|counted| *counted = reported.min(*counted)).or_insert(reported);
+    }
+    rooms
+}
+
 /// Adds the share that each store has of a lineage with these bytes to its room.
 fn spread(state: &ClusterState, pool: &Pool, bytes: i128, rooms: &mut Rooms) {
     for member in pool.groups().flat_map(|group| state.map().groups[&group].acting()) {
@@ -86,9 +110,26 @@ fn usable(state: &ClusterState, pool: &Pool, bytes: i128, rooms: &Rooms) -> i128
     for store in stores {
         let node = &state.map().nodes[&store.0];
         let name = if pool.spread == Spread::Domains { node.failure_domain.as_str() } else { "" };
-        // The room of a store that does not answer is unknown.
+        // The room of a store without a data process is unknown.
         *domains.entry(Domain::of(node.id, name)).or_insert(0) +=
             rooms.get(&store).map_or(bytes, |room| (*room).max(0));
     }
     domains.into_values().map(|room| room.min(bytes)).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::sample::{self, CAPACITY};
+    use super::*;
+
+    /// Regression: right after a client had filled the stores, their old reports let a move pass that could not fit.
+    #[test]
+    fn counted_data_takes_room_before_the_stores_report_it() {
+        let state = sample::state(3, 3);
+        let limit = i128::from(bytes_for_moves(CAPACITY, state.settings().fill_limit_percent));
+        let survey = sample::survey(&state, sample::answers(3, &[3]));
+        let rooms = |bytes: u64| rooms(&survey, |_| bytes).into_values().collect::<Vec<_>>();
+        assert_eq!(rooms(0), [limit - 100, limit - 100, limit]);
+        assert_eq!(rooms(512), [limit - 512; 3]);
+    }
 }
