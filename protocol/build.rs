@@ -15,7 +15,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     let arms: String = command.field.iter().map(|field| dispatch_arm(field.name())).collect();
     fs::write(PathBuf::from(env::var("OUT_DIR")?).join("dispatch.rs"), DISPATCH.replace("ARMS", &arms))?;
     // With default methods, a mock in a test implements only the calls that it needs.
-    tonic_prost_build::configure().generate_default_stubs(true).compile_fds(descriptors)?;
+    tonic_prost_build::configure()
+        .generate_default_stubs(true)
+        .bytes(".xsan.v1.PutObjectRequest.data")
+        .bytes(".xsan.v1.GetObjectReply.data")
+        // Its own form leaves out the secret.
+        .skip_debug([".xsan.v1.AccessKey"])
+        .compile_fds(descriptors)?;
     Ok(())
 }
 

@@ -1,9 +1,12 @@
 //! An open volume or snapshot, over NBD: reads, writes, and questions about its content.
 //!
 //! Programs may have any number of requests in flight on one [`Disk`].
-//! A request that is dropped before its end leaves the connection unusable.
+//! A request may be dropped at any time. It is then carried out completely or not at all.
 //!
 //! Source: <https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>
+
+mod handshake;
+mod send;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -20,22 +23,13 @@ use tokio::time::timeout;
 use xsan_protocol::error::Code;
 use xsan_protocol::units::{BLOCK_SIZE, SECTOR_SIZE};
 
-const OPTION_MAGIC: u64 = u64::from_be_bytes(*b"IHAVEOPT");
-const OPTION_REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
+use handshake::{Contexts, Opened, negotiate};
+
 const REQUEST_MAGIC: u32 = 0x2560_9513;
 const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
 const CHUNK_MAGIC: u32 = 0x668e_33ef;
 
-const HELLO_FLAGS: u32 = 0b11;
 const READ_ONLY: u16 = 1 << 1;
-const OPTION_GO: u32 = 7;
-const OPTION_STRUCTURED_REPLY: u32 = 8;
-const OPTION_SET_META_CONTEXT: u32 = 10;
-const REPLY_ACK: u32 = 1;
-const REPLY_INFO: u32 = 3;
-const REPLY_META_CONTEXT: u32 = 4;
-const REPLY_ERROR: u32 = 1 << 31;
-const REPLY_ERROR_UNKNOWN: u32 = REPLY_ERROR | 6;
 
 const READ: u16 = 0;
 const WRITE: u16 = 1;
@@ -45,6 +39,7 @@ const WRITE_ZEROES: u16 = 6;
 const BLOCK_STATUS: u16 = 7;
 /// A command of XSAN: block status for whole blocks, up to the end of the volume.
 const LIST_BLOCKS: u16 = 0x5801;
+const FLAG_FUA: u16 = 1;
 const EINVAL: u32 = 22;
 
 const CHUNK_DONE: u16 = 1;
@@ -53,8 +48,6 @@ const CHUNK_HOLE: u16 = 2;
 const CHUNK_BLOCK_STATUS: u16 = 5;
 const CHUNK_ERROR: u16 = 1 << 15;
 
-const ALLOCATION: &str = "base:allocation";
-const CHANGED: &str = "xsan:changed-since:";
 const STATE_ZERO: u32 = 1 << 1;
 const STATE_CHANGED: u32 = 1;
 
@@ -136,7 +129,7 @@ type Reader = BufReader<Box<dyn AsyncRead + Send + Unpin>>;
 type Writer = Box<dyn AsyncWrite + Send + Unpin>;
 
 struct Connection {
-    writer: tokio::sync::Mutex<Writer>,
+    writer: Arc<tokio::sync::Mutex<Writer>>,
     pending: Arc<Mutex<Pending>>,
 }
 
@@ -194,6 +187,33 @@ impl Disk {
         Ok(Self { address: Some(address), ..disk })
     }
 
+    /// Like [`Disk::open`], at the first of `addresses` that answers. A node's refusal is final.
+    pub async fn open_any(
+        addresses: &[SocketAddr],
+        name: &str,
+        since: Option<&str>,
+    ) -> Result<Self, DiskError> {
+        let mut last = DiskError::Protocol("no node serves volumes");
+        for &address in addresses {
+            let mut opened = Self::open(address, name, since).await;
+            // The node may not know a new snapshot yet. An open without one waits for the present map.
+            if since.is_some()
+                && matches!(opened, Err(DiskError::NotFound(_)))
+                && let Ok(plain) = Self::open(address, name, None).await
+            {
+                opened = Self::open(address, name, since).await;
+                plain.close().await;
+            }
+            match opened {
+                Ok(_) | Err(DiskError::Refused(_)) => return opened,
+                // The next node may know a newer map.
+                Err(error) if !matches!(last, DiskError::NotFound(_)) => last = error,
+                Err(_) => {}
+            }
+        }
+        Err(last)
+    }
+
     /// Opens a volume or snapshot at the Unix socket of this host's node.
     pub async fn open_here(socket: &Path, name: &str) -> Result<Self, DiskError> {
         let stream = timeout(CONNECT_WAIT, UnixStream::connect(socket)).await;
@@ -214,35 +234,56 @@ impl Disk {
         let Opened { size_bytes, flags, contexts } = opened;
         let pending = Arc::new(Mutex::new(Pending { next_cookie: 1, requests: Some(HashMap::new()) }));
         tokio::spawn(receive(reader, Arc::clone(&pending)));
-        let connection = Arc::new(Connection { writer: tokio::sync::Mutex::new(writer), pending });
+        let connection = Arc::new(Connection { writer: Arc::new(tokio::sync::Mutex::new(writer)), pending });
         Ok(Self { connection, contexts, address: None, size_bytes, is_read_only: flags & READ_ONLY != 0 })
     }
 
     /// Reads at most [`DISK_REQUEST_MAX`] bytes. Offset and length are multiples of 512.
     pub async fn read(&self, offset: u64, length: u32) -> Result<Vec<u8>, DiskError> {
         let data = vec![0; length as usize];
-        Ok(self.request(READ, offset, length, &[], data).await?.data)
+        Ok(self.request(header(READ, offset, length), &[], data).await?.data)
     }
 
     /// Writes at most [`DISK_REQUEST_MAX`] bytes. Offset and length are multiples of 512.
     pub async fn write(&self, offset: u64, data: &[u8]) -> Result<(), DiskError> {
+        self.write_with(0, offset, data).await
+    }
+
+    /// Like [`Disk::write`], but the data is on stable media before the answer (FUA).
+    pub async fn write_stable(&self, offset: u64, data: &[u8]) -> Result<(), DiskError> {
+        self.write_with(FLAG_FUA, offset, data).await
+    }
+
+    async fn write_with(&self, flags: u16, offset: u64, data: &[u8]) -> Result<(), DiskError> {
         assert!(data.len() <= DISK_REQUEST_MAX, "a write of {} bytes", data.len());
-        self.request(WRITE, offset, data.len() as u32, data, Vec::new()).await.map(drop)
+        let header = Header { flags, ..header(WRITE, offset, data.len() as u32) };
+        self.request(header, data, Vec::new()).await.map(drop)
     }
 
     /// Makes a range read as zeroes, and frees its space.
     pub async fn zero(&self, offset: u64, length: u32) -> Result<(), DiskError> {
-        self.request(WRITE_ZEROES, offset, length, &[], Vec::new()).await.map(drop)
+        self.request(header(WRITE_ZEROES, offset, length), &[], Vec::new()).await.map(drop)
+    }
+
+    /// Like [`Disk::zero`], but the change is on stable media before the answer (FUA).
+    pub async fn zero_stable(&self, offset: u64, length: u32) -> Result<(), DiskError> {
+        let header = Header { flags: FLAG_FUA, ..header(WRITE_ZEROES, offset, length) };
+        self.request(header, &[], Vec::new()).await.map(drop)
+    }
+
+    /// Whether the two are clones, and so share one connection.
+    pub fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.connection, &other.connection)
     }
 
     /// Puts all writes that were answered before on stable media.
     pub async fn flush(&self) -> Result<(), DiskError> {
-        self.request(FLUSH, 0, 0, &[], Vec::new()).await.map(drop)
+        self.request(header(FLUSH, 0, 0), &[], Vec::new()).await.map(drop)
     }
 
     /// Returns extents from `offset` on. They may end before `length`.
     pub async fn extents(&self, offset: u64, length: u32) -> Result<Vec<Extent>, DiskError> {
-        let mut answer = self.request(BLOCK_STATUS, offset, length, &[], Vec::new()).await?;
+        let mut answer = self.request(header(BLOCK_STATUS, offset, length), &[], Vec::new()).await?;
         let mut states = |context: Option<u32>| {
             let states = context.and_then(|context| answer.extents.remove(&context));
             states.unwrap_or_default().into_iter()
@@ -280,7 +321,7 @@ impl Disk {
     /// The effort depends on the changes, or without a snapshot on the data, and not on the size of the disk.
     /// An extent with `is_changed` and `is_data` may be neither: [`Disk::extents`] has the details.
     pub async fn outline(&self, offset: u64) -> Result<Vec<Extent>, DiskError> {
-        let runs = match self.request(LIST_BLOCKS, offset, SECTOR_SIZE, &[], Vec::new()).await {
+        let runs = match self.request(header(LIST_BLOCKS, offset, SECTOR_SIZE), &[], Vec::new()).await {
             // A node of release 0.2.0 does not know the command.
             Err(DiskError::Request(EINVAL)) => vec![(u32::MAX, STATE_CHANGED)],
             answer => answer?.extents.remove(&0).unwrap_or_default(),
@@ -297,152 +338,64 @@ impl Disk {
         if extents.is_empty() { Err(DiskError::Protocol("a list of blocks is empty")) } else { Ok(extents) }
     }
 
-    async fn request(
-        &self,
-        command: u16,
-        offset: u64,
-        length: u32,
-        payload: &[u8],
-        data: Vec<u8>,
-    ) -> Result<Answer, DiskError> {
-        let (done, answer) = oneshot::channel();
-        let cookie = {
-            let mut pending = lock(&self.connection.pending);
-            let cookie = pending.next_cookie;
-            pending.next_cookie += 1;
-            let answer = Answer { data, ..Answer::default() };
-            let requests = pending.requests.as_mut().ok_or_else(broken)?;
-            requests.insert(cookie, Request { cookie, offset, answer, done });
-            cookie
+    async fn request(&self, header: Header, payload: &[u8], data: Vec<u8>) -> Result<Answer, DiskError> {
+        let exchange = async {
+            let writer = Arc::clone(&self.connection.writer).lock_owned().await;
+            let (done, answer) = oneshot::channel();
+            let cookie = {
+                let mut pending = lock(&self.connection.pending);
+                let cookie = pending.next_cookie;
+                pending.next_cookie += 1;
+                let answer = Answer { data, ..Answer::default() };
+                let requests = pending.requests.as_mut().ok_or_else(broken)?;
+                requests.insert(cookie, Request { cookie, offset: header.offset, answer, done });
+                cookie
+            };
+            send::whole(writer, &header.encode(cookie), payload).await?;
+            answer.await.unwrap_or_else(|_| Err(broken()))
         };
-        let mut writer = self.connection.writer.lock().await;
-        writer.write_all(&header(command, cookie, offset, length)).await?;
-        writer.write_all(payload).await?;
-        drop(writer);
         // A node that disappears never closes its connections.
-        let Ok(answer) = timeout(REQUEST_WAIT, answer).await else {
+        let result = timeout(REQUEST_WAIT, exchange).await;
+        let result = result.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()));
+        if matches!(result, Err(DiskError::Connection(_))) {
             // All other requests end too. Otherwise, the request could still be carried out after a repetition.
             lock(&self.connection.pending).requests = None;
-            return Err(io::Error::from(io::ErrorKind::TimedOut).into());
-        };
-        answer.unwrap_or_else(|_| Err(broken()))
+        }
+        result
     }
 
     /// Closes the connection, if no clone uses it.
     pub async fn close(self) {
-        if let Ok(connection) = Arc::try_unwrap(self.connection) {
+        let Ok(connection) = Arc::try_unwrap(self.connection) else { return };
+        if let Ok(mut writer) = connection.writer.try_lock() {
             // The server notices the end of the connection in any case.
-            let _ = connection.writer.into_inner().write_all(&header(DISCONNECT, 0, 0, 0)).await;
+            let _ = writer.write_all(&header(DISCONNECT, 0, 0).encode(0)).await;
         }
     }
 }
 
-fn header(command: u16, cookie: u64, offset: u64, length: u32) -> [u8; 28] {
-    let mut bytes = [0; 28];
-    bytes[..4].copy_from_slice(&REQUEST_MAGIC.to_be_bytes());
-    bytes[6..8].copy_from_slice(&command.to_be_bytes());
-    bytes[8..16].copy_from_slice(&cookie.to_be_bytes());
-    bytes[16..24].copy_from_slice(&offset.to_be_bytes());
-    bytes[24..].copy_from_slice(&length.to_be_bytes());
-    bytes
-}
-
-fn string(text: &str) -> Vec<u8> {
-    [&(text.len() as u32).to_be_bytes(), text.as_bytes()].concat()
-}
-
-/// The export that the server has opened.
-struct Opened {
-    size_bytes: u64,
+#[derive(Clone, Copy)]
+struct Header {
+    command: u16,
     flags: u16,
-    contexts: Contexts,
+    offset: u64,
+    length: u32,
 }
 
-/// The numbers of the selected contexts in replies.
-#[derive(Clone, Copy, Debug, Default)]
-struct Contexts {
-    allocation: Option<u32>,
-    changed: Option<u32>,
+const fn header(command: u16, offset: u64, length: u32) -> Header {
+    Header { command, flags: 0, offset, length }
 }
 
-async fn negotiate(
-    reader: &mut Reader,
-    writer: &mut Writer,
-    name: &str,
-    since: Option<&str>,
-) -> Result<Opened, DiskError> {
-    let mut greeting = [0; 18];
-    // The connection alone proves nothing: it may wait for the restart of the node's data process.
-    let greeted = timeout(CONNECT_WAIT, reader.read_exact(&mut greeting)).await;
-    greeted.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-    if greeting[..8] != *b"NBDMAGIC" || greeting[8..16] != OPTION_MAGIC.to_be_bytes() {
-        return Err(DiskError::Protocol("its greeting is not that of a newstyle NBD server"));
-    }
-    writer.write_all(&HELLO_FLAGS.to_be_bytes()).await?;
-    ask(reader, writer, OPTION_STRUCTURED_REPLY, &[], |_, _| {}).await?;
-    let changed = since.map(|since| format!("{CHANGED}{since}"));
-    let queries: Vec<&str> = std::iter::once(ALLOCATION).chain(changed.as_deref()).collect();
-    let mut payload = string(name);
-    payload.extend_from_slice(&(queries.len() as u32).to_be_bytes());
-    queries.iter().for_each(|query| payload.extend_from_slice(&string(query)));
-    let mut contexts = Contexts::default();
-    ask(reader, writer, OPTION_SET_META_CONTEXT, &payload, |kind, payload| {
-        if let Some((id, context)) = payload.split_first_chunk::<4>().filter(|_| kind == REPLY_META_CONTEXT) {
-            let id = Some(u32::from_be_bytes(*id));
-            if context == ALLOCATION.as_bytes() { contexts.allocation = id } else { contexts.changed = id }
-        }
-    })
-    .await?;
-    if let (Some(since), None) = (since, contexts.changed) {
-        return Err(DiskError::NotFound(format!("{since} is no snapshot that {name} can be compared with")));
-    }
-    let mut payload = string(name);
-    payload.extend_from_slice(&[0, 0]);
-    let mut export = None;
-    ask(reader, writer, OPTION_GO, &payload, |kind, payload| {
-        // The first two bytes are the kind of information: 0 is the export.
-        if let Some((info, _)) = payload.split_first_chunk::<12>().filter(|_| kind == REPLY_INFO)
-            && info[..2] == [0, 0]
-        {
-            let size_bytes = u64::from_be_bytes(info[2..10].try_into().expect("eight bytes"));
-            export = Some((size_bytes, u16::from_be_bytes([info[10], info[11]])));
-        }
-    })
-    .await?;
-    let (size_bytes, flags) = export.ok_or(DiskError::Protocol("it does not describe the export"))?;
-    Ok(Opened { size_bytes, flags, contexts })
-}
-
-/// Sends an option, and passes on all replies to it until the last one.
-async fn ask(
-    reader: &mut Reader,
-    writer: &mut Writer,
-    option: u32,
-    payload: &[u8],
-    mut on_reply: impl FnMut(u32, &[u8]),
-) -> Result<(), DiskError> {
-    let mut bytes = OPTION_MAGIC.to_be_bytes().to_vec();
-    bytes.extend_from_slice(&option.to_be_bytes());
-    bytes.extend_from_slice(&(payload.len() as u32).to_be_bytes());
-    bytes.extend_from_slice(payload);
-    writer.write_all(&bytes).await?;
-    loop {
-        if reader.read_u64().await? != OPTION_REPLY_MAGIC || reader.read_u32().await? != option {
-            return Err(DiskError::Protocol("a reply belongs to another option"));
-        }
-        let kind = reader.read_u32().await?;
-        let payload = bounded(reader).await?;
-        match kind {
-            REPLY_ACK => return Ok(()),
-            _ if kind & REPLY_ERROR != 0 => {
-                let text = String::from_utf8_lossy(&payload).into_owned();
-                return Err(match kind {
-                    REPLY_ERROR_UNKNOWN => DiskError::NotFound(text),
-                    _ => DiskError::Refused(text),
-                });
-            }
-            _ => on_reply(kind, &payload),
-        }
+impl Header {
+    fn encode(self, cookie: u64) -> [u8; 28] {
+        let mut bytes = [0; 28];
+        bytes[..4].copy_from_slice(&REQUEST_MAGIC.to_be_bytes());
+        bytes[4..6].copy_from_slice(&self.flags.to_be_bytes());
+        bytes[6..8].copy_from_slice(&self.command.to_be_bytes());
+        bytes[8..16].copy_from_slice(&cookie.to_be_bytes());
+        bytes[16..24].copy_from_slice(&self.offset.to_be_bytes());
+        bytes[24..].copy_from_slice(&self.length.to_be_bytes());
+        bytes
     }
 }
 

@@ -9,13 +9,10 @@ use xsan_control_core::time::BootTime;
 
 /// Reads CLOCK_BOOTTIME.
 pub fn now() -> BootTime {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` is a valid timespec and writable during the call.
-    let result = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
-    assert_eq!(result, 0, "every Linux since 2.6.39 has CLOCK_BOOTTIME");
-    let seconds = u64::try_from(time.tv_sec).expect("the time since boot is not negative");
-    let nanoseconds = u64::try_from(time.tv_nsec).expect("nanoseconds are not negative");
-    BootTime(seconds * 1_000_000_000 + nanoseconds)
+    BootTime(
+        u64::try_from(xsan_nodekit::clock::since_boot().as_nanos())
+            .expect("a host runs for less than 584 years"),
+    )
 }
 
 /// Detects when this host last slept.

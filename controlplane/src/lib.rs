@@ -15,6 +15,7 @@ pub mod guests;
 pub mod heartbeat;
 pub mod link;
 pub mod membership;
+pub mod meta_process;
 pub mod node;
 pub mod observe;
 pub mod raft;

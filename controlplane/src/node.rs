@@ -25,6 +25,7 @@ use xsan_control_core::state::command::{Command, NewNode};
 use xsan_control_core::timing::RaftTiming;
 use xsan_nodekit::config::{NodeConfig, Startup};
 use xsan_nodekit::exit::code_of;
+use xsan_nodekit::sockets::{META_SOCKET, WAKE_SOCKET};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{ClusterId, NodeId};
@@ -34,6 +35,7 @@ use xsan_protocol::proto::raft_server::RaftServer;
 
 use crate::api::internal::Internal;
 use crate::api::local;
+use crate::api::meta;
 use crate::controller::{Controller, Leader};
 use crate::data_process::Link;
 use crate::directories::Directories;
@@ -41,6 +43,7 @@ use crate::event_file::{EventFile, EventSaver};
 use crate::events::EventLog;
 use crate::guests::Guests;
 use crate::heartbeat::Heartbeats;
+use crate::link;
 use crate::link::server::{LinkServer, bind};
 use crate::observe::Context;
 use crate::observe::tasks::Progress;
@@ -262,6 +265,7 @@ impl ControlNode {
             Guests::new(handle.clone(), Arc::clone(&link), channels.clone(), settings.data_dir.clone());
         let context = Context {
             guests,
+            meta: Default::default(),
             usage: Default::default(),
             progress: Default::default(),
             handle: handle.clone(),
@@ -289,6 +293,12 @@ impl ControlNode {
         let registered = settings.new_node(identity.instance);
         tasks.spawn(keep_registered(handle.clone(), registered));
         context.guests.spawn(&mut tasks);
+        let socket = settings.data_dir.join(META_SOCKET);
+        let listener =
+            link::server::bind(&socket).map_err(|source| NodeError::Storage { path: socket, source })?;
+        tasks.spawn(meta::serve(listener, context.clone()));
+        tasks
+            .spawn(context.meta.clone().keep_registered(handle.clone(), settings.data_dir.join(WAKE_SOCKET)));
         if let Some(path) = &settings.local_api {
             tasks.spawn(local::serve(path.clone(), context.clone()));
         }

@@ -1,8 +1,8 @@
-//! xsan-node: creates or joins a node, and keeps its two processes running.
+//! xsan-node: creates or joins a node, and keeps its processes running.
 //!
 //! - `args` parses the command line.
 //! - `prepare` checks everything and decides what to start.
-//! - `supervise` runs xsan-control and xsan-data.
+//! - `supervise` runs xsan-control and xsan-data, and xsan-meta once the cluster has objects.
 //! - `sockets` keeps the NBD sockets open while the data process restarts.
 //! - `ready` detects when the node serves, and `notify` reports that to systemd.
 //!
@@ -96,7 +96,17 @@ async fn run(args: &Args) -> Result<(), NodeError> {
     let arguments = [OsString::from("--data-dir"), cluster.data_dir.clone().into_os_string()];
     let (control, mut data) = (control.with(&arguments), data.with(&arguments));
     data.sockets = Some(Sockets::listen(&config)?);
-    let supervised = supervise::run(control, data, Policy::default(), signals.stop());
+    let wake = sockets::listen_for_wake(&cluster.data_dir)?;
+    let meta = async {
+        while wake.accept().await.is_err() {
+            tokio::time::sleep(Policy::default().backoff_max).await;
+        }
+        drop(wake);
+        // The start of a missing program fails, and is repeated until the program is installed.
+        program("xsan-meta").unwrap_or_else(|_| Program::at("xsan-meta", "xsan-meta".into())).with(&arguments)
+    };
+    let stop = supervise::run_on_demand(meta, Policy::default(), signals.stop());
+    let supervised = supervise::run(control, data, Policy::default(), stop);
     tokio::select! {
         end = supervised => end?,
         never = report_ready(config.clone()) => match never {},
@@ -148,10 +158,14 @@ fn program(name: &'static str) -> Result<Program, NodeError> {
     let candidates = own.into_iter().chain(env::split_paths(&path)).map(|directory| directory.join(name));
     let path: PathBuf =
         candidates.into_iter().find(|path| path.is_file()).ok_or(NodeError::ProgramMissing { name })?;
-    Ok(Program { name, path, arguments: Vec::new(), sockets: None })
+    Ok(Program::at(name, path))
 }
 
 impl Program {
+    const fn at(name: &'static str, path: PathBuf) -> Self {
+        Self { name, path, arguments: Vec::new(), sockets: None }
+    }
+
     fn with(mut self, arguments: &[OsString]) -> Self {
         self.arguments = arguments.to_vec();
         self

@@ -10,12 +10,13 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixListener;
+use std::path::Path;
 use std::time::Duration;
 
 use tokio::net::TcpSocket;
 use tokio::time::{Instant, sleep};
 use xsan_nodekit::config::NodeConfig;
-use xsan_nodekit::sockets::{InheritedSocket, NBD_TCP, NBD_UNIX, listen_for_guests};
+use xsan_nodekit::sockets::{InheritedSocket, NBD_TCP, NBD_UNIX, WAKE_SOCKET, listen_for_guests};
 
 use super::error::NodeError;
 
@@ -76,6 +77,16 @@ impl Sockets {
         self.tcp.set_nonblocking(nonblocking)?;
         self.unix.set_nonblocking(nonblocking)
     }
+}
+
+/// Listens for the control process, which connects once the cluster needs xsan-meta.
+///
+/// A signal would end an xsan-node of an earlier release, whose programs were replaced.
+pub fn listen_for_wake(data_dir: &Path) -> Result<tokio::net::UnixListener, NodeError> {
+    let path = data_dir.join(WAKE_SOCKET);
+    // The lock of the data directory guarantees that no earlier process listens here.
+    let _ = std::fs::remove_file(&path);
+    tokio::net::UnixListener::bind(&path).map_err(|source| NodeError::Socket { path, source })
 }
 
 fn listen_tcp(address: SocketAddr) -> io::Result<TcpListener> {

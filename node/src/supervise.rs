@@ -1,4 +1,4 @@
-//! Keeps the two processes of a node running, and stops them in the right order.
+//! Keeps the processes of a node running, and stops them in the right order.
 //!
 //! Used by `node::run` on its main thread. The children die with the thread that started them.
 //!
@@ -7,10 +7,10 @@
 //!   The least time between two starts doubles from 100 ms to 5 s. After a run of 30 s, it is 100 ms again.
 //! - Clients of a data process that ends wait for the next one.
 //!   They are refused while a process that keeps ending waits for its restart, and as soon as the node stops.
-//! - A process that ends with exit code 78 is not restarted. The whole node stops.
+//! - A process that ends with exit code 78 is not restarted. The whole node stops, unless it was xsan-meta.
 //! - An error that ends every start is logged only once, until the process has run for 30 s.
-//! - SIGHUP is forwarded to both processes, which then open their log files again.
-//! - A clean stop ends the data process first and the control process last.
+//! - SIGHUP is forwarded to all processes, which then open their log files again.
+//! - A clean stop ends xsan-meta first, then the data process, and the control process last.
 //!   The control process still reports to the cluster that the data process has stopped.
 
 use std::ffi::OsString;
@@ -93,6 +93,31 @@ pub async fn run(
             end
         }
     }
+}
+
+/// Keeps a program running from the moment that `is_needed` yields it, until `stop` completes.
+///
+/// The node goes on without a program that must not be restarted.
+pub async fn run_on_demand(
+    is_needed: impl Future<Output = Program>,
+    policy: Policy,
+    stop: impl Future<Output = ()>,
+) {
+    let mut stop = pin!(stop);
+    let program = tokio::select! {
+        program = is_needed => program,
+        () = &mut stop => return,
+    };
+    let (stop_program, stops) = watch::channel(false);
+    let kept = async {
+        if let Err(error) = keep_running(program, policy, stops).await {
+            tracing::error!(code = error.number(), "{error}");
+        }
+    };
+    tokio::join!(kept, async {
+        stop.await;
+        stop_program.send_replace(true);
+    });
 }
 
 /// Keeps one program running until `stops` is true, or until the program must not be restarted.

@@ -55,6 +55,7 @@ pub struct NodeConfig {
     pub storage: Storage,
     pub network: Network,
     pub dataplane: DataPlane,
+    pub metadata: Metadata,
     pub logging: Logging,
     /// The way the node became a member of the cluster. Later starts use the same value.
     pub startup: Startup,
@@ -155,6 +156,23 @@ pub struct DataPlane {
     pub file_size: u64,
 }
 
+/// The settings of xsan-meta.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Metadata {
+    /// TCP port for the SDK's calls about objects, and for the other nodes.
+    pub port: u16,
+    /// TCP port of S3. 0: the node does not serve S3.
+    pub s3_port: u16,
+    /// Domains under which S3 takes the bucket from the host's name, as in `BUCKET.DOMAIN`.
+    pub s3_domains: Vec<String>,
+}
+
+impl Default for Metadata {
+    fn default() -> Self {
+        Self { port: 9001, s3_port: 9000, s3_domains: Vec::new() }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Numa {
     /// Each shard's memory comes from the NUMA node of its core.
@@ -210,6 +228,7 @@ impl Default for NodeConfig {
                 stores: 1,
                 file_size: 8 << 30,
             },
+            metadata: Metadata::default(),
             logging: Logging {
                 level: Level::Info,
                 file: None,

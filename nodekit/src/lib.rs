@@ -5,6 +5,7 @@
 
 pub mod backoff;
 pub mod child;
+pub mod clock;
 pub mod config;
 pub mod exit;
 pub mod logging;

@@ -50,6 +50,7 @@ pub enum Process {
     Node,
     Control,
     Data,
+    Meta,
     Pool,
     Mount,
 }
@@ -158,6 +159,7 @@ pub fn file_of(file: &Path, process: Process) -> PathBuf {
         Process::Node => return file.to_owned(),
         Process::Control => "-control",
         Process::Data => "-data",
+        Process::Meta => "-meta",
         Process::Pool => "-pool",
         Process::Mount => "-mount",
     };
@@ -181,6 +183,7 @@ fn filter(level: Level, from_environment: Option<&OsStr>) -> Result<EnvFilter, L
 /// Most messages of openraft are hidden. It warns ten times a second while a node is down.
 /// XSAN logs one event instead.
 /// fuser reports an error when a program is interrupted whose request has just ended.
+/// s3s logs an error for each refused request, and signatures at lower levels.
 fn directives(level: Level) -> String {
     let (libraries, openraft, fuser) = match level {
         Level::Error => (LevelFilter::ERROR, LevelFilter::ERROR, LevelFilter::OFF),
@@ -188,7 +191,7 @@ fn directives(level: Level) -> String {
         Level::Debug => (LevelFilter::INFO, LevelFilter::INFO, LevelFilter::INFO),
         Level::Trace => (LevelFilter::DEBUG, LevelFilter::DEBUG, LevelFilter::DEBUG),
     };
-    format!("{libraries},openraft={openraft},fuser::reply={fuser},xsan={}", level.word())
+    format!("{libraries},openraft={openraft},fuser::reply={fuser},s3s=off,xsan={}", level.word())
 }
 
 fn log_panics() {
@@ -227,8 +230,8 @@ mod tests {
 
     #[test]
     fn libraries_log_less_than_our_crates() {
-        assert_eq!(directives(Level::Info), "warn,openraft=error,fuser::reply=off,xsan=info");
-        assert_eq!(directives(Level::Error), "error,openraft=error,fuser::reply=off,xsan=error");
+        assert_eq!(directives(Level::Info), "warn,openraft=error,fuser::reply=off,s3s=off,xsan=info");
+        assert_eq!(directives(Level::Error), "error,openraft=error,fuser::reply=off,s3s=off,xsan=error");
         assert_eq!(EnvFilter::new(directives(Level::Trace)).max_level_hint(), Some(LevelFilter::TRACE));
     }
 }

@@ -18,6 +18,10 @@ use std::str::FromStr;
 pub const NBD_TCP: &str = "nbd-tcp";
 /// `nbd.sock` in the data directory.
 pub const NBD_UNIX: &str = "nbd-unix";
+/// The socket in the data directory on which xsan-control serves xsan-meta.
+pub const META_SOCKET: &str = "meta.sock";
+/// The socket in the data directory on which xsan-node waits for the first need of xsan-meta.
+pub const WAKE_SOCKET: &str = "wake.sock";
 
 /// Where tools without an address find the API of the node on their host.
 ///

@@ -157,6 +157,19 @@ errors! {
     341 VolumeErasing       Never   "the data behind the end of the volume is still being erased" "wait until xsan-cli task list no longer shows the erasure, then repeat the command";
     342 MoveTooLarge        Never   "the data would not fit into its new stores below the fill limit" "add devices, delete or trim data, or raise the limit with xsan-cli cluster set fill-limit";
     343 TaskEnded           Never   "the task was cancelled, or its command did not report for too long" "see the state of the volume with xsan-cli task list, then repeat the command";
+    350 BucketNotFound      Never   "no bucket has this name" "find the bucket with xsan-cli bucket list, or create it with xsan-cli bucket create";
+    351 ObjectNotFound      Never   "the bucket has no object with this key" "find the key with xsan-cli object list";
+    352 BucketNotEmpty      Never   "the bucket still has objects, or earlier versions of objects" "delete them first; earlier versions are deleted through S3";
+    353 ConditionFailed     Never   "the object does not meet the condition of the request" "read the object again, and decide whether the change is still wanted";
+    354 TooManySiblings     Never   "the key has 64 values that no write has replaced" "show them with xsan-cli object info, and replace them with xsan-cli object put --seen";
+    355 UploadNotFound      Never   "the upload in parts does not exist, or has ended" "start the upload again";
+    356 PartInvalid         Never   "a named part was not uploaded, or has another content" "upload that part again, then complete the upload";
+    357 ServiceAbsent       Backoff "no node runs the service of the object store now" "try again; if the error stays, follow xsan-cli health";
+    358 SessionEnded        Backoff "the node was silent for too long, so the service has ended its transfers" "repeat the transfer";
+    359 ObjectTooLarge      Never   "the object or part is larger than the limit" "split the data; an object has at most 5 TiB, and a part or a single S3 request 5 GiB";
+    360 PartTooSmall        Never   "a part other than the last one is smaller than 5 MiB" "upload the object in larger parts";
+    361 VersionNotFound     Never   "the key has no value with this version" "show its present versions with xsan-cli object info";
+    362 MetadataDamaged     Never   "the log or the database of the object store cannot be read" "keep the logs of the node that runs the service, and report the bug";
 }
 
 impl Code {

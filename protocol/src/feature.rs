@@ -25,7 +25,7 @@ impl FeatureLevel {
     pub const POLICIES: Self = Self(4);
     /// Running guests hold their volumes. Files of pools have owners, and pools can be overcommitted.
     /// Long work has records, moves obey the fill limit and can be reversed, and unused pools are removed.
-    /// Primaries list the changed blocks of a volume.
+    /// Primaries list the changed blocks of a volume. The cluster has buckets and access keys.
     pub const HOLDS: Self = Self(5);
     /// The highest level that this release supports. New clusters start with it.
     pub const HIGHEST: Self = Self::HOLDS;

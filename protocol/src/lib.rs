@@ -4,6 +4,7 @@
 //! - Wire frames and on-disk records.
 //! - The encoding of commands of the cluster state.
 //! - The cluster map, policies, and placement of replicas.
+//! - The catalog of object stores, buckets and keys.
 //!
 //! Every other crate uses this crate.
 //! The crate does no I/O, starts no threads and reads no clock.
@@ -18,9 +19,11 @@ pub mod ids;
 pub mod limits;
 pub mod map;
 pub mod mutation;
+pub mod objects;
 pub mod placement;
 pub mod policy;
 mod searched;
+pub mod status;
 mod task;
 pub mod units;
 pub mod wire;

@@ -54,6 +54,24 @@ pub const SNAPSHOT_NAME_BYTES_MAX: usize = 64;
 pub const SERIAL_BYTES_MAX: usize = 20;
 /// Maximum number of guests that hold one volume.
 pub const HOLDS_MAX: usize = 4096;
+/// Maximum number of object stores.
+pub const OBJECT_STORES_MAX: usize = 64;
+/// Maximum number of buckets in a cluster.
+pub const BUCKETS_MAX: usize = 10_000;
+/// Maximum number of access keys.
+pub const ACCESS_KEYS_MAX: usize = 1000;
+/// Maximum number of patterns of one access key.
+pub const KEY_PATTERNS_MAX: usize = 32;
+/// Lengths of a bucket's name, in bytes. The name of an object store may be shorter.
+pub const BUCKET_NAME_BYTES: std::ops::RangeInclusive<usize> = 3..=63;
+/// Longest key of an object, in bytes.
+pub const KEY_BYTES_MAX: usize = 1024;
+/// Largest object.
+pub const OBJECT_BYTES_MAX: u64 = 5 << 40;
+/// Most data of an object in one message of the API.
+pub const OBJECT_CHUNK_MAX: usize = 1 << 20;
+/// Maximum number of values of one key that no write has replaced.
+pub const SIBLINGS_MAX: usize = 64;
 /// Maximum number of writes of one group that are in flight at its primary.
 pub const GROUP_WRITES_MAX: usize = 512;
 

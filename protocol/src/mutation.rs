@@ -37,6 +37,11 @@ macro_rules! mutations {
                         | Self::SlotReusedEarly
                 )
             }
+
+            /// Whether the bug is in the service of object stores, which has a simulator of its own.
+            pub const fn is_of_objects(self) -> bool {
+                self as usize >= Self::AnsweredUnlogged as usize
+            }
         }
     };
 }
@@ -98,6 +103,17 @@ mutations! {
     MoveTurnedUncleared: "a move is reversed while its new pool has parts of blocks that have not moved",
     ChangesDropped: "the change log is overwritten before whole block records include its changes",
     SlotReusedEarly: "the slot of a deleted block is reused while the change log has the block's older state",
+    // All bugs from here on are in the service of object stores.
+    AnsweredUnlogged: "the service of an object store answers before its log has the change",
+    ServiceLeaseIgnored: "a service answers without a recent request to its volume that succeeded",
+    PredecessorIgnored: "a new service does not wait until the lease of the old one has ended",
+    LastRecordUnstable: "a new service relies on a log record that may not be on stable media",
+    EarlierLapReplayed: "a new service replays records of an earlier lap of the log",
+    LogFreedEarly: "a service overwrites log records before the database has them",
+    RepetitionActsAgain: "a change that a gateway repeats acts twice",
+    SessionUnfenced: "the extents of a silent session are reused without a fence",
+    ReadersIgnored: "the extents of a deleted object are reused while a gateway reads them",
+    DirtyExtentFreed: "the extents of a deleted object are reused without zeroing",
 }
 
 thread_local! {

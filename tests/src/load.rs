@@ -6,5 +6,6 @@ pub mod foreground;
 pub mod history;
 pub mod image;
 pub mod nbd;
+pub mod objects;
 pub mod stamp;
 pub mod writer;

@@ -25,6 +25,14 @@ const CRATES: &[(&str, &str, &[&str])] = &[
     ("client", "xsan_client", &["xsan_protocol"]),
     ("node", "xsan_node", &["xsan_protocol", "xsan_client", "xsan_nodekit"]),
     ("mount", "xsan_mount", &["xsan_protocol", "xsan_client", "xsan_nodekit"]),
+    ("metadata/core", "xsan_meta_core", &["xsan_protocol"]),
+    ("metadata/gateway", "xsan_meta_gateway", &["xsan_protocol", "xsan_client", "xsan_meta_core"]),
+    ("metadata/s3", "xsan_s3", &["xsan_protocol", "xsan_nodekit", "xsan_meta_core", "xsan_meta_gateway"]),
+    (
+        "metadata",
+        "xsan_meta",
+        &["xsan_protocol", "xsan_client", "xsan_nodekit", "xsan_meta_core", "xsan_meta_gateway", "xsan_s3"],
+    ),
     ("xsan-cli", "xsan_cli", &["xsan_protocol", "xsan_client", "xsan_nodekit"]),
     ("tests", "xsan_tests", &["xsan_protocol"]),
 ];
@@ -47,7 +55,7 @@ const CONTROLPLANE_LEVELS: &[&[&str]] = &[
     &["controller"],
     &["membership"],
     &["events"],
-    &["data_process"],
+    &["data_process", "meta_process"],
     &["directories"],
     &["raft"],
     &["clock"],
@@ -57,7 +65,8 @@ const CONTROLPLANE_LEVELS: &[&[&str]] = &[
 const DATAPLANE_SHARED: &[&str] = &["disk::buffers", "config", "stats"];
 
 /// The deterministic core. It must not use a clock, a file, a socket, a random number or a thread.
-const CORE: &[&str] = &["dataplane/src/replication", "dataplane/src/store", "controlplane/core/src"];
+const CORE: &[&str] =
+    &["dataplane/src/replication", "dataplane/src/store", "controlplane/core/src", "metadata/core/src"];
 const CORE_FORBIDDEN: &[&str] = &[
     "Instant::now",
     "SystemTime",
@@ -208,14 +217,17 @@ fn programs_write_through_the_output_module() {
 
 /// The generated services have default methods for mocks. So the compiler does not notice a missing handler.
 #[test]
-fn the_control_plane_handles_every_call() {
-    let is_handler = |file: &Source| file.name.starts_with("controlplane/src/api") && !file.is_tests();
+fn every_call_has_a_handler() {
+    let is_api =
+        |file: &Source| ["controlplane/src/api", "metadata/src"].iter().any(|api| file.name.starts_with(api));
+    let is_handler = |file: &Source| is_api(file) && !file.is_tests();
+    let starts = ["{", "Raft for ", "MetaLink for ", "Objects for ", "Stores for "];
     let handlers = rust_files().into_iter().filter(is_handler).map(|file| file.text);
     let handlers: Vec<String> = handlers.collect();
     let blocks =
         handlers.iter().flat_map(|text| text.split("\nimpl ").flat_map(|text| text.split("\ncalls! ")));
     let services: String =
-        blocks.filter(|block| block.starts_with('{') || block.starts_with("Raft for ")).collect();
+        blocks.filter(|block| starts.iter().any(|start| block.starts_with(start))).collect();
     let services = services.replace('_', "");
     let definitions = files(&[".proto"]);
     let lines = definitions.iter().flat_map(|file| file.text.lines());

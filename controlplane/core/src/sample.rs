@@ -5,7 +5,7 @@ use xsan_protocol::ids::{BootId, Incarnation, NodeId, ShardIndex, StoreId};
 use xsan_protocol::map::{DataProcess, Durability, Store};
 
 use crate::state::ClusterState;
-use crate::state::command::{Command, DataStarted, NewNode, NewVolume};
+use crate::state::command::{AddBucket, Command, DataStarted, NewNode, NewVolume};
 
 /// The time of surveys, and also when the volume was created.
 pub const NOW_UNIX_MS: u64 = 1_795_000_000_000;
@@ -100,4 +100,13 @@ fn add_node_in(state: &mut ClusterState, node: u32, failure_domain: &str) {
         damaged_stores: vec![],
         replaces: 0,
     }));
+}
+
+/// Creates a bucket. Equal arguments make the same request.
+pub fn add_bucket(name: &str, policy: &str, store: &str) -> Command {
+    let request = xsan_protocol::checksum::crc64(format!("{name} {policy} {store}").as_bytes());
+    let (name, policy, store) = (name.to_owned(), policy.to_owned(), store.to_owned());
+    let bucket =
+        Some(xsan_protocol::proto::CreateBucketRequest { name, policy, store, ..Default::default() });
+    Command::AddBucket(AddBucket { bucket, created_unix_ms: NOW_UNIX_MS, request, default_replica_count: 2 })
 }

@@ -60,6 +60,14 @@ pub const TASK_SILENT_MAX: Duration = Duration::from_secs(30);
 pub const TASK_DOUBT_AFTER: Duration = Duration::from_secs(6);
 /// A pool without volumes is removed after this time. A volume that is created again meanwhile needs no new groups.
 pub const POOL_UNUSED_MAX: Duration = Duration::from_secs(15);
+/// An object store without buckets is removed after this time. A bucket that is created meanwhile is usable at once.
+pub const OBJECT_STORE_UNUSED_MAX: Duration = Duration::from_secs(60);
+/// Interval at which xsan-meta reports to its control process.
+pub const META_REPORT_INTERVAL: Duration = Duration::from_millis(250);
+/// An xsan-meta without a report for this long counts as hanging, and loses its services.
+pub const META_SILENT_MAX: Duration = Duration::from_millis(1000);
+/// A service moves for balance only if no node and no appointment has changed for this long. Its clients wait briefly.
+pub const SERVICE_BALANCE_AFTER: Duration = Duration::from_secs(30);
 /// Interval at which reports of slow nodes are sent to the leader.
 pub const SLOW_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// A report of a slow node counts for this long.

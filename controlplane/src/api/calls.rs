@@ -7,7 +7,8 @@ use xsan_protocol::proto;
 use xsan_protocol::proto::cluster_server::Cluster;
 
 use super::{
-    access, cluster, guests, locks, nodes, policy, pools, scrub, snapshot, tasks, upgrade, vhost, volumes,
+    access, buckets, cluster, guests, locks, nodes, policy, pools, scrub, snapshot, tasks, upgrade, vhost,
+    volumes,
 };
 use crate::observe::survey::Survey;
 use crate::observe::{Context, fan_out, status};
@@ -132,6 +133,18 @@ calls! {
         => |node, r| tasks::change(node, r).await;
     end_task(EndTaskRequest) -> EndTaskReply, needs HOLDS tasks::WHAT
         => |node, r| tasks::end(node, r).await;
+    create_bucket(CreateBucketRequest) -> BucketStatus, needs HOLDS buckets::WHAT
+        => |node, r| buckets::create(node, r).await;
+    list_buckets(ListBucketsRequest) -> ListBucketsReply, needs HOLDS buckets::WHAT
+        => |node, r| buckets::list(node, &r.name).await;
+    list_gateways(ListGatewaysRequest) -> ListGatewaysReply, needs HOLDS buckets::WHAT
+        => |node, _| buckets::list_gateways(node).await;
+    create_key(CreateKeyRequest) -> AccessKey, needs HOLDS buckets::WHAT
+        => |node, r| buckets::create_key(node, r).await;
+    list_keys(ListKeysRequest) -> ListKeysReply, needs HOLDS buckets::WHAT
+        => |node, _| buckets::list_keys(node).await;
+    delete_key(DeleteKeyRequest) -> DeleteKeyReply, needs HOLDS buckets::WHAT
+        => |node, r| buckets::delete_key(node, r.name).await;
     locate_block(LocateBlockRequest) -> LocateBlockReply
         => |node, r| volumes::locate_block(node, r).await;
     perf_stats(PerfStatsRequest) -> PerfStatsReply

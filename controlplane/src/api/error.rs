@@ -2,13 +2,12 @@
 //!
 //! The message reads `error 305 VolumeExists: volume vm-1 exists already; choose another name`.
 
-use prost::Message;
 use tonic::Status;
 use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::VolumeId;
-use xsan_protocol::proto;
+use xsan_protocol::status::status;
 
 use crate::raft::handle::ProposeError;
 
@@ -62,6 +61,10 @@ pub enum ApiError {
     VhostSocket { name: String, code: Code },
     #[error("the data behind the end of file {id} is being erased; try again in a moment")]
     FileErasing { id: VolumeId },
+    #[error("{object}: {}", .code.what())]
+    Catalog { code: Code, object: String },
+    #[error("key {name} does not exist; xsan-cli key list shows the keys")]
+    KeyNotFound { name: String },
     #[error("the node is stopping; use another one")]
     Stopping,
     #[error("the data process of this node does not answer")]
@@ -84,7 +87,7 @@ impl ApiError {
             Self::NodeNotFound { .. } | Self::OtherNode => Code::NodeNotFound,
             Self::VolumeNotFound { .. } | Self::NeedsVolume { .. } => Code::VolumeNotFound,
             Self::SnapshotNotFound { .. } | Self::NeedsSnapshot { .. } => Code::NotFound,
-            Self::TaskNotFound { .. } => Code::NotFound,
+            Self::TaskNotFound { .. } | Self::KeyNotFound { .. } => Code::NotFound,
             Self::TaskNeeded { .. } => Code::VolumeErasing,
             Self::SnapshotLate { .. } => Code::SnapshotLate,
             Self::SnapshotUnflushed { .. } => Code::SnapshotUnflushed,
@@ -94,7 +97,7 @@ impl ApiError {
             Self::UpgradeUnfinished { .. } => Code::UpgradeUnfinished,
             Self::Unexpected => Code::Internal,
             Self::Libvirt { .. } => Code::LibvirtFailed,
-            Self::VhostSocket { code, .. } => *code,
+            Self::VhostSocket { code, .. } | Self::Catalog { code, .. } => *code,
             Self::FileErasing { .. } | Self::Stopping | Self::NoDataProcess => Code::Busy,
         }
     }
@@ -115,7 +118,10 @@ impl ApiError {
             | Self::SnapshotLate { name }
             | Self::SnapshotUndecided { name }
             | Self::SnapshotUnflushed { name } => format!("snapshot {name}"),
-            Self::Invalid { object, .. } | Self::Libvirt { object, .. } => object.clone(),
+            Self::KeyNotFound { name } => format!("key {name}"),
+            Self::Invalid { object, .. } | Self::Catalog { object, .. } | Self::Libvirt { object, .. } => {
+                object.clone()
+            }
             Self::Raft(_)
             | Self::UpgradeUnfinished { .. }
             | Self::Unexpected
@@ -141,49 +147,11 @@ impl From<ApiError> for Status {
     }
 }
 
-/// Builds the gRPC status of an error number.
-pub fn status(code: Code, object: String, message: &str) -> Status {
-    let (object, message) = (shorten(&object, OBJECT_BYTES_MAX), shorten(message, MESSAGE_BYTES_MAX));
-    let line = format!("error {} {}: {message}", code.number(), code.name());
-    let detail = proto::ErrorDetail { code: u32::from(code.number()), object, message };
-    Status::with_details(grpc_code(code), line, detail.encode_to_vec().into())
-}
-
-/// A status travels in headers, with up to five bytes for each byte of its message.
-/// Common clients break the connection at 8 KiB of headers.
-const MESSAGE_BYTES_MAX: usize = 1400;
-const OBJECT_BYTES_MAX: usize = 400;
-
-/// Leaves out the middle of a long text. Its start names the object, and its end gives the reason.
-fn shorten(text: &str, bytes_max: usize) -> String {
-    if text.len() <= bytes_max {
-        return text.to_owned();
-    }
-    let start = text.floor_char_boundary(bytes_max / 2);
-    let end = text.ceil_char_boundary(text.len() - bytes_max / 2);
-    format!("{}…{}", &text[..start], &text[end..])
-}
-
-/// The gRPC code closest to an error number, for clients that do not know the numbers.
-const fn grpc_code(code: Code) -> tonic::Code {
-    match code {
-        Code::InvalidArgument | Code::ConfigInvalid | Code::FrameInvalid => tonic::Code::InvalidArgument,
-        Code::NotFound | Code::NodeNotFound | Code::VolumeNotFound => tonic::Code::NotFound,
-        Code::AlreadyExists | Code::VolumeExists | Code::NodeIdTaken => tonic::Code::AlreadyExists,
-        Code::Timeout => tonic::Code::DeadlineExceeded,
-        Code::Busy | Code::NodeBusy | Code::NoQuorum | Code::JoinAddressDead | Code::SnapshotLate => {
-            tonic::Code::Unavailable
-        }
-        Code::Unsupported => tonic::Code::Unimplemented,
-        Code::OutOfRange => tonic::Code::OutOfRange,
-        Code::StorageFull | Code::ClusterFull => tonic::Code::ResourceExhausted,
-        Code::Internal => tonic::Code::Internal,
-        _ => tonic::Code::FailedPrecondition,
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use prost::Message;
+    use xsan_protocol::proto;
+
     use super::*;
     use xsan_control_core::state::error::StateError;
 

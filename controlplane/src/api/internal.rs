@@ -6,8 +6,9 @@ use xsan_protocol::error::Code;
 use xsan_protocol::ids::{Incarnation, NodeId};
 use xsan_protocol::proto;
 use xsan_protocol::proto::raft_server::Raft;
+use xsan_protocol::status::status;
 
-use super::error::{ApiError, status};
+use super::error::ApiError;
 use crate::link::server::decode_proposals;
 use crate::membership::join;
 use crate::observe::{Context, fan_out};

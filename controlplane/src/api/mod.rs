@@ -7,6 +7,7 @@
 //! - Every error has a number of the error table and names its object, in the details of the gRPC status.
 
 mod access;
+mod buckets;
 mod calls;
 mod cluster;
 pub mod error;
@@ -14,6 +15,7 @@ mod guests;
 pub mod internal;
 pub mod local;
 mod locks;
+pub mod meta;
 mod nodes;
 mod policy;
 mod pools;
@@ -32,6 +34,7 @@ use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, InTask, Reply};
 use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::map::{Node, Volume};
+use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto;
 
 use crate::observe::Context;
@@ -75,7 +78,7 @@ impl Context {
     /// Returns the id of the volume or snapshot with this name. Only the names of snapshots have an `@`.
     /// One that was just created through another node may arrive here late.
     async fn named(&self, name: &str) -> Option<VolumeId> {
-        let find = |state: &ClusterState| state.map().volume_named(name).map(|volume| volume.id);
+        let find = |state: &ClusterState| find_volume(state, name).ok().map(|volume| volume.id);
         let mut state = self.handle.watch_state();
         let known = state.wait_for(|state| find(state).is_some());
         let known = tokio::time::timeout(NAME_WAIT, known).await;
@@ -115,5 +118,6 @@ fn find_node<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Node, ApiErr
 }
 
 fn find_volume<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Volume, ApiError> {
-    state.map().volume_named(name).ok_or_else(|| ApiError::VolumeNotFound { name: name.to_owned() })
+    let found = state.map().volume_named(name).filter(|_| !is_internal(name));
+    found.ok_or_else(|| ApiError::VolumeNotFound { name: name.to_owned() })
 }

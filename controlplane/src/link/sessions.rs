@@ -24,6 +24,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{FencingToken, Incarnation, VolumeId};
 use xsan_protocol::map::Volume;
+use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto;
 use xsan_protocol::proto::LinkMessage;
 use xsan_protocol::proto::link_message::Body;
@@ -107,6 +108,12 @@ impl LinkServer {
 
     async fn open(&self, open: WaitingOpen, incarnation: Incarnation, attachments: &Attachments) -> Body {
         let opened = async {
+            // Only connections to the Unix socket have a process.
+            if is_internal(&open.name) && open.pid == 0 {
+                return Err(ProposeError::Refused(
+                    StateError::VolumeNotFound { name: open.name.clone() }.into(),
+                ));
+            }
             let opener = Opener::new(open.pid, self.owner(&open.owner));
             let is_unknown = !self.guests.knows(&opener);
             if is_unknown {

@@ -1,6 +1,7 @@
 //! Requests facts that only the nodes themselves know, from all nodes in parallel and with a deadline.
 
 use futures::future::join_all;
+use std::sync::Arc;
 use xsan_control_core::placement::space::Shortage;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::timing::{FLUSH_WAIT, GATHER_WAIT};
@@ -8,6 +9,7 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BlockIndex, NodeId, VolumeId};
 use xsan_protocol::map::{Group, Member, Node, Volume};
 use xsan_protocol::proto;
+use xsan_protocol::proto::cluster_client::ClusterClient;
 use xsan_protocol::proto::link_message::Body;
 
 use super::Context;
@@ -35,8 +37,21 @@ pub fn local_status(context: &Context) -> proto::LocalStatusReply {
         scrub_bytes_per_second: context.link.scrub_rate(),
         feature_level: context.link.feature_level().to_message(),
         directories: context.directories.space(),
-        findings: context.guests.findings(),
+        findings: [context.guests.findings(), context.meta.findings(&context.handle)].concat(),
     }
+}
+
+/// Returns this node's state once it shows all changes that the leader has answered. `None`: no leader answers.
+pub async fn catch_up(context: &Context) -> Option<Arc<ClusterState>> {
+    let (leader, address) = context.handle.leader()?;
+    if leader == context.handle.node() {
+        return context.handle.leadership().map(|_| context.handle.state());
+    }
+    let mut client = ClusterClient::new(context.channels.to(&address).ok()?);
+    let version = answer_in_time(client.get_map(proto::GetMapRequest { only_nodes: true })).await?.version;
+    let mut state = context.handle.watch_state();
+    let reached = state.wait_for(|state| state.version().0 >= version);
+    Some(Arc::clone(&*tokio::time::timeout(GATHER_WAIT, reached).await.ok()?.ok()?))
 }
 
 /// Returns the latencies and counters of this node's data process, or `None` if it does not answer.

@@ -31,6 +31,10 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
     check_scrubs(survey, &mut found);
     check_writers(survey, &mut found);
     check_tasks(survey, &mut found);
+    for store in status.object_stores.iter().filter(|store| store.node.is_empty()) {
+        let message = format!("its {} buckets do not answer", store.bucket_count);
+        found.add(Check::ServiceAbsent, format!("object store {}", store.name), message);
+    }
     for node in &status.nodes {
         check_node(survey, node, &mut found);
         node.stores.iter().for_each(|store| check_store(node, store, &mut found));

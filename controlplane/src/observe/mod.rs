@@ -25,6 +25,7 @@ use crate::controller::Leader;
 use crate::data_process::Link;
 use crate::directories::Directories;
 use crate::guests::Guests;
+use crate::meta_process::Meta;
 use crate::raft::channels::Channels;
 use crate::raft::handle::RaftHandle;
 
@@ -38,6 +39,7 @@ pub struct Context {
     pub default_replica_count: u8,
     pub directories: Directories,
     pub guests: Guests,
+    pub meta: Meta,
     pub usage: usage::Recent,
     pub progress: tasks::Progress,
     /// The runtime that computes answers. Raft has its own runtime, so that its heartbeats are never delayed.

@@ -8,6 +8,7 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::health::{Check, fill_check};
 use xsan_protocol::ids::{PoolId, StoreId, VolumeId};
 use xsan_protocol::map::{Group, Node, Pool, Volume};
+use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto;
 
 use super::plans::{volumes_of, waiting_bytes};
@@ -127,7 +128,7 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
         Wanted::Prefix("") => known.values().collect(),
         Wanted::Prefix(prefix) => known.with_prefix(prefix.to_owned()).collect(),
     };
-    volumes.retain(|known| known.snapshot_of.is_none());
+    volumes.retain(|known| is_listed(known));
     volumes.sort_by_key(|known| known.id);
     let state = |known: &Volume| {
         if survey.state.writing_task(known.id).is_some_and(|task| task.is_incomplete) {
@@ -137,6 +138,11 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
         if damaged.contains(&known.name) { of_pool.max(VolumeState::Damaged) } else { of_pool }
     };
     volumes.into_iter().map(|known| volume(&survey.state, known, state(known))).collect()
+}
+
+/// Whether `volume list` shows this entry of the map.
+fn is_listed(volume: &Volume) -> bool {
+    volume.snapshot_of.is_none() && !is_internal(&volume.name)
 }
 
 fn full_stores(survey: &Survey) -> BTreeSet<StoreId> {
@@ -195,7 +201,7 @@ pub fn cluster(survey: &Survey) -> proto::ClusterStatusReply {
         leader: survey.leader.0,
         raft_term: survey.term,
         groups: Some(groups),
-        volume_count: u32::try_from(state.map().volumes.values().filter(|v| v.snapshot_of.is_none()).count())
+        volume_count: u32::try_from(state.map().volumes.values().filter(|known| is_listed(known)).count())
             .expect("volume ids are 32 bits"),
         capacity_bytes: known().map(|(capacity, _)| capacity).sum(),
         used_bytes: known().map(|(_, used)| used).sum(),
@@ -204,6 +210,7 @@ pub fn cluster(survey: &Survey) -> proto::ClusterStatusReply {
         findings: Vec::new(),
         feature_level: state.feature_level().number(),
         feature_level_next: levels::next_level(survey).number(),
+        object_stores: state.catalog().stores.iter().map(|store| state.object_store_status(store)).collect(),
     };
     status.findings = health::findings(survey, &status);
     status

@@ -31,6 +31,7 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Epoch, FencingToken, GroupId, NodeId, PoolId, ShardIndex, VolumeHandle, VolumeId};
 use xsan_protocol::limits::{FRAME_DATA_MAX, IO_TIMEOUT};
 use xsan_protocol::map::{Access, ClusterMap, Durability, Volume};
+use xsan_protocol::objects::is_internal;
 use xsan_protocol::units::BLOCK_SIZE;
 
 use super::minimum::Minimums;
@@ -416,7 +417,9 @@ impl Volumes for VolumeClient {
     }
 
     fn exports(&self) -> Vec<Export> {
-        self.transport.map().volumes.values().map(|volume| export(volume, volume.handle.as_token())).collect()
+        let map = self.transport.map();
+        let shown = map.volumes.values().filter(|volume| !is_internal(&volume.name));
+        shown.map(|volume| export(volume, volume.handle.as_token())).collect()
     }
 
     fn export(&self, name: &str) -> Option<Export> {

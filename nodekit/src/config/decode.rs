@@ -9,7 +9,7 @@ use super::fields::{Fields, Reading, whole_number};
 use super::validate::{FILE_SIZE_MAX, FILE_SIZE_MIN, LOG_SIZE_MIN};
 use super::{
     Cluster, DataPlane, Device, ELECTION_TIMEOUT_MS_MIN, FieldError, HEARTBEAT_INTERVAL_MS_MAX, Level,
-    Logging, Media, Network, NodeConfig, Numa, Role, Startup, Storage,
+    Logging, Media, Metadata, Network, NodeConfig, Numa, Role, Startup, Storage,
 };
 
 /// Format of `node.json`. A newer format is refused.
@@ -66,6 +66,7 @@ fn sections(root: &mut Fields, mut config: NodeConfig) -> Result<NodeConfig, Fie
     storage(root.section("storage")?, &mut config.storage)?;
     network(root.section("network")?, &mut config.network)?;
     data_plane(root.section("dataplane")?, &mut config.dataplane)?;
+    metadata(root.section("metadata")?, &mut config.metadata)?;
     logging(root.section("logging")?, &mut config.logging)?;
     Ok(config)
 }
@@ -171,6 +172,26 @@ fn cores(fields: &mut Fields, target: &mut String) -> Result<(), FieldError> {
             .wrong("cores", format!("{value} is neither \"auto\" nor a list of cores, for example \"0-3,6\""))
     })?;
     Ok(())
+}
+
+fn metadata(mut fields: Fields, metadata: &mut Metadata) -> Result<(), FieldError> {
+    fields.integer("port", 1..=u16::MAX, &mut metadata.port)?;
+    fields.integer("s3_port", 0..=u16::MAX, &mut metadata.s3_port)?;
+    if metadata.s3_port == metadata.port {
+        return Err(
+            fields.wrong("s3_port", format!("{} is also metadata.port; choose another", metadata.port))
+        );
+    }
+    metadata.s3_domains =
+        fields.texts("s3_domains")?.iter().map(|domain| domain.to_ascii_lowercase()).collect();
+    let is_label =
+        |label: &str| !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
+    if let Some(wrong) = metadata.s3_domains.iter().find(|domain| !domain.split('.').all(is_label)) {
+        return Err(
+            fields.wrong("s3_domains", format!("{wrong:?} is not a domain, for example s3.example.org"))
+        );
+    }
+    fields.end()
 }
 
 fn logging(mut fields: Fields, logging: &mut Logging) -> Result<(), FieldError> {

@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use super::decode::NODE_FILE_FORMAT;
-use super::{Level, Media, NodeConfig, Numa, Role, Startup};
+use super::{Level, Media, Metadata, NodeConfig, Numa, Role, Startup};
 
 pub(super) fn node_file(config: &NodeConfig) -> Value {
-    let NodeConfig { cluster, storage, network, dataplane, logging, .. } = config;
+    let NodeConfig { cluster, storage, network, dataplane, metadata, logging, .. } = config;
     let devices: Vec<_> = storage
         .devices
         .iter()
@@ -18,7 +18,7 @@ pub(super) fn node_file(config: &NodeConfig) -> Value {
             })
         })
         .collect();
-    json!({
+    let mut file = json!({
         "format": NODE_FILE_FORMAT,
         "numeric_id": config.numeric_id.0,
         "instance": format!("{:016x}", config.instance),
@@ -65,7 +65,13 @@ pub(super) fn node_file(config: &NodeConfig) -> Value {
             "max_files": logging.max_files,
             "json": logging.json,
         },
-    })
+    });
+    // Release 0.2.0 refuses the section, and a node may go back to it until the upgrade is finished.
+    if *metadata != Metadata::default() {
+        file["metadata"] =
+            json!({ "port": metadata.port, "s3_port": metadata.s3_port, "s3_domains": metadata.s3_domains });
+    }
+    file
 }
 
 impl Level {

@@ -157,7 +157,11 @@ fn main() -> ExitCode {
     };
     if let Some(mut mutations) = options.mutations {
         if mutations.is_empty() {
-            mutations = Mutation::ALL.iter().copied().filter(|one| !one.needs_every_crash()).collect();
+            mutations = Mutation::ALL
+                .iter()
+                .copied()
+                .filter(|one| !one.needs_every_crash() && !one.is_of_objects())
+                .collect();
         }
         return find_mutations(&campaign, &mutations);
     }

@@ -40,6 +40,8 @@ pub struct NodeOptions {
     pub devices: BTreeMap<usize, Vec<PathBuf>>,
     /// Directory of XSAN's programs; `None` uses those of this build.
     pub programs: Option<PathBuf>,
+    /// Domain for host-style requests of S3.
+    pub s3_domain: Option<String>,
 }
 
 impl Default for NodeOptions {
@@ -57,6 +59,7 @@ impl Default for NodeOptions {
             log_level: "info".to_owned(),
             devices: BTreeMap::new(),
             programs: None,
+            s3_domain: None,
         }
     }
 }
@@ -112,6 +115,7 @@ impl Drop for Node {
 pub enum Part {
     Data,
     Control,
+    Meta,
     All,
 }
 
@@ -129,7 +133,7 @@ impl Node {
         let ports = network.ports();
         let device = |path: &PathBuf| json!({ "path": path, "type": "ssd", "role": "capacity" });
         let devices: Vec<_> = options.devices.get(&index).into_iter().flatten().map(device).collect();
-        let config = json!({
+        let mut config = json!({
             "cluster": { "bind_port": ports.control },
             "dataplane": {
                 "cores": options.cores[index % options.cores.len()],
@@ -142,6 +146,10 @@ impl Node {
             "storage": { "devices": devices },
             "logging": { "level": options.log_level },
         });
+        // Earlier releases do not know this section.
+        if let Some(domain) = &options.s3_domain {
+            config["metadata"]["s3_domains"] = json!([domain]);
+        }
         let path = directory.join(format!("{name}.conf"));
         fs::write(&path, serde_json::to_string_pretty(&config)?)?;
         Ok(Self {
@@ -283,6 +291,12 @@ impl Node {
             if part == child || part == Part::All {
                 handles.push(self.child(name)?);
             }
+        }
+        match part {
+            Part::Meta => handles.push(self.child("xsan-meta")?),
+            // It runs only in a cluster with objects.
+            Part::All => handles.extend(process::child_named(self.running()?.pid(), "xsan-meta")?),
+            Part::Control | Part::Data => {}
         }
         let paused = Paused { handles };
         paused.handles.iter().try_for_each(|handle| handle.signal(libc::SIGSTOP))?;

@@ -11,6 +11,7 @@ mod freeze;
 mod locks;
 mod merges;
 mod moves;
+mod services;
 mod upkeep;
 
 use std::collections::BTreeSet;
@@ -31,6 +32,7 @@ use claims::Claims;
 use freeze::{Freezes, Thaws};
 use locks::LockClaims;
 use merges::Merges;
+use services::Services;
 use upkeep::Upkeep;
 
 /// Limit of proposals that wait for the next decision. Further ones are dropped; primaries repeat them.
@@ -48,6 +50,7 @@ pub struct Term {
     claims: Claims,
     lock_claims: LockClaims,
     merges: Merges,
+    services: Services,
     upkeep: Upkeep,
 }
 
@@ -73,6 +76,7 @@ impl Term {
             claims: Claims::default(),
             lock_claims: LockClaims::default(),
             merges: Merges::default(),
+            services: Services::default(),
             upkeep: Upkeep::default(),
         }
     }
@@ -140,10 +144,15 @@ impl Term {
         let changes = self.planner.plan(now, state, &mut self.leases, &proposals, slow, usage);
         let changes =
             (!changes.is_empty()).then_some(Command::ReconfigureGroups(changes.into_iter().collect()));
-        [changes, self.detach_from_node_marked_out(now, state), self.continue_work(now, state)]
-            .into_iter()
-            .flatten()
-            .collect()
+        [
+            changes,
+            self.services.decide(now, state, &self.leases),
+            self.detach_from_node_marked_out(now, state),
+            self.continue_work(now, state),
+        ]
+        .into_iter()
+        .flatten()
+        .collect()
     }
 
     /// The commands of the last decision are applied, or will never be.

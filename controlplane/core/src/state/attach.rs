@@ -269,7 +269,7 @@ impl ClusterState {
     }
 
     /// Lets opens of a volume wait until every data process refuses the requests of its ended attachments.
-    fn delay_opens(&mut self, id: VolumeId, owner: &str) {
+    pub(super) fn delay_opens(&mut self, id: VolumeId, owner: &str) {
         let (node, incarnation, since) = (None, Incarnation(0), self.next_version());
         self.claims.iter_mut().filter(|claim| claim.volume == id).for_each(|claim| claim.since = since);
         if !self.claims.iter().any(|claim| (claim.volume, claim.node) == (id, None) && claim.owner == owner) {

@@ -204,6 +204,12 @@ pub enum StateError {
     NodesChanged,
     #[error("group {group}: {problem}")]
     GroupInvalid { group: GroupId, problem: &'static str },
+    #[error("{what} {name}: {problem}")]
+    CatalogInvalid { what: &'static str, name: String, problem: String },
+    #[error("{what} {name} exists already; choose another name")]
+    CatalogExists { what: &'static str, name: String },
+    #[error("the cluster has {max} {what}, which is the limit")]
+    CatalogFull { what: &'static str, max: usize },
     #[error("the command is invalid: {0}; check that all nodes run a supported release")]
     CommandInvalid(#[from] CommandError),
 }
@@ -227,6 +233,9 @@ impl StateError {
             | Self::LockInvalid { .. }
             | Self::SettingInvalid { .. } => Code::InvalidArgument,
             Self::TaskInvalid { .. } | Self::CommandInvalid(_) => Code::InvalidArgument,
+            Self::CatalogInvalid { .. } => Code::InvalidArgument,
+            Self::CatalogExists { .. } => Code::AlreadyExists,
+            Self::CatalogFull { .. } => Code::ClusterFull,
             Self::TaskRunning { .. } => Code::TaskRunning,
             Self::VolumeIncomplete { .. } => Code::VolumeIncomplete,
             Self::TaskEnded { .. } => Code::TaskEnded,
@@ -287,7 +296,9 @@ impl StateError {
     /// The object of the error, for example `volume vm-1`.
     pub fn object(&self) -> String {
         match self {
-            Self::NameInvalid { what, name } => format!("{what} {name}"),
+            Self::NameInvalid { what, name }
+            | Self::CatalogInvalid { what, name, .. }
+            | Self::CatalogExists { what, name } => format!("{what} {name}"),
             Self::FileNameInvalid { name } => format!("file {name}"),
             Self::PoolNotFound { pool }
             | Self::PoolExists { pool, .. }
@@ -350,6 +361,7 @@ impl StateError {
             | Self::OwnerInvalid { .. }
             | Self::TooManyTasks
             | Self::TooManyPools
+            | Self::CatalogFull { .. }
             | Self::NotFounded
             | Self::NodesChanged
             | Self::CommandInvalid(_)

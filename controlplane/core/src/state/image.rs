@@ -7,6 +7,7 @@
 //! - `ClusterState::load` restores a state from all its records.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
@@ -36,6 +37,7 @@ pub enum Key {
     Policy(u32),
     /// The layers of a lineage that had snapshots.
     Lineage(Lineage),
+    Catalog,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -54,6 +56,7 @@ impl Key {
     pub fn encode(self) -> Vec<u8> {
         let (letter, id) = match self {
             Self::Head => (b'h', 0),
+            Self::Catalog => (b'c', 0),
             Self::Node(id) => (b'n', id.0),
             Self::Pool(id) => (b'p', u32::from(id.0)),
             Self::Group(id) => (b'g', id.0),
@@ -87,6 +90,7 @@ impl ClusterState {
         records.extend(touched.policies.iter().map(policy));
         let lineage = |id: &Lineage| (Key::Lineage(*id), self.lineage_record(*id).map(|r| r.encode_to_vec()));
         records.extend(touched.lineages.iter().map(lineage));
+        records.extend(touched.catalog.then(|| (Key::Catalog, Some(self.catalog.encode_to_vec()))));
         records
     }
 
@@ -100,6 +104,7 @@ impl ClusterState {
             policies: self.policies.keys().copied().collect(),
             lineages: self.lineages(),
             settings: true,
+            catalog: self.has_catalog(),
         }
     }
 
@@ -114,7 +119,13 @@ impl ClusterState {
             volumes: self.map.volumes.keys().filter_map(|id| self.volume_record(*id)).collect(),
             policies: self.policies.keys().filter_map(|id| self.policy_record(*id)).collect(),
             lineages: self.lineages().into_iter().filter_map(|id| self.lineage_record(id)).collect(),
+            catalog: self.has_catalog().then(|| self.catalog().clone()),
         }
+    }
+
+    /// Earlier releases refuse a state with a record of the catalog.
+    fn has_catalog(&self) -> bool {
+        self.catalog.version != 0
     }
 
     /// # Errors
@@ -128,6 +139,7 @@ impl ClusterState {
         image.volumes.into_iter().try_for_each(|record| state.load_volume(record))?;
         image.policies.into_iter().try_for_each(|record| state.load_policy(record))?;
         image.lineages.into_iter().try_for_each(|record| state.load_lineage(record))?;
+        state.catalog = image.catalog.unwrap_or_default().into();
         state.check()?;
         Ok(state)
     }
@@ -146,6 +158,7 @@ impl ClusterState {
                 Some(b'g') => state.load_group(decode(value)?)?,
                 Some(b'v') => state.load_volume(decode(value)?)?,
                 Some(b'r') => state.load_policy(decode(value)?)?,
+                Some(b'c') => state.catalog = Arc::new(decode(value)?),
                 Some(b'l') => state.load_lineage(decode(value)?)?,
                 _ => return Err(ImageError::Key { length: key.len() }),
             }

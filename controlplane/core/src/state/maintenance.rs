@@ -175,6 +175,7 @@ impl ClusterState {
         if departure == Departure::Leaving && self.holds_at(id).any(|(_, hold)| !hold.is_lost) {
             return busy("a guest runs there");
         }
+        self.set_meta_process(&proto::MetaProcess { node: id.0, ..Default::default() }, touched)?;
         let held: Vec<_> = self.holds_at(id).map(|(volume, _)| volume).collect();
         held.into_iter().for_each(|volume| self.end_holds(volume, id, None, touched));
         self.detach_all(id, touched);

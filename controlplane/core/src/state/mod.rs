@@ -12,6 +12,7 @@
 //! ARCHITECTURE.md explains why Raft holds only the configuration.
 
 pub mod attach;
+mod catalog;
 pub mod command;
 mod erase;
 pub mod error;
@@ -33,6 +34,7 @@ pub mod tasks;
 mod volume;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use imbl::OrdMap;
 use xsan_protocol::feature::FeatureLevel;
@@ -41,7 +43,7 @@ use xsan_protocol::limits::NAME_BYTES_MAX;
 use xsan_protocol::map::{ClusterMap, Node, change_where};
 use xsan_protocol::placement::Candidate;
 use xsan_protocol::policy::Policy;
-use xsan_protocol::proto::{EarlierPolicy, FileOwner, Hold, LimitsChange};
+use xsan_protocol::proto::{Catalog, EarlierPolicy, FileOwner, Hold, LimitsChange};
 
 pub use settings::Settings;
 
@@ -79,6 +81,7 @@ pub struct ClusterState {
     /// The values of moving volumes before their move.
     earlier: OrdMap<VolumeId, EarlierPolicy>,
     tasks: Tasks,
+    catalog: Arc<Catalog>,
     settings: Settings,
     next: NextIds,
 }
@@ -101,6 +104,7 @@ impl Default for ClusterState {
             holds: OrdMap::new(),
             earlier: OrdMap::new(),
             tasks: Tasks::default(),
+            catalog: Arc::default(),
             settings: Settings::default(),
             next,
         }
@@ -187,6 +191,8 @@ pub struct Touched {
     pub lineages: BTreeSet<Lineage>,
     /// Whether settings, tasks or the feature level changed. All are in the head, which is always written.
     pub settings: bool,
+    /// Whether object stores, buckets or keys changed.
+    pub catalog: bool,
 }
 
 impl Touched {
@@ -197,7 +203,7 @@ impl Touched {
             && self.volumes.is_empty()
             && self.policies.is_empty()
             && self.lineages.is_empty();
-        no_object && !self.settings
+        no_object && !self.settings && !self.catalog
     }
 
     pub fn add(&mut self, other: Self) {
@@ -208,6 +214,7 @@ impl Touched {
         self.policies.extend(other.policies);
         self.lineages.extend(other.lineages);
         self.settings |= other.settings;
+        self.catalog |= other.catalog;
     }
 }
 

@@ -22,7 +22,7 @@ use super::limits::{changed_limits, with_own};
 use super::{ClusterState, Touched, VolumePrivate, check_name};
 
 /// The policy of volumes that name none.
-const DEFAULT: &str = "default";
+pub(super) const DEFAULT: &str = "default";
 const BUILT_IN: [(&str, Media); 3] =
     [(DEFAULT, Media::Any), ("high-performance", Media::Ssd), ("capacity", Media::Hdd)];
 

@@ -22,6 +22,7 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Layer, Lineage, MapVersion, VolumeHandle, VolumeId};
 use xsan_protocol::limits::{LAYERS_MAX, SNAPSHOT_NAME_BYTES_MAX};
 use xsan_protocol::map::{Access, Frozen, Limits, Merge, Volume};
+use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto::LimitsChange;
 
 use super::command::{
@@ -73,7 +74,9 @@ impl ClusterState {
     pub(super) fn changeable(&self, id: VolumeId) -> Result<&Volume, StateError> {
         self.check_is_volume(id)?;
         let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
-        if volume.frozen.is_some() {
+        if is_internal(&volume.name) {
+            Err(StateError::VolumeNotFound { name: volume.name.clone() })
+        } else if volume.frozen.is_some() {
             Err(StateError::VolumeFrozen { name: volume.name.clone() })
         } else {
             Ok(volume)

@@ -58,6 +58,7 @@ impl ClusterState {
         if self.feature_level() < FeatureLevel::HOLDS {
             return Ok(());
         }
+        self.check_internal_open(volume, owner)?;
         let refusing =
             self.writing_task(volume.id).filter(|task| task.is_interrupted || task.owner() != owner);
         if let Some(task) = refusing {

@@ -9,6 +9,7 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Epoch, Incarnation, Layer, NodeId, PoolId, VolumeHandle, VolumeId};
 use xsan_protocol::limits::{POOLS_MAX, REPLICAS_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX, VOLUMES_MAX_OLD};
 use xsan_protocol::map::{Group, Member, Pool, Volume};
+use xsan_protocol::objects::is_internal;
 use xsan_protocol::placement::{self, Placement, PlacementError};
 use xsan_protocol::proto::command::RemovePool;
 use xsan_protocol::units::SECTOR_SIZE;
@@ -36,6 +37,15 @@ impl ClusterState {
             let exists = StateError::VolumeExists { name: new.name.clone() };
             return if same { Ok(Reply::Volume(Box::new(volume.clone()))) } else { Err(exists) };
         }
+        Ok(Reply::Volume(Box::new(self.add_volume(new, touched)?)))
+    }
+
+    /// Creates a volume whose name is valid and free.
+    pub(super) fn add_volume(
+        &mut self,
+        new: &NewVolume,
+        touched: &mut Touched,
+    ) -> Result<Volume, StateError> {
         if self.map.volumes.len() >= self.volumes_max() {
             return Err(StateError::TooManyVolumes { max: self.volumes_max() });
         }
@@ -82,7 +92,7 @@ impl ClusterState {
             },
         );
         touched.volumes.insert(id);
-        Ok(Reply::Volume(Box::new(volume)))
+        Ok(volume)
     }
 
     /// Whether a volume that gets its name now has a serial number that no other has.
@@ -261,7 +271,8 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let id = VolumeId(command.volume);
-        let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
+        let volume = self.map.volumes.get(&id).filter(|volume| !is_internal(&volume.name));
+        let volume = volume.ok_or(StateError::VolumeIdNotFound { id })?;
         self.check_not_held(volume, 0)?;
         self.check_no_running_task(volume)?;
         if !volume.attached_nodes.is_empty() {
@@ -270,8 +281,13 @@ impl ClusterState {
         }
         self.check_unused(volume)?;
         self.check_no_files(&volume.libvirt_pool)?;
-        let (lineage, top) = (volume.lineage, volume.top);
-        self.map.volumes.remove(&id);
+        self.remove_volume(id, touched);
+        Ok(Reply::Done)
+    }
+
+    /// Deletes a volume without any check. Requests of its clients are refused from then on.
+    pub(super) fn remove_volume(&mut self, id: VolumeId, touched: &mut Touched) {
+        let Some(Volume { lineage, top, .. }) = self.map.volumes.remove(&id) else { return };
         self.volumes.remove(&id);
         self.locks.remove(&id);
         self.holds.remove(&id);
@@ -280,7 +296,6 @@ impl ClusterState {
         self.drop_unused_layer(lineage, top, touched);
         self.drop_move(lineage, touched);
         touched.volumes.insert(id);
-        Ok(Reply::Done)
     }
 
     /// Refuses to rename an attached volume: its clients would not find it again after a lost connection.

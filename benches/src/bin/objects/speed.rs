@@ -1,0 +1,90 @@
+//! Rates of puts and gets, of several servers in turns. Every get is compared with its put.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow, ensure};
+use xsan_benches::rounds::{Figure, in_turns};
+use xsan_tests::support::random::Random;
+
+use crate::s3::{Connection, Endpoint};
+
+pub const SMALL_CLIENTS: usize = 32;
+const SMALL_BYTES: usize = 4096;
+const LARGE_CLIENTS: usize = 4;
+const LARGE_BYTES: usize = 64 << 20;
+const LARGE_COUNT: u64 = 8;
+
+/// Runs `operation` with the numbers from 0 on, until `count` or the time is reached. Returns their number and rate.
+pub fn run(
+    endpoint: &Endpoint,
+    clients: usize,
+    (count, time): (u64, Duration),
+    operation: impl Fn(&mut Connection, u64) -> Result<()> + Sync,
+) -> Result<(u64, f64)> {
+    let (next, began) = (AtomicU64::new(0), Instant::now());
+    let client = |index| -> Result<()> {
+        let mut connection = endpoint.connect(index)?;
+        while began.elapsed() < time {
+            let number = next.fetch_add(1, Ordering::Relaxed);
+            if number >= count {
+                break;
+            }
+            operation(&mut connection, number)?;
+        }
+        Ok(())
+    };
+    thread::scope(|scope| {
+        let threads: Vec<_> = (0..clients).map(|index| scope.spawn(move || client(index))).collect();
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().map_err(|_| anyhow!("a client has panicked"))?)
+    })?;
+    let done = next.into_inner().min(count);
+    Ok((done, done as f64 / began.elapsed().as_secs_f64()))
+}
+
+/// Spreads consecutive numbers over the order of keys.
+pub fn key(number: u64) -> String {
+    format!("{:016x}", Random::new(number).next())
+}
+
+/// Returns the rates of puts and gets. Deletes the objects afterwards.
+fn put_and_get(
+    endpoint: &Endpoint,
+    clients: usize,
+    bytes: usize,
+    limit: (u64, Duration),
+) -> Result<[f64; 2]> {
+    let mut pool = vec![0; bytes + 4096];
+    Random::new(bytes as u64).fill(&mut pool);
+    let content = |number: u64| &pool[number as usize % 4096..][..bytes];
+    let (count, puts) =
+        run(endpoint, clients, limit, |s3, number| s3.ask("PUT", &key(number), "", content(number)))?;
+    let (_, gets) = run(endpoint, clients, limit, |s3, number| {
+        let number = Random::new(number).within(0..count);
+        s3.ask("GET", &key(number), "", &[])?;
+        ensure!(s3.body == content(number), "{} returns other bytes for {}", endpoint.name, key(number));
+        Ok(())
+    })?;
+    run(endpoint, clients, (count, Duration::MAX), |s3, number| s3.ask("DELETE", &key(number), "", &[]))?;
+    Ok([puts, gets])
+}
+
+/// Prints the rates, with their ratios to those of the first endpoint.
+pub fn measure(endpoints: &[Endpoint], rounds: u8, time: Duration) -> Result<()> {
+    let names = || endpoints.iter().map(|endpoint| endpoint.name.as_str());
+    println!("4 KiB objects, {SMALL_CLIENTS} clients: puts and gets a second");
+    let small = in_turns(rounds, endpoints, |endpoint| {
+        put_and_get(endpoint, SMALL_CLIENTS, SMALL_BYTES, (u64::MAX, time))
+    })?;
+    Figure::print(names(), &small);
+    println!("64 MiB objects, {LARGE_CLIENTS} clients: MiB a second, put and get");
+    let large = in_turns(rounds, endpoints, |endpoint| {
+        let rates = put_and_get(endpoint, LARGE_CLIENTS, LARGE_BYTES, (LARGE_COUNT, Duration::MAX))?;
+        Ok(rates.map(|rate| rate * (LARGE_BYTES >> 20) as f64))
+    })?;
+    Figure::print(names(), &large);
+    Ok(())
+}

@@ -1,0 +1,262 @@
+//! The catalog: object stores with their volumes and services, buckets, and access keys.
+//!
+//! Invariants
+//! - Each bucket has a store, and each store has its two volumes. No operator's command changes or deletes these.
+//! - Only the appointed node opens a metadata volume, and only with the owner of its appointment.
+//! - A new appointment fences the metadata volume. Its service opens it when every data process knows that.
+
+use std::sync::Arc;
+
+use xsan_protocol::ids::{NodeId, VolumeId};
+use xsan_protocol::limits::{
+    ACCESS_KEYS_MAX, BUCKET_NAME_BYTES, BUCKETS_MAX, GROUPS_PER_POOL, KEY_PATTERNS_MAX, OBJECT_STORES_MAX,
+    VOLUME_BYTES_MAX,
+};
+use xsan_protocol::map::{Access, Durability, Volume};
+use xsan_protocol::objects::{GATEWAY_OWNER, bucket_name_problem, is_internal};
+use xsan_protocol::proto::{
+    self, AccessKey, Bucket, Catalog, FenceGatewayRequest, MetaProcess, ObjectStore, RemoveBucketRequest,
+};
+
+use super::command::{AddBucket, Appoint, CommandError, NewVolume, RemoveKey, RemoveObjectStore, Reply};
+use super::error::StateError;
+use super::policy::DEFAULT;
+use super::{ClusterState, Touched, check_name};
+
+impl ClusterState {
+    /// The object stores, buckets and keys.
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+
+    fn change_catalog(&mut self, touched: &mut Touched) -> &mut Catalog {
+        touched.catalog = true;
+        let version = self.next_version().0;
+        let catalog = Arc::make_mut(&mut self.catalog);
+        catalog.version = version;
+        catalog
+    }
+
+    /// Describes an object store for the API.
+    pub fn object_store_status(&self, store: &ObjectStore) -> proto::ObjectStoreStatus {
+        let data = &self.map.volumes[&VolumeId(store.data_volume)];
+        proto::ObjectStoreStatus {
+            name: store.name.clone(),
+            policy: data.policy.clone(),
+            replica_count: self.map.pools[&data.pool].replica_count.into(),
+            node: if store.node == 0 { String::new() } else { self.node_name(NodeId(store.node)) },
+            bucket_count: self.catalog.buckets.iter().filter(|bucket| bucket.store == store.id).count()
+                as u32,
+        }
+    }
+
+    /// Refuses an open of an object store's volume, unless the present service or a gateway asks for it.
+    pub(super) fn check_internal_open(&self, volume: &Volume, owner: &str) -> Result<(), StateError> {
+        let allows = |store: &ObjectStore| {
+            store.data_volume == volume.id.0 && owner == GATEWAY_OWNER
+                || store.metadata_volume == volume.id.0 && owner == store.service_owner()
+        };
+        if !is_internal(&volume.name) || self.catalog.stores.iter().any(allows) {
+            return Ok(());
+        }
+        Err(StateError::VolumeNotFound { name: volume.name.clone() })
+    }
+
+    pub(super) fn add_bucket(&mut self, add: &AddBucket, touched: &mut Touched) -> Result<Reply, StateError> {
+        let new = add.bucket.as_ref().ok_or(CommandError::Field { field: "bucket" })?;
+        let name = new.name.clone();
+        if let Some(problem) = bucket_name_problem(&name) {
+            return Err(StateError::CatalogInvalid {
+                what: "bucket",
+                name,
+                problem: format!("its name {problem}"),
+            });
+        }
+        proto::Conflicts::try_from(new.conflicts).map_err(|_| CommandError::Field { field: "conflicts" })?;
+        let index = match self.catalog.buckets.binary_search_by(|bucket| bucket.name.cmp(&name)) {
+            Ok(index) if self.catalog.buckets[index].request == add.request => return Ok(Reply::Done),
+            Ok(_) => return Err(StateError::CatalogExists { what: "bucket", name }),
+            Err(_) if self.catalog.buckets.len() >= BUCKETS_MAX => {
+                return Err(StateError::CatalogFull { what: "buckets", max: BUCKETS_MAX });
+            }
+            Err(index) => index,
+        };
+        let bucket = Bucket {
+            id: self.next_version().0,
+            store: self.store_for(add, new, touched)?,
+            name,
+            conflicts: new.conflicts,
+            created_unix_ms: add.created_unix_ms,
+            creator: new.creator.clone(),
+            request: add.request,
+        };
+        self.change_catalog(touched).buckets.insert(index, bucket);
+        Ok(Reply::Done)
+    }
+
+    /// Returns the store of a new bucket. Creates it on first use.
+    fn store_for(
+        &mut self,
+        add: &AddBucket,
+        new: &proto::CreateBucketRequest,
+        touched: &mut Touched,
+    ) -> Result<u64, StateError> {
+        let policy = if new.policy.is_empty() { DEFAULT } else { &new.policy };
+        let name = if new.store.is_empty() { policy } else { &new.store };
+        self.policy(policy).ok_or_else(|| StateError::PolicyNotFound { name: policy.to_owned() })?;
+        check_name("object store", name)?;
+        let invalid =
+            |problem| StateError::CatalogInvalid { what: "object store", name: name.to_owned(), problem };
+        if let Some(store) = self.catalog.stores.iter().find(|store| store.name == name) {
+            let present = self.object_store_status(store).policy;
+            if present != policy && (new.store.is_empty() || !new.policy.is_empty()) {
+                return Err(invalid(format!(
+                    "it has policy {present}; for {policy}, name another store with --store"
+                )));
+            }
+            return Ok(store.id);
+        } else if name.len() > *BUCKET_NAME_BYTES.end() {
+            return Err(invalid(
+                "its name has more than 63 characters; choose another with --store".to_owned(),
+            ));
+        } else if self.catalog.stores.len() >= OBJECT_STORES_MAX {
+            return Err(StateError::CatalogFull { what: "object stores", max: OBJECT_STORES_MAX });
+        }
+        let id = self.next_version().0;
+        let mut store = ObjectStore { id, name: name.to_owned(), appointment: id, ..ObjectStore::default() };
+        let volume = |name, access| NewVolume {
+            name,
+            size_bytes: VOLUME_BYTES_MAX,
+            replica_count: 0,
+            default_replica_count: u8::try_from(add.default_replica_count).unwrap_or(u8::MAX),
+            policy: policy.to_owned(),
+            durability: Durability::default(),
+            durability_is_given: false,
+            access,
+            created_unix_ms: add.created_unix_ms,
+            request: add.request,
+            group_count: GROUPS_PER_POOL,
+        };
+        store.metadata_volume =
+            self.add_volume(&volume(store.metadata_name(), Access::Exclusive), touched)?.id.0;
+        store.data_volume = self.add_volume(&volume(store.data_name(), Access::Shared), touched)?.id.0;
+        self.change_catalog(touched).stores.push(store);
+        Ok(id)
+    }
+
+    /// Only a gateway asks for this, after the bucket's service has found it empty and closed it.
+    pub(super) fn remove_bucket(
+        &mut self,
+        remove: &RemoveBucketRequest,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        if let Some(index) = self.catalog.buckets.iter().position(|bucket| bucket.id == remove.bucket) {
+            self.change_catalog(touched).buckets.remove(index);
+        }
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn remove_object_store(
+        &mut self,
+        remove: &RemoveObjectStore,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let is_used = self.catalog.buckets.iter().any(|bucket| bucket.store == remove.store);
+        let index = self.catalog.stores.iter().position(|store| store.id == remove.store);
+        if let Some(index) = index.filter(|_| !is_used) {
+            let store = self.change_catalog(touched).stores.remove(index);
+            self.remove_volume(VolumeId(store.metadata_volume), touched);
+            self.remove_volume(VolumeId(store.data_volume), touched);
+        }
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn add_key(&mut self, key: &AccessKey, touched: &mut Touched) -> Result<Reply, StateError> {
+        check_name("key", &key.name)?;
+        let invalid = |problem| StateError::CatalogInvalid { what: "key", name: key.name.clone(), problem };
+        let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '-' | '*');
+        let is_pattern = |text: &&String| {
+            (1..=*BUCKET_NAME_BYTES.end()).contains(&text.len()) && text.chars().all(is_plain)
+        };
+        if let Some(wrong) = key.buckets.iter().find(|text| !is_pattern(text)) {
+            return Err(invalid(format!(
+                "{wrong:?} matches no bucket; use up to 63 lower-case letters, digits, '.', '-' and '*'"
+            )));
+        } else if key.buckets.len() > KEY_PATTERNS_MAX {
+            return Err(invalid(format!("it has more than {KEY_PATTERNS_MAX} patterns; join some with '*'")));
+        }
+        match self
+            .catalog
+            .keys
+            .iter()
+            .find(|known| known.name == key.name || known.access_key == key.access_key)
+        {
+            Some(known) if known == key => {}
+            Some(_) => return Err(StateError::CatalogExists { what: "key", name: key.name.clone() }),
+            None if self.catalog.keys.len() >= ACCESS_KEYS_MAX => {
+                return Err(StateError::CatalogFull { what: "keys", max: ACCESS_KEYS_MAX });
+            }
+            None => self.change_catalog(touched).keys.push(key.clone()),
+        }
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn remove_key(
+        &mut self,
+        remove: &RemoveKey,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        if let Some(index) = self.catalog.keys.iter().position(|key| key.access_key == remove.access_key) {
+            self.change_catalog(touched).keys.remove(index);
+        }
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn set_meta_process(
+        &mut self,
+        process: &MetaProcess,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let is_present = !process.address.is_empty() && self.map.nodes.contains_key(&NodeId(process.node));
+        let new = is_present.then_some(process);
+        if self.catalog.process(process.node) != new {
+            let processes = &mut self.change_catalog(touched).processes;
+            processes.retain(|known| known.node != process.node);
+            processes.extend(new.cloned());
+        }
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn appoint(&mut self, appoint: &Appoint, touched: &mut Touched) -> Result<Reply, StateError> {
+        let is_meant =
+            |store: &ObjectStore| (store.id, store.appointment) == (appoint.store, appoint.replaces);
+        let Some(index) = self.catalog.stores.iter().position(is_meant) else { return Ok(Reply::Done) };
+        let (node, run) =
+            self.catalog.process(appoint.node).map_or((0, 0), |process| (process.node, process.run));
+        let appointment = self.next_version().0;
+        let store = &mut self.change_catalog(touched).stores[index];
+        (store.appointment, store.node, store.run) = (appointment, node, run);
+        let volume = VolumeId(store.metadata_volume);
+        self.fence_all(volume, touched);
+        // An attachment that ended a moment ago may still have requests in flight.
+        self.delay_opens(volume, "");
+        Ok(Reply::Done)
+    }
+
+    /// Ends a node's attachment of a data volume, even if the node is alive. Adds a claim that ends once all know it.
+    pub(super) fn fence_gateway(
+        &mut self,
+        fence: &FenceGatewayRequest,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        if let Some(id) = self.catalog.store(fence.store).map(|store| VolumeId(store.data_volume)) {
+            self.map.volumes[&id].detach(NodeId(fence.node));
+            self.delay_opens(id, "");
+            touched.volumes.insert(id);
+        }
+        Ok(Reply::Done)
+    }
+}
+
+#[cfg(test)]
+mod tests;

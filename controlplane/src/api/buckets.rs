@@ -1,0 +1,111 @@
+//! Answers requests about buckets, access keys and gateways.
+
+use std::sync::Arc;
+
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{AddBucket, Command, RemoveKey};
+use xsan_nodekit::random;
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::{self, AccessKey, Bucket, BucketStatus};
+
+use super::Context;
+use super::error::ApiError;
+use crate::clock::unix_ms;
+use crate::observe::fan_out;
+
+/// The feature that needs a level, for the message that refuses it.
+pub const WHAT: &str = "the cluster can store objects";
+
+/// 32 signs each, so that five random bits choose one. No shell or URL needs to quote them.
+const ACCESS_KEY_SIGNS: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
+const SECRET_KEY_SIGNS: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
+
+fn random_text(signs: &[u8; 32], length: usize) -> String {
+    (0..length).map(|_| char::from(signs[random::number() as usize % signs.len()])).collect()
+}
+
+/// The state with all answered changes. Without a leader, that of this node is the best there is.
+async fn newest(context: &Context) -> Arc<ClusterState> {
+    fan_out::catch_up(context).await.unwrap_or_else(|| context.handle.state())
+}
+
+fn statuses<'a>(state: &ClusterState, buckets: impl IntoIterator<Item = &'a Bucket>) -> Vec<BucketStatus> {
+    let stores = state.catalog().stores.iter().map(|store| (store.id, state.object_store_status(store)));
+    let stores: std::collections::BTreeMap<_, _> = stores.collect();
+    let status = |bucket: &Bucket| BucketStatus {
+        bucket: Some(bucket.clone()),
+        store: stores.get(&bucket.store).cloned(),
+    };
+    buckets.into_iter().map(status).collect()
+}
+
+fn status(state: &ClusterState, name: &str) -> Result<BucketStatus, ApiError> {
+    let found = statuses(state, state.catalog().bucket(name)).pop();
+    found.ok_or_else(|| ApiError::Catalog { code: Code::BucketNotFound, object: format!("bucket {name}") })
+}
+
+pub async fn create(
+    context: &Context,
+    request: proto::CreateBucketRequest,
+) -> Result<BucketStatus, ApiError> {
+    let name = request.name.clone();
+    let add = AddBucket {
+        bucket: Some(request),
+        created_unix_ms: unix_ms(),
+        request: random::number(),
+        default_replica_count: context.default_replica_count.into(),
+    };
+    context.handle.propose_and_apply(Command::AddBucket(add)).await?;
+    status(&context.handle.state(), &name)
+}
+
+pub async fn list(context: &Context, name: &str) -> Result<proto::ListBucketsReply, ApiError> {
+    let state = newest(context).await;
+    let buckets = if name.is_empty() {
+        statuses(&state, &state.catalog().buckets)
+    } else {
+        vec![status(&state, name)?]
+    };
+    Ok(proto::ListBucketsReply { buckets })
+}
+
+pub async fn list_gateways(context: &Context) -> Result<proto::ListGatewaysReply, ApiError> {
+    let mut state = context.handle.state();
+    if state.catalog().processes.is_empty() {
+        state = newest(context).await;
+    }
+    let mut gateways = state.catalog().processes.clone();
+    gateways.sort_by_key(|gateway| gateway.node != context.handle.node().0);
+    match (gateways.is_empty(), state.catalog().needs_processes()) {
+        (false, _) => Ok(proto::ListGatewaysReply { gateways }),
+        (true, true) => Err(ApiError::Catalog { code: Code::ServiceAbsent, object: "cluster".to_owned() }),
+        (true, false) => Err(ApiError::Catalog { code: Code::BucketNotFound, object: "cluster".to_owned() }),
+    }
+}
+
+pub async fn create_key(context: &Context, request: proto::CreateKeyRequest) -> Result<AccessKey, ApiError> {
+    let key = AccessKey {
+        name: request.name,
+        access_key: format!("XSAN{}", random_text(ACCESS_KEY_SIGNS, 16)),
+        secret_key: random_text(SECRET_KEY_SIGNS, 40),
+        buckets: if request.buckets.is_empty() { vec!["*".to_owned()] } else { request.buckets },
+        created_unix_ms: unix_ms(),
+    };
+    context.propose(Command::AddKey(key.clone())).await?;
+    Ok(key)
+}
+
+pub async fn list_keys(context: &Context) -> Result<proto::ListKeysReply, ApiError> {
+    let without_secret = |key: &AccessKey| AccessKey { secret_key: String::new(), ..key.clone() };
+    Ok(proto::ListKeysReply {
+        keys: newest(context).await.catalog().keys.iter().map(without_secret).collect(),
+    })
+}
+
+pub async fn delete_key(context: &Context, name: String) -> Result<proto::DeleteKeyReply, ApiError> {
+    let state = newest(context).await;
+    let key =
+        state.catalog().keys.iter().find(|key| key.name == name).ok_or(ApiError::KeyNotFound { name })?;
+    context.propose(Command::RemoveKey(RemoveKey { access_key: key.access_key.clone() })).await?;
+    Ok(proto::DeleteKeyReply {})
+}

@@ -1,0 +1,103 @@
+//! Serves this node's xsan-meta on a Unix socket. Only the node's user can connect: the catalog has secret keys.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::UnixListener;
+use tokio::time::timeout;
+use tokio_stream::wrappers::UnixListenerStream;
+use tonic::transport::Server;
+use tonic::{Request, Response, Status};
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{Appoint, Command};
+use xsan_control_core::timing::{LEADER_WAIT, META_REPORT_INTERVAL};
+use xsan_protocol::ids::VolumeId;
+use xsan_protocol::proto::meta_link_server::{MetaLink, MetaLinkServer};
+use xsan_protocol::proto::{self, MetaLinkReply, WatchCatalogReply};
+
+use super::error::ApiError;
+use super::{Context, buckets};
+use crate::observe::fan_out;
+use crate::raft::handle::ProposeError;
+
+/// Longest wait for a leader that confirms the catalog. It outlasts an election.
+const REFRESH_WAIT: Duration = Duration::from_secs(4);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+type Answer<T> = Result<Response<T>, Status>;
+
+/// Serves until the task is dropped.
+pub async fn serve(listener: UnixListener, context: Context) {
+    let server = Server::builder().add_service(MetaLinkServer::new(context));
+    if let Err(error) = server.serve_with_incoming(UnixListenerStream::new(listener)).await {
+        tracing::error!(%error, "xsan-meta cannot reach this process any more");
+    }
+}
+
+fn newer_than(state: &ClusterState, known: u64) -> Response<WatchCatalogReply> {
+    Response::new(WatchCatalogReply {
+        catalog: (state.catalog().version > known).then(|| state.catalog().clone()),
+    })
+}
+
+impl Context {
+    async fn commit(&self, command: Command) -> Answer<MetaLinkReply> {
+        self.handle.propose_and_apply(command).await.map_err(ApiError::from)?;
+        Ok(Response::new(MetaLinkReply {}))
+    }
+}
+
+#[tonic::async_trait]
+impl MetaLink for Context {
+    async fn watch_catalog(&self, request: Request<proto::WatchCatalogRequest>) -> Answer<WatchCatalogReply> {
+        let proto::WatchCatalogRequest { process, known, problems } = request.into_inner();
+        self.meta.on_report(process.unwrap_or_default(), problems);
+        let mut state = self.handle.watch_state();
+        // The process reports again after the answer, with or without news.
+        let _ = timeout(META_REPORT_INTERVAL, state.wait_for(|state| state.catalog().version > known)).await;
+        Ok(newer_than(&self.handle.state(), known))
+    }
+
+    async fn refresh_catalog(
+        &self,
+        request: Request<proto::RefreshCatalogRequest>,
+    ) -> Answer<WatchCatalogReply> {
+        let newest = async {
+            loop {
+                match fan_out::catch_up(self).await {
+                    Some(state) => return state,
+                    None => tokio::time::sleep(RETRY_INTERVAL).await,
+                }
+            }
+        };
+        let state =
+            timeout(REFRESH_WAIT, newest).await.map_err(|_| ApiError::Raft(ProposeError::NoQuorum))?;
+        Ok(newer_than(&state, request.into_inner().known))
+    }
+
+    async fn resign(&self, request: Request<proto::ResignRequest>) -> Answer<MetaLinkReply> {
+        let proto::ResignRequest { store, appointment } = request.into_inner();
+        self.commit(Command::Appoint(Appoint { store, replaces: appointment, node: 0 })).await
+    }
+
+    async fn fence_gateway(&self, request: Request<proto::FenceGatewayRequest>) -> Answer<MetaLinkReply> {
+        let fence = request.into_inner();
+        let reply = self.commit(Command::FenceGateway(fence)).await?;
+        let is_known = |state: &Arc<ClusterState>| {
+            let volume = state.catalog().store(fence.store).map(|store| VolumeId(store.data_volume));
+            state.claims().iter().all(|claim| Some(claim.volume) != volume || claim.node.is_some())
+        };
+        match timeout(LEADER_WAIT, self.handle.watch_state().wait_for(is_known)).await {
+            Ok(Ok(_)) => Ok(reply),
+            _ => Err(ApiError::Raft(ProposeError::NoQuorum).into()),
+        }
+    }
+
+    async fn add_bucket(&self, request: Request<proto::CreateBucketRequest>) -> Answer<proto::BucketStatus> {
+        Ok(Response::new(buckets::create(self, request.into_inner()).await?))
+    }
+
+    async fn remove_bucket(&self, request: Request<proto::RemoveBucketRequest>) -> Answer<MetaLinkReply> {
+        self.commit(Command::RemoveBucket(request.into_inner())).await
+    }
+}

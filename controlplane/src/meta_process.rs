@@ -1,0 +1,95 @@
+//! This node's xsan-meta: has it started once the cluster needs it, and keeps the catalog informed of it.
+//!
+//! The process reports several times a second. While it is silent, the catalog lacks it, and so its stores get
+//! services on other nodes.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::UnixStream;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout_at};
+use xsan_control_core::state::command::Command;
+use xsan_control_core::timing::META_SILENT_MAX;
+use xsan_protocol::health::Check;
+use xsan_protocol::proto::{HostFinding, MetaProcess};
+
+use crate::raft::handle::RaftHandle;
+
+/// A start takes a moment. After this time without a report, `health` names the node.
+const START_MAX: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Clone, Debug)]
+struct Report {
+    /// `None`: the process has not reported since the cluster needs it.
+    process: Option<MetaProcess>,
+    problems: Vec<String>,
+    time: Instant,
+}
+
+/// The last report of this node's xsan-meta.
+#[derive(Clone, Debug)]
+pub struct Meta(Arc<watch::Sender<Report>>);
+
+impl Default for Meta {
+    fn default() -> Self {
+        Self(Arc::new(watch::Sender::new(Report {
+            process: None,
+            problems: Vec::new(),
+            time: Instant::now(),
+        })))
+    }
+}
+
+impl Meta {
+    /// Records that the process is alive.
+    pub fn on_report(&self, process: MetaProcess, problems: Vec<String>) {
+        self.0.send_replace(Report { process: Some(process), problems, time: Instant::now() });
+    }
+
+    /// The problems of the process, for `health`.
+    pub fn findings(&self, handle: &RaftHandle) -> Vec<HostFinding> {
+        let report = self.0.borrow().clone();
+        let is_silent = report.time.elapsed() >= START_MAX;
+        let problems = match (handle.state().catalog().needs_processes(), is_silent) {
+            (false, _) => Vec::new(),
+            (true, true) => vec!["it does not run, or does not answer".to_owned()],
+            (true, false) => report.problems,
+        };
+        let (code, object) = (Check::GatewayDown.code(), "xsan-meta");
+        let finding = |message| HostFinding { code: code.to_owned(), object: object.to_owned(), message };
+        problems.into_iter().map(finding).collect()
+    }
+
+    /// Runs until the control process stops. xsan-node starts xsan-meta at a connection to `wake_socket`.
+    pub async fn keep_registered(self, handle: RaftHandle, wake_socket: PathBuf) {
+        if handle.watch_state().wait_for(|state| state.catalog().needs_processes()).await.is_err() {
+            return;
+        }
+        self.0.send_modify(|report| report.time = Instant::now());
+        let (node, mut reports) = (handle.node().0, self.0.subscribe());
+        loop {
+            let report = reports.borrow_and_update().clone();
+            let is_silent = report.time.elapsed() >= META_SILENT_MAX;
+            if is_silent || report.process.is_none() {
+                // xsan-node no longer listens once it keeps the process running.
+                let _ = UnixStream::connect(&wake_socket).await;
+            }
+            // A process that has outlived the last control process keeps its record while it connects again.
+            let process = if is_silent { Some(MetaProcess::default()) } else { report.process };
+            if let Some(process) = process.map(|process| MetaProcess { node, ..process }) {
+                let is_known = handle.state().catalog().process(node)
+                    == (!process.address.is_empty()).then_some(&process);
+                if !is_known && let Err(error) = handle.propose(Command::SetMetaProcess(process)).await {
+                    tracing::debug!("the cluster does not know the state of xsan-meta yet: {error}");
+                    sleep(RETRY_INTERVAL).await;
+                }
+            }
+            let since = if is_silent { Instant::now() } else { report.time };
+            // Both the next report and its absence are news.
+            let _ = timeout_at(since + META_SILENT_MAX, reports.changed()).await;
+        }
+    }
+}

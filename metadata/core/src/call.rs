@@ -1,0 +1,63 @@
+//! Pairs each request with its reply, and says whether it changes the store.
+
+use crate::proto::{self, reply, request};
+
+/// A request to the service.
+pub trait Call: Into<request::Body> + Clone + Send + Sync + 'static {
+    /// The reply, unless the request is refused.
+    type Output: Send;
+    /// Whether the request needs a number, so that a repetition does not act again.
+    const NEEDS_NUMBER: bool;
+
+    /// Returns the content of a reply, or `None` if it is of another kind.
+    fn output(body: reply::Body) -> Option<Self::Output>;
+}
+
+macro_rules! calls {
+    ($($request:ident -> $variant:ident($output:ident), $changes:literal;)+) => {
+        $(
+            impl From<proto::$request> for request::Body {
+                fn from(call: proto::$request) -> Self {
+                    Self::$request(call)
+                }
+            }
+
+            impl Call for proto::$request {
+                type Output = proto::$output;
+                const NEEDS_NUMBER: bool = $changes;
+
+                fn output(body: reply::Body) -> Option<Self::Output> {
+                    if let reply::Body::$variant(output) = body { Some(output) } else { None }
+                }
+            }
+        )+
+
+        impl request::Body {
+            pub(crate) const fn needs_number(&self) -> bool {
+                match self { $(Self::$request(_) => $changes,)+ }
+            }
+        }
+    };
+}
+
+calls! {
+    OpenSession -> Opened(Opened), false;
+    Beat -> Done(Done), false;
+    CloseSession -> Done(Done), false;
+    Allocate -> Extents(Extents), true;
+    Release -> Done(Done), true;
+    GetPart -> Part(Part), false;
+    Put -> Stored(Stored), true;
+    Delete -> Deleted(Deleted), true;
+    LookUp -> Found(Found), false;
+    List -> Page(Page), false;
+    SetTags -> Stored(Stored), true;
+    BeginUpload -> Upload(Upload), true;
+    PutPart -> Done(Done), true;
+    CompleteUpload -> Stored(Stored), true;
+    AbortUpload -> Done(Done), true;
+    ListParts -> Parts(Parts), false;
+    GetBucket -> Bucket(BucketState), false;
+    Configure -> Done(Done), true;
+    CloseBucket -> Done(Done), true;
+}

@@ -1,0 +1,106 @@
+//! The keys of the database. docs/format/objects.md lists them with their records.
+//!
+//! A key is one letter, followed by big-endian numbers and the key of an object. So the byte order is the natural one.
+
+pub type Key = Vec<u8>;
+
+pub const CHECKPOINT: &[u8] = b"P";
+/// The first address that was never allocated.
+pub const SPACE_END: &[u8] = b"E";
+pub const SESSIONS: &[u8] = b"s";
+pub const DIRTY: &[u8] = b"d";
+pub const FREE_SMALL: &[u8] = b"f";
+pub const FREE_LARGE: &[u8] = b"F";
+pub const GARBAGE: &[u8] = b"g";
+pub const BUCKETS: &[u8] = b"b";
+pub const REPEATS_BY_AGE: &[u8] = b"Q";
+
+/// Follows every key of an object with the same start. UTF-8 has no such byte.
+pub const BEHIND_ALL: u8 = 0xfe;
+
+pub fn with(prefix: &[u8], number: u64) -> Key {
+    [prefix, &number.to_be_bytes()].concat()
+}
+
+/// The number at the end of a key.
+pub fn last_number(key: &[u8]) -> u64 {
+    key.last_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
+}
+
+/// The first key behind `key`.
+pub fn behind(key: &[u8]) -> Key {
+    [key, &[0]].concat()
+}
+
+pub fn done_below(session: u64) -> Key {
+    with(b"a", session)
+}
+
+pub fn results(session: u64) -> Key {
+    with(b"r", session)
+}
+
+pub fn owned(session: u64) -> Key {
+    with(b"w", session)
+}
+
+pub fn repeat(kind: u8, request: u64) -> Key {
+    with(&[b'q', kind], request)
+}
+
+/// Ends with the key of the result.
+pub fn repeat_by_age(unix_ms: u64, repeat: &[u8]) -> Key {
+    [&with(REPEATS_BY_AGE, unix_ms), repeat].concat()
+}
+
+/// The key of the result in a key of `REPEATS_BY_AGE`.
+pub fn repeat_in(by_age: &[u8]) -> Key {
+    by_age.iter().skip(REPEATS_BY_AGE.len() + size_of::<u64>()).copied().collect()
+}
+
+pub fn parts(content: u64) -> Key {
+    with(b"c", content)
+}
+
+pub fn part(content: u64, number: u32) -> Key {
+    with(&parts(content), number.into())
+}
+
+pub fn index(content: u64) -> Key {
+    with(b"i", content)
+}
+
+pub fn counts(bucket: u64) -> Key {
+    with(b"n", bucket)
+}
+
+/// A table whose keys have a bucket and the key of an object.
+#[derive(Clone, Copy, Debug)]
+pub enum Named {
+    Entries = b'o' as isize,
+    /// Earlier versions and delete markers, followed by the complement of their id: the newest is first.
+    Versions = b'v' as isize,
+    /// The id of the null version in `Versions`.
+    NullVersions = b'z' as isize,
+    /// Followed by the id of the upload.
+    Uploads = b'u' as isize,
+}
+
+impl Named {
+    /// The start of all keys whose object's key begins with `start`. Each byte is raised, so that 0 can end it.
+    pub fn beginning(self, bucket: u64, start: &[u8]) -> Key {
+        let mut key = with(&[self as u8], bucket);
+        key.extend(start.iter().map(|byte| byte + 1));
+        key
+    }
+
+    pub fn of(self, bucket: u64, name: &str) -> Key {
+        behind(&self.beginning(bucket, name.as_bytes()))
+    }
+
+    /// The object's key in a key of such a table.
+    pub fn name(key: &[u8]) -> String {
+        let raised = key.iter().skip(1 + size_of::<u64>()).take_while(|byte| **byte != 0);
+        String::from_utf8_lossy(&raised.map(|byte| byte - 1).collect::<Vec<u8>>()).into_owned()
+    }
+}

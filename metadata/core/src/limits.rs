@@ -1,0 +1,45 @@
+//! Limits and times that services and gateways share.
+
+use std::time::Duration;
+
+/// The unit of extents, in bytes.
+pub const PAGE: u64 = xsan_protocol::units::PAGE_SIZE as u64;
+/// A put of up to this many bytes is stored in the database.
+pub const INLINE_BYTES_MAX: usize = 4096;
+/// A content of this size gets its extents only from free ranges of this size. That bounds the number of extents of a part.
+pub const LARGE_BYTES: u64 = 1 << 20;
+/// Largest allocation.
+pub const ALLOCATION_BYTES_MAX: u64 = 1 << 30;
+/// Most extents in one allocation or release.
+pub const EXTENTS_MAX: usize = 256;
+/// Largest part, and largest value without parts.
+pub const PART_BYTES_MAX: u64 = 5 << 30;
+/// Smallest part, except the last one.
+pub const PART_BYTES_MIN: u64 = 5 << 20;
+/// Most extents of one part.
+pub const PART_EXTENTS_MAX: usize = 16_384;
+/// Highest number of a part.
+pub const PARTS_MAX: u32 = 10_000;
+/// Most items in a page of a listing.
+pub const PAGE_ITEMS_MAX: u32 = 1000;
+/// Most deletions in one request.
+pub const DELETIONS_MAX: usize = 100;
+/// Most bytes of the encoded attributes of a value.
+pub const ATTRIBUTES_BYTES_MAX: usize = 24 << 10;
+/// Most bytes of the encoded settings of a bucket.
+pub const SETTINGS_BYTES_MAX: usize = 512 << 10;
+
+/// A service answers only within this time of sending a request to its volume that succeeded.
+pub const LEASE: Duration = Duration::from_millis(250);
+/// A new service waits this long before it serves. The slack covers the drift of two clocks.
+pub const TAKEOVER_WAIT: Duration = LEASE.saturating_add(Duration::from_millis(1));
+/// Interval of a session's beats.
+pub const BEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// A session that is silent for this long ends.
+pub const SESSION_SILENT_MAX: Duration = Duration::from_secs(10);
+/// Interval of checkpoints, while there are changes.
+pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval of the service's background work.
+pub const TICK: Duration = Duration::from_millis(100);
+/// A client may repeat a change through another node for this long.
+pub const REPEAT_WINDOW: Duration = Duration::from_secs(600);

@@ -1,0 +1,146 @@
+//! Requests about one bucket: its settings here, and its keys in the modules below.
+//!
+//! The catalog in Raft says which buckets exist. A bucket without a record here is empty, with the default settings.
+
+mod condition;
+pub mod expiry;
+mod listing;
+mod uploads;
+mod values;
+
+use prost::Message;
+use xsan_protocol::error::Code;
+use xsan_protocol::objects::key_problem;
+
+use crate::error::{Fault, Stop};
+use crate::keys::{self, BUCKETS, Named};
+use crate::limits::SETTINGS_BYTES_MAX;
+use crate::proto::reply::Body as Answer;
+use crate::proto::request::Body as Asked;
+use crate::proto::{BucketName, BucketRecord, BucketState, Configure, Counts, Done, Refusal, Versioning};
+use crate::tables::Transaction;
+
+/// The sender of a request, and its time.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Origin {
+    pub session: u64,
+    pub node: u32,
+    pub unix_ms: u64,
+}
+
+/// A bucket during one transaction.
+struct Bucket<'a> {
+    name: &'a BucketName,
+    record: BucketRecord,
+    origin: Origin,
+}
+
+/// Carries out a request about a bucket.
+pub fn execute(
+    txn: &mut Transaction,
+    name: &BucketName,
+    origin: Origin,
+    asked: &Asked,
+) -> Result<Answer, Stop> {
+    let record = txn.get(&keys::with(BUCKETS, name.id))?.unwrap_or_default();
+    let mut bucket = Bucket { name, record, origin };
+    if bucket.record.is_closed {
+        return Err(Refusal::new(Code::BucketNotFound, bucket.object()).into());
+    }
+    let done = |()| Answer::Done(Done {});
+    match asked {
+        Asked::Put(put) => bucket.put(txn, put).map(Answer::Stored),
+        Asked::Delete(delete) => bucket.delete(txn, delete).map(Answer::Deleted),
+        Asked::LookUp(wanted) => bucket.look_up(txn, wanted).map(Answer::Found),
+        Asked::List(list) => Ok(Answer::Page(bucket.list(txn, list)?)),
+        Asked::SetTags(set) => bucket.set_tags(txn, set).map(Answer::Stored),
+        Asked::BeginUpload(begin) => bucket.begin_upload(txn, begin).map(Answer::Upload),
+        Asked::PutPart(put) => bucket.put_part(txn, put).map(done),
+        Asked::CompleteUpload(complete) => bucket.complete_upload(txn, complete).map(Answer::Stored),
+        Asked::AbortUpload(abort) => bucket.abort_upload(txn, &abort.key, abort.upload).map(done),
+        Asked::ListParts(list) => bucket.list_parts(txn, list).map(Answer::Parts),
+        Asked::GetBucket(_) => {
+            Ok(Answer::Bucket(BucketState { counts: Some(bucket.counts(txn)?), record: Some(bucket.record) }))
+        }
+        Asked::Configure(change) => bucket.configure(txn, change).map(done),
+        Asked::CloseBucket(_) => bucket.close(txn).map(done),
+        _ => unreachable!("the service handles the calls of sessions"),
+    }
+}
+
+impl Bucket<'_> {
+    const fn id(&self) -> u64 {
+        self.name.id
+    }
+
+    fn object(&self) -> String {
+        format!("bucket {}", self.name.name)
+    }
+
+    fn object_of(&self, key: &str) -> String {
+        format!("object {}/{key}", self.name.name)
+    }
+
+    fn refuse(&self, code: Code, key: &str) -> Stop {
+        Refusal::new(code, self.object_of(key)).into()
+    }
+
+    fn check_key(&self, key: &str) -> Result<(), Refusal> {
+        key_problem(key)
+            .map_or(Ok(()), |problem| Err(Refusal::because(Code::InvalidArgument, self.object(), problem)))
+    }
+
+    fn counts(&self, txn: &Transaction) -> Result<Counts, Fault> {
+        Ok(txn.get(&keys::counts(self.id()))?.unwrap_or_default())
+    }
+
+    fn count<T>(&self, txn: &mut Transaction, change: impl FnOnce(&mut Counts) -> T) -> Result<T, Fault> {
+        let mut counts = self.counts(txn)?;
+        let result = change(&mut counts);
+        txn.put(keys::counts(self.id()), &counts);
+        Ok(result)
+    }
+
+    fn configure(&mut self, txn: &mut Transaction, change: &Configure) -> Result<(), Stop> {
+        let object = self.object();
+        let invalid = |code, reason| Stop::from(Refusal::because(code, &object, reason));
+        match change.versioning.map(|_| change.versioning()) {
+            Some(Versioning::Off) => {
+                return Err(invalid(Code::InvalidArgument, "versioning can only be suspended"));
+            }
+            Some(_) if self.name.keeps_siblings => {
+                return Err(invalid(
+                    Code::Unsupported,
+                    "a bucket with the rule vector has siblings instead of versions",
+                ));
+            }
+            Some(versioning) => self.record.set_versioning(versioning),
+            None => {}
+        }
+        match &change.text {
+            Some(text) => self.record.documents.insert(change.document.clone(), text.clone()),
+            None => self.record.documents.remove(&change.document),
+        };
+        if let Some(new) = &change.rules {
+            self.record.rules.clone_from(&new.rules);
+        }
+        if self.record.encoded_len() > SETTINGS_BYTES_MAX {
+            return Err(invalid(Code::InvalidArgument, "its settings would take more than 512 KiB"));
+        }
+        txn.put(keys::with(BUCKETS, self.id()), &self.record);
+        Ok(())
+    }
+
+    /// The record stays for good: a gateway with an old catalog must not fill the bucket again.
+    fn close(&self, txn: &mut Transaction) -> Result<(), Stop> {
+        for table in [Named::Entries, Named::Versions] {
+            if let Some(key) = txn.first_key(&table.beginning(self.id(), &[]), &[])? {
+                let kind = if matches!(table, Named::Entries) { "objects" } else { "earlier versions" };
+                let reason = format!("it still has {kind}, for example {}", Named::name(&key));
+                return Err(Refusal::because(Code::BucketNotEmpty, self.object(), reason).into());
+            }
+        }
+        txn.put(keys::with(BUCKETS, self.id()), &BucketRecord { is_closed: true, ..BucketRecord::default() });
+        Ok(())
+    }
+}

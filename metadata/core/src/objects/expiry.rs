@@ -1,0 +1,151 @@
+//! Deletes expired values and uploads by the rules of their bucket, and the uploads of deleted buckets.
+//!
+//! A sweep visits all buckets in small steps, each in one transaction. Its place is not logged: a successor starts again.
+
+use super::{Bucket, Origin};
+use crate::error::{Fault, Stop};
+use crate::keys::{self, BUCKETS, Key, Named};
+use crate::proto::list::Kind;
+use crate::proto::{BucketName, BucketRecord, Deletion, ExpiryRule, Upload, Value};
+use crate::tables::Transaction;
+
+const DAY_MS: u64 = 24 * 3600 * 1000;
+/// One step visits about this many records. Each may become one deletion.
+const VISITS: usize = 100;
+
+/// Whether the filter of a rule selects a value.
+pub(super) fn selects(rule: &ExpiryRule, key: &str, value: &Value) -> bool {
+    let tags = value.attributes.as_ref().map_or(&[][..], |attributes| &attributes.tags);
+    key.starts_with(&rule.prefix)
+        && rule.tags.iter().all(|tag| tags.contains(tag))
+        && rule.larger_than.is_none_or(|bytes| value.size_bytes > bytes)
+        && rule.smaller_than.is_none_or(|bytes| value.size_bytes < bytes)
+}
+
+fn end_of_days(since_unix_ms: u64, days: u32) -> u64 {
+    (since_unix_ms + u64::from(days) * DAY_MS).next_multiple_of(DAY_MS)
+}
+
+/// The time at which a rule that selects a current value deletes it.
+pub fn expires_unix_ms(rule: &ExpiryRule, value: &Value) -> Option<u64> {
+    rule.at_unix_ms.or(rule.days.map(|days| end_of_days(value.modified_unix_ms, days)))
+}
+
+/// The place of a sweep.
+#[derive(Clone, Debug, Default)]
+pub struct Sweep {
+    bucket: u64,
+    place: Place,
+}
+
+#[derive(Clone, Debug)]
+enum Place {
+    /// From this record on.
+    Uploads(Key),
+    /// The current value of the first key from here on.
+    Keys(Vec<u8>),
+    /// The versions of `key` behind the one with this id and time, which has `newer` earlier versions before it.
+    Versions { key: String, id: u64, unix_ms: u64, newer: u32 },
+}
+
+impl Default for Place {
+    fn default() -> Self {
+        Self::Uploads(Key::new())
+    }
+}
+
+impl Sweep {
+    /// Makes one step. Returns `None` behind the last bucket.
+    pub fn step(mut self, txn: &mut Transaction, unix_ms: u64) -> Result<Option<Self>, Stop> {
+        let mut visits = 0;
+        while let Some((key, record)) =
+            txn.first::<BucketRecord>(BUCKETS, &keys::with(BUCKETS, self.bucket))?
+        {
+            let name = BucketName { id: keys::last_number(&key), ..BucketName::default() };
+            let has_work = record.is_closed || !record.rules.is_empty();
+            let bucket = Bucket { name: &name, record, origin: Origin { unix_ms, ..Origin::default() } };
+            let mut place =
+                has_work.then(|| if name.id == self.bucket { self.place } else { Place::default() });
+            while let Some(here) = place {
+                if visits >= VISITS {
+                    return Ok(Some(Self { bucket: name.id, place: here }));
+                }
+                (place, visits) = (bucket.visit(txn, here)?, visits + 1);
+            }
+            (self, visits) = (Self { bucket: name.id + 1, place: Place::default() }, visits + 1);
+            if visits >= VISITS {
+                return Ok(Some(self));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Bucket<'_> {
+    /// Visits one record, and returns the next place.
+    fn visit(&self, txn: &mut Transaction, place: Place) -> Result<Option<Place>, Stop> {
+        let now = self.origin.unix_ms;
+        match place {
+            Place::Uploads(from) => {
+                let Some((place, upload)) =
+                    txn.first::<Upload>(&Named::Uploads.beginning(self.id(), &[]), &from)?
+                else {
+                    return Ok(Some(Place::Keys(Vec::new())));
+                };
+                let key = Named::name(&place);
+                let rules = self.record.rules.iter().filter(|rule| key.starts_with(&rule.prefix));
+                let days = rules.filter_map(|rule| rule.upload_days).min();
+                if self.record.is_closed
+                    || days.is_some_and(|days| end_of_days(upload.begun_unix_ms, days) <= now)
+                {
+                    self.abort_upload(txn, &key, upload.id)?;
+                }
+                Ok(Some(Place::Uploads(keys::behind(&place))))
+            }
+            Place::Keys(from) => {
+                let Some(key) = self.next_key(txn, Kind::Versions, "", &from)? else { return Ok(None) };
+                let latest = self.find(txn, &key, &self.entry(txn, &key)?, None)?.unwrap_or_default();
+                if self.has_expired(txn, &key, &latest)? {
+                    let version = latest.is_delete_marker.then(|| latest.version());
+                    self.delete_one(txn, &Deletion { key: key.clone(), version, rule: None })?;
+                }
+                Ok(Some(Place::Versions { key, id: latest.id, unix_ms: latest.modified_unix_ms, newer: 0 }))
+            }
+            Place::Versions { key, id, unix_ms, newer } => {
+                // A client may have deleted all newer versions since the last step.
+                let latest = self.find(txn, &key, &self.entry(txn, &key)?, None)?.map(|latest| latest.id);
+                let Some(value) = self.version_below(txn, &key, id)?.filter(|value| Some(value.id) != latest)
+                else {
+                    return Ok(Some(Place::Keys(keys::behind(key.as_bytes()))));
+                };
+                let rules = self.record.rules.iter().filter(|rule| selects(rule, &key, &value));
+                let days = rules
+                    .filter(|rule| newer >= rule.earlier_kept)
+                    .filter_map(|rule| rule.earlier_days)
+                    .min();
+                if days.is_some_and(|days| end_of_days(unix_ms, days) <= now) {
+                    self.delete_one(
+                        txn,
+                        &Deletion { key: key.clone(), version: Some(value.version()), rule: None },
+                    )?;
+                }
+                Ok(Some(Place::Versions {
+                    key,
+                    id: value.id,
+                    unix_ms: value.modified_unix_ms,
+                    newer: newer + 1,
+                }))
+            }
+        }
+    }
+
+    /// Whether the latest value of a key has expired. A delete marker expires only without earlier versions.
+    fn has_expired(&self, txn: &Transaction, key: &str, latest: &Value) -> Result<bool, Fault> {
+        let is_due = |rule: &ExpiryRule| {
+            let is_old = expires_unix_ms(rule, latest).is_some_and(|time| time <= self.origin.unix_ms);
+            selects(rule, key, latest) && (is_old || latest.is_delete_marker && rule.removes_lone_markers)
+        };
+        let hides_versions = latest.is_delete_marker && self.version_below(txn, key, latest.id)?.is_some();
+        Ok(!hides_versions && self.record.rules.iter().any(is_due))
+    }
+}

@@ -1,0 +1,341 @@
+//! The values of a key: puts, deletions, lookups and tags, with siblings and versions.
+//!
+//! The entry of a key has its current values. Earlier versions and all delete markers are in a second table.
+//! So a listing of objects never steps over deleted keys.
+//!
+//! Invariants
+//! - A key without an entry has no versions, or its newest one is a delete marker.
+//! - A key has at most one null version, and a key with siblings has no versions.
+
+use prost::Message;
+use xsan_protocol::error::Code;
+use xsan_protocol::limits::SIBLINGS_MAX;
+
+use super::{Bucket, expiry};
+use crate::error::{Fault, Stop};
+use crate::keys::{self, Key, Named};
+use crate::limits::{ATTRIBUTES_BYTES_MAX, DELETIONS_MAX, INLINE_BYTES_MAX};
+use crate::proto::deleted::Outcome;
+use crate::proto::{
+    Attributes, Delete, Deleted, Deletion, Dot, Entry, Found, GetPart, LookUp, Part, PartIndex, Put, Refusal,
+    Rule, SetTags, Stored, Value, Versioning,
+};
+use crate::tables::Transaction;
+use crate::{contents, sessions, space};
+
+impl Value {
+    /// The value without its headers and tags, for replies that name many values.
+    pub(super) fn brief(mut self) -> Self {
+        self.attributes =
+            self.attributes.map(|all| Attributes { client_id: all.client_id, ..Attributes::default() });
+        self
+    }
+
+    /// The id by which S3 names the value. 0: it is the null version.
+    pub const fn version(&self) -> u64 {
+        if self.is_null { 0 } else { self.id }
+    }
+}
+
+impl Entry {
+    pub(super) fn brief(self) -> Self {
+        Self { siblings: self.siblings.into_iter().map(Value::brief).collect(), ..self }
+    }
+}
+
+impl Bucket<'_> {
+    pub(super) fn entry(&self, txn: &Transaction, key: &str) -> Result<Entry, Fault> {
+        Ok(txn.get(&Named::Entries.of(self.id(), key))?.unwrap_or_default())
+    }
+
+    fn save(&self, txn: &mut Transaction, key: &str, entry: &Entry) {
+        let place = Named::Entries.of(self.id(), key);
+        if entry.siblings.is_empty() { txn.delete(place) } else { txn.put(place, entry) }
+    }
+
+    fn place_of_version(&self, key: &str, id: u64) -> Key {
+        keys::with(&Named::Versions.of(self.id(), key), !id)
+    }
+
+    /// The newest earlier version or delete marker whose id is below `id`.
+    pub(super) fn version_below(
+        &self,
+        txn: &Transaction,
+        key: &str,
+        id: u64,
+    ) -> Result<Option<Value>, Fault> {
+        if self.record.versioning() == Versioning::Off {
+            return Ok(None);
+        }
+        let from = keys::behind(&self.place_of_version(key, id));
+        Ok(txn.first(&Named::Versions.of(self.id(), key), &from)?.map(|(_, value)| value))
+    }
+
+    /// Finds a version, or the latest value or delete marker.
+    pub(super) fn find(
+        &self,
+        txn: &Transaction,
+        key: &str,
+        entry: &Entry,
+        version: Option<u64>,
+    ) -> Result<Option<Value>, Fault> {
+        let current = entry.siblings.first().filter(|value| version.is_none_or(|id| id == value.version()));
+        match (current, version) {
+            (Some(value), _) => Ok(Some(value.clone())),
+            (None, None) => self.version_below(txn, key, u64::MAX),
+            (None, Some(version)) => {
+                let id = if version == 0 {
+                    txn.number(&Named::NullVersions.of(self.id(), key))?
+                } else {
+                    Some(version)
+                };
+                let found = id.map(|id| txn.get::<Value>(&self.place_of_version(key, id))).transpose()?;
+                Ok(found.flatten().filter(|value| value.version() == version))
+            }
+        }
+    }
+
+    fn archive(&self, txn: &mut Transaction, key: &str, value: &Value) {
+        txn.put(self.place_of_version(key, value.id), value);
+        if value.is_null {
+            txn.put_number(Named::NullVersions.of(self.id(), key), value.id);
+        }
+    }
+
+    fn unarchive(&self, txn: &mut Transaction, key: &str, value: &Value) {
+        txn.delete(self.place_of_version(key, value.id));
+        if value.is_null {
+            txn.delete(Named::NullVersions.of(self.id(), key));
+        }
+    }
+
+    /// Frees a value that no table has any more.
+    fn destroy(&self, txn: &mut Transaction, value: &Value) -> Result<(), Fault> {
+        contents::delete(txn, value);
+        self.count(txn, |counts| {
+            counts.values -= u64::from(!value.is_delete_marker);
+            counts.bytes -= value.size_bytes;
+        })
+    }
+
+    /// Removes the current values that a write replaces. With versioning they become earlier versions.
+    fn replace(
+        &self,
+        txn: &mut Transaction,
+        key: &str,
+        entry: &mut Entry,
+        rule: &Rule,
+    ) -> Result<Vec<Value>, Stop> {
+        let counters = self.counts(txn)?.counters;
+        let is_future = |dot: &Dot| counters.get(&dot.node).is_none_or(|last| dot.counter > *last);
+        if let Some(seen) = rule.seen.as_ref().filter(|seen| seen.all_dots().any(|dot| is_future(&dot))) {
+            let reason = format!("version {seen} names a write that the bucket never had");
+            return Err(Refusal::because(Code::InvalidArgument, self.object_of(key), reason).into());
+        }
+        let seen = rule.seen.as_ref().filter(|_| self.name.keeps_siblings);
+        let replaced: Vec<Value> =
+            entry.siblings.extract_if(.., |old| seen.is_none_or(|seen| seen.covers(old))).collect();
+        let versioning = self.record.versioning();
+        if versioning == Versioning::Suspended
+            && let Some(null) = self.find(txn, key, &Entry::default(), Some(0))?
+        {
+            self.unarchive(txn, key, &null);
+            self.destroy(txn, &null)?;
+        }
+        for old in &replaced {
+            if old.is_null && versioning != Versioning::Enabled {
+                self.destroy(txn, old)?;
+            } else {
+                self.archive(txn, key, old);
+            }
+        }
+        Ok(replaced)
+    }
+
+    /// Gives a new value or delete marker its id and time. No value is older than one that it follows.
+    fn stamp(&self, txn: &mut Transaction, latest: Option<&Value>, value: Value) -> Value {
+        Value {
+            id: txn.new_id(),
+            is_null: self.record.versioning() != Versioning::Enabled,
+            modified_unix_ms: self.origin.unix_ms.max(latest.map_or(0, |latest| latest.modified_unix_ms)),
+            ..value
+        }
+    }
+
+    /// Makes `value` the newest of its key.
+    pub(super) fn store(
+        &self,
+        txn: &mut Transaction,
+        key: &str,
+        value: Value,
+        rule: &Rule,
+    ) -> Result<Stored, Stop> {
+        let mut entry = self.entry(txn, key)?;
+        if let Some(condition) = &rule.condition {
+            condition.check(entry.siblings.first()).map_err(|code| self.refuse(code, key))?;
+        }
+        let latest = self.find(txn, key, &entry, None)?;
+        let mut value = self.stamp(txn, latest.as_ref(), value);
+        self.replace(txn, key, &mut entry, rule)?;
+        if entry.siblings.len() >= SIBLINGS_MAX {
+            return Err(self.refuse(Code::TooManySiblings, key));
+        }
+        let node = self.origin.node;
+        let counter = self.count(txn, |counts| {
+            (counts.values, counts.bytes) = (counts.values + 1, counts.bytes + value.size_bytes);
+            *counts.counters.entry(node).and_modify(|last| *last += 1).or_insert(1)
+        })?;
+        value.dot = Some(Dot { node, counter });
+        entry.clock.insert(node, counter);
+        entry.siblings.insert(0, value.clone());
+        self.save(txn, key, &entry);
+        Ok(self.stored(value, entry))
+    }
+
+    pub(super) fn stored(&self, value: Value, entry: Entry) -> Stored {
+        Stored { value: Some(value), entry: Some(entry.brief()), versioning: self.record.versioning }
+    }
+
+    pub(super) fn check_attributes(&self, key: &str, attributes: Option<&Attributes>) -> Result<(), Refusal> {
+        self.check_key(key)?;
+        if attributes.is_some_and(|attributes| attributes.encoded_len() > ATTRIBUTES_BYTES_MAX) {
+            let reason = "its headers and tags take more than 24 KiB";
+            return Err(Refusal::because(Code::InvalidArgument, self.object_of(key), reason));
+        }
+        Ok(())
+    }
+
+    pub(super) fn put(&self, txn: &mut Transaction, put: &Put) -> Result<Stored, Stop> {
+        self.check_attributes(&put.key, put.attributes.as_ref())?;
+        let rule = put.rule.clone().unwrap_or_default();
+        let part = Part { number: 1, ..put.content.clone().unwrap_or_default() };
+        if part.size_bytes <= INLINE_BYTES_MAX as u64 && part.inline.len() as u64 != part.size_bytes {
+            return Err(
+                Refusal::because(Code::Internal, self.object_of(&put.key), "its data is not inline").into()
+            );
+        }
+        let (stored, is_new) = sessions::once(txn, rule.request, self.origin.unix_ms, |txn| {
+            let content = if part.size_bytes > 0 { txn.new_id() } else { 0 };
+            if content != 0 {
+                contents::put_part(txn, self.origin.session, content, &part)?;
+            }
+            let (etag, checksum, attributes) =
+                (part.etag.clone(), part.checksum.clone(), put.attributes.clone());
+            let value = Value {
+                size_bytes: part.size_bytes,
+                content,
+                etag,
+                checksum,
+                attributes,
+                ..Value::default()
+            };
+            self.store(txn, &put.key, value, &rule)
+        })?;
+        if !is_new {
+            space::take(txn, self.origin.session, &part.extents)?;
+            part.extents.iter().try_for_each(|extent| space::discard(txn, *extent))?;
+        }
+        Ok(stored)
+    }
+
+    pub(super) fn delete(&self, txn: &mut Transaction, delete: &Delete) -> Result<Deleted, Stop> {
+        if delete.deletions.len() > DELETIONS_MAX {
+            return Err(
+                Refusal::because(Code::Internal, self.object(), "a request has too many deletions").into()
+            );
+        }
+        let mut outcomes = Vec::new();
+        for deletion in &delete.deletions {
+            let request = deletion.rule.as_ref().map_or(0, |rule| rule.request);
+            // A deletion is refused before its first change, so the others can stay.
+            outcomes.push(
+                match sessions::once(txn, request, self.origin.unix_ms, |txn| self.delete_one(txn, deletion))
+                {
+                    Ok((outcome, _)) => outcome,
+                    Err(Stop::Refused(refusal)) => Outcome { refusal: Some(refusal), ..Outcome::default() },
+                    Err(failed) => return Err(failed),
+                },
+            );
+        }
+        Ok(Deleted { outcomes, versioning: self.record.versioning })
+    }
+
+    pub(super) fn delete_one(&self, txn: &mut Transaction, deletion: &Deletion) -> Result<Outcome, Stop> {
+        let (key, rule) = (deletion.key.as_str(), deletion.rule.clone().unwrap_or_default());
+        self.check_key(key)?;
+        let mut entry = self.entry(txn, key)?;
+        let named = self.find(txn, key, &entry, deletion.version)?;
+        if let (Some(condition), Some(_)) = (&rule.condition, &named) {
+            condition.check(named.as_ref()).map_err(|code| self.refuse(code, key))?;
+        }
+        let mut outcome = Outcome::default();
+        if deletion.version.is_none() || self.record.versioning() == Versioning::Off && named.is_some() {
+            outcome.removed = self.replace(txn, key, &mut entry, &rule)?.into_iter().next();
+            if self.record.versioning() != Versioning::Off {
+                let marker =
+                    self.stamp(txn, named.as_ref(), Value { is_delete_marker: true, ..Value::default() });
+                self.archive(txn, key, outcome.marker.insert(marker));
+            }
+        } else if let Some(value) = named {
+            if entry.siblings.pop_if(|current| current.id == value.id).is_none() {
+                self.unarchive(txn, key, &value);
+            }
+            self.destroy(txn, outcome.removed.insert(value))?;
+            let newest = self.version_below(txn, key, u64::MAX)?;
+            if let Some(newest) =
+                newest.filter(|newest| entry.siblings.is_empty() && !newest.is_delete_marker)
+            {
+                self.unarchive(txn, key, &newest);
+                let dot = newest.dot.unwrap_or_default();
+                entry.clock.entry(dot.node).or_insert(dot.counter);
+                entry.siblings.push(newest);
+            }
+        }
+        if outcome.removed.is_some() {
+            self.save(txn, key, &entry);
+        }
+        Ok(Outcome { removed: outcome.removed.map(Value::brief), entry: Some(entry.brief()), ..outcome })
+    }
+
+    fn missing(&self, key: &str, is_named: bool) -> Stop {
+        self.refuse(if is_named { Code::VersionNotFound } else { Code::ObjectNotFound }, key)
+    }
+
+    pub(super) fn look_up(&self, txn: &Transaction, wanted: &LookUp) -> Result<Found, Stop> {
+        let key = wanted.key.as_str();
+        self.check_key(key)?;
+        let entry = self.entry(txn, key)?;
+        let value = match &wanted.sibling {
+            Some(seen) => entry.siblings.iter().find(|value| seen.covers(value)).cloned(),
+            None => self.find(txn, key, &entry, wanted.version)?,
+        };
+        let value =
+            value.ok_or_else(|| self.missing(key, wanted.version.is_some() || wanted.sibling.is_some()))?;
+        let mut found = Found { versioning: self.record.versioning, entry: Some(entry), ..Found::default() };
+        if value.part_count > 0 {
+            found.parts = txn.get::<PartIndex>(&keys::index(value.content))?.unwrap_or_default().parts;
+        } else if wanted.with_content && value.content != 0 {
+            found.content = Some(contents::get_part(txn, &GetPart { content: value.content, number: 1 })?);
+        }
+        found.rules =
+            self.record.rules.iter().filter(|rule| expiry::selects(rule, key, &value)).cloned().collect();
+        Ok(Found { value: Some(value), ..found })
+    }
+
+    pub(super) fn set_tags(&self, txn: &mut Transaction, set: &SetTags) -> Result<Stored, Stop> {
+        let key = set.key.as_str();
+        self.check_key(key)?;
+        let mut entry = self.entry(txn, key)?;
+        let found = self.find(txn, key, &entry, set.version)?.filter(|value| !value.is_delete_marker);
+        let mut value = found.ok_or_else(|| self.missing(key, set.version.is_some()))?;
+        value.attributes.get_or_insert_default().tags.clone_from(&set.tags);
+        self.check_attributes(key, value.attributes.as_ref())?;
+        if let Some(current) = entry.siblings.first_mut().filter(|current| current.id == value.id) {
+            current.clone_from(&value);
+            self.save(txn, key, &entry);
+        } else {
+            self.archive(txn, key, &value);
+        }
+        Ok(self.stored(value, entry))
+    }
+}

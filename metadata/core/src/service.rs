@@ -1,0 +1,411 @@
+//! The service of one object store, under one appointment: takes events, and returns actions.
+//!
+//! A request is carried out at once, in memory. Only its answer waits.
+//!
+//! Invariants
+//! - An answer leaves when the log has every change that the request made or saw.
+//! - An answer leaves only if the request arrived within `LEASE` of a request to the volume that succeeded.
+//!   The volume refuses a fenced service, and a successor waits that long. So no answer is stale.
+//! - After a failed action the service is dropped. It never opens its volume again.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use xsan_protocol::error::Code;
+use xsan_protocol::mutation::Mutation;
+
+use crate::error::{Fault, Stop};
+use crate::limits::{CHECKPOINT_INTERVAL, LEASE, TAKEOVER_WAIT, TICK};
+use crate::log::{Log, Piece, Ring};
+use crate::objects::expiry::Sweep;
+use crate::objects::{self, Origin};
+use crate::proto::allocate::Purpose;
+use crate::proto::reply::Body as Answer;
+use crate::proto::request::Body as Asked;
+use crate::proto::{self, Done, Extents, Opened, Refusal, Release, Reply, Request};
+use crate::sessions::{self, Sessions};
+use crate::tables::{Base, Changes, Tables, Transaction};
+use crate::{contents, space};
+
+/// Interval of the search for expired objects.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
+/// Interval of the search for garbage, and for results that can be forgotten.
+const RECLAIM_INTERVAL: Duration = Duration::from_millis(500);
+/// Pause between two steps of long background work.
+const STEP_PAUSE: Duration = Duration::from_millis(5);
+/// A longer time between two ticks, or before an answer, means that the process or its volume has stalled.
+const PAUSE_MIN: Duration = Duration::from_secs(2);
+
+/// The time of an event.
+#[derive(Clone, Copy, Debug)]
+pub struct Now {
+    /// From a clock that never stops or jumps.
+    pub boot: Duration,
+    /// From the wall clock, for the times of objects.
+    pub unix_ms: u64,
+}
+
+/// Work for the driver of a service. `C` identifies a caller.
+#[derive(Debug)]
+pub enum Action<C> {
+    /// Send this reply.
+    Answer(C, Reply),
+    /// Write these pieces of the log's ring to stable media, then call `on_logged`.
+    Log(Vec<Piece>),
+    /// Read from the volume, then call `on_probed`.
+    Probe,
+    /// Commit these changes to the database, on stable media. Then call `on_checkpoint`.
+    Checkpoint(Arc<Changes>),
+    /// End the node's attachment of the data volume, then call `on_fenced`.
+    Fence {
+        /// The session that has ended.
+        session: u64,
+        /// The node of its gateway.
+        node: u32,
+    },
+    /// Let a gateway ask for extents to zero.
+    Zero,
+}
+
+struct Waiting<C> {
+    caller: C,
+    answer: Answer,
+    position: u64,
+    arrived: Duration,
+}
+
+/// The state of a running service.
+pub struct Service<C> {
+    tables: Tables,
+    log: Log,
+    sessions: Sessions,
+    actions: Vec<Action<C>>,
+    serves_from: Duration,
+    /// Requests that have arrived before `serves_from`.
+    early: VecDeque<(C, Request)>,
+    waiting: Vec<Waiting<C>>,
+    lease_end: Duration,
+    /// The times at which the write and the probe in flight were sent.
+    log_sent: Duration,
+    probe_sent: Option<Duration>,
+    /// The time of the last checkpoint, and its place in the log.
+    checkpoint: (Duration, u64),
+    is_full: bool,
+    last_tick: Duration,
+    reclaim: (Duration, contents::Cursor),
+    sweep: (Duration, Sweep),
+    /// The rules have changed since the sweep began.
+    sweeps_again: bool,
+}
+
+impl<C> Service<C> {
+    /// Takes over a store. The caller has read `base` and the `content` of the ring after the predecessor was fenced.
+    pub fn recover(base: Box<dyn Base>, ring: Ring, content: &[u8], now: Now) -> Result<Self, Fault> {
+        let (mut tables, checkpoint) = Tables::open(base)?;
+        let (log, rewrite) = Log::replay(ring, content, checkpoint, |transaction| tables.apply(transaction))?;
+        let now = now.boot;
+        let serves_from = if Mutation::PredecessorIgnored.is_on() { now } else { now + TAKEOVER_WAIT };
+        Ok(Self {
+            sessions: Sessions::load(&tables.begin(), now)?,
+            tables,
+            log,
+            actions: rewrite.into_iter().map(Action::Log).collect(),
+            serves_from,
+            early: VecDeque::new(),
+            waiting: Vec::new(),
+            lease_end: Duration::ZERO,
+            log_sent: now,
+            probe_sent: None,
+            checkpoint: (now, checkpoint.log_offset),
+            is_full: false,
+            last_tick: now,
+            reclaim: (serves_from, contents::Cursor::default()),
+            sweep: (serves_from, Sweep::default()),
+            sweeps_again: false,
+        })
+    }
+
+    /// While the database cannot grow, only requests that need no further space are accepted.
+    pub const fn set_full(&mut self, is_full: bool) {
+        self.is_full = is_full;
+    }
+
+    /// Carries out a request. `now` must have been read after its arrival.
+    pub fn on_request(&mut self, now: Now, caller: C, request: Request) -> Result<(), Fault> {
+        if now.boot < self.serves_from {
+            self.early.push_back((caller, request));
+            return Ok(());
+        }
+        let mut txn = self.tables.begin();
+        let room = if self.is_full { Room::Full } else { Room::Free };
+        let room = if self.log.is_overloaded() { Room::Overloaded } else { room };
+        let bytes_max = self.log.change_bytes_max();
+        let answer = execute(&mut txn, &mut self.sessions, now, room, bytes_max, &request)?;
+        let (changes, mut position) = txn.finish();
+        match changes {
+            Some(changes) => self.commit(changes),
+            // The end of the session may not be in the log yet.
+            None if matches!(&answer, Answer::Refusal(refusal) if refusal.reason() == Code::SessionEnded) => {
+                position = self.tables.position();
+            }
+            None => {}
+        }
+        if matches!(request.body, Some(Asked::Configure(_) | Asked::CloseBucket(_))) {
+            (self.sweep.0, self.sweeps_again) = (self.sweep.0.min(now.boot + TICK), true);
+        }
+        self.waiting.push(Waiting { caller, answer, position, arrived: now.boot });
+        Ok(())
+    }
+
+    fn commit(&mut self, changes: proto::Transaction) {
+        self.tables.apply(&changes);
+        self.log.append(changes);
+    }
+
+    fn change<T>(
+        &mut self,
+        work: impl FnOnce(&mut Transaction, &mut Sessions) -> Result<T, Fault>,
+    ) -> Result<T, Fault> {
+        let mut txn = self.tables.begin();
+        let result = work(&mut txn, &mut self.sessions)?;
+        if let (Some(changes), _) = txn.finish() {
+            self.commit(changes);
+        }
+        Ok(result)
+    }
+
+    /// The last `Action::Log` has succeeded.
+    pub fn on_logged(&mut self) {
+        self.log.on_written();
+        self.lease_end = self.lease_end.max(self.log_sent + LEASE);
+    }
+
+    /// The last `Action::Probe` has succeeded.
+    pub fn on_probed(&mut self) {
+        self.lease_end = self.lease_end.max(self.probe_sent.take().expect("a probe is in flight") + LEASE);
+    }
+
+    /// The last `Action::Checkpoint` has succeeded, and `base` shows it.
+    pub fn on_checkpoint(&mut self, base: Box<dyn Base>) {
+        self.tables.on_checkpoint(base);
+        self.log.free(self.checkpoint.1);
+    }
+
+    /// An `Action::Fence` has succeeded.
+    pub fn on_fenced(&mut self, session: u64) -> Result<(), Fault> {
+        self.change(|txn, sessions| sessions.remove(txn, session))
+    }
+
+    /// The latest time for the next call of `turn`.
+    pub fn next_turn(&self) -> Duration {
+        (self.last_tick + RECLAIM_INTERVAL).min(self.reclaim.0).min(self.sweep.0)
+    }
+
+    /// Does the work that is due, and returns all actions. The driver calls it after each batch of events.
+    pub fn turn(&mut self, now: Now) -> Result<Vec<Action<C>>, Fault> {
+        if now.boot >= self.next_turn() {
+            self.tick(now)?;
+        }
+        while let Some((caller, request)) = self.early.pop_front_if(|_| now.boot >= self.serves_from) {
+            self.on_request(now, caller, request)?;
+        }
+        for (session, node) in self.sessions.fences(self.log.position()) {
+            if Mutation::SessionUnfenced.is_on() {
+                self.on_fenced(session)?;
+            } else {
+                self.actions.push(Action::Fence { session, node });
+            }
+        }
+        self.maybe_checkpoint(now.boot);
+        if let Some(pieces) = self.log.next_write() {
+            self.log_sent = now.boot;
+            self.actions.push(Action::Log(pieces));
+        }
+        self.answer(now.boot);
+        Ok(std::mem::take(&mut self.actions))
+    }
+
+    fn maybe_checkpoint(&mut self, now: Duration) {
+        let is_due =
+            self.log.is_crowded() || self.log.is_needed() && now >= self.checkpoint.0 + CHECKPOINT_INTERVAL;
+        if is_due && !self.tables.is_frozen() {
+            self.checkpoint = (now, self.log.end());
+            self.actions.push(Action::Checkpoint(self.tables.freeze(self.log.end())));
+            if Mutation::LogFreedEarly.is_on() {
+                self.log.free(self.log.end());
+            }
+        }
+    }
+
+    fn answer(&mut self, now: Duration) {
+        let (logged, lease_end) = (self.log.position(), self.lease_end);
+        let is_logged = |one: &Waiting<C>| one.position <= logged || Mutation::AnsweredUnlogged.is_on();
+        let is_leased = |one: &Waiting<C>| one.arrived < lease_end || Mutation::ServiceLeaseIgnored.is_on();
+        for one in self.waiting.extract_if(.., |one| is_logged(one) && is_leased(one)) {
+            self.actions.push(Action::Answer(one.caller, Reply { position: logged, body: Some(one.answer) }));
+        }
+        if self.probe_sent.is_none() && !self.log.is_writing() && self.waiting.iter().any(is_logged) {
+            self.probe_sent = Some(now);
+            self.actions.push(Action::Probe);
+        }
+    }
+
+    fn tick(&mut self, now: Now) -> Result<(), Fault> {
+        // A gateway sends its next beat only after the answer to the last one.
+        let oldest = self.waiting.first().map_or(self.last_tick, |one| one.arrived.min(self.last_tick));
+        self.last_tick = now.boot;
+        if now.boot.saturating_sub(oldest) >= PAUSE_MIN {
+            self.sessions.on_pause(now.boot);
+        }
+        self.change(|txn, sessions| {
+            sessions.end_silent(txn, now.boot);
+            Ok(())
+        })?;
+        if self.log.is_overloaded() {
+            (self.reclaim.0, self.sweep.0) =
+                (self.reclaim.0.max(now.boot + TICK), self.sweep.0.max(now.boot + TICK));
+        }
+        if now.boot >= self.reclaim.0 {
+            let at = self.reclaim.1;
+            let (next, has_dirty) = self.change(|txn, sessions| {
+                sessions::forget_repeats(txn, now.unix_ms)?;
+                let next =
+                    contents::reclaim(txn, at, |content, position| sessions.is_unread(content, position))?;
+                Ok((next, space::has_dirty(txn)?))
+            })?;
+            let pause = if next.is_some() { STEP_PAUSE } else { RECLAIM_INTERVAL };
+            self.reclaim = (now.boot + pause, next.unwrap_or_default());
+            self.actions.extend(has_dirty.then_some(Action::Zero));
+        }
+        if now.boot >= self.sweep.0 {
+            let sweep = std::mem::take(&mut self.sweep.1);
+            let next = self.change(|txn, _| match sweep.step(txn, now.unix_ms) {
+                Ok(next) => Ok(next),
+                Err(Stop::Failed(fault)) => Err(fault),
+                Err(Stop::Refused(_)) => Err(Fault::Record { kind: 'o' }),
+            })?;
+            let goes_on = next.is_some() || std::mem::take(&mut self.sweeps_again);
+            self.sweep =
+                (now.boot + if goes_on { STEP_PAUSE } else { SWEEP_INTERVAL }, next.unwrap_or_default());
+        }
+        Ok(())
+    }
+}
+
+/// The changes that the service can take now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Room {
+    Free,
+    /// Only those that need no further space.
+    Full,
+    /// None. The gateway sends them again.
+    Overloaded,
+}
+
+/// Carries out a request, unless it has acted before. A refused one changes only its result and its extents.
+fn execute(
+    txn: &mut Transaction,
+    sessions: &mut Sessions,
+    now: Now,
+    room: Room,
+    bytes_max: usize,
+    request: &Request,
+) -> Result<Answer, Fault> {
+    let Some(asked) = &request.body else {
+        return Ok(Answer::Refusal(Refusal::new(Code::Unsupported, "request")));
+    };
+    if let Asked::OpenSession(open) = asked {
+        return Ok(Answer::Opened(Opened { session: sessions.open(txn, open.node, now.boot) }));
+    }
+    let origin = match sessions.hear(request.session, now.boot) {
+        Ok(node) => Origin { session: request.session, node, unix_ms: now.unix_ms },
+        Err(refusal) => return Ok(Answer::Refusal(refusal)),
+    };
+    if asked.needs_number() {
+        if let Some(earlier) = sessions::earlier_result(txn, request)? {
+            return Ok(earlier);
+        } else if room == Room::Overloaded {
+            return Ok(Answer::Refusal(Refusal::new(Code::Busy, "object store")));
+        }
+    }
+    let result = dispatch(txn, sessions, origin, room, request, asked).and_then(|answer| {
+        // The log also gets the answer.
+        if asked.needs_number() && txn.bytes() + answer.encoded_len() > bytes_max {
+            return Err(
+                Refusal::because(Code::InvalidArgument, "request", "it changes too much at once").into()
+            );
+        }
+        Ok(answer)
+    });
+    let answer = match result {
+        Ok(answer) => answer,
+        Err(Stop::Failed(fault)) => return Err(fault),
+        Err(Stop::Refused(refusal)) => {
+            txn.roll_back();
+            let release = Release { dirty: asked.extents().to_vec(), zeroed: Vec::new() };
+            match space::release(txn, origin.session, &release) {
+                Ok(()) => {}
+                Err(Stop::Refused(_)) => txn.roll_back(),
+                Err(Stop::Failed(fault)) => return Err(fault),
+            }
+            Answer::Refusal(refusal)
+        }
+    };
+    if asked.needs_number() {
+        sessions::keep_result(txn, request, &answer)?;
+    }
+    Ok(answer)
+}
+
+fn dispatch(
+    txn: &mut Transaction,
+    sessions: &mut Sessions,
+    origin: Origin,
+    room: Room,
+    request: &Request,
+    asked: &Asked,
+) -> Result<Answer, Stop> {
+    let bucket = request.bucket.clone().unwrap_or_default();
+    match asked {
+        _ if room == Room::Full && asked.needs_space() => {
+            let object = format!("bucket {}", bucket.name);
+            return Err(Refusal::because(
+                Code::StorageFull,
+                object,
+                "the cluster has no space for more objects",
+            )
+            .into());
+        }
+        Asked::Beat(beat) => sessions.on_beat(origin.session, beat.clone()),
+        Asked::CloseSession(_) => sessions.remove(txn, origin.session)?,
+        Asked::Release(release) => space::release(txn, origin.session, release)?,
+        Asked::Allocate(wanted) => {
+            return Ok(Answer::Extents(Extents { extents: space::allocate(txn, origin.session, wanted)? }));
+        }
+        Asked::GetPart(wanted) => return contents::get_part(txn, wanted).map(Answer::Part),
+        _ => return objects::execute(txn, &bucket, origin, asked),
+    }
+    Ok(Answer::Done(Done {}))
+}
+
+impl Asked {
+    /// The extents that the request hands over to the service.
+    fn extents(&self) -> &[proto::Extent] {
+        let part = match self {
+            Self::Put(put) => put.content.as_ref(),
+            Self::PutPart(put) => put.part.as_ref(),
+            _ => None,
+        };
+        part.map_or(&[], |part| &part.extents)
+    }
+
+    fn needs_space(&self) -> bool {
+        match self {
+            Self::Allocate(wanted) => wanted.purpose() != Purpose::Zeroing,
+            Self::SetTags(set) => !set.tags.is_empty(),
+            Self::Put(_) | Self::PutPart(_) | Self::BeginUpload(_) => true,
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! Sessions of gateways, and the results that make a repeated change act once.
+//!
+//! A silent session ends in steps
+//! 1. The log says that it is ending. From then on, all its requests are refused.
+//! 2. The control plane fences its node's attachment of the data volume.
+//! 3. Its extents become dirty, and its pins end.
+//!
+//! A gateway has its session confirmed after each open of the data volume. So none of its I/O follows step 2.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use xsan_protocol::error::Code;
+use xsan_protocol::mutation::Mutation;
+
+use crate::error::{Fault, Stop};
+use crate::keys::{self, REPEATS_BY_AGE, SESSIONS};
+use crate::limits::{REPEAT_WINDOW, SESSION_SILENT_MAX};
+use crate::proto::{self, Beat, Refusal, Reply, Request, reply};
+use crate::space;
+use crate::tables::Transaction;
+
+/// Most results of clients that one transaction forgets.
+const FORGOTTEN_MAX: usize = 4096;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Live,
+    /// The log has that it is ending from this position on.
+    Ending(u64),
+    Fencing,
+}
+
+#[derive(Debug)]
+struct Session {
+    node: u32,
+    stage: Stage,
+    heard: Duration,
+    /// From its last beat to this service.
+    confirmed: u64,
+    pinned: BTreeSet<u64>,
+}
+
+/// The sessions of the database, with the facts that only this service knows.
+#[derive(Debug, Default)]
+pub struct Sessions(BTreeMap<u64, Session>);
+
+pub fn ended(session: u64) -> Refusal {
+    Refusal::new(Code::SessionEnded, format!("session {session}"))
+}
+
+impl Sessions {
+    /// Each session gets the whole time for its first request to this service.
+    pub fn load(txn: &Transaction, now: Duration) -> Result<Self, Fault> {
+        let (mut sessions, mut from) = (Self::default(), Vec::new());
+        while let Some((key, record)) = txn.first::<proto::Session>(SESSIONS, &from)? {
+            let stage = if record.is_ending { Stage::Ending(txn.position() - 1) } else { Stage::Live };
+            sessions.add(keys::last_number(&key), record.node, stage, now);
+            from = keys::behind(&key);
+        }
+        Ok(sessions)
+    }
+
+    fn add(&mut self, id: u64, node: u32, stage: Stage, now: Duration) {
+        self.0.insert(id, Session { node, stage, heard: now, confirmed: 0, pinned: BTreeSet::new() });
+    }
+
+    pub fn open(&mut self, txn: &mut Transaction, node: u32, now: Duration) -> u64 {
+        let id = txn.new_id();
+        txn.put(keys::with(SESSIONS, id), &proto::Session { node, is_ending: false });
+        self.add(id, node, Stage::Live, now);
+        id
+    }
+
+    /// Records a request of a live session, and returns its node.
+    pub fn hear(&mut self, id: u64, now: Duration) -> Result<u32, Refusal> {
+        let session =
+            self.0.get_mut(&id).filter(|session| session.stage == Stage::Live).ok_or_else(|| ended(id))?;
+        session.heard = now;
+        Ok(session.node)
+    }
+
+    pub fn on_beat(&mut self, id: u64, beat: Beat) {
+        // An older beat may arrive later. Its pins still belong to its position.
+        if let Some(session) = self.0.get_mut(&id) {
+            (session.confirmed, session.pinned) = (beat.position, beat.pinned.into_iter().collect());
+        }
+    }
+
+    /// Whether no gateway can read a content that was deleted at this position.
+    pub fn is_unread(&self, content: u64, position: u64) -> bool {
+        let is_done = |session: &Session| session.confirmed >= position && !session.pinned.contains(&content);
+        self.0.values().all(is_done) || Mutation::ReadersIgnored.is_on()
+    }
+
+    /// The service has not run or not answered for a while, so the silence of sessions means nothing.
+    pub fn on_pause(&mut self, now: Duration) {
+        self.0.values_mut().for_each(|session| session.heard = now);
+    }
+
+    /// Step 1.
+    pub fn end_silent(&mut self, txn: &mut Transaction, now: Duration) {
+        for (id, session) in &mut self.0 {
+            if session.stage == Stage::Live && now.saturating_sub(session.heard) >= SESSION_SILENT_MAX {
+                txn.put(keys::with(SESSIONS, *id), &proto::Session { node: session.node, is_ending: true });
+                session.stage = Stage::Ending(txn.position());
+            }
+        }
+    }
+
+    /// Step 2. Returns the sessions to fence now, each with its node.
+    pub fn fences(&mut self, logged: u64) -> Vec<(u64, u32)> {
+        let is_due =
+            |session: &Session| matches!(session.stage, Stage::Ending(position) if position <= logged);
+        let due = self.0.iter_mut().filter(|(_, session)| is_due(session));
+        due.map(|(id, session)| {
+            session.stage = Stage::Fencing;
+            (*id, session.node)
+        })
+        .collect()
+    }
+
+    /// Step 3, and the end of a session that its gateway closes.
+    pub fn remove(&mut self, txn: &mut Transaction, id: u64) -> Result<(), Fault> {
+        space::release_all(txn, id)?;
+        forget_results(txn, id, 0, u64::MAX)?;
+        txn.delete(keys::done_below(id));
+        txn.delete(keys::with(SESSIONS, id));
+        self.0.remove(&id);
+        Ok(())
+    }
+}
+
+fn forget_results(txn: &mut Transaction, session: u64, from: u64, below: u64) -> Result<(), Fault> {
+    let results = keys::results(session);
+    let mut from = keys::with(&results, from);
+    while let Some(key) = txn.first_key(&results, &from)?.filter(|key| keys::last_number(key) < below) {
+        from = keys::behind(&key);
+        txn.delete(key);
+    }
+    Ok(())
+}
+
+/// Returns the result of a change that has acted before.
+pub fn earlier_result(txn: &Transaction, request: &Request) -> Result<Option<reply::Body>, Fault> {
+    if Mutation::RepetitionActsAgain.is_on() {
+        return Ok(None);
+    }
+    if request.number < txn.number(&keys::done_below(request.session))?.unwrap_or(1) {
+        let object = format!("request {} of session {}", request.number, request.session);
+        return Ok(Some(reply::Body::Refusal(Refusal::because(Code::Internal, object, "it has ended"))));
+    }
+    let reply = txn.get::<Reply>(&keys::with(&keys::results(request.session), request.number))?;
+    Ok(reply.and_then(|reply| reply.body))
+}
+
+/// Keeps the result of a change, and forgets those that the gateway has received.
+pub fn keep_result(txn: &mut Transaction, request: &Request, body: &reply::Body) -> Result<(), Fault> {
+    let session = request.session;
+    let known = txn.number(&keys::done_below(session))?.unwrap_or(1);
+    if request.done_below > known {
+        forget_results(txn, session, known, request.done_below)?;
+        txn.put_number(keys::done_below(session), request.done_below);
+    }
+    txn.put(
+        keys::with(&keys::results(session), request.number),
+        &Reply { position: 0, body: Some(body.clone()) },
+    );
+    Ok(())
+}
+
+/// The result of a change that a client may repeat.
+pub trait Repeatable: prost::Message + Default {
+    /// Is part of the key. Clients choose the request ids, and may use one for both kinds.
+    const KIND: u8;
+}
+
+impl Repeatable for proto::Stored {
+    const KIND: u8 = b'p';
+}
+
+impl Repeatable for proto::deleted::Outcome {
+    const KIND: u8 = b'd';
+}
+
+/// Makes a change, unless a client has sent it before, through any node. Returns its first result, and whether it is new.
+pub fn once<M: Repeatable>(
+    txn: &mut Transaction,
+    request: u64,
+    unix_ms: u64,
+    change: impl FnOnce(&mut Transaction) -> Result<M, Stop>,
+) -> Result<(M, bool), Stop> {
+    if request == 0 {
+        return Ok((change(txn)?, true));
+    }
+    let key = keys::repeat(M::KIND, request);
+    if let Some(earlier) = txn.get(&key)? {
+        return Ok((earlier, false));
+    }
+    let result = change(txn)?;
+    txn.put_number(keys::repeat_by_age(unix_ms, &key), unix_ms);
+    txn.put(key, &result);
+    Ok((result, true))
+}
+
+/// Forgets the results that no client asks for any more.
+pub fn forget_repeats(txn: &mut Transaction, unix_ms: u64) -> Result<(), Fault> {
+    let mut from = Vec::new();
+    for _ in 0..FORGOTTEN_MAX {
+        let is_old =
+            |(_, made): &(_, proto::Number)| made.value + REPEAT_WINDOW.as_millis() as u64 <= unix_ms;
+        let Some((key, _)) = txn.first(REPEATS_BY_AGE, &from)?.filter(is_old) else { break };
+        from = keys::behind(&key);
+        txn.delete(keys::repeat_in(&key));
+        txn.delete(key);
+    }
+    Ok(())
+}

@@ -1,0 +1,127 @@
+//! Requests at and beyond the limits, malformed ones, and those to a full store.
+
+use xsan_meta_core::limits::{ATTRIBUTES_BYTES_MAX, DELETIONS_MAX, PAGE, PART_BYTES_MAX};
+use xsan_meta_core::proto::allocate::Purpose;
+use xsan_meta_core::proto::{
+    Allocate, Attributes, Delete, Deletion, Extent, LookUp, Part, Put, Release, Request, Rule, Seen,
+};
+use xsan_protocol::error::Code;
+use xsan_protocol::limits::{KEY_BYTES_MAX, OBJECT_BYTES_MAX, SIBLINGS_MAX};
+
+use crate::harness::{Store, put_of};
+
+fn with_header(put: Put, bytes: usize) -> Put {
+    let headers = [("x".to_owned(), "y".repeat(bytes))].into();
+    Put { attributes: Some(Attributes { headers, ..Attributes::default() }), ..put }
+}
+
+fn seeing(seen: Seen, text: &str) -> Put {
+    Put { rule: Some(Rule { seen: Some(seen), ..Rule::default() }), ..put_of("a", text) }
+}
+
+#[test]
+fn keys_and_attributes_have_limits() {
+    let mut store = Store::new();
+    let longest = "ä".repeat(KEY_BYTES_MAX / 2);
+    store.call(with_header(put_of(&longest, "1"), ATTRIBUTES_BYTES_MAX - 20)).unwrap();
+    for put in [
+        put_of("", "2"),
+        put_of(&format!("{longest}a"), "2"),
+        with_header(put_of(&longest, "2"), ATTRIBUTES_BYTES_MAX),
+    ] {
+        assert_eq!(store.call(put), Err(Code::InvalidArgument));
+    }
+    assert_eq!(store.versions(), [format!("{longest}=1")]);
+}
+
+#[test]
+fn a_key_has_at_most_64_siblings() {
+    let mut store = Store::with_siblings();
+    (0..SIBLINGS_MAX)
+        .for_each(|number| drop(store.call(seeing(Seen::default(), &number.to_string())).unwrap()));
+    assert_eq!(store.call(seeing(Seen::default(), "x")), Err(Code::TooManySiblings));
+    let entry = store.call(LookUp { key: "a".into(), ..LookUp::default() }).unwrap().entry.unwrap();
+    let one = store.call(seeing(entry.version_of(&entry.siblings[9]), "one")).unwrap();
+    assert_eq!(one.entry.unwrap().siblings.len(), SIBLINGS_MAX);
+    store.call(seeing(entry.version(), "all")).unwrap();
+    assert_eq!(store.counts(), (2, 6, 0));
+    for future in ["1:67", "2:1", "+1:67"] {
+        assert_eq!(store.call(seeing(Seen::parse([future]).unwrap(), "x")), Err(Code::InvalidArgument));
+    }
+}
+
+#[test]
+fn a_batch_of_deletions_reports_each_one() {
+    let mut store = Store::new();
+    store.put("a", "1");
+    let deletion = |key: &str| Deletion { key: key.to_owned(), ..Deletion::default() };
+    assert!(store.call(Delete { deletions: vec![deletion("a"); DELETIONS_MAX + 1] }).is_err());
+    let outcomes = store.call(Delete { deletions: ["", "a", "a"].map(deletion).into() }).unwrap().outcomes;
+    let results: Vec<_> = outcomes.iter().map(|one| (one.refusal.is_some(), one.removed.is_some())).collect();
+    assert_eq!(results, [(true, false), (false, true), (false, false)]);
+}
+
+#[test]
+fn parts_and_objects_have_a_largest_size() {
+    let mut store = Store::new();
+    let upload = store.begin("a");
+    assert!(store.put_part("a", upload, 1, PART_BYTES_MAX + 1).is_err());
+    let numbers: Vec<u32> = (1..=(OBJECT_BYTES_MAX / PART_BYTES_MAX) as u32 + 1).collect();
+    numbers.iter().for_each(|number| store.put_part("a", upload, *number, PART_BYTES_MAX).unwrap());
+    assert_eq!(store.complete("a", upload, &numbers), Err(Code::ObjectTooLarge));
+    assert_eq!(
+        store.complete("a", upload, &numbers[1..]).unwrap().value.unwrap().size_bytes,
+        OBJECT_BYTES_MAX
+    );
+}
+
+#[test]
+fn a_session_hands_over_only_whole_pages_of_its_own() {
+    let mut store = Store::new();
+    let own = store.part(1, 4 * PAGE);
+    let extent = |offset, length| Extent { offset, length };
+    let wrong = [
+        vec![extent(PAGE, 4 * PAGE)],
+        vec![extent(0, 2 * PAGE); 2],
+        vec![extent(0, 2 * PAGE - 1), extent(2 * PAGE - 1, 2 * PAGE + 1)],
+        vec![extent(u64::MAX - PAGE + 1, 4 * PAGE)],
+    ];
+    for extents in wrong {
+        let release = Release { zeroed: extents.clone(), dirty: Vec::new() };
+        assert_eq!(store.call(release), Err(Code::Internal), "{extents:?}");
+        let put = Put { content: Some(Part { extents, ..own.clone() }), ..put_of("a", "") };
+        assert_eq!(store.call(put), Err(Code::Internal));
+    }
+    store.call(Put { content: Some(own), ..put_of("a", "") }).unwrap();
+    assert_eq!(store.send::<Put>(Request::default()), Err(Code::Unsupported));
+}
+
+#[test]
+fn a_full_store_still_reads_deletes_and_zeroes() {
+    let mut store = Store::new();
+    let [first, second] = [(); 2].map(|()| Some(store.part(1, 1 << 20)));
+    store.call(Put { content: first, ..put_of("a", "") }).unwrap();
+    store.service.set_full(true);
+    assert_eq!(store.call(Put { content: second, ..put_of("b", "") }), Err(Code::StorageFull));
+    assert_eq!(store.call(Allocate { purpose: Purpose::Large.into(), bytes: 1 }), Err(Code::StorageFull));
+    assert_eq!(store.get("a", None).unwrap(), "part-1");
+    assert!(store.delete("a", None).removed.is_some());
+    assert_eq!(store.take_dirty(), 2 << 20);
+}
+
+/// The service refused such a change without a record. It lost the extents, and a late copy of the request could act.
+#[test]
+fn a_change_that_is_too_large_for_the_log_is_refused_for_good() {
+    let mut store = Store::with_ring(64 << 10);
+    store.bucket.keeps_siblings = true;
+    let sibling = || with_header(seeing(Seen::default(), "1"), 12 << 10);
+    store.call(sibling()).unwrap();
+    let content = Some(store.part(1, 1 << 20));
+    let large = store.request(Put { content, ..sibling() });
+    assert_eq!(store.send::<Put>(large.clone()), Err(Code::InvalidArgument));
+    let deletion =
+        store.request(Delete { deletions: vec![Deletion { key: "a".into(), ..Deletion::default() }] });
+    store.send::<Delete>(Request { done_below: large.number, ..deletion }).unwrap();
+    assert_eq!(store.send::<Put>(large), Err(Code::InvalidArgument));
+    assert_eq!(store.take_dirty(), 1 << 20);
+}

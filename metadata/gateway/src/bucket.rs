@@ -1,0 +1,128 @@
+//! The calls about one bucket. `service.proto` describes their fields.
+//!
+//! Each call waits through a takeover of the service, and acts once.
+//! A change that fails with 5 `Timeout` may or may not have been made. All other errors mean that it was not.
+
+use std::sync::Arc;
+
+use xsan_meta_core::Call;
+use xsan_meta_core::proto::{
+    Attributes, BucketName, CloseBucket, LookUp, Put, PutPart, Refusal, Rule, Stored,
+};
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::{self, Conflicts};
+
+use crate::session::{Session, Store};
+use crate::{Content, Reader, Result, Writer};
+
+/// A bucket of the catalog.
+#[derive(Clone)]
+pub struct Bucket {
+    store: Arc<Store>,
+    /// Its name, creator and rule for conflicts.
+    pub record: proto::Bucket,
+}
+
+impl Bucket {
+    pub(crate) const fn new(store: Arc<Store>, record: proto::Bucket) -> Self {
+        Self { store, record }
+    }
+
+    fn object(&self) -> String {
+        format!("bucket {}", self.record.name)
+    }
+
+    /// Sends a call that moves no data, such as `LookUp`, `List`, `Delete`, `CompleteUpload` or `Configure`.
+    pub async fn call<C: Call>(&self, call: C) -> Result<C::Output> {
+        loop {
+            match self.call_in(&self.store.session().await?, call.clone()).await {
+                Err(refusal) if refusal.reason() == Code::SessionEnded => {}
+                result => return result,
+            }
+        }
+    }
+
+    async fn call_in<C: Call>(&self, session: &Arc<Session>, call: C) -> Result<C::Output> {
+        self.check_room(session)?;
+        self.send(session, call).await
+    }
+
+    fn check_room(&self, session: &Session) -> Result<()> {
+        if session.is_crowded() { Err(Refusal::new(Code::Busy, self.object())) } else { Ok(()) }
+    }
+
+    async fn send<C: Call>(&self, session: &Arc<Session>, call: C) -> Result<C::Output> {
+        let proto::Bucket { id, name, .. } = self.record.clone();
+        let keeps_siblings = self.record.conflicts() == Conflicts::Vector;
+        match session.call(Some(BucketName { id, name, keeps_siblings }), call).await {
+            // The gateway that closed the bucket may have died before it changed the catalog.
+            Err(refusal) if refusal.reason() == Code::BucketNotFound => {
+                match self.store.router.link.remove_bucket(id).await?.bucket(&self.record.name) {
+                    Some(_) => Err(Refusal::because(
+                        Code::Busy,
+                        self.object(),
+                        "it was just deleted and created again",
+                    )),
+                    None => Err(Refusal::new(Code::BucketNotFound, self.object())),
+                }
+            }
+            result => result,
+        }
+    }
+
+    /// Begins the content of a value or part. `expected_bytes` only guides the allocation of space.
+    pub fn writer(&self, expected_bytes: Option<u64>) -> Writer {
+        Writer::new(Arc::clone(&self.store), self.object(), expected_bytes)
+    }
+
+    /// Stores a value. The content must come from a writer of this bucket.
+    pub async fn put(
+        &self,
+        key: String,
+        attributes: Attributes,
+        rule: Rule,
+        content: Content,
+    ) -> Result<Stored> {
+        let (attributes, rule) = (Some(attributes), Some(rule));
+        self.hand_over(&content, 1, |part| Put { key, attributes, rule, content: Some(part) }).await
+    }
+
+    /// Stores a part of an upload, and replaces an earlier one with this number.
+    pub async fn put_part(&self, key: String, upload: u64, number: u32, content: Content) -> Result<()> {
+        self.hand_over(&content, number, |part| PutPart { key, upload, part: Some(part) }).await.map(drop)
+    }
+
+    async fn hand_over<C: Call>(
+        &self,
+        content: &Content,
+        number: u32,
+        call: impl FnOnce(xsan_meta_core::proto::Part) -> C,
+    ) -> Result<C::Output> {
+        let Some(reservation) = &content.reservation else {
+            return self.call(call(content.take_part(number))).await;
+        };
+        self.check_room(&reservation.session)?;
+        self.send(&reservation.session, call(content.take_part(number))).await
+    }
+
+    /// Looks a value up, and keeps its data readable. The value may be a delete marker, which has no data.
+    pub async fn open(&self, wanted: LookUp) -> Result<Reader> {
+        let wanted = LookUp { with_content: true, ..wanted };
+        loop {
+            let pin = self.store.session().await?.pin();
+            match self.call_in(&pin.session, wanted.clone()).await {
+                Err(refusal) if refusal.reason() == Code::SessionEnded => {}
+                found => return Ok(Reader::new(found?, pin)),
+            }
+        }
+    }
+
+    /// Deletes the bucket, with its unfinished uploads.
+    ///
+    /// # Errors
+    /// 352 `BucketNotEmpty`.
+    pub async fn delete(&self) -> Result<()> {
+        self.call(CloseBucket {}).await?;
+        self.store.router.link.remove_bucket(self.record.id).await.map(drop)
+    }
+}

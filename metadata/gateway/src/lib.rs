@@ -1,0 +1,120 @@
+//! The gateway of a node: reads and writes the objects of all buckets, for the S3 server and for the SDK's service.
+//!
+//! Names go to the service of the bucket's store, on whichever node it runs. Data goes to this node's data process.
+//!
+//! - `link` talks to the control process, and keeps the catalog.
+//! - `route` brings a request to the present service, across takeovers.
+//! - `session` is this process's standing with one service: its requests, pins, extents and data volume.
+//! - `bucket`, `writer` and `reader` are the interface.
+
+mod bucket;
+mod link;
+mod reader;
+mod route;
+mod session;
+mod writer;
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use xsan_meta_core::proto::Refusal;
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::{AccessKey, Catalog, CreateBucketRequest};
+
+pub use bucket::Bucket;
+pub use link::Link;
+pub use reader::Reader;
+pub use route::LocalServices;
+pub use writer::{Content, Writer};
+
+use route::Router;
+use session::Store;
+
+/// Every error has a number, names its object, and has a sentence for the user.
+pub type Result<T> = std::result::Result<T, Refusal>;
+
+/// The facts about its node that a gateway needs.
+#[derive(Clone, Debug)]
+pub struct Place {
+    /// The digest of the cluster's id. A service refuses the requests of other clusters.
+    pub cluster: u64,
+    /// The number of the node.
+    pub node: u32,
+    /// The NBD socket of the node.
+    pub nbd_socket: PathBuf,
+}
+
+/// The gateway of this process. Clones share its sessions.
+#[derive(Clone)]
+pub struct Gateway {
+    router: Arc<Router>,
+    stores: Arc<Mutex<HashMap<u64, Arc<Store>>>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Gateway {
+    /// Creates a gateway. It opens a session with a service when it first needs one.
+    pub fn new(place: Place, link: Link, local: Arc<dyn LocalServices>) -> Self {
+        Self { router: Arc::new(Router::new(place, link, local)), stores: Arc::default() }
+    }
+
+    /// Returns the catalog, with all changes that any node has answered so far.
+    pub async fn catalog(&self) -> Result<Arc<Catalog>> {
+        self.router.link.refresh().await
+    }
+
+    /// Finds something in the catalog. It may have been created through another node a moment ago.
+    async fn find<T>(&self, find: impl Fn(&Catalog) -> Option<T>) -> Result<Option<T>> {
+        match find(&self.router.link.catalog()) {
+            Some(found) => Ok(Some(found)),
+            None => Ok(find(&*self.catalog().await?)),
+        }
+    }
+
+    /// Returns the key with this id, with its secret.
+    pub async fn key(&self, access_key: &str) -> Result<Option<AccessKey>> {
+        self.find(|catalog| catalog.keys.iter().find(|key| key.access_key == access_key).cloned()).await
+    }
+
+    /// Returns a bucket, without asking its service.
+    ///
+    /// # Errors
+    /// 350 `BucketNotFound`.
+    pub async fn bucket(&self, name: &str) -> Result<Bucket> {
+        let record = self.find(|catalog| catalog.bucket(name).cloned()).await?;
+        let record = record.ok_or_else(|| Refusal::new(Code::BucketNotFound, format!("bucket {name}")))?;
+        Ok(Bucket::new(self.store(record.store), record))
+    }
+
+    /// Creates a bucket, and its object store if that does not exist.
+    ///
+    /// # Errors
+    /// 4 `AlreadyExists`; 2 `InvalidArgument` for its name; 108 `TooFewNodes`; 110 `ClusterFull`.
+    pub async fn create_bucket(&self, request: CreateBucketRequest) -> Result<()> {
+        self.router.link.add_bucket(request).await
+    }
+
+    /// Begins to zero the dirty extents of a store, unless this gateway does that already.
+    pub fn zero(&self, store: u64) {
+        self.store(store).zero();
+    }
+
+    /// Ends the sessions that are not in use. Their services need not fence this node then.
+    pub async fn close(&self) {
+        let stores: Vec<_> = lock(&self.stores).values().cloned().collect();
+        futures::future::join_all(stores.iter().map(|store| store.close_unused())).await;
+    }
+
+    fn store(&self, id: u64) -> Arc<Store> {
+        let mut stores = lock(&self.stores);
+        if !stores.contains_key(&id) {
+            let catalog = self.router.link.catalog();
+            stores.retain(|id, _| catalog.store(*id).is_some());
+        }
+        Arc::clone(stores.entry(id).or_insert_with(|| Arc::new(Store::new(id, Arc::clone(&self.router)))))
+    }
+}

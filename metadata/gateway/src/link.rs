@@ -1,0 +1,107 @@
+//! The calls to the control process of this node, and the newest catalog that they have returned.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tonic::Status;
+use tonic::transport::{Channel, Endpoint};
+use xsan_meta_core::proto::Refusal;
+use xsan_protocol::error::Code;
+use xsan_protocol::limits::API_MESSAGE_MAX;
+use xsan_protocol::proto::meta_link_client::MetaLinkClient;
+use xsan_protocol::proto::{self, Catalog, WatchCatalogReply};
+
+use crate::Result;
+
+/// The control process waits up to 10 s for a leader, and as long for a fence.
+const CALL_WAIT: Duration = Duration::from_secs(22);
+
+/// A client of the control process. It connects again by itself. Clones share the catalog.
+#[derive(Clone)]
+pub struct Link {
+    client: MetaLinkClient<Channel>,
+    catalog: watch::Sender<Arc<Catalog>>,
+}
+
+fn refusal(status: Status) -> Refusal {
+    match xsan_client::Refusal::from_status(&status) {
+        Some(refusal) => {
+            Refusal { code: refusal.number.into(), message: refusal.to_string(), object: refusal.object }
+        }
+        None => Refusal::because(Code::Unreachable, "this node", "its control process does not answer"),
+    }
+}
+
+impl Link {
+    /// Creates a client of the control process that listens on `socket`.
+    pub fn new(socket: &Path) -> std::io::Result<Self> {
+        let uri = format!("unix://{}", std::path::absolute(socket)?.display());
+        let channel =
+            Endpoint::from_shared(uri).map_err(std::io::Error::other)?.timeout(CALL_WAIT).connect_lazy();
+        let client = MetaLinkClient::new(channel).max_decoding_message_size(API_MESSAGE_MAX);
+        Ok(Self { client, catalog: watch::Sender::default() })
+    }
+
+    /// The newest catalog that this process knows.
+    pub fn catalog(&self) -> Arc<Catalog> {
+        self.catalog.borrow().clone()
+    }
+
+    /// Changes with the catalog.
+    pub fn watch_catalog(&self) -> watch::Receiver<Arc<Catalog>> {
+        self.catalog.subscribe()
+    }
+
+    fn learn(&self, reply: WatchCatalogReply) {
+        let Some(new) = reply.catalog else { return };
+        self.catalog.send_if_modified(|known| {
+            let is_newer = new.version > known.version;
+            if is_newer {
+                *known = Arc::new(new);
+            }
+            is_newer
+        });
+    }
+
+    /// Reports that this process is alive, and waits a moment for a newer catalog.
+    pub async fn report(&self, process: proto::MetaProcess, problems: Vec<String>) -> Result<()> {
+        let request =
+            proto::WatchCatalogRequest { process: Some(process), known: self.catalog().version, problems };
+        self.learn(self.client.clone().watch_catalog(request).await.map_err(refusal)?.into_inner());
+        Ok(())
+    }
+
+    pub(crate) async fn refresh(&self) -> Result<Arc<Catalog>> {
+        let request = proto::RefreshCatalogRequest { known: self.catalog().version };
+        self.learn(self.client.clone().refresh_catalog(request).await.map_err(refusal)?.into_inner());
+        Ok(self.catalog())
+    }
+
+    /// Gives up an appointment.
+    pub async fn resign(&self, store: u64, appointment: u64) -> Result<()> {
+        self.client
+            .clone()
+            .resign(proto::ResignRequest { store, appointment })
+            .await
+            .map(drop)
+            .map_err(refusal)
+    }
+
+    /// Ends a node's attachment of a store's data volume. Afterwards, none of its earlier requests is carried out.
+    pub async fn fence(&self, store: u64, node: u32) -> Result<()> {
+        let request = proto::FenceGatewayRequest { store, node };
+        self.client.clone().fence_gateway(request).await.map(drop).map_err(refusal)
+    }
+
+    pub(crate) async fn add_bucket(&self, request: proto::CreateBucketRequest) -> Result<()> {
+        self.client.clone().add_bucket(request).await.map(drop).map_err(refusal)
+    }
+
+    /// Removes a closed bucket from the catalog, and returns the catalog without it.
+    pub(crate) async fn remove_bucket(&self, bucket: u64) -> Result<Arc<Catalog>> {
+        self.client.clone().remove_bucket(proto::RemoveBucketRequest { bucket }).await.map_err(refusal)?;
+        self.refresh().await
+    }
+}

@@ -1,0 +1,108 @@
+//! The I/O of a session on the data volume, through the NBD socket of this node.
+//!
+//! Invariants
+//! - After each open of the volume, the service confirms the session before any I/O.
+//! - Each write is on stable media before its answer. A flush would not cover the writes of an earlier connection.
+//! - A write without a clear answer ends the session. Only a fence makes sure that it never lands.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep, timeout_at};
+use xsan_client::{Disk, DiskError};
+use xsan_meta_core::proto::{Extent, Refusal};
+use xsan_protocol::error::Code;
+use xsan_protocol::limits::IO_TIMEOUT;
+use xsan_protocol::objects::GATEWAY_OWNER;
+
+use super::Session;
+use crate::{Result, lock};
+
+const REOPEN_PAUSE: Duration = Duration::from_millis(20);
+
+#[derive(Clone, Copy)]
+enum Io<'a> {
+    Read,
+    Write(&'a [u8]),
+    Zero,
+}
+
+impl Session {
+    /// Reads whole sectors.
+    pub async fn read(self: &Arc<Self>, extent: Extent) -> Result<Bytes> {
+        self.io(extent, Io::Read).await
+    }
+
+    /// The caller must not be dropped before the end.
+    pub(super) async fn write(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<()> {
+        self.io(Extent { offset, length: data.len() as u64 }, Io::Write(data)).await.map(drop)
+    }
+
+    /// The caller must not be dropped before the end.
+    pub(super) async fn zero(self: &Arc<Self>, extent: Extent) -> Result<()> {
+        self.io(extent, Io::Zero).await.map(drop)
+    }
+
+    async fn io(self: &Arc<Self>, extent: Extent, io: Io<'_>) -> Result<Bytes> {
+        let deadline = Instant::now() + IO_TIMEOUT;
+        let (offset, length) =
+            (extent.offset, u32::try_from(extent.length).expect("callers cut long extents"));
+        let failed = |code, reason: &str| Refusal::because(code, self.router.describe(self.store), reason);
+        let refusal = loop {
+            let disk = match timeout_at(deadline, self.disk()).await {
+                Ok(Ok(disk)) => disk,
+                Ok(Err(refusal)) => break refusal,
+                Err(_) => break failed(Code::Timeout, "its data volume cannot be opened on this node"),
+            };
+            let result = match io {
+                Io::Read => disk.read(offset, length).await.map(Bytes::from),
+                Io::Write(data) => disk.write_stable(offset, data).await.map(|()| Bytes::new()),
+                Io::Zero => disk.zero_stable(offset, length).await.map(|()| Bytes::new()),
+            };
+            match result {
+                Ok(data) => return Ok(data),
+                Err(error) if error.code() == Code::StorageFull => {
+                    return Err(failed(Code::StorageFull, "the cluster has no space for more data"));
+                }
+                // The data process restarts, or this node was fenced for another session.
+                Err(error) if is_over(&error) && Instant::now() < deadline => {
+                    self.disk.lock().await.take_if(|open| open.is_same(&disk));
+                }
+                Err(error) => break failed(error.code(), &format!("its data volume failed: {error}")),
+            }
+        };
+        if !matches!(io, Io::Read) {
+            self.end();
+        }
+        Err(refusal)
+    }
+
+    async fn disk(self: &Arc<Self>) -> Result<Disk> {
+        let mut slot = self.disk.lock().await;
+        loop {
+            if lock(&self.state).has_ended {
+                *slot = None;
+                return Err(self.ended());
+            } else if let Some(disk) = &*slot {
+                return Ok(disk.clone());
+            }
+            let name = format!("{}~{GATEWAY_OWNER}", self.router.store(self.store)?.data_name());
+            match Disk::open_here(&self.router.place.nbd_socket, &name).await {
+                Ok(disk) => {
+                    self.beat().await?;
+                    *slot = Some(disk);
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "the data volume cannot be opened yet");
+                    sleep(REOPEN_PAUSE).await;
+                }
+            }
+        }
+    }
+}
+
+/// Whether the connection has ended, so that another one may succeed.
+fn is_over(error: &DiskError) -> bool {
+    matches!(error.code(), Code::Unreachable | Code::Fenced)
+}

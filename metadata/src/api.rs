@@ -1,0 +1,196 @@
+//! The service `Objects`, through which the SDK and xsan-cli use buckets.
+
+mod put;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use tonic::codegen::BoxStream;
+use tonic::{Request, Response, Status, Streaming};
+use xsan_meta_core::limits::PAGE_ITEMS_MAX;
+use xsan_meta_core::proto::{
+    Delete, Deletion, Entry, GetBucket, List, LookUp, Refusal, Rule, Seen, Value, Versioning,
+};
+use xsan_meta_gateway::Gateway;
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::objects_server::Objects;
+use xsan_protocol::proto::{self, GetObjectReply, ObjectInfo, Sibling};
+
+/// The name of a value's media type among its headers.
+const CONTENT_TYPE: &str = "content-type";
+
+type Answer<T> = Result<Response<T>, Status>;
+
+pub struct Api {
+    pub gateway: Gateway,
+}
+
+fn status(refusal: Refusal) -> Status {
+    xsan_protocol::status::status(refusal.reason(), refusal.object, &refusal.message)
+}
+
+async fn answer<T>(work: impl Future<Output = Result<T, Refusal>>) -> Answer<T> {
+    work.await.map(Response::new).map_err(status)
+}
+
+fn object(bucket: &str, key: &str) -> String {
+    format!("object {bucket}/{key}")
+}
+
+/// Joins the versions that a client names. `None`: it names none.
+fn seen(object: &str, texts: &[String]) -> Result<Option<Seen>, Refusal> {
+    let reason = "a version is a text such as 1:7,2:3; xsan-cli object info shows the versions";
+    let parse = || {
+        Seen::parse(texts.iter().map(String::as_str))
+            .ok_or_else(|| Refusal::because(Code::InvalidArgument, object, reason))
+    };
+    (!texts.is_empty()).then(parse).transpose()
+}
+
+/// Describes a key. `own` is the value that the caller has stored.
+fn info(key: String, entry: &Entry, own: Option<&Value>) -> ObjectInfo {
+    let sibling = |value: &Value| {
+        let own = own.filter(|own| own.id == value.id);
+        let attributes = own.unwrap_or(value).attributes.clone().unwrap_or_default();
+        Sibling {
+            version: entry.version_of(value).to_string(),
+            size_bytes: value.size_bytes,
+            modified_unix_ms: value.modified_unix_ms,
+            etag: value.etag.clone(),
+            content_type: attributes.headers.get(CONTENT_TYPE).cloned().unwrap_or_default(),
+            client_id: attributes.client_id,
+            is_own: own.is_some(),
+        }
+    };
+    ObjectInfo {
+        key,
+        version: entry.version().to_string(),
+        siblings: entry.siblings.iter().map(sibling).collect(),
+    }
+}
+
+impl Api {
+    async fn get(&self, request: proto::GetObjectRequest) -> Result<BoxStream<GetObjectReply>, Refusal> {
+        let proto::GetObjectRequest { bucket, key, version, offset } = request;
+        let object = object(&bucket, &key);
+        let sibling = seen(&object, &Vec::from_iter((!version.is_empty()).then_some(version)))?;
+        let reader = self
+            .gateway
+            .bucket(&bucket)
+            .await?
+            .open(LookUp { key: key.clone(), sibling, ..LookUp::default() })
+            .await?;
+        let (value, entry) = (reader.value(), reader.found.entry.clone().unwrap_or_default());
+        let sibling = entry.siblings.iter().position(|sibling| sibling.id == value.id);
+        let sibling = sibling.ok_or_else(|| Refusal::new(Code::ObjectNotFound, &object))? as u32;
+        if offset > value.size_bytes {
+            let reason = format!("it has {} bytes, so offset {offset} does not exist", value.size_bytes);
+            return Err(Refusal::because(Code::InvalidArgument, object, reason));
+        }
+        let head =
+            GetObjectReply { info: Some(info(key, &entry, None)), sibling, ..GetObjectReply::default() };
+        let data = reader
+            .read(offset..value.size_bytes)
+            .map_ok(|data| GetObjectReply { data, ..GetObjectReply::default() });
+        Ok(stream::iter([Ok(head)]).chain(data.map_err(status)).boxed())
+    }
+
+    async fn describe(
+        &self,
+        proto::DescribeObjectRequest { bucket, key }: proto::DescribeObjectRequest,
+    ) -> Result<ObjectInfo, Refusal> {
+        let found = self
+            .gateway
+            .bucket(&bucket)
+            .await?
+            .call(LookUp { key: key.clone(), ..LookUp::default() })
+            .await?;
+        let entry = found.entry.filter(|entry| !entry.siblings.is_empty());
+        let entry = entry.ok_or_else(|| Refusal::new(Code::ObjectNotFound, object(&bucket, &key)))?;
+        Ok(info(key, &entry, None))
+    }
+
+    async fn list(&self, request: proto::ListObjectsRequest) -> Result<proto::ListObjectsReply, Refusal> {
+        let limit = if request.limit == 0 { PAGE_ITEMS_MAX } else { request.limit };
+        let list = List { prefix: request.prefix, after_key: request.after, limit, ..List::default() };
+        let page = self.gateway.bucket(&request.bucket).await?.call(list).await?;
+        let objects =
+            page.items.into_iter().map(|item| info(item.key, &item.entry.unwrap_or_default(), None));
+        Ok(proto::ListObjectsReply {
+            objects: objects.collect(),
+            next: if page.is_truncated { page.last_key } else { String::new() },
+        })
+    }
+
+    async fn delete(&self, request: proto::DeleteObjectRequest) -> Result<ObjectInfo, Refusal> {
+        let (object, key) = (object(&request.bucket, &request.key), request.key);
+        let rule = Rule { seen: seen(&object, &request.seen)?, request: request.request, condition: None };
+        let deletions = vec![Deletion { key: key.clone(), version: None, rule: Some(rule) }];
+        let mut deleted = self.gateway.bucket(&request.bucket).await?.call(Delete { deletions }).await?;
+        let outcome = deleted.outcomes.pop().unwrap_or_default();
+        let entry = outcome.entry.unwrap_or_default();
+        match (outcome.refusal, outcome.removed) {
+            (Some(refusal), _) => Err(refusal),
+            (None, Some(_)) => Ok(info(key, &entry, None)),
+            (None, None) if entry.siblings.is_empty() => Err(Refusal::new(Code::ObjectNotFound, object)),
+            (None, None) => Err(Refusal::new(Code::VersionNotFound, object)),
+        }
+    }
+
+    async fn usage(&self, bucket: &str) -> Result<proto::BucketUsage, Refusal> {
+        let state = self.gateway.bucket(bucket).await?.call(GetBucket {}).await?;
+        let counts = state.counts.unwrap_or_default();
+        let versioning = match state.record.unwrap_or_default().versioning() {
+            Versioning::Off => "off",
+            Versioning::Enabled => "enabled",
+            Versioning::Suspended => "suspended",
+        };
+        let (object_count, size_bytes, upload_count) = (counts.values, counts.bytes, counts.uploads);
+        Ok(proto::BucketUsage { object_count, size_bytes, upload_count, versioning: versioning.to_owned() })
+    }
+}
+
+#[tonic::async_trait]
+impl Objects for Api {
+    async fn put_object(&self, request: Request<Streaming<proto::PutObjectRequest>>) -> Answer<ObjectInfo> {
+        answer(put::run(&self.gateway, request.into_inner())).await
+    }
+
+    async fn get_object(
+        &self,
+        request: Request<proto::GetObjectRequest>,
+    ) -> Answer<BoxStream<GetObjectReply>> {
+        answer(self.get(request.into_inner())).await
+    }
+
+    async fn describe_object(&self, request: Request<proto::DescribeObjectRequest>) -> Answer<ObjectInfo> {
+        answer(self.describe(request.into_inner())).await
+    }
+
+    async fn list_objects(
+        &self,
+        request: Request<proto::ListObjectsRequest>,
+    ) -> Answer<proto::ListObjectsReply> {
+        answer(self.list(request.into_inner())).await
+    }
+
+    async fn delete_object(&self, request: Request<proto::DeleteObjectRequest>) -> Answer<ObjectInfo> {
+        answer(self.delete(request.into_inner())).await
+    }
+
+    async fn describe_bucket(
+        &self,
+        request: Request<proto::DescribeBucketRequest>,
+    ) -> Answer<proto::BucketUsage> {
+        answer(self.usage(&request.into_inner().name)).await
+    }
+
+    async fn delete_bucket(
+        &self,
+        request: Request<proto::DeleteBucketRequest>,
+    ) -> Answer<proto::DeleteBucketReply> {
+        let name = request.into_inner().name;
+        answer(async {
+            self.gateway.bucket(&name).await?.delete().await.map(|()| proto::DeleteBucketReply {})
+        })
+        .await
+    }
+}

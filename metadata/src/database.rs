@@ -1,0 +1,179 @@
+//! The database of an object store: redb, with its file on the metadata volume.
+//!
+//! Only checkpoints write to it, each in one durable commit. Their pages wait in memory until redb syncs, and then go
+//! to the volume side by side. A commit also saves redb's allocator, so that a takeover need not walk the tree.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{fmt, io};
+
+use bytes::Bytes;
+use redb::{ReadOnlyTable, ReadableDatabase, StorageBackend, TableDefinition};
+use tokio::runtime::Handle;
+use xsan_meta_core::limits::PAGE;
+use xsan_meta_core::{Base, Changes};
+
+use crate::runner::Failure;
+use crate::volume::{CHUNK_BYTES, Volume};
+
+const RECORDS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("records");
+/// Memory for the pages of one store.
+const CACHE_BYTES: usize = 256 << 20;
+const PAGE_BYTES: usize = PAGE as usize;
+
+pub struct Database(redb::Database);
+
+/// The database as of one checkpoint.
+pub struct Snapshot(ReadOnlyTable<&'static [u8], &'static [u8]>);
+
+fn failed(error: impl Into<redb::Error>) -> Failure {
+    Failure::Database(error.into())
+}
+
+impl Database {
+    /// Blocks, like all other calls.
+    pub fn open(volume: Arc<Volume>, runtime: Handle) -> Result<Self, Failure> {
+        let length = runtime.block_on(volume.file_bytes());
+        let unsynced = Mutex::new(Unsynced { length, pages: BTreeMap::new() });
+        let file = File { volume: Arc::clone(&volume), runtime: runtime.clone(), unsynced };
+        let database =
+            Self(redb::Builder::new().set_cache_size(CACHE_BYTES).create_with_backend(file).map_err(failed)?);
+        if length == 0 {
+            database.commit(&Changes::default())?;
+            runtime.block_on(volume.on_database_created())?;
+        }
+        Ok(database)
+    }
+
+    pub fn snapshot(&self) -> Result<Snapshot, Failure> {
+        Ok(Snapshot(self.0.begin_read().map_err(failed)?.open_table(RECORDS).map_err(failed)?))
+    }
+
+    /// Returns once the changes are on stable media.
+    pub fn commit(&self, changes: &Changes) -> Result<Snapshot, Failure> {
+        let mut transaction = self.0.begin_write().map_err(failed)?;
+        transaction.set_quick_repair(true);
+        let mut table = transaction.open_table(RECORDS).map_err(failed)?;
+        for (key, value) in changes.iter() {
+            match value {
+                Some(value) => table.insert(key, &value[..]).map_err(failed)?,
+                None => table.remove(key).map_err(failed)?,
+            };
+        }
+        drop(table);
+        transaction.commit().map_err(failed)?;
+        self.snapshot()
+    }
+}
+
+impl Base for Snapshot {
+    fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
+        Ok(self.0.get(key).map_err(io::Error::other)?.map(|value| Bytes::copy_from_slice(value.value())))
+    }
+
+    fn first(&self, from: &[u8]) -> io::Result<Option<(Vec<u8>, Bytes)>> {
+        let found =
+            self.0.range(from..).map_err(io::Error::other)?.next().transpose().map_err(io::Error::other)?;
+        Ok(found.map(|(key, value)| (key.value().to_vec(), Bytes::copy_from_slice(value.value()))))
+    }
+}
+
+/// redb's file.
+struct File {
+    volume: Arc<Volume>,
+    runtime: Handle,
+    unsynced: Mutex<Unsynced>,
+}
+
+struct Unsynced {
+    length: u64,
+    /// By their offset. They stay until the volume has them.
+    pages: BTreeMap<u64, Bytes>,
+}
+
+impl fmt::Debug for File {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the file on a metadata volume")
+    }
+}
+
+impl File {
+    fn unsynced(&self) -> MutexGuard<'_, Unsynced> {
+        self.unsynced.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the offset and the content of the pages that a range touches.
+    fn pages_around(&self, offset: u64, length: usize) -> io::Result<(u64, Vec<u8>)> {
+        let range = offset / PAGE * PAGE..(offset + length as u64).next_multiple_of(PAGE);
+        // Taken before the read: a page that is not here any more is on the volume.
+        let newer: Vec<_> =
+            self.unsynced().pages.range(range.clone()).map(|(at, page)| (*at, page.clone())).collect();
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        if newer.len() * PAGE_BYTES < bytes.len() {
+            bytes = self.runtime.block_on(self.volume.read_file(range.clone())).map_err(io::Error::other)?;
+        }
+        for (at, page) in newer {
+            bytes[(at - range.start) as usize..][..PAGE_BYTES].copy_from_slice(&page);
+        }
+        Ok((range.start, bytes))
+    }
+}
+
+impl StorageBackend for File {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.unsynced().length)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        if offset + out.len() as u64 > self.unsynced().length {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let (start, bytes) = self.pages_around(offset, out.len())?;
+        out.copy_from_slice(&bytes[(offset - start) as usize..][..out.len()]);
+        Ok(())
+    }
+
+    fn set_len(&self, length: u64) -> io::Result<()> {
+        if std::mem::replace(&mut self.unsynced().length, length) <= length {
+            return Ok(());
+        }
+        self.unsynced().pages.retain(|at, _| *at < length);
+        self.runtime.block_on(self.volume.shrink_file(length)).map_err(io::Error::other)
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        let is_whole = (offset | data.len() as u64).is_multiple_of(PAGE);
+        let (start, mut bytes) =
+            if is_whole { (offset, vec![0; data.len()]) } else { self.pages_around(offset, data.len())? };
+        bytes[(offset - start) as usize..][..data.len()].copy_from_slice(data);
+        let bytes = Bytes::from(bytes);
+        let pages = (0..bytes.len())
+            .step_by(PAGE_BYTES)
+            .map(|at| (start + at as u64, bytes.slice(at..at + PAGE_BYTES)));
+        self.unsynced().pages.extend(pages);
+        Ok(())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        let (length, pages) = {
+            let unsynced = self.unsynced();
+            (unsynced.length, unsynced.pages.clone())
+        };
+        let mut runs: Vec<(u64, Vec<u8>)> = Vec::new();
+        for (at, page) in &pages {
+            match runs
+                .last_mut()
+                .filter(|(start, run)| start + run.len() as u64 == *at && !at.is_multiple_of(CHUNK_BYTES))
+            {
+                Some((_, run)) => run.extend_from_slice(page),
+                None => runs.push((*at, page.to_vec())),
+            }
+        }
+        self.runtime.block_on(self.volume.write_file(length, &runs)).map_err(io::Error::other)?;
+        // A reader that evicts a page from redb's cache may have written it meanwhile.
+        self.unsynced()
+            .pages
+            .retain(|at, page| pages.get(at).is_none_or(|written| written.as_ptr() != page.as_ptr()));
+        Ok(())
+    }
+}

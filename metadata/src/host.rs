@@ -1,0 +1,131 @@
+//! Runs the services that the catalog appoints this process to, and passes requests to them.
+//!
+//! Invariant: each appointment is started once. A service that fails resigns, and so its requests in flight are fenced.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
+use tonic::{Response, Status};
+use xsan_meta_core::proto::stores_server::Stores;
+use xsan_meta_core::proto::{Reply, Request};
+use xsan_meta_gateway::{Gateway, Link, LocalServices, Place};
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::ObjectStore;
+use xsan_protocol::status::status;
+
+use crate::problems::Problems;
+use crate::runner::{Runner, Surroundings};
+
+/// A service that fails at once resigns after this time. Otherwise its appointments would fill Raft's log.
+const APPOINTMENT_MIN: Duration = Duration::from_millis(500);
+
+pub struct Host {
+    place: Place,
+    run: u64,
+    link: Link,
+    problems: Problems,
+    /// By store, each with its record at the start.
+    runners: Mutex<HashMap<u64, (ObjectStore, Runner)>>,
+}
+
+fn object(store: &ObjectStore) -> String {
+    format!("object store {}", store.name)
+}
+
+impl Host {
+    pub fn new(place: Place, run: u64, link: Link, problems: Problems) -> Self {
+        Self { place, run, link, problems, runners: Mutex::default() }
+    }
+
+    fn runners(&self) -> MutexGuard<'_, HashMap<u64, (ObjectStore, Runner)>> {
+        self.runners.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs until the process ends.
+    pub async fn follow_catalog(self: Arc<Self>, gateway: Gateway) {
+        let mut changes = self.link.watch_catalog();
+        loop {
+            let catalog = changes.borrow_and_update().clone();
+            {
+                let mut runners = self.runners();
+                for (_, (store, _)) in
+                    runners.extract_if(|id, (started, _)| catalog.store(*id) != Some(started))
+                {
+                    // The problem stays in `health` while no other node has taken the store.
+                    if catalog.store(store.id).is_none_or(|now| now.node != 0 && now.node != store.node) {
+                        self.problems.clear(&object(&store));
+                    }
+                }
+                for store in catalog
+                    .stores
+                    .iter()
+                    .filter(|store| (store.node, store.run) == (self.place.node, self.run))
+                {
+                    runners
+                        .entry(store.id)
+                        .or_insert_with(|| (store.clone(), self.start(store.clone(), gateway.clone())));
+                }
+            }
+            let is_solved = |store: &&ObjectStore| store.node != 0 && store.node != self.place.node;
+            catalog.stores.iter().filter(is_solved).for_each(|store| self.problems.clear(&object(store)));
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn start(&self, store: ObjectStore, gateway: Gateway) -> Runner {
+        let (link, problems, begin) = (self.link.clone(), self.problems.clone(), Instant::now());
+        let surroundings =
+            Surroundings { nbd_socket: self.place.nbd_socket.clone(), link: link.clone(), gateway };
+        let (runner, opened, ended) = Runner::start(store.clone(), surroundings);
+        tokio::spawn(async move {
+            let (object, appointment) = (object(&store), store.appointment);
+            let is_appointed = || link.catalog().store(store.id) == Some(&store);
+            if opened.await.is_ok() {
+                problems.clear(&object);
+                tracing::info!(appointment, "this node serves {object}, after {:?}", begin.elapsed());
+            }
+            match ended.await {
+                Ok(Ok(())) => tracing::info!(appointment, "this node no longer serves {object}"),
+                Ok(Err(failure)) if failure.is_lasting() => {
+                    problems.set(&object, failure.code(), &failure.to_string())
+                }
+                Ok(Err(failure)) => {
+                    tracing::warn!(code = failure.code().number(), "{object}: its service ends: {failure}")
+                }
+                Err(_) => problems.set(&object, Code::Internal, "the thread of its service has ended"),
+            }
+            tokio::time::sleep_until(begin + APPOINTMENT_MIN).await;
+            while is_appointed() && link.resign(store.id, appointment).await.is_err() {
+                sleep(APPOINTMENT_MIN).await;
+            }
+        });
+        runner
+    }
+}
+
+impl LocalServices for Host {
+    fn submit(&self, request: Request) -> oneshot::Receiver<Reply> {
+        let (caller, reply) = oneshot::channel();
+        let is_meant = |store: &ObjectStore| {
+            (request.cluster, request.appointment) == (self.place.cluster, store.appointment)
+        };
+        if let Some((_, runner)) = self.runners().get(&request.store).filter(|(store, _)| is_meant(store)) {
+            runner.submit(caller, request);
+        }
+        reply
+    }
+}
+
+#[tonic::async_trait]
+impl Stores for Host {
+    async fn call(&self, request: tonic::Request<Request>) -> Result<Response<Reply>, Status> {
+        let absent =
+            |_| status(Code::ServiceAbsent, "object store".to_owned(), "this node does not run its service");
+        self.submit(request.into_inner()).await.map(Response::new).map_err(absent)
+    }
+}

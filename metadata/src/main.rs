@@ -1,0 +1,177 @@
+//! `xsan-meta`: the gateway of a node, and the services of the object stores that Raft has appointed it to.
+//!
+//! `xsan-node` starts it once the cluster has a bucket or a key. It keeps nothing on this host.
+//!
+//! - `host` starts and stops services by the catalog. `runner` drives one, on `volume` and `database`.
+//! - `api` serves the SDK, and `xsan_s3` serves S3. Both use the gateway.
+
+mod api;
+mod database;
+mod host;
+mod problems;
+mod runner;
+mod volume;
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Parser;
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tonic::transport::Server;
+use tonic::transport::server::TcpIncoming;
+use xsan_meta_core::proto::stores_server::StoresServer;
+use xsan_meta_gateway::{Gateway, Link, Place};
+use xsan_nodekit::config::NodeConfig;
+use xsan_nodekit::sockets::META_SOCKET;
+use xsan_nodekit::{exit, logging, open_files, random};
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::MetaProcess;
+use xsan_protocol::proto::objects_server::ObjectsServer;
+
+use host::Host;
+use problems::Problems;
+
+/// Pause after a report that the control process did not take.
+const REPORT_RETRY: Duration = Duration::from_millis(50);
+/// Pause before another attempt to listen on a port that is taken.
+const LISTEN_RETRY: Duration = Duration::from_secs(1);
+/// Longest wait for each step of a clean stop.
+const STOP_WAIT: Duration = Duration::from_millis(500);
+/// A client that has vanished keeps its transfer for about twice this time.
+const KEEP_ALIVE: Duration = Duration::from_secs(10);
+
+/// Serves the objects of an XSAN cluster on one node.
+#[derive(Debug, Parser)]
+#[command(name = "xsan-meta", version)]
+struct Arguments {
+    /// The node's data directory, prepared by xsan-node.
+    #[arg(long)]
+    data_dir: PathBuf,
+}
+
+fn main() -> ExitCode {
+    let config = match NodeConfig::load(&Arguments::parse().data_dir) {
+        Ok(config) => config,
+        Err(error) => return exit::daemon_fails(exit::code_of_config(&error), &error),
+    };
+    let _log = match logging::init(&config.logging, logging::Process::Meta) {
+        Ok(guard) => guard,
+        Err(error) => return exit::daemon_fails(error.code(), &error),
+    };
+    open_files::raise_limit();
+    let result = tokio::runtime::Runtime::new().and_then(|runtime| {
+        let result = runtime.block_on(run(config));
+        // A checkpoint may wait for its volume. The next service does not need it.
+        runtime.shutdown_background();
+        result
+    });
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => exit::daemon_fails(exit::code_of(&error, Code::HostShort), &error),
+    }
+}
+
+async fn run(config: NodeConfig) -> std::io::Result<()> {
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut hangup = signal(SignalKind::hangup())?;
+    tokio::spawn(async move {
+        while hangup.recv().await.is_some() {
+            logging::reopen();
+        }
+    });
+    let (node, nbd_socket) = (config.numeric_id.0, config.cluster.nbd_socket());
+    let place = Place { cluster: config.cluster_id().digest(), node, nbd_socket };
+    let link = Link::new(&config.cluster.data_dir.join(META_SOCKET))?;
+    let (problems, run) = (Problems::default(), random::number());
+    let host = Arc::new(Host::new(place.clone(), run, link.clone(), problems.clone()));
+    let gateway = Gateway::new(place, link.clone(), Arc::clone(&host) as _);
+    let process = watch::Sender::new(MetaProcess { node, run, ..MetaProcess::default() });
+    let parts =
+        Parts { config, gateway: gateway.clone(), process: process.clone(), problems: problems.clone() };
+    tokio::spawn(parts.clone().serve_grpc(Arc::clone(&host)));
+    tokio::spawn(parts.serve_s3());
+    tokio::spawn(host.follow_catalog(gateway.clone()));
+    let reports = tokio::spawn(keep_reporting(link.clone(), process.subscribe(), problems));
+    tokio::select! {
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+    }
+    tracing::info!("stopping");
+    // Both steps only spare the others a wait.
+    let _ = timeout(STOP_WAIT, gateway.close()).await;
+    reports.abort();
+    let _ = timeout(STOP_WAIT, link.report(MetaProcess::default(), Vec::new())).await;
+    Ok(())
+}
+
+async fn keep_reporting(link: Link, mut process: watch::Receiver<MetaProcess>, problems: Problems) {
+    loop {
+        let present = process.borrow_and_update().clone();
+        tokio::select! {
+            result = link.report(present, problems.all()) => if result.is_err() { sleep(REPORT_RETRY).await },
+            Ok(()) = process.changed() => {}
+        }
+    }
+}
+
+/// The things that both servers need.
+#[derive(Clone)]
+struct Parts {
+    config: NodeConfig,
+    gateway: Gateway,
+    process: watch::Sender<MetaProcess>,
+    problems: Problems,
+}
+
+impl Parts {
+    /// Waits until the port is free. Meanwhile `health` names it, and the rest of the node runs.
+    async fn listen(&self, field: &str, port: u16) -> (TcpListener, String) {
+        let address = SocketAddr::new(self.config.cluster.bind_ip, port);
+        loop {
+            match TcpListener::bind(address).await {
+                Ok(listener) => {
+                    self.problems.clear(field);
+                    return (listener, address.to_string());
+                }
+                Err(error) => {
+                    let problem = format!("cannot listen on {address}: {error}");
+                    self.problems.set(field, exit::code_of(&error, Code::AddressInUse), &problem);
+                }
+            }
+            sleep(LISTEN_RETRY).await;
+        }
+    }
+
+    async fn serve_grpc(self, host: Arc<Host>) {
+        let (listener, address) = self.listen("metadata.port", self.config.metadata.port).await;
+        self.process.send_modify(|process| process.address = address);
+        let server = Server::builder()
+            .http2_keepalive_interval(Some(KEEP_ALIVE))
+            .http2_keepalive_timeout(Some(KEEP_ALIVE))
+            .add_service(ObjectsServer::new(api::Api { gateway: self.gateway }))
+            .add_service(StoresServer::from_arc(host));
+        if let Err(error) =
+            server.serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true))).await
+        {
+            self.problems.set("metadata.port", Code::HostShort, &format!("the server has ended: {error}"));
+            self.process.send_modify(|process| process.address.clear());
+        }
+    }
+
+    async fn serve_s3(self) {
+        if self.config.metadata.s3_port == 0 {
+            return;
+        }
+        let (listener, address) = self.listen("metadata.s3_port", self.config.metadata.s3_port).await;
+        self.process.send_modify(|process| process.s3_address = address);
+        let connections_max = self.config.network.max_connections as usize;
+        let options = xsan_s3::Options { domains: self.config.metadata.s3_domains, connections_max };
+        match xsan_s3::serve(listener, self.gateway, options).await {}
+    }
+}

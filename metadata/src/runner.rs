@@ -1,0 +1,226 @@
+//! Drives one service on a thread of its own, and carries out its actions on the runtime.
+//!
+//! The thread blocks while the database reads a page from the volume.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, SystemTime};
+
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use xsan_client::DiskError;
+use xsan_meta_core::proto::{Reply, Request};
+use xsan_meta_core::{Action, Fault, Now, Service};
+use xsan_meta_gateway::{Gateway, Link};
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::ObjectStore;
+
+use crate::database::{Database, Snapshot};
+use crate::volume::Volume;
+
+/// Most events between two turns of the service.
+const EVENTS_MAX: usize = 256;
+/// Pause before a fence is requested again.
+const FENCE_RETRY: Duration = Duration::from_millis(200);
+/// Interval of attempts to provision the volume while the cluster is full.
+const PROVISION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The reason why a service has ended by itself.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    #[error("its metadata volume failed: {0}")]
+    Volume(#[from] DiskError),
+    #[error("its metadata volume has a damaged superblock")]
+    Superblock,
+    #[error("its metadata volume has format {0}, which this release cannot read")]
+    Format(u32),
+    #[error("its database failed: {0}")]
+    Database(#[from] redb::Error),
+    #[error(transparent)]
+    Service(#[from] Fault),
+    #[error("its thread cannot start: {0}")]
+    Thread(io::Error),
+}
+
+impl Failure {
+    pub fn code(&self) -> Code {
+        match self {
+            Self::Volume(error) => error.code(),
+            Self::Database(redb::Error::Io(_) | redb::Error::PreviousIo)
+            | Self::Service(Fault::Database(_)) => Code::Unreachable,
+            Self::Superblock | Self::Database(_) | Self::Service(_) => Code::MetadataDamaged,
+            Self::Format(_) => Code::FormatUnsupported,
+            Self::Thread(_) => Code::HostShort,
+        }
+    }
+
+    /// Whether the next service will fail in the same way.
+    pub fn is_lasting(&self) -> bool {
+        matches!(
+            self.code(),
+            Code::MetadataDamaged | Code::FormatUnsupported | Code::StorageFull | Code::HostShort
+        )
+    }
+}
+
+type Caller = oneshot::Sender<Reply>;
+
+enum Event {
+    Request(Caller, Box<Request>),
+    Logged,
+    Probed,
+    Checkpointed(Snapshot),
+    Fenced(u64),
+    Failed(Failure),
+    Stop,
+}
+
+/// The parts of the process that a service uses.
+pub struct Surroundings {
+    pub nbd_socket: PathBuf,
+    pub link: Link,
+    pub gateway: Gateway,
+}
+
+/// A running service. It stops when this is dropped.
+pub struct Runner(mpsc::Sender<Event>);
+
+impl Drop for Runner {
+    fn drop(&mut self) {
+        // The service may have ended already.
+        let _ = self.0.send(Event::Stop);
+    }
+}
+
+impl Runner {
+    /// Also returns the signal that the service has recovered, and the reason for its end.
+    pub fn start(
+        store: ObjectStore,
+        surroundings: Surroundings,
+    ) -> (
+        Self,
+        oneshot::Receiver<()>,
+        impl Future<Output = Result<Result<(), Failure>, oneshot::error::RecvError>>,
+    ) {
+        let ((events, inbox), (opened, is_open), (ended, end)) =
+            (mpsc::channel(), oneshot::channel(), oneshot::channel());
+        let (runner, runtime) = (Self(events.clone()), Handle::current());
+        let thread = std::thread::Builder::new().name("service".to_owned()).spawn(move || {
+            let result = Driver::open(store, surroundings, runtime, events).and_then(|(driver, service)| {
+                let _ = opened.send(());
+                let result = driver.run(service, &inbox);
+                driver.volume.close();
+                result
+            });
+            let _ = ended.send(result);
+        });
+        let end = async move {
+            match thread {
+                Ok(_) => end.await,
+                Err(error) => Ok(Err(Failure::Thread(error))),
+            }
+        };
+        (runner, is_open, end)
+    }
+
+    /// Drops `caller` if the service ends without an answer.
+    pub fn submit(&self, caller: Caller, request: Request) {
+        let _ = self.0.send(Event::Request(caller, Box::new(request)));
+    }
+}
+
+fn now() -> Now {
+    let unix = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    Now {
+        boot: xsan_nodekit::clock::since_boot(),
+        unix_ms: u64::try_from(unix.as_millis()).unwrap_or(u64::MAX),
+    }
+}
+
+struct Driver {
+    store: u64,
+    surroundings: Surroundings,
+    runtime: Handle,
+    events: mpsc::Sender<Event>,
+    volume: Arc<Volume>,
+    database: Arc<Database>,
+}
+
+impl Driver {
+    fn open(
+        store: ObjectStore,
+        surroundings: Surroundings,
+        runtime: Handle,
+        events: mpsc::Sender<Event>,
+    ) -> Result<(Self, Service<Caller>), Failure> {
+        let export = format!("{}~{}", store.metadata_name(), store.service_owner());
+        let volume = Arc::new(runtime.block_on(Volume::open(&surroundings.nbd_socket, &export))?);
+        let database = Arc::new(Database::open(Arc::clone(&volume), runtime.clone())?);
+        let content = runtime.block_on(volume.read_ring())?;
+        let service = Service::recover(Box::new(database.snapshot()?), volume.ring(), &content, now())?;
+        runtime.spawn(Arc::clone(&volume).keep_provisioned(PROVISION_INTERVAL));
+        Ok((Self { store: store.id, surroundings, runtime, events, volume, database }, service))
+    }
+
+    fn run(&self, mut service: Service<Caller>, inbox: &mpsc::Receiver<Event>) -> Result<(), Failure> {
+        loop {
+            service.turn(now())?.into_iter().for_each(|action| self.carry_out(action));
+            let first = inbox.recv_timeout(service.next_turn().saturating_sub(now().boot)).ok();
+            service.set_full(self.volume.is_short());
+            for event in first.into_iter().chain(inbox.try_iter().take(EVENTS_MAX)) {
+                match event {
+                    Event::Request(caller, request) => service.on_request(now(), caller, *request)?,
+                    Event::Logged => service.on_logged(),
+                    Event::Probed => service.on_probed(),
+                    Event::Checkpointed(snapshot) => service.on_checkpoint(Box::new(snapshot)),
+                    Event::Fenced(session) => service.on_fenced(session)?,
+                    Event::Failed(failure) => return Err(failure),
+                    Event::Stop => return Ok(()),
+                }
+            }
+        }
+    }
+
+    fn carry_out(&self, action: Action<Caller>) {
+        let (store, volume) = (self.store, Arc::clone(&self.volume));
+        match action {
+            // The gateway may have moved on.
+            Action::Answer(caller, reply) => drop(caller.send(reply)),
+            Action::Log(pieces) => {
+                self.spawn(async move { Ok(volume.write_ring(&pieces).await.map(|()| Event::Logged)?) })
+            }
+            Action::Probe => self.spawn(async move { Ok(volume.probe().await.map(|()| Event::Probed)?) }),
+            Action::Checkpoint(changes) => {
+                let (database, events) = (Arc::clone(&self.database), self.events.clone());
+                self.runtime.spawn_blocking(move || {
+                    let _ = events
+                        .send(database.commit(&changes).map_or_else(Event::Failed, Event::Checkpointed));
+                });
+            }
+            Action::Fence { session, node } => {
+                tracing::warn!(store, node, "a gateway has been silent, so its transfers end");
+                let link = self.surroundings.link.clone();
+                self.spawn(async move {
+                    while link.fence(store, node).await.is_err() {
+                        volume.probe().await?;
+                        tokio::time::sleep(FENCE_RETRY).await;
+                    }
+                    Ok(Event::Fenced(session))
+                });
+            }
+            Action::Zero => {
+                let _runtime = self.runtime.enter();
+                self.surroundings.gateway.zero(store);
+            }
+        }
+    }
+
+    fn spawn(&self, work: impl Future<Output = Result<Event, Failure>> + Send + 'static) {
+        let events = self.events.clone();
+        self.runtime.spawn(async move {
+            // The service may have ended meanwhile.
+            let _ = events.send(work.await.unwrap_or_else(Event::Failed));
+        });
+    }
+}
