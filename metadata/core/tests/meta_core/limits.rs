@@ -2,8 +2,9 @@
 
 use xsan_meta_core::limits::{ATTRIBUTES_BYTES_MAX, DELETIONS_MAX, PAGE, PART_BYTES_MAX};
 use xsan_meta_core::proto::allocate::Purpose;
+use xsan_meta_core::proto::reply::Body;
 use xsan_meta_core::proto::{
-    Allocate, Attributes, Delete, Deletion, Extent, LookUp, Part, Put, Release, Request, Rule, Seen,
+    Allocate, Attributes, Delete, Deletion, Extent, List, LookUp, Part, Put, Release, Request, Rule, Seen,
 };
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::{KEY_BYTES_MAX, OBJECT_BYTES_MAX, SIBLINGS_MAX};
@@ -124,4 +125,25 @@ fn a_change_that_is_too_large_for_the_log_is_refused_for_good() {
     store.send::<Delete>(Request { done_below: large.number, ..deletion }).unwrap();
     assert_eq!(store.send::<Put>(large), Err(Code::InvalidArgument));
     assert_eq!(store.take_dirty(), 1 << 20);
+}
+
+#[test]
+fn a_change_is_refused_while_the_log_is_behind_and_acts_when_it_is_repeated() {
+    let mut store = Store::with_ring(64 << 10);
+    store.is_stalled = true;
+    let mut put = |number: u32| Request {
+        done_below: 0,
+        ..store.request(put_of(&number.to_string(), &"x".repeat(1000)))
+    };
+    let requests: Vec<Request> = (0..40).map(&mut put).collect();
+    requests.iter().for_each(|request| store.service.on_request(store.now, (), request.clone()).unwrap());
+    store.is_stalled = false;
+    store.settle();
+    let is_busy = |answer: &Body| matches!(answer, Body::Refusal(refusal) if refusal.reason() == Code::Busy);
+    let refused = store.answers.drain(..).filter(is_busy).count() as u64;
+    assert!((1..40).contains(&refused), "{refused}");
+    let listing = Request { number: 0, ..store.request(List { limit: 1000, ..List::default() }) };
+    assert_eq!(store.send::<List>(listing).unwrap().items.len() as u64, 40 - refused);
+    requests.into_iter().for_each(|request| drop(store.send::<Put>(request).unwrap()));
+    assert_eq!(store.counts().0, 40);
 }

@@ -1,0 +1,133 @@
+//! Simulates one object store under faults. A seed always gives the same run.
+//!
+//! The service is the shipped `xsan_meta_core::Service`. All other parts are models:
+//!
+//! - `runtime` runs tasks in virtual time, and pauses or kills their processes.
+//! - `driver` runs the service on `metadata_volume`. `gateway` follows metadata/gateway, on `data_volume`.
+//! - `workload` has the clients, `faults` disturbs them, and `scenario` orders the phases of a run.
+//! - `check` has the checkers. They share no code with the service.
+//!
+//! A violation is a panic, so an assertion of the service is one too.
+
+mod check;
+mod data_volume;
+mod driver;
+mod faults;
+mod gateway;
+mod metadata_volume;
+mod operation;
+mod plan;
+mod runtime;
+mod scenario;
+mod workload;
+mod world;
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
+
+use xsan_protocol::mutation::Mutation;
+
+use crate::world::World;
+
+/// A kind of fault, or another event that a good set of seeds must have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Event {
+    /// A client has received the result of an operation.
+    Answered,
+    /// A client does not know whether its change was made.
+    InDoubt,
+    /// A client has repeated a change through another gateway.
+    Repeated,
+    /// The process of a service was killed.
+    ServiceKilled,
+    /// The process of a service was stopped for a while.
+    ServicePaused,
+    /// A running service was replaced.
+    ServiceDeposed,
+    /// The process of a gateway was killed.
+    GatewayKilled,
+    /// The process of a gateway was stopped for a while.
+    GatewayPaused,
+    /// The metadata volume has lost its unflushed sectors.
+    PowerLost,
+    /// A write to the log has ended without its flush.
+    LogWriteCut,
+    /// The log has reached the end of its ring.
+    LogWrapped,
+    /// The service had too many transactions that waited for the log.
+    Overloaded,
+    /// The database could not grow for a while.
+    DatabaseFull,
+    /// The service has fenced a silent session.
+    SessionFenced,
+    /// The data volume has refused a request of an attachment that has ended.
+    LateIoRefused,
+    /// The network has dropped a request or reply.
+    MessageLost,
+    /// The network has delivered a request twice.
+    MessageDoubled,
+    /// The search for an order of one key's operations has given up. That key is unchecked.
+    Undecided,
+}
+
+impl Event {
+    /// All kinds that must occur.
+    pub const ALL: [Self; 17] = [
+        Self::Answered,
+        Self::InDoubt,
+        Self::Repeated,
+        Self::ServiceKilled,
+        Self::ServicePaused,
+        Self::ServiceDeposed,
+        Self::GatewayKilled,
+        Self::GatewayPaused,
+        Self::PowerLost,
+        Self::LogWriteCut,
+        Self::LogWrapped,
+        Self::Overloaded,
+        Self::DatabaseFull,
+        Self::SessionFenced,
+        Self::LateIoRefused,
+        Self::MessageLost,
+        Self::MessageDoubled,
+    ];
+}
+
+/// The number of times that each event has occurred.
+pub type Counts = BTreeMap<Event, u64>;
+
+/// A run that has broken a promise.
+#[derive(Debug)]
+pub struct Violation {
+    /// The finding of the checker.
+    pub message: String,
+    /// The command that repeats the run.
+    pub replay: String,
+}
+
+impl std::fmt::Display for Violation {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}\nreplay: {}", self.message, self.replay)
+    }
+}
+
+/// Runs one seed, with a bug injected if one is given. `is_traced` prints each event.
+pub fn run(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> Result<Counts, Violation> {
+    Mutation::inject(mutation);
+    let world = Rc::new(World::new(seed, is_traced));
+    let result = catch_unwind(AssertUnwindSafe(|| scenario::run(&world)));
+    runtime::reset();
+    Mutation::inject(None);
+    result.map(|()| world.counts.take()).map_err(|panic| {
+        let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
+        let message = text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default();
+        let mutation = mutation.map(|mutation| format!(" --mutation {mutation:?}")).unwrap_or_default();
+        Violation { message, replay: format!("tools/sim objects --seed {seed}{mutation}") }
+    })
+}
+
+/// The bugs that this simulator must find.
+pub fn mutations() -> impl Iterator<Item = Mutation> {
+    Mutation::ALL.iter().copied().filter(|mutation| mutation.is_of_objects())
+}
