@@ -1,0 +1,166 @@
+//! The encoding of the state, of commands and of replies.
+
+use super::*;
+
+#[test]
+fn records_and_images_restore_the_same_state() {
+    let mut state = cluster();
+    state.set_voters([NodeId(1), NodeId(3)].into());
+    state.apply(&new_volume("vm", 1));
+    state.apply(&started(2, 2001, true));
+    state.apply(&maintenance(3, true));
+    state.apply(&leave(2, Departure::Lost));
+    state.apply(&Command::ChangeSettings(
+        SettingsChange { down_out_interval: Some(Duration::from_secs(60)), ..Default::default() }.into(),
+    ));
+    state.apply(&Command::ChangeSettings(
+        SettingsChange {
+            scrub_interval: Some(Duration::ZERO),
+            scrub_bytes_per_second: Some(1 << 20),
+            demote_slow_nodes: Some(true),
+            fill_limit_percent: Some(80),
+            rebuild_weight: Some(8),
+            scrub_weight: Some(2),
+            ..Default::default()
+        }
+        .into(),
+    ));
+    let group = any_group(&state).id;
+    let scrub = proto::ScrubWish { deep: true, unix_ms: 6 };
+    state.apply(&Command::WishScrubs(WishScrubs { groups: vec![group.0, group.0 + 1], wish: Some(scrub) }));
+    state.apply(&Command::EndScrubs(EndScrubs { unix_ms: 8, scrubs: vec![(&scrub_end(group, 6)).into()] }));
+    assert_eq!(ClusterState::from_image(state.image()).expect("a good image"), state);
+    let records: Vec<_> = state.records(&state.all()).into_iter().map(|(k, v)| (k.encode(), v)).collect();
+    let pairs = records.iter().map(|(k, v)| (k.as_slice(), v.as_deref().expect("all exist")));
+    assert_eq!(ClusterState::load(pairs).expect("good records"), state);
+}
+
+#[test]
+fn records_without_maintenance_and_settings_are_read() {
+    let state = cluster();
+    let mut image = state.image();
+    image.head.as_mut().expect("a head").down_out_interval_ms = 0;
+    assert_eq!(ClusterState::from_image(image.clone()).expect("an older image"), state);
+    assert_eq!(state.settings().down_out_interval, OUT_AFTER);
+    image.head.as_mut().expect("a head").down_out_interval_ms = 1;
+    ClusterState::from_image(image.clone()).expect_err("out of bounds");
+    image.head.as_mut().expect("a head").down_out_interval_ms = 60_000;
+    image.nodes[0].departure = 77;
+    ClusterState::from_image(image).expect_err("a newer release wrote it");
+}
+
+#[test]
+fn commands_and_replies_survive_their_encoding() {
+    let state = {
+        let mut state = cluster();
+        state.apply(&new_volume("vm", 1));
+        state
+    };
+    let group = any_group(&state);
+    let scrub = proto::ScrubWish { deep: true, unix_ms: 6 };
+    let commands = [
+        new_node("a", 1),
+        started(1, 2, true),
+        new_volume("v", 3),
+        Command::StoreFailed(StoreFailed { node: 1, incarnation: 2, store: 3 }),
+        Command::ReconfigureGroups(
+            [GroupChange {
+                group: group.id,
+                expected: group.epoch,
+                primary: group.primary,
+                members: group.members,
+                settle: false,
+            }]
+            .into_iter()
+            .collect(),
+        ),
+        Command::ResizeVolume(ResizeVolume { name: "v".into(), size_bytes: 5, allow_shrink: true }),
+        Command::DeleteVolume(DeleteVolume { volume: 1 }),
+        Command::RenameVolume(RenameVolume { volume: 1, name: "w".into() }),
+        Command::ServePool(ServePool { volume: 1, pool: "p".into() }),
+        Command::LockFile(LockFile {
+            node: 2,
+            request: Some(proto::LockFileRequest {
+                server: 3,
+                volume: 1,
+                owner: 4,
+                start: 5,
+                end: 6,
+                action: 1,
+            }),
+        }),
+        Command::EndLockClaim(EndLockClaim { volume: 1, nodes: vec![2, 3], granted: true }),
+        Command::SetPoolServer(SetPoolServer { node: 2, server: 3, replaces: 4 }),
+        Command::LimitVolume(LimitVolume {
+            volume: 1,
+            change: Some(proto::LimitsChange { iops_max: Some(0), rate_max: Some(7), ..Default::default() }),
+        }),
+        Command::BeginSnapshot(
+            NewSnapshots {
+                snapshots: vec![(VolumeId(1), "a".into()), (VolumeId(2), "a".into())],
+                created_unix_ms: 5,
+                request: 6,
+                content_id: 7,
+            }
+            .into(),
+        ),
+        Command::EndSnapshot(EndSnapshot { request: 6, taken: true }),
+        Command::CloneSnapshot(CloneSnapshot {
+            snapshot: 2,
+            name: "web".into(),
+            created_unix_ms: 5,
+            request: 7,
+        }),
+        Command::RollBack(RollBack { snapshot: 2 }),
+        Command::Flatten(Flatten { volume: 3 }),
+        attach("v", 1, 1000),
+        detach(1, 1000),
+        maintenance(3, true),
+        leave(3, Departure::Leaving),
+        leave(3, Departure::Lost),
+        leave(3, Departure::Stays),
+        Command::RemoveNode(RemoveNode { node: 3 }),
+        Command::ChangeSettings(
+            SettingsChange { down_out_interval: Some(Duration::from_secs(60)), ..Default::default() }.into(),
+        ),
+        Command::ChangeSettings(SettingsChange::default().into()),
+        Command::ChangeSettings(
+            SettingsChange {
+                scrub_bytes_per_second: Some(1 << 20),
+                scrub_interval: Some(Duration::ZERO),
+                deep_scrub_interval: Some(Duration::from_secs(60)),
+                demote_slow_nodes: Some(true),
+                fill_limit_percent: Some(80),
+                rebuild_weight: Some(8),
+                scrub_weight: Some(2),
+                ..Default::default()
+            }
+            .into(),
+        ),
+        Command::WishScrubs(WishScrubs { groups: vec![7], wish: Some(scrub) }),
+        Command::WishScrubs(WishScrubs { groups: vec![], wish: None }),
+        Command::EndScrubs(EndScrubs { unix_ms: 8, scrubs: vec![(&scrub_end(GroupId(7), 6)).into()] }),
+    ];
+    for command in commands {
+        assert_eq!(Command::from_bytes(&command.to_bytes()), Ok(command.clone()));
+        let json = serde_json::to_string(&command).expect("commands are JSON strings");
+        assert_eq!(serde_json::from_str::<Command>(&json).expect("the JSON is a command"), command);
+    }
+    let volume = state.map().volumes.values().next().expect("one volume").clone();
+    let refusal = StateError::ClusterFull.into();
+    for reply in [
+        Reply::Done,
+        Reply::Node(NodeId(4)),
+        Reply::Volume(Box::new(volume)),
+        Reply::Groups { changed: 1, refused: 2 },
+        Reply::Locks(vec![Lock {
+            holder: Holder { node: NodeId(1), owner: 2 },
+            start: 3,
+            end: u64::MAX,
+            is_exclusive: true,
+        }]),
+        Reply::Refused(refusal),
+    ] {
+        assert_eq!(Reply::decode(&reply.encode()), Ok(reply));
+    }
+}
