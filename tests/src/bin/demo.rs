@@ -1,4 +1,4 @@
-//! The demo: three nodes keep a real disk image while two of them die, one after the other.
+//! The demo: three nodes keep a real disk image and objects while two of them die, one after the other.
 //!
 //! Started by `tools/demo`, which installs tools, builds and cleans up.
 //! The run measures every figure of its summary. Any unexpected result ends it with an error.
@@ -14,6 +14,7 @@ use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::load::fio::{Job, Load};
 use xsan_tests::load::image::Image;
+use xsan_tests::load::objects::ObjectCrowd;
 use xsan_tests::load::writer::{Report, Work, Writer};
 use xsan_tests::support::tools::run;
 use xsan_tests::support::wait::{Look, until};
@@ -30,13 +31,15 @@ const FIO_TIME: Duration = Duration::from_secs(15);
 const WRITER_FIRST_PAGE: u64 = (IMAGE_BYTES + GIB / 2) / 4096;
 const WRITER_PAGES: u64 = GIB / 2 / 4096;
 const WRITER_SEED: u64 = 1;
+const BUCKET: &str = "backups";
+const OBJECT: &str = "backups/image.qcow2";
 
 /// Index of the node whose gateway the clients use. It survives the whole demo.
 const GATEWAY: usize = 0;
 const FIRST_VICTIM: usize = 2;
 const SECOND_VICTIM: usize = 1;
 
-/// Shows that three nodes keep a disk image while two of them die, one after the other
+/// Shows that three nodes keep a disk image and objects while two of them die, one after the other
 #[derive(Parser)]
 #[command(name = "xsan-demo")]
 struct Arguments {}
@@ -84,9 +87,14 @@ impl Demo {
         let qcow2 = image.qcow2.display().to_string();
         run("qemu-img", ["convert", "-n", "-O", "raw", &qcow2, &uri])?;
 
+        self.say("a client of each node begins to put and get objects, and to verify them");
+        let objects = ObjectCrowd::start(&cluster, BUCKET, 3)?;
+        self.show(&cluster, &["object", "put", OBJECT, &qcow2])?;
+
         let stall = self.kill_first_victim(&mut cluster, &image, &uri)?;
         let resynced_bytes = self.restart_first_victim(&mut cluster)?;
         self.kill_second_victim(&mut cluster, &image)?;
+        self.verify_objects(&cluster, objects, &qcow2)?;
 
         self.say("the remaining nodes stop (SIGTERM)");
         cluster.stop()?;
@@ -189,6 +197,20 @@ impl Demo {
             "  the image read back through {} is identical; e2fsck -fn finds no error",
             cluster.node(gateway).name
         ));
+        Ok(())
+    }
+
+    fn verify_objects(&mut self, cluster: &Cluster, objects: ObjectCrowd, qcow2: &str) -> Result<()> {
+        objects.wait_operations(20)?;
+        self.say(format!(
+            "  {} puts and gets of objects: none was lost, doubled or stale",
+            objects.finish()?
+        ));
+        let back = cluster.directory().join("back.qcow2").display().to_string();
+        self.show(cluster, &["object", "get", OBJECT, &back])?;
+        run("cmp", [qcow2, &back])?;
+        self.verified_bytes += std::fs::metadata(&back)?.len();
+        self.say("  the object is identical");
         Ok(())
     }
 
