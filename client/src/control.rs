@@ -8,6 +8,7 @@
 //! - A client with several addresses sends a change only to a node that has just answered.
 //! - No call takes longer than `Options::deadline`.
 
+mod buckets;
 mod hosts;
 mod nodes;
 mod tasks;
@@ -141,6 +142,17 @@ impl ControlClient {
         state.addresses.retain(|known| !addresses.contains(known));
         addresses.append(&mut state.addresses);
         state.addresses = addresses;
+    }
+
+    /// Returns a client with the same addresses, whose list can change without effect on this one.
+    pub(crate) fn separate(&self) -> Self {
+        let state = self.state();
+        let state = State { addresses: state.addresses.clone(), channels: state.channels.clone() };
+        Self { options: self.options, state: Arc::new(Mutex::new(state)) }
+    }
+
+    pub(crate) const fn options(&self) -> Options {
+        self.options
     }
 
     /// Joins the cluster. The call may be repeated: a node that has never served gets the same id again.
@@ -413,7 +425,7 @@ fn is_transport(status: &Status) -> bool {
 
 /// Returns the root cause of `error`, for example `connection refused`.
 /// The errors above it only say "transport error".
-fn root_cause(error: &dyn std::error::Error) -> String {
+pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
         error = source;

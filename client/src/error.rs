@@ -43,7 +43,7 @@ pub struct Refusal {
 
 impl Refusal {
     /// Returns the refusal in a gRPC status, if there is one.
-    pub(crate) fn from_status(status: &tonic::Status) -> Option<Self> {
+    pub fn from_status(status: &tonic::Status) -> Option<Self> {
         if status.details().is_empty() {
             return None;
         }
@@ -93,6 +93,16 @@ impl fmt::Display for Refusal {
 }
 
 impl ClientError {
+    /// A refusal by the SDK itself. An empty `message` stands for the text of the error table.
+    pub(crate) fn refused(code: Code, object: String, message: &str) -> Self {
+        Self::Refused(Refusal {
+            number: code.number(),
+            object,
+            message: message.to_owned(),
+            uncertain: false,
+        })
+    }
+
     /// Returns the code of the error, or `Internal` if this release does not know its number.
     pub fn code(&self) -> Code {
         match self {

@@ -9,7 +9,9 @@ mod closing;
 mod control;
 mod disk;
 mod error;
+mod objects;
 pub mod view;
+mod volume;
 
 pub use address::{Address, AddressError};
 pub use changes::{Change, ChangesError, ChangesHead, ChangesReader, ChangesWriter};
@@ -17,3 +19,5 @@ pub use closing::{CLOSE_WAIT, once_closed};
 pub use control::{ControlClient, Options};
 pub use disk::{DISK_REQUEST_MAX, Disk, DiskError, Extent};
 pub use error::{ClientError, Refusal};
+pub use objects::{Bucket, Download, GetOptions, Object, ObjectClient, ObjectError, PutOptions};
+pub use volume::{OpenVolume, VolumeError};

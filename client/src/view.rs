@@ -10,10 +10,12 @@
 use serde::Serialize;
 use serde_json::Value;
 
+pub mod bucket;
 pub mod cluster;
 pub mod health;
 pub mod libvirt;
 pub mod node;
+pub mod object;
 pub mod policy;
 pub mod scrub;
 pub mod snapshot;

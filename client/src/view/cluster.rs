@@ -4,6 +4,7 @@ use serde::Serialize;
 use xsan_protocol::health::Severity;
 use xsan_protocol::proto::{ClusterSettings, ClusterStatusReply, GroupCounts, NodeStatus};
 
+use super::bucket::ObjectStoreView;
 use super::health::{FindingView, severity};
 use super::node::{NodeView, node_name};
 
@@ -24,6 +25,7 @@ pub struct StatusView<'a> {
     pub settings: Option<SettingsView>,
     pub findings: Vec<FindingView<'a>>,
     pub nodes: Vec<NodeView<'a>>,
+    pub object_stores: Vec<ObjectStoreView<'a>>,
 }
 
 impl<'a> StatusView<'a> {
@@ -45,6 +47,7 @@ impl<'a> StatusView<'a> {
             settings: status.settings.as_ref().map(SettingsView::of),
             findings: status.findings.iter().map(FindingView::of).collect(),
             nodes: status.nodes.iter().map(NodeView::of).collect(),
+            object_stores: status.object_stores.iter().map(ObjectStoreView::of).collect(),
         }
     }
 }

@@ -1,0 +1,123 @@
+//! Views of buckets, object stores and access keys.
+
+use serde::Serialize;
+use xsan_protocol::proto::{AccessKey, BucketStatus, BucketUsage, Conflicts, MetaProcess, ObjectStoreStatus};
+
+use super::unless_empty;
+
+/// An object store.
+#[derive(Clone, Debug, Serialize)]
+pub struct ObjectStoreView<'a> {
+    pub name: &'a str,
+    pub policy: &'a str,
+    pub replica_count: u32,
+    /// The node that runs its service.
+    pub node: Option<&'a str>,
+    pub bucket_count: u32,
+}
+
+impl<'a> ObjectStoreView<'a> {
+    /// Creates the view.
+    pub fn of(store: &'a ObjectStoreStatus) -> Self {
+        Self {
+            name: &store.name,
+            policy: &store.policy,
+            replica_count: store.replica_count,
+            node: unless_empty(&store.node),
+            bucket_count: store.bucket_count,
+        }
+    }
+}
+
+/// A bucket, with the properties of its object store.
+#[derive(Clone, Debug, Serialize)]
+pub struct BucketView {
+    pub name: String,
+    pub conflicts: &'static str,
+    pub created_unix_ms: u64,
+    /// The key that has created it through S3.
+    pub creator: Option<String>,
+    pub store: String,
+    pub policy: String,
+    pub replica_count: u32,
+    /// The node that runs the service of its store.
+    pub node: Option<String>,
+}
+
+impl BucketView {
+    /// Creates the view.
+    pub fn of(status: &BucketStatus) -> Self {
+        let bucket = status.bucket.clone().unwrap_or_default();
+        let store = status.store.clone().unwrap_or_default();
+        Self {
+            conflicts: Conflicts::try_from(bucket.conflicts).map_or("of a newer release", Conflicts::name),
+            created_unix_ms: bucket.created_unix_ms,
+            creator: unless_empty(&bucket.creator).map(str::to_owned),
+            name: bucket.name,
+            node: unless_empty(&store.node).map(str::to_owned),
+            store: store.name,
+            policy: store.policy,
+            replica_count: store.replica_count,
+        }
+    }
+}
+
+/// A bucket and its content. The figures are unknown if the service of its store does not answer.
+#[derive(Clone, Debug, Serialize)]
+pub struct BucketInfoView<'a> {
+    #[serde(flatten)]
+    pub bucket: BucketView,
+    pub object_count: Option<u64>,
+    pub size_bytes: Option<u64>,
+    pub upload_count: Option<u64>,
+    pub versioning: Option<&'a str>,
+}
+
+impl<'a> BucketInfoView<'a> {
+    /// Creates the view.
+    pub fn of(status: &BucketStatus, usage: Option<&'a BucketUsage>) -> Self {
+        Self {
+            bucket: BucketView::of(status),
+            object_count: usage.map(|usage| usage.object_count),
+            size_bytes: usage.map(|usage| usage.size_bytes),
+            upload_count: usage.map(|usage| usage.upload_count),
+            versioning: usage.map(|usage| usage.versioning.as_str()),
+        }
+    }
+}
+
+/// An access key, without its secret.
+#[derive(Clone, Debug, Serialize)]
+pub struct KeyView<'a> {
+    pub name: &'a str,
+    pub access_key: &'a str,
+    pub buckets: &'a [String],
+    pub created_unix_ms: u64,
+}
+
+impl<'a> KeyView<'a> {
+    /// Creates the view.
+    pub fn of(key: &'a AccessKey) -> Self {
+        let created_unix_ms = key.created_unix_ms;
+        Self { name: &key.name, access_key: &key.access_key, buckets: &key.buckets, created_unix_ms }
+    }
+}
+
+/// A new access key, with its secret. It has no `Debug`, so that no log shows the secret.
+#[derive(Clone, Serialize)]
+pub struct NewKeyView<'a> {
+    #[serde(flatten)]
+    pub key: KeyView<'a>,
+    pub secret_key: &'a str,
+    /// The URL of one node that serves S3.
+    pub endpoint: Option<String>,
+}
+
+impl<'a> NewKeyView<'a> {
+    /// Creates the view.
+    pub fn of(key: &'a AccessKey, gateways: &[MetaProcess]) -> Self {
+        let address = gateways.iter().find_map(|gateway| unless_empty(&gateway.s3_address));
+        let endpoint = address.map(|address| format!("http://{address}"));
+        Self { key: KeyView::of(key), secret_key: &key.secret_key, endpoint }
+    }
+}
