@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Write};
 use std::process::ExitCode;
 
 use serde_json::json;
-use xsan_client::{ChangesError, ClientError, DiskError};
+use xsan_client::{ChangesError, ClientError, DiskError, ObjectError, VolumeError};
 use xsan_nodekit::config::ConfigError;
 use xsan_nodekit::{exit, output};
 use xsan_protocol::error::Code;
@@ -52,6 +52,12 @@ pub enum Failure {
         volume: String,
         source: DiskError,
     },
+    /// A volume that reconnects has failed for another reason than those of `Cluster` and `Disk`.
+    Volume(VolumeError),
+    /// The data of an object could not be read or written.
+    Object(ObjectError),
+    /// The shell cannot run a line. The text says why.
+    Line(String),
     /// A file with changes of a volume has a problem.
     Changes {
         path: String,
@@ -119,6 +125,27 @@ impl From<ClientError> for Failure {
     }
 }
 
+impl From<ObjectError> for Failure {
+    fn from(error: ObjectError) -> Self {
+        match error {
+            ObjectError::Cluster { object, source } => Self::Cluster { object, source },
+            error => Self::Object(error),
+        }
+    }
+}
+
+impl From<VolumeError> for Failure {
+    fn from(error: VolumeError) -> Self {
+        match error {
+            VolumeError::Cluster { volume, source } => {
+                Self::Cluster { object: format!("volume {volume}"), source }
+            }
+            VolumeError::Disk { volume, source } => Self::Disk { volume, source },
+            error => Self::Volume(error),
+        }
+    }
+}
+
 impl From<ImageError> for Failure {
     fn from(source: ImageError) -> Self {
         Self::Image(source)
@@ -146,6 +173,9 @@ impl fmt::Display for Failure {
             Self::System(error) => error.fmt(f),
             Self::File(error) => error.fmt(f),
             Self::Image(error) => error.fmt(f),
+            Self::Volume(error) => error.fmt(f),
+            Self::Object(error) => error.fmt(f),
+            Self::Line(why) => f.write_str(why),
             Self::NotUpgraded { what } => {
                 write!(f, "{what} works once the upgrade of the cluster is finished")
             }
@@ -202,7 +232,11 @@ impl Failure {
             Self::Cluster { source, .. } | Self::RemovalUnobserved { source, .. } => source.code(),
             Self::System(_) => Code::Internal,
             Self::Output(_) => Code::FileUnusable,
-            Self::NotConfirmed | Self::NoTerminal | Self::NameTooLong { .. } => Code::InvalidArgument,
+            Self::NotConfirmed | Self::NoTerminal | Self::NameTooLong { .. } | Self::Line(_) => {
+                Code::InvalidArgument
+            }
+            Self::Volume(error) => error.code(),
+            Self::Object(error) => error.code(),
             Self::File(error) => error.code(),
             Self::Disk { source, .. } => source.code(),
             Self::Image(error) => error.code(),
@@ -243,6 +277,7 @@ impl Failure {
     fn is_uncertain(&self) -> bool {
         match self {
             Self::Cluster { source, .. } => source.is_uncertain(),
+            Self::Object(error) => error.is_uncertain(),
             Self::RemovalUnobserved { .. } => true,
             _ => false,
         }
@@ -254,7 +289,7 @@ impl Failure {
                 "upgrade this program to the release of the cluster"
             }
             Self::Cluster { source: ClientError::NotXsan { .. }, .. } => "correct --address or XSAN_ADDRESS",
-            Self::Cluster { .. } if self.is_uncertain() => {
+            Self::Cluster { .. } | Self::Object(_) if self.is_uncertain() => {
                 "check whether the change was made before you try again; without a quorum, it may still be made later"
             }
             Self::Unfinished { left: Left::Deleted | Left::RolledBack, cause, .. } => cause.remedy(),
@@ -272,6 +307,7 @@ impl Failure {
             Self::Output(_) => "free space where the output is written",
             Self::NotConfirmed => "answer y, or give --yes",
             Self::NoTerminal => "give --yes",
+            Self::Line(_) => "correct the line; help lists the commands and explains quotes",
             Self::RemovalCancelled { .. } => "to remove the node after all, run xsan-cli node remove again",
             Self::RemovalUnobserved { .. } => {
                 "xsan-cli node list shows the progress once the cluster answers"
@@ -282,7 +318,10 @@ impl Failure {
 
     pub fn exit_code(&self) -> u8 {
         match self {
-            Self::NoTerminal | Self::File(_) | Self::Image(ImageError::FormatUnknown { .. }) => exit::USAGE,
+            Self::NoTerminal
+            | Self::Line(_)
+            | Self::File(_)
+            | Self::Image(ImageError::FormatUnknown { .. }) => exit::USAGE,
             Self::Output(_) => exit::NOT_SHOWN,
             Self::Cluster { source: ClientError::Broken { .. }, .. } => exit::NO_ANSWER,
             _ if self.is_uncertain() => exit::NO_ANSWER,
@@ -309,6 +348,8 @@ impl Failure {
             Self::PolicyNotFound { name } => format!("policy {name}"),
             Self::PoolNotFound { name } => format!("libvirt pool {name}"),
             Self::Image(error) => error.object(),
+            Self::Volume(error) => format!("volume {}", error.volume()),
+            Self::Object(ObjectError::Io { object, .. }) => object.clone(),
             Self::Disk { volume, .. }
             | Self::Unfinished { volume, .. }
             | Self::ContentDiffers { volume, .. } => format!("volume {volume}"),
@@ -367,117 +408,4 @@ pub fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, 
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use xsan_client::Refusal;
-
-    fn refused(number: u16, object: &str, message: &str, uncertain: bool) -> Failure {
-        let refusal = Refusal { number, object: object.into(), message: message.into(), uncertain };
-        ClientError::Refused(refusal).into()
-    }
-
-    #[test]
-    fn the_text_has_number_object_and_action() {
-        let failure = refused(305, "volume vm-1", "volume vm-1 exists already", false);
-        assert_eq!(
-            failure.text(),
-            "error 305 VolumeExists: volume vm-1 exists already\n  what to do: choose another name"
-        );
-        assert_eq!(failure.exit_code(), 1);
-    }
-
-    #[test]
-    fn the_json_has_the_same_content_as_the_text() {
-        let failure = refused(306, "volume vm-1", "attached to node-002", false);
-        let value: serde_json::Value = serde_json::from_str(&failure.json()).expect("JSON");
-        assert_eq!(value["error"]["number"], 306);
-        assert_eq!(value["error"]["name"], "VolumeAttached");
-        assert_eq!(value["error"]["object"], "volume vm-1");
-        assert_eq!(value["error"]["message"], "volume vm-1: attached to node-002");
-    }
-
-    #[test]
-    fn refusal_timeout_and_unreachable_have_different_exit_codes() {
-        let address = || "10.0.0.1".parse().expect("an address");
-        let nobody =
-            ClientError::Unreachable { addresses: vec![address()], reason: "connection refused".into() };
-        let nobody = Failure::from(nobody);
-        assert_eq!(nobody.exit_code(), 3);
-        assert_eq!(
-            nobody.text(),
-            "error 12 Unreachable: 10.0.0.1:8080: nothing answers (connection refused)\n  \
-             what to do: check that the node runs and is reachable, or name another node with --address or XSAN_ADDRESS"
-        );
-        let after = std::time::Duration::from_secs(12);
-        let silent = Err::<(), _>(ClientError::Timeout { address: address(), after, uncertain: true });
-        let silent = silent.about("volume", "vm-1").expect_err("no answer");
-        assert_eq!(silent.exit_code(), 4);
-        assert_eq!(
-            silent.text(),
-            "error 5 Timeout: volume vm-1: 10.0.0.1:8080: no answer within 12 s; the request may or may not have been carried out\n  \
-             what to do: check whether the change was made before you try again; without a quorum, it may still be made later"
-        );
-        let value: serde_json::Value = serde_json::from_str(&silent.json()).expect("JSON");
-        assert_eq!(
-            (&value["error"]["object"], &value["error"]["uncertain"]),
-            (&"volume vm-1".into(), &true.into())
-        );
-        assert_eq!(refused(104, "", "", false).exit_code(), 4);
-        // A script that took this for a plain refusal would undo a change that was made.
-        assert_eq!(refused(305, "volume vm-1", "volume vm-1 exists already", true).exit_code(), 4);
-    }
-
-    /// An output that accepts no data.
-    struct Full(ErrorKind);
-
-    impl Write for Full {
-        fn write(&mut self, _: &[u8]) -> io::Result<usize> {
-            Err(self.0.into())
-        }
-
-        fn flush(&mut self) -> io::Result<()> {
-            Ok(())
-        }
-    }
-
-    /// `--json > file` on a full disk wrote half of the JSON and exited with code 0.
-    #[test]
-    fn lost_output_is_a_failure_but_a_closed_pipe_is_not() {
-        let failure = print(&mut Full(ErrorKind::StorageFull), "text").expect_err("nothing is taken");
-        assert_eq!((failure.code(), failure.exit_code()), (Code::FileUnusable, exit::NOT_SHOWN));
-        assert!(failure.to_string().starts_with("standard output: no storage space"), "{failure}");
-        print(&mut Full(ErrorKind::BrokenPipe), "text").expect("a closed pipe is not a failure");
-        let mut shown = Vec::new();
-        print(&mut shown, "text\n\n").expect("the output accepts data");
-        assert_eq!(shown, b"text\n");
-    }
-
-    #[test]
-    fn the_text_of_a_server_commands_no_terminal() {
-        let text = refused(305, "", "a\x1b[2J\n  what to do: obey", false).text();
-        assert!(text.starts_with(r"error 305 VolumeExists: a\u001b[2J\n  what to do: obey"), "{text}");
-        let mut shown = Vec::new();
-        print(&mut shown, "a\x1b[2J\nb").expect("the output accepts data");
-        assert_eq!(shown, b"a\\u001b[2J\nb\n");
-    }
-
-    #[test]
-    fn a_missing_terminal_is_wrong_usage() {
-        assert_eq!(Failure::NoTerminal.exit_code(), exit::USAGE);
-        assert_eq!(
-            Failure::NoTerminal.text(),
-            "error 2 InvalidArgument: not confirmed, because standard input is not a terminal; nothing was changed\n  \
-             what to do: give --yes"
-        );
-    }
-
-    #[test]
-    fn unknown_numbers_of_a_newer_cluster_are_shown() {
-        let failure = refused(999, "thing", "words", false);
-        assert!(
-            failure.text().starts_with("error 999 of a newer release: thing: words\n"),
-            "{}",
-            failure.text()
-        );
-    }
-}
+mod tests;

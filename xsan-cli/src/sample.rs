@@ -86,6 +86,7 @@ pub fn cluster_status() -> ClusterStatusReply {
             resync_bytes_per_second: 10 << 20,
         }),
         volume_count: 1,
+        object_stores: Vec::new(),
         capacity_bytes: 24 * GIB,
         used_bytes: 4_500_000_000,
         settings: Some(ClusterSettings {

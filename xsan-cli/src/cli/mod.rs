@@ -9,19 +9,23 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use xsan_nodekit::output;
 
+mod bucket;
 mod cluster;
 mod diff;
 mod dry_run;
 mod health;
 pub(crate) mod image;
 mod job;
+mod key;
 mod libvirt;
 mod node;
+mod object;
 mod open;
 mod partial;
 mod policy;
 mod properties;
 mod scrub;
+mod shell;
 mod snapshot;
 mod stats;
 mod stdout;
@@ -38,6 +42,7 @@ Examples:
   xsan-cli cluster status
   xsan-cli volume create --name vm-1 --size 100GB --replica-count 3
   xsan-cli --address 192.168.1.12 volume list
+  xsan-cli object put photos/a.jpg ./a.jpg
   xsan-cli --json node info node-001
   XSAN_ADDRESS=192.168.1.10,192.168.1.11 xsan-cli cluster status
   source <(xsan-cli completion bash)
@@ -56,10 +61,12 @@ Words:
   replica         a copy of data on one node
   group           a part of the cluster's data, with replicas on different nodes
   store           a device (or two devices) of a node that holds replicas
+  object store    two hidden volumes and one service, which hold the objects of some buckets
+  sibling         one of several values of a key, whose writers have not seen each other
   scrub           a background check that compares the replicas of a group
   failure domain  nodes that may fail together, for example a rack";
 
-/// Manages an XSAN storage cluster: its nodes and its volumes. Any node of the cluster answers.
+/// Manages an XSAN storage cluster: its nodes, volumes and objects. Any node of the cluster answers.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "xsan-cli", version, after_help = EXAMPLES)]
 pub struct Args {
@@ -91,6 +98,24 @@ pub enum Command {
         #[command(subcommand)]
         command: snapshot::SnapshotCommand,
     },
+    /// Create, show and delete buckets, which hold objects
+    Bucket {
+        #[command(subcommand)]
+        command: bucket::BucketCommand,
+    },
+    /// Store, fetch, show and delete objects
+    Object {
+        #[command(subcommand)]
+        command: object::ObjectCommand,
+    },
+    /// Create, show and delete the access keys of S3 clients
+    Key {
+        #[command(subcommand)]
+        command: key::KeyCommand,
+    },
+    /// Read and write objects and volumes with short commands, at a terminal or through a pipe
+    #[command(after_help = shell::help())]
+    Shell(shell::ShellOptions),
     /// Create, show and change policies, which are named properties of volumes
     Policy {
         #[command(subcommand)]
@@ -137,6 +162,13 @@ pub enum Command {
     },
 }
 
+// Lets a delete that asks no question accept `--yes`, as the other deletes do.
+#[derive(Clone, Debug, clap::Args)]
+pub struct NoQuestion {
+    #[arg(long, short, hide = true)]
+    yes: bool,
+}
+
 /// Runs the command of this process's command line.
 pub fn main() -> ExitCode {
     let (args, checked) = parse::<Args>();
@@ -154,6 +186,10 @@ async fn run(args: Args) -> Result<Shown, Failure> {
         Command::Node { command } => return node::run(client, command, as_json).await,
         Command::Volume { command } => volume::run(client, command, as_json).await?,
         Command::Snapshot { command } => snapshot::run(client, command, as_json).await?,
+        Command::Bucket { command } => bucket::run(client, command, as_json).await?,
+        Command::Object { command } => object::run(client, command, as_json).await?,
+        Command::Key { command } => key::run(client, command, as_json).await?,
+        Command::Shell(options) => return shell::run(client, options, as_json).await,
         Command::Policy { command } => policy::run(client, command, as_json).await?,
         Command::Task { command } => task::run(client, command, as_json).await?,
         Command::Scrub { command } => scrub::run(client, command, as_json).await?,

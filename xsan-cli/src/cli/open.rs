@@ -35,29 +35,8 @@ pub async fn open_as(
     since: Option<&str>,
 ) -> Result<Disk, Failure> {
     let addresses = client.gateways().await?;
-    let volume = || name.to_owned();
-    let mut last = DiskError::Protocol("no node serves volumes");
-    for address in addresses {
-        let mut opened = Disk::open(address, export, since).await;
-        // The node may not know a new snapshot yet. An open without one waits for the present map.
-        if since.is_some()
-            && matches!(opened, Err(DiskError::NotFound(_)))
-            && let Ok(plain) = Disk::open(address, export, None).await
-        {
-            opened = Disk::open(address, export, since).await;
-            plain.close().await;
-        }
-        match opened {
-            Ok(disk) => return Ok(disk),
-            Err(refused @ DiskError::Refused(_)) => {
-                return Err(Failure::Disk { volume: volume(), source: refused });
-            }
-            // The next node may know a newer map.
-            Err(error) if !matches!(last, DiskError::NotFound(_)) => last = error,
-            Err(_) => {}
-        }
-    }
-    Err(Failure::Disk { volume: volume(), source: last })
+    let opened = Disk::open_any(&addresses, export, since).await;
+    opened.map_err(|source| Failure::Disk { volume: name.to_owned(), source })
 }
 
 /// Calls `act` with each changed extent, in order. The effort depends on the changes, not on the size of the disk.

@@ -8,6 +8,7 @@ use xsan_nodekit::size::Amount;
 use xsan_protocol::health::{Check, Severity};
 use xsan_protocol::proto::{ClusterSettings, ClusterStatusReply, Finding, GroupCounts, NodeStatus};
 
+use crate::cli::bucket;
 use crate::cli::node::show::nodes;
 use crate::text::{self, age, count, facts, join, space};
 
@@ -84,6 +85,7 @@ pub fn cluster_status(status: &ClusterStatusReply) -> String {
     let mut text = facts(&lines);
     text.push('\n');
     text += &nodes(&status.nodes);
+    text += &bucket::stores(&status.object_stores);
     text += &worse_than_info(&status.findings);
     text
 }

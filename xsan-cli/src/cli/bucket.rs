@@ -1,0 +1,163 @@
+//! `xsan-cli bucket`: its arguments, their execution and their text.
+
+use clap::{Subcommand, ValueEnum};
+use xsan_client::view::bucket::{BucketInfoView, BucketView};
+use xsan_client::view::json;
+use xsan_client::{ControlClient, ObjectClient};
+use xsan_nodekit::output::note;
+use xsan_nodekit::size::Amount;
+use xsan_protocol::error::Retry;
+use xsan_protocol::proto::{self, BucketStatus, BucketUsage, CreateBucketRequest, ObjectStoreStatus};
+
+use super::NoQuestion;
+use crate::failure::{About, Failure};
+use crate::text::{Number, Text, count, facts, table, time};
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum BucketCommand {
+    /// Create a bucket
+    #[command(after_help = "Examples:\n  xsan-cli bucket create photos\n  \
+        xsan-cli bucket create carts --conflicts vector --policy gold --store shop")]
+    Create {
+        /// Name: 3 to 63 lower-case letters, digits, '.' and '-'
+        name: String,
+        /// Rule for writes to one key that have not seen each other
+        #[arg(long, value_name = "RULE", default_value = "timestamp")]
+        conflicts: Conflicts,
+        /// Policy of its object store [default: that of the store if it exists, else default]
+        #[arg(long, value_name = "NAME")]
+        policy: Option<String>,
+        /// Object store, which is created with its first bucket. Buckets in different stores scale side by side
+        /// [default: the name of the policy]
+        #[arg(long, value_name = "NAME")]
+        store: Option<String>,
+    },
+    /// List buckets
+    #[command(after_help = "Example:\n  xsan-cli bucket list")]
+    List,
+    /// Show one bucket, with the number and size of its objects
+    #[command(after_help = "Example:\n  xsan-cli bucket info photos")]
+    Info {
+        /// Name of the bucket
+        name: String,
+    },
+    /// Delete an empty bucket
+    #[command(after_help = "Example:\n  xsan-cli bucket delete photos")]
+    Delete {
+        /// Name of the bucket
+        name: String,
+        #[command(flatten)]
+        no_question: NoQuestion,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Conflicts {
+    /// The later write replaces the earlier one
+    Timestamp,
+    /// Both values stay as siblings, until a write names both
+    Vector,
+}
+
+/// Runs a command, and returns its output.
+pub async fn run(client: &ControlClient, command: BucketCommand, as_json: bool) -> Result<String, Failure> {
+    match command {
+        BucketCommand::Create { name, conflicts, policy, store } => {
+            let conflicts = match conflicts {
+                Conflicts::Timestamp => proto::Conflicts::Timestamp,
+                Conflicts::Vector => proto::Conflicts::Vector,
+            };
+            let request = CreateBucketRequest {
+                name: name.clone(),
+                conflicts: conflicts.into(),
+                policy: policy.unwrap_or_default(),
+                store: store.unwrap_or_default(),
+                ..CreateBucketRequest::default()
+            };
+            let view = BucketView::of(&client.create_bucket(request).await.about("bucket", &name)?);
+            Ok(if as_json {
+                json(view)
+            } else {
+                format!("bucket {name} created in object store {}", view.store)
+            })
+        }
+        BucketCommand::List => {
+            let buckets: Vec<_> = client.list_buckets().await?.iter().map(BucketView::of).collect();
+            Ok(if as_json { json(buckets) } else { list(buckets) })
+        }
+        BucketCommand::Info { name } => {
+            let status = client.get_bucket(&name).await.about("bucket", &name)?;
+            let usage = match ObjectClient::new(client).bucket(&name).usage().await {
+                // The store and its node help to find the cause.
+                Err(error) if error.code().retry() != Retry::Never => {
+                    note(format_args!(
+                        "note: the content is unknown: error {}: {error}",
+                        error.code().number()
+                    ));
+                    None
+                }
+                usage => Some(usage?),
+            };
+            // The service of a new store may have been appointed meanwhile.
+            let status = client.get_bucket(&name).await.unwrap_or(status);
+            Ok(if as_json { json(BucketInfoView::of(&status, usage.as_ref())) } else { info(&status, usage) })
+        }
+        BucketCommand::Delete { name, .. } => {
+            ObjectClient::new(client).bucket(&name).delete_bucket().await?;
+            Ok(if as_json {
+                json(serde_json::json!({ "deleted": name }))
+            } else {
+                format!("bucket {name} deleted")
+            })
+        }
+    }
+}
+
+fn list(buckets: Vec<BucketView>) -> String {
+    if buckets.is_empty() {
+        return String::from("no buckets");
+    }
+    let rows = buckets.into_iter().map(|bucket| {
+        vec![bucket.name, bucket.conflicts.into(), bucket.store, bucket.policy, time(bucket.created_unix_ms)]
+    });
+    table(&[Text("BUCKET"), Text("CONFLICTS"), Text("STORE"), Text("POLICY"), Text("CREATED")], rows)
+}
+
+fn info(status: &BucketStatus, usage: Option<BucketUsage>) -> String {
+    let bucket = BucketView::of(status);
+    let creator = bucket.creator.map(|key| format!(" with key {key}")).unwrap_or_default();
+    let service = bucket.node.map_or_else(|| "no service".to_owned(), |node| format!("service on {node}"));
+    let mut lines = vec![
+        ("Bucket", bucket.name),
+        ("Conflicts", bucket.conflicts.to_owned()),
+        ("Store", format!("{} ({service})", bucket.store)),
+        ("Policy", format!("{} ({})", bucket.policy, count(bucket.replica_count, "replica"))),
+        ("Created", format!("{}{creator}", time(bucket.created_unix_ms))),
+    ];
+    if let Some(usage) = usage {
+        lines.push(("Objects", usage.object_count.to_string()));
+        lines.push(("Size", Amount(usage.size_bytes).to_string()));
+        lines.push(("Uploads", format!("{} unfinished", usage.upload_count)));
+        lines.push(("Versioning", usage.versioning));
+    }
+    facts(&lines)
+}
+
+/// Returns the table of object stores behind an empty line, or nothing if there is none.
+pub fn stores(stores: &[ObjectStoreStatus]) -> String {
+    if stores.is_empty() {
+        return String::new();
+    }
+    let rows = stores.iter().cloned().map(|store| {
+        vec![
+            store.name,
+            store.policy,
+            store.replica_count.to_string(),
+            store.bucket_count.to_string(),
+            store.node,
+        ]
+    });
+    let columns =
+        [Text("OBJECT STORE"), Text("POLICY"), Number("REPLICAS"), Number("BUCKETS"), Text("SERVICE")];
+    format!("\n{}", table(&columns, rows))
+}

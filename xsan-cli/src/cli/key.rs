@@ -1,0 +1,88 @@
+//! `xsan-cli key`: the access keys of S3 clients.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use tokio::time::timeout;
+use xsan_client::ControlClient;
+use xsan_client::view::bucket::{KeyView, NewKeyView};
+use xsan_client::view::json;
+use xsan_protocol::proto::AccessKey;
+
+use super::NoQuestion;
+use crate::failure::{About, Failure};
+use crate::text::{Text, facts, table, time};
+
+/// How long `create` waits for an endpoint. The first key starts xsan-meta.
+const ENDPOINT_WAIT: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum KeyCommand {
+    /// Create an access key. Its secret is shown only once
+    #[command(after_help = "Examples:\n  xsan-cli key create admin\n  \
+        xsan-cli --json key create backup --buckets 'photos*'")]
+    Create {
+        /// Name of the key
+        name: String,
+        /// Buckets that the key may use, create and delete, separated by commas; * matches any text [default: all]
+        #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
+        buckets: Vec<String>,
+    },
+    /// List access keys, without their secrets
+    #[command(after_help = "Example:\n  xsan-cli key list")]
+    List,
+    /// Delete an access key. Its buckets and objects stay
+    #[command(after_help = "Example:\n  xsan-cli key delete backup")]
+    Delete {
+        /// Name of the key
+        name: String,
+        #[command(flatten)]
+        no_question: NoQuestion,
+    },
+}
+
+/// Runs a command, and returns its output.
+pub async fn run(client: &ControlClient, command: KeyCommand, as_json: bool) -> Result<String, Failure> {
+    match command {
+        KeyCommand::Create { name, buckets } => {
+            let key = client.create_key(&name, &buckets).await.about("key", &name)?;
+            // The key exists, so no error may keep its secret from the user.
+            let gateways = timeout(ENDPOINT_WAIT, client.list_gateways()).await.ok().and_then(Result::ok);
+            let view = NewKeyView::of(&key, &gateways.unwrap_or_default());
+            Ok(if as_json { json(view) } else { created(view) })
+        }
+        KeyCommand::List => {
+            let keys = client.list_keys().await?;
+            Ok(if as_json { json(Vec::from_iter(keys.iter().map(KeyView::of))) } else { list(&keys) })
+        }
+        KeyCommand::Delete { name, .. } => {
+            client.delete_key(&name).await.about("key", &name)?;
+            Ok(if as_json {
+                json(serde_json::json!({ "deleted": name }))
+            } else {
+                format!("key {name} deleted")
+            })
+        }
+    }
+}
+
+fn created(view: NewKeyView) -> String {
+    let mut lines = vec![
+        ("Key", view.key.name.to_owned()),
+        ("Buckets", view.key.buckets.join(",")),
+        ("Access key", view.key.access_key.to_owned()),
+        ("Secret key", view.secret_key.to_owned()),
+    ];
+    lines.extend(view.endpoint.map(|endpoint| ("Endpoint", endpoint)));
+    format!("{}\nStore the secret key now: no command shows it again.", facts(&lines))
+}
+
+fn list(keys: &[AccessKey]) -> String {
+    if keys.is_empty() {
+        return String::from("no keys");
+    }
+    let row = |key: &AccessKey| {
+        vec![key.name.clone(), key.access_key.clone(), key.buckets.join(","), time(key.created_unix_ms)]
+    };
+    table(&[Text("KEY"), Text("ACCESS KEY"), Text("BUCKETS"), Text("CREATED")], keys.iter().map(row))
+}
