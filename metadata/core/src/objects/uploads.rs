@@ -69,7 +69,7 @@ impl Bucket<'_> {
         if let Some(value) =
             entry.siblings.iter().find(|value| value.content == content && value.etag == complete.etag)
         {
-            return Ok(self.stored(value.clone(), entry.clone()));
+            return Ok(self.stored(key, value.clone(), entry.clone()));
         }
         let rule = complete.rule.clone().unwrap_or_default();
         let (stored, is_new) = sessions::once(txn, rule.request, self.origin.unix_ms, |txn| {

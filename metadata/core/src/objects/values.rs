@@ -189,11 +189,14 @@ impl Bucket<'_> {
         entry.clock.insert(node, counter);
         entry.siblings.insert(0, value.clone());
         self.save(txn, key, &entry);
-        Ok(self.stored(value, entry))
+        Ok(self.stored(key, value, entry))
     }
 
-    pub(super) fn stored(&self, value: Value, entry: Entry) -> Stored {
-        Stored { value: Some(value), entry: Some(entry.brief()), versioning: self.record.versioning }
+    pub(super) fn stored(&self, key: &str, value: Value, entry: Entry) -> Stored {
+        let rules = self.record.rules.iter().filter(|rule| expiry::selects(rule, key, &value));
+        let timed = rules.filter_map(|rule| Some((expiry::expires_unix_ms(rule, &value)?, rule)));
+        let expiry = timed.min_by_key(|(unix_ms, _)| *unix_ms).map(|(_, rule)| rule.clone());
+        Stored { value: Some(value), entry: Some(entry.brief()), versioning: self.record.versioning, expiry }
     }
 
     pub(super) fn check_attributes(&self, key: &str, attributes: Option<&Attributes>) -> Result<(), Refusal> {
@@ -265,8 +268,12 @@ impl Bucket<'_> {
         self.check_key(key)?;
         let mut entry = self.entry(txn, key)?;
         let named = self.find(txn, key, &entry, deletion.version)?;
-        if let (Some(condition), Some(_)) = (&rule.condition, &named) {
-            condition.check(named.as_ref()).map_err(|code| self.refuse(code, key))?;
+        if let Some(condition) = &rule.condition {
+            // A missing value counts as deleted already, so it gets no delete marker.
+            let Some(named) = &named else {
+                return Ok(Outcome { entry: Some(entry.brief()), ..Outcome::default() });
+            };
+            condition.check_against(named).map_err(|code| self.refuse(code, key))?;
         }
         let mut outcome = Outcome::default();
         if deletion.version.is_none() || self.record.versioning() == Versioning::Off && named.is_some() {
@@ -336,6 +343,6 @@ impl Bucket<'_> {
         } else {
             self.archive(txn, key, &value);
         }
-        Ok(self.stored(value, entry))
+        Ok(self.stored(key, value, entry))
     }
 }
