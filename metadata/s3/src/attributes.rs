@@ -1,0 +1,93 @@
+//! The headers and tags that are stored with an object.
+
+use std::collections::BTreeMap;
+
+use http::{HeaderMap, HeaderName};
+use s3s::{S3Result, dto, s3_error};
+use xsan_meta_core::proto::{Attributes, Tag};
+
+use crate::limits::{METADATA_BYTES_MAX, OBJECT_TAGS_MAX};
+use crate::request::{header, parameters};
+use crate::wire;
+
+const STANDARD_HEADERS: [&str; 6] = [
+    "cache-control",
+    "content-disposition",
+    "content-encoding",
+    "content-language",
+    "content-type",
+    "expires",
+];
+const TAG_KEY_CHARACTERS_MAX: usize = 128;
+const TAG_VALUE_CHARACTERS_MAX: usize = 256;
+
+/// Whether a header belongs to the object. An upload also keeps its kind of checksum among the stored headers.
+fn is_kept(name: &str) -> bool {
+    name.starts_with("x-amz-meta-") || STANDARD_HEADERS.contains(&name)
+}
+
+/// The attributes that a request gives to a new object.
+pub fn of_request(headers: &HeaderMap, key_name: &str) -> S3Result<Attributes> {
+    let mut kept = BTreeMap::new();
+    for (name, value) in headers.iter().filter(|(name, _)| is_kept(name.as_str())) {
+        let text = str::from_utf8(value.as_bytes())
+            .map_err(|_| s3_error!(InvalidArgument, "the header {name} is not UTF-8"))?;
+        kept.insert(name.as_str().to_owned(), text.to_owned());
+    }
+    // This coding describes only the request.
+    if let Some(codings) = kept.remove("content-encoding") {
+        let others: Vec<_> = codings.split(',').filter(|coding| coding.trim() != "aws-chunked").collect();
+        kept.extend(
+            (!others.is_empty()).then(|| ("content-encoding".to_owned(), others.join(",").trim().to_owned())),
+        );
+    }
+    if kept.iter().map(|(name, text)| name.len() + text.len()).sum::<usize>() > METADATA_BYTES_MAX {
+        return Err(s3_error!(
+            MetadataTooLarge,
+            "the headers of the object have more than {METADATA_BYTES_MAX} bytes"
+        ));
+    }
+    let pairs = parameters(header(headers, "x-amz-tagging").unwrap_or_default());
+    let tags = checked(pairs.map(|(key, value)| Tag { key, value }).collect(), OBJECT_TAGS_MAX)?;
+    Ok(Attributes { headers: kept, tags, client_id: key_name.to_owned() })
+}
+
+/// Adds the stored headers to a reply.
+pub fn show(headers: &mut HeaderMap, attributes: &Attributes) {
+    wire::set(headers, "content-type", "binary/octet-stream");
+    for (name, text) in attributes.headers.iter().filter(|(name, _)| is_kept(name)) {
+        if let Ok(name) = HeaderName::try_from(name) {
+            wire::set(headers, name, text);
+        }
+    }
+    if !attributes.tags.is_empty() {
+        headers.insert("x-amz-tagging-count", attributes.tags.len().into());
+    }
+}
+
+/// Checks the tags of a document, and sorts them by their keys.
+pub fn parse_tags(tags: Vec<dto::Tag>, count_max: usize) -> S3Result<Vec<Tag>> {
+    let convert =
+        |tag: dto::Tag| Tag { key: tag.key.unwrap_or_default(), value: tag.value.unwrap_or_default() };
+    checked(tags.into_iter().map(convert).collect(), count_max)
+}
+
+/// Tags for a document.
+pub fn show_tags(tags: Vec<Tag>) -> Vec<dto::Tag> {
+    tags.into_iter().map(|tag| dto::Tag { key: Some(tag.key), value: Some(tag.value) }).collect()
+}
+
+fn checked(mut tags: Vec<Tag>, count_max: usize) -> S3Result<Vec<Tag>> {
+    tags.sort_by(|a, b| a.key.cmp(&b.key));
+    if tags.len() > count_max {
+        Err(s3_error!(InvalidTag, "there are more than {count_max} tags"))
+    } else if !tags.is_sorted_by(|a, b| a.key < b.key) {
+        Err(s3_error!(InvalidTag, "two tags have the same key"))
+    } else if tags.iter().any(|tag| !(1..=TAG_KEY_CHARACTERS_MAX).contains(&tag.key.chars().count())) {
+        Err(s3_error!(InvalidTag, "the key of a tag must have 1 to {TAG_KEY_CHARACTERS_MAX} characters"))
+    } else if tags.iter().any(|tag| tag.value.chars().count() > TAG_VALUE_CHARACTERS_MAX) {
+        Err(s3_error!(InvalidTag, "the value of a tag has more than {TAG_VALUE_CHARACTERS_MAX} characters"))
+    } else {
+        Ok(tags)
+    }
+}

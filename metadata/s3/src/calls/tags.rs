@@ -1,0 +1,85 @@
+//! Calls about the tags of buckets and objects.
+
+use s3s::dto::{self, Tagging};
+use s3s::{S3Result, s3_error};
+use xsan_meta_core::proto::{SetTags, Tag};
+
+use super::{Context, read};
+use crate::attributes::{parse_tags, show_tags};
+use crate::error::OrS3;
+use crate::limits::{BUCKET_TAGS_MAX, OBJECT_TAGS_MAX};
+use crate::{settings, wire};
+
+pub async fn get_bucket_tagging(
+    context: &mut Context<'_>,
+    input: dto::GetBucketTaggingInput,
+) -> S3Result<dto::GetBucketTaggingOutput> {
+    let stored = settings::load::<Tagging>(&context.bucket(&input.bucket).await?).await?;
+    let stored = stored.ok_or_else(|| s3_error!(NoSuchTagSet, "the bucket has no tags"))?;
+    Ok(dto::GetBucketTaggingOutput { tag_set: stored.tag_set })
+}
+
+pub async fn put_bucket_tagging(
+    context: &mut Context<'_>,
+    input: dto::PutBucketTaggingInput,
+) -> S3Result<dto::PutBucketTaggingOutput> {
+    let tagging = Tagging { tag_set: show_tags(parse_tags(input.tagging.tag_set, BUCKET_TAGS_MAX)?) };
+    settings::store(
+        &context.bucket(&input.bucket).await?,
+        Some(&tagging).filter(|all| !all.tag_set.is_empty()),
+    )
+    .await?;
+    Ok(Default::default())
+}
+
+pub async fn delete_bucket_tagging(
+    context: &mut Context<'_>,
+    input: dto::DeleteBucketTaggingInput,
+) -> S3Result<dto::DeleteBucketTaggingOutput> {
+    settings::store::<Tagging>(&context.bucket(&input.bucket).await?, None).await?;
+    Ok(Default::default())
+}
+
+pub async fn get_object_tagging(
+    context: &mut Context<'_>,
+    input: dto::GetObjectTaggingInput,
+) -> S3Result<dto::GetObjectTaggingOutput> {
+    let found =
+        read::look_up(&context.bucket(&input.bucket).await?, input.key, input.version_id.as_deref()).await?;
+    let value = read::value(&found);
+    Ok(dto::GetObjectTaggingOutput {
+        tag_set: show_tags(value.attributes.clone().unwrap_or_default().tags),
+        version_id: wire::version_read(value, found.versioning()),
+    })
+}
+
+pub async fn put_object_tagging(
+    context: &mut Context<'_>,
+    input: dto::PutObjectTaggingInput,
+) -> S3Result<dto::PutObjectTaggingOutput> {
+    let tags = parse_tags(input.tagging.tag_set, OBJECT_TAGS_MAX)?;
+    Ok(dto::PutObjectTaggingOutput {
+        version_id: set(context, &input.bucket, input.key, input.version_id, tags).await?,
+    })
+}
+
+pub async fn delete_object_tagging(
+    context: &mut Context<'_>,
+    input: dto::DeleteObjectTaggingInput,
+) -> S3Result<dto::DeleteObjectTaggingOutput> {
+    let version_id = set(context, &input.bucket, input.key, input.version_id, Vec::new()).await?;
+    Ok(dto::DeleteObjectTaggingOutput { version_id })
+}
+
+/// Replaces the tags of a value, and returns its version.
+async fn set(
+    context: &Context<'_>,
+    bucket: &str,
+    key: String,
+    version: Option<String>,
+    tags: Vec<Tag>,
+) -> S3Result<Option<String>> {
+    let version = wire::parse_version(version.as_deref())?;
+    let stored = context.bucket(bucket).await?.call(SetTags { key, version, tags }).await.or_s3()?;
+    Ok(stored.value.as_ref().and_then(|value| wire::version_read(value, stored.versioning())))
+}

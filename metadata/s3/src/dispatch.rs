@@ -1,0 +1,172 @@
+//! Brings one HTTP request to s3s, and completes its reply.
+//!
+//! CORS and the reply of a long copy are made here, because s3s has no place for them.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt, stream};
+use http::header::{CONNECTION, CONTENT_RANGE, CONTENT_TYPE, ORIGIN};
+use http::{HeaderValue, Method, Request, Response, StatusCode};
+use hyper::body::Incoming;
+use s3s::config::{S3Config, StaticConfigProvider};
+use s3s::service::{S3Service, S3ServiceBuilder};
+use s3s::{Body, HttpResponse, S3Error, S3Result, s3_error};
+use tokio::time::timeout;
+use xsan_meta_gateway::Gateway;
+
+use crate::calls::Calls;
+use crate::limits::{CLOCK_SKEW_MAX, COPY_BLANK_INTERVAL, COPY_SILENT_MAX, DOCUMENT_BYTES_MAX};
+use crate::request::auth::Keys;
+use crate::request::host::Domains;
+use crate::request::{Exchange, body, header};
+use crate::{cors, wire};
+
+const XML: HeaderValue = HeaderValue::from_static("application/xml");
+const XML_DECLARATION: &[u8] = br#"<?xml version="1.0" encoding="UTF-8"?>"#;
+
+/// Answers the requests of all connections.
+pub struct Dispatcher {
+    service: S3Service,
+    gateway: Gateway,
+    domains: Domains,
+    next_request_id: AtomicU64,
+}
+
+impl Dispatcher {
+    /// `domains` are those of host-style requests.
+    pub fn new(gateway: Gateway, domains: &[String]) -> Self {
+        let domains = Domains::new(domains);
+        let mut config = S3Config::default();
+        config.xml_max_body_size = DOCUMENT_BYTES_MAX;
+        config.presigned_url_max_skew_time_secs = CLOCK_SKEW_MAX.as_secs() as u32;
+        let mut builder = S3ServiceBuilder::new(Calls(gateway.clone()));
+        builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
+        builder.set_auth(Keys(gateway.clone()));
+        builder.set_access(Keys(gateway.clone()));
+        builder.set_host(domains.clone());
+        Self {
+            service: builder.build(),
+            gateway,
+            domains,
+            next_request_id: xsan_nodekit::random::number().into(),
+        }
+    }
+
+    /// Answers a request.
+    pub async fn answer(self: Arc<Self>, request: Request<Incoming>) -> Result<HttpResponse, Infallible> {
+        let id = format!("{:016X}", self.next_request_id.fetch_add(1, Ordering::Relaxed));
+        let exchange = Arc::new(Exchange::new(id));
+        let (mut head, incoming) = request.into_parts();
+        let body = body::guard(incoming, &head.headers, &exchange);
+        let mut reply = if head.method == Method::OPTIONS {
+            let allowed = cors::preflight(&self.gateway, self.domains.bucket_of(&head), &head).await;
+            allowed.unwrap_or_else(|error| error_reply(error, &exchange))
+        } else {
+            let mut cors_headers = None;
+            if head.headers.contains_key(ORIGIN) {
+                // The call itself reports a missing bucket.
+                cors_headers =
+                    cors::reply_headers(&self.gateway, self.domains.bucket_of(&head), &head).await.ok();
+            }
+            head.extensions.insert(Arc::clone(&exchange));
+            let mut reply = self.call(Request::from_parts(head, body), &exchange).await;
+            reply.headers_mut().extend(cors_headers.unwrap_or_default());
+            reply
+        };
+        // s3s answers a HEAD of a range with 200.
+        if reply.status() == StatusCode::OK && reply.headers().contains_key(CONTENT_RANGE) {
+            *reply.status_mut() = StatusCode::PARTIAL_CONTENT;
+        }
+        if exchange.has_unread_body() {
+            reply.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        wire::set(reply.headers_mut(), "x-amz-request-id", &exchange.id);
+        Ok(reply)
+    }
+
+    async fn call(self: Arc<Self>, request: Request<Body>, exchange: &Arc<Exchange>) -> HttpResponse {
+        let is_copy = request.headers().contains_key("x-amz-copy-source");
+        let shared = Arc::clone(exchange);
+        let call = async move {
+            let result = self.call_s3s(request).await;
+            shared.take_fault().map_or(result, Err).unwrap_or_else(|error| error_reply(error, &shared))
+        };
+        if !is_copy {
+            return call.await;
+        }
+        let mut call = call.boxed();
+        loop {
+            match timeout(COPY_SILENT_MAX, &mut call).await {
+                Ok(reply) => return reply,
+                Err(_) if exchange.is_copying() => return early_reply(call),
+                Err(_) => {}
+            }
+        }
+    }
+
+    async fn call_s3s(&self, request: Request<Body>) -> S3Result<HttpResponse> {
+        // s3s would read the whole file into memory, before it checks the right to store it.
+        let is_form = |kind: &str| kind.trim_start().to_ascii_lowercase().starts_with("multipart/form-data");
+        if request.method() == Method::POST && header(request.headers(), "content-type").is_some_and(is_form)
+        {
+            return Err(s3_error!(
+                NotImplemented,
+                "uploads by HTML forms are not supported; use a presigned PUT"
+            ));
+        }
+        let has_bare_etag = request.headers().contains_key("x-amz-object-attributes");
+        self.service
+            .call(request)
+            .await
+            .map(|reply| if has_bare_etag { reply.map(unquote_etag) } else { reply })
+            .map_err(|error| S3Error::with_source(s3s::S3ErrorCode::InternalError, error.into()))
+    }
+}
+
+/// `GetObjectAttributes` shows the ETag without quotes, but s3s always writes them.
+fn unquote_etag(body: Body) -> Body {
+    let Some(text) = body.bytes() else { return body };
+    String::from_utf8_lossy(&text).replace("<ETag>\"", "<ETag>").replace("\"</ETag>", "</ETag>").into()
+}
+
+fn error_reply(mut error: S3Error, exchange: &Exchange) -> HttpResponse {
+    error.set_request_id(&exchange.id);
+    let mut reply = error.to_http_response().expect("an error is written to memory");
+    reply.headers_mut().insert(CONTENT_TYPE, XML);
+    reply
+}
+
+/// Answers 200 at once, then blanks, then the result or error of the call. AWS does the same, and its clients expect it.
+fn early_reply(call: BoxFuture<'static, HttpResponse>) -> HttpResponse {
+    let rest = stream::unfold(Some(call), |call| async {
+        let mut call = call?;
+        let Ok(reply) = timeout(COPY_BLANK_INTERVAL, &mut call).await else {
+            return Some((Bytes::from_static(b" "), Some(call)));
+        };
+        let text = reply.body().bytes().unwrap_or_default();
+        Some((text.slice_ref(text.strip_prefix(XML_DECLARATION).unwrap_or(&text)), None))
+    });
+    let all = stream::iter([Bytes::from_static(XML_DECLARATION)]).chain(rest);
+    let mut reply = Response::new(wire::blob(all.map(Ok::<_, Infallible>)).into());
+    reply.headers_mut().insert(CONTENT_TYPE, XML);
+    reply
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_early_reply_is_one_document() {
+        let failed = error_reply(s3_error!(PreconditionFailed), &Exchange::new("7".into()));
+        let mut reply = early_reply(async { failed }.boxed());
+        assert_eq!(reply.status(), StatusCode::OK);
+        let text = reply.body_mut().store_all_limited(1000).await.expect("the body is short");
+        let error = b"<Error><Code>PreconditionFailed</Code><RequestId>7</RequestId></Error>";
+        assert_eq!(text, [XML_DECLARATION, error].concat());
+    }
+}

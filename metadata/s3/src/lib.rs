@@ -1,0 +1,45 @@
+//! The S3 server of a node, on its gateway to all buckets. It keeps no state of its own.
+//!
+//! The crate s3s checks signatures, and parses requests and replies. A request passes these modules:
+//!
+//! - `connection` accepts clients, and `dispatch` brings each request to s3s.
+//! - `request` checks rights, refuses unsupported features, and bounds the time and memory of a body.
+//! - `calls` carries a request out. A put or get of up to 4 KiB is one call to the service.
+//!
+//! Invariant: a request gets `NotImplemented` if the server would ignore any of its parameters, headers or elements.
+
+mod attributes;
+mod calls;
+mod checksum;
+mod conditions;
+mod connection;
+mod cors;
+mod dispatch;
+mod error;
+mod limits;
+mod request;
+mod settings;
+mod wire;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use tokio::net::TcpListener;
+use xsan_meta_gateway::Gateway;
+
+use dispatch::Dispatcher;
+
+/// The settings of the server.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// A request to the host `BUCKET.DOMAIN` names its bucket there. All other requests name it in their path.
+    pub domains: Vec<String>,
+    /// Most connections at one time. Further clients get `SlowDown`, on at most 32 more sockets.
+    pub connections_max: usize,
+}
+
+/// Serves S3. Dropping the future closes the listener; open connections go on.
+pub async fn serve(listener: TcpListener, gateway: Gateway, options: Options) -> Infallible {
+    let dispatcher = Arc::new(Dispatcher::new(gateway, &options.domains));
+    connection::accept(listener, dispatcher, options.connections_max).await
+}

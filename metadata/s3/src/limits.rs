@@ -1,0 +1,41 @@
+//! Limits and times of the S3 server. docs/s3.md lists them for users.
+
+use std::time::Duration;
+
+/// Longest wait for the headers of a request, and longest pause in its body.
+pub const RECEIVE_WAIT: Duration = Duration::from_secs(20);
+/// A body must arrive at this rate on average.
+pub const RECEIVE_BYTES_PER_S_MIN: u32 = 1024;
+/// Longest wait for a client that does not read its reply.
+pub const SEND_WAIT: Duration = Duration::from_secs(60);
+/// A copy that takes longer begins its reply. Clients give up after 30 s of silence at the earliest.
+pub const COPY_SILENT_MAX: Duration = Duration::from_secs(15);
+/// Interval of the blanks that keep the connection of a long copy alive.
+pub const COPY_BLANK_INTERVAL: Duration = Duration::from_secs(5);
+/// Largest difference between the time of a signature and the node's clock.
+pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(900);
+/// Longest validity of a presigned URL of version 4.
+pub const PRESIGNED_LIFETIME_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// Largest buffer of a connection in each direction. It also bounds the headers.
+pub const BUFFER_BYTES: usize = 256 << 10;
+/// Most headers of a request. Up to this number, hyper parses them without an allocation.
+pub const HEADERS_MAX: usize = 100;
+/// Largest signed chunk of a body. s3s keeps it in memory until its signature is checked.
+pub const SIGNED_CHUNK_BYTES_MAX: u64 = 8 << 20;
+/// Largest XML document in a request.
+pub const DOCUMENT_BYTES_MAX: usize = 4 << 20;
+/// Most elements of such a document: enough for 10,001 parts with checksums.
+pub const DOCUMENT_ELEMENTS_MAX: usize = 50_000;
+/// Most bytes of the names and values of an object's headers.
+pub const METADATA_BYTES_MAX: usize = 8 << 10;
+/// Most keys in one `DeleteObjects`.
+pub const DELETE_KEYS_MAX: usize = 1000;
+/// Most tags of an object.
+pub const OBJECT_TAGS_MAX: usize = 10;
+/// Most tags of a bucket.
+pub const BUCKET_TAGS_MAX: usize = 50;
+/// Most CORS rules of a bucket.
+pub const CORS_RULES_MAX: usize = 100;
+/// Most lifecycle rules of a bucket.
+pub const LIFECYCLE_RULES_MAX: usize = 1000;

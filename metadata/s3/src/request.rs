@@ -1,0 +1,81 @@
+//! The checks of a request before its call is carried out, and the state that they share.
+//!
+//! - `host` finds the bucket, and `auth` the key and its rights.
+//! - `supported` refuses every call, parameter and header that this server would ignore.
+//! - `body` bounds the time of a body, `chunks` the memory of an upload, and `document` that of XML.
+
+pub mod auth;
+pub mod body;
+mod chunks;
+mod document;
+pub mod host;
+pub mod supported;
+
+use std::borrow::Cow;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, OnceLock, PoisonError};
+
+use http::HeaderMap;
+use s3s::S3Error;
+
+/// The state of one request that s3s cannot carry between the dispatcher, the body and the call.
+#[derive(Default)]
+pub struct Exchange {
+    /// The id of the request in its reply.
+    pub id: String,
+    /// Set for a call whose body is XML, before the body is read.
+    document: OnceLock<document::Expected>,
+    /// The reason for which the body has failed. s3s would report an internal error instead.
+    fault: Mutex<Option<S3Error>>,
+    has_unread_body: AtomicBool,
+    is_copying: AtomicBool,
+}
+
+impl Exchange {
+    /// The state of a new request.
+    pub fn new(id: String) -> Self {
+        Self { id, ..Self::default() }
+    }
+
+    fn set_fault(&self, fault: S3Error) {
+        *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = Some(fault);
+    }
+
+    /// Returns the error of the body, which replaces the reply.
+    pub fn take_fault(&self) -> Option<S3Error> {
+        self.fault.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    /// Whether the connection is unusable for another request.
+    pub fn has_unread_body(&self) -> bool {
+        self.has_unread_body.load(Ordering::Relaxed)
+    }
+
+    /// Notes that a copy has passed its checks, so that its reply may begin.
+    pub fn on_copy_begun(&self) {
+        self.is_copying.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether `on_copy_begun` was called.
+    pub fn is_copying(&self) -> bool {
+        self.is_copying.load(Ordering::Relaxed)
+    }
+}
+
+/// The first value of a header, if it is UTF-8.
+pub fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    str::from_utf8(headers.get(name)?.as_bytes()).ok()
+}
+
+/// The decoded names and values of a query.
+pub fn parameters(query: &str) -> impl Iterator<Item = (String, String)> {
+    let decode = |text: &str| {
+        let text = text.replace('+', " ");
+        let bytes: Cow<[u8]> = urlencoding::decode_binary(text.as_bytes());
+        String::from_utf8_lossy(&bytes).into_owned()
+    };
+    query.split('&').filter(|pair| !pair.is_empty()).map(move |pair| {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        (decode(name), decode(value))
+    })
+}

@@ -1,0 +1,131 @@
+//! Gives s3s the secret of a key, and decides whether a request with a valid signature may go on.
+//!
+//! s3s does not check the age of a version 2 signature, or that a version 4 signature covers all `x-amz-` headers.
+//! Without the second check, the holder of a presigned PUT could add `x-amz-copy-source` to it.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use http::HeaderMap;
+use s3s::access::{S3Access, S3AccessContext};
+use s3s::auth::{S3Auth, SecretKey};
+use s3s::dto::{Timestamp, TimestampFormat};
+use s3s::{S3Result, s3_error};
+use xsan_meta_gateway::Gateway;
+use xsan_protocol::proto::AccessKey;
+
+use super::document::Expected;
+use super::{Exchange, header, parameters, supported};
+use crate::error::OrS3;
+use crate::limits::{CLOCK_SKEW_MAX, PRESIGNED_LIFETIME_MAX};
+
+/// The access keys of the cluster.
+pub struct Keys(pub Gateway);
+
+/// The sender of a request that has passed all checks. Calls find it in the extensions of the request.
+#[derive(Clone)]
+pub struct Caller {
+    /// The key that has signed the request.
+    pub key: AccessKey,
+    /// The headers that a presigned URL has in its query.
+    pub query_headers: HeaderMap,
+}
+
+impl Keys {
+    async fn find(&self, access_key: &str) -> S3Result<AccessKey> {
+        let unknown =
+            || s3_error!(InvalidAccessKeyId, "no key has this id; create one with xsan-cli key create");
+        self.0.key(access_key).await.or_s3()?.ok_or_else(unknown)
+    }
+}
+
+/// Refuses a key whose patterns do not match the bucket.
+pub fn check_bucket(key: &AccessKey, bucket: &str) -> S3Result {
+    if key.allows(bucket) {
+        Ok(())
+    } else {
+        Err(s3_error!(AccessDenied, "key {} may not use bucket {bucket}", key.name))
+    }
+}
+
+#[async_trait::async_trait]
+impl S3Auth for Keys {
+    async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
+        Ok(self.find(access_key).await?.secret_key.into())
+    }
+}
+
+#[async_trait::async_trait]
+impl S3Access for Keys {
+    async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result {
+        let anonymous =
+            || s3_error!(AccessDenied, "the request is not signed, and there is no anonymous access");
+        let key = self.find(&context.credentials().ok_or_else(anonymous)?.access_key).await?;
+        let mut query: Vec<_> = parameters(context.uri().query().unwrap_or_default()).collect();
+        check_signature(context.headers(), &mut query)?;
+        if let Some(bucket) = context.s3_path().get_bucket_name() {
+            check_bucket(&key, bucket)?;
+        }
+        let call = context.s3_op().name();
+        let query_headers = supported::check(call, context.headers(), &query)?;
+        if !matches!(call, "PutObject" | "UploadPart") && context.method() != http::Method::GET {
+            let expected = Expected::new(call, context.headers())?;
+            let exchange =
+                context.extensions_mut().get::<Arc<Exchange>>().expect("the dispatcher has added it");
+            exchange.document.get_or_init(|| expected);
+        }
+        context.extensions_mut().insert(Caller { key, query_headers });
+        Ok(())
+    }
+}
+
+/// Makes the checks that s3s leaves out, for the kind of signature that it has chosen.
+fn check_signature(headers: &HeaderMap, query: &mut Vec<(String, String)>) -> S3Result {
+    let parameter =
+        |wanted: &str| query.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.as_str());
+    let authorization = header(headers, "authorization");
+    let kinds = [authorization, parameter("Signature"), parameter("X-Amz-Signature")];
+    if kinds.iter().flatten().count() > 1 {
+        return Err(s3_error!(InvalidArgument, "the request has more than one signature"));
+    }
+    let lifetime = parameter("X-Amz-Expires").and_then(|text| text.parse().ok()).map(Duration::from_secs);
+    if lifetime > Some(PRESIGNED_LIFETIME_MAX) {
+        return Err(s3_error!(AccessDenied, "a presigned URL is valid for at most 7 days"));
+    }
+    let signed = match authorization {
+        Some(text) if text.starts_with("AWS ") => {
+            check_age(headers)?;
+            None
+        }
+        Some(text) => {
+            let list = text.rsplit_once("SignedHeaders=").and_then(|(_, rest)| rest.split(',').next());
+            Some(list.unwrap_or_default())
+        }
+        None => parameter("X-Amz-Signature").map(|_| parameter("X-Amz-SignedHeaders").unwrap_or_default()),
+    };
+    let Some(signed) = signed else {
+        // Version 2 signs all these headers, but not their copies in the query.
+        query.retain(|(name, _)| !name.to_ascii_lowercase().starts_with("x-amz-"));
+        return Ok(());
+    };
+    let needs_signature = |name: &&str| name.starts_with("x-amz-") && *name != "x-amz-content-sha256";
+    let mut names = headers.keys().map(http::HeaderName::as_str).filter(needs_signature);
+    match names.find(|name| !signed.split(';').any(|covered| covered == *name)) {
+        Some(name) => Err(s3_error!(AccessDenied, "the signature does not cover the header {name}")),
+        None => Ok(()),
+    }
+}
+
+fn check_age(headers: &HeaderMap) -> S3Result {
+    let text = header(headers, "x-amz-date").or(header(headers, "date")).unwrap_or_default();
+    let time = Timestamp::parse(TimestampFormat::HttpDate, &text.replace("+0000", "GMT"))
+        .map_err(|_| s3_error!(AccessDenied, "the request has no valid date"))?;
+    let now = SystemTime::now();
+    if (Timestamp::from(now - CLOCK_SKEW_MAX)..=Timestamp::from(now + CLOCK_SKEW_MAX)).contains(&time) {
+        return Ok(());
+    }
+    Err(s3_error!(
+        RequestTimeTooSkewed,
+        "the date of the request differs from the node's clock by over 15 minutes"
+    ))
+}

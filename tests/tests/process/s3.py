@@ -1,0 +1,353 @@
+"""The cases of s3.rs: boto3, and requests that no library would send.
+
+The environment has ENDPOINTS (one for each node), a key for all buckets, and LIMITED_KEY for `limited-*`.
+"""
+
+import base64
+import datetime
+import hashlib
+import hmac
+import http.client
+import io
+import os
+import random
+import socket
+import time
+import unittest
+import urllib.parse
+import zlib
+from concurrent.futures import ThreadPoolExecutor
+
+import boto3
+from botocore.auth import S3SigV4Auth
+from botocore.awsrequest import AWSRequest
+from botocore.config import Config
+from botocore.credentials import Credentials
+from botocore.exceptions import ClientError
+
+ENDPOINTS = os.environ["ENDPOINTS"].split()
+KEY = (os.environ["AWS_ACCESS_KEY_ID"], os.environ["AWS_SECRET_ACCESS_KEY"])
+MIB = 1 << 20
+WAIT_S = 120
+UNSIGNED_CHUNKS = "STREAMING-UNSIGNED-PAYLOAD-TRAILER"
+
+
+def client(endpoint=ENDPOINTS[0], key=KEY, signature="s3v4"):
+    config = Config(signature_version=signature, retries={"total_max_attempts": 1}, read_timeout=WAIT_S)
+    return boto3.client("s3", "us-east-1", endpoint_url=endpoint, config=config,
+                        aws_access_key_id=key[0], aws_secret_access_key=key[1])
+
+
+NODES = [client(endpoint) for endpoint in ENDPOINTS]
+s3 = NODES[0]
+
+
+def crc32(data):
+    return base64.b64encode(zlib.crc32(data).to_bytes(4, "big")).decode()
+
+
+class Signer(S3SigV4Auth):
+    """Signs the digest that a case has chosen."""
+
+    def payload(self, request):
+        return request.context["digest"]
+
+
+def signed(method, path, headers, digest="UNSIGNED-PAYLOAD"):
+    request = AWSRequest(method, ENDPOINTS[0] + path, {name: str(value) for name, value in headers.items()})
+    request.context["digest"] = digest
+    Signer(Credentials(*KEY), "s3", "us-east-1").add_auth(request)
+    return dict(request.headers)
+
+
+def connect():
+    address = urllib.parse.urlsplit(ENDPOINTS[0])
+    return socket.create_connection((address.hostname, address.port), WAIT_S)
+
+
+def begin(method, path, headers, body=b""):
+    """Sends these bytes as they are, and returns the open connection."""
+    lines = {"Host": urllib.parse.urlsplit(ENDPOINTS[0]).netloc, **headers}
+    head = f"{method} {path} HTTP/1.1\r\n" + "".join(f"{name}: {value}\r\n" for name, value in lines.items())
+    connection = connect()
+    connection.sendall(head.encode() + b"\r\n" + body)
+    return connection
+
+
+def reply(connection):
+    with connection:
+        answer = http.client.HTTPResponse(connection)
+        answer.begin()
+        answer.body = answer.read()
+    answer.outcome = (answer.status, answer.body.partition(b"<Code>")[2].partition(b"<")[0].decode())
+    return answer
+
+
+def send(method, path, body=b"", headers=(), digest="UNSIGNED-PAYLOAD"):
+    headers = {"Content-Length": len(body), **dict(headers)}
+    return reply(begin(method, path, signed(method, path, headers, digest), body))
+
+
+def follow(method, url, body=b"", headers=()):
+    return reply(begin(method, url.removeprefix(ENDPOINTS[0]), {"Content-Length": len(body), **dict(headers)}, body))
+
+
+class Cases(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        # The server waits 20 s for these two. The other cases run meanwhile.
+        s3.create_bucket(Bucket="stalled")
+        cls.stalled_body = begin("PUT", "/stalled/a", signed("PUT", "/stalled/a", {"Content-Length": 9}), b"1")
+        cls.stalled_headers = connect()
+        cls.stalled_headers.sendall(b"PUT /stalled/a HTTP/1.1\r\n")
+
+    def setUp(self):
+        self.bucket = self._testMethodName.replace("_", "-")[:63].rstrip("-")
+        self.at = {"Bucket": self.bucket, "Key": "a"}
+        self.path = f"/{self.bucket}/a"
+        s3.create_bucket(Bucket=self.bucket)
+
+    def refused(self, code, call, **arguments):
+        with self.assertRaises(ClientError) as caught:
+            call(**arguments)
+        self.assertEqual(caught.exception.response["Error"]["Code"], code)
+
+    def read(self, **arguments):
+        return NODES[-1].get_object(**{**self.at, **arguments})["Body"].read()
+
+    def listed(self, call, field, name, **arguments):
+        pages = s3.get_paginator(call).paginate(Bucket=self.bucket, PaginationConfig={"PageSize": 2}, **arguments)
+        return [item[name] for page in pages for item in page.get(field, [])]
+
+    def test_sizes_ranges_and_headers(self):
+        for size in [0, 1, 4096, 4097, 3 * MIB + 5]:
+            data = random.Random(size).randbytes(size)
+            stored = s3.put_object(**self.at, Body=data, ContentType="a/b", Metadata={"color": "red"})
+            self.assertEqual(stored["ETag"], f'"{hashlib.md5(data).hexdigest()}"')
+            self.assertTrue(self.read() == data, size)
+        self.assertEqual(self.read(Range=f"bytes={MIB - 3}-{MIB + 3}"), data[MIB - 3:MIB + 4])
+        self.assertEqual(self.read(Range="bytes=-7"), data[-7:])
+        self.refused("InvalidRange", self.read, Range=f"bytes={size}-")
+        self.assertEqual(send("GET", self.path, headers={"Range": "bytes=0-1", "If-Range": '"old"'}).status, 200)
+        head = s3.head_object(**self.at, ChecksumMode="ENABLED")
+        self.assertEqual([head[name] for name in ["ContentLength", "ContentType", "Metadata", "ChecksumCRC32"]],
+                         [size, "a/b", {"color": "red"}, crc32(data)])
+        self.refused("BucketNotEmpty", s3.delete_bucket, Bucket=self.bucket)
+        s3.delete_object(**self.at)
+        self.refused("NoSuchKey", self.read)
+        s3.delete_bucket(Bucket=self.bucket)
+        self.refused("404", NODES[-1].head_bucket, Bucket=self.bucket)
+
+    def test_keys_are_opaque(self):
+        keys = ["/a", "a", "b//a", "b/a", "b/../a", "1+1", "1 1", "100%", "%2B", "ä€😀", "<&>", "?#", "k" * 1024]
+        for key in keys:
+            s3.put_object(Bucket=self.bucket, Key=key, Body=key.encode())
+        for key in keys:
+            s3.copy_object(**self.at | {"Key": "copy"}, CopySource=self.at | {"Key": key})
+            self.assertEqual([self.read(Key=key), self.read(Key="copy")], [key.encode()] * 2)
+        keys = sorted(keys + ["copy"], key=str.encode)
+        for call in ["list_objects", "list_objects_v2"]:
+            self.assertEqual(self.listed(call, "Contents", "Key"), keys)
+            self.assertEqual(self.listed(call, "CommonPrefixes", "Prefix", Delimiter="/"), ["/", "b/"])
+        s3.delete_objects(Bucket=self.bucket, Delete={"Objects": [{"Key": key} for key in keys]})
+        self.assertEqual(self.listed("list_objects_v2", "Contents", "Key"), [])
+
+    def test_boto3_sends_a_trailer(self):
+        def use_trailer(params, **_):
+            # By itself, boto3 does so only over TLS.
+            params["context"]["checksum"]["request_algorithm"]["in"] = "trailer"
+
+        own, sent = client(), []
+        own.meta.events.register("before-call.s3.PutObject", use_trailer)
+        own.meta.events.register("before-send.s3.PutObject", lambda request, **_: sent.append(request.headers))
+        data = random.Random(1).randbytes(2 * MIB + 1)
+        self.assertEqual(own.put_object(**self.at, Body=io.BytesIO(data))["ChecksumCRC32"], crc32(data))
+        self.assertIn("X-Amz-Trailer", sent[0])
+        self.assertTrue(self.read() == data)
+        self.assertNotIn("ContentEncoding", s3.head_object(**self.at))
+
+    def test_signed_chunks(self):
+        def mac(key, text):
+            return hmac.digest(key, text.encode(), "sha256")
+
+        def put(first):
+            sizes = {"Content-Length": 3 * 86 + 5, "x-amz-decoded-content-length": 5}
+            headers = signed("PUT", self.path, sizes, "STREAMING-AWS4-HMAC-SHA256-PAYLOAD")
+            date, signature, body = headers["X-Amz-Date"], headers["Authorization"][-64:], b""
+            scope, key = [date[:8], "us-east-1", "s3", "aws4_request"], b"AWS4" + KEY[1].encode()
+            for word in scope:
+                key = mac(key, word)
+            for chunk in [b"abc", b"de", b""]:
+                digests = [hashlib.sha256(data).hexdigest() for data in [b"", chunk]]
+                signature = mac(key, "\n".join(["AWS4-HMAC-SHA256-PAYLOAD", date, "/".join(scope), signature, *digests])).hex()
+                body += f"{len(chunk):x};chunk-signature={signature}\r\n".encode() + chunk + b"\r\n"
+            return reply(begin("PUT", self.path, headers, body.replace(b"\nabc", b"\n" + first))).outcome
+
+        self.assertEqual([put(b"abc"), put(b"xyz")], [(200, ""), (403, "SignatureDoesNotMatch")])
+        self.assertEqual(self.read(), b"abcde")
+
+    def test_a_bad_body_leaves_the_old_object(self):
+        def chunks(length, trailer):
+            headers = {"x-amz-decoded-content-length": length, "x-amz-trailer": "x-amz-checksum-crc32"}
+            return send("PUT", self.path, f"3\r\nnew\r\n0\r\n{trailer}\r\n".encode(), headers, UNSIGNED_CHUNKS).outcome
+
+        s3.put_object(**self.at, Body=b"old")
+        right, wrong = (f"x-amz-checksum-crc32:{crc32(data)}\r\n" for data in [b"new", b"other"])
+        self.assertEqual(chunks(3, wrong), (400, "BadDigest"))
+        self.assertEqual(chunks(3, ""), (400, "MalformedTrailerError"))
+        self.assertEqual([chunks(2, right), chunks(4, right)], [(400, "IncompleteBody")] * 2)
+        other_md5 = base64.b64encode(hashlib.md5(b"other").digest()).decode()
+        self.refused("BadDigest", s3.put_object, **self.at, Body=b"new" * MIB, ChecksumCRC32=crc32(b"other"))
+        self.refused("BadDigest", s3.put_object, **self.at, Body=b"new", ContentMD5=other_md5)
+        self.assertEqual(send("PUT", self.path, b"new", digest="0" * 64).outcome, (400, "XAmzContentSHA256Mismatch"))
+        deletion = b"<Delete><Object><Key>a</Key></Object></Delete>"
+        self.assertEqual(send("POST", f"/{self.bucket}?delete", deletion, {"Content-MD5": other_md5}).outcome, (400, "BadDigest"))
+        short = begin("PUT", self.path, signed("PUT", self.path, {"Content-Length": 4}), b"new")
+        short.shutdown(socket.SHUT_WR)
+        self.assertEqual(reply(short).outcome, (400, "IncompleteBody"))
+        self.assertEqual(self.read(), b"old")
+        self.assertEqual((chunks(3, right), self.read()), ((200, ""), b"new"))
+
+    def test_input_beyond_the_limits(self):
+        path = f"/{self.bucket}?delete"
+        bomb = b'<!DOCTYPE d [<!ENTITY a "aaaa"><!ENTITY b "&a;&a;&a;">]><Delete><Object><Key>&b;</Key></Object></Delete>'
+        for document in [bomb, b"<Delete>" + b"<Object>" * 100_000]:
+            self.assertEqual(send("POST", path, document).outcome, (400, "MalformedXML"))
+        self.assertEqual(send("POST", path, headers={"Content-Length": 1 << 30}).outcome, (400, "MaxMessageLengthExceeded"))
+        self.assertEqual(send("PUT", self.path, headers={"Content-Length": 6 << 30}).outcome, (400, "EntityTooLarge"))
+        self.refused("KeyTooLongError", s3.put_object, Bucket=self.bucket, Key="k" * 1025)
+        self.refused("MetadataTooLarge", s3.put_object, **self.at, Metadata={"a": "a" * 9000})
+        upload = self.at | {"UploadId": s3.create_multipart_upload(**self.at)["UploadId"]}
+        self.refused("InvalidArgument", s3.upload_part, **upload, PartNumber=10_001)
+        parts = [{"PartNumber": number, "ETag": "0" * 32} for number in range(1, 10_002)]
+        self.refused("InvalidArgument", s3.complete_multipart_upload, **upload, MultipartUpload={"Parts": parts})
+
+    def test_multipart_with_a_copied_part(self):
+        data = random.Random(2).randbytes(5 * MIB + 9)
+        s3.put_object(Bucket=self.bucket, Key="source", Body=b"--" + data[5 * MIB:])
+        begun = s3.create_multipart_upload(**self.at, ChecksumAlgorithm="CRC32", ChecksumType="FULL_OBJECT")
+        upload = self.at | {"UploadId": begun["UploadId"]}
+        first = NODES[1].upload_part(**upload, PartNumber=1, Body=data[:5 * MIB])
+        last = NODES[2].upload_part_copy(**upload, PartNumber=7, CopySource=f"{self.bucket}/source", CopySourceRange="bytes=2-10")
+        self.assertEqual(self.listed("list_multipart_uploads", "Uploads", "UploadId"), [begun["UploadId"]])
+        self.assertEqual([part["Size"] for part in s3.list_parts(**upload)["Parts"]], [5 * MIB, 9])
+        parts = [{"PartNumber": 1, "ETag": first["ETag"]}, {"PartNumber": 7, "ETag": last["CopyPartResult"]["ETag"]}]
+        self.refused("InvalidPartOrder", s3.complete_multipart_upload, **upload, MultipartUpload={"Parts": parts[::-1]})
+        upload["MultipartUpload"] = {"Parts": parts}
+        self.refused("BadDigest", s3.complete_multipart_upload, **upload, ChecksumCRC32=crc32(b"other"))
+        etags = [s3.complete_multipart_upload(**upload, ChecksumCRC32=crc32(data))["ETag"] for _ in range(2)]
+        attributes = s3.get_object_attributes(**self.at, ObjectAttributes=["ETag", "Checksum", "ObjectParts"])
+        etags += [f'"{attributes["ETag"]}"', s3.head_object(**self.at)["ETag"], s3.head_object(**self.at, PartNumber=2)["ETag"]]
+        etags += self.listed("list_objects_v2", "Contents", "ETag", Prefix="a")
+        md5s = hashlib.md5(data[:5 * MIB]).digest() + hashlib.md5(data[5 * MIB:]).digest()
+        self.assertEqual(set(etags), {f'"{hashlib.md5(md5s).hexdigest()}-2"'})
+        self.assertEqual((attributes["Checksum"]["ChecksumCRC32"], attributes["ObjectParts"]["TotalPartsCount"]), (crc32(data), 2))
+        self.assertTrue(self.read() == data)
+        self.assertEqual(self.read(PartNumber=2), data[5 * MIB:])
+
+    def test_one_conditional_put_wins(self):
+        def put(index):
+            try:
+                return NODES[index % len(NODES)].put_object(**self.at, Body=bytes([index]) * 5000, IfNoneMatch="*")["ETag"]
+            except ClientError as error:
+                return error.response["Error"]["Code"]
+
+        with ThreadPoolExecutor(18) as pool:
+            results = list(pool.map(put, range(18)))
+        self.assertEqual(results.count("PreconditionFailed"), 17, results)
+        etag = results[self.read()[0]]
+        self.refused("304", self.read, IfNoneMatch=etag)
+        self.refused("PreconditionFailed", self.read, IfMatch='"other"')
+        self.refused("PreconditionFailed", s3.delete_object, **self.at, IfMatch='"other"')
+        s3.put_object(**self.at, IfMatch=etag)
+        self.refused("PreconditionFailed", s3.put_object, **self.at, IfMatch=etag)
+
+    def test_versions_and_tags(self):
+        s3.put_object(**self.at, Body=b"null", Tagging="b=2&a=1+1")
+        s3.put_bucket_versioning(Bucket=self.bucket, VersioningConfiguration={"Status": "Enabled"})
+        versions = [s3.put_object(**self.at, Body=body)["VersionId"] for body in [b"1", b"2"]]
+        marker = s3.delete_object(**self.at)["VersionId"]
+        self.refused("NoSuchKey", self.read)
+        self.refused("MethodNotAllowed", self.read, VersionId=marker)
+        self.assertEqual(self.listed("list_object_versions", "Versions", "VersionId"), [*versions[::-1], "null"])
+        self.assertEqual(self.read(VersionId=versions[0]), b"1")
+        s3.delete_object(**self.at, VersionId=marker)
+        self.assertEqual(self.read(), b"2")
+        tags = [{"Key": "a", "Value": "1 1"}, {"Key": "b", "Value": "2"}]
+        self.assertEqual(s3.get_object_tagging(**self.at, VersionId="null")["TagSet"], tags)
+        s3.put_object_tagging(**self.at, Tagging={"TagSet": tags[1:]})
+        self.assertEqual(s3.get_object_tagging(**self.at)["TagSet"], tags[1:])
+        s3.put_bucket_tagging(Bucket=self.bucket, Tagging={"TagSet": tags})
+        self.assertEqual(NODES[1].get_bucket_tagging(Bucket=self.bucket)["TagSet"], tags)
+
+    def test_lifecycle(self):
+        rules = [{"ID": "logs", "Status": "Enabled", "Filter": {"Prefix": "a"}, "Expiration": {"Days": 2},
+                  "AbortIncompleteMultipartUpload": {"DaysAfterInitiation": 1}}]
+        s3.put_bucket_lifecycle_configuration(Bucket=self.bucket, LifecycleConfiguration={"Rules": rules})
+        self.assertEqual(s3.get_bucket_lifecycle_configuration(Bucket=self.bucket)["Rules"], rules)
+        stored, head = s3.put_object(**self.at), s3.head_object(**self.at)
+        days = [head["LastModified"] + datetime.timedelta(days) for days in [2, 3]]
+        self.assertIn(head["Expiration"], [f'expiry-date="{day:%a, %d %b %Y} 00:00:00 GMT", rule-id="logs"' for day in days])
+        self.assertEqual(stored["Expiration"], head["Expiration"])
+        s3.delete_bucket_lifecycle(Bucket=self.bucket)
+        self.assertNotIn("Expiration", s3.head_object(**self.at))
+        s3.put_object(Bucket=self.bucket, Key="b")
+        rules[0]["Expiration"] = {"Date": "2020-01-01T00:00:00Z"}
+        s3.put_bucket_lifecycle_configuration(Bucket=self.bucket, LifecycleConfiguration={"Rules": rules})
+        deadline = time.monotonic() + WAIT_S
+        while self.listed("list_objects_v2", "Contents", "Key") != ["b"]:
+            self.assertLess(time.monotonic(), deadline, "the object has not expired")
+            time.sleep(0.05)
+
+    def test_cors(self):
+        rule = {"AllowedOrigins": ["https://*.test"], "AllowedMethods": ["GET"], "ExposeHeaders": ["ETag"]}
+        s3.put_bucket_cors(Bucket=self.bucket, CORSConfiguration={"CORSRules": [rule]})
+        for origin, method, status in [("https://a.test", "GET", 200), ("https://a.test", "PUT", 403), ("http://a.test", "GET", 403)]:
+            asked = {"Origin": origin, "Access-Control-Request-Method": method}
+            self.assertEqual(follow("OPTIONS", self.path, headers=asked).status, status, asked)
+        headers = send("GET", self.path, headers={"Origin": "https://a.test"}).headers
+        self.assertEqual((headers["Access-Control-Allow-Origin"], headers["Access-Control-Expose-Headers"]), ("https://a.test", "ETag"))
+
+    def test_presigned_urls_and_host_style(self):
+        for own in [s3, client(signature="s3")]:
+            put, get = (own.generate_presigned_url(call, self.at) for call in ["put_object", "get_object"])
+            self.assertEqual(follow("PUT", put, put.encode()).status, 200)
+            self.assertEqual(follow("GET", get).body, put.encode())
+            self.assertEqual(follow("GET", get.replace("/a?", "/b?")).status, 403)
+            self.assertEqual(follow("PUT", put, headers={"x-amz-copy-source": f"{self.bucket}/secret"}).status, 403)
+        self.assertEqual(follow("GET", own.generate_presigned_url("get_object", self.at, -5)).status, 403)
+        self.assertEqual(send("GET", "/a", headers={"Host": f"{self.bucket}.s3.test:9000"}).body, put.encode())
+        self.assertEqual(send("GET", self.path, headers={"Host": "some.other.test"}).body, put.encode())
+
+    def test_rights(self):
+        s3.put_object(**self.at, Body=b"secret")
+        limited = client(key=os.environ["LIMITED_KEY"].split())
+        limited.create_bucket(Bucket="limited-1")
+        self.assertEqual([bucket["Name"] for bucket in limited.list_buckets()["Buckets"]], ["limited-1"])
+        self.refused("AccessDenied", limited.get_object, **self.at)
+        self.refused("AccessDenied", limited.create_bucket, Bucket="unlimited")
+        self.refused("AccessDenied", limited.copy_object, Bucket="limited-1", Key="a", CopySource=self.at)
+        self.refused("BucketAlreadyExists", s3.create_bucket, Bucket="limited-1")
+        self.refused("SignatureDoesNotMatch", client(key=(KEY[0], "wrong")).get_object, **self.at)
+        self.refused("InvalidAccessKeyId", client(key=("UNKNOWN", "wrong")).get_object, **self.at)
+        self.assertEqual(follow("GET", self.path).outcome, (403, "AccessDenied"))
+
+    def test_unsupported_features_are_refused(self):
+        for extra in [{"ACL": "public-read"}, {"ServerSideEncryption": "AES256"}, {"StorageClass": "GLACIER"},
+                      {"ObjectLockLegalHoldStatus": "ON"}, {"WriteOffsetBytes": 0}]:
+            self.refused("NotImplemented", s3.put_object, **self.at, Body=b"x" * MIB, **extra)
+        rule = {"Status": "Enabled", "Filter": {}, "Transitions": [{"Days": 1, "StorageClass": "GLACIER"}]}
+        self.refused("NotImplemented", s3.put_bucket_lifecycle_configuration, Bucket=self.bucket, LifecycleConfiguration={"Rules": [rule]})
+        self.refused("NotImplemented", s3.put_bucket_policy, Bucket=self.bucket, Policy="{}")
+        self.assertEqual(send("DELETE", f"/{self.bucket}?unknown").outcome, (501, "NotImplemented"))
+        self.refused("NoSuchKey", self.read)
+        s3.put_object(**self.at, ACL="private", StorageClass="STANDARD")
+
+    def test_waiting_ends_for_stalled_requests(self):
+        """Cases run in the order of their names, so this one is the last."""
+        for connection in [self.stalled_body, self.stalled_headers]:
+            self.assertEqual(reply(connection).outcome, (400, "RequestTimeout"))
+        self.refused("NoSuchKey", self.read, Bucket="stalled")
+
+
+unittest.main(verbosity=2)
