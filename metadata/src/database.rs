@@ -2,6 +2,8 @@
 //!
 //! Only checkpoints write to it, each in one durable commit. Their pages wait in memory until redb syncs, and then go
 //! to the volume side by side. A commit also saves redb's allocator, so that a takeover need not walk the tree.
+//!
+//! Invariant: an open rewrites and syncs redb's header. So the checkpoint that a new service sees is on stable media.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -20,6 +20,8 @@ mod timed {
 mod backups;
 #[path = "process/basics.rs"]
 mod basics;
+#[path = "process/buckets.rs"]
+mod buckets;
 #[path = "process/clients.rs"]
 mod clients;
 #[path = "process/commands.rs"]
@@ -58,6 +60,8 @@ mod maintenance;
 mod moves;
 #[path = "process/network.rs"]
 mod network;
+#[path = "process/objects.rs"]
+mod objects;
 #[path = "process/policies.rs"]
 mod policies;
 #[path = "process/pools.rs"]
@@ -70,6 +74,8 @@ mod releases;
 mod restarts;
 #[path = "process/resync.rs"]
 mod resync;
+#[path = "process/s3.rs"]
+mod s3;
 #[path = "process/scrub.rs"]
 mod scrub;
 #[path = "process/shards.rs"]

@@ -48,6 +48,10 @@ pub struct Now {
 
 /// Work for the driver of a service. `C` identifies a caller.
 #[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "most actions are answers, and a box would cost each an allocation"
+)]
 pub enum Action<C> {
     /// Send this reply.
     Answer(C, Reply),

@@ -3,7 +3,9 @@
 //! Invariants
 //! - After each open of the volume, the service confirms the session before any I/O.
 //! - Each write is on stable media before its answer. A flush would not cover the writes of an earlier connection.
-//! - A write without a clear answer ends the session. Only a fence makes sure that it never lands.
+//! - A write of a connection that the data process has ended is sent again. Its first copy cannot land later:
+//!   a dead or fenced process has lost its attachment, and a live one keeps the order of its Unix socket's clients.
+//! - A write that gets no clear answer in time ends the session. Only a fence makes sure that it never lands.
 
 use std::sync::Arc;
 use std::time::Duration;
