@@ -6,7 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use xsan_meta_core::proto::{Extent, Found, GetPart, Part, Value};
+use xsan_meta_core::proto::{Extent, Found, GetPart, Part, Refusal, Value};
+use xsan_protocol::error::Code;
 use xsan_protocol::limits::OBJECT_CHUNK_MAX;
 use xsan_protocol::units::SECTOR_SIZE;
 
@@ -56,7 +57,10 @@ impl Reader {
             async move {
                 let part = match known {
                     Some(part) => part,
-                    None => pin.session.call(None, GetPart { content, number }).await?,
+                    None => {
+                        in_task(async move { pin.session.call(None, GetPart { content, number }).await })
+                            .await?
+                    }
                 };
                 Result::Ok(stream::iter(pieces(&part, within)).map(Result::Ok))
             }
@@ -94,16 +98,21 @@ fn pieces(part: &Part, range: Range<u64>) -> Vec<Piece> {
     chunks.map(|chunk| Piece::Stored(chunk.into())).collect()
 }
 
+/// Runs I/O apart from the stream, which is not polled while its consumer waits.
+///
+/// A read that is not polled keeps its turn at the session's fair locks, and so blocks all other I/O of the session.
+async fn in_task<T: Send + 'static>(io: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
+    tokio::spawn(io).await.map_err(|_| Refusal::new(Code::Interrupted, "read"))?
+}
+
 async fn read(pin: Arc<Pin>, piece: Piece) -> Result<Bytes> {
     match piece {
         Piece::Inline(bytes) => Ok(bytes),
         Piece::Stored(wanted) => {
             let sector = u64::from(SECTOR_SIZE);
             let skipped = wanted.offset % sector;
-            let sectors = pin
-                .session
-                .read((wanted.offset - skipped..wanted.end().next_multiple_of(sector)).into())
-                .await?;
+            let extent = (wanted.offset - skipped..wanted.end().next_multiple_of(sector)).into();
+            let sectors = in_task(async move { pin.session.read(extent).await }).await?;
             Ok(sectors.slice(skipped as usize..(skipped + wanted.length) as usize))
         }
     }

@@ -245,6 +245,15 @@ class Cases(unittest.TestCase):
         self.assertTrue(self.read() == data)
         self.assertEqual(self.read(PartNumber=2), data[5 * MIB:])
 
+    def test_copies_do_not_block_each_other(self):
+        """A copy once stopped polling its reads while it waited for its writes. A read held the lock that those needed."""
+        data = random.Random(3).randbytes(12 * MIB)
+        etag = s3.put_object(**self.at, Body=data)["ETag"]
+        with ThreadPoolExecutor(4) as pool:
+            copies = pool.map(lambda key: s3.copy_object(Bucket=self.bucket, Key=key, CopySource=self.at), "bcde")
+            self.assertEqual([copy["CopyObjectResult"]["ETag"] for copy in copies], [etag] * 4)
+        self.assertTrue(self.read(Key="e") == data)
+
     def test_one_conditional_put_wins(self):
         def put(index):
             try:
