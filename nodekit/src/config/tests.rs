@@ -65,8 +65,10 @@ fn every_wrong_field_is_reported_with_its_path() {
         (r#"[]"#, "the whole file: [] is not an object"),
         (
             r#"{"clutser": {}}"#,
-            "clutser: unknown field; known here: cluster, storage, network, dataplane, logging",
+            "clutser: unknown field; known here: cluster, storage, network, dataplane, metadata, logging",
         ),
+        (r#"{"metadata": {"s3_port": 9001}}"#, "metadata.s3_port: 9001 is also metadata.port"),
+        (r#"{"metadata": {"s3_domains": ["a:80"]}}"#, "metadata.s3_domains: \"a:80\" is not a domain"),
         (r#"{"cluster": 3}"#, "cluster: 3 is not an object"),
         (r#"{"cluster": {"cluster_id": 1.5}}"#, "cluster.cluster_id: 1.5 is not a string"),
         (r#"{"cluster": {"cluster_id": "a b"}}"#, "cluster.cluster_id: \"a b\" contains ' '"),

@@ -360,6 +360,20 @@ fn work_that_stands_still_is_reported() {
     }
 }
 
+#[test]
+fn a_store_without_a_service_and_a_node_without_a_gateway_are_reported() {
+    let (mut state, mut answers) = (state(3, 3), answers(3, &[]));
+    state.apply(&sample::add_bucket("photos", "", ""));
+    let finding = proto::HostFinding {
+        code: "GATEWAY_DOWN".into(),
+        object: "xsan-meta".into(),
+        message: String::new(),
+    };
+    answers.get_mut(&NodeId(2)).expect("it answers").status.findings.push(finding);
+    let expected = [("SERVICE_ABSENT", "object store default"), ("GATEWAY_DOWN", "xsan-meta")];
+    assert_eq!(found(&state, answers), pairs(&expected));
+}
+
 /// A finding that no test provokes might never be reported.
 #[test]
 fn every_finding_occurs_in_some_test() {
