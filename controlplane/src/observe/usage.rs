@@ -13,6 +13,7 @@ use xsan_control_core::timing::GATHER_WAIT;
 use xsan_nodekit::size::Size;
 use xsan_protocol::ids::{Lineage, NodeId};
 use xsan_protocol::map::Volume;
+use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto;
 
 use super::{Context, fan_out};
@@ -103,14 +104,23 @@ impl Usage {
         self.of(volume).map(|(_, freed)| freed)
     }
 
-    /// Names the volumes and snapshots whose deletion frees the most. Empty: unknown.
+    /// Names the volumes, snapshots and objects whose deletion frees the most. Empty: unknown.
     pub fn largest(&self, state: &ClusterState) -> String {
         let freed = |volume: &Volume| self.freed_bytes(volume).unwrap_or_default();
+        let name = |volume: &Volume| match state
+            .catalog()
+            .stores
+            .iter()
+            .find(|store| store.data_volume == volume.id.0)
+        {
+            Some(store) => Some(format!("the objects in store {}", store.name)),
+            None => (!is_internal(&volume.name)).then(|| volume.name.clone()),
+        };
         let mut volumes: Vec<&Volume> =
             state.map().volumes.values().filter(|volume| freed(volume) > 0).collect();
         volumes.sort_by_key(|volume| std::cmp::Reverse(freed(volume)));
-        let named = |volume: &&Volume| format!("{} ({})", volume.name, Size(freed(volume)));
-        volumes.iter().take(LARGEST_COUNT).map(named).collect::<Vec<_>>().join(", ")
+        let named = |volume: &&Volume| Some(format!("{} ({})", name(volume)?, Size(freed(volume))));
+        volumes.iter().filter_map(named).take(LARGEST_COUNT).collect::<Vec<_>>().join(", ")
     }
 }
 

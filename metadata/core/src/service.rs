@@ -373,7 +373,11 @@ fn dispatch(
     let bucket = request.bucket.clone().unwrap_or_default();
     match asked {
         _ if room == Room::Full && asked.needs_space() => {
-            let object = format!("bucket {}", bucket.name);
+            // An allocation serves all buckets.
+            let object = request
+                .bucket
+                .as_ref()
+                .map_or("object store".to_owned(), |_| format!("bucket {}", bucket.name));
             return Err(Refusal::because(
                 Code::StorageFull,
                 object,

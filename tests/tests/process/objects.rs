@@ -129,6 +129,7 @@ fn a_full_cluster_refuses_puts_and_still_reads_and_deletes() {
         };
         refusal.refused_with(&[Code::StorageFull], &["no space"]).unwrap();
     }
+    cluster.wait_finding("STORE_FULL", "the objects in store one", true).unwrap();
     cluster.node(0).child("xsan-meta").unwrap().kill().unwrap();
     for (object, content) in [&stored[0], &stored[stored.len() - 1]] {
         assert_content(&cluster, object, content);

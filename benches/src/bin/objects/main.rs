@@ -112,7 +112,8 @@ fn measure_speed(arguments: &Arguments) -> Result<()> {
 }
 
 fn measure_takeovers(faults: u32) -> Result<()> {
-    let cluster = start("2GiB")?;
+    // No space is reused until the session of a killed gateway has ended. The stores must take the puts of that time.
+    let mut cluster = start("8GiB")?;
     let crowd = ObjectCrowd::start(&cluster, BUCKET, 6)?;
     crowd.wait_operations(100)?;
     let mut stalls = [Vec::new(), Vec::new()];
@@ -128,16 +129,22 @@ fn measure_takeovers(faults: u32) -> Result<()> {
         drop(paused);
         crowd.wait_operations(10)?;
         sleep(FAULT_INTERVAL.saturating_sub(began.elapsed()));
-        stalls[fault % 2].push(crowd.take_stall().as_secs_f64());
+        let stall = crowd.take_stall();
+        if stall >= STALL_MAX {
+            println!("fault {fault} of {}: a stall of {stall:.2?}", cluster.node(node).name);
+            cluster.keep_logs();
+        }
+        stalls[fault % 2].push(stall.as_secs_f64());
     }
     println!("{faults} faults, {} operations: no lost or doubled change, no stale read", crowd.finish()?);
+    let longest = stalls.iter().flatten().copied().fold(0.0, f64::max);
     for (fault, stalls) in
         ["killed", "paused"].into_iter().zip(stalls).filter(|(_, stalls)| !stalls.is_empty())
     {
         let Figure { median, max, .. } = Figure::of(stalls);
         println!("service {fault}: longest stall {median:.2} s at the median, {max:.2} s at most");
-        ensure!(max < STALL_MAX.as_secs_f64(), "a stall is longer than {STALL_MAX:?}");
     }
+    ensure!(longest < STALL_MAX.as_secs_f64(), "a stall is longer than {STALL_MAX:?}");
     Ok(())
 }
 
