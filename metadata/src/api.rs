@@ -2,6 +2,8 @@
 
 mod put;
 
+use std::sync::Arc;
+
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -14,6 +16,8 @@ use xsan_protocol::error::Code;
 use xsan_protocol::proto::objects_server::Objects;
 use xsan_protocol::proto::{self, GetObjectReply, ObjectInfo, Sibling};
 
+use crate::host::Host;
+
 /// The name of a value's media type among its headers.
 const CONTENT_TYPE: &str = "content-type";
 
@@ -21,6 +25,7 @@ type Answer<T> = Result<Response<T>, Status>;
 
 pub struct Api {
     pub gateway: Gateway,
+    pub host: Arc<Host>,
 }
 
 fn status(refusal: Refusal) -> Status {
@@ -192,5 +197,12 @@ impl Objects for Api {
             self.gateway.bucket(&name).await?.delete().await.map(|()| proto::DeleteBucketReply {})
         })
         .await
+    }
+
+    async fn list_services(
+        &self,
+        _: Request<proto::ListServicesRequest>,
+    ) -> Answer<proto::ListServicesReply> {
+        Ok(Response::new(proto::ListServicesReply { services: self.host.stats() }))
     }
 }

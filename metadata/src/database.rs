@@ -6,6 +6,7 @@
 //! Invariant: an open rewrites and syncs redb's header. So the checkpoint that a new service sees is on stable media.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fmt, io};
 
@@ -19,11 +20,16 @@ use crate::runner::Failure;
 use crate::volume::{CHUNK_BYTES, Volume};
 
 const RECORDS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("records");
+/// The bytes by which the records are smaller than they have ever been. So much fits without a longer file.
+const SPARE: TableDefinition<(), u64> = TableDefinition::new("spare");
 /// Memory for the pages of one store.
 const CACHE_BYTES: usize = 256 << 20;
 const PAGE_BYTES: usize = PAGE as usize;
 
-pub struct Database(redb::Database);
+pub struct Database {
+    redb: redb::Database,
+    spare_bytes: AtomicU64,
+}
 
 /// The database as of one checkpoint.
 pub struct Snapshot(ReadOnlyTable<&'static [u8], &'static [u8]>);
@@ -38,32 +44,47 @@ impl Database {
         let length = runtime.block_on(volume.file_bytes());
         let unsynced = Mutex::new(Unsynced { length, pages: BTreeMap::new() });
         let file = File { volume: Arc::clone(&volume), runtime: runtime.clone(), unsynced };
-        let database =
-            Self(redb::Builder::new().set_cache_size(CACHE_BYTES).create_with_backend(file).map_err(failed)?);
+        let redb =
+            redb::Builder::new().set_cache_size(CACHE_BYTES).create_with_backend(file).map_err(failed)?;
+        let database = Self { redb, spare_bytes: AtomicU64::new(0) };
         if length == 0 {
             database.commit(&Changes::default())?;
             runtime.block_on(volume.on_database_created())?;
         }
+        let spare = database.redb.begin_read().map_err(failed)?.open_table(SPARE).map_err(failed)?;
+        let spare = spare.get(()).map_err(failed)?.map_or(0, |bytes| bytes.value());
+        database.spare_bytes.store(spare, Ordering::Relaxed);
         Ok(database)
     }
 
+    /// See `SPARE`.
+    pub fn spare_bytes(&self) -> u64 {
+        self.spare_bytes.load(Ordering::Relaxed)
+    }
+
     pub fn snapshot(&self) -> Result<Snapshot, Failure> {
-        Ok(Snapshot(self.0.begin_read().map_err(failed)?.open_table(RECORDS).map_err(failed)?))
+        Ok(Snapshot(self.redb.begin_read().map_err(failed)?.open_table(RECORDS).map_err(failed)?))
     }
 
     /// Returns once the changes are on stable media.
     pub fn commit(&self, changes: &Changes) -> Result<Snapshot, Failure> {
-        let mut transaction = self.0.begin_write().map_err(failed)?;
+        let mut transaction = self.redb.begin_write().map_err(failed)?;
         transaction.set_quick_repair(true);
         let mut table = transaction.open_table(RECORDS).map_err(failed)?;
+        let (mut removed, mut added) = (0, 0);
         for (key, value) in changes.iter() {
-            match value {
+            let earlier = match value {
                 Some(value) => table.insert(key, &value[..]).map_err(failed)?,
                 None => table.remove(key).map_err(failed)?,
             };
+            removed += earlier.map_or(0, |earlier| key.len() + earlier.value().len()) as u64;
+            added += value.map_or(0, |value| key.len() + value.len()) as u64;
         }
         drop(table);
+        let spare = (self.spare_bytes() + removed).saturating_sub(added);
+        transaction.open_table(SPARE).map_err(failed)?.insert((), spare).map_err(failed)?;
         transaction.commit().map_err(failed)?;
+        self.spare_bytes.store(spare, Ordering::Relaxed);
         self.snapshot()
     }
 }

@@ -13,7 +13,7 @@ use xsan_meta_core::proto::stores_server::Stores;
 use xsan_meta_core::proto::{Reply, Request};
 use xsan_meta_gateway::{Gateway, Link, LocalServices, Place};
 use xsan_protocol::error::Code;
-use xsan_protocol::proto::ObjectStore;
+use xsan_protocol::proto::{ObjectStore, ServiceStats};
 use xsan_protocol::status::status;
 
 use crate::problems::Problems;
@@ -24,24 +24,24 @@ const APPOINTMENT_MIN: Duration = Duration::from_millis(500);
 
 pub struct Host {
     place: Place,
-    run: u64,
     link: Link,
     problems: Problems,
     /// By store, each with its record at the start.
     runners: Mutex<HashMap<u64, (ObjectStore, Runner)>>,
 }
 
-fn object(store: &ObjectStore) -> String {
-    format!("object store {}", store.name)
-}
-
 impl Host {
-    pub fn new(place: Place, run: u64, link: Link, problems: Problems) -> Self {
-        Self { place, run, link, problems, runners: Mutex::default() }
+    pub fn new(place: Place, link: Link, problems: Problems) -> Self {
+        Self { place, link, problems, runners: Mutex::default() }
     }
 
     fn runners(&self) -> MutexGuard<'_, HashMap<u64, (ObjectStore, Runner)>> {
         self.runners.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The counters of the services that run here.
+    pub fn stats(&self) -> Vec<ServiceStats> {
+        self.runners().values().map(|(store, runner)| runner.stats.of(store.clone())).collect()
     }
 
     /// Runs until the process ends.
@@ -56,13 +56,13 @@ impl Host {
                 {
                     // The problem stays in `health` while no other node has taken the store.
                     if catalog.store(store.id).is_none_or(|now| now.node != 0 && now.node != store.node) {
-                        self.problems.clear(&object(&store));
+                        self.problems.clear(&store.describe());
                     }
                 }
                 for store in catalog
                     .stores
                     .iter()
-                    .filter(|store| (store.node, store.run) == (self.place.node, self.run))
+                    .filter(|store| (store.node, store.run) == (self.place.node, self.place.run))
                 {
                     runners
                         .entry(store.id)
@@ -70,7 +70,7 @@ impl Host {
                 }
             }
             let is_solved = |store: &&ObjectStore| store.node != 0 && store.node != self.place.node;
-            catalog.stores.iter().filter(is_solved).for_each(|store| self.problems.clear(&object(store)));
+            catalog.stores.iter().filter(is_solved).for_each(|store| self.problems.clear(&store.describe()));
             if changes.changed().await.is_err() {
                 return;
             }
@@ -83,7 +83,7 @@ impl Host {
             Surroundings { nbd_socket: self.place.nbd_socket.clone(), link: link.clone(), gateway };
         let (runner, opened, ended) = Runner::start(store.clone(), surroundings);
         tokio::spawn(async move {
-            let (object, appointment) = (object(&store), store.appointment);
+            let (object, appointment) = (store.describe(), store.appointment);
             let is_appointed = || link.catalog().store(store.id) == Some(&store);
             if opened.await.is_ok() {
                 problems.clear(&object);
@@ -92,12 +92,14 @@ impl Host {
             match ended.await {
                 Ok(Ok(())) => tracing::info!(appointment, "this node no longer serves {object}"),
                 Ok(Err(failure)) if failure.is_lasting() => {
-                    problems.set(&object, failure.code(), &failure.to_string())
+                    problems.set(store.id, &object, failure.code(), &failure.to_string())
                 }
                 Ok(Err(failure)) => {
                     tracing::warn!(code = failure.code().number(), "{object}: its service ends: {failure}")
                 }
-                Err(_) => problems.set(&object, Code::Internal, "the thread of its service has ended"),
+                Err(_) => {
+                    problems.set(store.id, &object, Code::Internal, "the thread of its service has ended")
+                }
             }
             tokio::time::sleep_until(begin + APPOINTMENT_MIN).await;
             while is_appointed() && link.resign(store.id, appointment).await.is_err() {

@@ -10,6 +10,7 @@ mod database;
 mod host;
 mod problems;
 mod runner;
+mod stats;
 mod volume;
 
 use std::net::SocketAddr;
@@ -86,10 +87,10 @@ async fn run(config: NodeConfig) -> std::io::Result<()> {
         }
     });
     let (node, nbd_socket) = (config.numeric_id.0, config.cluster.nbd_socket());
-    let place = Place { cluster: config.cluster_id().digest(), node, nbd_socket };
-    let link = Link::new(&config.cluster.data_dir.join(META_SOCKET))?;
     let (problems, run) = (Problems::default(), random::number());
-    let host = Arc::new(Host::new(place.clone(), run, link.clone(), problems.clone()));
+    let place = Place { cluster: config.cluster_id().digest(), node, run, nbd_socket };
+    let link = Link::new(&config.cluster.data_dir.join(META_SOCKET))?;
+    let host = Arc::new(Host::new(place.clone(), link.clone(), problems.clone()));
     let gateway = Gateway::new(place, link.clone(), Arc::clone(&host) as _);
     let process = watch::Sender::new(MetaProcess { node, run, ..MetaProcess::default() });
     let parts =
@@ -141,7 +142,7 @@ impl Parts {
                 }
                 Err(error) => {
                     let problem = format!("cannot listen on {address}: {error}");
-                    self.problems.set(field, exit::code_of(&error, Code::AddressInUse), &problem);
+                    self.problems.set(0, field, exit::code_of(&error, Code::AddressInUse), &problem);
                 }
             }
             sleep(LISTEN_RETRY).await;
@@ -154,12 +155,12 @@ impl Parts {
         let server = Server::builder()
             .http2_keepalive_interval(Some(KEEP_ALIVE))
             .http2_keepalive_timeout(Some(KEEP_ALIVE))
-            .add_service(ObjectsServer::new(api::Api { gateway: self.gateway }))
+            .add_service(ObjectsServer::new(api::Api { gateway: self.gateway, host: Arc::clone(&host) }))
             .add_service(StoresServer::from_arc(host));
         if let Err(error) =
             server.serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true))).await
         {
-            self.problems.set("metadata.port", Code::HostShort, &format!("the server has ended: {error}"));
+            self.problems.set(0, "metadata.port", Code::HostShort, &format!("the server has ended: {error}"));
             self.process.send_modify(|process| process.address.clear());
         }
     }

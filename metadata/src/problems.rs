@@ -4,20 +4,22 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use xsan_protocol::error::Code;
+use xsan_protocol::proto::MetaProblem;
 
 /// The problems by their object. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Problems(Arc<Mutex<BTreeMap<String, String>>>);
+pub struct Problems(Arc<Mutex<BTreeMap<String, MetaProblem>>>);
 
 impl Problems {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, MetaProblem>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn set(&self, object: &str, code: Code, problem: &str) {
-        let line = format!("{object}: {problem}");
-        if self.lock().insert(object.to_owned(), line.clone()).as_ref() != Some(&line) {
-            tracing::error!(code = code.number(), "{line}");
+    /// `store`: the one whose service cannot run, or 0.
+    pub fn set(&self, store: u64, object: &str, code: Code, problem: &str) {
+        let new = MetaProblem { store, code: code.number().into(), message: format!("{object}: {problem}") };
+        if self.lock().insert(object.to_owned(), new.clone()).as_ref() != Some(&new) {
+            tracing::error!(code = new.code, "{}", new.message);
         }
     }
 
@@ -25,7 +27,7 @@ impl Problems {
         self.lock().remove(object);
     }
 
-    pub fn all(&self) -> Vec<String> {
+    pub fn all(&self) -> Vec<MetaProblem> {
         self.lock().values().cloned().collect()
     }
 }

@@ -5,7 +5,7 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -17,6 +17,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::proto::ObjectStore;
 
 use crate::database::{Database, Snapshot};
+use crate::stats::{Stats, Timed};
 use crate::volume::Volume;
 
 /// Most events between two turns of the service.
@@ -64,7 +65,7 @@ impl Failure {
     }
 }
 
-type Caller = oneshot::Sender<Reply>;
+type Caller = (oneshot::Sender<Reply>, Option<Timed>);
 
 enum Event {
     Request(Caller, Box<Request>),
@@ -84,12 +85,15 @@ pub struct Surroundings {
 }
 
 /// A running service. It stops when this is dropped.
-pub struct Runner(mpsc::Sender<Event>);
+pub struct Runner {
+    events: mpsc::Sender<Event>,
+    pub stats: Stats,
+}
 
 impl Drop for Runner {
     fn drop(&mut self) {
         // The service may have ended already.
-        let _ = self.0.send(Event::Stop);
+        let _ = self.events.send(Event::Stop);
     }
 }
 
@@ -105,14 +109,16 @@ impl Runner {
     ) {
         let ((events, inbox), (opened, is_open), (ended, end)) =
             (mpsc::channel(), oneshot::channel(), oneshot::channel());
-        let (runner, runtime) = (Self(events.clone()), Handle::current());
+        let (stats, runtime) = (Stats::default(), Handle::current());
+        let runner = Self { events: events.clone(), stats: stats.clone() };
         let thread = std::thread::Builder::new().name("service".to_owned()).spawn(move || {
-            let result = Driver::open(store, surroundings, runtime, events).and_then(|(driver, service)| {
-                let _ = opened.send(());
-                let result = driver.run(service, &inbox);
-                driver.volume.close();
-                result
-            });
+            let result =
+                Driver::open(store, surroundings, runtime, events, stats).and_then(|(driver, service)| {
+                    let _ = opened.send(());
+                    let result = driver.run(service, &inbox);
+                    driver.volume.close();
+                    result
+                });
             let _ = ended.send(result);
         });
         let end = async move {
@@ -125,8 +131,8 @@ impl Runner {
     }
 
     /// Drops `caller` if the service ends without an answer.
-    pub fn submit(&self, caller: Caller, request: Request) {
-        let _ = self.0.send(Event::Request(caller, Box::new(request)));
+    pub fn submit(&self, caller: oneshot::Sender<Reply>, request: Request) {
+        let _ = self.events.send(Event::Request((caller, Timed::begin(&request)), Box::new(request)));
     }
 }
 
@@ -143,6 +149,7 @@ struct Driver {
     surroundings: Surroundings,
     runtime: Handle,
     events: mpsc::Sender<Event>,
+    stats: Stats,
     volume: Arc<Volume>,
     database: Arc<Database>,
 }
@@ -153,6 +160,7 @@ impl Driver {
         surroundings: Surroundings,
         runtime: Handle,
         events: mpsc::Sender<Event>,
+        stats: Stats,
     ) -> Result<(Self, Service<Caller>), Failure> {
         let export = format!("{}~{}", store.metadata_name(), store.service_owner());
         let volume = Arc::new(runtime.block_on(Volume::open(&surroundings.nbd_socket, &export))?);
@@ -160,14 +168,22 @@ impl Driver {
         let content = runtime.block_on(volume.read_ring())?;
         let service = Service::recover(Box::new(database.snapshot()?), volume.ring(), &content, now())?;
         runtime.spawn(Arc::clone(&volume).keep_provisioned(PROVISION_INTERVAL));
-        Ok((Self { store: store.id, surroundings, runtime, events, volume, database }, service))
+        Ok((Self { store: store.id, surroundings, runtime, events, stats, volume, database }, service))
     }
 
     fn run(&self, mut service: Service<Caller>, inbox: &mpsc::Receiver<Event>) -> Result<(), Failure> {
+        let (mut woken, mut version) = (Instant::now(), 0);
         loop {
             service.turn(now())?.into_iter().for_each(|action| self.carry_out(action));
+            self.stats.on_busy(woken.elapsed());
             let first = inbox.recv_timeout(service.next_turn().saturating_sub(now().boot)).ok();
-            service.set_full(self.volume.is_short());
+            woken = Instant::now();
+            service.set_budget(self.volume.budget_bytes(self.database.spare_bytes()));
+            let catalog = self.surroundings.link.catalog();
+            if std::mem::replace(&mut version, catalog.version) != catalog.version {
+                service
+                    .set_runs(catalog.processes.iter().map(|process| (process.node, process.run)).collect());
+            }
             for event in first.into_iter().chain(inbox.try_iter().take(EVENTS_MAX)) {
                 match event {
                     Event::Request(caller, request) => service.on_request(now(), caller, *request)?,
@@ -185,8 +201,11 @@ impl Driver {
     fn carry_out(&self, action: Action<Caller>) {
         let (store, volume) = (self.store, Arc::clone(&self.volume));
         match action {
-            // The gateway may have moved on.
-            Action::Answer(caller, reply) => drop(caller.send(reply)),
+            Action::Answer((caller, timed), reply) => {
+                timed.filter(|_| !reply.is_busy()).into_iter().for_each(|timed| self.stats.on_answer(timed));
+                // The gateway may have moved on.
+                let _ = caller.send(reply);
+            }
             Action::Log(pieces) => {
                 self.spawn(async move { Ok(volume.write_ring(&pieces).await.map(|()| Event::Logged)?) })
             }

@@ -13,9 +13,9 @@
 //! - The database has never written at or behind `provisioned_bytes`.
 
 use std::io;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -36,8 +36,16 @@ const RING_START: u64 = 4 << 20;
 const RING_BYTES: u64 = 16 << 20;
 const FILE_START: u64 = RING_START + RING_BYTES;
 /// Bounds of the reserve, which is an eighth of the used part of the file.
-const RESERVE_BYTES_MIN: u64 = 8 << 20;
+const RESERVE_BYTES_MIN: u64 = 32 << 20;
 const RESERVE_BYTES_MAX: u64 = 256 << 20;
+/// The reserve grows in steps of this size.
+const RESERVE_STEP_BYTES: u64 = 8 << 20;
+/// New data that may wait for a checkpoint. A record takes up to twice its size, so half of the reserve stays.
+const BUDGET_BYTES: u64 = RESERVE_BYTES_MIN / 4;
+/// Bounds of the same while the reserve is incomplete.
+const SHORT_BUDGET_BYTES: RangeInclusive<u64> = 16 << 10..=1 << 20;
+/// The last part of the reserve serves only deletions.
+const DELETION_BYTES: u64 = RESERVE_BYTES_MIN / 4;
 /// Longest request.
 pub const CHUNK_BYTES: u64 = 1 << 20;
 /// Requests of one transfer in flight.
@@ -80,7 +88,8 @@ pub struct Volume {
     salt: u64,
     /// As it is on the volume. The lock also orders the changes of the file.
     superblock: tokio::sync::Mutex<Superblock>,
-    is_short: AtomicBool,
+    /// The size of the reserve while the cluster is too full to complete it, else `u64::MAX`.
+    short_bytes: AtomicU64,
 }
 
 fn chunks(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
@@ -108,7 +117,7 @@ impl Volume {
         }
         let (salt, superblock) = (found.salt.get(), tokio::sync::Mutex::new(found));
         let volume =
-            Self { disk: Mutex::new(Some(disk)), salt, superblock, is_short: AtomicBool::new(false) };
+            Self { disk: Mutex::new(Some(disk)), salt, superblock, short_bytes: AtomicU64::new(u64::MAX) };
         if found.has_database == 0 {
             (found.file_bytes, found.used_bytes, found.provisioned_bytes) =
                 (0.into(), 0.into(), RESERVE_BYTES_MIN.into());
@@ -237,14 +246,15 @@ impl Volume {
         let (start, wanted) = (known.provisioned_bytes.get(), with_reserve(used_bytes));
         let mut end = start;
         while end < wanted {
-            let next = wanted.min(end + RESERVE_BYTES_MIN);
+            let next = wanted.min(end + RESERVE_STEP_BYTES);
             match self.write_zeroes(FILE_START + end..FILE_START + next).await {
                 Ok(()) => end = next,
                 Err(error) if error.code() == Code::StorageFull => break,
                 Err(error) => return Err(error),
             }
         }
-        self.is_short.store(end < wanted, Ordering::Relaxed);
+        let short_bytes = if end < wanted { end.saturating_sub(used_bytes) } else { u64::MAX };
+        self.short_bytes.store(short_bytes, Ordering::Relaxed);
         if end > start {
             self.save(known, Superblock { provisioned_bytes: end.into(), ..*known }).await
         } else {
@@ -252,9 +262,15 @@ impl Volume {
         }
     }
 
-    /// Whether the reserve is incomplete, because the cluster is full.
-    pub fn is_short(&self) -> bool {
-        self.is_short.load(Ordering::Relaxed)
+    /// The argument of `Service::set_budget`. Deletions have freed `spare_bytes` within the file.
+    pub fn budget_bytes(&self, spare_bytes: u64) -> u64 {
+        match self.short_bytes.load(Ordering::Relaxed) {
+            u64::MAX => BUDGET_BYTES,
+            DELETION_BYTES.. if spare_bytes / 2 >= *SHORT_BUDGET_BYTES.start() => {
+                (spare_bytes / 2).min(*SHORT_BUDGET_BYTES.end())
+            }
+            _ => 0,
+        }
     }
 
     /// Completes the reserve once the cluster has space again. Ends when the volume is closed or fails.

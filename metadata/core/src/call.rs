@@ -33,7 +33,8 @@ macro_rules! calls {
         )+
 
         impl request::Body {
-            pub(crate) const fn needs_number(&self) -> bool {
+            /// See [`Call::NEEDS_NUMBER`].
+            pub const fn needs_number(&self) -> bool {
                 match self { $(Self::$request(_) => $changes,)+ }
             }
         }

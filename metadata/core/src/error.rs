@@ -4,7 +4,7 @@ use std::fmt;
 
 use xsan_protocol::error::Code;
 
-use crate::proto::Refusal;
+use crate::proto::{Refusal, Reply, reply};
 
 /// The service cannot go on. A successor starts from the log.
 #[derive(Debug, thiserror::Error)]
@@ -62,6 +62,13 @@ impl Refusal {
     /// The entry of the error table, or `Internal` if only a newer release knows the number.
     pub fn reason(&self) -> Code {
         u16::try_from(self.code).ok().and_then(Code::from_number).unwrap_or(Code::Internal)
+    }
+}
+
+impl Reply {
+    /// Whether the service has not carried out the request yet, so that the gateway has to send it again.
+    pub fn is_busy(&self) -> bool {
+        matches!(&self.body, Some(reply::Body::Refusal(refusal)) if refusal.reason() == Code::Busy)
     }
 }
 

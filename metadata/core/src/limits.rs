@@ -37,6 +37,8 @@ pub const TAKEOVER_WAIT: Duration = LEASE.saturating_add(Duration::from_millis(1
 pub const BEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// A session that is silent for this long ends.
 pub const SESSION_SILENT_MAX: Duration = Duration::from_secs(10);
+/// The same, once the catalog names another xsan-meta on its node. A new process that it lacks yet is never that silent.
+pub const REPLACED_SILENT_MAX: Duration = Duration::from_secs(2);
 /// Interval of checkpoints, while there are changes.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of the service's background work.

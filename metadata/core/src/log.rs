@@ -180,6 +180,11 @@ impl Log {
         self.end - self.begin >= self.ring.bytes / 4
     }
 
+    /// The size of the transactions that the database lacks.
+    pub fn pending_bytes(&self) -> u64 {
+        self.writing.map_or(self.end, |writing| writing.end) - self.begin + self.queued_bytes
+    }
+
     /// Whether further changes have to be refused for now.
     pub const fn is_overloaded(&self) -> bool {
         self.queued_bytes >= self.ring.bytes

@@ -8,7 +8,7 @@
 //!   The volume refuses a fenced service, and a successor waits that long. So no answer is stale.
 //! - After a failed action the service is dropped. It never opens its volume again.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -95,7 +95,8 @@ pub struct Service<C> {
     probe_sent: Option<Duration>,
     /// The time of the last checkpoint, and its place in the log.
     checkpoint: (Duration, u64),
-    is_full: bool,
+    budget_bytes: u64,
+    runs: BTreeMap<u32, u64>,
     last_tick: Duration,
     reclaim: (Duration, contents::Cursor),
     sweep: (Duration, Sweep),
@@ -122,7 +123,8 @@ impl<C> Service<C> {
             log_sent: now,
             probe_sent: None,
             checkpoint: (now, checkpoint.log_offset),
-            is_full: false,
+            budget_bytes: u64::MAX,
+            runs: BTreeMap::new(),
             last_tick: now,
             reclaim: (serves_from, contents::Cursor::default()),
             sweep: (serves_from, Sweep::default()),
@@ -130,9 +132,25 @@ impl<C> Service<C> {
         })
     }
 
-    /// While the database cannot grow, only requests that need no further space are accepted.
-    pub const fn set_full(&mut self, is_full: bool) {
-        self.is_full = is_full;
+    /// Limits the changes that wait for a checkpoint, so that the database surely has space for them.
+    ///
+    /// Beyond the limit, requests that need further space are delayed. With 0, they are refused.
+    pub const fn set_budget(&mut self, bytes: u64) {
+        self.budget_bytes = bytes;
+    }
+
+    /// Names the run of each node's xsan-meta. The sessions of other runs end sooner.
+    pub fn set_runs(&mut self, runs: BTreeMap<u32, u64>) {
+        self.runs = runs;
+    }
+
+    fn room(&self) -> Room {
+        match self.budget_bytes {
+            _ if self.log.is_overloaded() => Room::Overloaded,
+            0 => Room::Full,
+            budget if self.log.pending_bytes() >= budget => Room::Tight,
+            _ => Room::Free,
+        }
     }
 
     /// Carries out a request. `now` must have been read after its arrival.
@@ -141,9 +159,7 @@ impl<C> Service<C> {
             self.early.push_back((caller, request));
             return Ok(());
         }
-        let mut txn = self.tables.begin();
-        let room = if self.is_full { Room::Full } else { Room::Free };
-        let room = if self.log.is_overloaded() { Room::Overloaded } else { room };
+        let (mut txn, room) = (self.tables.begin(), self.room());
         let bytes_max = self.log.change_bytes_max();
         let answer = execute(&mut txn, &mut self.sessions, now, room, bytes_max, &request)?;
         let (changes, mut position) = txn.finish();
@@ -231,8 +247,9 @@ impl<C> Service<C> {
     }
 
     fn maybe_checkpoint(&mut self, now: Duration) {
-        let is_due =
-            self.log.is_crowded() || self.log.is_needed() && now >= self.checkpoint.0 + CHECKPOINT_INTERVAL;
+        let is_tight = self.budget_bytes != 0 && self.log.pending_bytes() >= self.budget_bytes / 2;
+        let is_old = now >= self.checkpoint.0 + CHECKPOINT_INTERVAL;
+        let is_due = self.log.is_crowded() || self.log.is_needed() && (is_tight || is_old);
         if is_due && !self.tables.is_frozen() {
             self.checkpoint = (now, self.log.end());
             self.actions.push(Action::Checkpoint(self.tables.freeze(self.log.end())));
@@ -262,8 +279,9 @@ impl<C> Service<C> {
         if now.boot.saturating_sub(oldest) >= PAUSE_MIN {
             self.sessions.on_pause(now.boot);
         }
+        let runs = self.runs.clone();
         self.change(|txn, sessions| {
-            sessions.end_silent(txn, now.boot);
+            sessions.end_silent(txn, now.boot, &runs);
             Ok(())
         })?;
         if self.log.is_overloaded() {
@@ -301,6 +319,8 @@ impl<C> Service<C> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Room {
     Free,
+    /// Those that need further space are sent again, after the checkpoint.
+    Tight,
     /// Only those that need no further space.
     Full,
     /// None. The gateway sends them again.
@@ -320,7 +340,7 @@ fn execute(
         return Ok(Answer::Refusal(Refusal::new(Code::Unsupported, "request")));
     };
     if let Asked::OpenSession(open) = asked {
-        return Ok(Answer::Opened(Opened { session: sessions.open(txn, open.node, now.boot) }));
+        return Ok(Answer::Opened(Opened { session: sessions.open(txn, open, now.boot) }));
     }
     let origin = match sessions.hear(request.session, now.boot) {
         Ok(node) => Origin { session: request.session, node, unix_ms: now.unix_ms },
@@ -329,7 +349,7 @@ fn execute(
     if asked.needs_number() {
         if let Some(earlier) = sessions::earlier_result(txn, request)? {
             return Ok(earlier);
-        } else if room == Room::Overloaded {
+        } else if room == Room::Overloaded || room == Room::Tight && asked.needs_space() {
             return Ok(Answer::Refusal(Refusal::new(Code::Busy, "object store")));
         }
     }
@@ -398,6 +418,18 @@ fn dispatch(
 }
 
 impl Asked {
+    /// Whether a gateway sends the request for its own needs, and not for a user.
+    pub const fn is_upkeep(&self) -> bool {
+        matches!(
+            self,
+            Self::OpenSession(_)
+                | Self::Beat(_)
+                | Self::CloseSession(_)
+                | Self::Allocate(_)
+                | Self::Release(_)
+        )
+    }
+
     /// The extents that the request hands over to the service.
     fn extents(&self) -> &[proto::Extent] {
         let part = match self {

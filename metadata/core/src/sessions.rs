@@ -15,8 +15,8 @@ use xsan_protocol::mutation::Mutation;
 
 use crate::error::{Fault, Stop};
 use crate::keys::{self, REPEATS_BY_AGE, SESSIONS};
-use crate::limits::{REPEAT_WINDOW, SESSION_SILENT_MAX};
-use crate::proto::{self, Beat, Refusal, Reply, Request, reply};
+use crate::limits::{REPEAT_WINDOW, REPLACED_SILENT_MAX, SESSION_SILENT_MAX};
+use crate::proto::{self, Beat, OpenSession, Refusal, Reply, Request, reply};
 use crate::space;
 use crate::tables::Transaction;
 
@@ -33,7 +33,7 @@ enum Stage {
 
 #[derive(Debug)]
 struct Session {
-    node: u32,
+    record: proto::Session,
     stage: Stage,
     heard: Duration,
     /// From its last beat to this service.
@@ -55,20 +55,27 @@ impl Sessions {
         let (mut sessions, mut from) = (Self::default(), Vec::new());
         while let Some((key, record)) = txn.first::<proto::Session>(SESSIONS, &from)? {
             let stage = if record.is_ending { Stage::Ending(txn.position() - 1) } else { Stage::Live };
-            sessions.add(keys::last_number(&key), record.node, stage, now);
+            sessions.add(keys::last_number(&key), record, stage, now);
             from = keys::behind(&key);
         }
         Ok(sessions)
     }
 
-    fn add(&mut self, id: u64, node: u32, stage: Stage, now: Duration) {
-        self.0.insert(id, Session { node, stage, heard: now, confirmed: 0, pinned: BTreeSet::new() });
+    fn add(&mut self, id: u64, record: proto::Session, stage: Stage, now: Duration) {
+        self.0.insert(id, Session { record, stage, heard: now, confirmed: 0, pinned: BTreeSet::new() });
     }
 
-    pub fn open(&mut self, txn: &mut Transaction, node: u32, now: Duration) -> u64 {
-        let id = txn.new_id();
-        txn.put(keys::with(SESSIONS, id), &proto::Session { node, is_ending: false });
-        self.add(id, node, Stage::Live, now);
+    pub fn open(&mut self, txn: &mut Transaction, open: &OpenSession, now: Duration) -> u64 {
+        let record =
+            proto::Session { node: open.node, is_ending: false, run: open.run, request: open.request };
+        let is_same = |session: &Session| open.request != 0 && session.record == record;
+        let earlier = self.0.iter().find(|(_, session)| is_same(session)).map(|(id, _)| *id);
+        let id = earlier.unwrap_or_else(|| txn.new_id());
+        txn.put(keys::with(SESSIONS, id), &record);
+        match self.0.get_mut(&id) {
+            Some(session) => session.heard = now,
+            None => self.add(id, record, Stage::Live, now),
+        }
         id
     }
 
@@ -77,7 +84,7 @@ impl Sessions {
         let session =
             self.0.get_mut(&id).filter(|session| session.stage == Stage::Live).ok_or_else(|| ended(id))?;
         session.heard = now;
-        Ok(session.node)
+        Ok(session.record.node)
     }
 
     pub fn on_beat(&mut self, id: u64, beat: Beat) {
@@ -98,11 +105,15 @@ impl Sessions {
         self.0.values_mut().for_each(|session| session.heard = now);
     }
 
-    /// Step 1.
-    pub fn end_silent(&mut self, txn: &mut Transaction, now: Duration) {
+    /// Step 1. `runs` has the xsan-meta of each node.
+    pub fn end_silent(&mut self, txn: &mut Transaction, now: Duration, runs: &BTreeMap<u32, u64>) {
         for (id, session) in &mut self.0 {
-            if session.stage == Stage::Live && now.saturating_sub(session.heard) >= SESSION_SILENT_MAX {
-                txn.put(keys::with(SESSIONS, *id), &proto::Session { node: session.node, is_ending: true });
+            let proto::Session { node, run, .. } = session.record;
+            let is_replaced = run != 0 && runs.get(&node).is_some_and(|present| *present != run);
+            let silent_max = if is_replaced { REPLACED_SILENT_MAX } else { SESSION_SILENT_MAX };
+            if session.stage == Stage::Live && now.saturating_sub(session.heard) >= silent_max {
+                session.record.is_ending = true;
+                txn.put(keys::with(SESSIONS, *id), &session.record);
                 session.stage = Stage::Ending(txn.position());
             }
         }
@@ -115,7 +126,7 @@ impl Sessions {
         let due = self.0.iter_mut().filter(|(_, session)| is_due(session));
         due.map(|(id, session)| {
             session.stage = Stage::Fencing;
-            (*id, session.node)
+            (*id, session.record.node)
         })
         .collect()
     }

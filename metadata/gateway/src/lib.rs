@@ -41,6 +41,8 @@ pub struct Place {
     pub cluster: u64,
     /// The number of the node.
     pub node: u32,
+    /// The run of xsan-meta that this process is.
+    pub run: u64,
     /// The NBD socket of the node.
     pub nbd_socket: PathBuf,
 }

@@ -66,7 +66,7 @@ impl Link {
     }
 
     /// Reports that this process is alive, and waits a moment for a newer catalog.
-    pub async fn report(&self, process: proto::MetaProcess, problems: Vec<String>) -> Result<()> {
+    pub async fn report(&self, process: proto::MetaProcess, problems: Vec<proto::MetaProblem>) -> Result<()> {
         let request =
             proto::WatchCatalogRequest { process: Some(process), known: self.catalog().version, problems };
         self.learn(self.client.clone().watch_catalog(request).await.map_err(refusal)?.into_inner());

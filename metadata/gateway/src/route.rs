@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tonic::transport::{Channel, Endpoint};
 use xsan_meta_core::proto::stores_client::StoresClient;
-use xsan_meta_core::proto::{Refusal, Reply, Request, reply};
+use xsan_meta_core::proto::{Refusal, Reply, Request};
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto::{Catalog, ObjectStore};
@@ -65,7 +65,7 @@ impl Router {
                 catalog.store(store.id).is_none_or(|now| now.appointment != store.appointment)
             };
             let attempt = async {
-                let reply = self.attempt(store.node, request.clone()).await.filter(|reply| !is_busy(reply));
+                let reply = self.attempt(store.node, request.clone()).await.filter(|reply| !reply.is_busy());
                 if reply.is_none() {
                     sleep(pause).await;
                 }
@@ -110,9 +110,4 @@ impl Router {
         }
         clients.get(address).cloned()
     }
-}
-
-/// Whether the service has not carried out the request, because it is overloaded.
-fn is_busy(reply: &Reply) -> bool {
-    matches!(&reply.body, Some(reply::Body::Refusal(refusal)) if refusal.reason() == Code::Busy)
 }

@@ -9,7 +9,7 @@ mod data;
 mod extents;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use xsan_meta_core::Call;
 use xsan_meta_core::limits::BEAT_INTERVAL;
 use xsan_meta_core::proto::{Beat, BucketName, CloseSession, OpenSession, Refusal, Request, reply};
+use xsan_nodekit::random;
 use xsan_protocol::error::Code;
 
 pub use extents::Reservation;
@@ -36,6 +37,8 @@ pub struct Store {
     id: u64,
     pub router: Arc<Router>,
     session: tokio::sync::Mutex<Option<Arc<Session>>>,
+    /// Identifies the request for the next session. It stays the same until that is answered.
+    opening: AtomicU64,
     is_zeroing: AtomicBool,
 }
 
@@ -103,7 +106,14 @@ fn in_doubt(object: &str) -> Refusal {
 
 impl Store {
     pub fn new(id: u64, router: Arc<Router>) -> Self {
-        Self { id, router, session: tokio::sync::Mutex::default(), is_zeroing: AtomicBool::new(false) }
+        let opening = AtomicU64::new(random::number());
+        Self {
+            id,
+            router,
+            session: tokio::sync::Mutex::default(),
+            opening,
+            is_zeroing: AtomicBool::new(false),
+        }
     }
 
     /// Returns the live session. Opens one if there is none.
@@ -113,9 +123,11 @@ impl Store {
             if let Some(session) = slot.as_ref().filter(|session| session.use_again()) {
                 return Ok(Arc::clone(session));
             }
-            let body = Some(OpenSession { node: self.router.place.node }.into());
+            let (place, request) = (&self.router.place, self.opening.load(Ordering::Relaxed));
+            let body = Some(OpenSession { node: place.node, run: place.run, request }.into());
             let reply = self.router.send(Request { store: self.id, body, ..Request::default() }).await?.reply;
             let id = output::<OpenSession>(reply.body)?.session;
+            self.opening.store(random::number(), Ordering::Relaxed);
             let session = Arc::new(Session::new(id, self, reply.position));
             tokio::spawn(Arc::clone(self).keep_alive(Arc::clone(&session)));
             Ok(Arc::clone(slot.insert(session)))

@@ -18,6 +18,9 @@ use crate::plan::ms;
 use crate::runtime::{self, Mailbox, OUTSIDE, sleep};
 use crate::world::{Appointed, Caller, NODES, World};
 
+/// The larger rings reach this limit, and the smaller ones their end.
+const BUDGET_BYTES: u64 = 64 << 10;
+
 /// An event for the service.
 pub enum Input {
     /// The token is that of the change of a key, if the request makes one.
@@ -107,7 +110,8 @@ impl Driver {
             actions.into_iter().for_each(|(database, action)| self.carry_out(action, database));
             let wait = self.service.next_turn().saturating_sub(self.clock.now().boot);
             let mut input = self.inbox.receive_within(wait + Duration::from_micros(1)).await;
-            self.service.set_full(runtime::now() < self.world.full_until.get());
+            let is_full = runtime::now() < self.world.full_until.get();
+            self.service.set_budget(if is_full { 0 } else { BUDGET_BYTES });
             while let Some(next) = input {
                 match next {
                     Input::Request(request, token, caller) => self.on_request(*request, token, caller)?,

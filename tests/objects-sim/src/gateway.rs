@@ -103,7 +103,7 @@ impl Gateway {
             session.last_used.set(runtime::now());
             return session;
         }
-        let body = Some(OpenSession { node: self.node as u32 }.into());
+        let body = Some(OpenSession { node: self.node as u32, ..OpenSession::default() }.into());
         let (reply, _) = self.send(world, Request { body, ..Request::default() }, None).await;
         let position = reply.position;
         let id = output::<OpenSession>(reply).expect("the service opens every session").session;

@@ -16,8 +16,8 @@ use xsan_tests::support::random::Random;
 use xsan_tests::support::wait::{Look, until};
 
 const MIB: u64 = 1 << 20;
-/// The log and the reserve of a new object store, with some slack. Of one replica.
-const METADATA_BYTES: u64 = 28 * MIB;
+/// The log and the reserve of a new object store. Of one replica.
+const METADATA_BYTES: u64 = 48 * MIB;
 
 fn run(cluster: &Cluster, line: &str) {
     cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap().succeeded().unwrap();
@@ -92,7 +92,7 @@ fn deleted_objects_free_their_space_after_their_last_reader() {
     let (small, _) = file(&cluster, "small", 100_000);
     run(&cluster, &format!("object put photos/large {large}"));
     (0..40).for_each(|index| run(&cluster, &format!("object put photos/{index} {small}")));
-    wait_used(&cluster, "the objects to take space", |used| used > 64 * MIB);
+    wait_used(&cluster, "the objects to take space", |used| used > METADATA_BYTES + 40 * MIB);
 
     let mut reader = start(&cluster, "object get photos/large -");
     let mut read = vec![0; 1000];
@@ -103,10 +103,10 @@ fn deleted_objects_free_their_space_after_their_last_reader() {
     writer.wait().unwrap();
     run(&cluster, "object delete photos/large");
     (0..40).for_each(|index| run(&cluster, &format!("object delete photos/{index}")));
-    wait_used(&cluster, "all but the open object to be free", |used| used < 24 * MIB + 43 * MIB);
+    wait_used(&cluster, "all but the open object to be free", |used| used < METADATA_BYTES + 43 * MIB);
     reader.stdout.as_mut().unwrap().read_to_end(&mut read).unwrap();
     assert!(reader.wait().unwrap().success() && read == content, "the open object has changed");
-    wait_used(&cluster, "all objects to be free", |used| used < 26 * MIB + MIB / 2);
+    wait_used(&cluster, "all objects to be free", |used| used < METADATA_BYTES + 2 * MIB + MIB / 2);
     cluster.stop().unwrap();
 }
 
@@ -135,7 +135,7 @@ fn a_full_cluster_refuses_puts_and_still_reads_and_deletes() {
         assert_content(&cluster, object, content);
     }
     stored.iter().for_each(|(object, _)| run(&cluster, &format!("object delete {object}")));
-    wait_used(&cluster, "the space to be free", |used| used < METADATA_BYTES);
+    wait_used(&cluster, "the space to be free", |used| used < METADATA_BYTES + 4 * MIB);
     let (path, content) = file(&cluster, "again", 64 * MIB);
     run(&cluster, &format!("object put photos/again {path}"));
     assert_content(&cluster, "photos/again", &content);

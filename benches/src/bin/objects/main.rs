@@ -112,8 +112,7 @@ fn measure_speed(arguments: &Arguments) -> Result<()> {
 }
 
 fn measure_takeovers(faults: u32) -> Result<()> {
-    // No space is reused until the session of a killed gateway has ended. The stores must take the puts of that time.
-    let mut cluster = start("8GiB")?;
+    let mut cluster = start("2GiB")?;
     let crowd = ObjectCrowd::start(&cluster, BUCKET, 6)?;
     crowd.wait_operations(100)?;
     let mut stalls = [Vec::new(), Vec::new()];

@@ -17,6 +17,8 @@ use xsan_meta_core::proto::{
 use xsan_meta_core::{Action, Call, Now, Service};
 use xsan_protocol::error::Code;
 
+/// The xsan-meta that has opened the session.
+pub const RUN: u64 = 77;
 pub const DAY_MS: u64 = 24 * 3600 * 1000;
 /// A midnight UTC. The wall clock of a new store stands at the following noon.
 pub const MIDNIGHT_UNIX_MS: u64 = 20_000 * DAY_MS;
@@ -69,7 +71,7 @@ impl Store {
             number: 0,
             position: 0,
         };
-        store.session = store.call(OpenSession { node: 1 }).unwrap().session;
+        store.session = store.call(OpenSession { node: 1, run: RUN, request: 1 }).unwrap().session;
         store
     }
 

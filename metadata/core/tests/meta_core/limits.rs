@@ -102,7 +102,7 @@ fn a_full_store_still_reads_deletes_and_zeroes() {
     let mut store = Store::new();
     let [first, second] = [(); 2].map(|()| Some(store.part(1, 1 << 20)));
     store.call(Put { content: first, ..put_of("a", "") }).unwrap();
-    store.service.set_full(true);
+    store.service.set_budget(0);
     assert_eq!(store.call(Put { content: second, ..put_of("b", "") }), Err(Code::StorageFull));
     assert_eq!(store.call(Allocate { purpose: Purpose::Large.into(), bytes: 1 }), Err(Code::StorageFull));
     assert_eq!(store.get("a", None).unwrap(), "part-1");
@@ -146,4 +146,29 @@ fn a_change_is_refused_while_the_log_is_behind_and_acts_when_it_is_repeated() {
     assert_eq!(store.send::<List>(listing).unwrap().items.len() as u64, 40 - refused);
     requests.into_iter().for_each(|request| drop(store.send::<Put>(request).unwrap()));
     assert_eq!(store.counts().0, 40);
+}
+
+/// The changes of one second could exceed the reserve. The checkpoint then waited for space, and so did all deletions.
+#[test]
+fn puts_beyond_the_budget_wait_for_the_checkpoint() {
+    let mut store = Store::new();
+    store.rest();
+    store.service.set_budget(3000);
+    let (text, mut requests) = ("x".repeat(2000), Vec::new());
+    requests.extend(["a", "b", "c"].map(|key| store.request(put_of(key, &text))));
+    let deletions = vec![Deletion { key: "a".into(), version: None, rule: None }];
+    requests.push(store.request(Delete { deletions }));
+    let done_below = requests[0].number;
+    for request in &mut requests {
+        request.done_below = done_below;
+        store.service.on_request(store.now, (), request.clone()).unwrap();
+    }
+    store.settle();
+    let refusals = store.answers.drain(..).filter_map(|answer| match answer {
+        Body::Refusal(refusal) => Some(refusal.reason()),
+        _ => None,
+    });
+    assert_eq!(refusals.collect::<Vec<_>>(), [Code::Busy]);
+    assert_eq!(store.get("a", None), Err(Code::ObjectNotFound));
+    store.send::<Put>(requests[2].clone()).unwrap();
 }

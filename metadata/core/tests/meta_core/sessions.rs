@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use xsan_meta_core::limits::{REPEAT_WINDOW, SESSION_SILENT_MAX};
-use xsan_meta_core::proto::{Beat, Delete, Deletion, Put, Rule};
+use xsan_meta_core::limits::{REPEAT_WINDOW, REPLACED_SILENT_MAX, SESSION_SILENT_MAX};
+use xsan_meta_core::proto::{Beat, Delete, Deletion, OpenSession, Put, Rule};
 use xsan_protocol::error::Code;
 
-use crate::harness::{Store, put_of};
+use crate::harness::{RUN, Store, put_of};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -21,6 +21,29 @@ fn a_silent_session_is_fenced() {
     assert_eq!(store.fenced, []);
     store.idle(2 * SECOND);
     assert_eq!((store.call(Beat::default()), &store.fenced), (Err(Code::SessionEnded), &vec![store.session]));
+}
+
+/// Each takeover gave a dead session 10 s again. While takeovers were more frequent, no space was reused.
+#[test]
+fn the_session_of_a_replaced_process_ends_sooner() {
+    let mut store = Store::new();
+    store.take_over();
+    store.service.set_runs([(1, RUN), (2, RUN + 1)].into());
+    store.idle(2 * REPLACED_SILENT_MAX);
+    assert_eq!(store.fenced, []);
+    store.service.set_runs([(1, RUN + 1)].into());
+    store.idle(SECOND);
+    assert_eq!(store.fenced, [store.session]);
+}
+
+/// The reply was lost in a takeover. The unused session then delayed all reuse, and had its live node fenced.
+#[test]
+fn a_repeated_open_gets_the_same_session() {
+    let mut store = Store::new();
+    store.take_over();
+    let mut open = |request| store.call(OpenSession { node: 1, run: RUN, request }).unwrap().session;
+    let (same, other) = (open(1), open(2));
+    assert_eq!((same, other > same), (store.session, true));
 }
 
 /// A gateway sends its next beat after the answer to the last one. So a stall of the volume ended its session.
