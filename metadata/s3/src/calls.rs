@@ -5,6 +5,7 @@ mod completion;
 mod content;
 mod copy;
 mod delete;
+mod download;
 mod lifecycle;
 mod listing;
 mod object_attributes;
@@ -31,6 +32,7 @@ pub struct Calls(pub Gateway);
 struct Context<'a> {
     gateway: &'a Gateway,
     key: AccessKey,
+    is_version_2: bool,
     exchange: Arc<Exchange>,
     headers: HeaderMap,
     /// Present for an `aws-chunked` body.
@@ -47,11 +49,11 @@ impl<'a> Context<'a> {
         if service.as_deref() != Some("s3") {
             return Err(s3_error!(AuthorizationHeaderMalformed, "the signature is not for the service s3"));
         }
-        let Caller { key, query_headers } =
+        let Caller { key, is_version_2, query_headers } =
             extensions.remove().expect("the check of the rights has added it");
         let exchange = extensions.remove().expect("the dispatcher has added it");
         headers.extend(query_headers);
-        Ok((Self { gateway, key, exchange, headers, trailers, reply: HeaderMap::new() }, input))
+        Ok((Self { gateway, key, is_version_2, exchange, headers, trailers, reply: HeaderMap::new() }, input))
     }
 
     fn finish<T>(self, result: S3Result<T>) -> S3Result<S3Response<T>> {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use http::header::{CONNECTION, CONTENT_RANGE, CONTENT_TYPE, ORIGIN};
+use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use s3s::config::{S3Config, StaticConfigProvider};
@@ -20,9 +21,11 @@ use xsan_meta_gateway::Gateway;
 
 use crate::calls::Calls;
 use crate::limits::{CLOCK_SKEW_MAX, COPY_BLANK_INTERVAL, COPY_SILENT_MAX, DOCUMENT_BYTES_MAX};
+use crate::memory::{self, Memory, Pool};
 use crate::request::auth::Keys;
 use crate::request::host::Domains;
-use crate::request::{Exchange, body, header};
+use crate::request::version2::{self, Probe};
+use crate::request::{Exchange, body};
 use crate::{cors, wire};
 
 const XML: HeaderValue = HeaderValue::from_static("application/xml");
@@ -33,6 +36,7 @@ pub struct Dispatcher {
     service: S3Service,
     gateway: Gateway,
     domains: Domains,
+    memory: Arc<Memory>,
     next_request_id: AtomicU64,
 }
 
@@ -42,16 +46,19 @@ impl Dispatcher {
         let domains = Domains::new(domains);
         let mut config = S3Config::default();
         config.xml_max_body_size = DOCUMENT_BYTES_MAX;
+        config.post_object_max_file_size = 0;
         config.presigned_url_max_skew_time_secs = CLOCK_SKEW_MAX.as_secs() as u32;
         let mut builder = S3ServiceBuilder::new(Calls(gateway.clone()));
         builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
         builder.set_auth(Keys(gateway.clone()));
         builder.set_access(Keys(gateway.clone()));
         builder.set_host(domains.clone());
+        builder.set_route(Probe);
         Self {
             service: builder.build(),
             gateway,
             domains,
+            memory: Arc::default(),
             next_request_id: xsan_nodekit::random::number().into(),
         }
     }
@@ -59,7 +66,7 @@ impl Dispatcher {
     /// Answers a request.
     pub async fn answer(self: Arc<Self>, request: Request<Incoming>) -> Result<HttpResponse, Infallible> {
         let id = format!("{:016X}", self.next_request_id.fetch_add(1, Ordering::Relaxed));
-        let exchange = Arc::new(Exchange::new(id));
+        let exchange = Arc::new(Exchange::new(id, Arc::clone(&self.memory)));
         let (mut head, incoming) = request.into_parts();
         let body = body::guard(incoming, &head.headers, &exchange);
         let mut reply = if head.method == Method::OPTIONS {
@@ -73,7 +80,7 @@ impl Dispatcher {
                     cors::reply_headers(&self.gateway, self.domains.bucket_of(&head), &head).await.ok();
             }
             head.extensions.insert(Arc::clone(&exchange));
-            let mut reply = self.call(Request::from_parts(head, body), &exchange).await;
+            let mut reply = self.call(head, body, &exchange).await;
             reply.headers_mut().extend(cors_headers.unwrap_or_default());
             reply
         };
@@ -88,11 +95,11 @@ impl Dispatcher {
         Ok(reply)
     }
 
-    async fn call(self: Arc<Self>, request: Request<Body>, exchange: &Arc<Exchange>) -> HttpResponse {
-        let is_copy = request.headers().contains_key("x-amz-copy-source");
+    async fn call(self: Arc<Self>, head: Parts, body: Body, exchange: &Arc<Exchange>) -> HttpResponse {
+        let is_copy = head.headers.contains_key("x-amz-copy-source");
         let shared = Arc::clone(exchange);
         let call = async move {
-            let result = self.call_s3s(request).await;
+            let result = self.call_s3s(head, body).await;
             shared.take_fault().map_or(result, Err).unwrap_or_else(|error| error_reply(error, &shared))
         };
         if !is_copy {
@@ -108,23 +115,43 @@ impl Dispatcher {
         }
     }
 
-    async fn call_s3s(&self, request: Request<Body>) -> S3Result<HttpResponse> {
+    async fn call_s3s(&self, mut head: Parts, body: Body) -> S3Result<HttpResponse> {
         // s3s would read the whole file into memory, before it checks the right to store it.
-        let is_form = |kind: &str| kind.trim_start().to_ascii_lowercase().starts_with("multipart/form-data");
-        if request.method() == Method::POST && header(request.headers(), "content-type").is_some_and(is_form)
-        {
+        let is_form = |kind: &HeaderValue| {
+            kind.as_bytes().trim_ascii_start().to_ascii_lowercase().starts_with(b"multipart/form-data")
+        };
+        if head.method == Method::POST && head.headers.get_all(CONTENT_TYPE).iter().any(is_form) {
             return Err(s3_error!(
                 NotImplemented,
                 "uploads by HTML forms are not supported; use a presigned PUT"
             ));
         }
-        let has_bare_etag = request.headers().contains_key("x-amz-object-attributes");
-        self.service
-            .call(request)
-            .await
-            .map(|reply| if has_bare_etag { reply.map(unquote_etag) } else { reply })
-            .map_err(|error| S3Error::with_source(s3s::S3ErrorCode::InternalError, error.into()))
+        if self.domains.bucket_in_host(&head).is_none()
+            && let Some(uri) = version2::signed_uri(&self.service, &head).await
+        {
+            head.uri = uri;
+        }
+        let (is_read, has_bare_etag) =
+            (head.method == Method::GET, head.headers.contains_key("x-amz-object-attributes"));
+        let reply = self.service.call(Request::from_parts(head, body)).await;
+        let reply =
+            reply.map_err(|error| S3Error::with_source(s3s::S3ErrorCode::InternalError, error.into()))?;
+        let reply = if has_bare_etag { reply.map(unquote_etag) } else { reply }.map(escape_returns);
+        if is_read { with_share(reply, &self.memory.listings) } else { Ok(reply) }
     }
+}
+
+/// s3s writes a carriage return as it is. An XML parser turns that into a line feed, and so reports another key.
+fn escape_returns(body: Body) -> Body {
+    let Some(text) = body.bytes().filter(|text| text.contains(&b'\r')) else { return body };
+    String::from_utf8_lossy(&text).replace('\r', "&#13;").into()
+}
+
+/// Counts the XML of a reply until it is sent. Waiting for a share would keep the XML in memory too, so it fails at once.
+fn with_share(reply: HttpResponse, pool: &Pool) -> S3Result<HttpResponse> {
+    let Some(text) = reply.body().bytes() else { return Ok(reply) };
+    let share = pool.try_take(text.len()).ok_or_else(memory::exhausted)?;
+    Ok(reply.map(|_| share.attach(text).into()))
 }
 
 /// `GetObjectAttributes` shows the ETag without quotes, but s3s always writes them.
@@ -160,9 +187,21 @@ fn early_reply(call: BoxFuture<'static, HttpResponse>) -> HttpResponse {
 mod tests {
     use super::*;
 
+    #[test]
+    fn unread_listings_hold_their_memory() {
+        let (pool, text) =
+            (Memory::default().listings, Bytes::from(vec![0; crate::limits::LISTINGS_BYTES_MAX]));
+        let list =
+            || with_share(Response::new(text.clone().into()), &pool).map_err(|error| error.code().clone());
+        let unread = list();
+        assert_eq!(list().err(), Some(s3s::S3ErrorCode::SlowDown));
+        drop(unread);
+        assert!(list().is_ok());
+    }
+
     #[tokio::test]
     async fn an_early_reply_is_one_document() {
-        let failed = error_reply(s3_error!(PreconditionFailed), &Exchange::new("7".into()));
+        let failed = error_reply(s3_error!(PreconditionFailed), &Exchange::new("7".into(), Arc::default()));
         let mut reply = early_reply(async { failed }.boxed());
         assert_eq!(reply.status(), StatusCode::OK);
         let text = reply.body_mut().store_all_limited(1000).await.expect("the body is short");

@@ -20,6 +20,9 @@ impl<T> OrS3<T> for Result<T, Refusal> {
 
 /// The error of S3 for a refusal.
 pub fn from_refusal(refusal: Refusal) -> S3Error {
+    // The message may name a key. With a control character, clients could not parse the error.
+    let message =
+        refusal.message.replace(|c: char| c.is_control() || matches!(c, '\u{fffe}' | '\u{ffff}'), "?");
     let code = match refusal.reason() {
         Code::BucketNotFound => S3ErrorCode::NoSuchBucket,
         Code::ObjectNotFound => S3ErrorCode::NoSuchKey,
@@ -31,11 +34,12 @@ pub fn from_refusal(refusal: Refusal) -> S3Error {
         Code::PartTooSmall => S3ErrorCode::EntityTooSmall,
         Code::ObjectTooLarge => S3ErrorCode::EntityTooLarge,
         Code::InvalidArgument => S3ErrorCode::InvalidArgument,
+        Code::TooFewNodes => S3ErrorCode::InvalidRequest,
         Code::Unsupported => S3ErrorCode::NotImplemented,
         Code::ClusterFull => S3ErrorCode::TooManyBuckets,
         Code::Busy => S3ErrorCode::SlowDown,
         Code::StorageFull => {
-            return custom("InsufficientStorage", StatusCode::INSUFFICIENT_STORAGE, refusal.message);
+            return custom("InsufficientStorage", StatusCode::INSUFFICIENT_STORAGE, message);
         }
         code => {
             xsan_nodekit::warn_limited!(code = code.number(), "an S3 request fails: {refusal}");
@@ -43,7 +47,7 @@ pub fn from_refusal(refusal: Refusal) -> S3Error {
             if is_bug { S3ErrorCode::InternalError } else { S3ErrorCode::ServiceUnavailable }
         }
     };
-    S3Error::with_message(code, refusal.message)
+    S3Error::with_message(code, message)
 }
 
 /// An error with a code that s3s does not know.

@@ -5,6 +5,7 @@
 //! - `connection` accepts clients, and `dispatch` brings each request to s3s.
 //! - `request` checks rights, refuses unsupported features, and bounds the time and memory of a body.
 //! - `calls` carries a request out. A put or get of up to 4 KiB is one call to the service.
+//! - `memory` bounds the data that all requests hold together.
 //!
 //! Invariant: a request gets `NotImplemented` if the server would ignore any of its parameters, headers or elements.
 
@@ -17,6 +18,7 @@ mod cors;
 mod dispatch;
 mod error;
 mod limits;
+mod memory;
 mod request;
 mod settings;
 mod wire;

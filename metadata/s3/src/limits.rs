@@ -12,6 +12,8 @@ pub const SEND_WAIT: Duration = Duration::from_secs(60);
 pub const COPY_SILENT_MAX: Duration = Duration::from_secs(15);
 /// Interval of the blanks that keep the connection of a long copy alive.
 pub const COPY_BLANK_INTERVAL: Duration = Duration::from_secs(5);
+/// Longest wait for a share of memory. It outlasts the shares of stalled uploads.
+pub const MEMORY_WAIT: Duration = Duration::from_secs(30);
 /// Largest difference between the time of a signature and the node's clock.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(900);
 /// Longest validity of a presigned URL of version 4.
@@ -19,6 +21,18 @@ pub const PRESIGNED_LIFETIME_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Largest buffer of a connection in each direction. It also bounds the headers.
 pub const BUFFER_BYTES: usize = 256 << 10;
+/// Memory of all uploads and copies for their writes.
+pub const UPLOADS_BYTES_MAX: usize = 192 << 20;
+/// Memory of all downloads and copies for reading ahead.
+pub const DOWNLOADS_BYTES_MAX: usize = 128 << 20;
+/// Memory of all requests for their XML and signed chunks.
+pub const BODIES_BYTES_MAX: usize = 128 << 20;
+/// Memory of all listings that wait for their clients.
+pub const LISTINGS_BYTES_MAX: usize = 64 << 20;
+/// Largest share of one download: four reads of the gateway, and two that the connection sends.
+pub const DOWNLOAD_BYTES_MAX: u64 = 6 << 20;
+/// A download without a share reads this much at a time.
+pub const DOWNLOAD_STEP_BYTES: u64 = 128 << 10;
 /// Most headers of a request. Up to this number, hyper parses them without an allocation.
 pub const HEADERS_MAX: usize = 100;
 /// Largest signed chunk of a body. s3s keeps it in memory until its signature is checked.

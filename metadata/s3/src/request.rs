@@ -1,6 +1,6 @@
 //! The checks of a request before its call is carried out, and the state that they share.
 //!
-//! - `host` finds the bucket, and `auth` the key and its rights.
+//! - `host` finds the bucket, and `auth` the key and its rights. `version2` finds the path that boto3 signs.
 //! - `supported` refuses every call, parameter and header that this server would ignore.
 //! - `body` bounds the time of a body, `chunks` the memory of an upload, and `document` that of XML.
 
@@ -10,19 +10,25 @@ mod chunks;
 mod document;
 pub mod host;
 pub mod supported;
+pub mod version2;
 
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use http::HeaderMap;
-use s3s::S3Error;
+use s3s::{S3Error, S3Result};
+
+use crate::memory::{Memory, Share};
 
 /// The state of one request that s3s cannot carry between the dispatcher, the body and the call.
-#[derive(Default)]
 pub struct Exchange {
     /// The id of the request in its reply.
     pub id: String,
+    /// The pools of the server.
+    pub memory: Arc<Memory>,
+    /// The memory for the XML, or for the largest signed chunk so far.
+    body_share: Mutex<Share>,
     /// Set for a call whose body is XML, before the body is read.
     document: OnceLock<document::Expected>,
     /// The reason for which the body has failed. s3s would report an internal error instead.
@@ -33,8 +39,28 @@ pub struct Exchange {
 
 impl Exchange {
     /// The state of a new request.
-    pub fn new(id: String) -> Self {
-        Self { id, ..Self::default() }
+    pub fn new(id: String, memory: Arc<Memory>) -> Self {
+        Self {
+            id,
+            memory,
+            body_share: Mutex::default(),
+            document: OnceLock::new(),
+            fault: Mutex::default(),
+            has_unread_body: AtomicBool::new(false),
+            is_copying: AtomicBool::new(false),
+        }
+    }
+
+    /// Waits until the request may keep this many bytes of its body.
+    async fn make_room(&self, bytes: usize) -> S3Result {
+        let lock = || self.body_share.lock().unwrap_or_else(PoisonError::into_inner);
+        if bytes > lock().bytes() {
+            // Requests that kept their smaller shares could wait for each other.
+            *lock() = Share::default();
+            let share = self.memory.bodies.take(bytes).await?;
+            *lock() = share;
+        }
+        Ok(())
     }
 
     fn set_fault(&self, fault: S3Error) {

@@ -1,9 +1,11 @@
 """The cases of s3.rs: boto3, and requests that no library would send.
 
-The environment has ENDPOINTS (one for each node), a key for all buckets, and LIMITED_KEY for `limited-*`.
+The environment has ENDPOINTS (one for each node), a key for all buckets, LIMITED_KEY for `limited-*`,
+and SERVER_PID of the first node's xsan-meta. The argument names a class of cases.
 """
 
 import base64
+import contextlib
 import datetime
 import hashlib
 import hmac
@@ -11,15 +13,16 @@ import http.client
 import io
 import os
 import random
+import re
 import socket
 import time
 import unittest
 import urllib.parse
 import zlib
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import boto3
-from botocore.auth import S3SigV4Auth
+from botocore.auth import HmacV1Auth, S3SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.config import Config
 from botocore.credentials import Credentials
@@ -60,17 +63,23 @@ def signed(method, path, headers, digest="UNSIGNED-PAYLOAD"):
     return dict(request.headers)
 
 
+def signed_v2(method, path, headers):
+    request = AWSRequest(method, ENDPOINTS[0] + path, {name: str(value) for name, value in headers.items()})
+    HmacV1Auth(Credentials(*KEY)).add_auth(request)
+    return dict(request.headers)
+
+
 def connect():
     address = urllib.parse.urlsplit(ENDPOINTS[0])
     return socket.create_connection((address.hostname, address.port), WAIT_S)
 
 
 def begin(method, path, headers, body=b""):
-    """Sends these bytes as they are, and returns the open connection."""
+    """Sends these bytes as they are, and returns the open connection. Names in other case repeat a header."""
     lines = {"Host": urllib.parse.urlsplit(ENDPOINTS[0]).netloc, **headers}
     head = f"{method} {path} HTTP/1.1\r\n" + "".join(f"{name}: {value}\r\n" for name, value in lines.items())
     connection = connect()
-    connection.sendall(head.encode() + b"\r\n" + body)
+    connection.sendall(head.encode("latin-1") + b"\r\n" + body)
     return connection
 
 
@@ -93,6 +102,22 @@ def follow(method, url, body=b"", headers=()):
 
 
 class Cases(unittest.TestCase):
+    def refused(self, code, call, **arguments):
+        with self.assertRaises(ClientError) as caught:
+            call(**arguments)
+        self.assertEqual(caught.exception.response["Error"]["Code"], code)
+
+    def read(self, **arguments):
+        return NODES[-1].get_object(**{**self.at, **arguments})["Body"].read()
+
+    def until(self, condition, failure):
+        deadline = time.monotonic() + WAIT_S
+        while not condition():
+            self.assertLess(time.monotonic(), deadline, failure)
+            time.sleep(0.05)
+
+
+class ThreeNodes(Cases):
     @classmethod
     def setUpClass(cls):
         # The server waits 20 s for these two. The other cases run meanwhile.
@@ -106,14 +131,6 @@ class Cases(unittest.TestCase):
         self.at = {"Bucket": self.bucket, "Key": "a"}
         self.path = f"/{self.bucket}/a"
         s3.create_bucket(Bucket=self.bucket)
-
-    def refused(self, code, call, **arguments):
-        with self.assertRaises(ClientError) as caught:
-            call(**arguments)
-        self.assertEqual(caught.exception.response["Error"]["Code"], code)
-
-    def read(self, **arguments):
-        return NODES[-1].get_object(**{**self.at, **arguments})["Body"].read()
 
     def listed(self, call, field, name, **arguments):
         pages = s3.get_paginator(call).paginate(Bucket=self.bucket, PaginationConfig={"PageSize": 2}, **arguments)
@@ -152,6 +169,14 @@ class Cases(unittest.TestCase):
         s3.delete_objects(Bucket=self.bucket, Delete={"Objects": [{"Key": key} for key in keys]})
         self.assertEqual(self.listed("list_objects_v2", "Contents", "Key"), [])
 
+    def test_control_characters_in_replies(self):
+        """Without encoding-type, the key Icon\\r was once listed as Icon\\n. An error that named \\x01 was no valid XML."""
+        s3.put_object(Bucket=self.bucket, Key="Icon\r")
+        self.assertIn(b"<Key>Icon&#13;</Key>", send("GET", f"/{self.bucket}?list-type=2").body)
+        deleted = s3.delete_objects(Bucket=self.bucket, Delete={"Objects": [{"Key": "Icon\r"}]})["Deleted"]
+        self.assertEqual(deleted, [{"Key": "Icon\r"}])
+        self.refused("NoSuchKey", self.read, Key="\x01")
+
     def test_boto3_sends_a_trailer(self):
         def use_trailer(params, **_):
             # By itself, boto3 does so only over TLS.
@@ -171,20 +196,21 @@ class Cases(unittest.TestCase):
             return hmac.digest(key, text.encode(), "sha256")
 
         def put(first):
-            sizes = {"Content-Length": 3 * 86 + 5, "x-amz-decoded-content-length": 5}
+            sizes = {"Content-Length": 3 * 86 + 5 + 3 + len(large), "x-amz-decoded-content-length": 3 + len(large)}
             headers = signed("PUT", self.path, sizes, "STREAMING-AWS4-HMAC-SHA256-PAYLOAD")
             date, signature, body = headers["X-Amz-Date"], headers["Authorization"][-64:], b""
             scope, key = [date[:8], "us-east-1", "s3", "aws4_request"], b"AWS4" + KEY[1].encode()
             for word in scope:
                 key = mac(key, word)
-            for chunk in [b"abc", b"de", b""]:
+            for chunk in [b"abc", large, b""]:
                 digests = [hashlib.sha256(data).hexdigest() for data in [b"", chunk]]
                 signature = mac(key, "\n".join(["AWS4-HMAC-SHA256-PAYLOAD", date, "/".join(scope), signature, *digests])).hex()
                 body += f"{len(chunk):x};chunk-signature={signature}\r\n".encode() + chunk + b"\r\n"
             return reply(begin("PUT", self.path, headers, body.replace(b"\nabc", b"\n" + first))).outcome
 
+        large = b"de" * MIB
         self.assertEqual([put(b"abc"), put(b"xyz")], [(200, ""), (403, "SignatureDoesNotMatch")])
-        self.assertEqual(self.read(), b"abcde")
+        self.assertTrue(self.read() == b"abc" + large)
 
     def test_a_bad_body_leaves_the_old_object(self):
         def chunks(length, trailer):
@@ -205,6 +231,14 @@ class Cases(unittest.TestCase):
         short = begin("PUT", self.path, signed("PUT", self.path, {"Content-Length": 4}), b"new")
         short.shutdown(socket.SHUT_WR)
         self.assertEqual(reply(short).outcome, (400, "IncompleteBody"))
+        # These chunks were once stored with the lines between them.
+        framed = b"3\r\nnew\r\n0\r\n\r\n"
+        undecoded = send("PUT", self.path, framed, {"Content-Encoding": "aws-chunked", "x-amz-decoded-content-length": 3})
+        self.assertEqual(undecoded.outcome, (400, "InvalidRequest"))
+        for digest, body, code in [(UNSIGNED_CHUNKS, framed, "InvalidRequest"), ("0" * 64, b"new", "XAmzContentSHA256Mismatch")]:
+            headers = signed_v2("PUT", self.path, {"x-amz-content-sha256": digest})
+            self.assertEqual(follow("PUT", self.path, body, headers).outcome, (400, code))
+        self.assertEqual(send("PUT", f"/{self.bucket}", digest="0" * 64).outcome, (400, "XAmzContentSHA256Mismatch"))
         self.assertEqual(self.read(), b"old")
         self.assertEqual((chunks(3, right), self.read()), ((200, ""), b"new"))
 
@@ -303,10 +337,33 @@ class Cases(unittest.TestCase):
         s3.put_object(Bucket=self.bucket, Key="b")
         rules[0]["Expiration"] = {"Date": "2020-01-01T00:00:00Z"}
         s3.put_bucket_lifecycle_configuration(Bucket=self.bucket, LifecycleConfiguration={"Rules": rules})
-        deadline = time.monotonic() + WAIT_S
-        while self.listed("list_objects_v2", "Contents", "Key") != ["b"]:
-            self.assertLess(time.monotonic(), deadline, "the object has not expired")
-            time.sleep(0.05)
+        self.until(lambda: self.listed("list_objects_v2", "Contents", "Key") == ["b"], "the object has not expired")
+
+    def test_lifecycle_of_unfinished_uploads(self):
+        """The shortest rule takes a day, so this case can only show that a sweep keeps a new upload."""
+        def configure(*rules):
+            s3.put_bucket_lifecycle_configuration(Bucket=self.bucket, LifecycleConfiguration={"Rules": rules})
+
+        def abort(days, **condition):
+            return {"ID": "uploads", "Status": "Enabled", "Filter": condition,
+                    "AbortIncompleteMultipartUpload": {"DaysAfterInitiation": days}}
+
+        upload = s3.create_multipart_upload(**self.at)["UploadId"]
+        s3.put_object(**self.at)
+        past = {"ID": "past", "Status": "Enabled", "Filter": {"Prefix": ""}, "Expiration": {"Date": "2020-01-01T00:00:00Z"}}
+        configure(abort(1, Prefix="a"), past)
+        # A sweep visits the uploads of a bucket before its objects.
+        self.until(lambda: not self.listed("list_objects_v2", "Contents", "Key"), "no sweep has run")
+        self.assertEqual(self.listed("list_multipart_uploads", "Uploads", "UploadId"), [upload])
+        self.refused("InvalidArgument", lambda: configure(abort(0, Prefix="a")))
+        self.refused("InvalidRequest", lambda: configure(abort(1, Tag={"Key": "a", "Value": "b"})))
+        self.assertEqual(NODES[1].get_bucket_lifecycle_configuration(Bucket=self.bucket)["Rules"][0], abort(1, Prefix="a"))
+
+    def test_lifecycle_date_in_another_zone(self):
+        rule = b"<Rule><Status>Enabled</Status><Filter/><Expiration><Date>2999-12-31T23:00:00-01:00</Date></Expiration></Rule>"
+        path = f"/{self.bucket}?lifecycle"
+        self.assertEqual(send("PUT", path, b"<LifecycleConfiguration>" + rule + b"</LifecycleConfiguration>").status, 200)
+        self.assertIn(b"<Date>3000-01-01T00:00:00.000Z</Date>", send("GET", path).body)
 
     def test_cors(self):
         rule = {"AllowedOrigins": ["https://*.test"], "AllowedMethods": ["GET"], "ExposeHeaders": ["ETag"]}
@@ -327,6 +384,38 @@ class Cases(unittest.TestCase):
         self.assertEqual(follow("GET", own.generate_presigned_url("get_object", self.at, -5)).status, 403)
         self.assertEqual(send("GET", "/a", headers={"Host": f"{self.bucket}.s3.test:9000"}).body, put.encode())
         self.assertEqual(send("GET", self.path, headers={"Host": "some.other.test"}).body, put.encode())
+
+    def test_signatures_of_version_2(self):
+        """boto3 sends /bucket and signs /bucket/. Other clients sign what they send."""
+        old, bucket = client(signature="s3"), {"Bucket": f"{self.bucket}-old"}
+        old.create_bucket(**bucket)
+        old.put_object(**bucket, Key="a", Body=b"1")
+        self.assertEqual(old.list_objects_v2(**bucket, Prefix="a")["KeyCount"], 1)
+        self.assertIn(b"<Key>a</Key>", follow("GET", old.generate_presigned_url("list_objects", dict(bucket))).body)
+        old.delete_objects(**bucket, Delete={"Objects": [{"Key": "a"}]})
+        self.refused("SignatureDoesNotMatch", client(key=(KEY[0], "wrong"), signature="s3").delete_bucket, **bucket)
+        old.delete_bucket(**bucket)
+        for path in [f"/{self.bucket}", f"/{self.bucket}/"]:
+            self.assertEqual(follow("GET", path, headers=signed_v2("GET", path, {})).status, 200)
+        headers = signed_v2("PUT", self.path, {"x-amz-content-sha256": hashlib.sha256(b"new").hexdigest()})
+        self.assertEqual((follow("PUT", self.path, b"new", headers).status, self.read()), (200, b"new"))
+
+    def test_ambiguous_requests_are_refused(self):
+        """s3s once read each of these differently from the server's own checks, which then passed."""
+        s3.put_object(**self.at, Body=b"old")
+        s3.put_object(Bucket=self.bucket, Key="b", Body=b"other")
+        form = {"Content-Length": 1 << 30, "Content-Type": "\xff", "content-type": "multipart/form-data; boundary=b"}
+        self.assertEqual(follow("POST", f"/{self.bucket}", headers=form).outcome, (501, "NotImplemented"))
+        url = client(signature="s3").generate_presigned_url("put_object", self.at)
+        self.assertEqual(follow("PUT", url + "&tagging&tagging", b"<Tagging><TagSet/></Tagging>").outcome, (400, "InvalidArgument"))
+        copy = {"x-amz-copy-source": f"{self.bucket}/b", **signed("PUT", self.path, {})}
+        repeated = {**copy, "Authorization": "\xff", "authorization": copy["Authorization"]}
+        self.assertEqual(follow("PUT", self.path, headers=repeated).outcome, (400, "InvalidArgument"))
+        copy["Authorization"] = copy["Authorization"].replace("SignedHeaders=", "SignedHeaders=SignedHeaders=x-amz-copy-source;")
+        self.assertEqual(follow("PUT", self.path, headers=copy).outcome, (400, "AuthorizationHeaderMalformed"))
+        condition = {**signed("PUT", self.path, {"x-amz-copy-source": f"{self.bucket}/b"}), "If-Match": "\xff"}
+        self.assertEqual(follow("PUT", self.path, headers=condition).outcome, (400, "InvalidArgument"))
+        self.assertEqual(self.read(), b"old")
 
     def test_rights(self):
         s3.put_object(**self.at, Body=b"secret")
@@ -349,6 +438,7 @@ class Cases(unittest.TestCase):
         self.refused("NotImplemented", s3.put_bucket_lifecycle_configuration, Bucket=self.bucket, LifecycleConfiguration={"Rules": [rule]})
         self.refused("NotImplemented", s3.put_bucket_policy, Bucket=self.bucket, Policy="{}")
         self.assertEqual(send("DELETE", f"/{self.bucket}?unknown").outcome, (501, "NotImplemented"))
+        self.assertEqual(send("GET", f"{self.path}?response-unknown=1").outcome, (501, "NotImplemented"))
         self.refused("NoSuchKey", self.read)
         s3.put_object(**self.at, ACL="private", StorageClass="STANDARD")
 
@@ -357,6 +447,75 @@ class Cases(unittest.TestCase):
         for connection in [self.stalled_body, self.stalled_headers]:
             self.assertEqual(reply(connection).outcome, (400, "RequestTimeout"))
         self.refused("NoSuchKey", self.read, Bucket="stalled")
+
+
+class OneNode(Cases):
+    """The node has a device of 256 MiB, and the bucket `one`."""
+
+    at = {"Bucket": "one", "Key": "a"}
+
+    def peak_bytes(self):
+        with open(f"/proc/{os.environ['SERVER_PID']}/status") as status:
+            return int(re.search(r"VmHWM:\s*(\d+) kB", status.read())[1]) << 10
+
+    def test_a_bucket_that_needs_more_nodes(self):
+        """With 503, clients would retry."""
+        self.refused("InvalidRequest", s3.create_bucket, Bucket="three")
+
+    def test_stalled_downloads_share_bounded_memory(self):
+        """Each once held 5 MiB."""
+        data = random.Random(4).randbytes(12 * MIB + 3)
+        s3.upload_fileobj(io.BytesIO(data), **self.at)
+        before = self.peak_bytes()
+        with contextlib.ExitStack() as stalled:
+            for _ in range(120):
+                answer = http.client.HTTPResponse(stalled.enter_context(begin("GET", "/one/a", signed("GET", "/one/a", {}))))
+                stalled.enter_context(answer).begin()
+                self.assertEqual(answer.read(1), data[:1])
+            self.assertTrue(self.read(Range="bytes=7-") == data[7:])
+            s3.copy_object(Bucket="one", Key="copy", CopySource=self.at)
+            self.assertTrue(self.read(Key="copy") == data)
+            self.assertTrue(answer.read() == data[1:])
+        grown_mib = (self.peak_bytes() - before) // MIB
+        print(f"120 stalled downloads took {grown_mib} MiB")
+        self.assertLess(grown_mib, 300)
+
+    def test_stalled_uploads_delay_only_large_ones(self):
+        def stall(count):
+            for _ in range(count):
+                stalled.enter_context(begin("PUT", "/one/b", signed("PUT", "/one/b", {"Content-Length": 9 * MIB}), b"1"))
+
+        def is_waiting():
+            puts.append(pool.submit(s3.put_object, **self.at, Body=large))
+            return wait(puts, timeout=2).not_done
+
+        large, puts = b"ab" * MIB, []
+        with ThreadPoolExecutor(1) as pool, contextlib.ExitStack() as stalled:
+            stall(100)
+            s3.put_object(**self.at, Body=large)
+            stall(100)
+            self.until(is_waiting, "uploads have no limit")
+            s3.put_object(Bucket="one", Key="small", Body=large[:200_000])
+            self.assertFalse(puts[-1].done())
+        puts[-1].result()
+        self.assertTrue(self.read() == large)
+
+    def test_the_cluster_is_full(self):
+        def put(key):
+            answer = send("PUT", f"/one/{key}", data)
+            self.assertIn(answer.outcome, [(200, ""), (507, "InsufficientStorage")])
+            return answer.status == 200
+
+        data = random.Random(5).randbytes(16 * MIB)
+        upload = self.at | {"UploadId": s3.create_multipart_upload(**self.at)["UploadId"]}
+        count = next(key for key in range(17) if not put(key))
+        self.refused("InsufficientStorage", s3.put_object, Bucket="one", Key="0", Body=data[::-1] * 2)
+        self.refused("InsufficientStorage", s3.upload_part, **upload, PartNumber=1, Body=data * 2)
+        self.refused("NoSuchKey", self.read, Key=str(count))
+        self.assertTrue(self.read(Key="0") == data)
+        objects = [{"Key": str(key)} for key in range(count)]
+        self.assertEqual(s3.delete_objects(Bucket="one", Delete={"Objects": objects})["Deleted"], objects)
+        self.until(lambda: put("again"), "the space is not free")
 
 
 unittest.main(verbosity=2)

@@ -53,15 +53,16 @@ impl<'a> Servers<'a> {
         command
     }
 
-    fn run_boto3(&self) {
+    fn run_boto3(&self, class: &str) {
         let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
         let python = tests.join("../target/s3-clients/bin/python");
         assert!(python.exists(), "boto3 is missing; run tools/setup tests");
         let mut command = self.client(python);
-        command.arg(tests.join("tests/process/s3.py")).env("ENDPOINTS", self.endpoints.join(" "));
+        command.arg(tests.join("tests/process/s3.py")).arg(class).env("ENDPOINTS", self.endpoints.join(" "));
+        command.env("SERVER_PID", self.cluster.node(0).child("xsan-meta").unwrap().pid.to_string());
         command.env("AWS_ACCESS_KEY_ID", &self.key[0]).env("AWS_SECRET_ACCESS_KEY", &self.key[1]);
         command.env("LIMITED_KEY", create_key(self.cluster, "limited", "limited-*").join(" "));
-        Answer::of(&mut command).unwrap().succeeded().unwrap();
+        print!("{}", Answer::of(&mut command).unwrap().succeeded().unwrap().stdout);
     }
 
     /// Runs rclone against one node. It repeats no request, so each error fails the test.
@@ -134,11 +135,20 @@ fn boto3_and_rclone_work_through_all_nodes() {
     let servers = Servers::start(&cluster);
     // The script mostly waits for the timeouts of stalled requests.
     std::thread::scope(|scope| {
-        scope.spawn(|| servers.run_boto3());
+        scope.spawn(|| servers.run_boto3("ThreeNodes"));
         servers.upload_in_parts(16);
         // Each of the two directories takes more than one page.
         servers.sync_keys(2100);
     });
+}
+
+#[test]
+fn a_node_bounds_its_memory_and_reports_a_full_cluster() {
+    let cluster = Cluster::start_small(1).unwrap();
+    for line in ["policy create one --replica-count 1", "bucket create one --policy one"] {
+        cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap().succeeded().unwrap();
+    }
+    Servers::start(&cluster).run_boto3("OneNode");
 }
 
 /// These take minutes with a debug build.

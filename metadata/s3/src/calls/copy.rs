@@ -60,6 +60,7 @@ pub async fn copy_object(
         return Err(s3_error!(InvalidRequest, "a copy of an object onto itself must replace its metadata"));
     }
     let original = source.value();
+    let copy_source_version_id = wire::version_read(original, source.found.versioning());
     let inherited = original.attributes.clone().unwrap_or_default();
     if !replaces_headers {
         attributes.headers = inherited.headers;
@@ -70,7 +71,8 @@ pub async fn copy_object(
     let algorithm = header(&context.headers, "x-amz-checksum-algorithm")
         .or(original.checksum.as_ref().map(|sum| sum.algorithm.as_str()));
     let algorithm = algorithm.map(Algorithm::parse).transpose()?;
-    let content = content::copy(context, &bucket, &source, 0..original.size_bytes, algorithm).await?;
+    let range = 0..original.size_bytes;
+    let content = content::copy(context, &bucket, source, range, algorithm).await?;
     let stored =
         bucket.put(input.key, attributes, conditions::rule(&context.headers), content).await.or_s3()?;
     let value = stored.value.unwrap_or_default();
@@ -82,7 +84,7 @@ pub async fn copy_object(
     };
     Ok(dto::CopyObjectOutput {
         copy_object_result: Some(with_checksum!(value.checksum.as_ref(), result)),
-        copy_source_version_id: wire::version_read(original, source.found.versioning()),
+        copy_source_version_id,
         version_id: wire::version_written(&value),
         expiration: lifecycle::expiration(stored.expiry.as_slice(), &value),
         ..Default::default()
@@ -109,7 +111,8 @@ pub async fn upload_part_copy(
     let source = open_source(context, &input.copy_source).await?;
     let range = source_range(input.copy_source_range.as_deref(), source.value().size_bytes)?;
     let algorithm = uploads::checksum_of(&upload).map(|(algorithm, _)| algorithm);
-    let content = content::copy(context, &bucket, &source, range, algorithm).await?;
+    let copy_source_version_id = wire::version_read(source.value(), source.found.versioning());
+    let content = content::copy(context, &bucket, source, range, algorithm).await?;
     let result = dto::CopyPartResult {
         e_tag: wire::etag(&content.etag),
         last_modified: Some(SystemTime::now().into()),
@@ -119,7 +122,7 @@ pub async fn upload_part_copy(
     bucket.put_part(input.key, upload.id, number, content).await.or_s3()?;
     Ok(dto::UploadPartCopyOutput {
         copy_part_result: Some(result),
-        copy_source_version_id: wire::version_read(source.value(), source.found.versioning()),
+        copy_source_version_id,
         ..Default::default()
     })
 }

@@ -46,6 +46,10 @@ pub async fn put_bucket_lifecycle_configuration(
             ));
         }
         let converted = with_actions(ExpiryRule { id, ..filter(rule)? }, rule)?;
+        if let Some(expiration) = &mut rule.expiration {
+            // s3s would store the time of another zone as if it were UTC.
+            expiration.date = converted.at_unix_ms.map(|unix_ms| wire::time(unix_ms.min(UNIX_MS_MAX)));
+        }
         match rule.status.as_str() {
             ExpirationStatus::ENABLED => rules.push(converted),
             ExpirationStatus::DISABLED => {}

@@ -9,7 +9,7 @@ use xsan_meta_core::proto::{Found, GetPart, LookUp, Refusal, Value};
 use xsan_meta_gateway::{Bucket, Reader};
 use xsan_protocol::error::Code;
 
-use super::{Context, lifecycle};
+use super::{Context, download, lifecycle};
 use crate::conditions::{self, Verdict};
 use crate::error::{self, OrS3};
 use crate::{attributes, checksum, wire};
@@ -182,8 +182,7 @@ pub async fn get_object(
     let bytes = describe(context, &bucket, &reader.found, input.range, input.part_number).await?;
     override_headers!(context, input);
     // After the headers, only a closed connection can report an error.
-    let data = reader
-        .read(bytes)
+    let data = download::stream(context, reader, bytes)
         .inspect_err(|refusal| xsan_nodekit::warn_limited!("an S3 download fails: {refusal}"));
     Ok(dto::GetObjectOutput { body: Some(wire::blob(data)), ..Default::default() })
 }

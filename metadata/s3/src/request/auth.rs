@@ -2,7 +2,11 @@
 //!
 //! s3s does not check the age of a version 2 signature, or that a version 4 signature covers all `x-amz-` headers.
 //! Without the second check, the holder of a presigned PUT could add `x-amz-copy-source` to it.
+//!
+//! s3s treats a repeated header or parameter as missing when it checks a signature, and skips values that are not UTF-8.
+//! Other steps do not. So a request is refused if the steps could read it differently.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -27,6 +31,8 @@ pub struct Keys(pub Gateway);
 pub struct Caller {
     /// The key that has signed the request.
     pub key: AccessKey,
+    /// With a signature of version 2, s3s does not compare `x-amz-content-sha256` with the body.
+    pub is_version_2: bool,
     /// The headers that a presigned URL has in its query.
     pub query_headers: HeaderMap,
 }
@@ -62,7 +68,7 @@ impl S3Access for Keys {
             || s3_error!(AccessDenied, "the request is not signed, and there is no anonymous access");
         let key = self.find(&context.credentials().ok_or_else(anonymous)?.access_key).await?;
         let mut query: Vec<_> = parameters(context.uri().query().unwrap_or_default()).collect();
-        check_signature(context.headers(), &mut query)?;
+        let is_version_2 = check_signature(context.headers(), &mut query)?;
         if let Some(bucket) = context.s3_path().get_bucket_name() {
             check_bucket(&key, bucket)?;
         }
@@ -72,20 +78,24 @@ impl S3Access for Keys {
             let expected = Expected::new(call, context.headers())?;
             let exchange =
                 context.extensions_mut().get::<Arc<Exchange>>().expect("the dispatcher has added it");
+            // s3s would report a wrong digest of an empty body as an internal error.
+            if expected.is_needed() && !exchange.has_unread_body() {
+                expected.check(&[])?;
+            }
             exchange.document.get_or_init(|| expected);
         }
-        context.extensions_mut().insert(Caller { key, query_headers });
+        context.extensions_mut().insert(Caller { key, is_version_2, query_headers });
         Ok(())
     }
 }
 
-/// Makes the checks that s3s leaves out, for the kind of signature that it has chosen.
-fn check_signature(headers: &HeaderMap, query: &mut Vec<(String, String)>) -> S3Result {
+/// Makes the checks that s3s leaves out, for the kind of signature that it has chosen. Returns whether it is version 2.
+fn check_signature(headers: &HeaderMap, query: &mut Vec<(String, String)>) -> S3Result<bool> {
     let parameter =
         |wanted: &str| query.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.as_str());
     let authorization = header(headers, "authorization");
-    let kinds = [authorization, parameter("Signature"), parameter("X-Amz-Signature")];
-    if kinds.iter().flatten().count() > 1 {
+    let in_query = [parameter("Signature"), parameter("X-Amz-Signature")];
+    if headers.get_all("authorization").iter().count() + in_query.iter().flatten().count() > 1 {
         return Err(s3_error!(InvalidArgument, "the request has more than one signature"));
     }
     let lifetime = parameter("X-Amz-Expires").and_then(|text| text.parse().ok()).map(Duration::from_secs);
@@ -97,22 +107,27 @@ fn check_signature(headers: &HeaderMap, query: &mut Vec<(String, String)>) -> S3
             check_age(headers)?;
             None
         }
-        Some(text) => {
-            let list = text.rsplit_once("SignedHeaders=").and_then(|(_, rest)| rest.split(',').next());
-            Some(list.unwrap_or_default())
-        }
+        Some(text) => match text.split("SignedHeaders=").collect::<Vec<_>>()[..] {
+            [_, rest] => Some(rest.split(',').next().unwrap_or_default()),
+            _ => return Err(s3_error!(AuthorizationHeaderMalformed, "SignedHeaders must appear once")),
+        },
         None => parameter("X-Amz-Signature").map(|_| parameter("X-Amz-SignedHeaders").unwrap_or_default()),
     };
     let Some(signed) = signed else {
+        // The holder of a presigned PUT could otherwise add `tagging&tagging`, and so choose another call.
+        let mut seen = BTreeSet::new();
+        if let Some((name, _)) = query.iter().find(|(name, _)| !seen.insert(name.clone())) {
+            return Err(s3_error!(InvalidArgument, "the parameter {name:?} is repeated"));
+        }
         // Version 2 signs all these headers, but not their copies in the query.
         query.retain(|(name, _)| !name.to_ascii_lowercase().starts_with("x-amz-"));
-        return Ok(());
+        return Ok(true);
     };
     let needs_signature = |name: &&str| name.starts_with("x-amz-") && *name != "x-amz-content-sha256";
     let mut names = headers.keys().map(http::HeaderName::as_str).filter(needs_signature);
     match names.find(|name| !signed.split(';').any(|covered| covered == *name)) {
         Some(name) => Err(s3_error!(AccessDenied, "the signature does not cover the header {name}")),
-        None => Ok(()),
+        None => Ok(false),
     }
 }
 

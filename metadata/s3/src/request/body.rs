@@ -62,6 +62,9 @@ impl Guarded {
             return self.whole_document().await;
         }
         while self.ready.is_empty() {
+            if let Some(splitter) = &self.splitter {
+                self.exchange.make_room(splitter.signed_bytes()).await?;
+            }
             match (self.receive().await?, &mut self.splitter) {
                 (Some(data), Some(splitter)) => splitter.push(data, &mut self.ready)?,
                 (data, _) => return Ok(data),
@@ -71,10 +74,17 @@ impl Guarded {
     }
 
     async fn whole_document(&mut self) -> S3Result<Option<Bytes>> {
+        let too_long =
+            || s3_error!(MaxMessageLengthExceeded, "the XML has more than {DOCUMENT_BYTES_MAX} bytes");
+        let announced =
+            hyper::body::Body::size_hint(&self.incoming).exact().unwrap_or(DOCUMENT_BYTES_MAX as u64);
+        if announced > DOCUMENT_BYTES_MAX as u64 {
+            return Err(too_long());
+        }
+        // s3s keeps the text while it builds the parsed form.
+        self.exchange.make_room(2 * announced as usize).await?;
         let mut text = Vec::new();
-        while text.len() as u64 + hyper::body::Body::size_hint(&self.incoming).lower()
-            <= DOCUMENT_BYTES_MAX as u64
-        {
+        while text.len() <= DOCUMENT_BYTES_MAX {
             match self.receive().await? {
                 Some(data) => text.extend_from_slice(&data),
                 None if text.is_empty() => return Ok(None),
@@ -84,7 +94,7 @@ impl Guarded {
                 }
             }
         }
-        Err(s3_error!(MaxMessageLengthExceeded, "the XML has more than {DOCUMENT_BYTES_MAX} bytes"))
+        Err(too_long())
     }
 
     async fn receive(&mut self) -> S3Result<Option<Bytes>> {

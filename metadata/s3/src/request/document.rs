@@ -81,6 +81,11 @@ impl Expected {
         Ok(Self { elements: elements(call), md5: checksum::content_md5(headers)?, sha256, checksum })
     }
 
+    /// Whether the call takes a document.
+    pub const fn is_needed(&self) -> bool {
+        !self.elements.is_empty()
+    }
+
     /// Checks a whole document.
     pub fn check(&self, text: &[u8]) -> S3Result {
         if self.sha256.as_ref().is_some_and(|sha256| *sha256 != wire::hex(&Sha256::checksum(text))) {

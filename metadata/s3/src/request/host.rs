@@ -28,10 +28,15 @@ impl Domains {
         heads.find(|head| head.is_empty() || head.ends_with('.'))?.strip_suffix('.').map(str::to_owned)
     }
 
+    /// The bucket of a request in host style.
+    pub fn bucket_in_host(&self, head: &Parts) -> Option<String> {
+        self.bucket_in(header(&head.headers, "host")?)
+    }
+
     /// The bucket that a request names in either style. It may be empty or invalid.
     pub fn bucket_of(&self, head: &Parts) -> String {
         let in_path = || head.uri.path().split('/').nth(1).unwrap_or_default().to_owned();
-        header(&head.headers, "host").and_then(|host| self.bucket_in(host)).unwrap_or_else(in_path)
+        self.bucket_in_host(head).unwrap_or_else(in_path)
     }
 }
 

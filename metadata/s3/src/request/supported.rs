@@ -65,7 +65,19 @@ const SIGNATURE: &[&str] = &[
 /// Returns the parameters and headers of a supported call.
 fn row(call: &str) -> Option<(&'static [&'static str], Headers)> {
     Some(match call {
-        "GetObject" | "HeadObject" => (&["versionId", "partNumber", "response-"], &[ETAGS, TIMES]),
+        "GetObject" | "HeadObject" => (
+            &[
+                "versionId",
+                "partNumber",
+                "response-cache-control",
+                "response-content-disposition",
+                "response-content-encoding",
+                "response-content-language",
+                "response-content-type",
+                "response-expires",
+            ],
+            &[ETAGS, TIMES],
+        ),
         "PutObject" => (&[], &[NEW_OBJECT, STREAM, ETAGS]),
         "CopyObject" => {
             (&[], &[NEW_OBJECT, SOURCE, ETAGS, &["x-amz-metadata-directive", "x-amz-tagging-directive"]])
@@ -182,7 +194,14 @@ pub fn check(call: &str, headers: &HeaderMap, query: &[(String, String)]) -> S3R
     }
     for (name, value) in headers.iter().chain(&query_headers) {
         let name = name.as_str();
-        if !is_significant(name) || is_in(COMMON, name) {
+        if !is_significant(name) {
+            continue;
+        }
+        // Both the signature and the calls would skip it.
+        if str::from_utf8(value.as_bytes()).is_err() {
+            return Err(s3_error!(InvalidArgument, "the header {name} is not UTF-8"));
+        }
+        if is_in(COMMON, name) {
             continue;
         }
         if !groups.iter().any(|group| is_in(group, name)) {
