@@ -11,6 +11,7 @@
 mod buckets;
 mod hosts;
 mod nodes;
+mod stores;
 mod tasks;
 mod volumes;
 

@@ -19,5 +19,7 @@ pub use closing::{CLOSE_WAIT, once_closed};
 pub use control::{ControlClient, Options};
 pub use disk::{DISK_REQUEST_MAX, Disk, DiskError, Extent};
 pub use error::{ClientError, Refusal};
-pub use objects::{Bucket, Download, GetOptions, Object, ObjectClient, ObjectError, PutOptions};
+pub use objects::{
+    Bucket, Download, FileSystem, GatewayReport, GetOptions, Object, ObjectClient, ObjectError, PutOptions,
+};
 pub use volume::{OpenVolume, VolumeError};

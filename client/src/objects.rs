@@ -1,4 +1,4 @@
-//! Buckets and their objects, through the service `Objects` of any node.
+//! Buckets, their objects, and file systems, through the service `Objects` of any node.
 //!
 //! `gateways` chooses the node and repeats calls. `upload` and `download` move data in bounded memory.
 //!
@@ -9,7 +9,9 @@
 
 mod download;
 mod error;
+mod file_system;
 mod gateways;
+mod services;
 mod source;
 mod upload;
 
@@ -25,7 +27,9 @@ use xsan_protocol::proto::{self, ObjectInfo};
 use crate::control::ControlClient;
 pub use download::{Download, GetOptions, Object};
 pub use error::ObjectError;
-use gateways::Gateways;
+pub use file_system::FileSystem;
+use gateways::{Gateways, Target};
+pub use services::GatewayReport;
 pub use upload::PutOptions;
 
 /// Characters of a name or key that an error shows.
@@ -79,10 +83,12 @@ impl Bucket {
     pub async fn info(&self, key: &str) -> Result<ObjectInfo, ObjectError> {
         let object = self.check(Some(key))?;
         let request = proto::DescribeObjectRequest { bucket: self.name.clone(), key: key.to_owned() };
-        let reply =
-            self.client.gateways.call(&self.name, false, request, |mut service, request| async move {
-                service.describe_object(request).await
-            });
+        let reply = self.client.gateways.call(
+            Target::Bucket(&self.name),
+            false,
+            request,
+            |mut service, request| async move { service.describe_object(request).await },
+        );
         reply.await.map_err(|source| ObjectError::Cluster { object, source })
     }
 
@@ -99,10 +105,12 @@ impl Bucket {
         let object = self.check(None)?;
         let (bucket, prefix, after) = (self.name.clone(), prefix.to_owned(), after.to_owned());
         let request = proto::ListObjectsRequest { bucket, prefix, after, limit: limit.min(1000) };
-        let reply =
-            self.client.gateways.call(&self.name, false, request, |mut service, request| async move {
-                service.list_objects(request).await
-            });
+        let reply = self.client.gateways.call(
+            Target::Bucket(&self.name),
+            false,
+            request,
+            |mut service, request| async move { service.list_objects(request).await },
+        );
         reply.await.map_err(|source| ObjectError::Cluster { object, source })
     }
 
@@ -116,9 +124,12 @@ impl Bucket {
         let object = self.check(Some(key))?;
         let (bucket, key, seen) = (self.name.clone(), key.to_owned(), seen.to_vec());
         let request = proto::DeleteObjectRequest { bucket, key, seen, request: request_number() };
-        let reply = self.client.gateways.call(&self.name, true, request, |mut service, request| async move {
-            service.delete_object(request).await
-        });
+        let reply = self.client.gateways.call(
+            Target::Bucket(&self.name),
+            true,
+            request,
+            |mut service, request| async move { service.delete_object(request).await },
+        );
         reply.await.map_err(|source| ObjectError::Cluster { object, source })
     }
 
@@ -126,10 +137,12 @@ impl Bucket {
     pub async fn usage(&self) -> Result<proto::BucketUsage, ObjectError> {
         let object = self.check(None)?;
         let request = proto::DescribeBucketRequest { name: self.name.clone() };
-        let reply =
-            self.client.gateways.call(&self.name, false, request, |mut service, request| async move {
-                service.describe_bucket(request).await
-            });
+        let reply = self.client.gateways.call(
+            Target::Bucket(&self.name),
+            false,
+            request,
+            |mut service, request| async move { service.describe_bucket(request).await },
+        );
         reply.await.map_err(|source| ObjectError::Cluster { object, source })
     }
 
@@ -140,9 +153,12 @@ impl Bucket {
     pub async fn delete_bucket(&self) -> Result<(), ObjectError> {
         let object = self.check(None)?;
         let request = proto::DeleteBucketRequest { name: self.name.clone() };
-        let reply = self.client.gateways.call(&self.name, true, request, |mut service, request| async move {
-            service.delete_bucket(request).await
-        });
+        let reply = self.client.gateways.call(
+            Target::Bucket(&self.name),
+            true,
+            request,
+            |mut service, request| async move { service.delete_bucket(request).await },
+        );
         match reply.await {
             Ok(proto::DeleteBucketReply {}) => Ok(()),
             // An attempt without an answer has deleted it.

@@ -12,12 +12,14 @@ use serde_json::Value;
 
 pub mod bucket;
 pub mod cluster;
+pub mod file_system;
 pub mod health;
 pub mod libvirt;
 pub mod node;
 pub mod object;
 pub mod policy;
 pub mod scrub;
+pub mod service;
 pub mod snapshot;
 pub mod stats;
 pub mod task;

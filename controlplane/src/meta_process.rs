@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use xsan_control_core::state::command::Command;
 use xsan_control_core::timing::META_SILENT_MAX;
 use xsan_protocol::health::Check;
-use xsan_protocol::proto::{HostFinding, MetaProcess};
+use xsan_protocol::proto::{Catalog, HostFinding, MetaProblem, MetaProcess};
 
 use crate::raft::handle::RaftHandle;
 
@@ -25,7 +25,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 struct Report {
     /// `None`: the process has not reported since the cluster needs it.
     process: Option<MetaProcess>,
-    problems: Vec<String>,
+    problems: Vec<MetaProblem>,
     time: Instant,
 }
 
@@ -45,22 +45,30 @@ impl Default for Meta {
 
 impl Meta {
     /// Records that the process is alive.
-    pub fn on_report(&self, process: MetaProcess, problems: Vec<String>) {
+    pub fn on_report(&self, process: MetaProcess, problems: Vec<MetaProblem>) {
         self.0.send_replace(Report { process: Some(process), problems, time: Instant::now() });
     }
 
     /// The problems of the process, for `health`.
-    pub fn findings(&self, handle: &RaftHandle) -> Vec<HostFinding> {
+    pub fn findings(&self, catalog: &Catalog) -> Vec<HostFinding> {
         let report = self.0.borrow().clone();
-        let is_silent = report.time.elapsed() >= START_MAX;
-        let problems = match (handle.state().catalog().needs_processes(), is_silent) {
+        let silence =
+            || MetaProblem { message: "it does not run, or does not answer".into(), ..Default::default() };
+        let problems = match (catalog.needs_processes(), report.time.elapsed() >= START_MAX) {
             (false, _) => Vec::new(),
-            (true, true) => vec!["it does not run, or does not answer".to_owned()],
+            (true, true) => vec![silence()],
             (true, false) => report.problems,
         };
-        let (code, object) = (Check::GatewayDown.code(), "xsan-meta");
-        let finding = |message| HostFinding { code: code.to_owned(), object: object.to_owned(), message };
-        problems.into_iter().map(finding).collect()
+        let finding = |MetaProblem { store, code, message }| {
+            let (check, object, error) = match store {
+                0 => (Check::GatewayDown, "xsan-meta".to_owned(), 0),
+                store => (Check::ServiceAbsent, catalog.store(store)?.describe(), code),
+            };
+            // The message is a line of the log, which names the store too.
+            let message = message.strip_prefix(&format!("{object}: ")).unwrap_or(&message).to_owned();
+            Some(HostFinding { code: check.code().to_owned(), object, message, error })
+        };
+        problems.into_iter().filter_map(finding).collect()
     }
 
     /// Runs until the control process stops. xsan-node starts xsan-meta at a connection to `wake_socket`.
@@ -91,5 +99,28 @@ impl Meta {
             // Both the next report and its absence are news.
             let _ = timeout_at(since + META_SILENT_MAX, reports.changed()).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use xsan_control_core::sample;
+
+    use super::*;
+
+    #[test]
+    fn a_problem_with_a_store_is_reported_for_that_store() {
+        let (mut state, meta) = (sample::state(3, 3), Meta::default());
+        state.apply(&sample::add_file_system("home", ""));
+        let home = state.catalog().stores[0].id;
+        let problem = |store, code| MetaProblem { store, code, message: String::new() };
+        meta.on_report(
+            MetaProcess::default(),
+            vec![problem(0, 10), problem(home, 202), problem(home + 1, 202)],
+        );
+        let found = meta.findings(state.catalog());
+        let found: Vec<_> =
+            found.iter().map(|one| (one.code.as_str(), one.object.as_str(), one.error)).collect();
+        assert_eq!(found, [("GATEWAY_DOWN", "xsan-meta", 0), ("SERVICE_ABSENT", "file system home", 202)]);
     }
 }

@@ -60,8 +60,8 @@ macro_rules! errors {
 errors! {
     1   Internal            Never   "an internal check of XSAN failed: this is a bug" "keep the logs of the node and report the bug";
     2   InvalidArgument     Never   "a value in the request is malformed or out of range" "correct the value that the message names";
-    3   NotFound            Never   "no object has this name or id" "list the existing objects and correct the name";
-    4   AlreadyExists       Never   "an object with this name already exists" "choose another name, or delete the existing object";
+    3   NotFound            Never   "the name or id does not exist" "list the existing ones and correct the name";
+    4   AlreadyExists       Never   "the name is already in use" "choose another name, or delete the item that has it";
     5   Timeout             Backoff "no answer arrived within the time limit" "check the cluster with xsan-cli health, then try again";
     6   Busy                Backoff "a queue of the node is full" "try again; if the error stays, the node that the message names is overloaded";
     7   Unsupported         Never   "this release or this host does not support the request" "upgrade the part that the message names, or leave out the option";
@@ -130,7 +130,7 @@ errors! {
     310 ShrinkLosesData     Never   "the new size is smaller than the volume" "to shrink the volume, repeat the command with --allow-shrink; all data beyond the new end is lost";
     311 ReplicaBehind       Backoff "the replica does not have the requested version yet" "wait: the replica is being brought up to date";
     312 ClientGone          Never   "the client disconnected before its request was carried out" "connect again and read the data to see whether it was written";
-    313 PolicyInUse         Never   "volumes follow the policy" "give these volumes another policy with xsan-cli volume set NAME --policy POLICY";
+    313 PolicyInUse         Never   "volumes, object stores or file systems follow the policy" "give them another policy with xsan-cli volume set NAME --policy POLICY, or the same with bucket set or fs set";
     314 HasSnapshots        Never   "the volume has snapshots" "delete its snapshots first, with xsan-cli snapshot delete";
     315 HasClones           Never   "volumes were cloned from the snapshot" "detach these volumes with xsan-cli volume flatten, or delete them";
     316 SnapshotLate        Backoff "a node did not answer in time, so the snapshot was not taken" "try again; if the error stays, find the node with xsan-cli health";
@@ -138,7 +138,7 @@ errors! {
     318 ContentDiffers      Never   "the volume does not have the content that the changes build on" "roll it back to the snapshot that the message names; else import a complete backup into a new volume";
     319 Moved               Refresh "the data was moved to other devices" "refresh the cluster map and send the request again";
     320 VolumeMoving        Never   "the data of the volume is still moving to other devices" "wait until xsan-cli task list no longer shows the move, or reverse it with xsan-cli task cancel";
-    321 DataShared          Never   "other volumes share data with the volume, and would move too" "give all of them one policy: xsan-cli volume set <name> --policy <policy> --related";
+    321 DataShared          Never   "other volumes share data with the volume, or other buckets share its store, and would move too" "give all of them one policy: xsan-cli volume set <name> --policy <policy> --related, or the same with bucket set";
     322 MinimumTooHigh      Never   "the devices cannot keep the minimum beside those of other volumes" "choose a lower --iops-min, or lower that of other volumes";
     323 PoolFull            Never   "the files of the libvirt pool would be larger than its parent volume" "enlarge the parent: xsan-cli volume resize <parent> --size <size>; thin volumes need no space for that";
     324 PoolInUse           Never   "the libvirt pool still has files" "delete or rename its files first: virsh vol-list <pool>";
@@ -164,17 +164,41 @@ errors! {
     354 TooManySiblings     Never   "the key has 64 values that no write has replaced" "show them with xsan-cli object info, and replace them with xsan-cli object put --seen";
     355 UploadNotFound      Never   "the upload in parts does not exist, or has ended" "start the upload again";
     356 PartInvalid         Never   "a named part was not uploaded, or has another content" "upload that part again, then complete the upload";
-    357 ServiceAbsent       Backoff "no node runs the service of the object store now" "try again; if the error stays, follow xsan-cli health";
+    357 ServiceAbsent       Backoff "no node runs the service of the object store or file system now" "try again; if the error stays, follow xsan-cli health";
     358 SessionEnded        Backoff "the node was silent for too long, so the service has ended its transfers" "repeat the transfer";
     359 ObjectTooLarge      Never   "the object or part is larger than the limit" "split the data; an object has at most 5 TiB, and a part or a single S3 request 5 GiB";
     360 PartTooSmall        Never   "a part other than the last one is smaller than 5 MiB" "upload the object in larger parts";
     361 VersionNotFound     Never   "the key has no value with this version" "show its present versions with xsan-cli object info";
-    362 MetadataDamaged     Never   "the log or the database of the object store cannot be read" "keep the logs of the node that runs the service, and report the bug";
+    362 MetadataDamaged     Never   "the log or the database of the object store or file system cannot be read" "keep the logs of the node that runs the service, and report the bug";
+    363 WriteUnsettled      Backoff "a node may still carry out a write of a lost connection" "close the other clients of the volume at the node that the message names, then try again";
+    364 WritesUnflushed     Never   "a host has booted, so writes that were not flushed may be lost" "write all data since the last flush again";
+
+    370 FileSystemNotFound  Never   "no file system has this name" "find it with xsan-cli fs list, or create it with xsan-cli fs create";
+    371 PathNotFound        Never   "no file or directory has this name" "list the directory and correct the name";
+    372 PathExists          Never   "the name exists already" "choose another name, or remove the existing one";
+    373 NotADirectory       Never   "it is not a directory" "name a directory";
+    374 IsADirectory        Never   "it is a directory" "name a file";
+    375 DirectoryNotEmpty   Never   "the directory is not empty" "remove its content first";
+    376 FileStale           Never   "the file or directory was removed meanwhile" "look its path up again";
+    377 QuotaExceeded       Never   "the quota of a directory above it is used up" "remove files there, or raise the quota";
+    378 QuotaCrossed        Never   "the two places count towards different quotas" "copy the file instead, and remove the original";
+    379 NameTooLong         Never   "a name has more than 255 bytes, or the target of a link more than 4,095" "choose a shorter one";
+    380 AttributeNotFound   Never   "the file has no extended attribute with this name" "list its attributes and correct the name";
+    381 FileTooLarge        Never   "the file would be larger than 1 PiB" "split the data";
+    382 RangeLocked         Backoff "another process has a lock on this part of the file" "wait until that process releases its lock";
+    383 FileLimitReached    Never   "the file has as many links, locks or extended attributes as it can" "remove some of them first";
+    384 FileSystemMounted   Never   "the file system is mounted" "unmount it on the nodes that the message names; with --force, the programs that use it get errors";
+    385 MountFailed         Never   "the file system cannot be mounted" "remove the cause that the message names, then repeat the command";
 }
 
 impl Code {
     pub const fn number(self) -> u16 {
         self as u16
+    }
+
+    /// Returns the code with the number in a field of a message, if this release knows it.
+    pub fn from_message(number: u32) -> Option<Self> {
+        u16::try_from(number).ok().and_then(Self::from_number)
     }
 }
 

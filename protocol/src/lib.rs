@@ -4,7 +4,7 @@
 //! - Wire frames and on-disk records.
 //! - The encoding of commands of the cluster state.
 //! - The cluster map, policies, and placement of replicas.
-//! - The catalog of object stores, buckets and keys.
+//! - The catalog of object stores, file systems, buckets and keys.
 //!
 //! Every other crate uses this crate.
 //! The crate does no I/O, starts no threads and reads no clock.

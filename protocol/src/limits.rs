@@ -54,8 +54,10 @@ pub const SNAPSHOT_NAME_BYTES_MAX: usize = 64;
 pub const SERIAL_BYTES_MAX: usize = 20;
 /// Maximum number of guests that hold one volume.
 pub const HOLDS_MAX: usize = 4096;
-/// Maximum number of object stores.
+/// Maximum number of object stores and file systems together.
 pub const OBJECT_STORES_MAX: usize = 64;
+/// The space that the metadata volume of a new object store or file system takes, of one replica.
+pub const NEW_STORE_BYTES: u64 = 49 << 20;
 /// Maximum number of buckets in a cluster.
 pub const BUCKETS_MAX: usize = 10_000;
 /// Maximum number of access keys.

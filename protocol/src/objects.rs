@@ -1,18 +1,41 @@
-//! Names and rules of object stores, buckets and keys that several programs share.
+//! Names and rules of object stores, file systems, buckets and keys that several programs share.
 
 use std::fmt;
 
 use crate::limits::{BUCKET_NAME_BYTES, KEY_BYTES_MAX};
-use crate::proto::{AccessKey, Bucket, Catalog, Conflicts, MetaProcess, ObjectStore};
+use crate::proto::{
+    AccessKey, Bucket, Catalog, Conflicts, MetaProcess, ObjectStore, ObjectStoreStatus, StoreKind,
+};
 
-/// Begins the names of the volumes of object stores. No operator can choose such a name.
-const INTERNAL_PREFIX: &str = "_objects.";
 /// The owner with which xsan-meta opens a data volume.
 pub const GATEWAY_OWNER: &str = "xsan-meta";
 
-/// Whether a volume belongs to an object store. No list shows it, and only xsan-meta opens it.
+/// Splits the name of a hidden volume into the kind of its store and the rest.
+fn split_internal(volume: &str) -> Option<(StoreKind, &str)> {
+    let mut kinds = [StoreKind::Objects, StoreKind::Files].into_iter();
+    kinds.find_map(|kind| Some((kind, volume.strip_prefix(kind.prefix())?)))
+}
+
+/// Whether a volume belongs to an object store or file system. No list shows it, and only XSAN opens it.
 pub fn is_internal(volume: &str) -> bool {
-    volume.starts_with(INTERNAL_PREFIX)
+    split_internal(volume).is_some()
+}
+
+fn internal_label(volume: &str) -> Option<String> {
+    let (kind, rest) = split_internal(volume)?;
+    let (rest, part) = rest.rsplit_once('.')?;
+    let (store, _id) = rest.rsplit_once('.')?;
+    Some(format!("{} {store} ({part})", kind.noun()))
+}
+
+/// Names a volume in a list: `vm-1`, or `object store default (data)` for a hidden one.
+pub fn volume_label(volume: &str) -> String {
+    internal_label(volume).unwrap_or_else(|| volume.to_owned())
+}
+
+/// Names a volume in a sentence: `volume vm-1`, or `object store default (data)` for a hidden one.
+pub fn describe_volume(volume: &str) -> String {
+    internal_label(volume).unwrap_or_else(|| format!("volume {volume}"))
 }
 
 /// Returns the rule of S3 that the name of a bucket breaks.
@@ -59,15 +82,63 @@ impl fmt::Debug for AccessKey {
     }
 }
 
-impl ObjectStore {
-    /// The name of the volume with the log and the database.
-    pub fn metadata_name(&self) -> String {
-        format!("{INTERNAL_PREFIX}{}.{}.metadata", self.name, self.id)
+impl StoreKind {
+    /// Begins the names of its volumes. No operator can choose such a name.
+    const fn prefix(self) -> &'static str {
+        match self {
+            Self::Objects => "_objects.",
+            Self::Files => "_files.",
+        }
     }
 
-    /// The name of the volume with the content of objects.
+    /// The words for a store of this kind in messages.
+    pub const fn noun(self) -> &'static str {
+        match self {
+            Self::Objects => "object store",
+            Self::Files => "file system",
+        }
+    }
+
+    /// The word of JSON.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Objects => "objects",
+            Self::Files => "files",
+        }
+    }
+}
+
+impl ObjectStoreStatus {
+    /// The id of the store.
+    pub fn id(&self) -> u64 {
+        self.entry.as_ref().map_or(0, |entry| entry.id)
+    }
+
+    /// Whether it holds buckets or a file system.
+    pub fn kind(&self) -> StoreKind {
+        self.entry.as_ref().map(ObjectStore::kind).unwrap_or_default()
+    }
+
+    /// Names the store in messages, as `ObjectStore::describe` does.
+    pub fn describe(&self) -> String {
+        format!("{} {}", self.kind().noun(), self.name)
+    }
+}
+
+impl ObjectStore {
+    /// Names the store in messages: `file system home` or `object store default`.
+    pub fn describe(&self) -> String {
+        format!("{} {}", self.kind().noun(), self.name)
+    }
+
+    /// The name of the volume with the log and the database.
+    pub fn metadata_name(&self) -> String {
+        format!("{}{}.{}.metadata", self.kind().prefix(), self.name, self.id)
+    }
+
+    /// The name of the volume with the content of objects or files.
     pub fn data_name(&self) -> String {
-        format!("{INTERNAL_PREFIX}{}.{}.data", self.name, self.id)
+        format!("{}{}.{}.data", self.kind().prefix(), self.name, self.id)
     }
 
     /// The only owner that may open the metadata volume.
@@ -98,6 +169,26 @@ impl Catalog {
         self.stores.iter().find(|store| store.id == id)
     }
 
+    /// Finds an object store or file system by its name.
+    pub fn store_named(&self, kind: StoreKind, name: &str) -> Option<&ObjectStore> {
+        self.stores.iter().find(|store| store.kind() == kind && store.name == name)
+    }
+
+    /// Finds the store of a file system by its name.
+    pub fn file_system(&self, name: &str) -> Option<&ObjectStore> {
+        self.store_named(StoreKind::Files, name)
+    }
+
+    /// The buckets of a store, sorted by name.
+    pub fn buckets_in(&self, store: u64) -> impl Iterator<Item = &Bucket> {
+        self.buckets.iter().filter(move |bucket| bucket.store == store)
+    }
+
+    /// Whether a store has no content, and so may be removed. A file system stays until it is deleted.
+    pub fn is_unused(&self, store: &ObjectStore) -> bool {
+        store.kind() == StoreKind::Objects && self.buckets_in(store.id).next().is_none()
+    }
+
     /// The xsan-meta of a node, if it can be appointed.
     pub fn process(&self, node: u32) -> Option<&MetaProcess> {
         self.processes.iter().find(|process| process.node == node)
@@ -121,6 +212,20 @@ mod tests {
         for (pattern, name) in [("ab", "abc"), ("ab*", "cab"), ("ab*ba", "aba"), ("a*c*c*e", "ace")] {
             assert!(!matches(pattern, name), "{pattern} {name}");
         }
+    }
+
+    #[test]
+    fn hidden_volumes_are_named_after_their_store() {
+        let objects = ObjectStore { id: 7, name: "a.b".into(), ..ObjectStore::default() };
+        let files = ObjectStore { kind: StoreKind::Files.into(), ..objects.clone() };
+        assert_eq!(
+            [objects.data_name(), files.metadata_name()],
+            ["_objects.a.b.7.data", "_files.a.b.7.metadata"]
+        );
+        assert_eq!(describe_volume(&objects.data_name()), "object store a.b (data)");
+        assert_eq!(volume_label(&files.metadata_name()), "file system a.b (metadata)");
+        assert_eq!([volume_label("a.7.data"), describe_volume("a.7.data")], ["a.7.data", "volume a.7.data"]);
+        assert!(is_internal(&files.data_name()));
     }
 
     #[test]

@@ -35,8 +35,11 @@ const fn grpc_code(code: Code) -> tonic::Code {
         Code::InvalidArgument | Code::ConfigInvalid | Code::FrameInvalid => tonic::Code::InvalidArgument,
         Code::NotFound | Code::NodeNotFound | Code::VolumeNotFound => tonic::Code::NotFound,
         Code::BucketNotFound | Code::ObjectNotFound | Code::VersionNotFound => tonic::Code::NotFound,
+        Code::FileSystemNotFound | Code::PathNotFound | Code::AttributeNotFound => tonic::Code::NotFound,
         Code::ServiceAbsent | Code::SessionEnded => tonic::Code::Unavailable,
-        Code::AlreadyExists | Code::VolumeExists | Code::NodeIdTaken => tonic::Code::AlreadyExists,
+        Code::AlreadyExists | Code::VolumeExists | Code::NodeIdTaken | Code::PathExists => {
+            tonic::Code::AlreadyExists
+        }
         Code::Timeout => tonic::Code::DeadlineExceeded,
         Code::Busy | Code::NodeBusy | Code::NoQuorum | Code::JoinAddressDead | Code::SnapshotLate => {
             tonic::Code::Unavailable

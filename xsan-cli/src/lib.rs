@@ -7,6 +7,7 @@ pub mod cli;
 mod connection;
 pub mod debug;
 mod failure;
+mod measure;
 pub mod reference;
 #[cfg(test)]
 mod sample;

@@ -87,6 +87,7 @@ pub fn cluster_status() -> ClusterStatusReply {
         }),
         volume_count: 1,
         object_stores: Vec::new(),
+        file_systems: Vec::new(),
         capacity_bytes: 24 * GIB,
         used_bytes: 4_500_000_000,
         settings: Some(ClusterSettings {
@@ -195,4 +196,51 @@ pub fn map() -> ClusterMap {
         volumes: vec![volume()],
         ..ClusterMap::default()
     }
+}
+
+/// Two samples, a second apart. Node 1 serves two buckets and waits for a limit. The gateway of node 2 is silent.
+pub fn measurement(busy_us: u64) -> (crate::measure::Sample, crate::measure::Sample) {
+    use xsan_protocol::proto;
+    let entry = proto::ObjectStore { id: 5, name: "default".into(), data_volume: 9, ..Default::default() };
+    let start = std::time::Instant::now();
+    let sample = |seconds: u64| {
+        let (time, count) = (start + std::time::Duration::from_secs(seconds), 100 * seconds);
+        let data = proto::VolumePerf {
+            volume: entry.data_volume,
+            name: entry.data_name(),
+            latencies: vec![proto::Latency { name: "read".into(), count, ..Default::default() }],
+            counters: vec![proto::Counter { name: "limited_us".into(), value: 900 * count }],
+            ..Default::default()
+        };
+        let node = |node, volumes| proto::NodePerf {
+            node,
+            name: format!("node-00{node}"),
+            reachable: true,
+            volumes,
+            ..Default::default()
+        };
+        let calls = |name: &str| proto::CallStats {
+            name: name.into(),
+            lookups: count,
+            lookup_us: 50 * count,
+            ..Default::default()
+        };
+        let buckets = vec![calls("logs"), calls("photos")];
+        let service = proto::ServiceStats { store: Some(entry.clone()), busy_us: busy_us * seconds, buckets };
+        let report = |node, services| xsan_client::GatewayReport { node, services, time };
+        let (name, host, entry) = (entry.name.clone(), "node-001".to_owned(), Some(entry.clone()));
+        crate::measure::Sample {
+            nodes: vec![node(1, vec![data]), node(2, Vec::new())],
+            time,
+            stores: vec![proto::ObjectStoreStatus {
+                name,
+                node: host,
+                bucket_count: 2,
+                entry,
+                ..Default::default()
+            }],
+            gateways: vec![report(1, Some(vec![service])), report(2, None)],
+        }
+    };
+    (sample(1), sample(2))
 }

@@ -8,7 +8,7 @@ use tonic::{Status, Streaming};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{GetObjectReply, GetObjectRequest, ObjectInfo, Sibling};
 
-use super::gateways::{Attempts, Gateways, Service};
+use super::gateways::{Attempts, Gateways, Service, Target};
 use super::{Bucket, ObjectError};
 use crate::address::Address;
 use crate::error::ClientError;
@@ -74,7 +74,7 @@ impl Bucket {
         let GetOptions { version, offset } = options.clone();
         let request = GetObjectRequest { bucket: self.name.clone(), key: key.to_owned(), version, offset };
         let gateways = &*self.client.gateways;
-        match begin(gateways, &mut Attempts::new(gateways, &self.name), &request).await {
+        match begin(gateways, &mut Attempts::new(gateways, Target::Bucket(&self.name)), &request).await {
             Ok((call, info, sibling)) => {
                 Ok(Download { bucket: self.clone(), object, info, sibling, offset, call })
             }
@@ -150,7 +150,7 @@ impl Download {
 
     async fn receive(&mut self) -> Result<Bytes, ClientError> {
         let gateways = &*self.bucket.client.gateways;
-        let mut attempts = Attempts::new(gateways, &self.bucket.name);
+        let mut attempts = Attempts::new(gateways, Target::Bucket(&self.bucket.name));
         loop {
             let failure = match gateways.step(self.call.next(self.sibling.size_bytes - self.offset)).await {
                 Ok(chunk) => return Ok(chunk),

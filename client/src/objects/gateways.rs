@@ -4,6 +4,7 @@
 //! Pings of HTTP/2 reveal a node that hangs. A node that answers pings but not the call gets `stall_max`.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::future::pending;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -28,7 +29,7 @@ const PING_WAIT: Duration = Duration::from_secs(2);
 const PING_WAIT_LONG: Duration = Duration::from_secs(20);
 /// Limit for a new list of nodes while an old one is known.
 const REFRESH_WAIT: Duration = Duration::from_secs(5);
-/// After this time without a list of nodes, the client checks that the bucket exists.
+/// After this time without a list of nodes, the client checks that the target of the call exists.
 const LIST_WAIT: Duration = Duration::from_millis(300);
 /// Data of one download that may wait in this process.
 const STREAM_WINDOW: u32 = 4 << 20;
@@ -37,9 +38,34 @@ const CONNECTION_WINDOW: u32 = 1 << 30;
 
 pub type Service = ObjectsClient<Channel>;
 
+/// The bucket or file system of a call.
+#[derive(Clone, Copy, Debug)]
+pub enum Target<'a> {
+    Bucket(&'a str),
+    FileSystem(&'a str),
+}
+
+impl Target<'_> {
+    const fn missing(self) -> Code {
+        match self {
+            Self::Bucket(_) => Code::BucketNotFound,
+            Self::FileSystem(_) => Code::FileSystemNotFound,
+        }
+    }
+}
+
+impl fmt::Display for Target<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Bucket(name) => write!(f, "bucket {name}"),
+            Self::FileSystem(name) => write!(f, "file system {name}"),
+        }
+    }
+}
+
 /// The known nodes, and the connections to them.
 pub struct Gateways {
-    control: ControlClient,
+    pub control: ControlClient,
     state: Mutex<State>,
 }
 
@@ -77,7 +103,7 @@ impl Gateways {
     /// Makes a call with one request and one reply. It must be safe to repeat.
     pub async fn call<Q: Clone, T, Fut>(
         &self,
-        bucket: &str,
+        target: Target<'_>,
         is_change: bool,
         request: Q,
         ask: impl Fn(Service, Q) -> Fut,
@@ -85,7 +111,7 @@ impl Gateways {
     where
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut attempts = Attempts::new(self, bucket);
+        let mut attempts = Attempts::new(self, target);
         loop {
             let (address, service) = attempts.next(false).await?;
             match self.step(ask(service, request.clone())).await {
@@ -96,19 +122,23 @@ impl Gateways {
     }
 
     /// Asks the cluster for the nodes. Those that are known keep their order.
-    async fn refresh(&self, bucket: &str) -> Result<(), ClientError> {
+    async fn refresh(&self, target: Target<'_>) -> Result<(), ClientError> {
         // While no xsan-meta runs, a wrong name should not cost the whole deadline.
         let missing = async {
             sleep(LIST_WAIT).await;
-            match self.control.get_bucket(bucket).await {
-                Err(error) if error.code() == Code::BucketNotFound => error,
+            let error = match target {
+                Target::Bucket(name) => self.control.get_bucket(name).await.err(),
+                Target::FileSystem(name) => self.control.get_file_system(name).await.err(),
+            };
+            match error {
+                Some(error) if error.code() == target.missing() => error,
                 _ => pending().await,
             }
         };
         let listed = tokio::select! {
             listed = self.control.list_gateways() => listed.map_err(|error| match error.code() {
-                // The cluster has no bucket at all, and does not know which one is wanted.
-                Code::BucketNotFound => ClientError::refused(error.code(), format!("bucket {bucket}"), ""),
+                // The cluster has no store at all, and does not know the target.
+                Code::BucketNotFound => ClientError::refused(target.missing(), target.to_string(), ""),
                 _ => error,
             })?,
             error = missing => return Err(error),
@@ -122,7 +152,7 @@ impl Gateways {
     }
 
     /// Returns the shared connection to a node, or with `is_patient` a new one that outlasts a longer silence.
-    async fn connect(&self, address: &Address, is_patient: bool) -> Result<Service, String> {
+    pub async fn connect(&self, address: &Address, is_patient: bool) -> Result<Service, String> {
         let shared = self.state().channels.get(address).filter(|_| !is_patient).cloned();
         let channel = match shared {
             Some(channel) => channel,
@@ -158,7 +188,7 @@ impl Gateways {
 /// The attempts of one call.
 pub struct Attempts<'a> {
     gateways: &'a Gateways,
-    bucket: &'a str,
+    target: Target<'a>,
     deadline: Instant,
     backoff: Duration,
     /// The nodes of the present round.
@@ -169,10 +199,10 @@ pub struct Attempts<'a> {
 }
 
 impl<'a> Attempts<'a> {
-    pub fn new(gateways: &'a Gateways, bucket: &'a str) -> Self {
+    pub fn new(gateways: &'a Gateways, target: Target<'a>) -> Self {
         let deadline = Instant::now() + gateways.control.options().deadline;
         let (tried, backoff) = (Vec::new(), BACKOFF_FIRST);
-        Self { gateways, bucket, deadline, backoff, tried, in_doubt: None, error: None }
+        Self { gateways, target, deadline, backoff, tried, in_doubt: None, error: None }
     }
 
     /// Returns the node for the next attempt, or the error of the call once its time has ended.
@@ -202,7 +232,7 @@ impl<'a> Attempts<'a> {
     }
 
     async fn begin_round(&mut self) -> Result<(), ClientError> {
-        let refresh = self.gateways.refresh(self.bucket);
+        let refresh = self.gateways.refresh(self.target);
         if self.tried.is_empty() {
             refresh.await.map_err(|error| self.marked(error))?;
             if !self.gateways.state().addresses.is_empty() {
@@ -212,7 +242,7 @@ impl<'a> Attempts<'a> {
             // The known nodes may serve objects while the control plane does not answer.
             let left = self.deadline.saturating_duration_since(Instant::now());
             if let Ok(Err(error)) = timeout(REFRESH_WAIT.min(left), refresh).await
-                && error.code() == Code::BucketNotFound
+                && error.code() == self.target.missing()
             {
                 return Err(self.marked(error));
             }
@@ -276,7 +306,7 @@ impl<'a> Attempts<'a> {
 
     /// Returns the error of the whole call.
     pub fn give_up(&mut self) -> ClientError {
-        let absent = || ClientError::refused(Code::ServiceAbsent, format!("bucket {}", self.bucket), "");
+        let absent = || ClientError::refused(Code::ServiceAbsent, self.target.to_string(), "");
         let error = self.error.take().unwrap_or_else(absent);
         self.marked(error)
     }

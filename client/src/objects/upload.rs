@@ -18,7 +18,7 @@ use xsan_protocol::limits::OBJECT_BYTES_MAX;
 use xsan_protocol::proto::put_object_request::Body;
 use xsan_protocol::proto::{DescribeBucketRequest, ObjectInfo, PutEnd, PutHead, PutObjectRequest};
 
-use super::gateways::{Attempts, Failure, Service};
+use super::gateways::{Attempts, Failure, Service, Target};
 use super::source::{Memory, Seekable, Source, Stream};
 use super::{Bucket, ObjectError, request_number};
 
@@ -110,15 +110,18 @@ impl Bucket {
         if is_stream {
             // A patient connection is slow to reveal a node that hangs. This call puts a node that answers first.
             let request = DescribeBucketRequest { name: self.name.clone() };
-            let asked = gateways.call(&self.name, false, request, |mut service, request| async move {
-                service.describe_bucket(request).await
-            });
+            let asked = gateways.call(
+                Target::Bucket(&self.name),
+                false,
+                request,
+                |mut service, request| async move { service.describe_bucket(request).await },
+            );
             asked.await.map_err(|source| ObjectError::Cluster { object: object.clone(), source })?;
         }
         let stall_max = gateways.stall_max() * if is_stream { STREAM_PATIENCE } else { 1 };
         let failed = |source| ObjectError::Cluster { object: object.clone(), source };
         let (mut attempts, mut long_count, mut is_patient) =
-            (Attempts::new(gateways, &self.name), 0, is_stream);
+            (Attempts::new(gateways, Target::Bucket(&self.name)), 0, is_stream);
         loop {
             let (address, service) = attempts.next(is_patient).await.map_err(failed)?;
             let (began, in_doubt) = (Instant::now(), attempts.time_in_doubt());

@@ -1,9 +1,12 @@
 //! Views of buckets, object stores and access keys.
 
 use serde::Serialize;
-use xsan_protocol::proto::{AccessKey, BucketStatus, BucketUsage, Conflicts, MetaProcess, ObjectStoreStatus};
+use xsan_protocol::proto::{
+    AccessKey, BucketStatus, BucketUsage, Conflicts, MetaProcess, MovePlan, ObjectStoreStatus,
+};
 
 use super::unless_empty;
+use super::volume::MoveView;
 
 /// An object store.
 #[derive(Clone, Debug, Serialize)]
@@ -14,6 +17,8 @@ pub struct ObjectStoreView<'a> {
     /// The node that runs its service.
     pub node: Option<&'a str>,
     pub bucket_count: u32,
+    /// The replicas and devices that its data moves to.
+    pub moving_to: Option<&'a str>,
 }
 
 impl<'a> ObjectStoreView<'a> {
@@ -25,7 +30,23 @@ impl<'a> ObjectStoreView<'a> {
             replica_count: store.replica_count,
             node: unless_empty(&store.node),
             bucket_count: store.bucket_count,
+            moving_to: unless_empty(&store.moving_to),
         }
+    }
+}
+
+/// A bucket or file system as it would be with another policy, and the moves that would begin.
+#[derive(Clone, Debug, Serialize)]
+pub struct PlanView<'a, T> {
+    #[serde(flatten)]
+    pub after: T,
+    pub moves: Vec<MoveView<'a>>,
+}
+
+impl<'a, T> PlanView<'a, T> {
+    /// Creates the view.
+    pub fn of(after: T, moves: &'a [MovePlan]) -> Self {
+        Self { after, moves: moves.iter().map(MoveView::of).collect() }
     }
 }
 
@@ -42,6 +63,8 @@ pub struct BucketView {
     pub replica_count: u32,
     /// The node that runs the service of its store.
     pub node: Option<String>,
+    /// The replicas and devices that the data of its store moves to.
+    pub moving_to: Option<String>,
 }
 
 impl BucketView {
@@ -55,6 +78,7 @@ impl BucketView {
             creator: unless_empty(&bucket.creator).map(str::to_owned),
             name: bucket.name,
             node: unless_empty(&store.node).map(str::to_owned),
+            moving_to: unless_empty(&store.moving_to).map(str::to_owned),
             store: store.name,
             policy: store.policy,
             replica_count: store.replica_count,

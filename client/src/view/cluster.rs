@@ -5,6 +5,7 @@ use xsan_protocol::health::Severity;
 use xsan_protocol::proto::{ClusterSettings, ClusterStatusReply, GroupCounts, NodeStatus};
 
 use super::bucket::ObjectStoreView;
+use super::file_system::FileSystemView;
 use super::health::{FindingView, severity};
 use super::node::{NodeView, node_name};
 
@@ -26,6 +27,7 @@ pub struct StatusView<'a> {
     pub findings: Vec<FindingView<'a>>,
     pub nodes: Vec<NodeView<'a>>,
     pub object_stores: Vec<ObjectStoreView<'a>>,
+    pub file_systems: Vec<FileSystemView<'a>>,
 }
 
 impl<'a> StatusView<'a> {
@@ -48,6 +50,7 @@ impl<'a> StatusView<'a> {
             findings: status.findings.iter().map(FindingView::of).collect(),
             nodes: status.nodes.iter().map(NodeView::of).collect(),
             object_stores: status.object_stores.iter().map(ObjectStoreView::of).collect(),
+            file_systems: status.file_systems.iter().map(FileSystemView::of).collect(),
         }
     }
 }

@@ -5,19 +5,28 @@
 use std::collections::BTreeMap;
 
 use serde::{Serialize, Serializer};
+use xsan_protocol::objects::volume_label;
 use xsan_protocol::proto::{Latency, NodePerf, VolumePerf};
+
+use super::service::{BucketUseView, ServiceView};
 
 /// One measurement.
 #[derive(Clone, Debug, Serialize)]
 pub struct StatsView<'a> {
     pub volumes: &'a [UseView],
     pub silent_nodes: &'a [String],
+    pub buckets: Vec<&'a BucketUseView>,
+    pub services: &'a [ServiceView],
+    /// The nodes whose xsan-meta does not answer.
+    pub silent_gateways: &'a [String],
 }
 
 /// The use of one volume through one node.
 #[derive(Clone, Debug, Serialize)]
 pub struct UseView {
     pub volume: String,
+    /// The same, or for a hidden volume a text such as `object store default (data)`.
+    pub label: String,
     pub node: String,
     pub reads: FlowView,
     pub writes: FlowView,
@@ -87,6 +96,7 @@ pub fn measure(before: &[NodePerf], after: &[NodePerf], seconds: f64) -> Vec<Use
         let all = (operations("read") + operations("write")).max(1);
         UseView {
             volume: volume.name.clone(),
+            label: volume_label(&volume.name),
             node: node.name.clone(),
             reads: flow("read", "read_bytes"),
             writes: flow("write", "written_bytes"),

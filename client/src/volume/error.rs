@@ -51,8 +51,8 @@ impl VolumeError {
             Self::OutOfRange { .. } => Code::OutOfRange,
             Self::Unaligned { .. } => Code::InvalidArgument,
             Self::Replaced { .. } => Code::Fenced,
-            Self::Unsettled { .. } => Code::VolumeAttached,
-            Self::Unflushed { .. } => Code::ClientGone,
+            Self::Unsettled { .. } => Code::WriteUnsettled,
+            Self::Unflushed { .. } => Code::WritesUnflushed,
         }
     }
 
@@ -67,5 +67,18 @@ impl VolumeError {
             | Self::Unsettled { volume, .. }
             | Self::Unflushed { volume, .. } => volume,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// They once had the numbers of other errors, whose remedies did not help.
+    #[test]
+    fn lost_connections_have_numbers_of_their_own() {
+        let name = String::new;
+        assert_eq!(VolumeError::Unsettled { volume: name(), node: name() }.code().number(), 363);
+        assert_eq!(VolumeError::Unflushed { volume: name(), node: name() }.code().number(), 364);
     }
 }

@@ -5,7 +5,7 @@ use xsan_protocol::ids::{BootId, Incarnation, NodeId, ShardIndex, StoreId};
 use xsan_protocol::map::{DataProcess, Durability, Store};
 
 use crate::state::ClusterState;
-use crate::state::command::{AddBucket, Command, DataStarted, NewNode, NewVolume};
+use crate::state::command::{AddBucket, AddFileSystem, Command, DataStarted, NewNode, NewVolume};
 
 /// The time of surveys, and also when the volume was created.
 pub const NOW_UNIX_MS: u64 = 1_795_000_000_000;
@@ -109,4 +109,15 @@ pub fn add_bucket(name: &str, policy: &str, store: &str) -> Command {
     let bucket =
         Some(xsan_protocol::proto::CreateBucketRequest { name, policy, store, ..Default::default() });
     Command::AddBucket(AddBucket { bucket, created_unix_ms: NOW_UNIX_MS, request, default_replica_count: 2 })
+}
+
+/// Creates a file system. Equal arguments make the same request.
+pub fn add_file_system(name: &str, policy: &str) -> Command {
+    let new = xsan_protocol::proto::CreateFileSystemRequest { name: name.into(), policy: policy.into() };
+    Command::AddFileSystem(AddFileSystem {
+        file_system: Some(new),
+        created_unix_ms: NOW_UNIX_MS,
+        request: xsan_protocol::checksum::crc64(format!("{name} {policy}").as_bytes()),
+        default_replica_count: 2,
+    })
 }

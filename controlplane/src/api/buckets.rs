@@ -8,10 +8,11 @@ use xsan_nodekit::random;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{self, AccessKey, Bucket, BucketStatus};
 
-use super::Context;
 use super::error::ApiError;
+use super::{Context, stores};
 use crate::clock::unix_ms;
 use crate::observe::fan_out;
+use crate::observe::status::object_store;
 
 /// The feature that needs a level, for the message that refuses it.
 pub const WHAT: &str = "the cluster can store objects";
@@ -25,12 +26,12 @@ fn random_text(signs: &[u8; 32], length: usize) -> String {
 }
 
 /// The state with all answered changes. Without a leader, that of this node is the best there is.
-async fn newest(context: &Context) -> Arc<ClusterState> {
+pub async fn newest(context: &Context) -> Arc<ClusterState> {
     fan_out::catch_up(context).await.unwrap_or_else(|| context.handle.state())
 }
 
 fn statuses<'a>(state: &ClusterState, buckets: impl IntoIterator<Item = &'a Bucket>) -> Vec<BucketStatus> {
-    let stores = state.catalog().stores.iter().map(|store| (store.id, state.object_store_status(store)));
+    let stores = state.catalog().stores.iter().map(|store| (store.id, object_store(state, store)));
     let stores: std::collections::BTreeMap<_, _> = stores.collect();
     let status = |bucket: &Bucket| BucketStatus {
         bucket: Some(bucket.clone()),
@@ -55,7 +56,7 @@ pub async fn create(
         request: random::number(),
         default_replica_count: context.default_replica_count.into(),
     };
-    context.handle.propose_and_apply(Command::AddBucket(add)).await?;
+    stores::propose_if_room(context, Command::AddBucket(add)).await?;
     status(&context.handle.state(), &name)
 }
 

@@ -7,8 +7,8 @@ use xsan_protocol::proto;
 use xsan_protocol::proto::cluster_server::Cluster;
 
 use super::{
-    access, buckets, cluster, guests, locks, nodes, policy, pools, scrub, snapshot, tasks, upgrade, vhost,
-    volumes,
+    access, buckets, cluster, guests, locks, nodes, policy, pools, scrub, snapshot, stores, tasks, upgrade,
+    vhost, volumes,
 };
 use crate::observe::survey::Survey;
 use crate::observe::{Context, fan_out, status};
@@ -137,6 +137,17 @@ calls! {
         => |node, r| buckets::create(node, r).await;
     list_buckets(ListBucketsRequest) -> ListBucketsReply, needs HOLDS buckets::WHAT
         => |node, r| buckets::list(node, &r.name).await;
+    list_object_stores(ListObjectStoresRequest) -> ListObjectStoresReply, needs HOLDS stores::WHAT
+        => |node, _| Ok(stores::list(node).await);
+    set_store_policy(SetStorePolicyRequest) -> SetStorePolicyReply, needs HOLDS stores::WHAT
+        => |node, r| stores::set_policy(node, r).await;
+    create_file_system(CreateFileSystemRequest) -> ObjectStoreStatus, needs HOLDS stores::WHAT
+        => |node, r| stores::create_file_system(node, r).await;
+    delete_file_system(DeleteFileSystemRequest) -> DeleteFileSystemReply, needs HOLDS stores::WHAT
+        => |node, r| {
+            node.handle.propose_and_apply(Command::RemoveFileSystem(r)).await?;
+            Ok(proto::DeleteFileSystemReply {})
+        };
     list_gateways(ListGatewaysRequest) -> ListGatewaysReply, needs HOLDS buckets::WHAT
         => |node, _| buckets::list_gateways(node).await;
     create_key(CreateKeyRequest) -> AccessKey, needs HOLDS buckets::WHAT

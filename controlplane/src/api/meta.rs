@@ -51,7 +51,9 @@ impl Context {
 impl MetaLink for Context {
     async fn watch_catalog(&self, request: Request<proto::WatchCatalogRequest>) -> Answer<WatchCatalogReply> {
         let proto::WatchCatalogRequest { process, known, problems } = request.into_inner();
-        self.meta.on_report(process.unwrap_or_default(), problems);
+        if let Some(process) = process {
+            self.meta.on_report(process, problems);
+        }
         let mut state = self.handle.watch_state();
         // The process reports again after the answer, with or without news.
         let _ = timeout(META_REPORT_INTERVAL, state.wait_for(|state| state.catalog().version > known)).await;

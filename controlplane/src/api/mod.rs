@@ -21,6 +21,7 @@ mod policy;
 mod pools;
 mod scrub;
 mod snapshot;
+mod stores;
 mod tasks;
 mod upgrade;
 mod vhost;

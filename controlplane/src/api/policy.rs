@@ -8,6 +8,7 @@ use xsan_control_core::state::command::{Command, DeletePolicy, Reply, SetPolicy}
 use xsan_control_core::state::policy::is_built_in;
 use xsan_protocol::ids::Lineage;
 use xsan_protocol::map::Volume;
+use xsan_protocol::objects::is_internal;
 use xsan_protocol::policy::Policy;
 use xsan_protocol::proto;
 
@@ -107,7 +108,7 @@ pub async fn plan_change(
 /// Refuses a command that begins a move whose data does not fit.
 ///
 /// While the data cannot be counted, a move begins anyway. It then stops at the fill limit, and can be reversed.
-async fn check_fit(context: &Context, command: &Command) -> Result<(), ApiError> {
+pub async fn check_fit(context: &Context, command: &Command) -> Result<(), ApiError> {
     let begins_move = |before: &ClusterState| {
         let mut after = before.clone();
         after.apply(command);
@@ -131,7 +132,7 @@ async fn check_fit(context: &Context, command: &Command) -> Result<(), ApiError>
 }
 
 /// Applies a command to a copy of the state. Returns its reply, and the moves that it begins.
-async fn dry_run(
+pub async fn dry_run(
     context: &Context,
     before: &ClusterState,
     command: &Command,
@@ -149,8 +150,12 @@ async fn dry_run(
             moving.entry((volume.pool, one.pool)).or_default().push(volume);
         }
     }
-    let plans = moving
-        .iter()
-        .map(|((from, to), volumes)| plan(&survey, &after, (&map.pools[from], &map.pools[to]), volumes));
+    let has_store = moving.values().flatten().any(|volume| is_internal(&volume.name));
+    let usage = if has_store { Usage::count(context).await } else { Usage::default() };
+    let plans = moving.iter().map(|((from, to), volumes)| {
+        plan(&survey, &after, (&map.pools[from], &map.pools[to]), volumes, |lineage| {
+            usage.stored_bytes(lineage)
+        })
+    });
     Ok((reply, plans.collect()))
 }

@@ -33,7 +33,7 @@ impl Findings {
     pub fn add(self: &Arc<Self>, check: Check, object: String, message: String) -> Reported {
         let mut all = self.lock();
         let number = all.last_key_value().map_or(0, |(last, _)| last + 1);
-        all.insert(number, HostFinding { code: check.code().to_owned(), object, message });
+        all.insert(number, HostFinding { code: check.code().to_owned(), object, message, error: 0 });
         Reported(Arc::clone(self), number)
     }
 }

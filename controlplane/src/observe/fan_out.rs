@@ -37,7 +37,8 @@ pub fn local_status(context: &Context) -> proto::LocalStatusReply {
         scrub_bytes_per_second: context.link.scrub_rate(),
         feature_level: context.link.feature_level().to_message(),
         directories: context.directories.space(),
-        findings: [context.guests.findings(), context.meta.findings(&context.handle)].concat(),
+        findings: [context.guests.findings(), context.meta.findings(context.handle.state().catalog())]
+            .concat(),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Checks whether new moves fit into their stores below the fill limit.
+//! Checks whether new moves fit into their stores below the fill limit, and whether a new object store fits.
 //!
 //! The check counts what earlier moves still bring, and assumes that placement spreads the groups by free space.
 //! It is a forecast: clients go on writing. The data processes keep the limit in any case.
@@ -7,12 +7,16 @@ use std::collections::BTreeMap;
 
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::error::Refusal;
-use xsan_nodekit::size::Size;
+use xsan_nodekit::size::{Amount, Size};
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{Lineage, NodeId, StoreId};
+use xsan_protocol::ids::{BlockIndex, Lineage, NodeId, StoreId, VolumeId};
+use xsan_protocol::limits::NEW_STORE_BYTES;
 use xsan_protocol::map::{Pool, Room, bytes_for_moves};
+use xsan_protocol::objects::describe_volume;
 use xsan_protocol::placement::Domain;
 use xsan_protocol::policy::Spread;
+use xsan_protocol::proto::ObjectStore;
+use xsan_protocol::units::BLOCK_SIZE;
 
 use super::forecast;
 use super::moves::describe;
@@ -42,23 +46,44 @@ pub fn refuse_too_large(
         let (needed, free) = (bytes * i128::from(to.replica_count), usable(after, to, bytes, &rooms));
         if is_new(&lineage) && map.room_needed(lineage) == Some(Room::Free) && free < needed {
             let size = |bytes: i128| Size(u64::try_from(bytes).unwrap_or(u64::MAX));
+            let object = describe_volume(&volume.name);
             let message = format!(
-                "volume {} needs {} for {}, and the stores have room for {} below the fill limit of {limit} %; {}",
-                volume.name,
+                "{object} needs {} for {}, and the stores have room for {} below the fill limit of {limit} %; {}",
                 size(needed),
                 describe(to),
                 size(free),
                 Code::MoveTooLarge.remedy()
             );
-            return Some(Refusal {
-                code: Code::MoveTooLarge,
-                object: format!("volume {}", volume.name),
-                message,
-            });
+            return Some(Refusal { code: Code::MoveTooLarge, object, message });
         }
         spread(after, to, -bytes, &mut rooms);
     }
     None
+}
+
+/// Returns the refusal of a new object store or file system in `after` whose service would find no space.
+///
+/// The service first fills the start of the metadata volume. Stores that do not report their space count as empty.
+pub fn refuse_new_store(survey: &Survey, after: &ClusterState, new: &ObjectStore) -> Option<Refusal> {
+    let (map, usage) = (after.map(), forecast::usage(survey));
+    let volume = &map.volumes[&VolumeId(new.metadata_volume)];
+    let mut needed = BTreeMap::new();
+    for (block, start) in (0..).map(BlockIndex).zip((0..NEW_STORE_BYTES).step_by(BLOCK_SIZE)) {
+        for member in map.groups[&map.pools[&volume.pool].group_of(volume.lineage, block)].acting() {
+            *needed.entry((member.node, member.store)).or_insert(0) +=
+                (NEW_STORE_BYTES - start).min(BLOCK_SIZE as u64);
+        }
+    }
+    let (node, free) = needed.into_iter().find_map(|(store, bytes)| {
+        let space = usage.stores.get(&store)?;
+        let free = space.capacity_bytes.saturating_sub(space.used_bytes);
+        (free < bytes).then_some((after.node_name(store.0), free))
+    })?;
+    let (object, needed, free) = (new.describe(), Size(NEW_STORE_BYTES), Amount(free));
+    let message = format!(
+        "the new {object} needs {needed} on each replica, and a device of node {node} has only {free} free"
+    );
+    Some(Refusal { code: Code::StorageFull, object, message })
 }
 
 /// The room of each store now.
@@ -121,6 +146,26 @@ fn usable(state: &ClusterState, pool: &Pool, bytes: i128, rooms: &Rooms) -> i128
 mod tests {
     use super::super::sample::{self, CAPACITY};
     use super::*;
+
+    #[test]
+    fn a_new_store_needs_space_on_each_replica() {
+        let mut state = sample::state(2, 2);
+        state.apply(&sample::add_bucket("photos", "", ""));
+        let refusal = |free_bytes: u64| {
+            let mut answers = sample::answers(2, &[]);
+            for (node, answer) in &mut answers {
+                let store = &mut answer.status.data.as_mut().expect("it serves").stores[0];
+                store.capacity_bytes = store.used_bytes + if node.0 == 2 { free_bytes } else { 1 << 30 };
+            }
+            refuse_new_store(&sample::survey(&state, answers), &state, &state.catalog().stores[0])
+        };
+        assert_eq!(refusal(NEW_STORE_BYTES), None);
+        let Refusal { code, message, .. } = refusal(NEW_STORE_BYTES - 1).expect("a byte is missing");
+        assert!(
+            code == Code::StorageFull && message.contains("49 MiB") && message.contains("n2"),
+            "{message}"
+        );
+    }
 
     /// Regression: right after a client had filled the stores, their old reports let a move pass that could not fit.
     #[test]

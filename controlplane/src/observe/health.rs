@@ -4,11 +4,13 @@
 
 use std::collections::BTreeSet;
 
+use xsan_protocol::error::Code;
 use xsan_protocol::health::{Check, fill_check, fill_percent};
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::map::{Access, Member};
+use xsan_protocol::objects::volume_label;
 use xsan_protocol::policy::Media;
-use xsan_protocol::proto::{self, TaskKind, TaskState};
+use xsan_protocol::proto::{self, StoreKind, TaskKind, TaskState};
 
 use super::survey::Survey;
 use super::{levels, tasks};
@@ -31,14 +33,11 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
     check_scrubs(survey, &mut found);
     check_writers(survey, &mut found);
     check_tasks(survey, &mut found);
-    for store in status.object_stores.iter().filter(|store| store.node.is_empty()) {
-        let message = format!("its {} buckets do not answer", store.bucket_count);
-        found.add(Check::ServiceAbsent, format!("object store {}", store.name), message);
-    }
     for node in &status.nodes {
         check_node(survey, node, &mut found);
         node.stores.iter().for_each(|store| check_store(node, store, &mut found));
     }
+    check_services(status, &mut found);
     found.0.sort_by_key(|(check, _)| *check);
     found.0.into_iter().map(|(_, finding)| finding).collect()
 }
@@ -48,12 +47,16 @@ struct Findings(Vec<(Check, proto::Finding)>);
 
 impl Findings {
     fn add(&mut self, check: Check, object: String, message: String) {
+        self.add_with_remedy(check, object, message, check.remedy());
+    }
+
+    fn add_with_remedy(&mut self, check: Check, object: String, message: String, remedy: &str) {
         let finding = proto::Finding {
             code: check.code().to_owned(),
             severity: check.severity().name().to_owned(),
             object,
             message,
-            remedy: check.remedy().to_owned(),
+            remedy: remedy.to_owned(),
         };
         self.0.push((check, finding));
     }
@@ -84,6 +87,21 @@ fn check_cluster(survey: &Survey, status: &proto::ClusterStatusReply, found: &mu
     }
     if releases.len() > 1 {
         found.add(Check::ReleasesMixed, cluster(), format!("releases {}", releases.join(", ")));
+    }
+}
+
+/// Reports the stores without a service, unless a node has already reported the reason.
+fn check_services(status: &proto::ClusterStatusReply, found: &mut Findings) {
+    let stores = status.object_stores.iter().chain(&status.file_systems);
+    for store in stores.filter(|store| store.node.is_empty()) {
+        let (check, object) = (Check::ServiceAbsent, store.describe());
+        let message = match store.kind() {
+            StoreKind::Objects => format!("its {} buckets do not answer", store.bucket_count),
+            StoreKind::Files => "its clients wait".to_owned(),
+        };
+        if !found.0.iter().any(|(known, finding)| *known == check && finding.object == object) {
+            found.add(check, object, message);
+        }
     }
 }
 
@@ -227,12 +245,12 @@ fn check_node(survey: &Survey, status: &proto::NodeStatus, found: &mut Findings)
     if status.leaving {
         let replicas = status.member_groups + status.learner_groups;
         let volumes = survey.state.map().volumes.values();
-        let attached: Vec<&str> = volumes
+        let attached: Vec<String> = volumes
             .filter(|volume| {
                 volume.attached_nodes.contains(&id)
                     || survey.state.valid_holds(volume.id).any(|hold| hold.node == id.0)
             })
-            .map(|volume| volume.name.as_str())
+            .map(|volume| volume_label(&volume.name))
             .collect();
         if replicas == 0 && !attached.is_empty() {
             found.add(Check::RemovalWaits, object(), format!("attached: {}", attached.join(", ")));
@@ -262,12 +280,14 @@ fn check_node(survey: &Survey, status: &proto::NodeStatus, found: &mut Findings)
     }
 }
 
-/// Reports the problems of the guests on a host whose node answers.
+/// Reports the problems of the guests and of xsan-meta on a host whose node answers.
 fn check_guests(survey: &Survey, node: NodeId, findings: &[proto::HostFinding], found: &mut Findings) {
     let host = survey.state.node_name(node);
     for finding in findings {
         if let Some(check) = Check::ALL.iter().find(|check| check.code() == finding.code) {
-            found.add(*check, finding.object.clone(), format!("at {host}: {}", finding.message));
+            let remedy = Code::from_message(finding.error).map_or(check.remedy(), Code::remedy);
+            let message = format!("at {host}: {}", finding.message);
+            found.add_with_remedy(*check, finding.object.clone(), message, remedy);
         }
     }
     for (volume, hold) in survey.state.holds_at(node).filter(|(_, hold)| hold.is_lost) {

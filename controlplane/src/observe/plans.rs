@@ -12,6 +12,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BlockIndex, BootId, GroupId, Incarnation, NodeId, PoolId, ShardIndex, StoreId};
 use xsan_protocol::map::{DataProcess, Node, Store};
+use xsan_protocol::objects::volume_label;
 use xsan_protocol::placement::{Candidate, Replica, place, place_what_fits};
 use xsan_protocol::proto;
 use xsan_protocol::units::BLOCK_SIZE;
@@ -363,7 +364,7 @@ pub fn volumes_of(survey: &Survey, groups: &[GroupId]) -> Vec<String> {
         let index = |block: u64| BlockIndex(u32::try_from(block).expect("the limit is below 2^32"));
         (0..blocks).any(|block| groups.contains(&pool.group_of(volume.lineage, index(block))))
     });
-    concerned.map(|volume| volume.name.clone()).collect()
+    concerned.map(|volume| volume_label(&volume.name)).collect()
 }
 
 /// Refuses to declare a node lost while it serves.

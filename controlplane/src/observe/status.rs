@@ -168,6 +168,14 @@ fn volume(state: &ClusterState, volume: &Volume, of_volume: VolumeState) -> prot
     }
 }
 
+/// Describes an object store or file system.
+pub fn object_store(state: &ClusterState, store: &proto::ObjectStore) -> proto::ObjectStoreStatus {
+    let moving_to = |id| moves::moving_to(state, state.map().volumes[&VolumeId(id)].lineage);
+    let mut moves = [store.data_volume, store.metadata_volume].into_iter().map(moving_to);
+    let moving_to = moves.find(|to| !to.is_empty()).unwrap_or_default();
+    proto::ObjectStoreStatus { moving_to, ..state.object_store_status(store) }
+}
+
 pub fn settings(state: &ClusterState) -> proto::ClusterSettings {
     let settings = state.settings();
     proto::ClusterSettings {
@@ -195,6 +203,8 @@ pub fn cluster(survey: &Survey) -> proto::ClusterStatusReply {
     };
     // A node that reports no used space is left out. Its capacity would make the cluster look emptier.
     let known = || statuses.iter().filter_map(|node| Some((node.capacity_bytes, node.used_bytes?)));
+    let stores = state.catalog().stores.iter().map(|store| object_store(state, store));
+    let (file_systems, object_stores) = stores.partition(|store| store.kind() == proto::StoreKind::Files);
     let mut status = proto::ClusterStatusReply {
         cluster_id: state.map().cluster_id.clone(),
         map_version: state.version().0,
@@ -210,7 +220,8 @@ pub fn cluster(survey: &Survey) -> proto::ClusterStatusReply {
         findings: Vec::new(),
         feature_level: state.feature_level().number(),
         feature_level_next: levels::next_level(survey).number(),
-        object_stores: state.catalog().stores.iter().map(|store| state.object_store_status(store)).collect(),
+        object_stores,
+        file_systems,
     };
     status.findings = health::findings(survey, &status);
     status

@@ -12,6 +12,7 @@ use xsan_control_core::state::{ClusterState, Departure};
 use xsan_control_core::timing::TASK_DOUBT_AFTER;
 use xsan_protocol::ids::{Lineage, VolumeId};
 use xsan_protocol::map::{Move, MoveStage};
+use xsan_protocol::objects::describe_volume;
 use xsan_protocol::proto::{Task, TaskKind, TaskState, TaskStatus, WorkProgress};
 
 use super::Context;
@@ -154,7 +155,7 @@ pub fn list(survey: &Survey) -> Vec<TaskStatus> {
             _ if one.is_returning() => TaskState::Reversing,
             _ => TaskState::Running,
         };
-        let (object, detail) = (format!("volume {}", volume.name), format!("to {}", moving_to(state, *from)));
+        let (object, detail) = (describe_volume(&volume.name), format!("to {}", moving_to(state, *from)));
         Some(own(
             TaskKind::Move,
             move_id(*from, one),

@@ -13,7 +13,6 @@ use xsan_control_core::timing::GATHER_WAIT;
 use xsan_nodekit::size::Size;
 use xsan_protocol::ids::{Lineage, NodeId};
 use xsan_protocol::map::Volume;
-use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto;
 
 use super::{Context, fan_out};
@@ -104,17 +103,14 @@ impl Usage {
         self.of(volume).map(|(_, freed)| freed)
     }
 
-    /// Names the volumes, snapshots and objects whose deletion frees the most. Empty: unknown.
+    /// Names the volumes, snapshots, objects and file systems whose deletion frees the most. Empty: unknown.
     pub fn largest(&self, state: &ClusterState) -> String {
         let freed = |volume: &Volume| self.freed_bytes(volume).unwrap_or_default();
-        let name = |volume: &Volume| match state
-            .catalog()
-            .stores
-            .iter()
-            .find(|store| store.data_volume == volume.id.0)
-        {
+        let name = |volume: &Volume| match state.store_of(volume.id) {
+            Some(store) if store.data_volume != volume.id.0 => None,
+            Some(store) if store.kind() == proto::StoreKind::Files => Some(store.describe()),
             Some(store) => Some(format!("the objects in store {}", store.name)),
-            None => (!is_internal(&volume.name)).then(|| volume.name.clone()),
+            None => Some(volume.name.clone()),
         };
         let mut volumes: Vec<&Volume> =
             state.map().volumes.values().filter(|volume| freed(volume) > 0).collect();

@@ -1,5 +1,6 @@
 //! All fuzz targets. Each decoder of XSAN has one.
 
+mod catalog;
 pub(crate) mod cluster;
 mod config;
 mod connection;

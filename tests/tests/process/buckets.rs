@@ -20,6 +20,8 @@ use xsan_tests::support::wait::{Look, until};
 mod repeats;
 #[path = "buckets/shell.rs"]
 mod shell;
+#[path = "buckets/stores.rs"]
+mod stores;
 #[path = "buckets/volumes.rs"]
 mod volumes;
 
@@ -114,6 +116,7 @@ fn commands_on_a_new_cluster() {
     cli(&cluster, &["object", "list", "nothing"])
         .refused_with(&[Code::BucketNotFound], &["nothing"])
         .unwrap();
+    stores::nothing_is_shown_before_the_first_store(&cluster);
     shell::the_lines_of_the_manual_work_on_a_new_cluster(&cluster);
     shell::a_failed_line_decides_the_exit_code(&cluster);
     shell::volumes_take_any_bytes_at_any_offset(&cluster);
@@ -124,6 +127,8 @@ fn commands_on_a_new_cluster() {
     a_listing_has_all_pages(&cluster);
     a_secret_is_shown_once(&cluster);
     block_on(objects_example::run(addresses(&cluster))).unwrap();
+    stores::file_systems_are_created_shown_and_deleted(&cluster);
+    stores::a_store_moves_to_another_policy(&cluster);
 }
 
 #[test]
@@ -136,6 +141,7 @@ fn conflicts_and_a_node_that_dies() {
     timestamp_keeps_the_newer_write(&cluster);
     shell::a_write_replaces_only_values_that_the_shell_has_seen(&cluster);
     block_on(conflict_example::run(addresses(&cluster))).unwrap();
+    stores::stats_and_why_know_buckets(&cluster);
     // This case injects a fault, so it is the last one.
     let all = addresses(&cluster);
     block_on(failover_example::run(all, "failover", || block_in_place(|| cluster.kill_node(0).unwrap())))

@@ -1,7 +1,7 @@
 //! `xsan-cli bucket`: its arguments, their execution and their text.
 
 use clap::{Subcommand, ValueEnum};
-use xsan_client::view::bucket::{BucketInfoView, BucketView};
+use xsan_client::view::bucket::{BucketInfoView, BucketView, PlanView};
 use xsan_client::view::json;
 use xsan_client::{ControlClient, ObjectClient};
 use xsan_nodekit::output::note;
@@ -10,8 +10,9 @@ use xsan_protocol::error::Retry;
 use xsan_protocol::proto::{self, BucketStatus, BucketUsage, CreateBucketRequest, ObjectStoreStatus};
 
 use super::NoQuestion;
+use super::store::{self, PolicyOptions};
 use crate::failure::{About, Failure};
-use crate::text::{Number, Text, count, facts, table, time};
+use crate::text::{Number, Text, facts, table, time};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum BucketCommand {
@@ -28,7 +29,7 @@ pub enum BucketCommand {
         #[arg(long, value_name = "NAME")]
         policy: Option<String>,
         /// Object store, which is created with its first bucket. Buckets in different stores scale side by side
-        /// [default: the name of the policy]
+        /// [default: the name of the policy, else default]
         #[arg(long, value_name = "NAME")]
         store: Option<String>,
     },
@@ -40,6 +41,19 @@ pub enum BucketCommand {
     Info {
         /// Name of the bucket
         name: String,
+    },
+    /// Give the object store of a bucket another policy
+    #[command(after_help = "Examples:\n  xsan-cli bucket set photos --policy gold --dry-run\n  \
+        xsan-cli bucket set photos --policy gold\n\n\
+        If the policy asks for other replicas or devices, the data moves there while clients use it.")]
+    Set {
+        /// Name of the bucket
+        name: String,
+        #[command(flatten)]
+        options: PolicyOptions,
+        /// Also give the policy to the other buckets of its store. Without this, a store that has any is refused
+        #[arg(long)]
+        related: bool,
     },
     /// Delete an empty bucket
     #[command(after_help = "Example:\n  xsan-cli bucket delete photos")]
@@ -102,6 +116,18 @@ pub async fn run(client: &ControlClient, command: BucketCommand, as_json: bool) 
             let status = client.get_bucket(&name).await.unwrap_or(status);
             Ok(if as_json { json(BucketInfoView::of(&status, usage.as_ref())) } else { info(&status, usage) })
         }
+        BucketCommand::Set { name, options, related } => {
+            let BucketStatus { bucket, store } = client.get_bucket(&name).await.about("bucket", &name)?;
+            let is_dry_run = options.dry_run;
+            let change =
+                store::set_policy(client, store.unwrap_or_default(), &name, options, related).await?;
+            let view = BucketView::of(&BucketStatus { bucket, store: Some(change.after.clone()) });
+            Ok(match (as_json, is_dry_run) {
+                (true, true) => json(PlanView::of(view, &change.moves)),
+                (true, false) => json(view),
+                (false, _) => change.text(),
+            })
+        }
         BucketCommand::Delete { name, .. } => {
             ObjectClient::new(client).bucket(&name).delete_bucket().await?;
             Ok(if as_json {
@@ -131,7 +157,7 @@ fn info(status: &BucketStatus, usage: Option<BucketUsage>) -> String {
         ("Bucket", bucket.name),
         ("Conflicts", bucket.conflicts.to_owned()),
         ("Store", format!("{} ({service})", bucket.store)),
-        ("Policy", format!("{} ({})", bucket.policy, count(bucket.replica_count, "replica"))),
+        ("Policy", status.store.as_ref().map(store::policy).unwrap_or_default()),
         ("Created", format!("{}{creator}", time(bucket.created_unix_ms))),
     ];
     if let Some(usage) = usage {

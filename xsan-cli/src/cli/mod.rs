@@ -13,6 +13,7 @@ mod bucket;
 mod cluster;
 mod diff;
 mod dry_run;
+mod fs;
 mod health;
 pub(crate) mod image;
 mod job;
@@ -29,6 +30,7 @@ mod shell;
 mod snapshot;
 mod stats;
 mod stdout;
+mod store;
 mod task;
 mod values;
 mod vm;
@@ -66,7 +68,7 @@ Words:
   scrub           a background check that compares the replicas of a group
   failure domain  nodes that may fail together, for example a rack";
 
-/// Manages an XSAN storage cluster: its nodes, volumes and objects. Any node of the cluster answers.
+/// Manages an XSAN storage cluster: its nodes, volumes, objects and file systems. Any node of the cluster answers.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "xsan-cli", version, after_help = EXAMPLES)]
 pub struct Args {
@@ -113,6 +115,11 @@ pub enum Command {
         #[command(subcommand)]
         command: key::KeyCommand,
     },
+    /// Create, show and delete file systems, which many hosts can mount
+    Fs {
+        #[command(subcommand)]
+        command: fs::FsCommand,
+    },
     /// Read and write objects and volumes with short commands, at a terminal or through a pipe
     #[command(after_help = shell::help())]
     Shell(shell::ShellOptions),
@@ -141,7 +148,7 @@ pub enum Command {
         #[command(subcommand)]
         command: vm::VmCommand,
     },
-    /// Show what clients do with each volume
+    /// Show what clients do with each volume, bucket and file system
     Stats {
         #[command(subcommand)]
         command: stats::StatsCommand,
@@ -189,6 +196,7 @@ async fn run(args: Args) -> Result<Shown, Failure> {
         Command::Bucket { command } => bucket::run(client, command, as_json).await?,
         Command::Object { command } => object::run(client, command, as_json).await?,
         Command::Key { command } => key::run(client, command, as_json).await?,
+        Command::Fs { command } => fs::run(client, command, as_json).await?,
         Command::Shell(options) => return shell::run(client, options, as_json).await,
         Command::Policy { command } => policy::run(client, command, as_json).await?,
         Command::Task { command } => task::run(client, command, as_json).await?,

@@ -1,29 +1,34 @@
-//! `xsan-cli stats`: what clients do with each volume.
+//! `xsan-cli stats`: what clients do with each volume, bucket and file system.
 
 use std::io;
 use std::time::Duration;
 
 use clap::Subcommand;
 use serde_json::json;
-use tokio::time::Instant;
-use xsan_client::ControlClient;
+use xsan_client::view::service::{CallView, ServiceView};
 use xsan_client::view::stats::{FlowView, StatsView, UseView, measure, silent};
 use xsan_client::view::{json, value};
+use xsan_client::{ControlClient, ObjectClient};
 use xsan_nodekit::size::Amount;
 
-use crate::failure::{About, Failure, print};
+use crate::failure::{Failure, print};
+use crate::measure::{KindOptions, Sample, Subject, silent_gateways_note};
 use crate::text::{Number, Text, join, latency, table};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum StatsCommand {
-    /// Show operations, data and latencies of each volume and node, measured for a second
+    /// Show operations, data and latencies of each volume, bucket and file system, measured for a second
     #[command(after_help = "Examples:\n  xsan-cli stats show\n  xsan-cli stats show vm-1 --watch\n\n\
         Latencies count since the node started or since the last reset, without the wait for the volume's limits.\n\
         LIMITED is the mean wait of an operation because of these limits, after the gateway has read it.\n\
-        A client with a deep queue waits longer, because its other requests are not read meanwhile.")]
+        A client with a deep queue waits longer, because its other requests are not read meanwhile.\n\n\
+        For buckets and services, MEAN is the time at the service during the measurement, without the transfer of data.\n\
+        BUSY is the share of the time in which the one thread of a service has worked.")]
     Show {
-        /// Show only this volume
-        volume: Option<String>,
+        /// Show only this volume, bucket or file system
+        name: Option<String>,
+        #[command(flatten)]
+        kind: KindOptions,
         /// Measure again and again, until the command is interrupted
         #[arg(long)]
         watch: bool,
@@ -38,8 +43,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs a command, and returns its output.
 pub async fn run(client: &ControlClient, command: StatsCommand, as_json: bool) -> Result<String, Failure> {
-    let (volume, watch) = match command {
-        StatsCommand::Show { volume, watch } => (volume, watch),
+    let (name, kind, watch) = match command {
+        StatsCommand::Show { name, kind, watch } => (name, kind, watch),
         StatsCommand::Reset => {
             let silent = silent(&client.reset_volume_stats().await?);
             let text = match silent.is_empty() {
@@ -51,26 +56,33 @@ pub async fn run(client: &ControlClient, command: StatsCommand, as_json: bool) -
             return Ok(if as_json { format!("{:#}", json!({ "silent_nodes": silent })) } else { text });
         }
     };
-    if let Some(name) = &volume {
-        client.get_volume(name).await.about("volume", name)?;
-    }
-    let mut before = (client.perf_stats(None).await?, Instant::now());
+    let subject = match &name {
+        Some(name) => Some(Subject::find(client, name, kind).await?),
+        None => None,
+    };
+    let is_volume = matches!(subject, Some(Subject::Volume(_)));
+    let objects = (!is_volume).then(|| ObjectClient::new(client));
+    let mut before = Sample::take(client, objects.as_ref()).await?;
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let after = (client.perf_stats(None).await?, Instant::now());
-        let seconds = (after.1 - before.1).as_secs_f64();
-        let mut rows = measure(&before.0, &after.0, seconds);
-        rows.retain(|row| volume.as_ref().is_none_or(|name| row.volume == *name));
-        let silent = silent(&after.0);
-        let view = StatsView { volumes: &rows, silent_nodes: &silent };
+        let after = Sample::take(client, objects.as_ref()).await?;
+        let (rows, services) = select(subject.as_ref(), &before, &after);
+        let (silent, silent_gateways) = (silent(&after.nodes), after.silent_gateways(&before));
+        let mut buckets: Vec<_> = services.iter().flat_map(|service| &service.buckets).collect();
+        buckets.sort_by_key(|bucket| &bucket.bucket);
+        let view = StatsView {
+            volumes: &rows,
+            silent_nodes: &silent,
+            buckets,
+            services: &services,
+            silent_gateways: &silent_gateways,
+        };
         let text = match (as_json, watch) {
             // A reader of a stream takes one line for each document.
             (true, true) => value(view).to_string(),
             (true, false) => json(view),
-            (false, _) if volume.is_some() && !rows.is_empty() => {
-                format!("{}\n{}", to_text(&rows, &silent), stages(&rows))
-            }
-            (false, _) => to_text(&rows, &silent),
+            (false, _) if is_volume && !rows.is_empty() => format!("{}\n{}", to_text(&view), stages(&rows)),
+            (false, _) => to_text(&view),
         };
         if !watch {
             return Ok(text);
@@ -82,7 +94,28 @@ pub async fn run(client: &ControlClient, command: StatsCommand, as_json: bool) -
     }
 }
 
-fn to_text(rows: &[UseView], silent: &[String]) -> String {
+/// Measures the volumes and services of the subject, or all. Those of a bucket are the ones of its store.
+fn select(subject: Option<&Subject>, before: &Sample, after: &Sample) -> (Vec<UseView>, Vec<ServiceView>) {
+    let mut rows = measure(&before.nodes, &after.nodes, after.seconds_since(before));
+    let services = match subject {
+        None => after.stores.iter().map(|store| after.service(before, store)).collect(),
+        Some(Subject::Volume(volume)) => {
+            rows.retain(|row| row.volume == volume.name);
+            Vec::new()
+        }
+        Some(Subject::Store { store, bucket }) => {
+            let entry = store.entry.clone().unwrap_or_default();
+            rows.retain(|row| [entry.metadata_name(), entry.data_name()].contains(&row.volume));
+            let mut service = after.service(before, store);
+            service.buckets.retain(|row| Some(&row.bucket) == bucket.as_ref());
+            vec![service]
+        }
+    };
+    (rows, services)
+}
+
+fn to_text(view: &StatsView) -> String {
+    let rows = view.volumes;
     let mut text = if rows.is_empty() {
         "no client has used a volume since the nodes started\n".to_owned()
     } else {
@@ -110,7 +143,7 @@ fn to_text(rows: &[UseView], silent: &[String]) -> String {
         table(
             &columns,
             rows.iter().map(|row| {
-                let names = [row.volume.clone(), row.node.clone()];
+                let names = [row.label.clone(), row.node.clone()];
                 let limited =
                     if row.limited_us_mean == 0.0 { "-".to_owned() } else { latency(row.limited_us_mean) };
                 names
@@ -122,8 +155,41 @@ fn to_text(rows: &[UseView], silent: &[String]) -> String {
             }),
         )
     };
-    if !silent.is_empty() {
-        text += &format!("\nno answer from {}\n", join(silent));
+    text += &stores(view);
+    if !view.silent_nodes.is_empty() {
+        text += &format!("\nno answer from {}\n", join(view.silent_nodes));
+    }
+    text + &silent_gateways_note(view.silent_gateways)
+}
+
+/// Returns the tables of buckets and of services, each behind an empty line, unless it has no rows.
+fn stores(view: &StatsView) -> String {
+    let calls = [Number("LOOKUPS/S"), Number("MEAN"), Number("CHANGES/S"), Number("MEAN")];
+    let cells = |flows: [Option<CallView>; 2]| {
+        let shown = |flow: Option<CallView>| match flow {
+            None => ["?".to_owned(), "?".to_owned()],
+            Some(flow) if flow.per_second == 0.0 => ["0".to_owned(), String::new()],
+            Some(flow) => [format!("{:.0}", flow.per_second), latency(flow.us_mean)],
+        };
+        flows.map(shown).concat()
+    };
+    let mut text = String::new();
+    if !view.buckets.is_empty() {
+        let rows = view.buckets.iter().map(|row| {
+            [vec![row.bucket.clone(), row.store.clone()], cells([row.lookups, row.changes].map(Some))]
+                .concat()
+        });
+        text += &format!("\n{}", table(&[&[Text("BUCKET"), Text("STORE")][..], &calls].concat(), rows));
+    }
+    if !view.services.is_empty() {
+        let rows = view.services.iter().map(|row| {
+            let busy =
+                row.busy_share.map_or_else(|| "?".to_owned(), |share| format!("{:.0} %", share * 100.0));
+            let names = vec![row.label.clone(), row.node.clone().unwrap_or_default(), busy];
+            [names, cells([row.lookups, row.changes])].concat()
+        });
+        let columns = [&[Text("SERVICE"), Text("NODE"), Number("BUSY")][..], &calls].concat();
+        text += &format!("\n{}", table(&columns, rows));
     }
     text
 }
@@ -177,7 +243,10 @@ mod tests {
         assert_eq!(rows.len(), 1);
         assert_eq!((rows[0].reads.per_second, rows[0].writes.per_second), (1000.0, 250.0));
         assert_eq!((rows[0].writes.bytes_per_second, rows[0].limited_us_mean), (2_048_000.0, 2000.0));
-        let text = to_text(&rows, &silent(&after));
+        let silent_nodes = &silent(&after);
+        let view =
+            StatsView { volumes: &rows, silent_nodes, buckets: vec![], services: &[], silent_gateways: &[] };
+        let text = to_text(&view);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(
             lines,
@@ -188,9 +257,38 @@ mod tests {
                 "no answer from node-002",
             ]
         );
-        let value = value(StatsView { volumes: &rows, silent_nodes: &silent(&after) });
+        let value = value(view);
         assert_eq!(value["volumes"][0]["reads"]["per_second"], 1000.0);
         assert_eq!(value["silent_nodes"][0], "node-002");
+    }
+
+    #[test]
+    fn a_bucket_is_shown_with_the_volumes_and_the_service_of_its_store() {
+        let (before, mut after) = crate::sample::measurement(500_000);
+        after.nodes[0].volumes.extend(node("", 1, 1, 0).volumes);
+        let subject = Subject::Store { store: after.stores[0].clone().into(), bucket: Some("photos".into()) };
+        let (rows, services) = select(Some(&subject), &before, &after);
+        let (buckets, silent_gateways) =
+            (services[0].buckets.iter().collect(), &after.silent_gateways(&before));
+        let view =
+            StatsView { volumes: &rows, silent_nodes: &[], buckets, services: &services, silent_gateways };
+        let text = to_text(&view);
+        let lines: Vec<&str> = text.lines().collect();
+        assert!(lines[1].starts_with("object store default (data)  node-001"), "{text}");
+        assert_eq!(
+            lines[2..],
+            [
+                "",
+                "BUCKET  STORE    LOOKUPS/S   MEAN  CHANGES/S  MEAN",
+                "photos  default        100  50 µs          0     -",
+                "",
+                "SERVICE               NODE      BUSY  LOOKUPS/S   MEAN  CHANGES/S  MEAN",
+                "object store default  node-001  50 %        200  50 µs          0     -",
+                "",
+                "no answer from xsan-meta on node-002",
+            ]
+        );
+        assert_eq!(select(None, &before, &after).0.len(), 2);
     }
 
     #[test]

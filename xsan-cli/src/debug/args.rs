@@ -6,6 +6,7 @@ use clap::{Parser, Subcommand};
 use xsan_protocol::units::BLOCK_SIZE;
 
 use crate::connection::Connection;
+use crate::measure::KindOptions;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -69,13 +70,16 @@ pub enum Command {
         #[arg(long)]
         node: Option<String>,
     },
-    /// Show where the operations of a volume spend their time, and what to do about it
-    #[command(after_help = "Examples:\n  xsan-debug why vm-1\n  xsan-debug why vm-1 --seconds 10\n\n\
-        It measures for some seconds, while clients use the volume.")]
+    /// Show where the operations of a volume, bucket or file system spend their time, and what to do about it
+    #[command(
+        after_help = "Examples:\n  xsan-debug why vm-1\n  xsan-debug why photos --bucket --seconds 10\n\n\
+        It measures for some seconds, while clients use it."
+    )]
     Why {
-        /// Name of the volume
-        #[arg(value_name = "VOLUME")]
+        /// Name of the volume, bucket or file system
         name: String,
+        #[command(flatten)]
+        kind: KindOptions,
         /// Duration of the measurement
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=3600))]
         seconds: u64,

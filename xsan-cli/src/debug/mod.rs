@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use serde_json::Value;
+use xsan_client::ObjectClient;
 use xsan_nodekit::exit;
 use xsan_protocol::feature::FeatureLevel;
 
@@ -20,6 +21,7 @@ use args::Command;
 
 use crate::connection::{completion, parse};
 use crate::failure::{About, Failure, Shown, block_on, finish};
+use crate::measure::{Sample, Subject};
 
 /// Runs the command of this process's command line.
 pub fn main() -> ExitCode {
@@ -69,17 +71,26 @@ async fn run(args: Args) -> Result<Shown, Failure> {
             let text = pick(&|| json::perf(&nodes), &|| show::perf(&nodes));
             return Ok(answered(text, node.is_none() || nodes.iter().any(|node| node.reachable)));
         }
-        Command::Why { name, seconds } => {
+        Command::Why { name, kind, seconds } => {
             let level = FeatureLevel::from_message(client.get_map().await?.feature_level);
             if level < FeatureLevel::POLICIES {
                 return Err(Failure::NotUpgraded { what: "xsan-debug why" });
             }
-            let volume = client.get_volume(&name).await.about("volume", &name)?;
-            let volume = volume.volume.unwrap_or_default();
-            let before = client.perf_stats(None).await?;
+            let subject = Subject::find(&client, &name, kind).await?;
+            let objects = matches!(subject, Subject::Store { .. }).then(|| ObjectClient::new(&client));
+            let before = Sample::take(&client, objects.as_ref()).await?;
             tokio::time::sleep(Duration::from_secs(seconds)).await;
-            let answer = why::explain(&volume, &before, &client.perf_stats(None).await?, seconds);
-            pick(&|| answer.json(), &|| answer.text())
+            let after = Sample::take(&client, objects.as_ref()).await?;
+            match subject {
+                Subject::Volume(volume) => {
+                    let answer = why::explain(&volume, &before.nodes, &after.nodes, seconds as f64);
+                    pick(&|| answer.json(), &|| answer.text())
+                }
+                Subject::Store { store, bucket } => {
+                    let answer = why::store::explain(&store, bucket, &before, &after);
+                    pick(&|| answer.json(), &|| answer.text())
+                }
+            }
         }
         Command::Completion { .. } => unreachable!("`main` handles completion"),
     };

@@ -7,9 +7,12 @@
 //! the mean time of a device operation, the mean wait for a core, and the rest.
 //! If the device is far slower than those of other nodes, the rest goes to it too: requests wait behind slow ones.
 
+pub mod store;
+
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
+use xsan_protocol::objects::{describe_volume, is_internal, volume_label};
 use xsan_protocol::proto::volume_time::Leg;
 use xsan_protocol::proto::{NodePerf, Volume, VolumePerf};
 
@@ -128,7 +131,7 @@ fn machine(before: &NodePerf, now: &NodePerf) -> Machine {
 }
 
 /// Compares the answers from before and after a measurement.
-pub fn explain(volume: &Volume, before: &[NodePerf], after: &[NodePerf], seconds: u64) -> Answer {
+pub fn explain(volume: &Volume, before: &[NodePerf], after: &[NodePerf], seconds: f64) -> Answer {
     let earlier = |node: &NodePerf| before.iter().find(|old| old.node == node.node && old.reachable);
     let of_volume = |perf: &NodePerf| -> Option<VolumePerf> {
         perf.volumes.iter().find(|perf| perf.volume == volume.id).cloned()
@@ -198,7 +201,7 @@ pub fn explain(volume: &Volume, before: &[NodePerf], after: &[NodePerf], seconds
     costs.sort_by(|a, b| b.us.total_cmp(&a.us));
     Answer {
         volume: volume.name.clone(),
-        operations_per_second: operations / seconds as f64,
+        operations_per_second: operations / seconds,
         us,
         costs,
         silent: after.iter().filter(|node| !node.reachable).map(|node| node.name.clone()).collect(),
@@ -206,9 +209,31 @@ pub fn explain(volume: &Volume, before: &[NodePerf], after: &[NodePerf], seconds
 }
 
 impl Answer {
+    fn remedy(&self, cost: &Cost) -> &'static str {
+        match cost.reason {
+            Reason::Limit if is_internal(&self.volume) => {
+                "raise the limits of its policy with xsan-cli policy set"
+            }
+            reason => reason.remedy(),
+        }
+    }
+
     pub fn text(&self) -> String {
-        let mut text = if self.operations_per_second == 0.0 {
-            format!("no client used volume {} during the measurement\n", self.volume)
+        self.costs_text() + &self.silent_text()
+    }
+
+    fn silent_text(&self) -> String {
+        if self.silent.is_empty() {
+            String::new()
+        } else {
+            format!("\nno answer from {}\n", self.silent.join(", "))
+        }
+    }
+
+    fn costs_text(&self) -> String {
+        let volume = describe_volume(&self.volume);
+        if self.operations_per_second == 0.0 {
+            format!("no client used {volume} during the measurement\n")
         } else {
             let (rate, us) = (self.operations_per_second, latency(self.us));
             let rows = self.costs.iter().map(|cost| {
@@ -217,17 +242,12 @@ impl Answer {
                 vec![latency(cost.us), share, node, cost.reason.what().to_owned()]
             });
             let columns = [Number("TIME"), Number("SHARE"), Text("NODE"), Text("REASON")];
-            let remedy = self.costs.first().map_or("", |cost| cost.reason.remedy());
+            let remedy = self.costs.first().map_or("", |cost| self.remedy(cost));
             format!(
-                "volume {}: {rate:.0} reads and writes per second, {us} each\n\n{}\nwhat to do about the first: {remedy}\n",
-                self.volume,
+                "{volume}: {rate:.0} reads and writes per second, {us} each\n\n{}\nwhat to do about the first: {remedy}\n",
                 table(&columns, rows)
             )
-        };
-        if !self.silent.is_empty() {
-            text += &format!("\nno answer from {}\n", self.silent.join(", "));
         }
-        text
     }
 
     pub fn json(&self) -> Value {
@@ -236,11 +256,11 @@ impl Answer {
                 "reason": cost.reason.name(),
                 "node": (!cost.node.is_empty()).then_some(&cost.node),
                 "us": cost.us,
-                "remedy": cost.reason.remedy(),
+                "remedy": self.remedy(cost),
             })
         };
         json!({
-            "volume": self.volume,
+            "volume": volume_label(&self.volume),
             "operations_per_second": self.operations_per_second,
             "us_mean": self.us,
             "reasons": self.costs.iter().map(cost).collect::<Value>(),
@@ -295,13 +315,13 @@ mod tests {
             // The means since the start differ from those of the measurement.
             let mut after = perf(200, 1000, device_us, core_us, resync);
             after[0].volumes[0].times[1].us = 100 * 500 + 100 * 1000;
-            let answer = explain(&volume, &before, &after, 2);
+            let answer = explain(&volume, &before, &after, 2.0);
             assert_eq!(answer.operations_per_second, 50.0);
             let first = &answer.costs[0];
             assert_eq!((first.reason, first.node.as_str()), (expected, "node-002"), "{answer:?}");
             assert!(answer.text().contains(expected.remedy()));
         }
-        let idle = explain(&volume, &perf(5, 1, 1.0, 1, 0), &perf(5, 1, 1.0, 1, 0), 1);
+        let idle = explain(&volume, &perf(5, 1, 1.0, 1, 0), &perf(5, 1, 1.0, 1, 0), 1.0);
         assert_eq!(idle.text(), "no client used volume vm-1 during the measurement\n");
     }
 }

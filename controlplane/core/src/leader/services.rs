@@ -1,4 +1,4 @@
-//! Appoints the service of each object store, and removes stores without buckets.
+//! Appoints the service of each object store and file system, and removes object stores without buckets.
 //!
 //! A wrong guess that a service has failed costs only a takeover: the next appointment fences it.
 
@@ -63,10 +63,7 @@ impl Services {
 
     fn remove_unused(&mut self, now: BootTime, state: &ClusterState) -> Option<Command> {
         let catalog = state.catalog();
-        let unused = catalog
-            .stores
-            .iter()
-            .filter(|store| catalog.buckets.iter().all(|bucket| bucket.store != store.id));
+        let unused = catalog.stores.iter().filter(|store| catalog.is_unused(store));
         self.unused =
             unused.map(|store| (store.id, self.unused.get(&store.id).copied().unwrap_or(now))).collect();
         let (store, _) =

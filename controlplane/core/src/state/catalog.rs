@@ -1,26 +1,25 @@
-//! The catalog: object stores with their volumes and services, buckets, and access keys.
+//! The catalog: buckets, access keys, and the services of stores. `stores` creates and changes the stores.
 //!
 //! Invariants
-//! - Each bucket has a store, and each store has its two volumes. No operator's command changes or deletes these.
+//! - Each bucket has a store, which is no file system.
 //! - Only the appointed node opens a metadata volume, and only with the owner of its appointment.
 //! - A new appointment fences the metadata volume. Its service opens it when every data process knows that.
 
 use std::sync::Arc;
 
 use xsan_protocol::ids::{NodeId, VolumeId};
-use xsan_protocol::limits::{
-    ACCESS_KEYS_MAX, BUCKET_NAME_BYTES, BUCKETS_MAX, GROUPS_PER_POOL, KEY_PATTERNS_MAX, OBJECT_STORES_MAX,
-    VOLUME_BYTES_MAX,
-};
-use xsan_protocol::map::{Access, Durability, Volume};
+use xsan_protocol::limits::{ACCESS_KEYS_MAX, BUCKET_NAME_BYTES, BUCKETS_MAX, KEY_PATTERNS_MAX};
+use xsan_protocol::map::Volume;
 use xsan_protocol::objects::{GATEWAY_OWNER, bucket_name_problem, is_internal};
 use xsan_protocol::proto::{
     self, AccessKey, Bucket, Catalog, FenceGatewayRequest, MetaProcess, ObjectStore, RemoveBucketRequest,
+    StoreKind,
 };
 
-use super::command::{AddBucket, Appoint, CommandError, NewVolume, RemoveKey, RemoveObjectStore, Reply};
+use super::command::{AddBucket, Appoint, CommandError, RemoveKey, Reply};
 use super::error::StateError;
 use super::policy::DEFAULT;
+use super::stores::NewStore;
 use super::{ClusterState, Touched, check_name};
 
 impl ClusterState {
@@ -29,25 +28,12 @@ impl ClusterState {
         &self.catalog
     }
 
-    fn change_catalog(&mut self, touched: &mut Touched) -> &mut Catalog {
+    pub(super) fn change_catalog(&mut self, touched: &mut Touched) -> &mut Catalog {
         touched.catalog = true;
         let version = self.next_version().0;
         let catalog = Arc::make_mut(&mut self.catalog);
         catalog.version = version;
         catalog
-    }
-
-    /// Describes an object store for the API.
-    pub fn object_store_status(&self, store: &ObjectStore) -> proto::ObjectStoreStatus {
-        let data = &self.map.volumes[&VolumeId(store.data_volume)];
-        proto::ObjectStoreStatus {
-            name: store.name.clone(),
-            policy: data.policy.clone(),
-            replica_count: self.map.pools[&data.pool].replica_count.into(),
-            node: if store.node == 0 { String::new() } else { self.node_name(NodeId(store.node)) },
-            bucket_count: self.catalog.buckets.iter().filter(|bucket| bucket.store == store.id).count()
-                as u32,
-        }
     }
 
     /// Refuses an open of an object store's volume, unless the present service or a gateway asks for it.
@@ -104,44 +90,18 @@ impl ClusterState {
         let policy = if new.policy.is_empty() { DEFAULT } else { &new.policy };
         let name = if new.store.is_empty() { policy } else { &new.store };
         self.policy(policy).ok_or_else(|| StateError::PolicyNotFound { name: policy.to_owned() })?;
-        check_name("object store", name)?;
-        let invalid =
-            |problem| StateError::CatalogInvalid { what: "object store", name: name.to_owned(), problem };
-        if let Some(store) = self.catalog.stores.iter().find(|store| store.name == name) {
-            let present = self.object_store_status(store).policy;
-            if present != policy && (new.store.is_empty() || !new.policy.is_empty()) {
-                return Err(invalid(format!(
-                    "it has policy {present}; for {policy}, name another store with --store"
-                )));
-            }
-            return Ok(store.id);
-        } else if name.len() > *BUCKET_NAME_BYTES.end() {
-            return Err(invalid(
-                "its name has more than 63 characters; choose another with --store".to_owned(),
-            ));
-        } else if self.catalog.stores.len() >= OBJECT_STORES_MAX {
-            return Err(StateError::CatalogFull { what: "object stores", max: OBJECT_STORES_MAX });
-        }
-        let id = self.next_version().0;
-        let mut store = ObjectStore { id, name: name.to_owned(), appointment: id, ..ObjectStore::default() };
-        let volume = |name, access| NewVolume {
-            name,
-            size_bytes: VOLUME_BYTES_MAX,
-            replica_count: 0,
-            default_replica_count: u8::try_from(add.default_replica_count).unwrap_or(u8::MAX),
-            policy: policy.to_owned(),
-            durability: Durability::default(),
-            durability_is_given: false,
-            access,
-            created_unix_ms: add.created_unix_ms,
-            request: add.request,
-            group_count: GROUPS_PER_POOL,
+        let Some(store) = self.catalog.store_named(StoreKind::Objects, name) else {
+            let &AddBucket { created_unix_ms, request, default_replica_count, .. } = add;
+            let kind = StoreKind::Objects;
+            let new = NewStore { kind, name, policy, created_unix_ms, request, default_replica_count };
+            return self.add_store(&new, touched);
         };
-        store.metadata_volume =
-            self.add_volume(&volume(store.metadata_name(), Access::Exclusive), touched)?.id.0;
-        store.data_volume = self.add_volume(&volume(store.data_name(), Access::Shared), touched)?.id.0;
-        self.change_catalog(touched).stores.push(store);
-        Ok(id)
+        let present = self.object_store_status(store).policy;
+        if !new.policy.is_empty() && present != policy {
+            let problem = format!("it has policy {present}; for {policy}, name another store with --store");
+            return Err(StateError::CatalogInvalid { what: "object store", name: name.to_owned(), problem });
+        }
+        Ok(store.id)
     }
 
     /// Only a gateway asks for this, after the bucket's service has found it empty and closed it.
@@ -152,21 +112,6 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         if let Some(index) = self.catalog.buckets.iter().position(|bucket| bucket.id == remove.bucket) {
             self.change_catalog(touched).buckets.remove(index);
-        }
-        Ok(Reply::Done)
-    }
-
-    pub(super) fn remove_object_store(
-        &mut self,
-        remove: &RemoveObjectStore,
-        touched: &mut Touched,
-    ) -> Result<Reply, StateError> {
-        let is_used = self.catalog.buckets.iter().any(|bucket| bucket.store == remove.store);
-        let index = self.catalog.stores.iter().position(|store| store.id == remove.store);
-        if let Some(index) = index.filter(|_| !is_used) {
-            let store = self.change_catalog(touched).stores.remove(index);
-            self.remove_volume(VolumeId(store.metadata_volume), touched);
-            self.remove_volume(VolumeId(store.data_volume), touched);
         }
         Ok(Reply::Done)
     }

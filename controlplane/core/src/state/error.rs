@@ -11,6 +11,7 @@ use xsan_protocol::limits::{
     CLAIMS_MAX, HOLDS_MAX, LAYERS_MAX, NAME_BYTES_MAX, NODES_MAX, POLICIES_MAX, POOLS_MAX, REPLICAS_MAX,
     SNAPSHOT_NAME_BYTES_MAX, TASKS_MAX, VOLUME_BYTES_MAX,
 };
+use xsan_protocol::objects::describe_volume;
 use xsan_protocol::placement::PlacementError;
 use xsan_protocol::proto;
 use xsan_protocol::units::SECTOR_SIZE;
@@ -100,8 +101,9 @@ pub enum StateError {
     #[error("the minimum of {object} is {min} operations a second, and its maximum {max}")]
     MinimumAboveMaximum { object: String, min: u64, max: u64 },
     #[error(
-        "with volume {name}, the minimums of all replicas add up to {promised} operations a second; \
-        the devices can promise {possible}"
+        "with {}, the minimums of all replicas add up to {promised} operations a second; \
+        the devices can promise {possible}",
+        describe_volume(name)
     )]
     MinimumsTooHigh { name: String, promised: u64, possible: u64 },
     #[error(
@@ -129,7 +131,8 @@ pub enum StateError {
     )]
     TooManyPools,
     #[error(
-        "volume {name} is still moving to other devices; wait for the end, or reverse the move with xsan-cli task cancel"
+        "{} is still moving to other devices; wait for the end, or reverse the move with xsan-cli task cancel",
+        describe_volume(name)
     )]
     VolumeMoving { name: String },
     #[error("volume {name} shares data with {}, so all of them have to move", others.join(", "))]
@@ -210,6 +213,14 @@ pub enum StateError {
     CatalogExists { what: &'static str, name: String },
     #[error("the cluster has {max} {what}, which is the limit")]
     CatalogFull { what: &'static str, max: usize },
+    #[error("policy {name} is used by {store}; {remedy}")]
+    PolicyOfStore { name: String, store: String, remedy: String },
+    #[error(
+        "object store {name} has {buckets} buckets, which all have its policy; add --related to change all"
+    )]
+    StoreShared { name: String, buckets: usize },
+    #[error("the object store or file system was removed meanwhile")]
+    StoreRemoved { id: u64 },
     #[error("the command is invalid: {0}; check that all nodes run a supported release")]
     CommandInvalid(#[from] CommandError),
 }
@@ -270,12 +281,12 @@ impl StateError {
             Self::HasSnapshots { .. } => Code::HasSnapshots,
             Self::HasClones { .. } => Code::HasClones,
             Self::SnapshotReadOnly { .. } => Code::SnapshotReadOnly,
-            Self::PolicyNotFound { .. } => Code::NotFound,
-            Self::PolicyInUse { .. } => Code::PolicyInUse,
+            Self::PolicyNotFound { .. } | Self::StoreRemoved { .. } => Code::NotFound,
+            Self::PolicyInUse { .. } | Self::PolicyOfStore { .. } => Code::PolicyInUse,
             Self::MinimumAboveMaximum { .. } => Code::InvalidArgument,
             Self::MinimumsTooHigh { .. } => Code::MinimumTooHigh,
             Self::VolumeMoving { .. } => Code::VolumeMoving,
-            Self::DataShared { .. } => Code::DataShared,
+            Self::DataShared { .. } | Self::StoreShared { .. } => Code::DataShared,
             Self::VolumeExists { .. } => Code::VolumeExists,
             Self::VolumeNotFound { .. } | Self::VolumeIdNotFound { .. } => Code::VolumeNotFound,
             Self::VolumeAttached { .. }
@@ -330,7 +341,6 @@ impl StateError {
             | Self::HasSnapshots { name, .. }
             | Self::NotASnapshot { name }
             | Self::VolumeTwice { name }
-            | Self::MinimumsTooHigh { name, .. }
             | Self::SizeInvalid { name, .. }
             | Self::TooManyLocks { name }
             | Self::LockInvalid { name }
@@ -340,13 +350,18 @@ impl StateError {
             | Self::HasClones { name, .. }
             | Self::SnapshotReadOnly { name } => format!("snapshot {name}"),
             Self::MinimumAboveMaximum { object, .. } => object.clone(),
-            Self::VolumeMoving { name } | Self::DataShared { name, .. } => format!("volume {name}"),
+            Self::VolumeMoving { name }
+            | Self::DataShared { name, .. }
+            | Self::MinimumsTooHigh { name, .. } => describe_volume(name),
             Self::FieldAlone { object, .. } | Self::FieldInvalid { object, .. } => object.clone(),
             Self::PolicyExists { name }
             | Self::PolicyNotFound { name }
             | Self::PolicyBuiltIn { name }
             | Self::PolicyField { name, .. }
+            | Self::PolicyOfStore { name, .. }
             | Self::PolicyInUse { name, .. } => format!("policy {name}"),
+            Self::StoreShared { name, .. } => format!("object store {name}"),
+            Self::StoreRemoved { id } => format!("object store {id}"),
             Self::TaskRunning { name, .. }
             | Self::VolumeIncomplete { name, .. }
             | Self::VolumeErasing { name } => format!("volume {name}"),

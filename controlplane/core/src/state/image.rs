@@ -167,8 +167,15 @@ impl ClusterState {
         Ok(state)
     }
 
-    /// Checks that the loaded records form a valid map.
+    /// Checks that the loaded records form a valid map and catalog.
     fn check(&self) -> Result<(), ImageError> {
+        let mut volumes =
+            self.catalog.stores.iter().flat_map(|store| [store.metadata_volume, store.data_volume]);
+        let is_complete = volumes.all(|id| self.map.volumes.get(&VolumeId(id)).is_some());
+        // A catalog without a version would not be saved.
+        if !is_complete || !self.has_catalog() && *self.catalog != proto::Catalog::default() {
+            return Err(ImageError::Field { field: "catalog" });
+        }
         let map = xsan_protocol::map::ClusterMap::try_from(proto::ClusterMap::from(&self.map))?;
         let is_named =
             |volume: &Volume| map.volume_named(&volume.name).is_some_and(|named| named.id == volume.id);

@@ -30,6 +30,7 @@ mod pools;
 pub mod scrub;
 mod settings;
 pub mod snapshots;
+mod stores;
 pub mod tasks;
 mod volume;
 

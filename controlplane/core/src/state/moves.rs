@@ -62,6 +62,20 @@ impl ClusterState {
         Ok(())
     }
 
+    /// Lets a volume move to the pool in which `other` is, or will be after its move.
+    pub(super) fn move_beside(
+        &mut self,
+        id: VolumeId,
+        other: VolumeId,
+        touched: &mut Touched,
+    ) -> Result<(), StateError> {
+        let (volume, pool) = (self.map.volumes[&id].clone(), self.destination(&self.map.volumes[&other]));
+        if self.destination(&volume) == pool {
+            return Ok(());
+        }
+        self.move_to(&volume, &self.map.pools[&pool].clone(), false, touched)
+    }
+
     /// Changes the destination of a move to its other end.
     fn reverse(&mut self, from: Lineage, one: Move, touched: &mut Touched) {
         touched.lineages.insert(from);
@@ -78,6 +92,8 @@ impl ClusterState {
     }
 
     /// Lets the data of a moving lineage go back, and gives its volumes their earlier values.
+    ///
+    /// The other volume of the same store goes back too, even if its own move has ended.
     pub(super) fn cancel_move(
         &mut self,
         cancel: &CancelMove,
@@ -91,7 +107,13 @@ impl ClusterState {
             let earlier = |volume: &Volume| (volume.id, self.earlier.get(&volume.id).cloned());
             let volumes: Vec<_> = self.volumes_of(from).map(earlier).collect();
             self.reverse(from, one, touched);
-            volumes.into_iter().for_each(|(id, earlier)| self.restore(id, earlier, touched));
+            for (id, earlier) in volumes {
+                if let Some(partner) = self.partner_of(id) {
+                    self.move_beside(partner, id, touched)?;
+                    self.restore(partner, earlier.clone(), touched);
+                }
+                self.restore(id, earlier, touched);
+            }
         }
         Ok(Reply::TaskEnded(TaskOutcome::Reversing))
     }

@@ -13,6 +13,7 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::limits::{POLICIES_MAX, REPLICAS_MAX};
 use xsan_protocol::map::{Durability, Limits, Pool, Volume, min_replicas};
+use xsan_protocol::objects::is_internal;
 use xsan_protocol::policy::{Media, Policy, Spread};
 use xsan_protocol::proto::{LimitsChange, PolicyChange};
 
@@ -183,9 +184,12 @@ impl ClusterState {
         }
         let known = self.policies.iter().find(|(_, policy)| policy.name == name).map(|(id, _)| *id);
         let id = known.ok_or_else(|| StateError::PolicyNotFound { name: name.to_owned() })?;
-        let volumes: Vec<String> = self.followers(name).map(|volume| volume.name.clone()).collect();
+        let shown = self.followers(name).filter(|volume| !is_internal(&volume.name));
+        let volumes: Vec<String> = shown.map(|volume| volume.name.clone()).collect();
         if !volumes.is_empty() {
             return Err(StateError::PolicyInUse { name: name.to_owned(), volumes });
+        } else if let Some(store) = self.followers(name).find_map(|volume| self.store_of(volume.id)) {
+            return Err(self.policy_used_by(store));
         }
         self.policies.remove(&id);
         touched.policies.insert(id);
@@ -233,7 +237,7 @@ impl ClusterState {
     }
 
     /// Gives a volume the values of a policy that do not concern its place.
-    fn follow(&mut self, id: VolumeId, policy: &Policy, touched: &mut Touched) {
+    pub(super) fn follow(&mut self, id: VolumeId, policy: &Policy, touched: &mut Touched) {
         let volume = self.map.volumes.get_mut(&id).expect("the caller has found it");
         let before = (volume.clone(), self.volumes.get(&id).copied());
         volume.policy.clone_from(&policy.name);

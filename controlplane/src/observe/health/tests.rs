@@ -314,11 +314,7 @@ fn problems_of_guests_are_reported_for_their_host() {
         let mut answers = answers(3, &[]);
         let reported = &mut answers.get_mut(&NodeId(2)).expect("the node answers").status.findings;
         for code in [code, "OF_A_LATER_RELEASE"] {
-            reported.push(proto::HostFinding {
-                code: code.into(),
-                object: "x".into(),
-                message: String::new(),
-            });
+            reported.push(proto::HostFinding { code: code.into(), object: "x".into(), ..Default::default() });
         }
         assert_eq!(found(&state(3, 3), answers), pairs(&[(code, "x")]));
     }
@@ -364,14 +360,27 @@ fn work_that_stands_still_is_reported() {
 fn a_store_without_a_service_and_a_node_without_a_gateway_are_reported() {
     let (mut state, mut answers) = (state(3, 3), answers(3, &[]));
     state.apply(&sample::add_bucket("photos", "", ""));
-    let finding = proto::HostFinding {
-        code: "GATEWAY_DOWN".into(),
-        object: "xsan-meta".into(),
-        message: String::new(),
-    };
+    let finding =
+        proto::HostFinding { code: "GATEWAY_DOWN".into(), object: "xsan-meta".into(), ..Default::default() };
     answers.get_mut(&NodeId(2)).expect("it answers").status.findings.push(finding);
     let expected = [("SERVICE_ABSENT", "object store default"), ("GATEWAY_DOWN", "xsan-meta")];
     assert_eq!(found(&state, answers), pairs(&expected));
+}
+
+#[test]
+fn the_reason_for_an_absent_service_decides_the_remedy() {
+    let (mut state, mut answers) = (state(3, 3), answers(3, &[]));
+    state.apply(&sample::add_file_system("home", ""));
+    let (code, object) = ("SERVICE_ABSENT", "file system home");
+    assert_eq!(found(&state, answers.clone()), pairs(&[(code, object)]));
+    let finding =
+        proto::HostFinding { code: code.into(), object: object.into(), message: "full".into(), error: 202 };
+    answers.get_mut(&NodeId(2)).expect("it answers").status.findings.push(finding);
+    let status = status::cluster(&survey(&state, answers));
+    let found: Vec<_> =
+        status.findings.iter().map(|one| (one.message.as_str(), one.remedy.as_str())).collect();
+    assert_eq!(found, [("at n2: full", Code::StorageFull.remedy())]);
+    assert_eq!((status.object_stores.len(), status.file_systems.len(), status.volume_count), (0, 1, 1));
 }
 
 /// A finding that no test provokes might never be reported.

@@ -29,6 +29,7 @@ use xsan_protocol::map::{ClusterMap, DamagedStore, DataProcess, Durability, Grou
 use xsan_protocol::proto;
 use xsan_protocol::proto::LockAction;
 
+use super::catalog;
 use crate::measure::Bound;
 use crate::target::{Form, Target, Verdict, no_checksum};
 
@@ -150,7 +151,7 @@ fn damaged_stores() -> Vec<DamagedStore> {
     vec![DamagedStore { store: StoreId(300), intact_groups: vec![GroupId::new(PoolId(1), 2)] }]
 }
 
-/// A state with three nodes and two volumes in pools of four groups. One volume is attached.
+/// A state with three nodes, two volumes in pools of four groups, and a catalog. One volume is attached.
 pub fn state() -> ClusterState {
     let mut state = ClusterState::default();
     for node in 1..=3 {
@@ -174,6 +175,7 @@ pub fn state() -> ClusterState {
     }));
     state.apply(&Command::SetPoolServer(SetPoolServer { node: 1, server: 5, replaces: 0 }));
     state.apply(&lock(LockAction::Shared));
+    catalog::fill(&mut state);
     state
 }
 
@@ -193,7 +195,7 @@ pub fn commands() -> Vec<Command> {
         let primary = members.first().map(|member| member.node);
         GroupChange { group: group.id, expected: group.epoch, primary, members, settle: false }
     };
-    vec![
+    let commands = vec![
         new_node(1),
         new_node(4),
         Command::DataStarted(DataStarted {
@@ -259,7 +261,8 @@ pub fn commands() -> Vec<Command> {
                     .into(),
             ],
         }),
-    ]
+    ];
+    [commands, catalog::commands(&state)].concat()
 }
 
 fn replies() -> Vec<Reply> {

@@ -35,6 +35,8 @@ struct State {
     changes: Vec<(u64, Vec<u8>)>,
     /// The version and the offset of each get.
     gets: Vec<(String, u64)>,
+    /// The ids of the deleted file systems.
+    deleted: Vec<u64>,
 }
 
 fn status(code: Code) -> Status {
@@ -56,6 +58,24 @@ impl cluster_server::Cluster for Mock {
             |address: &SocketAddr| proto::MetaProcess { address: address.to_string(), ..Default::default() };
         Ok(Response::new(proto::ListGatewaysReply { gateways: self.gateways.iter().map(process).collect() }))
     }
+
+    async fn list_object_stores(
+        &self,
+        _: Request<proto::ListObjectStoresRequest>,
+    ) -> Result<Response<proto::ListObjectStoresReply>, Status> {
+        let entry =
+            Some(proto::ObjectStore { id: 7, kind: proto::StoreKind::Files.into(), ..Default::default() });
+        let stores = vec![proto::ObjectStoreStatus { name: "home".into(), entry, ..Default::default() }];
+        Ok(Response::new(proto::ListObjectStoresReply { stores }))
+    }
+
+    async fn delete_file_system(
+        &self,
+        request: Request<proto::DeleteFileSystemRequest>,
+    ) -> Result<Response<proto::DeleteFileSystemReply>, Status> {
+        self.state.lock().unwrap().deleted.push(request.get_ref().store);
+        Ok(Response::new(proto::DeleteFileSystemReply {}))
+    }
 }
 
 #[tonic::async_trait]
@@ -65,6 +85,28 @@ impl objects_server::Objects for Mock {
         _: Request<proto::DescribeBucketRequest>,
     ) -> Result<Response<proto::BucketUsage>, Status> {
         Ok(Response::new(proto::BucketUsage::default()))
+    }
+
+    async fn describe_file_system(
+        &self,
+        _: Request<proto::DescribeFileSystemRequest>,
+    ) -> Result<Response<proto::FileSystemUsage>, Status> {
+        let client = |place: &str| proto::FileSystemClient {
+            node: 2,
+            mount_point: place.into(),
+            ..Default::default()
+        };
+        Ok(Response::new(proto::FileSystemUsage {
+            clients: vec![client(""), client("/mnt/home")],
+            ..Default::default()
+        }))
+    }
+
+    async fn list_services(
+        &self,
+        _: Request<proto::ListServicesRequest>,
+    ) -> Result<Response<proto::ListServicesReply>, Status> {
+        Ok(Response::new(proto::ListServicesReply::default()))
     }
 
     async fn put_object(
@@ -208,5 +250,34 @@ fn a_gateway_that_hangs_is_passed() {
         let put = bucket.put("a", pattern(8 << 20), &options);
         tokio::time::timeout(Duration::from_secs(60), put).await.unwrap().unwrap();
         assert!(mock.fail_with(&[]).changes.last().unwrap().1 == pattern(8 << 20));
+    });
+}
+
+#[test]
+fn only_force_deletes_a_mounted_file_system() {
+    block_on(async {
+        let (mock, address) = Mock::start(&[]);
+        let delete = |more: &[&str]| {
+            let arguments = [&["fs", "delete", "home", "--yes"], more].concat();
+            tokio::task::block_in_place(|| piped(address, &arguments, b"").0)
+        };
+        delete(&[])
+            .refused_with(&[Code::FileSystemMounted], &["is mounted at /mnt/home on node 2\n"])
+            .unwrap();
+        assert!(mock.fail_with(&[]).deleted.is_empty());
+        delete(&["--force"]).succeeded().unwrap();
+        assert_eq!(mock.fail_with(&[]).deleted, [7]);
+    });
+}
+
+#[test]
+fn a_gateway_that_hangs_does_not_hide_the_services_of_the_others() {
+    block_on(async {
+        let hangs = TcpListener::bind("127.0.0.1:0").unwrap();
+        let (_, address) = Mock::start(&[hangs.local_addr().unwrap()]);
+        let reports =
+            ObjectClient::new(&ControlClient::new(vec![address.into()], Options::default())).services().await;
+        let answers = reports.iter().filter(|report| report.services.is_some()).count();
+        assert_eq!((reports.len(), answers), (2, 1));
     });
 }

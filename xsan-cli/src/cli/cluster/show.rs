@@ -8,8 +8,8 @@ use xsan_nodekit::size::Amount;
 use xsan_protocol::health::{Check, Severity};
 use xsan_protocol::proto::{ClusterSettings, ClusterStatusReply, Finding, GroupCounts, NodeStatus};
 
-use crate::cli::bucket;
 use crate::cli::node::show::nodes;
+use crate::cli::{bucket, fs};
 use crate::text::{self, age, count, facts, join, space};
 
 /// Maximum number of findings in `cluster status`. Damage may be found in hundreds of groups.
@@ -86,6 +86,7 @@ pub fn cluster_status(status: &ClusterStatusReply) -> String {
     text.push('\n');
     text += &nodes(&status.nodes);
     text += &bucket::stores(&status.object_stores);
+    text += &fs::file_systems(&status.file_systems);
     text += &worse_than_info(&status.findings);
     text
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use xsan_nodekit::output::escape;
 use xsan_protocol::proto::ClusterStatusReply;
 
-use crate::cli::bucket;
+use crate::cli::{bucket, fs};
 use crate::text::space;
 
 pub fn show(status: &ClusterStatusReply) -> String {
@@ -33,5 +33,5 @@ pub fn show(status: &ClusterStatusReply) -> String {
         lines.extend(nodes);
     }
     let tree: String = lines.iter().map(|line| format!("{}\n", escape(line))).collect();
-    tree + &bucket::stores(&status.object_stores)
+    tree + &bucket::stores(&status.object_stores) + &fs::file_systems(&status.file_systems)
 }

@@ -91,3 +91,11 @@ fn a_store_outlives_its_last_bucket_for_a_while() {
     assert_eq!(rig.after(MOMENT, ALL).len(), 3);
     assert_eq!(rig.after(OBJECT_STORE_UNUSED_MAX, ALL).len(), 2);
 }
+
+#[test]
+fn a_file_system_gets_a_service_and_stays() {
+    let mut rig = Rig::new();
+    rig.state.apply(&sample::add_file_system("home", ""));
+    assert_eq!(rig.after(MOMENT, ALL), [1, 2, 3, 1]);
+    assert_eq!(rig.after(OBJECT_STORE_UNUSED_MAX, ALL).len(), 4);
+}

@@ -2,7 +2,7 @@ use xsan_protocol::error::Code;
 
 use super::*;
 use crate::sample;
-use crate::state::command::{Command, DeleteVolume, Open, ResizeVolume};
+use crate::state::command::{Command, DeleteVolume, Open, RemoveObjectStore, ResizeVolume};
 
 fn code(state: &mut ClusterState, command: Command) -> Option<Code> {
     match state.apply(&command).0 {

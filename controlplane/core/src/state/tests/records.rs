@@ -1,6 +1,7 @@
 //! The encoding of the state, of commands and of replies.
 
 use super::*;
+use crate::state::command::{Appoint, RemoveKey, RemoveObjectStore, SetStorePolicy};
 
 #[test]
 fn records_and_images_restore_the_same_state() {
@@ -140,6 +141,28 @@ fn commands_and_replies_survive_their_encoding() {
         Command::WishScrubs(WishScrubs { groups: vec![7], wish: Some(scrub) }),
         Command::WishScrubs(WishScrubs { groups: vec![], wish: None }),
         Command::EndScrubs(EndScrubs { unix_ms: 8, scrubs: vec![(&scrub_end(GroupId(7), 6)).into()] }),
+        sample::add_bucket("photos", "gold", "cold"),
+        sample::add_file_system("home", "gold"),
+        Command::RemoveBucket(proto::RemoveBucketRequest { bucket: 7 }),
+        Command::RemoveObjectStore(RemoveObjectStore { store: 8 }),
+        Command::AddKey(proto::AccessKey {
+            name: "backup".into(),
+            access_key: "XSANKEY".into(),
+            secret_key: "secret".into(),
+            buckets: vec!["photos*".into()],
+            created_unix_ms: 5,
+        }),
+        Command::RemoveKey(RemoveKey { access_key: "XSANKEY".into() }),
+        Command::SetMetaProcess(proto::MetaProcess {
+            node: 2,
+            run: 3,
+            address: "10.0.0.2:9001".into(),
+            s3_address: "10.0.0.2:9000".into(),
+        }),
+        Command::Appoint(Appoint { store: 8, replaces: 8, node: 2 }),
+        Command::FenceGateway(proto::FenceGatewayRequest { store: 8, node: 1 }),
+        Command::RemoveFileSystem(proto::DeleteFileSystemRequest { store: 9 }),
+        Command::SetStorePolicy(SetStorePolicy { store: 8, policy: "capacity".into(), related: true }),
     ];
     for command in commands {
         assert_eq!(Command::from_bytes(&command.to_bytes()), Ok(command.clone()));

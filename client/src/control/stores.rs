@@ -1,0 +1,64 @@
+//! Calls about object stores and file systems. All of them need feature level 5.
+
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::{self, ObjectStoreStatus, StoreKind};
+
+use super::{ControlClient, Effect, cluster};
+use crate::error::ClientError;
+
+impl ControlClient {
+    /// Lists the object stores and the file systems, sorted by name.
+    pub async fn list_object_stores(&self) -> Result<Vec<ObjectStoreStatus>, ClientError> {
+        let reply =
+            self.call(Effect::Read, proto::ListObjectStoresRequest {}, |channel, request| async move {
+                cluster(channel).list_object_stores(request).await
+            });
+        Ok(reply.await?.stores)
+    }
+
+    /// Gives the store of a bucket, or a file system, another policy. The call does not wait for the move of its data.
+    pub async fn set_store_policy(
+        &self,
+        request: proto::SetStorePolicyRequest,
+    ) -> Result<proto::SetStorePolicyReply, ClientError> {
+        self.call(Effect::Repeatable, request, |channel, request| async move {
+            cluster(channel).set_store_policy(request).await
+        })
+        .await
+    }
+
+    /// Creates a file system. An empty `policy` means `default`.
+    pub async fn create_file_system(
+        &self,
+        name: &str,
+        policy: &str,
+    ) -> Result<ObjectStoreStatus, ClientError> {
+        let request = proto::CreateFileSystemRequest { name: name.to_owned(), policy: policy.to_owned() };
+        self.call(Effect::Once, request, |channel, request| async move {
+            cluster(channel).create_file_system(request).await
+        })
+        .await
+    }
+
+    /// Lists the file systems, sorted by name.
+    pub async fn list_file_systems(&self) -> Result<Vec<ObjectStoreStatus>, ClientError> {
+        let mut stores = self.list_object_stores().await?;
+        stores.retain(|store| store.kind() == StoreKind::Files);
+        Ok(stores)
+    }
+
+    /// Returns one file system.
+    pub async fn get_file_system(&self, name: &str) -> Result<ObjectStoreStatus, ClientError> {
+        let found = self.list_file_systems().await?.into_iter().find(|store| store.name == name);
+        found.ok_or_else(|| ClientError::refused(Code::FileSystemNotFound, format!("file system {name}"), ""))
+    }
+
+    /// Deletes the file system with this id, mounted or not. `FileSystem::delete` checks that first.
+    pub(crate) async fn delete_file_system(&self, store: u64) -> Result<(), ClientError> {
+        let request = proto::DeleteFileSystemRequest { store };
+        let reply = self.call(Effect::Repeatable, request, |channel, request| async move {
+            cluster(channel).delete_file_system(request).await
+        });
+        reply.await.map(|proto::DeleteFileSystemReply {}| ())
+    }
+}

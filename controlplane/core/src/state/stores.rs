@@ -1,0 +1,177 @@
+//! Object stores and file systems: their creation, their policy and their removal.
+//!
+//! Invariants
+//! - Each store has its two volumes. No command for volumes changes or deletes these.
+//! - Both volumes of a store have the same policy, and are in the same pool once their moves have ended.
+
+use xsan_protocol::ids::{NodeId, VolumeId};
+use xsan_protocol::limits::{BUCKET_NAME_BYTES, GROUPS_PER_POOL, OBJECT_STORES_MAX, VOLUME_BYTES_MAX};
+use xsan_protocol::map::{Access, Durability};
+use xsan_protocol::proto::{DeleteFileSystemRequest, ObjectStore, ObjectStoreStatus, StoreKind};
+
+use super::command::{
+    AddFileSystem, CommandError, NewVolume, RemoveObjectStore, Reply, SetPolicy, SetStorePolicy,
+};
+use super::error::StateError;
+use super::policy::DEFAULT;
+use super::{ClusterState, Touched, check_name};
+
+/// A store to create. Its name is free, and its policy exists.
+pub(super) struct NewStore<'a> {
+    pub kind: StoreKind,
+    pub name: &'a str,
+    pub policy: &'a str,
+    pub created_unix_ms: u64,
+    pub request: u64,
+    pub default_replica_count: u32,
+}
+
+impl ClusterState {
+    /// Describes an object store or file system for the API, without its move.
+    pub fn object_store_status(&self, store: &ObjectStore) -> ObjectStoreStatus {
+        let data = &self.map.volumes[&VolumeId(store.data_volume)];
+        ObjectStoreStatus {
+            name: store.name.clone(),
+            policy: data.policy.clone(),
+            replica_count: self.map.pools[&data.pool].replica_count.into(),
+            node: if store.node == 0 { String::new() } else { self.node_name(NodeId(store.node)) },
+            bucket_count: self.catalog.buckets_in(store.id).count() as u32,
+            entry: Some(store.clone()),
+            moving_to: String::new(),
+        }
+    }
+
+    /// The store that a hidden volume belongs to.
+    pub fn store_of(&self, volume: VolumeId) -> Option<&ObjectStore> {
+        self.catalog
+            .stores
+            .iter()
+            .find(|store| [store.metadata_volume, store.data_volume].contains(&volume.0))
+    }
+
+    /// The other volume of the same store.
+    pub(super) fn partner_of(&self, volume: VolumeId) -> Option<VolumeId> {
+        let store = self.store_of(volume)?;
+        Some(VolumeId(if store.data_volume == volume.0 { store.metadata_volume } else { store.data_volume }))
+    }
+
+    /// Creates a store with its volumes, and returns its id.
+    pub(super) fn add_store(&mut self, new: &NewStore, touched: &mut Touched) -> Result<u64, StateError> {
+        let (what, name) = (new.kind.noun(), new.name.to_owned());
+        check_name(what, &name)?;
+        if name.len() > *BUCKET_NAME_BYTES.end() {
+            let option = if new.kind == StoreKind::Objects { " with --store" } else { "" };
+            let problem = format!("its name has more than 63 characters; choose another{option}");
+            return Err(StateError::CatalogInvalid { what, name, problem });
+        } else if self.catalog.stores.len() >= OBJECT_STORES_MAX {
+            let what = "object stores and file systems";
+            return Err(StateError::CatalogFull { what, max: OBJECT_STORES_MAX });
+        }
+        let (id, kind, created_unix_ms) = (self.next_version().0, new.kind.into(), new.created_unix_ms);
+        let mut store =
+            ObjectStore { id, name, appointment: id, kind, created_unix_ms, ..Default::default() };
+        let volume = |name, access| NewVolume {
+            name,
+            size_bytes: VOLUME_BYTES_MAX,
+            replica_count: 0,
+            default_replica_count: u8::try_from(new.default_replica_count).unwrap_or(u8::MAX),
+            policy: new.policy.to_owned(),
+            durability: Durability::default(),
+            durability_is_given: false,
+            access,
+            created_unix_ms,
+            request: new.request,
+            group_count: GROUPS_PER_POOL,
+        };
+        store.metadata_volume =
+            self.add_volume(&volume(store.metadata_name(), Access::Exclusive), touched)?.id.0;
+        store.data_volume = self.add_volume(&volume(store.data_name(), Access::Shared), touched)?.id.0;
+        self.change_catalog(touched).stores.push(store);
+        Ok(id)
+    }
+
+    pub(super) fn add_file_system(
+        &mut self,
+        add: &AddFileSystem,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let new = add.file_system.as_ref().ok_or(CommandError::Field { field: "file_system" })?;
+        let &AddFileSystem { created_unix_ms, request, default_replica_count, .. } = add;
+        let (kind, name) = (StoreKind::Files, new.name.as_str());
+        if let Some(store) = self.catalog.file_system(name) {
+            let is_repeated = self.volumes[&VolumeId(store.data_volume)].request == request;
+            let exists = StateError::CatalogExists { what: kind.noun(), name: name.to_owned() };
+            return if is_repeated { Ok(Reply::Done) } else { Err(exists) };
+        }
+        let policy = if new.policy.is_empty() { DEFAULT } else { &new.policy };
+        self.policy(policy).ok_or_else(|| StateError::PolicyNotFound { name: policy.to_owned() })?;
+        let new = NewStore { kind, name, policy, created_unix_ms, request, default_replica_count };
+        self.add_store(&new, touched).map(|_| Reply::Done)
+    }
+
+    pub(super) fn remove_object_store(
+        &mut self,
+        remove: &RemoveObjectStore,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let is_meant = |store: &ObjectStore| store.id == remove.store && self.catalog.is_unused(store);
+        if let Some(index) = self.catalog.stores.iter().position(is_meant) {
+            self.remove_store(index, touched);
+        }
+        Ok(Reply::Done)
+    }
+
+    /// The state knows no mounts. Their requests are refused once the volumes are deleted.
+    pub(super) fn remove_file_system(
+        &mut self,
+        remove: &DeleteFileSystemRequest,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let is_meant = |store: &ObjectStore| store.id == remove.store && store.kind() == StoreKind::Files;
+        if let Some(index) = self.catalog.stores.iter().position(is_meant) {
+            self.remove_store(index, touched);
+        }
+        Ok(Reply::Done)
+    }
+
+    fn remove_store(&mut self, index: usize, touched: &mut Touched) {
+        let store = self.change_catalog(touched).stores.remove(index);
+        self.remove_volume(VolumeId(store.metadata_volume), touched);
+        self.remove_volume(VolumeId(store.data_volume), touched);
+    }
+
+    /// Gives both volumes of a store a policy. If that needs other devices, their data begins to move there.
+    pub(super) fn set_store_policy(
+        &mut self,
+        set: &SetStorePolicy,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let store = self.catalog.store(set.store).ok_or(StateError::StoreRemoved { id: set.store })?;
+        let buckets = self.catalog.buckets_in(store.id).count();
+        if buckets > 1 && !set.related {
+            return Err(StateError::StoreShared { name: store.name.clone(), buckets });
+        }
+        let (data, metadata) = (VolumeId(store.data_volume), VolumeId(store.metadata_volume));
+        self.set_policy(&SetPolicy { volume: data.0, policy: set.policy.clone(), related: false }, touched)?;
+        // One move ends long before the other. A policy without a replica count would then give them different ones.
+        self.move_beside(metadata, data, touched)?;
+        self.follow(metadata, &self.policy(&set.policy).expect("the data volume has got it"), touched);
+        Ok(Reply::Done)
+    }
+
+    /// Returns the refusal to delete a policy that a store has.
+    pub(super) fn policy_used_by(&self, store: &ObjectStore) -> StateError {
+        let remedy = match (store.kind(), self.catalog.buckets_in(store.id).next()) {
+            (StoreKind::Files, _) => format!("run xsan-cli fs set {} --policy POLICY", store.name),
+            (StoreKind::Objects, Some(bucket)) => {
+                format!("run xsan-cli bucket set {} --policy POLICY --related", bucket.name)
+            }
+            (StoreKind::Objects, None) => "it has no bucket, so wait a minute until it is removed".to_owned(),
+        };
+        let name = self.object_store_status(store).policy;
+        StateError::PolicyOfStore { name, store: store.describe(), remedy }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,94 @@
+//! Answers requests about object stores and file systems.
+
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{AddFileSystem, Command, SetStorePolicy};
+use xsan_nodekit::random;
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::{self, ObjectStore, ObjectStoreStatus, StoreKind};
+
+use super::buckets::newest;
+use super::error::ApiError;
+use super::{Context, policy};
+use crate::clock::unix_ms;
+use crate::observe::fit::refuse_new_store;
+use crate::observe::status::object_store;
+use crate::observe::survey::Survey;
+
+/// The feature that needs a level, for the message that refuses it.
+pub const WHAT: &str = "the cluster can store objects and files";
+
+/// Finds the store of a bucket or file system.
+fn find<'a>(state: &'a ClusterState, kind: StoreKind, name: &str) -> Result<&'a ObjectStore, ApiError> {
+    let catalog = state.catalog();
+    let (found, code, noun) = match kind {
+        StoreKind::Objects => (
+            catalog.bucket(name).and_then(|bucket| catalog.store(bucket.store)),
+            Code::BucketNotFound,
+            "bucket",
+        ),
+        StoreKind::Files => (catalog.file_system(name), Code::FileSystemNotFound, kind.noun()),
+    };
+    found.ok_or_else(|| ApiError::Catalog { code, object: format!("{noun} {name}") })
+}
+
+fn status(state: &ClusterState, kind: StoreKind, name: &str) -> Result<ObjectStoreStatus, ApiError> {
+    Ok(object_store(state, find(state, kind, name)?))
+}
+
+/// Commits a command, unless it creates a store whose service would find no space.
+pub async fn propose_if_room(context: &Context, command: Command) -> Result<(), ApiError> {
+    let before = context.handle.state();
+    let mut after = ClusterState::clone(&before);
+    after.apply(&command);
+    if let Some(new) = after.catalog().stores.get(before.catalog().stores.len())
+        && let Some(refusal) = refuse_new_store(&Survey::of_serving(context).await, &after, new)
+    {
+        return Err(ApiError::Refused(refusal));
+    }
+    context.handle.propose_and_apply(command).await?;
+    Ok(())
+}
+
+pub async fn list(context: &Context) -> proto::ListObjectStoresReply {
+    let state = newest(context).await;
+    let mut stores: Vec<_> = state.catalog().stores.iter().map(|store| object_store(&state, store)).collect();
+    stores.sort_by(|a, b| a.name.cmp(&b.name));
+    proto::ListObjectStoresReply { stores }
+}
+
+pub async fn create_file_system(
+    context: &Context,
+    request: proto::CreateFileSystemRequest,
+) -> Result<ObjectStoreStatus, ApiError> {
+    let name = request.name.clone();
+    let add = AddFileSystem {
+        file_system: Some(request),
+        created_unix_ms: unix_ms(),
+        request: random::number(),
+        default_replica_count: context.default_replica_count.into(),
+    };
+    propose_if_room(context, Command::AddFileSystem(add)).await?;
+    status(&context.handle.state(), StoreKind::Files, &name)
+}
+
+pub async fn set_policy(
+    context: &Context,
+    request: proto::SetStorePolicyRequest,
+) -> Result<proto::SetStorePolicyReply, ApiError> {
+    let proto::SetStorePolicyRequest { kind, name, policy, dry_run, related } = request;
+    let kind =
+        StoreKind::try_from(kind).map_err(|_| ApiError::Invalid { field: "kind", object: name.clone() })?;
+    let state = newest(context).await;
+    let store = find(&state, kind, &name)?.id;
+    let command = Command::SetStorePolicy(SetStorePolicy { store, policy, related });
+    if dry_run {
+        let (_, moves) = policy::dry_run(context, &state, &command).await?;
+        let mut after = ClusterState::clone(&state);
+        after.apply(&command);
+        return Ok(proto::SetStorePolicyReply { store: Some(status(&after, kind, &name)?), moves });
+    }
+    policy::check_fit(context, &command).await?;
+    context.handle.propose_and_apply(command).await?;
+    let store = Some(status(&context.handle.state(), kind, &name)?);
+    Ok(proto::SetStorePolicyReply { store, moves: Vec::new() })
+}

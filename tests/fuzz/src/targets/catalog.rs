@@ -1,0 +1,63 @@
+//! The catalog in the state of the targets in `cluster`, and the seeds of its commands.
+
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{
+    AddBucket, AddFileSystem, Appoint, Command, RemoveKey, RemoveObjectStore, SetStorePolicy,
+};
+use xsan_protocol::proto;
+
+fn add_bucket(name: &str, store: &str) -> Command {
+    let new = proto::CreateBucketRequest { name: name.into(), store: store.into(), ..Default::default() };
+    Command::AddBucket(AddBucket {
+        bucket: Some(new),
+        created_unix_ms: 1,
+        request: 78,
+        default_replica_count: 3,
+    })
+}
+
+fn add_file_system(name: &str) -> Command {
+    let file_system = Some(proto::CreateFileSystemRequest { name: name.into(), policy: "default".into() });
+    Command::AddFileSystem(AddFileSystem {
+        file_system,
+        created_unix_ms: 1,
+        request: 79,
+        default_replica_count: 3,
+    })
+}
+
+/// Adds a bucket and a file system. Their volumes use an existing pool with three replicas.
+pub fn fill(state: &mut ClusterState) {
+    state.apply(&add_bucket("photos", ""));
+    state.apply(&add_file_system("home"));
+}
+
+/// Each command of the catalog, for a state after `fill`.
+pub fn commands(state: &ClusterState) -> Vec<Command> {
+    let (bucket, store) = (state.catalog().buckets[0].id, state.catalog().buckets[0].store);
+    let home = state.catalog().file_system("home").expect("`fill` has added it").id;
+    vec![
+        add_bucket("logs", "logs"),
+        add_file_system("work"),
+        Command::RemoveBucket(proto::RemoveBucketRequest { bucket }),
+        Command::RemoveObjectStore(RemoveObjectStore { store }),
+        Command::AddKey(proto::AccessKey {
+            name: "backup".into(),
+            access_key: "XSANKEY".into(),
+            secret_key: "secret".into(),
+            buckets: vec!["photos*".into()],
+            created_unix_ms: 5,
+        }),
+        Command::RemoveKey(RemoveKey { access_key: "XSANKEY".into() }),
+        Command::SetMetaProcess(proto::MetaProcess {
+            node: 2,
+            run: 3,
+            address: "10.0.0.2:9001".into(),
+            s3_address: "10.0.0.2:9000".into(),
+        }),
+        Command::Appoint(Appoint { store, replaces: store, node: 2 }),
+        Command::FenceGateway(proto::FenceGatewayRequest { store, node: 1 }),
+        Command::RemoveFileSystem(proto::DeleteFileSystemRequest { store: home }),
+        Command::SetStorePolicy(SetStorePolicy { store, policy: "capacity".into(), related: true }),
+    ]
+}

@@ -1,0 +1,63 @@
+//! The parts that `bucket` and `fs` share: both lie in an object store, which has a policy and a service.
+
+use xsan_client::ControlClient;
+use xsan_protocol::proto::{MovePlan, ObjectStoreStatus, SetStorePolicyRequest};
+
+use super::dry_run;
+use crate::failure::{About, Failure};
+use crate::text::count;
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct PolicyOptions {
+    /// Name of the policy
+    #[arg(long, value_name = "NAME")]
+    policy: String,
+    /// Change nothing. Only show what would change, and what would move
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+/// A store before and after a change of its policy.
+pub struct Change {
+    before: ObjectStoreStatus,
+    pub after: ObjectStoreStatus,
+    pub moves: Vec<MovePlan>,
+    is_dry_run: bool,
+}
+
+/// Gives a store another policy. `name` is that of one of its buckets, or of the file system.
+pub async fn set_policy(
+    client: &ControlClient,
+    before: ObjectStoreStatus,
+    name: &str,
+    PolicyOptions { policy, dry_run }: PolicyOptions,
+    related: bool,
+) -> Result<Change, Failure> {
+    let kind = before.kind();
+    let request =
+        SetStorePolicyRequest { kind: kind.into(), name: name.to_owned(), policy, dry_run, related };
+    let reply = client.set_store_policy(request).await.about(kind.noun(), &before.name)?;
+    Ok(Change { before, after: reply.store.unwrap_or_default(), moves: reply.moves, is_dry_run: dry_run })
+}
+
+impl Change {
+    pub fn text(&self) -> String {
+        let (store, after) = (self.after.describe(), &self.after);
+        if self.is_dry_run {
+            let facts = [&self.before, after].map(|store| vec![("Policy", store.policy.clone())]);
+            dry_run::describe(&store, facts, &self.moves)
+        } else if after.moving_to.is_empty() {
+            format!("{store} has policy {}", after.policy)
+        } else {
+            let (policy, to) = (&after.policy, &after.moving_to);
+            format!("{store} has policy {policy}, and moves to {to}; xsan-cli task list shows the progress")
+        }
+    }
+}
+
+/// Describes the policy of a store, with its replicas and its move.
+pub fn policy(store: &ObjectStoreStatus) -> String {
+    let to =
+        if store.moving_to.is_empty() { String::new() } else { format!(", moving to {}", store.moving_to) };
+    format!("{} ({}{to})", store.policy, count(store.replica_count, "replica"))
+}
