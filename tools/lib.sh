@@ -86,7 +86,7 @@ build_release() {
     "$root/tools/setup"
     echo "building XSAN (release; the first time takes some minutes)"
     (cd "$root" && cargo build --release --locked --quiet --workspace --exclude xsan-sim --exclude xsan-fuzz \
-        --bin=xsan-{node,control,data,meta,libvirt,pool,cli,debug} --bin "$2")
+        --bin=xsan-{node,control,data,meta,mount,libvirt,pool,cli,debug} --bin "$2")
 }
 
 # Prints the short hash of a commit.

@@ -8,8 +8,9 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 use xsan_meta_core::limits::PAGE_ITEMS_MAX;
+use xsan_meta_core::proto::files_state::Client;
 use xsan_meta_core::proto::{
-    Delete, Deletion, Entry, GetBucket, List, LookUp, Refusal, Rule, Seen, Value, Versioning,
+    Delete, Deletion, DescribeFiles, Entry, GetBucket, List, LookUp, Refusal, Rule, Seen, Value, Versioning,
 };
 use xsan_meta_gateway::Gateway;
 use xsan_protocol::error::Code;
@@ -204,5 +205,31 @@ impl Objects for Api {
         _: Request<proto::ListServicesRequest>,
     ) -> Answer<proto::ListServicesReply> {
         Ok(Response::new(proto::ListServicesReply { services: self.host.stats() }))
+    }
+
+    async fn describe_file_system(
+        &self,
+        request: Request<proto::DescribeFileSystemRequest>,
+    ) -> Answer<proto::FileSystemUsage> {
+        answer(async {
+            let state =
+                self.gateway.file_system(&request.into_inner().name).await?.call(DescribeFiles {}).await?;
+            let client = |Client { node, mount_point, open_files, locks }| proto::FileSystemClient {
+                node,
+                mount_point,
+                open_files,
+                locks,
+            };
+            let (root, lock_count) =
+                (state.root.unwrap_or_default(), state.clients.iter().map(|client| client.locks).sum());
+            let clients = state.clients.into_iter().map(client).collect();
+            Ok(proto::FileSystemUsage {
+                file_count: root.files,
+                used_bytes: root.used_bytes,
+                lock_count,
+                clients,
+            })
+        })
+        .await
     }
 }

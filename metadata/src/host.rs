@@ -6,21 +6,26 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures::{FutureExt, TryStreamExt};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
-use tonic::{Response, Status};
+use tonic::codegen::BoxStream;
+use tonic::{Response, Status, Streaming};
+use xsan_meta_core::files::Report;
 use xsan_meta_core::proto::stores_server::Stores;
-use xsan_meta_core::proto::{Reply, Request};
+use xsan_meta_core::proto::{Appointed, Locate, Refusal, Reply, Request, TaggedReply, TaggedRequest};
 use xsan_meta_gateway::{Gateway, Link, LocalServices, Place};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{ObjectStore, ServiceStats};
-use xsan_protocol::status::status;
 
 use crate::problems::Problems;
 use crate::runner::{Runner, Surroundings};
 
 /// A service that fails at once resigns after this time. Otherwise its appointments would fill Raft's log.
 const APPOINTMENT_MIN: Duration = Duration::from_millis(500);
+
+/// Most unanswered requests of one stream.
+const PEER_REQUESTS_MAX: usize = 16 << 10;
 
 pub struct Host {
     place: Place,
@@ -42,6 +47,15 @@ impl Host {
     /// The counters of the services that run here.
     pub fn stats(&self) -> Vec<ServiceStats> {
         self.runners().values().map(|(store, runner)| runner.stats.of(store.clone())).collect()
+    }
+
+    /// Checks a file system whose service runs here.
+    pub async fn check(&self, store: &ObjectStore) -> Result<Report, Refusal> {
+        let absent =
+            || Refusal::because(Code::ServiceAbsent, store.describe(), "this node does not run its service");
+        let report = self.runners().get(&store.id).map(|(_, runner)| runner.check()).ok_or_else(absent)?;
+        let report = report.await.map_err(|_| absent())?;
+        report.map_err(|failure| Refusal::because(failure.code(), store.describe(), failure))
     }
 
     /// Runs until the process ends.
@@ -123,11 +137,28 @@ impl LocalServices for Host {
     }
 }
 
+/// Serves the gateways of other nodes, and the mounts.
+pub struct Peers(pub Arc<Host>);
+
 #[tonic::async_trait]
-impl Stores for Host {
-    async fn call(&self, request: tonic::Request<Request>) -> Result<Response<Reply>, Status> {
-        let absent =
-            |_| status(Code::ServiceAbsent, "object store".to_owned(), "this node does not run its service");
-        self.submit(request.into_inner()).await.map(Response::new).map_err(absent)
+impl Stores for Peers {
+    type CallStream = BoxStream<TaggedReply>;
+
+    async fn call(
+        &self,
+        requests: tonic::Request<Streaming<TaggedRequest>>,
+    ) -> Result<Response<Self::CallStream>, Status> {
+        let host = Arc::clone(&self.0);
+        let replies = requests.into_inner().map_ok(move |TaggedRequest { tag, request }| {
+            host.submit(request.unwrap_or_default())
+                .map(move |reply| Ok(TaggedReply { tag, reply: reply.ok() }))
+        });
+        Ok(Response::new(Box::pin(replies.try_buffer_unordered(PEER_REQUESTS_MAX))))
+    }
+
+    async fn locate_service(&self, request: tonic::Request<Locate>) -> Result<Response<Appointed>, Status> {
+        let Locate { cluster, store } = request.into_inner();
+        let known = self.0.link.appointed(store).filter(|_| cluster == self.0.place.cluster);
+        Ok(Response::new(known.unwrap_or_default()))
     }
 }

@@ -88,10 +88,11 @@ async fn run(config: NodeConfig) -> std::io::Result<()> {
     });
     let (node, nbd_socket) = (config.numeric_id.0, config.cluster.nbd_socket());
     let (problems, run) = (Problems::default(), random::number());
-    let place = Place { cluster: config.cluster_id().digest(), node, run, nbd_socket };
+    let place =
+        Place { cluster: config.cluster_id().digest(), node, run, mount_point: String::new(), nbd_socket };
     let link = Link::new(&config.cluster.data_dir.join(META_SOCKET))?;
     let host = Arc::new(Host::new(place.clone(), link.clone(), problems.clone()));
-    let gateway = Gateway::new(place, link.clone(), Arc::clone(&host) as _);
+    let gateway = Gateway::new(place, link.clone(), Some(Arc::clone(&host) as _));
     let process = watch::Sender::new(MetaProcess { node, run, ..MetaProcess::default() });
     let parts =
         Parts { config, gateway: gateway.clone(), process: process.clone(), problems: problems.clone() };
@@ -107,7 +108,7 @@ async fn run(config: NodeConfig) -> std::io::Result<()> {
     // Both steps only spare the others a wait.
     let _ = timeout(STOP_WAIT, gateway.close()).await;
     reports.abort();
-    let _ = timeout(STOP_WAIT, link.report(MetaProcess::default(), Vec::new())).await;
+    let _ = timeout(STOP_WAIT, link.report(Some(MetaProcess::default()), Vec::new())).await;
     Ok(())
 }
 
@@ -115,7 +116,7 @@ async fn keep_reporting(link: Link, mut process: watch::Receiver<MetaProcess>, p
     loop {
         let present = process.borrow_and_update().clone();
         tokio::select! {
-            result = link.report(present, problems.all()) => if result.is_err() { sleep(REPORT_RETRY).await },
+            result = link.report(Some(present), problems.all()) => if result.is_err() { sleep(REPORT_RETRY).await },
             Ok(()) = process.changed() => {}
         }
     }
@@ -156,7 +157,7 @@ impl Parts {
             .http2_keepalive_interval(Some(KEEP_ALIVE))
             .http2_keepalive_timeout(Some(KEEP_ALIVE))
             .add_service(ObjectsServer::new(api::Api { gateway: self.gateway, host: Arc::clone(&host) }))
-            .add_service(StoresServer::from_arc(host));
+            .add_service(StoresServer::new(host::Peers(host)));
         if let Err(error) =
             server.serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true))).await
         {

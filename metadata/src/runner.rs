@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use xsan_client::DiskError;
+use xsan_meta_core::files::{Report, check};
 use xsan_meta_core::proto::{Reply, Request};
 use xsan_meta_core::{Action, Fault, Now, Service};
 use xsan_meta_gateway::{Gateway, Link};
@@ -73,6 +74,7 @@ enum Event {
     Probed,
     Checkpointed(Snapshot),
     Fenced(u64),
+    Check(oneshot::Sender<Result<Report, Failure>>),
     Failed(Failure),
     Stop,
 }
@@ -128,6 +130,13 @@ impl Runner {
             }
         };
         (runner, is_open, end)
+    }
+
+    /// Checks the last checkpoint of a file system, beside the service. The receiver fails if the service ends first.
+    pub fn check(&self) -> oneshot::Receiver<Result<Report, Failure>> {
+        let (caller, report) = oneshot::channel();
+        let _ = self.events.send(Event::Check(caller));
+        report
     }
 
     /// Drops `caller` if the service ends without an answer.
@@ -191,6 +200,11 @@ impl Driver {
                     Event::Probed => service.on_probed(),
                     Event::Checkpointed(snapshot) => service.on_checkpoint(Box::new(snapshot)),
                     Event::Fenced(session) => service.on_fenced(session)?,
+                    Event::Check(caller) => {
+                        let snapshot = Box::new(self.database.snapshot()?);
+                        self.runtime
+                            .spawn_blocking(|| drop(caller.send(check(snapshot).map_err(Failure::from))));
+                    }
                     Event::Failed(failure) => return Err(failure),
                     Event::Stop => return Ok(()),
                 }

@@ -1,6 +1,7 @@
 //! Clients that load a cluster and verify its answers.
 
 pub mod crowd;
+pub mod files;
 pub mod fio;
 pub mod foreground;
 pub mod history;

@@ -38,6 +38,8 @@ mod durability;
 mod errors;
 #[path = "process/faults.rs"]
 mod faults;
+#[path = "process/files.rs"]
+mod files;
 #[path = "process/gateways.rs"]
 mod gateways;
 #[path = "process/guests.rs"]

@@ -24,9 +24,17 @@ const CRATES: &[(&str, &str, &[&str])] = &[
     ("controlplane", "xsan_controlplane", &["xsan_protocol", "xsan_nodekit", "xsan_control_core"]),
     ("client", "xsan_client", &["xsan_protocol"]),
     ("node", "xsan_node", &["xsan_protocol", "xsan_client", "xsan_nodekit"]),
-    ("mount", "xsan_mount", &["xsan_protocol", "xsan_client", "xsan_nodekit"]),
+    (
+        "mount",
+        "xsan_mount",
+        &["xsan_protocol", "xsan_client", "xsan_nodekit", "xsan_meta_core", "xsan_meta_gateway"],
+    ),
     ("metadata/core", "xsan_meta_core", &["xsan_protocol"]),
-    ("metadata/gateway", "xsan_meta_gateway", &["xsan_protocol", "xsan_client", "xsan_meta_core"]),
+    (
+        "metadata/gateway",
+        "xsan_meta_gateway",
+        &["xsan_protocol", "xsan_client", "xsan_nodekit", "xsan_meta_core"],
+    ),
     ("metadata/s3", "xsan_s3", &["xsan_protocol", "xsan_nodekit", "xsan_meta_core", "xsan_meta_gateway"]),
     (
         "metadata",

@@ -7,7 +7,7 @@ use std::fmt::Write;
 use clap::{Command, CommandFactory};
 
 /// The name and content of every page. `others` are the command lines of the programs of other crates.
-pub fn pages(others: [Command; 2]) -> Vec<(String, String)> {
+pub fn pages(others: [Command; 3]) -> Vec<(String, String)> {
     let programs = [crate::cli::Args::command(), crate::debug::Args::command()].into_iter().chain(others);
     programs.map(|program| (format!("{}.md", program.get_name()), page(program))).collect()
 }
@@ -50,7 +50,11 @@ mod tests {
 
     #[test]
     fn the_reference_pages_match_the_help_texts() {
-        for (name, content) in pages([xsan_node::Args::command(), xsan_mount::Args::command()]) {
+        for (name, content) in pages([
+            xsan_node::Args::command(),
+            xsan_mount::pool::Args::command(),
+            xsan_mount::files::Args::command(),
+        ]) {
             let path = format!("{}/../docs/reference/{name}", env!("CARGO_MANIFEST_DIR"));
             let written = std::fs::read_to_string(&path).unwrap_or_default();
             assert!(written == content, "{name} is outdated: cargo run -p xsan-cli --example reference");

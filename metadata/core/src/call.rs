@@ -43,7 +43,7 @@ macro_rules! calls {
 
 calls! {
     OpenSession -> Opened(Opened), false;
-    Beat -> Done(Done), false;
+    Beat -> Confirmed(Confirmed), false;
     CloseSession -> Done(Done), false;
     Allocate -> Extents(Extents), true;
     Release -> Done(Done), true;
@@ -61,4 +61,25 @@ calls! {
     GetBucket -> Bucket(BucketState), false;
     Configure -> Done(Done), true;
     CloseBucket -> Done(Done), true;
+    FindName -> Inode(Inode), false;
+    GetInode -> Inode(Inode), false;
+    MakeName -> Inode(Inode), true;
+    Link -> Inode(Inode), true;
+    Unlink -> Done(Done), true;
+    Rename -> Done(Done), true;
+    ListNames -> Names(Names), false;
+    SetInode -> Inode(Inode), true;
+    GetAttribute -> Data(Data), false;
+    ListAttributes -> AttributeNames(AttributeNames), false;
+    SetAttribute -> Inode(Inode), true;
+    GetQuota -> Quota(Quota), false;
+    SetQuota -> Quota(Quota), true;
+    DescribeFiles -> Files(FilesState), false;
+    GetContent -> Content(FileContent), false;
+    TakeToken -> Content(FileContent), true;
+    Publish -> Inode(Inode), true;
+    Cut -> Cut(CutDone), true;
+    Listen -> Recalls(Recalls), false;
+    SetLock -> Inode(Inode), true;
+    TestLock -> Lock(Lock), false;
 }

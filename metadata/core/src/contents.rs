@@ -7,13 +7,10 @@ use xsan_protocol::error::Code;
 
 use crate::error::{Fault, Stop};
 use crate::keys::{self, GARBAGE};
-use crate::limits::{INLINE_BYTES_MAX, PAGE, PART_BYTES_MAX, PART_EXTENTS_MAX};
+use crate::limits::{INLINE_BYTES_MAX, PAGE, PART_BYTES_MAX, PART_EXTENTS_MAX, RECLAIM_STEPS};
 use crate::proto::{Garbage, GetPart, Part, PartIndex, Refusal, Value};
 use crate::space;
 use crate::tables::Transaction;
-
-/// One transaction of `reclaim` visits about this many records and extents.
-const RECLAIM_STEPS: usize = 2048;
 
 /// Stores a part, whose extents the session has written. Discards an earlier part with this number.
 pub fn put_part(txn: &mut Transaction, session: u64, content: u64, part: &Part) -> Result<(), Stop> {

@@ -68,7 +68,13 @@ impl Refusal {
 impl Reply {
     /// Whether the service has not carried out the request yet, so that the gateway has to send it again.
     pub fn is_busy(&self) -> bool {
-        matches!(&self.body, Some(reply::Body::Refusal(refusal)) if refusal.reason() == Code::Busy)
+        self.body.as_ref().is_some_and(|body| body.is_refusal(Code::Busy))
+    }
+}
+
+impl reply::Body {
+    pub(crate) fn is_refusal(&self, code: Code) -> bool {
+        matches!(self, Self::Refusal(refusal) if refusal.reason() == code)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The keys of the database. docs/format/objects.md lists them with their records.
+//! The keys of the database. docs/format/objects.md and files.md list them with their records.
 //!
 //! A key is one letter, followed by big-endian numbers and the key of an object. So the byte order is the natural one.
 
@@ -14,12 +14,29 @@ pub const FREE_LARGE: &[u8] = b"F";
 pub const GARBAGE: &[u8] = b"g";
 pub const BUCKETS: &[u8] = b"b";
 pub const REPEATS_BY_AGE: &[u8] = b"Q";
+pub const OWNED: &[u8] = b"w";
+pub const INODES: &[u8] = b"I";
+pub const NAMES: &[u8] = b"N";
+pub const COOKIES: &[u8] = b"C";
+pub const ATTRIBUTES: &[u8] = b"X";
+pub const EXTENTS: &[u8] = b"M";
+pub const LAST_INODE: &[u8] = b"Z";
+pub const INLINE: &[u8] = b"D";
+pub const FREED: &[u8] = b"G";
+pub const LOCKS: &[u8] = b"L";
+pub const ORPHANS: &[u8] = b"O";
+pub const QUOTAS: &[u8] = b"U";
 
 /// Follows every key of an object with the same start. UTF-8 has no such byte.
 pub const BEHIND_ALL: u8 = 0xfe;
 
 pub fn with(prefix: &[u8], number: u64) -> Key {
     [prefix, &number.to_be_bytes()].concat()
+}
+
+/// The number behind the letter of a key.
+pub fn first_number(key: &[u8]) -> u64 {
+    key.get(1..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
 /// The number at the end of a key.
@@ -41,7 +58,7 @@ pub fn results(session: u64) -> Key {
 }
 
 pub fn owned(session: u64) -> Key {
-    with(b"w", session)
+    with(OWNED, session)
 }
 
 pub fn repeat(kind: u8, request: u64) -> Key {
@@ -72,6 +89,34 @@ pub fn index(content: u64) -> Key {
 
 pub fn counts(bucket: u64) -> Key {
     with(b"n", bucket)
+}
+
+pub fn inode(id: u64) -> Key {
+    with(INODES, id)
+}
+
+pub fn name(directory: u64, name: &[u8]) -> Key {
+    [&with(NAMES, directory), name].concat()
+}
+
+pub fn cookies(directory: u64) -> Key {
+    with(COOKIES, directory)
+}
+
+pub fn attribute(inode: u64, name: &[u8]) -> Key {
+    [&with(ATTRIBUTES, inode), name].concat()
+}
+
+pub fn extents(inode: u64) -> Key {
+    with(EXTENTS, inode)
+}
+
+pub fn extent(inode: u64, end: u64) -> Key {
+    with(&extents(inode), end)
+}
+
+pub fn freed(position: u64, address: u64) -> Key {
+    with(&with(FREED, position), address)
 }
 
 /// A table whose keys have a bucket and the key of an object.

@@ -1,18 +1,20 @@
-//! The service of an object store: a deterministic state machine over a log and a database.
+//! The service of an object store or file system: a deterministic state machine over a log and a database.
 //!
 //! xsan-meta runs it on a volume, and the simulator on a model of one. It uses no clock, socket, file or thread.
 //!
 //! - `service` takes requests and returns actions. It decides when an answer may leave.
-//! - `sessions`, `space`, `contents` and `objects` carry out requests, each in one transaction of `tables`.
+//! - `requests` carries one out, in one transaction of `tables`. It uses `sessions`, `space`, `objects` and `files`.
 //! - `log` encodes transactions for the volume, and finds them again after a takeover.
 
 mod call;
 mod contents;
 mod error;
+pub mod files;
 mod keys;
 pub mod limits;
 pub mod log;
 mod objects;
+mod requests;
 mod service;
 mod sessions;
 mod space;

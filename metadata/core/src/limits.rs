@@ -29,6 +29,31 @@ pub const ATTRIBUTES_BYTES_MAX: usize = 24 << 10;
 /// Most bytes of the encoded settings of a bucket.
 pub const SETTINGS_BYTES_MAX: usize = 512 << 10;
 
+/// Largest file.
+pub const FILE_BYTES_MAX: u64 = 1 << 50;
+/// Longest name in a directory, and of an extended attribute.
+pub const NAME_BYTES_MAX: usize = 255;
+/// Longest target of a symbolic link.
+pub const TARGET_BYTES_MAX: usize = 4095;
+/// Most links of an inode.
+pub const LINKS_MAX: u32 = i32::MAX as u32;
+/// The cookies of `.` and `..` are 1 and this. Those of all other names are higher.
+pub const DOT_DOT_COOKIE: u64 = 2;
+/// Largest value of an extended attribute.
+pub const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
+/// Most bytes of the extended attributes of one inode. A name counts four times, so that their list fits 64 KiB.
+pub const INODE_ATTRIBUTE_BYTES_MAX: usize = 256 << 10;
+/// Most locks of one file.
+pub const LOCKS_MAX: usize = 4096;
+/// Most extents in a reply about the content of a file.
+pub const CONTENT_EXTENTS_MAX: usize = 1024;
+/// Most extents that one request adds to a file, or takes from it.
+pub const PUBLISH_EXTENTS_MAX: usize = 2048;
+/// One transaction of the background work visits about this many records and extents.
+pub(crate) const RECLAIM_STEPS: usize = 2048;
+
+/// A request waits this long for a token, a lock or a recall. Then the client asks again.
+pub const PARKED_MAX: Duration = Duration::from_millis(500);
 /// A service answers only within this time of sending a request to its volume that succeeded.
 pub const LEASE: Duration = Duration::from_millis(250);
 /// A new service waits this long before it serves. The slack covers the drift of two clocks.

@@ -1,6 +1,7 @@
 //! The service of one object store, under one appointment: takes events, and returns actions.
 //!
 //! A request is carried out at once, in memory. Only its answer waits.
+//! A request for a token, a lock or a recall may be parked instead, and is then tried again in the order of arrival.
 //!
 //! Invariants
 //! - An answer leaves when the log has every change that the request made or saw.
@@ -16,17 +17,17 @@ use xsan_protocol::error::Code;
 use xsan_protocol::mutation::Mutation;
 
 use crate::error::{Fault, Stop};
-use crate::limits::{CHECKPOINT_INTERVAL, LEASE, TAKEOVER_WAIT, TICK};
+use crate::keys::Key;
+use crate::limits::{CHECKPOINT_INTERVAL, LEASE, PARKED_MAX, TAKEOVER_WAIT, TICK};
 use crate::log::{Log, Piece, Ring};
 use crate::objects::expiry::Sweep;
-use crate::objects::{self, Origin};
-use crate::proto::allocate::Purpose;
 use crate::proto::reply::Body as Answer;
 use crate::proto::request::Body as Asked;
-use crate::proto::{self, Done, Extents, Opened, Refusal, Release, Reply, Request};
+use crate::proto::{self, Reply, Request};
+use crate::requests::{Room, Terms, execute};
 use crate::sessions::{self, Sessions};
 use crate::tables::{Base, Changes, Tables, Transaction};
-use crate::{contents, space};
+use crate::{contents, files, space};
 
 /// Interval of the search for expired objects.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
@@ -79,6 +80,12 @@ struct Waiting<C> {
     arrived: Duration,
 }
 
+struct Parked<C> {
+    caller: C,
+    request: Request,
+    arrived: Duration,
+}
+
 /// The state of a running service.
 pub struct Service<C> {
     tables: Tables,
@@ -88,6 +95,7 @@ pub struct Service<C> {
     serves_from: Duration,
     /// Requests that have arrived before `serves_from`.
     early: VecDeque<(C, Request)>,
+    parked: Vec<Parked<C>>,
     waiting: Vec<Waiting<C>>,
     lease_end: Duration,
     /// The times at which the write and the probe in flight were sent.
@@ -98,7 +106,8 @@ pub struct Service<C> {
     budget_bytes: u64,
     runs: BTreeMap<u32, u64>,
     last_tick: Duration,
-    reclaim: (Duration, contents::Cursor),
+    /// The time of the next step, and its places among contents and files. `None`: that pass is complete.
+    reclaim: (Duration, Option<contents::Cursor>, Option<Key>),
     sweep: (Duration, Sweep),
     /// The rules have changed since the sweep began.
     sweeps_again: bool,
@@ -118,6 +127,7 @@ impl<C> Service<C> {
             actions: rewrite.into_iter().map(Action::Log).collect(),
             serves_from,
             early: VecDeque::new(),
+            parked: Vec::new(),
             waiting: Vec::new(),
             lease_end: Duration::ZERO,
             log_sent: now,
@@ -126,7 +136,7 @@ impl<C> Service<C> {
             budget_bytes: u64::MAX,
             runs: BTreeMap::new(),
             last_tick: now,
-            reclaim: (serves_from, contents::Cursor::default()),
+            reclaim: (serves_from, None, None),
             sweep: (serves_from, Sweep::default()),
             sweeps_again: false,
         })
@@ -159,16 +169,22 @@ impl<C> Service<C> {
             self.early.push_back((caller, request));
             return Ok(());
         }
-        let (mut txn, room) = (self.tables.begin(), self.room());
-        let bytes_max = self.log.change_bytes_max();
-        let answer = execute(&mut txn, &mut self.sessions, now, room, bytes_max, &request)?;
+        self.attempt(now, Parked { caller, request, arrived: now.boot })
+    }
+
+    fn attempt(&mut self, now: Now, Parked { caller, request, arrived }: Parked<C>) -> Result<(), Fault> {
+        let (mut txn, bytes_max) = (self.tables.begin(), self.log.change_bytes_max());
+        let may_wait = now.boot < arrived + PARKED_MAX;
+        let terms = Terms { arrived, unix_ms: now.unix_ms, room: self.room(), bytes_max, may_wait };
+        let Some(answer) = execute(&mut txn, &mut self.sessions, terms, &request)? else {
+            self.parked.push(Parked { caller, request, arrived });
+            return Ok(());
+        };
         let (changes, mut position) = txn.finish();
         match changes {
             Some(changes) => self.commit(changes),
             // The end of the session may not be in the log yet.
-            None if matches!(&answer, Answer::Refusal(refusal) if refusal.reason() == Code::SessionEnded) => {
-                position = self.tables.position();
-            }
+            None if answer.is_refusal(Code::SessionEnded) => position = self.tables.position(),
             None => {}
         }
         if matches!(request.body, Some(Asked::Configure(_) | Asked::CloseBucket(_))) {
@@ -219,12 +235,20 @@ impl<C> Service<C> {
 
     /// The latest time for the next call of `turn`.
     pub fn next_turn(&self) -> Duration {
+        self.next_tick().min(self.parked_until())
+    }
+
+    fn next_tick(&self) -> Duration {
         (self.last_tick + RECLAIM_INTERVAL).min(self.reclaim.0).min(self.sweep.0)
+    }
+
+    fn parked_until(&self) -> Duration {
+        self.parked.first().map_or(Duration::MAX, |first| first.arrived + PARKED_MAX)
     }
 
     /// Does the work that is due, and returns all actions. The driver calls it after each batch of events.
     pub fn turn(&mut self, now: Now) -> Result<Vec<Action<C>>, Fault> {
-        if now.boot >= self.next_turn() {
+        if now.boot >= self.next_tick() {
             self.tick(now)?;
         }
         while let Some((caller, request)) = self.early.pop_front_if(|_| now.boot >= self.serves_from) {
@@ -236,6 +260,9 @@ impl<C> Service<C> {
             } else {
                 self.actions.push(Action::Fence { session, node });
             }
+        }
+        while self.sessions.take_stirred() || now.boot >= self.parked_until() {
+            std::mem::take(&mut self.parked).into_iter().try_for_each(|parked| self.attempt(now, parked))?;
         }
         self.maybe_checkpoint(now.boot);
         if let Some(pieces) = self.log.next_write() {
@@ -289,16 +316,7 @@ impl<C> Service<C> {
                 (self.reclaim.0.max(now.boot + TICK), self.sweep.0.max(now.boot + TICK));
         }
         if now.boot >= self.reclaim.0 {
-            let at = self.reclaim.1;
-            let (next, has_dirty) = self.change(|txn, sessions| {
-                sessions::forget_repeats(txn, now.unix_ms)?;
-                let next =
-                    contents::reclaim(txn, at, |content, position| sessions.is_unread(content, position))?;
-                Ok((next, space::has_dirty(txn)?))
-            })?;
-            let pause = if next.is_some() { STEP_PAUSE } else { RECLAIM_INTERVAL };
-            self.reclaim = (now.boot + pause, next.unwrap_or_default());
-            self.actions.extend(has_dirty.then_some(Action::Zero));
+            self.reclaim(now)?;
         }
         if now.boot >= self.sweep.0 {
             let sweep = std::mem::take(&mut self.sweep.1);
@@ -313,139 +331,22 @@ impl<C> Service<C> {
         }
         Ok(())
     }
-}
 
-/// The changes that the service can take now.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Room {
-    Free,
-    /// Those that need further space are sent again, after the checkpoint.
-    Tight,
-    /// Only those that need no further space.
-    Full,
-    /// None. The gateway sends them again.
-    Overloaded,
-}
-
-/// Carries out a request, unless it has acted before. A refused one changes only its result and its extents.
-fn execute(
-    txn: &mut Transaction,
-    sessions: &mut Sessions,
-    now: Now,
-    room: Room,
-    bytes_max: usize,
-    request: &Request,
-) -> Result<Answer, Fault> {
-    let Some(asked) = &request.body else {
-        return Ok(Answer::Refusal(Refusal::new(Code::Unsupported, "request")));
-    };
-    if let Asked::OpenSession(open) = asked {
-        return Ok(Answer::Opened(Opened { session: sessions.open(txn, open, now.boot) }));
-    }
-    let origin = match sessions.hear(request.session, now.boot) {
-        Ok(node) => Origin { session: request.session, node, unix_ms: now.unix_ms },
-        Err(refusal) => return Ok(Answer::Refusal(refusal)),
-    };
-    if asked.needs_number() {
-        if let Some(earlier) = sessions::earlier_result(txn, request)? {
-            return Ok(earlier);
-        } else if room == Room::Overloaded || room == Room::Tight && asked.needs_space() {
-            return Ok(Answer::Refusal(Refusal::new(Code::Busy, "object store")));
-        }
-    }
-    let result = dispatch(txn, sessions, origin, room, request, asked).and_then(|answer| {
-        // The log also gets the answer.
-        if asked.needs_number() && txn.bytes() + answer.encoded_len() > bytes_max {
-            return Err(
-                Refusal::because(Code::InvalidArgument, "request", "it changes too much at once").into()
-            );
-        }
-        Ok(answer)
-    });
-    let answer = match result {
-        Ok(answer) => answer,
-        Err(Stop::Failed(fault)) => return Err(fault),
-        Err(Stop::Refused(refusal)) => {
-            txn.roll_back();
-            let release = Release { dirty: asked.extents().to_vec(), zeroed: Vec::new() };
-            match space::release(txn, origin.session, &release) {
-                Ok(()) => {}
-                Err(Stop::Refused(_)) => txn.roll_back(),
-                Err(Stop::Failed(fault)) => return Err(fault),
-            }
-            Answer::Refusal(refusal)
-        }
-    };
-    if asked.needs_number() {
-        sessions::keep_result(txn, request, &answer)?;
-    }
-    Ok(answer)
-}
-
-fn dispatch(
-    txn: &mut Transaction,
-    sessions: &mut Sessions,
-    origin: Origin,
-    room: Room,
-    request: &Request,
-    asked: &Asked,
-) -> Result<Answer, Stop> {
-    let bucket = request.bucket.clone().unwrap_or_default();
-    match asked {
-        _ if room == Room::Full && asked.needs_space() => {
-            // An allocation serves all buckets.
-            let object = request
-                .bucket
-                .as_ref()
-                .map_or("object store".to_owned(), |_| format!("bucket {}", bucket.name));
-            return Err(Refusal::because(
-                Code::StorageFull,
-                object,
-                "the cluster has no space for more objects",
-            )
-            .into());
-        }
-        Asked::Beat(beat) => sessions.on_beat(origin.session, beat.clone()),
-        Asked::CloseSession(_) => sessions.remove(txn, origin.session)?,
-        Asked::Release(release) => space::release(txn, origin.session, release)?,
-        Asked::Allocate(wanted) => {
-            return Ok(Answer::Extents(Extents { extents: space::allocate(txn, origin.session, wanted)? }));
-        }
-        Asked::GetPart(wanted) => return contents::get_part(txn, wanted).map(Answer::Part),
-        _ => return objects::execute(txn, &bucket, origin, asked),
-    }
-    Ok(Answer::Done(Done {}))
-}
-
-impl Asked {
-    /// Whether a gateway sends the request for its own needs, and not for a user.
-    pub const fn is_upkeep(&self) -> bool {
-        matches!(
-            self,
-            Self::OpenSession(_)
-                | Self::Beat(_)
-                | Self::CloseSession(_)
-                | Self::Allocate(_)
-                | Self::Release(_)
-        )
-    }
-
-    /// The extents that the request hands over to the service.
-    fn extents(&self) -> &[proto::Extent] {
-        let part = match self {
-            Self::Put(put) => put.content.as_ref(),
-            Self::PutPart(put) => put.part.as_ref(),
-            _ => None,
+    fn reclaim(&mut self, now: Now) -> Result<(), Fault> {
+        let (content, file) = match (self.reclaim.1.take(), self.reclaim.2.take()) {
+            (None, None) => (Some(contents::Cursor::default()), Some(Key::new())),
+            places => places,
         };
-        part.map_or(&[], |part| &part.extents)
-    }
-
-    fn needs_space(&self) -> bool {
-        match self {
-            Self::Allocate(wanted) => wanted.purpose() != Purpose::Zeroing,
-            Self::SetTags(set) => !set.tags.is_empty(),
-            Self::Put(_) | Self::PutPart(_) | Self::BeginUpload(_) => true,
-            _ => false,
-        }
+        let (content, file, has_dirty) = self.change(|txn, sessions| {
+            sessions::forget_repeats(txn, now.unix_ms)?;
+            let is_unread = |content, position| sessions.is_unread(content, position);
+            let content = content.map(|at| contents::reclaim(txn, at, is_unread)).transpose()?.flatten();
+            let file = file.map(|from| files::reclaim::step(txn, sessions, from)).transpose()?.flatten();
+            Ok((content, file, space::has_dirty(txn)?))
+        })?;
+        let pause = if content.is_some() || file.is_some() { STEP_PAUSE } else { RECLAIM_INTERVAL };
+        self.reclaim = (now.boot + pause, content, file);
+        self.actions.extend(has_dirty.then_some(Action::Zero));
+        Ok(())
     }
 }

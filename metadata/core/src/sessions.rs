@@ -3,7 +3,7 @@
 //! A silent session ends in steps
 //! 1. The log says that it is ending. From then on, all its requests are refused.
 //! 2. The control plane fences its node's attachment of the data volume.
-//! 3. Its extents become dirty, and its pins end.
+//! 3. Its extents become dirty. Its pins, tokens and locks end.
 //!
 //! A gateway has its session confirmed after each open of the data volume. So none of its I/O follows step 2.
 
@@ -16,22 +16,23 @@ use xsan_protocol::mutation::Mutation;
 use crate::error::{Fault, Stop};
 use crate::keys::{self, REPEATS_BY_AGE, SESSIONS};
 use crate::limits::{REPEAT_WINDOW, REPLACED_SILENT_MAX, SESSION_SILENT_MAX};
-use crate::proto::{self, Beat, OpenSession, Refusal, Reply, Request, reply};
-use crate::space;
+use crate::proto::{self, Beat, Confirmed, OpenSession, Refusal, Reply, Request, files_state, reply};
 use crate::tables::Transaction;
+use crate::{files, space};
 
 /// Most results of clients that one transaction forgets.
 const FORGOTTEN_MAX: usize = 4096;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Stage {
+    #[default]
     Live,
     /// The log has that it is ending from this position on.
     Ending(u64),
     Fencing,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Session {
     record: proto::Session,
     stage: Stage,
@@ -39,11 +40,21 @@ struct Session {
     /// From its last beat to this service.
     confirmed: u64,
     pinned: BTreeSet<u64>,
+    open_files: BTreeMap<u64, u64>,
+    locks: u64,
+    /// Open files that may have a newer version than it has named.
+    suspects: BTreeSet<u64>,
+    /// Files whose tokens it does not know to be wanted.
+    recalls: BTreeSet<u64>,
 }
 
 /// The sessions of the database, with the facts that only this service knows.
 #[derive(Debug, Default)]
-pub struct Sessions(BTreeMap<u64, Session>);
+pub struct Sessions {
+    all: BTreeMap<u64, Session>,
+    /// Something has happened that parked requests may wait for.
+    is_stirred: bool,
+}
 
 pub fn ended(session: u64) -> Refusal {
     Refusal::new(Code::SessionEnded, format!("session {session}"))
@@ -62,17 +73,17 @@ impl Sessions {
     }
 
     fn add(&mut self, id: u64, record: proto::Session, stage: Stage, now: Duration) {
-        self.0.insert(id, Session { record, stage, heard: now, confirmed: 0, pinned: BTreeSet::new() });
+        self.all.insert(id, Session { record, stage, heard: now, ..Session::default() });
     }
 
     pub fn open(&mut self, txn: &mut Transaction, open: &OpenSession, now: Duration) -> u64 {
-        let record =
-            proto::Session { node: open.node, is_ending: false, run: open.run, request: open.request };
+        let OpenSession { node, run, request, mount_point } = open.clone();
+        let record = proto::Session { node, is_ending: false, run, request, mount_point };
         let is_same = |session: &Session| open.request != 0 && session.record == record;
-        let earlier = self.0.iter().find(|(_, session)| is_same(session)).map(|(id, _)| *id);
+        let earlier = self.all.iter().find(|(_, session)| is_same(session)).map(|(id, _)| *id);
         let id = earlier.unwrap_or_else(|| txn.new_id());
         txn.put(keys::with(SESSIONS, id), &record);
-        match self.0.get_mut(&id) {
+        match self.all.get_mut(&id) {
             Some(session) => session.heard = now,
             None => self.add(id, record, Stage::Live, now),
         }
@@ -82,32 +93,100 @@ impl Sessions {
     /// Records a request of a live session, and returns its node.
     pub fn hear(&mut self, id: u64, now: Duration) -> Result<u32, Refusal> {
         let session =
-            self.0.get_mut(&id).filter(|session| session.stage == Stage::Live).ok_or_else(|| ended(id))?;
-        session.heard = now;
+            self.all.get_mut(&id).filter(|session| session.stage == Stage::Live).ok_or_else(|| ended(id))?;
+        session.heard = session.heard.max(now);
         Ok(session.record.node)
     }
 
-    pub fn on_beat(&mut self, id: u64, beat: Beat) {
-        // An older beat may arrive later. Its pins still belong to its position.
-        if let Some(session) = self.0.get_mut(&id) {
-            (session.confirmed, session.pinned) = (beat.position, beat.pinned.into_iter().collect());
+    pub fn on_beat(&mut self, txn: &Transaction, id: u64, beat: &Beat) -> Result<Confirmed, Fault> {
+        let session = self.all.get_mut(&id).expect("`hear` has found it");
+        let is_new = |(inode, version): &(&u64, &u64)| session.open_files.get(inode) != Some(version);
+        session.suspects.extend(beat.open_files.iter().filter(is_new).map(|(inode, _)| *inode));
+        // An older beat may arrive later. Its pins and versions still belong to its position.
+        (session.confirmed, session.pinned) = (beat.position, beat.pinned.iter().copied().collect());
+        (session.open_files, session.locks) = (beat.open_files.clone(), beat.locks);
+        let mut changed = Vec::new();
+        for inode in std::mem::take(&mut session.suspects) {
+            let Some(known) = beat.open_files.get(&inode) else { continue };
+            if let Some(inode) = files::load(txn, inode)?.filter(|inode| inode.version > *known) {
+                // The reply may get lost.
+                session.suspects.insert(inode.id);
+                changed.push(inode);
+            }
         }
+        Ok(Confirmed { changed })
     }
 
     /// Whether no gateway can read a content that was deleted at this position.
     pub fn is_unread(&self, content: u64, position: u64) -> bool {
-        let is_done = |session: &Session| session.confirmed >= position && !session.pinned.contains(&content);
-        self.0.values().all(is_done) || Mutation::ReadersIgnored.is_on()
+        self.all_agree(|session| session.confirmed >= position && !session.pinned.contains(&content))
+    }
+
+    /// Whether no client can use a file that has lost its last link at this position.
+    pub fn is_closed(&self, inode: u64, position: u64) -> bool {
+        self.all_agree(|session| session.confirmed >= position && !session.open_files.contains_key(&inode))
+    }
+
+    /// Whether no client can use the extents that a file has lost at this position.
+    pub fn knows_cut(&self, inode: u64, position: u64) -> bool {
+        self.all_agree(|session| *session.open_files.get(&inode).unwrap_or(&session.confirmed) >= position)
+    }
+
+    fn all_agree(&self, is_done: impl Fn(&Session) -> bool) -> bool {
+        self.all.values().all(is_done) || Mutation::ReadersIgnored.is_on()
+    }
+
+    pub fn on_content_changed(&mut self, inode: u64) {
+        for session in self.all.values_mut().filter(|session| session.open_files.contains_key(&inode)) {
+            session.suspects.insert(inode);
+        }
+    }
+
+    /// Asks a session for the token of a file.
+    pub fn recall(&mut self, id: u64, inode: u64) {
+        self.is_stirred |= self.all.get_mut(&id).is_some_and(|session| session.recalls.insert(inode));
+    }
+
+    /// If the reply gets lost, the waiting client recalls the tokens again.
+    pub fn take_recalls(&mut self, id: u64) -> Vec<u64> {
+        self.all
+            .get_mut(&id)
+            .map(|session| std::mem::take(&mut session.recalls))
+            .into_iter()
+            .flatten()
+            .collect()
+    }
+
+    /// Lets all parked requests try again.
+    pub const fn stir(&mut self) {
+        self.is_stirred = true;
+    }
+
+    pub fn take_stirred(&mut self) -> bool {
+        std::mem::take(&mut self.is_stirred)
+    }
+
+    /// Describes the mounts, and the other sessions that have files open.
+    pub fn clients(&self) -> Vec<files_state::Client> {
+        let describe = |session: &Session| files_state::Client {
+            node: session.record.node,
+            mount_point: session.record.mount_point.clone(),
+            open_files: session.open_files.len() as u64,
+            locks: session.locks,
+        };
+        let is_client =
+            |client: &files_state::Client| !client.mount_point.is_empty() || client.open_files > 0;
+        self.all.values().map(describe).filter(is_client).collect()
     }
 
     /// The service has not run or not answered for a while, so the silence of sessions means nothing.
     pub fn on_pause(&mut self, now: Duration) {
-        self.0.values_mut().for_each(|session| session.heard = now);
+        self.all.values_mut().for_each(|session| session.heard = now);
     }
 
     /// Step 1. `runs` has the xsan-meta of each node.
     pub fn end_silent(&mut self, txn: &mut Transaction, now: Duration, runs: &BTreeMap<u32, u64>) {
-        for (id, session) in &mut self.0 {
+        for (id, session) in &mut self.all {
             let proto::Session { node, run, .. } = session.record;
             let is_replaced = run != 0 && runs.get(&node).is_some_and(|present| *present != run);
             let silent_max = if is_replaced { REPLACED_SILENT_MAX } else { SESSION_SILENT_MAX };
@@ -123,7 +202,7 @@ impl Sessions {
     pub fn fences(&mut self, logged: u64) -> Vec<(u64, u32)> {
         let is_due =
             |session: &Session| matches!(session.stage, Stage::Ending(position) if position <= logged);
-        let due = self.0.iter_mut().filter(|(_, session)| is_due(session));
+        let due = self.all.iter_mut().filter(|(_, session)| is_due(session));
         due.map(|(id, session)| {
             session.stage = Stage::Fencing;
             (*id, session.record.node)
@@ -137,7 +216,8 @@ impl Sessions {
         forget_results(txn, id, 0, u64::MAX)?;
         txn.delete(keys::done_below(id));
         txn.delete(keys::with(SESSIONS, id));
-        self.0.remove(&id);
+        self.all.remove(&id);
+        self.stir();
         Ok(())
     }
 }

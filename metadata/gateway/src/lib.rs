@@ -1,14 +1,16 @@
-//! The gateway of a node: reads and writes the objects of all buckets, for the S3 server and for the SDK's service.
+//! The gateway of a node: reads and writes objects and files, for the S3 server, the SDK's service and mounts.
 //!
 //! Names go to the service of the bucket's store, on whichever node it runs. Data goes to this node's data process.
 //!
 //! - `link` talks to the control process, and keeps the catalog.
-//! - `route` brings a request to the present service, across takeovers.
+//! - `route` brings a request to the present service, across takeovers. `peer` is the connection to one node.
 //! - `session` is this process's standing with one service: its requests, pins, extents and data volume.
-//! - `bucket`, `writer` and `reader` are the interface.
+//! - `bucket`, `writer` and `reader` are the interface for objects, and `files` is that for file systems.
 
 mod bucket;
+mod files;
 mod link;
+mod peer;
 mod reader;
 mod route;
 mod session;
@@ -17,12 +19,14 @@ mod writer;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
 
-use xsan_meta_core::proto::Refusal;
+use xsan_meta_core::proto::{Refusal, Time};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{AccessKey, Catalog, CreateBucketRequest};
 
 pub use bucket::Bucket;
+pub use files::{File, FileSystem};
 pub use link::Link;
 pub use reader::Reader;
 pub use route::LocalServices;
@@ -41,10 +45,21 @@ pub struct Place {
     pub cluster: u64,
     /// The number of the node.
     pub node: u32,
-    /// The run of xsan-meta that this process is.
+    /// The run of xsan-meta that this process is; 0 in a mount.
     pub run: u64,
+    /// The directory of a mount; else empty.
+    pub mount_point: String,
     /// The NBD socket of the node.
     pub nbd_socket: PathBuf,
+}
+
+impl Place {
+    /// Longest wait for a service, or for the node's data process.
+    ///
+    /// A client of xsan-meta waits through an election and a takeover, and then tries another node. A mount has no other.
+    fn patience(&self) -> Duration {
+        Duration::from_secs(if self.mount_point.is_empty() { 20 } else { 600 })
+    }
 }
 
 /// The gateway of this process. Clones share its sessions.
@@ -58,9 +73,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// The time of this host, for the times of files.
+pub fn now() -> Time {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().into()
+}
+
 impl Gateway {
     /// Creates a gateway. It opens a session with a service when it first needs one.
-    pub fn new(place: Place, link: Link, local: Arc<dyn LocalServices>) -> Self {
+    pub fn new(place: Place, link: Link, local: Option<Arc<dyn LocalServices>>) -> Self {
         Self { router: Arc::new(Router::new(place, link, local)), stores: Arc::default() }
     }
 
@@ -90,6 +110,17 @@ impl Gateway {
         let record = self.find(|catalog| catalog.bucket(name).cloned()).await?;
         let record = record.ok_or_else(|| Refusal::new(Code::BucketNotFound, format!("bucket {name}")))?;
         Ok(Bucket::new(self.store(record.store), record))
+    }
+
+    /// Returns a file system, without asking its service.
+    ///
+    /// # Errors
+    /// 370 `FileSystemNotFound`.
+    pub async fn file_system(&self, name: &str) -> Result<FileSystem> {
+        let record = self.find(|catalog| catalog.file_system(name).cloned()).await?;
+        let record =
+            record.ok_or_else(|| Refusal::new(Code::FileSystemNotFound, format!("file system {name}")))?;
+        Ok(FileSystem::new(self.store(record.id), record))
     }
 
     /// Creates a bucket, and its object store if that does not exist.

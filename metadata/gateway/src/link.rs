@@ -2,12 +2,13 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
-use xsan_meta_core::proto::Refusal;
+use xsan_meta_core::proto::{Appointed, Refusal};
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto::meta_link_client::MetaLinkClient;
@@ -23,6 +24,7 @@ const CALL_WAIT: Duration = Duration::from_secs(22);
 pub struct Link {
     client: MetaLinkClient<Channel>,
     catalog: watch::Sender<Arc<Catalog>>,
+    is_connected: Arc<AtomicBool>,
 }
 
 fn refusal(status: Status) -> Refusal {
@@ -41,12 +43,25 @@ impl Link {
         let channel =
             Endpoint::from_shared(uri).map_err(std::io::Error::other)?.timeout(CALL_WAIT).connect_lazy();
         let client = MetaLinkClient::new(channel).max_decoding_message_size(API_MESSAGE_MAX);
-        Ok(Self { client, catalog: watch::Sender::default() })
+        Ok(Self { client, catalog: watch::Sender::default(), is_connected: Arc::default() })
     }
 
     /// The newest catalog that this process knows.
     pub fn catalog(&self) -> Arc<Catalog> {
         self.catalog.borrow().clone()
+    }
+
+    /// The service of a store, as the catalog names it. Without one, the address is empty.
+    pub fn appointed(&self, store: u64) -> Option<Appointed> {
+        let catalog = self.catalog.borrow();
+        let store = catalog.store(store)?;
+        let address = catalog.process(store.node).map(|process| process.address.clone()).unwrap_or_default();
+        Some(Appointed { appointment: store.appointment, node: store.node, address })
+    }
+
+    /// Whether the last `report` has succeeded.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.is_connected.load(Ordering::Relaxed)
     }
 
     /// Changes with the catalog.
@@ -65,11 +80,16 @@ impl Link {
         });
     }
 
-    /// Reports that this process is alive, and waits a moment for a newer catalog.
-    pub async fn report(&self, process: proto::MetaProcess, problems: Vec<proto::MetaProblem>) -> Result<()> {
-        let request =
-            proto::WatchCatalogRequest { process: Some(process), known: self.catalog().version, problems };
-        self.learn(self.client.clone().watch_catalog(request).await.map_err(refusal)?.into_inner());
+    /// Waits a moment for a newer catalog. xsan-meta also reports its `process` to be alive.
+    pub async fn report(
+        &self,
+        process: Option<proto::MetaProcess>,
+        problems: Vec<proto::MetaProblem>,
+    ) -> Result<()> {
+        let request = proto::WatchCatalogRequest { process, known: self.catalog().version, problems };
+        let reply = self.client.clone().watch_catalog(request).await;
+        self.is_connected.store(reply.is_ok(), Ordering::Relaxed);
+        self.learn(reply.map_err(refusal)?.into_inner());
         Ok(())
     }
 

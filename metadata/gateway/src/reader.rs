@@ -9,7 +9,6 @@ use futures::{StreamExt, TryStreamExt};
 use xsan_meta_core::proto::{Extent, Found, GetPart, Part, Refusal, Value};
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::OBJECT_CHUNK_MAX;
-use xsan_protocol::units::SECTOR_SIZE;
 
 use crate::Result;
 use crate::session::Pin;
@@ -108,12 +107,6 @@ async fn in_task<T: Send + 'static>(io: impl Future<Output = Result<T>> + Send +
 async fn read(pin: Arc<Pin>, piece: Piece) -> Result<Bytes> {
     match piece {
         Piece::Inline(bytes) => Ok(bytes),
-        Piece::Stored(wanted) => {
-            let sector = u64::from(SECTOR_SIZE);
-            let skipped = wanted.offset % sector;
-            let extent = (wanted.offset - skipped..wanted.end().next_multiple_of(sector)).into();
-            let sectors = in_task(async move { pin.session.read(extent).await }).await?;
-            Ok(sectors.slice(skipped as usize..(skipped + wanted.length) as usize))
-        }
+        Piece::Stored(wanted) => in_task(async move { pin.session.read_bytes(wanted).await }).await,
     }
 }

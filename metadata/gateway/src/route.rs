@@ -6,20 +6,20 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
-use tonic::transport::{Channel, Endpoint};
-use xsan_meta_core::proto::stores_client::StoresClient;
-use xsan_meta_core::proto::{Refusal, Reply, Request};
+use xsan_meta_core::proto::{Appointed, Locate, Refusal, Reply, Request};
 use xsan_protocol::error::Code;
-use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto::{Catalog, ObjectStore};
 
+use crate::peer::Peer;
 use crate::{Link, Place, Result, lock};
 
 /// A service may wait for a failover of its volume. After this time, the connection is in doubt instead.
 const ATTEMPT_WAIT: Duration = Duration::from_secs(4);
-const CONNECT_WAIT: Duration = Duration::from_secs(1);
+/// Longest wait for the other nodes to name the service.
+const LOCATE_WAIT: Duration = Duration::from_millis(500);
 const PAUSE_FIRST: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
@@ -32,8 +32,11 @@ pub trait LocalServices: Send + Sync {
 pub struct Router {
     pub place: Place,
     pub link: Link,
-    local: Arc<dyn LocalServices>,
-    clients: Mutex<HashMap<String, StoresClient<Channel>>>,
+    local: Option<Arc<dyn LocalServices>>,
+    /// By their address.
+    peers: Mutex<HashMap<String, Arc<Peer>>>,
+    /// By store: the appointments that other nodes have named.
+    hearsay: Mutex<HashMap<u64, Appointed>>,
 }
 
 /// A reply, and whether an earlier copy of its request may have acted.
@@ -42,15 +45,17 @@ pub struct Answered {
     pub is_repeated: bool,
 }
 
+fn removed() -> Refusal {
+    Refusal::because(Code::BucketNotFound, "store", "its last bucket or its file system was deleted")
+}
+
 impl Router {
-    pub fn new(place: Place, link: Link, local: Arc<dyn LocalServices>) -> Self {
-        Self { place, link, local, clients: Mutex::default() }
+    pub fn new(place: Place, link: Link, local: Option<Arc<dyn LocalServices>>) -> Self {
+        Self { place, link, local, peers: Mutex::default(), hearsay: Mutex::default() }
     }
 
     /// Returns the record of a store.
     pub fn store(&self, id: u64) -> Result<ObjectStore> {
-        let removed =
-            || Refusal::because(Code::BucketNotFound, "object store", "its last bucket was deleted");
         self.link.catalog().store(id).cloned().ok_or_else(removed)
     }
 
@@ -59,13 +64,17 @@ impl Router {
         let mut catalog = self.link.watch_catalog();
         let (mut pause, mut is_repeated) = (PAUSE_FIRST, false);
         loop {
-            let store = self.store(request.store)?;
-            (request.cluster, request.appointment) = (self.place.cluster, store.appointment);
+            let (store, service) = (request.store, self.service(request.store)?);
+            (request.cluster, request.appointment) = (self.place.cluster, service.appointment);
             let is_replaced = |catalog: &Arc<Catalog>| {
-                catalog.store(store.id).is_none_or(|now| now.appointment != store.appointment)
+                catalog.store(store).is_none_or(|now| now.appointment > service.appointment)
             };
             let attempt = async {
-                let reply = self.attempt(store.node, request.clone()).await.filter(|reply| !reply.is_busy());
+                let reply = self.attempt(&service, request.clone()).await;
+                if reply.is_none() && !self.link.is_connected() {
+                    self.ask_others(store).await;
+                }
+                let reply = reply.filter(|reply| !reply.is_busy());
                 if reply.is_none() {
                     sleep(pause).await;
                 }
@@ -83,31 +92,44 @@ impl Router {
         }
     }
 
-    async fn attempt(&self, node: u32, request: Request) -> Option<Reply> {
-        if node == self.place.node {
-            return self.local.submit(request).await.ok();
-        }
-        let address = self.link.catalog().process(node)?.address.clone();
-        let mut client = self.client(&address)?;
-        match timeout(ATTEMPT_WAIT, client.call(request)).await {
-            Ok(result) => result.ok().map(tonic::Response::into_inner),
-            Err(_) => {
-                lock(&self.clients).remove(&address);
-                None
-            }
+    /// Returns the newest known appointment.
+    fn service(&self, store: u64) -> Result<Appointed> {
+        let known = self.link.appointed(store).ok_or_else(removed)?;
+        Ok(lock(&self.hearsay)
+            .get(&store)
+            .filter(|heard| heard.appointment > known.appointment)
+            .cloned()
+            .unwrap_or(known))
+    }
+
+    /// The catalog stands still while this node's control process is down. A mount must not fall silent then.
+    async fn ask_others(&self, store: u64) {
+        let locate = Locate { cluster: self.place.cluster, store };
+        let peers: Vec<_> =
+            self.link.catalog().processes.iter().filter_map(|process| self.peer(&process.address)).collect();
+        let answers = join_all(peers.iter().map(|peer| timeout(LOCATE_WAIT, peer.locate(locate)))).await;
+        if let Some(newest) = answers.into_iter().flatten().flatten().max_by_key(|known| known.appointment) {
+            lock(&self.hearsay).insert(store, newest);
         }
     }
 
-    fn client(&self, address: &str) -> Option<StoresClient<Channel>> {
-        let mut clients = lock(&self.clients);
-        if !clients.contains_key(address) {
-            let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
-            let channel = endpoint.connect_timeout(CONNECT_WAIT).tcp_nodelay(true).connect_lazy();
-            clients.insert(
-                address.to_owned(),
-                StoresClient::new(channel).max_decoding_message_size(API_MESSAGE_MAX),
-            );
+    async fn attempt(&self, service: &Appointed, request: Request) -> Option<Reply> {
+        if let Some(local) = self.local.as_ref().filter(|_| service.node == self.place.node) {
+            return local.submit(request).await.ok();
         }
-        clients.get(address).cloned()
+        let peer = self.peer(&service.address)?;
+        let reply = timeout(ATTEMPT_WAIT, peer.call(request)).await;
+        if reply.is_err() {
+            lock(&self.peers).retain(|_, other| !Arc::ptr_eq(other, &peer));
+        }
+        reply.ok()?
+    }
+
+    fn peer(&self, address: &str) -> Option<Arc<Peer>> {
+        let mut peers = lock(&self.peers);
+        if peers.get(address).is_none_or(|peer| peer.has_ended()) && !address.is_empty() {
+            peers.insert(address.to_owned(), Arc::new(Peer::connect(address)?));
+        }
+        peers.get(address).cloned()
     }
 }

@@ -22,13 +22,13 @@ use xsan_protocol::error::Code;
 
 pub use extents::Reservation;
 
+use crate::files::Table;
 use crate::route::Router;
 use crate::{Result, lock};
 
-/// Longest wait of a client for a service. It outlasts an election followed by a takeover.
-const CALL_WAIT: Duration = Duration::from_secs(20);
 /// An unused session ends after this time. It keeps the data volume attached, which delays the removal of a node.
 const IDLE_MAX: Duration = Duration::from_secs(20);
+const CLOSING_POLL: Duration = Duration::from_millis(5);
 /// Most changes of a session that wait for their answer.
 const CHANGES_MAX: usize = 4096;
 
@@ -43,7 +43,8 @@ pub struct Store {
 }
 
 pub struct Session {
-    id: u64,
+    pub id: u64,
+    pub files: Table,
     store: u64,
     router: Arc<Router>,
     state: Mutex<State>,
@@ -124,7 +125,15 @@ impl Store {
                 return Ok(Arc::clone(session));
             }
             let (place, request) = (&self.router.place, self.opening.load(Ordering::Relaxed));
-            let body = Some(OpenSession { node: place.node, run: place.run, request }.into());
+            let body = Some(
+                OpenSession {
+                    node: place.node,
+                    run: place.run,
+                    request,
+                    mount_point: place.mount_point.clone(),
+                }
+                .into(),
+            );
             let reply = self.router.send(Request { store: self.id, body, ..Request::default() }).await?.reply;
             let id = output::<OpenSession>(reply.body)?.session;
             self.opening.store(random::number(), Ordering::Relaxed);
@@ -132,7 +141,7 @@ impl Store {
             tokio::spawn(Arc::clone(self).keep_alive(Arc::clone(&session)));
             Ok(Arc::clone(slot.insert(session)))
         };
-        timeout(CALL_WAIT, open).await.unwrap_or_else(|_| Err(self.router.absent(self.id)))
+        timeout(self.router.place.patience(), open).await.unwrap_or_else(|_| Err(self.router.absent(self.id)))
     }
 
     async fn keep_alive(self: Arc<Self>, session: Arc<Session>) {
@@ -152,11 +161,17 @@ impl Store {
         // Only the slot and `keep_alive` have an unused session.
         let unused = self.session.lock().await.take_if(|session| Arc::strong_count(session) == 2);
         if let Some(session) = unused {
-            session.give_back_all().await;
-            // A session that is not closed falls silent.
-            let _ = session.call(None, CloseSession {}).await;
-            session.end();
+            session.close().await;
         }
+    }
+
+    /// Closes the session of a mount. It has no I/O besides that of its open files.
+    pub async fn close_after_files(&self) {
+        let Some(session) = self.session.lock().await.take() else { return };
+        while !session.files.is_empty() {
+            sleep(CLOSING_POLL).await;
+        }
+        session.close().await;
     }
 
     pub fn zero(self: Arc<Self>) {
@@ -177,7 +192,7 @@ impl Store {
 
 impl Router {
     fn describe(&self, store: u64) -> String {
-        format!("object store {}", self.store(store).map_or_else(|_| store.to_string(), |store| store.name))
+        self.store(store).map_or_else(|_| format!("store {store}"), |store| store.describe())
     }
 
     fn absent(&self, store: u64) -> Refusal {
@@ -197,7 +212,15 @@ impl Session {
             pins: BTreeMap::new(),
         };
         let (router, state) = (Arc::clone(&store.router), Mutex::new(state));
-        Self { id, store: store.id, router, state, disk: Default::default(), extents: Default::default() }
+        Self {
+            id,
+            files: Table::default(),
+            store: store.id,
+            router,
+            state,
+            disk: Default::default(),
+            extents: Default::default(),
+        }
     }
 
     fn use_again(&self) -> bool {
@@ -206,9 +229,20 @@ impl Session {
         !state.has_ended
     }
 
+    async fn close(self: &Arc<Self>) {
+        self.give_back_all().await;
+        // A session that is not closed falls silent.
+        let _ = self.call(None, CloseSession {}).await;
+        self.end();
+    }
+
     /// Sends no further request.
-    fn end(&self) {
+    pub fn end(&self) {
         lock(&self.state).has_ended = true;
+    }
+
+    pub fn check_alive(&self) -> Result<()> {
+        if lock(&self.state).has_ended { Err(self.ended()) } else { Ok(()) }
     }
 
     fn ended(&self) -> Refusal {
@@ -236,16 +270,18 @@ impl Session {
                 }
             }
         }
-        self.exchange(None, beat).await.map(drop)
+        self.files.describe(&mut beat);
+        self.files.on_changed(self.exchange(None, beat).await?.changed);
+        Ok(())
     }
 
-    /// Sends a request, and gives up after `CALL_WAIT`. A change still goes on then.
+    /// Sends a request, and gives up after `Place::patience`. A change still goes on then.
     ///
     /// # Errors
     /// 358 `SessionEnded` only if the request has not acted. 5 `Timeout` if it may have.
     pub async fn call<C: Call>(self: &Arc<Self>, bucket: Option<BucketName>, call: C) -> Result<C::Output> {
         if !C::NEEDS_NUMBER {
-            let answer = timeout(CALL_WAIT, self.exchange(bucket, call)).await;
+            let answer = timeout(self.router.place.patience(), self.exchange(bucket, call)).await;
             return answer.unwrap_or_else(|_| Err(self.router.absent(self.store)));
         }
         let session = Arc::clone(self);
@@ -257,7 +293,10 @@ impl Session {
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
-        let answer = timeout(CALL_WAIT, tokio::spawn(work)).await.ok().and_then(std::result::Result::ok);
+        let answer = timeout(self.router.place.patience(), tokio::spawn(work))
+            .await
+            .ok()
+            .and_then(std::result::Result::ok);
         answer.unwrap_or_else(|| Err(in_doubt(&self.router.describe(self.store))))
     }
 
@@ -267,8 +306,9 @@ impl Session {
     }
 
     async fn exchange<C: Call>(&self, bucket: Option<BucketName>, call: C) -> Result<C::Output> {
-        let body = Some(call.into());
-        let mut request = Request { store: self.store, session: self.id, bucket, body, ..Request::default() };
+        let (body, time) = (Some(call.into()), Some(crate::now()));
+        let mut request =
+            Request { store: self.store, session: self.id, bucket, time, body, ..Request::default() };
         {
             let mut state = lock(&self.state);
             if state.has_ended {

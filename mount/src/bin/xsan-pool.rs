@@ -1,9 +1,9 @@
-//! The program xsan-pool, which serves libvirt pools as directories; see `xsan_mount`.
+//! The program xsan-pool, which serves libvirt pools as directories; see `xsan_mount::pool`.
 
 use std::process::ExitCode;
 
 use clap::Parser;
 
 fn main() -> ExitCode {
-    xsan_mount::main(&xsan_mount::Args::parse())
+    xsan_mount::pool::main(&xsan_mount::pool::Args::parse())
 }

@@ -38,10 +38,11 @@ pub fn address(cluster: &Cluster, index: usize) -> SocketAddr {
     SocketAddr::new(cluster.network().address(index), PORT)
 }
 
-/// The index of the node that runs the service of the first object store.
+/// The index of the node that runs the service of the first object store or file system.
 pub fn service_node(cluster: &Cluster) -> Result<usize> {
     until("a node to run the service", SETTLE_DEADLINE, || {
-        let stores = cluster.status()?.object_stores;
+        let status = cluster.status()?;
+        let stores = [status.object_stores, status.file_systems].concat();
         let name = stores.first().map(|store| store.node.as_str());
         let index = cluster.nodes().iter().position(|node| Some(node.name.as_str()) == name);
         Ok(index.map_or_else(|| Look::NotYet(format!("{stores:?}")), Look::Done))

@@ -36,10 +36,10 @@ pub struct Store {
     pub session: u64,
     ring: Ring,
     log: Vec<u8>,
-    database: BTreeMap<Vec<u8>, Bytes>,
+    pub database: BTreeMap<Vec<u8>, Bytes>,
     actions: VecDeque<Action<()>>,
     number: u64,
-    position: u64,
+    pub position: u64,
 }
 
 impl Store {
@@ -71,7 +71,10 @@ impl Store {
             number: 0,
             position: 0,
         };
-        store.session = store.call(OpenSession { node: 1, run: RUN, request: 1 }).unwrap().session;
+        store.session = store
+            .call(OpenSession { node: 1, run: RUN, request: 1, ..OpenSession::default() })
+            .unwrap()
+            .session;
         store
     }
 
@@ -130,7 +133,7 @@ impl Store {
     /// Confirms all deletions, and waits for the background work and a checkpoint.
     pub fn rest(&mut self) {
         for _ in 0..3 {
-            self.call(Beat { position: self.position, pinned: Vec::new() }).unwrap();
+            self.call(Beat { position: self.position, ..Beat::default() }).unwrap();
             self.idle(Duration::from_millis(1500));
         }
     }

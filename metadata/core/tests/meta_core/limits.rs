@@ -168,7 +168,7 @@ fn puts_beyond_the_budget_wait_for_the_checkpoint() {
         Body::Refusal(refusal) => Some(refusal.reason()),
         _ => None,
     });
-    assert_eq!(refusals.collect::<Vec<_>>(), [Code::Busy]);
+    assert_eq!(refusals.collect::<Vec<_>>(), [Code::Busy; 2]);
     assert_eq!(store.get("a", None), Err(Code::ObjectNotFound));
     store.send::<Put>(requests[2].clone()).unwrap();
 }

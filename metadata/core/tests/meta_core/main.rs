@@ -3,10 +3,13 @@
 #![expect(clippy::unwrap_used, reason = "a test's unwrap is its assertion")]
 
 mod buckets;
+mod check;
 mod expiry;
+mod files;
 mod harness;
 mod limits;
 mod listings;
 mod sessions;
+mod sharing;
 mod uploads;
 mod versions;

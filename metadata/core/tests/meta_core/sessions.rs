@@ -41,7 +41,9 @@ fn the_session_of_a_replaced_process_ends_sooner() {
 fn a_repeated_open_gets_the_same_session() {
     let mut store = Store::new();
     store.take_over();
-    let mut open = |request| store.call(OpenSession { node: 1, run: RUN, request }).unwrap().session;
+    let mut open = |request| {
+        store.call(OpenSession { node: 1, run: RUN, request, ..OpenSession::default() }).unwrap().session
+    };
     let (same, other) = (open(1), open(2));
     assert_eq!((same, other > same), (store.session, true));
 }

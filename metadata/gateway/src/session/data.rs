@@ -17,6 +17,7 @@ use xsan_meta_core::proto::{Extent, Refusal};
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::IO_TIMEOUT;
 use xsan_protocol::objects::GATEWAY_OWNER;
+use xsan_protocol::units::SECTOR_SIZE;
 
 use super::Session;
 use crate::{Result, lock};
@@ -36,8 +37,17 @@ impl Session {
         self.io(extent, Io::Read).await
     }
 
+    /// Reads any range.
+    pub async fn read_bytes(self: &Arc<Self>, wanted: Extent) -> Result<Bytes> {
+        let sector = u64::from(SECTOR_SIZE);
+        let skipped = wanted.offset % sector;
+        let sectors =
+            self.read((wanted.offset - skipped..wanted.end().next_multiple_of(sector)).into()).await?;
+        Ok(sectors.slice(skipped as usize..(skipped + wanted.length) as usize))
+    }
+
     /// The caller must not be dropped before the end.
-    pub(super) async fn write(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<()> {
+    pub async fn write(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<()> {
         self.io(Extent { offset, length: data.len() as u64 }, Io::Write(data)).await.map(drop)
     }
 
@@ -47,7 +57,7 @@ impl Session {
     }
 
     async fn io(self: &Arc<Self>, extent: Extent, io: Io<'_>) -> Result<Bytes> {
-        let deadline = Instant::now() + IO_TIMEOUT;
+        let deadline = Instant::now() + IO_TIMEOUT.max(self.router.place.patience());
         let (offset, length) =
             (extent.offset, u32::try_from(extent.length).expect("callers cut long extents"));
         let failed = |code, reason: &str| Refusal::because(code, self.router.describe(self.store), reason);
@@ -57,6 +67,7 @@ impl Session {
                 Ok(Err(refusal)) => break refusal,
                 Err(_) => break failed(Code::Timeout, "its data volume cannot be opened on this node"),
             };
+            let deadline = deadline.min(Instant::now() + IO_TIMEOUT);
             let result = match io {
                 Io::Read => disk.read(offset, length).await.map(Bytes::from),
                 Io::Write(data) => disk.write_stable(offset, data).await.map(|()| Bytes::new()),

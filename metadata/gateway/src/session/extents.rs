@@ -125,6 +125,11 @@ impl Session {
         Ok(())
     }
 
+    /// Gives back written extents that the service has not taken, with the next beat.
+    pub fn discard(&self, extents: impl Iterator<Item = Extent>) {
+        lock(&self.extents.returned).dirty.extend(extents);
+    }
+
     /// Gives back the extents of ended reservations, in the background.
     pub(super) fn give_back(self: &Arc<Self>) {
         let returned = std::mem::take(&mut *lock(&self.extents.returned));

@@ -90,7 +90,7 @@ impl Session {
     }
 
     pub async fn beat(&self) -> Result<()> {
-        let mut beat = Beat { position: self.position.get(), pinned: Vec::new() };
+        let mut beat = Beat { position: self.position.get(), ..Beat::default() };
         for pinned in self.pins.borrow().values() {
             match *pinned {
                 Pinned::Since(position) => beat.position = beat.position.min(position),

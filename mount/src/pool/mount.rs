@@ -5,7 +5,6 @@
 //!
 //! Source: `include/uapi/linux/fuse.h` of Linux, for the numbers and messages.
 
-use std::ffi::CString;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -14,10 +13,7 @@ use std::path::Path;
 
 use fuser::{Config, Filesystem, InitFlags, KernelConfig, MountOption, Request, Session, SessionACL};
 
-/// Longest request: the kernel's limit for its pages.
-const REQUEST_MAX: u32 = 1 << 20;
-/// Requests of programs that wait for nothing, for example reads ahead, and may be in flight together.
-const BACKGROUND_MAX: u16 = 256;
+use crate::kernel::{check, detach, detach_dead, widen};
 
 const FUSE_DEV_IOC_CLONE: libc::Ioctl = libc::_IOR::<u32>(229, 0);
 const FUSE_INIT: u32 = 26;
@@ -29,14 +25,9 @@ struct Properties;
 
 impl Filesystem for Properties {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // Older kernels lack some of these. They only make requests faster.
-        for flag in [InitFlags::FUSE_ASYNC_DIO, InitFlags::FUSE_PARALLEL_DIROPS] {
-            let _ = config.add_capabilities(flag);
-        }
         let locks = config.add_capabilities(InitFlags::FUSE_POSIX_LOCKS);
         locks.map_err(|_| io::Error::from(io::ErrorKind::Unsupported))?;
-        config.set_max_write(REQUEST_MAX).expect("16 MiB are possible");
-        config.set_max_background(BACKGROUND_MAX).expect("only 0 is refused");
+        widen(config);
         Ok(())
     }
 }
@@ -46,12 +37,7 @@ pub struct Mount(Session<Properties>);
 
 impl Mount {
     pub fn new(directory: &Path) -> io::Result<Self> {
-        // An earlier process that was killed has left its mount, which answers nothing any more.
-        let is_dead =
-            |error: io::Error| matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED));
-        if fs::metadata(directory).is_err_and(is_dead) {
-            detach(directory)?;
-        }
+        detach_dead(directory)?;
         fs::create_dir_all(directory)?;
         // The mount would hide its files.
         if fs::read_dir(directory)?.next().is_some() {
@@ -118,15 +104,4 @@ pub fn serve(served: impl Filesystem, channel: BorrowedFd<'_>, threads: usize) -
     // SAFETY: both descriptors are open. The session still owns the second one afterwards, and has no thread yet.
     check(unsafe { libc::dup2(channel.as_raw_fd(), session.as_fd().as_raw_fd()) })?;
     session.run()
-}
-
-/// Unmounts a directory, even if its files are open.
-fn detach(directory: &Path) -> io::Result<()> {
-    let name = CString::new(directory.as_os_str().as_encoded_bytes())?;
-    // SAFETY: the name ends with a zero byte and lives until the call returns.
-    check(unsafe { libc::umount2(name.as_ptr(), libc::MNT_DETACH) })
-}
-
-fn check(result: libc::c_int) -> io::Result<()> {
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

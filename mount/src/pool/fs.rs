@@ -23,7 +23,7 @@ use super::handles::Handles;
 use super::locks::LockRequest;
 use super::mount;
 use super::names::{self, Names, VALID};
-use super::signals::{self, Signals};
+use crate::signals::{self, Signals};
 
 /// Unit of the sizes in `statfs`.
 const STAT_BLOCK: u64 = 4096;

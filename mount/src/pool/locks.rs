@@ -24,7 +24,7 @@ use super::calls::{Errno, for_content};
 use super::names::{Names, volume_of};
 use super::records::Table;
 use super::server::Server;
-use super::signals::Signals;
+use crate::signals::Signals;
 
 /// The last byte that a lock can have.
 const LAST: u64 = i64::MAX as u64;

@@ -22,7 +22,7 @@ use xsan_protocol::units::{PAGE_SIZE, SECTOR_SIZE};
 use super::calls::{Errno, WAIT_MAX};
 use super::locks::{Holder, LockRequest, Locks, OwnerRecord};
 use super::names::{Names, whole_sectors};
-use super::signals::{self, Signals};
+use crate::signals::{self, Signals};
 
 mod zeroes;
 

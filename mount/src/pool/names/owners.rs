@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use xsan_protocol::proto::{FileOwner, ListPoolReply};
 
 use super::{Names, ROOT, volume_of};
-use crate::calls::{Errno, for_content, for_names, if_supported};
+use crate::pool::calls::{Errno, for_content, for_names, if_supported};
 
 /// Time between two attempts to move the owners of the mount to the cluster.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(10);

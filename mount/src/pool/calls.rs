@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use xsan_client::ClientError;
 use xsan_protocol::error::Code;
 
-use super::signals;
+use crate::signals;
 
 /// How long a request for an open file waits for the node. A guest then pauses, or gets an I/O error.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);

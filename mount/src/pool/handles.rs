@@ -19,7 +19,7 @@ use super::names::{Entry, Names};
 use super::records::{Records, RecordsError, Table};
 use super::scan::Scans;
 use super::server::Server;
-use super::signals;
+use crate::signals;
 
 /// How long a volume that was opened early waits for its program. A delete on any host waits longer for it.
 const EARLY_MAX: Duration = CLOSE_WAIT.checked_div(2).expect("2 is not 0");

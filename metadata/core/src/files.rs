@@ -1,0 +1,171 @@
+//! Requests about a file system: its inodes here, and everything else in the modules below.
+//!
+//! The service checks no permissions: the kernel of a mount does. It takes all times from the client's clock.
+//!
+//! Invariants
+//! - The links of an inode are its names. A directory has one name, and counts its `.` and the `..` of its directories.
+//! - A file without links stays until no session has it open.
+//! - Each quota counts exactly the inodes below its directory. That of the root also counts the files without links.
+
+mod acl;
+mod attributes;
+mod check;
+mod content;
+mod locks;
+mod names;
+mod quotas;
+pub(crate) mod reclaim;
+
+use std::time::Duration;
+
+use xsan_protocol::error::Code;
+
+use crate::error::{Fault, Stop};
+use crate::keys;
+use crate::proto::reply::Body as Answer;
+use crate::proto::request::Body as Asked;
+use crate::proto::{Done, FilesState, Inode, Recalls, Refusal, SetInode, Time};
+use crate::sessions::Sessions;
+use crate::tables::Transaction;
+
+pub use attributes::{ACCESS_ACL, attribute_flag};
+pub use check::{Report, check};
+
+/// The inode of the root directory.
+pub const ROOT: u64 = 1;
+/// The bits of a mode that say the kind of an inode.
+pub const KIND: u32 = 0o170_000;
+/// A kind of inode.
+pub const DIRECTORY: u32 = 0o040_000;
+/// A kind of inode.
+pub const REGULAR: u32 = 0o100_000;
+/// A kind of inode.
+pub const SYMLINK: u32 = 0o120_000;
+/// Pipes, devices and sockets.
+const SPECIAL: [u32; 4] = [0o010_000, 0o020_000, 0o060_000, 0o140_000];
+const PERMISSIONS: u32 = 0o7777;
+const SETGID: u32 = 0o2000;
+
+impl Inode {
+    /// Whether it is a directory.
+    pub const fn is_directory(&self) -> bool {
+        self.mode & KIND == DIRECTORY
+    }
+
+    /// Whether it is a regular file.
+    pub const fn is_regular(&self) -> bool {
+        self.mode & KIND == REGULAR
+    }
+
+    /// Sets the times for a write. It may be published late, so the time of the last change never goes back.
+    pub fn on_written(&mut self, time: Time) {
+        let later =
+            [self.changed, Some(time)].into_iter().flatten().max_by_key(|time| (time.seconds, time.nanos));
+        (self.modified, self.changed) = (Some(time), later);
+    }
+}
+
+impl From<Duration> for Time {
+    /// Takes the time since 1970.
+    fn from(since: Duration) -> Self {
+        Self { seconds: since.as_secs().cast_signed(), nanos: since.subsec_nanos() }
+    }
+}
+
+/// A file system during one transaction.
+struct Tree<'a, 't> {
+    txn: &'a mut Transaction<'t>,
+    sessions: &'a mut Sessions,
+    session: u64,
+    time: Time,
+}
+
+fn refuse(code: Code, inode: u64) -> Stop {
+    Refusal::new(code, format!("inode {inode}")).into()
+}
+
+fn invalid(inode: u64, reason: &str) -> Stop {
+    Refusal::because(Code::InvalidArgument, format!("inode {inode}"), reason).into()
+}
+
+/// Carries out a request about files. `None`: it is about something else.
+pub(crate) fn execute(
+    txn: &mut Transaction,
+    sessions: &mut Sessions,
+    (session, time): (u64, Time),
+    asked: &Asked,
+) -> Option<Result<Answer, Stop>> {
+    let mut tree = Tree { txn, sessions, session, time };
+    let done = |()| Answer::Done(Done {});
+    Some(match asked {
+        Asked::FindName(find) => tree.find(find).map(Answer::Inode),
+        Asked::GetInode(get) => tree.inode(get.inode).map(Answer::Inode),
+        Asked::MakeName(make) => tree.make(make).map(Answer::Inode),
+        Asked::Link(link) => tree.link(link).map(Answer::Inode),
+        Asked::Unlink(unlink) => tree.unlink(unlink).map(done),
+        Asked::Rename(rename) => tree.rename(rename).map(done),
+        Asked::ListNames(list) => tree.list(list).map(Answer::Names),
+        Asked::SetInode(set) => tree.set_inode(set).map(Answer::Inode),
+        Asked::GetAttribute(get) => tree.get_attribute(get).map(Answer::Data),
+        Asked::ListAttributes(list) => tree.list_attributes(list.inode).map(Answer::AttributeNames),
+        Asked::SetAttribute(set) => tree.set_attribute(set).map(Answer::Inode),
+        Asked::GetQuota(get) => tree.quota_of(get.inode).map(Answer::Quota),
+        Asked::SetQuota(set) => tree.set_quota(set).map(Answer::Quota),
+        Asked::DescribeFiles(_) => tree.describe().map(Answer::Files),
+        Asked::GetContent(get) => tree.get_content(get).map(Answer::Content),
+        Asked::TakeToken(take) => tree.take_token(take.inode).map(Answer::Content),
+        Asked::Publish(publish) => tree.publish(publish).map(Answer::Inode),
+        Asked::Cut(cut) => tree.cut(cut).map(Answer::Cut),
+        Asked::Listen(_) => Ok(Answer::Recalls(Recalls { inodes: tree.sessions.take_recalls(session) })),
+        Asked::SetLock(set) => tree.set_lock(set).map(Answer::Inode),
+        Asked::TestLock(test) => tree.test_lock(test).map(Answer::Lock),
+        _ => return None,
+    })
+}
+
+/// Reads an inode. The root needs no record until its first change.
+pub(crate) fn load(txn: &Transaction, id: u64) -> Result<Option<Inode>, Fault> {
+    let root = || Inode { id, mode: DIRECTORY | 0o755, links: 2, parent: id, quota: id, ..Inode::default() };
+    Ok(txn.get(&keys::inode(id))?.or_else(|| (id == ROOT).then(root)))
+}
+
+impl Tree<'_, '_> {
+    fn inode(&self, id: u64) -> Result<Inode, Stop> {
+        load(self.txn, id)?.ok_or_else(|| refuse(Code::FileStale, id))
+    }
+
+    fn directory(&self, id: u64) -> Result<Inode, Stop> {
+        Some(self.inode(id)?).filter(Inode::is_directory).ok_or_else(|| refuse(Code::NotADirectory, id))
+    }
+
+    fn save(&mut self, inode: &Inode) {
+        self.txn.put(keys::inode(inode.id), inode);
+    }
+
+    /// Saves an inode whose attributes have changed.
+    fn save_changed(&mut self, mut inode: Inode) -> Inode {
+        inode.changed = Some(self.time);
+        self.save(&inode);
+        inode
+    }
+
+    /// Whether a session has not ended. The tokens and locks of the others are void.
+    fn is_alive(&self, session: u64) -> Result<bool, Fault> {
+        Ok(self.txn.get::<()>(&keys::with(keys::SESSIONS, session))?.is_some())
+    }
+
+    fn set_inode(&mut self, set: &SetInode) -> Result<Inode, Stop> {
+        let mut inode = self.inode(set.inode)?;
+        if let Some(permissions) = set.permissions {
+            inode.mode = inode.mode & KIND | permissions & PERMISSIONS;
+            self.on_new_mode(&inode)?;
+        }
+        (inode.uid, inode.gid) = (set.uid.unwrap_or(inode.uid), set.gid.unwrap_or(inode.gid));
+        (inode.accessed, inode.modified) = (set.accessed.or(inode.accessed), set.modified.or(inode.modified));
+        Ok(self.save_changed(inode))
+    }
+
+    fn describe(&self) -> Result<FilesState, Stop> {
+        Ok(FilesState { root: Some(self.quota_of(ROOT)?), clients: self.sessions.clients() })
+    }
+}

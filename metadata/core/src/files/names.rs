@@ -1,0 +1,247 @@
+//! Directories. Each name has two records: one to find it, and one under its cookie to list it.
+//!
+//! Invariant: the cookies of a directory only grow. So a listing shows each name that stays exactly once.
+
+use bytes::Bytes;
+use xsan_protocol::error::Code;
+
+use super::{DIRECTORY, KIND, PERMISSIONS, REGULAR, ROOT, SETGID, SPECIAL, SYMLINK, Tree};
+use super::{invalid, load, reclaim, refuse};
+use crate::error::{Fault, Stop};
+use crate::keys::{self, LAST_INODE, ORPHANS, QUOTAS};
+use crate::limits::{DOT_DOT_COOKIE, LINKS_MAX, NAME_BYTES_MAX, PAGE_ITEMS_MAX, TARGET_BYTES_MAX};
+use crate::proto::rename::Mode;
+use crate::proto::{
+    Cookie, FindName, Inode, Link, ListNames, MakeName, Name, Names, Refusal, Rename, Unlink, names,
+};
+
+/// A listing ends after about this many bytes, because targets of links may be long.
+const PAGE_BYTES_MAX: usize = 512 << 10;
+
+fn about(code: Code, name: &[u8]) -> Stop {
+    Refusal::new(code, String::from_utf8_lossy(&name[..name.len().min(NAME_BYTES_MAX)])).into()
+}
+
+impl Tree<'_, '_> {
+    fn name(&self, directory: u64, name: &[u8]) -> Result<Option<Name>, Stop> {
+        if name.len() > NAME_BYTES_MAX {
+            return Err(about(Code::NameTooLong, name));
+        } else if matches!(name, b"" | b"." | b"..") || name.iter().any(|byte| matches!(byte, b'/' | 0)) {
+            return Err(invalid(directory, "a name is not empty, . or .., and has no slash or zero byte"));
+        }
+        Ok(self.txn.get(&keys::name(directory, name))?)
+    }
+
+    /// Returns the inode of a name.
+    fn named(&self, directory: u64, name: &[u8]) -> Result<Option<Inode>, Stop> {
+        let load = |name: Name| load(self.txn, name.inode)?.ok_or(Fault::Record { kind: 'N' });
+        Ok(self.name(directory, name)?.map(load).transpose()?)
+    }
+
+    fn existing(&self, directory: u64, name: &[u8]) -> Result<Inode, Stop> {
+        let Some(inode) = self.named(directory, name)? else {
+            self.directory(directory)?;
+            return Err(about(Code::PathNotFound, name));
+        };
+        Ok(inode)
+    }
+
+    pub(super) fn is_empty(&self, directory: u64) -> Result<bool, Fault> {
+        Ok(self.txn.first_key(&keys::cookies(directory), &[])?.is_none())
+    }
+
+    /// Gives a name to an inode, or takes it away. Does not count the links of that inode.
+    ///
+    /// A replaced name keeps its cookie, so that a listing in progress does not miss it.
+    fn set_name(&mut self, directory: u64, name: &Bytes, inode: Option<&Inode>) -> Result<(), Stop> {
+        let mut directory = self.directory(directory)?;
+        let earlier = self.name(directory.id, name)?;
+        let was_directory = self.named(directory.id, name)?.is_some_and(|earlier| earlier.is_directory());
+        directory.links -= u32::from(was_directory);
+        if inode.is_some_and(Inode::is_directory) {
+            directory.links = one_more_link(&directory)?;
+        }
+        let cookie = earlier.map(|earlier| earlier.cookie).unwrap_or_else(|| {
+            directory.last_cookie = directory.last_cookie.max(DOT_DOT_COOKIE) + 1;
+            directory.last_cookie
+        });
+        let (by_name, by_cookie) =
+            (keys::name(directory.id, name), keys::with(&keys::cookies(directory.id), cookie));
+        if let Some(inode) = inode {
+            self.txn.put(by_name, &Name { inode: inode.id, cookie });
+            self.txn.put(by_cookie, &Cookie { name: name.clone(), inode: inode.id });
+        } else {
+            self.txn.delete(by_name);
+            self.txn.delete(by_cookie);
+        }
+        directory.modified = Some(self.time);
+        self.save_changed(directory);
+        Ok(())
+    }
+
+    pub(super) fn find(&self, find: &FindName) -> Result<Inode, Stop> {
+        self.existing(find.directory, &find.name)
+    }
+
+    pub(super) fn make(&mut self, make: &MakeName) -> Result<Inode, Stop> {
+        let (directory, kind) = (self.directory(make.directory)?, make.mode & KIND);
+        if self.name(directory.id, &make.name)?.is_some() {
+            return Err(about(Code::PathExists, &make.name));
+        } else if make.target.len() > TARGET_BYTES_MAX {
+            return Err(about(Code::NameTooLong, &make.name));
+        } else if ![DIRECTORY, REGULAR, SYMLINK].contains(&kind) && !SPECIAL.contains(&kind)
+            || (kind == SYMLINK) == make.target.is_empty()
+        {
+            return Err(invalid(directory.id, "the new inode has no known kind, or a link has no target"));
+        }
+        let (id, time) = (self.txn.number(LAST_INODE)?.unwrap_or(ROOT) + 1, Some(self.time));
+        self.txn.put_number(LAST_INODE.to_vec(), id);
+        let mut inode = Inode {
+            id,
+            mode: make.mode & (KIND | PERMISSIONS),
+            uid: make.uid,
+            gid: if directory.mode & SETGID == 0 { make.gid } else { directory.gid },
+            links: 1,
+            size_bytes: make.target.len() as u64,
+            accessed: time,
+            modified: time,
+            device: make.device,
+            target: make.target.clone(),
+            quota: directory.quota,
+            version: self.txn.position(),
+            writer: if make.takes_token { self.session } else { 0 },
+            ..Inode::default()
+        };
+        if kind == DIRECTORY {
+            (inode.links, inode.parent, inode.mode) = (2, directory.id, inode.mode | directory.mode & SETGID);
+        }
+        if kind == SYMLINK {
+            inode.mode |= 0o777;
+        } else if !self.inherit_acl(&directory, &mut inode)? {
+            inode.mode &= !(make.umask & 0o777);
+        }
+        self.charge(directory.quota, 0, 1)?;
+        self.set_name(directory.id, &make.name, Some(&inode))?;
+        Ok(self.save_changed(inode))
+    }
+
+    pub(super) fn link(&mut self, link: &Link) -> Result<Inode, Stop> {
+        let (mut inode, directory) = (self.inode(link.inode)?, self.directory(link.directory)?);
+        if self.name(directory.id, &link.name)?.is_some() {
+            return Err(about(Code::PathExists, &link.name));
+        } else if inode.is_directory() {
+            return Err(refuse(Code::IsADirectory, inode.id));
+        } else if inode.links == 0 {
+            return Err(refuse(Code::FileStale, inode.id));
+        } else if inode.quota != directory.quota {
+            return Err(about(Code::QuotaCrossed, &link.name));
+        }
+        inode.links = one_more_link(&inode)?;
+        self.set_name(directory.id, &link.name, Some(&inode))?;
+        Ok(self.save_changed(inode))
+    }
+
+    /// Refuses to remove a name, unless its inode is of the expected kind and has no names below it.
+    fn check_removable(&self, inode: &Inode, name: &[u8], expects_directory: bool) -> Result<(), Stop> {
+        match (inode.is_directory(), expects_directory) {
+            (true, false) => Err(about(Code::IsADirectory, name)),
+            (false, true) => Err(about(Code::NotADirectory, name)),
+            (true, true) if !self.is_empty(inode.id)? => Err(about(Code::DirectoryNotEmpty, name)),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn unlink(&mut self, unlink: &Unlink) -> Result<(), Stop> {
+        let inode = self.existing(unlink.directory, &unlink.name)?;
+        self.check_removable(&inode, &unlink.name, unlink.is_directory)?;
+        self.set_name(unlink.directory, &unlink.name, None)?;
+        self.drop_link(inode, unlink.directory)
+    }
+
+    /// An inode has lost its name in `directory`.
+    fn drop_link(&mut self, mut inode: Inode, directory: u64) -> Result<(), Stop> {
+        inode.links = if inode.is_directory() { 0 } else { inode.links - 1 };
+        if inode.links == 0 {
+            let (quota, bytes) = (self.directory(directory)?.quota, inode.used_bytes.cast_signed());
+            self.charge(quota, -bytes, -1)?;
+            if inode.quota == inode.id {
+                self.txn.delete(keys::with(QUOTAS, inode.id));
+            }
+            // Its directory may be removed before it.
+            inode.quota = ROOT;
+            super::quotas::count(self.txn, ROOT, bytes, 1)?;
+            if !inode.is_regular() {
+                return Ok(reclaim::remove_inode(self.txn, &inode)?);
+            }
+            self.txn.put_number(keys::with(ORPHANS, inode.id), self.txn.position());
+        }
+        self.save_changed(inode);
+        Ok(())
+    }
+
+    /// Refuses to move a directory below itself.
+    fn check_outside(&self, moved: &Inode, mut directory: u64) -> Result<(), Stop> {
+        while moved.is_directory() && directory != ROOT && directory != moved.parent {
+            if directory == moved.id {
+                return Err(invalid(moved.id, "a directory cannot move below itself"));
+            }
+            directory = self.directory(directory)?.parent;
+        }
+        Ok(())
+    }
+
+    fn on_moved(&mut self, inode: u64, directory: u64) -> Result<(), Stop> {
+        let inode = self.inode(inode)?;
+        let parent = if inode.is_directory() { directory } else { 0 };
+        self.save_changed(Inode { parent, ..inode });
+        Ok(())
+    }
+
+    pub(super) fn rename(&mut self, rename: &Rename) -> Result<(), Stop> {
+        let (from, to) = (self.directory(rename.directory)?, self.directory(rename.new_directory)?);
+        let (moved, other) = (self.existing(from.id, &rename.name)?, self.named(to.id, &rename.new_name)?);
+        match (&other, rename.mode()) {
+            (Some(_), Mode::NoReplace) => return Err(about(Code::PathExists, &rename.new_name)),
+            (None, Mode::Exchange) => return Err(about(Code::PathNotFound, &rename.new_name)),
+            (Some(other), _) if other.id == moved.id => return Ok(()),
+            _ if from.quota != to.quota => return Err(about(Code::QuotaCrossed, &rename.new_name)),
+            _ => self.check_outside(&moved, to.id)?,
+        }
+        let exchanged = other.as_ref().filter(|_| rename.mode() == Mode::Exchange);
+        match (exchanged, &other) {
+            (Some(other), _) => self.check_outside(other, from.id)?,
+            (None, Some(other)) => self.check_removable(other, &rename.new_name, moved.is_directory())?,
+            (None, None) => {}
+        }
+        self.set_name(from.id, &rename.name, exchanged)?;
+        self.set_name(to.id, &rename.new_name, Some(&moved))?;
+        self.on_moved(moved.id, to.id)?;
+        match (exchanged, &other) {
+            (Some(other), _) => self.on_moved(other.id, from.id),
+            (None, Some(other)) => self.drop_link(other.clone(), to.id),
+            (None, None) => Ok(()),
+        }
+    }
+
+    pub(super) fn list(&self, list: &ListNames) -> Result<Names, Stop> {
+        let table = keys::cookies(list.directory);
+        let mut page = Names { directory: Some(self.directory(list.directory)?), ..Names::default() };
+        let (mut after, mut bytes) = (list.after, 0);
+        while let Some((key, Cookie { name, inode })) =
+            self.txn.first(&table, &keys::behind(&keys::with(&table, after)))?
+        {
+            if page.items.len() >= list.limit.clamp(1, PAGE_ITEMS_MAX) as usize || bytes >= PAGE_BYTES_MAX {
+                page.is_truncated = true;
+                break;
+            }
+            let inode = load(self.txn, inode)?.ok_or(Fault::Record { kind: 'C' })?;
+            (after, bytes) = (keys::last_number(&key), bytes + name.len() + inode.target.len());
+            page.items.push(names::Item { name, cookie: after, inode: Some(inode) });
+        }
+        Ok(page)
+    }
+}
+
+fn one_more_link(inode: &Inode) -> Result<u32, Stop> {
+    if inode.links < LINKS_MAX { Ok(inode.links + 1) } else { Err(refuse(Code::FileLimitReached, inode.id)) }
+}

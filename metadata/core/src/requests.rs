@@ -1,0 +1,183 @@
+//! Carries out one request in one transaction: finds its session, makes it act once, and passes it to its module.
+
+use std::time::Duration;
+
+use xsan_protocol::error::Code;
+
+use crate::error::{Fault, Stop};
+use crate::objects::{self, Origin};
+use crate::proto::allocate::Purpose;
+use crate::proto::reply::Body as Answer;
+use crate::proto::request::Body as Asked;
+use crate::proto::{Done, Extent, Extents, Opened, Refusal, Release, Request};
+use crate::sessions::{self, Sessions};
+use crate::tables::Transaction;
+use crate::{contents, files, space};
+
+/// The circumstances of a request.
+#[derive(Clone, Copy, Debug)]
+pub struct Terms {
+    /// The time of its arrival, by the clock that never jumps.
+    pub arrived: Duration,
+    pub unix_ms: u64,
+    pub room: Room,
+    /// The limit for its changes.
+    pub bytes_max: usize,
+    /// Whether it may still wait for a token, a lock or a recall.
+    pub may_wait: bool,
+}
+
+/// The changes that the service can take now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Room {
+    Free,
+    /// Those that need further space are sent again, after the checkpoint.
+    Tight,
+    /// Only those that need no further space.
+    Full,
+    /// None. The gateway sends them again.
+    Overloaded,
+}
+
+/// Carries out a request, unless it has acted before. A refused one changes only its result and its extents.
+///
+/// Returns `None` if the request waits. It has changed nothing then.
+pub fn execute(
+    txn: &mut Transaction,
+    sessions: &mut Sessions,
+    terms: Terms,
+    request: &Request,
+) -> Result<Option<Answer>, Fault> {
+    let Terms { arrived, unix_ms, room, bytes_max, may_wait } = terms;
+    let refused = |refusal| Ok(Some(Answer::Refusal(refusal)));
+    let Some(asked) = &request.body else { return refused(Refusal::new(Code::Unsupported, "request")) };
+    if let Asked::OpenSession(open) = asked {
+        return Ok(Some(Answer::Opened(Opened { session: sessions.open(txn, open, arrived) })));
+    }
+    let origin = match sessions.hear(request.session, arrived) {
+        Ok(node) => Origin { session: request.session, node, unix_ms },
+        Err(refusal) => return refused(refusal),
+    };
+    if asked.needs_number() {
+        if let Some(earlier) = sessions::earlier_result(txn, request)? {
+            return Ok(Some(earlier));
+        } else if room == Room::Overloaded || room == Room::Tight && asked.needs_space() {
+            return refused(Refusal::new(Code::Busy, "service"));
+        }
+    }
+    let result = dispatch(txn, sessions, origin, room, request, asked).and_then(|answer| {
+        // The log also gets the answer.
+        if asked.needs_number() && txn.bytes() + answer.encoded_len() > bytes_max {
+            return Err(
+                Refusal::because(Code::InvalidArgument, "request", "it changes too much at once").into()
+            );
+        }
+        Ok(answer)
+    });
+    let answer = match result {
+        Ok(answer) => answer,
+        Err(Stop::Failed(fault)) => return Err(fault),
+        Err(Stop::Refused(refusal)) => {
+            txn.roll_back();
+            let release = Release { dirty: asked.extents(), zeroed: Vec::new() };
+            match space::release(txn, origin.session, &release) {
+                Ok(()) => {}
+                Err(Stop::Refused(_)) => txn.roll_back(),
+                Err(Stop::Failed(fault)) => return Err(fault),
+            }
+            Answer::Refusal(refusal)
+        }
+    };
+    if may_wait && asked.waits_after(&answer) {
+        return Ok(None);
+    }
+    // The gateway sends a busy request again, with the same number.
+    if asked.needs_number() && !answer.is_refusal(Code::Busy) {
+        sessions::keep_result(txn, request, &answer)?;
+    }
+    Ok(Some(answer))
+}
+
+fn dispatch(
+    txn: &mut Transaction,
+    sessions: &mut Sessions,
+    origin: Origin,
+    room: Room,
+    request: &Request,
+    asked: &Asked,
+) -> Result<Answer, Stop> {
+    let bucket = request.bucket.clone().unwrap_or_default();
+    match asked {
+        _ if room == Room::Full && asked.needs_space() => {
+            let object =
+                request.bucket.as_ref().map_or("store".to_owned(), |_| format!("bucket {}", bucket.name));
+            return Err(Refusal::because(
+                Code::StorageFull,
+                object,
+                "the cluster has no space for more data",
+            )
+            .into());
+        }
+        Asked::Beat(beat) => return Ok(Answer::Confirmed(sessions.on_beat(txn, origin.session, beat)?)),
+        Asked::CloseSession(_) => sessions.remove(txn, origin.session)?,
+        Asked::Release(release) => space::release(txn, origin.session, release)?,
+        Asked::Allocate(wanted) => {
+            return Ok(Answer::Extents(Extents { extents: space::allocate(txn, origin.session, wanted)? }));
+        }
+        Asked::GetPart(wanted) => return contents::get_part(txn, wanted).map(Answer::Part),
+        _ => {
+            let about_files =
+                files::execute(txn, sessions, (origin.session, request.time.unwrap_or_default()), asked);
+            return about_files.unwrap_or_else(|| objects::execute(txn, &bucket, origin, asked));
+        }
+    }
+    Ok(Answer::Done(Done {}))
+}
+
+impl Asked {
+    /// Whether a gateway sends the request for its own needs, and not for a user.
+    pub const fn is_upkeep(&self) -> bool {
+        matches!(
+            self,
+            Self::OpenSession(_)
+                | Self::Beat(_)
+                | Self::Listen(_)
+                | Self::CloseSession(_)
+                | Self::Allocate(_)
+                | Self::Release(_)
+        )
+    }
+
+    /// The extents that the request hands over to the service.
+    fn extents(&self) -> Vec<Extent> {
+        let part = match self {
+            Self::Put(put) => put.content.as_ref(),
+            Self::PutPart(put) => put.part.as_ref(),
+            Self::Publish(publish) => return publish.extents.iter().map(|extent| extent.place()).collect(),
+            _ => None,
+        };
+        part.map(|part| part.extents.clone()).unwrap_or_default()
+    }
+
+    /// Whether another session may soon bring about a better answer.
+    fn waits_after(&self, answer: &Answer) -> bool {
+        match self {
+            Self::TakeToken(_) => answer.is_refusal(Code::Busy),
+            Self::SetLock(set) => set.waits && answer.is_refusal(Code::RangeLocked),
+            _ => matches!(answer, Answer::Recalls(recalls) if recalls.inodes.is_empty()),
+        }
+    }
+
+    fn needs_space(&self) -> bool {
+        match self {
+            Self::Allocate(wanted) => wanted.purpose() != Purpose::Zeroing,
+            Self::SetTags(set) => !set.tags.is_empty(),
+            Self::Put(_) | Self::PutPart(_) | Self::BeginUpload(_) | Self::MakeName(_) | Self::Link(_) => {
+                true
+            }
+            Self::SetAttribute(set) => set.value.is_some(),
+            Self::Publish(publish) => publish.inline.is_some() || !publish.extents.is_empty(),
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! The check of a file system: it passes after any requests, and finds each lost record.
+
+use bytes::Bytes;
+use xsan_meta_core::files::{DIRECTORY, REGULAR, ROOT, Report, check};
+use xsan_meta_core::limits::PAGE;
+use xsan_meta_core::proto::{Cut, Link, Publish, Rename, SetQuota, Time};
+
+use crate::harness::Store;
+
+fn report(store: &Store) -> Report {
+    check(Box::new(store.database.clone())).unwrap()
+}
+
+/// Sends random requests about a few names. Returns the number that succeeded, for each kind.
+fn shuffle(store: &mut Store, mut state: u64, count: usize) -> [u32; 9] {
+    let mut random = move |below: usize| {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (state >> 33) as usize % below
+    };
+    let (mut directories, mut files, mut done) = (vec![ROOT], vec![ROOT], [0; 9]);
+    for _ in 0..count {
+        let [directory, other] = [(); 2].map(|()| directories[random(directories.len())]);
+        let [text, new_text] = [(); 2].map(|()| ["a", "b", "c"][random(3)]);
+        let (name, inode) = (Bytes::from(text), files[files.len() - 1 - random(files.len().min(6))]);
+        let (kind, page) = (random(done.len()), random(8) as u64);
+        let result = match kind {
+            0 => store.make(directory, text, DIRECTORY).map(|inode| directories.push(inode.id)),
+            1 => store.make(directory, text, REGULAR).map(|inode| files.push(inode.id)),
+            2 => store.unlink(directory, text, random(3) == 0),
+            3 => store.call(Link { inode, directory, name }).map(drop),
+            4 => {
+                let (new_name, mode) = (new_text.into(), random(3) as i32);
+                store.call(Rename { directory, name, new_directory: other, new_name, mode }).map(drop)
+            }
+            5 => store.write(inode, [page, page + 1].into_iter()).map(drop),
+            6 => store
+                .call(Cut { inode, offset: page * PAGE / 2, length: (random(2) == 0).then_some(PAGE) })
+                .map(drop),
+            7 => {
+                let (inline, modified) = (Some(name), Some(Time::default()));
+                store.call(Publish { inode, inline, size_bytes: 1, modified, ..Publish::default() }).map(drop)
+            }
+            _ if random(4) > 0 || directory == ROOT => continue,
+            _ => store.call(SetQuota { directory, bytes_max: 6 * PAGE, files_max: 8 }).map(drop),
+        };
+        done[kind] += u32::from(result.is_ok());
+    }
+    done
+}
+
+#[test]
+fn random_requests_leave_a_consistent_file_system() {
+    let mut done = [0; 9];
+    for seed in 0..30 {
+        let mut store = Store::with_ring(1 << 20);
+        let new = shuffle(&mut store, seed, 500);
+        done.iter_mut().zip(new).for_each(|(sum, count)| *sum += count);
+        store.take_over();
+        store.idle(std::time::Duration::from_secs(2));
+        assert_eq!(report(&store).problems, [""; 0], "seed {seed}");
+        store.rest();
+        assert_eq!(report(&store).problems, [""; 0], "seed {seed}, after the background work");
+    }
+    assert!(done.iter().all(|count| *count >= 30), "{done:?}");
+}
+
+#[test]
+fn the_loss_of_any_record_is_found() {
+    let mut store = Store::new();
+    shuffle(&mut store, 1, 1000);
+    store.rest();
+    let mut tried = std::collections::BTreeSet::new();
+    for key in store.database.clone().into_keys().filter(|key| b"CDEIMNUZdw".contains(&key[0])) {
+        let value = store.database.remove(&key).unwrap();
+        assert!(report(&store).problem_count > 0, "{key:?}");
+        tried.insert(key[0]);
+        store.database.insert(key, value);
+    }
+    assert!(b"CEIMNUZ".iter().all(|table| tried.contains(table)), "{tried:?}");
+}

@@ -1,0 +1,170 @@
+//! The client of a file system, for xsan-mount and for the SDK's service. `files.proto` describes the calls.
+//!
+//! Names and attributes come from the service each time. Only open files have state here.
+//!
+//! - `handle` is one open of a file, and `table` has all open files of a session.
+//! - `open` is one open file, whose `state` has its extents in a `map`, and its unwritten data in `runs`.
+//! - `flush` writes that data to the volume and publishes it. `change` has the requests that need the token.
+
+mod change;
+mod flush;
+mod handle;
+mod map;
+mod open;
+mod runs;
+mod state;
+mod table;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use xsan_meta_core::Call;
+use xsan_meta_core::limits::BEAT_INTERVAL;
+use xsan_meta_core::proto::{FileContent, Inode, ListNames, MakeName, Names, Refusal, SetInode};
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::ObjectStore;
+
+pub use handle::File;
+pub(crate) use table::Table;
+
+use crate::Result;
+use crate::session::{Session, Store};
+
+/// Is called with an open file whose content has changed otherwise than by this client's writes. It must not block.
+type OnChange = Arc<dyn Fn(u64) + Send + Sync>;
+
+/// A file system of the catalog. It checks no permissions.
+#[derive(Clone)]
+pub struct FileSystem {
+    store: Arc<Store>,
+    on_change: OnChange,
+    /// Its record at the time of its lookup.
+    pub record: Arc<ObjectStore>,
+}
+
+/// Runs work to its end, even if the caller is dropped. Half of it would leave a file in a wrong state.
+async fn detach<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
+    tokio::spawn(work).await.map_err(|_| Refusal::new(Code::Interrupted, "request"))?
+}
+
+impl FileSystem {
+    pub(crate) fn new(store: Arc<Store>, record: ObjectStore) -> Self {
+        Self { store, on_change: Arc::new(|_| ()), record: Arc::new(record) }
+    }
+
+    /// Reports the inode of each open file that another client changes, or whose writes fail. It must not block.
+    #[must_use]
+    pub fn with_watcher(self, on_change: impl Fn(u64) + Send + Sync + 'static) -> Self {
+        Self { on_change: Arc::new(on_change), ..self }
+    }
+
+    /// Keeps a session, so that the service knows this client also while it is idle. Returns if the file system is deleted.
+    pub async fn stay(&self) -> Refusal {
+        loop {
+            match self.store.session().await {
+                Err(refusal) if refusal.reason() != Code::ServiceAbsent => return refusal,
+                _ => tokio::time::sleep(BEAT_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Ends the session once its last file is closed. The caller makes no further calls.
+    pub async fn leave(&self) {
+        self.store.close_after_files().await;
+    }
+
+    /// Does some work in the live session. Repeats it in a new one if that has ended before the work had an effect.
+    async fn in_session<T, F: Future<Output = Result<T>>>(
+        &self,
+        work: impl Fn(Arc<Session>) -> F,
+    ) -> Result<T> {
+        loop {
+            match work(self.store.session().await?).await {
+                Err(refusal) if refusal.reason() == Code::SessionEnded => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Sends a call that returns no inode and concerns no content, such as `Unlink`, `Rename` or `GetQuota`.
+    pub async fn call<C: Call>(&self, call: C) -> Result<C::Output> {
+        let call = &call;
+        self.in_session(|session| async move { session.call(None, call.clone()).await }).await
+    }
+
+    /// Sends a call such as `FindName`, `GetInode`, `MakeName` or `Link`. The inode shows the unpublished writes too.
+    pub async fn inode<C: Call<Output = Inode>>(&self, call: C) -> Result<Inode> {
+        let call = &call;
+        self.in_session(
+            |session| async move { Ok(session.files.merge(session.call(None, call.clone()).await?)) },
+        )
+        .await
+    }
+
+    /// Returns a page of a directory.
+    pub async fn list(&self, list: ListNames) -> Result<Names> {
+        self.in_session(|session| async move {
+            let mut page = session.call(None, list).await?;
+            for item in &mut page.items {
+                item.inode = item.inode.take().map(|inode| session.files.merge(inode));
+            }
+            Ok(page)
+        })
+        .await
+    }
+
+    /// Changes the owner, the permissions or the times.
+    pub async fn set_inode(&self, set: SetInode) -> Result<Inode> {
+        // A write that is published later would replace the time.
+        if let Some(file) =
+            self.store.session().await?.files.get(set.inode).filter(|_| set.modified.is_some())
+        {
+            detach(async move {
+                file.publish().await;
+                Ok(())
+            })
+            .await?;
+        }
+        self.inode(set).await
+    }
+
+    /// Opens a regular file, and asks the service for its present state.
+    ///
+    /// # Errors
+    /// 376 `FileStale`: it has no name any more.
+    pub async fn open(&self, inode: u64) -> Result<File> {
+        self.in_session(|session| async move {
+            let file = File::new(&session, inode, &self.on_change);
+            let has_name = file.open.load(0).await?.links > 0;
+            // The service may remove a file without a name at any time, unless it was open before.
+            if !file.open.is_protected.fetch_or(has_name, Ordering::Relaxed) && !has_name {
+                return Err(Refusal::new(Code::FileStale, format!("inode {inode}")));
+            }
+            Ok(file)
+        })
+        .await
+    }
+
+    /// Creates a regular file and opens it.
+    pub async fn create(&self, make: MakeName) -> Result<(File, Inode)> {
+        let (this, make) = (self.clone(), MakeName { takes_token: true, ..make });
+        detach(async move {
+            let (make, on_change) = (&make, &this.on_change);
+            this.in_session(|session| async move {
+                // Another client may remove the file before a beat names it.
+                let _pin = session.pin();
+                let inode = open::decide(&session, make.clone()).await?;
+                let file = File::new(&session, inode.id, on_change);
+                file.open.is_protected.store(true, Ordering::Relaxed);
+                file.open.on_token(FileContent {
+                    inode: Some(inode.clone()),
+                    end: u64::MAX,
+                    ..FileContent::default()
+                });
+                Ok((file, inode))
+            })
+            .await
+        })
+        .await
+    }
+}

@@ -1,0 +1,249 @@
+//! Brings the writes of an open file to the volume, and then to the service.
+//!
+//! Existing pages are overwritten in place. Holes get their extents only now, so that small writes share large ones.
+//! A failure loses the writes that it meets. The state keeps its reason, and each handle reports it.
+//!
+//! Invariant: the service learns a size or an extent only when its data is on stable media.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use xsan_meta_core::limits::{LARGE_BYTES, PAGE, PUBLISH_EXTENTS_MAX};
+use xsan_meta_core::proto::{FileExtent, Publish, Refusal};
+
+use super::map::Piece;
+use super::open::{Open, decide};
+use super::runs::{Runs, overlay};
+use crate::Result;
+use crate::session::Reservation;
+
+/// Writes of one file in flight.
+const DEPTH: usize = 32;
+
+/// The result of a flush.
+enum Placed {
+    Inline(Bytes),
+    /// The new extents.
+    Extents(Vec<FileExtent>),
+}
+
+/// The pages of a range that its data does not cover completely, from the first to the last.
+fn uncovered(range: &Range<u64>, data: &[(u64, Bytes)]) -> Option<Range<u64>> {
+    let ends = [range.start].into_iter().chain(data.iter().map(|(at, data)| at + data.len() as u64));
+    let starts = data.iter().map(|(at, _)| *at).chain([range.end]);
+    let gaps = ends.zip(starts).filter(|(end, start)| end < start);
+    let (first, last) = gaps.reduce(|(first, _), (_, last)| (first, last))?;
+    Some(first / PAGE * PAGE..last.next_multiple_of(PAGE))
+}
+
+impl Open {
+    fn fail(&self, refusal: Refusal) {
+        tracing::warn!(code = refusal.code, inode = self.inode, "writes are lost: {refusal}");
+        self.state().fail(refusal);
+        (self.on_change)(self.inode);
+    }
+
+    /// Starts a flush in the background, unless one waits for its turn.
+    pub fn flush_soon(self: &Arc<Self>) {
+        self.queue(false);
+    }
+
+    /// The same for the publication of all writes.
+    pub fn publish_soon(self: &Arc<Self>) {
+        if self.state().modified.is_some() {
+            self.queue(true);
+        }
+    }
+
+    fn queue(self: &Arc<Self>, publishes: bool) {
+        // A steady writer always has a flush waiting, and must still publish.
+        if std::mem::replace(&mut self.state().is_queued[usize::from(publishes)], true) {
+            return;
+        }
+        let this = Arc::clone(self);
+        tokio::spawn(async move {
+            let _flushing = this.flushing.lock().await;
+            this.state().is_queued[usize::from(publishes)] = false;
+            this.flush_held().await;
+            if publishes {
+                this.publish_held(false).await;
+            }
+        });
+    }
+
+    /// Puts the writes so far on stable media.
+    pub async fn flush(&self) {
+        let _flushing = self.flushing.lock().await;
+        self.flush_held().await;
+    }
+
+    /// Makes the writes so far stable, and visible to other clients.
+    pub async fn publish(&self) {
+        let _flushing = self.flushing.lock().await;
+        self.flush_held().await;
+        self.publish_held(false).await;
+    }
+
+    /// Publishes all writes, and releases the token.
+    pub async fn give_up(&self) {
+        let (_writing, _flushing) = (self.writing.lock().await, self.flushing.lock().await);
+        self.flush_held().await;
+        // A refused publication keeps the token. The second one has no writes.
+        for _ in 0..2 {
+            if self.state().has_token {
+                self.publish_held(true).await;
+            }
+        }
+        self.state().has_token = false;
+    }
+
+    async fn flush_held(&self) {
+        let (runs, size_bytes, modified) = {
+            let mut state = self.state();
+            if !std::mem::take(&mut state.has_news) {
+                return;
+            }
+            let runs = Arc::new(state.dirty.take());
+            state.flying = Some(Arc::clone(&runs));
+            (runs, state.size_bytes, state.modified)
+        };
+        let placed = match self.store(&runs, size_bytes).await {
+            Ok(placed) => placed,
+            Err(refusal) => return self.fail(refusal),
+        };
+        let state = &mut *self.state();
+        match placed {
+            Placed::Inline(bytes) => (state.inline, state.stored.has_inline) = (bytes, true),
+            Placed::Extents(extents) => {
+                if extents.first().is_some_and(|first| first.offset == 0) {
+                    (state.inline, state.stored.has_inline) = (Bytes::new(), false);
+                }
+                extents.iter().for_each(|extent| state.map.insert(*extent));
+                state.stored.extents.extend(extents);
+            }
+        }
+        (state.flying, state.stored.size_bytes, state.stored.modified) = (None, size_bytes, modified);
+    }
+
+    async fn store(&self, runs: &Runs, size_bytes: u64) -> Result<Placed> {
+        let mut pieces = Vec::new();
+        for span in runs.spans() {
+            pieces.extend(self.with_extents(|state| state.map.pieces(span.clone())).await?);
+        }
+        let inline = self.state().inline.clone();
+        if size_bytes <= PAGE && pieces == [(0..PAGE, None)] {
+            let mut bytes = inline.to_vec();
+            bytes.resize(size_bytes as usize, 0);
+            overlay(&mut bytes, 0, runs.within(0..size_bytes));
+            return Ok(Placed::Inline(bytes.into()));
+        }
+        let reservation = Reservation::new(Arc::clone(&self.session));
+        let targets = place(&reservation, pieces).await?;
+        let writes: Vec<_> = targets
+            .iter()
+            .map(|(target, is_new)| self.write_pages(runs, *target, is_new.then_some(&inline)))
+            .collect();
+        // Even after an error, each write ends here. The reservation gives its extents back only then.
+        let results: Vec<_> = stream::iter(writes).buffer_unordered(DEPTH).collect().await;
+        results.into_iter().collect::<Result<()>>()?;
+        drop(reservation.take_written());
+        let mut extents: Vec<FileExtent> = Vec::new();
+        for (new, _) in targets.into_iter().filter(|(_, is_new)| *is_new) {
+            match extents.last_mut().filter(|last| last.is_continued_by(new)) {
+                Some(last) => last.length += new.length,
+                None => extents.push(new),
+            }
+        }
+        Ok(Placed::Extents(extents))
+    }
+
+    /// `inline` is given for new pages. The other bytes of existing ones come from the volume.
+    async fn write_pages(&self, runs: &Runs, target: FileExtent, inline: Option<&Bytes>) -> Result<()> {
+        let range = target.offset..target.end();
+        let data: Vec<_> = runs.within(range.clone()).collect();
+        if let [(_, whole)] = &data[..]
+            && whole.len() as u64 == target.length
+        {
+            return self.session.write(target.address, whole).await;
+        }
+        let older = match (inline, uncovered(&range, &data)) {
+            (Some(inline), _) => (range.start == 0).then(|| (0, inline.clone())),
+            (None, Some(pages)) => {
+                Some((pages.start, self.session.read(target.within(pages).place()).await?))
+            }
+            (None, None) => None,
+        };
+        let mut buffer = vec![0; target.length as usize];
+        overlay(&mut buffer, range.start, older.into_iter().chain(data));
+        self.session.write(target.address, &buffer).await
+    }
+
+    async fn publish_held(&self, releases_token: bool) {
+        let (mut stored, mut inline) = {
+            let state = self.state();
+            let inline = state.stored.has_inline.then(|| state.inline.clone());
+            (state.stored.clone(), inline)
+        };
+        if stored.modified.is_none() && !releases_token {
+            return;
+        }
+        stored.extents.sort_unstable_by_key(|extent| extent.offset);
+        loop {
+            let extents: Vec<_> =
+                stored.extents.drain(..stored.extents.len().min(PUBLISH_EXTENTS_MAX)).collect();
+            let is_last = stored.extents.is_empty();
+            let end = extents.last().filter(|_| !is_last).map_or(u64::MAX, |last| last.end());
+            let publish = Publish {
+                inode: self.inode,
+                extents,
+                inline: inline.take(),
+                size_bytes: stored.size_bytes.min(end).max(self.state().inode.size_bytes),
+                modified: stored.modified,
+                releases_token: releases_token && is_last,
+            };
+            match decide(&self.session, publish).await {
+                Ok(inode) => {
+                    self.state().on_published(inode, is_last, releases_token);
+                    if is_last {
+                        return;
+                    }
+                }
+                Err(refusal) => {
+                    self.state().drop_stored();
+                    self.session.discard(stored.extents.iter().map(|extent| extent.place()));
+                    // A release without writes loses nothing.
+                    if stored.modified.is_some() {
+                        self.fail(refusal);
+                    }
+                    return;
+                }
+            }
+        }
+    }
+}
+
+/// Gives each hole among the pieces its extents. Returns all places, each with whether it is new.
+async fn place(reservation: &Arc<Reservation>, pieces: Vec<Piece>) -> Result<Vec<(FileExtent, bool)>> {
+    let holes = pieces.iter().filter(|(_, address)| address.is_none());
+    let mut missing: u64 = holes.map(|(range, _)| range.end - range.start).sum();
+    let (is_large, mut targets) = (missing >= LARGE_BYTES, Vec::new());
+    for (mut range, address) in pieces {
+        while !range.is_empty() {
+            let (offset, bytes) = (range.start, range.end - range.start);
+            let place = match address {
+                Some(address) => (address..address + bytes).into(),
+                None if is_large => reservation.next_large(bytes, missing - bytes).await?,
+                None => reservation.next_small(bytes).await?,
+            };
+            missing -= if address.is_none() { place.length } else { 0 };
+            range.start += place.length;
+            targets.push((
+                FileExtent { offset, length: place.length, address: place.offset },
+                address.is_none(),
+            ));
+        }
+    }
+    Ok(targets)
+}

@@ -1,0 +1,166 @@
+//! The client's knowledge of one open file. A write passes three stages: dirty, flying, and stored but unpublished.
+//!
+//! Invariants
+//! - Only the holder of the token has writes in any stage.
+//! - `map` has no extent that the file had lost at `inode.version`. Beats name that version.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+
+use bytes::Bytes;
+use xsan_meta_core::limits::PAGE;
+use xsan_meta_core::proto::{FileContent, FileExtent, Inode, Refusal, Time};
+
+use super::map::Map;
+use super::runs::Runs;
+
+/// A larger map is dropped, and fetched again where it is needed.
+const MAP_ENTRIES_MAX: usize = 64 << 10;
+
+/// Writes that are on stable media, and that the service does not know.
+#[derive(Clone, Default)]
+pub struct Stored {
+    pub extents: Vec<FileExtent>,
+    pub has_inline: bool,
+    pub size_bytes: u64,
+    /// `None`: there are no such writes.
+    pub modified: Option<Time>,
+}
+
+pub struct State {
+    session: u64,
+    /// From the service, with the newest known content. Its other attributes may be old.
+    pub inode: Inode,
+    pub has_token: bool,
+    /// With all writes.
+    pub size_bytes: u64,
+    /// The time of the last write, until that is published.
+    pub modified: Option<Time>,
+    /// The content or the size has changed since the last flush began.
+    pub has_news: bool,
+    pub dirty: Runs,
+    pub flying: Option<Arc<Runs>>,
+    pub stored: Stored,
+    pub map: Map,
+    /// Valid while `map` is not empty.
+    pub inline: Bytes,
+    /// The last page has zeroes behind the end of the file. A writer that failed may have left data there.
+    pub is_tail_clean: bool,
+    /// Grows when the file loses extents. A read that began before may have met other data.
+    pub generation: u64,
+    /// The content has changed otherwise than by this client's writes, since the caller last asked.
+    pub is_stale: bool,
+    /// The number of times that writes were lost, and the last reason.
+    pub failure: (u64, Refusal),
+    /// The owners that may have locks, each with the handle that it has used last.
+    pub owners: HashMap<u64, u64>,
+    /// Whether a flush, and whether a publication, waits for its turn in the background.
+    pub is_queued: [bool; 2],
+}
+
+impl State {
+    pub fn new(session: u64, dirty_total: Arc<AtomicUsize>) -> Self {
+        Self {
+            session,
+            inode: Inode::default(),
+            has_token: false,
+            size_bytes: 0,
+            modified: None,
+            has_news: false,
+            dirty: Runs::new(dirty_total),
+            flying: None,
+            stored: Stored::default(),
+            map: Map::default(),
+            inline: Bytes::new(),
+            is_tail_clean: false,
+            generation: 0,
+            is_stale: false,
+            failure: (0, Refusal::default()),
+            owners: HashMap::new(),
+            is_queued: [false; 2],
+        }
+    }
+
+    /// Takes an inode of any reply. Returns whether it shows a change by another client.
+    pub fn adopt(&mut self, inode: &Inode) -> bool {
+        // The reply to the release of the token may still be on its way. So the inode decides who has written.
+        if inode.version <= self.inode.version || self.has_token && inode.writer == self.session {
+            return false;
+        }
+        let is_change = self.inode.version != 0;
+        self.is_stale |= is_change;
+        self.replace(inode.clone());
+        is_change
+    }
+
+    /// Forgets the content, and takes that of `inode`.
+    pub fn replace(&mut self, inode: Inode) {
+        self.generation += u64::from(inode.cut != self.inode.cut);
+        (self.map, self.size_bytes, self.inode) = (Map::default(), inode.size_bytes, inode);
+    }
+
+    /// Takes the extents from `offset` on, after `adopt` has seen their inode. Ignores outdated ones.
+    pub fn learn(&mut self, offset: u64, content: FileContent) {
+        if content.inode.is_some_and(|inode| inode.version >= self.inode.version) {
+            if self.map.is_empty() {
+                self.inline = content.inline;
+            }
+            self.map.learn(offset..content.end, &content.extents);
+        }
+    }
+
+    /// The caller makes sure that no flush is in progress.
+    pub fn limit_map(&mut self) {
+        if self.map.entries() > MAP_ENTRIES_MAX && self.stored.modified.is_none() {
+            self.map = Map::default();
+        }
+    }
+
+    /// Gives an inode of the service the newest content that this client knows.
+    pub fn merge(&self, mut inode: Inode) -> Inode {
+        if inode.version < self.inode.version {
+            (inode.version, inode.used_bytes) = (self.inode.version, self.inode.used_bytes);
+            inode.on_written(self.inode.modified.unwrap_or_default());
+        }
+        inode.size_bytes = self.size_bytes;
+        if let Some(time) = self.modified {
+            inode.on_written(time);
+            // Programs take a file without blocks for a hole.
+            let unwritten = self.dirty.cost_bytes() + self.flying.as_deref().map_or(0, Runs::cost_bytes);
+            let new = self.stored.extents.iter().map(|extent| extent.length).sum::<u64>() + unwritten as u64;
+            let new = new + if self.stored.has_inline { PAGE } else { 0 };
+            inode.used_bytes = (inode.used_bytes + new).min(self.size_bytes).next_multiple_of(PAGE);
+        }
+        inode
+    }
+
+    /// The service has taken stored writes: with `is_last`, all of them.
+    pub fn on_published(&mut self, inode: Inode, is_last: bool, has_released: bool) {
+        // After a release, another reply may have shown a later change already.
+        if inode.version >= self.inode.version {
+            self.inode = inode;
+        }
+        if is_last {
+            self.stored = Stored::default();
+            self.modified = self.modified.filter(|_| self.has_news);
+            self.has_token &= !has_released;
+            self.limit_map();
+        }
+    }
+
+    /// The service has refused the stored writes. Their extents will be reused.
+    pub fn drop_stored(&mut self) {
+        (self.stored, self.map) = (Stored::default(), Map::default());
+        self.generation += 1;
+    }
+
+    /// Drops the writes that are not stored, and keeps the reason for all handles.
+    pub fn fail(&mut self, refusal: Refusal) {
+        drop(self.dirty.take());
+        self.size_bytes = self.inode.size_bytes.max(self.stored.size_bytes);
+        (self.flying, self.has_news, self.modified) = (None, false, self.stored.modified);
+        (self.is_tail_clean, self.is_stale) = (false, true);
+        self.failure = (self.failure.0 + 1, refusal);
+    }
+}

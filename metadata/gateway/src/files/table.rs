@@ -1,0 +1,128 @@
+//! The open files of one session, and their background work: it publishes writes, and gives up recalled tokens.
+
+use std::collections::HashMap;
+use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, Mutex};
+
+use tokio::time::sleep;
+use xsan_meta_core::limits::BEAT_INTERVAL;
+use xsan_meta_core::proto::{Beat, Inode, Listen};
+
+use super::OnChange;
+use super::open::Open;
+use crate::lock;
+use crate::session::Session;
+
+#[derive(Default)]
+pub struct Table {
+    entries: Mutex<Entries>,
+    /// The memory of the writes that are not on the volume yet.
+    pub(super) dirty_bytes: Arc<AtomicUsize>,
+}
+
+#[derive(Default)]
+struct Entries {
+    /// By inode, each with the number of its handles.
+    files: HashMap<u64, (Arc<Open>, usize)>,
+    last_handle: u64,
+    is_tended: bool,
+}
+
+impl Table {
+    pub(super) fn get(&self, inode: u64) -> Option<Arc<Open>> {
+        lock(&self.entries).files.get(&inode).map(|(file, _)| Arc::clone(file))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        lock(&self.entries).files.is_empty()
+    }
+
+    fn all(&self) -> Vec<Arc<Open>> {
+        lock(&self.entries).files.values().map(|(file, _)| Arc::clone(file)).collect()
+    }
+
+    /// Returns the file, and the number of a new handle.
+    pub(super) fn enter(session: &Arc<Session>, inode: u64, on_change: &OnChange) -> (Arc<Open>, u64) {
+        let mut entries = lock(&session.files.entries);
+        if !std::mem::replace(&mut entries.is_tended, true) {
+            tokio::spawn(tend(Arc::clone(session)));
+        }
+        entries.last_handle += 1;
+        let number = entries.last_handle;
+        let new = || (Arc::new(Open::new(Arc::clone(session), inode, Arc::clone(on_change))), 0);
+        let (file, handles) = entries.files.entry(inode).or_insert_with(new);
+        *handles += 1;
+        (Arc::clone(file), number)
+    }
+
+    pub(super) fn has_one_handle(&self, inode: u64) -> bool {
+        lock(&self.entries).files.get(&inode).is_some_and(|(_, handles)| *handles == 1)
+    }
+
+    /// Ends a handle. Refuses to end the last one while the file has its token.
+    pub(super) fn leave(&self, inode: u64) -> bool {
+        let mut entries = lock(&self.entries);
+        let (file, handles) = entries.files.get_mut(&inode).expect("each handle leaves once");
+        if *handles > 1 {
+            *handles -= 1;
+        } else if file.state().has_token {
+            return false;
+        } else {
+            entries.files.remove(&inode);
+        }
+        true
+    }
+
+    /// Returns an inode of the service with the unpublished writes.
+    pub(super) fn merge(&self, inode: Inode) -> Inode {
+        let Some(file) = self.get(inode.id) else { return inode };
+        file.adopt(&inode);
+        file.state().merge(inode)
+    }
+
+    /// Names the open files. The caller has read the position of the beat before.
+    pub fn describe(&self, beat: &mut Beat) {
+        for file in self.all() {
+            let state = file.state();
+            beat.open_files.insert(file.inode, state.inode.version);
+            beat.locks += state.owners.len() as u64;
+        }
+    }
+
+    /// Takes the reply to a beat.
+    pub fn on_changed(&self, inodes: Vec<Inode>) {
+        inodes.into_iter().for_each(|inode| drop(self.merge(inode)));
+    }
+}
+
+/// Runs while the session has open files.
+async fn tend(session: Arc<Session>) {
+    let table = &session.files;
+    let listen = async {
+        loop {
+            match session.call(None, Listen {}).await {
+                Ok(recalls) => {
+                    for file in recalls.inodes.into_iter().filter_map(|inode| table.get(inode)) {
+                        tokio::spawn(async move { file.give_up().await });
+                    }
+                }
+                Err(_) => sleep(BEAT_INTERVAL).await,
+            }
+        }
+    };
+    let publish = async {
+        loop {
+            sleep(BEAT_INTERVAL).await;
+            table.all().iter().for_each(Open::publish_soon);
+            let mut entries = lock(&table.entries);
+            if entries.files.is_empty() {
+                entries.is_tended = false;
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        () = listen => {}
+        () = publish => {}
+    }
+}

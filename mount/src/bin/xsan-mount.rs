@@ -1,0 +1,9 @@
+//! The program xsan-mount, which mounts a file system; see `xsan_mount::files`.
+
+use std::process::ExitCode;
+
+use clap::Parser;
+
+fn main() -> ExitCode {
+    xsan_mount::files::main(&xsan_mount::files::Args::parse())
+}

@@ -1,0 +1,239 @@
+//! xsan-mount: mounts a file system of the cluster on this node.
+//!
+//! It is a client of the file system's service, and reads and writes data through the node's NBD socket.
+//! It runs beside the node. While the node or the service restarts, requests wait.
+//!
+//! - `args`, `background`: the command line, and the start of the process that stays
+//! - `requests`: the kernel's requests, which `mounted` and `opened` carry out
+//! - `inodes`: the things that the kernel has cached
+//! - `convert`: attributes, times and errors in the kernel's terms
+//! - `space`: the free space of the cluster
+
+mod args;
+mod background;
+mod convert;
+mod inodes;
+mod mounted;
+mod opened;
+mod requests;
+mod space;
+
+use std::ffi::CString;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use fuser::{Config, Session, SessionACL};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use xsan_meta_core::files::ROOT;
+use xsan_meta_core::proto::{GetInode, Refusal};
+use xsan_meta_gateway::{FileSystem, Gateway, Link, Place};
+use xsan_nodekit::config::{ConfigError, Logging, NodeConfig};
+use xsan_nodekit::logging::{self, LoggingError};
+use xsan_nodekit::sockets::META_SOCKET;
+use xsan_nodekit::{exit, output};
+use xsan_protocol::error::{Code, Retry};
+
+pub use args::Args;
+use args::Options;
+use mounted::Mounted;
+
+use crate::kernel;
+
+/// Longest wait for the node, and then for the service. At a boot, both may still be starting.
+const START_WAIT: Duration = Duration::from_secs(15);
+/// Longest wait for the last writes and the end of the session, after the directory was unmounted.
+const STOP_WAIT: Duration = Duration::from_secs(60);
+const RETRY: Duration = Duration::from_millis(50);
+/// Most threads that take requests from the kernel, and most that carry them out.
+const THREADS_MAX: usize = 4;
+/// The kernel reads this far ahead of a program that reads a file in order.
+const READ_AHEAD_KIB: u32 = 8192;
+
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error("{0}; name the directory of this host's node with --data-dir")]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Logging(#[from] LoggingError),
+    #[error("mount option {0:?} is not known; xsan-mount --help lists the options")]
+    Option(String),
+    #[error("xsan-mount cannot create its process, threads or signal handlers: {0}")]
+    System(#[from] io::Error),
+    #[error(transparent)]
+    Cluster(#[from] Refusal),
+    #[error("{}: {source}", directory.display())]
+    Mount { directory: PathBuf, source: io::Error },
+}
+
+impl Failure {
+    fn code(&self) -> Code {
+        match self {
+            Self::Config(error) => exit::code_of_config(error),
+            Self::Logging(error) => error.code(),
+            Self::Option(_) => Code::InvalidArgument,
+            Self::System(error) => exit::code_of(error, Code::HostShort),
+            Self::Cluster(refusal) => refusal.reason(),
+            Self::Mount { .. } => Code::MountFailed,
+        }
+    }
+}
+
+/// Mounts the file system. Without `--foreground`, it returns then, and another process serves the directory.
+pub fn main(args: &Args) -> ExitCode {
+    let result = args.options().and_then(|options| match args {
+        Args { is_fake: true, .. } => Ok(ExitCode::SUCCESS),
+        Args { foreground: false, is_background: false, .. } => Ok(background::start()?),
+        _ => run(args, &options).map(|()| ExitCode::SUCCESS),
+    });
+    result.unwrap_or_else(|failure| {
+        output::notes(exit::Report { code: failure.code(), message: &failure });
+        ExitCode::from(exit::of_command(failure.code()))
+    })
+}
+
+/// Each mount has its own file: beside those of the node, or else in its data directory.
+fn log_of(config: &NodeConfig, directory: &Path) -> io::Result<Logging> {
+    let folder = config.logging.file.as_deref().and_then(Path::parent).unwrap_or(&config.cluster.data_dir);
+    let name: String = directory.to_string_lossy().replace('/', "-").chars().take(60).collect();
+    let file = Some(std::path::absolute(folder.join(format!("files{name}.log")))?);
+    Ok(Logging { file, ..config.logging.clone() })
+}
+
+fn run(args: &Args, options: &Options) -> Result<(), Failure> {
+    let config = NodeConfig::load(&std::path::absolute(&options.data_dir)?)?;
+    let unusable = |source| Failure::Mount { directory: args.directory.clone(), source };
+    kernel::detach_dead(&args.directory).map_err(unusable)?;
+    let directory = std::fs::canonicalize(&args.directory).map_err(unusable)?;
+    // FUSE would also cover a file.
+    std::fs::read_dir(&directory).map_err(unusable)?;
+    let log = if args.foreground {
+        Logging { file: None, ..config.logging.clone() }
+    } else {
+        log_of(&config, &directory)?
+    };
+    let _log = logging::init(&log, logging::Process::Node)?;
+    let threads = std::thread::available_parallelism().map_or(1, usize::from).clamp(2, THREADS_MAX);
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
+    let result = runtime.block_on(async {
+        let mounted = Mounted::new(connect(&config, &args.name, &directory).await?, &config).await;
+        let mut fuse = Config::default();
+        (fuse.n_threads, fuse.clone_fd) = (Some(threads), true);
+        let device = attach(&args.name, &directory, options.flags).map_err(unusable)?;
+        let session =
+            Session::from_fd(requests::Requests::new(Arc::clone(&mounted)), device, SessionACL::All, fuse);
+        let session = session.inspect_err(|_| drop(kernel::detach(&directory))).map_err(unusable)?;
+        serve(session, &mounted, &directory, args.is_background).await
+    });
+    runtime.shutdown_background();
+    result
+}
+
+/// Returns the file system once its service has answered.
+async fn connect(config: &NodeConfig, name: &str, directory: &Path) -> Result<FileSystem, Failure> {
+    let link = Link::new(&config.cluster.data_dir.join(META_SOCKET))?;
+    let place = Place {
+        cluster: config.cluster_id().digest(),
+        node: config.numeric_id.0,
+        run: 0,
+        mount_point: directory.to_string_lossy().into_owned(),
+        nbd_socket: config.cluster.nbd_socket(),
+    };
+    let (gateway, started) = (Gateway::new(place, link.clone(), None), Instant::now());
+    tokio::spawn(async move {
+        loop {
+            if link.report(None, Vec::new()).await.is_err() {
+                sleep(RETRY).await;
+            }
+        }
+    });
+    let files = loop {
+        match gateway.file_system(name).await {
+            Err(refusal) if refusal.reason().retry() != Retry::Never && started.elapsed() < START_WAIT => {
+                sleep(RETRY).await
+            }
+            found => break found?,
+        }
+    };
+    let absent =
+        |_| Refusal::because(Code::ServiceAbsent, files.record.describe(), "its service does not answer");
+    timeout(START_WAIT, files.inode(GetInode { inode: ROOT })).await.map_err(absent)??;
+    Ok(files)
+}
+
+/// Mounts the directory. fuser would unmount it again at its end, when a later mount may be there.
+fn attach(name: &str, directory: &Path, flags: libc::c_ulong) -> io::Result<OwnedFd> {
+    let device = std::fs::File::options().read(true).write(true).open("/dev/fuse");
+    let device = device.map_err(|error| io::Error::new(error.kind(), format!("/dev/fuse: {error}")))?;
+    let options = format!(
+        "fd={},rootmode=40000,user_id=0,group_id=0,default_permissions,allow_other",
+        device.as_raw_fd()
+    );
+    let (name, options) = (CString::new(name)?, CString::new(options)?);
+    let directory = CString::new(directory.as_os_str().as_encoded_bytes())?;
+    // SAFETY: all four texts end with a zero byte and live until the call returns.
+    kernel::check(unsafe {
+        libc::mount(name.as_ptr(), directory.as_ptr(), c"fuse.xsan".as_ptr(), flags, options.as_ptr().cast())
+    })?;
+    Ok(device.into())
+}
+
+fn read_further_ahead(directory: &Path) -> io::Result<()> {
+    let device = std::fs::metadata(directory)?.dev();
+    let path = format!("/sys/class/bdi/{}:{}/read_ahead_kb", libc::major(device), libc::minor(device));
+    std::fs::write(path, READ_AHEAD_KIB.to_string())
+}
+
+/// Returns when the directory is unmounted, and its last file is closed.
+async fn serve(
+    session: Session<requests::Requests>,
+    mounted: &Mounted,
+    directory: &Path,
+    is_background: bool,
+) -> Result<(), Failure> {
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut hangup = signal(SignalKind::hangup())?;
+    mounted.inodes.connect(session.notifier());
+    let (mut served, path) = (spawn_blocking(|| session.run()), directory.to_owned());
+    if let Ok(Err(error)) = spawn_blocking(move || read_further_ahead(&path)).await {
+        tracing::warn!(%error, "the kernel reads only 128 KiB ahead, so large files are read slowly");
+    }
+    tracing::info!(directory = %directory.display(), "{} is mounted", mounted.files.record.describe());
+    if is_background {
+        background::on_ready()?;
+    }
+    let mut is_attached = true;
+    let result = loop {
+        tokio::select! {
+            result = &mut served => break result.map_err(io::Error::other).flatten(),
+            _ = hangup.recv() => {
+                logging::reopen();
+                continue;
+            }
+            refusal = mounted.files.stay(), if is_attached => tracing::error!(code = refusal.code, "{refusal}"),
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        // Another file system may be there by now, so this happens once.
+        if std::mem::take(&mut is_attached) {
+            tracing::info!("unmounting; files that are open stay usable until they are closed");
+            kernel::detach(directory)
+                .map_err(|source| Failure::Mount { directory: directory.to_owned(), source })?;
+        }
+    };
+    mounted.opened.close_all();
+    if timeout(STOP_WAIT, mounted.files.leave()).await.is_err() {
+        tracing::error!(
+            code = Code::Timeout.number(),
+            "the service does not answer; writes after the last sync may be lost"
+        );
+    }
+    tracing::info!("unmounted");
+    Ok(result?)
+}

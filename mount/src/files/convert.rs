@@ -1,0 +1,129 @@
+//! Attributes, times, locks and errors in the kernel's terms.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use fuser::{Errno, FileAttr, FileType, INodeNo, LockOwner, TimeOrNow};
+use xsan_meta_core::proto::lock::Kind;
+use xsan_meta_core::proto::{Inode, Lock, Refusal, Time};
+use xsan_protocol::error::Code;
+
+/// Programs size their buffers by this.
+const BLOCK_BYTES: u32 = 64 << 10;
+const SECTOR_BYTES: u64 = 512;
+
+/// The error of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Error(pub i32);
+
+pub type Result<T> = std::result::Result<T, Error>;
+
+impl From<Error> for Errno {
+    fn from(error: Error) -> Self {
+        Self::from_i32(error.0)
+    }
+}
+
+impl From<Refusal> for Error {
+    fn from(refusal: Refusal) -> Self {
+        Self(match refusal.reason() {
+            Code::PathNotFound => libc::ENOENT,
+            Code::PathExists => libc::EEXIST,
+            Code::NotADirectory => libc::ENOTDIR,
+            Code::IsADirectory => libc::EISDIR,
+            Code::DirectoryNotEmpty => libc::ENOTEMPTY,
+            Code::FileStale => libc::ESTALE,
+            Code::QuotaExceeded => libc::EDQUOT,
+            Code::QuotaCrossed => libc::EXDEV,
+            Code::NameTooLong => libc::ENAMETOOLONG,
+            Code::AttributeNotFound => libc::ENODATA,
+            Code::FileTooLarge => libc::EFBIG,
+            Code::RangeLocked => libc::EAGAIN,
+            Code::FileLimitReached | Code::StorageFull => libc::ENOSPC,
+            Code::InvalidArgument => libc::EINVAL,
+            _ => {
+                // The program gets only the number.
+                tracing::warn!(code = refusal.code, "{refusal}");
+                libc::EIO
+            }
+        })
+    }
+}
+
+/// Converts a refusal. `FileLimitReached` has another number for links and for locks.
+pub fn with_limit(number: i32) -> impl Fn(Refusal) -> Error {
+    move |refusal| if refusal.reason() == Code::FileLimitReached { Error(number) } else { refusal.into() }
+}
+
+pub fn bytes(name: &OsStr) -> Bytes {
+    Bytes::copy_from_slice(name.as_bytes())
+}
+
+pub const fn kind(mode: u32) -> FileType {
+    match mode & libc::S_IFMT {
+        libc::S_IFDIR => FileType::Directory,
+        libc::S_IFLNK => FileType::Symlink,
+        libc::S_IFIFO => FileType::NamedPipe,
+        libc::S_IFCHR => FileType::CharDevice,
+        libc::S_IFBLK => FileType::BlockDevice,
+        libc::S_IFSOCK => FileType::Socket,
+        _ => FileType::RegularFile,
+    }
+}
+
+fn system_time(time: Option<Time>) -> SystemTime {
+    let Time { seconds, nanos } = time.unwrap_or_default();
+    let whole = Duration::from_secs(seconds.unsigned_abs());
+    let time = if seconds < 0 { UNIX_EPOCH.checked_sub(whole) } else { UNIX_EPOCH.checked_add(whole) };
+    time.and_then(|time| time.checked_add(Duration::from_nanos(nanos.into()))).unwrap_or(UNIX_EPOCH)
+}
+
+pub fn time(time: TimeOrNow) -> Time {
+    let TimeOrNow::SpecificTime(time) = time else { return xsan_meta_gateway::now() };
+    match UNIX_EPOCH.duration_since(time) {
+        // fuser 0.18 also subtracts the nanoseconds of a time before 1970, which the kernel counts forwards.
+        Ok(before) => {
+            Time { seconds: 0i64.saturating_sub_unsigned(before.as_secs()), nanos: before.subsec_nanos() }
+        }
+        Err(after) => after.duration().into(),
+    }
+}
+
+pub fn attributes(inode: &Inode) -> FileAttr {
+    FileAttr {
+        ino: INodeNo(inode.id),
+        size: inode.size_bytes,
+        blocks: inode.used_bytes / SECTOR_BYTES,
+        atime: system_time(inode.accessed),
+        mtime: system_time(inode.modified),
+        ctime: system_time(inode.changed),
+        crtime: UNIX_EPOCH,
+        kind: kind(inode.mode),
+        perm: (inode.mode & !libc::S_IFMT) as u16,
+        nlink: inode.links,
+        uid: inode.uid,
+        gid: inode.gid,
+        rdev: inode.device,
+        blksize: BLOCK_BYTES,
+        flags: 0,
+    }
+}
+
+pub fn lock(owner: LockOwner, (first, last): (u64, u64), kind: i32, pid: u32) -> Lock {
+    let kind = match kind {
+        libc::F_RDLCK => Kind::Shared,
+        libc::F_WRLCK => Kind::Exclusive,
+        _ => Kind::None,
+    };
+    Lock { kind: kind.into(), first, last, owner: owner.0, pid, session: 0 }
+}
+
+pub const fn lock_kind(kind: Kind) -> i32 {
+    match kind {
+        Kind::None => libc::F_UNLCK,
+        Kind::Shared => libc::F_RDLCK,
+        Kind::Exclusive => libc::F_WRLCK,
+    }
+}

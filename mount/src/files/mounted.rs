@@ -1,0 +1,155 @@
+//! One mounted file system, and the requests about its names and attributes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use bytes::Bytes;
+use fuser::FileHandle;
+use xsan_meta_core::Call;
+use xsan_meta_core::files::{ACCESS_ACL, attribute_flag};
+use xsan_meta_core::limits::{DOT_DOT_COOKIE, PAGE_ITEMS_MAX};
+use xsan_meta_core::proto::names::Item;
+use xsan_meta_core::proto::{
+    GetAttribute, GetInode, Inode, ListAttributes, ListNames, SetAttribute, SetInode,
+};
+use xsan_meta_gateway::FileSystem;
+use xsan_nodekit::config::NodeConfig;
+
+use super::convert::{Error, Result, with_limit};
+use super::inodes::Inodes;
+use super::opened::Opened;
+use super::space::Space;
+use crate::signals;
+
+/// A listing asks for this many names more than the kernel has taken the last time.
+const PAGE_SLACK: u32 = 8;
+
+pub struct Mounted {
+    pub files: FileSystem,
+    pub inodes: Arc<Inodes>,
+    pub opened: Opened,
+    pub space: Space,
+    /// The number of names to ask for, without and with attributes. fuser does not tell the size of the kernel's buffer.
+    page_items: [AtomicU32; 2],
+}
+
+/// Local file systems know no other attributes.
+fn check_namespace(name: &[u8]) -> Result<()> {
+    let is_known = [&b"user."[..], b"trusted.", b"security."].iter().any(|space| name.starts_with(space));
+    if is_known || attribute_flag(name) != 0 { Ok(()) } else { Err(Error(libc::EOPNOTSUPP)) }
+}
+
+/// Whether the thread of this request has a supplementary group.
+fn caller_has_group(gid: u32) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", signals::caller())).unwrap_or_default();
+    let groups = status.lines().find_map(|line| line.strip_prefix("Groups:")).unwrap_or_default();
+    groups.split_whitespace().any(|group| group.parse() == Ok(gid))
+}
+
+impl Mounted {
+    pub async fn new(files: FileSystem, config: &NodeConfig) -> Arc<Self> {
+        let inodes = Arc::new(Inodes::default());
+        let watched = Arc::clone(&inodes);
+        let files = files.with_watcher(move |inode| drop(watched.invalidate(inode, true)));
+        let space = Space::new(config, &files.record.name).await;
+        let page_items = [PAGE_SLACK; 2].map(AtomicU32::new);
+        Arc::new(Self { files, inodes, opened: Opened::default(), space, page_items })
+    }
+
+    /// Asks again if a close has overtaken a reply.
+    async fn present(&self, inode: Inode) -> Result<Inode> {
+        if self.inodes.is_outdated(&inode) {
+            return Ok(self.files.inode(GetInode { inode: inode.id }).await?);
+        }
+        Ok(inode)
+    }
+
+    /// Sends a call whose inode the kernel will get.
+    pub async fn inode(&self, call: impl Call<Output = Inode>) -> Result<Inode> {
+        self.present(self.files.inode(call).await.map_err(with_limit(libc::EMLINK))?).await
+    }
+
+    /// `set` is `None` if only the size changes.
+    pub async fn set_attributes(
+        &self,
+        inode: u64,
+        size: Option<(u64, Option<FileHandle>)>,
+        set: Option<SetInode>,
+    ) -> Result<Inode> {
+        if let Some((size_bytes, handle)) = size {
+            let file = match handle {
+                Some(handle) => self.opened.file(handle)?,
+                None => self.files.open(inode).await?,
+            };
+            file.set_size(size_bytes).await?;
+            self.inodes.on_written(&file);
+        }
+        match set {
+            Some(set) => self.present(self.files.set_inode(set).await?).await,
+            None => self.inode(GetInode { inode }).await,
+        }
+    }
+
+    /// Returns the names behind a cookie, with `.` and `..`.
+    pub async fn list(&self, directory: u64, after: u64, with_attributes: bool) -> Result<Vec<Item>> {
+        let limit = self.page_items[usize::from(with_attributes)].load(Ordering::Relaxed);
+        let page = match self.files.list(ListNames { directory, after, limit }).await.map_err(Error::from) {
+            // Programs take this for the end of a directory that was removed.
+            Err(Error(libc::ESTALE)) => return Err(Error(libc::ENOENT)),
+            page => page?,
+        };
+        let this = page.directory.unwrap_or_default();
+        let dots = [(".", DOT_DOT_COOKIE - 1, this.id), ("..", DOT_DOT_COOKIE, this.parent)];
+        let dot = |(name, cookie, id): (&'static str, _, _)| Item {
+            name: name.into(),
+            cookie,
+            inode: Some(Inode { id, ..this.clone() }),
+        };
+        let mut items: Vec<Item> =
+            dots.into_iter().filter(|(_, cookie, _)| *cookie > after).map(dot).collect();
+        for mut item in page.items {
+            if let Some(inode) = item.inode.take_if(|_| with_attributes) {
+                match self.present(inode).await {
+                    Err(Error(libc::ESTALE)) => continue,
+                    inode => item.inode = Some(inode?),
+                }
+            }
+            items.push(item);
+        }
+        Ok(items)
+    }
+
+    /// The kernel has taken `count` of the `offered` names of a listing.
+    pub fn on_listed(&self, with_attributes: bool, count: usize, offered: usize) {
+        let items = &self.page_items[usize::from(with_attributes)];
+        let (count, asked) = (count as u32, items.load(Ordering::Relaxed));
+        if count as usize != offered {
+            items.store(count + PAGE_SLACK, Ordering::Relaxed);
+        } else if count >= asked {
+            items.store((2 * asked).min(PAGE_ITEMS_MAX), Ordering::Relaxed);
+        }
+    }
+
+    pub async fn get_attribute(&self, inode: u64, name: Bytes) -> Result<Bytes> {
+        check_namespace(&name)?;
+        Ok(self.files.call(GetAttribute { inode, name }).await?.bytes)
+    }
+
+    /// Returns the names, each with a zero byte behind it.
+    pub async fn list_attributes(&self, inode: u64, uid: u32) -> Result<Bytes> {
+        let names = self.files.call(ListAttributes { inode }).await?.names;
+        let shown = names.iter().filter(|name| uid == 0 || !name.starts_with(b"trusted."));
+        Ok(shown.flat_map(|name| name.iter().copied().chain([0])).collect())
+    }
+
+    pub async fn set_attribute(&self, mut set: SetAttribute, (uid, gid): (u32, u32)) -> Result<()> {
+        check_namespace(&set.name)?;
+        if uid != 0 && set.name == ACCESS_ACL {
+            let group = self.files.inode(GetInode { inode: set.inode }).await?.gid;
+            set.clears_setgid = group != gid && !caller_has_group(group);
+        }
+        let inode = self.files.inode(set).await?;
+        self.inodes.on_shown(&Inode { version: 0, ..inode }, 0);
+        Ok(())
+    }
+}

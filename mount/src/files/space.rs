@@ -1,0 +1,75 @@
+//! The figures of `statfs`: the use of the file system or of a quota, and the free space of the cluster.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+use xsan_client::{Address, ClientError, ControlClient, Options};
+use xsan_meta_core::proto::Quota;
+use xsan_nodekit::config::NodeConfig;
+
+/// The free space is asked for again after this time. The answer involves all nodes.
+const VALID: Duration = Duration::from_secs(1);
+/// After this time, `statfs` shows the last known figure.
+const ANSWER_WAIT: Duration = Duration::from_secs(1);
+/// Inodes have no limit of their own. Each takes about this much.
+const INODE_BYTES: u64 = 256;
+
+pub struct Space {
+    control: ControlClient,
+    name: String,
+    /// For one replica.
+    free_bytes: Arc<AtomicU64>,
+    asked: Mutex<Option<Instant>>,
+}
+
+/// An amount, and its free part.
+pub type Amounts = (u64, u64);
+
+fn amounts(used: u64, max: u64, free: u64) -> Amounts {
+    let free = if max == 0 { free } else { max.saturating_sub(used).min(free) };
+    (used + free, free)
+}
+
+impl Space {
+    pub async fn new(config: &NodeConfig, name: &str) -> Self {
+        let control =
+            ControlClient::new(vec![Address::from(config.cluster.control_address())], Options::default());
+        let space =
+            Self { control, name: name.to_owned(), free_bytes: Arc::default(), asked: Mutex::default() };
+        space.refresh().await;
+        space
+    }
+
+    async fn refresh(&self) {
+        let mut asked = self.asked.lock().await;
+        if asked.is_some_and(|asked| asked.elapsed() < VALID) {
+            return;
+        }
+        let (control, name, free_bytes) =
+            (self.control.clone(), self.name.clone(), Arc::clone(&self.free_bytes));
+        // A late answer still serves the next call.
+        let answer = tokio::spawn(async move {
+            let (status, store) = (control.cluster_status().await?, control.get_file_system(&name).await?);
+            let free = status.capacity_bytes.saturating_sub(status.used_bytes);
+            free_bytes.store(free / u64::from(store.replica_count.max(1)), Ordering::Relaxed);
+            Ok::<(), ClientError>(())
+        });
+        if !matches!(timeout(ANSWER_WAIT, answer).await, Ok(Ok(Ok(())))) {
+            tracing::debug!("the free space is not up to date");
+        }
+        *asked = Some(Instant::now());
+    }
+
+    /// Returns the bytes and the inodes of a quota.
+    pub async fn of(&self, quota: &Quota) -> (Amounts, Amounts) {
+        self.refresh().await;
+        let free = self.free_bytes.load(Ordering::Relaxed);
+        (
+            amounts(quota.used_bytes, quota.bytes_max, free),
+            amounts(quota.files, quota.files_max, free / INODE_BYTES),
+        )
+    }
+}

@@ -1,0 +1,43 @@
+//! The dealings with the kernel that both kinds of mounts have.
+
+use std::ffi::CString;
+use std::path::Path;
+use std::{fs, io};
+
+use fuser::{InitFlags, KernelConfig};
+
+/// Longest request: the kernel's limit for its pages.
+const REQUEST_MAX: u32 = 1 << 20;
+/// Requests of programs that wait for nothing, for example reads ahead, and may be in flight together.
+const BACKGROUND_MAX: u16 = 256;
+
+/// Lets the kernel send long requests, and many at once.
+pub fn widen(config: &mut KernelConfig) {
+    // Older kernels lack some of these. They only make requests faster.
+    for flag in [InitFlags::FUSE_ASYNC_DIO, InitFlags::FUSE_PARALLEL_DIROPS] {
+        let _ = config.add_capabilities(flag);
+    }
+    config.set_max_write(REQUEST_MAX).expect("16 MiB are possible");
+    config.set_max_background(BACKGROUND_MAX).expect("only 0 is refused");
+}
+
+/// Removes the mount that a killed process has left. It answers nothing any more.
+pub fn detach_dead(directory: &Path) -> io::Result<()> {
+    let is_dead =
+        |error: io::Error| matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED));
+    // The kernel may still have the attributes, but never the content.
+    let is_left = fs::metadata(directory).is_err_and(is_dead) || fs::read_dir(directory).is_err_and(is_dead);
+    if is_left { detach(directory) } else { Ok(()) }
+}
+
+/// Unmounts a directory, even if its files are open.
+pub fn detach(directory: &Path) -> io::Result<()> {
+    let name = CString::new(directory.as_os_str().as_encoded_bytes())?;
+    // SAFETY: the name ends with a zero byte and lives until the call returns.
+    check(unsafe { libc::umount2(name.as_ptr(), libc::MNT_DETACH) })
+}
+
+/// Turns the result of a system call into its error.
+pub fn check(result: libc::c_int) -> io::Result<()> {
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
