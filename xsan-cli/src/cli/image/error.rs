@@ -74,6 +74,8 @@ pub enum ImageError {
     File { file: String, source: io::Error },
     #[error("volume {volume} exists already, and the options for a new volume do not change it")]
     VolumeExists { volume: String },
+    #[error("volume {volume}: the cluster has no space for the data of the image")]
+    ClusterFull { volume: String },
     #[error("volume {volume} has data")]
     VolumeHasData { volume: String },
     #[error("volume {volume} has {}, and the image {}", Size(*volume_bytes), Size(*image_bytes))]
@@ -134,6 +136,7 @@ impl ImageError {
             Self::FileExists { .. } => Code::AlreadyExists,
             Self::File { .. } | Self::Temporary { .. } => Code::FileUnusable,
             Self::VolumeExists { .. } => Code::VolumeExists,
+            Self::ClusterFull { .. } => Code::StorageFull,
             Self::VolumeHasData { .. } => Code::VolumeHasData,
             Self::VolumeTooSmall { .. } => Code::VolumeTooSmall,
             Self::VolumeOpen { .. } | Self::VolumeHeld { .. } => Code::VolumeAttached,
@@ -220,6 +223,7 @@ impl ImageError {
             | Self::NotRegular { file }
             | Self::File { file, .. } => format!("file {file}"),
             Self::VolumeExists { volume }
+            | Self::ClusterFull { volume }
             | Self::VolumeHasData { volume }
             | Self::VolumeTooSmall { volume, .. }
             | Self::VolumeOpen { volume, .. }

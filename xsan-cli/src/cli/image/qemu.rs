@@ -209,7 +209,13 @@ impl Image {
         let mut command = self.command("convert");
         command.args(["-p", "-n", "--target-is-zero", "-W", "-m", WRITES, "-f", &info.format]);
         command.arg("--target-image-opts").arg(&self.argument).arg(options("raw", address, volume));
-        self.convert(command, progress).await
+        self.convert(command, progress).await.map_err(|error| match error {
+            // Only the volume is written, so no disk of this host is meant.
+            ImageError::Tool { message, .. } if message.contains("No space left on device") => {
+                ImageError::ClusterFull { volume: volume.split('~').next().unwrap_or(volume).to_owned() }
+            }
+            error => error,
+        })
     }
 
     /// Makes the image from the result of [`Image::volume`], and shows the progress.

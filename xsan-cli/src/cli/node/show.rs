@@ -4,6 +4,7 @@ use xsan_client::view::node::{endpoint, move_ms};
 use xsan_nodekit::output::escape;
 use xsan_nodekit::size::Amount;
 use xsan_protocol::health::{Check, fill_check};
+use xsan_protocol::placement::DEFAULT_FAILURE_DOMAIN;
 use xsan_protocol::proto::{GroupCounts, NodePlan, NodeStatus, StoreStatus};
 
 use crate::cli::cluster::show::resync;
@@ -25,6 +26,11 @@ fn state(status: &NodeStatus) -> String {
     if status.leader { format!("{text} (leader)") } else { text }
 }
 
+/// The first node of a cluster stores a name even if it has no configured domain.
+fn configured_domain(stored: String) -> Option<String> {
+    Some(stored).filter(|name| !name.is_empty() && name != DEFAULT_FAILURE_DOMAIN)
+}
+
 pub fn nodes(nodes: &[NodeStatus]) -> String {
     let rows = nodes.iter().map(|status| {
         let node = status.node.clone().unwrap_or_default();
@@ -33,7 +39,7 @@ pub fn nodes(nodes: &[NodeStatus]) -> String {
             node.id.to_string(),
             state(status),
             endpoint(&node.address, node.control_port),
-            node.failure_domain,
+            configured_domain(node.failure_domain).unwrap_or_default(),
             status.primary_groups.to_string(),
             status.member_groups.to_string(),
             status.learner_groups.to_string(),
@@ -68,7 +74,7 @@ pub fn node(status: &NodeStatus) -> String {
         ("Voter", yes_or_no(node.voter).into()),
         (
             "Failure domain",
-            if node.failure_domain.is_empty() { "its own".into() } else { node.failure_domain.clone() },
+            configured_domain(node.failure_domain.clone()).unwrap_or_else(|| "its own".into()),
         ),
         ("Control plane", endpoint(&node.address, node.control_port)),
     ];
