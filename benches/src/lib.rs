@@ -6,3 +6,4 @@ pub mod callgrind;
 pub mod machine;
 pub mod plot;
 pub mod rounds;
+pub mod takeovers;

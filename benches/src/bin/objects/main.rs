@@ -5,24 +5,25 @@
 mod s3;
 mod speed;
 
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
 use xsan_benches::rounds::Figure;
-use xsan_tests::cluster::node::{NodeOptions, Part};
+use xsan_benches::takeovers::{STALL_MAX, Stalls};
+use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::load::objects::{ObjectCrowd, service_node};
 use xsan_tests::support::process;
+use xsan_tests::support::random::Random;
 use xsan_tests::support::wait::{Look, until};
 
 use s3::Endpoint;
-use speed::{SMALL_CLIENTS, key};
+use speed::SMALL_CLIENTS;
 
 const BUCKET: &str = "xsan-bench";
-const FAULT_INTERVAL: Duration = Duration::from_secs(10);
-const STALL_MAX: Duration = Duration::from_secs(3);
+/// The keys of the case keys ascend below each of these.
+const PREFIXES: u64 = 128;
 const PAGE_MAX: Duration = Duration::from_millis(50);
 const MEMORY_MAX: u64 = 1 << 30;
 
@@ -115,44 +116,20 @@ fn measure_takeovers(faults: u32) -> Result<()> {
     let mut cluster = start("2GiB")?;
     let crowd = ObjectCrowd::start(&cluster, BUCKET, 6)?;
     crowd.wait_operations(100)?;
-    let mut stalls = [Vec::new(), Vec::new()];
-    for fault in 0..faults as usize {
-        let (began, node) = (Instant::now(), service_node(&cluster)?);
-        crowd.take_stall();
-        let paused = if fault % 2 == 0 {
-            cluster.node(node).child("xsan-meta")?.kill().map(|()| None)?
-        } else {
-            Some(cluster.pause(node, Part::Meta)?)
-        };
-        sleep(FAULT_INTERVAL / 2);
-        drop(paused);
-        crowd.wait_operations(10)?;
-        sleep(FAULT_INTERVAL.saturating_sub(began.elapsed()));
-        let stall = crowd.take_stall();
-        if stall >= STALL_MAX {
-            println!("fault {fault} of {}: a stall of {stall:.2?}", cluster.node(node).name);
-            cluster.keep_logs();
-        }
-        stalls[fault % 2].push(stall.as_secs_f64());
-    }
+    let stalls = Stalls::measure(&mut cluster, faults, || crowd.wait_operations(10), || crowd.take_stall())?;
     println!("{faults} faults, {} operations: no lost or doubled change, no stale read", crowd.finish()?);
-    let longest = stalls.iter().flatten().copied().fold(0.0, f64::max);
-    for (fault, stalls) in
-        ["killed", "paused"].into_iter().zip(stalls).filter(|(_, stalls)| !stalls.is_empty())
-    {
-        let Figure { median, max, .. } = Figure::of(stalls);
-        println!("service {fault}: longest stall {median:.2} s at the median, {max:.2} s at most");
-    }
-    ensure!(longest < STALL_MAX.as_secs_f64(), "a stall is longer than {STALL_MAX:?}");
-    Ok(())
+    stalls.report()
 }
 
 fn measure_keys(count: u64) -> Result<()> {
     let cluster = start(&format!("{}MiB", 1024 + count / 1500))?;
     let endpoint = serve(&cluster)?;
-    let fill = |s3: &mut s3::Connection, number| s3.ask("PUT", &key(number), "", &[]);
-    let (_, rate) = speed::run(&endpoint, 4 * SMALL_CLIENTS, (count, Duration::MAX), fill)?;
     let node = service_node(&cluster)?;
+    // Random keys, or a hop to the service, would make the filling take hours.
+    let near = Endpoint { addresses: vec![endpoint.addresses[node].clone()], ..endpoint.clone() };
+    let key = |number: u64| format!("{:02x}-{:013x}", number % PREFIXES, number / PREFIXES);
+    let fill = |s3: &mut s3::Connection, number| s3.ask("PUT", &key(number), "", &[]);
+    let (_, rate) = speed::run(&near, 4 * SMALL_CLIENTS, (count, Duration::MAX), fill)?;
     let service = cluster.node(node).child("xsan-meta")?;
     let memory = process::usage(service.pid)?.resident_bytes;
     println!("{count} keys at {rate:.0} a second; the service's process has {} MiB", memory >> 20);
@@ -163,7 +140,8 @@ fn measure_keys(count: u64) -> Result<()> {
     let takeover = began.elapsed();
     println!("first put after the death of the service: {takeover:.2?}");
     // The new service has none of these pages in its cache.
-    let page = |number| {
+    let page = |seed| {
+        let number = Random::new(seed).within(0..count);
         let began = Instant::now();
         s3.ask("GET", "", &format!("list-type=2&start-after={}", key(number)), &[])?;
         Ok(began.elapsed().as_secs_f64() * 1000.0)

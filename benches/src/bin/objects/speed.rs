@@ -46,7 +46,7 @@ pub fn run(
 }
 
 /// Spreads consecutive numbers over the order of keys.
-pub fn key(number: u64) -> String {
+fn key(number: u64) -> String {
     format!("{:016x}", Random::new(number).next())
 }
 
