@@ -85,7 +85,7 @@ build_release() {
     check_machine "$1"
     "$root/tools/setup"
     echo "building XSAN (release; the first time takes some minutes)"
-    (cd "$root" && cargo build --release --locked --quiet --workspace --exclude xsan-sim --exclude xsan-fuzz \
+    (cd "$root" && cargo build --release --locked --quiet --workspace --exclude=xsan-{sim,objects-sim,fuzz} \
         --bin=xsan-{node,control,data,meta,mount,libvirt,pool,cli,debug} --bin "$2")
 }
 

@@ -3,6 +3,7 @@
 //! Invariant: each appointment is started once. A service that fails resigns, and so its requests in flight are fenced.
 
 use std::collections::HashMap;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -29,6 +30,7 @@ const PEER_REQUESTS_MAX: usize = 16 << 10;
 
 pub struct Host {
     place: Place,
+    nbd_socket: PathBuf,
     link: Link,
     problems: Problems,
     /// By store, each with its record at the start.
@@ -36,8 +38,8 @@ pub struct Host {
 }
 
 impl Host {
-    pub fn new(place: Place, link: Link, problems: Problems) -> Self {
-        Self { place, link, problems, runners: Mutex::default() }
+    pub fn new(place: Place, nbd_socket: PathBuf, link: Link, problems: Problems) -> Self {
+        Self { place, nbd_socket, link, problems, runners: Mutex::default() }
     }
 
     fn runners(&self) -> MutexGuard<'_, HashMap<u64, (ObjectStore, Runner)>> {
@@ -93,8 +95,7 @@ impl Host {
 
     fn start(&self, store: ObjectStore, gateway: Gateway) -> Runner {
         let (link, problems, begin) = (self.link.clone(), self.problems.clone(), Instant::now());
-        let surroundings =
-            Surroundings { nbd_socket: self.place.nbd_socket.clone(), link: link.clone(), gateway };
+        let surroundings = Surroundings { nbd_socket: self.nbd_socket.clone(), link: link.clone(), gateway };
         let (runner, opened, ended) = Runner::start(store.clone(), surroundings);
         tokio::spawn(async move {
             let (object, appointment) = (store.describe(), store.appointment);

@@ -33,7 +33,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use xsan_meta_core::files::ROOT;
 use xsan_meta_core::proto::{GetInode, Refusal};
-use xsan_meta_gateway::{FileSystem, Gateway, Link, Place};
+use xsan_meta_gateway::{FileSystem, Gateway, Link, NbdSocket, Place};
 use xsan_nodekit::config::{ConfigError, Logging, NodeConfig};
 use xsan_nodekit::logging::{self, LoggingError};
 use xsan_nodekit::sockets::META_SOCKET;
@@ -143,9 +143,9 @@ async fn connect(config: &NodeConfig, name: &str, directory: &Path) -> Result<Fi
         node: config.numeric_id.0,
         run: 0,
         mount_point: directory.to_string_lossy().into_owned(),
-        nbd_socket: config.cluster.nbd_socket(),
     };
-    let (gateway, started) = (Gateway::new(place, link.clone(), None), Instant::now());
+    let volumes = Arc::new(NbdSocket(config.cluster.nbd_socket()));
+    let (gateway, started) = (Gateway::new(place, link.clone(), None, volumes), Instant::now());
     tokio::spawn(async move {
         loop {
             if link.report(None, Vec::new()).await.is_err() {

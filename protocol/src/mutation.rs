@@ -38,9 +38,14 @@ macro_rules! mutations {
                 )
             }
 
-            /// Whether the bug is in the service of object stores, which has a simulator of its own.
-            pub const fn is_of_objects(self) -> bool {
+            /// Whether the bug is in a service or its clients, which have simulators of their own.
+            pub const fn is_of_services(self) -> bool {
                 self as usize >= Self::AnsweredUnlogged as usize
+            }
+
+            /// Whether the bug shows only in a file system.
+            pub const fn is_of_files(self) -> bool {
+                self as usize >= Self::TokenIgnored as usize
             }
         }
     };
@@ -114,6 +119,14 @@ mutations! {
     SessionUnfenced: "the extents of a silent session are reused without a fence",
     ReadersIgnored: "the extents of a deleted object are reused while a gateway reads them",
     DirtyExtentFreed: "the extents of a deleted object are reused without zeroing",
+    // All bugs from here on are in file systems.
+    TokenIgnored: "two clients get the token of one file",
+    CutUnconfirmed: "the extents that a file has lost are reused before its readers know that",
+    OpenFileRemoved: "a file without a name is removed while a client has it open",
+    ReadUnchecked: "a read counts although its file has lost extents meanwhile",
+    ReopenUnconfirmed: "a client uses a new attachment of the data volume before its session is confirmed",
+    TailUnzeroed: "a file grows across the old data behind its end",
+    LockKeepsCache: "a client that gets a lock keeps its old knowledge of the file",
 }
 
 thread_local! {

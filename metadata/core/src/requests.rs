@@ -153,7 +153,6 @@ impl Asked {
         let part = match self {
             Self::Put(put) => put.content.as_ref(),
             Self::PutPart(put) => put.part.as_ref(),
-            Self::Publish(publish) => return publish.extents.iter().map(|extent| extent.place()).collect(),
             _ => None,
         };
         part.map(|part| part.extents.clone()).unwrap_or_default()

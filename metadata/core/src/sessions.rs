@@ -125,11 +125,13 @@ impl Sessions {
     /// Whether no client can use a file that has lost its last link at this position.
     pub fn is_closed(&self, inode: u64, position: u64) -> bool {
         self.all_agree(|session| session.confirmed >= position && !session.open_files.contains_key(&inode))
+            || Mutation::OpenFileRemoved.is_on()
     }
 
     /// Whether no client can use the extents that a file has lost at this position.
     pub fn knows_cut(&self, inode: u64, position: u64) -> bool {
         self.all_agree(|session| *session.open_files.get(&inode).unwrap_or(&session.confirmed) >= position)
+            || Mutation::CutUnconfirmed.is_on()
     }
 
     fn all_agree(&self, is_done: impl Fn(&Session) -> bool) -> bool {

@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 
 use xsan_meta_core::Call;
 use xsan_meta_core::limits::BEAT_INTERVAL;
-use xsan_meta_core::proto::{FileContent, Inode, ListNames, MakeName, Names, Refusal, SetInode};
+use xsan_meta_core::proto::{Inode, ListNames, MakeName, Names, Refusal, SetInode};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::ObjectStore;
 
@@ -153,15 +153,15 @@ impl FileSystem {
             this.in_session(|session| async move {
                 // Another client may remove the file before a beat names it.
                 let _pin = session.pin();
-                let inode = open::decide(&session, make.clone()).await?;
-                let file = File::new(&session, inode.id, on_change);
+                let number = session.files.begin_create();
+                let made = open::decide(&session, make.clone()).await;
+                let made = made.map(|inode| (File::new(&session, inode.id, on_change), inode));
+                session
+                    .files
+                    .end_create(number, made.as_ref().ok().map(|(file, inode)| (&*file.open, inode)));
+                let (file, inode) = made?;
                 file.open.is_protected.store(true, Ordering::Relaxed);
-                file.open.on_token(FileContent {
-                    inode: Some(inode.clone()),
-                    end: u64::MAX,
-                    ..FileContent::default()
-                });
-                Ok((file, inode))
+                Ok((file, session.files.merge(inode)))
             })
             .await
         })

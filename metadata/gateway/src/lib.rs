@@ -4,7 +4,7 @@
 //!
 //! - `link` talks to the control process, and keeps the catalog.
 //! - `route` brings a request to the present service, across takeovers. `peer` is the connection to one node.
-//! - `session` is this process's standing with one service: its requests, pins, extents and data volume.
+//! - `session` is this process's standing with one service: its requests, pins, extents and data `volumes`.
 //! - `bucket`, `writer` and `reader` are the interface for objects, and `files` is that for file systems.
 
 mod bucket;
@@ -14,10 +14,10 @@ mod peer;
 mod reader;
 mod route;
 mod session;
+mod volumes;
 mod writer;
 
 use std::collections::HashMap;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
@@ -30,6 +30,7 @@ pub use files::{File, FileSystem};
 pub use link::Link;
 pub use reader::Reader;
 pub use route::LocalServices;
+pub use volumes::{DataVolume, DataVolumes, Io, NbdSocket};
 pub use writer::{Content, Writer};
 
 use route::Router;
@@ -49,8 +50,6 @@ pub struct Place {
     pub run: u64,
     /// The directory of a mount; else empty.
     pub mount_point: String,
-    /// The NBD socket of the node.
-    pub nbd_socket: PathBuf,
 }
 
 impl Place {
@@ -80,8 +79,13 @@ pub fn now() -> Time {
 
 impl Gateway {
     /// Creates a gateway. It opens a session with a service when it first needs one.
-    pub fn new(place: Place, link: Link, local: Option<Arc<dyn LocalServices>>) -> Self {
-        Self { router: Arc::new(Router::new(place, link, local)), stores: Arc::default() }
+    pub fn new(
+        place: Place,
+        link: Link,
+        local: Option<Arc<dyn LocalServices>>,
+        volumes: Arc<dyn DataVolumes>,
+    ) -> Self {
+        Self { router: Arc::new(Router::new(place, link, local, volumes)), stores: Arc::default() }
     }
 
     /// Returns the catalog, with all changes that any node has answered so far.

@@ -69,8 +69,12 @@ impl Link {
         self.catalog.subscribe()
     }
 
-    fn learn(&self, reply: WatchCatalogReply) {
-        let Some(new) = reply.catalog else { return };
+    fn on_reply(&self, reply: WatchCatalogReply) {
+        reply.catalog.into_iter().for_each(|catalog| self.learn(catalog));
+    }
+
+    /// Takes a catalog, unless a newer one is known.
+    pub fn learn(&self, new: Catalog) {
         self.catalog.send_if_modified(|known| {
             let is_newer = new.version > known.version;
             if is_newer {
@@ -89,13 +93,13 @@ impl Link {
         let request = proto::WatchCatalogRequest { process, known: self.catalog().version, problems };
         let reply = self.client.clone().watch_catalog(request).await;
         self.is_connected.store(reply.is_ok(), Ordering::Relaxed);
-        self.learn(reply.map_err(refusal)?.into_inner());
+        self.on_reply(reply.map_err(refusal)?.into_inner());
         Ok(())
     }
 
     pub(crate) async fn refresh(&self) -> Result<Arc<Catalog>> {
         let request = proto::RefreshCatalogRequest { known: self.catalog().version };
-        self.learn(self.client.clone().refresh_catalog(request).await.map_err(refusal)?.into_inner());
+        self.on_reply(self.client.clone().refresh_catalog(request).await.map_err(refusal)?.into_inner());
         Ok(self.catalog())
     }
 

@@ -14,7 +14,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::proto::{Catalog, ObjectStore};
 
 use crate::peer::Peer;
-use crate::{Link, Place, Result, lock};
+use crate::{DataVolumes, Link, Place, Result, lock};
 
 /// A service may wait for a failover of its volume. After this time, the connection is in doubt instead.
 const ATTEMPT_WAIT: Duration = Duration::from_secs(4);
@@ -32,6 +32,7 @@ pub trait LocalServices: Send + Sync {
 pub struct Router {
     pub place: Place,
     pub link: Link,
+    pub volumes: Arc<dyn DataVolumes>,
     local: Option<Arc<dyn LocalServices>>,
     /// By their address.
     peers: Mutex<HashMap<String, Arc<Peer>>>,
@@ -50,8 +51,13 @@ fn removed() -> Refusal {
 }
 
 impl Router {
-    pub fn new(place: Place, link: Link, local: Option<Arc<dyn LocalServices>>) -> Self {
-        Self { place, link, local, peers: Mutex::default(), hearsay: Mutex::default() }
+    pub fn new(
+        place: Place,
+        link: Link,
+        local: Option<Arc<dyn LocalServices>>,
+        volumes: Arc<dyn DataVolumes>,
+    ) -> Self {
+        Self { place, link, volumes, local, peers: Mutex::default(), hearsay: Mutex::default() }
     }
 
     /// Returns the record of a store.

@@ -24,7 +24,7 @@ pub use extents::Reservation;
 
 use crate::files::Table;
 use crate::route::Router;
-use crate::{Result, lock};
+use crate::{DataVolume, Result, lock};
 
 /// An unused session ends after this time. It keeps the data volume attached, which delays the removal of a node.
 const IDLE_MAX: Duration = Duration::from_secs(20);
@@ -48,7 +48,7 @@ pub struct Session {
     store: u64,
     router: Arc<Router>,
     state: Mutex<State>,
-    disk: tokio::sync::Mutex<Option<xsan_client::Disk>>,
+    disk: tokio::sync::Mutex<Option<Arc<dyn DataVolume>>>,
     extents: extents::Extents,
 }
 

@@ -7,12 +7,15 @@
 //! - `workload` has the clients, `faults` disturbs them, and `scenario` orders the phases of a run.
 //! - `check` has the checkers. They share no code with the service.
 //!
+//! `files` is the same for a file system, with the shipped client.
+//!
 //! A violation is a panic, so an assertion of the service is one too.
 
 mod check;
 mod data_volume;
 mod driver;
 mod faults;
+mod files;
 mod gateway;
 mod metadata_volume;
 mod operation;
@@ -72,8 +75,8 @@ pub enum Event {
 }
 
 impl Event {
-    /// All kinds that must occur.
-    pub const ALL: [Self; 17] = [
+    /// All kinds that must occur with objects.
+    const ALL: [Self; 17] = [
         Self::Answered,
         Self::InDoubt,
         Self::Repeated,
@@ -112,22 +115,51 @@ impl std::fmt::Display for Violation {
     }
 }
 
-/// Runs one seed, with a bug injected if one is given. `is_traced` prints each event.
-pub fn run(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> Result<Counts, Violation> {
-    Mutation::inject(mutation);
-    let world = Rc::new(World::new(seed, is_traced));
-    let result = catch_unwind(AssertUnwindSafe(|| scenario::run(&world)));
-    runtime::reset();
-    Mutation::inject(None);
-    result.map(|()| world.counts.take()).map_err(|panic| {
-        let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-        let message = text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default();
-        let mutation = mutation.map(|mutation| format!(" --mutation {mutation:?}")).unwrap_or_default();
-        Violation { message, replay: format!("tools/sim objects --seed {seed}{mutation}") }
-    })
+/// The content of the simulated store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Subject {
+    /// Buckets, with models of the gateways.
+    Objects,
+    /// A file system, with the shipped client.
+    Files,
 }
 
-/// The bugs that this simulator must find.
-pub fn mutations() -> impl Iterator<Item = Mutation> {
-    Mutation::ALL.iter().copied().filter(|mutation| mutation.is_of_objects())
+impl Subject {
+    /// The kinds of events that must occur.
+    pub const fn events(self) -> &'static [Event] {
+        match self {
+            Self::Objects => &Event::ALL,
+            Self::Files => files::EVENTS,
+        }
+    }
+
+    /// The bugs that this simulator must find.
+    pub fn mutations(self) -> impl Iterator<Item = Mutation> {
+        Mutation::ALL.iter().copied().filter(move |mutation| match self {
+            Self::Objects => mutation.is_of_services() && !mutation.is_of_files(),
+            Self::Files => mutation.is_of_files() || *mutation == Mutation::SessionUnfenced,
+        })
+    }
+
+    /// Runs one seed, with a bug injected if one is given. `is_traced` prints each event.
+    pub fn run(self, seed: u64, mutation: Option<Mutation>, is_traced: bool) -> Result<Counts, Violation> {
+        Mutation::inject(mutation);
+        let result = catch_unwind(AssertUnwindSafe(|| match self {
+            Self::Objects => {
+                let world = Rc::new(World::new(seed, is_traced));
+                scenario::run(&world);
+                world.counts.take()
+            }
+            Self::Files => files::run(seed, is_traced),
+        }));
+        runtime::reset();
+        Mutation::inject(None);
+        result.map_err(|panic| {
+            let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
+            let message = text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default();
+            let mutation = mutation.map(|mutation| format!(" --mutation {mutation:?}")).unwrap_or_default();
+            let subject = format!("{self:?}").to_lowercase();
+            Violation { message, replay: format!("tools/sim {subject} --seed {seed}{mutation}") }
+        })
+    }
 }

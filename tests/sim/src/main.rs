@@ -160,7 +160,7 @@ fn main() -> ExitCode {
             mutations = Mutation::ALL
                 .iter()
                 .copied()
-                .filter(|one| !one.needs_every_crash() && !one.is_of_objects())
+                .filter(|one| !one.needs_every_crash() && !one.is_of_services())
                 .collect();
         }
         return find_mutations(&campaign, &mutations);

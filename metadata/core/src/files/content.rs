@@ -10,6 +10,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use xsan_protocol::error::Code;
+use xsan_protocol::mutation::Mutation;
 
 use super::{Tree, invalid, refuse};
 use crate::error::{Fault, Stop};
@@ -66,7 +67,7 @@ impl Tree<'_, '_> {
 
     /// Returns a file whose token the session has.
     fn own_file(&self, id: u64) -> Result<Inode, Stop> {
-        let is_own = |inode: &Inode| inode.writer == self.session;
+        let is_own = |inode: &Inode| inode.writer == self.session || Mutation::TokenIgnored.is_on();
         Some(self.file(id)?).filter(is_own).ok_or_else(|| broken(id, "the session lacks its token"))
     }
 
@@ -108,7 +109,7 @@ impl Tree<'_, '_> {
 
     pub(super) fn take_token(&mut self, id: u64) -> Result<FileContent, Stop> {
         let mut inode = self.file(id)?;
-        if inode.writer != self.session && self.is_alive(inode.writer)? {
+        if inode.writer != self.session && self.is_alive(inode.writer)? && !Mutation::TokenIgnored.is_on() {
             self.sessions.recall(inode.writer, id);
             return Err(refuse(Code::Busy, id));
         }

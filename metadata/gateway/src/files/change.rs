@@ -1,6 +1,8 @@
 //! Changes of a file's content. Each of them holds the token, and the file's lock for writing.
 //!
-//! Invariant: before a file grows across a gap, the rest of its last page is zeroed.
+//! Invariants
+//! - Before a file grows across a gap, the rest of its last page is zeroed.
+//! - Nothing is recorded after a loss of writes that its handle has not reported. It would leave a hole in their place.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,6 +13,7 @@ use tokio::sync::MutexGuard;
 use xsan_meta_core::limits::{FILE_BYTES_MAX, LARGE_BYTES, PAGE};
 use xsan_meta_core::proto::{Cut, Refusal, TakeToken};
 use xsan_protocol::error::Code;
+use xsan_protocol::mutation::Mutation;
 
 use super::open::{Open, decide};
 use crate::Result;
@@ -24,6 +27,8 @@ const DIRTY_BYTES_MAX: usize = 256 << 20;
 /// The right to change a file.
 pub struct Change<'a> {
     file: &'a Arc<Open>,
+    /// The failures of the file that the handle has reported.
+    reported: u64,
     _writing: MutexGuard<'a, ()>,
 }
 
@@ -33,10 +38,11 @@ fn zeroes(range: &Range<u64>) -> Bytes {
 
 impl<'a> Change<'a> {
     /// Waits until the session has the token.
-    pub async fn begin(file: &'a Arc<Open>) -> Result<Self> {
-        let change = Self { file, _writing: file.writing.lock().await };
+    pub async fn begin(file: &'a Arc<Open>, reported: u64) -> Result<Self> {
+        let change = Self { file, reported, _writing: file.writing.lock().await };
         file.session.check_alive()?;
         if !file.state().has_token {
+            file.session.files.on_token_wanted(file.inode);
             file.on_token(decide(&file.session, TakeToken { inode: file.inode }).await?);
         }
         if file.state().inode.is_cutting {
@@ -55,22 +61,26 @@ impl<'a> Change<'a> {
     }
 
     /// Records data and a least size.
-    fn record(&self, offset: u64, data: Bytes, size_bytes: u64) {
+    fn record(&self, offset: u64, data: Bytes, size_bytes: u64) -> Result<()> {
         let mut state = self.file.state();
+        if state.failure.0 > self.reported {
+            return Err(state.failure.1.clone());
+        }
         if !data.is_empty() {
             state.dirty.insert(offset, data);
         }
         state.size_bytes = state.size_bytes.max(size_bytes);
         (state.modified, state.has_news) = (Some(crate::now()), true);
+        Ok(())
     }
 
     async fn clean_tail(&self) -> Result<()> {
         let tail = self.size_bytes()..self.size_bytes().next_multiple_of(PAGE);
-        if !tail.is_empty() && !self.file.state().is_tail_clean {
+        if !tail.is_empty() && !self.file.state().is_tail_clean && !Mutation::TailUnzeroed.is_on() {
             let first =
                 self.file.with_extents(|state| state.map.first(tail.clone()).ok_or(tail.start)).await?;
             if first.1.is_some() {
-                self.record(tail.start, zeroes(&tail), 0);
+                self.record(tail.start, zeroes(&tail), 0)?;
             }
         }
         self.file.state().is_tail_clean = true;
@@ -84,7 +94,7 @@ impl<'a> Change<'a> {
         if offset > self.size_bytes() {
             self.clean_tail().await?;
         }
-        self.record(offset, data, end);
+        self.record(offset, data, end)?;
         let dirty_bytes = self.file.state().dirty.cost_bytes();
         let total_bytes = self.file.session.files.dirty_bytes.load(Ordering::Relaxed);
         if dirty_bytes >= FILE_DIRTY_BYTES_MAX || total_bytes >= DIRTY_BYTES_MAX {
@@ -113,8 +123,7 @@ impl<'a> Change<'a> {
             if size_bytes > self.size_bytes() {
                 self.clean_tail().await?;
             }
-            self.record(0, Bytes::new(), size_bytes);
-            return Ok(());
+            return self.record(0, Bytes::new(), size_bytes);
         }
         self.file.publish().await;
         // A failure of that publication has made the file shorter.
@@ -138,7 +147,7 @@ impl<'a> Change<'a> {
         }
         for part in [offset..pages.start.min(size), pages.end..end.min(size)] {
             if !part.is_empty() && self.file.first_piece(part.clone()).await?.1 {
-                self.record(part.start, zeroes(&part), 0);
+                self.record(part.start, zeroes(&part), 0)?;
             }
         }
         Ok(())
@@ -147,8 +156,8 @@ impl<'a> Change<'a> {
     /// Writes zeroes to the holes of a range, so that they have their space. The caller publishes afterwards.
     pub async fn fill(&self, offset: u64, length: u64) -> Result<()> {
         self.file.publish().await;
-        let (mut range, failures) = (offset..self.end_of(offset, length)?, self.file.state().failure.0);
-        while !range.is_empty() && self.file.state().failure.0 == failures {
+        let mut range = offset..self.end_of(offset, length)?;
+        while !range.is_empty() {
             // Each page is looked at once, before the zeroes of this call reach it.
             let limit = range.end.min((range.start + 1).next_multiple_of(LARGE_BYTES));
             let (piece, is_data) = self.file.first_piece(range.start..limit).await?;
@@ -157,10 +166,6 @@ impl<'a> Change<'a> {
             }
             range.start = piece.end;
         }
-        if range.is_empty() && range.end > self.size_bytes() {
-            self.set_size(range.end).await
-        } else {
-            Ok(())
-        }
+        if range.end > self.size_bytes() { self.set_size(range.end).await } else { Ok(()) }
     }
 }

@@ -193,6 +193,7 @@ impl Open {
         loop {
             let extents: Vec<_> =
                 stored.extents.drain(..stored.extents.len().min(PUBLISH_EXTENTS_MAX)).collect();
+            let from = extents.first().map_or(0, |first| first.offset);
             let is_last = stored.extents.is_empty();
             let end = extents.last().filter(|_| !is_last).map_or(u64::MAX, |last| last.end());
             let publish = Publish {
@@ -211,8 +212,9 @@ impl Open {
                     }
                 }
                 Err(refusal) => {
-                    self.state().drop_stored();
-                    self.session.discard(stored.extents.iter().map(|extent| extent.place()));
+                    let mut refused = self.state().drop_stored();
+                    refused.retain(|extent| extent.offset >= from);
+                    self.session.discard(refused.into_iter().map(FileExtent::place));
                     // A release without writes loses nothing.
                     if stored.modified.is_some() {
                         self.fail(refusal);

@@ -1,9 +1,10 @@
 //! One open of a file. Other clients see its writes after a sync, a close or an unlock, and otherwise within a second.
 //!
-//! Invariant: if writes are lost, the next sync or close of each handle fails. Its changes fail until then.
+//! Invariant: if writes are lost, the next sync or close of each handle fails. Its writes fail until then.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use xsan_protocol::mutation::Mutation;
 
 use bytes::Bytes;
 use xsan_meta_core::proto::lock::Kind;
@@ -69,7 +70,10 @@ async fn set_lock(file: &Open, handle: u64, lock: Lock, waits: bool) -> Result<(
     if is_whole_unlock {
         file.state().owners.remove(&lock.owner);
     }
-    file.adopt(&decide(&file.session, SetLock { inode: file.inode, lock: Some(lock), waits }).await?);
+    let inode = decide(&file.session, SetLock { inode: file.inode, lock: Some(lock), waits }).await?;
+    if !Mutation::LockKeepsCache.is_on() {
+        file.adopt(&inode);
+    }
     if lock.kind() != Kind::None {
         file.state().owners.insert(lock.owner, handle);
     }
@@ -137,22 +141,21 @@ impl File {
         detach(work(self.clone())).await
     }
 
-    /// Fails if writes were lost that this handle has not reported. With `is_final`, they count as reported.
-    fn check(&self, is_final: bool) -> Result<()> {
+    /// Fails if writes were lost that this handle has not reported yet.
+    fn report(&self) -> Result<()> {
         let (count, refusal) = &self.open.state().failure;
-        let reported = self.handle.reported.fetch_max(if is_final { *count } else { 0 }, Ordering::Relaxed);
+        let reported = self.handle.reported.swap(*count, Ordering::Relaxed);
         if reported < *count { Err(refusal.clone()) } else { Ok(()) }
     }
 
     async fn change(&self) -> Result<Change<'_>> {
-        self.check(false)?;
         self.handle.has_written.store(true, Ordering::Relaxed);
-        Change::begin(&self.open).await
+        Change::begin(&self.open, self.handle.reported.load(Ordering::Relaxed)).await
     }
 
     async fn published(&self) -> Result<()> {
         self.open.publish().await;
-        self.check(true)
+        self.report()
     }
 
     /// Writes to memory. Without an offset, it writes at the true end of the file. Returns the offset.
@@ -167,7 +170,7 @@ impl File {
     pub async fn write_through(&self) -> Result<()> {
         self.run(async |this| {
             this.open.flush().await;
-            this.check(true)
+            this.report()
         })
         .await
     }

@@ -12,6 +12,7 @@ use xsan_meta_core::Call;
 use xsan_meta_core::limits::PAGE;
 use xsan_meta_core::proto::{FileContent, GetContent, Inode};
 use xsan_protocol::error::Code;
+use xsan_protocol::mutation::Mutation;
 
 use super::OnChange;
 use super::map::Piece;
@@ -144,7 +145,7 @@ impl Open {
             };
             let stored = plan.pieces.iter().filter_map(|(range, address)| Some((range, (*address)?)));
             let mut parts = try_join_all(stored.map(read).collect::<Vec<_>>()).await?;
-            if self.state().generation != plan.generation {
+            if self.state().generation != plan.generation && !Mutation::ReadUnchecked.is_on() {
                 continue;
             }
             parts.extend(plan.newer);

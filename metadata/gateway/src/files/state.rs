@@ -4,7 +4,7 @@
 //! - Only the holder of the token has writes in any stage.
 //! - `map` has no extent that the file had lost at `inode.version`. Beats name that version.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
@@ -54,7 +54,7 @@ pub struct State {
     /// The number of times that writes were lost, and the last reason.
     pub failure: (u64, Refusal),
     /// The owners that may have locks, each with the handle that it has used last.
-    pub owners: HashMap<u64, u64>,
+    pub owners: BTreeMap<u64, u64>,
     /// Whether a flush, and whether a publication, waits for its turn in the background.
     pub is_queued: [bool; 2],
 }
@@ -77,7 +77,7 @@ impl State {
             generation: 0,
             is_stale: false,
             failure: (0, Refusal::default()),
-            owners: HashMap::new(),
+            owners: BTreeMap::new(),
             is_queued: [false; 2],
         }
     }
@@ -149,10 +149,10 @@ impl State {
         }
     }
 
-    /// The service has refused the stored writes. Their extents will be reused.
-    pub fn drop_stored(&mut self) {
-        (self.stored, self.map) = (Stored::default(), Map::default());
-        self.generation += 1;
+    /// The service has refused the stored writes. Returns their extents, on which no read counts from now on.
+    pub fn drop_stored(&mut self) -> Vec<FileExtent> {
+        (self.map, self.generation) = (Map::default(), self.generation + 1);
+        std::mem::take(&mut self.stored).extents
     }
 
     /// Drops the writes that are not stored, and keeps the reason for all handles.

@@ -1,12 +1,12 @@
 //! The open files of one session, and their background work: it publishes writes, and gives up recalled tokens.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex};
 
 use tokio::time::sleep;
 use xsan_meta_core::limits::BEAT_INTERVAL;
-use xsan_meta_core::proto::{Beat, Inode, Listen};
+use xsan_meta_core::proto::{Beat, FileContent, Inode, Listen};
 
 use super::OnChange;
 use super::open::Open;
@@ -23,8 +23,10 @@ pub struct Table {
 #[derive(Default)]
 struct Entries {
     /// By inode, each with the number of its handles.
-    files: HashMap<u64, (Arc<Open>, usize)>,
-    last_handle: u64,
+    files: BTreeMap<u64, (Arc<Open>, usize)>,
+    /// By the number of a create in flight: the inodes whose tokens were asked for meanwhile.
+    creations: BTreeMap<u64, BTreeSet<u64>>,
+    last_number: u64,
     is_tended: bool,
 }
 
@@ -47,12 +49,39 @@ impl Table {
         if !std::mem::replace(&mut entries.is_tended, true) {
             tokio::spawn(tend(Arc::clone(session)));
         }
-        entries.last_handle += 1;
-        let number = entries.last_handle;
+        entries.last_number += 1;
+        let number = entries.last_number;
         let new = || (Arc::new(Open::new(Arc::clone(session), inode, Arc::clone(on_change))), 0);
         let (file, handles) = entries.files.entry(inode).or_insert_with(new);
         *handles += 1;
         (Arc::clone(file), number)
+    }
+
+    /// Returns the number for `end_create`.
+    pub(super) fn begin_create(&self) -> u64 {
+        let entries = &mut *lock(&self.entries);
+        entries.last_number += 1;
+        entries.creations.insert(entries.last_number, BTreeSet::new());
+        entries.last_number
+    }
+
+    /// Gives a new file the token that came with it.
+    ///
+    /// Another handle may have found the file before this reply, and have taken and released the token.
+    pub(super) fn end_create(&self, number: u64, created: Option<(&Open, &Inode)>) {
+        let mut entries = lock(&self.entries);
+        let asked = entries.creations.remove(&number).unwrap_or_default();
+        if let Some((file, inode)) = created.filter(|(file, _)| !asked.contains(&file.inode)) {
+            file.on_token(FileContent {
+                inode: Some(inode.clone()),
+                end: u64::MAX,
+                ..FileContent::default()
+            });
+        }
+    }
+
+    pub(super) fn on_token_wanted(&self, inode: u64) {
+        lock(&self.entries).creations.values_mut().for_each(|asked| asked.extend([inode]));
     }
 
     pub(super) fn has_one_handle(&self, inode: u64) -> bool {
@@ -122,6 +151,7 @@ async fn tend(session: Arc<Session>) {
         }
     };
     tokio::select! {
+        biased;
         () = listen => {}
         () = publish => {}
     }

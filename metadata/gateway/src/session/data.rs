@@ -12,24 +12,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout_at};
-use xsan_client::{Disk, DiskError};
+use xsan_client::DiskError;
 use xsan_meta_core::proto::{Extent, Refusal};
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::IO_TIMEOUT;
+use xsan_protocol::mutation::Mutation;
 use xsan_protocol::objects::GATEWAY_OWNER;
 use xsan_protocol::units::SECTOR_SIZE;
 
 use super::Session;
-use crate::{Result, lock};
+use crate::{DataVolume, Io, Result, lock};
 
 const REOPEN_PAUSE: Duration = Duration::from_millis(20);
-
-#[derive(Clone, Copy)]
-enum Io<'a> {
-    Read,
-    Write(&'a [u8]),
-    Zero,
-}
 
 impl Session {
     /// Reads whole sectors.
@@ -58,8 +52,6 @@ impl Session {
 
     async fn io(self: &Arc<Self>, extent: Extent, io: Io<'_>) -> Result<Bytes> {
         let deadline = Instant::now() + IO_TIMEOUT.max(self.router.place.patience());
-        let (offset, length) =
-            (extent.offset, u32::try_from(extent.length).expect("callers cut long extents"));
         let failed = |code, reason: &str| Refusal::because(code, self.router.describe(self.store), reason);
         let refusal = loop {
             let disk = match timeout_at(deadline, self.disk()).await {
@@ -68,19 +60,14 @@ impl Session {
                 Err(_) => break failed(Code::Timeout, "its data volume cannot be opened on this node"),
             };
             let deadline = deadline.min(Instant::now() + IO_TIMEOUT);
-            let result = match io {
-                Io::Read => disk.read(offset, length).await.map(Bytes::from),
-                Io::Write(data) => disk.write_stable(offset, data).await.map(|()| Bytes::new()),
-                Io::Zero => disk.zero_stable(offset, length).await.map(|()| Bytes::new()),
-            };
-            match result {
+            match disk.carry_out(extent, io).await {
                 Ok(data) => return Ok(data),
                 Err(error) if error.code() == Code::StorageFull => {
                     return Err(failed(Code::StorageFull, "the cluster has no space for more data"));
                 }
                 // The data process restarts, or this node was fenced for another session.
                 Err(error) if is_over(&error) && Instant::now() < deadline => {
-                    self.disk.lock().await.take_if(|open| open.is_same(&disk));
+                    self.disk.lock().await.take_if(|open| Arc::ptr_eq(open, &disk));
                 }
                 Err(error) => break failed(error.code(), &format!("its data volume failed: {error}")),
             }
@@ -91,19 +78,21 @@ impl Session {
         Err(refusal)
     }
 
-    async fn disk(self: &Arc<Self>) -> Result<Disk> {
+    async fn disk(self: &Arc<Self>) -> Result<Arc<dyn DataVolume>> {
         let mut slot = self.disk.lock().await;
         loop {
             if lock(&self.state).has_ended {
                 *slot = None;
                 return Err(self.ended());
             } else if let Some(disk) = &*slot {
-                return Ok(disk.clone());
+                return Ok(Arc::clone(disk));
             }
             let name = format!("{}~{GATEWAY_OWNER}", self.router.store(self.store)?.data_name());
-            match Disk::open_here(&self.router.place.nbd_socket, &name).await {
+            match self.router.volumes.open(&name).await {
                 Ok(disk) => {
-                    self.beat().await?;
+                    if !Mutation::ReopenUnconfirmed.is_on() {
+                        self.beat().await?;
+                    }
                     *slot = Some(disk);
                 }
                 Err(error) => {
