@@ -8,7 +8,13 @@ use std::{env, fs};
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let files = ["proto/cluster.proto", "proto/api.proto", "proto/raft.proto", "proto/link.proto"];
+    let files = [
+        "proto/cluster.proto",
+        "proto/api.proto",
+        "proto/files.proto",
+        "proto/raft.proto",
+        "proto/link.proto",
+    ];
     let descriptors = protox::compile(files, ["proto"])?;
     let mut messages = descriptors.file.iter().flat_map(|file| &file.message_type);
     let command = messages.find(|message| message.name() == "Command").ok_or("raft.proto has no Command")?;
@@ -19,6 +25,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .generate_default_stubs(true)
         .bytes(".xsan.v1.PutObjectRequest.data")
         .bytes(".xsan.v1.GetObjectReply.data")
+        .bytes(".xsan.v1.PutFileRequest.data")
+        .bytes(".xsan.v1.GetFileReply.data")
         // Its own form leaves out the secret.
         .skip_debug([".xsan.v1.AccessKey"])
         .compile_fds(descriptors)?;

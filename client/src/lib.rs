@@ -9,6 +9,7 @@ mod closing;
 mod control;
 mod disk;
 mod error;
+mod files;
 mod objects;
 pub mod view;
 mod volume;
@@ -19,6 +20,7 @@ pub use closing::{CLOSE_WAIT, once_closed};
 pub use control::{ControlClient, Options};
 pub use disk::{DISK_REQUEST_MAX, Disk, DiskError, Extent};
 pub use error::{ClientError, Refusal};
+pub use files::{FileChange, FileDownload, Listing, PutFileOptions};
 pub use objects::{
     Bucket, Download, FileSystem, GatewayReport, GetOptions, Object, ObjectClient, ObjectError, PutOptions,
 };

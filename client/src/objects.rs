@@ -10,9 +10,9 @@
 mod download;
 mod error;
 mod file_system;
-mod gateways;
+pub(crate) mod gateways;
 mod services;
-mod source;
+pub(crate) mod source;
 mod upload;
 
 use std::fmt;
@@ -38,7 +38,7 @@ const QUOTE_CHARS: usize = 100;
 /// A client of the objects of one cluster. Clones share its connections.
 #[derive(Clone)]
 pub struct ObjectClient {
-    gateways: Arc<Gateways>,
+    pub(crate) gateways: Arc<Gateways>,
     client_id: String,
 }
 
@@ -191,6 +191,6 @@ fn quote(text: &str) -> String {
 }
 
 /// Returns a random number other than 0. Each `RandomState` has other keys, which come from the kernel.
-fn request_number() -> u64 {
+pub(crate) fn request_number() -> u64 {
     RandomState::new().hash_one(std::process::id()).max(1)
 }

@@ -1,5 +1,6 @@
-//! The service `Objects`, through which the SDK and xsan-cli use buckets.
+//! The service `Objects`, through which the SDK and xsan-cli use buckets. `files` has the service `Files`.
 
+mod files;
 mod put;
 
 use std::sync::Arc;
@@ -24,6 +25,7 @@ const CONTENT_TYPE: &str = "content-type";
 
 type Answer<T> = Result<Response<T>, Status>;
 
+#[derive(Clone)]
 pub struct Api {
     pub gateway: Gateway,
     pub host: Arc<Host>,

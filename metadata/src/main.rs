@@ -27,12 +27,13 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use xsan_meta_core::proto::stores_server::StoresServer;
-use xsan_meta_gateway::{Gateway, Link, Place};
+use xsan_meta_gateway::{Gateway, Link, NbdSocket, Place};
 use xsan_nodekit::config::NodeConfig;
 use xsan_nodekit::sockets::META_SOCKET;
 use xsan_nodekit::{exit, logging, open_files, random};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::MetaProcess;
+use xsan_protocol::proto::files_server::FilesServer;
 use xsan_protocol::proto::objects_server::ObjectsServer;
 
 use host::Host;
@@ -88,11 +89,11 @@ async fn run(config: NodeConfig) -> std::io::Result<()> {
     });
     let (node, nbd_socket) = (config.numeric_id.0, config.cluster.nbd_socket());
     let (problems, run) = (Problems::default(), random::number());
-    let place =
-        Place { cluster: config.cluster_id().digest(), node, run, mount_point: String::new(), nbd_socket };
+    let place = Place { cluster: config.cluster_id().digest(), node, run, mount_point: String::new() };
     let link = Link::new(&config.cluster.data_dir.join(META_SOCKET))?;
-    let host = Arc::new(Host::new(place.clone(), link.clone(), problems.clone()));
-    let gateway = Gateway::new(place, link.clone(), Some(Arc::clone(&host) as _));
+    let host = Arc::new(Host::new(place.clone(), nbd_socket.clone(), link.clone(), problems.clone()));
+    let gateway =
+        Gateway::new(place, link.clone(), Some(Arc::clone(&host) as _), Arc::new(NbdSocket(nbd_socket)));
     let process = watch::Sender::new(MetaProcess { node, run, ..MetaProcess::default() });
     let parts =
         Parts { config, gateway: gateway.clone(), process: process.clone(), problems: problems.clone() };
@@ -153,10 +154,12 @@ impl Parts {
     async fn serve_grpc(self, host: Arc<Host>) {
         let (listener, address) = self.listen("metadata.port", self.config.metadata.port).await;
         self.process.send_modify(|process| process.address = address);
+        let api = api::Api { gateway: self.gateway, host: Arc::clone(&host) };
         let server = Server::builder()
             .http2_keepalive_interval(Some(KEEP_ALIVE))
             .http2_keepalive_timeout(Some(KEEP_ALIVE))
-            .add_service(ObjectsServer::new(api::Api { gateway: self.gateway, host: Arc::clone(&host) }))
+            .add_service(FilesServer::new(api.clone()))
+            .add_service(ObjectsServer::new(api))
             .add_service(StoresServer::new(host::Peers(host)));
         if let Err(error) =
             server.serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true))).await

@@ -179,7 +179,7 @@ errors! {
     373 NotADirectory       Never   "it is not a directory" "name a directory";
     374 IsADirectory        Never   "it is a directory" "name a file";
     375 DirectoryNotEmpty   Never   "the directory is not empty" "remove its content first";
-    376 FileStale           Never   "the file or directory was removed meanwhile" "look its path up again";
+    376 FileStale           Never   "the file or directory was removed or changed meanwhile" "look its path up again";
     377 QuotaExceeded       Never   "the quota of a directory above it is used up" "remove files there, or raise the quota";
     378 QuotaCrossed        Never   "the two places count towards different quotas" "copy the file instead, and remove the original";
     379 NameTooLong         Never   "a name has more than 255 bytes, or the target of a link more than 4,095" "choose a shorter one";
@@ -189,6 +189,8 @@ errors! {
     383 FileLimitReached    Never   "the file has as many links, locks or extended attributes as it can" "remove some of them first";
     384 FileSystemMounted   Never   "the file system is mounted" "unmount it on the nodes that the message names; with --force, the programs that use it get errors";
     385 MountFailed         Never   "the file system cannot be mounted" "remove the cause that the message names, then repeat the command";
+    386 LinkLoop            Never   "the path leads through more than 40 symbolic links, so they probably form a loop" "show the links with xsan-cli file ls -l, and correct one";
+    387 SpecialFile         Never   "it is a device, socket or named pipe, which has no content to copy" "leave it out, or use a mount";
 }
 
 impl Code {

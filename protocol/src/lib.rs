@@ -5,6 +5,7 @@
 //! - The encoding of commands of the cluster state.
 //! - The cluster map, policies, and placement of replicas.
 //! - The catalog of object stores, file systems, buckets and keys.
+//! - The kinds of files, and their names in messages.
 //!
 //! Every other crate uses this crate.
 //! The crate does no I/O, starts no threads and reads no clock.
@@ -14,6 +15,7 @@ pub mod command;
 pub mod disk;
 pub mod error;
 pub mod feature;
+pub mod files;
 pub mod health;
 pub mod ids;
 pub mod limits;

@@ -38,6 +38,8 @@ mod durability;
 mod errors;
 #[path = "process/faults.rs"]
 mod faults;
+#[path = "process/file_commands.rs"]
+mod file_commands;
 #[path = "process/files.rs"]
 mod files;
 #[path = "process/gateways.rs"]

@@ -1,4 +1,4 @@
-//! Errors of calls about objects, each with its number of the error table.
+//! Errors of calls about objects and files, each with its number of the error table.
 
 use std::{fmt, io};
 
@@ -6,7 +6,7 @@ use xsan_protocol::error::Code;
 
 use crate::error::ClientError;
 
-/// The reason why a call about a bucket or object failed. `object` names it, for example `object photos/a.jpg`.
+/// The reason why a call about a bucket, object or file failed. `object` names it: `object photos/a.jpg`, `home:/a`.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ObjectError {
@@ -29,7 +29,7 @@ impl fmt::Display for ObjectError {
 }
 
 impl ObjectError {
-    pub(super) fn refused(code: Code, object: &str, message: &str) -> Self {
+    pub(crate) fn refused(code: Code, object: &str, message: &str) -> Self {
         let source = ClientError::refused(code, object.to_owned(), message);
         Self::Cluster { object: object.to_owned(), source }
     }

@@ -1,4 +1,6 @@
 //! The handle of a file system: its content in figures, its clients, and its deletion.
+//!
+//! `crate::files` has its calls about files.
 
 use std::fmt;
 
@@ -12,11 +14,11 @@ use crate::error::ClientError;
 /// Number of mounts that an error names.
 const MOUNTS_NAMED: usize = 10;
 
-/// The handle of a file system.
+/// The handle of a file system. Any number of calls may run at a time.
 #[derive(Clone)]
 pub struct FileSystem {
-    client: ObjectClient,
-    name: String,
+    pub(crate) client: ObjectClient,
+    pub(crate) name: String,
 }
 
 impl fmt::Debug for FileSystem {

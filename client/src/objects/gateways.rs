@@ -38,6 +38,10 @@ const CONNECTION_WINDOW: u32 = 1 << 30;
 
 pub type Service = ObjectsClient<Channel>;
 
+fn service(channel: Channel) -> Service {
+    ObjectsClient::new(channel).max_decoding_message_size(API_MESSAGE_MAX)
+}
+
 /// The bucket or file system of a call.
 #[derive(Clone, Copy, Debug)]
 pub enum Target<'a> {
@@ -151,8 +155,13 @@ impl Gateways {
         Ok(())
     }
 
+    /// Returns the service `Objects` of a node.
+    pub async fn connect(&self, address: &Address) -> Result<Service, String> {
+        self.channel(address, false).await.map(service)
+    }
+
     /// Returns the shared connection to a node, or with `is_patient` a new one that outlasts a longer silence.
-    pub async fn connect(&self, address: &Address, is_patient: bool) -> Result<Service, String> {
+    async fn channel(&self, address: &Address, is_patient: bool) -> Result<Channel, String> {
         let shared = self.state().channels.get(address).filter(|_| !is_patient).cloned();
         let channel = match shared {
             Some(channel) => channel,
@@ -171,7 +180,7 @@ impl Gateways {
         if !is_patient {
             self.state().channels.entry(address.clone()).or_insert_with(|| channel.clone());
         }
-        Ok(ObjectsClient::new(channel).max_decoding_message_size(API_MESSAGE_MAX))
+        Ok(channel)
     }
 
     /// Makes later calls try the other nodes first.
@@ -207,6 +216,11 @@ impl<'a> Attempts<'a> {
 
     /// Returns the node for the next attempt, or the error of the call once its time has ended.
     pub async fn next(&mut self, is_patient: bool) -> Result<(Address, Service), ClientError> {
+        self.next_channel(is_patient).await.map(|(address, channel)| (address, service(channel)))
+    }
+
+    /// Like `next`, for any service of the node.
+    pub async fn next_channel(&mut self, is_patient: bool) -> Result<(Address, Channel), ClientError> {
         loop {
             if Instant::now() >= self.deadline {
                 return Err(self.give_up());
@@ -218,8 +232,8 @@ impl<'a> Attempts<'a> {
                 continue;
             };
             self.tried.push(address.clone());
-            match self.gateways.connect(&address, is_patient).await {
-                Ok(service) => return Ok((address, service)),
+            match self.gateways.channel(&address, is_patient).await {
+                Ok(channel) => return Ok((address, channel)),
                 Err(reason) => {
                     self.gateways.demote(&address);
                     // The error of a node that answers says more.
@@ -292,6 +306,11 @@ impl<'a> Attempts<'a> {
         }
         self.error = Some(error);
         Ok(())
+    }
+
+    /// Records that no attempt so far has made the change, or can still make it.
+    pub fn on_settled(&mut self) {
+        self.in_doubt = None;
     }
 
     /// Moves the deadline by a time in which data has moved.

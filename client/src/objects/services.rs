@@ -40,7 +40,7 @@ impl ObjectClient {
     }
 
     async fn services_at(&self, gateway: &MetaProcess) -> Option<Vec<ServiceStats>> {
-        let mut service = self.gateways.connect(&gateway.address.parse().ok()?, false).await.ok()?;
+        let mut service = self.gateways.connect(&gateway.address.parse().ok()?).await.ok()?;
         Some(service.list_services(ListServicesRequest {}).await.ok()?.into_inner().services)
     }
 }

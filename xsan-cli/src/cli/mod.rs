@@ -13,6 +13,7 @@ mod bucket;
 mod cluster;
 mod diff;
 mod dry_run;
+mod file;
 mod fs;
 mod health;
 pub(crate) mod image;
@@ -45,6 +46,7 @@ Examples:
   xsan-cli volume create --name vm-1 --size 100GB --replica-count 3
   xsan-cli --address 192.168.1.12 volume list
   xsan-cli object put photos/a.jpg ./a.jpg
+  xsan-cli file put -r ./project home:/src
   xsan-cli --json node info node-001
   XSAN_ADDRESS=192.168.1.10,192.168.1.11 xsan-cli cluster status
   source <(xsan-cli completion bash)
@@ -119,6 +121,11 @@ pub enum Command {
     Fs {
         #[command(subcommand)]
         command: fs::FsCommand,
+    },
+    /// Copy, list, move and remove the files of a file system, from any host and without a mount
+    File {
+        #[command(subcommand)]
+        command: file::FileCommand,
     },
     /// Read and write objects and volumes with short commands, at a terminal or through a pipe
     #[command(after_help = shell::help())]
@@ -197,6 +204,7 @@ async fn run(args: Args) -> Result<Shown, Failure> {
         Command::Object { command } => object::run(client, command, as_json).await?,
         Command::Key { command } => key::run(client, command, as_json).await?,
         Command::Fs { command } => fs::run(client, command, as_json).await?,
+        Command::File { command } => file::run(client, command, as_json).await?,
         Command::Shell(options) => return shell::run(client, options, as_json).await,
         Command::Policy { command } => policy::run(client, command, as_json).await?,
         Command::Task { command } => task::run(client, command, as_json).await?,

@@ -82,12 +82,13 @@ fn delete(directory: &Path) {
     }
 }
 
-fn parent(file: &Path) -> &Path {
+/// The directory of a file, also if its path has only one name.
+pub fn parent(file: &Path) -> &Path {
     file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Returns the path that a write to `file` would reach. That file need not exist.
-fn follow_links(file: &Path) -> io::Result<PathBuf> {
+pub fn follow_links(file: &Path) -> io::Result<PathBuf> {
     let mut place = file.to_owned();
     for _ in 0..LINKS_MAX {
         if !place.is_symlink() {

@@ -84,6 +84,13 @@ pub enum Command {
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=3600))]
         seconds: u64,
     },
+    /// Verify the names, counts and space of a file system, while clients use it. Exits with 1 if it has a problem
+    #[command(after_help = "Example:\n  xsan-debug fs-check home\n\n\
+        It reads the last checkpoint, which is about a second old. That may take minutes; --timeout does not limit it.")]
+    FsCheck {
+        /// Name of the file system
+        name: String,
+    },
     /// Print a completion script for a shell
     #[command(after_help = "Example:\n  xsan-debug completion bash > /etc/bash_completion.d/xsan-debug")]
     Completion {

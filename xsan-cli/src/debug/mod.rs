@@ -11,6 +11,7 @@ use xsan_nodekit::exit;
 use xsan_protocol::feature::FeatureLevel;
 
 mod args;
+mod check;
 mod json;
 mod layout;
 mod show;
@@ -92,6 +93,7 @@ async fn run(args: Args) -> Result<Shown, Failure> {
                 }
             }
         }
+        Command::FsCheck { name } => return check::run(&client, &name, args.connection.json).await,
         Command::Completion { .. } => unreachable!("`main` handles completion"),
     };
     Ok(text.into())
