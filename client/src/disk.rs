@@ -271,11 +271,6 @@ impl Disk {
         self.request(header, &[], Vec::new()).await.map(drop)
     }
 
-    /// Whether the two are clones, and so share one connection.
-    pub fn is_same(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.connection, &other.connection)
-    }
-
     /// Puts all writes that were answered before on stable media.
     pub async fn flush(&self) -> Result<(), DiskError> {
         self.request(header(FLUSH, 0, 0), &[], Vec::new()).await.map(drop)

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
 use fuser::FileHandle;
+use tokio::sync::watch;
 use xsan_meta_core::Call;
 use xsan_meta_core::files::{ACCESS_ACL, attribute_flag};
 use xsan_meta_core::limits::{DOT_DOT_COOKIE, PAGE_ITEMS_MAX};
@@ -29,6 +30,8 @@ pub struct Mounted {
     pub inodes: Arc<Inodes>,
     pub opened: Opened,
     pub space: Space,
+    /// The number of released handles whose locks have not ended yet.
+    pub unlocking: watch::Sender<usize>,
     /// The number of names to ask for, without and with attributes. fuser does not tell the size of the kernel's buffer.
     page_items: [AtomicU32; 2],
 }
@@ -53,7 +56,14 @@ impl Mounted {
         let files = files.with_watcher(move |inode| drop(watched.invalidate(inode, true)));
         let space = Space::new(config, &files.record.name).await;
         let page_items = [PAGE_SLACK; 2].map(AtomicU32::new);
-        Arc::new(Self { files, inodes, opened: Opened::default(), space, page_items })
+        Arc::new(Self {
+            files,
+            inodes,
+            opened: Opened::default(),
+            space,
+            unlocking: watch::Sender::default(),
+            page_items,
+        })
     }
 
     /// Asks again if a close has overtaken a reply.

@@ -1,10 +1,12 @@
 //! The handles of open files, and the requests that use one.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use fuser::{FileHandle, FopenFlags};
+use tokio::time::timeout;
 use xsan_meta_core::proto::Lock;
 use xsan_meta_core::proto::lock::Kind;
 use xsan_meta_gateway::File;
@@ -12,6 +14,9 @@ use xsan_meta_gateway::File;
 use super::convert::{Error, Result, with_limit};
 use super::mounted::Mounted;
 use crate::signals::{self, Signals};
+
+/// Longest wait for the locks of released handles. With many of them, their number may never be 0.
+const UNLOCK_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub struct Handle {
@@ -77,19 +82,37 @@ impl Mounted {
     }
 
     /// The last descriptor or mapping of a handle has ended. So do the locks of `flock`.
-    pub async fn release(&self, number: FileHandle) {
-        let Some(Handle { file, .. }) = self.opened.lock().0.remove(&number.0) else { return };
-        // A mapping may have written after the last close. No program can get an error now; the client logs it.
-        let _ = file.finish().await;
-        self.inodes.on_released(&file);
+    ///
+    /// The kernel does not wait for this. The returned future must be polled to its end.
+    pub fn release(self: &Arc<Self>, number: FileHandle) -> impl Future<Output = ()> + use<> {
+        let (this, handle) = (Arc::clone(self), self.opened.lock().0.remove(&number.0));
+        let owners = handle.as_ref().map(|handle| handle.file.lock_owners()).unwrap_or_default();
+        let count = usize::from(!owners.is_empty());
+        this.unlocking.send_modify(|unlocking| *unlocking += count);
+        async move {
+            let Some(Handle { file, .. }) = handle else { return };
+            // A mapping may have written after the last close. No program can get an error now; the client logs it.
+            let _ = file.finish().await;
+            for owner in owners {
+                let _ = file.unlock_all(owner).await;
+            }
+            this.unlocking.send_modify(|unlocking| *unlocking -= count);
+            this.inodes.on_released(&file);
+        }
     }
 
     pub async fn set_lock(&self, handle: FileHandle, lock: Lock, waits: bool) -> Result<()> {
         let (file, mut signals) = (self.opened.file(handle)?, Signals::new(signals::caller()));
+        let mut may_retry = !waits && lock.first == 0 && lock.last >= i64::MAX as u64;
         loop {
             match file.lock(lock, waits).await.map_err(with_limit(libc::ENOLCK)) {
                 Err(Error(libc::EAGAIN)) if waits && signals.has_signal() => return Err(Error(libc::EINTR)),
                 Err(Error(libc::EAGAIN)) if waits => {}
+                // A program may have closed its `flock` a moment ago. A local file system would have released it.
+                Err(Error(libc::EAGAIN)) if std::mem::take(&mut may_retry) => {
+                    let _ =
+                        timeout(UNLOCK_WAIT, self.unlocking.subscribe().wait_for(|count| *count == 0)).await;
+                }
                 result => break result?,
             }
         }

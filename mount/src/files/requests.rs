@@ -345,8 +345,9 @@ impl Filesystem for Requests {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        self.spawn(request, async move |mounted| {
-            mounted.release(handle).await;
+        let released = self.mounted.release(handle);
+        self.spawn(request, async move |_| {
+            released.await;
             reply.ok();
         });
     }

@@ -43,7 +43,8 @@ fn main() -> ExitCode {
     let options = Options::parse();
     let (first, count) = options.seed.map_or((options.first, options.seeds), |seed| (seed, 1));
     let seeds = first..first.saturating_add(count);
-    let is_good = if options.mutations { find_mutations(options.subject, &seeds) } else { run_seeds(seeds, &options) };
+    let is_good =
+        if options.mutations { find_mutations(options.subject, &seeds) } else { run_seeds(seeds, &options) };
     if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -67,11 +68,14 @@ fn run_seeds(seeds: Range<u64>, options: &Options) -> bool {
         }
     }
     println!("\n| event | times |\n| --- | ---: |");
-    options.subject.events()
+    options
+        .subject
+        .events()
         .iter()
         .chain(&[Event::Undecided])
         .for_each(|event| println!("| {event:?} | {} |", all.get(event).unwrap_or(&0)));
-    let is_thorough = count < SEEDS_OF_ALL_EVENTS || options.subject.events().iter().all(|event| all.contains_key(event));
+    let is_thorough =
+        count < SEEDS_OF_ALL_EVENTS || options.subject.events().iter().all(|event| all.contains_key(event));
     if !is_thorough {
         println!("\nsome kinds of events never occurred");
     }
@@ -83,7 +87,8 @@ fn find_mutations(subject: Subject, seeds: &Range<u64>) -> bool {
     std::panic::set_hook(Box::new(|_| {}));
     println!("| bug | first seed | violation |\n| --- | ---: | --- |");
     let is_missed = |mutation: &Mutation| {
-        let found = seeds.clone().find_map(|seed| Some((seed, subject.run(seed, Some(*mutation), false).err()?)));
+        let found =
+            seeds.clone().find_map(|seed| Some((seed, subject.run(seed, Some(*mutation), false).err()?)));
         let Some((seed, violation)) = found else {
             println!("| {mutation:?} | none | |");
             return true;

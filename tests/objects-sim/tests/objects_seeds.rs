@@ -14,7 +14,9 @@ fn the_first_seeds_pass_and_meet_every_kind_of_event() {
     for subject in SUBJECTS {
         let mut met = BTreeSet::new();
         for seed in 1..=SEEDS_MAX {
-            met.extend(subject.run(seed, None, false).unwrap_or_else(|violation| panic!("{violation}")).into_keys());
+            met.extend(
+                subject.run(seed, None, false).unwrap_or_else(|violation| panic!("{violation}")).into_keys(),
+            );
             if seed >= SEEDS && met.len() == subject.events().len() {
                 break;
             }

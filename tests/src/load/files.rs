@@ -75,8 +75,9 @@ impl Drop for Mount {
     }
 }
 
-/// Removes all files, and waits until their space has returned. Each node must have one replica.
+/// Checks a file system, removes all its files, and waits until their space has returned. Each node must have one replica.
 pub fn empty(cluster: &Cluster, mount: &Mount) -> Result<()> {
+    cluster.debug(&["fs-check", &mount.name])?.succeeded()?;
     Answer::of(Command::new("find").arg(&mount.directory).args(["-mindepth", "1", "-delete"]))?
         .succeeded()?;
     until("the space of the files to return", RESYNC_DEADLINE, || {

@@ -104,6 +104,11 @@ class Files(unittest.TestCase):
         list(ThreadPoolExecutor(3).map(count, [self.a, self.b, self.b]))
         self.assertEqual((self.a / "counter").read_text(), "120")
 
+    def test_flock_is_free_right_after_its_close(self):
+        for _ in range(30):
+            with open(self.a / "lock", "a") as file:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
     def test_a_lock_ends_with_its_process_and_a_signal_ends_a_wait(self):
         hold = "import fcntl, sys; file = open(sys.argv[1], 'w'); fcntl.lockf(file, fcntl.LOCK_EX); print(flush=True); input()"
         command = [sys.executable, "-c", hold, self.a / "lock"]

@@ -5,6 +5,7 @@
 mod s3;
 mod speed;
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -50,6 +51,9 @@ struct Arguments {
     /// Measure the speed of the other server only
     #[arg(long, requires = "endpoint")]
     alone: bool,
+    /// Data directory of the other server. It then reads large objects from the disk, as XSAN always does
+    #[arg(long, value_name = "DIR", requires = "endpoint")]
+    uncache: Option<PathBuf>,
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
     /// Duration of the puts, and of the gets, of small objects in each round
@@ -109,7 +113,12 @@ fn measure_speed(arguments: &Arguments) -> Result<()> {
     });
     let cluster = (!arguments.alone).then(|| start("3GiB")).transpose()?;
     let endpoints: Vec<_> = other.into_iter().chain(cluster.as_ref().map(serve).transpose()?).collect();
-    speed::measure(&endpoints, arguments.rounds, Duration::from_secs(arguments.seconds))
+    speed::measure(
+        &endpoints,
+        arguments.rounds,
+        Duration::from_secs(arguments.seconds),
+        arguments.uncache.as_deref(),
+    )
 }
 
 fn measure_takeovers(faults: u32) -> Result<()> {

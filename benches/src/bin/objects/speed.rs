@@ -1,11 +1,14 @@
 //! Rates of puts and gets, of several servers in turns. Every get is compared with its put.
 
+use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 use xsan_benches::rounds::{Figure, in_turns};
+use xsan_tests::cluster::Answer;
 use xsan_tests::support::random::Random;
 
 use crate::s3::{Connection, Endpoint};
@@ -56,12 +59,17 @@ fn put_and_get(
     clients: usize,
     bytes: usize,
     limit: (u64, Duration),
+    uncached: Option<&Path>,
 ) -> Result<[f64; 2]> {
     let mut pool = vec![0; bytes + 4096];
     Random::new(bytes as u64).fill(&mut pool);
     let content = |number: u64| &pool[number as usize % 4096..][..bytes];
     let (count, puts) =
         run(endpoint, clients, limit, |s3, number| s3.ask("PUT", &key(number), "", content(number)))?;
+    if let Some(directory) = uncached {
+        let drop_pages = ["-type", "f", "-exec", "dd", "if={}", "iflag=nocache", "count=0", ";"];
+        Answer::of(Command::new("find").arg(directory).args(drop_pages))?.succeeded()?;
+    }
     let (_, gets) = run(endpoint, clients, limit, |s3, number| {
         let number = Random::new(number).within(0..count);
         s3.ask("GET", &key(number), "", &[])?;
@@ -73,16 +81,19 @@ fn put_and_get(
 }
 
 /// Prints the rates, with their ratios to those of the first endpoint.
-pub fn measure(endpoints: &[Endpoint], rounds: u8, time: Duration) -> Result<()> {
+///
+/// The files below `uncached` leave the page cache before the gets of large objects.
+pub fn measure(endpoints: &[Endpoint], rounds: u8, time: Duration, uncached: Option<&Path>) -> Result<()> {
     let names = || endpoints.iter().map(|endpoint| endpoint.name.as_str());
     println!("4 KiB objects, {SMALL_CLIENTS} clients: puts and gets a second");
     let small = in_turns(rounds, endpoints, |endpoint| {
-        put_and_get(endpoint, SMALL_CLIENTS, SMALL_BYTES, (u64::MAX, time))
+        put_and_get(endpoint, SMALL_CLIENTS, SMALL_BYTES, (u64::MAX, time), None)
     })?;
     Figure::print(names(), &small);
     println!("64 MiB objects, {LARGE_CLIENTS} clients: MiB a second, put and get");
     let large = in_turns(rounds, endpoints, |endpoint| {
-        let rates = put_and_get(endpoint, LARGE_CLIENTS, LARGE_BYTES, (LARGE_COUNT, Duration::MAX))?;
+        let rates =
+            put_and_get(endpoint, LARGE_CLIENTS, LARGE_BYTES, (LARGE_COUNT, Duration::MAX), uncached)?;
         Ok(rates.map(|rate| rate * (LARGE_BYTES >> 20) as f64))
     })?;
     Figure::print(names(), &large);

@@ -33,11 +33,22 @@ struct Handle {
     has_written: AtomicBool,
 }
 
+impl Handle {
+    /// The owners whose locks end with this handle.
+    fn owners(&self) -> Vec<u64> {
+        self.open
+            .state()
+            .owners
+            .iter()
+            .filter(|(_, at)| **at == self.number)
+            .map(|(owner, _)| *owner)
+            .collect()
+    }
+}
+
 impl Drop for Handle {
     fn drop(&mut self) {
-        let (file, number) = (Arc::clone(&self.open), self.number);
-        let owners: Vec<u64> =
-            file.state().owners.iter().filter(|(_, at)| **at == number).map(|(owner, _)| *owner).collect();
+        let (file, number, owners) = (Arc::clone(&self.open), self.number, self.owners());
         if owners.is_empty() && file.session.files.leave(file.inode) {
             return;
         }
@@ -237,6 +248,11 @@ impl File {
             return Ok(());
         }
         self.lock(whole_unlock(owner), false).await
+    }
+
+    /// The owners that have used this handle for their last lock. Their locks end with it, in the background.
+    pub fn lock_owners(&self) -> Vec<u64> {
+        self.handle.owners()
     }
 
     /// Returns a lock that is in the way of `lock`, or one of the kind `None`.

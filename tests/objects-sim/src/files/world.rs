@@ -222,7 +222,8 @@ impl LocalServices for Process {
             this.running().await;
             match reply {
                 Some(_) if this.world.has_fault(100) => this.world.count(Event::MessageLost),
-                reply => drop(reply.map(|reply| caller.send(reply))),
+                Some(reply) => drop(caller.send(reply)),
+                None => {}
             }
         });
         receiver
