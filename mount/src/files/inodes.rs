@@ -5,13 +5,21 @@
 //! - After an open or a lock, the kernel has no attributes or pages from before the version that these have seen.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
 
 use fuser::{INodeNo, Notifier};
 use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 use xsan_meta_core::files::ROOT;
 use xsan_meta_core::proto::Inode;
 use xsan_meta_gateway::File;
+
+/// For the kernel, a length of 0 means up to the end.
+const ALL_PAGES: Range<u64> = 0..0;
+/// The reply that has shown a change gets this lead. The kernel discards attributes that an invalidation overtakes.
+const CHANGE_DELAY: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 struct Known {
@@ -21,11 +29,27 @@ struct Known {
     version: u64,
     /// Bits are never cleared, because replies may overtake each other.
     attribute_flags: u32,
+    /// The same for the bits of its mode.
+    mode_bits: u32,
+    /// The session of its last open; 0: none.
+    session: u64,
+    /// It was opened otherwise than for appending, so the kernel may have pages.
+    has_pages: bool,
+    /// It has changed, and the kernel does not know that yet.
+    is_stale: bool,
     handles: u32,
     /// The version of its pages at the last close; 0 if they are stale. `None`: it was never open.
     cached: Option<u64>,
     /// Held while its caches are checked and dropped.
     refreshing: Option<Arc<tokio::sync::Mutex<()>>>,
+}
+
+impl Known {
+    const fn on_opened(&mut self, flags: i32) {
+        self.handles += 1;
+        // A handle that appends can still be mapped, if it may read.
+        self.has_pages |= flags & (libc::O_APPEND | libc::O_ACCMODE) != libc::O_APPEND | libc::O_WRONLY;
+    }
 }
 
 #[derive(Default)]
@@ -54,6 +78,7 @@ impl Inodes {
             let known = all.entry(inode.id).or_default();
             (known.lookups, known.version) = (known.lookups + lookups, known.version.max(inode.version));
             known.attribute_flags |= inode.attribute_flags;
+            known.mode_bits |= inode.mode;
         }
     }
 
@@ -71,39 +96,74 @@ impl Inodes {
         flag != 0 && self.known().get(&inode).is_some_and(|known| known.attribute_flags & flag == 0)
     }
 
-    /// Drops the attributes of an inode, and maybe its pages. That waits for the requests in flight for these pages.
-    pub fn invalidate(&self, inode: u64, with_pages: bool) -> impl Future<Output = ()> + use<> {
-        let notifier = self.notifier.get().cloned();
-        let done = spawn_blocking(move || {
-            // It fails if the kernel has dropped the inode, or the mount has ended.
-            let _ = notifier
-                .map(|notifier| notifier.inval_inode(INodeNo(inode), if with_pages { 0 } else { -1 }, 0));
+    /// Whether an inode may have one of these bits in its mode.
+    pub fn may_have(&self, inode: u64, mode_bits: u32) -> bool {
+        self.known().get(&inode).is_none_or(|known| known.mode_bits & mode_bits != 0)
+    }
+
+    /// Drops the attributes of an inode, and the pages of a range. That waits for the requests in flight for these.
+    pub async fn invalidate(&self, inode: u64, pages: Option<Range<u64>>) {
+        let Some(notifier) = self.notifier.get().cloned() else { return };
+        let (offset, length) = pages
+            .map_or((-1, 0), |range| (range.start.cast_signed(), (range.end - range.start).cast_signed()));
+        // It fails if the kernel has dropped the inode, or the mount has ended.
+        let _ = spawn_blocking(move || notifier.inval_inode(INodeNo(inode), offset, length)).await;
+    }
+
+    /// Drops the pages that an append has bypassed. Linux does not do that before 6.6.
+    pub async fn on_appended(&self, inode: u64, range: Range<u64>) {
+        if self.known().get(&inode).is_some_and(|known| known.has_pages) {
+            self.invalidate(inode, Some(range)).await;
+        }
+    }
+
+    fn refreshing(&self, inode: u64) -> Option<Arc<tokio::sync::Mutex<()>>> {
+        Some(Arc::clone(self.known().get_mut(&inode)?.refreshing.get_or_insert_default()))
+    }
+
+    /// Drops the caches of a changed file soon, unless an open or a lock does that first.
+    pub fn on_changed(self: &Arc<Self>, inode: u64) {
+        if self.known().get_mut(&inode).is_none_or(|known| std::mem::replace(&mut known.is_stale, true)) {
+            return;
+        }
+        let this = Arc::clone(self);
+        tokio::spawn(async move {
+            sleep(CHANGE_DELAY).await;
+            let Some(refreshing) = this.refreshing(inode) else { return };
+            let _refreshing = refreshing.lock().await;
+            if this.known().get_mut(&inode).is_some_and(|known| std::mem::take(&mut known.is_stale)) {
+                this.invalidate(inode, Some(ALL_PAGES)).await;
+            }
         });
-        async move { drop(done.await) }
     }
 
-    /// Counts the handle of a file that the kernel has just created.
-    pub fn on_created(&self, inode: &Inode) {
+    /// Counts a new handle of a file that the kernel has just created.
+    pub fn on_created(&self, file: &File, inode: &Inode, flags: i32) {
         self.on_shown(inode, 1);
-        self.known().entry(inode.id).or_default().handles += 1;
+        let mut all = self.known();
+        let known = all.entry(inode.id).or_default();
+        known.on_opened(flags);
+        known.session = file.session();
     }
 
-    /// Drops the stale caches of a file. With `opens`, it also counts a new handle.
-    pub async fn refresh(&self, file: &File, opens: bool) {
+    /// Drops the stale caches of a file. With the `flags` of an open, it also counts a new handle.
+    pub async fn refresh(&self, file: &File, flags: Option<i32>) {
         let (inode, version) = (file.inode(), file.version());
-        let refreshing =
-            Arc::clone(self.known().entry(inode).or_default().refreshing.get_or_insert_default());
+        let refreshing = self.refreshing(inode).unwrap_or_default();
         let _refreshing = refreshing.lock().await;
         let (has_stale_pages, has_stale_attributes) = {
             let mut all = self.known();
             let known = all.entry(inode).or_default();
             let was_closed = known.handles == 0;
-            known.handles += u32::from(opens);
+            flags.into_iter().for_each(|flags| known.on_opened(flags));
+            let was_fenced =
+                ![0, file.session()].contains(&std::mem::replace(&mut known.session, file.session()));
             let has_changed = was_closed && known.cached.is_some_and(|cached| cached != version);
-            (file.take_stale() || has_changed, was_closed && known.version != version)
+            let is_stale = std::mem::take(&mut known.is_stale) | file.take_stale();
+            (is_stale || has_changed || was_fenced, was_closed && known.version != version)
         };
         if has_stale_pages || has_stale_attributes {
-            self.invalidate(inode, has_stale_pages).await;
+            self.invalidate(inode, has_stale_pages.then_some(ALL_PAGES)).await;
         }
         self.on_written(file);
     }
@@ -120,8 +180,7 @@ impl Inodes {
         if let Some(known) = self.known().get_mut(&file.inode()) {
             known.handles = known.handles.saturating_sub(1);
             if known.handles == 0 {
-                (known.cached, known.refreshing) =
-                    (Some(if file.take_stale() { 0 } else { file.version() }), None);
+                known.cached = Some(if file.take_stale() { 0 } else { file.version() });
             }
         }
     }

@@ -1,5 +1,6 @@
 //! One mounted file system, and the requests about its names and attributes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -30,8 +31,8 @@ pub struct Mounted {
     pub inodes: Arc<Inodes>,
     pub opened: Opened,
     pub space: Space,
-    /// The number of released handles whose locks have not ended yet.
-    pub unlocking: watch::Sender<usize>,
+    /// The released handles whose locks have not ended yet, each behind its inode.
+    pub unlocking: watch::Sender<BTreeSet<(u64, u64)>>,
     /// The number of names to ask for, without and with attributes. fuser does not tell the size of the kernel's buffer.
     page_items: [AtomicU32; 2],
 }
@@ -53,7 +54,7 @@ impl Mounted {
     pub async fn new(files: FileSystem, config: &NodeConfig) -> Arc<Self> {
         let inodes = Arc::new(Inodes::default());
         let watched = Arc::clone(&inodes);
-        let files = files.with_watcher(move |inode| drop(watched.invalidate(inode, true)));
+        let files = files.with_watcher(move |inode| watched.on_changed(inode));
         let space = Space::new(config, &files.record.name).await;
         let page_items = [PAGE_SLACK; 2].map(AtomicU32::new);
         Arc::new(Self {
@@ -88,7 +89,7 @@ impl Mounted {
     ) -> Result<Inode> {
         if let Some((size_bytes, handle)) = size {
             let file = match handle {
-                Some(handle) => self.opened.file(handle)?,
+                Some(handle) => self.opened.to_resize(handle, size_bytes)?,
                 None => self.files.open(inode).await?,
             };
             file.set_size(size_bytes).await?;

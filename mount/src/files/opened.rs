@@ -1,28 +1,31 @@
 //! The handles of open files, and the requests that use one.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use bytes::Bytes;
-use fuser::{FileHandle, FopenFlags};
-use tokio::time::timeout;
-use xsan_meta_core::proto::Lock;
+use fuser::{FileHandle, FopenFlags, WriteFlags};
+use xsan_meta_core::files::attribute_flag;
+use xsan_meta_core::limits::FILE_BYTES_MAX;
 use xsan_meta_core::proto::lock::Kind;
+use xsan_meta_core::proto::{GetInode, Lock, SetAttribute, SetInode};
 use xsan_meta_gateway::File;
 
 use super::convert::{Error, Result, with_limit};
 use super::mounted::Mounted;
 use crate::signals::{self, Signals};
 
-/// Longest wait for the locks of released handles. With many of them, their number may never be 0.
-const UNLOCK_WAIT: Duration = Duration::from_secs(1);
+/// `fallocate` keeps the token for so many bytes at a time.
+const ALLOCATION_BYTES: u64 = 64 << 20;
+const CAPABILITY: &[u8] = b"security.capability";
 
 #[derive(Clone)]
 pub struct Handle {
     pub file: File,
     /// It was opened with `O_APPEND`, and so bypasses the kernel's pages.
     appends: bool,
+    /// The thread, the end and the error of its last write, if that was a direct one and has failed.
+    failed: Option<(u32, u64, Error)>,
 }
 
 /// The handles by their number, and the last number.
@@ -37,7 +40,7 @@ impl Opened {
     pub fn add(&self, file: File, flags: i32) -> (FileHandle, FopenFlags) {
         let (appends, (handles, last)) = (flags & libc::O_APPEND != 0, &mut *self.lock());
         *last += 1;
-        handles.insert(*last, Handle { file, appends });
+        handles.insert(*last, Handle { file, appends, failed: None });
         // `Inodes::refresh` drops stale pages.
         let direct = if appends { FopenFlags::FOPEN_DIRECT_IO } else { FopenFlags::empty() };
         (FileHandle(*last), FopenFlags::FOPEN_KEEP_CACHE | direct)
@@ -51,6 +54,16 @@ impl Opened {
         Ok(self.get(handle)?.file)
     }
 
+    /// Returns the file for a change of its size, unless that only cleans up after a failed write.
+    ///
+    /// The kernel then truncates to the size that it knows. That would cut off the data of other hosts.
+    pub fn to_resize(&self, handle: FileHandle, size_bytes: u64) -> Result<File> {
+        let is_clean_up =
+            |(thread, end, _): &mut (u32, u64, Error)| *thread == signals::caller() && size_bytes < *end;
+        let failed = self.lock().0.get_mut(&handle.0).and_then(|handle| handle.failed.take_if(is_clean_up));
+        failed.map_or_else(|| self.file(handle), |(_, _, error)| Err(error))
+    }
+
     /// The kernel does not release the handles of a mount that ends.
     pub fn close_all(&self) {
         self.lock().0.clear();
@@ -59,12 +72,68 @@ impl Opened {
 
 impl Mounted {
     /// `flags` are those of the program's descriptor; 0 for pages that the kernel writes back.
-    pub async fn write(&self, handle: FileHandle, offset: u64, data: Bytes, flags: i32) -> Result<()> {
-        let Handle { file, appends } = self.opened.get(handle)?;
-        let at_end = appends && flags & libc::O_APPEND != 0;
-        if file.write((!at_end).then_some(offset), data).await? != offset {
-            // The kernel may hold one of these pages until it has this answer.
-            drop(self.inodes.invalidate(file.inode(), true));
+    pub async fn write(
+        &self,
+        handle: FileHandle,
+        offset: u64,
+        data: Bytes,
+        flags: i32,
+        kind: WriteFlags,
+    ) -> Result<()> {
+        let end = offset + data.len() as u64;
+        let result = self.write_to(self.opened.get(handle)?, offset, data, flags, kind).await;
+        if flags & libc::O_DIRECT != 0
+            && let Some(handle) = self.opened.lock().0.get_mut(&handle.0)
+        {
+            handle.failed = result.err().map(|error| (signals::caller(), end, error));
+        }
+        result
+    }
+
+    /// The kernel leaves this to the file system for writes that bypass its pages.
+    async fn drop_privileges(&self, inode: u64, kind: WriteFlags) -> Result<()> {
+        if !self.inodes.lacks(inode, attribute_flag(CAPABILITY)) {
+            let remove = SetAttribute { inode, name: CAPABILITY.into(), ..SetAttribute::default() };
+            match self.files.inode(remove).await.map_err(Error::from) {
+                Err(Error(libc::ENODATA)) => {}
+                removed => drop(removed?),
+            }
+        }
+        if kind.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID)
+            && self.inodes.may_have(inode, libc::S_ISUID | libc::S_ISGID)
+        {
+            let mode = self.files.inode(GetInode { inode }).await?.mode;
+            let dropped = libc::S_ISUID | if mode & libc::S_IXGRP == 0 { 0 } else { libc::S_ISGID };
+            if mode & dropped != 0 {
+                self.files
+                    .set_inode(SetInode { inode, permissions: Some(mode & !dropped), ..SetInode::default() })
+                    .await?;
+                self.inodes.invalidate(inode, None).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn write_to(
+        &self,
+        handle: Handle,
+        offset: u64,
+        data: Bytes,
+        flags: i32,
+        kind: WriteFlags,
+    ) -> Result<()> {
+        let (Handle { file, appends, .. }, length) = (handle, data.len() as u64);
+        let is_direct = appends && !kind.contains(WriteFlags::FUSE_WRITE_CACHE);
+        if is_direct {
+            self.drop_privileges(file.inode(), kind).await?;
+        }
+        let start = file.write((flags & libc::O_APPEND == 0).then_some(offset), data).await?;
+        if start != offset {
+            // Not at once: the kernel may hold one of the pages until it has this answer.
+            self.inodes.on_changed(file.inode());
+        }
+        if is_direct {
+            self.inodes.on_appended(file.inode(), start..start + length).await;
         }
         if flags & libc::O_DSYNC != 0 {
             file.sync().await?;
@@ -87,8 +156,9 @@ impl Mounted {
     pub fn release(self: &Arc<Self>, number: FileHandle) -> impl Future<Output = ()> + use<> {
         let (this, handle) = (Arc::clone(self), self.opened.lock().0.remove(&number.0));
         let owners = handle.as_ref().map(|handle| handle.file.lock_owners()).unwrap_or_default();
-        let count = usize::from(!owners.is_empty());
-        this.unlocking.send_modify(|unlocking| *unlocking += count);
+        let entry =
+            handle.as_ref().filter(|_| !owners.is_empty()).map(|handle| (handle.file.inode(), number.0));
+        this.unlocking.send_modify(|unlocking| unlocking.extend(entry));
         async move {
             let Some(Handle { file, .. }) = handle else { return };
             // A mapping may have written after the last close. No program can get an error now; the client logs it.
@@ -96,28 +166,26 @@ impl Mounted {
             for owner in owners {
                 let _ = file.unlock_all(owner).await;
             }
-            this.unlocking.send_modify(|unlocking| *unlocking -= count);
+            this.unlocking.send_modify(|unlocking| unlocking.retain(|other| Some(*other) != entry));
             this.inodes.on_released(&file);
         }
     }
 
     pub async fn set_lock(&self, handle: FileHandle, lock: Lock, waits: bool) -> Result<()> {
         let (file, mut signals) = (self.opened.file(handle)?, Signals::new(signals::caller()));
-        let mut may_retry = !waits && lock.first == 0 && lock.last >= i64::MAX as u64;
+        // A program may have closed its `flock` a moment ago, and its next one often has the same owner.
+        let earlier: BTreeSet<_> =
+            self.unlocking.borrow().range((file.inode(), 0)..=(file.inode(), u64::MAX)).copied().collect();
+        let _ = self.unlocking.subscribe().wait_for(|unlocking| unlocking.is_disjoint(&earlier)).await;
         loop {
             match file.lock(lock, waits).await.map_err(with_limit(libc::ENOLCK)) {
                 Err(Error(libc::EAGAIN)) if waits && signals.has_signal() => return Err(Error(libc::EINTR)),
                 Err(Error(libc::EAGAIN)) if waits => {}
-                // A program may have closed its `flock` a moment ago. A local file system would have released it.
-                Err(Error(libc::EAGAIN)) if std::mem::take(&mut may_retry) => {
-                    let _ =
-                        timeout(UNLOCK_WAIT, self.unlocking.subscribe().wait_for(|count| *count == 0)).await;
-                }
                 result => break result?,
             }
         }
         if lock.kind() != Kind::None {
-            self.inodes.refresh(&file, false).await;
+            self.inodes.refresh(&file, None).await;
         }
         Ok(())
     }
@@ -125,15 +193,18 @@ impl Mounted {
     pub async fn allocate(&self, handle: FileHandle, offset: u64, length: u64, mode: i32) -> Result<()> {
         const PUNCH: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
         let file = self.opened.file(handle)?;
-        match mode {
-            0 => file.allocate(offset, length).await?,
-            PUNCH => file.punch(offset, length).await?,
-            libc::FALLOC_FL_ZERO_RANGE => {
-                file.punch(offset, length).await?;
-                file.allocate(offset, length).await?;
-            }
-            // A file has no space behind its end.
-            _ => return Err(Error(libc::EOPNOTSUPP)),
+        // A file has no space behind its end, so it cannot keep its size.
+        if ![0, PUNCH, libc::FALLOC_FL_ZERO_RANGE].contains(&mode) {
+            return Err(Error(libc::EOPNOTSUPP));
+        } else if mode != 0 {
+            file.punch(offset, length).await?;
+        }
+        let end = offset
+            .checked_add(length)
+            .filter(|end| *end <= FILE_BYTES_MAX || mode == PUNCH)
+            .ok_or(Error(libc::EFBIG))?;
+        for start in (offset..end).step_by(ALLOCATION_BYTES as usize).take_while(|_| mode != PUNCH) {
+            file.allocate(start, ALLOCATION_BYTES.min(end - start)).await?;
         }
         Ok(())
     }

@@ -256,7 +256,7 @@ impl Filesystem for Requests {
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         answer!(self, request, reply, |mounted| mounted.files.open(ino.0).await?, |file| {
-            mounted.inodes.refresh(&file, true).await;
+            mounted.inodes.refresh(&file, Some(flags.0)).await;
             let (handle, flags) = mounted.opened.add(file, flags.0);
             reply.opened(handle, flags);
         });
@@ -284,7 +284,7 @@ impl Filesystem for Requests {
             reply,
             |mounted| mounted.files.create(make).await.map_err(explain)?,
             |(file, inode)| {
-                mounted.inodes.on_created(&inode);
+                mounted.inodes.on_created(&file, &inode, flags);
                 let (handle, flags) = mounted.opened.add(file, flags);
                 reply.created(&VALID, &attributes(&inode), GENERATION, handle, flags);
             }
@@ -325,9 +325,13 @@ impl Filesystem for Requests {
     ) {
         let (length, data) = (data.len() as u32, Bytes::copy_from_slice(data));
         let flags = if kind.contains(WriteFlags::FUSE_WRITE_CACHE) { 0 } else { flags.0 };
-        answer!(self, request, reply, |mounted| mounted.write(handle, offset, data, flags).await?, |()| {
-            reply.written(length)
-        });
+        answer!(
+            self,
+            request,
+            reply,
+            |mounted| mounted.write(handle, offset, data, flags, kind).await?,
+            |()| { reply.written(length) }
+        );
     }
 
     fn flush(&self, request: &Request, _: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {

@@ -16,7 +16,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 
 use crate::cluster::node::program;
 use crate::cluster::{Answer, Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use crate::support::process::Running;
+use crate::support::process::{Running, own_descriptors};
 use crate::support::random::Random;
 use crate::support::wait::{Look, until};
 
@@ -173,6 +173,7 @@ impl FileCrowd {
             let rounds = Arc::new(AtomicU64::new(0));
             let done = Arc::clone(&rounds);
             let thread = std::thread::spawn(move || {
+                own_descriptors()?;
                 let mut random = Random::new(number as u64);
                 while !client.shared.stops.load(Ordering::Relaxed) {
                     client.round(done.load(Ordering::Relaxed), &mut random)?;

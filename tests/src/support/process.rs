@@ -184,6 +184,15 @@ pub struct Running {
     name: String,
 }
 
+/// Gives the calling thread its own descriptors, of which only the standard ones are open.
+///
+/// A child of another thread then does not close its files. On a mount, that would wait for their writes.
+pub fn own_descriptors() -> io::Result<()> {
+    // SAFETY: the caller's thread uses no descriptor from before the call, and other threads keep theirs.
+    let result = unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
 impl Running {
     /// Starts a process that the kernel kills when the calling thread ends.
     /// So a killed harness leaves no process behind, and the calling thread must outlive the process.

@@ -90,6 +90,16 @@ class Files(unittest.TestCase):
         lines = [f"{number} {line}" for number in range(4) for line in range(100)]
         self.assertCountEqual((self.a / "log").read_text().splitlines(), lines)
 
+    def test_an_append_ends_setuid_and_may_be_switched_on_later(self):
+        (self.a / "file").write_text("a")
+        (self.a / "file").chmod(0o4777)
+        late = os.open(self.a / "file", os.O_WRONLY)
+        fcntl.fcntl(late, fcntl.F_SETFL, os.O_APPEND)
+        run("setpriv", "--reuid=1234", "sh", "-c", "printf b >> file", cwd=self.b)
+        os.write(late, b"c")
+        os.close(late)
+        self.assertEqual(((self.b / "file").read_text(), (self.b / "file").stat().st_mode & 0o7777), ("abc", 0o777))
+
     def test_a_counter_under_flock_loses_no_step(self):
         (self.a / "counter").write_text("0")
 

@@ -1,7 +1,7 @@
 //! File systems through xsan-mount: programs on two hosts (`files.py`), failures, and a full cluster.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::process::Command;
 
@@ -76,6 +76,9 @@ fn the_late_writes_of_a_paused_mount_never_land() {
     create(&cluster, "2");
     let [silent, other] = [0, 1].map(|index| Mount::start(&cluster, index, "home").unwrap());
     fs::write(silent.path("file"), [1; 100_000]).unwrap();
+    fs::write(silent.path("cached"), [1; 100_000]).unwrap();
+    let cached = File::open(silent.path("cached")).unwrap();
+    fs::read(silent.path("cached")).unwrap();
     let late = File::options().write(true).open(silent.path("file")).unwrap();
     late.lock().unwrap();
     late.write_all_at(&[2; 100_000], 0).unwrap();
@@ -86,13 +89,16 @@ fn the_late_writes_of_a_paused_mount_never_land() {
     next.lock().unwrap();
     next.write_all_at(&[3; 100_000], 0).unwrap();
     drop(next);
+    File::options().write(true).open(other.path("cached")).unwrap().write_all(&[3; 100_000]).unwrap();
     process.signal(libc::SIGCONT).unwrap();
     let outcome = late.write_all_at(&[2; 100_000], 0).and_then(|()| late.sync_all());
     assert_eq!(errno(outcome), libc::EIO);
     for mount in [&silent, &other] {
         assert!(fs::read(mount.path("file")).unwrap() == [3; 100_000]);
     }
-    drop((late, silent, other));
+    // The handle of the ended session used to keep the old pages for all later opens.
+    assert!(fs::read(silent.path("cached")).unwrap() == [3; 100_000]);
+    drop((late, cached, silent, other));
     cluster.stop().unwrap();
 }
 
@@ -109,8 +115,20 @@ fn a_full_cluster_is_enospc_and_a_mount_returns_to_its_caller() {
             refusal => break refusal,
         }
     };
-    drop(file);
     assert_eq!(errno(refusal), libc::ENOSPC);
+    // If a write has got the error, this sync gets it too.
+    let _ = file.sync_all();
+    // The close of a copy, as by a child process, used to take the error away from the next sync.
+    file.seek(SeekFrom::End(0)).unwrap();
+    let refusal = loop {
+        let written = file.write_all(&vec![7; MIB as usize]);
+        drop(file.try_clone().unwrap());
+        if file.metadata().unwrap().len() < file.stream_position().unwrap() || written.is_err() {
+            break file.sync_all();
+        }
+    };
+    assert_eq!(errno(refusal), libc::ENOSPC);
+    drop(file);
 
     let second = cluster.directory().join("second");
     let start = |name: &str| {

@@ -1,6 +1,6 @@
 //! One open of a file. Other clients see its writes after a sync, a close or an unlock, and otherwise within a second.
 //!
-//! Invariant: if writes are lost, the next sync or close of each handle fails. Its writes fail until then.
+//! Invariant: if writes are lost, the next sync of each handle fails. Its writes and closes fail until then.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -105,6 +105,11 @@ impl File {
         self.open.inode
     }
 
+    /// The session that has opened it. Another one knows nothing of the changes that this one has missed.
+    pub fn session(&self) -> u64 {
+        self.open.session.id
+    }
+
     /// The size, with the writes of this client.
     pub fn size_bytes(&self) -> u64 {
         self.open.state().size_bytes
@@ -122,7 +127,8 @@ impl File {
 
     /// Returns fewer bytes only at the end of the file. A call should ask for 1 MiB at most.
     pub async fn read(&self, offset: u64, length: u32) -> Result<Bytes> {
-        self.open.read(offset, length.into()).await
+        // A read that is not polled would keep its turn at the session's locks.
+        self.run(async move |this| this.open.read(offset, length.into()).await).await
     }
 
     /// Returns the first offset from `offset` on that has data, or that is a hole. The end of the file is a hole.
@@ -153,10 +159,19 @@ impl File {
     }
 
     /// Fails if writes were lost that this handle has not reported yet.
+    fn check(&self) -> Result<()> {
+        let (count, refusal) = &self.open.state().failure;
+        if self.handle.reported.load(Ordering::Relaxed) < *count { Err(refusal.clone()) } else { Ok(()) }
+    }
+
+    /// Like `check`, but only once for each loss.
     fn report(&self) -> Result<()> {
         let (count, refusal) = &self.open.state().failure;
-        let reported = self.handle.reported.swap(*count, Ordering::Relaxed);
-        if reported < *count { Err(refusal.clone()) } else { Ok(()) }
+        if self.handle.reported.swap(*count, Ordering::Relaxed) < *count {
+            Err(refusal.clone())
+        } else {
+            Ok(())
+        }
     }
 
     async fn change(&self) -> Result<Change<'_>> {
@@ -202,7 +217,9 @@ impl File {
             if file.session.files.has_one_handle(file.inode) && file.state().modified.is_some() {
                 file.give_up().await;
             }
-            this.published().await
+            file.publish().await;
+            // A child that has inherited the descriptor also closes it, and never looks at the error.
+            this.check()
         })
         .await
     }
