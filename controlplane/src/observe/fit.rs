@@ -65,7 +65,7 @@ pub fn refuse_too_large(
 ///
 /// The service first fills the start of the metadata volume. Stores that do not report their space count as empty.
 pub fn refuse_new_store(survey: &Survey, after: &ClusterState, new: &ObjectStore) -> Option<Refusal> {
-    let (map, usage) = (after.map(), forecast::usage(survey));
+    let map = after.map();
     let volume = &map.volumes[&VolumeId(new.metadata_volume)];
     let mut needed = BTreeMap::new();
     for (block, start) in (0..).map(BlockIndex).zip((0..NEW_STORE_BYTES).step_by(BLOCK_SIZE)) {
@@ -75,7 +75,9 @@ pub fn refuse_new_store(survey: &Survey, after: &ClusterState, new: &ObjectStore
         }
     }
     let (node, free) = needed.into_iter().find_map(|(store, bytes)| {
-        let space = usage.stores.get(&store)?;
+        // The status is newer than the report of space, which `forecast` uses.
+        let data = survey.answers.get(&store.0)?.status.data.as_ref()?;
+        let space = data.stores.iter().find(|known| StoreId(known.id) == store.1)?;
         let free = space.capacity_bytes.saturating_sub(space.used_bytes);
         (free < bytes).then_some((after.node_name(store.0), free))
     })?;
@@ -154,8 +156,13 @@ mod tests {
         let refusal = |free_bytes: u64| {
             let mut answers = sample::answers(2, &[]);
             for (node, answer) in &mut answers {
-                let store = &mut answer.status.data.as_mut().expect("it serves").stores[0];
+                let data = answer.status.data.as_mut().expect("it serves");
+                let store = &mut data.stores[0];
                 store.capacity_bytes = store.used_bytes + if node.0 == 2 { free_bytes } else { 1 << 30 };
+                // Regression: this report may be a second old, and used to count instead.
+                let (store, capacity_bytes) = (store.id, 1 << 30);
+                let old = xsan_protocol::proto::StoreSpace { store, capacity_bytes, ..Default::default() };
+                data.space.get_or_insert_default().stores = vec![old];
             }
             refuse_new_store(&sample::survey(&state, answers), &state, &state.catalog().stores[0])
         };
