@@ -1,18 +1,20 @@
-//! A node dies in the middle of an upload, a download and writes to a volume. All of them continue.
+//! A node dies in the middle of transfers of objects and files, and of writes to a volume. All of them continue.
 //!
 //! The program has no code for the failure: the SDK moves to another node. A process test runs it.
-//! The cluster needs three nodes. The objects pass through the node of the first address.
+//! The cluster needs three nodes. Objects and files pass through the node of the first address.
 //!
 //! Usage: `cargo run -p xsan-client --example failover -- ADDRESS ADDRESS...`
 
 use std::error::Error;
 use std::time::Duration;
 
-use tokio::io::AsyncWriteExt;
-use xsan_client::{Address, ControlClient, GetOptions, ObjectClient, OpenVolume, Options, PutOptions};
+use tokio::io::{AsyncWriteExt, duplex};
+use xsan_client::{
+    Address, ControlClient, GetOptions, ObjectClient, OpenVolume, Options, PutFileOptions, PutOptions,
+};
 use xsan_protocol::proto::{CreateBucketRequest, CreateVolumeRequest};
 
-/// Creates a bucket and a volume called `name`. Calls `stop_node` in the middle of its work.
+/// Creates a bucket, a file system and a volume called `name`. Calls `stop_node` in the middle of its work.
 pub async fn run(
     addresses: Vec<Address>,
     name: &str,
@@ -25,30 +27,43 @@ pub async fn run(
     control
         .create_volume(CreateVolumeRequest { name: name.into(), size_bytes: 1 << 20, ..Default::default() })
         .await?;
-    let bucket = ObjectClient::new(&control).bucket(name);
+    control.create_file_system(name, "").await?;
+    let client = ObjectClient::new(&control);
+    let (bucket, files) = (client.bucket(name), client.file_system(name));
     let volume = OpenVolume::open(&control, name).await?;
     println!("the volume is open at {:?}", volume.address().await);
 
-    let options = PutOptions::default();
+    let (options, file_options) = (PutOptions::default(), PutFileOptions::default());
     let data: Vec<u8> = (0..3u32 << 20).flat_map(u32::to_le_bytes).collect();
     bucket.put("old", data.clone(), &options).await?;
     let mut download = bucket.get_stream("old", &GetOptions::default()).await?;
     let mut received = download.next().await?.unwrap_or_default().to_vec();
+    files.put("/old", data.clone(), &file_options).await?;
+    let mut file = files.get_stream("/old", 0).await?;
+    let mut read = file.next().await?.unwrap_or_default().to_vec();
     volume.write(0, &[1; 4096]).await?;
 
-    let (mut pipe, reader) = tokio::io::duplex(64 << 10);
+    let ((mut pipe, reader), (mut file_pipe, file_reader)) = (duplex(64 << 10), duplex(64 << 10));
     let work = async {
         pipe.write_all(&data[..1 << 20]).await?;
+        file_pipe.write_all(&data[..1 << 20]).await?;
         stop_node();
         volume.write(4096, &[2; 4096]).await?;
         volume.flush().await?;
         download.write_to(&mut received).await?;
-        pipe.write_all(&data[1 << 20..2 << 20]).await?;
-        Ok::<_, Box<dyn Error>>(pipe.shutdown().await?)
+        file.write_to(&mut read).await?;
+        for pipe in [&mut pipe, &mut file_pipe] {
+            pipe.write_all(&data[1 << 20..2 << 20]).await?;
+            pipe.shutdown().await?;
+        }
+        Ok::<_, Box<dyn Error>>(())
     };
-    tokio::try_join!(async { Ok(bucket.put_stream("new", reader, &options).await?) }, work)?;
+    let put_object = async { Ok(bucket.put_stream("new", reader, &options).await?) };
+    let put_file = async { Ok(files.put_stream("/new", file_reader, &file_options).await?) };
+    tokio::try_join!(put_object, put_file, work)?;
 
-    assert!(received == data);
+    assert!(received == data && read == data);
+    assert!(files.get("/new").await? == data[..2 << 20]);
     assert!(bucket.get("new").await?.data == data[..2 << 20]);
     assert_eq!(volume.read(0, 8192).await?, [[1; 4096], [2; 4096]].concat());
     println!("nothing is lost, and the volume is open at {:?}", volume.address().await);

@@ -11,7 +11,7 @@ use crate::error::ClientError;
 /// How long a change waits for the end of a session that was just closed.
 pub const CLOSE_WAIT: Duration = Duration::from_secs(2);
 
-/// Repeats a change for `CLOSE_WAIT` while it is refused because a client has the volume open.
+/// Repeats a change for `CLOSE_WAIT` while it is refused because a client has the volume open, or the file system mounted.
 pub async fn once_closed<T, F: Future<Output = Result<T, ClientError>>>(
     change: impl Fn() -> F,
 ) -> Result<T, ClientError> {
@@ -19,7 +19,7 @@ pub async fn once_closed<T, F: Future<Output = Result<T, ClientError>>>(
     loop {
         match change().await {
             Err(error)
-                if error.code() == Code::VolumeAttached
+                if [Code::VolumeAttached, Code::FileSystemMounted].contains(&error.code())
                     && !error.is_uncertain()
                     && started.elapsed() < CLOSE_WAIT =>
             {

@@ -20,7 +20,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::proto::{ObjectStore, ServiceStats};
 
 use crate::problems::Problems;
-use crate::runner::{Runner, Surroundings};
+use crate::runner::{End, Runner, Surroundings};
 
 /// A service that fails at once resigns after this time. Otherwise its appointments would fill Raft's log.
 const APPOINTMENT_MIN: Duration = Duration::from_millis(500);
@@ -67,9 +67,7 @@ impl Host {
             let catalog = changes.borrow_and_update().clone();
             {
                 let mut runners = self.runners();
-                for (_, (store, _)) in
-                    runners.extract_if(|id, (started, _)| catalog.store(*id) != Some(started))
-                {
+                for (_, (store, _)) in runners.extract_if(|_, (started, _)| !catalog.appoints(started)) {
                     // The problem stays in `health` while no other node has taken the store.
                     if catalog.store(store.id).is_none_or(|now| now.node != 0 && now.node != store.node) {
                         self.problems.clear(&store.describe());
@@ -99,13 +97,15 @@ impl Host {
         let (runner, opened, ended) = Runner::start(store.clone(), surroundings);
         tokio::spawn(async move {
             let (object, appointment) = (store.describe(), store.appointment);
-            let is_appointed = || link.catalog().store(store.id) == Some(&store);
+            let is_appointed = || link.catalog().appoints(&store);
             if opened.await.is_ok() {
                 problems.clear(&object);
                 tracing::info!(appointment, "this node serves {object}, after {:?}", begin.elapsed());
             }
-            match ended.await {
-                Ok(Ok(())) => tracing::info!(appointment, "this node no longer serves {object}"),
+            let end = ended.await;
+            let is_unused = matches!(end, Ok(Ok(End::Unused)));
+            match end {
+                Ok(Ok(_)) => tracing::info!(appointment, "this node no longer serves {object}"),
                 Ok(Err(failure)) if failure.is_lasting() => {
                     problems.set(store.id, &object, failure.code(), &failure.to_string())
                 }
@@ -117,7 +117,7 @@ impl Host {
                 }
             }
             tokio::time::sleep_until(begin + APPOINTMENT_MIN).await;
-            while is_appointed() && link.resign(store.id, appointment).await.is_err() {
+            while is_appointed() && link.resign(store.id, appointment, is_unused).await.is_err() {
                 sleep(APPOINTMENT_MIN).await;
             }
         });

@@ -66,6 +66,15 @@ impl Failure {
     }
 }
 
+/// The reason why a service has ended without a failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum End {
+    /// Its `Runner` was dropped.
+    Stopped,
+    /// It has served a snapshot that has no clients any more.
+    Unused,
+}
+
 type Caller = (oneshot::Sender<Reply>, Option<Timed>);
 
 enum Event {
@@ -107,7 +116,7 @@ impl Runner {
     ) -> (
         Self,
         oneshot::Receiver<()>,
-        impl Future<Output = Result<Result<(), Failure>, oneshot::error::RecvError>>,
+        impl Future<Output = Result<Result<End, Failure>, oneshot::error::RecvError>>,
     ) {
         let ((events, inbox), (opened, is_open), (ended, end)) =
             (mpsc::channel(), oneshot::channel(), oneshot::channel());
@@ -175,14 +184,15 @@ impl Driver {
         let volume = Arc::new(runtime.block_on(Volume::open(&surroundings.nbd_socket, &export))?);
         let database = Arc::new(Database::open(Arc::clone(&volume), runtime.clone())?);
         let content = runtime.block_on(volume.read_ring())?;
-        let service = Service::recover(Box::new(database.snapshot()?), volume.ring(), &content, now())?;
+        let mut service = Service::recover(Box::new(database.snapshot()?), volume.ring(), &content, now())?;
+        service.begin(&store)?;
         runtime.spawn(Arc::clone(&volume).keep_provisioned(PROVISION_INTERVAL));
         Ok((Self { store: store.id, surroundings, runtime, events, stats, volume, database }, service))
     }
 
-    fn run(&self, mut service: Service<Caller>, inbox: &mpsc::Receiver<Event>) -> Result<(), Failure> {
-        let (mut woken, mut version) = (Instant::now(), 0);
-        loop {
+    fn run(&self, mut service: Service<Caller>, inbox: &mpsc::Receiver<Event>) -> Result<End, Failure> {
+        let (mut woken, mut version, mut last_snapshot) = (Instant::now(), 0, 0);
+        while !service.is_unused() {
             service.turn(now())?.into_iter().for_each(|action| self.carry_out(action));
             self.stats.on_busy(woken.elapsed());
             let first = inbox.recv_timeout(service.next_turn().saturating_sub(now().boot)).ok();
@@ -192,6 +202,10 @@ impl Driver {
             if std::mem::replace(&mut version, catalog.version) != catalog.version {
                 service
                     .set_runs(catalog.processes.iter().map(|process| (process.node, process.run)).collect());
+                let newest = catalog.store(self.store).map_or(last_snapshot, |store| store.last_snapshot);
+                if std::mem::replace(&mut last_snapshot, newest) != newest {
+                    self.volume.on_snapshot();
+                }
             }
             for event in first.into_iter().chain(inbox.try_iter().take(EVENTS_MAX)) {
                 match event {
@@ -206,10 +220,11 @@ impl Driver {
                             .spawn_blocking(|| drop(caller.send(check(snapshot).map_err(Failure::from))));
                     }
                     Event::Failed(failure) => return Err(failure),
-                    Event::Stop => return Ok(()),
+                    Event::Stop => return Ok(End::Stopped),
                 }
             }
         }
+        Ok(End::Unused)
     }
 
     fn carry_out(&self, action: Action<Caller>) {

@@ -7,6 +7,7 @@
 //! ```
 //!
 //! The volume is thin. Zeroes are written ahead of the file's last used page, so that a full cluster can still delete.
+//! A snapshot takes over all that space. The ring is then written again, and checkpoints wait while the cluster is full.
 //!
 //! Invariants
 //! - Every write is on stable media before it counts as done.
@@ -15,7 +16,7 @@
 use std::io;
 use std::ops::{Range, RangeInclusive};
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -90,10 +91,22 @@ pub struct Volume {
     superblock: tokio::sync::Mutex<Superblock>,
     /// The size of the reserve while the cluster is too full to complete it, else `u64::MAX`.
     short_bytes: AtomicU64,
+    /// A checkpoint waits for space.
+    is_stuck: AtomicBool,
+    /// From this offset on, superblock and ring may share their space with a snapshot.
+    shared_from: AtomicU64,
+    /// Held by each write to the ring.
+    ring_writes: tokio::sync::Mutex<()>,
+    snapshots: tokio::sync::Notify,
 }
 
 fn chunks(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
     range.clone().step_by(CHUNK_BYTES as usize).map(move |start| start..range.end.min(start + CHUNK_BYTES))
+}
+
+/// The writes that fill a range with a chunk's bytes.
+fn filled(range: Range<u64>, bytes: &[u8]) -> Vec<(u64, &[u8])> {
+    chunks(range).map(|chunk| (chunk.start, &bytes[..(chunk.end - chunk.start) as usize])).collect()
 }
 
 impl Volume {
@@ -116,8 +129,16 @@ impl Volume {
             return Err(Failure::Superblock);
         }
         let (salt, superblock) = (found.salt.get(), tokio::sync::Mutex::new(found));
-        let volume =
-            Self { disk: Mutex::new(Some(disk)), salt, superblock, short_bytes: AtomicU64::new(u64::MAX) };
+        let volume = Self {
+            disk: Mutex::new(Some(disk)),
+            salt,
+            superblock,
+            short_bytes: AtomicU64::new(u64::MAX),
+            is_stuck: AtomicBool::new(false),
+            shared_from: AtomicU64::new(FILE_START),
+            ring_writes: Default::default(),
+            snapshots: Default::default(),
+        };
         if found.has_database == 0 {
             (found.file_bytes, found.used_bytes, found.provisioned_bytes) =
                 (0.into(), 0.into(), RESERVE_BYTES_MIN.into());
@@ -153,16 +174,15 @@ impl Volume {
             writes.into_iter().map(|(offset, bytes)| disk.write_stable(offset, bytes)).collect();
         // Even after an error, each write ends here. A late one could overwrite a later one.
         let results: Vec<_> = stream::iter(writes).buffer_unordered(DEPTH).collect().await;
-        results.into_iter().collect()
+        // A refusal for lack of space is a clear answer. Another error must not hide behind it.
+        let errors = results.into_iter().filter_map(Result::err);
+        errors.min_by_key(|error| error.code() == Code::StorageFull).map_or(Ok(()), Err)
     }
 
     /// Writes data, unlike `Disk::zero`, so that the stores give it space.
     async fn write_zeroes(&self, range: Range<u64>) -> Result<(), DiskError> {
         let zeroes = vec![0; CHUNK_BYTES as usize];
-        self.write_all(
-            chunks(range).map(|chunk| (chunk.start, &zeroes[..(chunk.end - chunk.start) as usize])).collect(),
-        )
-        .await
+        self.write_all(filled(range, &zeroes)).await
     }
 
     async fn read(&self, range: Range<u64>) -> Result<Vec<u8>, DiskError> {
@@ -186,6 +206,7 @@ impl Volume {
     }
 
     pub async fn write_ring(&self, pieces: &[Piece]) -> Result<(), DiskError> {
+        let _writing = self.ring_writes.lock().await;
         self.write_all(pieces.iter().map(|(place, bytes)| (RING_START + place, &bytes[..])).collect()).await
     }
 
@@ -214,7 +235,49 @@ impl Volume {
         if new != *known {
             self.save(&mut known, new).await?;
         }
-        self.write_all(runs.iter().map(|(offset, bytes)| (FILE_START + offset, &bytes[..])).collect()).await
+        self.write_pages(runs.iter().map(|(offset, bytes)| (FILE_START + offset, &bytes[..])).collect()).await
+    }
+
+    /// Writes to the file. Waits while the cluster has no space for the pages that a snapshot shares.
+    async fn write_pages(&self, writes: Vec<(u64, &[u8])>) -> Result<(), DiskError> {
+        loop {
+            let result = self.write_all(writes.clone()).await;
+            let is_full = result.as_ref().is_err_and(|error| error.code() == Code::StorageFull);
+            self.is_stuck.store(is_full, Ordering::Relaxed);
+            if !is_full {
+                return result;
+            }
+            tokio::time::sleep(SPACE_RETRY).await;
+        }
+    }
+
+    /// A snapshot was taken, now or before this service began.
+    pub fn on_snapshot(&self) {
+        self.shared_from.store(0, Ordering::Relaxed);
+        self.snapshots.notify_one();
+    }
+
+    /// Writes superblock and ring again as they are, so that they have space of their own.
+    async fn unshare(&self) -> Result<(), DiskError> {
+        loop {
+            let start = self.shared_from.load(Ordering::Relaxed);
+            let end = match start {
+                0 => {
+                    let mut known = self.superblock.lock().await;
+                    let same = *known;
+                    self.save(&mut known, same).await?;
+                    RING_START
+                }
+                FILE_START.. => return Ok(()),
+                _ => {
+                    let _writing = self.ring_writes.lock().await;
+                    self.write_all(vec![(start, &self.read(start..start + CHUNK_BYTES).await?)]).await?;
+                    start + CHUNK_BYTES
+                }
+            };
+            // After another snapshot, it begins again.
+            let _ = self.shared_from.compare_exchange(start, end, Ordering::Relaxed, Ordering::Relaxed);
+        }
     }
 
     /// Cuts the file. The part behind it reads as zeroes, and keeps only the space of the reserve.
@@ -224,7 +287,8 @@ impl Volume {
         let kept = provisioned.min(with_reserve(file_bytes));
         let shorter = Superblock { file_bytes: file_bytes.into(), ..*known };
         self.save(&mut known, shorter).await?;
-        self.write_zeroes(FILE_START + file_bytes..FILE_START + used.min(kept)).await?;
+        let zeroes = vec![0; CHUNK_BYTES as usize];
+        self.write_pages(filled(FILE_START + file_bytes..FILE_START + used.min(kept), &zeroes)).await?;
         let new =
             Superblock { used_bytes: used.min(file_bytes).into(), provisioned_bytes: kept.into(), ..*known };
         self.save(&mut known, new).await?;
@@ -265,6 +329,7 @@ impl Volume {
     /// The argument of `Service::set_budget`. Deletions have freed `spare_bytes` within the file.
     pub fn budget_bytes(&self, spare_bytes: u64) -> u64 {
         match self.short_bytes.load(Ordering::Relaxed) {
+            _ if self.is_stuck.load(Ordering::Relaxed) => 0,
             u64::MAX => BUDGET_BYTES,
             DELETION_BYTES.. if spare_bytes / 2 >= *SHORT_BUDGET_BYTES.start() => {
                 (spare_bytes / 2).min(*SHORT_BUDGET_BYTES.end())
@@ -273,18 +338,23 @@ impl Volume {
         }
     }
 
-    /// Completes the reserve once the cluster has space again. Ends when the volume is closed or fails.
+    /// Completes the reserve, and gives the ring its own space, once the cluster has enough. Ends when the volume is closed or fails.
     pub async fn keep_provisioned(self: Arc<Self>, interval: Duration) {
         while self.disk().is_ok() {
-            {
+            let unshared = self
+                .unshare()
+                .await
+                .or_else(|error| if error.code() == Code::StorageFull { Ok(()) } else { Err(error) });
+            let provisioned = async {
                 let mut known = self.superblock.lock().await;
                 let used_bytes = known.used_bytes.get();
-                if self.provision(&mut known, used_bytes).await.is_err() {
-                    // A write without a clear answer must not be followed by others.
-                    return self.close();
-                }
+                self.provision(&mut known, used_bytes).await
+            };
+            if unshared.is_err() || provisioned.await.is_err() {
+                // A write without a clear answer must not be followed by others.
+                return self.close();
             }
-            tokio::time::sleep(interval).await;
+            let _ = tokio::time::timeout(interval, self.snapshots.notified()).await;
         }
     }
 }

@@ -153,16 +153,18 @@ async fn connect(config: &NodeConfig, name: &str, directory: &Path) -> Result<Fi
             }
         }
     });
+    let absent = |_| {
+        Refusal::because(Code::ServiceAbsent, format!("file system {name}"), "its service does not answer")
+    };
     let files = loop {
-        match gateway.file_system(name).await {
+        // A snapshot is found only with its service.
+        match timeout(2 * START_WAIT, gateway.file_system(name)).await.map_err(absent)? {
             Err(refusal) if refusal.reason().retry() != Retry::Never && started.elapsed() < START_WAIT => {
                 sleep(RETRY).await
             }
             found => break found?,
         }
     };
-    let absent =
-        |_| Refusal::because(Code::ServiceAbsent, files.record.describe(), "its service does not answer");
     timeout(START_WAIT, files.inode(GetInode { inode: ROOT })).await.map_err(absent)??;
     Ok(files)
 }
@@ -216,7 +218,10 @@ async fn serve(
                 logging::reopen();
                 continue;
             }
-            refusal = mounted.files.stay(), if is_attached => tracing::error!(code = refusal.code, "{refusal}"),
+            refusal = mounted.files.stay(), if is_attached => {
+                let (code, object) = (Code::FileSystemNotFound.number(), mounted.files.record.describe());
+                tracing::error!(code, "{object} cannot be used any more: {refusal}");
+            }
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }

@@ -23,9 +23,20 @@ pub fn is_internal(volume: &str) -> bool {
 
 fn internal_label(volume: &str) -> Option<String> {
     let (kind, rest) = split_internal(volume)?;
+    let (rest, snapshot) = rest.split_at(rest.find('@').unwrap_or(rest.len()));
     let (rest, part) = rest.rsplit_once('.')?;
     let (store, _id) = rest.rsplit_once('.')?;
-    Some(format!("{} {store} ({part})", kind.noun()))
+    Some(format!("{} {store}{snapshot} ({part})", kind.noun()))
+}
+
+/// Whether a name is that of a snapshot of a file system, such as `home@monday`.
+pub fn is_file_snapshot(name: &str) -> bool {
+    name.contains('@')
+}
+
+/// Returns `home` for `home` and for `home@monday`.
+pub fn file_system_of(name: &str) -> &str {
+    name.split_once('@').map_or(name, |(file_system, _)| file_system)
 }
 
 /// Names a volume in a list: `vm-1`, or `object store default (data)` for a hidden one.
@@ -131,14 +142,19 @@ impl ObjectStore {
         format!("{} {}", self.kind().noun(), self.name)
     }
 
+    /// Whether it serves a snapshot of a file system.
+    pub fn is_snapshot(&self) -> bool {
+        is_file_snapshot(&self.name)
+    }
+
     /// The name of the volume with the log and the database.
     pub fn metadata_name(&self) -> String {
-        format!("{}{}.{}.metadata", self.kind().prefix(), self.name, self.id)
+        format!("{}{}.{}.metadata", self.kind().prefix(), file_system_of(&self.name), self.id)
     }
 
     /// The name of the volume with the content of objects or files.
     pub fn data_name(&self) -> String {
-        format!("{}{}.{}.data", self.kind().prefix(), self.name, self.id)
+        format!("{}{}.{}.data", self.kind().prefix(), file_system_of(&self.name), self.id)
     }
 
     /// The only owner that may open the metadata volume.
@@ -167,6 +183,11 @@ impl Catalog {
     /// Finds an object store by its id.
     pub fn store(&self, id: u64) -> Option<&ObjectStore> {
         self.stores.iter().find(|store| store.id == id)
+    }
+
+    /// Whether the appointment in this record of a store has not ended.
+    pub fn appoints(&self, earlier: &ObjectStore) -> bool {
+        self.store(earlier.id).is_some_and(|store| store.appointment == earlier.appointment)
     }
 
     /// Finds an object store or file system by its name.
@@ -225,6 +246,7 @@ mod tests {
         assert_eq!(describe_volume(&objects.data_name()), "object store a.b (data)");
         assert_eq!(volume_label(&files.metadata_name()), "file system a.b (metadata)");
         assert_eq!([volume_label("a.7.data"), describe_volume("a.7.data")], ["a.7.data", "volume a.7.data"]);
+        assert_eq!(volume_label("_files.a.b.7.data@v1.2"), "file system a.b@v1.2 (data)");
         assert!(is_internal(&files.data_name()));
     }
 

@@ -3,27 +3,38 @@
 //! Started by `benches/files`, which describes the cases.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
+use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use xsan_benches::rounds::{Figure, in_turns};
 use xsan_benches::takeovers::{STALL_MAX, Stalls};
-use xsan_tests::cluster::node::NodeOptions;
+use xsan_meta_core::files::{DIRECTORY, REGULAR, ROOT};
+use xsan_meta_core::proto::MakeName;
+use xsan_meta_gateway::{Gateway, Link, NbdSocket, Place};
+use xsan_nodekit::config::NodeConfig;
+use xsan_nodekit::sockets::META_SOCKET;
+use xsan_tests::cluster::node::{Node, NodeOptions};
 use xsan_tests::cluster::{Answer, Cluster};
 use xsan_tests::load::files::{FileCrowd, Mount, empty};
 use xsan_tests::load::fio::Job;
 use xsan_tests::load::objects::service_node;
-use xsan_tests::support::process;
+use xsan_tests::support::process::{self, Running};
 use xsan_tests::support::random::Random;
 use xsan_tests::support::wait::{Look, until};
 
 const NAME: &str = "bench";
 const CLIENTS: u64 = 16;
+const CLIENT_DEADLINE: Duration = Duration::from_secs(24 * 3600);
+/// Files in each directory of the case many, and creates in flight there.
+const DIRECTORY_FILES: u64 = 1_000_000;
+const FILL_DEPTH: usize = 1024;
 const MIB: u64 = 1 << 20;
 const STREAM_MIB: u64 = 512;
 /// The kernel keeps names and attributes for a second.
@@ -34,6 +45,13 @@ enum Case {
     Speed,
     Takeovers,
     Many,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Work {
+    Create,
+    Stat,
+    Delete,
 }
 
 /// Measures files. benches/files describes the cases
@@ -51,7 +69,7 @@ struct Arguments {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
     /// Number of files in each round of the case speed
-    #[arg(long, default_value_t = 16_000, value_parser = clap::value_parser!(u64).range(CLIENTS..))]
+    #[arg(long, default_value_t = 16_000, value_parser = clap::value_parser!(u64).range(1..))]
     names: u64,
     /// Number of faults in the case takeovers
     #[arg(long, default_value_t = 60)]
@@ -59,10 +77,16 @@ struct Arguments {
     /// Number of files in the case many
     #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u64).range(CLIENTS..))]
     files: u64,
+    /// This process is a client, for so many names in the directory
+    #[arg(long, hide = true, requires = "directory")]
+    client: Option<Work>,
 }
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
+    if let Some((work, directory)) = arguments.client.zip(arguments.directory.as_ref()) {
+        return be_client(directory, arguments.names, work);
+    }
     for case in &arguments.cases {
         match case {
             Case::Speed => measure_speed(&arguments)?,
@@ -85,28 +109,38 @@ fn run(command: &mut Command) -> Result<()> {
     Answer::of(command)?.succeeded().map(drop)
 }
 
-/// Does something to `count` files. Each client has a thread and a directory. Returns the rate.
-fn each_file(directory: &Path, count: u64, work: impl Fn(PathBuf) -> io::Result<()> + Sync) -> Result<f64> {
-    let client = |number: u64| {
-        let own = directory.join(number.to_string());
-        fs::create_dir_all(&own)?;
-        (0..count / CLIENTS).try_for_each(|file| work(own.join(format!("file-{file}"))))
+fn be_client(directory: &Path, count: u64, work: Work) -> Result<()> {
+    fs::create_dir_all(directory)?;
+    for path in (0..count).map(|file| directory.join(format!("file-{file}"))) {
+        match work {
+            Work::Create => drop(File::create_new(path)?),
+            Work::Stat => drop(fs::metadata(path)?),
+            Work::Delete => fs::remove_file(path)?,
+        }
+    }
+    Ok(())
+}
+
+/// Does something to `count` files. Each client has a process and a directory. Returns the rate.
+fn each_file(directory: &Path, count: u64, work: Work) -> Result<f64> {
+    let (share, began) = (count.div_ceil(CLIENTS), Instant::now());
+    let work = work.to_possible_value().context("each work has a name")?;
+    let start = |number: u64| {
+        let mut client = Command::new(std::env::current_exe()?);
+        client.args(["--client", work.get_name(), "--names", &share.to_string(), "--directory"]);
+        Running::start(client.arg(directory.join(number.to_string())))
     };
-    let began = Instant::now();
-    thread::scope(|scope| {
-        let threads: Vec<_> = (0..CLIENTS).map(|number| scope.spawn(move || client(number))).collect();
-        threads
-            .into_iter()
-            .try_for_each(|thread| anyhow::Ok(thread.join().map_err(|_| anyhow!("a client has panicked"))??))
-    })?;
-    Ok((count / CLIENTS * CLIENTS) as f64 / began.elapsed().as_secs_f64())
+    for mut client in (0..CLIENTS).map(start).collect::<Result<Vec<_>>>()? {
+        ensure!(client.wait(CLIENT_DEADLINE)?.success(), "a client has failed");
+    }
+    Ok((share * CLIENTS) as f64 / began.elapsed().as_secs_f64())
 }
 
 fn names(directory: &Path, count: u64) -> Result<[f64; 3]> {
-    let creates = each_file(directory, count, |path| File::create_new(path).map(drop))?;
+    let creates = each_file(directory, count, Work::Create)?;
     thread::sleep(CACHE_AGE);
-    let stats = each_file(directory, count, |path| fs::metadata(path).map(drop))?;
-    Ok([creates, stats, each_file(directory, count, fs::remove_file)?])
+    let stats = each_file(directory, count, Work::Stat)?;
+    Ok([creates, stats, each_file(directory, count, Work::Delete)?])
 }
 
 /// Returns the number of times a minute that the archive can be unpacked.
@@ -117,7 +151,7 @@ fn unpack(directory: &Path, archive: &Path) -> Result<[f64; 1]> {
 }
 
 /// Returns the MiB a second of a write with its sync, and of a read that finds nothing in this host's cache.
-fn stream(directory: &Path) -> Result<[f64; 2]> {
+fn stream_file(directory: &Path) -> Result<[f64; 2]> {
     let (path, mut chunk, mut back) =
         (directory.join("stream"), vec![0; MIB as usize], vec![0; MIB as usize]);
     Random::new(1).fill(&mut chunk);
@@ -137,7 +171,7 @@ fn stream(directory: &Path) -> Result<[f64; 2]> {
     Ok(rates)
 }
 
-/// Like `stream`, for a new volume through NBD.
+/// Like `stream_file`, for a new volume through NBD.
 fn stream_volume(cluster: &Cluster) -> Result<[f64; 2]> {
     cluster.create_volume(NAME, &format!("{STREAM_MIB}MiB"), 3)?;
     let (uri, output) = (cluster.uri(1, NAME), cluster.directory().join("fio.json"));
@@ -177,7 +211,7 @@ fn measure_speed(arguments: &Arguments) -> Result<()> {
     let places: Vec<Option<&Path>> =
         paths.into_iter().map(Some).chain(cluster.iter().map(|_| None)).collect();
     let measure = |place: &Option<&Path>| match (place, &cluster) {
-        (Some(path), _) => stream(path),
+        (Some(path), _) => stream_file(path),
         (None, cluster) => stream_volume(cluster.as_ref().expect("only a cluster adds this place")),
     };
     Figure::print(
@@ -199,17 +233,45 @@ fn measure_takeovers(faults: u32) -> Result<()> {
     stalls.report()
 }
 
+/// Creates empty files as a client of the service. Through a mount, that would take several times as long.
+async fn fill(node: &Node, count: u64) -> Result<()> {
+    let config = NodeConfig::load(&node.data_dir)?;
+    let link = Link::new(&node.data_dir.join(META_SOCKET))?;
+    let (cluster, mount_point) = (config.cluster_id().digest(), String::new());
+    let place = Place { cluster, node: config.numeric_id.0, run: 0, mount_point };
+    let gateway = Gateway::new(place, link.clone(), None, Arc::new(NbdSocket(config.cluster.nbd_socket())));
+    tokio::spawn(async move { while link.report(None, Vec::new()).await.is_ok() {} });
+    let files = gateway.file_system(NAME).await?;
+    let make = |directory, name: String, mode| {
+        files.inode(MakeName { directory, name: name.into(), mode, ..MakeName::default() })
+    };
+    for (number, first) in (0..count).step_by(DIRECTORY_FILES as usize).enumerate() {
+        let directory = make(ROOT, number.to_string(), DIRECTORY | 0o755).await?.id;
+        let names = stream::iter(first..count.min(first + DIRECTORY_FILES)).map(Ok);
+        names
+            .try_for_each_concurrent(FILL_DEPTH, |file| {
+                make(directory, format!("file-{file}"), REGULAR | 0o644).map_ok(drop)
+            })
+            .await?;
+    }
+    gateway.close().await;
+    Ok(())
+}
+
 fn measure_many(count: u64) -> Result<()> {
     let cluster = start(&format!("{}MiB", 1024 + count / 1200))?;
     let node = service_node(&cluster)?;
+    let began = Instant::now();
+    tokio::runtime::Runtime::new()?.block_on(fill(cluster.node(node), count))?;
+    let rate = count as f64 / began.elapsed().as_secs_f64();
     let mount = Mount::start(&cluster, (node + 1) % 3, NAME)?;
-    let rate = each_file(&mount.directory, count, |path| File::create_new(path).map(drop))?;
+    let listed = fs::read_dir(mount.path("0"))?.count();
+    ensure!(listed as u64 == count.min(DIRECTORY_FILES), "the first directory lists {listed} names");
     let service = cluster.node(node).child("xsan-meta")?;
     let [memory, client] = [process::usage(service.pid)?, process::usage(mount.server.pid())?]
         .map(|usage| usage.resident_bytes >> 20);
-    println!(
-        "{count} files at {rate:.0} a second; the service's process has {memory} MiB, and the mount's {client} MiB"
-    );
+    println!("{count} files at {rate:.0} a second; the service's process has {memory} MiB");
+    println!("a mount that has listed a directory of {listed} names has {client} MiB");
     let began = Instant::now();
     service.kill()?;
     File::create_new(mount.path("0/next"))?;

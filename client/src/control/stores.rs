@@ -6,6 +6,10 @@ use xsan_protocol::proto::{self, ObjectStoreStatus, StoreKind};
 use super::{ControlClient, Effect, cluster};
 use crate::error::ClientError;
 
+fn snapshot_name(name: &str) -> proto::FileSnapshotName {
+    proto::FileSnapshotName { name: name.to_owned() }
+}
+
 impl ControlClient {
     /// Lists the object stores and the file systems, sorted by name.
     pub async fn list_object_stores(&self) -> Result<Vec<ObjectStoreStatus>, ClientError> {
@@ -51,6 +55,43 @@ impl ControlClient {
     pub async fn get_file_system(&self, name: &str) -> Result<ObjectStoreStatus, ClientError> {
         let found = self.list_file_systems().await?.into_iter().find(|store| store.name == name);
         found.ok_or_else(|| ClientError::refused(Code::FileSystemNotFound, format!("file system {name}"), ""))
+    }
+
+    /// Takes a snapshot of a file system, such as `home@monday`.
+    pub async fn create_file_snapshot(&self, name: &str) -> Result<proto::FileSnapshot, ClientError> {
+        self.call(Effect::Once, snapshot_name(name), |channel, request| async move {
+            cluster(channel).create_file_snapshot(request).await
+        })
+        .await
+    }
+
+    /// Lists the snapshots of one file system, or of all.
+    pub async fn list_file_snapshots(
+        &self,
+        file_system: Option<&str>,
+    ) -> Result<Vec<proto::FileSnapshot>, ClientError> {
+        let request =
+            proto::ListFileSnapshotsRequest { file_system: file_system.unwrap_or_default().to_owned() };
+        let reply = self.call(Effect::Read, request, |channel, request| async move {
+            cluster(channel).list_file_snapshots(request).await
+        });
+        Ok(reply.await?.snapshots)
+    }
+
+    /// Deletes a snapshot, mounted or not. `FileSystem::delete` checks that first.
+    pub(crate) async fn delete_file_snapshot(&self, name: &str) -> Result<(), ClientError> {
+        let reply = self.call(Effect::Once, snapshot_name(name), |channel, request| async move {
+            cluster(channel).delete_file_snapshot(request).await
+        });
+        reply.await.map(drop)
+    }
+
+    /// Rolls a file system back, mounted or not. `FileSystem::roll_back` checks that first.
+    pub(crate) async fn roll_back_file_system(&self, name: &str) -> Result<ObjectStoreStatus, ClientError> {
+        self.call(Effect::Once, snapshot_name(name), |channel, request| async move {
+            cluster(channel).roll_back_file_system(request).await
+        })
+        .await
     }
 
     /// Deletes the file system with this id, mounted or not. `FileSystem::delete` checks that first.

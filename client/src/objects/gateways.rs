@@ -14,6 +14,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::limits::API_MESSAGE_MAX;
+use xsan_protocol::objects::file_system_of;
 use xsan_protocol::proto::objects_client::ObjectsClient;
 
 use crate::address::Address;
@@ -132,7 +133,7 @@ impl Gateways {
             sleep(LIST_WAIT).await;
             let error = match target {
                 Target::Bucket(name) => self.control.get_bucket(name).await.err(),
-                Target::FileSystem(name) => self.control.get_file_system(name).await.err(),
+                Target::FileSystem(name) => self.control.get_file_system(file_system_of(name)).await.err(),
             };
             match error {
                 Some(error) if error.code() == target.missing() => error,

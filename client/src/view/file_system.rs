@@ -1,7 +1,7 @@
 //! Views of file systems.
 
 use serde::Serialize;
-use xsan_protocol::proto::{FileSystemClient, FileSystemUsage, Node, ObjectStoreStatus};
+use xsan_protocol::proto::{FileSnapshot, FileSystemClient, FileSystemUsage, Node, ObjectStoreStatus};
 
 use super::unless_empty;
 
@@ -71,5 +71,24 @@ impl<'a> FileSystemInfoView<'a> {
             lock_count: usage.map(|usage| usage.lock_count),
             clients: usage.map(|usage| usage.clients.iter().map(client).collect()),
         }
+    }
+}
+
+/// A snapshot of a file system. Its sizes are those of one replica.
+#[derive(Clone, Debug, Serialize)]
+pub struct FileSnapshotView<'a> {
+    pub name: &'a str,
+    pub created_unix_ms: u64,
+    pub used_bytes: Option<u64>,
+    /// By its deletion. It is unknown while the snapshot is open.
+    pub freed_bytes: Option<u64>,
+    pub is_open: bool,
+}
+
+impl<'a> FileSnapshotView<'a> {
+    /// Creates the view.
+    pub fn of(snapshot: &'a FileSnapshot) -> Self {
+        let &FileSnapshot { ref name, created_unix_ms, used_bytes, freed_bytes, is_open } = snapshot;
+        Self { name, created_unix_ms, used_bytes, freed_bytes, is_open }
     }
 }

@@ -7,8 +7,8 @@ use xsan_protocol::proto;
 use xsan_protocol::proto::cluster_server::Cluster;
 
 use super::{
-    access, buckets, cluster, guests, locks, nodes, policy, pools, scrub, snapshot, stores, tasks, upgrade,
-    vhost, volumes,
+    access, buckets, cluster, file_snapshots, guests, locks, nodes, policy, pools, scrub, snapshot, stores,
+    tasks, upgrade, vhost, volumes,
 };
 use crate::observe::survey::Survey;
 use crate::observe::{Context, fan_out, status};
@@ -148,6 +148,14 @@ calls! {
             node.handle.propose_and_apply(Command::RemoveFileSystem(r)).await?;
             Ok(proto::DeleteFileSystemReply {})
         };
+    create_file_snapshot(FileSnapshotName) -> FileSnapshot, needs HOLDS stores::WHAT
+        => |node, r| file_snapshots::create(node, r.name).await;
+    list_file_snapshots(ListFileSnapshotsRequest) -> ListFileSnapshotsReply, needs HOLDS stores::WHAT
+        => |node, r| file_snapshots::list(node, &r.file_system).await;
+    delete_file_snapshot(FileSnapshotName) -> DeleteSnapshotReply, needs HOLDS stores::WHAT
+        => |node, r| file_snapshots::delete(node, &r.name).await;
+    roll_back_file_system(FileSnapshotName) -> ObjectStoreStatus, needs HOLDS stores::WHAT
+        => |node, r| file_snapshots::roll_back(node, &r.name).await;
     list_gateways(ListGatewaysRequest) -> ListGatewaysReply, needs HOLDS buckets::WHAT
         => |node, _| buckets::list_gateways(node).await;
     create_key(CreateKeyRequest) -> AccessKey, needs HOLDS buckets::WHAT

@@ -38,7 +38,7 @@ pub enum ApiError {
     #[error("snapshot {name} was not taken, because a node did not answer in time; try again")]
     SnapshotLate { name: String },
     #[error(
-        "the cluster has not decided in time whether snapshot {name} is taken; see xsan-cli snapshot list"
+        "the cluster has not decided in time whether snapshot {name} is taken; look at the list of snapshots"
     )]
     SnapshotUndecided { name: String },
     #[error("snapshot {name} was taken, but some replicas have not confirmed that it is on stable media")]

@@ -16,7 +16,7 @@ use xsan_protocol::proto::meta_link_server::{MetaLink, MetaLinkServer};
 use xsan_protocol::proto::{self, MetaLinkReply, WatchCatalogReply};
 
 use super::error::ApiError;
-use super::{Context, buckets};
+use super::{Context, buckets, file_snapshots};
 use crate::observe::fan_out;
 use crate::raft::handle::ProposeError;
 
@@ -101,5 +101,14 @@ impl MetaLink for Context {
 
     async fn remove_bucket(&self, request: Request<proto::RemoveBucketRequest>) -> Answer<MetaLinkReply> {
         self.commit(Command::RemoveBucket(request.into_inner())).await
+    }
+
+    async fn open_file_snapshot(&self, request: Request<proto::FileSnapshotName>) -> Answer<MetaLinkReply> {
+        file_snapshots::open(self, &request.into_inner().name).await?;
+        Ok(Response::new(MetaLinkReply {}))
+    }
+
+    async fn close_file_snapshot(&self, request: Request<proto::ResignRequest>) -> Answer<MetaLinkReply> {
+        self.commit(Command::CloseFileSnapshot(request.into_inner())).await
     }
 }

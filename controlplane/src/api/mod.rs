@@ -11,6 +11,7 @@ mod buckets;
 mod calls;
 mod cluster;
 pub mod error;
+mod file_snapshots;
 mod guests;
 pub mod internal;
 pub mod local;

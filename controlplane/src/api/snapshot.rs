@@ -1,5 +1,6 @@
 //! Answers requests about snapshots and clones.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -10,6 +11,7 @@ use xsan_control_core::state::command::{
 use xsan_control_core::state::error::StateError;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Volume;
+use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto;
 
 use super::error::ApiError;
@@ -65,14 +67,8 @@ pub async fn take(
     let request = xsan_nodekit::random::number();
     let new = NewSnapshots { snapshots, created_unix_ms: unix_ms(), request, content_id };
     context.handle.propose_and_apply(in_task(task, Command::BeginSnapshot(new.into()))).await?;
-    let mut state = context.handle.watch_state();
-    let is_over = |state: &std::sync::Arc<ClusterState>| {
-        state.freezes().iter().all(|freeze| freeze.new.request != request)
-    };
-    let state = match tokio::time::timeout(END_WAIT, state.wait_for(is_over)).await {
-        Ok(Ok(state)) => state.clone(),
-        _ => return Err(ApiError::SnapshotUndecided { name: names.join(" ") }),
-    };
+    let state = wait_for_end(context, request).await;
+    let state = state.ok_or_else(|| ApiError::SnapshotUndecided { name: names.join(" ") })?;
     let taken = names.iter().map(|name| {
         let snapshot = state.map().volume_named(name);
         snapshot
@@ -80,6 +76,14 @@ pub async fn take(
             .ok_or_else(|| ApiError::SnapshotLate { name: name.clone() })
     });
     taken.collect()
+}
+
+/// Returns the state after the end of a request for snapshots. `None`: it has not ended in time.
+pub async fn wait_for_end(context: &Context, request: u64) -> Option<Arc<ClusterState>> {
+    let mut state = context.handle.watch_state();
+    let is_over =
+        |state: &Arc<ClusterState>| state.freezes().iter().all(|freeze| freeze.new.request != request);
+    Some(tokio::time::timeout(END_WAIT, state.wait_for(is_over)).await.ok()?.ok()?.clone())
 }
 
 fn status(state: &ClusterState, snapshot: &Volume, usage: &Usage) -> proto::SnapshotStatus {
@@ -100,8 +104,10 @@ fn status(state: &ClusterState, snapshot: &Volume, usage: &Usage) -> proto::Snap
 pub async fn list(context: &Context, volume: &str) -> Result<proto::ListSnapshotsReply, ApiError> {
     let of = if volume.is_empty() { None } else { Some(context.volume_id(volume).await?) };
     let (usage, state) = (Usage::count(context).await, context.handle.state());
-    let is_wanted =
-        |other: &&Volume| other.snapshot_of.is_some_and(|volume| of.is_none_or(|wanted| wanted == volume));
+    let is_wanted = |other: &&Volume| {
+        other.snapshot_of.is_some_and(|volume| of.is_none_or(|wanted| wanted == volume))
+            && !is_internal(&other.name)
+    };
     let mut snapshots: Vec<&Volume> = state.map().volumes.values().filter(is_wanted).collect();
     snapshots.sort_by_key(|snapshot| (snapshot.snapshot_of, snapshot.id));
     Ok(proto::ListSnapshotsReply {

@@ -26,7 +26,11 @@ fn find<'a>(state: &'a ClusterState, kind: StoreKind, name: &str) -> Result<&'a 
             Code::BucketNotFound,
             "bucket",
         ),
-        StoreKind::Files => (catalog.file_system(name), Code::FileSystemNotFound, kind.noun()),
+        StoreKind::Files => (
+            catalog.file_system(name).filter(|store| !store.is_snapshot()),
+            Code::FileSystemNotFound,
+            kind.noun(),
+        ),
     };
     found.ok_or_else(|| ApiError::Catalog { code, object: format!("{noun} {name}") })
 }
@@ -51,7 +55,8 @@ pub async fn propose_if_room(context: &Context, command: Command) -> Result<(), 
 
 pub async fn list(context: &Context) -> proto::ListObjectStoresReply {
     let state = newest(context).await;
-    let mut stores: Vec<_> = state.catalog().stores.iter().map(|store| object_store(&state, store)).collect();
+    let stores = state.catalog().stores.iter().filter(|store| !store.is_snapshot());
+    let mut stores: Vec<_> = stores.map(|store| object_store(&state, store)).collect();
     stores.sort_by(|a, b| a.name.cmp(&b.name));
     proto::ListObjectStoresReply { stores }
 }

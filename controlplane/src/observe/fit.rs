@@ -82,9 +82,8 @@ pub fn refuse_new_store(survey: &Survey, after: &ClusterState, new: &ObjectStore
         (free < bytes).then_some((after.node_name(store.0), free))
     })?;
     let (object, needed, free) = (new.describe(), Size(NEW_STORE_BYTES), Amount(free));
-    let message = format!(
-        "the new {object} needs {needed} on each replica, and a device of node {node} has only {free} free"
-    );
+    let message =
+        format!("{object} needs {needed} on each replica, and a device of node {node} has only {free} free");
     Some(Refusal { code: Code::StorageFull, object, message })
 }
 

@@ -203,7 +203,8 @@ pub fn cluster(survey: &Survey) -> proto::ClusterStatusReply {
     };
     // A node that reports no used space is left out. Its capacity would make the cluster look emptier.
     let known = || statuses.iter().filter_map(|node| Some((node.capacity_bytes, node.used_bytes?)));
-    let stores = state.catalog().stores.iter().map(|store| object_store(state, store));
+    let stores = state.catalog().stores.iter().filter(|store| !store.is_snapshot());
+    let stores = stores.map(|store| object_store(state, store));
     let (file_systems, object_stores) = stores.partition(|store| store.kind() == proto::StoreKind::Files);
     let mut status = proto::ClusterStatusReply {
         cluster_id: state.map().cluster_id.clone(),

@@ -13,6 +13,7 @@ use xsan_control_core::timing::GATHER_WAIT;
 use xsan_nodekit::size::Size;
 use xsan_protocol::ids::{Lineage, NodeId};
 use xsan_protocol::map::Volume;
+use xsan_protocol::objects::volume_label;
 use xsan_protocol::proto;
 
 use super::{Context, fan_out};
@@ -110,7 +111,7 @@ impl Usage {
             Some(store) if store.data_volume != volume.id.0 => None,
             Some(store) if store.kind() == proto::StoreKind::Files => Some(store.describe()),
             Some(store) => Some(format!("the objects in store {}", store.name)),
-            None => Some(volume.name.clone()),
+            None => Some(volume_label(&volume.name)),
         };
         let mut volumes: Vec<&Volume> =
             state.map().volumes.values().filter(|volume| freed(volume) > 0).collect();

@@ -24,7 +24,7 @@ use crate::error::{Fault, Stop};
 use crate::keys;
 use crate::proto::reply::Body as Answer;
 use crate::proto::request::Body as Asked;
-use crate::proto::{Done, FilesState, Inode, Recalls, Refusal, SetInode, Time};
+use crate::proto::{Done, FilesState, Inode, LateChange, Recalls, Refusal, SetInode, Time};
 use crate::sessions::Sessions;
 use crate::tables::Transaction;
 
@@ -59,9 +59,26 @@ impl Inode {
 
     /// Sets the times for a write. It may be published late, so the time of the last change never goes back.
     pub fn on_written(&mut self, time: Time) {
-        let later =
-            [self.changed, Some(time)].into_iter().flatten().max_by_key(|time| (time.seconds, time.nanos));
-        (self.modified, self.changed) = (Some(time), later);
+        self.modified = Some(time);
+        self.on_changed(Some(time));
+    }
+
+    /// The same for a change of its attributes.
+    pub fn on_late_change(&mut self, change: &LateChange) {
+        self.set(&change.set.unwrap_or_default());
+        self.on_changed(change.time);
+    }
+
+    fn on_changed(&mut self, time: Option<Time>) {
+        self.changed =
+            [self.changed, time].into_iter().flatten().max_by_key(|time| (time.seconds, time.nanos));
+    }
+
+    fn set(&mut self, set: &SetInode) {
+        self.mode =
+            set.permissions.map_or(self.mode, |permissions| self.mode & KIND | permissions & PERMISSIONS);
+        (self.uid, self.gid) = (set.uid.unwrap_or(self.uid), set.gid.unwrap_or(self.gid));
+        (self.accessed, self.modified) = (set.accessed.or(self.accessed), set.modified.or(self.modified));
     }
 }
 
@@ -129,6 +146,16 @@ pub(crate) fn load(txn: &Transaction, id: u64) -> Result<Option<Inode>, Fault> {
     Ok(txn.get(&keys::inode(id))?.or_else(|| (id == ROOT).then(root)))
 }
 
+/// Gives the root of a new file system its times.
+pub(crate) fn create_root(txn: &mut Transaction, time: Time) -> Result<(), Fault> {
+    if let Some(root) = load(txn, ROOT)?.filter(|root| root.accessed.is_none()) {
+        let time = Some(time);
+        let (modified, changed) = (root.modified.or(time), root.changed.or(time));
+        txn.put(keys::inode(ROOT), &Inode { accessed: time, modified, changed, ..root });
+    }
+    Ok(())
+}
+
 impl Tree<'_, '_> {
     fn inode(&self, id: u64) -> Result<Inode, Stop> {
         load(self.txn, id)?.ok_or_else(|| refuse(Code::FileStale, id))
@@ -156,13 +183,18 @@ impl Tree<'_, '_> {
 
     fn set_inode(&mut self, set: &SetInode) -> Result<Inode, Stop> {
         let mut inode = self.inode(set.inode)?;
-        if let Some(permissions) = set.permissions {
-            inode.mode = inode.mode & KIND | permissions & PERMISSIONS;
+        inode.set(set);
+        if set.permissions.is_some() {
             self.on_new_mode(&inode)?;
         }
-        (inode.uid, inode.gid) = (set.uid.unwrap_or(inode.uid), set.gid.unwrap_or(inode.gid));
-        (inode.accessed, inode.modified) = (set.accessed.or(inode.accessed), set.modified.or(inode.modified));
         Ok(self.save_changed(inode))
+    }
+
+    /// The caller saves the inode.
+    fn change_late(&mut self, inode: &mut Inode, change: Option<&LateChange>) -> Result<(), Fault> {
+        let Some(change) = change else { return Ok(()) };
+        inode.on_late_change(change);
+        self.on_new_mode(inode)
     }
 
     fn describe(&self) -> Result<FilesState, Stop> {

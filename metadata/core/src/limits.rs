@@ -64,6 +64,8 @@ pub const BEAT_INTERVAL: Duration = Duration::from_secs(1);
 pub const SESSION_SILENT_MAX: Duration = Duration::from_secs(10);
 /// The same, once the catalog names another xsan-meta on its node. A new process that it lacks yet is never that silent.
 pub const REPLACED_SILENT_MAX: Duration = Duration::from_secs(2);
+/// The service of a snapshot ends after this time without a session.
+pub const SNAPSHOT_UNUSED_MAX: Duration = Duration::from_secs(5);
 /// Interval of checkpoints, while there are changes.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of the service's background work.

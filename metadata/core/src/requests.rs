@@ -25,6 +25,8 @@ pub struct Terms {
     pub bytes_max: usize,
     /// Whether it may still wait for a token, a lock or a recall.
     pub may_wait: bool,
+    /// Whether the store serves a snapshot.
+    pub is_read_only: bool,
 }
 
 /// The changes that the service can take now.
@@ -48,18 +50,22 @@ pub fn execute(
     terms: Terms,
     request: &Request,
 ) -> Result<Option<Answer>, Fault> {
-    let Terms { arrived, unix_ms, room, bytes_max, may_wait } = terms;
+    let Terms { arrived, unix_ms, room, bytes_max, may_wait, is_read_only } = terms;
     let refused = |refusal| Ok(Some(Answer::Refusal(refusal)));
     let Some(asked) = &request.body else { return refused(Refusal::new(Code::Unsupported, "request")) };
     if let Asked::OpenSession(open) = asked {
-        return Ok(Some(Answer::Opened(Opened { session: sessions.open(txn, open, arrived) })));
+        return Ok(Some(Answer::Opened(Opened {
+            session: sessions.open(txn, request.store, open, arrived),
+        })));
     }
     let origin = match sessions.hear(request.session, arrived) {
         Ok(node) => Origin { session: request.session, node, unix_ms },
         Err(refusal) => return refused(refusal),
     };
     if asked.needs_number() {
-        if let Some(earlier) = sessions::earlier_result(txn, request)? {
+        if is_read_only && !matches!(asked, Asked::SetLock(_)) {
+            return refused(Refusal::new(Code::FileSystemReadOnly, "snapshot"));
+        } else if let Some(earlier) = sessions::earlier_result(txn, request)? {
             return Ok(Some(earlier));
         } else if room == Room::Overloaded || room == Room::Tight && asked.needs_space() {
             return refused(Refusal::new(Code::Busy, "service"));

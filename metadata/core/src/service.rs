@@ -15,10 +15,11 @@ use std::time::Duration;
 
 use xsan_protocol::error::Code;
 use xsan_protocol::mutation::Mutation;
+use xsan_protocol::proto::{ObjectStore, StoreKind};
 
 use crate::error::{Fault, Stop};
 use crate::keys::Key;
-use crate::limits::{CHECKPOINT_INTERVAL, LEASE, PARKED_MAX, TAKEOVER_WAIT, TICK};
+use crate::limits::{CHECKPOINT_INTERVAL, LEASE, PARKED_MAX, SNAPSHOT_UNUSED_MAX, TAKEOVER_WAIT, TICK};
 use crate::log::{Log, Piece, Ring};
 use crate::objects::expiry::Sweep;
 use crate::proto::reply::Body as Answer;
@@ -111,6 +112,8 @@ pub struct Service<C> {
     sweep: (Duration, Sweep),
     /// The rules have changed since the sweep began.
     sweeps_again: bool,
+    /// The last time at which it had a session. `None`: it serves no snapshot.
+    snapshot_used: Option<Duration>,
 }
 
 impl<C> Service<C> {
@@ -139,7 +142,25 @@ impl<C> Service<C> {
             reclaim: (serves_from, None, None),
             sweep: (serves_from, Sweep::default()),
             sweeps_again: false,
+            snapshot_used: None,
         })
+    }
+
+    /// Tells the service its store, before the first request. That of a snapshot refuses all changes.
+    pub fn begin(&mut self, store: &ObjectStore) -> Result<(), Fault> {
+        self.snapshot_used = store.is_snapshot().then_some(self.serves_from);
+        self.change(|txn, sessions| {
+            if store.kind() == StoreKind::Files {
+                files::create_root(txn, Duration::from_millis(store.created_unix_ms).into())?;
+            }
+            sessions.remove_foreign(txn, store.id)
+        })
+    }
+
+    /// Whether it serves a snapshot that has had no client for a while. The driver then ends it.
+    pub fn is_unused(&self) -> bool {
+        self.sessions.is_empty()
+            && self.snapshot_used.is_some_and(|used| self.last_tick >= used + SNAPSHOT_UNUSED_MAX)
     }
 
     /// Limits the changes that wait for a checkpoint, so that the database surely has space for them.
@@ -175,7 +196,8 @@ impl<C> Service<C> {
     fn attempt(&mut self, now: Now, Parked { caller, request, arrived }: Parked<C>) -> Result<(), Fault> {
         let (mut txn, bytes_max) = (self.tables.begin(), self.log.change_bytes_max());
         let may_wait = now.boot < arrived + PARKED_MAX;
-        let terms = Terms { arrived, unix_ms: now.unix_ms, room: self.room(), bytes_max, may_wait };
+        let (unix_ms, is_read_only) = (now.unix_ms, self.snapshot_used.is_some());
+        let terms = Terms { arrived, unix_ms, room: self.room(), bytes_max, may_wait, is_read_only };
         let Some(answer) = execute(&mut txn, &mut self.sessions, terms, &request)? else {
             self.parked.push(Parked { caller, request, arrived });
             return Ok(());
@@ -311,7 +333,11 @@ impl<C> Service<C> {
             sessions.end_silent(txn, now.boot, &runs);
             Ok(())
         })?;
-        if self.log.is_overloaded() {
+        if !self.sessions.is_empty() {
+            self.snapshot_used = self.snapshot_used.and(Some(now.boot));
+        }
+        // The space of a snapshot is never used again, so it needs no reclaiming.
+        if self.log.is_overloaded() || self.snapshot_used.is_some() {
             (self.reclaim.0, self.sweep.0) =
                 (self.reclaim.0.max(now.boot + TICK), self.sweep.0.max(now.boot + TICK));
         }

@@ -76,9 +76,9 @@ impl Sessions {
         self.all.insert(id, Session { record, stage, heard: now, ..Session::default() });
     }
 
-    pub fn open(&mut self, txn: &mut Transaction, open: &OpenSession, now: Duration) -> u64 {
+    pub fn open(&mut self, txn: &mut Transaction, store: u64, open: &OpenSession, now: Duration) -> u64 {
         let OpenSession { node, run, request, mount_point } = open.clone();
-        let record = proto::Session { node, is_ending: false, run, request, mount_point };
+        let record = proto::Session { node, is_ending: false, run, request, mount_point, store };
         let is_same = |session: &Session| open.request != 0 && session.record == record;
         let earlier = self.all.iter().find(|(_, session)| is_same(session)).map(|(id, _)| *id);
         let id = earlier.unwrap_or_else(|| txn.new_id());
@@ -88,6 +88,16 @@ impl Sessions {
             None => self.add(id, record, Stage::Live, now),
         }
         id
+    }
+
+    /// Removes the sessions that have come with a snapshot. Their gateways cannot open this store's volumes.
+    pub fn remove_foreign(&mut self, txn: &mut Transaction, store: u64) -> Result<(), Fault> {
+        let foreign = self.all.iter().filter(|(_, session)| session.record.store != store);
+        Vec::from_iter(foreign.map(|(id, _)| *id)).into_iter().try_for_each(|id| self.remove(txn, id))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.all.is_empty()
     }
 
     /// Records a request of a live session, and returns its node.

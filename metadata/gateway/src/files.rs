@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 
 use xsan_meta_core::Call;
 use xsan_meta_core::limits::BEAT_INTERVAL;
-use xsan_meta_core::proto::{Inode, ListNames, MakeName, Names, Refusal, SetInode};
+use xsan_meta_core::proto::{GetInode, Inode, ListNames, MakeName, Names, Refusal, SetAttribute, SetInode};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::ObjectStore;
 
@@ -114,11 +114,24 @@ impl FileSystem {
     }
 
     /// Changes the owner, the permissions or the times.
+    ///
+    /// A file whose first content is not published yet gets the change with that content. Unpacking a tree
+    /// would otherwise wait for stable media four more times for each file.
     pub async fn set_inode(&self, set: SetInode) -> Result<Inode> {
-        // A write that is published later would replace the time.
-        if let Some(file) =
-            self.store.session().await?.files.get(set.inode).filter(|_| set.modified.is_some())
-        {
+        let Some(file) = self.store.session().await?.files.get(set.inode) else {
+            return self.inode(set).await;
+        };
+        match detach(async move { Ok(file.defer(set).await) }).await? {
+            true => self.inode(GetInode { inode: set.inode }).await,
+            false => self.inode(set).await,
+        }
+    }
+
+    /// Sets or removes an extended attribute.
+    pub async fn set_attribute(&self, set: SetAttribute) -> Result<Inode> {
+        // An ACL changes the permissions, so a deferred change of these goes first.
+        let file = self.store.session().await?.files.get(set.inode);
+        if let Some(file) = file.filter(|file| file.state().deferred.is_some()) {
             detach(async move {
                 file.publish().await;
                 Ok(())

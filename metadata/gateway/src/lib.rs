@@ -23,6 +23,7 @@ use std::time::{Duration, SystemTime};
 
 use xsan_meta_core::proto::{Refusal, Time};
 use xsan_protocol::error::Code;
+use xsan_protocol::objects::is_file_snapshot;
 use xsan_protocol::proto::{AccessKey, Catalog, CreateBucketRequest};
 
 pub use bucket::Bucket;
@@ -116,15 +117,33 @@ impl Gateway {
         Ok(Bucket::new(self.store(record.store), record))
     }
 
-    /// Returns a file system, without asking its service.
+    /// Returns a file system, without asking its service. For `home@monday`, it opens that snapshot.
     ///
     /// # Errors
     /// 370 `FileSystemNotFound`.
     pub async fn file_system(&self, name: &str) -> Result<FileSystem> {
+        if is_file_snapshot(name) {
+            return self.snapshot(name).await;
+        }
         let record = self.find(|catalog| catalog.file_system(name).cloned()).await?;
         let record =
             record.ok_or_else(|| Refusal::new(Code::FileSystemNotFound, format!("file system {name}")))?;
         Ok(FileSystem::new(self.store(record.id), record))
+    }
+
+    /// Returns with a session. Without one, the store of the snapshot may be removed at any time.
+    async fn snapshot(&self, name: &str) -> Result<FileSystem> {
+        loop {
+            let Some(record) = self.router.link.catalog().file_system(name).cloned() else {
+                self.router.link.open_snapshot(name).await?;
+                continue;
+            };
+            let store = self.store(record.id);
+            match store.session().await {
+                Err(refusal) if refusal.reason() == Code::BucketNotFound => {}
+                session => return session.map(|_| FileSystem::new(store, record)),
+            }
+        }
     }
 
     /// Creates a bucket, and its object store if that does not exist.

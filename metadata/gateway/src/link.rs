@@ -103,14 +103,19 @@ impl Link {
         Ok(self.catalog())
     }
 
-    /// Gives up an appointment.
-    pub async fn resign(&self, store: u64, appointment: u64) -> Result<()> {
-        self.client
-            .clone()
-            .resign(proto::ResignRequest { store, appointment })
-            .await
-            .map(drop)
-            .map_err(refusal)
+    /// Gives up an appointment. With `is_unused`, that also removes the store of a snapshot.
+    pub async fn resign(&self, store: u64, appointment: u64, is_unused: bool) -> Result<()> {
+        let (mut client, request) = (self.client.clone(), proto::ResignRequest { store, appointment });
+        let reply =
+            if is_unused { client.close_file_snapshot(request).await } else { client.resign(request).await };
+        reply.map(drop).map_err(refusal)
+    }
+
+    /// Gives a snapshot of a file system a store, and waits for the catalog with it.
+    pub(crate) async fn open_snapshot(&self, name: &str) -> Result<()> {
+        let request = proto::FileSnapshotName { name: name.to_owned() };
+        self.client.clone().open_file_snapshot(request).await.map_err(refusal)?;
+        self.refresh().await.map(drop)
     }
 
     /// Ends a node's attachment of a store's data volume. Afterwards, none of its earlier requests is carried out.

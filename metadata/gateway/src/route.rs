@@ -47,7 +47,7 @@ pub struct Answered {
 }
 
 fn removed() -> Refusal {
-    Refusal::because(Code::BucketNotFound, "store", "its last bucket or its file system was deleted")
+    Refusal::because(Code::BucketNotFound, "store", "it was deleted or rolled back")
 }
 
 impl Router {

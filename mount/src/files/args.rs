@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Parser;
+use xsan_protocol::objects::is_file_snapshot;
 
 use super::Failure;
 
@@ -10,6 +11,7 @@ const EXAMPLES: &str = "\
 Examples:
   xsan-mount home /mnt/home
   xsan-mount home /mnt/home -o ro --data-dir /srv/xsan
+  xsan-mount home@monday /mnt/monday
   umount /mnt/home
 
 With a link /sbin/mount.xsan to this program, /etc/fstab may have the line
@@ -43,7 +45,7 @@ const IGNORED: [&str; 10] = [
 #[derive(Clone, Debug, Parser)]
 #[command(name = "xsan-mount", version, after_help = EXAMPLES)]
 pub struct Args {
-    /// Name of the file system
+    /// Name of the file system, or FILE_SYSTEM@SNAPSHOT, which is read-only
     #[arg(value_name = "FILE_SYSTEM")]
     pub(super) name: String,
     /// Directory on which it is mounted
@@ -93,6 +95,9 @@ impl Args {
             } else if !(self.is_sloppy || IGNORED.contains(&option) || option.starts_with("x-")) {
                 return Err(Failure::Option(option.to_owned()));
             }
+        }
+        if is_file_snapshot(&self.name) {
+            options.flags |= libc::MS_RDONLY;
         }
         Ok(options)
     }

@@ -43,6 +43,7 @@ impl From<Refusal> for Error {
             Code::RangeLocked => libc::EAGAIN,
             Code::FileLimitReached | Code::StorageFull => libc::ENOSPC,
             Code::InvalidArgument => libc::EINVAL,
+            Code::FileSystemReadOnly => libc::EROFS,
             _ => {
                 // The program gets only the number.
                 tracing::warn!(code = refusal.code, "{refusal}");

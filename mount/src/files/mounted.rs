@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use xsan_protocol::objects::file_system_of;
 
 use bytes::Bytes;
 use fuser::FileHandle;
@@ -55,7 +56,7 @@ impl Mounted {
         let inodes = Arc::new(Inodes::default());
         let watched = Arc::clone(&inodes);
         let files = files.with_watcher(move |inode| watched.on_changed(inode));
-        let space = Space::new(config, &files.record.name).await;
+        let space = Space::new(config, file_system_of(&files.record.name)).await;
         let page_items = [PAGE_SLACK; 2].map(AtomicU32::new);
         Arc::new(Self {
             files,
@@ -159,7 +160,7 @@ impl Mounted {
             let group = self.files.inode(GetInode { inode: set.inode }).await?.gid;
             set.clears_setgid = group != gid && !caller_has_group(group);
         }
-        let inode = self.files.inode(set).await?;
+        let inode = self.files.set_attribute(set).await?;
         self.inodes.on_shown(&Inode { version: 0, ..inode }, 0);
         Ok(())
     }

@@ -94,7 +94,7 @@ impl Mounted {
     async fn drop_privileges(&self, inode: u64, kind: WriteFlags) -> Result<()> {
         if !self.inodes.lacks(inode, attribute_flag(CAPABILITY)) {
             let remove = SetAttribute { inode, name: CAPABILITY.into(), ..SetAttribute::default() };
-            match self.files.inode(remove).await.map_err(Error::from) {
+            match self.files.set_attribute(remove).await.map_err(Error::from) {
                 Err(Error(libc::ENODATA)) => {}
                 removed => drop(removed?),
             }

@@ -1,4 +1,4 @@
-//! The demo: three nodes keep a real disk image and objects while two of them die, one after the other.
+//! The demo: three nodes keep a real disk image, objects and files while two of them die, one after the other.
 //!
 //! Started by `tools/demo`, which installs tools, builds and cleans up.
 //! The run measures every figure of its summary. Any unexpected result ends it with an error.
@@ -33,13 +33,15 @@ const WRITER_PAGES: u64 = GIB / 2 / 4096;
 const WRITER_SEED: u64 = 1;
 const BUCKET: &str = "backups";
 const OBJECT: &str = "backups/image.qcow2";
+/// The tree of files.
+const TREE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs");
 
 /// Index of the node whose gateway the clients use. It survives the whole demo.
 const GATEWAY: usize = 0;
 const FIRST_VICTIM: usize = 2;
 const SECOND_VICTIM: usize = 1;
 
-/// Shows that three nodes keep a disk image and objects while two of them die, one after the other
+/// Shows that three nodes keep a disk image, objects and files while two of them die, one after the other
 #[derive(Parser)]
 #[command(name = "xsan-demo")]
 struct Arguments {}
@@ -91,10 +93,20 @@ impl Demo {
         let objects = ObjectCrowd::start(&cluster, BUCKET, 3)?;
         self.show(&cluster, &["object", "put", OBJECT, &qcow2])?;
 
+        self.show(&cluster, &["fs", "create", "home"])?;
+        let tree = std::fs::canonicalize(TREE)?.display().to_string();
+        self.show(&cluster, &["file", "put", "-r", &tree, "home:/before"])?;
+        self.show(&cluster, &["fs", "snapshot", "create", "home@first"])?;
+
         let stall = self.kill_first_victim(&mut cluster, &image, &uri)?;
+        self.show(&cluster, &["file", "put", "-r", &tree, "home:/meanwhile"])?;
+        self.show(&cluster, &["file", "rm", "-r", "home:/before"])?;
         let resynced_bytes = self.restart_first_victim(&mut cluster)?;
         self.kill_second_victim(&mut cluster, &image)?;
         self.verify_objects(&cluster, objects, &qcow2)?;
+        for place in ["home:/meanwhile", "home@first:/before"] {
+            self.verify_tree(&cluster, place, &tree)?;
+        }
 
         self.say("the remaining nodes stop (SIGTERM)");
         cluster.stop()?;
@@ -211,6 +223,15 @@ impl Demo {
         run("cmp", [qcow2, &back])?;
         self.verified_bytes += std::fs::metadata(&back)?.len();
         self.say("  the object is identical");
+        Ok(())
+    }
+
+    fn verify_tree(&self, cluster: &Cluster, place: &str, tree: &str) -> Result<()> {
+        let back = cluster.directory().join("back").display().to_string();
+        self.show(cluster, &["file", "get", "-r", place, &back])?;
+        run("diff", ["-r", tree, &back])?;
+        std::fs::remove_dir_all(&back)?;
+        self.say("  the tree of files is identical");
         Ok(())
     }
 

@@ -22,6 +22,7 @@ use crate::support::wait::{Look, until};
 
 /// Sizes of files: in the database, in small extents, and in large ones.
 const SIZES: [usize; 8] = [1, 100, 4096, 4097, 20_000, 65_536, 300_000, 1_100_000];
+const CHANGE: &[u8] = b"changed";
 /// Each client keeps this many files.
 const FILES_MAX: u64 = 8;
 /// The log and the reserve of a file system, and its database after some work. Of one replica.
@@ -111,6 +112,29 @@ struct Client {
     shared: Arc<Shared>,
 }
 
+/// The file of one round: its first bytes, its size after a cut, and the offset of a later write.
+struct Content {
+    bytes: Vec<u8>,
+    kept: usize,
+    at: usize,
+}
+
+impl Content {
+    fn new(random: &mut Random) -> Self {
+        let mut bytes = vec![0; SIZES[random.index(SIZES.len())]];
+        random.fill(&mut bytes);
+        Self { kept: random.index(bytes.len()), at: random.index(bytes.len()), bytes }
+    }
+
+    fn changed(self) -> Vec<u8> {
+        let Self { mut bytes, kept, at } = self;
+        bytes.truncate(kept);
+        bytes.resize(kept.max(at + CHANGE.len()), 0);
+        bytes[at..at + CHANGE.len()].copy_from_slice(CHANGE);
+        bytes
+    }
+}
+
 impl Client {
     fn timed<T>(&self, what: &str, work: impl FnOnce() -> std::io::Result<T>) -> Result<T> {
         let began = Instant::now();
@@ -128,21 +152,18 @@ impl Client {
     /// A change that acts twice fails, because its name exists or is missing.
     fn round(&self, round: u64, random: &mut Random) -> Result<()> {
         let (name, new) = (round.to_string(), self.own.join("new"));
-        let mut content = vec![0; SIZES[random.index(SIZES.len())]];
-        random.fill(&mut content);
+        let content = Content::new(random);
         let mut file = self.timed("create", || File::create_new(&new))?;
-        self.timed("write", || file.write_all(&content))?;
+        self.timed("write", || file.write_all(&content.bytes))?;
         self.timed("sync", || file.sync_all())?;
         self.timed("rename", || fs::rename(&new, self.own.join(&name)))?;
-        self.verify(&name, &content)?;
+        self.verify(&name, &content.bytes)?;
 
-        let (kept, at) = (random.index(content.len()), random.index(content.len()));
-        self.timed("truncate", || file.set_len(kept as u64))?;
-        self.timed("overwrite", || file.write_all_at(b"changed", at as u64).and_then(|()| file.sync_all()))?;
-        content.truncate(kept);
-        content.resize(kept.max(at + 7), 0);
-        content[at..at + 7].copy_from_slice(b"changed");
-        self.verify(&name, &content)?;
+        self.timed("truncate", || file.set_len(content.kept as u64))?;
+        self.timed("overwrite", || {
+            file.write_all_at(CHANGE, content.at as u64).and_then(|()| file.sync_all())
+        })?;
+        self.verify(&name, &content.changed())?;
 
         if let Some(old) = round.checked_sub(FILES_MAX) {
             self.timed("remove", || fs::remove_file(self.own.join(old.to_string())))?;
@@ -200,6 +221,27 @@ impl FileCrowd {
         })
     }
 
+    /// The rounds that each client has completed.
+    pub fn rounds(&self) -> Vec<u64> {
+        self.clients.iter().map(|(_, rounds)| rounds.load(Ordering::Relaxed)).collect()
+    }
+
+    /// Checks a state that a snapshot has kept, after the clients had made these rounds.
+    ///
+    /// It must have those rounds at least, and the exact content of each client's last file in its journal.
+    pub fn check_past(mount: &Path, rounds: &[u64]) -> Result<()> {
+        let seen = journaled_rounds(&mount.join("load/journal"), rounds.len())?;
+        for (number, (seen, least)) in seen.into_iter().zip(rounds).enumerate() {
+            ensure!(seen >= *least, "client {number} has {seen} of its {least} rounds in the snapshot");
+            let mut random = Random::new(number as u64);
+            let last =
+                (0..seen).map(|_| Content::new(&mut random).changed()).last().context("it has no round")?;
+            let found = fs::read(mount.join(format!("load/{number}/{}", seen - 1)))?;
+            ensure!(found == last, "the last file of client {number} has other bytes in the snapshot");
+        }
+        Ok(())
+    }
+
     /// The longest system call since the last call.
     pub fn take_stall(&self) -> Duration {
         Duration::from_micros(self.shared.stall_us.swap(0, Ordering::Relaxed))
@@ -213,17 +255,22 @@ impl FileCrowd {
             thread.join().map_err(|_| anyhow!("a client has panicked"))??;
             rounds.push(done.load(Ordering::Relaxed));
         }
-        let mut seen = vec![0; rounds.len()];
-        for line in fs::read_to_string(&self.journal)?.lines() {
-            let (number, round) =
-                line.split_once(' ').with_context(|| format!("the journal has {line:?}"))?;
-            let next = seen.get_mut(number.parse::<usize>()?).context("the journal names no client")?;
-            ensure!(round.parse() == Ok(*next), "the journal has {line:?} instead of round {next}");
-            *next += 1;
-        }
+        let seen = journaled_rounds(&self.journal, rounds.len())?;
         ensure!(seen == rounds, "the journal has {seen:?} lines of {rounds:?}");
         Ok(rounds.iter().sum())
     }
+}
+
+/// Returns the rounds of each client. Fails unless the journal has each of their lines once, and in order.
+fn journaled_rounds(journal: &Path, clients: usize) -> Result<Vec<u64>> {
+    let mut seen = vec![0; clients];
+    for line in fs::read_to_string(journal)?.lines() {
+        let (number, round) = line.split_once(' ').with_context(|| format!("the journal has {line:?}"))?;
+        let next = seen.get_mut(number.parse::<usize>()?).context("the journal names no client")?;
+        ensure!(round.parse() == Ok(*next), "the journal has {line:?} instead of round {next}");
+        *next += 1;
+    }
+    Ok(seen)
 }
 
 impl Drop for FileCrowd {

@@ -1,4 +1,4 @@
-//! `xsan-cli file`, `xsan-debug fs-check` and the SDK's example, beside a mount. The cases share one cluster.
+//! `xsan-cli file`, `xsan-debug fs-check` and the SDK's examples, beside a mount. The cases share one cluster.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
@@ -10,16 +10,24 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
+use xsan_client::{Address, ControlClient, Options};
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::node::program;
 use xsan_tests::cluster::{Answer, Cluster, SETTLE_DEADLINE};
 use xsan_tests::load::files::Mount;
 use xsan_tests::support::random::Random;
+use xsan_tests::support::tools::run;
 use xsan_tests::support::wait::{Look, until};
 
+#[path = "../../../client/examples/backup.rs"]
+#[expect(dead_code, reason = "the test calls `run` instead of `main`")]
+mod backup_example;
 #[path = "../../../client/examples/files.rs"]
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 mod files_example;
+#[path = "../../../client/examples/many_clients.rs"]
+#[expect(dead_code, reason = "the test calls `run` instead of `main`")]
+mod many_clients_example;
 
 const MIB: usize = 1 << 20;
 
@@ -97,8 +105,11 @@ fn files_are_used_without_a_mount() {
     paths_resolve_as_in_unix(&user);
     a_get_follows_no_link_below_its_target(&user);
     a_failed_put_leaves_its_target(&user);
-    let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
-    tokio::runtime::Runtime::new().unwrap().block_on(files_example::run(addresses)).unwrap();
+    let addresses = Vec::from_iter(addresses.iter().map(|address| address.parse().unwrap()));
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime.block_on(files_example::run(addresses.clone())).unwrap();
+    runtime.block_on(many_clients_example::run(addresses.clone())).unwrap();
+    runtime.block_on(backups_are_restored_from_snapshots(&user, addresses));
     transfers_outlast_their_node(&user, &mut cluster);
 
     let check = cluster.debug(&["--json", "fs-check", "home"]).unwrap().succeeded().unwrap();
@@ -194,6 +205,24 @@ fn a_failed_put_leaves_its_target(user: &User) {
     put.wait().unwrap();
     user.wait_temporary(false);
     assert_eq!(user.done("cat home:/kept"), "program");
+}
+
+async fn backups_are_restored_from_snapshots(user: &User, addresses: Vec<Address>) {
+    let (control, source) = (ControlClient::new(addresses, Options::default()), user.home.join("saved"));
+    control.create_file_system("backups", "").await.unwrap();
+    fs::create_dir_all(source.join("old")).unwrap();
+    fs::write(source.join("old/file"), "removed later").unwrap();
+    fs::write(source.join("same"), noise(100_000)).unwrap();
+    for (run, sent) in [("one", 3), ("second", 1), ("the-third", 1)] {
+        fs::write(source.join("run"), run).unwrap();
+        assert_eq!(backup_example::run(&control, &source, run).await.unwrap(), sent);
+        let _ = fs::remove_dir_all(source.join("old"));
+    }
+    user.refused("cat backups@one:/run", Code::FileSystemNotFound, "backups@one");
+    assert_eq!(user.done("cat backups@second:/run"), "second");
+    user.refused("rm backups@second:/run", Code::FileSystemReadOnly, "backups@second:/run");
+    user.done("get -r backups@the-third:/ restored");
+    run("diff", [OsStr::new("-r"), source.as_os_str(), user.home.join("restored").as_os_str()]).unwrap();
 }
 
 fn transfers_outlast_their_node(user: &User, cluster: &mut Cluster) {

@@ -166,6 +166,31 @@ class Files(unittest.TestCase):
         found = (self.b / "file").stat()
         self.assertEqual((found.st_size, found.st_atime_ns, found.st_mtime_ns), (10_000, -1_500_000_001, 2**33 * 10**9 + 7))
 
+    def test_the_attributes_of_a_new_file_come_with_its_content(self):
+        def attributes(found):
+            return found.st_mode, found.st_uid, found.st_gid, found.st_atime_ns, found.st_mtime_ns, found.st_ctime_ns
+
+        # The entries of an ACL for the mode 0o640, in the kernel's format.
+        acl = struct.pack("<I" + "HHi" * 3, 2, 1, 6, -1, 4, 4, -1, 32, 0, -1)
+        endings = {
+            "plain": (lambda fd: None, 0o4751, True),
+            "write": (lambda fd: os.write(fd, b"y"), 0o4751, False),
+            "acl": (lambda fd: os.setxattr(fd, "system.posix_acl_access", acl), 0o4640, True),
+        }
+        for name, (ending, mode, keeps_time) in endings.items():
+            with open(self.a / name, "wb", buffering=0) as file:
+                file.write(b"x" * 10_000)
+                os.utime(file.fileno(), ns=(5, 7))
+                os.chown(file.fileno(), 1000, 100)
+                os.chmod(file.fileno(), 0o4751)
+                ending(file.fileno())
+                before = os.stat(file.fileno())
+            found = (self.b / name).stat()
+            self.assertEqual(attributes(found)[:4], (stat.S_IFREG | mode, 1000, 100, 5), name)
+            self.assertEqual(found.st_mtime_ns == 7, keeps_time, name)
+            # tar takes another time of the last change for a file that has changed.
+            self.assertEqual(attributes(found), attributes(before), name)
+
     def test_a_sparse_file_of_16_tib(self):
         with open(self.a / "file", "wb", buffering=0) as file:
             os.pwrite(file.fileno(), b"end", (16 << 40) - 3)

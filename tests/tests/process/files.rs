@@ -1,8 +1,9 @@
-//! File systems through xsan-mount: programs on two hosts (`files.py`), failures, and a full cluster.
+//! File systems through xsan-mount: programs on two hosts (`files.py`), public suites, snapshots, failures, and a full cluster.
 
 use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom, Write};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::Path;
 use std::process::Command;
 
 use xsan_protocol::error::Code;
@@ -11,6 +12,7 @@ use xsan_tests::cluster::{Answer, Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::load::files::{FileCrowd, Mount, empty};
 use xsan_tests::load::objects::service_node;
 use xsan_tests::support::process::Handle;
+use xsan_tests::support::tools::run;
 use xsan_tests::support::wait::{Look, until};
 
 const MIB: u64 = 1 << 20;
@@ -35,6 +37,102 @@ fn programs_work_on_two_hosts() {
     Answer::of(&mut python).unwrap().succeeded().unwrap();
     empty(&cluster, &mounts[1]).unwrap();
     drop(mounts);
+    cluster.stop().unwrap();
+}
+
+/// `tools/setup suites` installs them. docs/testing/README.md has the commands of the long forms.
+#[test]
+fn public_suites_pass() {
+    let cluster = Cluster::start_small(1).unwrap();
+    create(&cluster, "1");
+    let mount = Mount::start(&cluster, 0, "home").unwrap();
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let suite = |name: &str, arguments: &[&str]| {
+        let mut command = Command::new(tests.join("../target/suites/bin").join(name));
+        let configuration = tests.join(format!("tests/process/{name}.toml"));
+        command.arg(if name == "fsx" { "-f" } else { "-c" }).arg(configuration).args(arguments);
+        Answer::of(command.current_dir(&mount.directory)).unwrap().succeeded().unwrap().stdout
+    };
+    // Its other users have to reach the mount.
+    fs::set_permissions(cluster.directory(), fs::Permissions::from_mode(0o755)).unwrap();
+    let summary = suite("pjdfstest", &["--secondary-fs", cluster.directory().to_str().unwrap()]);
+    assert!(summary.contains(" 0 failed, 14 skipped, 384 passed"), "{summary}");
+    suite("fsx", &["-N", "1000", "-S", "1", "fsx"]);
+    let mut stress = Command::new("stress-ng");
+    stress.args(["--verify", "--timeout", "2", "--hdd-bytes", "8m"]);
+    stress.args(
+        ["--dentry", "--fcntl", "--hdd", "--lockf", "--rename", "--xattr"].map(|name| [name, "1"]).concat(),
+    );
+    Answer::of(stress.current_dir(&mount.directory)).unwrap().succeeded().unwrap();
+    empty(&cluster, &mount).unwrap();
+    drop(mount);
+    cluster.stop().unwrap();
+}
+
+#[test]
+fn a_snapshot_under_load_is_mounted_and_rolled_back() {
+    let cluster = Cluster::start_small(2).unwrap();
+    create(&cluster, "2");
+    let cli = |line: &str| cluster.cli(&Vec::from_iter(line.split(' '))).unwrap();
+    let mut mounts = [0, 1].map(|index| Mount::start(&cluster, index, "home").unwrap());
+    let locked = File::create_new(mounts[0].path("locked")).unwrap();
+    locked.lock().unwrap();
+    let crowd = FileCrowd::start(&[&mounts[0].directory, &mounts[1].directory], 2).unwrap();
+    let taken = ["home@monday", "home@tuesday"].map(|name| {
+        crowd.wait_rounds(3).unwrap();
+        let rounds = crowd.rounds();
+        // A busy host may be too late for the freeze.
+        until("a snapshot", SETTLE_DEADLINE, || {
+            let taken = cli(&format!("fs snapshot create {name}")).succeeded();
+            Ok(taken.map_or_else(|error| Look::NotYet(error.to_string()), Look::Done))
+        })
+        .unwrap();
+        (name, rounds)
+    });
+    // The files of the snapshots are removed, and their space is zeroed.
+    crowd.wait_rounds(10).unwrap();
+    crowd.finish().unwrap();
+    drop(locked);
+    fs::write(mounts[0].path("later"), "").unwrap();
+    for (name, rounds) in &taken {
+        let past = Mount::start(&cluster, 1, name).unwrap();
+        FileCrowd::check_past(&past.directory, rounds).unwrap();
+        cluster.debug(&["fs-check", name]).unwrap().succeeded().unwrap();
+        assert_eq!(errno(fs::write(past.path("new"), "")), libc::EROFS);
+    }
+    assert_eq!(cluster.cli_json(&["snapshot", "list"]).unwrap(), serde_json::json!([]));
+    assert_eq!(cluster.cli_json(&["fs", "list"]).unwrap().as_array().unwrap().len(), 1);
+
+    let past = Mount::start(&cluster, 0, "home@monday").unwrap();
+    cli("fs snapshot delete home@monday --yes")
+        .refused_with(&[Code::FileSystemMounted], &["home@monday"])
+        .unwrap();
+    cli("fs snapshot rollback home@monday --yes")
+        .refused_with(&[Code::FileSystemMounted], &["home"])
+        .unwrap();
+    cli("fs delete home --yes --force").refused_with(&[Code::FileSnapshotsLeft], &["home@monday"]).unwrap();
+    let late = File::options().write(true).open(mounts[0].path("load/journal")).unwrap();
+    cli("fs snapshot rollback home@monday --yes --force").succeeded().unwrap();
+    assert_eq!(errno(late.write_all_at(b"late", 0).and_then(|()| late.sync_all())), libc::EIO);
+    drop(late);
+    assert!(mounts.iter_mut().all(|mount| mount.server.wait(SETTLE_DEADLINE).unwrap().success()));
+
+    let mount = Mount::start(&cluster, 0, "home").unwrap();
+    assert_eq!(cluster.cli_json(&["fs", "info", "home"]).unwrap()["clients"].as_array().unwrap().len(), 1);
+    File::open(mount.path("locked")).unwrap().try_lock().unwrap();
+    run("diff", ["-r".as_ref(), past.directory.as_os_str(), mount.directory.as_os_str()]).unwrap();
+    until("the unused snapshot to be closed", SETTLE_DEADLINE, || {
+        let list = cluster.cli_json(&["fs", "snapshot", "list", "home"])?;
+        let is_closed = list[0]["is_open"] == true && list[1]["is_open"] == false;
+        Ok(if is_closed { Look::Done(()) } else { Look::NotYet(list.to_string()) })
+    })
+    .unwrap();
+    drop(past);
+    taken
+        .iter()
+        .for_each(|(name, _)| drop(cli(&format!("fs snapshot delete {name} --yes")).succeeded().unwrap()));
+    empty(&cluster, &mount).unwrap();
+    drop((mount, mounts));
     cluster.stop().unwrap();
 }
 
@@ -108,6 +206,8 @@ fn a_full_cluster_is_enospc_and_a_mount_returns_to_its_caller() {
     let cluster = Cluster::start_with(1, options).unwrap();
     create(&cluster, "1");
     let mount = Mount::start(&cluster, 0, "home").unwrap();
+    // Regression: the snapshot took the space of the log, and so the service stopped.
+    cluster.cli(&["fs", "snapshot", "create", "home@empty"]).unwrap().succeeded().unwrap();
     let (mut file, mut synced) = (File::create(mount.path("large")).unwrap(), 0);
     let refusal = loop {
         match file.write_all(&vec![7; 8 * MIB as usize]).and_then(|()| file.sync_all()) {
@@ -147,13 +247,18 @@ fn a_full_cluster_is_enospc_and_a_mount_returns_to_its_caller() {
     assert_eq!(errno(change), libc::EROFS);
     refusal.unwrap().refused_with(&[Code::FileSystemMounted], &["second"]).unwrap();
 
-    empty(&cluster, &mount).unwrap();
-    fs::write(mount.path("again"), vec![1; 64 * MIB as usize]).unwrap();
-    drop(mount);
-    until("both mounts to have ended their sessions", SETTLE_DEADLINE, || {
-        let answer = cluster.cli(&["fs", "delete", "home", "--yes"])?;
-        Ok(answer.succeeded().map_or_else(|error| Look::NotYet(error.to_string()), |_| Look::Done(())))
+    fs::remove_file(mount.path("large")).unwrap();
+    until("the space to return", RESYNC_DEADLINE, || {
+        let written = File::create(mount.path("again")).and_then(|mut file| {
+            file.write_all(&vec![1; 32 * MIB as usize])?;
+            file.sync_all()
+        });
+        Ok(written.map_or_else(|error| Look::NotYet(error.to_string()), Look::Done))
     })
     .unwrap();
+    cluster.cli(&["fs", "snapshot", "delete", "home@empty", "--yes"]).unwrap().succeeded().unwrap();
+    empty(&cluster, &mount).unwrap();
+    drop(mount);
+    cluster.cli(&["fs", "delete", "home", "--yes"]).unwrap().succeeded().unwrap();
     cluster.stop().unwrap();
 }

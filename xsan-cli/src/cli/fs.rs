@@ -1,10 +1,12 @@
 //! `xsan-cli fs`: its arguments, their execution and their text.
 
+mod snapshot;
+
 use clap::Subcommand;
 use xsan_client::view::bucket::PlanView;
 use xsan_client::view::file_system::{FileSystemInfoView, FileSystemView};
 use xsan_client::view::json;
-use xsan_client::{ControlClient, ObjectClient};
+use xsan_client::{ClientError, ControlClient, ObjectClient};
 use xsan_nodekit::output::note;
 use xsan_nodekit::size::Amount;
 use xsan_protocol::error::Code;
@@ -61,6 +63,9 @@ pub enum FsCommand {
         #[arg(long)]
         force: bool,
     },
+    /// Take, list and delete snapshots, and roll a file system back to one
+    #[command(subcommand)]
+    Snapshot(snapshot::Command),
 }
 
 /// Runs a command, and returns its output.
@@ -92,19 +97,27 @@ pub async fn run(client: &ControlClient, command: FsCommand, as_json: bool) -> R
             })
         }
         FsCommand::Delete { name, yes, force } => {
+            // The handle of a snapshot would delete that.
+            client.get_file_system(&name).await.about(NOUN, &name)?;
             if !yes && !confirm(&format!("Delete file system {name} and all its files?"))? {
                 return Err(Failure::NotConfirmed);
             }
             let deleted = ObjectClient::new(client).file_system(&name).delete(force).await;
-            let is_unanswered = |code| ![Code::FileSystemMounted, Code::FileSystemNotFound].contains(&code);
-            if !force && !as_json && deleted.as_ref().is_err_and(|error| is_unanswered(error.code())) {
-                note("note: --force deletes a file system without asking its service for mounts");
-            }
-            deleted.about(NOUN, &name)?;
+            hint_at_force(deleted, force || as_json).about(NOUN, &name)?;
             let deleted = serde_json::json!({ "deleted": name });
             Ok(if as_json { json(deleted) } else { format!("file system {name} deleted") })
         }
+        FsCommand::Snapshot(command) => snapshot::run(client, command, as_json).await,
     }
+}
+
+/// Names the remedy if the service has not said whether the file system is mounted.
+fn hint_at_force<T>(result: Result<T, ClientError>, is_quiet: bool) -> Result<T, ClientError> {
+    let is_unanswered = |code| [Code::ServiceAbsent, Code::Timeout, Code::Unreachable].contains(&code);
+    if !is_quiet && result.as_ref().is_err_and(|error| is_unanswered(error.code())) {
+        note("note: with --force, the command does not ask the service for mounts");
+    }
+    result
 }
 
 async fn describe(client: &ControlClient, name: &str, as_json: bool) -> Result<String, Failure> {

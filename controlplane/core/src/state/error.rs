@@ -219,7 +219,15 @@ pub enum StateError {
         "object store {name} has {buckets} buckets, which all have its policy; add --related to change all"
     )]
     StoreShared { name: String, buckets: usize },
-    #[error("the object store or file system was removed meanwhile")]
+    #[error("file system {name} does not exist; xsan-cli fs list shows the file systems")]
+    FileSystemNotFound { name: String },
+    #[error("snapshot {name} does not exist; xsan-cli fs snapshot list shows the snapshots")]
+    FileSnapshotNotFound { name: String },
+    #[error("a snapshot of file system {name} is being taken; try again in a moment")]
+    FileSystemFrozen { name: String },
+    #[error("file system {name} still has snapshots: {count}, for example {example}")]
+    FileSnapshotsLeft { name: String, count: usize, example: String },
+    #[error("another command has removed or rolled back the object store or file system meanwhile")]
     StoreRemoved { id: u64 },
     #[error("the command is invalid: {0}; check that all nodes run a supported release")]
     CommandInvalid(#[from] CommandError),
@@ -277,7 +285,9 @@ impl StateError {
             Self::FileNameInvalid { .. } | Self::PoolNotFound { .. } => Code::InvalidArgument,
             Self::PoolInUse { .. } => Code::PoolInUse,
             Self::PoolFull { .. } => Code::PoolFull,
-            Self::VolumeFrozen { .. } | Self::TooManyClaims => Code::Busy,
+            Self::VolumeFrozen { .. } | Self::FileSystemFrozen { .. } | Self::TooManyClaims => Code::Busy,
+            Self::FileSystemNotFound { .. } | Self::FileSnapshotNotFound { .. } => Code::FileSystemNotFound,
+            Self::FileSnapshotsLeft { .. } => Code::FileSnapshotsLeft,
             Self::HasSnapshots { .. } => Code::HasSnapshots,
             Self::HasClones { .. } => Code::HasClones,
             Self::SnapshotReadOnly { .. } => Code::SnapshotReadOnly,
@@ -345,7 +355,11 @@ impl StateError {
             | Self::TooManyLocks { name }
             | Self::LockInvalid { name }
             | Self::ShrinkLosesData { name, .. } => format!("volume {name}"),
+            Self::FileSystemNotFound { name }
+            | Self::FileSystemFrozen { name }
+            | Self::FileSnapshotsLeft { name, .. } => format!("file system {name}"),
             Self::SnapshotNameInvalid { name }
+            | Self::FileSnapshotNotFound { name }
             | Self::SnapshotExists { name }
             | Self::HasClones { name, .. }
             | Self::SnapshotReadOnly { name } => format!("snapshot {name}"),

@@ -17,6 +17,7 @@ pub mod command;
 mod erase;
 pub mod error;
 mod feature;
+pub mod file_snapshots;
 mod group;
 mod holds;
 pub mod image;

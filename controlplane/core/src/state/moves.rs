@@ -62,7 +62,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Lets a volume move to the pool in which `other` is, or will be after its move.
+    /// Lets a volume and its clones move to the pool in which `other` is, or will be after its move.
     pub(super) fn move_beside(
         &mut self,
         id: VolumeId,
@@ -73,7 +73,7 @@ impl ClusterState {
         if self.destination(&volume) == pool {
             return Ok(());
         }
-        self.move_to(&volume, &self.map.pools[&pool].clone(), false, touched)
+        self.move_to(&volume, &self.map.pools[&pool].clone(), true, touched)
     }
 
     /// Changes the destination of a move to its other end.

@@ -40,6 +40,11 @@ pub struct Freeze {
     pub since: MapVersion,
 }
 
+/// Whether a text may stand behind the `@` of a name.
+pub(super) fn is_snapshot_name(name: &str) -> bool {
+    name.len() <= SNAPSHOT_NAME_BYTES_MAX && check_name("snapshot", name).is_ok()
+}
+
 impl ClusterState {
     /// Requests for snapshots that have not ended, oldest first.
     pub fn freezes(&self) -> &[Freeze] {
@@ -95,24 +100,15 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let new = NewSnapshots::from(command.clone());
-        let is_known = |volume: &VolumePrivate| volume.request == new.request;
-        if self.freezes.iter().any(|freeze| freeze.new.request == new.request)
-            || new.request != 0 && self.volumes.values().any(is_known)
-        {
+        if self.knows_snapshots(new.request) {
             return Ok(Reply::Done);
         }
-        if self.map.volumes.len() + new.snapshots.len() > self.volumes_max() {
-            return Err(StateError::TooManyVolumes { max: self.volumes_max() });
-        }
-        // The first snapshot of a volume also lists its first layer.
-        if self.map.layers.len() + 2 * new.snapshots.len() > LAYERS_MAX {
-            return Err(StateError::TooManyLayers);
-        }
+        self.check_room_for(&new)?;
         for (index, (id, name)) in new.snapshots.iter().enumerate() {
             let volume = self.changeable(*id)?;
             self.check_no_task(volume)?;
             let full = format!("{}@{name}", volume.name);
-            if name.len() > SNAPSHOT_NAME_BYTES_MAX || check_name("snapshot", name).is_err() {
+            if !is_snapshot_name(name) {
                 return Err(StateError::SnapshotNameInvalid { name: full });
             }
             if new.snapshots[..index].iter().any(|(other, _)| other == id) {
@@ -122,6 +118,28 @@ impl ClusterState {
                 return Err(StateError::SnapshotExists { name: full });
             }
         }
+        self.freeze(new, touched)
+    }
+
+    /// Whether this request for snapshots has begun before.
+    pub(super) fn knows_snapshots(&self, request: u64) -> bool {
+        self.freezes.iter().any(|freeze| freeze.new.request == request)
+            || request != 0 && self.volumes.values().any(|volume| volume.request == request)
+    }
+
+    pub(super) fn check_room_for(&self, new: &NewSnapshots) -> Result<(), StateError> {
+        if self.map.volumes.len() + new.snapshots.len() > self.volumes_max() {
+            return Err(StateError::TooManyVolumes { max: self.volumes_max() });
+        }
+        // The first snapshot of a volume also lists its first layer.
+        if self.map.layers.len() + 2 * new.snapshots.len() > LAYERS_MAX {
+            return Err(StateError::TooManyLayers);
+        }
+        Ok(())
+    }
+
+    /// Step 1, for volumes that exist and are not frozen.
+    pub(super) fn freeze(&mut self, new: NewSnapshots, touched: &mut Touched) -> Result<Reply, StateError> {
         let ids = 2 * new.snapshots.len() as u32 + 1;
         self.map.layer_end.0.checked_add(ids).ok_or(StateError::IdsUsedUp { what: "layer" })?;
         let since = self.next_version();
@@ -129,7 +147,7 @@ impl ClusterState {
             let frozen = Frozen { since, snapshot: VolumeHandle::from_counter(self.new_layer()) };
             let Volume { lineage, top: below, .. } = self.map.volumes[id];
             let top = self.add_layer(lineage, below, touched);
-            let volume = self.map.volumes.get_mut(id).expect("`changeable` has found it");
+            let volume = self.map.volumes.get_mut(id).expect("the caller has found it");
             (volume.top, volume.frozen) = (top, Some(frozen));
             touched.volumes.insert(*id);
         }
@@ -199,6 +217,7 @@ impl ClusterState {
             },
         );
         self.on_snapshot_taken(request, id);
+        self.on_file_snapshot_taken(of, touched);
         touched.volumes.insert(id);
     }
 
@@ -271,6 +290,15 @@ impl ClusterState {
             let exists = StateError::VolumeExists { name: new.name.clone() };
             return if same { Ok(Reply::Volume(Box::new(volume.clone()))) } else { Err(exists) };
         }
+        Ok(Reply::Volume(Box::new(self.add_clone(new, touched)?)))
+    }
+
+    /// Creates a clone whose name is valid and free.
+    pub(super) fn add_clone(
+        &mut self,
+        new: &CloneSnapshot,
+        touched: &mut Touched,
+    ) -> Result<Volume, StateError> {
         let (snapshot, origin) = self.snapshot(VolumeId(new.snapshot))?;
         let snapshot = snapshot.clone();
         if self.map.volumes.len() >= self.volumes_max() {
@@ -329,7 +357,7 @@ impl ClusterState {
         self.volumes.insert(id, own);
         self.earlier.extend(self.earlier.get(&origin).cloned().map(|earlier| (id, earlier)));
         touched.volumes.insert(id);
-        Ok(Reply::Volume(Box::new(volume)))
+        Ok(volume)
     }
 
     /// Gives a volume the content and the size of one of its snapshots.
@@ -339,8 +367,7 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let id = VolumeId(command.snapshot);
-        let (snapshot, volume) = self.snapshot(id)?;
-        let (below, size_bytes) = (snapshot.top, snapshot.size_bytes);
+        let (_, volume) = self.snapshot(id)?;
         let present = self.changeable(volume)?;
         self.check_not_held(present, 0)?;
         self.check_no_running_task(present)?;
@@ -351,13 +378,20 @@ impl ClusterState {
         if !self.is_reserved(volume) {
             self.check_not_owned(present)?;
         }
-        let (lineage, dropped) = (present.lineage, present.top);
+        self.return_to(id, touched)
+    }
+
+    /// Rolls a volume back that is neither frozen nor attached.
+    pub(super) fn return_to(&mut self, id: VolumeId, touched: &mut Touched) -> Result<Reply, StateError> {
+        let (snapshot, volume) = self.snapshot(id)?;
+        let (below, size_bytes) = (snapshot.top, snapshot.size_bytes);
+        let Volume { lineage, top: dropped, .. } = self.map.volumes[&volume];
         self.map.layer_end.0.checked_add(3).ok_or(StateError::IdsUsedUp { what: "layer" })?;
         if self.map.layers.len() >= LAYERS_MAX {
             return Err(StateError::TooManyLayers);
         }
         let top = self.add_layer(lineage, below, touched);
-        let present = self.map.volumes.get_mut(&volume).expect("`changeable` has found it");
+        let present = self.map.volumes.get_mut(&volume).expect("a snapshot has its volume");
         // With another handle, late writes of earlier clients are refused.
         present.handle = VolumeHandle::from_counter(top);
         (present.top, present.size_bytes) = (top, size_bytes);

@@ -7,6 +7,7 @@
 use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::limits::{BUCKET_NAME_BYTES, GROUPS_PER_POOL, OBJECT_STORES_MAX, VOLUME_BYTES_MAX};
 use xsan_protocol::map::{Access, Durability};
+use xsan_protocol::objects::file_system_of;
 use xsan_protocol::proto::{DeleteFileSystemRequest, ObjectStore, ObjectStoreStatus, StoreKind};
 
 use super::command::{
@@ -55,6 +56,14 @@ impl ClusterState {
         Some(VolumeId(if store.data_volume == volume.0 { store.metadata_volume } else { store.data_volume }))
     }
 
+    pub(super) fn check_store_count(&self) -> Result<(), StateError> {
+        if self.catalog.stores.len() < OBJECT_STORES_MAX {
+            return Ok(());
+        }
+        let what = "object stores, file systems and open snapshots of these";
+        Err(StateError::CatalogFull { what, max: OBJECT_STORES_MAX })
+    }
+
     /// Creates a store with its volumes, and returns its id.
     pub(super) fn add_store(&mut self, new: &NewStore, touched: &mut Touched) -> Result<u64, StateError> {
         let (what, name) = (new.kind.noun(), new.name.to_owned());
@@ -63,10 +72,8 @@ impl ClusterState {
             let option = if new.kind == StoreKind::Objects { " with --store" } else { "" };
             let problem = format!("its name has more than 63 characters; choose another{option}");
             return Err(StateError::CatalogInvalid { what, name, problem });
-        } else if self.catalog.stores.len() >= OBJECT_STORES_MAX {
-            let what = "object stores and file systems";
-            return Err(StateError::CatalogFull { what, max: OBJECT_STORES_MAX });
         }
+        self.check_store_count()?;
         let (id, kind, created_unix_ms) = (self.next_version().0, new.kind.into(), new.created_unix_ms);
         let mut store =
             ObjectStore { id, name, appointment: id, kind, created_unix_ms, ..Default::default() };
@@ -98,6 +105,7 @@ impl ClusterState {
         let new = add.file_system.as_ref().ok_or(CommandError::Field { field: "file_system" })?;
         let &AddFileSystem { created_unix_ms, request, default_replica_count, .. } = add;
         let (kind, name) = (StoreKind::Files, new.name.as_str());
+        check_name(kind.noun(), name)?;
         if let Some(store) = self.catalog.file_system(name) {
             let is_repeated = self.volumes[&VolumeId(store.data_volume)].request == request;
             let exists = StateError::CatalogExists { what: kind.noun(), name: name.to_owned() };
@@ -129,12 +137,13 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         let is_meant = |store: &ObjectStore| store.id == remove.store && store.kind() == StoreKind::Files;
         if let Some(index) = self.catalog.stores.iter().position(is_meant) {
+            self.check_no_file_snapshots(&self.catalog.stores[index])?;
             self.remove_store(index, touched);
         }
         Ok(Reply::Done)
     }
 
-    fn remove_store(&mut self, index: usize, touched: &mut Touched) {
+    pub(super) fn remove_store(&mut self, index: usize, touched: &mut Touched) {
         let store = self.change_catalog(touched).stores.remove(index);
         self.remove_volume(VolumeId(store.metadata_volume), touched);
         self.remove_volume(VolumeId(store.data_volume), touched);
@@ -152,17 +161,21 @@ impl ClusterState {
             return Err(StateError::StoreShared { name: store.name.clone(), buckets });
         }
         let (data, metadata) = (VolumeId(store.data_volume), VolumeId(store.metadata_volume));
-        self.set_policy(&SetPolicy { volume: data.0, policy: set.policy.clone(), related: false }, touched)?;
+        self.set_policy(&SetPolicy { volume: data.0, policy: set.policy.clone(), related: true }, touched)?;
         // One move ends long before the other. A policy without a replica count would then give them different ones.
         self.move_beside(metadata, data, touched)?;
-        self.follow(metadata, &self.policy(&set.policy).expect("the data volume has got it"), touched);
+        let policy = self.policy(&set.policy).expect("the data volume has got it");
+        let related = Vec::from_iter(self.volumes_of(self.map.volumes[&metadata].lineage).map(|one| one.id));
+        related.into_iter().for_each(|id| self.follow(id, &policy, touched));
         Ok(Reply::Done)
     }
 
     /// Returns the refusal to delete a policy that a store has.
     pub(super) fn policy_used_by(&self, store: &ObjectStore) -> StateError {
         let remedy = match (store.kind(), self.catalog.buckets_in(store.id).next()) {
-            (StoreKind::Files, _) => format!("run xsan-cli fs set {} --policy POLICY", store.name),
+            (StoreKind::Files, _) => {
+                format!("run xsan-cli fs set {} --policy POLICY", file_system_of(&store.name))
+            }
             (StoreKind::Objects, Some(bucket)) => {
                 format!("run xsan-cli bucket set {} --policy POLICY --related", bucket.name)
             }

@@ -326,6 +326,11 @@ impl ClusterState {
             let nodes = self.attached(open);
             return Err(StateError::RenameAttached { name: open.name.clone(), nodes });
         }
+        Ok(Reply::Volume(Box::new(self.set_name(id, name, touched))))
+    }
+
+    /// Gives a volume and its snapshots a name that is valid and free.
+    pub(super) fn set_name(&mut self, id: VolumeId, name: &str, touched: &mut Touched) -> Volume {
         let snapshots: Vec<VolumeId> = self.snapshots_of(id).map(|snapshot| snapshot.id).collect();
         for snapshot in snapshots {
             let mut snapshot = self.map.volumes[&snapshot].clone();
@@ -339,7 +344,7 @@ impl ClusterState {
         volume.has_id_serial = self.has_id_serials();
         touched.volumes.insert(id);
         self.map.volumes.insert(id, volume.clone());
-        Ok(Reply::Volume(Box::new(volume)))
+        volume
     }
 
     pub(super) fn volume_mut(&mut self, name: &str) -> Result<&mut Volume, StateError> {

@@ -154,6 +154,7 @@ impl Tree<'_, '_> {
             self.sessions.stir();
         }
         let Some(time) = publish.modified else {
+            self.change_late(&mut inode, publish.change.as_ref())?;
             self.save(&inode);
             return Ok(inode);
         };
@@ -182,6 +183,7 @@ impl Tree<'_, '_> {
         };
         self.set_inline(&mut inode, &earlier, inline);
         inode.on_written(time);
+        self.change_late(&mut inode, publish.change.as_ref())?;
         self.save_content(&mut inode, earlier_bytes)?;
         Ok(inode)
     }

@@ -70,7 +70,7 @@ impl<'a> Change<'a> {
             state.dirty.insert(offset, data);
         }
         state.size_bytes = state.size_bytes.max(size_bytes);
-        (state.modified, state.has_news) = (Some(crate::now()), true);
+        state.on_write(crate::now());
         Ok(())
     }
 

@@ -11,11 +11,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use xsan_meta_core::limits::{LARGE_BYTES, PAGE, PUBLISH_EXTENTS_MAX};
-use xsan_meta_core::proto::{FileExtent, Publish, Refusal};
+use xsan_meta_core::proto::{FileExtent, Publish, Refusal, SetInode};
 
 use super::map::Piece;
 use super::open::{Open, decide};
 use super::runs::{Runs, overlay};
+use super::state::State;
 use crate::Result;
 use crate::session::Reservation;
 
@@ -52,7 +53,8 @@ impl Open {
 
     /// The same for the publication of all writes.
     pub fn publish_soon(self: &Arc<Self>) {
-        if self.state().modified.is_some() {
+        let has_changes = |state: &State| state.modified.is_some() || state.deferred.is_some();
+        if has_changes(&self.state()) {
             self.queue(true);
         }
     }
@@ -84,6 +86,24 @@ impl Open {
         let _flushing = self.flushing.lock().await;
         self.flush_held().await;
         self.publish_held(false).await;
+    }
+
+    /// Keeps a change of attributes for the next publication, if it may. Otherwise the caller sends it.
+    pub async fn defer(&self, set: SetInode) -> bool {
+        // A write that is published later would replace the time.
+        let follows = |state: &State| set.modified.is_some() || state.deferred.is_some();
+        let is_concerned = |state: &State| state.may_defer() || follows(state);
+        if !is_concerned(&self.state()) {
+            return false;
+        }
+        let _flushing = self.flushing.lock().await;
+        if let Some(mut state) = Some(self.state()).filter(|state| state.may_defer()) {
+            state.defer(set, crate::now());
+            return true;
+        }
+        self.flush_held().await;
+        self.publish_held(false).await;
+        false
     }
 
     /// Publishes all writes, and releases the token.
@@ -181,12 +201,21 @@ impl Open {
     }
 
     async fn publish_held(&self, releases_token: bool) {
-        let (mut stored, mut inline) = {
+        self.publish_once(releases_token).await;
+        // A deferred change outlasts the refusal of the writes.
+        if self.state().deferred.is_some() {
+            self.publish_once(releases_token).await;
+            self.state().deferred = None;
+        }
+    }
+
+    async fn publish_once(&self, releases_token: bool) {
+        let (mut stored, mut inline, change) = {
             let state = self.state();
             let inline = state.stored.has_inline.then(|| state.inline.clone());
-            (state.stored.clone(), inline)
+            (state.stored.clone(), inline, state.deferred)
         };
-        if stored.modified.is_none() && !releases_token {
+        if stored.modified.is_none() && change.is_none() && !releases_token {
             return;
         }
         stored.extents.sort_unstable_by_key(|extent| extent.offset);
@@ -203,6 +232,8 @@ impl Open {
                 size_bytes: stored.size_bytes.min(end).max(self.state().inode.size_bytes),
                 modified: stored.modified,
                 releases_token: releases_token && is_last,
+                // Other clients never see the content without it.
+                change,
             };
             match decide(&self.session, publish).await {
                 Ok(inode) => {
@@ -216,7 +247,7 @@ impl Open {
                     refused.retain(|extent| extent.offset >= from);
                     self.session.discard(refused.into_iter().map(FileExtent::place));
                     // A release without writes loses nothing.
-                    if stored.modified.is_some() {
+                    if stored.modified.is_some() || change.is_some() {
                         self.fail(refusal);
                     }
                     return;

@@ -10,7 +10,7 @@ use std::sync::atomic::AtomicUsize;
 
 use bytes::Bytes;
 use xsan_meta_core::limits::PAGE;
-use xsan_meta_core::proto::{FileContent, FileExtent, Inode, Refusal, Time};
+use xsan_meta_core::proto::{FileContent, FileExtent, Inode, LateChange, Refusal, SetInode, Time};
 
 use super::map::Map;
 use super::runs::Runs;
@@ -37,6 +37,8 @@ pub struct State {
     pub size_bytes: u64,
     /// The time of the last write, until that is published.
     pub modified: Option<Time>,
+    /// A change of attributes that goes with the next publication.
+    pub deferred: Option<LateChange>,
     /// The content or the size has changed since the last flush began.
     pub has_news: bool,
     pub dirty: Runs,
@@ -67,6 +69,7 @@ impl State {
             has_token: false,
             size_bytes: 0,
             modified: None,
+            deferred: None,
             has_news: false,
             dirty: Runs::new(dirty_total),
             flying: None,
@@ -118,10 +121,10 @@ impl State {
     }
 
     /// Gives an inode of the service the newest content that this client knows.
-    pub fn merge(&self, mut inode: Inode) -> Inode {
+    pub fn merge(&mut self, mut inode: Inode) -> Inode {
+        self.inode.attribute_flags |= inode.attribute_flags;
         if inode.version < self.inode.version {
-            (inode.version, inode.used_bytes) = (self.inode.version, self.inode.used_bytes);
-            inode.on_written(self.inode.modified.unwrap_or_default());
+            inode = self.inode.clone();
         }
         inode.size_bytes = self.size_bytes;
         if let Some(time) = self.modified {
@@ -132,7 +135,36 @@ impl State {
             let new = new + if self.stored.has_inline { PAGE } else { 0 };
             inode.used_bytes = (inode.used_bytes + new).min(self.size_bytes).next_multiple_of(PAGE);
         }
+        self.deferred.iter().for_each(|change| inode.on_late_change(change));
         inode
+    }
+
+    /// Whether other clients see no content yet. An ACL would have to follow the permissions, so it has none.
+    pub const fn may_defer(&self) -> bool {
+        self.has_token
+            && self.modified.is_some()
+            && self.inode.size_bytes == 0
+            && self.inode.attribute_flags == 0
+    }
+
+    /// Adds to the deferred change.
+    pub fn defer(&mut self, set: SetInode, time: Time) {
+        let earlier = self.deferred.and_then(|change| change.set).unwrap_or_default();
+        let set = SetInode {
+            inode: set.inode,
+            permissions: set.permissions.or(earlier.permissions),
+            uid: set.uid.or(earlier.uid),
+            gid: set.gid.or(earlier.gid),
+            accessed: set.accessed.or(earlier.accessed),
+            modified: set.modified.or(earlier.modified),
+        };
+        self.deferred = Some(LateChange { set: Some(set), time: Some(time) });
+    }
+
+    /// Records the time of a write. It replaces one that a deferred change has set.
+    pub fn on_write(&mut self, time: Time) {
+        (self.modified, self.has_news) = (Some(time), true);
+        self.deferred.iter_mut().flat_map(|change| &mut change.set).for_each(|set| set.modified = None);
     }
 
     /// The service has taken stored writes: with `is_last`, all of them.
@@ -142,7 +174,7 @@ impl State {
             self.inode = inode;
         }
         if is_last {
-            self.stored = Stored::default();
+            (self.stored, self.deferred) = (Stored::default(), None);
             self.modified = self.modified.filter(|_| self.has_news);
             self.has_token &= !has_released;
             self.limit_map();

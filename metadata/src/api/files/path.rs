@@ -84,6 +84,12 @@ impl Path {
 
     /// Puts this path in place of the inode or name that a refusal of the service is about.
     pub fn name_in(&self, refusal: Refusal) -> Refusal {
+        if refusal.reason() == Code::BucketNotFound {
+            return self.because(
+                Code::FileStale,
+                "its file system or snapshot was deleted or rolled back meanwhile",
+            );
+        }
         let reason = refusal.message.strip_prefix(&refusal.object).and_then(|rest| rest.strip_prefix(": "));
         Refusal { code: refusal.code, ..self.because(refusal.reason(), reason.unwrap_or(&refusal.message)) }
     }

@@ -190,7 +190,7 @@ async fn copy_acl(files: &FileSystem, from: &Inode, to: &Inode) -> Result<()> {
         false if has_acl(to) => None,
         false => return Ok(()),
     };
-    files.inode(SetAttribute { inode: to.id, name, value, ..SetAttribute::default() }).await.map(drop)
+    files.set_attribute(SetAttribute { inode: to.id, name, value, ..SetAttribute::default() }).await.map(drop)
 }
 
 /// Ends a put whose call broke. Its node may be dead, or may still try to rename the file.

@@ -4,6 +4,7 @@ use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{
     AddBucket, AddFileSystem, Appoint, Command, RemoveKey, RemoveObjectStore, SetStorePolicy,
 };
+use xsan_control_core::state::command::{KnownFileSnapshot, NewFileSnapshot};
 use xsan_protocol::proto;
 
 fn add_bucket(name: &str, store: &str) -> Command {
@@ -58,6 +59,11 @@ pub fn commands(state: &ClusterState) -> Vec<Command> {
         Command::Appoint(Appoint { store, replaces: store, node: 2 }),
         Command::FenceGateway(proto::FenceGatewayRequest { store, node: 1 }),
         Command::RemoveFileSystem(proto::DeleteFileSystemRequest { store: home }),
+        Command::BeginFileSnapshot(NewFileSnapshot { name: "home@a".into(), created_unix_ms: 5, request: 6 }),
+        Command::OpenFileSnapshot(NewFileSnapshot { name: "home@a".into(), created_unix_ms: 5, request: 7 }),
+        Command::CloseFileSnapshot(proto::ResignRequest { store: home, appointment: 9 }),
+        Command::RemoveFileSnapshot(KnownFileSnapshot { store: home, data_snapshot: 7 }),
+        Command::RollBackFileSystem(KnownFileSnapshot { store: home, data_snapshot: 7 }),
         Command::SetStorePolicy(SetStorePolicy { store, policy: "capacity".into(), related: true }),
     ]
 }

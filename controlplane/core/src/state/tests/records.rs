@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::state::command::{Appoint, RemoveKey, RemoveObjectStore, SetStorePolicy};
+use crate::state::command::{KnownFileSnapshot, NewFileSnapshot};
 
 #[test]
 fn records_and_images_restore_the_same_state() {
@@ -162,6 +163,11 @@ fn commands_and_replies_survive_their_encoding() {
         Command::Appoint(Appoint { store: 8, replaces: 8, node: 2 }),
         Command::FenceGateway(proto::FenceGatewayRequest { store: 8, node: 1 }),
         Command::RemoveFileSystem(proto::DeleteFileSystemRequest { store: 9 }),
+        Command::BeginFileSnapshot(NewFileSnapshot { name: "home@a".into(), created_unix_ms: 5, request: 6 }),
+        Command::OpenFileSnapshot(NewFileSnapshot { name: "home@a".into(), created_unix_ms: 5, request: 7 }),
+        Command::CloseFileSnapshot(proto::ResignRequest { store: 9, appointment: 9 }),
+        Command::RemoveFileSnapshot(KnownFileSnapshot { store: 9, data_snapshot: 7 }),
+        Command::RollBackFileSystem(KnownFileSnapshot { store: 9, data_snapshot: 7 }),
         Command::SetStorePolicy(SetStorePolicy { store: 8, policy: "capacity".into(), related: true }),
     ];
     for command in commands {
