@@ -68,7 +68,7 @@ impl Listing {
     /// Returns up to 1,000 entries, the oldest name first, or `None` after the last page.
     pub async fn next(&mut self) -> Result<Option<Vec<DirectoryEntry>>> {
         let Some(after) = self.after else { return Ok(None) };
-        let path = self.files.path(&self.path, true)?;
+        let path = self.files.path(&self.path, true).await?;
         let request =
             proto::ListDirectoryRequest { path: Some(path.clone()), after, limit: 0, inode: self.inode };
         let ask = |mut service: Service, request| async move { service.list_directory(request).await };
@@ -97,12 +97,12 @@ fn failed(path: &FilePath, source: ClientError) -> ObjectError {
 impl FileSystem {
     /// Describes a file. A symbolic link stands for its target.
     pub async fn info(&self, path: impl AsRef<[u8]>) -> Result<FileInfo> {
-        self.describe(self.path(path, true)?).await
+        self.describe(self.path(path.as_ref(), true).await?).await
     }
 
     /// Like [`FileSystem::info`], but describes a symbolic link itself.
     pub async fn link_info(&self, path: impl AsRef<[u8]>) -> Result<FileInfo> {
-        self.describe(self.path(path, false)?).await
+        self.describe(self.path(path.as_ref(), false).await?).await
     }
 
     async fn describe(&self, path: FilePath) -> Result<FileInfo> {
@@ -122,7 +122,7 @@ impl FileSystem {
         new: NewFile,
         makes_parents: bool,
     ) -> Result<FileInfo> {
-        let path = self.path(path, false)?;
+        let path = self.path(path.as_ref(), false).await?;
         let request = proto::MakeDirectoryRequest { path: Some(path.clone()), new: Some(new), makes_parents };
         let ask = |mut service: Service, request| async move { service.make_directory(request).await };
         self.call(&path, if makes_parents { Effect::Repeatable } else { Effect::Once }, request, ask).await
@@ -136,7 +136,7 @@ impl FileSystem {
         new: NewFile,
         replaces: bool,
     ) -> Result<FileInfo> {
-        let (path, target) = (self.path(path, false)?, self.path(target, false)?.path);
+        let (path, target) = (self.path(path.as_ref(), false).await?, self.checked(target.as_ref())?);
         let request =
             proto::MakeSymlinkRequest { path: Some(path.clone()), new: Some(new), target, replaces };
         let ask = |mut service: Service, request| async move { service.make_symlink(request).await };
@@ -145,7 +145,7 @@ impl FileSystem {
 
     /// Gives a file or directory another path, as rename(2). Without `replaces`, that path must not exist.
     pub async fn rename(&self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>, replaces: bool) -> Result<()> {
-        let (path, new_path) = (self.path(from, false)?, self.path(to, false)?.path);
+        let (path, new_path) = (self.path(from.as_ref(), false).await?, self.checked(to.as_ref())?);
         let request = proto::RenameFileRequest { path: Some(path.clone()), new_path, replaces };
         let ask = |mut service: Service, request| async move { service.rename_file(request).await };
         self.call(&path, Effect::Once, request, ask).await.map(drop)
@@ -153,12 +153,12 @@ impl FileSystem {
 
     /// Removes a name that is no directory.
     pub async fn remove(&self, path: impl AsRef<[u8]>) -> Result<()> {
-        self.unlink(self.path(path, false)?, false).await
+        self.unlink(self.path(path.as_ref(), false).await?, false).await
     }
 
     /// Removes an empty directory.
     pub async fn remove_directory(&self, path: impl AsRef<[u8]>) -> Result<()> {
-        self.unlink(self.path(path, false)?, true).await
+        self.unlink(self.path(path.as_ref(), false).await?, true).await
     }
 
     async fn unlink(&self, path: FilePath, is_directory: bool) -> Result<()> {
@@ -170,7 +170,7 @@ impl FileSystem {
     /// Changes the permissions, the owner or the times. A symbolic link stands for its target.
     pub async fn change(&self, path: impl AsRef<[u8]>, change: FileChange) -> Result<FileInfo> {
         let (path, FileChange { permissions, uid, gid, accessed, modified }) =
-            (self.path(path, true)?, change);
+            (self.path(path.as_ref(), true).await?, change);
         let request =
             proto::ChangeFileRequest { path: Some(path.clone()), permissions, uid, gid, accessed, modified };
         let ask = |mut service: Service, request| async move { service.change_file(request).await };
@@ -179,7 +179,7 @@ impl FileSystem {
 
     /// Returns the nearest quota at or above a path.
     pub async fn quota(&self, path: impl AsRef<[u8]>) -> Result<DirectoryQuota> {
-        let path = self.path(path, true)?;
+        let path = self.path(path.as_ref(), true).await?;
         let ask = |mut service: Service, request| async move { service.get_quota(request).await };
         self.call(&path, Effect::None, path.clone(), ask).await
     }
@@ -194,7 +194,7 @@ impl FileSystem {
         bytes_max: Option<u64>,
         files_max: Option<u64>,
     ) -> Result<DirectoryQuota> {
-        let path = self.path(path, true)?;
+        let path = self.path(path.as_ref(), true).await?;
         let request = proto::SetQuotaRequest { path: Some(path.clone()), bytes_max, files_max };
         let ask = |mut service: Service, request| async move { service.set_quota(request).await };
         self.call(&path, Effect::Repeatable, request, ask).await
@@ -221,13 +221,24 @@ impl FileSystem {
         Attempts::new(self.gateways(), Target::FileSystem(&self.name))
     }
 
-    fn path(&self, path: impl AsRef<[u8]>, follows: bool) -> Result<FilePath> {
-        let path = path.as_ref();
+    fn checked(&self, path: &[u8]) -> Result<Vec<u8>> {
         if path.len() > PATH_BYTES_MAX {
             let object = format!("{}…", describe(&self.name, &path[..QUOTE_BYTES]));
             return Err(ObjectError::refused(Code::NameTooLong, &object, "a path has at most 64 KiB"));
         }
-        Ok(FilePath { file_system: self.name.clone(), path: path.to_vec(), follows })
+        Ok(path.to_vec())
+    }
+
+    async fn path(&self, path: &[u8], follows: bool) -> Result<FilePath> {
+        let path =
+            FilePath { file_system: self.name.clone(), path: self.checked(path)?, follows, identity: 0 };
+        let identify = || async {
+            let request = proto::IdentifyFileSystemRequest { name: self.name.clone() };
+            let ask =
+                |mut service: Service, request| async move { service.identify_file_system(request).await };
+            self.call(&path, Effect::None, request, ask).await.map(|found| found.identity)
+        };
+        Ok(FilePath { identity: *self.identity.get_or_try_init(identify).await?, ..path })
     }
 
     /// Makes a call about `path` with one request and one reply.
@@ -246,7 +257,7 @@ impl FileSystem {
             let attempt = async {
                 if effect == Effect::Once {
                     // A node that has failed before this call must not leave the change in doubt.
-                    let root = FilePath { file_system: self.name.clone(), ..FilePath::default() };
+                    let root = FilePath { path: Vec::new(), ..path.clone() };
                     gateways.step(service.describe_file(root)).await?;
                 }
                 is_sent = effect != Effect::None;

@@ -28,7 +28,7 @@ use xsan_control_core::lease::Health;
 use xsan_control_core::state::{ClusterState, Departure};
 use xsan_protocol::ids::{GroupId, MapVersion, NodeId, StoreId};
 use xsan_protocol::proto;
-use xsan_protocol::proto::ScrubFindings;
+use xsan_protocol::proto::{ScrubFindings, StoreKind};
 
 /// The number of events that are kept and listed: weeks of a quiet cluster, and a few hundred KiB.
 pub const EVENTS_MAX: usize = 1000;
@@ -141,6 +141,8 @@ pub struct Observer {
     version: Option<MapVersion>,
     learners: usize,
     scrubs: Option<ObservedScrubs>,
+    /// The name and id of each file system, by its data volume. A rollback changes only the id.
+    file_systems: Option<BTreeMap<u32, (String, u64)>>,
 }
 
 /// The state of all scrubs when they were last compared.
@@ -199,7 +201,24 @@ impl Observer {
         if self.version.replace(state.version()) != Some(state.version()) {
             self.look_at_learners(unix_ms, state, log);
             self.look_at_scrubs(unix_ms, state, log);
+            self.look_at_file_systems(unix_ms, state, log);
         }
+    }
+
+    fn look_at_file_systems(&mut self, unix_ms: u64, state: &ClusterState, log: &mut EventLog) {
+        let stores = state.catalog().stores.iter();
+        let stores = stores.filter(|store| store.kind() == StoreKind::Files && !store.is_snapshot());
+        let present = BTreeMap::from_iter(stores.map(|store| (store.data_volume, (store.describe(), store.id))));
+        let Some(mut earlier) = self.file_systems.replace(present.clone()) else { return };
+        let mut add = |kind, object: String, what| log.add(unix_ms, kind, object.clone(), format!("{object} {what}"));
+        for (volume, (object, id)) in present {
+            match earlier.remove(&volume) {
+                None => add("fs-created", object, "was created"),
+                Some((_, before)) if before != id => add("fs-rolled-back", object, "was rolled back to a snapshot"),
+                Some(_) => {}
+            }
+        }
+        earlier.into_values().for_each(|(object, _)| add("fs-deleted", object, "was deleted"));
     }
 
     fn look_at_learners(&mut self, unix_ms: u64, state: &ClusterState, log: &mut EventLog) {

@@ -186,6 +186,9 @@ impl Driver {
         let content = runtime.block_on(volume.read_ring())?;
         let mut service = Service::recover(Box::new(database.snapshot()?), volume.ring(), &content, now())?;
         service.begin(&store)?;
+        if store.is_snapshot() {
+            volume.on_snapshot();
+        }
         runtime.spawn(Arc::clone(&volume).keep_provisioned(PROVISION_INTERVAL));
         Ok((Self { store: store.id, surroundings, runtime, events, stats, volume, database }, service))
     }

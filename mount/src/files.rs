@@ -18,7 +18,7 @@ mod opened;
 mod requests;
 mod space;
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
@@ -46,6 +46,8 @@ use mounted::Mounted;
 
 use crate::kernel;
 
+/// The type of the mounts.
+const KIND: &CStr = c"fuse.xsan";
 /// Longest wait for the node, and then for the service. At a boot, both may still be starting.
 const START_WAIT: Duration = Duration::from_secs(15);
 /// Longest wait for the last writes and the end of the session, after the directory was unmounted.
@@ -58,7 +60,7 @@ const READ_AHEAD_KIB: u32 = 8192;
 
 #[derive(Debug, thiserror::Error)]
 enum Failure {
-    #[error("{0}; name the directory of this host's node with --data-dir")]
+    #[error("{0}; name the directory of this host's node with --data-dir, or with -o data-dir=DIR")]
     Config(#[from] ConfigError),
     #[error(transparent)]
     Logging(#[from] LoggingError),
@@ -89,6 +91,7 @@ impl Failure {
 pub fn main(args: &Args) -> ExitCode {
     let result = args.options().and_then(|options| match args {
         Args { is_fake: true, .. } => Ok(ExitCode::SUCCESS),
+        _ if options.flags & libc::MS_REMOUNT != 0 => remount(args, &options).map(|()| ExitCode::SUCCESS),
         Args { foreground: false, is_background: false, .. } => Ok(background::start()?),
         _ => run(args, &options).map(|()| ExitCode::SUCCESS),
     });
@@ -96,6 +99,31 @@ pub fn main(args: &Args) -> ExitCode {
         output::notes(exit::Report { code: failure.code(), message: &failure });
         ExitCode::from(exit::of_command(failure.code()))
     })
+}
+
+/// Whether the newest mount on a directory is that of this file system.
+fn is_mounted(name: &str, directory: &Path) -> io::Result<bool> {
+    let escape = |byte: &u8| match byte {
+        b' ' | b'\t' | b'\n' | b'\\' => format!("\\{byte:03o}").into_bytes(),
+        _ => vec![*byte],
+    };
+    let place = Vec::from_iter(directory.as_os_str().as_encoded_bytes().iter().flat_map(escape));
+    let table = std::fs::read("/proc/self/mounts")?;
+    let mut mounts = table.split(|byte| *byte == b'\n').map(|line| Vec::from_iter(line.split(|byte| *byte == b' ')));
+    let newest = mounts.rfind(|fields| fields.get(1) == Some(&&place[..]));
+    Ok(newest.is_some_and(|fields| fields[0] == name.as_bytes() && fields.get(2) == Some(&KIND.to_bytes())))
+}
+
+/// Changes the options of a mount. Only the kernel knows them.
+fn remount(args: &Args, options: &Options) -> Result<(), Failure> {
+    let change = || {
+        let directory = std::fs::canonicalize(&args.directory)?;
+        if !is_mounted(&args.name, &directory)? {
+            return Err(io::Error::other(format!("file system {} is not mounted there", args.name)));
+        }
+        mount(&args.name, &directory, options.flags, String::new())
+    };
+    change().map_err(|source| Failure::Mount { directory: args.directory.clone(), source })
 }
 
 /// Each mount has its own file: beside those of the node, or else in its data directory.
@@ -113,6 +141,9 @@ fn run(args: &Args, options: &Options) -> Result<(), Failure> {
     let directory = std::fs::canonicalize(&args.directory).map_err(unusable)?;
     // FUSE would also cover a file.
     std::fs::read_dir(&directory).map_err(unusable)?;
+    if is_mounted(&args.name, &directory).map_err(unusable)? {
+        return Err(unusable(io::Error::other(format!("file system {} is mounted there already", args.name))));
+    }
     let log = if args.foreground {
         Logging { file: None, ..config.logging.clone() }
     } else {
@@ -177,13 +208,16 @@ fn attach(name: &str, directory: &Path, flags: libc::c_ulong) -> io::Result<Owne
         "fd={},rootmode=40000,user_id=0,group_id=0,default_permissions,allow_other",
         device.as_raw_fd()
     );
+    mount(name, directory, flags, options).map(|()| device.into())
+}
+
+fn mount(name: &str, directory: &Path, flags: libc::c_ulong, options: String) -> io::Result<()> {
     let (name, options) = (CString::new(name)?, CString::new(options)?);
     let directory = CString::new(directory.as_os_str().as_encoded_bytes())?;
     // SAFETY: all four texts end with a zero byte and live until the call returns.
     kernel::check(unsafe {
-        libc::mount(name.as_ptr(), directory.as_ptr(), c"fuse.xsan".as_ptr(), flags, options.as_ptr().cast())
-    })?;
-    Ok(device.into())
+        libc::mount(name.as_ptr(), directory.as_ptr(), KIND.as_ptr(), flags, options.as_ptr().cast())
+    })
 }
 
 fn read_further_ahead(directory: &Path) -> io::Result<()> {

@@ -173,7 +173,7 @@ errors! {
     363 WriteUnsettled      Backoff "a node may still carry out a write of a lost connection" "close the other clients of the volume at the node that the message names, then try again";
     364 WritesUnflushed     Never   "a host has booted, so writes that were not flushed may be lost" "write all data since the last flush again";
 
-    370 FileSystemNotFound  Never   "no file system has this name" "find it with xsan-cli fs list, or create it with xsan-cli fs create";
+    370 FileSystemNotFound  Never   "no file system has this name" "find it with xsan-cli fs list, or a snapshot with xsan-cli fs snapshot list";
     371 PathNotFound        Never   "no file or directory has this name" "list the directory and correct the name";
     372 PathExists          Never   "the name exists already" "choose another name, or remove the existing one";
     373 NotADirectory       Never   "it is not a directory" "name a directory";

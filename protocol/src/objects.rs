@@ -147,14 +147,24 @@ impl ObjectStore {
         is_file_snapshot(&self.name)
     }
 
+    /// Tells it from a file system or snapshot that has its name earlier or later. A rollback changes it.
+    pub const fn identity(&self) -> u64 {
+        if self.snapshot == 0 { self.id } else { self.snapshot as u64 }
+    }
+
     /// The name of the volume with the log and the database.
     pub fn metadata_name(&self) -> String {
-        format!("{}{}.{}.metadata", self.kind().prefix(), file_system_of(&self.name), self.id)
+        self.volume_name("metadata")
     }
 
     /// The name of the volume with the content of objects or files.
     pub fn data_name(&self) -> String {
-        format!("{}{}.{}.data", self.kind().prefix(), file_system_of(&self.name), self.id)
+        self.volume_name("data")
+    }
+
+    fn volume_name(&self, part: &str) -> String {
+        let copy = if self.is_snapshot() { "open-snapshot-" } else { "" };
+        format!("{}{}.{}.{copy}{part}", self.kind().prefix(), file_system_of(&self.name), self.id)
     }
 
     /// The only owner that may open the metadata volume.

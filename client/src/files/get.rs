@@ -46,7 +46,7 @@ impl FileSystem {
 
     /// Begins to read a file of any size. `offset` is at most that size.
     pub async fn get_stream(&self, path: impl AsRef<[u8]>, offset: u64) -> Result<FileDownload> {
-        let path = self.path(path, true)?;
+        let path = self.path(path.as_ref(), true).await?;
         let request = GetFileRequest { path: Some(path.clone()), offset, resumes: None };
         match self.begin_get(&mut self.attempts(), &request).await {
             Ok((call, info)) => Ok(FileDownload { files: self.clone(), path, info, offset, call }),

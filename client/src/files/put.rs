@@ -55,8 +55,12 @@ impl FileSystem {
         data: impl Into<Bytes>,
         options: &PutFileOptions,
     ) -> Result<FileInfo> {
-        self.upload(self.path(path, options.inherits)?, Memory { data: data.into(), position: 0 }, options)
-            .await
+        self.upload(
+            self.path(path.as_ref(), options.inherits).await?,
+            Memory { data: data.into(), position: 0 },
+            options,
+        )
+        .await
     }
 
     /// Like [`FileSystem::put`], with the data of a file or a similar reader, from its position to its end.
@@ -68,7 +72,7 @@ impl FileSystem {
         reader: impl AsyncRead + AsyncSeek + Unpin,
         options: &PutFileOptions,
     ) -> Result<FileInfo> {
-        let path = self.path(path, options.inherits)?;
+        let path = self.path(path.as_ref(), options.inherits).await?;
         let source = Seekable::new(reader).await.map_err(|source| unreadable(&path, source))?;
         self.upload(path, source, options).await
     }
@@ -82,7 +86,7 @@ impl FileSystem {
         reader: impl AsyncRead + Unpin,
         options: &PutFileOptions,
     ) -> Result<FileInfo> {
-        self.upload(self.path(path, options.inherits)?, Stream::new(reader), options).await
+        self.upload(self.path(path.as_ref(), options.inherits).await?, Stream::new(reader), options).await
     }
 
     async fn upload(

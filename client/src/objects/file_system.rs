@@ -3,7 +3,9 @@
 //! `crate::files` has its calls about files.
 
 use std::fmt;
+use std::sync::Arc;
 
+use tokio::sync::OnceCell;
 use xsan_protocol::error::Code;
 use xsan_protocol::objects::is_file_snapshot;
 use xsan_protocol::proto::ObjectStoreStatus;
@@ -18,10 +20,14 @@ use crate::error::ClientError;
 const MOUNTS_NAMED: usize = 10;
 
 /// The handle of a file system. Any number of calls may run at a time.
+///
+/// Its calls about paths stay with the file system that the first one has found.
+/// After a rollback, or when the name is used again, they fail with 370 `FileSystemNotFound`.
 #[derive(Clone)]
 pub struct FileSystem {
     pub(crate) client: ObjectClient,
     pub(crate) name: String,
+    pub(crate) identity: Arc<OnceCell<u64>>,
 }
 
 impl fmt::Debug for FileSystem {
@@ -33,7 +39,7 @@ impl fmt::Debug for FileSystem {
 impl ObjectClient {
     /// Returns the handle of a file system, without asking the cluster.
     pub fn file_system(&self, name: &str) -> FileSystem {
-        FileSystem { client: self.clone(), name: name.to_owned() }
+        FileSystem { client: self.clone(), name: name.to_owned(), identity: Arc::default() }
     }
 }
 
@@ -73,8 +79,15 @@ impl FileSystem {
     /// # Errors
     /// As for [`FileSystem::delete`].
     pub async fn roll_back(&self, snapshot: &str, force: bool) -> Result<ObjectStoreStatus, ClientError> {
+        let (control, name) = (&self.client.gateways.control, format!("{}@{snapshot}", self.name));
+        // A mistyped name must not send the operator to unmount everything.
+        let exists = control.list_file_snapshots(Some(&self.name)).await?.iter().any(|one| one.name == name);
+        if !exists {
+            let object = format!("snapshot {name}");
+            return Err(ClientError::refused(Code::FileSystemNotFound, object, &format!("no snapshot is named {name}")));
+        }
         self.check_unmounted(force).await?;
-        self.client.gateways.control.roll_back_file_system(&format!("{}@{snapshot}", self.name)).await
+        control.roll_back_file_system(&name).await
     }
 
     /// `umount` returns before the session of its mount has ended, so this waits a moment.

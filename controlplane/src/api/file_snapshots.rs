@@ -108,5 +108,6 @@ pub async fn roll_back(context: &Context, name: &str) -> Result<ObjectStoreStatu
     if snapshot.store.id == known.store || below != Some(&Some(snapshot.data.top)) {
         return Err(refused(StateError::StoreRemoved { id: known.store }));
     }
+    stores::wait_fenced(context, snapshot.store.id).await?;
     Ok(object_store(&state, snapshot.store))
 }

@@ -1,6 +1,5 @@
 //! Serves this node's xsan-meta on a Unix socket. Only the node's user can connect: the catalog has secret keys.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::UnixListener;
@@ -10,13 +9,12 @@ use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Appoint, Command};
-use xsan_control_core::timing::{LEADER_WAIT, META_REPORT_INTERVAL};
-use xsan_protocol::ids::VolumeId;
+use xsan_control_core::timing::META_REPORT_INTERVAL;
 use xsan_protocol::proto::meta_link_server::{MetaLink, MetaLinkServer};
 use xsan_protocol::proto::{self, MetaLinkReply, WatchCatalogReply};
 
 use super::error::ApiError;
-use super::{Context, buckets, file_snapshots};
+use super::{Context, buckets, file_snapshots, stores};
 use crate::observe::fan_out;
 use crate::raft::handle::ProposeError;
 
@@ -85,14 +83,8 @@ impl MetaLink for Context {
     async fn fence_gateway(&self, request: Request<proto::FenceGatewayRequest>) -> Answer<MetaLinkReply> {
         let fence = request.into_inner();
         let reply = self.commit(Command::FenceGateway(fence)).await?;
-        let is_known = |state: &Arc<ClusterState>| {
-            let volume = state.catalog().store(fence.store).map(|store| VolumeId(store.data_volume));
-            state.claims().iter().all(|claim| Some(claim.volume) != volume || claim.node.is_some())
-        };
-        match timeout(LEADER_WAIT, self.handle.watch_state().wait_for(is_known)).await {
-            Ok(Ok(_)) => Ok(reply),
-            _ => Err(ApiError::Raft(ProposeError::NoQuorum).into()),
-        }
+        stores::wait_fenced(self, fence.store).await?;
+        Ok(reply)
     }
 
     async fn add_bucket(&self, request: Request<proto::CreateBucketRequest>) -> Answer<proto::BucketStatus> {

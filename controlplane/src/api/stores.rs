@@ -1,7 +1,11 @@
 //! Answers requests about object stores and file systems.
 
+use std::sync::Arc;
+
+use tokio::time::timeout;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{AddFileSystem, Command, SetStorePolicy};
+use xsan_control_core::timing::LEADER_WAIT;
 use xsan_nodekit::random;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{self, ObjectStore, ObjectStoreStatus, StoreKind};
@@ -13,6 +17,7 @@ use crate::clock::unix_ms;
 use crate::observe::fit::refuse_new_store;
 use crate::observe::status::object_store;
 use crate::observe::survey::Survey;
+use crate::raft::handle::ProposeError;
 
 /// The feature that needs a level, for the message that refuses it.
 pub const WHAT: &str = "the cluster can store objects and files";
@@ -51,6 +56,19 @@ pub async fn propose_if_room(context: &Context, command: Command) -> Result<(), 
     }
     context.handle.propose_and_apply(command).await?;
     Ok(())
+}
+
+/// Waits until all data processes refuse the requests of the attachments of a store's volumes that have ended.
+pub async fn wait_fenced(context: &Context, store: u64) -> Result<(), ApiError> {
+    let is_known = |state: &Arc<ClusterState>| {
+        let volumes = state.catalog().store(store).map(|store| [store.metadata_volume, store.data_volume]);
+        let mut fences = state.claims().iter().filter(|claim| claim.node.is_none());
+        !fences.any(|claim| volumes.is_some_and(|volumes| volumes.contains(&claim.volume.0)))
+    };
+    match timeout(LEADER_WAIT, context.handle.watch_state().wait_for(is_known)).await {
+        Ok(Ok(_)) => Ok(()),
+        _ => Err(ApiError::Raft(ProposeError::NoQuorum)),
+    }
 }
 
 pub async fn list(context: &Context) -> proto::ListObjectStoresReply {

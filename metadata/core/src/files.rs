@@ -45,6 +45,10 @@ pub const SYMLINK: u32 = 0o120_000;
 const SPECIAL: [u32; 4] = [0o010_000, 0o020_000, 0o060_000, 0o140_000];
 const PERMISSIONS: u32 = 0o7777;
 const SETGID: u32 = 0o2000;
+const SETUID: u32 = 0o4000;
+/// The bits with which a program runs as its owner or group.
+pub const SET_IDS: u32 = SETUID | SETGID;
+const GROUP_EXECUTES: u32 = 0o010;
 
 impl Inode {
     /// Whether it is a directory.
@@ -75,6 +79,10 @@ impl Inode {
     }
 
     fn set(&mut self, set: &SetInode) {
+        if set.uid.or(set.gid).is_some() && !self.is_directory() {
+            // As in Linux. The client may not know yet that the file has these bits.
+            self.mode &= if self.mode & GROUP_EXECUTES == 0 { !SETUID } else { !SET_IDS };
+        }
         self.mode =
             set.permissions.map_or(self.mode, |permissions| self.mode & KIND | permissions & PERMISSIONS);
         (self.uid, self.gid) = (set.uid.unwrap_or(self.uid), set.gid.unwrap_or(self.gid));
@@ -183,11 +191,26 @@ impl Tree<'_, '_> {
 
     fn set_inode(&mut self, set: &SetInode) -> Result<Inode, Stop> {
         let mut inode = self.inode(set.inode)?;
+        self.await_late_change(&inode)?;
         inode.set(set);
         if set.permissions.is_some() {
             self.on_new_mode(&inode)?;
         }
         Ok(self.save_changed(inode))
+    }
+
+    /// Lets a request wait while another session has the token of a file, and recalls that.
+    fn await_token(&mut self, inode: &Inode) -> Result<(), Stop> {
+        if inode.writer != self.session && self.is_alive(inode.writer)? {
+            self.sessions.recall(inode.writer, inode.id);
+            return Err(refuse(Code::Busy, inode.id));
+        }
+        Ok(())
+    }
+
+    /// The writer of an empty file may hold back a change of its attributes, which would undo a later one.
+    fn await_late_change(&mut self, inode: &Inode) -> Result<(), Stop> {
+        if inode.size_bytes == 0 { self.await_token(inode) } else { Ok(()) }
     }
 
     /// The caller saves the inode.

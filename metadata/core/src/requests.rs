@@ -167,7 +167,7 @@ impl Asked {
     /// Whether another session may soon bring about a better answer.
     fn waits_after(&self, answer: &Answer) -> bool {
         match self {
-            Self::TakeToken(_) => answer.is_refusal(Code::Busy),
+            Self::TakeToken(_) | Self::SetInode(_) | Self::SetAttribute(_) => answer.is_refusal(Code::Busy),
             Self::SetLock(set) => set.waits && answer.is_refusal(Code::RangeLocked),
             _ => matches!(answer, Answer::Recalls(recalls) if recalls.inodes.is_empty()),
         }

@@ -149,12 +149,15 @@ impl<C> Service<C> {
     /// Tells the service its store, before the first request. That of a snapshot refuses all changes.
     pub fn begin(&mut self, store: &ObjectStore) -> Result<(), Fault> {
         self.snapshot_used = store.is_snapshot().then_some(self.serves_from);
-        self.change(|txn, sessions| {
-            if store.kind() == StoreKind::Files {
-                files::create_root(txn, Duration::from_millis(store.created_unix_ms).into())?;
-            }
-            sessions.remove_foreign(txn, store.id)
-        })
+        if store.kind() == StoreKind::Files {
+            let created = Duration::from_millis(store.created_unix_ms).into();
+            self.change(|txn, _| files::create_root(txn, created))?;
+        }
+        // One change for each, because all together may exceed the log.
+        for session in self.sessions.foreign(store.id) {
+            self.change(|txn, sessions| sessions.remove(txn, session))?;
+        }
+        Ok(())
     }
 
     /// Whether it serves a snapshot that has had no client for a while. The driver then ends it.

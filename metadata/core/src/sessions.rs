@@ -90,10 +90,9 @@ impl Sessions {
         id
     }
 
-    /// Removes the sessions that have come with a snapshot. Their gateways cannot open this store's volumes.
-    pub fn remove_foreign(&mut self, txn: &mut Transaction, store: u64) -> Result<(), Fault> {
-        let foreign = self.all.iter().filter(|(_, session)| session.record.store != store);
-        Vec::from_iter(foreign.map(|(id, _)| *id)).into_iter().try_for_each(|id| self.remove(txn, id))
+    /// Returns the sessions that have come with a snapshot. Their gateways cannot open this store's volumes.
+    pub fn foreign(&self, store: u64) -> Vec<u64> {
+        self.all.iter().filter(|(_, session)| session.record.store != store).map(|(id, _)| *id).collect()
     }
 
     pub fn is_empty(&self) -> bool {

@@ -15,8 +15,8 @@ mod runs;
 mod state;
 mod table;
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 
 use xsan_meta_core::Call;
 use xsan_meta_core::limits::BEAT_INTERVAL;
@@ -27,8 +27,8 @@ use xsan_protocol::proto::ObjectStore;
 pub use handle::File;
 pub(crate) use table::Table;
 
-use crate::Result;
 use crate::session::{Session, Store};
+use crate::{Gateway, Result, lock};
 
 /// Is called with an open file whose content has changed otherwise than by this client's writes. It must not block.
 type OnChange = Arc<dyn Fn(u64) + Send + Sync>;
@@ -36,7 +36,9 @@ type OnChange = Arc<dyn Fn(u64) + Send + Sync>;
 /// A file system of the catalog. It checks no permissions.
 #[derive(Clone)]
 pub struct FileSystem {
-    store: Arc<Store>,
+    gateway: Gateway,
+    /// A snapshot gets another store each time that it is opened.
+    store: Arc<Mutex<Arc<Store>>>,
     on_change: OnChange,
     /// Its record at the time of its lookup.
     pub record: Arc<ObjectStore>,
@@ -48,8 +50,41 @@ async fn detach<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send 
 }
 
 impl FileSystem {
-    pub(crate) fn new(store: Arc<Store>, record: ObjectStore) -> Self {
-        Self { store, on_change: Arc::new(|_| ()), record: Arc::new(record) }
+    pub(crate) fn new(gateway: Gateway, store: Arc<Store>, record: ObjectStore) -> Self {
+        let store = Arc::new(Mutex::new(store));
+        Self { gateway, store, on_change: Arc::new(|_| ()), record: Arc::new(record) }
+    }
+
+    fn store(&self) -> Arc<Store> {
+        Arc::clone(&lock(&self.store))
+    }
+
+    /// Returns the live session. Opens a snapshot again if that was closed while this client was cut off.
+    async fn session(&self) -> Result<Arc<Session>> {
+        loop {
+            let removed = match self.store().session().await {
+                Err(refusal) if self.is_closed(&refusal) => refusal,
+                session => return session,
+            };
+            match self.gateway.file_system(&self.record.name).await {
+                Ok(again) if again.record.identity() == self.record.identity() => {
+                    *lock(&self.store) = again.store();
+                }
+                Err(refusal) if refusal.reason() != Code::FileSystemNotFound => {
+                    return Err(Refusal::because(Code::ServiceAbsent, self.record.describe(), refusal));
+                }
+                _ => return Err(removed),
+            }
+        }
+    }
+
+    /// Whether the catalog no longer has its store.
+    pub fn is_removed(&self) -> bool {
+        self.store().is_removed()
+    }
+
+    fn is_closed(&self, refusal: &Refusal) -> bool {
+        refusal.reason() == Code::BucketNotFound && self.record.is_snapshot()
     }
 
     /// Reports the inode of each open file that another client changes, or whose writes fail. It must not block.
@@ -61,7 +96,7 @@ impl FileSystem {
     /// Keeps a session, so that the service knows this client also while it is idle. Returns if the file system is deleted.
     pub async fn stay(&self) -> Refusal {
         loop {
-            match self.store.session().await {
+            match self.session().await {
                 Err(refusal) if refusal.reason() != Code::ServiceAbsent => return refusal,
                 _ => tokio::time::sleep(BEAT_INTERVAL).await,
             }
@@ -70,7 +105,7 @@ impl FileSystem {
 
     /// Ends the session once its last file is closed. The caller makes no further calls.
     pub async fn leave(&self) {
-        self.store.close_after_files().await;
+        self.store().close_after_files().await;
     }
 
     /// Does some work in the live session. Repeats it in a new one if that has ended before the work had an effect.
@@ -79,8 +114,8 @@ impl FileSystem {
         work: impl Fn(Arc<Session>) -> F,
     ) -> Result<T> {
         loop {
-            match work(self.store.session().await?).await {
-                Err(refusal) if refusal.reason() == Code::SessionEnded => {}
+            match work(self.session().await?).await {
+                Err(refusal) if refusal.reason() == Code::SessionEnded || self.is_closed(&refusal) => {}
                 result => return result,
             }
         }
@@ -118,7 +153,7 @@ impl FileSystem {
     /// A file whose first content is not published yet gets the change with that content. Unpacking a tree
     /// would otherwise wait for stable media four more times for each file.
     pub async fn set_inode(&self, set: SetInode) -> Result<Inode> {
-        let Some(file) = self.store.session().await?.files.get(set.inode) else {
+        let Some(file) = self.session().await?.files.get(set.inode) else {
             return self.inode(set).await;
         };
         match detach(async move { Ok(file.defer(set).await) }).await? {
@@ -130,7 +165,7 @@ impl FileSystem {
     /// Sets or removes an extended attribute.
     pub async fn set_attribute(&self, set: SetAttribute) -> Result<Inode> {
         // An ACL changes the permissions, so a deferred change of these goes first.
-        let file = self.store.session().await?.files.get(set.inode);
+        let file = self.session().await?.files.get(set.inode);
         if let Some(file) = file.filter(|file| file.state().deferred.is_some()) {
             detach(async move {
                 file.publish().await;
@@ -174,6 +209,7 @@ impl FileSystem {
                     .end_create(number, made.as_ref().ok().map(|(file, inode)| (&*file.open, inode)));
                 let (file, inode) = made?;
                 file.open.is_protected.store(true, Ordering::Relaxed);
+                file.open.state().is_created = true;
                 Ok((file, session.files.merge(inode)))
             })
             .await

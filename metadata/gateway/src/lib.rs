@@ -128,7 +128,7 @@ impl Gateway {
         let record = self.find(|catalog| catalog.file_system(name).cloned()).await?;
         let record =
             record.ok_or_else(|| Refusal::new(Code::FileSystemNotFound, format!("file system {name}")))?;
-        Ok(FileSystem::new(self.store(record.id), record))
+        Ok(FileSystem::new(self.clone(), self.store(record.id), record))
     }
 
     /// Returns with a session. Without one, the store of the snapshot may be removed at any time.
@@ -141,7 +141,7 @@ impl Gateway {
             let store = self.store(record.id);
             match store.session().await {
                 Err(refusal) if refusal.reason() == Code::BucketNotFound => {}
-                session => return session.map(|_| FileSystem::new(store, record)),
+                session => return session.map(|_| FileSystem::new(self.clone(), store, record)),
             }
         }
     }

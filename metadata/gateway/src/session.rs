@@ -117,6 +117,10 @@ impl Store {
         }
     }
 
+    pub fn is_removed(&self) -> bool {
+        self.router.store(self.id).is_err()
+    }
+
     /// Returns the live session. Opens one if there is none.
     pub async fn session(self: &Arc<Self>) -> Result<Arc<Session>> {
         let open = async {

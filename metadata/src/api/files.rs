@@ -119,6 +119,18 @@ impl Api {
 
 #[tonic::async_trait]
 impl Files for Api {
+    async fn identify_file_system(
+        &self,
+        request: Request<proto::IdentifyFileSystemRequest>,
+    ) -> Answer<proto::FileSystemIdentity> {
+        answer(async {
+            self.gateway.catalog().await?;
+            let files = self.gateway.file_system(&request.into_inner().name).await?;
+            Ok(proto::FileSystemIdentity { identity: files.record.identity() })
+        })
+        .await
+    }
+
     async fn describe_file(&self, request: Request<FilePath>) -> Answer<FileInfo> {
         self.at(Some(request.into_inner()), |path| async move { path.inode().await.map(info) }).await
     }

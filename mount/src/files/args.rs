@@ -53,7 +53,7 @@ pub struct Args {
     /// Data directory of this host's node
     #[arg(long, value_name = "DIR", default_value = "/var/lib/xsan")]
     data_dir: PathBuf,
-    /// Mount options: ro, suid, dev, noexec, sync, their opposites, and data-dir=DIR [default: rw,nosuid,nodev]
+    /// Mount options: ro, suid, dev, noexec, sync, their opposites, remount, and data-dir=DIR [default: rw,nosuid,nodev]
     #[arg(short, long = "options", value_name = "OPTION,...", value_delimiter = ',')]
     options: Vec<String>,
     /// Stay until the directory is unmounted, and log to stderr
@@ -90,6 +90,8 @@ impl Args {
                 FLAGS.iter().find(|(set, unset, _)| [*set, *unset].contains(&option))
             {
                 options.flags = if option == *set { options.flags | flag } else { options.flags & !flag };
+            } else if option == "remount" {
+                options.flags |= libc::MS_REMOUNT;
             } else if let Some(directory) = option.strip_prefix("data-dir=") {
                 options.data_dir = directory.into();
             } else if !(self.is_sloppy || IGNORED.contains(&option) || option.starts_with("x-")) {

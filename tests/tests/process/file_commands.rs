@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
-use xsan_client::{Address, ControlClient, Options};
+use xsan_client::{Address, ControlClient, ObjectClient, Options};
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::node::program;
 use xsan_tests::cluster::{Answer, Cluster, SETTLE_DEADLINE};
@@ -223,6 +223,13 @@ async fn backups_are_restored_from_snapshots(user: &User, addresses: Vec<Address
     user.refused("rm backups@second:/run", Code::FileSystemReadOnly, "backups@second:/run");
     user.done("get -r backups@the-third:/ restored");
     run("diff", [OsStr::new("-r"), source.as_os_str(), user.home.join("restored").as_os_str()]).unwrap();
+
+    // A command that ran during a rollback went on in the restored files.
+    let running = ObjectClient::new(&control).file_system("backups");
+    running.remove("/run").await.unwrap();
+    running.roll_back("second", false).await.unwrap();
+    assert_eq!(running.remove("/same").await.unwrap_err().code(), Code::FileSystemNotFound);
+    assert_eq!(user.done("cat backups:/run"), "second");
 }
 
 fn transfers_outlast_their_node(user: &User, cluster: &mut Cluster) {

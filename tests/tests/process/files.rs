@@ -35,6 +35,16 @@ fn programs_work_on_two_hosts() {
     python.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/process/files.py"));
     python.env("MOUNTS", std::env::join_paths(mounts.iter().map(|mount| &mount.directory)).unwrap());
     Answer::of(&mut python).unwrap().succeeded().unwrap();
+
+    // mount(8) stacked a second mount, and could not change the options of one in fstab.
+    let again = |options: &str| {
+        let mut command = Command::new(program("xsan-mount"));
+        command.arg("home").arg(&mounts[0].directory).arg("--data-dir").arg(&cluster.node(0).data_dir);
+        Answer::of(command.args(["-o", options])).unwrap()
+    };
+    again("rw").refused_with(&[Code::MountFailed], &["already"]).unwrap();
+    again("remount,ro").succeeded().unwrap();
+    assert_eq!(errno(fs::write(mounts[0].path("refused"), "")), libc::EROFS);
     empty(&cluster, &mounts[1]).unwrap();
     drop(mounts);
     cluster.stop().unwrap();
@@ -111,6 +121,7 @@ fn a_snapshot_under_load_is_mounted_and_rolled_back() {
         .refused_with(&[Code::FileSystemMounted], &["home"])
         .unwrap();
     cli("fs delete home --yes --force").refused_with(&[Code::FileSnapshotsLeft], &["home@monday"]).unwrap();
+    cli("fs snapshot rollback home@munday --yes").refused_with(&[Code::FileSystemNotFound], &["munday"]).unwrap();
     let late = File::options().write(true).open(mounts[0].path("load/journal")).unwrap();
     cli("fs snapshot rollback home@monday --yes --force").succeeded().unwrap();
     assert_eq!(errno(late.write_all_at(b"late", 0).and_then(|()| late.sync_all())), libc::EIO);
@@ -121,12 +132,18 @@ fn a_snapshot_under_load_is_mounted_and_rolled_back() {
     assert_eq!(cluster.cli_json(&["fs", "info", "home"]).unwrap()["clients"].as_array().unwrap().len(), 1);
     File::open(mount.path("locked")).unwrap().try_lock().unwrap();
     run("diff", ["-r".as_ref(), past.directory.as_os_str(), mount.directory.as_os_str()]).unwrap();
-    until("the unused snapshot to be closed", SETTLE_DEADLINE, || {
+    // A mount of a snapshot that was closed during its pause unmounted itself.
+    let paused = Handle::open(past.server.pid()).unwrap();
+    paused.signal(libc::SIGSTOP).unwrap();
+    until("the unused snapshots to be closed", 2 * SETTLE_DEADLINE, || {
         let list = cluster.cli_json(&["fs", "snapshot", "list", "home"])?;
-        let is_closed = list[0]["is_open"] == true && list[1]["is_open"] == false;
+        let is_closed = list[0]["is_open"] == false && list[1]["is_open"] == false;
         Ok(if is_closed { Look::Done(()) } else { Look::NotYet(list.to_string()) })
     })
     .unwrap();
+    paused.signal(libc::SIGCONT).unwrap();
+    assert!(cli("events").succeeded().unwrap().stdout.contains("file system home was rolled back"));
+    FileCrowd::check_past(&past.directory, &taken[0].1).unwrap();
     drop(past);
     taken
         .iter()

@@ -136,6 +136,7 @@ impl ClusterState {
         let (id, kind, name) = (self.next_version().0, StoreKind::Files.into(), name.clone());
         let mut store =
             ObjectStore { id, name, appointment: id, kind, created_unix_ms, ..Default::default() };
+        store.snapshot = data.0;
         let mut clone = |snapshot: VolumeId, name| {
             let new = CloneSnapshot { snapshot: snapshot.0, name, created_unix_ms, request };
             self.add_clone(&new, touched).map(|clone| clone.id.0)

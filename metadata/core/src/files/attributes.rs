@@ -112,6 +112,9 @@ impl Tree<'_, '_> {
                 "an attribute has a name of up to 255 bytes, and a value of up to 64 KiB",
             ));
         }
+        if name == ACCESS_ACL {
+            self.await_late_change(&inode)?;
+        }
         // As on local file systems, the removal of a missing ACL succeeds.
         let must_exist = set.mode() == Mode::Replace || set.value.is_none() && !is_acl;
         match self.attribute(&inode, name)? {

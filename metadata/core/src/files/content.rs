@@ -109,9 +109,8 @@ impl Tree<'_, '_> {
 
     pub(super) fn take_token(&mut self, id: u64) -> Result<FileContent, Stop> {
         let mut inode = self.file(id)?;
-        if inode.writer != self.session && self.is_alive(inode.writer)? && !Mutation::TokenIgnored.is_on() {
-            self.sessions.recall(inode.writer, id);
-            return Err(refuse(Code::Busy, id));
+        if !Mutation::TokenIgnored.is_on() {
+            self.await_token(&inode)?;
         }
         inode.writer = self.session;
         self.save(&inode);

@@ -8,8 +8,8 @@ use xsan_meta_core::limits::{PAGE, PARKED_MAX, PUBLISH_EXTENTS_MAX, SESSION_SILE
 use xsan_meta_core::proto::lock::Kind;
 use xsan_meta_core::proto::reply::Body;
 use xsan_meta_core::proto::{
-    Beat, Cut, FileExtent, GetContent, Inode, Listen, Lock, OpenSession, Publish, SetLock, SetQuota,
-    TakeToken, TestLock, Time,
+    Beat, Cut, FileExtent, GetContent, Inode, LateChange, Listen, Lock, OpenSession, Publish, SetInode,
+    SetLock, SetQuota, TakeToken, TestLock, Time,
 };
 use xsan_protocol::error::Code;
 
@@ -92,6 +92,25 @@ fn a_token_is_recalled_and_goes_to_the_waiting_client() {
     assert!(
         matches!(store.answers.pop_front(), Some(Body::Refusal(refusal)) if refusal.reason() == Code::Busy)
     );
+}
+
+/// A `chmod` that went with the first data undid a later one of another host.
+#[test]
+fn a_change_of_attributes_follows_the_one_that_the_writer_holds_back() {
+    let (mut store, inode, other) = two_clients();
+    let chmod = |permissions| SetInode { inode, permissions: Some(permissions), ..SetInode::default() };
+    store.through(other, |store| store.park(chmod(0o600)));
+    assert_eq!(store.call(Listen {}).unwrap().inodes, [inode]);
+    let change = Some(LateChange { set: Some(chmod(0o644)), time: None });
+    store.call(Publish { inode, change, releases_token: true, ..Publish::default() }).unwrap();
+    assert!(matches!(store.answers.pop_front(), Some(Body::Inode(_))));
+    assert_eq!(store.inode(inode).unwrap().mode, REGULAR | 0o600);
+
+    for (before, after) in [(0o6755, 0o755), (0o6745, 0o2745)] {
+        store.call(chmod(before)).unwrap();
+        let owned = store.call(SetInode { inode, uid: Some(0), ..SetInode::default() }).unwrap();
+        assert_eq!(owned.mode, REGULAR | after);
+    }
 }
 
 #[test]

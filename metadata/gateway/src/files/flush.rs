@@ -92,12 +92,12 @@ impl Open {
     pub async fn defer(&self, set: SetInode) -> bool {
         // A write that is published later would replace the time.
         let follows = |state: &State| set.modified.is_some() || state.deferred.is_some();
-        let is_concerned = |state: &State| state.may_defer() || follows(state);
+        let is_concerned = |state: &State| state.may_defer(&set) || follows(state);
         if !is_concerned(&self.state()) {
             return false;
         }
         let _flushing = self.flushing.lock().await;
-        if let Some(mut state) = Some(self.state()).filter(|state| state.may_defer()) {
+        if let Some(mut state) = Some(self.state()).filter(|state| state.may_defer(&set)) {
             state.defer(set, crate::now());
             return true;
         }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 use bytes::Bytes;
+use xsan_meta_core::files::SET_IDS;
 use xsan_meta_core::limits::PAGE;
 use xsan_meta_core::proto::{FileContent, FileExtent, Inode, LateChange, Refusal, SetInode, Time};
 
@@ -33,6 +34,8 @@ pub struct State {
     /// From the service, with the newest known content. Its other attributes may be old.
     pub inode: Inode,
     pub has_token: bool,
+    /// This client has created the file, and has it open since.
+    pub is_created: bool,
     /// With all writes.
     pub size_bytes: u64,
     /// The time of the last write, until that is published.
@@ -67,6 +70,7 @@ impl State {
             session,
             inode: Inode::default(),
             has_token: false,
+            is_created: false,
             size_bytes: 0,
             modified: None,
             deferred: None,
@@ -139,12 +143,15 @@ impl State {
         inode
     }
 
-    /// Whether other clients see no content yet. An ACL would have to follow the permissions, so it has none.
-    pub const fn may_defer(&self) -> bool {
-        self.has_token
+    /// Whether the file is new, and other clients see no content yet.
+    ///
+    /// An ACL would have to follow the permissions. A later change of the owner must find `SET_IDS`, to clear them.
+    pub fn may_defer(&self, set: &SetInode) -> bool {
+        self.is_created
+            && self.has_token
             && self.modified.is_some()
-            && self.inode.size_bytes == 0
-            && self.inode.attribute_flags == 0
+            && (self.inode.size_bytes, self.inode.attribute_flags) == (0, 0)
+            && set.permissions.is_none_or(|permissions| permissions & SET_IDS == 0)
     }
 
     /// Adds to the deferred change.

@@ -61,8 +61,23 @@ fn names(path: &Bytes) -> impl Iterator<Item = Bytes> {
 
 impl Path {
     pub async fn new(gateway: &Gateway, path: Option<FilePath>) -> Result<Self> {
-        let FilePath { file_system, path, follows } = path.unwrap_or_default();
-        Self { files: gateway.file_system(&file_system).await?, bytes: Bytes::new(), follows }.beside(path)
+        let FilePath { file_system, path, follows, identity } = path.unwrap_or_default();
+        let is_meant = |files: &FileSystem| [0, files.record.identity()].contains(&identity);
+        let mut files = gateway.file_system(&file_system).await?;
+        if !is_meant(&files) {
+            // The client may know a newer catalog than this node.
+            gateway.catalog().await?;
+            files = gateway.file_system(&file_system).await?;
+        }
+        let path = Self { files, bytes: Bytes::new(), follows }.beside(path)?;
+        if is_meant(&path.files) { Ok(path) } else { Err(path.replaced()) }
+    }
+
+    fn replaced(&self) -> Refusal {
+        self.because(
+            Code::FileSystemNotFound,
+            "its file system or snapshot was deleted or rolled back meanwhile",
+        )
     }
 
     /// Returns another path of the same file system.
@@ -84,11 +99,8 @@ impl Path {
 
     /// Puts this path in place of the inode or name that a refusal of the service is about.
     pub fn name_in(&self, refusal: Refusal) -> Refusal {
-        if refusal.reason() == Code::BucketNotFound {
-            return self.because(
-                Code::FileStale,
-                "its file system or snapshot was deleted or rolled back meanwhile",
-            );
+        if refusal.reason() == Code::BucketNotFound || self.files.is_removed() {
+            return self.replaced();
         }
         let reason = refusal.message.strip_prefix(&refusal.object).and_then(|rest| rest.strip_prefix(": "));
         Refusal { code: refusal.code, ..self.because(refusal.reason(), reason.unwrap_or(&refusal.message)) }
