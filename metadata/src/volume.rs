@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The volume is thin. Zeroes are written ahead of the file's last used page, so that a full cluster can still delete.
-//! A snapshot takes over all that space. The ring is then written again, and checkpoints wait while the cluster is full.
+//! A snapshot takes over this space. The ring is then written again, and checkpoints wait while the cluster is full.
 //!
 //! Invariants
 //! - Every write is on stable media before it counts as done.

@@ -15,6 +15,7 @@ mod convert;
 mod inodes;
 mod mounted;
 mod opened;
+mod parents;
 mod requests;
 mod space;
 
@@ -109,7 +110,8 @@ fn is_mounted(name: &str, directory: &Path) -> io::Result<bool> {
     };
     let place = Vec::from_iter(directory.as_os_str().as_encoded_bytes().iter().flat_map(escape));
     let table = std::fs::read("/proc/self/mounts")?;
-    let mut mounts = table.split(|byte| *byte == b'\n').map(|line| Vec::from_iter(line.split(|byte| *byte == b' ')));
+    let mut mounts =
+        table.split(|byte| *byte == b'\n').map(|line| Vec::from_iter(line.split(|byte| *byte == b' ')));
     let newest = mounts.rfind(|fields| fields.get(1) == Some(&&place[..]));
     Ok(newest.is_some_and(|fields| fields[0] == name.as_bytes() && fields.get(2) == Some(&KIND.to_bytes())))
 }
@@ -142,7 +144,10 @@ fn run(args: &Args, options: &Options) -> Result<(), Failure> {
     // FUSE would also cover a file.
     std::fs::read_dir(&directory).map_err(unusable)?;
     if is_mounted(&args.name, &directory).map_err(unusable)? {
-        return Err(unusable(io::Error::other(format!("file system {} is mounted there already", args.name))));
+        return Err(unusable(io::Error::other(format!(
+            "file system {} is mounted there already",
+            args.name
+        ))));
     }
     let log = if args.foreground {
         Logging { file: None, ..config.logging.clone() }

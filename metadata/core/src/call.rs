@@ -78,6 +78,7 @@ calls! {
     GetContent -> Content(FileContent), false;
     TakeToken -> Content(FileContent), true;
     Publish -> Inode(Inode), true;
+    ReleaseTokens -> Done(Done), true;
     Cut -> Cut(CutDone), true;
     Listen -> Recalls(Recalls), false;
     SetLock -> Inode(Inode), true;

@@ -140,6 +140,7 @@ pub(crate) fn execute(
         Asked::GetContent(get) => tree.get_content(get).map(Answer::Content),
         Asked::TakeToken(take) => tree.take_token(take.inode).map(Answer::Content),
         Asked::Publish(publish) => tree.publish(publish).map(Answer::Inode),
+        Asked::ReleaseTokens(release) => tree.release_tokens(&release.inodes).map(done),
         Asked::Cut(cut) => tree.cut(cut).map(Answer::Cut),
         Asked::Listen(_) => Ok(Answer::Recalls(Recalls { inodes: tree.sessions.take_recalls(session) })),
         Asked::SetLock(set) => tree.set_lock(set).map(Answer::Inode),

@@ -21,6 +21,7 @@ use xsan_nodekit::config::NodeConfig;
 use super::convert::{Error, Result, with_limit};
 use super::inodes::Inodes;
 use super::opened::Opened;
+use super::parents::Parents;
 use super::space::Space;
 use crate::signals;
 
@@ -31,6 +32,7 @@ pub struct Mounted {
     pub files: FileSystem,
     pub inodes: Arc<Inodes>,
     pub opened: Opened,
+    pub parents: Parents,
     pub space: Space,
     /// The released handles whose locks have not ended yet, each behind its inode.
     pub unlocking: watch::Sender<BTreeSet<(u64, u64)>>,
@@ -62,6 +64,7 @@ impl Mounted {
             files,
             inodes,
             opened: Opened::default(),
+            parents: Parents::default(),
             space,
             unlocking: watch::Sender::default(),
             page_items,

@@ -27,9 +27,9 @@ use xsan_meta_core::proto::{
 
 use super::convert::{self, Error, Result, attributes, bytes};
 use super::mounted::Mounted;
+use super::parents::VALID;
 use crate::{kernel, signals};
 
-const VALID: Duration = Duration::from_secs(1);
 /// Inode numbers are never reused.
 const GENERATION: Generation = Generation(0);
 /// A request that waits this long looks whether its program was killed.
@@ -79,6 +79,11 @@ fn answer_sized(reply: ReplyXattr, size: u32, data: &[u8]) {
     }
 }
 
+fn answer_entry(mounted: &Mounted, reply: ReplyEntry, inode: &Inode) {
+    mounted.inodes.on_shown(inode, 1);
+    reply.entry(&VALID, &attributes(inode), GENERATION);
+}
+
 impl Requests {
     pub fn new(mounted: Arc<Mounted>) -> Self {
         Self { mounted, runtime: tokio::runtime::Handle::current() }
@@ -93,11 +98,22 @@ impl Requests {
         self.runtime.spawn(signals::for_caller(request.pid(), work(Arc::clone(&self.mounted))));
     }
 
+    /// Makes a name.
     fn entry(&self, request: &Request, reply: ReplyEntry, call: impl xsan_meta_core::Call<Output = Inode>) {
-        answer!(self, request, reply, |mounted| mounted.inode(call).await?, |inode| {
-            mounted.inodes.on_shown(&inode, 1);
-            reply.entry(&VALID, &attributes(&inode), GENERATION);
+        answer!(self, request, reply, |mounted| mounted.parents.after(mounted.inode(call)).await?, |inode| {
+            answer_entry(&mounted, reply, &inode)
         });
+    }
+
+    /// Removes or moves a name.
+    fn change(&self, request: &Request, reply: ReplyEmpty, call: impl xsan_meta_core::Call) {
+        answer!(
+            self,
+            request,
+            reply,
+            |mounted| mounted.parents.after(mounted.files.call(call)).await?,
+            |_| { reply.ok() }
+        );
     }
 
     fn remove(
@@ -108,12 +124,15 @@ impl Requests {
         is_directory: bool,
     ) {
         let unlink = Unlink { directory: parent.0, name: bytes(name), is_directory };
-        answer!(self, request, reply, |mounted| mounted.files.call(unlink).await?, |_| reply.ok());
+        self.change(request, reply, unlink);
     }
 
     fn attribute(&self, request: &Request, reply: ReplyEmpty, set: SetAttribute) {
         let caller = (request.uid(), request.gid());
-        answer!(self, request, reply, |mounted| mounted.set_attribute(set, caller).await?, |()| reply.ok());
+        answer!(self, request, reply, |mounted| mounted.set_attribute(set, caller).await?, |()| {
+            mounted.parents.on_changed();
+            reply.ok();
+        });
     }
 }
 
@@ -135,7 +154,10 @@ impl Filesystem for Requests {
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        self.entry(request, reply, FindName { directory: parent.0, name: bytes(name) });
+        let find = FindName { directory: parent.0, name: bytes(name) };
+        answer!(self, request, reply, |mounted| mounted.inode(find).await?, |inode| {
+            answer_entry(&mounted, reply, &inode)
+        });
     }
 
     fn forget(&self, _: &Request, ino: INodeNo, lookups: u64) {
@@ -143,10 +165,17 @@ impl Filesystem for Requests {
     }
 
     fn getattr(&self, request: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        answer!(self, request, reply, |mounted| mounted.inode(GetInode { inode: ino.0 }).await?, |inode| {
-            mounted.inodes.on_shown(&inode, 0);
-            reply.attr(&VALID, &attributes(&inode));
-        });
+        let get = GetInode { inode: ino.0 };
+        answer!(
+            self,
+            request,
+            reply,
+            |mounted| mounted.parents.get(ino.0, mounted.inode(get)).await?,
+            |(inode, valid)| {
+                mounted.inodes.on_shown(&inode, 0);
+                reply.attr(&valid, &attributes(&inode));
+            }
+        );
     }
 
     fn setattr(
@@ -175,6 +204,9 @@ impl Filesystem for Requests {
             .filter(|set| size.is_none() || *set != SetInode { inode: ino.0, ..SetInode::default() });
         let size = size.map(|size| (size, handle));
         answer!(self, request, reply, |mounted| mounted.set_attributes(ino.0, size, set).await?, |inode| {
+            if inode.is_directory() {
+                mounted.parents.on_changed();
+            }
             mounted.inodes.on_shown(&inode, 0);
             reply.attr(&VALID, &attributes(&inode));
         });
@@ -251,7 +283,7 @@ impl Filesystem for Requests {
         let (name, new_name) = (bytes(name), bytes(new_name));
         let rename =
             Rename { directory: parent.0, name, new_directory: new_parent.0, new_name, mode: mode.into() };
-        answer!(self, request, reply, |mounted| mounted.files.call(rename).await?, |_| reply.ok());
+        self.change(request, reply, rename);
     }
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
@@ -284,6 +316,7 @@ impl Filesystem for Requests {
             reply,
             |mounted| mounted.files.create(make).await.map_err(explain)?,
             |(file, inode)| {
+                mounted.parents.on_created(parent.0, &inode);
                 mounted.inodes.on_created(&file, &inode, flags);
                 let (handle, flags) = mounted.opened.add(file, flags);
                 reply.created(&VALID, &attributes(&inode), GENERATION, handle, flags);

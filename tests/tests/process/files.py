@@ -191,6 +191,19 @@ class Files(unittest.TestCase):
             # tar takes another time of the last change for a file that has changed.
             self.assertEqual(attributes(found), attributes(before), name)
 
+    def test_a_directory_shows_each_change_between_creates(self):
+        changes = [lambda: None, (self.a / "sub").mkdir, lambda: self.a.chmod(0o700), (self.a / "0").unlink]
+        for number, change in enumerate(changes):
+            for name in [f"first-{number}", str(number)]:
+                (self.a / name).write_bytes(b"")
+            change()
+            shown = self.a.stat()
+            # The other host has not looked at the directory under this name.
+            self.a.rename(self.a.with_name(f"changed-{number}"))
+            true = self.b.with_name(f"changed-{number}").stat()
+            self.a.with_name(f"changed-{number}").rename(self.a)
+            self.assertEqual(*((one.st_mode, one.st_nlink, one.st_mtime_ns) for one in [shown, true]))
+
     def test_a_sparse_file_of_16_tib(self):
         with open(self.a / "file", "wb", buffering=0) as file:
             os.pwrite(file.fileno(), b"end", (16 << 40) - 3)

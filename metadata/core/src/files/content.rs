@@ -117,6 +117,16 @@ impl Tree<'_, '_> {
         Ok(self.content(inode, 0)?)
     }
 
+    pub(super) fn release_tokens(&mut self, ids: &[u64]) -> Result<(), Stop> {
+        for id in ids {
+            if let Some(inode) = super::load(self.txn, *id)?.filter(|inode| inode.writer == self.session) {
+                self.save(&Inode { writer: 0, ..inode });
+            }
+        }
+        self.sessions.stir();
+        Ok(())
+    }
+
     /// Saves a file whose content has changed. It took `earlier_bytes` before.
     fn save_content(&mut self, inode: &mut Inode, earlier_bytes: u64) -> Result<(), Stop> {
         self.charge(inode.quota, inode.used_bytes.cast_signed() - earlier_bytes.cast_signed(), 0)?;

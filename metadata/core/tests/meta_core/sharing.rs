@@ -8,8 +8,8 @@ use xsan_meta_core::limits::{PAGE, PARKED_MAX, PUBLISH_EXTENTS_MAX, SESSION_SILE
 use xsan_meta_core::proto::lock::Kind;
 use xsan_meta_core::proto::reply::Body;
 use xsan_meta_core::proto::{
-    Beat, Cut, FileExtent, GetContent, Inode, LateChange, Listen, Lock, OpenSession, Publish, SetInode,
-    SetLock, SetQuota, TakeToken, TestLock, Time,
+    Beat, Cut, FileExtent, GetContent, Inode, LateChange, Listen, Lock, OpenSession, Publish, ReleaseTokens,
+    SetInode, SetLock, SetQuota, TakeToken, TestLock, Time,
 };
 use xsan_protocol::error::Code;
 
@@ -83,9 +83,10 @@ fn a_token_is_recalled_and_goes_to_the_waiting_client() {
     );
     store.through(other, |store| store.park(TakeToken { inode }));
     assert_eq!(store.call(Listen {}).unwrap().inodes, [inode]);
-    store.call(Publish { inode, releases_token: true, ..Publish::default() }).unwrap();
+    store.call(ReleaseTokens { inodes: vec![inode, inode + 1] }).unwrap();
     let Some(Body::Content(content)) = store.answers.pop_front() else { panic!("the token has not moved") };
     assert_eq!(content.inode.unwrap().writer, other);
+    store.call(ReleaseTokens { inodes: vec![inode] }).unwrap();
     store.take_over();
     store.park(TakeToken { inode });
     store.idle(PARKED_MAX);

@@ -21,7 +21,7 @@ use crate::Result;
 /// A file with this much dirty data begins a flush.
 const FLUSH_BYTES: usize = 4 << 20;
 /// A write waits for a flush while its file, or all files together, have this much.
-const FILE_DIRTY_BYTES_MAX: usize = 16 << 20;
+const FILE_DIRTY_BYTES_MAX: usize = 64 << 20;
 const DIRTY_BYTES_MAX: usize = 256 << 20;
 
 /// The right to change a file.

@@ -110,6 +110,10 @@ impl Open {
     pub async fn give_up(&self) {
         let (_writing, _flushing) = (self.writing.lock().await, self.flushing.lock().await);
         self.flush_held().await;
+        if self.state().has_only_token() {
+            self.session.files.release_token(&self.session, self.inode).await;
+            self.state().has_token = false;
+        }
         // A refused publication keeps the token. The second one has no writes.
         for _ in 0..2 {
             if self.state().has_token {

@@ -154,6 +154,11 @@ impl State {
             && set.permissions.is_none_or(|permissions| permissions & SET_IDS == 0)
     }
 
+    /// Whether it has the token, and nothing to publish.
+    pub const fn has_only_token(&self) -> bool {
+        self.has_token && self.modified.is_none() && self.stored.modified.is_none() && self.deferred.is_none()
+    }
+
     /// Adds to the deferred change.
     pub fn defer(&mut self, set: SetInode, time: Time) {
         let earlier = self.deferred.and_then(|change| change.set).unwrap_or_default();

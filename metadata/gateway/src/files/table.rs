@@ -6,18 +6,24 @@ use std::sync::{Arc, Mutex};
 
 use tokio::time::sleep;
 use xsan_meta_core::limits::BEAT_INTERVAL;
-use xsan_meta_core::proto::{Beat, FileContent, Inode, Listen};
+use xsan_meta_core::proto::{Beat, FileContent, Inode, Listen, ReleaseTokens};
 
 use super::OnChange;
-use super::open::Open;
+use super::open::{Open, decide};
 use crate::lock;
 use crate::session::Session;
+
+/// Most tokens in one release.
+const RELEASES_MAX: usize = 256;
 
 #[derive(Default)]
 pub struct Table {
     entries: Mutex<Entries>,
     /// The memory of the writes that are not on the volume yet.
     pub(super) dirty_bytes: Arc<AtomicUsize>,
+    /// The files whose tokens wait for their release, and the right to send that.
+    unused_tokens: Mutex<Vec<u64>>,
+    releasing: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
@@ -82,6 +88,22 @@ impl Table {
 
     pub(super) fn on_token_wanted(&self, inode: u64) {
         lock(&self.entries).creations.values_mut().for_each(|asked| asked.extend([inode]));
+    }
+
+    /// Releases the token of a file without unpublished writes.
+    /// One request is in flight at a time, and the files that come meanwhile share the next one.
+    pub(super) async fn release_token(&self, session: &Arc<Session>, inode: u64) {
+        lock(&self.unused_tokens).push(inode);
+        let _turn = self.releasing.lock().await;
+        while lock(&self.unused_tokens).contains(&inode) {
+            let inodes = {
+                let mut unused = lock(&self.unused_tokens);
+                let count = unused.len().min(RELEASES_MAX);
+                unused.drain(..count).collect()
+            };
+            // Only the end of the session makes it fail, and that ends the tokens too.
+            let _ = decide(session, ReleaseTokens { inodes }).await;
+        }
     }
 
     pub(super) fn has_one_handle(&self, inode: u64) -> bool {
