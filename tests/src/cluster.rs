@@ -1,6 +1,6 @@
 //! A cluster of real nodes, on loopback or behind a switch: start, faults, waiting, stop.
 //!
-//! Only one cluster runs at a time in a process. cargo-nextest gives each test a process of its own.
+//! Only one cluster runs at a time in a process, except with `start_beside`. cargo-nextest gives each test a process of its own.
 //! A cluster removes its directory when it is dropped.
 //! It keeps the directory and prints its path when nodes fail to start, a test panics or `XSAN_KEEP` is set.
 //! `XSAN_KEEP=caller` leaves the directory to the calling script (`tools/lib.sh`).
@@ -62,7 +62,8 @@ pub struct Cluster {
     killed_data: Mutex<BTreeMap<usize, u64>>,
     // Fields are dropped in order: the directory must outlive the nodes.
     directory: WorkDirectory,
-    _turn: MutexGuard<'static, ()>,
+    /// `None`: it runs beside another cluster.
+    _turn: Option<MutexGuard<'static, ()>>,
 }
 
 impl Cluster {
@@ -78,6 +79,13 @@ impl Cluster {
     /// Founds a cluster with node 0 and joins the others. All nodes serve when this returns.
     pub fn start_with(node_count: usize, options: NodeOptions) -> Result<Self> {
         let mut cluster = Self::prepare(options)?;
+        cluster.add_nodes(node_count)?;
+        Ok(cluster)
+    }
+
+    /// Starts a second cluster, for a measurement of both at the same time.
+    pub fn start_beside(&self, node_count: usize, options: NodeOptions) -> Result<Self> {
+        let mut cluster = Self::prepare_in_turn(None, Network::take, options)?;
         cluster.add_nodes(node_count)?;
         Ok(cluster)
     }
@@ -106,6 +114,14 @@ impl Cluster {
 
     fn prepare_on(network: impl FnOnce() -> Result<Network>, options: NodeOptions) -> Result<Self> {
         let turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+        Self::prepare_in_turn(Some(turn), network, options)
+    }
+
+    fn prepare_in_turn(
+        turn: Option<MutexGuard<'static, ()>>,
+        network: impl FnOnce() -> Result<Network>,
+        options: NodeOptions,
+    ) -> Result<Self> {
         let programs = options.programs.clone().unwrap_or_else(binary_directory);
         ensure!(
             programs.join("xsan-node").exists(),
