@@ -208,13 +208,17 @@ impl Observer {
     fn look_at_file_systems(&mut self, unix_ms: u64, state: &ClusterState, log: &mut EventLog) {
         let stores = state.catalog().stores.iter();
         let stores = stores.filter(|store| store.kind() == StoreKind::Files && !store.is_snapshot());
-        let present = BTreeMap::from_iter(stores.map(|store| (store.data_volume, (store.describe(), store.id))));
+        let present =
+            BTreeMap::from_iter(stores.map(|store| (store.data_volume, (store.describe(), store.id))));
         let Some(mut earlier) = self.file_systems.replace(present.clone()) else { return };
-        let mut add = |kind, object: String, what| log.add(unix_ms, kind, object.clone(), format!("{object} {what}"));
+        let mut add =
+            |kind, object: String, what| log.add(unix_ms, kind, object.clone(), format!("{object} {what}"));
         for (volume, (object, id)) in present {
             match earlier.remove(&volume) {
                 None => add("fs-created", object, "was created"),
-                Some((_, before)) if before != id => add("fs-rolled-back", object, "was rolled back to a snapshot"),
+                Some((_, before)) if before != id => {
+                    add("fs-rolled-back", object, "was rolled back to a snapshot")
+                }
                 Some(_) => {}
             }
         }

@@ -74,6 +74,7 @@ names! {
         DeviceFlushes "device_flushes",
         GroupWrites "group_writes",
         GroupReads "group_reads",
+        LocalReads "local_reads",
         ResyncBytesMoved "resync_bytes_moved",
         ChecksumErrors "checksum_errors",
         RepairedPages "repaired_pages",

@@ -37,7 +37,7 @@ pub const LAYERS_MAX: usize = 65_536;
 /// Maximum number of policies, without unchanged built-in ones.
 pub const POLICIES_MAX: usize = 256;
 /// Maximum number of bytes that one volume takes in a map message: its names, attached at every node.
-pub const VOLUME_MESSAGE_MAX: usize = 4 * NAME_BYTES_MAX + 1 + SNAPSHOT_NAME_BYTES_MAX + 11 * NODES_MAX + 187;
+pub const VOLUME_MESSAGE_MAX: usize = 4 * NAME_BYTES_MAX + 1 + SNAPSHOT_NAME_BYTES_MAX + 11 * NODES_MAX + 190;
 /// Maximum number of clients that wait for the right to use a volume.
 pub const CLAIMS_MAX: usize = 4096;
 /// Maximum number of byte ranges of one file that programs have locked. QEMU locks up to eight for each disk.

@@ -202,6 +202,8 @@ pub struct Volume {
     pub has_id_serial: bool,
     /// The map since which primaries erase the data behind the end. Until they are done, the volume does not grow.
     pub erasing_since: Option<MapVersion>,
+    /// A node waits to attach it. That node may write before a map with its attachment arrives here.
+    pub is_claimed: bool,
 }
 
 /// Which clients may open a volume.
@@ -358,6 +360,11 @@ impl Group {
         self.acting().any(|member| run(member) == run(replica))
     }
 
+    /// Returns the members of the last settled epoch that do not act any more.
+    pub fn removed(&self) -> impl Iterator<Item = &Member> {
+        self.former.iter().filter(|former| !self.acts(former))
+    }
+
     /// Returns the newest members that together held every acknowledged write.
     pub fn holders(&self) -> impl Iterator<Item = &Member> {
         let settled = self.is_settled().then(|| self.acting());
@@ -438,5 +445,13 @@ impl ClusterMap {
         let primary = group.primary?;
         let store = group.member(primary)?.store;
         Some((primary, self.nodes.get(&primary)?.shard_of(store)?, group.epoch))
+    }
+
+    /// Returns the shard on which `node` may serve its own reads of a group that another node leads.
+    pub fn local_route(&self, group: GroupId, node: NodeId) -> Option<(ShardIndex, Epoch)> {
+        let group = self.groups.get(&group).filter(|group| group.primary != Some(node))?;
+        let member = group.member(node).filter(|member| !member.learner)?;
+        let shard = self.nodes.get(&node)?.shard_of(member.store)?;
+        (self.feature_level >= FeatureLevel::HOLDS).then_some((shard, group.epoch))
     }
 }

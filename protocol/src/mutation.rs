@@ -108,6 +108,12 @@ mutations! {
     MoveTurnedUncleared: "a move is reversed while its new pool has parts of blocks that have not moved",
     ChangesDropped: "the change log is overwritten before whole block records include its changes",
     SlotReusedEarly: "the slot of a deleted block is reused while the change log has the block's older state",
+    RemovedMemberServes: "an epoch is settled while a removed member may still serve local reads",
+    LocalReadUnapplied: "a member serves a local read past an entry of unknown fate",
+    LocalReadInMove: "a member serves local reads of a volume that moves to another pool",
+    LocalReadOtherMap: "a member serves local reads under another map than its primary",
+    DirtyForgotten: "a gateway that has restarted flushes only the groups that it has written since",
+    ClaimUnnoticed: "a gateway flushes only its own writes while another node opens the volume",
     // All bugs from here on are in the service of object stores.
     AnsweredUnlogged: "the service of an object store answers before its log has the change",
     ServiceLeaseIgnored: "a service answers without a recent request to its volume that succeeded",

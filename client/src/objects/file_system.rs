@@ -84,7 +84,11 @@ impl FileSystem {
         let exists = control.list_file_snapshots(Some(&self.name)).await?.iter().any(|one| one.name == name);
         if !exists {
             let object = format!("snapshot {name}");
-            return Err(ClientError::refused(Code::FileSystemNotFound, object, &format!("no snapshot is named {name}")));
+            return Err(ClientError::refused(
+                Code::FileSystemNotFound,
+                object,
+                &format!("no snapshot is named {name}"),
+            ));
         }
         self.check_unmounted(force).await?;
         control.roll_back_file_system(&name).await

@@ -151,6 +151,16 @@ pub enum GroupOperation {
 }
 
 impl GroupOperation {
+    /// Whether it is a client's write that is not on stable media when it is answered.
+    pub fn needs_flush(&self, durability: Durability) -> bool {
+        use GroupOperation::{Write, WriteSectors, Zero};
+        durability == Durability::OnFlush
+            && matches!(
+                self,
+                Write { fua: false, .. } | WriteSectors { fua: false, .. } | Zero { fua: false, .. }
+            )
+    }
+
     /// The block of the request. A flush has none, because it applies to the whole group.
     pub fn key(&self) -> Option<BlockKey> {
         match self {

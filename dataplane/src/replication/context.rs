@@ -2,7 +2,7 @@
 //!
 //! Used by every other file of `replication`.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use xsan_protocol::error::Code;
@@ -23,6 +23,7 @@ use super::push_window::PushWindow;
 use super::scrubber::Scrubber;
 use super::status::{Counters, Latencies, Stage};
 use crate::disk::buffers::{Buffer, BufferMut, BufferPool, Claim};
+use crate::hash::DeterministicMap;
 use crate::net::frame::Frame;
 use crate::store::{CopyReserve, StoreView};
 
@@ -50,7 +51,7 @@ pub(super) enum Token {
 #[derive(Debug)]
 pub(super) struct ReadJob {
     pub group: GroupId,
-    /// The tenure of the primary that started the read. 0: another node requested it.
+    /// The tenure of the primary that started the read. 0: a follower started it.
     pub tenure: u64,
     pub key: BlockKey,
     pub pages: PageRange,
@@ -65,6 +66,12 @@ pub(super) enum ReadPurpose {
         request: RequestId,
         /// The volume or snapshot that is read. The key of the job has the layer of the unit.
         handle: VolumeHandle,
+        started_ns: u64,
+    },
+    /// A follower reads for a client of its own node, under this map.
+    Local {
+        request: RequestId,
+        map: MapVersion,
         started_ns: u64,
     },
     /// A part of a read from several layers.
@@ -152,7 +159,7 @@ pub(super) struct Shared {
     /// Number of this call. The stores show the effects of a call only from the next call on.
     pub turn: u64,
     next_token: u64,
-    tokens: HashMap<u64, Token>,
+    tokens: DeterministicMap<u64, Token>,
     pub flushes: Flushes,
     /// All stores of the shard, and whether each has failed.
     pub stores: BTreeMap<StoreId, bool>,
@@ -172,6 +179,8 @@ pub(super) struct Shared {
     pub holds: BTreeMap<MapVersion, u64>,
     /// Whether the control plane places replicas by the free space of the stores.
     pub plans_by_space: bool,
+    /// Whether the leader takes into account that members serve reads.
+    pub has_local_reads: bool,
     /// Groups that move a block to another pool.
     pub moving: BTreeSet<GroupId>,
     /// When a store last had no room for a moving block of this shard.
@@ -190,7 +199,7 @@ impl Shared {
             lease_until_ns: 0,
             turn: 0,
             next_token: 1,
-            tokens: HashMap::new(),
+            tokens: DeterministicMap::default(),
             flushes: Flushes::default(),
             stores: BTreeMap::new(),
             ticking: BTreeSet::new(),
@@ -202,6 +211,7 @@ impl Shared {
             lineages: Lineages::default(),
             holds: BTreeMap::new(),
             plans_by_space: false,
+            has_local_reads: false,
             moving: BTreeSet::new(),
             move_refused_ns: None,
             scrubber: Scrubber::default(),

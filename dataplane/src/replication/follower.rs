@@ -1,13 +1,14 @@
 //! Follower: this node's part in a group that another node leads.
 //!
 //! An acting member or learner journals the primary's entries and reports what is durable.
-//! The learner's additional work is in `learner`, reads for the primary are in `peer_reads`.
+//! The learner's additional work is in `learner`, reads for the primary are in `peer_reads`,
+//! and reads for this node's clients in `local_reads`.
 //!
 //! Invariant: after a new epoch of the map, the old primary's frames are accepted until the new one sends
 //! Peer or LearnStart. The answer to that is the fence: it includes everything that was confirmed before.
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, Epoch, GroupId, NodeId, Seq, Version};
+use xsan_protocol::ids::{BlockKey, Epoch, GroupId, MapVersion, NodeId, Seq, Version};
 use xsan_protocol::map;
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::PageRange;
@@ -54,6 +55,10 @@ pub(super) struct Follower {
     broken: bool,
     /// The group has too few acting members for I/O, and may be waiting for this learner.
     is_awaited: bool,
+    /// The map marks this replica as one that may lack data.
+    pub is_damaged: bool,
+    /// The map under which the primary allows local reads. This replica has all entries that were sent before.
+    pub read_grant: Option<MapVersion>,
     pub replica: Replica,
     pub learning: Option<Learning>,
 }
@@ -69,6 +74,8 @@ impl Follower {
             reported: Seq(0),
             broken: false,
             is_awaited: false,
+            is_damaged: false,
+            read_grant: None,
             replica,
             learning: None,
         }
@@ -93,6 +100,7 @@ impl Follower {
         self.epoch = group.epoch;
         self.is_awaited = group.acting().count() < usize::from(min_replicas);
         self.leader = group.primary;
+        (self.is_damaged, self.read_grant) = (member.is_some_and(|member| member.damaged), None);
         self.role = match member {
             None => Role::None,
             Some(member) if member.learner => Role::Learner,
@@ -169,7 +177,7 @@ impl Follower {
         }
         match header.opcode {
             Opcode::Append => self.on_append(context, from, frame),
-            Opcode::Commit => self.on_commit(context, Seq(header.request_id)),
+            Opcode::Commit => self.on_commit(context, &header),
             Opcode::Peer => self.on_peer(context, from, &header),
             Opcode::Fetch => self.on_fetch(context, from, &frame),
             Opcode::MemberFlush => {
@@ -189,6 +197,7 @@ impl Follower {
     fn on_append(&mut self, context: &mut Context<'_>, from: NodeId, frame: Frame) {
         let header = frame.header;
         let sync = header.flags & flags::FUA != 0;
+        self.read_grant = None;
         let entry = match frames::entry_of(frame) {
             Ok(entry) => entry,
             Err(code) => return refuse(context, from, &header, code),
@@ -213,13 +222,17 @@ impl Follower {
             return refuse(context, from, &header, Code::StorageFull);
         }
         let acked = entry.acked;
+        self.read_grant = frames::grant_of_append(&header);
         self.replica.on_append(context, entry, sync);
         self.replica.on_acked(context, acked);
         self.replica.trim(context.shared.turn, Seq(u64::MAX));
     }
 
-    fn on_commit(&mut self, context: &mut Context<'_>, acked: Seq) {
-        self.replica.on_acked(context, acked);
+    fn on_commit(&mut self, context: &mut Context<'_>, header: &Header) {
+        if let Some((map, last)) = frames::grant_of_commit(header) {
+            self.read_grant = (last == self.replica.last.seq).then_some(map);
+        }
+        self.replica.on_acked(context, Seq(header.request_id));
         context.shared.ticking.insert(self.id);
     }
 

@@ -3,7 +3,7 @@
 //! Used by the other files of `replication`. A malformed frame of a peer is refused and causes no panic.
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockIndex, BlockKey, Epoch, GroupId, Layer, Lineage, Seq, Version};
+use xsan_protocol::ids::{BlockIndex, BlockKey, Epoch, GroupId, Layer, Lineage, MapVersion, Seq, Version};
 use xsan_protocol::limits::PAGES_PER_WRITE_MAX;
 use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PageRange};
 use xsan_protocol::wire::header::{Header, Opcode, flags};
@@ -64,6 +64,30 @@ pub(super) fn of_entry(opcode: Opcode, entry: &Entry, epoch: Epoch, acked: Seq, 
         frame.data = Some(data.bytes.clone());
     }
     frame
+}
+
+/// Lets an Append grant local reads under a map, which goes into `request_id`. `None` ends an earlier grant.
+pub(super) fn grant_in_append(mut append: Frame, map: Option<MapVersion>) -> Frame {
+    append.header.request_id = map.map_or(0, |map| map.0);
+    append
+}
+
+pub(super) fn grant_of_append(header: &Header) -> Option<MapVersion> {
+    (header.request_id != 0).then_some(MapVersion(header.request_id))
+}
+
+/// Lets a Commit grant local reads to a member that has all entries up to `last`.
+///
+/// `key.lineage` holds the map, and `length` the number of entries behind the acknowledged one.
+pub(super) fn grant_in_commit(mut commit: Frame, map: MapVersion, last: Seq) -> Frame {
+    let unacked = u32::try_from(last.0 - commit.header.request_id).expect("entries in flight are limited");
+    (commit.header.key.lineage, commit.header.length) = (Lineage(map.0), unacked);
+    commit
+}
+
+pub(super) fn grant_of_commit(header: &Header) -> Option<(MapVersion, Seq)> {
+    let last = Seq(header.request_id.checked_add(header.length.into())?);
+    (header.key.lineage.0 != 0).then_some((MapVersion(header.key.lineage.0), last))
 }
 
 /// The answer that refuses `request`. `None`: frames of this opcode have no answer.

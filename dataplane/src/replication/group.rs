@@ -112,7 +112,7 @@ impl Group {
     pub fn on_request(&mut self, context: &mut Context<'_>, request: Request) {
         match self {
             Self::Primary(primary) => primary.on_request(context, request),
-            Self::Follower(_) => context.complete(request.id, Err(Code::NotPrimary)),
+            Self::Follower(follower) => follower.on_request(context, request),
         }
     }
 
@@ -177,6 +177,9 @@ impl Group {
                 let now = group.replica().versions_of(context, header.key, job.pages);
                 answer_check(context, (*to, header), job.pages, (versions, &now), result);
             }
+            (ReadPurpose::Local { .. }, Self::Follower(follower)) => {
+                follower.on_read_done(context, job, result)
+            }
             (_, Self::Primary(primary)) if primary.is_of_tenure(job.tenure) => {
                 primary.on_read_done(context, job, result);
             }
@@ -228,7 +231,7 @@ const fn is_command(opcode: Opcode) -> bool {
 
 /// Ends a read that began before this node's part in the group changed. Only clients get an answer.
 pub(super) fn abandon_read(context: &mut Context<'_>, job: ReadJob) {
-    if let ReadPurpose::Client { request, .. } = job.purpose {
+    if let ReadPurpose::Client { request, .. } | ReadPurpose::Local { request, .. } = job.purpose {
         context.complete(request, Err(Code::NotPrimary));
     }
 }

@@ -10,8 +10,9 @@
 
 mod space;
 
+use crate::hash::DeterministicMap;
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
@@ -27,7 +28,7 @@ pub(super) use space::Units;
 pub(super) struct Lineages {
     map: ClusterMap,
     /// Lineages that a volume uses, or one of their layers.
-    states: HashMap<Lineage, LineageState>,
+    states: DeterministicMap<Lineage, LineageState>,
     /// Lineages with a layer that is to be merged into the one below, and those that move to another pool.
     emptying: BTreeSet<Lineage>,
     /// Number of lineages that have a [`LayerTree`].
@@ -239,6 +240,12 @@ impl Lineages {
     /// The lineage that the data of a moving lineage gets.
     pub fn moves_to(&self, lineage: Lineage) -> Option<Lineage> {
         self.map.moves.get(&lineage).map(|one| one.to)
+    }
+
+    /// Whether data moves from or to this lineage.
+    pub fn is_in_move(&self, lineage: Lineage) -> bool {
+        !self.map.moves.is_empty()
+            && (self.moves_to(lineage).is_some() || self.map.moves.to(lineage).is_some())
     }
 
     /// The fill limit of moves. `None`: no data moves, or the cluster's feature level has no such limit.

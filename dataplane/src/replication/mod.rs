@@ -32,6 +32,7 @@ mod group;
 mod lag;
 mod learner;
 mod lineages;
+mod local_reads;
 mod map;
 mod memory;
 mod pace;
@@ -42,6 +43,7 @@ mod quorum;
 mod reclaim;
 mod replica;
 mod scrubber;
+mod stack;
 mod status;
 mod usage;
 

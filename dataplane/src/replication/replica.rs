@@ -266,10 +266,19 @@ impl Replica {
 
     /// The newest unacknowledged entry that changes one of these pages, in any layer of the block.
     pub fn newest_unacked_of_block(&self, key: BlockKey, pages: PageRange) -> Option<Seq> {
+        self.newest_of_block(self.acked, key, pages)
+    }
+
+    /// Whether an entry that is not applied changes one of these pages, in any layer of the block.
+    pub fn has_unapplied(&self, key: BlockKey, pages: PageRange) -> bool {
+        self.newest_of_block(self.applied, key, pages).is_some()
+    }
+
+    fn newest_of_block(&self, after: Seq, key: BlockKey, pages: PageRange) -> Option<Seq> {
         let is_here = |entry: &&Entry| {
             (entry.key.lineage, entry.key.index) == (key.lineage, key.index) && entry.pages.overlaps(pages)
         };
-        self.entries_from(self.acked.next()).rev().find(is_here).map(|entry| entry.version.seq)
+        self.entries_from(after.next()).rev().find(is_here).map(|entry| entry.version.seq)
     }
 
     /// Version that `unit` will have once all present entries are applied.

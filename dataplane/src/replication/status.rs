@@ -38,7 +38,9 @@ pub enum Stage {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     pub writes: u64,
+    /// Reads that this node served as primary, and as another member.
     pub reads: u64,
+    pub local_reads: u64,
     /// Damaged pages of this node that were replaced with copies of another replica.
     pub pages_replaced: u64,
     /// Reads that failed because no replica had undamaged pages.

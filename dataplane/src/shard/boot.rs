@@ -13,7 +13,7 @@ mod error;
 mod opening;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -48,6 +48,7 @@ use crate::net::connection::Memory;
 use crate::replication::{Driver, Replication};
 use crate::stats::Stats;
 use crate::volume::VolumeClient;
+use crate::volume::dirty::SharedDirty;
 use crate::volume::pending::PendingRequests;
 pub use error::BootError;
 pub use opening::Handover;
@@ -80,6 +81,7 @@ struct ShardPlan {
     failures: Failures,
     failed_before: Arc<BTreeSet<StoreId>>,
     lease_until_ns: Arc<AtomicU64>,
+    dirty: SharedDirty,
     nbd: Arc<nbd::Counters>,
     mesh: MeshEnd<Message>,
     ready: mpsc::Sender<Result<Ready, BootError>>,
@@ -120,7 +122,7 @@ impl Process {
             tracing::warn!("{warning}");
         }
         let shard_count = cores.len() as u16;
-        let lease_until_ns = Arc::new(AtomicU64::new(0));
+        let (lease_until_ns, dirty) = (Arc::new(AtomicU64::new(0)), SharedDirty::default());
         let counters = Arc::new(nbd::Counters::default());
         let (ready, from_shards) = mpsc::channel();
         let (stopped, all_stopped) = mpsc::channel();
@@ -159,6 +161,7 @@ impl Process {
                 failures: failures.clone(),
                 failed_before: failed_before.clone(),
                 lease_until_ns: lease_until_ns.clone(),
+                dirty: dirty.clone(),
                 nbd: counters.clone(),
                 mesh,
                 ready: ready.clone(),
@@ -269,8 +272,9 @@ fn assemble(plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<NbdS
         admissions: admissions.clone(),
         stats: stats.clone(),
         slow: Default::default(),
+        lease_until_ns: plan.lease_until_ns.clone(),
     };
-    let client = VolumeClient::new(Rc::new(transport), pending.clone(), pool);
+    let client = VolumeClient::new(Rc::new(transport), pending.clone(), pool, plan.dirty.clone());
     let connections = Connections {
         identity: identity.clone(),
         handle: handle.clone(),
@@ -309,7 +313,7 @@ fn assemble(plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<NbdS
         vhost,
         sharing: Sharing::new(config.numeric_id, plan.nbd, os::boottime_ns()),
         driver: Driver::new(replication),
-        devices: HashMap::new(),
+        devices: Default::default(),
         broken_stores: Vec::new(),
         failures: plan.failures,
         record_threads: Vec::new(),

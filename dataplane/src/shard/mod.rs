@@ -34,6 +34,7 @@ use crate::disk::os;
 use crate::disk::ring::{Completed, DiskRing};
 use crate::gateway::limits::Sharing;
 use crate::gateway::{nbd, vhost};
+use crate::hash::DeterministicMap;
 use crate::io::DiskAction;
 use crate::net::connection::Outbox;
 use crate::net::frame::Frame;
@@ -187,7 +188,7 @@ pub struct Shard {
     /// Shares the limits of volumes with other nodes. Only shard 0 uses it.
     sharing: Sharing,
     driver: Driver,
-    devices: HashMap<StoreId, Devices>,
+    devices: DeterministicMap<StoreId, Devices>,
     /// Stores that could not be opened. They are only reported to the control plane.
     broken_stores: Vec<BrokenStore>,
     failures: Failures,

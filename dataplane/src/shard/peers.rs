@@ -12,12 +12,12 @@
 //! - Each peer has at most one dialled connection, to the incarnation that the newest map names.
 
 use std::cell::Cell;
-use std::collections::HashMap;
 
 use xsan_protocol::ids::{GroupId, Incarnation, NodeId, ShardIndex};
 use xsan_protocol::wire::header::Opcode;
 use xsan_protocol::wire::session::Hello;
 
+use crate::hash::DeterministicMap;
 use crate::net::connection::Outbox;
 use crate::net::frame::Frame;
 use crate::replication::is_content;
@@ -41,13 +41,13 @@ pub struct Connection {
 
 #[derive(Default)]
 pub struct Peers {
-    connections: HashMap<ConnectionId, Connection>,
-    dialled: HashMap<PeerShard, ConnectionId>,
-    accepted: HashMap<PeerShard, ConnectionId>,
+    connections: DeterministicMap<ConnectionId, Connection>,
+    dialled: DeterministicMap<PeerShard, ConnectionId>,
+    accepted: DeterministicMap<PeerShard, ConnectionId>,
     /// The newest session of each sender. It is kept after its connection has closed.
-    sessions: HashMap<u64, (u64, Option<ConnectionId>)>,
+    sessions: DeterministicMap<u64, (u64, Option<ConnectionId>)>,
     /// The newest incarnation of each node that has said hello.
-    incarnations: HashMap<NodeId, Incarnation>,
+    incarnations: DeterministicMap<NodeId, Incarnation>,
     /// Connections for which frames were queued in this turn.
     dirty: Vec<ConnectionId>,
 }

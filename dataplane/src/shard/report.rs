@@ -73,7 +73,8 @@ impl Shard {
         }
         let status = self.driver.replication.status();
         stats.add(Counter::GroupWrites, status.counters.writes);
-        stats.add(Counter::GroupReads, status.counters.reads);
+        stats.add(Counter::GroupReads, status.counters.reads + status.counters.local_reads);
+        stats.add(Counter::LocalReads, status.counters.local_reads);
         stats.add(Counter::ResyncBytesMoved, status.counters.resync_bytes_moved);
         stats.add(Counter::ReplacedPages, status.counters.pages_replaced);
         stats.add(Counter::Scrubs, status.counters.scrubs);

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use xsan_protocol::error::{Code, Retry};
@@ -34,6 +35,7 @@ pub struct ShardTransport {
     pub admissions: Admissions,
     pub stats: Rc<RefCell<Stats>>,
     pub slow: SlowLog,
+    pub lease_until_ns: Arc<AtomicU64>,
 }
 
 impl Transport for ShardTransport {
@@ -89,6 +91,10 @@ impl Transport for ShardTransport {
 
     fn now_ns(&self) -> u64 {
         os::boottime_ns()
+    }
+
+    fn has_lease(&self) -> bool {
+        self.now_ns() < self.lease_until_ns.load(Ordering::Acquire)
     }
 
     fn observe(&self, volume: VolumeId, stage: Stage, bytes: u64, ns: u64) {

@@ -11,6 +11,7 @@ use super::*;
 use crate::io::{DeviceRole, DiskOk};
 use crate::net::frame::Meta;
 use crate::stats::{Counter, Stage};
+use crate::volume::pending::Destination;
 
 impl Shard {
     /// Runs one turn over `events`.
@@ -418,9 +419,12 @@ impl Shard {
         if closed.dialled {
             let (node, shard) = closed.peer;
             let map = self.map.clone();
-            self.pending.fail_where(Code::GroupInactive, |destination| {
-                let there = |group| map.route(group).is_some_and(|(_, owner, _)| owner == shard);
-                destination.node == node && destination.group.is_none_or(there)
+            self.pending.fail_where(Code::GroupInactive, |destination| match *destination {
+                Destination::Primary { node: to, group, .. } => {
+                    to == node && map.route(group).is_some_and(|(_, owner, _)| owner == shard)
+                }
+                Destination::Pool { node: to, .. } => to == node,
+                Destination::Local => false,
             });
             // A replica whose shard is not in the map may be on any shard of the node.
             let holds = |group| {
@@ -450,7 +454,7 @@ impl Shard {
             self.driver.use_features(map.feature_level);
             self.replicate(|replication, stores, now, out| replication.on_map(&map, stores, now, out));
         }
-        self.pending.on_map(&map);
+        self.client.on_map(&map);
         self.gateway.end_fenced();
         self.vhost.on_map(os::boottime_ns() < self.lease_until_ns.load(Ordering::Acquire));
         if self.reports_failures {

@@ -65,8 +65,9 @@ use xsan_protocol::units::PAGE_SIZE;
 
 use super::change_log::ChangeLog;
 use super::engine::{DeviceOperation, Store};
-use super::index::{DeterministicMap, IN_LOG, Snapshot};
+use super::index::{IN_LOG, Snapshot};
 use crate::disk::buffers::Buffer;
+use crate::hash::DeterministicMap;
 use crate::io::{DeviceRole, DiskAction};
 use choose::Home;
 use copy::{Copying, Run};

@@ -29,7 +29,7 @@ use super::allocator::{Slots, Units};
 use super::change_log::ChangeLog;
 use super::destage::Destage;
 use super::group::{Group, Pending};
-use super::index::{Change, DeterministicMap, Index, Place};
+use super::index::{Change, Index, Place};
 use super::journal::{BatchRecord, Item, Journal, Queued};
 use super::layout::Layout;
 use super::payloads::Payloads;
@@ -41,6 +41,7 @@ use super::reserve::{Reservation, Reservations, SpaceNeeded};
 use super::status::{Counters, StoreSpace, StoreStatus, UnitLocation};
 use super::{CopyReserve, GroupTail, Record, Refused, StoreError, StoreEvent, StoreView, Withdrawn};
 use crate::disk::buffers::BufferPool;
+use crate::hash::DeterministicMap;
 use crate::io::{DeviceRole, DiskAction, DiskCompletion, DiskError, DiskOk};
 
 /// The purpose of a device operation in flight.

@@ -23,8 +23,8 @@
 mod block;
 mod destage;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::hash::{BuildHasherDefault, Hasher};
+use crate::hash::DeterministicMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_protocol::disk::block_record::{BlockRecord, NO_CAPACITY, UnitRecord};
 use xsan_protocol::disk::changes::{BlockChange, change_bytes};
@@ -42,33 +42,6 @@ pub const NO_SLOT: u32 = u32::MAX;
 pub const IN_LOG: u32 = u32::MAX - 1;
 /// Value of `dirty_since` and `logged_since` for a block without such changes.
 const CLEAN: u64 = u64::MAX;
-
-/// A multiplicative hasher. It is fast and gives the same order in every run.
-#[derive(Default)]
-pub struct DeterministicHasher(u64);
-
-impl Hasher for DeterministicHasher {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        for byte in bytes {
-            self.write_u64(u64::from(*byte));
-        }
-    }
-
-    fn write_u32(&mut self, value: u32) {
-        self.write_u64(u64::from(value));
-    }
-
-    fn write_u64(&mut self, value: u64) {
-        self.0 = (self.0.rotate_left(26) ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        self.0 ^= self.0 >> 32;
-    }
-}
-
-pub type DeterministicMap<K, V> = HashMap<K, V, BuildHasherDefault<DeterministicHasher>>;
 
 /// Location of a page's content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

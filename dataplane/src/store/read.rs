@@ -21,9 +21,10 @@ use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::{PAGE_SIZE, PageRange};
 
 use super::engine::{DeviceOperation, Store, mismatches, read_buffer};
-use super::index::{DeterministicMap, Place};
+use super::index::Place;
 use super::{PageData, ReadError, ReadPages, StoreEvent};
 use crate::disk::buffers::BufferMut;
+use crate::hash::DeterministicMap;
 use crate::io::{DeviceRole, DiskAction, DiskError, DiskOk};
 
 /// Number of retries for a request whose pages moved. After that, the pages count as damaged.

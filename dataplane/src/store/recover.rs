@@ -62,7 +62,7 @@ use super::destage::{Destage, SKIP_NS};
 use super::engine::{Options, Store};
 use super::format::{self, FormatError};
 use super::group::Group;
-use super::index::{DeterministicMap, IN_LOG, Index};
+use super::index::{IN_LOG, Index};
 use super::journal::{Journal, JournalStart};
 use super::layout::Layout;
 use super::payloads::Payloads;
@@ -71,6 +71,7 @@ use super::reserve::Reservations;
 use super::status::Counters;
 use super::{Entry, GroupTail};
 use crate::disk::buffers::{BufferMut, BufferPool};
+use crate::hash::DeterministicMap;
 use crate::io::{Device, DeviceRole, DiskAction, DiskCompletion, DiskOk};
 use replay::FinishedRelog;
 

@@ -5,12 +5,11 @@
 //!
 //! Invariant: `units` and `blocks` count each unit and block once, however many pending entries need it.
 
+use crate::hash::DeterministicMap;
 use std::collections::hash_map;
 
 use xsan_protocol::ids::{BlockKey, GroupId};
 use xsan_protocol::units::UNITS_PER_BLOCK;
-
-use super::index::DeterministicMap;
 
 const _: () = assert!(UNITS_PER_BLOCK <= u64::BITS as usize);
 

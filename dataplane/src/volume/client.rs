@@ -34,6 +34,7 @@ use xsan_protocol::map::{Access, ClusterMap, Durability, Volume};
 use xsan_protocol::objects::is_internal;
 use xsan_protocol::units::BLOCK_SIZE;
 
+use super::dirty::{DirtyVolumes, SharedDirty};
 use super::minimum::Minimums;
 use super::moves::MovedBlocks;
 use super::pending::{Answer, Destination, PendingRequest, PendingRequests};
@@ -63,7 +64,7 @@ pub type Decision<T> = Pin<Box<dyn Future<Output = Result<T, Refusal>>>>;
 /// The services that `volume` needs from its shard.
 pub trait Transport {
     fn map(&self) -> Arc<ClusterMap>;
-    /// Sends one operation to a group's primary. The reply completes pending request `number`.
+    /// Sends one operation to a member of a group. The reply completes pending request `number`.
     fn send(&self, number: u64, to: Target, durability: Durability, operation: GroupOperation);
     /// Asks a shard to flush all groups of the pool of which it is primary.
     /// The reply completes pending request `number`.
@@ -76,6 +77,8 @@ pub trait Transport {
     fn admit_guest(&self, volume: VolumeId, pid: u32) -> Decision<()>;
     fn close(&self, volume: VolumeId);
     fn now_ns(&self) -> u64;
+    /// Whether the node's lease is valid.
+    fn has_lease(&self) -> bool;
     /// Records a finished request: its stage, its bytes and its duration.
     fn observe(&self, volume: VolumeId, stage: Stage, bytes: u64, ns: u64);
     /// Records the time that a request waited because of the volume's limits.
@@ -84,7 +87,7 @@ pub trait Transport {
     fn observe_part(&self, volume: VolumeId, part: &PartTimes);
 }
 
-/// A group's primary in the present map.
+/// A member of a group in the present map: its primary, except for a local read.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
     pub group: GroupId,
@@ -104,6 +107,7 @@ pub struct VolumeClient {
     zeroes: PageData,
     pub(super) moved: MovedBlocks,
     minimums: Minimums,
+    dirty: Rc<DirtyVolumes>,
 }
 
 /// Kinds of zeroing a range.
@@ -134,12 +138,31 @@ pub(super) struct Context {
 impl VolumeClient {
     /// # Panics
     /// The pool has no free buffer, although the shard is only starting.
-    pub fn new(transport: Rc<dyn Transport>, pending: PendingRequests, pool: &'static BufferPool) -> Self {
+    pub fn new(
+        transport: Rc<dyn Transport>,
+        pending: PendingRequests,
+        pool: &'static BufferPool,
+        dirty: SharedDirty,
+    ) -> Self {
         let mut zeroes = pool.alloc(ZEROES_BYTES).expect("the pool of a starting shard has free buffers");
         zeroes.fill(0);
         let checksums = page_checksums(&zeroes);
         let zeroes = PageData { bytes: zeroes.freeze(), checksums };
-        Self { transport, pending, zeroes, moved: MovedBlocks::default(), minimums: Minimums::default() }
+        let dirty = Rc::new(DirtyVolumes::new(dirty));
+        Self {
+            transport,
+            pending,
+            zeroes,
+            moved: MovedBlocks::default(),
+            minimums: Minimums::default(),
+            dirty,
+        }
+    }
+
+    /// Takes a newer map.
+    pub fn on_map(&self, map: &ClusterMap) {
+        self.pending.on_map(map);
+        self.dirty.on_map(map, self.transport.node());
     }
 
     /// Describes from the map why a volume could not be opened.
@@ -206,9 +229,19 @@ impl VolumeClient {
         let map = self.transport.map();
         let (node, shard, epoch) = map.route(group)?;
         let incarnation = map.nodes[&node].data.as_ref()?.incarnation;
-        let (number, call) = self.pending.start(Destination { node, incarnation, group: Some(group) });
+        let (number, call) = self.pending.start(Destination::Primary { node, incarnation, group });
         self.transport.send(number, Target { group, epoch, node, shard, is_urgent }, durability, operation);
         Some((node, call))
+    }
+
+    /// Tries a read on this node's own replica. `None`: the primary has to serve it.
+    async fn read_locally(&self, context: &Context, group: GroupId, read: &GroupOperation) -> Option<Answer> {
+        let node = self.transport.node();
+        let (shard, epoch) = self.transport.map().local_route(group, node)?;
+        let (number, call) = self.pending.start(Destination::Local);
+        let target = Target { group, epoch, node, shard, is_urgent: context.is_urgent };
+        self.transport.send(number, target, context.durability, read.clone());
+        call.await.ok()
     }
 
     /// Carries out one operation of one group, with retries.
@@ -225,19 +258,29 @@ impl VolumeClient {
         let mut backoff = Backoff::new();
         // The start of the first attempt that failed, and the error of the last one.
         let mut retried: Option<(u64, Code)> = None;
+        let mut is_local = matches!(operation, GroupOperation::Read { .. });
         loop {
             if let Some(code) = failed.get() {
                 return Err(code);
             }
             let route = self.locate(context, &mut operation)?;
             let sent_ns = self.transport.now_ns();
-            let (node, outcome) =
+            let (node, outcome) = if std::mem::take(&mut is_local) {
+                let Some(answer) = self.read_locally(context, route.group, &operation).await else {
+                    continue;
+                };
+                (self.transport.node(), Ok(answer))
+            } else {
                 match self.start(route.group, (context.durability, context.is_urgent), operation.clone()) {
                     Some((node, call)) => (node, call.await),
                     None => (NodeId(0), Err(Code::GroupInactive)),
-                };
+                }
+            };
             match outcome {
                 Ok(Answer::Reply(reply, served)) => {
+                    if operation.needs_flush(context.durability) {
+                        self.dirty.with(context.volume, |dirty| dirty.on_written(route.group));
+                    }
                     let ns = self.transport.now_ns().saturating_sub(sent_ns);
                     let retried = retried.map(|(first_ns, code)| (sent_ns - first_ns, code));
                     self.transport
@@ -344,6 +387,7 @@ impl VolumeClient {
         data: Buffer,
         fua: bool,
     ) -> Result<BlockReply, Code> {
+        let fua = self.dirty.with(context.volume, |dirty| dirty.begin_write()) || fua;
         let mut parts = split::write(context.address, offset, &data, fua);
         if parts.len() == 1 {
             self.carry_out_one(context, parts.remove(0)).await?;

@@ -3,8 +3,8 @@
 //! Its requests are then urgent, and primaries pause rebuilds, scrubs and moves for them.
 //! Only the time counts in which the volume has requests in flight: an idle client is not behind.
 
+use crate::hash::DeterministicMap;
 use std::cell::RefCell;
-use std::collections::HashMap;
 use std::rc::Rc;
 
 use xsan_protocol::ids::VolumeId;
@@ -16,7 +16,7 @@ const LACK_MAX_NS: u64 = 500_000_000;
 
 /// The volumes with a minimum that clients of this shard use.
 #[derive(Clone, Default)]
-pub(super) struct Minimums(Rc<RefCell<HashMap<VolumeId, Account>>>);
+pub(super) struct Minimums(Rc<RefCell<DeterministicMap<VolumeId, Account>>>);
 
 #[derive(Clone, Copy, Default)]
 struct Account {

@@ -1,6 +1,7 @@
 //! Volumes: carry out a gateway's requests on the groups that hold the volume's blocks.
 //!
 //! A request is split by block, routed by the cluster map, and sent to the primaries.
+//! A read goes to this node's own replica first.
 //! After a fail-over it is retried until `IO_TIMEOUT`.
 //! Gateways use this module through [`request::Volumes`].
 //! It sends through [`Transport`], which the shard implements.
@@ -11,6 +12,7 @@
 //! - A request is sent again only when its last copy was answered or can no longer be carried out.
 //! - A request ends only when all parts that were sent have ended, also after an error.
 
+pub mod dirty;
 pub mod pending;
 pub mod request;
 pub mod split;

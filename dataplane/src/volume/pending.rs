@@ -23,14 +23,15 @@ pub enum Answer {
     Flushed(Vec<GroupId>),
 }
 
-/// The receiver of a request: one incarnation of a node's data process.
-///
-/// `group` is `None` for a flush of a whole pool.
+/// The receiver of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Destination {
-    pub node: NodeId,
-    pub incarnation: Incarnation,
-    pub group: Option<GroupId>,
+pub enum Destination {
+    /// The primary of a group, in one incarnation of its node's data process.
+    Primary { node: NodeId, incarnation: Incarnation, group: GroupId },
+    /// All groups of a pool that a shard of this node leads, for a flush.
+    Pool { node: NodeId, incarnation: Incarnation },
+    /// This node's own replica, for a read.
+    Local,
 }
 
 enum Slot<D, A> {
@@ -131,18 +132,20 @@ impl PendingRequests {
     /// - A request to a primary that stays is never dropped.
     ///   It would be sent a second time, and its first copy could land late.
     /// - A flush of a pool fails when its node is no longer primary of any group. Flushes may be repeated.
+    /// - A local read always fails. Its replica may have left the group because its device hangs.
     pub fn on_map(&self, map: &ClusterMap) {
-        self.fail_where(Code::StaleEpoch, |destination| match destination.group {
-            Some(group) => map.route(group).is_none_or(|(node, ..)| {
-                let incarnation = map.nodes[&node].data.as_ref().map(|data| data.incarnation);
-                node != destination.node || incarnation != Some(destination.incarnation)
-            }),
-            None => {
-                let node = map.nodes.get(&destination.node);
-                let data = node.and_then(|node| node.data.as_ref());
-                data.is_none_or(|data| data.incarnation != destination.incarnation)
-                    || map.groups.values().all(|group| group.primary != Some(destination.node))
+        let runs = |node, incarnation| {
+            let data = map.nodes.get(&node).and_then(|node| node.data.as_ref());
+            data.is_some_and(|data| data.incarnation == incarnation)
+        };
+        self.fail_where(Code::StaleEpoch, |destination| match *destination {
+            Destination::Primary { node, incarnation, group } => {
+                !runs(node, incarnation) || map.route(group).is_none_or(|(primary, ..)| primary != node)
             }
+            Destination::Pool { node, incarnation } => {
+                !runs(node, incarnation) || map.groups.values().all(|group| group.primary != Some(node))
+            }
+            Destination::Local => true,
         });
     }
 }
@@ -202,7 +205,7 @@ mod tests {
     use crate::testing::node_of_map;
 
     const DESTINATION: Destination =
-        Destination { node: NodeId(1), incarnation: Incarnation(7), group: Some(GroupId(3)) };
+        Destination::Primary { node: NodeId(1), incarnation: Incarnation(7), group: GroupId(3) };
 
     fn poll(request: &mut PendingRequest) -> Poll<Result<Answer, Code>> {
         Pin::new(request).poll(&mut Context::from_waker(Waker::noop()))
@@ -249,7 +252,8 @@ mod tests {
     #[test]
     fn a_flush_at_a_node_without_primaries_fails() {
         let pending = PendingRequests::default();
-        let (_, mut flush) = pending.start(Destination { group: None, ..DESTINATION });
+        let (_, mut flush) =
+            pending.start(Destination::Pool { node: NodeId(1), incarnation: Incarnation(7) });
         pending.on_map(&map(NodeId(1)));
         assert!(poll(&mut flush).is_pending());
         pending.on_map(&map(NodeId(2)));
@@ -260,8 +264,8 @@ mod tests {
     fn a_lost_connection_fails_only_its_own_requests() {
         let pending = PendingRequests::default();
         let (_, mut lost) = pending.start(DESTINATION);
-        let (_, mut kept) = pending.start(Destination { node: NodeId(2), ..DESTINATION });
-        pending.fail_where(Code::GroupInactive, |destination| destination.node == NodeId(1));
+        let (_, mut kept) = pending.start(Destination::Local);
+        pending.fail_where(Code::GroupInactive, |destination| *destination == DESTINATION);
         assert!(matches!(poll(&mut lost), Poll::Ready(Err(Code::GroupInactive))));
         assert!(poll(&mut kept).is_pending());
     }

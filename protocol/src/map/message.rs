@@ -427,6 +427,7 @@ impl TryFrom<proto::Volume> for Volume {
             last_opener: (volume.last_opener != 0).then_some(NodeId(volume.last_opener)),
             has_id_serial: volume.has_id_serial,
             erasing_since: (volume.erasing_since != 0).then_some(MapVersion(volume.erasing_since)),
+            is_claimed: volume.is_claimed,
         })
     }
 }
@@ -459,6 +460,7 @@ impl From<&Volume> for proto::Volume {
             last_opener: volume.last_opener.map_or(0, |node| node.0),
             has_id_serial: volume.has_id_serial,
             erasing_since: volume.erasing_since.map_or(0, |since| since.0),
+            is_claimed: volume.is_claimed,
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::plan::{MS, OUT_MIN, SECOND, US};
 use crate::world::{Event, World};
 
 /// The names under which faults are counted. A run of 1,000 seeds must meet each of them.
-pub const FAULTS: [&str; 47] = [
+pub const FAULTS: [&str; 49] = [
     "all hosts down at a checkpoint",
     "all hosts down during destage",
     "all hosts down right after a block has moved",
@@ -69,6 +69,8 @@ pub const FAULTS: [&str; 47] = [
     "move stopped at the fill limit",
     "pool removed",
     "volume opened after others",
+    "read served by a local replica",
+    "flush left out clean groups",
 ];
 /// Faults that may be missing in a run of 1,000 seeds.
 pub const FAULTS_RARE: [&str; 2] = ["store found damaged at the end", "store replaced"];

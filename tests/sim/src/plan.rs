@@ -5,6 +5,7 @@
 
 use xsan_control_core::timing::DOWN_OUT_MIN;
 use xsan_dataplane::testing::Random;
+use xsan_protocol::map::Durability;
 
 pub const US: u64 = 1_000;
 pub const MS: u64 = 1_000_000;
@@ -27,8 +28,8 @@ pub struct Plan {
     pub replica_count: u8,
     pub group_count: u16,
     pub clients: usize,
-    /// Additional clients that only read one page of a block whose primary is on their own host.
-    /// They detect a primary that still serves reads after it was cut off and replaced.
+    /// Additional clients that only read one page of a block that their own host serves.
+    /// They detect a member that still serves reads after it was cut off and replaced.
     pub readers: usize,
     /// Operations that one client keeps in flight.
     pub depth: usize,
@@ -70,6 +71,8 @@ pub struct Plan {
     pub down_out_ns: u64,
     /// Whether hosts open the volume, and can lose the right to use it.
     pub opens: bool,
+    /// Whether the clients mostly use one host, whose gateway then flushes only its dirty groups.
+    pub one_gateway: bool,
     /// Relative frequency of each kind of fault.
     pub weights: Weights,
 }
@@ -137,6 +140,10 @@ impl Plan {
     /// Whether data processes register and serve their clients before their stores are open.
     pub const fn opens_stores_slowly(&self) -> bool {
         self.seed % 5 >= 3
+    }
+
+    pub const fn durability(&self) -> Durability {
+        if self.every_write { Durability::EveryWrite } else { Durability::OnFlush }
     }
 
     /// Whether the hosts run out of space, so that clients must free some.
@@ -251,6 +258,7 @@ impl Plan {
             commit_delay_ns: 0,
             down_out_ns: 600 * SECOND,
             opens: false,
+            one_gateway: false,
         };
         if plan.replica_count < 3 && rot > 0 {
             // With two replicas a rotten page could be the only copy, so the run gets power loss instead.
@@ -333,7 +341,22 @@ impl Plan {
         if !full && !heavy && !calm && !plan.tight && random.chance(7) {
             plan.crowd(&mut random);
         }
+        let is_plain = !full && !plan.tight && plan.crowded.is_none() && plan.weights.remove_node == 0;
+        if is_plain && plan.weights.snapshot == 0 && plan.weights.damage == 0 && random.chance(25) {
+            plan.gather(&mut random);
+        }
         plan
+    }
+
+    /// Lets the clients use one gateway, and tests its flushes with many power failures.
+    fn gather(&mut self, random: &mut Random) {
+        (self.one_gateway, self.opens, self.every_write, self.fua) = (true, true, false, random.chance(30));
+        (self.blackout_at, self.parts) = (BlackoutAt::DurableAnswer, 4 + random.below(5) as u32);
+        (self.part_ns, self.think_ns) = (500 * MS + random.below(2 * SECOND), (2 + random.below(30)) * MS);
+        // A flush of one group then often leaves out all hosts of another.
+        (self.nodes, self.group_count) = (self.nodes.max(2 * usize::from(self.replica_count)), 8);
+        (self.clients, self.readers, self.depth, self.blocks) = (2, 0, 2, 2 + random.below(5) as u32);
+        (self.weights.reopen, self.weights.late_maps) = (0, 10);
     }
 
     /// Makes the stores so small that three replicas of all blocks reach the fill limit, or exceed it.

@@ -12,6 +12,7 @@ use xsan_dataplane::replication::{
     Change, Driver, GroupOperation, Origin, Output, Reply, Request, RequestId, ScrubOrder,
 };
 use xsan_dataplane::store::StoreSpace;
+use xsan_dataplane::volume::dirty::DirtyGroups;
 use xsan_dataplane::volume::pending::Answer;
 use xsan_dataplane::volume::{MovedBlocks, wire};
 use xsan_protocol::error::Code;
@@ -52,6 +53,8 @@ pub struct Process {
     pub reported_space: VecDeque<StoreSpace>,
     /// Blocks that have moved, as this process's gateway knows.
     pub moved: MovedBlocks,
+    /// The groups in which this process's gateway has unflushed writes.
+    pub dirty: DirtyGroups,
 }
 
 /// A request in progress, for a client on this host or for a pool flush.
@@ -66,6 +69,8 @@ pub struct Call {
 pub enum Purpose {
     /// Client operation `.0`.
     Client(u64),
+    /// Client operation `.0`, as a read of this host's own replica.
+    LocalRead(u64),
     /// Pool flush `.0`, which flushes each group separately.
     Flush(u64),
     /// Part `.0` of a block that moves to another pool.
@@ -150,6 +155,7 @@ impl Process {
             flushes: BTreeMap::new(),
             reported_space: VecDeque::new(),
             moved: MovedBlocks::default(),
+            dirty: DirtyGroups::default(),
         }
     }
 
@@ -209,6 +215,7 @@ impl World {
         let now = self.hosts[host].clock(self.now).0;
         process.driver.end_turn(now, &mut operations, &mut out);
         self.carry_out(host, &mut process, &mut out);
+        self.note_freed(host, &process);
         // Only this turn itself can have put new inputs into the inbox.
         let again = !process.inbox.is_empty();
         process.turn_due = again;
@@ -394,7 +401,9 @@ impl World {
             let leads = |group| map.route(group).is_some_and(|(node, ..)| node == call.node);
             // A flush call of all groups that a node leads has no group of its own.
             let leads_any = || map.groups.values().any(|group| group.primary == Some(call.node));
-            !same || !call.group.map_or_else(leads_any, leads)
+            matches!(call.purpose, Purpose::LocalRead(_))
+                || !same
+                || !call.group.map_or_else(leads_any, leads)
         };
         let obsolete: Vec<u64> =
             process.calls.iter().filter(|(_, call)| is_obsolete(call)).map(|(number, _)| *number).collect();
@@ -475,7 +484,12 @@ impl World {
     fn complete(&mut self, host: usize, process: &mut Process, number: u64, result: Result<Answer, Code>) {
         let Some(call) = process.calls.remove(&number) else { return };
         match call.purpose {
-            Purpose::Client(operation) => self.on_answer(operation, result),
+            Purpose::Client(operation) => self.on_answer(&process.dirty, operation, result),
+            Purpose::LocalRead(operation) if result.is_ok() => {
+                self.count_once("read served by a local replica");
+                self.on_answer(&process.dirty, operation, result);
+            }
+            Purpose::LocalRead(operation) => self.after(1, Event::Retry { operation }),
             Purpose::Place(number) => self.on_place_answer(process, number, result),
             Purpose::Flush(flush) => {
                 let Some(pending) = process.flushes.get_mut(&flush) else { return };
@@ -552,7 +566,7 @@ impl World {
     }
 
     /// Sends an operation to its group's primary, according to the map of the client's host.
-    /// Returns `None` if the map names no primary.
+    /// Returns `None` if the map names no primary, or no replica for a local read.
     pub fn start_call(
         &mut self,
         host: usize,
@@ -563,7 +577,10 @@ impl World {
     ) -> Option<()> {
         let own = self.hosts[host].node;
         let process = self.hosts[host].process.as_mut()?;
-        let (node, _, epoch) = process.map.route(group)?;
+        let (node, epoch) = match purpose {
+            Purpose::LocalRead(_) => (own, process.map.local_route(group, own)?.1),
+            _ => process.map.route(group).map(|(node, _, epoch)| (node, epoch))?,
+        };
         let number = process.call(purpose, node, Some(group))?;
         let id = RequestId { origin: Origin::Shard(SHARD), number };
         let request =

@@ -11,13 +11,14 @@ use xsan_dataplane::disk::buffers::{Buffer, CLASS_BYTES, Claim};
 use xsan_dataplane::replication::GroupOperation;
 use xsan_dataplane::store::PageData;
 use xsan_dataplane::volume::Route;
+use xsan_dataplane::volume::dirty::{Cover, DirtyGroups, is_sole_writer};
 use xsan_dataplane::volume::pending::Answer;
 use xsan_protocol::checksum::page_checksums;
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::ids::{
     BlockIndex, BlockKey, FencingToken, GroupId, Layer, Lineage, MapVersion, VolumeHandle, VolumeId,
 };
-use xsan_protocol::map::{Durability, Pool, Volume};
+use xsan_protocol::map::{Pool, Volume};
 use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, SECTOR_SIZE};
 
 use crate::check::{Access, CLONE, SectorRange, fill};
@@ -100,6 +101,8 @@ enum Kind {
         calls: usize,
         /// The last error.
         refusal: Code,
+        /// `None`: the gateway does not know the volume, or has no process.
+        cover: Option<Cover>,
     },
 }
 
@@ -224,6 +227,9 @@ impl World {
         }
         let Client { host, reads, .. } = self.workload.clients[client];
         let stays = self.present().any(|present| present == host) && !self.is_leaving(host);
+        if self.plan.one_gateway && stays && self.stays_together(client) {
+            return;
+        }
         if self.hosts[host].process.is_none() || !stays || (reads.is_none() && self.random.one_in(500)) {
             self.workload.clients[client].host = self.random_host();
             return;
@@ -233,7 +239,7 @@ impl World {
         }
         let operation = match reads {
             Some(page) => {
-                let key = key(self.block_led_by(host, client));
+                let key = key(self.block_served_by(host, client));
                 Some(GroupOperation::Read { key, pages: PageRange::new(page, 1) })
             }
             None => self.random_operation(host),
@@ -244,18 +250,35 @@ impl World {
         }
     }
 
-    /// The first block, counted from block number `client`, whose group the host leads according to its map.
-    /// Returns block number `client` if the host leads no such group.
-    fn block_led_by(&self, host: usize, client: usize) -> u32 {
+    /// Lets all clients follow the first one to its host, and closes the volume behind them.
+    /// They mostly wait for a gateway that restarts. Returns whether the client does nothing else now.
+    fn stays_together(&mut self, client: usize) -> bool {
+        let (host, first) = (self.workload.clients[client].host, self.workload.clients[0].host);
+        if host != first && self.random.one_in(10) {
+            self.workload.clients[client].host = first;
+            return true;
+        }
+        let other = self.random_host();
+        let is_used = self.workload.uses(other) || self.workload.clients.iter().any(|one| one.host == other);
+        if !is_used && self.random.one_in(4) {
+            self.close_volume(other);
+        }
+        self.hosts[host].process.is_none() && !self.plan.seed.is_multiple_of(4)
+    }
+
+    /// The first block, counted from block number `client`, that the host serves itself according to its map:
+    /// as primary for every other client, else as another member. Returns block number `client` if there is none.
+    fn block_served_by(&self, host: usize, client: usize) -> u32 {
         let count = self.plan.blocks;
         let mut blocks = (0..count).map(|block| (block + client as u32) % count);
-        let leads = |block: &u32| {
-            let place = self.locate(host, key(*block));
-            let process = self.hosts[host].process.as_ref();
-            let route = process.and_then(|process| process.map.route(place?.group));
-            route.is_some_and(|(node, ..)| node == self.hosts[host].node)
+        let (Some(process), own) = (&self.hosts[host].process, self.hosts[host].node) else { return 0 };
+        let serves = |block: &u32| {
+            self.locate(host, key(*block)).is_some_and(|Route { group, .. }| match client % 2 {
+                0 => process.map.route(group).is_some_and(|(node, ..)| node == own),
+                _ => process.map.local_route(group, own).is_some(),
+            })
         };
-        blocks.find(leads).unwrap_or(client as u32 % count)
+        blocks.find(serves).unwrap_or(client as u32 % count)
     }
 
     fn random_pages(&mut self) -> PageRange {
@@ -386,8 +409,14 @@ impl World {
                 let moves_to = volume.and_then(|volume| map.moves.get(&volume.lineage));
                 let ids = volume.map(|volume| volume.pool).into_iter().chain(moves_to.map(|one| one.pool));
                 let pools = ids.filter_map(|pool| map.pools.get(&pool));
-                let missing = pools.flat_map(Pool::groups).collect();
-                Kind::Flush { missing, calls: 0, refusal: Code::GroupInactive }
+                let cover = self.begin_flush(host);
+                let is_needed = |group: &GroupId| cover.as_ref().is_none_or(|cover| cover.needs(*group));
+                let all = Vec::from_iter(pools.flat_map(Pool::groups));
+                let missing: BTreeSet<GroupId> = all.iter().copied().filter(is_needed).collect();
+                if missing.len() < all.len() {
+                    self.count_once("flush left out clean groups");
+                }
+                Kind::Flush { missing, calls: 0, refusal: Code::GroupInactive, cover }
             }
             operation => {
                 let key = operation.key().expect("only a flush has none");
@@ -418,6 +447,19 @@ impl World {
         self.try_operation(number);
     }
 
+    /// Clones have no attachments here, so their writers are unknown.
+    fn begin_flush(&self, host: usize) -> Option<Cover> {
+        let this = &self.hosts[host];
+        let process = this.process.as_ref()?;
+        let has_lease = this.clock(self.now).0 < process.lease_until;
+        let is_sole = is_sole_writer(&process.map, moves::volume(&process.map)?, this.node);
+        Some(
+            process
+                .dirty
+                .begin_flush(process.map.version, is_sole && has_lease && self.plan.weights.snapshot == 0),
+        )
+    }
+
     pub fn try_operation(&mut self, number: u64) {
         let Some(pending) = self.workload.operations.get_mut(&number) else { return };
         let host = pending.host;
@@ -431,7 +473,7 @@ impl World {
         };
         let place = key.and_then(|key| self.locate(pending.host, key));
         let pending = self.workload.operations.get_mut(&number).expect("found above");
-        let (host, token) = (pending.host, pending.token);
+        let (host, token, is_first) = (pending.host, pending.token, pending.attempts == 0);
         (pending.attempts, pending.route) = (pending.attempts + 1, place);
         match &mut pending.kind {
             Kind::One { group, operation } => {
@@ -448,8 +490,15 @@ impl World {
                         return self.retry_or_fail(number, Code::Fenced);
                     }
                 }
-                let every_write = self.plan.every_write;
-                let durability = if every_write { Durability::EveryWrite } else { Durability::OnFlush };
+                let durability = self.plan.durability();
+                if is_first
+                    && matches!(operation, GroupOperation::Read { .. })
+                    && self
+                        .start_call(host, Purpose::LocalRead(number), group, durability, operation.clone())
+                        .is_some()
+                {
+                    return;
+                }
                 if self.start_call(host, Purpose::Client(number), group, durability, operation).is_none() {
                     self.retry_or_fail(number, Code::GroupInactive);
                 }
@@ -475,10 +524,13 @@ impl World {
     }
 
     /// Handles the answer to one call of operation `number`.
-    pub fn on_answer(&mut self, number: u64, result: Result<Answer, Code>) {
+    pub fn on_answer(&mut self, dirty: &DirtyGroups, number: u64, result: Result<Answer, Code>) {
         let Some(pending) = self.workload.operations.get_mut(&number) else { return };
         match (&mut pending.kind, result) {
-            (Kind::One { group, .. }, Ok(Answer::Reply(reply, _))) => {
+            (Kind::One { group, operation }, Ok(Answer::Reply(reply, _))) => {
+                if operation.needs_flush(self.plan.durability()) {
+                    dirty.on_written(*group);
+                }
                 let (group, data) = (*group, data_of(reply));
                 // The pool of a late answer may be removed.
                 if let Some(acknowledged) =
@@ -496,7 +548,7 @@ impl World {
                 self.retry_or_fail(number, Code::Moved);
             }
             (Kind::One { .. }, Err(code)) => self.retry_or_fail(number, code),
-            (Kind::Flush { missing, calls, refusal }, result) => {
+            (Kind::Flush { missing, calls, refusal, cover }, result) => {
                 match result {
                     Ok(Answer::Flushed(covered)) => covered.iter().for_each(|group| {
                         missing.remove(group);
@@ -510,6 +562,7 @@ impl World {
                 }
                 let (done, refusal) = (missing.is_empty(), *refusal);
                 if done {
+                    cover.iter().for_each(|cover| dirty.on_flushed(cover));
                     self.end(number, |ledger, repeated| ledger.answered(number, None, repeated));
                 } else {
                     self.retry_or_fail(number, refusal);

@@ -336,6 +336,13 @@ impl World {
         *self.faults.entry(fault).or_default() += 1;
     }
 
+    /// Counts the runs in which something frequent happens.
+    pub fn count_once(&mut self, fault: &'static str) {
+        if !self.faults.contains_key(fault) {
+            self.count(fault);
+        }
+    }
+
     pub fn take_log(&mut self) -> Vec<String> {
         std::mem::take(&mut self.log).into()
     }

@@ -242,3 +242,41 @@ fn a_deleted_volume_gives_its_space_back() {
     kept.read(0, &mut bytes).unwrap();
     assert!(bytes == mebibyte, "the other volume has changed");
 }
+
+#[test]
+fn a_gateway_reads_its_own_replicas_and_flushes_in_one_round() {
+    const BLOCKS: u64 = 32;
+    let cluster = Cluster::start_small(3).unwrap();
+    cluster.create_volume("v", "128MiB", 3).unwrap();
+    let offsets = || (0..BLOCKS).map(|block| block << 22);
+    let counted = |name: &str, work: &mut dyn FnMut()| {
+        let before = cluster.control().counter(name).unwrap();
+        work();
+        cluster.control().counter(name).unwrap() - before
+    };
+    // Node 2 has two shards. Two rounds took 15 frames for each write.
+    let mut first = cluster.connect(2, "v").unwrap();
+    let frames = counted("frames_sent", &mut || {
+        for offset in (0..8).flat_map(|_| offsets()) {
+            first.write(offset, &[1; 4096]).and_then(|()| first.flush()).unwrap();
+        }
+    });
+    assert!(frames < 8 * BLOCKS * 10, "{frames} frames");
+
+    let mut second = cluster.connect(1, "v").unwrap();
+    let local_reads = counted("local_reads", &mut || {
+        for value in 2..6 {
+            offsets().for_each(|offset| second.write(offset, &[value; 4096]).unwrap());
+            for offset in offsets() {
+                let mut page = [0; 4096];
+                first.read(offset, &mut page).unwrap();
+                assert_eq!(page, [value; 4096]);
+            }
+        }
+    });
+    assert!(local_reads >= BLOCKS, "{local_reads} local reads");
+    let flushes = counted("device_flushes", &mut || first.flush().unwrap());
+    assert!(flushes >= 3, "the writes of another gateway got {flushes} flushes");
+    drop((first, second));
+    cluster.stop().unwrap();
+}

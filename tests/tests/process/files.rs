@@ -121,7 +121,9 @@ fn a_snapshot_under_load_is_mounted_and_rolled_back() {
         .refused_with(&[Code::FileSystemMounted], &["home"])
         .unwrap();
     cli("fs delete home --yes --force").refused_with(&[Code::FileSnapshotsLeft], &["home@monday"]).unwrap();
-    cli("fs snapshot rollback home@munday --yes").refused_with(&[Code::FileSystemNotFound], &["munday"]).unwrap();
+    cli("fs snapshot rollback home@munday --yes")
+        .refused_with(&[Code::FileSystemNotFound], &["munday"])
+        .unwrap();
     let late = File::options().write(true).open(mounts[0].path("load/journal")).unwrap();
     cli("fs snapshot rollback home@monday --yes --force").succeeded().unwrap();
     assert_eq!(errno(late.write_all_at(b"late", 0).and_then(|()| late.sync_all())), libc::EIO);

@@ -27,7 +27,7 @@ use std::collections::HashMap;
 use xsan_protocol::ids::{GroupId, NodeId};
 use xsan_protocol::map::{Group, Member, Pool};
 
-use super::{MemberState, Memory, PrimaryCounts, Proposal, ProposedChange, View};
+use super::{MemberState, Memory, PrimaryCounts, Proposal, ProposedChange, Settling, View};
 use crate::state::command::GroupChange;
 use crate::timing::{REGROUP_AFTER, SHORT_FOR};
 
@@ -38,6 +38,9 @@ pub fn decide(view: &View<'_>, memory: &mut Memory, proposals: &[Proposal]) -> V
     proposals.iter().for_each(|proposal| by_group.entry(proposal.group).or_default().push(*proposal));
     let mut counts = PrimaryCounts::of(view.state);
     let map = view.state.map();
+    memory.settling.retain(|id, settling| {
+        map.groups.get(id).is_some_and(|group| group.epoch == settling.epoch && !group.is_settled())
+    });
     let mut changes = Vec::new();
     for pool in map.pools.values() {
         for group in pool.groups().map(|id| &map.groups[&id]) {
@@ -183,10 +186,7 @@ fn steady(
     counts: &PrimaryCounts,
 ) -> Option<GroupChange> {
     let of_epoch = |proposal: &&Proposal| proposal.epoch == group.epoch;
-    let settles = |proposal: &Proposal| {
-        proposal.change == ProposedChange::Settle && group.primary == Some(proposal.node)
-    };
-    if !group.is_settled() && proposals.iter().filter(of_epoch).any(settles) {
+    if !group.is_settled() && may_settle(view, memory, group, proposals) {
         return Some(GroupChange { settle: true, ..changed(group, group.primary, group.members.clone()) });
     }
     let renews = |proposal: &Proposal| {
@@ -228,6 +228,19 @@ fn steady(
         }
     }
     change(view, group, members, counts)
+}
+
+/// Whether the primary has asked to settle the epoch, and no removed member serves local reads any more.
+///
+/// The request is kept, so that the confirmation of the last such member settles the epoch at once.
+fn may_settle(view: &View<'_>, memory: &mut Memory, group: &Group, proposals: &[Proposal]) -> bool {
+    let new = Settling { epoch: group.epoch, since: view.state.version(), is_proposed: false };
+    let settling = memory.settling.entry(group.id).or_insert(new);
+    settling.is_proposed |= proposals.iter().any(|proposal| {
+        (proposal.change, proposal.epoch, Some(proposal.node))
+            == (ProposedChange::Settle, group.epoch, group.primary)
+    });
+    settling.is_proposed && !group.removed().any(|member| view.may_serve_reads(member, settling.since))
 }
 
 /// Grants a proposal of the group's primary, if that is safe.

@@ -10,6 +10,7 @@
 //!
 //! Invariants
 //! - A member that may still act as primary stays in the acting set.
+//! - An epoch is not settled while a member that it has removed may still serve local reads.
 //! - An acting set below `min_replicas` is made only from members that hold every acknowledged write.
 //! - The former acting set stays the source of the data until all journals of the new set are complete.
 //!
@@ -29,7 +30,7 @@ pub use view::{MemberState, NodeView, PrimaryCounts, View};
 
 use std::collections::{BTreeMap, HashMap};
 
-use xsan_protocol::ids::{Epoch, GroupId, NodeId};
+use xsan_protocol::ids::{Epoch, GroupId, MapVersion, NodeId};
 use xsan_protocol::placement::Replica;
 
 use crate::time::BootTime;
@@ -75,10 +76,22 @@ pub struct Memory {
     pub waiting: BTreeMap<GroupId, BootTime>,
     /// When a demotion was last refused in a group, because too few acting members would remain.
     pub refused_demotions: BTreeMap<GroupId, BootTime>,
+    /// The groups whose epochs are not settled.
+    pub settling: BTreeMap<GroupId, Settling>,
     /// When all groups became healthy.
     pub healthy_since: Option<BootTime>,
     /// When changes for balance were last made.
     pub balanced_at: BootTime,
+}
+
+/// An epoch that is not settled.
+#[derive(Clone, Copy, Debug)]
+pub struct Settling {
+    pub epoch: Epoch,
+    /// The first map in which this leader has seen it.
+    pub since: MapVersion,
+    /// The primary has asked to settle it.
+    pub is_proposed: bool,
 }
 
 impl Memory {

@@ -187,7 +187,7 @@ impl Cluster {
         self.group().epoch != epoch
     }
 
-    /// Every acting member answers its primary, which settles the epoch.
+    /// Every acting member answers its primary, and every other node confirms the map. That settles the epoch.
     fn settle(&mut self) {
         let open = self.state.map().groups.values().filter(|group| !group.is_settled());
         let settles = |group: &Group| Proposal {
@@ -197,10 +197,12 @@ impl Cluster {
             change: ProposedChange::Settle,
         };
         let proposals: Vec<Proposal> = open.map(settles).collect();
+        let mut nodes = self.nodes.clone();
+        nodes.values_mut().for_each(|node| node.confirmed = self.state.version());
         let view = View {
             now: self.now,
             state: &self.state,
-            nodes: &self.nodes,
+            nodes: &nodes,
             targets: &self.targets,
             just_elected: false,
         };

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{GroupId, MapVersion, NodeId, StoreId};
 use xsan_protocol::map::{Group, Member};
+use xsan_protocol::mutation::Mutation;
 
 use super::Targets;
 use crate::lease::Health;
@@ -90,6 +91,14 @@ impl View<'_> {
                 group.primary != Some(member.node) && confirmed >= self.state.primary_since(group.id)
             }
         }
+    }
+
+    /// Whether a member that the map `removed` no longer has may still serve local reads.
+    pub fn may_serve_reads(&self, member: &Member, removed: MapVersion) -> bool {
+        self.state.feature_level() >= FeatureLevel::HOLDS
+            && matches!(self.member_state(member), MemberState::Live | MemberState::Failed)
+            && self.nodes.get(&member.node).is_some_and(|node| node.confirmed < removed)
+            && !Mutation::RemovedMemberServes.is_on()
     }
 
     /// Returns a new member of `group` with the current incarnation of `node`.

@@ -13,6 +13,8 @@
 //! - All nodes where an exclusive volume is attached belong to the same owner.
 //! - A token is never used again.
 
+use std::collections::BTreeSet;
+
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{FencingToken, Incarnation, MapVersion, NodeId, VolumeHandle, VolumeId};
 use xsan_protocol::limits::{CLAIMS_MAX, NAME_BYTES_MAX};
@@ -76,6 +78,22 @@ impl ClusterState {
             || self.claims.iter().any(|claim| version >= claim.since)
             || self.lock_claims.iter().any(|claim| version >= claim.since)
             || self.map.moves.values().any(|one| version >= one.since && !one.stage.is_split())
+            || self.map.groups.values().any(|group| group.removed().next().is_some())
+    }
+
+    /// Marks the volumes that a node waits to attach. Their gateways then flush all groups.
+    pub(super) fn publish_claims(&mut self, before: &Self, touched: &mut Touched) {
+        if self.feature_level() < FeatureLevel::HOLDS {
+            return;
+        }
+        let claimed = self.claims.iter().filter(|claim| claim.node.is_some());
+        let claimed = BTreeSet::from_iter(claimed.map(|claim| claim.volume));
+        for id in before.claims.iter().map(|claim| claim.volume).chain(claimed.iter().copied()) {
+            if self.map.volumes.get(&id).is_some_and(|volume| volume.is_claimed != claimed.contains(&id)) {
+                self.map.volumes[&id].is_claimed = claimed.contains(&id);
+                touched.volumes.insert(id);
+            }
+        }
     }
 
     /// Whether only the present owner may open the volume, however long that takes.

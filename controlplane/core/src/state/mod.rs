@@ -248,6 +248,7 @@ impl ClusterState {
             Ok(reply) => {
                 self.limit_snapshots(&before, &mut touched);
                 self.publish_settings();
+                self.publish_claims(&before, &mut touched);
                 if !touched.is_empty() {
                     self.map.version = self.next_version();
                 }

@@ -203,6 +203,7 @@ impl ClusterState {
             last_opener: None,
             has_id_serial: self.has_id_serials(),
             erasing_since: None,
+            is_claimed: false,
             ..volume.clone()
         };
         self.map.volumes.insert(id, snapshot);

@@ -81,6 +81,7 @@ impl ClusterState {
             last_opener: None,
             has_id_serial: self.has_id_serials(),
             erasing_since: None,
+            is_claimed: false,
         };
         self.map.volumes.insert(id, volume.clone());
         self.volumes.insert(

@@ -15,10 +15,11 @@ use xsan_protocol::map::Durability;
 use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PAGES_PER_BLOCK, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
 
 use super::Primary;
-use super::layers::{Copy, CopyCause, Stack, is_held};
+use super::layers::{Copy, CopyCause, is_held};
 use crate::replication::action::GroupOperation;
 use crate::replication::context::{Context, ReadPurpose};
 use crate::replication::lineages::{Erasure, LayerTree};
+use crate::replication::stack::Stack;
 use crate::store::{PageData, ReadPages};
 
 /// Whether an operation writes behind the end of the volume that is being erased.
@@ -48,8 +49,13 @@ impl Primary {
             if *left == 0 || !self.is_settled(context, key) || is_held(context, view) {
                 return false;
             }
-            let stack =
-                self.stack(context, Arc::clone(tree), view, key, PageRange::new(0, PAGES_PER_BLOCK as u16));
+            let stack = self.replica.stack(
+                context,
+                Arc::clone(tree),
+                view,
+                key,
+                PageRange::new(0, PAGES_PER_BLOCK as u16),
+            );
             // Whole pages of a unit that no snapshot shares need no read, so damage there does not matter.
             let last = self.holders(context, &stack, key, (kept / UNIT_SIZE) as u8).next();
             let is_direct = kept.is_multiple_of(PAGE_SIZE) && last.is_none_or(|layer| !tree.is_shared(layer));
@@ -78,7 +84,7 @@ impl Primary {
         let has_data = |(layer, pages): (Option<Layer>, PageRange)| {
             layer.is_some_and(|layer| self.held(context, BlockKey { layer, ..key }, pages).contains(&true))
         };
-        if !self.runs(context, stack, key, pages).into_iter().any(has_data) {
+        if !self.replica.runs(context, stack, key, pages).into_iter().any(has_data) {
             return true;
         }
         let mut replaced = Vec::new();

@@ -1,8 +1,9 @@
 //! Flushes of a group: clients' writes become stable on every acting member.
 //!
 //! One round at a time flushes all members; requests that arrive meanwhile share the next one.
+//! A write with FUA needs no round: each member flushes before it confirms the entry.
 //!
-//! Invariant: a flush is answered only after a round that covers every entry acknowledged before it.
+//! Invariant: a flush is answered only after a round, or such an entry, that covers every entry acknowledged before it.
 
 use xsan_protocol::ids::{NodeId, Seq};
 use xsan_protocol::mutation::Mutation;
@@ -15,7 +16,7 @@ use super::super::frames;
 use super::super::quorum::Quorum;
 use super::{Done, Primary};
 
-/// A client's flush, or a write that is to be flushed before its reply.
+/// A client's flush.
 #[derive(Debug)]
 pub(super) struct FlushWait {
     pub request: RequestId,
@@ -51,6 +52,15 @@ impl Primary {
             && context.has_lease()
             && !context.shared.has_failed(self.replica.store)
             && self.flushed >= Some(self.replica.last.seq)
+    }
+
+    /// Every member has flushed its journal with this entry in it, and so with all earlier ones.
+    ///
+    /// An entry of an earlier epoch proves nothing: a new member may have received units after it.
+    pub(super) fn on_stable_entry(&mut self, seq: Seq) {
+        if seq > self.settles_at {
+            self.flushed = self.flushed.max(Some(seq));
+        }
     }
 
     /// Completes the requests whose entries are stable, and starts a round if others wait for one.

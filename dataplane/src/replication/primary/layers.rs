@@ -33,7 +33,8 @@ use super::requests::{Waiting, target_of};
 use crate::disk::buffers::{BufferMut, Claim};
 use crate::replication::action::{GroupOperation, Reply, Request, RequestId};
 use crate::replication::context::{Context, PartialWrite, ReadPurpose};
-use crate::replication::lineages::{Generation, LayerTree, View};
+use crate::replication::lineages::{LayerTree, View};
+use crate::replication::stack::{Run, Stack, extend, within};
 use crate::store::{PageData, ReadPages};
 
 /// A unit that is being copied to the top layer of a volume, for a write to part of it.
@@ -70,18 +71,6 @@ pub(super) struct Gather {
     is_stale: bool,
 }
 
-/// Some pages of a volume, and the layers of its lineage that may have units there.
-pub(super) struct Stack {
-    pub tree: Arc<LayerTree>,
-    pub view: View,
-    top: Generation,
-    /// In order. Some may belong to other volumes.
-    layers: Vec<Layer>,
-}
-
-/// Pages that lie in one layer. `None`: no layer has them.
-type Run = (Option<Layer>, PageRange);
-
 /// One entry of a request.
 pub(super) struct Part {
     pub layer: Layer,
@@ -92,21 +81,6 @@ pub(super) struct Part {
 /// Whether writes to a volume wait for its snapshot.
 pub(super) fn is_held(context: &Context<'_>, view: View) -> bool {
     view.frozen_since.is_some_and(|since| context.shared.holds.contains_key(&since))
-}
-
-/// Appends pages to the last run if they continue it.
-fn extend(runs: &mut Vec<Run>, layer: Option<Layer>, pages: PageRange) {
-    match runs.last_mut() {
-        Some((last, run)) if *last == layer && run.end() == pages.first => run.count += pages.count,
-        _ => runs.push((layer, pages)),
-    }
-}
-
-/// The pages of `pages` that are in `unit`.
-fn within(pages: PageRange, unit: u8) -> PageRange {
-    let all = PageRange::of_unit(unit);
-    let first = pages.first.max(all.first);
-    PageRange::new(first, pages.end().min(all.end()) - first)
 }
 
 /// The part of `data`, which begins at `pages`, that belongs to `part`.
@@ -123,46 +97,6 @@ fn slice(data: &PageData, pages: PageRange, part: PageRange) -> PageData {
 }
 
 impl Primary {
-    /// The layers that `view` may read for these pages of a block.
-    pub(super) fn stack(
-        &self,
-        context: &Context<'_>,
-        tree: Arc<LayerTree>,
-        view: View,
-        key: BlockKey,
-        pages: PageRange,
-    ) -> Stack {
-        let mut layers = context.stores.view(self.replica.store).layers_with(self.id, key, pages);
-        for entry in self.replica.unseen(context.shared.turn) {
-            let is_here = entry.key.lineage == key.lineage && entry.key.index == key.index;
-            if is_here
-                && entry.key.layer != Layer(0)
-                && let Err(place) = layers.binary_search(&entry.key.layer)
-            {
-                layers.insert(place, entry.key.layer);
-            }
-        }
-        let top = tree.top_of(view);
-        Stack { tree, view, top, layers }
-    }
-
-    /// The layers of the stack that have the unit after the entries up to `through`, newest first.
-    fn holders_after<'a>(
-        &'a self,
-        context: &'a Context<'_>,
-        stack: &'a Stack,
-        (key, unit): (BlockKey, u8),
-        through: Seq,
-    ) -> impl Iterator<Item = Layer> + 'a {
-        let has = move |layer: &Layer| {
-            let key = BlockKey { layer: *layer, ..key };
-            stack.tree.reaches(&stack.top, *layer)
-                && self.replica.unit_version_after(context, key, unit, through) != Version::ZERO
-        };
-        // Most units are in one of the newest layers, so the others are rarely looked at.
-        stack.layers.iter().rev().copied().chain([Layer(0)]).filter(has)
-    }
-
     /// The layers that have the unit when the next entry is applied, newest first.
     pub(super) fn holders<'a>(
         &'a self,
@@ -171,23 +105,7 @@ impl Primary {
         key: BlockKey,
         unit: u8,
     ) -> impl Iterator<Item = Layer> + 'a {
-        self.holders_after(context, stack, (key, unit), self.replica.last.seq)
-    }
-
-    /// The layer of each unit, for a read. The store returns only what applied entries wrote.
-    pub(super) fn runs(
-        &self,
-        context: &Context<'_>,
-        stack: &Stack,
-        key: BlockKey,
-        pages: PageRange,
-    ) -> Vec<Run> {
-        let mut runs = Vec::with_capacity(1);
-        for unit in pages.units() {
-            let mut holders = self.holders_after(context, stack, (key, unit), self.replica.applied);
-            extend(&mut runs, holders.next(), within(pages, unit));
-        }
-        runs
+        self.replica.holders_after(context, stack, (key, unit), self.replica.last.seq)
     }
 
     /// Carries out a request for a block with layers, or returns it when it has to wait.
@@ -217,22 +135,23 @@ impl Primary {
         let (id, durability) = (*id, *durability);
         match waiting.request.operation {
             GroupOperation::Read { pages, .. } => {
-                let stack = self.stack(context, tree, view, key, pages);
+                let stack = self.replica.stack(context, tree, view, key, pages);
                 self.read_layers(context, &stack, id, (key, pages), waiting.request.buffer);
                 return None;
             }
             GroupOperation::Holders { pages, .. } => {
-                let stack = self.stack(context, tree, view, key, pages);
-                let holder =
-                    |unit| self.holders_after(context, &stack, (key, unit), self.replica.applied).next();
+                let stack = self.replica.stack(context, tree, view, key, pages);
+                let holder = |unit| {
+                    self.replica.holders_after(context, &stack, (key, unit), self.replica.applied).next()
+                };
                 let holders = pages.units().map(holder).collect();
                 answer_read(context, id, Reply::Holders(holders), context.now_ns);
                 return None;
             }
             GroupOperation::BlockStatus { pages, .. } => {
-                let stack = self.stack(context, tree, view, key, pages);
+                let stack = self.replica.stack(context, tree, view, key, pages);
                 let mut flags = Vec::with_capacity(usize::from(pages.count));
-                for (layer, pages) in self.runs(context, &stack, key, pages) {
+                for (layer, pages) in self.replica.runs(context, &stack, key, pages) {
                     match layer {
                         Some(layer) => flags.extend(self.held(context, BlockKey { layer, ..key }, pages)),
                         None => flags.resize(flags.len() + usize::from(pages.count), false),
@@ -256,7 +175,7 @@ impl Primary {
             return Some(waiting);
         }
         let pages = target_of(&waiting.request.operation).expect("a write has pages").pages;
-        let stack = self.stack(context, tree, view, key, pages);
+        let stack = self.replica.stack(context, tree, view, key, pages);
         match &waiting.request.operation {
             GroupOperation::WriteSectors { offset, bytes, fua, .. } => {
                 if let Some(unit) = self.unit_to_copy(context, &stack, key, pages) {
@@ -346,7 +265,7 @@ impl Primary {
         let Some(view) = tree.view(key.handle()).filter(|_| self.is_active() && self.serves()) else {
             return;
         };
-        let stack = self.stack(context, tree, view, key, PageRange::of_unit(unit));
+        let stack = self.replica.stack(context, tree, view, key, PageRange::of_unit(unit));
         let holder = self.holders(context, &stack, key, unit).next();
         if let CopyCause::End(bytes) = copy.cause {
             let is_current = holder == Some(from.layer);
@@ -543,7 +462,7 @@ impl Primary {
         (key, pages): (BlockKey, PageRange),
         buffer: Option<BufferMut>,
     ) {
-        let runs = self.runs(context, stack, key, pages);
+        let runs = self.replica.runs(context, stack, key, pages);
         if let [(layer, _)] = runs[..] {
             let Some(layer) = layer else {
                 context.shared.counters.reads += 1;
@@ -592,7 +511,7 @@ impl Primary {
         (key, pages): (BlockKey, PageRange),
         read: &ReadPages,
     ) {
-        let is_freed = self.is_freed(context, key, pages);
+        let is_freed = self.replica.is_freed(context, key, pages);
         let Some(index) = self.gathers.iter().position(|gather| gather.number == number) else { return };
         let gather = &mut self.gathers[index];
         let first = usize::from(pages.first - gather.pages.first);
@@ -617,13 +536,6 @@ impl Primary {
             let gather = self.gathers.swap_remove(index);
             context.complete(gather.request, Err(code));
         }
-    }
-
-    /// Whether a unit with these pages was freed while it was read, because a newer layer has it now.
-    pub(super) fn is_freed(&self, context: &Context<'_>, key: BlockKey, pages: PageRange) -> bool {
-        let has_layers = context.shared.lineages.get(key.lineage).is_some();
-        let version = |unit| self.replica.unit_version_after(context, key, unit, self.replica.applied);
-        has_layers && pages.units().any(|unit| version(unit) == Version::ZERO)
     }
 
     /// Repeats a read whose unit is in another layer now.

@@ -6,7 +6,7 @@
 //! Invariant: a member gets every entry, in order, from the moment it is `synced` until it is lost.
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{NodeId, Seq};
+use xsan_protocol::ids::{MapVersion, NodeId, Seq};
 use xsan_protocol::map::Room;
 use xsan_protocol::wire::header::Opcode;
 use xsan_protocol::wire::replication::PeerInfo;
@@ -41,6 +41,8 @@ pub(super) struct Member {
     pub synced: bool,
     /// The newest entry that was sent to the member.
     pub sent: Seq,
+    /// The map for which the member was last granted local reads.
+    pub read_grant: Option<MapVersion>,
     pub asked_ns: Option<u64>,
     pub silent_since_ns: u64,
     pub progress_ns: u64,
@@ -60,6 +62,7 @@ impl Member {
             info: None,
             synced: false,
             sent: Seq(0),
+            read_grant: None,
             asked_ns: None,
             silent_since_ns: now_ns,
             progress_ns: now_ns,
@@ -213,6 +216,25 @@ impl Primary {
         let learners = self.learners.iter().filter(|learner| learner.is_running());
         for node in members.map(|member| member.node).chain(learners.map(|learner| learner.node)) {
             context.send(node, frames::numbered(Opcode::Commit, self.id, self.epoch, acked.0));
+        }
+    }
+
+    /// The map under which members may serve local reads, if they may.
+    pub(super) fn read_grant(&self, context: &Context<'_>) -> Option<MapVersion> {
+        let may_serve = context.shared.has_local_reads && self.settled && self.is_active() && self.serves();
+        may_serve.then(|| context.shared.lineages.map_version())
+    }
+
+    /// Grants local reads to members that no append has reached under this map.
+    ///
+    /// The first read from another node causes this. A grant for each new map would cost two frames for every group.
+    pub(super) fn grant_reads(&mut self, context: &mut Context<'_>) {
+        let (own, Some(map)) = (context.node(), self.read_grant(context)) else { return };
+        for member in self.members.iter_mut().filter(|member| member.synced && member.node != own) {
+            if member.read_grant.replace(map) != Some(map) {
+                let commit = frames::numbered(Opcode::Commit, self.id, self.epoch, self.replica.acked.0);
+                context.send(member.node, frames::grant_in_commit(commit, map, self.replica.last.seq));
+            }
         }
     }
 

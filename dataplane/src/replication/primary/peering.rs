@@ -70,8 +70,7 @@ impl Primary {
         self.announced = Seq(0);
         self.settled = group.is_settled();
         self.dropped = group.dropped.iter().map(|member| member.node).collect();
-        self.waits_to_settle =
-            !Mutation::SettledAtOnce.is_on() && !group.former.iter().all(|former| group.acts(former));
+        self.waits_to_settle = !Mutation::SettledAtOnce.is_on() && group.removed().next().is_some();
         self.settling_ns = None;
         self.successor = None;
         let acts = |node| group.acting().any(|member| member.node == node);
@@ -220,7 +219,7 @@ impl Primary {
             member.diverged = true;
             return;
         }
-        member.synced = true;
+        (member.synced, member.read_grant) = (true, None);
         member.sent = self.replica.last.seq;
         member.progress_ns = context.now_ns;
         let (epoch, acked) = (self.epoch, self.replica.acked);

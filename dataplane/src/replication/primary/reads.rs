@@ -31,17 +31,6 @@ impl Primary {
         ReadJob { group: self.id, tenure: self.tenure, key, pages, purpose, attempt: 1 }
     }
 
-    /// Whether the store holds nothing in these pages, also after it applies every acknowledged entry.
-    fn is_empty(&self, context: &Context<'_>, key: BlockKey, pages: PageRange) -> bool {
-        let view = context.stores.view(self.replica.store);
-        let empty = |unit: u8| view.unit_version(self.id, key, unit) == Version::ZERO;
-        let mut unseen = self
-            .replica
-            .unseen(context.shared.turn)
-            .take_while(|entry| entry.version.seq <= self.replica.applied);
-        pages.units().all(empty) && !unseen.any(|entry| entry.key == key && entry.pages.overlaps(pages))
-    }
-
     pub(super) fn start_read(
         &mut self,
         context: &mut Context<'_>,
@@ -51,7 +40,7 @@ impl Primary {
         buffer: Option<BufferMut>,
     ) {
         context.shared.counters.reads += 1;
-        if self.is_empty(context, key, pages) {
+        if self.replica.is_empty(context, key, pages) {
             return answer_read(context, request, Reply::Data(None), context.now_ns);
         }
         let purpose = ReadPurpose::Client { request, handle, started_ns: context.now_ns };
@@ -112,7 +101,7 @@ impl Primary {
     ) {
         let request = partial.request;
         let requested = key.with_handle(partial.handle);
-        if self.is_empty(context, key, pages) {
+        if self.replica.is_empty(context, key, pages) {
             let Some(mut buffer) = context.shared.pool.alloc(PAGE_SIZE) else {
                 return context.complete(request, Err(Code::Busy));
             };
@@ -176,7 +165,7 @@ impl Primary {
     pub(super) fn finish_read(&mut self, context: &mut Context<'_>, job: ReadJob, read: ReadPages) {
         let ReadJob { key, pages, .. } = job;
         match job.purpose {
-            ReadPurpose::Client { request, handle, .. } if self.is_freed(context, key, pages) => {
+            ReadPurpose::Client { request, handle, .. } if self.replica.is_freed(context, key, pages) => {
                 self.read_again(context, request, key.with_handle(handle), pages);
             }
             ReadPurpose::Client { request, started_ns, .. } => {
@@ -202,7 +191,7 @@ impl Primary {
             ReadPurpose::PartialWrite(partial) => {
                 // Without its lock, the request was answered or fenced during the read.
                 if self.release_partial_write(partial.request) {
-                    if self.is_freed(context, key, pages) {
+                    if self.replica.is_freed(context, key, pages) {
                         self.partial_write_again(context, key, partial);
                     } else {
                         self.finish_partial_write(context, key, pages, partial, read.buffer);
@@ -227,7 +216,10 @@ impl Primary {
             }
             // The read itself repaired this node's pages.
             ReadPurpose::Repair { .. } => {}
-            ReadPurpose::Serve { .. } | ReadPurpose::Check { .. } | ReadPurpose::Dropped => {}
+            ReadPurpose::Serve { .. }
+            | ReadPurpose::Check { .. }
+            | ReadPurpose::Local { .. }
+            | ReadPurpose::Dropped => {}
         }
     }
 
@@ -255,7 +247,7 @@ impl Primary {
             }
             ReadPurpose::Scrub { .. } => self.check_again(context),
             ReadPurpose::Repair { .. } | ReadPurpose::Dropped => {}
-            ReadPurpose::Serve { .. } | ReadPurpose::Check { .. } => {
+            ReadPurpose::Serve { .. } | ReadPurpose::Check { .. } | ReadPurpose::Local { .. } => {
                 unreachable!("`Group::on_read_done` answers these")
             }
         }

@@ -18,7 +18,7 @@ use xsan_protocol::wire::header::Opcode;
 use super::flushes::FlushWait;
 use super::reads::answer_read;
 use super::{Done, Primary};
-use crate::replication::action::{GroupOperation, Reply, Request, RequestId};
+use crate::replication::action::{GroupOperation, Origin, Reply, Request, RequestId};
 use crate::replication::context::{Context, PartialWrite};
 use crate::replication::frames;
 use crate::replication::pace::ClientOperation;
@@ -34,7 +34,8 @@ pub(super) struct InFlight {
     pub seq: Seq,
     /// `None`: no client waits for it, or its session is fenced.
     pub request: Option<RequestId>,
-    pub fua: bool,
+    /// Members confirm it only from stable media.
+    pub is_stable: bool,
     pub page_count: u16,
     pub started_ns: u64,
 }
@@ -160,6 +161,10 @@ impl Primary {
             self.flushes.push(FlushWait { request: request.id, through, started_ns });
             context.shared.ticking.insert(self.id);
             return self.continue_flushes(context);
+        }
+        if let (Origin::Connection(_), GroupOperation::Read { .. }) = (request.id.origin, &request.operation)
+        {
+            self.grant_reads(context);
         }
         if request.is_urgent {
             context.shared.pace.on_urgent(context.now_ns);
@@ -363,24 +368,25 @@ impl Primary {
         };
         context.shared.counters.writes += 1;
         let (seq, started_ns) = (entry.version.seq, context.now_ns);
-        self.in_flight.push_back(InFlight { seq, request, fua, page_count: pages.count, started_ns });
-        self.replicate(context, entry, durability == Durability::EveryWrite);
+        let is_stable = durability == Durability::EveryWrite || fua && !Mutation::FuaForgotten.is_on();
+        self.in_flight.push_back(InFlight { seq, request, is_stable, page_count: pages.count, started_ns });
+        self.replicate(context, entry, is_stable);
     }
 
     /// Sends the next entry to every member and learner, and to this node's replica.
     fn replicate(&mut self, context: &mut Context<'_>, entry: Entry, sync: bool) {
         let (own, seq, before) = (context.node(), entry.version.seq, self.replica.last.seq);
-        let acked = self.replica.acked;
+        let (acked, grant) = (self.replica.acked, self.read_grant(context));
         for member in &mut self.members {
             let durable = self.quorum.as_ref().and_then(|quorum| quorum.durable(member.node));
             if durable == Some(before) {
                 member.progress_ns = context.now_ns;
             }
             if member.synced {
-                member.sent = seq;
+                (member.sent, member.read_grant) = (seq, grant);
                 if member.node != own {
                     let frame = frames::of_entry(Opcode::Append, &entry, self.epoch, acked, sync);
-                    context.send(member.node, frame);
+                    context.send(member.node, frames::grant_in_append(frame, grant));
                 }
             }
         }
@@ -451,12 +457,11 @@ impl Primary {
                     context.shared.pace.on_operation(context.now_ns, operation, took_ns);
                 }
             }
-            let started_ns = flight.started_ns;
-            let Some(request) = flight.request else { continue };
-            if flight.fua && !Mutation::FuaForgotten.is_on() {
-                self.flushes.push(FlushWait { request, through: Some(flight.seq), started_ns });
-            } else {
-                self.complete_under_lease(context, Done { request, started_ns, last });
+            if flight.is_stable {
+                self.on_stable_entry(flight.seq);
+            }
+            if let Some(request) = flight.request {
+                self.complete_under_lease(context, Done { request, started_ns: flight.started_ns, last });
             }
         }
         self.on_progress(context);

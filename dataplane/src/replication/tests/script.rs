@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use words::{Words, content, filled, lost_pages, pages_of, place, show_entry, show_frame};
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{
     BootId, Epoch, GroupId, Incarnation, MapVersion, NodeId, PoolId, ShardIndex, StoreId,
 };
@@ -285,6 +286,7 @@ impl Script {
     fn map(&mut self, words: &Words<'_>) {
         self.map_version += 1;
         let mut map = ClusterMap { version: MapVersion(self.map_version), ..ClusterMap::default() };
+        map.feature_level = FeatureLevel::from_message(words.number("level").unwrap_or(1) as u32);
         let min_replicas = words.number("min").unwrap_or(1) as u8;
         map.pools.insert(
             PoolId(1),
@@ -342,7 +344,10 @@ impl Script {
         };
         self.names.push(words.words[0].to_owned());
         let id = RequestId {
-            origin: Origin::Connection(words.number("session").unwrap_or(1)),
+            origin: match words.has("local") {
+                true => Origin::Shard(ShardIndex(0)),
+                false => Origin::Connection(words.number("session").unwrap_or(1)),
+            },
             number: self.names.len() as u64 - 1,
         };
         let epoch = words.number("epoch").map_or(self.epoch, |epoch| Epoch(epoch as u32));

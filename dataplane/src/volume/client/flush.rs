@@ -1,6 +1,7 @@
-//! Flushes of a volume. Its blocks are in all groups of its pool, so every primary of the pool takes part.
+//! Flushes of a volume. Its blocks are in all groups of its pool, and `dirty` knows which ones need a flush.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{GroupId, NodeId, PoolId, ShardIndex, VolumeId};
@@ -8,6 +9,7 @@ use xsan_protocol::map::{Durability, Pool};
 
 use super::{Backoff, Context, VolumeClient};
 use crate::replication::GroupOperation;
+use crate::volume::dirty::is_sole_writer;
 use crate::volume::pending::{Answer, Destination, PendingRequest};
 use crate::volume::request::{BlockReply, Client};
 
@@ -16,22 +18,39 @@ impl VolumeClient {
     pub async fn flush_volume(&self, volume: VolumeId) -> Result<(), Code> {
         let map = self.transport.map();
         let volume = map.volumes.get(&volume).ok_or(Code::VolumeNotFound)?;
-        self.flush(&self.context(volume, Client::default())).await.map(drop)
+        self.flush_groups(&self.context(volume, Client::default()), &|_| true).await
     }
 
     pub(super) async fn flush(&self, context: &Context) -> Result<BlockReply, Code> {
-        for pool in self.pools(context) {
-            self.flush_pool(context, pool).await?;
+        let (map, node) = (self.transport.map(), self.transport.node());
+        let volume = map.volumes.get(&context.volume).ok_or(Code::VolumeNotFound)?;
+        let is_sole = is_sole_writer(&map, volume, node) && self.transport.has_lease();
+        let dirty = self.dirty.with(context.volume, Arc::clone);
+        let cover = dirty.begin_flush(map.version, is_sole);
+        if !cover.is_empty() {
+            self.flush_groups(context, &|group| cover.needs(group)).await?;
+            dirty.on_flushed(&cover);
         }
         Ok(BlockReply::Done)
     }
 
-    /// Flushes every group of a pool.
+    async fn flush_groups(&self, context: &Context, needs: &dyn Fn(GroupId) -> bool) -> Result<(), Code> {
+        for pool in self.pools(context) {
+            let groups = self.transport.map().pools.get(&pool).map(Pool::groups).into_iter().flatten();
+            self.flush_pool(context, pool, groups.filter(|group| needs(*group)).collect()).await?;
+        }
+        Ok(())
+    }
+
+    /// Flushes some groups of a pool.
     ///
     /// Each primary reports the groups it has flushed, and the missing groups are asked for again.
-    async fn flush_pool(&self, context: &Context, pool: PoolId) -> Result<(), Code> {
-        let mut missing: HashSet<GroupId> =
-            self.transport.map().pools.get(&pool).into_iter().flat_map(Pool::groups).collect();
+    async fn flush_pool(
+        &self,
+        context: &Context,
+        pool: PoolId,
+        mut missing: Vec<GroupId>,
+    ) -> Result<(), Code> {
         let mut backoff = Backoff::new();
         loop {
             let map = self.transport.map();
@@ -48,7 +67,7 @@ impl VolumeClient {
                 .into_iter()
                 .filter_map(|(node, shard)| {
                     let incarnation = map.nodes[&node].data.as_ref()?.incarnation;
-                    let (number, call) = self.pending.start(Destination { node, incarnation, group: None });
+                    let (number, call) = self.pending.start(Destination::Pool { node, incarnation });
                     self.transport.send_flush(number, node, shard, pool);
                     Some(call)
                 })
@@ -56,9 +75,10 @@ impl VolumeClient {
             let mut refusal = Code::GroupInactive;
             for call in pending {
                 match call.await {
-                    Ok(Answer::Flushed(covered)) => covered.iter().for_each(|group| {
-                        missing.remove(group);
-                    }),
+                    Ok(Answer::Flushed(mut covered)) => {
+                        covered.sort_unstable();
+                        missing.retain(|group| covered.binary_search(group).is_err());
+                    }
                     Ok(Answer::Reply(..)) => return Err(Code::FrameInvalid),
                     Err(code) => refusal = code,
                 }

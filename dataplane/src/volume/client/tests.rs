@@ -106,6 +106,10 @@ impl Transport for FakeTransport {
         self.now_ns.get()
     }
 
+    fn has_lease(&self) -> bool {
+        true
+    }
+
     fn observe(&self, _: VolumeId, _: Stage, _: u64, _: u64) {}
 
     fn observe_limited(&self, _: VolumeId, _: u64) {}
@@ -139,7 +143,7 @@ impl Rig {
             now_ns: Cell::new(1),
         });
         let (pending, pool) = (PendingRequests::default(), BufferPool::anonymous(16 << 20));
-        let client = VolumeClient::new(transport.clone(), pending.clone(), pool);
+        let client = VolumeClient::new(transport.clone(), pending.clone(), pool, SharedDirty::default());
         Self { transport, pending, client, connection: Client::default(), pool }
     }
 

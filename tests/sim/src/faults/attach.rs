@@ -60,6 +60,10 @@ impl World {
             self.log(|| format!("host {other}: its data process pauses, and clients move to others"));
             self.hosts[other].data_paused_until = until;
         }
+        self.close_volume(host);
+    }
+
+    pub fn close_volume(&mut self, host: usize) {
         let node = self.hosts[host].node;
         let volume = &self.control.state.map().volumes[&VOLUME];
         if let (Some(token), Some(process)) = (volume.token_for(node), &self.hosts[host].process) {

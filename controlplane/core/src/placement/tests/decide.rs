@@ -445,6 +445,26 @@ fn a_newcomer_that_was_demoted_acts_beside_holders_that_lost_their_power() {
 }
 
 #[test]
+fn an_epoch_is_settled_once_its_removed_member_serves_no_reads() {
+    let ends: [fn(&mut Cluster, NodeId); 2] =
+        [|cluster, _| cluster.confirm_all(), |cluster, removed| cluster.set_health(removed, Health::Gone)];
+    for end in ends {
+        let mut cluster = Cluster::new(3, 3);
+        let removed = cluster.secondary();
+        cluster.settles = false;
+        cluster.confirm_all();
+        cluster.propose(removed, ProposedChange::Demote);
+        assert!(cluster.step());
+        cluster.propose(cluster.primary(), ProposedChange::Settle);
+        cluster.expect_no_change();
+        assert!(!cluster.group().is_settled());
+        end(&mut cluster, removed);
+        cluster.expect_no_change();
+        assert!(cluster.group().is_settled());
+    }
+}
+
+#[test]
 fn a_newcomer_that_left_is_forgotten_once_the_epoch_is_settled() {
     let (mut cluster, holder, newcomer) = newcomer_joined_but_not_settled();
     cluster.set_health(newcomer, Health::Gone);

@@ -4,6 +4,7 @@ use std::fmt::Write;
 
 use xsan_protocol::checksum::page_checksums;
 use xsan_protocol::error::Code;
+use xsan_protocol::ids::MapVersion;
 use xsan_protocol::ids::{BlockIndex, BlockKey, Epoch, Layer, Lineage, Seq, Version};
 use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, SECTOR_SIZE, UNITS_PER_BLOCK};
 use xsan_protocol::wire::header::{Header, Opcode, flags};
@@ -65,9 +66,16 @@ impl<'a> Words<'a> {
     pub fn frame(&self, epoch: Epoch, answered: impl Fn(Opcode) -> Header) -> Frame {
         let number = || self.words[2].parse::<u64>().unwrap();
         let numbered = |opcode, number| frames::numbered(opcode, group_id(), epoch, number);
+        let grant = self.number("grant").map(MapVersion);
         let mut frame = match self.words[1] {
             "append-ok" => numbered(Opcode::AppendOk, number()),
-            "commit" => numbered(Opcode::Commit, number()),
+            "commit" => match grant {
+                Some(map) => {
+                    let last = Seq(self.number("last").unwrap_or(number()));
+                    frames::grant_in_commit(numbered(Opcode::Commit, number()), map, last)
+                }
+                None => numbered(Opcode::Commit, number()),
+            },
             "peer" => numbered(Opcode::Peer, 0),
             "member-flush" => numbered(Opcode::MemberFlush, 1),
             "flushed" => numbered(Opcode::MemberFlushReply, answered(Opcode::MemberFlush).request_id),
@@ -82,7 +90,10 @@ impl<'a> Words<'a> {
             word @ ("append" | "fetched") => {
                 let opcode = if word == "append" { Opcode::Append } else { Opcode::FetchReply };
                 let entry = self.entry();
-                frames::of_entry(opcode, &entry, epoch, entry.acked, self.has("stable"))
+                frames::grant_in_append(
+                    frames::of_entry(opcode, &entry, epoch, entry.acked, self.has("stable")),
+                    grant,
+                )
             }
             "fetch" => {
                 let mut frame = numbered(Opcode::Fetch, 0);
@@ -340,6 +351,7 @@ pub fn show_frame(frame: &Frame) -> String {
             if header.flags & flags::FUA != 0 {
                 text.push_str(" stable");
             }
+            frames::grant_of_append(header).iter().for_each(|map| write!(text, " grant {}", map.0).unwrap());
         }
         (_, Meta::PeerInfo(info)) => {
             write!(text, " last {} durable {} acked {}", info.last, info.durable, info.acked).unwrap();
@@ -357,6 +369,9 @@ pub fn show_frame(frame: &Frame) -> String {
         (Opcode::AppendOk | Opcode::Commit, _) => {
             let full = if header.flags & flags::STORE_FULL != 0 { ", no room" } else { "" };
             write!(text, " {}{full}", header.request_id).unwrap();
+            if let Some((map, last)) = frames::grant_of_commit(header) {
+                write!(text, " grant {} last {last}", map.0).unwrap();
+            }
         }
         (Opcode::LearnStart | Opcode::LearnStartReply, _) => {
             write!(text, " after {}", frames::learn_start_of(header).0).unwrap();

@@ -1,0 +1,107 @@
+//! Finds the layers in which a replica has the pages of a volume. `primary::layers` explains the layers.
+//!
+//! Used by the primary, and by followers for local reads.
+
+use std::sync::Arc;
+
+use xsan_protocol::ids::{BlockKey, Layer, Seq, Version};
+use xsan_protocol::units::PageRange;
+
+use super::context::Context;
+use super::lineages::{Generation, LayerTree, View};
+use super::replica::Replica;
+
+/// Some pages of a volume, and the layers of its lineage that may have units there.
+pub(super) struct Stack {
+    pub tree: Arc<LayerTree>,
+    pub view: View,
+    top: Generation,
+    /// In order. Some may belong to other volumes.
+    layers: Vec<Layer>,
+}
+
+/// Pages that lie in one layer. `None`: no layer has them.
+pub(super) type Run = (Option<Layer>, PageRange);
+
+/// Appends pages to the last run if they continue it.
+pub(super) fn extend(runs: &mut Vec<Run>, layer: Option<Layer>, pages: PageRange) {
+    match runs.last_mut() {
+        Some((last, run)) if *last == layer && run.end() == pages.first => run.count += pages.count,
+        _ => runs.push((layer, pages)),
+    }
+}
+
+/// The pages of `pages` that are in `unit`.
+pub(super) fn within(pages: PageRange, unit: u8) -> PageRange {
+    let all = PageRange::of_unit(unit);
+    let first = pages.first.max(all.first);
+    PageRange::new(first, pages.end().min(all.end()) - first)
+}
+
+impl Replica {
+    /// The layers that `view` may read for these pages of a block.
+    pub fn stack(
+        &self,
+        context: &Context<'_>,
+        tree: Arc<LayerTree>,
+        view: View,
+        key: BlockKey,
+        pages: PageRange,
+    ) -> Stack {
+        let mut layers = context.stores.view(self.store).layers_with(self.group, key, pages);
+        for entry in self.unseen(context.shared.turn) {
+            let is_here = entry.key.lineage == key.lineage && entry.key.index == key.index;
+            if is_here
+                && entry.key.layer != Layer(0)
+                && let Err(place) = layers.binary_search(&entry.key.layer)
+            {
+                layers.insert(place, entry.key.layer);
+            }
+        }
+        let top = tree.top_of(view);
+        Stack { tree, view, top, layers }
+    }
+
+    /// The layers of the stack that have the unit after the entries up to `through`, newest first.
+    pub fn holders_after<'a>(
+        &'a self,
+        context: &'a Context<'_>,
+        stack: &'a Stack,
+        (key, unit): (BlockKey, u8),
+        through: Seq,
+    ) -> impl Iterator<Item = Layer> + 'a {
+        let has = move |layer: &Layer| {
+            let key = BlockKey { layer: *layer, ..key };
+            stack.tree.reaches(&stack.top, *layer)
+                && self.unit_version_after(context, key, unit, through) != Version::ZERO
+        };
+        // Most units are in one of the newest layers, so the others are rarely looked at.
+        stack.layers.iter().rev().copied().chain([Layer(0)]).filter(has)
+    }
+
+    /// The layer of each unit, for a read. The store returns only what applied entries wrote.
+    pub fn runs(&self, context: &Context<'_>, stack: &Stack, key: BlockKey, pages: PageRange) -> Vec<Run> {
+        let mut runs = Vec::with_capacity(1);
+        for unit in pages.units() {
+            let mut holders = self.holders_after(context, stack, (key, unit), self.applied);
+            extend(&mut runs, holders.next(), within(pages, unit));
+        }
+        runs
+    }
+
+    /// Whether the store holds nothing in these pages, also after it applies every acknowledged entry.
+    pub fn is_empty(&self, context: &Context<'_>, key: BlockKey, pages: PageRange) -> bool {
+        let view = context.stores.view(self.store);
+        let empty = |unit: u8| view.unit_version(self.group, key, unit) == Version::ZERO;
+        let mut unseen =
+            self.unseen(context.shared.turn).take_while(|entry| entry.version.seq <= self.applied);
+        pages.units().all(empty) && !unseen.any(|entry| entry.key == key && entry.pages.overlaps(pages))
+    }
+
+    /// Whether a unit with these pages was freed while it was read, because a newer layer has it now.
+    pub fn is_freed(&self, context: &Context<'_>, key: BlockKey, pages: PageRange) -> bool {
+        let has_layers = context.shared.lineages.get(key.lineage).is_some();
+        let version = |unit| self.unit_version_after(context, key, unit, self.applied);
+        has_layers && pages.units().any(|unit| version(unit) == Version::ZERO)
+    }
+}

@@ -1,0 +1,50 @@
+use xsan_protocol::ids::PoolId;
+
+use super::*;
+
+const MAP: MapVersion = MapVersion(7);
+
+fn group(index: u16) -> GroupId {
+    GroupId::new(PoolId(1), index)
+}
+
+fn needed(cover: &Cover) -> Vec<u16> {
+    (0..4).filter(|index| cover.needs(group(*index))).collect()
+}
+
+#[test]
+fn a_flush_needs_only_the_groups_that_were_written_since_a_whole_one() {
+    let dirty = DirtyGroups::default();
+    let first = dirty.begin_flush(MAP, true);
+    assert_eq!(needed(&dirty.begin_flush(MAP, true)), [0, 1, 2, 3], "the first one has not ended");
+    dirty.on_written(group(2));
+    dirty.on_flushed(&first);
+    let second = dirty.begin_flush(MAP, true);
+    dirty.on_written(group(1));
+    assert_eq!((needed(&second), needed(&dirty.begin_flush(MAP, true))), (vec![2], vec![1, 2]));
+    dirty.on_flushed(&second);
+    assert_eq!(needed(&dirty.begin_flush(MAP, true)), [1]);
+    assert_eq!(needed(&dirty.begin_flush(MAP, false)).len(), 4);
+    assert_eq!(needed(&dirty.begin_flush(MapVersion(8), true)).len(), 4);
+}
+
+#[test]
+fn a_write_includes_its_flush_only_for_a_client_that_flushes_each() {
+    let dirty = DirtyGroups::default();
+    let round = |writes: usize| {
+        let included = Vec::from_iter((0..writes).map(|_| dirty.begin_write()));
+        dirty.begin_flush(MAP, true);
+        included
+    };
+    assert_eq!([1, 1, 1, 3, 1].map(round).concat(), [false, false, true, true, false, false, false]);
+}
+
+#[test]
+fn the_shards_of_a_process_share_the_groups_of_a_volume() {
+    let (shared, volume) = (SharedDirty::default(), VolumeId(1));
+    let [one, other] = [(), ()].map(|()| DirtyVolumes::new(shared.clone()));
+    one.with(volume, |dirty| dirty.on_flushed(&dirty.begin_flush(MAP, true)));
+    other.with(volume, |dirty| dirty.on_written(group(3)));
+    other.on_map(&ClusterMap::default(), NodeId(1));
+    assert_eq!(needed(&one.with(volume, |dirty| dirty.begin_flush(MAP, true))), [3]);
+}
