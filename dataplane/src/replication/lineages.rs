@@ -255,7 +255,12 @@ impl Lineages {
 
     /// The least room with which a store takes data that gets the lineage `to`.
     pub fn room_needed(&self, to: Lineage) -> Option<Room> {
-        self.map.room_needed(self.map.copied_from(to)?)
+        let from = self.map.copied_from(to)?;
+        // A part that arrives while the move turns still has the old direction.
+        let is_turning = self.map.moves.get(&from)?.stage == MoveStage::Turning;
+        self.map
+            .room_needed(from)
+            .map(|room| if is_turning && room == Room::Crowded { Room::Free } else { room })
     }
 
     /// Checks whether a part of a moving block still comes from the primary of its old group.
