@@ -134,15 +134,6 @@ impl World {
         }
     }
 
-    /// A store that has freed space takes parts again, before its next report.
-    pub fn note_freed(&mut self, host: usize, process: &Process) {
-        if let Some(store) =
-            process.driver.stores().next().filter(|_| self.places.above_since.contains_key(&host))
-        {
-            self.note_fill(host, &store.space());
-        }
-    }
-
     /// Notes whether the store of a host is clearly above the fill limit.
     pub fn note_fill(&mut self, host: usize, space: &StoreSpace) {
         let limit = u64::from(self.control.state.settings().fill_limit_percent);

@@ -142,6 +142,11 @@ impl Plan {
         self.seed % 5 >= 3
     }
 
+    /// Whether a second gateway often writes beside the one that had the volume alone.
+    pub const fn hops_often(&self) -> bool {
+        self.one_gateway && self.seed.is_multiple_of(2)
+    }
+
     pub const fn durability(&self) -> Durability {
         if self.every_write { Durability::EveryWrite } else { Durability::OnFlush }
     }

@@ -215,7 +215,6 @@ impl World {
         let now = self.hosts[host].clock(self.now).0;
         process.driver.end_turn(now, &mut operations, &mut out);
         self.carry_out(host, &mut process, &mut out);
-        self.note_freed(host, &process);
         // Only this turn itself can have put new inputs into the inbox.
         let again = !process.inbox.is_empty();
         process.turn_due = again;

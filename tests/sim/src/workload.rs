@@ -254,6 +254,10 @@ impl World {
     /// They mostly wait for a gateway that restarts. Returns whether the client does nothing else now.
     fn stays_together(&mut self, client: usize) -> bool {
         let (host, first) = (self.workload.clients[client].host, self.workload.clients[0].host);
+        if self.plan.hops_often() && client > 0 && host == first && self.random.one_in(20) {
+            self.workload.clients[client].host = self.random_host();
+            return true;
+        }
         if host != first && self.random.one_in(10) {
             self.workload.clients[client].host = first;
             return true;
@@ -414,7 +418,7 @@ impl World {
                 let all = Vec::from_iter(pools.flat_map(Pool::groups));
                 let missing: BTreeSet<GroupId> = all.iter().copied().filter(is_needed).collect();
                 if missing.len() < all.len() {
-                    self.count_once("flush left out clean groups");
+                    self.on_partial_flush(host);
                 }
                 Kind::Flush { missing, calls: 0, refusal: Code::GroupInactive, cover }
             }

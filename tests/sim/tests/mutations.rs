@@ -28,25 +28,34 @@ fn assert_found(mutations: &[Mutation], known: u64) {
 #[test]
 fn finds_bugs_in_writes_reads_and_flushes() {
     assert_found(&[Mutation::AckedByFastest, Mutation::UnackedRead, Mutation::PartialWriteUnlocked], 1);
-    assert_found(&[Mutation::FlushAnsweredAtOnce], 3);
+    assert_found(&[Mutation::FlushAnsweredAtOnce, Mutation::ClaimUnnoticed], 4);
     assert_found(&[Mutation::FuaForgotten], 7);
-    assert_found(&[Mutation::PreviousVersionIgnored], 10);
+    assert_found(&[Mutation::DirtyForgotten], 457);
+    assert_found(&[Mutation::PreviousVersionIgnored], 3);
 }
 
 #[test]
 fn finds_bugs_in_snapshots_and_layers() {
     assert_found(&[Mutation::SharedUnitWritten, Mutation::ParentRevealed], 11);
-    assert_found(&[Mutation::LayerDroppedEarly, Mutation::NeededUnitFreed], 18);
-    assert_found(&[Mutation::FreezeUnconfirmed], 79);
+    assert_found(&[Mutation::LayerDroppedEarly], 18);
+    assert_found(&[Mutation::FreezeUnconfirmed, Mutation::NeededUnitFreed], 57);
+}
+
+#[test]
+fn finds_bugs_in_local_reads() {
+    assert_found(&[Mutation::LocalReadUnapplied], 1);
+    assert_found(&[Mutation::LocalReadInMove], 33);
+    assert_found(&[Mutation::RemovedMemberServes], 74);
+    assert_found(&[Mutation::LocalReadOtherMap], 149);
 }
 
 #[test]
 fn finds_a_fenced_writer() {
-    assert_found(&[Mutation::FencedWriterKept], 206);
+    assert_found(&[Mutation::FencedWriterKept], 538);
 }
 
 #[test]
 fn finds_bugs_in_moves() {
     assert_found(&[Mutation::MoveFillIgnored], 47);
-    assert_found(&[Mutation::MoveTurnedUncleared], 67);
+    assert_found(&[Mutation::MoveTurnedUncleared], 49);
 }

@@ -95,6 +95,15 @@ impl World {
         self.run_until(60 * SECOND, Self::is_quiet)
     }
 
+    /// A flush leaves out groups. A power failure rarely follows soon enough to show that another host has written.
+    pub fn on_partial_flush(&mut self, host: usize) {
+        self.count_once("flush left out clean groups");
+        let volume = &self.control.state.map().volumes[&VOLUME];
+        if volume.attached_nodes.len() > 1 && volume.token_for(self.hosts[host].node) == self.token(host) {
+            self.ledger.violation = Some(format!("a flush through host {host} ignores another writer"));
+        }
+    }
+
     /// Notes the effect of a committed command on the attachments.
     pub fn note_attachments(&mut self, since: Option<MapVersion>, command: &Command) {
         if !self.plan.opens {
@@ -107,6 +116,12 @@ impl World {
             (Command::Fence(_), _) => self.count("gateway fenced"),
             (Command::EndOpen(end), Some(since)) if end.granted => {
                 self.count("volume opened after others");
+                if self.plan.hops_often() {
+                    // The earlier gateway learns late that it is not alone any more.
+                    for host in self.hosts.iter_mut().filter(|host| host.node.0 != end.node) {
+                        host.maps_late_until = host.maps_late_until.max(self.now + 300 * MS);
+                    }
+                }
                 let ended = self.workload.ended_before(since);
                 self.ledger.fence(ended);
             }
