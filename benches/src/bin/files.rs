@@ -114,7 +114,7 @@ fn be_client(directory: &Path, count: u64, work: Work) -> Result<()> {
     for path in (0..count).map(|file| directory.join(format!("file-{file}"))) {
         match work {
             Work::Create => drop(File::create_new(path)?),
-            Work::Stat => drop(fs::metadata(path)?),
+            Work::Stat => fs::metadata(path).map(|_| ())?,
             Work::Delete => fs::remove_file(path)?,
         }
     }

@@ -102,7 +102,10 @@ impl Follower {
                 let data = PageData { bytes: read.buffer.freeze(), checksums: read.checksums };
                 return context.answer(request, Reply::Data(Some(data)), started_ns, NodeId(0));
             }
-            Err(ReadError::Damaged { .. }) => self.report_damage(context, key, pages),
+            Err(ReadError::Damaged { .. }) => {
+                tracing::warn!(group = %self.id, block = %key, ?pages, "a read met damaged pages here, asking the primary");
+                self.report_damage(context, key, pages);
+            }
             Ok(_) | Err(ReadError::Failed) => {}
         }
         context.complete(request, Err(Code::NotPrimary));

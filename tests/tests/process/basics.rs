@@ -256,6 +256,13 @@ fn a_gateway_reads_its_own_replicas_and_flushes_in_one_round() {
     };
     // Node 2 has two shards. Two rounds took 15 frames for each write.
     let mut first = cluster.connect(2, "v").unwrap();
+    until("the volume to be attached at one node", SETTLE_DEADLINE, || {
+        let attached = cluster.control().volume("v")?.attached;
+        Ok(if attached.len() == 1 { Look::Done(()) } else { Look::NotYet(attached.join(", ")) })
+    })
+    .unwrap();
+    // The first flush covers all groups.
+    first.flush().unwrap();
     let frames = counted("frames_sent", &mut || {
         for offset in (0..8).flat_map(|_| offsets()) {
             first.write(offset, &[1; 4096]).and_then(|()| first.flush()).unwrap();

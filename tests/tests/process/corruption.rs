@@ -3,6 +3,7 @@
 use std::fs::File;
 
 use xsan_tests::cluster::control::repaired_pages;
+use xsan_tests::cluster::node::Node;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::faults::rot::{find_pages, overwrite, wait_destaged};
 use xsan_tests::load::stamp::{PAGE_SIZE, Stamp};
@@ -29,22 +30,40 @@ fn a_damaged_page_is_never_returned_and_is_repaired() {
     wait_destaged(&cluster, "rot", 1).unwrap();
 
     let block = cluster.control().locate("rot", 0).unwrap();
-    let primary = block.replicas.iter().find(|replica| replica.role == "primary").unwrap();
-    let node = cluster.nodes().iter().find(|node| node.name == primary.node_name).unwrap();
+    let (primary, others): (Vec<_>, Vec<_>) =
+        block.replicas.iter().partition(|replica| replica.role == "primary");
+    for replica in [primary[0], others[0]] {
+        let node = cluster.nodes().iter().find(|node| node.name == replica.node_name).unwrap();
+        damage_and_read(&cluster, node);
+    }
+    // Every gateway returns correct pages, including those of the repaired nodes.
+    for gateway in 0..3 {
+        let mut client = cluster.connect(gateway, "rot").unwrap();
+        for page in 0..PAGE_COUNT {
+            let mut bytes = vec![0; PAGE_SIZE];
+            client.read(page * PAGE_SIZE as u64, &mut bytes).unwrap();
+            assert_eq!(Stamp::generation_of(&bytes, page, SEED), Ok(1));
+        }
+    }
+}
 
+/// Reads through the damaged node, which serves its own clients.
+fn damage_and_read(cluster: &Cluster, node: &Node) {
+    let mut client = cluster.connect(node.index, "rot").unwrap();
     let mut random = Random::new(SEED);
     let repaired = repaired_pages(&cluster.status().unwrap());
     for page in 0..DAMAGED_COUNT {
         let wanted = content(page);
         let overwritten = overwrite(&node.device_file(), |found| found == wanted, &mut random).unwrap();
         assert!(overwritten > 0, "page {page} is not on {}", node.device_file().display());
-        let mut bytes = vec![0; PAGE_SIZE];
-        client.read(page * PAGE_SIZE as u64, &mut bytes).unwrap();
-        assert_eq!(Stamp::generation_of(&bytes, page, SEED), Ok(1), "page {page} was returned damaged");
     }
     for page in 0..DAMAGED_COUNT {
         let wanted = content(page);
         until("the page to be repaired", SETTLE_DEADLINE, || {
+            // The first read under a new map goes to the primary, and misses the damage.
+            let mut bytes = vec![0; PAGE_SIZE];
+            client.read(page * PAGE_SIZE as u64, &mut bytes)?;
+            assert_eq!(Stamp::generation_of(&bytes, page, SEED), Ok(1), "page {page} was returned damaged");
             let file = File::open(node.device_file())?;
             let back = !find_pages(&file, |found| found == wanted)?.is_empty();
             Ok(if back { Look::Done(()) } else { Look::NotYet(format!("page {page} is missing")) })
@@ -57,13 +76,4 @@ fn a_damaged_page_is_never_returned_and_is_repaired() {
         })
         .unwrap();
     assert!(node.log_text().unwrap().to_lowercase().contains("damaged"), "no log line reports the damage");
-    // Every gateway returns correct pages, including the repaired primary's.
-    for gateway in 0..3 {
-        let mut client = cluster.connect(gateway, "rot").unwrap();
-        for page in 0..PAGE_COUNT {
-            let mut bytes = vec![0; PAGE_SIZE];
-            client.read(page * PAGE_SIZE as u64, &mut bytes).unwrap();
-            assert_eq!(Stamp::generation_of(&bytes, page, SEED), Ok(1));
-        }
-    }
 }
