@@ -62,7 +62,13 @@ async fn greeting(address: SocketAddr) -> io::Result<()> {
 
 fn data_is_up(status: &ClusterStatusReply, id: u32) -> bool {
     let mine = status.nodes.iter().find(|status| status.node.as_ref().is_some_and(|node| node.id == id));
-    mine.is_some_and(|status| status.state == "up" && status.used_bytes.is_some())
+    // A leader that was just elected knows no node yet, and a node whose stores are open then counts as up.
+    let has_leader = status.nodes.iter().any(|status| status.leader);
+    mine.is_some_and(|status| {
+        status.state == "up"
+            && status.used_bytes.is_some()
+            && (status.last_heartbeat_age_ms.is_some() || !has_leader)
+    })
 }
 
 /// Returns the line that reports a serving node to users and scripts.
@@ -93,6 +99,11 @@ mod tests {
         assert!(!data_is_up(&status, 2));
         assert!(!data_is_up(&status, 3));
         assert!(!data_is_up(&status, 4), "the leader's word is older than the node's own");
+        let elected = |last_heartbeat_age_ms| ClusterStatusReply {
+            nodes: vec![NodeStatus { leader: true, last_heartbeat_age_ms, ..node(1, "up", Some(0)) }],
+            ..ClusterStatusReply::default()
+        };
+        assert!(!data_is_up(&elected(None), 1) && data_is_up(&elected(Some(5)), 1));
     }
 
     #[test]
