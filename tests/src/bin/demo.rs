@@ -93,7 +93,8 @@ impl Demo {
         let objects = ObjectCrowd::start(&cluster, BUCKET, 3)?;
         self.show(&cluster, &["object", "put", OBJECT, &qcow2])?;
 
-        self.show(&cluster, &["fs", "create", "home"])?;
+        self.show(&cluster, &["policy", "create", "three", "--replica-count", "3"])?;
+        self.show(&cluster, &["fs", "create", "home", "--policy", "three"])?;
         let tree = std::fs::canonicalize(TREE)?.display().to_string();
         self.show(&cluster, &["file", "put", "-r", &tree, "home:/before"])?;
         self.show(&cluster, &["fs", "snapshot", "create", "home@first"])?;
