@@ -8,6 +8,7 @@
 
 pub mod disk;
 pub mod gateway;
+pub mod group_map;
 pub mod hash;
 pub mod io;
 pub mod net;

@@ -7,7 +7,7 @@ pub const ZERO_PAGE: u32 = 0x98f9_4189;
 
 /// Returns the CRC32C of `bytes`.
 pub fn crc32c(bytes: &[u8]) -> u32 {
-    crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, bytes) as u32
+    crc_fast::crc32_iscsi(bytes)
 }
 
 /// Returns the CRC-64/NVME of `bytes`.

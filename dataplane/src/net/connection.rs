@@ -293,7 +293,8 @@ pub async fn read_frames<R: AsyncReadRent>(
 
 fn hand_over(batch: &mut Vec<Frame>, on_frames: &mut impl FnMut(Vec<Frame>)) {
     if !batch.is_empty() {
-        on_frames(std::mem::take(batch));
+        // The next batch is probably as long, and then needs no copy to grow.
+        on_frames(std::mem::replace(batch, Vec::with_capacity(batch.len())));
     }
 }
 
@@ -367,17 +368,17 @@ impl Memory {
 /// Sends all queued frames at each wake, until the connection is closed.
 async fn write_frames(mut writer: OwnedWriteHalf<TcpStream>, outbox: Outbox, counters: Rc<Counters>) {
     let mut gather = Gather::default();
-    let mut head = Vec::new();
+    let (mut head, mut frames) = (Vec::new(), Vec::new());
     let queue = &outbox.0;
     while !queue.closed.get() {
         queue.wake.notified().await;
-        let frames = std::mem::take(&mut *queue.frames.borrow_mut());
+        std::mem::swap(&mut frames, &mut *queue.frames.borrow_mut());
         if frames.is_empty() {
             continue;
         }
         let mut bytes = 0;
         counters.frames_sent.set(counters.frames_sent.get() + frames.len() as u64);
-        for frame in frames {
+        for frame in frames.drain(..) {
             head.clear();
             frame.encode_head(&mut head);
             gather.push_head(&head);

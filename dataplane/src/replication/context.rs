@@ -23,6 +23,7 @@ use super::push_window::PushWindow;
 use super::scrubber::Scrubber;
 use super::status::{Counters, Latencies, Stage};
 use crate::disk::buffers::{Buffer, BufferMut, BufferPool, Claim};
+use crate::group_map::GroupSet;
 use crate::hash::DeterministicMap;
 use crate::net::frame::Frame;
 use crate::store::{CopyReserve, StoreView};
@@ -164,7 +165,7 @@ pub(super) struct Shared {
     /// All stores of the shard, and whether each has failed.
     pub stores: BTreeMap<StoreId, bool>,
     /// Groups with work for the next tick.
-    pub ticking: BTreeSet<GroupId>,
+    pub ticking: GroupSet,
     /// Groups that continue in the next call, when the stores show the effects of the present call.
     pub deferred: BTreeSet<GroupId>,
     /// Frames of a newer epoch than this node's map has.
@@ -202,7 +203,7 @@ impl Shared {
             tokens: DeterministicMap::default(),
             flushes: Flushes::default(),
             stores: BTreeMap::new(),
-            ticking: BTreeSet::new(),
+            ticking: GroupSet::default(),
             deferred: BTreeSet::new(),
             early: Vec::new(),
             push_window: PushWindow::default(),

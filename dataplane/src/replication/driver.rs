@@ -9,6 +9,7 @@
 //! - After a store refuses a record, it gets no later record of the same group and call.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
 
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
@@ -257,8 +258,9 @@ impl Driver {
     /// Passes the stores' events to replication until no store has another one.
     fn take_events(&mut self, now_ns: u64, out: &mut Vec<Output>) {
         let mut events = std::mem::take(&mut self.events);
-        let ids: Vec<StoreId> = self.stores.0.keys().copied().collect();
-        for id in ids {
+        let mut next = self.stores.0.keys().next().copied();
+        while let Some(id) = next {
+            next = self.stores.0.range((Bound::Excluded(id), Bound::Unbounded)).next().map(|(id, _)| *id);
             loop {
                 self.stores.get(id).take_events(&mut events);
                 if events.is_empty() {

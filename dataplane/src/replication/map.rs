@@ -110,7 +110,7 @@ impl Replication {
         let is_removed = |id: GroupId| map.has_removed(id.pool());
         drop(self.shared.take_repairs(|repair| is_removed(repair.read.group)));
         self.shared.early.retain(|(_, frame)| !is_removed(frame.header.group));
-        for (id, group) in self.groups.extract_if(.., |id, _| is_removed(*id)) {
+        for (id, group) in self.groups.extract_if(|id, _| is_removed(*id)) {
             let replica = group.into_replica(&mut Context { shared: &mut self.shared, stores, now_ns, out });
             if !self.shared.has_failed(replica.store) {
                 self.leftovers.insert((replica.store, id), Leftover::new(replica));
@@ -181,12 +181,12 @@ impl Replication {
         let shared = &self.shared;
         let recovered = self.recovered.extract_if(.., |(store, id), _| !is_needed(*store, *id, false));
         let recovered = recovered.map(|((store, _), group)| group.into_replica(store));
-        let left = self.groups.extract_if(.., |id, group| {
+        let left = self.groups.extract_if(|id, group| {
             let Replica { store, is_unfinished, .. } = *group.replica();
             let follows = matches!(group, Group::Follower(follower) if follower.role == Role::None);
             follows && !is_needed(store, *id, is_unfinished) && !shared.has_failed(store)
         });
-        let left = left.filter_map(|(_, group)| match group {
+        let left = left.into_iter().filter_map(|(_, group)| match group {
             Group::Follower(follower) => Some(follower.replica),
             Group::Primary(_) => None,
         });

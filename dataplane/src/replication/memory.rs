@@ -41,7 +41,7 @@ impl Replication {
     ) {
         let mut groups = Vec::new();
         // Every group with learners is ticking.
-        for id in &self.shared.ticking {
+        for id in self.shared.ticking.iter() {
             if let Some(Group::Primary(primary)) = self.groups.get(id) {
                 groups.extend(primary.retains_for(now_ns, selected).map(|bytes| (bytes, *id)));
             }
@@ -64,7 +64,7 @@ impl Replication {
     pub(super) fn bound_learned(&mut self, bound: usize, now_ns: u64, out: &mut Vec<Action>) {
         let (mut total, mut late) = (0, Vec::new());
         // Every group that holds entries is ticking.
-        for id in &self.shared.ticking {
+        for id in self.shared.ticking.iter() {
             let Some(Group::Follower(follower)) = self.groups.get(id) else { continue };
             let Some((bytes, is_late)) = follower.learner_holds(now_ns) else { continue };
             total += bytes;

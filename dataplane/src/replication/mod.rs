@@ -59,6 +59,7 @@ pub use status::{Counters, ReplicationStatus, SlowMember, Stage};
 pub use usage::{LayerUsage, UsagePart};
 
 use crate::disk::buffers::BufferPool;
+use crate::group_map::GroupMap;
 use crate::net::frame::Frame;
 use crate::store::{Entry, GroupTail, Record, StoreError, StoreEvent};
 use context::{Context, ReadPurpose, Shared, Token};
@@ -87,7 +88,7 @@ impl RecoveredGroup {
 #[derive(Debug)]
 pub struct Replication {
     shared: Shared,
-    groups: BTreeMap<GroupId, Group>,
+    groups: GroupMap<Group>,
     /// Recovered groups that no map has mentioned yet.
     recovered: BTreeMap<(StoreId, GroupId), RecoveredGroup>,
     /// Replicas in stores where the map no longer places their group.
@@ -101,7 +102,7 @@ impl Replication {
     pub fn new(node: NodeId, incarnation: Incarnation, shard: ShardIndex, pool: &'static BufferPool) -> Self {
         tracing::debug!(%node, %incarnation, %shard, "replication starts");
         let shared = Shared::new(node, incarnation, pool);
-        let (groups, recovered, leftovers) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let (groups, recovered, leftovers) = (GroupMap::default(), BTreeMap::new(), BTreeMap::new());
         Self { shared, groups, recovered, leftovers, map_version: None, groups_to_lead: 0 }
     }
 
@@ -435,7 +436,7 @@ impl Replication {
     /// The groups of a pool that this node leads and that need no flush.
     pub fn flushed_groups(&mut self, pool: PoolId, stores: &dyn Stores, now_ns: u64) -> Vec<GroupId> {
         let context = Context { shared: &mut self.shared, stores, now_ns, out: &mut Vec::new() };
-        let groups = self.groups.range(GroupId::new(pool, 0)..=GroupId::new(pool, u16::MAX));
+        let groups = self.groups.iter().filter(|(id, _)| id.pool() == pool);
         let flushed = groups.filter_map(|(id, group)| match group {
             Group::Primary(primary) if primary.is_flushed(&context) => Some(*id),
             _ => None,
@@ -497,7 +498,10 @@ impl Replication {
 
     /// Whether some work continues with the next tick.
     pub fn needs_ticks(&self) -> bool {
-        self.busy_group().is_some() || !self.shared.paced.is_empty() || !self.shared.scrubber.is_idle()
+        !self.shared.ticking.is_empty()
+            || self.busy_group().is_some()
+            || !self.shared.paced.is_empty()
+            || !self.shared.scrubber.is_idle()
     }
 
     pub fn status(&self) -> ReplicationStatus {
@@ -525,8 +529,10 @@ impl Replication {
     fn begin(&mut self, stores: &dyn Stores, now_ns: u64, out: &mut Vec<Action>) {
         assert!(out.is_empty(), "the actions of one call are carried out before the next");
         self.shared.turn += 1;
-        for id in std::mem::take(&mut self.shared.deferred) {
-            self.with(id, stores, now_ns, out, |group, context| group.on_deferred(context));
+        if self.has_deferred() {
+            for id in std::mem::take(&mut self.shared.deferred) {
+                self.with(id, stores, now_ns, out, |group, context| group.on_deferred(context));
+            }
         }
         while !self.shared.paced.is_empty()
             && self.shared.pace.has_room(now_ns)
@@ -589,7 +595,7 @@ impl Replication {
 }
 
 /// The groups that this node leads.
-fn primaries(groups: &mut BTreeMap<GroupId, Group>) -> impl Iterator<Item = &mut Primary> {
+fn primaries(groups: &mut GroupMap<Group>) -> impl Iterator<Item = &mut Primary> {
     groups.values_mut().filter_map(|group| match group {
         Group::Primary(primary) => Some(&mut **primary),
         Group::Follower(_) => None,

@@ -323,6 +323,8 @@ fn assemble(plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<NbdS
         connections,
         dialled: Default::default(),
         map: Arc::default(),
+        routes: Default::default(),
+        now_ns: os::boottime_ns(),
         pending,
         opens,
         admissions,

@@ -46,6 +46,7 @@ use crate::replication::{
 use crate::stats::{Recent, Stats};
 use crate::volume::pending::{Answer, PendingRequests};
 use crate::volume::request::Refusal;
+use crate::volume::routes::Routes;
 use crate::volume::{VolumeClient, wire};
 
 pub mod boot;
@@ -202,6 +203,9 @@ pub struct Shard {
     connections: tasks::Connections,
     dialled: HashMap<PeerShard, tasks::Dialling>,
     map: Arc<ClusterMap>,
+    routes: Routes,
+    /// The time at which this turn began.
+    now_ns: u64,
     pending: PendingRequests,
     opens: Opens,
     admissions: Admissions,

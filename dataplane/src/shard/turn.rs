@@ -17,6 +17,8 @@ impl Shard {
     /// Runs one turn over `events`.
     pub(super) fn turn(&mut self, events: &mut VecDeque<Event>) {
         self.stats.borrow_mut().add(Counter::Turns, 1);
+        // All events have arrived before this time. So a lease that is valid now was valid during their requests.
+        self.now_ns = os::boottime_ns();
         self.driver.replication.on_lease(self.lease_until_ns.load(Ordering::Acquire));
         for event in events.drain(..) {
             self.on_event(event);
@@ -77,7 +79,7 @@ impl Shard {
     }
 
     fn tick(&mut self) {
-        let now_ns = os::boottime_ns();
+        let now_ns = self.now_ns;
         self.devices.values_mut().for_each(|devices| devices.writes.on_tick(now_ns));
         self.record_latencies();
         let mut outputs = std::mem::take(&mut self.scratch.outputs);
@@ -95,7 +97,7 @@ impl Shard {
     /// Calls replication and carries out the resulting actions.
     fn replicate(&mut self, call: impl FnOnce(&mut Replication, &StoreTable, u64, &mut Vec<Action>)) {
         let mut outputs = std::mem::take(&mut self.scratch.outputs);
-        self.driver.call(os::boottime_ns(), &mut outputs, call);
+        self.driver.call(self.now_ns, &mut outputs, call);
         self.carry_out(outputs);
     }
 
@@ -249,9 +251,8 @@ impl Shard {
 
     /// Sends a replication frame to the shard of `to` that holds its replica of the frame's group.
     fn send(&mut self, to: NodeId, frame: Frame) {
-        let group = self.map.groups.get(&frame.header.group);
-        let member = group.and_then(|group| group.member(to));
-        let shard = member.and_then(|member| self.map.nodes.get(&to)?.shard_of(member.store));
+        let routes = self.routes.of(&self.map, self.identity.node, frame.header.group);
+        let shard = routes.and_then(|routes| routes.shard_on(to));
         // Without a member or a connection the frame is dropped, and replication sends it again.
         if let Some(shard) = shard {
             self.peers.send((to, shard), frame);
@@ -341,7 +342,7 @@ impl Shard {
     /// Starts a task that flushes every group of the pool of which this shard is primary.
     /// Groups without unflushed entries need no request of their own.
     fn start_flush(&mut self, origin: FlushOrigin, number: u64, pool: PoolId) {
-        let flushed = self.driver.flushed_groups(pool, os::boottime_ns());
+        let flushed = self.driver.flushed_groups(pool, self.now_ns);
         let (client, handle) = (self.client.clone(), self.handle.clone());
         let own = (self.identity.node, self.identity.shard);
         monoio::spawn(async move {

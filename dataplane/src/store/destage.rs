@@ -324,7 +324,7 @@ impl Store {
     pub(super) fn new_tail(&self) -> u64 {
         let failed = self.destage.blocks.iter().filter(|snapshot| snapshot.failed);
         let kept = failed.map(Snapshot::dirty_since).chain(self.index.oldest_dirty());
-        let pending = self.groups.values().filter_map(super::group::Group::oldest_position);
+        let pending = self.groups.values().filter_map(|group| group.oldest_position());
         let oldest = kept.chain(pending).min().unwrap_or(u64::MAX);
         let page = PAGE_SIZE as u64;
         (oldest / page * page).min(self.journal.durable).max(self.journal.tail)

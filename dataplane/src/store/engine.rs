@@ -14,7 +14,6 @@
 //! Source for the handling of failures: Rebello et al.,
 //! "Can Applications Recover from fsync Failures?", ATC '20.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use xsan_protocol::checksum::crc32c;
@@ -41,6 +40,7 @@ use super::reserve::{Reservation, Reservations, SpaceNeeded};
 use super::status::{Counters, StoreSpace, StoreStatus, UnitLocation};
 use super::{CopyReserve, GroupTail, Record, Refused, StoreError, StoreEvent, StoreView, Withdrawn};
 use crate::disk::buffers::BufferPool;
+use crate::group_map::GroupMap;
 use crate::hash::DeterministicMap;
 use crate::io::{DeviceRole, DiskAction, DiskCompletion, DiskError, DiskOk};
 
@@ -155,7 +155,7 @@ pub struct Store {
     pub(super) held_slots: Vec<(u32, u64)>,
     pub(super) payloads: Payloads,
     pub(super) placing: Placing,
-    pub(super) groups: BTreeMap<GroupId, Group>,
+    pub(super) groups: GroupMap<Box<Group>>,
     /// Reservations of all pending entries.
     pub(super) reservations: Reservations,
     /// Journal position at which the store next looks for entries to relog; 0 means now.
@@ -196,7 +196,7 @@ impl Store {
             reservation.space.units = 0;
             reservation.journal_pages = pages_to_relog(0);
         }
-        let group = self.groups.entry(record.group()).or_default();
+        let group = self.groups.get_or_insert_with(record.group(), Box::default);
         let (reset_count, applied) = match &record {
             Record::Entry(entry) => {
                 let follows = entry.version.seq == group.last.seq.next();
@@ -285,7 +285,7 @@ impl Store {
     fn has_row_for(&self, group: GroupId) -> bool {
         let needs_row = |group: &Group| group.needs_row(self.journal.tail);
         self.groups.len() < GROUPS_MAX
-            || self.groups.get(&group).is_some_and(needs_row)
+            || self.groups.get(&group).is_some_and(|group| needs_row(group))
             || self.groups.values().filter(|group| needs_row(group)).count() < GROUPS_MAX
     }
 
@@ -646,7 +646,7 @@ impl Store {
 
 /// Records the journal position of a queued record that is now in a batch.
 fn place(
-    groups: &mut BTreeMap<GroupId, Group>,
+    groups: &mut GroupMap<Box<Group>>,
     queued: &Queued,
     position: u64,
     data_position: u64,

@@ -539,7 +539,7 @@ impl<'a> Recovery<'a> {
             index: self.index,
             units: self.units,
             slots: self.slots,
-            groups: self.groups,
+            groups: self.groups.into_iter().map(|(id, group)| (id, Box::new(group))).collect(),
             reservations: self.reservations,
             relog_at_position: 0,
             relog_retry_ns: 0,

@@ -17,7 +17,7 @@ mod extents;
 mod flush;
 mod listing;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
@@ -42,6 +42,7 @@ use super::request::{
     BlockOperation, BlockReply, BlockRequest, Client, Export, Opener, Present, Refusal, Segment, Volumes,
     ZEROES_BYTES, ZEROES_PARTS_MAX,
 };
+use super::routes::Routes;
 use super::split::{self, Address, ZeroPart};
 use crate::disk::buffers::{Buffer, BufferPool};
 use crate::replication::{GroupOperation, Reply};
@@ -108,6 +109,7 @@ pub struct VolumeClient {
     pub(super) moved: MovedBlocks,
     minimums: Minimums,
     dirty: Rc<DirtyVolumes>,
+    routes: Rc<RefCell<Routes>>,
 }
 
 /// Kinds of zeroing a range.
@@ -156,6 +158,7 @@ impl VolumeClient {
             moved: MovedBlocks::default(),
             minimums: Minimums::default(),
             dirty,
+            routes: Rc::default(),
         }
     }
 
@@ -226,9 +229,8 @@ impl VolumeClient {
         (durability, is_urgent): (Durability, bool),
         operation: GroupOperation,
     ) -> Option<(NodeId, PendingRequest)> {
-        let map = self.transport.map();
-        let (node, shard, epoch) = map.route(group)?;
-        let incarnation = map.nodes[&node].data.as_ref()?.incarnation;
+        let (map, own) = (self.transport.map(), self.transport.node());
+        let (node, shard, epoch, incarnation) = self.routes.borrow_mut().of(&map, own, group)?.primary?;
         let (number, call) = self.pending.start(Destination::Primary { node, incarnation, group });
         self.transport.send(number, Target { group, epoch, node, shard, is_urgent }, durability, operation);
         Some((node, call))
@@ -237,7 +239,7 @@ impl VolumeClient {
     /// Tries a read on this node's own replica. `None`: the primary has to serve it.
     async fn read_locally(&self, context: &Context, group: GroupId, read: &GroupOperation) -> Option<Answer> {
         let node = self.transport.node();
-        let (shard, epoch) = self.transport.map().local_route(group, node)?;
+        let (shard, epoch) = self.routes.borrow_mut().of(&self.transport.map(), node, group)?.local?;
         let (number, call) = self.pending.start(Destination::Local);
         let target = Target { group, epoch, node, shard, is_urgent: context.is_urgent };
         self.transport.send(number, target, context.durability, read.clone());

@@ -15,6 +15,7 @@
 pub mod dirty;
 pub mod pending;
 pub mod request;
+pub mod routes;
 pub mod split;
 pub mod wire;
 

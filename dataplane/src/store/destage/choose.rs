@@ -4,7 +4,6 @@ use xsan_protocol::disk::changes::change_bytes;
 
 use super::{CYCLE_BLOCKS_MAX, Store};
 use crate::store::change_log::SMALL_UNITS_MAX;
-use crate::store::group::Group;
 use crate::store::index::{Block, IN_LOG, NO_SLOT};
 
 /// Most pages in one cycle. The last block may exceed it.
@@ -84,7 +83,7 @@ impl Store {
             let has_room = state_bytes == 0 || is_old || small_bytes + state_bytes <= room;
             let fits =
                 units + needed.0 <= self.units.free() && slots + needed.1 <= self.slots.free() && has_room;
-            let ending_relog = self.groups.get(&block.group).is_some_and(Group::is_ending_relog);
+            let ending_relog = self.groups.get(&block.group).is_some_and(|group| group.is_ending_relog());
             if block.skip_until_ns > self.now_ns || !fits || ending_relog {
                 continue;
             }
