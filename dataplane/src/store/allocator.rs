@@ -5,6 +5,9 @@
 
 use std::collections::BTreeSet;
 
+/// Words of the bitmap that share one bound of their runs: 1 GiB of capacity.
+const REGION_WORDS: usize = 256;
+
 /// Free capacity units, one bit each.
 ///
 /// Allocation takes the lowest free unit. So units written together are mostly adjacent.
@@ -17,6 +20,8 @@ pub struct Units {
     free: u32,
     /// No unit below this one is free.
     cursor: u32,
+    /// No word of a region has a longer run of free units. A search lowers it, and a release resets it.
+    run_bounds: Vec<u8>,
 }
 
 impl Units {
@@ -26,7 +31,8 @@ impl Units {
             // The bits past the last unit are never free.
             *words.last_mut().expect("a store has units") |= u64::MAX << (count % 64);
         }
-        Self { words, count, free: count, cursor: 0 }
+        let run_bounds = vec![u8::MAX; words.len().div_ceil(REGION_WORDS)];
+        Self { words, count, free: count, cursor: 0, run_bounds }
     }
 
     pub fn count(&self) -> u32 {
@@ -61,6 +67,33 @@ impl Units {
         Some(found)
     }
 
+    /// Allocates `count` units, which are adjacent if possible. Then one device operation writes or reads them.
+    ///
+    /// # Panics
+    /// Panics if fewer units are free, or if `count` is not from 1 to 64.
+    pub fn allocate_run(&mut self, count: u32) -> Vec<u32> {
+        assert!((1..=u64::BITS.min(self.free)).contains(&count));
+        let Some(first) = (count > 1).then(|| self.find_run(count)).flatten() else {
+            return (0..count).map(|_| self.allocate().expect("enough units are free")).collect();
+        };
+        (first..first + count).inspect(|unit| assert!(self.take(*unit))).collect()
+    }
+
+    /// Finds the lowest run of `count` free units within one word.
+    fn find_run(&mut self, count: u32) -> Option<u32> {
+        let regions = self.words.chunks(REGION_WORDS).zip(&mut self.run_bounds).enumerate();
+        for (region, (words, bound)) in regions.filter(|(_, (_, bound))| u32::from(**bound) >= count) {
+            for (word, used) in words.iter().enumerate().filter(|(_, used)| used.count_zeros() >= count) {
+                let starts = (0..count).fold(u64::MAX, |starts, shift| starts & !used >> shift);
+                if starts != 0 {
+                    return Some((region * REGION_WORDS + word) as u32 * 64 + starts.trailing_zeros());
+                }
+            }
+            *bound = count as u8 - 1;
+        }
+        None
+    }
+
     /// # Panics
     /// Panics if the unit is already free, which is a bug in the store.
     pub fn release(&mut self, unit: u32) {
@@ -70,6 +103,7 @@ impl Units {
         self.words[word] &= !bit;
         self.free += 1;
         self.cursor = self.cursor.min(unit);
+        self.run_bounds[word / REGION_WORDS] = u8::MAX;
     }
 }
 
@@ -181,6 +215,19 @@ mod tests {
         assert_eq!(units.allocate(), Some(7));
         assert_eq!(units.allocate(), Some(129));
         assert_eq!(units.allocate(), None);
+    }
+
+    #[test]
+    fn a_run_skips_smaller_gaps_and_uses_them_when_no_run_is_left() {
+        let last = (REGION_WORDS * 64) as u32;
+        let mut units = Units::new(last + 3);
+        assert!((0..last).all(|unit| units.take(unit)));
+        [5, 9, 10, 63].into_iter().for_each(|unit| units.release(unit));
+        assert_eq!(units.allocate_run(3), [last, last + 1, last + 2]);
+        units.release(11);
+        assert_eq!(units.allocate_run(3), [9, 10, 11]);
+        assert_eq!(units.allocate_run(2), [5, 63]);
+        assert_eq!(units.free(), 0);
     }
 
     #[test]

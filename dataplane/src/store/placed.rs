@@ -90,8 +90,7 @@ impl Store {
         if !is_possible || !pages.is_whole_units() || !self.has_room_to_place(count) {
             return Vec::new();
         }
-        let units = (0..count).map(|_| self.units.allocate().expect("`has_room_to_place` has checked this"));
-        units.collect()
+        self.units.allocate_run(count)
     }
 
     /// Whether enough capacity is free to replace `count` units.
