@@ -11,6 +11,10 @@ use xsan_nodekit::config::NodeConfig;
 use xsan_nodekit::sockets::InheritedSocket;
 use xsan_nodekit::{exit, logging, open_files};
 
+/// A write allocates some dozen small objects, for which the C library's allocator is slower.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The data plane of one XSAN node.
 #[derive(Debug, Parser)]
 #[command(version)]

@@ -217,7 +217,9 @@ impl BufferPool {
     pub fn of_pages(bytes: usize) -> io::Result<&'static Self> {
         let base = map_memory(bytes)?;
         // SAFETY: the memory was mapped above for this pool alone.
-        Ok(unsafe { Self::with_shares(base, bytes, [100, 0, 0, 0]) })
+        let pool = unsafe { Self::with_shares(base, bytes, [100, 0, 0, 0]) };
+        pool.prefer_huge_pages();
+        Ok(pool)
     }
 
     /// Address and size of the whole arena, for registration with a ring.
@@ -254,11 +256,18 @@ impl BufferPool {
         BufferMut { pool: self, slot, length }
     }
 
+    /// Asks the kernel for huge pages. Buffers are used in turn, so with small pages almost each one misses the TLB.
+    fn prefer_huge_pages(&self) {
+        // SAFETY: the range is the arena, and the call changes no content.
+        unsafe { libc::madvise(self.base.cast(), self.bytes, libc::MADV_HUGEPAGE) };
+    }
+
     /// Allocates all pages of the arena in RAM.
     /// If that fails, the registration with a ring allocates them or reports the error.
     pub fn populate(&self) {
         // The kernel locks the address space for each call, so other threads could not map memory meanwhile.
         const STEP: usize = 2 << 20;
+        self.prefer_huge_pages();
         for offset in (0..self.bytes).step_by(STEP) {
             let length = STEP.min(self.bytes - offset);
             // SAFETY: the range lies in the arena, and the call changes no content.
