@@ -1,9 +1,11 @@
 //! Virtual machines with vhost-user-blk disks. The harness plays QEMU and the guest's driver.
 
+use std::mem::MaybeUninit;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use blkio::{Blkio, Blkioq, ReqFlags};
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::Cluster;
 use xsan_tests::cluster::node::{Part, Paused, node_name};
@@ -396,4 +398,36 @@ fn two_guests_of_one_socket_never_have_an_exclusive_volume_together() {
     first.stop(0).unwrap();
     assert_eq!(second.next_answer(0).unwrap(), (write, 0));
     assert_eq!(lines(), before + 1);
+}
+
+/// libblkio could not connect, because it adds its memory region by region, also while its queue runs.
+#[test]
+fn a_client_of_libblkio_adds_and_removes_memory() {
+    let cluster = Cluster::start_small(3).unwrap();
+    cluster.create_volume("a-disk", "128MiB", 3).unwrap();
+    let mut nbd = cluster.connect(0, "a-disk").unwrap();
+    nbd.write(0, &[7; 4096]).unwrap();
+    let mut device = Blkio::new("virtio-blk-vhost-user").unwrap();
+    device.set_str("path", socket(&cluster, "a-disk").to_str().unwrap()).unwrap();
+    device.connect().unwrap();
+    let mut queue = device.start().unwrap().queues.pop().unwrap();
+    let finish = |queue: &mut Blkioq| {
+        let mut completions = [MaybeUninit::uninit()];
+        assert_eq!(queue.do_io(&mut completions, 1, Some(&mut { SOON }), None).unwrap(), 1);
+        // SAFETY: `do_io` has written this completion.
+        assert_eq!(unsafe { completions[0].assume_init_ref() }.ret, 0);
+    };
+    // More regions than fit at once. Each one copies a page to the next place.
+    for offset in (0..40).map(|page| page * 4096) {
+        let region = device.alloc_mem_region(4096).unwrap();
+        device.map_mem_region(&region).unwrap();
+        queue.read(offset, region.addr as *mut u8, 4096, 0, ReqFlags::empty());
+        finish(&mut queue);
+        queue.write(offset + 4096, region.addr as *const u8, 4096, 0, ReqFlags::empty());
+        finish(&mut queue);
+        device.unmap_mem_region(&region);
+    }
+    let mut page = [0; 4096];
+    nbd.read(40 * 4096, &mut page).unwrap();
+    assert_eq!(page, [7; 4096]);
 }

@@ -34,6 +34,9 @@ use super::queue::QueueSetup;
 use super::remote::{Remote, send};
 use crate::volume::request::Volumes;
 
+/// Most regions of memory that a front end may add one by one. A whole table has the same limit.
+const REGIONS_MAX: usize = 32;
+
 /// The front end's settings of one queue.
 #[derive(Default)]
 struct Vring {
@@ -51,6 +54,8 @@ struct Frontend<V: Volumes> {
     remote: Remote<V>,
     volume: VolumeId,
     features: u64,
+    /// The front end has sent SET_OWNER.
+    has_owner: bool,
     memory: Option<Arc<Memory>>,
     /// Earlier mappings that requests in flight may still use.
     retired: Vec<Arc<Memory>>,
@@ -65,6 +70,7 @@ pub fn serve<V: Volumes>(remote: Remote<V>, volume: VolumeId, socket: UnixStream
         remote,
         volume,
         features: 0,
+        has_owner: false,
         memory: None,
         retired: Vec::new(),
         log: Arc::default(),
@@ -163,6 +169,16 @@ impl<V: Volumes> Frontend<V> {
         Ok(())
     }
 
+    /// The selected regions of the present memory, and their files.
+    fn regions_where(
+        &self,
+        is_kept: impl Fn(&VhostUserMemoryRegion) -> bool,
+    ) -> Result<(Vec<VhostUserMemoryRegion>, Vec<File>)> {
+        let kept =
+            self.memory.iter().flat_map(|memory| memory.regions()).filter(|(region, _)| is_kept(region));
+        kept.map(|(region, file)| Ok((*region, file.try_clone().map_err(Error::ReqHandlerError)?))).collect()
+    }
+
     fn use_memory(&mut self, memory: std::result::Result<Memory, MemoryError>) -> Result<()> {
         let memory = match memory {
             Ok(memory) => Arc::new(memory),
@@ -182,6 +198,7 @@ impl<V: Volumes> Frontend<V> {
 
 impl<V: Volumes> VhostUserBackendReqHandlerMut for Frontend<V> {
     fn set_owner(&mut self) -> Result<()> {
+        self.has_owner = true;
         Ok(())
     }
 
@@ -268,7 +285,11 @@ impl<V: Volumes> VhostUserBackendReqHandlerMut for Frontend<V> {
     }
 
     fn get_protocol_features(&mut self) -> Result<VhostUserProtocolFeatures> {
-        Ok(config::protocol_features())
+        // libblkio needs single regions, and sends SET_OWNER first. QEMU sends it later, and keeps its whole tables.
+        // With single regions it would remove a region before it adds the new one, while requests use the memory.
+        let mut features = config::protocol_features();
+        features.set(VhostUserProtocolFeatures::CONFIGURE_MEM_SLOTS, self.has_owner);
+        Ok(features)
     }
 
     fn set_protocol_features(&mut self, _: u64) -> Result<()> {
@@ -321,20 +342,28 @@ impl<V: Volumes> VhostUserBackendReqHandlerMut for Frontend<V> {
     }
 
     fn get_max_mem_slots(&mut self) -> Result<u64> {
-        Err(Error::InvalidOperation("CONFIGURE_MEM_SLOTS was not negotiated"))
+        Ok(REGIONS_MAX as u64)
     }
 
     fn add_mem_region(
         &mut self,
-        _: &VhostUserSingleMemoryRegion,
-        _: File,
+        region: &VhostUserSingleMemoryRegion,
+        file: File,
         _: Option<bool>,
     ) -> Result<Option<VhostUserMemoryRegionBase>> {
-        Err(Error::InvalidOperation("CONFIGURE_MEM_SLOTS was not negotiated"))
+        let (mut regions, mut files) = self.regions_where(|_| true)?;
+        if regions.len() >= REGIONS_MAX {
+            return refuse(MemoryError::TooManyMappings);
+        }
+        regions.push(**region);
+        files.push(file);
+        self.set_mem_table(&regions, files, None)
     }
 
-    fn remove_mem_region(&mut self, _: &VhostUserSingleMemoryRegion) -> Result<()> {
-        Err(Error::InvalidOperation("CONFIGURE_MEM_SLOTS was not negotiated"))
+    fn remove_mem_region(&mut self, region: &VhostUserSingleMemoryRegion) -> Result<()> {
+        let start = region.guest_phys_addr;
+        let (regions, files) = self.regions_where(|kept| { kept.guest_phys_addr } != start)?;
+        self.set_mem_table(&regions, files, None).map(drop)
     }
 
     fn set_device_state_fd(

@@ -16,7 +16,10 @@ use std::sync::Arc;
 use vhost::vhost_user::message::VhostUserMemoryRegion;
 use vm_memory::bitmap::Bitmap;
 use vm_memory::mmap::MmapRegionBuilder;
-use vm_memory::{FileOffset, GuestAddress, GuestMemoryMmap, GuestRegionMmap, MmapRegion};
+use vm_memory::{
+    FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestMemoryRegion, GuestRegionMmap,
+    MmapRegion,
+};
 
 use super::dirty::{DirtyLog, DirtyPages};
 use super::fault::Guard;
@@ -96,6 +99,7 @@ pub struct Memory {
     // Declared first, because the guards must be dropped before the mappings.
     guards: Vec<Guard>,
     map: GuestMap,
+    /// In the order of `map`.
     regions: Vec<VhostUserMemoryRegion>,
 }
 
@@ -108,6 +112,7 @@ impl Memory {
     ) -> Result<Self, MemoryError> {
         let mut sorted: Vec<_> = regions.iter().copied().zip(files).collect();
         sorted.sort_by_key(|(region, _)| region.guest_phys_addr);
+        let regions = sorted.iter().map(|(region, _)| *region).collect();
         let (mut guards, mut mapped) = (Vec::new(), Vec::new());
         for (region, file) in sorted {
             let pages = DirtyPages::new(region.guest_phys_addr, Arc::clone(log));
@@ -116,8 +121,17 @@ impl Memory {
             let start = GuestAddress(region.guest_phys_addr);
             mapped.push(GuestRegionMmap::new(mapping, start).ok_or(MemoryError::Overlap)?);
         }
-        let map = GuestMap::from_regions(mapped).map_err(|_| MemoryError::Overlap)?;
-        Ok(Self { guards, map, regions: regions.to_vec() })
+        let map = match mapped.is_empty() {
+            true => GuestMap::new(),
+            false => GuestMap::from_regions(mapped).map_err(|_| MemoryError::Overlap)?,
+        };
+        Ok(Self { guards, map, regions })
+    }
+
+    /// The regions with their files.
+    pub fn regions(&self) -> impl Iterator<Item = (&VhostUserMemoryRegion, &File)> {
+        let files = self.map.iter().map(|region| region.file_offset().expect("`map` maps a file").file());
+        self.regions.iter().zip(files)
     }
 
     pub fn map(&self) -> &GuestMap {
