@@ -62,6 +62,10 @@ pub trait Device {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
     fn write_at(&self, offset: u64, buffer: &[u8]) -> io::Result<()>;
     fn flush(&self) -> io::Result<()>;
+    /// Whether a completed write is on stable media, so that the store needs no flush.
+    fn is_write_through(&self) -> bool {
+        false
+    }
     /// Whether the first write to each place is slow, as in a file whose blocks were only allocated.
     fn has_slow_first_writes(&self) -> bool {
         false

@@ -106,6 +106,8 @@ pub struct Storage {
     /// If the list is empty, the node uses files in `DATA_DIR/data`.
     /// `dataplane.stores` and `dataplane.file_size` define their number and size.
     pub devices: Vec<Device>,
+    /// For the files, and for devices without a value of their own.
+    pub write_cache: WriteCache,
     pub block_size: u64,
     pub default_replica_count: u8,
 }
@@ -115,6 +117,17 @@ pub struct Device {
     pub path: PathBuf,
     pub media: Media,
     pub role: Role,
+    pub write_cache: Option<WriteCache>,
+}
+
+/// Fields `storage.write_cache` and `storage.devices[].write_cache`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum WriteCache {
+    /// The device is flushed, unless the kernel reports that it has no volatile cache.
+    #[default]
+    Auto,
+    /// The operator declares that completed writes survive a power failure.
+    None,
 }
 
 /// Field `storage.devices[].type`.
@@ -213,7 +226,12 @@ impl Default for NodeConfig {
                 data_dir: PathBuf::from("/var/lib/xsan"),
                 failure_domain: String::new(),
             },
-            storage: Storage { devices: Vec::new(), block_size: BLOCK_SIZE as u64, default_replica_count: 2 },
+            storage: Storage {
+                devices: Vec::new(),
+                write_cache: WriteCache::Auto,
+                block_size: BLOCK_SIZE as u64,
+                default_replica_count: 2,
+            },
             network: Network {
                 heartbeat_interval: Duration::from_millis(250),
                 election_timeout: Duration::from_millis(1000),

@@ -122,6 +122,7 @@ checks! {
     NodeLeaving        "NODE_LEAVING"        Info    "a node is being removed; its replicas move to other nodes" "wait, or cancel the removal: xsan-cli node remove --cancel NODE";
     Resync             "RESYNC"              Info    "replicas are being brought up to date" "wait";
     ScrubRepaired      "SCRUB_REPAIRED"      Info    "the last scrubs of some groups found damaged pages and repaired them" "no action is needed; replace the device if the damage returns";
+    WriteCacheDeclared "WRITE_CACHE_DECLARED" Info   "a store is never flushed, because the configuration declares that its devices have no volatile cache" "if a power failure can lose completed writes of these devices, remove write_cache from the node's configuration and restart the node";
     UpgradeUnfinished  "UPGRADE_UNFINISHED"  Info    "every node runs the new release, but the cluster still uses only the features of the old one" "finish the upgrade when no node has to go back to the old release: xsan-cli cluster upgrade finish";
     ReleasesMixed      "RELEASES_MIXED"      Info    "the nodes run different releases" "upgrade the other nodes, one at a time";
 }

@@ -112,6 +112,7 @@ mutations! {
     LocalReadUnapplied: "a member serves a local read past an entry of unknown fate",
     LocalReadInMove: "a member serves local reads of a volume that moves to another pool",
     LocalReadOtherMap: "a member serves local reads under another map than its primary",
+    StableByPrimaryOnly: "a write counts as stable if the devices of its primary have no volatile cache",
     DirtyForgotten: "a gateway that has restarted flushes only the groups that it has written since",
     ClaimUnnoticed: "a gateway flushes only its own writes while another node opens the volume",
     // All bugs from here on are in the service of object stores.

@@ -1,6 +1,7 @@
 //! Views of nodes, of their stores, and of the effects of their changes.
 
 use serde::Serialize;
+use xsan_protocol::proto::WriteCache;
 use xsan_protocol::proto::{ErrorDetail, NodePlan, NodeStatus, StoreStatus};
 
 use super::{id, unless_empty};
@@ -80,6 +81,8 @@ pub struct StoreView<'a> {
     pub capacity_bytes: u64,
     pub write_us_p99: Option<u64>,
     pub cache_device: Option<&'a str>,
+    /// `volatile`, `none` as the kernel reports, or `declared-none` by the configuration.
+    pub write_cache: Option<&'static str>,
     pub problem: Option<&'a str>,
     pub used_bytes: Option<u64>,
     pub journal_bytes: Option<u64>,
@@ -99,6 +102,11 @@ impl<'a> StoreView<'a> {
             capacity_bytes: store.capacity_bytes,
             write_us_p99: store.write_us_p99,
             cache_device: unless_empty(&store.cache_device),
+            write_cache: (node_answers && !store.failed).then_some(match store.write_cache() {
+                WriteCache::Volatile => "volatile",
+                WriteCache::NoneReported => "none",
+                WriteCache::NoneDeclared => "declared-none",
+            }),
             problem: unless_empty(&store.problem),
             used_bytes: node_answers.then_some(store.used_bytes),
             journal_bytes: node_answers.then_some(store.journal_bytes),

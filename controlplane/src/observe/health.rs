@@ -341,6 +341,10 @@ fn check_store(node: &proto::NodeStatus, store: &proto::StoreStatus, found: &mut
         let percent = fill_percent(store.used_bytes, store.capacity_bytes);
         found.add(check, object(), format!("{} is {percent} % full", store.device));
     }
+    if store.write_cache() == proto::WriteCache::NoneDeclared {
+        let message = format!("{} is declared to have no volatile cache", store.device);
+        found.add(Check::WriteCacheDeclared, object(), message);
+    }
     if store.checksum_errors > 0 {
         let (bad, good) = (store.checksum_errors, store.repaired_pages);
         let message = format!("{} returned {bad} bad pages, {good} are repaired", store.device);

@@ -21,6 +21,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::units::PAGE_SIZE;
 
 use crate::disk::os;
+use crate::disk::write_cache::{self, WriteCache};
 use crate::io::Device;
 
 /// Longest wait for the lock. On a working device, the last writes of a killed process end sooner.
@@ -46,6 +47,8 @@ pub enum DeviceError {
     Locked { path: PathBuf, waited: Duration },
     #[error("{path}: a file of {bytes} bytes cannot be allocated: {source}")]
     Allocate { path: PathBuf, bytes: u64, source: io::Error },
+    #[error("{path} cannot be used without flushes: {source}; remove write_cache from the configuration")]
+    NeedsFlushes { path: PathBuf, source: io::Error },
     #[error("{path} has {bytes} bytes, a store needs at least {minimum}")]
     TooSmall { path: PathBuf, bytes: u64, minimum: u64 },
 }
@@ -96,6 +99,7 @@ pub struct FileDevice {
     created: bool,
     /// The device is a regular file, and not a block device.
     is_file: bool,
+    write_cache: WriteCache,
 }
 
 impl FileDevice {
@@ -132,7 +136,43 @@ impl FileDevice {
             return Err(DeviceError::TooSmall { path, bytes: end, minimum });
         }
         let is_file = file.metadata().is_ok_and(|metadata| metadata.is_file());
-        Ok(Self { file, path, size_bytes, created, is_file })
+        let write_cache = if is_file { WriteCache::Volatile } else { WriteCache::of_block_device(&file) };
+        Ok(Self { file, path, size_bytes, created, is_file, write_cache })
+    }
+
+    pub fn write_cache(&self) -> &WriteCache {
+        &self.write_cache
+    }
+
+    /// Takes the operator's word that the device has no volatile cache. Fills the unwritten parts of a file first.
+    ///
+    /// # Errors
+    /// 209 `DeviceUnusable`: the file system needs flushes, or is full.
+    pub fn declare_write_through(&mut self) -> Result<(), DeviceError> {
+        if self.is_file {
+            self.write_unwritten()
+                .map_err(|source| DeviceError::NeedsFlushes { path: self.path.clone(), source })?;
+        }
+        if self.write_cache == WriteCache::Volatile {
+            self.write_cache = WriteCache::Declared;
+        }
+        Ok(())
+    }
+
+    fn write_unwritten(&self) -> io::Result<()> {
+        let ranges = write_cache::unwritten_ranges(&self.file, self.size_bytes)?;
+        let bytes: u64 = ranges.iter().map(|range| range.end - range.start).sum();
+        if bytes > 0 {
+            tracing::info!(device = %self.path.display(), bytes, "writing the unused parts of the file once");
+        }
+        let mut zeroes = Bounce::new(BOUNCE_BYTES);
+        for range in ranges {
+            for offset in range.clone().step_by(BOUNCE_BYTES) {
+                let length = (range.end - offset).min(BOUNCE_BYTES as u64);
+                self.file.write_all_at(zeroes.aligned(length as usize), offset)?;
+            }
+        }
+        self.file.sync_all()
     }
 
     pub fn path(&self) -> &Path {
@@ -171,6 +211,10 @@ impl AsRawFd for FileDevice {
 impl Device for FileDevice {
     fn has_slow_first_writes(&self) -> bool {
         self.is_file
+    }
+
+    fn is_write_through(&self) -> bool {
+        self.write_cache != WriteCache::Volatile
     }
 
     fn size_bytes(&self) -> u64 {

@@ -7,3 +7,4 @@ pub mod monoio_buffers;
 pub mod os;
 pub mod read_ahead;
 pub mod ring;
+pub mod write_cache;

@@ -71,6 +71,10 @@ impl Device for ReadAhead<'_> {
         self.device.write_at(offset, buffer)
     }
 
+    fn is_write_through(&self) -> bool {
+        self.device.is_write_through()
+    }
+
     fn flush(&self) -> io::Result<()> {
         self.device.flush()
     }

@@ -213,19 +213,21 @@ impl GroupOperation {
     }
 }
 
-/// Where a request spent its time at the primary. Only statistics use it.
+/// How the primary has served a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Served {
     /// Time from the start of the work until the answer.
     pub us: u32,
     /// The member that was the last to have a write in its journal. 0: none, or unknown.
     pub last: NodeId,
+    /// A write needs no flush, because no member has a volatile cache.
+    pub is_stable: bool,
 }
 
 impl Served {
     pub fn since(started_ns: u64, now_ns: u64, last: NodeId) -> Self {
         let us = now_ns.saturating_sub(started_ns) / 1000;
-        Self { us: u32::try_from(us).unwrap_or(u32::MAX), last }
+        Self { us: u32::try_from(us).unwrap_or(u32::MAX), last, is_stable: false }
     }
 }
 

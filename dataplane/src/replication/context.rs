@@ -182,6 +182,8 @@ pub(super) struct Shared {
     pub plans_by_space: bool,
     /// Whether the leader takes into account that members serve reads.
     pub has_local_reads: bool,
+    /// Whether all nodes know the flag `STABLE`.
+    pub reports_stable: bool,
     /// Groups that move a block to another pool.
     pub moving: BTreeSet<GroupId>,
     /// When a store last had no room for a moving block of this shard.
@@ -213,6 +215,7 @@ impl Shared {
             holds: BTreeMap::new(),
             plans_by_space: false,
             has_local_reads: false,
+            reports_stable: false,
             moving: BTreeSet::new(),
             move_refused_ns: None,
             scrubber: Scrubber::default(),
@@ -321,6 +324,11 @@ impl Context<'_> {
         } else {
             Room::Crowded
         }
+    }
+
+    /// Whether this node may report that the durable entries of a store need no flush.
+    pub fn is_stable(&self, store: StoreId) -> bool {
+        self.shared.reports_stable && self.stores.view(store).is_write_through()
     }
 
     pub fn node(&self) -> NodeId {

@@ -125,6 +125,11 @@ impl Driver {
         }
     }
 
+    /// Lets a store flush its devices from now on.
+    pub fn use_flushes(&mut self, store: StoreId) {
+        self.stores.get(store).use_flushes();
+    }
+
     /// The groups of a pool that this node leads and that need no flush.
     pub fn flushed_groups(&mut self, pool: PoolId, now_ns: u64) -> Vec<GroupId> {
         self.replication.flushed_groups(pool, &self.stores, now_ns)

@@ -254,7 +254,7 @@ impl Follower {
         self.broken = false;
         self.reported = self.replica.confirmed();
         let mut answer = frames::numbered(Opcode::PeerInfo, self.id, header.epoch, header.request_id);
-        answer.header.flags = self.room_flags(context);
+        answer.header.flags = self.store_flags(context);
         answer.meta = Meta::PeerInfo(PeerInfo {
             last: self.replica.last,
             durable: self.reported,
@@ -308,7 +308,7 @@ impl Follower {
         if confirmed > self.reported || again {
             self.reported = confirmed;
             let mut answer = frames::numbered(Opcode::AppendOk, self.id, fence.epoch, confirmed.0);
-            answer.header.flags = self.room_flags(context);
+            answer.header.flags = self.store_flags(context);
             context.send(fence.primary, answer);
         }
     }
@@ -328,15 +328,16 @@ impl Follower {
         }
     }
 
-    /// Header flags that report whether this store has room for new data.
+    /// Header flags that report whether this store needs flushes, and whether it has room for new data.
     /// A learner needs the room for missing units, and an acting member needs it for clients' writes.
-    fn room_flags(&self, context: &Context<'_>) -> u16 {
+    fn store_flags(&self, context: &Context<'_>) -> u16 {
         let view = context.stores.view(self.replica.store);
         let is_full = match self.role {
             Role::Learner => view.is_full_for_copies(self.copy_reserve(context)),
             _ => view.is_full(),
         };
-        context.room(self.replica.store).to_flags() | if is_full { flags::STORE_FULL } else { 0 }
+        let stable = if context.is_stable(self.replica.store) { flags::STABLE } else { 0 };
+        stable | context.room(self.replica.store).to_flags() | if is_full { flags::STORE_FULL } else { 0 }
     }
 
     /// Memory that a learner's entries hold, and whether its journal is late with them.

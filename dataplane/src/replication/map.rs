@@ -27,6 +27,7 @@ impl Replication {
         self.begin(stores, now_ns, out);
         self.map_version = Some(map.version);
         self.shared.has_local_reads = map.feature_level >= FeatureLevel::HOLDS;
+        self.shared.reports_stable = map.feature_level >= FeatureLevel::HOLDS;
         // Requests that continue below already need the new layers.
         self.use_lineages(map, stores, now_ns, out);
         self.leave_removed_pools(map, stores, now_ns, out);

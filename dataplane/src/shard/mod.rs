@@ -32,6 +32,7 @@ use xsan_protocol::wire::session::Hello;
 use crate::disk::buffers::{BufferPool, Claim};
 use crate::disk::os;
 use crate::disk::ring::{Completed, DiskRing};
+use crate::disk::write_cache::WriteCache;
 use crate::gateway::limits::Sharing;
 use crate::gateway::{nbd, vhost};
 use crate::hash::DeterministicMap;
@@ -158,6 +159,8 @@ struct Devices {
     path: String,
     cache_path: Option<String>,
     media: String,
+    /// Of the capacity device, and then of the cache device if there is one.
+    write_caches: Vec<WriteCache>,
     capacity_slot: usize,
     cache_slot: Option<usize>,
     /// Latencies of writes to the journal's device. Every client write waits for one.

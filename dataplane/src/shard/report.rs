@@ -8,6 +8,7 @@ use xsan_protocol::proto;
 
 use super::{BrokenStore, Devices, Question, Report, Shard};
 use crate::disk::os;
+use crate::disk::write_cache::WriteCache;
 use crate::gateway::vhost::Gateway;
 use crate::replication;
 use crate::stats::volumes::AllVolumes;
@@ -206,6 +207,14 @@ fn space_message(store: &Store) -> proto::StoreSpace {
 }
 
 impl Devices {
+    fn write_cache(&self) -> proto::WriteCache {
+        match self.write_caches.last() {
+            _ if self.write_caches.contains(&WriteCache::Declared) => proto::WriteCache::NoneDeclared,
+            Some(WriteCache::Reported(_)) => proto::WriteCache::NoneReported,
+            _ => proto::WriteCache::Volatile,
+        }
+    }
+
     fn message(&self, store: &Store) -> proto::StoreStatus {
         let status = store.status();
         proto::StoreStatus {
@@ -220,6 +229,7 @@ impl Devices {
             checksum_errors: status.counters.checksum_errors,
             repaired_pages: status.counters.repaired_pages,
             problem: String::new(),
+            write_cache: self.write_cache().into(),
             write_us_p99: self.writes.p99().map(|ns| ns / 1000),
             cache_device: self.cache_path.clone().unwrap_or_default(),
         }

@@ -16,7 +16,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use xsan_nodekit::config::{Media, NodeConfig, Role};
+use xsan_nodekit::config::{Media, NodeConfig, Role, WriteCache};
 use xsan_nodekit::size::Amount;
 use xsan_protocol::disk::FORMAT_VERSION;
 use xsan_protocol::error::Code;
@@ -45,6 +45,7 @@ struct DevicePlan {
     options: DeviceOptions,
     /// The operator named the device with `--force-format`, so it is formatted whatever it holds.
     force_format: bool,
+    write_cache: WriteCache,
 }
 
 /// A store to open.
@@ -57,23 +58,24 @@ pub struct StorePlan {
 
 /// The stores of a node: one for each capacity device, or one for each file if no devices are configured.
 pub fn plan(config: &NodeConfig) -> Vec<StorePlan> {
-    let device = |path: &Path| DevicePlan {
+    let device = |path: &Path, write_cache: Option<WriteCache>| DevicePlan {
+        write_cache: write_cache.unwrap_or(config.storage.write_cache),
         options: DeviceOptions::new(path).minimum(STORE_BYTES_MIN),
         force_format: config.force_format.iter().any(|forced| forced == path),
     };
     if config.storage.devices.is_empty() {
         let file = |path: PathBuf| {
-            let mut capacity = device(&path);
+            let mut capacity = device(&path, None);
             capacity.options = capacity.options.create(config.dataplane.file_size);
             StorePlan { capacity, cache: None, media: Media::Ssd }
         };
         return config.store_files().into_iter().map(file).collect();
     }
     let of_role = |role| config.storage.devices.iter().filter(move |device| device.role == role);
-    let mut caches = of_role(Role::Cache).map(|cache| device(&cache.path));
+    let mut caches = of_role(Role::Cache).map(|cache| device(&cache.path, cache.write_cache));
     of_role(Role::Capacity)
         .map(|capacity| StorePlan {
-            capacity: device(&capacity.path),
+            capacity: device(&capacity.path, capacity.write_cache),
             cache: caches.next(),
             media: capacity.media,
         })
@@ -239,8 +241,8 @@ fn open_store(
     pool: &'static BufferPool,
     payloads: Option<&'static BufferPool>,
 ) -> Result<Result<OpenStore, BrokenStore>, BootError> {
-    let capacity = open_device(&plan.capacity.options)?;
-    let cache = plan.cache.as_ref().map(|cache| open_device(&cache.options)).transpose()?;
+    let mut capacity = open_device(&plan.capacity.options)?;
+    let mut cache = plan.cache.as_ref().map(|cache| open_device(&cache.options)).transpose()?;
     let path = capacity.path().to_owned();
     let format_error = |source| BootError::Format { path: path.clone(), source };
     let plans = std::iter::once(&plan.capacity).chain(&plan.cache);
@@ -264,6 +266,13 @@ fn open_store(
     }
     if existing.is_some() {
         grow(&capacity, cache.as_ref(), pool);
+    }
+    for (device, plan) in
+        std::iter::once((&mut capacity, &plan.capacity)).chain(cache.iter_mut().zip(&plan.cache))
+    {
+        if plan.write_cache == WriteCache::None {
+            device.declare_write_through()?;
+        }
     }
     let mark = failures.mark(id).unwrap_or_else(|error| {
         tracing::error!(store = %id, %error, "cannot check whether the store is an older copy: its recorded progress is unreadable");

@@ -24,10 +24,15 @@ impl Shard {
             self.on_event(event);
         }
         self.run_stores();
-        self.submit();
+        self.end_stores();
         self.send_proposals();
+        // Other shards come first, because their work then overlaps with the submission.
         self.peers.flush();
         self.mesh.borrow_mut().flush();
+        if let Some(ring) = &mut self.ring {
+            // A ring that accepts no operations ends this process. The replicas on other nodes continue.
+            ring.flush_submissions().unwrap_or_else(|error| panic!("{error}"));
+        }
         if self.driver.needs_ticks() {
             self.handle.0.tick_wanted.notify();
         }
@@ -85,6 +90,17 @@ impl Shard {
         let mut outputs = std::mem::take(&mut self.scratch.outputs);
         self.driver.on_tick(now_ns, &mut outputs);
         self.carry_out(outputs);
+    }
+
+    /// Flushes a store again if its device has got a volatile cache, for example through `hdparm -W1`.
+    fn check_write_caches(&mut self) {
+        for (store, devices) in &mut self.devices {
+            if devices.write_caches.iter().any(WriteCache::has_appeared) {
+                tracing::warn!(%store, device = devices.path, "a device now has a volatile cache; the store is flushed again");
+                devices.write_caches.fill(WriteCache::Volatile);
+                self.driver.use_flushes(*store);
+            }
+        }
     }
 
     fn share_limits(&mut self) {
@@ -204,8 +220,8 @@ impl Shard {
         self.scratch.completions = completions;
     }
 
-    /// Ends the turn of the state machines, and submits the stores' operations of this turn together.
-    fn submit(&mut self) {
+    /// Ends the turn of the state machines, and queues the stores' operations of this turn.
+    fn end_stores(&mut self) {
         let Some(ring) = &mut self.ring else { return };
         let mut operations = std::mem::take(&mut self.scratch.operations);
         let mut outputs = std::mem::take(&mut self.scratch.outputs);
@@ -219,8 +235,6 @@ impl Shard {
             ring.submit(slot, operation);
         }
         self.scratch.operations = operations;
-        // A ring that accepts no operations ends this process. The replicas on other nodes continue.
-        ring.flush_submissions().unwrap_or_else(|error| panic!("{error}"));
         self.carry_out(outputs);
     }
 
@@ -481,6 +495,7 @@ impl Shard {
                 if matches!(question, Question::Status) {
                     // An idle shard has no other ticks.
                     self.tick();
+                    self.check_write_caches();
                 }
                 let report = Box::new(self.answer(question));
                 self.send_message(from, Message::Report { number, report });

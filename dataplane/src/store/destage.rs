@@ -19,6 +19,7 @@
 //!    Write a checkpoint with the new tail and with the groups' state at step 5.
 //! 7. Flush the checkpoint, and free the journal below its tail.
 //!
+//! A device without a volatile cache gets no flush. Each step still waits for the writes of the one before.
 //! After a crash at any point, the last stable checkpoint still covers the unfinished cycle.
 //!
 //! # Damaged pages in the journal
@@ -303,12 +304,15 @@ impl Store {
         if matches!(phase, Phase::FlushRecords | Phase::FlushZeroes) {
             self.destage.checkpoint = Some(self.next_checkpoint(self.new_tail()));
         }
-        if capacity {
+        if capacity && !self.write_through.capacity {
             let covered = (!is_separate).then_some(self.journal.durable);
             self.cycle_flush(DeviceRole::Capacity, covered);
         }
-        if journal && (is_separate || !capacity) {
+        if journal && (is_separate || !capacity) && !self.write_through.journal {
             self.cycle_flush(self.layout.journal_device, Some(self.journal.durable));
+        }
+        if self.destage.left == 0 {
+            self.end_phase();
         }
     }
 
@@ -404,9 +408,12 @@ impl Store {
     /// Handles the completion of a write or flush of the cycle.
     pub(super) fn on_cycle_written(&mut self) {
         self.destage.left -= 1;
-        if self.destage.left > 0 {
-            return;
+        if self.destage.left == 0 {
+            self.end_phase();
         }
+    }
+
+    fn end_phase(&mut self) {
         match self.destage.phase {
             Phase::FlushJournal => self.destage.phase = Phase::Checkpoint,
             Phase::FlushCapacity => self.destage.phase = Phase::Records,

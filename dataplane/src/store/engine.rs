@@ -129,6 +129,15 @@ impl Reserve {
 pub(super) struct Flushes {
     waiting: Vec<u64>,
     in_flight: Option<Vec<u64>>,
+    /// A flush must start although no client waits for it.
+    is_forced: bool,
+}
+
+/// The devices of a store that have no volatile cache, and so are never flushed.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct WriteThrough {
+    pub capacity: bool,
+    pub journal: bool,
 }
 
 /// One store. The module header describes it.
@@ -163,6 +172,7 @@ pub struct Store {
     /// Time at which the store retries a relog that had no room.
     pub(super) relog_retry_ns: u64,
     pub(super) flushes: Flushes,
+    pub(super) write_through: WriteThrough,
     pub(super) reads: Reads,
     pub(super) destage: Destage,
     pub(super) operations: DeterministicMap<u64, DeviceOperation>,
@@ -348,6 +358,12 @@ impl Store {
         }
     }
 
+    /// Flushes the devices from now on, and the journal at once: a device has got a volatile cache.
+    pub fn use_flushes(&mut self) {
+        self.flushes.is_forced = true;
+        self.write_through = WriteThrough::default();
+    }
+
     /// Returns the device operations of this turn.
     pub fn end_turn(&mut self, out: &mut Vec<DiskAction>) {
         if !self.failed {
@@ -410,11 +426,11 @@ impl Store {
     }
 
     fn issue_flush(&mut self) {
-        let is_due = !self.flushes.waiting.is_empty() || self.placing.needs_flush();
+        let is_due = !self.flushes.waiting.is_empty() || self.placing.needs_flush() || self.flushes.is_forced;
         if !is_due || self.flushes.in_flight.is_some() {
             return;
         }
-        self.placing.unflushed_bytes = 0;
+        (self.placing.unflushed_bytes, self.flushes.is_forced) = (0, false);
         self.flushes.in_flight = Some(std::mem::take(&mut self.flushes.waiting));
         let covered = self.journal.durable;
         let id = self.operation(DeviceOperation::ClientFlush { covered });
@@ -550,6 +566,10 @@ impl Store {
                 (relearned, ended) = (true, true);
             }
         });
+        if self.write_through.journal {
+            self.journal.on_flushed(self.journal.durable);
+            self.placing.unflushed_bytes = 0;
+        }
         if relearned && self.damaged {
             self.damaged = self.groups.values().any(|group| group.damaged);
         }
@@ -727,6 +747,10 @@ impl StoreView for Store {
         self.check_journal(pages, 8)?;
         let units = if pages == 0 { 0 } else { (pages - 1).div_ceil(PAGES_PER_UNIT) + 1 } as u32;
         self.check_capacity((units, u32::from(pages > 0)), Reserve::ENTRIES)
+    }
+
+    fn is_write_through(&self) -> bool {
+        self.write_through.journal
     }
 
     fn is_full(&self) -> bool {

@@ -258,6 +258,10 @@ pub trait StoreView {
     fn is_full_for_copies(&self, _reserve: CopyReserve) -> bool {
         self.is_full()
     }
+    /// Whether every durable entry is on stable media without a flush.
+    fn is_write_through(&self) -> bool {
+        false
+    }
     /// Whether a write of these pages needs new capacity.
     fn wants_room(&self, _group: GroupId, _key: BlockKey, _pages: PageRange) -> bool {
         true

@@ -59,6 +59,7 @@ use xsan_protocol::units::PAGE_SIZE;
 use super::allocator::{Slots, Units};
 use super::change_log::ChangeLog;
 use super::destage::{Destage, SKIP_NS};
+use super::engine::WriteThrough;
 use super::engine::{Options, Store};
 use super::format::{self, FormatError};
 use super::group::Group;
@@ -526,6 +527,10 @@ impl<'a> Recovery<'a> {
             held_slots: self.held_slots,
             placing: Placing::recovered(&self.checkpoint),
             payloads: Payloads::new(options.payloads),
+            write_through: WriteThrough {
+                capacity: self.devices.capacity.is_write_through(),
+                journal: self.devices.of(self.layout.journal_device).is_write_through(),
+            },
             layout: self.layout,
             pool,
             session,

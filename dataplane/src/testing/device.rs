@@ -65,6 +65,7 @@ struct Inner {
     fails: bool,
     /// The next flush fails, and the writes that it covers may be lost.
     flush_fails: bool,
+    is_write_through: bool,
 }
 
 impl Inner {
@@ -123,6 +124,16 @@ impl SimDevice {
         let number = inner.written;
         inner.volatile.push_back((number, page, bytes));
         inner.written += 1;
+        if inner.is_write_through {
+            drop(inner);
+            self.flush_to(u64::MAX);
+        }
+    }
+
+    /// Removes the volatile cache: every later write is stable at once.
+    pub fn remove_cache(&self) {
+        self.flush_to(u64::MAX);
+        self.inner.borrow_mut().is_write_through = true;
     }
 
     /// The position that a flush issued now covers.
@@ -333,6 +344,10 @@ impl Device for SimDevice {
             self.write_page(page, bytes);
         }
         Ok(())
+    }
+
+    fn is_write_through(&self) -> bool {
+        self.inner.borrow().is_write_through
     }
 
     fn flush(&self) -> io::Result<()> {

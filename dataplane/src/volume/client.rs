@@ -280,7 +280,7 @@ impl VolumeClient {
             };
             match outcome {
                 Ok(Answer::Reply(reply, served)) => {
-                    if operation.needs_flush(context.durability) {
+                    if operation.needs_flush(context.durability) && !served.is_stable {
                         self.dirty.with(context.volume, |dirty| dirty.on_written(route.group));
                     }
                     let ns = self.transport.now_ns().saturating_sub(sent_ns);

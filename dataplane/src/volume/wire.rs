@@ -211,6 +211,7 @@ pub fn reply_frame(
     let mut header = Header::new(opcode);
     header.request_id = number;
     (header.offset, header.epoch) = (served.us, Epoch(served.last.0));
+    header.flags = if served.is_stable { flags::STABLE } else { 0 };
     let mut frame = Frame::new(header);
     match reply {
         Reply::Done | Reply::Data(None) => {}
@@ -280,7 +281,8 @@ pub fn frame_answer(frame: Frame) -> Result<Answer, Code> {
         return Err(code);
     }
     let bytes = |data: Option<Buffer>| data.ok_or(Code::FrameInvalid);
-    let served = Served { us: frame.header.offset, last: NodeId(frame.header.epoch.0) };
+    let is_stable = frame.header.flags & flags::STABLE != 0;
+    let served = Served { us: frame.header.offset, last: NodeId(frame.header.epoch.0), is_stable };
     match frame.header.opcode {
         Opcode::WriteReply => Ok(Answer::Reply(Reply::Done, served)),
         Opcode::ReadReply if frame.data.is_none() => Ok(Answer::Reply(Reply::Data(None), served)),

@@ -9,7 +9,7 @@ use super::fields::{Fields, Reading, whole_number};
 use super::validate::{FILE_SIZE_MAX, FILE_SIZE_MIN, LOG_SIZE_MIN};
 use super::{
     Cluster, DataPlane, Device, ELECTION_TIMEOUT_MS_MIN, FieldError, HEARTBEAT_INTERVAL_MS_MAX, Level,
-    Logging, Media, Metadata, Network, NodeConfig, Numa, Role, Startup, Storage,
+    Logging, Media, Metadata, Network, NodeConfig, Numa, Role, Startup, Storage, WriteCache,
 };
 
 /// Format of `node.json`. A newer format is refused.
@@ -88,6 +88,7 @@ fn cluster(mut fields: Fields, config: &mut NodeConfig) -> Result<(), FieldError
 
 fn storage(mut fields: Fields, storage: &mut Storage) -> Result<(), FieldError> {
     storage.devices = fields.sections("devices")?.into_iter().map(device).collect::<Result<_, _>>()?;
+    storage.write_cache = write_cache(&mut fields)?.unwrap_or_default();
     if let Some(bytes) = fields.size("block_size")? {
         storage.block_size = bytes;
     }
@@ -101,12 +102,18 @@ fn device(mut fields: Fields) -> Result<Device, FieldError> {
     };
     let media = fields.choice("type", &[("ssd", Media::Ssd), ("hdd", Media::Hdd), ("nvme", Media::Ssd)])?;
     let role = fields.choice("role", &[("cache", Role::Cache), ("capacity", Role::Capacity)])?;
+    let write_cache = write_cache(&mut fields)?;
     fields.end()?;
     Ok(Device {
         path: PathBuf::from(path),
         media: media.unwrap_or(Media::Ssd),
         role: role.unwrap_or(Role::Capacity),
+        write_cache,
     })
+}
+
+fn write_cache(fields: &mut Fields) -> Result<Option<WriteCache>, FieldError> {
+    fields.choice("write_cache", &[("auto", WriteCache::Auto), ("none", WriteCache::None)])
 }
 
 fn network(mut fields: Fields, network: &mut Network) -> Result<(), FieldError> {

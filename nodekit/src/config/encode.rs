@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::decode::NODE_FILE_FORMAT;
-use super::{Level, Media, Metadata, NodeConfig, Numa, Role, Startup};
+use super::{Level, Media, Metadata, NodeConfig, Numa, Role, Startup, WriteCache};
 
 pub(super) fn node_file(config: &NodeConfig) -> Value {
     let NodeConfig { cluster, storage, network, dataplane, metadata, logging, .. } = config;
@@ -66,7 +66,16 @@ pub(super) fn node_file(config: &NodeConfig) -> Value {
             "json": logging.json,
         },
     });
-    // Release 0.2.0 refuses the section, and a node may go back to it until the upgrade is finished.
+    // Release 0.2.0 refuses these fields, and a node may go back to it until the upgrade is finished.
+    if storage.write_cache == WriteCache::None {
+        file["storage"]["write_cache"] = "none".into();
+    }
+    for (index, device) in storage.devices.iter().enumerate() {
+        if let Some(cache) = device.write_cache {
+            let word = if cache == WriteCache::None { "none" } else { "auto" };
+            file["storage"]["devices"][index]["write_cache"] = word.into();
+        }
+    }
     if *metadata != Metadata::default() {
         file["metadata"] =
             json!({ "port": metadata.port, "s3_port": metadata.s3_port, "s3_domains": metadata.s3_domains });

@@ -261,8 +261,9 @@ fn force_format_accepts_only_devices_of_the_node() {
 fn full(data_dir: &Path) -> NodeConfig {
     let mut config = node(
         r#"{"cluster": {"bind_ip": "fd00::1", "bind_port": 81, "failure_domain": "rack-1"},
-            "storage": {"devices": [{"path": "/dev/a", "type": "hdd", "role": "cache"}, {"path": "/dev/b"}],
-                        "default_replica_count": 3},
+            "storage": {"devices": [{"path": "/dev/a", "type": "hdd", "role": "cache"},
+                                    {"path": "/dev/b", "write_cache": "auto"}],
+                        "write_cache": "none", "default_replica_count": 3},
             "network": {"heartbeat_interval": 100, "election_timeout": 900, "max_connections": 7},
             "dataplane": {"cores": "1,2", "numa": "off", "memory": "1GiB", "port": 82, "nbd_port": 84,
                           "stores": 2, "file_size": "1GiB"},

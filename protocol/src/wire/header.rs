@@ -137,8 +137,11 @@ pub mod flags {
     pub const BLOCKS: u16 = 128;
     /// Two bits with the sender's room for moving data, in `AppendOk` and `PeerInfo`. Needs feature level 5.
     pub const ROOM: u16 = 256 | 512;
+    /// The entries need no flush, because the devices have no volatile cache. Needs feature level 5.
+    /// In `AppendOk` and `PeerInfo` this holds for the sender, and in `WriteReply` for all members.
+    pub const STABLE: u16 = 1024;
     pub const ALL: u16 =
-        ROOM | FUA | NO_HOLE | SUB_PAGE | EVERY_WRITE | STORE_FULL | HOLDERS | URGENT | BLOCKS;
+        STABLE | ROOM | FUA | NO_HOLE | SUB_PAGE | EVERY_WRITE | STORE_FULL | HOLDERS | URGENT | BLOCKS;
 }
 
 /// The encoded header. The comments are offsets in bytes. All fields are little-endian.

@@ -245,6 +245,9 @@ impl World {
         let store = self.new_store_id();
         let this = &mut self.hosts[host];
         this.store = store;
+        if self.plan.write_through >> host & 1 == 1 {
+            this.cache.as_ref().unwrap_or(&this.capacity).remove_cache();
+        }
         let parameters = FormatParameters {
             cluster: ClusterId::default(),
             node: this.node,

@@ -37,6 +37,8 @@ pub struct Plan {
     pub blocks: u32,
     /// Whether each host has a cache device.
     pub cached: bool,
+    /// A bit for each host whose journal is on a device without a volatile cache.
+    pub write_through: u8,
     /// Size of each host's capacity device. In some runs it is too small for all writes.
     pub device_bytes: u64,
     /// Whether the hosts together have just enough space for all blocks, and too little without one host.
@@ -222,6 +224,12 @@ impl Plan {
             depth: if heavy { 16 } else { 1 + random.index(8) },
             blocks: if full || heavy { 30 + random.below(20) as u32 } else { 1 + random.below(6) as u32 },
             cached,
+            // In some runs every host has such a device, and in as many runs only some hosts.
+            write_through: match seed % 16 {
+                0 => u8::MAX,
+                8 => (seed / 16) as u8 | 1 << (seed / 16 % 3),
+                _ => 0,
+            },
             device_bytes: if full { DEVICE_BYTES_FULL } else { DEVICE_BYTES },
             tight: false,
             crowded: None,

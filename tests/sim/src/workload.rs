@@ -531,8 +531,8 @@ impl World {
     pub fn on_answer(&mut self, dirty: &DirtyGroups, number: u64, result: Result<Answer, Code>) {
         let Some(pending) = self.workload.operations.get_mut(&number) else { return };
         match (&mut pending.kind, result) {
-            (Kind::One { group, operation }, Ok(Answer::Reply(reply, _))) => {
-                if operation.needs_flush(self.plan.durability()) {
+            (Kind::One { group, operation }, Ok(Answer::Reply(reply, served))) => {
+                if operation.needs_flush(self.plan.durability()) && !served.is_stable {
                     dirty.on_written(*group);
                 }
                 let (group, data) = (*group, data_of(reply));

@@ -42,6 +42,8 @@ pub struct NodeOptions {
     pub programs: Option<PathBuf>,
     /// Domain for host-style requests of S3.
     pub s3_domain: Option<String>,
+    /// Declares that the devices have no volatile cache.
+    pub is_write_through: bool,
 }
 
 impl Default for NodeOptions {
@@ -60,6 +62,7 @@ impl Default for NodeOptions {
             devices: BTreeMap::new(),
             programs: None,
             s3_domain: None,
+            is_write_through: false,
         }
     }
 }
@@ -146,7 +149,10 @@ impl Node {
             "storage": { "devices": devices },
             "logging": { "level": options.log_level },
         });
-        // Earlier releases do not know this section.
+        // Earlier releases do not know these fields.
+        if options.is_write_through {
+            config["storage"]["write_cache"] = "none".into();
+        }
         if let Some(domain) = &options.s3_domain {
             config["metadata"]["s3_domains"] = json!([domain]);
         }

@@ -87,7 +87,10 @@ impl LoopDevice {
             };
             // SAFETY: the argument outlives the call, and the kernel holds its own file reference.
             if unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CONFIGURE, &raw const config) } == 0 {
-                return Ok(Self { path, device, memory });
+                let device = Self { path, device, memory };
+                // The setting outlives the earlier user of this device.
+                let _ = device.set_write_through(false);
+                return Ok(device);
             }
             let error = io::Error::last_os_error();
             ensure!(error.raw_os_error() == Some(libc::EBUSY), "{}: {error}", path.display());
@@ -99,10 +102,18 @@ impl LoopDevice {
         &self.path
     }
 
+    fn in_sysfs(&self, file: &str) -> PathBuf {
+        Path::new("/sys/block").join(self.path.file_name().expect("a device has a name")).join(file)
+    }
+
+    /// Makes the kernel report that the device has no volatile cache, or that it has one.
+    pub fn set_write_through(&self, is_on: bool) -> Result<()> {
+        Ok(fs::write(self.in_sysfs("queue/write_cache"), if is_on { "write through" } else { "write back" })?)
+    }
+
     /// Number of flushes that the device completed, as counted by the kernel (since Linux 5.5).
     pub fn flush_count(&self) -> Result<u64> {
-        let name = self.path.file_name().expect("a device has a name");
-        let stat = fs::read_to_string(Path::new("/sys/block").join(name).join("stat"))?;
+        let stat = fs::read_to_string(self.in_sysfs("stat"))?;
         let count = stat.split_whitespace().nth(STAT_FLUSHES);
         Ok(count.context("this kernel counts no flushes")?.parse()?)
     }
@@ -135,6 +146,7 @@ impl LoopDevice {
 
 impl Drop for LoopDevice {
     fn drop(&mut self) {
+        let _ = self.set_write_through(false);
         // The kernel keeps the read-only flag for the next device with this number.
         if let Err(error) = self.set_read_only(false) {
             eprintln!("{error:#}");

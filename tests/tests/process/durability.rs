@@ -3,11 +3,13 @@
 //! The kernel counts the flushes of each loop device, so the test does not rely on XSAN's own counters.
 //! Needs root.
 
+use serde_json::Value;
 use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::faults::device::LoopDevice;
 use xsan_tests::load::nbd::Client;
 use xsan_tests::load::stamp::{PAGE_SIZE, Stamp};
+use xsan_tests::support::wait::{Look, until};
 
 const NODE_COUNT: usize = 3;
 const DEVICE_BYTES: u64 = 1 << 30;
@@ -76,4 +78,67 @@ fn every_member_flushes_its_device_before_an_answer_that_promises_it() {
     assert_flushed(&cluster, "a write of a volume that is durable with every write", |offset, content| {
         client.write(offset, content).unwrap();
     });
+}
+
+/// Returns what `node info` shows about the write cache of a node's store.
+fn write_cache(cluster: &Cluster, node: usize) -> String {
+    let shown = cluster.cli(&["--json", "node", "info", &cluster.node(node).name]).unwrap().stdout;
+    let shown: Value = serde_json::from_str(&shown).unwrap();
+    shown["stores"][0]["write_cache"].as_str().unwrap_or_default().to_owned()
+}
+
+#[test]
+fn devices_without_a_volatile_cache_get_no_flush_until_one_appears() {
+    let options =
+        NodeOptions { is_write_through: true, file_size: "256MiB".to_owned(), ..NodeOptions::default() };
+    let mut cluster = Cluster::prepare(options).unwrap();
+    // The kernel reports the first device. The second one, and the file of the third node, are only declared.
+    for node in 0..2 {
+        let device =
+            LoopDevice::over_file(&cluster.directory().join(format!("disk-{node}.img")), DEVICE_BYTES);
+        cluster.use_device(node, device.unwrap());
+    }
+    cluster.device(0).set_write_through(true).unwrap();
+    cluster.add_nodes(NODE_COUNT).unwrap();
+    let mut client = create_volume(&cluster, "on-flush");
+    assert_eq!([0, 1, 2].map(|node| write_cache(&cluster, node)), ["none", "declared-none", "declared-none"]);
+    let health = cluster.cli(&["health"]).unwrap();
+    assert_eq!((health.exit_code, health.stdout.matches("WRITE_CACHE_DECLARED").count()), (Some(0), 2));
+
+    let counter = |name| cluster.control().counter(name).unwrap();
+    // Two writes before each flush, so that no write includes the flush.
+    let mut write_and_flush = |round: u64, flushes: bool| {
+        for page in [round * PAGES_APART, round * PAGES_APART + 1] {
+            client.write(page * PAGE_SIZE as u64, &Stamp { page, generation: 1, seed: 1 }.to_page()).unwrap();
+        }
+        if flushes {
+            client.flush().unwrap();
+        }
+    };
+    // The first flush covers all groups.
+    write_and_flush(0, true);
+    let before = cluster.device(1).flush_count().unwrap();
+    let [without, with] = [false, true].map(|flushes| {
+        let before = counter("frames_sent");
+        (0..ROUNDS).for_each(|round| write_and_flush(round, flushes));
+        counter("frames_sent") - before
+    });
+    assert!(
+        with < without + 3 * ROUNDS,
+        "{without} frames, and {with} with flushes; a round takes at least 4"
+    );
+    cluster.wait_destaged().unwrap();
+    assert_eq!((counter("device_flushes"), cluster.device(1).flush_count().unwrap()), (0, before));
+
+    cluster.device(0).set_write_through(false).unwrap();
+    until("the node to notice the cache", SETTLE_DEADLINE, || {
+        let shown = write_cache(&cluster, 0);
+        Ok(if shown == "volatile" { Look::Done(()) } else { Look::NotYet(shown) })
+    })
+    .unwrap();
+    for round in 0..ROUNDS {
+        let before = cluster.device(0).flush_count().unwrap();
+        write_and_flush(round, true);
+        assert!(cluster.device(0).flush_count().unwrap() > before, "round {round}");
+    }
 }

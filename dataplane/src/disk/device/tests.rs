@@ -89,3 +89,25 @@ fn unusable_devices_are_refused_with_their_error_number() {
     assert!(matches!(huge, DeviceError::Allocate { .. }), "{huge}");
     assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0, "a failed file was left behind");
 }
+
+/// A write to a place that was only allocated is lost in a power failure, whatever the disk's cache does.
+#[test]
+fn a_file_without_flushes_has_no_unwritten_place_and_keeps_its_content() {
+    const BYTES: u64 = 8 << 20;
+    let directory = tempfile::tempdir().unwrap();
+    let mut device =
+        FileDevice::open(&DeviceOptions::new(directory.path().join("store")).create(BYTES)).unwrap();
+    let mut expected = vec![0; BYTES as usize];
+    // More extents than one call returns.
+    for offset in (PAGE_SIZE..BYTES as usize - PAGE_SIZE).step_by(7 * PAGE_SIZE) {
+        expected[offset..offset + PAGE_SIZE].fill(7);
+        device.write_at(offset as u64, &expected[offset..offset + PAGE_SIZE]).unwrap();
+    }
+    assert!(!device.is_write_through());
+    device.declare_write_through().unwrap();
+    assert!(device.is_write_through());
+    assert_eq!(write_cache::unwritten_ranges(&device.file, BYTES).unwrap(), []);
+    let mut found = vec![1; BYTES as usize];
+    device.read_at(0, &mut found).unwrap();
+    assert!(found == expected);
+}

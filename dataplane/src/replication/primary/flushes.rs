@@ -2,6 +2,7 @@
 //!
 //! One round at a time flushes all members; requests that arrive meanwhile share the next one.
 //! A write with FUA needs no round: each member flushes before it confirms the entry.
+//! Nor does any write if no member has a volatile cache. Its reply then tells the gateway that it needs no flush.
 //!
 //! Invariant: a flush is answered only after a round, or such an entry, that covers every entry acknowledged before it.
 
@@ -14,6 +15,7 @@ use super::super::context::Context;
 use super::super::flush::FlushWaiter;
 use super::super::frames;
 use super::super::quorum::Quorum;
+use super::members::Member;
 use super::{Done, Primary};
 
 /// A client's flush.
@@ -54,6 +56,13 @@ impl Primary {
             && self.flushed >= Some(self.replica.last.seq)
     }
 
+    /// Whether the entries that the members have confirmed in this epoch are on stable media without a flush.
+    pub(super) fn are_members_stable(&self, context: &Context<'_>) -> bool {
+        let is_stable = |member: &Member| member.node == context.node() || member.is_stable;
+        (self.members.iter().all(is_stable) || Mutation::StableByPrimaryOnly.is_on())
+            && context.is_stable(self.replica.store)
+    }
+
     /// Every member has flushed its journal with this entry in it, and so with all earlier ones.
     ///
     /// An entry of an earlier epoch proves nothing: a new member may have received units after it.
@@ -73,7 +82,10 @@ impl Primary {
         let stable = |wait: &FlushWait| wait.through.is_some() && wait.through <= flushed;
         let done: Vec<FlushWait> = self.flushes.extract_if(.., |wait| stable(wait)).collect();
         for FlushWait { request, started_ns, .. } in done {
-            self.complete_under_lease(context, Done { request, started_ns, last: NodeId(0) });
+            self.complete_under_lease(
+                context,
+                Done { request, started_ns, last: NodeId(0), is_stable: false },
+            );
         }
         let due = self.flushes.iter().any(|wait| wait.through.is_some_and(|through| through <= acked));
         let is_ready =

@@ -51,6 +51,8 @@ pub(super) struct Member {
     pub full_ns: Option<u64>,
     /// The time of the member's last answer, and the room for moving data that it reported.
     pub room: Option<(u64, Room)>,
+    /// The member's last answer reported that its entries need no flush.
+    pub is_stable: bool,
     /// The member's journal contradicts the group's, or lacks entries that no node keeps any more.
     pub diverged: bool,
 }
@@ -69,6 +71,7 @@ impl Member {
             proposed_ns: None,
             full_ns: None,
             room: None,
+            is_stable: false,
             diverged: false,
         }
     }

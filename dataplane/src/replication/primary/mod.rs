@@ -23,6 +23,7 @@ use xsan_protocol::map::Room;
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::wire::header::{Opcode, flags};
 
+use super::action::{Action, Served};
 use super::action::{Origin, Reply, RequestId};
 use super::context::Context;
 use super::replica::Replica;
@@ -146,11 +147,15 @@ struct Done {
     started_ns: u64,
     /// The member that was the last to have a write in its journal. 0: unknown.
     last: NodeId,
+    /// The write is on stable media of every member.
+    is_stable: bool,
 }
 
 impl Done {
     fn answer(self, context: &mut Context<'_>) {
-        context.answer(self.request, Reply::Done, self.started_ns, self.last);
+        let served =
+            Served { is_stable: self.is_stable, ..Served::since(self.started_ns, context.now_ns, self.last) };
+        context.out.push(Action::Complete { request: self.request, result: Ok(Reply::Done), served });
     }
 }
 
@@ -261,6 +266,7 @@ impl Primary {
         if matches!(header.opcode, Opcode::AppendOk | Opcode::PeerInfo) {
             let is_full = header.flags & flags::STORE_FULL != 0;
             if let Some(member) = self.members.iter_mut().find(|member| member.node == from) {
+                member.is_stable = header.flags & flags::STABLE != 0;
                 member.full_ns = is_full.then_some(context.now_ns);
                 member.room = Some((context.now_ns, Room::from_flags(header.flags)));
             } else if header.status.is_none() {

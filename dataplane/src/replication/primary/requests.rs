@@ -447,7 +447,7 @@ impl Primary {
     /// `last` is the member that had them last; 0 if it is unknown.
     pub(super) fn on_acknowledged(&mut self, context: &mut Context<'_>, acked: Seq, last: NodeId) {
         self.replica.on_acked(context, acked);
-        let mut sampled = false;
+        let (mut sampled, are_stable) = (false, self.are_members_stable(context));
         while let Some(flight) = self.in_flight.pop_front_if(|flight| flight.seq <= acked) {
             if !std::mem::replace(&mut sampled, true) {
                 context.sample(Stage::Acknowledge, flight.started_ns);
@@ -457,11 +457,15 @@ impl Primary {
                     context.shared.pace.on_operation(context.now_ns, operation, took_ns);
                 }
             }
-            if flight.is_stable {
+            let is_stable = are_stable && flight.seq > self.settles_at;
+            if flight.is_stable || is_stable {
                 self.on_stable_entry(flight.seq);
             }
             if let Some(request) = flight.request {
-                self.complete_under_lease(context, Done { request, started_ns: flight.started_ns, last });
+                self.complete_under_lease(
+                    context,
+                    Done { request, started_ns: flight.started_ns, last, is_stable },
+                );
             }
         }
         self.on_progress(context);

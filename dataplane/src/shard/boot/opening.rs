@@ -157,6 +157,10 @@ impl Shard {
                 path: capacity.path().display().to_string(),
                 cache_path: cache.as_ref().map(|cache| cache.path().display().to_string()),
                 media: media_name(media).to_owned(),
+                write_caches: std::iter::once(&capacity)
+                    .chain(&cache)
+                    .map(|one| one.write_cache().clone())
+                    .collect(),
                 capacity_slot: slot,
                 cache_slot: cache.as_ref().map(|_| slot + 1),
                 writes: Recent::default(),

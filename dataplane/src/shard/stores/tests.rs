@@ -34,7 +34,7 @@ impl Host {
         for (name, role) in names {
             let path = directory.path().join(name);
             fs::File::create(&path).and_then(|file| file.set_len(BYTES)).expect("a file");
-            config.storage.devices.push(Device { path, media: Media::Ssd, role: *role });
+            config.storage.devices.push(Device { path, media: Media::Ssd, role: *role, write_cache: None });
         }
         Self { directory, config }
     }

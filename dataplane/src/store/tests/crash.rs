@@ -18,6 +18,7 @@ use xsan_protocol::units::{PAGES_PER_UNIT, PageRange};
 use super::model::{Event, KEYS, Model, PAGES, key};
 use super::rig::{self, Rig, data, version};
 use crate::store::change_log::SMALL_UNITS_MAX;
+use crate::store::engine::WriteThrough;
 use crate::store::{Entry, Record, StoreEvent, StoreView};
 use crate::testing::{NOTHING, Random, WHOLE};
 
@@ -39,6 +40,8 @@ const LARGE: PageRange = PageRange::new(0, (SMALL_UNITS_MAX as u16 + 1) * PAGES_
 enum Step {
     /// Starts the change log, which otherwise only some crash points have.
     UseChangeLog,
+    /// The devices of the capacity and of the journal lose their volatile caches, or keep them.
+    RemoveCaches(WriteThrough),
     Write(u32, PageRange, u64),
     WriteTo(GroupId, u32, PageRange, u64),
     /// Acknowledges all entries of `GROUP`.
@@ -193,6 +196,17 @@ impl Replay {
 
     fn step(&mut self, step: &Step) -> bool {
         match step {
+            Step::RemoveCaches(write_through) => {
+                let journal = self.rig.cache.as_ref().unwrap_or(&self.rig.capacity);
+                let devices =
+                    [(write_through.capacity, &self.rig.capacity), (write_through.journal, journal)];
+                devices
+                    .into_iter()
+                    .filter(|(is_removed, _)| *is_removed)
+                    .for_each(|(_, one)| one.remove_cache());
+                self.rig.store.write_through = *write_through;
+                true
+            }
             Step::UseChangeLog => {
                 self.rig.store.use_change_log();
                 true
@@ -395,6 +409,15 @@ fn power_loss_while_entries_are_relogged() {
 #[test]
 fn power_loss_while_entries_are_relogged_in_a_cache_device() {
     crash_everywhere(&relogged_entries(), true, true);
+}
+
+#[test]
+fn power_loss_on_devices_without_a_volatile_cache() {
+    for (capacity, journal) in [(true, true), (false, true), (true, false)] {
+        let first = Step::RemoveCaches(WriteThrough { capacity, journal });
+        let workload = Vec::from_iter([first].into_iter().chain(every_kind()));
+        crash_everywhere(&workload, true, capacity != journal);
+    }
 }
 
 #[test]

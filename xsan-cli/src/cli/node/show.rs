@@ -1,5 +1,6 @@
 //! Text output of `xsan-cli node`: pure functions of the cluster's replies.
 
+use xsan_client::view::node::StoreView;
 use xsan_client::view::node::{endpoint, move_ms};
 use xsan_nodekit::output::escape;
 use xsan_nodekit::size::Amount;
@@ -132,6 +133,7 @@ fn stores(status: &NodeStatus) -> String {
             store.device.clone(),
             if store.cache_device.is_empty() { "-".into() } else { store.cache_device.clone() },
             store.media.clone(),
+            StoreView::of(store, status.used_bytes.is_some()).write_cache.unwrap_or("?").into(),
             if store.failed { "failed".into() } else { if_known(&|| store_state(store).into()) },
             if_known(&|| Amount(store.used_bytes).to_string()),
             Amount(store.capacity_bytes).to_string(),
@@ -146,6 +148,7 @@ fn stores(status: &NodeStatus) -> String {
         Text("DEVICE"),
         Text("CACHE"),
         Text("MEDIA"),
+        Text("WRITE CACHE"),
         Text("STATE"),
         Number("USED"),
         Number("CAPACITY"),

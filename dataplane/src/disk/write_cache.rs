@@ -1,0 +1,126 @@
+//! Finds out whether a device has a volatile cache, and prepares files for use without flushes.
+//!
+//! Used by `device`. A file needs more than such a device: the first write to a place also changes the file system's
+//! records, which only a flush makes stable. So every place of the file is written once before it is used.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+/// `FS_IOC_FIEMAP` and its flags, from linux/fiemap.h.
+const FIEMAP: libc::Ioctl = 0xC020_660B_u32 as libc::Ioctl;
+const FIEMAP_FLAG_SYNC: u32 = 1;
+const EXTENT_LAST: u32 = 1;
+const EXTENT_UNWRITTEN: u32 = 0x800;
+const EXTENT_SHARED: u32 = 0x2000;
+const EXTENTS_AT_ONCE: usize = 256;
+
+/// What is known about the cache of a device.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WriteCache {
+    Volatile,
+    /// The kernel reports "write through" in this file. The report can change while the device is in use.
+    Reported(PathBuf),
+    /// Only the operator says that there is none.
+    Declared,
+}
+
+impl WriteCache {
+    /// The kernel's report about a block device.
+    pub(super) fn of_block_device(device: &File) -> Self {
+        let Ok(number) = device.metadata().map(|metadata| metadata.rdev()) else { return Self::Volatile };
+        let directory =
+            PathBuf::from(format!("/sys/dev/block/{}:{}", libc::major(number), libc::minor(number)));
+        // A partition has the queue of its disk.
+        let queue = if directory.join("partition").exists() { "../queue" } else { "queue" };
+        let reported = Self::Reported(directory.join(queue).join("write_cache"));
+        if reported.has_appeared() { Self::Volatile } else { reported }
+    }
+
+    /// Whether the kernel no longer reports what it did when the device was opened.
+    pub fn has_appeared(&self) -> bool {
+        let Self::Reported(path) = self else { return false };
+        !std::fs::read_to_string(path).is_ok_and(|mode| mode.trim() == "write through")
+    }
+}
+
+#[repr(C)]
+#[derive(Clone, Copy, Default)]
+struct Extent {
+    logical: u64,
+    physical: u64,
+    length: u64,
+    reserved: [u64; 2],
+    flags: u32,
+    more_reserved: [u32; 3],
+}
+
+#[repr(C)]
+struct ExtentMap {
+    start: u64,
+    length: u64,
+    flags: u32,
+    found: u32,
+    capacity: u32,
+    reserved: u32,
+    extents: [Extent; EXTENTS_AT_ONCE],
+}
+
+const _: () = assert!(size_of::<ExtentMap>() == 32 + 56 * EXTENTS_AT_ONCE);
+
+/// Returns the ranges among the first `bytes` of a file that were never written. They read as zeroes.
+///
+/// # Errors
+/// Writes to the file change the file system's records even when they replace data.
+pub(super) fn unwritten_ranges(file: &File, bytes: u64) -> io::Result<Vec<Range<u64>>> {
+    // SAFETY: all fields of the struct may be zero.
+    let mut system: libc::statfs = unsafe { std::mem::zeroed() };
+    // SAFETY: the descriptor is open, and `system` is valid.
+    if unsafe { libc::fstatfs(file.as_raw_fd(), &mut system) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    match system.f_type {
+        libc::TMPFS_MAGIC => return Ok(Vec::new()),
+        libc::EXT4_SUPER_MAGIC | libc::XFS_SUPER_MAGIC => {}
+        _ => return Err(io::Error::other("its file system is neither ext4 nor XFS")),
+    }
+    let (mut ranges, mut written_end, mut start) = (Vec::new(), 0, 0);
+    while start < bytes {
+        let extents = extents(file, start..bytes)?;
+        for extent in &extents {
+            if extent.flags & EXTENT_SHARED != 0 {
+                return Err(io::Error::other("it shares space with another file"));
+            }
+            if extent.flags & EXTENT_UNWRITTEN == 0 {
+                ranges.push(written_end..extent.logical);
+                written_end = extent.logical + extent.length;
+            }
+        }
+        let last = extents.last().filter(|last| last.flags & EXTENT_LAST == 0);
+        start = last.map_or(bytes, |last| last.logical + last.length);
+    }
+    ranges.push(written_end..bytes);
+    ranges.retain(|range| !range.is_empty());
+    Ok(ranges)
+}
+
+/// Returns the first extents of a file in `range`.
+fn extents(file: &File, range: Range<u64>) -> io::Result<Vec<Extent>> {
+    let mut map = ExtentMap {
+        start: range.start,
+        length: range.end - range.start,
+        flags: FIEMAP_FLAG_SYNC,
+        found: 0,
+        capacity: EXTENTS_AT_ONCE as u32,
+        reserved: 0,
+        extents: [Extent::default(); EXTENTS_AT_ONCE],
+    };
+    // SAFETY: the descriptor is open, and `map` has room for `capacity` extents.
+    if unsafe { libc::ioctl(file.as_raw_fd(), FIEMAP, &raw mut map) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(map.extents[..map.found as usize].to_vec())
+}
