@@ -89,6 +89,16 @@ build_release() {
         --bin=xsan-{node,control,data,meta,mount,libvirt,pool,cli,debug} --bin "$2")
 }
 
+# Builds xsan-data as packages have it, after build_release. Nodes then run it, with the other programs of the release.
+build_dist() {
+    local directory=$root/target/dist/programs
+    echo "building xsan-data (dist; some minutes)"
+    (cd "$root" && cargo build --profile dist --locked --quiet -p xsan-dataplane)
+    mkdir -p "$directory"
+    ln -f "$root"/target/release/xsan-{node,control,meta,mount,libvirt,pool,cli,debug} "$root/target/dist/xsan-data" "$directory"
+    export XSAN_BIN_DIR=$directory
+}
+
 # Prints the short hash of a commit.
 find_commit() {
     git -C "$root" rev-parse --short=12 --verify --quiet "$1^{commit}" || fail "there is no commit $1"

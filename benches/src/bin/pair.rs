@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
 use xsan_benches::rounds::Figure;
-use xsan_tests::cluster::Cluster;
 use xsan_tests::cluster::node::NodeOptions;
+use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::load::fio::Job;
 use xsan_tests::support::perf;
 
@@ -68,6 +68,9 @@ struct Arguments {
     shards: u8,
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=8))]
     nodes: u8,
+    /// The volumes of the new cluster have a home at their client
+    #[arg(long)]
+    home: bool,
 }
 
 /// One run of fio for each client.
@@ -150,8 +153,22 @@ impl Run {
     }
 }
 
+fn create_volumes(cluster: &Cluster, count: usize, home: bool) -> Result<()> {
+    if !home {
+        return (0..count).try_for_each(|index| cluster.create_volume(&format!("v{index}"), "512MiB", 3));
+    }
+    cluster.cli(&["policy", "create", "home", "--replica-count", "3", "--locality", "home"])?.succeeded()?;
+    for index in 0..count {
+        let name = format!("v{index}");
+        cluster.cli(&["volume", "create", &name, "--size", "512MiB", "--policy", "home"])?.succeeded()?;
+        // The first client decides the home.
+        cluster.connect(index, &name)?.read(0, &mut [0; 4096])?;
+    }
+    cluster.wait_healthy(SETTLE_DEADLINE).map(drop)
+}
+
 fn main() -> Result<()> {
-    let Arguments { old, new, mut cases, clients, rounds, shards, nodes } = Arguments::parse();
+    let Arguments { old, new, mut cases, clients, rounds, shards, nodes, home } = Arguments::parse();
     let options = |programs| NodeOptions {
         file_size: "2GiB".to_owned(),
         memory: format!("{}MiB", 128 * usize::from(shards)),
@@ -161,8 +178,8 @@ fn main() -> Result<()> {
     let first = Cluster::start_with(nodes.into(), options(old))?;
     let second = first.start_beside(nodes.into(), options(new))?;
     let (clusters, most) = ([first, second], usize::from(clients.iter().copied().max().unwrap_or(1)));
-    together(&clusters, |cluster| {
-        (0..most).try_for_each(|index| cluster.create_volume(&format!("v{index}"), "512MiB", 3))
+    together(&[(&clusters[0], false), (&clusters[1], home)], |(cluster, home)| {
+        create_volumes(cluster, most, *home)
     })?;
     let fill = Run { case: Case::WriteLarge, clients: most, runtime: None, seed: 1, counts_calls: false };
     fill.on(&clusters)?;

@@ -19,6 +19,8 @@ pub enum Target<'a> {
     Nbd(&'a str),
     /// A file, opened with O_DIRECT and used through io_uring.
     File(&'a Path),
+    /// Options that choose another engine of fio and its storage.
+    Engine(&'a [String]),
 }
 
 /// One fio job. Fields have the meaning of the fio options of the same name.
@@ -76,6 +78,7 @@ impl<'a> Job<'a> {
             Target::File(path) => command
                 .args(["--ioengine=io_uring", "--direct=1"])
                 .arg(format!("--filename={}", path.display())),
+            Target::Engine(options) => command.args(options),
         };
         let size_option = if self.block_size.contains('-') { "bsrange" } else { "bs" };
         command.arg(format!("--rw={}", self.pattern)).arg(format!("--{size_option}={}", self.block_size));
@@ -119,10 +122,11 @@ impl<'a> Job<'a> {
     }
 
     /// Runs the job and also returns the number of operations in each second.
-    pub fn run_by_second(&self, output: &Path) -> Result<(Outcome, Vec<f64>)> {
+    pub fn run_by_second(&self, options: &[&str], output: &Path) -> Result<(Outcome, Vec<f64>)> {
         // fio ignores samples without an operation. With several samples a second it would hide short stalls.
         let log = format!("--write_iops_log={}", output.display());
-        let outcome = self.run_with(&[log.as_str(), "--log_avg_msec=1000", "--iopsavgtime=1000"], output)?;
+        let logging = [log.as_str(), "--log_avg_msec=1000", "--iopsavgtime=1000"];
+        let outcome = self.run_with(&[options, &logging].concat(), output)?;
         let log = std::fs::read_to_string(format!("{}_iops.1.log", output.display()))?;
         Ok((outcome, rates(&log)?))
     }
@@ -178,6 +182,8 @@ pub struct Direction {
     pub latency_us_p50: f64,
     pub latency_us_p99: f64,
     pub latency_us_max: f64,
+    /// Median time including the submission; 0 without fio's option `--lat_percentiles=1`.
+    pub total_latency_us_p50: f64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -219,6 +225,7 @@ fn direction(value: &Value) -> Direction {
         latency_us_p50: percentile_us(latency, "50.000000"),
         latency_us_p99: percentile_us(latency, "99.000000"),
         latency_us_max: number(&latency["max"]) / 1000.0,
+        total_latency_us_p50: percentile_us(&value["lat_ns"], "50.000000"),
     }
 }
 

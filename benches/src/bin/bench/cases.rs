@@ -1,17 +1,13 @@
 //! The cases of the benchmark: the load of each, and the result that counts.
 
-use std::time::Duration;
-
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
 use xsan_tests::load::fio::{Direction, Outcome};
 
-/// Duration of the sustained small writes. They overflow a journal, so the result includes the steady state.
-const SUSTAINED: Duration = Duration::from_secs(60);
-/// Duration of the sustained large writes.
-const STREAM: Duration = Duration::from_secs(30);
-/// Duration for which nodes without load are observed.
-pub const IDLE: Duration = Duration::from_secs(20);
+const KIB: u64 = 1 << 10;
+const MIB: u64 = 1 << 20;
+/// Block sizes, each with the bytes between two flushes of the flushed raw file.
+const FLUSH_INTERVALS: [(u64, u64); 3] = [(4 * KIB, 8 * MIB), (64 * KIB, 64 * MIB), (MIB, 256 * MIB)];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Case {
@@ -23,17 +19,31 @@ pub struct Case {
     pub work: Option<Work>,
 }
 
-/// A load of fio. Its first fields have the meaning of the fio options of the same name.
+/// The load of each client. Its first fields have the meaning of the fio options of the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Work {
     pub pattern: &'static str,
-    pub block_size: &'static str,
+    pub block_bytes: u64,
     pub depth: u32,
     pub measure: Measure,
-    /// Duration of a long case; `None` uses that of `--seconds`.
-    pub lasts: Option<Duration>,
-    /// Whether fio connects to the Unix socket of the gateway.
-    pub over_socket: bool,
+    /// Whether the load runs for `--long-seconds`.
+    pub is_long: bool,
+    pub setup: Setup,
+}
+
+/// The clients of a case, and their way to the storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Setup {
+    /// One client on the usual protocol of the system.
+    OneClient,
+    /// One client on the Unix socket of the NBD gateway.
+    Socket,
+    /// One client on vhost-user-blk.
+    Vhost,
+    /// Three clients at once, each with a volume and a node of its own.
+    ThreeClients,
+    /// One client of a cluster with five nodes.
+    FiveNodes,
 }
 
 /// The result that counts.
@@ -45,69 +55,81 @@ pub enum Measure {
     LatencyWithFsync,
     /// Operations a second.
     Rate,
-    /// Operations a second, for a minute and for each of its seconds.
+    /// Operations a second after the initial burst, and in each second.
     Sustained,
     /// Megabytes a second.
     Throughput,
 }
 
+const WRITE_1: Work = Work::small("randwrite", 1, Measure::Latency);
+const WRITE_32: Work = Work::small("randwrite", 32, Measure::Rate);
+const READ_1: Work = Work::small("randread", 1, Measure::Latency);
+const READ_32: Work = Work::small("randread", 32, Measure::Rate);
 /// Writes the whole region, too.
-pub const SEQUENTIAL_WRITE: Work =
-    Work { pattern: "write", block_size: "1m", ..Work::small("write", 8, Measure::Throughput) };
+pub const SEQUENTIAL_WRITE: Work = Work { block_bytes: MIB, ..Work::small("write", 8, Measure::Throughput) };
 
 /// All cases, in the order in which they run. `benches/run` lists them in its help.
 pub const CASES: &[Case] = &[
-    Case::new("write-1", "4 KiB random write, depth 1", Work::small("randwrite", 1, Measure::Latency)),
-    Case::new("write-32", "4 KiB random write, depth 32", Work::small("randwrite", 32, Measure::Rate)),
-    Case::new("write-128", "4 KiB random write, depth 128", Work::small("randwrite", 128, Measure::Rate)),
-    Case::new("read-1", "4 KiB random read, depth 1", Work::small("randread", 1, Measure::Latency)),
-    Case::new("read-32", "4 KiB random read, depth 32", Work::small("randread", 32, Measure::Rate)),
-    Case::new("read-128", "4 KiB random read, depth 128", Work::small("randread", 128, Measure::Rate)),
+    Case::new("write-1", "4 KiB random write, depth 1", WRITE_1),
+    Case::new("write-32", "4 KiB random write, depth 32", WRITE_32),
+    Case::new("write-128", "4 KiB random write, depth 128", Work { depth: 128, ..WRITE_32 }),
+    Case::new("read-1", "4 KiB random read, depth 1", READ_1),
+    Case::new("read-32", "4 KiB random read, depth 32", READ_32),
+    Case::new("read-128", "4 KiB random read, depth 128", Work { depth: 128, ..READ_32 }),
     Case::new(
         "write-64k",
         "64 KiB random write, depth 16",
-        Work { block_size: "64k", ..Work::small("randwrite", 16, Measure::Rate) },
+        Work { block_bytes: 64 * KIB, depth: 16, ..WRITE_32 },
     ),
     Case::new("write-1m", "1 MiB sequential write, depth 8", SEQUENTIAL_WRITE),
     Case::new("read-1m", "1 MiB sequential read, depth 8", Work { pattern: "read", ..SEQUENTIAL_WRITE }),
     Case::new(
         "fsync",
         "4 KiB random write with fsync, depth 1",
-        Work::small("randwrite", 1, Measure::LatencyWithFsync),
+        Work { measure: Measure::LatencyWithFsync, ..WRITE_1 },
     ),
-    Case::new(
-        "socket",
-        "4 KiB random write, depth 32, over a Unix socket",
-        Work { over_socket: true, ..Work::small("randwrite", 32, Measure::Rate) },
-    ),
+    Case::new("socket", "4 KiB random write, depth 32, over a Unix socket", WRITE_32.on(Setup::Socket)),
+    Case::new("vhost-write-1", "4 KiB random write, depth 1, vhost-user-blk", WRITE_1.on(Setup::Vhost)),
+    Case::new("vhost-write-32", "4 KiB random write, depth 32, vhost-user-blk", WRITE_32.on(Setup::Vhost)),
+    Case::new("vhost-read-1", "4 KiB random read, depth 1, vhost-user-blk", READ_1.on(Setup::Vhost)),
+    Case::new("vhost-read-32", "4 KiB random read, depth 32, vhost-user-blk", READ_32.on(Setup::Vhost)),
     Case::new(
         "sustained",
-        "4 KiB random write, depth 32, for 60 s",
-        Work { lasts: Some(SUSTAINED), ..Work::small("randwrite", 32, Measure::Sustained) },
+        "4 KiB random write, depth 32, sustained",
+        Work { is_long: true, measure: Measure::Sustained, ..WRITE_32 },
     ),
     Case::new(
         "stream",
-        "1 MiB sequential write, depth 8, for 30 s",
-        Work { lasts: Some(STREAM), ..SEQUENTIAL_WRITE },
+        "1 MiB sequential write, depth 8, sustained",
+        Work { is_long: true, ..SEQUENTIAL_WRITE },
     ),
+    Case::new("three-write-1", "4 KiB random write, 3 × depth 1", WRITE_1.on(Setup::ThreeClients)),
+    Case::new("three-write-32", "4 KiB random write, 3 × depth 32", WRITE_32.on(Setup::ThreeClients)),
+    Case::new("three-read-32", "4 KiB random read, 3 × depth 32", READ_32.on(Setup::ThreeClients)),
+    Case::new("five-read-1", "4 KiB random read, depth 1, five nodes", READ_1.on(Setup::FiveNodes)),
+    Case::new("five-read-32", "4 KiB random read, depth 32, five nodes", READ_32.on(Setup::FiveNodes)),
     Case { name: "idle", title: "CPU of an idle node", work: None },
 ];
-
-/// The cases that a repeat measures. Without a choice, only the first repeat measures the long ones.
-pub fn cases_of(repeat: u64, chosen: &[Case]) -> Vec<Case> {
-    let is_measured = |case: &Case| {
-        if chosen.is_empty() { repeat == 0 || !case.is_long() } else { chosen.contains(case) }
-    };
-    CASES.iter().copied().filter(is_measured).collect()
-}
 
 impl Case {
     const fn new(name: &'static str, title: &'static str, work: Work) -> Self {
         Self { name, title, work: Some(work) }
     }
 
-    fn is_long(&self) -> bool {
-        self.work.is_none_or(|work| work.lasts.is_some())
+    /// # Panics
+    /// There is no such case.
+    pub fn named(name: &str) -> Self {
+        *CASES.iter().find(|case| case.name == name).expect("the program names only its own cases")
+    }
+
+    pub fn setup(&self) -> Setup {
+        self.work.map_or(Setup::OneClient, |work| work.setup)
+    }
+
+    /// The case with the same load on the usual protocol of a system.
+    pub fn with_one_client(&self) -> Option<Self> {
+        let work = self.work?.on(Setup::OneClient);
+        CASES.iter().copied().find(|case| case.work == Some(work))
     }
 }
 
@@ -123,36 +145,62 @@ impl ValueEnum for Case {
 
 impl Work {
     const fn small(pattern: &'static str, depth: u32, measure: Measure) -> Self {
-        Self { pattern, block_size: "4k", depth, measure, lasts: None, over_socket: false }
+        Self { pattern, block_bytes: 4 * KIB, depth, measure, is_long: false, setup: Setup::OneClient }
+    }
+
+    const fn on(self, setup: Setup) -> Self {
+        Self { setup, ..self }
     }
 
     pub fn is_write(&self) -> bool {
         self.pattern.ends_with("write")
     }
 
-    pub const fn options(&self) -> &'static [&'static str] {
-        match self.measure {
-            Measure::LatencyWithFsync => &["--fsync=1"],
-            _ => &[],
+    /// Whether the load needs several of the disk's slow flushes for a stable result.
+    pub fn is_large_write(&self) -> bool {
+        self.is_write() && self.block_bytes > 4 * KIB
+    }
+
+    /// Further options of fio. `flushes` adds the flushes of the flushed raw file.
+    pub fn options(&self, flushes: bool) -> Vec<String> {
+        let mut options = vec!["--lat_percentiles=1".to_owned()];
+        if self.measure == Measure::LatencyWithFsync {
+            options.push("--fsync=1".to_owned());
+        } else if flushes {
+            let interval = FLUSH_INTERVALS.iter().find(|(block_bytes, _)| *block_bytes == self.block_bytes);
+            let (block_bytes, interval_bytes) = interval.expect("each block size has an interval");
+            options.push(format!("--fdatasync={}", interval_bytes / block_bytes));
         }
+        options
     }
 
     pub fn direction(&self, outcome: &Outcome) -> Direction {
         if self.is_write() { outcome.write } else { outcome.read }
     }
 
-    pub fn result(&self, outcome: &Outcome) -> f64 {
-        let direction = self.direction(outcome);
-        match self.measure {
-            Measure::Latency => direction.latency_us_p50,
-            Measure::LatencyWithFsync => direction.latency_us_p50 + outcome.fsync_us_p50,
-            Measure::Rate | Measure::Sustained => direction.operations_per_second,
-            Measure::Throughput => direction.bytes_per_second / 1e6,
-        }
+    /// The result of all clients together: the sum of their rates, or the mean of their latencies.
+    ///
+    /// Latencies include the submission, as those of `vhost` do. fio's completion latency leaves it out.
+    pub fn result(&self, outcomes: &[Outcome]) -> f64 {
+        let of_client = |outcome: &Outcome| {
+            let direction = self.direction(outcome);
+            match self.measure {
+                Measure::Latency => direction.total_latency_us_p50,
+                Measure::LatencyWithFsync => direction.total_latency_us_p50 + outcome.fsync_us_p50,
+                Measure::Rate | Measure::Sustained => direction.operations_per_second,
+                Measure::Throughput => direction.bytes_per_second / 1e6,
+            }
+        };
+        let sum: f64 = outcomes.iter().map(of_client).sum();
+        if self.measure.is_latency() { sum / outcomes.len() as f64 } else { sum }
     }
 }
 
 impl Measure {
+    pub const fn is_latency(self) -> bool {
+        matches!(self, Self::Latency | Self::LatencyWithFsync)
+    }
+
     pub fn format(self, value: f64) -> String {
         let value = group_digits(value);
         match self {
@@ -180,36 +228,50 @@ pub fn group_digits(value: f64) -> String {
 mod tests {
     use super::*;
 
+    fn work(name: &str) -> Work {
+        Case::named(name).work.unwrap()
+    }
+
     #[test]
     fn the_help_of_the_script_lists_every_case() {
         let script = include_str!("../../../run");
         let listed: Vec<&str> = script.lines().filter_map(|line| line.strip_prefix("#     ")).collect();
         let cases: Vec<String> =
-            CASES.iter().map(|case| format!("{:<11}{}", case.name, case.title)).collect();
+            CASES.iter().map(|case| format!("{:<16}{}", case.name, case.title)).collect();
         assert_eq!(listed, cases);
     }
 
     #[test]
-    fn long_cases_run_once_unless_they_are_chosen() {
-        let names = |repeat, chosen: &[Case]| -> Vec<&str> {
-            cases_of(repeat, chosen).iter().map(|case| case.name).collect()
-        };
-        assert_eq!(names(0, &[]).len(), CASES.len());
-        assert_eq!(names(1, &[]).len(), CASES.len() - 3);
-        let chosen = ["idle", "write-1"].map(|name| Case::from_str(name, false).unwrap());
-        assert_eq!(names(1, &chosen), ["write-1", "idle"]);
+    fn a_write_and_its_fsync_count_together() {
+        let write =
+            Direction { total_latency_us_p50: 31.0, operations_per_second: 9.0, ..Direction::default() };
+        let outcome = Outcome { write, fsync_us_p50: 70.0, ..Outcome::default() };
+        let result = |name| work(name).result(&[outcome]);
+        assert_eq!((result("fsync"), result("write-1"), result("write-32")), (101.0, 31.0, 9.0));
+        assert_eq!(result("read-1"), 0.0);
     }
 
     #[test]
-    fn a_write_and_its_fsync_count_together() {
-        let write = Direction { latency_us_p50: 31.0, operations_per_second: 9.0, ..Direction::default() };
-        let outcome = Outcome { write, fsync_us_p50: 70.0, ..Outcome::default() };
-        let result = |name| {
-            let case = Case::from_str(name, false).unwrap();
-            case.work.unwrap().result(&outcome)
-        };
-        assert_eq!((result("fsync"), result("write-1"), result("sustained")), (101.0, 31.0, 9.0));
-        assert_eq!(result("read-1"), 0.0);
+    fn rates_of_clients_add_up_and_latencies_do_not() {
+        let outcomes = [10.0, 20.0, 60.0].map(|value| Outcome {
+            write: Direction {
+                total_latency_us_p50: value,
+                operations_per_second: value,
+                ..Direction::default()
+            },
+            ..Outcome::default()
+        });
+        assert_eq!(
+            ["three-write-1", "three-write-32"].map(|name| work(name).result(&outcomes)),
+            [30.0, 90.0]
+        );
+    }
+
+    #[test]
+    fn the_flushed_file_is_flushed_after_8_64_and_256_mib() {
+        let last = |name| work(name).options(true).pop().unwrap();
+        let expected = ["--fdatasync=2048", "--fdatasync=1024", "--fdatasync=256", "--fsync=1"];
+        assert_eq!(["write-32", "write-64k", "write-1m", "fsync"].map(last), expected);
     }
 
     #[test]

@@ -6,35 +6,49 @@ use std::path::Path;
 
 use xsan_benches::plot::{self, Line};
 
-use crate::cases::{self, Case, Measure, group_digits};
-use crate::results::{Metric, Results};
-use crate::systems::System;
-use crate::{Arguments, Measured};
+use crate::cases::{CASES, Case, Measure, Setup, group_digits};
+use crate::results::Metric;
+use crate::systems::System::{self, Other, QemuNbd, Raw, RawFlushed, VitastorAll, VitastorNone};
+use crate::systems::System::{Xsan, XsanHome, XsanNoCache};
+use crate::table::{self, DASH, Rows, row_name, show};
+use crate::{Arguments, Measured, goals, method};
 
 /// Limits that the first release had to meet. `benches/run` fails when one is missed.
 const WRITE_LATENCY_RATIO_MAX: f64 = 12.0;
 const RANDOM_WRITE_RATE_MIN: f64 = 12_000.0;
 const RANDOM_READ_RATE_MIN: f64 = 25_000.0;
+/// The plot has this many colours.
+const LINES_MAX: usize = 4;
 
-/// Rows of a table. The first row holds the heads of the columns, and the first column the names of the rows.
-type Rows = Vec<Vec<String>>;
-/// Shows a value with its unit.
-type Format = fn(f64) -> String;
+const GOALS: &str = "## Goals beside Vitastor\n\n\
+    Writes are compared at like guarantees of a flush, except the latency of a write without one.";
+const ONE_CLIENT: &str = "## One client\n\n\
+    The ratio to raw fio uses the flushed file for writes. Three copies on one disk limit a rate of writes to 0.33.";
+const THREE_CLIENTS: &str = "## Three clients\n\n\
+    Three clients run at once, each on its own node and with its own volume of 256 MiB.\n\
+    A rate is their sum, and a latency is the mean of their medians.";
+const FIVE_NODES: &str = "## Five nodes\n\n\
+    One client reads a volume of 256 MiB. Without a home, its node has a copy of three fifths of the data.";
+const VHOST: &str = "## vhost-user-blk\n\n\
+    The client runs on the host and uses one queue, through the crate `blkio`. NBD was measured with fio on the same volume.";
+const CPU: &str = "## Costs of one operation\n\n\
+    CPU time of all serving processes on all nodes, without the client. XSAN's includes its gateway.\n\
+    Vitastor's includes etcd, but not its client library, which does the work of a gateway.";
+const DEVICE_BYTES: &str = "Device bytes ÷ written bytes. They include all copies, the journal, and data that moved \
+    to its final place meanwhile.\nFor sustained writes, both costs also include emptying the journals afterwards.";
+const SYSTEM_CALLS: &str = "System calls of all serving processes. They are counted in runs of their own, because counting takes time.";
 
 struct Page<'a> {
     arguments: &'a Arguments,
     measured: &'a Measured,
-    cases: Vec<Case>,
 }
 
-/// Draws the sustained writes of all systems; `None` if they were not measured.
+/// Draws the sustained writes of the most important systems; `None` if they were not measured.
 pub fn draw(arguments: &Arguments, measured: &Measured) -> Option<String> {
-    let mut lines = Vec::new();
-    for (system, results) in measured {
-        if let Some(rates) = results.typical_minute() {
-            lines.push(Line { name: arguments.name(*system), rates });
-        }
-    }
+    let systems = [Xsan, Other, VitastorNone, VitastorAll, XsanNoCache, RawFlushed, XsanHome, QemuNbd, Raw];
+    let line =
+        |system| Some(Line { name: arguments.name(system), rates: measured.get(&system)?.typical_run()? });
+    let lines: Vec<Line<'_>> = systems.into_iter().filter_map(line).take(LINES_MAX).collect();
     (!lines.is_empty()).then(|| plot::rates("4 KiB random writes a second at depth 32", &lines))
 }
 
@@ -45,20 +59,34 @@ pub fn write(
     machine: &[(&str, String)],
     plot: Option<&Path>,
 ) -> String {
-    let page = Page { arguments, measured, cases: cases::cases_of(0, &arguments.cases) };
-    let mut text = page.introduction();
-    add_table(&mut text, "", &page.results());
+    let page = Page { arguments, measured };
+    let mut text = method::introduction(arguments) + &method::systems(arguments, measured);
+    table::add(&mut text, GOALS, &goals::table(measured));
+    let ratios = [(Xsan, Raw), (Xsan, QemuNbd), (Xsan, Other)];
+    table::add(&mut text, ONE_CLIENT, &page.results(&[Setup::OneClient, Setup::Socket], &ratios));
     if let Some(name) = plot.and_then(Path::file_name) {
-        text += "\nThe writes at depth 32 in each second of a minute, on a logarithmic scale:\n\n";
-        text += &format!("![Writes a second over one minute]({})\n", name.to_string_lossy());
+        text += "\nThe sustained writes at depth 32 in each second, on a logarithmic scale:\n\n";
+        text += &format!("![Writes in each second]({})\n", name.to_string_lossy());
     }
-    let costs = "Costs of one operation. CPU time and system calls are those of all serving processes on all \
-                 nodes. System calls are counted in runs of their own, because counting takes time. \
-                 Device bytes include all copies, the journal, and data that moved to its final place meanwhile.";
-    add_table(&mut text, costs, &page.costs());
-    add_table(&mut text, "CPU of a node without load, as a part of one core:", &page.idle());
-    add_table(&mut text, "Floors of the first release:", &page.floors());
-    text += "\nThe machine:\n\n";
+    let ratios = [(XsanHome, Xsan), (Xsan, Other), (Xsan, VitastorNone), (Xsan, VitastorAll)];
+    table::add(&mut text, THREE_CLIENTS, &page.results(&[Setup::ThreeClients], &ratios));
+    table::add(&mut text, FIVE_NODES, &page.results(&[Setup::FiveNodes], &ratios));
+    table::add(&mut text, VHOST, &page.vhost());
+    if let Some(reason) = measured.values().find_map(|results| results.vhost_refusal.as_ref()) {
+        text += &format!(
+            "\nvhost-user-blk was not measured, because the crate `blkio` could not connect: {reason}.\n"
+        );
+    }
+    table::add(&mut text, CPU, &page.costs(Metric::Cpu, microseconds));
+    table::add(&mut text, DEVICE_BYTES, &page.costs(Metric::DeviceBytes, |value| format!("{value:.1}")));
+    table::add(&mut text, SYSTEM_CALLS, &page.costs(Metric::SystemCalls, |value| format!("{value:.1}")));
+    table::add(
+        &mut text,
+        "## Idle nodes\n\nCPU of a node without load, as a part of one core:",
+        &page.idle(),
+    );
+    table::add(&mut text, "## Floors of the first release", &page.floors());
+    text += "\n## The machine\n\n";
     for (name, value) in machine {
         text += &format!("- {name}: {value}\n");
     }
@@ -68,23 +96,8 @@ pub fn write(
     text
 }
 
-/// Adds a table below its caption, unless the table has no values.
-fn add_table(text: &mut String, caption: &str, rows: &[Vec<String>]) {
-    let column_count = rows[0].len();
-    if rows.len() < 2 || column_count < 2 {
-        return;
-    }
-    if !caption.is_empty() {
-        *text += &format!("\n{caption}\n");
-    }
-    *text += &format!("\n| {} |\n| --- |{}\n", rows[0].join(" | "), " ---: |".repeat(column_count - 1));
-    for row in &rows[1..] {
-        *text += &format!("| {} |\n", row.join(" | "));
-    }
-}
-
-fn show(value: Option<f64>, format: impl Fn(f64) -> String) -> String {
-    value.map_or_else(|| "–".to_owned(), format)
+fn microseconds(value: f64) -> String {
+    Measure::Latency.format(value)
 }
 
 fn percent(part: f64) -> String {
@@ -92,56 +105,49 @@ fn percent(part: f64) -> String {
 }
 
 impl Page<'_> {
-    fn introduction(&self) -> String {
-        let Arguments { seconds, repeats, .. } = self.arguments;
-        let mut text = format!(
-            "# Performance\n\n\
-             Written by `{}`; not edited by hand.\n\n\
-             - Three nodes run on the loopback of one host. All their devices are files on one disk.\n\
-             - XSAN keeps three copies with checksums. The other systems keep one copy on the same disk.\n\
-             - Each system was measured alone, after its region of 1 GiB was filled. The systems took turns.\n\
-             - Each case starts when the nodes have copied the data of earlier cases to its final place.\n\
-             - Every figure is the median of {repeats} measurements of {seconds} s.\n",
-            self.arguments.command()
-        );
-        if self.arguments.cases.is_empty() {
-            text += "- The minute of writes and the idle nodes were measured once.\n";
-        }
-        if self.arguments.programs.is_some() {
-            let name = self.arguments.name(System::Other);
-            text += &format!(
-                "- The column \"{name}\" shows other programs of XSAN on three nodes of their own.\n"
-            );
-        }
-        text + "- Figures differ between machines, so compare only figures of this page.\n"
+    fn median(&self, system: System, case: &Case, metric: Metric) -> Option<f64> {
+        self.measured.get(&system)?.median(case.name, metric)
     }
 
-    /// The systems with which XSAN is compared.
-    fn others(&self) -> impl Iterator<Item = (&System, &Results)> {
-        self.measured.iter().filter(|(system, _)| **system != System::Xsan)
+    /// The result with which XSAN is compared. For raw fio it is that of the flushed file, if there is one.
+    fn reference(&self, system: System, case: &Case) -> Option<f64> {
+        let work = case.work?;
+        let needs_flushes = system == Raw && work.is_write() && work.measure != Measure::LatencyWithFsync;
+        self.median(if needs_flushes { RawFlushed } else { system }, case, Metric::Result)
     }
 
-    fn results(&self) -> Rows {
-        let mut heads = vec!["work".to_owned()];
-        heads.extend(self.measured.keys().map(|system| self.arguments.name(*system).to_owned()));
-        heads.extend(self.others().map(|(system, _)| format!("XSAN ÷ {}", self.arguments.name(*system))));
+    fn cell(&self, system: System, case: &Case, metric: Metric, format: impl Fn(f64) -> String) -> String {
+        let count = self.measured.get(&system).map_or(0, |results| results.values(case.name, metric).len());
+        let mark = if count == 1 && self.arguments.repeats > 1 { method::ONCE } else { "" };
+        show(self.median(system, case, metric), |value| format(value) + mark)
+    }
+
+    fn heads(&self, first: &str) -> Vec<String> {
+        let names = self.measured.keys().map(|system| self.arguments.name(*system));
+        std::iter::once(first).chain(names).map(str::to_owned).collect()
+    }
+
+    /// A row with one cell for each system.
+    fn row(&self, name: &str, case: &Case, metric: Metric, format: impl Fn(f64) -> String) -> Vec<String> {
+        let cells = self.measured.keys().map(|system| self.cell(*system, case, metric, &format));
+        std::iter::once(name.to_owned()).chain(cells).collect()
+    }
+
+    /// The results of all systems, and the ratios of some pairs.
+    fn results(&self, setups: &[Setup], ratios: &[(System, System)]) -> Rows {
+        let mut heads = self.heads("work");
+        let name = |system: &System| self.arguments.name(*system);
+        heads.extend(ratios.iter().map(|(system, other)| format!("{} ÷ {}", name(system), name(other))));
         let mut rows = vec![heads];
-        for case in &self.cases {
+        for case in CASES.iter().filter(|case| setups.contains(&case.setup())) {
             let Some(work) = case.work else { continue };
-            let of = |results: &Results| results.median(case.name, Metric::Result);
-            let xsan = of(&self.measured[&System::Xsan]);
-            let is_latency = matches!(work.measure, Measure::Latency | Measure::LatencyWithFsync);
-            let mut row = vec![format!("{}{}", case.title, if is_latency { ", p50" } else { "" })];
-            row.extend(
-                self.measured.values().map(|results| show(of(results), |value| work.measure.format(value))),
-            );
-            let ratio = |results: &Results| Some(xsan? / of(results)?);
-            row.extend(self.others().map(|(_, results)| show(ratio(results), |ratio| format!("{ratio:.2}"))));
+            let mut row = self.row(&row_name(case), case, Metric::Result, |value| work.measure.format(value));
+            let ratio = |system, other| Some(self.reference(system, case)? / self.reference(other, case)?);
+            row.extend(ratios.iter().map(|pair| show(ratio(pair.0, pair.1), |ratio| format!("{ratio:.2}"))));
             rows.push(row);
             if work.measure == Measure::Sustained {
-                let slowest = |results: &Results| results.median(case.name, Metric::SlowestSecond);
-                let mut row = vec!["its slowest second, of the mean".to_owned()];
-                row.extend(self.measured.values().map(|results| show(slowest(results), percent)));
+                let mut row =
+                    self.row("its slowest second, of the mean", case, Metric::SlowestSecond, percent);
                 row.resize(rows[0].len(), String::new());
                 rows.push(row);
             }
@@ -149,54 +155,43 @@ impl Page<'_> {
         rows
     }
 
-    fn costs(&self) -> Rows {
-        let metrics: [(Metric, &str, Format); 3] = [
-            (Metric::Cpu, "CPU", |value| format!("{} µs", group_digits(value))),
-            (Metric::SystemCalls, "system calls", |value| format!("{value:.1}")),
-            (Metric::DeviceBytes, "device bytes ÷ written bytes", |value| format!("{value:.1}")),
-        ];
-        let cases: Vec<&Case> = self.cases.iter().filter(|case| case.work.is_some()).collect();
-        let mut rows = vec![vec!["work".to_owned()]];
-        rows.extend(cases.iter().map(|case| vec![case.title.to_owned()]));
-        for (metric, name, format) in metrics {
-            for (system, results) in self.measured {
-                let values: Vec<_> = cases.iter().map(|case| results.median(case.name, metric)).collect();
-                if values.iter().all(Option::is_none) {
-                    continue;
-                }
-                rows[0].push(format!("{name}, {}", self.arguments.name(*system)));
-                for (row, value) in rows[1..].iter_mut().zip(values) {
-                    row.push(show(value, format));
-                }
+    fn vhost(&self) -> Rows {
+        let heads = ["work", "NBD", "vhost-user-blk", "vhost-user-blk ÷ NBD"];
+        let mut rows = vec![Vec::from(heads.map(str::to_owned))];
+        for system in self.measured.keys().copied() {
+            for vhost in CASES.iter().filter(|case| case.setup() == Setup::Vhost) {
+                let (Some(nbd), Some(work)) = (vhost.with_one_client(), vhost.work) else { continue };
+                let Some(result) = self.median(system, vhost, Metric::Result) else { continue };
+                let cell = |case| self.cell(system, case, Metric::Result, |value| work.measure.format(value));
+                let ratio =
+                    self.median(system, &nbd, Metric::Result).map(|nbd| format!("{:.2}", result / nbd));
+                let name = format!("{}: {}", system.name(), row_name(&nbd));
+                rows.push(vec![name, cell(&nbd), cell(vhost), ratio.unwrap_or_else(|| DASH.to_owned())]);
             }
         }
         rows
     }
 
+    fn costs(&self, metric: Metric, format: fn(f64) -> String) -> Rows {
+        let rows = CASES.iter().map(|case| self.row(case.title, case, metric, format));
+        std::iter::once(self.heads("work")).chain(rows).collect()
+    }
+
     fn idle(&self) -> Rows {
-        let of = |results: &Results, metric| results.median("idle", metric);
-        let is_measured = |results: &Results| of(results, Metric::DataProcess).is_some();
-        let systems: Vec<_> = self.measured.iter().filter(|(_, results)| is_measured(results)).collect();
-        let mut heads = vec!["process".to_owned()];
-        heads.extend(systems.iter().map(|(system, _)| self.arguments.name(**system).to_owned()));
-        let mut rows = vec![heads];
-        for (metric, name) in [(Metric::DataProcess, "data"), (Metric::ControlProcess, "control")] {
-            let part = |value: f64| format!("{:.2} %", value * 100.0);
-            let mut row = vec![name.to_owned()];
-            row.extend(systems.iter().map(|(_, results)| show(of(results, metric), part)));
-            rows.push(row);
-        }
-        rows
+        let row = |name, metric| {
+            self.row(name, &Case::named("idle"), metric, |part| format!("{:.2} %", part * 100.0))
+        };
+        vec![self.heads("process"), row("data", Metric::DataProcess), row("control", Metric::ControlProcess)]
     }
 
     fn floors(&self) -> Rows {
-        let of = |system: System, case: &'static str| self.measured[&system].median(case, Metric::Result);
+        let of = |system: System, case: &str| self.reference(system, &Case::named(case));
         let mut rows = vec![Vec::from(["floor", "measured", "met"].map(str::to_owned))];
         let mut add = |floor: String, measured: String, is_met: bool| {
             let verdict = if is_met { "yes" } else { "**no**" };
             rows.push(vec![floor, measured, verdict.to_owned()]);
         };
-        if let (Some(xsan), Some(raw)) = (of(System::Xsan, "write-1"), of(System::Raw, "write-1")) {
+        if let (Some(xsan), Some(raw)) = (of(Xsan, "write-1"), of(Raw, "write-1")) {
             let floor = format!("depth-1 write latency ≤ {WRITE_LATENCY_RATIO_MAX} × raw");
             let ratio = xsan / raw;
             add(floor, format!("{ratio:.1} ×"), ratio <= WRITE_LATENCY_RATIO_MAX);
@@ -205,7 +200,7 @@ impl Page<'_> {
             ("write-32", "random write, depth 32", RANDOM_WRITE_RATE_MIN),
             ("read-32", "random read, depth 32", RANDOM_READ_RATE_MIN),
         ] {
-            let Some(rate) = of(System::Xsan, case) else { continue };
+            let Some(rate) = of(Xsan, case) else { continue };
             let floor = format!("{name} ≥ {}/s", group_digits(rate_min));
             add(floor, format!("{}/s", group_digits(rate)), rate >= rate_min);
         }
@@ -214,68 +209,4 @@ impl Page<'_> {
 }
 
 #[cfg(test)]
-mod tests {
-    use clap::Parser;
-
-    use super::*;
-
-    fn arguments(options: &[&str]) -> Arguments {
-        Arguments::parse_from(std::iter::once("xsan-bench").chain(options.iter().copied()))
-    }
-
-    /// Each system has the same results, except for those that only XSAN has.
-    fn measured(systems: &[System], results: &[(&'static str, f64)]) -> Measured {
-        let mut measured = Measured::new();
-        for system in systems {
-            let all = measured.entry(*system).or_default();
-            for (case, value) in results.iter().copied() {
-                all.add(case, Metric::Result, value);
-            }
-        }
-        measured
-    }
-
-    #[test]
-    fn the_page_compares_all_systems_and_reports_missed_floors() {
-        let arguments = arguments(&["--programs", "earlier", "--against", "84ba24b"]);
-        let results = [("write-1", 30.0), ("write-32", 12_000.0), ("read-32", 24_999.0)];
-        let mut measured = measured(&[System::Raw, System::QemuNbd, System::Xsan, System::Other], &results);
-        let xsan = measured.get_mut(&System::Xsan).unwrap();
-        xsan.add("socket", Metric::Result, 15_000.0);
-        xsan.add("write-1", Metric::Cpu, 1270.4);
-        xsan.add("idle", Metric::DataProcess, 0.004);
-        xsan.add_sustained("sustained", vec![9000.0, 3000.0]);
-        let text = write(&arguments, &measured, &[("kernel", "6.18".to_owned())], Some(Path::new("a/b.svg")));
-        for line in [
-            "Written by `benches/run --seconds 3 --repeats 3 --against 84ba24b`; not edited by hand.",
-            "| work | raw fio | qemu-nbd | XSAN | 84ba24b | XSAN ÷ raw fio | XSAN ÷ qemu-nbd | XSAN ÷ 84ba24b |",
-            "| 4 KiB random write, depth 1, p50 | 30 µs | 30 µs | 30 µs | 30 µs | 1.00 | 1.00 | 1.00 |",
-            "| 4 KiB random write, depth 32, over a Unix socket | – | – | 15,000/s | – | – | – | – |",
-            "| its slowest second, of the mean | – | – | 50 % | – |  |  |  |",
-            "![Writes a second over one minute](b.svg)",
-            "| work | CPU, XSAN |",
-            "| 4 KiB random write, depth 1 | 1,270 µs |",
-            "| data | 0.40 % |",
-            "| depth-1 write latency ≤ 12 × raw | 1.0 × | yes |",
-            "| random write, depth 32 ≥ 12,000/s | 12,000/s | yes |",
-            "| random read, depth 32 ≥ 25,000/s | 24,999/s | **no** |",
-            "- kernel: 6.18",
-        ] {
-            assert!(text.lines().any(|found| found == line), "{line}\nis not in\n{text}");
-        }
-        assert!(draw(&arguments, &measured).unwrap().contains(">XSAN</text>"));
-    }
-
-    #[test]
-    fn a_page_of_some_cases_has_no_empty_tables() {
-        let arguments = arguments(&["--cases", "write-64k"]);
-        let measured = measured(&[System::Raw, System::QemuNbd, System::Xsan], &[("write-64k", 800.0)]);
-        let text = write(&arguments, &measured, &[], None);
-        assert!(
-            text.contains("--cases write-64k") && text.contains("| 64 KiB random write, depth 16 | 800/s |")
-        );
-        assert_eq!(text.matches("| --- |").count(), 1, "{text}");
-        assert!(!text.contains("Floors") && !text.contains("svg"), "{text}");
-        assert!(draw(&arguments, &measured).is_none());
-    }
-}
+mod tests;

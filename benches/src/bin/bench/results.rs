@@ -28,6 +28,8 @@ pub struct Results {
     values: BTreeMap<(&'static str, Metric), Vec<f64>>,
     /// Operations in each second of every sustained run.
     sustained: Vec<Vec<f64>>,
+    /// The reason why vhost-user-blk was not measured.
+    pub vhost_refusal: Option<String>,
 }
 
 impl Results {
@@ -35,10 +37,19 @@ impl Results {
         self.values.entry((case, metric)).or_default().push(value);
     }
 
-    pub fn add_sustained(&mut self, case: &'static str, rates: Vec<f64>) {
-        let slowest = rates.iter().copied().fold(f64::INFINITY, f64::min);
-        self.add(case, Metric::SlowestSecond, slowest / mean(&rates));
+    /// Adds the operations in each second of a run, and returns their mean without the first quarter.
+    /// In that quarter an empty journal absorbs writes faster than the system can sustain them.
+    pub fn add_sustained(&mut self, case: &'static str, rates: Vec<f64>) -> f64 {
+        let steady = &rates[rates.len() / 4..];
+        let (slowest, rate) = (steady.iter().copied().fold(f64::INFINITY, f64::min), mean(steady));
+        self.add(case, Metric::SlowestSecond, slowest / rate);
         self.sustained.push(rates);
+        rate
+    }
+
+    /// The values of all repeats, in their order.
+    pub fn values(&self, case: &'static str, metric: Metric) -> &[f64] {
+        self.values.get(&(case, metric)).map_or(&[], Vec::as_slice)
     }
 
     /// The median of all repeats; `None` if nothing was measured.
@@ -47,7 +58,7 @@ impl Results {
     }
 
     /// Operations in each second of the sustained run whose mean rate is the median.
-    pub fn typical_minute(&self) -> Option<&[f64]> {
+    pub fn typical_run(&self) -> Option<&[f64]> {
         let mut runs: Vec<&Vec<f64>> = self.sustained.iter().collect();
         runs.sort_by(|a, b| mean(a).total_cmp(&mean(b)));
         runs.get(runs.len() / 2).copied().map(Vec::as_slice)
@@ -78,11 +89,16 @@ mod tests {
     #[test]
     fn the_slowest_second_is_compared_with_the_mean() {
         let mut results = Results::default();
-        assert_eq!(results.typical_minute(), None);
+        assert_eq!(results.typical_run(), None);
         for rates in [[10.0, 2.0], [300.0, 100.0], [20.0, 20.0]] {
             results.add_sustained("sustained", rates.to_vec());
         }
         assert_eq!(results.median("sustained", Metric::SlowestSecond), Some(0.5));
-        assert_eq!(results.typical_minute(), Some([20.0, 20.0].as_slice()));
+        assert_eq!(results.typical_run(), Some([20.0, 20.0].as_slice()));
+    }
+
+    #[test]
+    fn the_initial_burst_is_not_part_of_the_sustained_rate() {
+        assert_eq!(Results::default().add_sustained("sustained", vec![900.0, 10.0, 20.0, 30.0]), 20.0);
     }
 }

@@ -1,120 +1,136 @@
-//! Starts each system, lets fio measure the cases on it, and stops it. Only one system runs at a time.
+//! Starts each system, lets `round` measure the cases on it, and stops it. Only one system runs at a time.
 
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use xsan_tests::cluster::Cluster;
+use anyhow::{Context, Result};
+use clap::ValueEnum;
 use xsan_tests::cluster::network::Network;
 use xsan_tests::cluster::node::NodeOptions;
-use xsan_tests::load::fio::{Job, Target};
-use xsan_tests::support::process;
+use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
+use xsan_tests::load::fio::Target;
 use xsan_tests::support::tools::raw_export;
 
-use crate::cases::{Case, IDLE, Measure, SEQUENTIAL_WRITE, Work};
+use crate::cases::{Case, Setup};
 use crate::results::{Metric, Results};
+use crate::round::{Round, Storage, cpu};
+use crate::vitastor::{Commit, Vitastor};
 
-/// Size of the measured region: larger than a gateway's caches, small enough for three replicas on one disk.
+/// Size of a single client's region: larger than a gateway's caches, small enough for three replicas on one disk.
 const REGION_BYTES: u64 = 1 << 30;
-const VOLUME: &str = "bench";
-const NODES: usize = 3;
-/// Duration of the runs that only count system calls.
-const COUNTED: Duration = Duration::from_secs(1);
-/// Longest time that nodes may need to copy written data to its final place.
-const REST_DEADLINE: Duration = Duration::from_secs(60);
-/// Nodes are at rest when their data processes write less than this in a second.
-const REST_BYTES_MAX: u64 = 1 << 20;
+/// Size of each region of three clients, and of the region on five nodes. Filling takes most of their time.
+const SMALL_REGION_BYTES: u64 = 256 << 20;
+/// A store of XSAN empties its journal only after half a second without writes.
+const REST_WAIT_MIN: Duration = Duration::from_millis(800);
+const HOME_POLICY: &str = "bench-home";
 
 /// The measured systems, in the order of their columns on the page.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum System {
-    /// fio on a file, with io_uring and O_DIRECT.
+    /// fio on a file, with io_uring and O_DIRECT
     Raw,
-    /// The same file behind NBD.
+    /// The same, with flushes at intervals
+    RawFlushed,
+    /// The file behind NBD
     QemuNbd,
-    /// Three nodes with the programs of this build.
+    /// The programs of this build
     Xsan,
-    /// Three nodes with other programs of XSAN.
+    /// XSAN with the primaries of each volume on its client's node
+    XsanHome,
+    /// XSAN on stores that are declared to have no volatile cache
+    XsanNoCache,
+    /// Other programs of XSAN
     Other,
+    /// Vitastor, which flushes for its clients
+    VitastorNone,
+    /// Vitastor for disks without a volatile cache
+    VitastorAll,
 }
 
-/// One repeat of the cases.
-pub struct Round<'a> {
-    pub cases: Vec<Case>,
-    /// Duration of one measurement.
-    pub runtime: Duration,
-    /// Seed of fio's offsets. All systems of a repeat get the same ones.
-    pub seed: u64,
-    pub directory: &'a Path,
-    /// Directory with the programs of `System::Other`.
-    pub programs: Option<PathBuf>,
-    pub counts_system_calls: bool,
-}
-
-/// Storage in operation, and the processes that serve it.
-struct Storage<'a> {
-    target: Target<'a>,
-    /// URI of the same storage on a Unix socket.
-    socket: Option<&'a str>,
-    processes: Vec<u32>,
-    /// Those processes that write to the devices of nodes. Other systems have none.
-    data_processes: Vec<u32>,
-}
-
-impl Round<'_> {
-    /// Measures all cases that the system supports.
-    pub fn run(&self, system: System, results: &mut Results) -> Result<()> {
-        match system {
-            System::Raw => self.run_raw(results),
-            System::QemuNbd => self.run_qemu_nbd(results),
-            System::Xsan => self.run_xsan(None, results),
-            System::Other => self.run_xsan(self.programs.clone(), results),
+impl System {
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Raw => "raw fio",
+            Self::RawFlushed => "raw fio, flushed",
+            Self::QemuNbd => "qemu-nbd",
+            Self::Xsan => "XSAN",
+            Self::XsanHome => "XSAN, home",
+            Self::XsanNoCache => "XSAN, no cache",
+            Self::Other => "other programs",
+            Self::VitastorNone => "Vitastor \"none\"",
+            Self::VitastorAll => "Vitastor \"all\"",
         }
     }
 
-    fn run_raw(&self, results: &mut Results) -> Result<()> {
-        let path = self.make_file()?;
-        let target = Target::File(&path);
-        let storage = Storage { target, socket: None, processes: Vec::new(), data_processes: Vec::new() };
-        self.run_cases(&storage, results)?;
-        Ok(fs::remove_file(&path)?)
+    pub const fn is_xsan(self) -> bool {
+        matches!(self, Self::Xsan | Self::XsanHome | Self::XsanNoCache | Self::Other)
     }
 
-    fn run_qemu_nbd(&self, results: &mut Results) -> Result<()> {
-        let path = self.make_file()?;
+    pub const fn is_vitastor(self) -> bool {
+        matches!(self, Self::VitastorNone | Self::VitastorAll)
+    }
+
+    /// Measures cases that the system supports.
+    pub fn run(self, round: &Round<'_>, cases: &[Case], results: &mut Results) -> Result<()> {
+        match self {
+            Self::Raw | Self::RawFlushed | Self::QemuNbd => self.run_file(round, cases, results),
+            Self::VitastorNone => run_vitastor(Commit::None, round, cases, results),
+            Self::VitastorAll => run_vitastor(Commit::All, round, cases, results),
+            Self::Xsan | Self::XsanHome | Self::XsanNoCache | Self::Other => {
+                let (five, three): (Vec<Case>, _) =
+                    cases.iter().partition(|case| case.setup() == Setup::FiveNodes);
+                self.run_xsan(3, round, &three, results)?;
+                self.run_xsan(5, round, &five, results)
+            }
+        }
+    }
+
+    fn run_file(self, round: &Round<'_>, cases: &[Case], results: &mut Results) -> Result<()> {
+        let path = round.directory.join("raw.img");
+        File::create(&path)?.set_len(REGION_BYTES)?;
         let network = Network::take()?;
-        let address = network.nbd(0);
-        let server = raw_export(address, &path)?;
-        let uri = format!("nbd://{address}");
-        let (target, processes) = (Target::Nbd(&uri), vec![server.pid()]);
-        let storage = Storage { target, socket: None, processes, data_processes: Vec::new() };
-        self.run_cases(&storage, results)?;
+        let server = (self == Self::QemuNbd).then(|| raw_export(network.nbd(0), &path)).transpose()?;
+        let uri = format!("nbd://{}", network.nbd(0));
+        let storage = Storage {
+            targets: vec![if server.is_some() { Target::Nbd(&uri) } else { Target::File(&path) }],
+            region_bytes: REGION_BYTES,
+            processes: server.iter().map(|server| server.pid()).collect(),
+            is_flushed: self == Self::RawFlushed,
+            ..Storage::default()
+        };
+        round.fill(&storage)?;
+        round.measure(cases, &storage, results)?;
         drop(server);
         Ok(fs::remove_file(&path)?)
     }
 
-    fn run_xsan(&self, programs: Option<PathBuf>, results: &mut Results) -> Result<()> {
+    fn run_xsan(
+        self,
+        node_count: usize,
+        round: &Round<'_>,
+        cases: &[Case],
+        results: &mut Results,
+    ) -> Result<()> {
+        if cases.is_empty() {
+            return Ok(());
+        }
         let options = NodeOptions {
-            file_size: "6GiB".to_owned(),
+            file_size: if node_count == 3 { "4GiB" } else { "2GiB" }.to_owned(),
             memory: "128MiB".to_owned(),
-            programs,
+            programs: round.arguments.programs.clone().filter(|_| self == Self::Other),
+            is_write_through: self == Self::XsanNoCache,
             ..NodeOptions::one_shard()
         };
-        let cluster = Cluster::start_with(NODES, options)?;
-        cluster.create_volume(VOLUME, "1GiB", NODES)?;
-        self.observe_idle(&cluster, results)?;
-        let uri = cluster.uri(0, VOLUME);
-        let socket = cluster.node(0).data_dir.join("nbd.sock");
-        let socket = format!("nbd+unix:///{VOLUME}?socket={}", socket.display());
-        let storage = Storage {
-            target: Target::Nbd(&uri),
-            socket: Some(&socket),
-            processes: cluster.processes()?,
-            data_processes: children(&cluster, "xsan-data")?,
-        };
-        self.run_cases(&storage, results)?;
+        let cluster = Cluster::start_with(node_count, options)?;
+        if self == Self::XsanHome {
+            let create = ["policy", "create", HOME_POLICY, "--replica-count", "3", "--locality", "home"];
+            cluster.cli(&create)?.succeeded()?;
+        }
+        for group in Group::all(cases) {
+            self.run_volumes(&cluster, &group, round, results)?;
+        }
         let directories: Vec<PathBuf> = cluster.nodes().iter().map(|node| node.data_dir.clone()).collect();
         cluster.stop()?;
         // A caller that keeps the directories would otherwise need space for the devices of all repeats.
@@ -124,139 +140,126 @@ impl Round<'_> {
         Ok(())
     }
 
-    fn make_file(&self) -> Result<PathBuf> {
-        let path = self.directory.join("raw.img");
-        File::create(&path)?.set_len(REGION_BYTES)?;
-        Ok(path)
-    }
-
-    /// Measures the CPU time of nodes without load, as the average of all nodes.
-    fn observe_idle(&self, cluster: &Cluster, results: &mut Results) -> Result<()> {
-        let Some(case) = self.cases.iter().find(|case| case.work.is_none()) else { return Ok(()) };
-        let (data, control) = (children(cluster, "xsan-data")?, children(cluster, "xsan-control")?);
-        let (data_before, control_before) = (cpu(&data)?, cpu(&control)?);
-        thread::sleep(IDLE);
-        let part = |spent: Duration| spent.as_secs_f64() / IDLE.as_secs_f64() / NODES as f64;
-        results.add(case.name, Metric::DataProcess, part(cpu(&data)?.saturating_sub(data_before)));
-        results.add(case.name, Metric::ControlProcess, part(cpu(&control)?.saturating_sub(control_before)));
-        Ok(())
-    }
-
-    /// Writes the whole region once, so that no read finds a hole. Then measures each case.
-    fn run_cases(&self, storage: &Storage<'_>, results: &mut Results) -> Result<()> {
-        let works: Vec<(&Case, Work, Target<'_>)> = self
-            .cases
-            .iter()
-            .filter_map(|case| case.work.map(|work| (case, work)))
-            .filter_map(|(case, work)| Some((case, work, storage.target_of(&work)?)))
-            .collect();
-        if works.is_empty() {
-            return Ok(());
-        }
-        let report = self.directory.join("bench.json");
-        self.job(&SEQUENTIAL_WRITE, &storage.target, None).run(&report).context("filling the region")?;
-        for (case, work, target) in works {
-            self.run_case(case, &work, &target, storage, results).context(case.name)?;
-        }
-        Ok(())
-    }
-
-    fn run_case(
-        &self,
-        case: &Case,
-        work: &Work,
-        target: &Target<'_>,
-        storage: &Storage<'_>,
+    fn run_volumes(
+        self,
+        cluster: &Cluster,
+        group: &Group,
+        round: &Round<'_>,
         results: &mut Results,
     ) -> Result<()> {
-        let report = self.directory.join("bench.json");
-        wait_for_rest(&storage.data_processes)?;
-        let (cpu_before, written_before) = (cpu(&storage.processes)?, written(&storage.data_processes)?);
-        let job = self.job(work, target, Some(work.lasts.unwrap_or(self.runtime)));
-        let outcome = if work.measure == Measure::Sustained {
-            let (outcome, rates) = job.run_by_second(&report)?;
-            results.add_sustained(case.name, rates);
-            outcome
-        } else {
-            job.run_with(work.options(), &report)?
+        let volumes = Vec::from_iter(group.regions().map(|number| format!("bench-{number}")));
+        for (node, volume) in volumes.iter().enumerate() {
+            let size = group.region_bytes.to_string();
+            let placement =
+                if self == Self::XsanHome { ["--policy", HOME_POLICY] } else { ["--replica-count", "3"] };
+            cluster
+                .cli(&[&["volume", "create", "--name", volume, "--size", &size], &placement[..]].concat())?
+                .succeeded()?;
+            // The node of the first client becomes the volume's home. An answered read shows that a group has peered.
+            cluster.connect(node, volume)?.read(0, &mut [0; 4096])?;
+        }
+        cluster.wait_healthy(SETTLE_DEADLINE)?;
+        if let Some(case) = group.cases.iter().find(|case| case.work.is_none()) {
+            observe_idle(case, cluster, round, results)?;
+        }
+        let uris = Vec::from_iter(volumes.iter().enumerate().map(|(node, volume)| cluster.uri(node, volume)));
+        let socket = cluster.node(0).data_dir.join("nbd.sock");
+        let socket = format!("nbd+unix:///{}?socket={}", volumes[0], socket.display());
+        let has_vhost = group.cases.iter().any(|case| case.setup() == Setup::Vhost);
+        let storage = Storage {
+            targets: uris.iter().map(|uri| Target::Nbd(uri)).collect(),
+            region_bytes: group.region_bytes,
+            socket: Some(&socket),
+            vhost: has_vhost.then(|| open_vhost_socket(cluster, &volumes[0])).transpose()?,
+            processes: cluster.processes()?,
+            data_processes: children(cluster, "xsan-data")?,
+            rest_wait_min: REST_WAIT_MIN,
+            is_flushed: false,
+            counts_system_calls: round.counts_system_calls && matches!(self, Self::Xsan | Self::Other),
         };
-        let spent = cpu(&storage.processes)?.saturating_sub(cpu_before);
-        let written = written(&storage.data_processes)? - written_before;
-        let direction = work.direction(&outcome);
-        ensure!(direction.operations > 0, "fio finished no operation");
-        ensure!(work.options().is_empty() || outcome.fsync_us_p50 > 0.0, "fio measured no fsync");
-        let result = work.result(&outcome);
-        println!("  {:50} {}", case.title, work.measure.format(result));
-        results.add(case.name, Metric::Result, result);
-        if !storage.processes.is_empty() {
-            let cpu_us = spent.as_secs_f64() * 1e6 / direction.operations as f64;
-            results.add(case.name, Metric::Cpu, cpu_us);
-        }
-        if storage.data_processes.is_empty() {
-            return Ok(());
-        }
-        if work.is_write() {
-            results.add(case.name, Metric::DeviceBytes, written as f64 / direction.bytes as f64);
-        }
-        if self.counts_system_calls && work.lasts.is_none() {
-            let job = self.job(work, target, Some(COUNTED));
-            match job.run_counted(work.options(), &storage.processes, &report) {
-                Ok((outcome, calls)) => {
-                    let operations = work.direction(&outcome).operations.max(1);
-                    results.add(case.name, Metric::SystemCalls, calls as f64 / operations as f64);
-                }
-                // The count is an extra. Without it the page has a gap.
-                Err(error) => println!("  system calls were not counted: {error:#}"),
-            }
-        }
-        Ok(())
-    }
-
-    fn job<'a>(&self, work: &Work, target: &Target<'a>, runtime: Option<Duration>) -> Job<'a> {
-        Job {
-            target: target.clone(),
-            pattern: work.pattern,
-            block_size: work.block_size,
-            depth: work.depth,
-            offset: 0,
-            size: REGION_BYTES,
-            runtime,
-            verify: false,
-            seed: self.seed,
-        }
+        round.fill(&storage)?;
+        cluster.wait_healthy(SETTLE_DEADLINE)?;
+        round.measure(&group.cases, &storage, results)
     }
 }
 
-impl<'a> Storage<'a> {
-    /// The target for a load; `None` if it needs a Unix socket and there is none.
-    fn target_of(&self, work: &Work) -> Option<Target<'a>> {
-        if work.over_socket { self.socket.map(Target::Nbd) } else { Some(self.target.clone()) }
+/// Cases that use the same regions of one cluster.
+struct Group {
+    cases: Vec<Case>,
+    client_count: u64,
+    region_bytes: u64,
+}
+
+impl Group {
+    fn all(cases: &[Case]) -> impl Iterator<Item = Self> {
+        let shape = |case: &Case| match case.setup() {
+            Setup::OneClient | Setup::Socket | Setup::Vhost => (1, REGION_BYTES),
+            Setup::ThreeClients => (3, SMALL_REGION_BYTES),
+            Setup::FiveNodes => (1, SMALL_REGION_BYTES),
+        };
+        let mut groups: Vec<Self> = Vec::new();
+        for case in cases {
+            let (client_count, region_bytes) = shape(case);
+            match groups.iter_mut().find(|group| shape(&group.cases[0]) == shape(case)) {
+                Some(group) => group.cases.push(*case),
+                None => groups.push(Self { cases: vec![*case], client_count, region_bytes }),
+            }
+        }
+        groups.into_iter()
     }
+
+    /// The number of each client's region. Groups of one cluster share none.
+    fn regions(&self) -> impl Iterator<Item = u64> {
+        self.client_count..2 * self.client_count
+    }
+}
+
+fn run_vitastor(commit: Commit, round: &Round<'_>, cases: &[Case], results: &mut Results) -> Result<()> {
+    let programs = round.arguments.vitastor.as_ref().context("--vitastor is missing")?;
+    let vitastor = Vitastor::start(programs, commit, round.directory)?;
+    for group in Group::all(cases) {
+        let engines =
+            Vec::from_iter(group.regions().zip(0..).map(|(inode, host)| vitastor.fio_options(inode, host)));
+        let storage = Storage {
+            targets: engines.iter().map(|options| Target::Engine(options)).collect(),
+            region_bytes: group.region_bytes,
+            processes: vitastor.processes(),
+            data_processes: vitastor.osd_processes(),
+            ..Storage::default()
+        };
+        round.fill(&storage)?;
+        round.measure(&group.cases, &storage, results)?;
+    }
+    vitastor.stop()
+}
+
+/// Measures the CPU time of nodes without load, as the average of all nodes.
+fn observe_idle(case: &Case, cluster: &Cluster, round: &Round<'_>, results: &mut Results) -> Result<()> {
+    let (data, control) = (children(cluster, "xsan-data")?, children(cluster, "xsan-control")?);
+    let (data_before, control_before) = (cpu(&data)?, cpu(&control)?);
+    let duration = round.arguments.long_runtime();
+    thread::sleep(duration);
+    let total = duration.as_secs_f64() * data.len() as f64;
+    results.add(
+        case.name,
+        Metric::DataProcess,
+        cpu(&data)?.saturating_sub(data_before).as_secs_f64() / total,
+    );
+    results.add(
+        case.name,
+        Metric::ControlProcess,
+        cpu(&control)?.saturating_sub(control_before).as_secs_f64() / total,
+    );
+    Ok(())
+}
+
+/// Opens the socket of a volume on the first node, and returns its path.
+fn open_vhost_socket(cluster: &Cluster, volume: &str) -> Result<PathBuf> {
+    let answer = cluster.cli_json(&["vm", "socket", volume])?;
+    Ok(answer["path"].as_str().context("the answer has no path")?.into())
 }
 
 /// The processes of this name of all nodes.
 fn children(cluster: &Cluster, name: &str) -> Result<Vec<u32>> {
     cluster.nodes().iter().map(|node| Ok(node.child(name)?.pid)).collect()
-}
-
-fn cpu(processes: &[u32]) -> Result<Duration> {
-    processes.iter().map(|pid| process::usage(*pid).map(|usage| usage.cpu)).sum()
-}
-
-/// Waits until the nodes have copied what earlier cases wrote, so that it does not disturb the next case.
-fn wait_for_rest(data_processes: &[u32]) -> Result<()> {
-    let started = Instant::now();
-    while !data_processes.is_empty() {
-        let before = written(data_processes)?;
-        thread::sleep(Duration::from_secs(1));
-        if written(data_processes)? - before < REST_BYTES_MAX {
-            break;
-        }
-        ensure!(started.elapsed() < REST_DEADLINE, "the nodes still copy data after {REST_DEADLINE:?}");
-    }
-    Ok(())
-}
-
-fn written(processes: &[u32]) -> Result<u64> {
-    processes.iter().map(|pid| process::written_bytes(*pid)).sum()
 }
