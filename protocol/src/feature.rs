@@ -26,7 +26,7 @@ impl FeatureLevel {
     /// Running guests hold their volumes. Files of pools have owners, and pools can be overcommitted.
     /// Long work has records, moves obey the fill limit and can be reversed, and unused pools are removed.
     /// Primaries list the changed blocks of a volume. The cluster has buckets and access keys.
-    /// Members serve local reads, and gateways flush only dirty groups.
+    /// Members serve local reads, and gateways flush only dirty groups. Volumes can have a home.
     pub const HOLDS: Self = Self(5);
     /// The highest level that this release supports. New clusters start with it.
     pub const HIGHEST: Self = Self::HOLDS;

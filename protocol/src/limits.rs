@@ -14,10 +14,16 @@ pub const LINK_FRAME_MAX: usize = 32 * 1024 * 1024;
 pub const MAP_PART_BYTES: usize = 4 * 1024 * 1024;
 /// Largest answer of the API: a complete cluster map.
 pub const API_MESSAGE_MAX: usize = 128 * 1024 * 1024;
-/// Number of groups in a pool.
+/// Number of groups in a common pool.
 pub const GROUPS_PER_POOL: u16 = 256;
-/// Maximum number of pools. One store may hold all their groups, and for a while those of removed pools.
+/// Maximum number of common pools. One store may hold all their groups, and for a while those of removed pools.
 pub const POOLS_MAX: usize = 24;
+/// Number of groups in a pool with a home.
+pub const GROUPS_PER_HOME: u16 = 32;
+/// Maximum number of pools with a home.
+pub const HOME_POOLS_MAX: usize = 2 * NODES_MAX;
+/// Maximum number of groups of such pools in one store.
+pub const STORE_HOME_GROUPS_MAX: usize = 1024;
 /// Maximum number of imports, restores and exports, including interrupted ones.
 pub const TASKS_MAX: usize = 1024;
 /// Maximum number of replicas of a volume.
@@ -81,7 +87,10 @@ const _: () = assert!(FRAME_DATA_MAX <= BLOCK_SIZE);
 // Volumes take at most half of a map message. The other half is for nodes and groups.
 const _: () = assert!(VOLUMES_MAX_OLD * VOLUME_MESSAGE_MAX <= LINK_FRAME_MAX / 2);
 const _: () = assert!(VOLUMES_MAX * VOLUME_MESSAGE_MAX + LINK_FRAME_MAX / 2 <= API_MESSAGE_MAX);
-const _: () = assert!((POOLS_MAX + 7) * GROUPS_PER_POOL as usize <= crate::disk::checkpoint::GROUPS_MAX);
+const _: () = assert!(
+    (POOLS_MAX + 3) * GROUPS_PER_POOL as usize + STORE_HOME_GROUPS_MAX <= crate::disk::checkpoint::GROUPS_MAX
+);
+const _: () = assert!(GROUPS_PER_HOME.is_power_of_two());
 const _: () = assert!(GROUPS_PER_POOL.is_power_of_two());
 const _: () = assert!(VOLUME_BYTES_MAX / BLOCK_SIZE as u64 <= u32::MAX as u64);
 

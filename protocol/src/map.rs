@@ -105,6 +105,9 @@ pub struct Pool {
     pub group_count: u16,
     pub media: Media,
     pub spread: Spread,
+    /// The node that should hold a replica of each group, and lead it. `None`: a common pool.
+    /// The node may have left the cluster.
+    pub home: Option<NodeId>,
 }
 
 #[derive(Clone, Debug, PartialEq)]

@@ -117,6 +117,25 @@ pub fn place(
     Ok(place_on(pool, &nodes, usize::from(replicas)))
 }
 
+/// Places every group of `pool` with its first replica on `home`, and the others like [`place`].
+///
+/// Returns `None` if `home` has no store, or the other failure domains are too few.
+pub fn place_at_home(pool: &Pool, home: &Candidate, candidates: &[Candidate]) -> Option<Vec<Placement>> {
+    let is_apart = |other: &&Candidate| match pool.spread {
+        Spread::Domains => {
+            Domain::of(other.node, &other.failure_domain) != Domain::of(home.node, &home.failure_domain)
+        }
+        Spread::Nodes => other.node != home.node,
+    };
+    let others: Vec<Candidate> = candidates.iter().filter(is_apart).cloned().collect();
+    let rest = Pool { replica_count: pool.replica_count.checked_sub(1)?, ..pool.clone() };
+    let mut placed = place(&rest, &others, FeatureLevel::HOLDS).ok()?;
+    for Placement { group, replicas } in &mut placed {
+        replicas.insert(0, Replica { node: home.node, store: store_of(*group, &home.stores)? });
+    }
+    Some(placed)
+}
+
 /// Places the groups like [`place`], but plans fewer replicas if nodes are missing.
 pub fn place_what_fits(pool: &Pool, candidates: &[Candidate], level: FeatureLevel) -> Vec<Placement> {
     let nodes = usable(pool, candidates, level);

@@ -76,6 +76,41 @@ impl Spread {
     }
 }
 
+/// Where the primaries of a volume are.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Locality {
+    /// On all nodes.
+    #[default]
+    Any,
+    /// On the node whose clients write to the volume: see [`Pool::home`](crate::map::Pool::home).
+    Home,
+}
+
+impl Locality {
+    /// Returns `None` if only a newer release knows the number.
+    pub fn from_message(number: i32) -> Option<Self> {
+        Some(match proto::Locality::try_from(number).ok()? {
+            proto::Locality::Any => Self::Any,
+            proto::Locality::Home => Self::Home,
+        })
+    }
+
+    pub const fn to_message(self) -> i32 {
+        match self {
+            Self::Any => proto::Locality::Any as i32,
+            Self::Home => proto::Locality::Home as i32,
+        }
+    }
+
+    /// The name in commands and in JSON.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Any => "any",
+            Self::Home => "home",
+        }
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Policy {
     pub name: String,
@@ -86,6 +121,7 @@ pub struct Policy {
     pub durability: Durability,
     pub media: Media,
     pub spread: Spread,
+    pub locality: Locality,
     pub limits: Limits,
 }
 
@@ -99,6 +135,7 @@ impl Policy {
             durability: Durability::from_message(policy.durability)?,
             media: Media::from_message(policy.media)?,
             spread: Spread::from_message(policy.spread)?,
+            locality: Locality::from_message(policy.locality)?,
             limits: policy.limits.map(Limits::from).unwrap_or_default(),
         })
     }
@@ -113,6 +150,7 @@ impl From<&Policy> for proto::Policy {
             durability: policy.durability.to_message(),
             media: policy.media.to_message(),
             spread: policy.spread.to_message(),
+            locality: policy.locality.to_message(),
             limits: Some(policy.limits.into()),
         }
     }

@@ -48,6 +48,8 @@ mod gateways;
 mod guests;
 #[path = "process/holds.rs"]
 mod holds;
+#[path = "process/homes.rs"]
+mod homes;
 #[path = "process/hostile.rs"]
 mod hostile;
 #[path = "process/images.rs"]

@@ -99,6 +99,7 @@ pub fn cluster_status() -> ClusterStatusReply {
             fill_limit_percent: 90,
             rebuild_weight: 1,
             scrub_weight: 1,
+            home_delay_ms: 3_600_000,
         }),
         findings: vec![
             finding(Check::NodeDown, "node node-003", "no beat for 42 s"),
@@ -155,6 +156,7 @@ pub fn volume_status() -> VolumeStatus {
         state: "degraded".into(),
         attached: vec!["node-002".into()],
         moving_to: String::new(),
+        home: String::new(),
         locked_by: vec!["node-002".into()],
         holds: vec![HoldStatus {
             hold: Some(Hold { guest: "web-7".into(), mode: HoldMode::Exclusive.into(), ..Hold::default() }),

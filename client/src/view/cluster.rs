@@ -112,6 +112,7 @@ pub struct SettingsView {
     pub fill_limit_percent: u32,
     pub rebuild_weight: u32,
     pub scrub_weight: u32,
+    pub home_delay_ms: u64,
 }
 
 impl SettingsView {
@@ -126,6 +127,7 @@ impl SettingsView {
             fill_limit_percent: settings.fill_limit_percent,
             rebuild_weight: settings.rebuild_weight,
             scrub_weight: settings.scrub_weight,
+            home_delay_ms: settings.home_delay_ms,
         }
     }
 }

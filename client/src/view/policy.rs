@@ -1,7 +1,7 @@
 //! Views of policies.
 
 use serde::Serialize;
-use xsan_protocol::policy::{Media, Spread};
+use xsan_protocol::policy::{Locality, Media, Spread};
 use xsan_protocol::proto::{MovePlan, PolicyStatus};
 
 use super::volume::{LimitsView, MoveView, durability};
@@ -15,6 +15,7 @@ pub struct PolicyView {
     pub durability: &'static str,
     pub media: &'static str,
     pub failure_domain: &'static str,
+    pub locality: &'static str,
     pub limits: LimitsView,
     pub built_in: bool,
     pub volumes: u32,
@@ -32,6 +33,7 @@ impl PolicyView {
             durability: durability(policy.durability),
             media: media(policy.media),
             failure_domain: failure_domain(policy.spread),
+            locality: locality(policy.locality),
             limits: LimitsView::of(&policy.limits.unwrap_or_default()),
             built_in: status.built_in,
             volumes: status.volumes,
@@ -57,6 +59,11 @@ impl<'a> PlanView<'a> {
 /// Returns the word for the devices of a policy.
 pub fn media(number: i32) -> &'static str {
     Media::from_message(number).map_or("of a newer release", Media::name)
+}
+
+/// Returns the word for the place of the primaries of a policy.
+pub fn locality(number: i32) -> &'static str {
+    Locality::from_message(number).map_or("of a newer release", Locality::name)
 }
 
 /// Returns the word for the places that keep the copies of a policy apart.

@@ -3,9 +3,13 @@
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BootId, Incarnation, NodeId, ShardIndex, StoreId};
 use xsan_protocol::map::{DataProcess, Durability, Store};
+use xsan_protocol::policy::Locality;
+use xsan_protocol::proto::PolicyChange;
 
 use crate::state::ClusterState;
-use crate::state::command::{AddBucket, AddFileSystem, Command, DataStarted, NewNode, NewVolume};
+use crate::state::command::{
+    AddBucket, AddFileSystem, Command, DataStarted, Detach, EndOpen, NewNode, NewVolume, Open,
+};
 
 /// The time of surveys, and also when the volume was created.
 pub const NOW_UNIX_MS: u64 = 1_795_000_000_000;
@@ -100,6 +104,31 @@ fn add_node_in(state: &mut ClusterState, node: u32, failure_domain: &str) {
         damaged_stores: vec![],
         replaces: 0,
     }));
+}
+
+/// Creates a volume with the policy `near`, which has the locality `home`. Its first volume creates the policy.
+pub fn add_home_volume(state: &mut ClusterState, name: &str, replica_count: u8) {
+    let locality = Some(Locality::Home.to_message());
+    state.apply(&Command::CreatePolicy(PolicyChange { name: "near".into(), locality, ..Default::default() }));
+    let new =
+        NewVolume { policy: "near".into(), default_replica_count: replica_count, ..new_volume(name, 0) };
+    state.apply(&Command::CreateVolume(new.into()));
+}
+
+/// Attaches a volume to a node, as if every data process confirmed each map at once.
+pub fn open(state: &mut ClusterState, name: &str, node: u32) {
+    let incarnation = state.registered(NodeId(node)).expect("the node has a data process").0;
+    state.apply(&Command::Open(Open { volume: name.into(), node, incarnation, owner: String::new() }));
+    let volume = state.map().volume_named(name).expect("the volume exists").id.0;
+    state.apply(&Command::EndOpen(EndOpen { volume, node, owner: String::new(), granted: true }));
+}
+
+/// Detaches a volume from a node.
+pub fn close(state: &mut ClusterState, name: &str, node: u32) {
+    let incarnation = state.registered(NodeId(node)).expect("the node has a data process").0;
+    let volume = state.map().volume_named(name).expect("the volume exists");
+    let token = volume.token_for(NodeId(node)).expect("the volume is attached");
+    state.apply(&Command::Detach(Detach { volume: volume.id.0, node, incarnation, name: token.0 }));
 }
 
 /// Creates a bucket. Equal arguments make the same request.

@@ -60,6 +60,11 @@ pub const TASK_SILENT_MAX: Duration = Duration::from_secs(30);
 pub const TASK_DOUBT_AFTER: Duration = Duration::from_secs(6);
 /// A pool without volumes is removed after this time. A volume that is created again meanwhile needs no new groups.
 pub const POOL_UNUSED_MAX: Duration = Duration::from_secs(15);
+/// Default time for which writers must stay elsewhere before their home follows. A move copies all data.
+pub const HOME_DELAY: Duration = Duration::from_secs(3600);
+/// Shortest and longest delay that an operator may set.
+pub const HOME_DELAY_MIN: Duration = Duration::from_secs(1);
+pub const HOME_DELAY_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 /// An object store without buckets is removed after this time. A bucket that is created meanwhile is usable at once.
 pub const OBJECT_STORE_UNUSED_MAX: Duration = Duration::from_secs(60);
 /// Interval at which xsan-meta reports to its control process.

@@ -40,6 +40,9 @@ pub async fn change_settings(
     if request.rebuild_weight.or(request.scrub_weight).is_some() {
         check_level(&state, FeatureLevel::POLICIES, "weights can be set")?;
     }
+    if request.home_delay_ms.is_some() {
+        check_level(&state, FeatureLevel::HOLDS, "home-delay can be set")?;
+    }
     let interval = request.down_out_interval_ms;
     let change = SettingsChange {
         down_out_interval: (interval != 0).then(|| Duration::from_millis(interval)),
@@ -49,6 +52,7 @@ pub async fn change_settings(
         demote_slow_nodes: request.demote_slow_nodes,
         rebuild_weight: request.rebuild_weight,
         scrub_weight: request.scrub_weight,
+        home_delay: request.home_delay_ms.map(Duration::from_millis),
         fill_limit_percent: fill_limit(&state, request.fill_limit_percent)?,
     };
     context.propose(Command::ChangeSettings(change.into())).await?;

@@ -6,14 +6,16 @@ use std::time::Duration;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, DeletePolicy, Reply, SetPolicy};
 use xsan_control_core::state::policy::is_built_in;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::Lineage;
 use xsan_protocol::map::Volume;
 use xsan_protocol::objects::is_internal;
-use xsan_protocol::policy::Policy;
+use xsan_protocol::policy::{Locality, Policy};
 use xsan_protocol::proto;
 
 use super::Context;
 use super::error::ApiError;
+use super::upgrade::check_level;
 use crate::observe::fit::refuse_too_large;
 use crate::observe::moves::{moving_to, plan};
 use crate::observe::survey::Survey;
@@ -41,13 +43,26 @@ fn status(state: &ClusterState, policy: &Policy) -> proto::PolicyStatus {
 }
 
 pub async fn create(context: &Context, change: proto::PolicyChange) -> Result<proto::Policy, ApiError> {
-    propose(context, Command::CreatePolicy(change)).await
+    propose(context, Command::CreatePolicy(at_level(context, change)?)).await
 }
 
 pub async fn change(context: &Context, change: proto::PolicyChange) -> Result<proto::Policy, ApiError> {
-    let command = Command::ChangePolicy(change);
+    let command = Command::ChangePolicy(at_level(context, change)?);
     check_fit(context, &command).await?;
     propose(context, command).await
+}
+
+/// Returns the change with only the fields of the cluster's feature level.
+///
+/// Policy files name the locality `any`, which all policies have below its level.
+fn at_level(context: &Context, change: proto::PolicyChange) -> Result<proto::PolicyChange, ApiError> {
+    match check_level(&context.handle.state(), FeatureLevel::HOLDS, "volumes can have a home") {
+        Ok(()) => Ok(change),
+        Err(error) if change.locality.is_some_and(|number| number != Locality::Any.to_message()) => {
+            Err(error)
+        }
+        Err(_) => Ok(proto::PolicyChange { locality: None, ..change }),
+    }
 }
 
 async fn propose(context: &Context, command: Command) -> Result<proto::Policy, ApiError> {
@@ -97,8 +112,8 @@ pub async fn plan_change(
     change: proto::PolicyChange,
 ) -> Result<proto::PolicyPlan, ApiError> {
     let state = context.handle.state();
-    let (Reply::Policy(after), moves) = dry_run(context, &state, &Command::ChangePolicy(change)).await?
-    else {
+    let command = Command::ChangePolicy(at_level(context, change)?);
+    let (Reply::Policy(after), moves) = dry_run(context, &state, &command).await? else {
         return Err(ApiError::Unexpected);
     };
     let before = state.policy(&after.name).map(|policy| status(&state, &policy));

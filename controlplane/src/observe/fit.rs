@@ -50,7 +50,7 @@ pub fn refuse_too_large(
             let message = format!(
                 "{object} needs {} for {}, and the stores have room for {} below the fill limit of {limit} %; {}",
                 size(needed),
-                describe(to),
+                describe(after, to),
                 size(free),
                 Code::MoveTooLarge.remedy()
             );

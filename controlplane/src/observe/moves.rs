@@ -13,8 +13,8 @@ use super::forecast::usage;
 use super::plans::at_rate;
 use super::survey::Survey;
 
-/// Describes the replicas and devices of a pool, for example `3 replicas on ssd`.
-pub fn describe(pool: &Pool) -> String {
+/// Describes the replicas, devices and home of a pool, for example `3 replicas on ssd`.
+pub fn describe(state: &ClusterState, pool: &Pool) -> String {
     let devices = match pool.media {
         Media::Any => "any devices",
         media => media.name(),
@@ -24,14 +24,15 @@ pub fn describe(pool: &Pool) -> String {
         Spread::Nodes => ", whatever the failure domain",
     };
     let replicas = if pool.replica_count == 1 { "replica" } else { "replicas" };
-    format!("{} {replicas} on {devices}{apart}", pool.replica_count)
+    let home = pool.home.map_or_else(String::new, |node| format!(", with home {}", state.node_name(node)));
+    format!("{} {replicas} on {devices}{apart}{home}", pool.replica_count)
 }
 
 /// Where the data of a lineage moves. Empty if it does not move.
 pub fn moving_to(state: &ClusterState, lineage: Lineage) -> String {
     let volume =
         state.map().volumes.of_lineage(lineage).next().filter(|_| state.map().moves.contains_key(&lineage));
-    volume.map_or_else(String::new, |volume| describe(&state.map().pools[&state.destination(volume)]))
+    volume.map_or_else(String::new, |volume| describe(state, &state.map().pools[&state.destination(volume)]))
 }
 
 /// Estimates the move of some volumes from one pool to another.
@@ -61,8 +62,8 @@ pub fn plan(
     let free = usage.stores.iter().filter(|(store, _)| members.contains(store));
     let rate = at_rate(survey);
     proto::MovePlan {
-        from: describe(from),
-        to: describe(to),
+        from: describe(after, from),
+        to: describe(after, to),
         bytes_max: of_pool.min(size).saturating_mul(u64::from(to.replica_count)),
         bytes_per_second: rate.bytes_per_second,
         rate_is_measured: rate.rate_is_measured,

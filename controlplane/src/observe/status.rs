@@ -164,6 +164,7 @@ fn volume(state: &ClusterState, volume: &Volume, of_volume: VolumeState) -> prot
         locked_by: state.locking_nodes(volume.id).into_iter().map(|node| state.node_name(node)).collect(),
         moving_to: moves::moving_to(state, volume.lineage),
         holds: state.hold_statuses(volume.id),
+        home: pool.home.and_then(|node| Some(state.map().nodes.get(&node)?.name.clone())).unwrap_or_default(),
         used_bytes: None,
     }
 }
@@ -186,6 +187,7 @@ pub fn settings(state: &ClusterState) -> proto::ClusterSettings {
         demote_slow_nodes: settings.demote_slow_nodes,
         rebuild_weight: settings.rebuild_weight,
         scrub_weight: settings.scrub_weight,
+        home_delay_ms: milliseconds(settings.home_delay),
         fill_limit_percent: u32::from(settings.fill_limit_percent),
     }
 }

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use serde_json::Value;
 use xsan_protocol::limits::REPLICAS_MAX;
 use xsan_protocol::map::Durability;
-use xsan_protocol::policy::{Media, Spread};
+use xsan_protocol::policy::{Locality, Media, Spread};
 use xsan_protocol::proto::{LimitsChange, PolicyChange};
 
 use super::FieldError;
@@ -37,6 +37,10 @@ pub(super) fn policy_file(value: Value, name: &str, reading: &Reading) -> Result
         spread: root.choice(
             "failure_domain",
             &[("configured", Spread::Domains.to_message()), ("node", Spread::Nodes.to_message())],
+        )?,
+        locality: root.choice(
+            "locality",
+            &[Locality::Any, Locality::Home].map(|locality| (locality.name(), locality.to_message())),
         )?,
         limits: Some(limits(root.section("limits")?)?),
     };
@@ -90,7 +94,7 @@ mod tests {
     #[test]
     fn a_file_has_the_usual_spellings() {
         let text = r#"{
-            "replica_count": "3", "media": "SSD", "failure_domain": "node", // a comment
+            "replica_count": "3", "media": "SSD", "failure_domain": "node", "locality": "Home", // a comment
             "limits": { "iops_max": 5000.0, "iops_min": "Off", "bytes_per_second_max": "200MB", "burst_bytes": null },
         }"#;
         let (policy, warnings) = decode(text).expect("valid");
@@ -106,6 +110,7 @@ mod tests {
             replica_count: Some(3),
             media: Some(Media::Ssd.to_message()),
             spread: Some(Spread::Nodes.to_message()),
+            locality: Some(Locality::Home.to_message()),
             limits: Some(limits),
             ..PolicyChange::default()
         };

@@ -275,6 +275,7 @@ impl TryFrom<proto::Pool> for Pool {
             group_count: narrow(pool.group_count, "pools.group_count", entry)?,
             media: Media::from_message(pool.media).ok_or(MapError { field: "pools.media", entry })?,
             spread: Spread::from_message(pool.spread).ok_or(MapError { field: "pools.spread", entry })?,
+            home: (pool.home != 0).then_some(NodeId(pool.home)),
         };
         if !decoded.group_count.is_power_of_two() {
             return Err(MapError { field: "pools.group_count", entry });
@@ -295,6 +296,7 @@ impl From<&Pool> for proto::Pool {
             group_count: u32::from(pool.group_count),
             media: pool.media.to_message(),
             spread: pool.spread.to_message(),
+            home: pool.home.map_or(0, |node| node.0),
         }
     }
 }

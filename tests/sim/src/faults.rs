@@ -21,7 +21,7 @@ use crate::plan::{MS, OUT_MIN, SECOND, US};
 use crate::world::{Event, World};
 
 /// The names under which faults are counted. A run of 1,000 seeds must meet each of them.
-pub const FAULTS: [&str; 49] = [
+pub const FAULTS: [&str; 50] = [
     "all hosts down at a checkpoint",
     "all hosts down during destage",
     "all hosts down right after a block has moved",
@@ -66,6 +66,7 @@ pub const FAULTS: [&str; 49] = [
     "write misdirected by a device",
     "volume moved to another pool",
     "move reversed",
+    "home moved",
     "move stopped at the fill limit",
     "pool removed",
     "volume opened after others",

@@ -1,4 +1,5 @@
 //! An operator moves the volume to another pool and back, while clients use it. Some moves are reversed.
+//! In some runs the volume also has a home, which follows its writers.
 //!
 //! Checked invariant: a store that is clearly above the fill limit takes no part of a move that must obey it.
 //!
@@ -6,7 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use xsan_control_core::state::command::{Command, SetPolicy};
+use xsan_control_core::state::command::{Command, SetPolicy, SettingsChange};
+use xsan_control_core::timing::{HOME_DELAY_MAX, HOME_DELAY_MIN};
 use xsan_dataplane::replication::GroupOperation;
 use xsan_dataplane::store::StoreSpace;
 use xsan_dataplane::volume::Route;
@@ -14,7 +16,7 @@ use xsan_dataplane::volume::pending::Answer;
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::ids::{BlockKey, GroupId, VolumeId};
 use xsan_protocol::map::{ClusterMap, Durability, MoveStage, Room, Volume};
-use xsan_protocol::policy::Spread;
+use xsan_protocol::policy::{Locality, Spread};
 use xsan_protocol::proto::PolicyChange;
 use xsan_protocol::proto::command::CancelMove;
 
@@ -75,6 +77,27 @@ impl World {
             let change = PolicyChange { name: name.into(), replica_count, spread, ..PolicyChange::default() };
             self.control.apply(&Command::CreatePolicy(change));
         }
+        if self.plan.has_home {
+            for name in ["default", POLICIES[0].0] {
+                let locality = Some(Locality::Home.to_message());
+                let change = PolicyChange { name: name.into(), locality, ..PolicyChange::default() };
+                self.control.apply(&Command::ChangePolicy(change));
+            }
+            let change = SettingsChange { home_delay: Some(HOME_DELAY_MIN), ..Default::default() };
+            self.control.apply(&Command::ChangeSettings(change.into()));
+        }
+    }
+
+    /// Keeps the volume in its pool from now on, wherever its writers are.
+    pub fn keep_home(&mut self) -> Result<(), String> {
+        if !self.plan.has_home {
+            return Ok(());
+        }
+        let change = SettingsChange { home_delay: Some(HOME_DELAY_MAX), ..Default::default() };
+        self.control.apply(&Command::ChangeSettings(change.into()));
+        self.spread_state();
+        // A move that was proposed before may still commit.
+        self.run_for(self.now + 2 * SECOND)
     }
 
     pub fn fault_move(&mut self, host: usize, _: usize) {
@@ -129,6 +152,7 @@ impl World {
             Command::AdvanceMove(advance) if advance.stage == MoveStage::Turning as u32 => {
                 self.count("move reversed")
             }
+            Command::MoveHome(_) => self.count("home moved"),
             Command::RemovePool(_) => self.count("pool removed"),
             _ => {}
         }

@@ -73,6 +73,8 @@ pub struct Plan {
     pub opens: bool,
     /// Whether the clients mostly use one host, whose gateway then flushes only its dirty groups.
     pub one_gateway: bool,
+    /// Whether the volume has the locality `home`, and follows its writers after a second.
+    pub has_home: bool,
     /// Relative frequency of each kind of fault.
     pub weights: Weights,
 }
@@ -264,6 +266,7 @@ impl Plan {
             down_out_ns: 600 * SECOND,
             opens: false,
             one_gateway: false,
+            has_home: false,
         };
         if plan.replica_count < 3 && rot > 0 {
             // With two replicas a rotten page could be the only copy, so the run gets power loss instead.
@@ -350,6 +353,7 @@ impl Plan {
         if is_plain && plan.weights.snapshot == 0 && plan.weights.damage == 0 && random.chance(25) {
             plan.gather(&mut random);
         }
+        plan.has_home = plan.opens && seed.is_multiple_of(5);
         plan
     }
 

@@ -388,6 +388,7 @@ impl World {
             self.read_snapshots()?;
             self.check_checksums()?;
         }
+        self.keep_home()?;
         // The checks below need a constant set of groups.
         self.run_until(SETTLE_MAX, |world| {
             world.control.state.unused_pools().is_empty() && world.is_quiet()

@@ -68,6 +68,13 @@ pub enum Setting {
         /// From 1, which spares clients most, to 100
         value: u32,
     },
+    /// Set how long the writers of a volume with locality home stay on another node before its data follows
+    #[command(after_help = "Example:\n  xsan-cli cluster set home-delay 6h")]
+    HomeDelay {
+        /// Time, for example 10min, 1h or 7d
+        #[arg(value_parser = interval)]
+        value: Duration,
+    },
     /// Set the time between two scrubs of each group, which compare its replicas
     #[command(
         after_help = "Examples:\n  xsan-cli cluster set scrub-interval 12h\n  xsan-cli cluster set scrub-interval off"
@@ -127,6 +134,7 @@ fn change(setting: &Setting) -> ChangeSettingsRequest {
         Setting::FillLimit { value } => change.fill_limit_percent = *value,
         Setting::RebuildWeight { value } => change.rebuild_weight = Some(*value),
         Setting::ScrubWeight { value } => change.scrub_weight = Some(*value),
+        Setting::HomeDelay { value } => change.home_delay_ms = Some(ms(value)),
         Setting::ScrubInterval { value } => change.scrub_interval_ms = Some(ms(value)),
         Setting::DeepScrubInterval { value } => change.deep_scrub_interval_ms = Some(ms(value)),
         Setting::ScrubRate { value } => change.scrub_bytes_per_second = Some(*value),

@@ -6,7 +6,7 @@ use clap::{Subcommand, ValueEnum};
 use serde_json::json;
 use xsan_client::ControlClient;
 use xsan_client::view::json;
-use xsan_client::view::policy::{PlanView, PolicyView, failure_domain, media};
+use xsan_client::view::policy::{PlanView, PolicyView, failure_domain, locality, media};
 use xsan_client::view::volume::durability;
 use xsan_nodekit::config;
 use xsan_nodekit::output::note;
@@ -43,7 +43,7 @@ pub enum PolicyCommand {
     #[command(
         after_help = "Example:\n  xsan-cli policy set gold --iops-max 10000 --durability every-write\n\n\
         Values that a volume was given by itself stay, for example with volume qos.\n\
-        If the policy then asks for other replicas or devices, the data of its volumes moves there."
+        If the policy then asks for other replicas, devices or locality, the data of its volumes moves there."
     )]
     Set {
         #[command(flatten)]
@@ -100,6 +100,9 @@ pub struct PolicyOptions {
     /// Places that keep the copies apart
     #[arg(long, value_enum, ignore_case = true)]
     pub failure_domain: Option<FailureDomain>,
+    /// Nodes that order the writes of a volume
+    #[arg(long, value_enum, ignore_case = true)]
+    pub locality: Option<Locality>,
     #[command(flatten)]
     pub limits: LimitOptions,
 }
@@ -136,6 +139,24 @@ impl FailureDomain {
         match self {
             Self::Configured => policy::Spread::Domains,
             Self::Node => policy::Spread::Nodes,
+        }
+        .to_message()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Locality {
+    /// All nodes
+    Any,
+    /// The node whose clients write to the volume. It also holds a copy of all its data
+    Home,
+}
+
+impl Locality {
+    pub const fn number(self) -> i32 {
+        match self {
+            Self::Any => policy::Locality::Any,
+            Self::Home => policy::Locality::Home,
         }
         .to_message()
     }
@@ -195,6 +216,7 @@ fn change(options: &PolicyOptions) -> Result<PolicyChange, Failure> {
     change.durability = durability.map(|durability| durability.number()).or(change.durability);
     change.media = media.map(|media| media.number()).or(change.media);
     change.spread = options.failure_domain.map(|domain| domain.number()).or(change.spread);
+    change.locality = options.locality.map(|locality| locality.number()).or(change.locality);
     let (own, from_file) = (limits_change(options.limits), change.limits.unwrap_or_default());
     change.limits = Some(LimitsChange {
         iops_max: own.iops_max.or(from_file.iops_max),
@@ -242,6 +264,7 @@ fn list(policies: &[PolicyStatus]) -> String {
             replicas(&policy),
             durability(policy.durability).to_owned(),
             media(policy.media).to_owned(),
+            locality(policy.locality).to_owned(),
             show::limits(&policy.limits.unwrap_or_default()),
             status.volumes.to_string(),
         ]
@@ -251,6 +274,7 @@ fn list(policies: &[PolicyStatus]) -> String {
         Number("REPLICAS"),
         Text("DURABILITY"),
         Text("DEVICES"),
+        Text("LOCALITY"),
         Text("LIMITS"),
         Number("VOLUMES"),
     ];
@@ -270,6 +294,7 @@ fn status_facts(status: &PolicyStatus) -> Vec<(&'static str, String)> {
         ("Durability", durability(policy.durability).into()),
         ("Devices", media(policy.media).into()),
         ("Failure domain", failure_domain(policy.spread).into()),
+        ("Locality", locality(policy.locality).into()),
         ("Limits", show::limits(&policy.limits.unwrap_or_default())),
         ("Volumes", status.volumes.to_string()),
     ]

@@ -220,6 +220,7 @@ mod tests {
                 fill_limit_percent: 90,
                 rebuild_weight: 1,
                 scrub_weight: 1,
+                home_delay_ms: 3_600_000,
             }),
             bytes_per_second: 12 << 20,
             groups: vec![GroupScrub { group: 1 << 16, ..running }, group(1, 0), group(2, 1)],

@@ -81,6 +81,7 @@ pub fn topology(status: &ClusterStatusReply, map: &ClusterMap) -> Value {
             "replica_count": pool.replica_count,
             "min_replicas": pool.min_replicas,
             "group_count": pool.group_count,
+            "home": (pool.home != 0).then_some(pool.home),
         })).collect::<Value>(),
     })
 }

@@ -8,6 +8,7 @@
 
 mod claims;
 mod freeze;
+mod homes;
 mod locks;
 mod merges;
 mod moves;
@@ -30,6 +31,7 @@ use crate::state::command::{Command, Detach};
 use crate::time::BootTime;
 use claims::Claims;
 use freeze::{Freezes, Thaws};
+use homes::Homes;
 use locks::LockClaims;
 use merges::Merges;
 use services::Services;
@@ -49,6 +51,7 @@ pub struct Term {
     thaws: Thaws,
     claims: Claims,
     lock_claims: LockClaims,
+    homes: Homes,
     merges: Merges,
     services: Services,
     upkeep: Upkeep,
@@ -75,6 +78,7 @@ impl Term {
             thaws: Thaws::default(),
             claims: Claims::default(),
             lock_claims: LockClaims::default(),
+            homes: Homes::default(),
             merges: Merges::default(),
             services: Services::default(),
             upkeep: Upkeep::default(),
@@ -144,11 +148,13 @@ impl Term {
         let changes = self.planner.plan(now, state, &mut self.leases, &proposals, slow, usage);
         let changes =
             (!changes.is_empty()).then_some(Command::ReconfigureGroups(changes.into_iter().collect()));
+        let move_home = self.homes.decide(now, state, usage);
         [
             changes,
             self.services.decide(now, state, &self.leases),
             self.detach_from_node_marked_out(now, state),
             self.continue_work(now, state),
+            move_home,
         ]
         .into_iter()
         .flatten()

@@ -13,11 +13,15 @@
 //! 3. A copy is abandoned and freed when its store can no longer take the rest of it.
 //! 4. If nothing else is left to do, replicas move from full stores to emptier ones.
 //!
+//! A group with a home keeps one replica there, and gets it back, while the home has room (`home_fill_percents`).
+//! The other replicas make up for it in the balance.
+//!
 //! Invariants
 //! - A new replica must fit below its store's fill limit, together with all copies on their way there.
 //!   Exception: its group has too few members for I/O.
 //! - Two replicas of a group are never planned in one failure domain.
 //! - A node without a failure domain is a domain of its own.
+//! - No store gets more than `STORE_HOME_GROUPS_MAX` groups with a home.
 //! - Nothing moves for balance while a replica is missing that a store has room for.
 //! - Nothing moves for balance before every node has reported its space.
 //!
@@ -50,6 +54,8 @@ use crate::lease::Health;
 use crate::state::ClusterState;
 use crate::time::BootTime;
 use layout::{Access, Group, Layout, Place, RETURN_PERCENT, ReplicaState, Urgency, bytes_of};
+
+pub use layout::home_fill_percents;
 
 /// How long a plan waits for the space report of a node that is up.
 /// A node that stays silent longer may get replicas that no other node can take.
@@ -192,6 +198,7 @@ impl SpacePlanner {
             min_replicas: usize::from(pool.min_replicas),
             media: pool.media,
             spread: pool.spread,
+            home: pool.home,
             bytes: bytes_of(input.usage, group.id, acting()),
             places: Vec::new(),
             acting: group.acting().count(),
@@ -280,7 +287,7 @@ fn copies_to(layout: &Layout<'_>, store: usize, urgency: Urgency) -> Vec<(u64, u
 
 /// Removes surplus replicas of a group, for example after an earlier leader began to replace one.
 ///
-/// A learner on a slow node leaves first, then the replica on the fullest store.
+/// A learner on a slow node leaves first, then the replica on the fullest store that is not at home.
 fn drop_surplus(layout: &mut Layout<'_>, index: usize) {
     loop {
         let group = &layout.groups[index];
@@ -301,7 +308,8 @@ fn drop_surplus(layout: &mut Layout<'_>, index: usize) {
             let badness = |(index, place): &(usize, &Place)| {
                 let is_shared = !layout.is_free(group, place.store, Some(*index));
                 let suits = layout.suits(group, place.store);
-                (is_shared, !suits, layout.fill(place.store, layout.load(place.store)))
+                let is_home = layout.keeps_at_home(group, place.store);
+                (is_shared, !suits, !is_home, layout.fill(place.store, layout.load(place.store)))
             };
             acting.max_by_key(badness).map(|(index, _)| index)
         });
@@ -351,7 +359,7 @@ fn replace_missing(layout: &mut Layout<'_>) -> Shortage {
 
 /// Chooses the store for one more replica of a group.
 /// A store that already has most of the group is preferred, then one on the wanted kind of device,
-/// then the one that will be the least full.
+/// then one at its home, then the one that will be the least full.
 fn choose(layout: &Layout<'_>, group: &Group) -> Choice {
     let is_free = |store: &usize| layout.is_free(group, *store, None);
     let free: Vec<usize> = (0..layout.stores.len()).filter(is_free).collect();
@@ -361,7 +369,8 @@ fn choose(layout: &Layout<'_>, group: &Group) -> Choice {
     let able = || with(Access::Open).chain(with(Access::Reluctant));
     let best = able().filter(|store| layout.takes(group, *store)).min_by_key(|store| {
         let (has_most, suits) = (layout.has_most(group, *store), layout.suits(group, *store));
-        (!has_most, !suits, layout.stores[*store].access, fill(*store), *store)
+        let is_home = layout.takes_at_home(group, *store);
+        (!has_most, !suits, layout.stores[*store].access, !is_home, fill(*store), *store)
     });
     // The missing replica may exist on a node that is down. It is not rebuilt until that node is marked out.
     let away =

@@ -179,6 +179,7 @@ impl ClusterState {
         };
         if !is_attached {
             self.list_old_tokens(id);
+            self.maybe_choose_home(id, node, touched);
         }
         if self.is_reserved(id) {
             self.reserve(id, false);

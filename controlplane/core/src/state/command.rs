@@ -37,6 +37,8 @@ pub struct SettingsChange {
     /// Both weights are ignored below feature level `POLICIES`. `api` refuses them there.
     pub rebuild_weight: Option<u32>,
     pub scrub_weight: Option<u32>,
+    /// Ignored below feature level `HOLDS`. `api` refuses it there.
+    pub home_delay: Option<Duration>,
 }
 
 impl From<SettingsChange> for ChangeSettings {
@@ -49,6 +51,7 @@ impl From<SettingsChange> for ChangeSettings {
             demote_slow_nodes: change.demote_slow_nodes,
             rebuild_weight: change.rebuild_weight,
             scrub_weight: change.scrub_weight,
+            home_delay_ms: change.home_delay.map(milliseconds),
             fill_limit_percent: change.fill_limit_percent.map_or(0, u32::from),
         }
     }
@@ -67,6 +70,7 @@ impl TryFrom<&ChangeSettings> for SettingsChange {
             demote_slow_nodes: settings.demote_slow_nodes,
             rebuild_weight: settings.rebuild_weight,
             scrub_weight: settings.scrub_weight,
+            home_delay: settings.home_delay_ms.map(Duration::from_millis),
             fill_limit_percent: match settings.fill_limit_percent {
                 0 => None,
                 percent => Some(narrow(percent, "fill_limit_percent")?),

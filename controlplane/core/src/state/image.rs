@@ -25,6 +25,7 @@ use super::scrub::GroupScrubs;
 use super::settings::FILL_LIMIT_PERCENT;
 use super::snapshots::Freeze;
 use super::{ClusterState, Departure, NextIds, NodePrivate, Touched, VolumePrivate, lineage_of};
+use crate::timing::HOME_DELAY;
 
 /// The key of a record of the applied state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -201,6 +202,9 @@ impl ClusterState {
             demote_slow_nodes: self.settings.demote_slow_nodes,
             rebuild_weight: Some(self.settings.rebuild_weight).filter(|weight| *weight != 1),
             scrub_weight: Some(self.settings.scrub_weight).filter(|weight| *weight != 1),
+            home_delay_ms: Some(self.settings.home_delay)
+                .filter(|delay| *delay != HOME_DELAY)
+                .map(milliseconds),
             feature_level: self.map.feature_level.to_message(),
             fill_limit_percent: match self.settings.fill_limit_percent {
                 FILL_LIMIT_PERCENT => 0,
@@ -261,6 +265,7 @@ impl ClusterState {
             overcommit_percent: private.overcommit_percent,
             has_grown: private.has_grown,
             ends_clean: private.ends_clean,
+            is_unopened: private.is_unopened,
             earlier: self.earlier.get(&id).cloned(),
         })
     }
@@ -295,6 +300,7 @@ impl ClusterState {
             demote_slow_nodes: Some(head.demote_slow_nodes),
             rebuild_weight: head.rebuild_weight,
             scrub_weight: head.scrub_weight,
+            home_delay: head.home_delay_ms.map(Duration::from_millis),
             fill_limit_percent: match head.fill_limit_percent {
                 0 => None,
                 percent => Some(u8::try_from(percent).map_err(|_| ImageError::Field { field: "settings" })?),
@@ -374,6 +380,7 @@ impl ClusterState {
             overcommit_percent: record.overcommit_percent,
             has_grown: record.has_grown,
             ends_clean: record.ends_clean,
+            is_unopened: record.is_unopened,
         };
         self.earlier.extend(record.earlier.map(|earlier| (volume.id, earlier)));
         if !record.holds.is_empty() {

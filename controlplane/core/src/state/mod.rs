@@ -20,6 +20,7 @@ mod feature;
 pub mod file_snapshots;
 mod group;
 mod holds;
+mod homes;
 pub mod image;
 mod limits;
 pub mod locks;
@@ -155,6 +156,8 @@ struct VolumePrivate {
     has_grown: bool,
     /// The volume surely has no data behind its end. Earlier releases left data there when it shrank.
     ends_clean: bool,
+    /// No client has ever opened the volume, and it is no clone. So it has no data.
+    is_unopened: bool,
 }
 
 /// Whether a node is being removed from the cluster, and how.

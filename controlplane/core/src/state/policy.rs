@@ -14,7 +14,7 @@ use xsan_protocol::ids::VolumeId;
 use xsan_protocol::limits::{POLICIES_MAX, REPLICAS_MAX};
 use xsan_protocol::map::{Durability, Limits, Pool, Volume, min_replicas};
 use xsan_protocol::objects::is_internal;
-use xsan_protocol::policy::{Media, Policy, Spread};
+use xsan_protocol::policy::{Locality, Media, Policy, Spread};
 use xsan_protocol::proto::{LimitsChange, PolicyChange};
 
 use super::command::{DeletePolicy, NewVolume, Reply, SetPolicy};
@@ -43,7 +43,7 @@ pub fn is_built_in(name: &str) -> bool {
 
 /// Whether two pools place their replicas by the same rules.
 pub(super) fn places_alike(a: &Pool, b: &Pool) -> bool {
-    let rules = |pool: &Pool| (pool.replica_count, pool.min_replicas, pool.media, pool.spread);
+    let rules = |pool: &Pool| (pool.replica_count, pool.min_replicas, pool.media, pool.spread, pool.home);
     rules(a) == rules(b)
 }
 
@@ -109,7 +109,8 @@ impl ClusterState {
         if self.policy(&change.name).is_some() {
             return Err(StateError::PolicyExists { name: change.name.clone() });
         }
-        let policy = changed(&Policy { name: change.name.clone(), ..Policy::default() }, change)?;
+        let new = Policy { name: change.name.clone(), ..Policy::default() };
+        let policy = changed(&new, change, self.feature_level())?;
         self.keep_policy(policy, touched)
     }
 
@@ -121,12 +122,13 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         let name = &change.name;
         let before = self.policy(name).ok_or_else(|| StateError::PolicyNotFound { name: name.clone() })?;
-        let policy = changed(&before, change)?;
+        let policy = changed(&before, change, self.feature_level())?;
         let followers: Vec<VolumeId> = self.followers(name).map(|volume| volume.id).collect();
         if policy == before {
             return Ok(Reply::Policy(Box::new(policy)));
         }
-        if !places_alike(&pool_of(&before, before.replica_count), &pool_of(&policy, policy.replica_count)) {
+        let [old, new] = [&before, &policy].map(|policy| pool_of(policy, policy.replica_count));
+        if !places_alike(&old, &new) || before.locality != policy.locality {
             self.move_followers(&followers, &policy, touched)?;
         }
         let reply = self.keep_policy(policy.clone(), touched)?;
@@ -232,7 +234,8 @@ impl ClusterState {
         let kept = if is_earlier { &self.map.pools[&self.origin(volume)] } else { pool };
         let keeps_count = keeps_count || policy.replica_count == 0;
         let replica_count = if keeps_count { kept.replica_count } else { policy.replica_count };
-        let wanted = Pool { group_count: pool.group_count, ..pool_of(policy, replica_count) };
+        let rules = Pool { group_count: pool.group_count, home: pool.home, ..pool_of(policy, replica_count) };
+        let wanted = self.pool_under(volume, policy, &rules);
         (!places_alike(pool, &wanted)).then_some(wanted)
     }
 
@@ -256,7 +259,7 @@ impl ClusterState {
     }
 }
 
-/// Returns the placement that a policy asks for, as a pool without an id.
+/// Returns the placement that a policy asks for, as a common pool without an id.
 fn pool_of(policy: &Policy, replica_count: u8) -> Pool {
     // The minimum of a policy counts only for the replica count that it was made for.
     let min = match policy.min_replicas {
@@ -268,7 +271,7 @@ fn pool_of(policy: &Policy, replica_count: u8) -> Pool {
 }
 
 /// Returns the policy after a change.
-fn changed(before: &Policy, change: &PolicyChange) -> Result<Policy, StateError> {
+fn changed(before: &Policy, change: &PolicyChange, level: FeatureLevel) -> Result<Policy, StateError> {
     let object = format!("policy {}", before.name);
     let count = |field, value: Option<u32>, present: u8, max: u8| match value.map(u8::try_from) {
         None => Ok(present),
@@ -303,9 +306,14 @@ fn changed(before: &Policy, change: &PolicyChange) -> Result<Policy, StateError>
         None => before.spread,
         Some(number) => Spread::from_message(number).ok_or_else(|| unknown("failure-domain"))?,
     };
+    // Earlier releases ignore the field, and this one must reach the same state. `api` refuses it there.
+    let locality = match change.locality.filter(|_| level >= FeatureLevel::HOLDS) {
+        None => before.locality,
+        Some(number) => Locality::from_message(number).ok_or_else(|| unknown("locality"))?,
+    };
     let limits = changed_limits(&object, before.limits, change.limits.unwrap_or_default())?;
     let name = before.name.clone();
-    Ok(Policy { name, replica_count, min_replicas, durability, media, spread, limits })
+    Ok(Policy { name, replica_count, min_replicas, durability, media, spread, locality, limits })
 }
 
 #[cfg(test)]

@@ -10,8 +10,8 @@ use super::command::{ChangeSettings, Reply, SettingsChange, milliseconds};
 use super::error::StateError;
 use super::{ClusterState, Touched};
 use crate::timing::{
-    DEEP_SCRUB_INTERVAL, DOWN_OUT_MAX, DOWN_OUT_MIN, OUT_AFTER, SCRUB_INTERVAL, SCRUB_INTERVAL_MAX,
-    SCRUB_INTERVAL_MIN, SCRUB_RATE, SCRUB_RATE_MAX, SCRUB_RATE_MIN,
+    DEEP_SCRUB_INTERVAL, DOWN_OUT_MAX, DOWN_OUT_MIN, HOME_DELAY, HOME_DELAY_MAX, HOME_DELAY_MIN, OUT_AFTER,
+    SCRUB_INTERVAL, SCRUB_INTERVAL_MAX, SCRUB_INTERVAL_MIN, SCRUB_RATE, SCRUB_RATE_MAX, SCRUB_RATE_MIN,
 };
 
 /// Default fill limit: placement fills a store with new replicas up to this percentage.
@@ -41,6 +41,8 @@ pub struct Settings {
     /// The share that rebuilds and moves get beside busy clients, and that of scrubs.
     pub rebuild_weight: u32,
     pub scrub_weight: u32,
+    /// A home follows the writers of its lineage after they have stayed elsewhere for this time.
+    pub home_delay: Duration,
 }
 
 impl Default for Settings {
@@ -54,6 +56,7 @@ impl Default for Settings {
             fill_limit_percent: FILL_LIMIT_PERCENT,
             rebuild_weight: 1,
             scrub_weight: 1,
+            home_delay: HOME_DELAY,
         }
     }
 }
@@ -104,6 +107,7 @@ impl ClusterState {
             fill_limit_percent: _,
             rebuild_weight,
             scrub_weight,
+            home_delay,
         } = *change;
         self.settings = Settings {
             down_out_interval: down_out_interval.unwrap_or(before.down_out_interval),
@@ -116,6 +120,7 @@ impl ClusterState {
                 .check_weight("rebuild-weight", rebuild_weight)?
                 .unwrap_or(before.rebuild_weight),
             scrub_weight: self.check_weight("scrub-weight", scrub_weight)?.unwrap_or(before.scrub_weight),
+            home_delay: self.check_home_delay(home_delay)?.unwrap_or(before.home_delay),
         };
         touched.settings = self.settings != before;
         Ok(Reply::Done)
@@ -132,6 +137,22 @@ impl ClusterState {
                 max: WEIGHT_MAX.into(),
             }),
             weight => Ok(weight),
+        }
+    }
+
+    /// Returns the new delay. Below its feature level there is none.
+    fn check_home_delay(&self, delay: Option<Duration>) -> Result<Option<Duration>, StateError> {
+        match delay.filter(|_| self.feature_level() >= FeatureLevel::HOLDS) {
+            Some(delay) if !(HOME_DELAY_MIN..=HOME_DELAY_MAX).contains(&delay) => {
+                Err(StateError::SettingInvalid {
+                    field: "home-delay",
+                    value: milliseconds(delay),
+                    unit: "ms",
+                    min: milliseconds(HOME_DELAY_MIN),
+                    max: milliseconds(HOME_DELAY_MAX),
+                })
+            }
+            delay => Ok(delay),
         }
     }
 }

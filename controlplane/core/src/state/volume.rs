@@ -1,6 +1,6 @@
 //! Commands about volumes.
 //!
-//! The first volume with some placement (replica count, media, spread) also creates the pool for it.
+//! The first volume with some placement (replica count, media, spread) also creates the common pool for it.
 //! The leader removes a pool that has been unused for a while.
 
 use std::collections::BTreeSet;
@@ -10,12 +10,14 @@ use xsan_protocol::ids::{Epoch, Incarnation, Layer, NodeId, PoolId, VolumeHandle
 use xsan_protocol::limits::{POOLS_MAX, REPLICAS_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX, VOLUMES_MAX_OLD};
 use xsan_protocol::map::{Group, Member, Pool, Volume};
 use xsan_protocol::objects::is_internal;
-use xsan_protocol::placement::{self, Placement, PlacementError};
+use xsan_protocol::placement::{self, Candidate, Placement, PlacementError};
+use xsan_protocol::policy::Media;
 use xsan_protocol::proto::command::RemovePool;
 use xsan_protocol::units::SECTOR_SIZE;
 
 use super::command::{CreateVolume, DeleteVolume, NewVolume, RenameVolume, Reply};
 use super::error::StateError;
+use super::homes::at_home;
 use super::policy::places_alike;
 use super::{ClusterState, Touched, VolumePrivate, check_name, lineage_of};
 
@@ -89,6 +91,7 @@ impl ClusterState {
             VolumePrivate {
                 request: new.request,
                 ends_clean: self.feature_level() >= FeatureLevel::HOLDS,
+                is_unopened: self.feature_level() >= FeatureLevel::HOLDS,
                 ..first.private
             },
         );
@@ -115,13 +118,17 @@ impl ClusterState {
         if let Some(pool) = self.map.pools.values().find(|pool| places_alike(pool, wanted)) {
             return Ok(pool.id);
         }
-        if self.feature_level() >= FeatureLevel::HOLDS && self.map.pools.len() >= POOLS_MAX {
+        let common_count = self.map.pools.values().filter(|pool| pool.home.is_none()).count();
+        if self.feature_level() >= FeatureLevel::HOLDS && wanted.home.is_none() && common_count >= POOLS_MAX {
             return Err(StateError::TooManyPools);
         }
         let id = self.next.pool;
         let next = PoolId(id.0.checked_add(1).ok_or(StateError::IdsUsedUp { what: "pool" })?);
         let pool = Pool { id, ..wanted.clone() };
-        let placed = self.place(&pool).map_err(|error| StateError::Placement { error })?;
+        let placed = match pool.home {
+            Some(_) => self.place_home(&pool).ok_or(StateError::TooManyPools)?,
+            None => self.place(&pool).map_err(|error| StateError::Placement { error })?,
+        };
         self.next.pool = next;
         self.map.pools.insert(id, pool);
         touched.pools.insert(id);
@@ -145,12 +152,17 @@ impl ClusterState {
     }
 
     /// The pools that no volume and no move uses.
+    ///
+    /// A common pool stays beside the homes with its rules. Otherwise each new volume would create it again.
     pub fn unused_pools(&self) -> BTreeSet<PoolId> {
         let mut unused: BTreeSet<PoolId> = self.map.pools.keys().copied().collect();
         let of_moves = self.map.moves.values().map(|one| one.pool);
         for pool in self.map.volumes.values().map(|volume| volume.pool).chain(of_moves) {
             unused.remove(&pool);
         }
+        let homes = self.map.pools.values().filter(|pool| pool.home.is_some() && !unused.contains(&pool.id));
+        let kept: Vec<Pool> = homes.map(|pool| at_home(pool, None)).collect();
+        unused.retain(|pool| !kept.iter().any(|kept| places_alike(kept, &self.map.pools[pool])));
         unused
     }
 
@@ -177,16 +189,21 @@ impl ClusterState {
     /// Places the groups of a new pool on the devices that it wants. If there are too few, it takes all devices.
     fn place(&self, pool: &Pool) -> Result<Vec<Placement>, PlacementError> {
         let all = self.candidates(&BTreeSet::new());
-        let mut suited = all.clone();
+        placement::place(pool, &self.on_media(&all, pool.media), self.feature_level())
+            .or_else(|_| placement::place(pool, &all, self.feature_level()))
+    }
+
+    /// Returns the candidates with only their stores on these devices.
+    pub(super) fn on_media(&self, candidates: &[Candidate], media: Media) -> Vec<Candidate> {
+        let mut suited = candidates.to_vec();
         for candidate in &mut suited {
             let data = self.map.nodes.get(&candidate.node).and_then(|node| node.data.as_ref());
             let known = &data.expect("candidates have a data process").stores;
-            candidate.stores.retain(|(id, _)| {
-                known.iter().any(|store| store.id == *id && pool.media.includes(&store.media))
-            });
+            candidate
+                .stores
+                .retain(|(id, _)| known.iter().any(|store| store.id == *id && media.includes(&store.media)));
         }
-        placement::place(pool, &suited, self.feature_level())
-            .or_else(|_| placement::place(pool, &all, self.feature_level()))
+        suited
     }
 
     /// An acting member of a new, empty group.

@@ -151,6 +151,10 @@ pub fn settings(settings: &ClusterSettings) -> String {
         let (rebuild, scrub) = (settings.rebuild_weight, settings.scrub_weight);
         lines.push(("Weights", format!("{rebuild} (rebuild-weight), {scrub} (scrub-weight)")));
     }
+    if settings.home_delay_ms > 0 {
+        let seconds = settings.home_delay_ms / 1000;
+        lines.push(("Homes", format!("follow their writers after {seconds} s (home-delay)")));
+    }
     lines.extend(scrub_settings(settings));
     facts(&lines)
 }

@@ -121,6 +121,9 @@ pub fn volume(status: &VolumeStatus, map: &ClusterMap) -> String {
     if !status.moving_to.is_empty() {
         lines.insert(4, ("Moving to", status.moving_to.clone()));
     }
+    if !status.home.is_empty() {
+        lines.insert(4, ("Home", status.home.clone()));
+    }
     lines.push((
         "Attached",
         if status.attached.is_empty() { "nowhere".into() } else { join(&status.attached) },

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use xsan_protocol::ids::{GroupId, NodeId, StoreId};
+use xsan_protocol::limits::STORE_HOME_GROUPS_MAX;
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::placement::{Domain, Replica};
 use xsan_protocol::policy::{Media, Spread};
@@ -55,6 +56,8 @@ pub struct Store {
     /// Bytes of replicas that are placed elsewhere.
     leaving: u64,
     replicas: u64,
+    /// The `replicas` of groups that have a home, on any node.
+    home_replicas: usize,
 }
 
 /// The state of a replica at one place of its group.
@@ -81,6 +84,7 @@ pub struct Group {
     pub min_replicas: usize,
     pub media: Media,
     pub spread: Spread,
+    pub home: Option<NodeId>,
     /// Bytes of a complete replica; `None` if no node with one has reported.
     pub bytes: Option<u64>,
     pub places: Vec<Place>,
@@ -145,6 +149,7 @@ impl<'a> Layout<'a> {
                     arriving: 0,
                     leaving: 0,
                     replicas: 0,
+                    home_replicas: 0,
                 });
             }
         }
@@ -197,6 +202,7 @@ impl<'a> Layout<'a> {
         store.leaving = store.leaving.saturating_sub(held);
         store.arriving += missing;
         store.replicas += 1;
+        store.home_replicas += usize::from(self.groups[group].home.is_some());
         self.groups[group].places.push(place);
     }
 
@@ -208,6 +214,7 @@ impl<'a> Layout<'a> {
         store.leaving += held;
         store.arriving = store.arriving.saturating_sub(missing);
         store.replicas -= 1;
+        store.home_replicas -= usize::from(self.groups[group].home.is_some());
         place
     }
 
@@ -248,7 +255,26 @@ impl<'a> Layout<'a> {
             Urgency::Return => RETURN_PERCENT,
             Urgency::Stopped => 100,
         };
-        missing == 0 || self.has_room(store, missing, percent) || Mutation::TargetSpaceIgnored.is_on()
+        let has_space = missing == 0 || self.has_room(store, missing, percent);
+        let has_row = group.home.is_none() || self.stores[store].home_replicas < STORE_HOME_GROUPS_MAX;
+        has_row && (has_space || Mutation::TargetSpaceIgnored.is_on())
+    }
+
+    /// Whether `store` is on the group's home, and on a device that the group should use.
+    pub fn is_home(&self, group: &Group, store: usize) -> bool {
+        group.home == Some(self.stores[store].replica.node) && self.suits(group, store)
+    }
+
+    /// Whether `store` is at the group's home, and has room for a new replica there.
+    pub fn takes_at_home(&self, group: &Group, store: usize) -> bool {
+        let (percent, _) = home_fill_percents(self.fill_limit_percent);
+        self.is_home(group, store) && self.has_room(store, self.missing(group, store), percent)
+    }
+
+    /// Whether `store` is at the group's home, and has room for the replicas that are placed there.
+    pub fn keeps_at_home(&self, group: &Group, store: usize) -> bool {
+        let (_, percent) = home_fill_percents(self.fill_limit_percent);
+        self.is_home(group, store) && self.excess(store, percent) <= self.stores[store].leaving
     }
 
     /// Bytes that `store` will hold, including the base amount of each replica.
@@ -290,6 +316,14 @@ impl<'a> Layout<'a> {
 /// Only recent writes are missing there, and a new replica elsewhere would take more space.
 /// At 97.5 % the data process stops taking copies.
 pub const RETURN_PERCENT: u64 = 97;
+
+/// Returns the fill up to which a store takes replicas because it is their home, and up to which it keeps them.
+///
+/// The gap keeps replicas from going back and forth.
+/// Both are below the fill at which a move between pools stops, so that a full home does not stall it.
+pub const fn home_fill_percents(fill_limit_percent: u64) -> (u64, u64) {
+    (fill_limit_percent.saturating_sub(10), fill_limit_percent.saturating_sub(5))
+}
 
 /// Bytes of a complete replica of a group, as reported by the nodes of its acting members.
 pub fn bytes_of(usage: &Usage, id: GroupId, acting: impl Iterator<Item = (NodeId, StoreId)>) -> Option<u64> {

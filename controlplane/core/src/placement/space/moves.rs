@@ -1,8 +1,9 @@
-//! Moves replicas to the devices that they should be on, and from full stores to emptier ones.
+//! Moves replicas to the devices and the home that they should be on, and from full stores to emptier ones.
 //! No group of the layout waits for a replica.
 //!
 //! Invariants
-//! - A move leaves its target no fuller than its source, so moves cannot go in circles.
+//! - A move for balance leaves its target no fuller than its source, so moves cannot go in circles.
+//! - Exception: a replica returns to its home. It leaves again only when that is too full.
 //! - At most `MOVES_MAX` groups move a replica at the same time.
 //! - At most one replica per node moves between two stores of that node.
 
@@ -45,7 +46,9 @@ pub fn balance(layout: &mut Layout<'_>, is_balancing: bool) -> bool {
     let mut planned = moving;
     let mut nodes = BTreeSet::new();
     while planned < MOVES_MAX
-        && let Some(next) = misplaced(layout, &nodes).or_else(|| next_move(layout, slack, &nodes))
+        && let Some(next) = misplaced(layout, &nodes)
+            .or_else(|| homeward(layout))
+            .or_else(|| next_move(layout, slack, &nodes))
     {
         let from = layout.take(next.group, next.place).store;
         layout.put(next.group, Place { store: next.to, state: ReplicaState::Planned });
@@ -92,8 +95,36 @@ fn misplaced(layout: &Layout<'_>, busy: &BTreeSet<NodeId>) -> Option<Move> {
                 && layout.is_free(group, *store, Some(place))
                 && layout.takes(group, *store)
         };
-        let fill = |store: &usize| (layout.fill(*store, layout.load(*store)), *store);
-        let to = (0..layout.stores.len()).filter(able).min_by_key(fill)?;
+        let rank = |store: &usize| {
+            (!layout.takes_at_home(group, *store), layout.fill(*store, layout.load(*store)), *store)
+        };
+        let to = (0..layout.stores.len()).filter(able).min_by_key(rank)?;
+        Some(Move { group: index, place, to })
+    })
+}
+
+/// Finds a group without a replica at its home, and the emptiest store there that has room.
+///
+/// The replica in the failure domain of the home leaves, or else the one on the fullest store.
+fn homeward(layout: &Layout<'_>) -> Option<Move> {
+    let fill = |store: usize| (layout.fill(store, layout.load(store)), store);
+    let is_away = |group: &Group| {
+        let rests_away = |place: &Place| {
+            place.state == ReplicaState::Acting && Some(layout.stores[place.store].replica.node) != group.home
+        };
+        group.home.is_some() && group.places.iter().all(rests_away)
+    };
+    layout.groups.iter().enumerate().filter(|(_, group)| is_away(group)).find_map(|(index, group)| {
+        let able = |store: &usize| {
+            layout.takes_at_home(group, *store)
+                && layout.stores[*store].access == Access::Open
+                && layout.takes(group, *store)
+        };
+        let to = (0..layout.stores.len()).filter(able).min_by_key(|store| fill(*store))?;
+        let places =
+            group.places.iter().enumerate().filter(|(place, _)| layout.is_free(group, to, Some(*place)));
+        let (place, _) =
+            places.max_by_key(|(_, place)| (!layout.suits(group, place.store), fill(place.store)))?;
         Some(Move { group: index, place, to })
     })
 }
@@ -104,7 +135,7 @@ fn may_move_within_node(group: &Group) -> bool {
 }
 
 /// Finds the move from the fullest store to the emptiest one that improves the balance.
-/// The largest group that may move is picked.
+/// The largest group that may move is picked. Replicas at their home come last.
 ///
 /// `busy`: nodes on which a replica already changes its store.
 fn next_move(layout: &Layout<'_>, slack: Slack, busy: &BTreeSet<NodeId>) -> Option<Move> {
@@ -134,9 +165,13 @@ fn next_move(layout: &Layout<'_>, slack: Slack, busy: &BTreeSet<NodeId>) -> Opti
                 let able = here.iter().filter(|(group, place)| {
                     let group = &layout.groups[*group];
                     let spare = !within_node || may_move_within_node(group);
-                    spare && is_better(layout, group, *place, from, to)
+                    let may_leave = within_node || !layout.keeps_at_home(group, from);
+                    spare && may_leave && is_better(layout, group, *place, from, to)
                 });
-                let largest = able.max_by_key(|(group, _)| layout.groups[*group].bytes);
+                let largest = able.max_by_key(|(group, _)| {
+                    let group = &layout.groups[*group];
+                    (!layout.is_home(group, from), group.bytes)
+                });
                 if let Some(&(group, place)) = largest {
                     return Some(Move { group, place, to });
                 }

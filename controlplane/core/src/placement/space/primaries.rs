@@ -1,6 +1,7 @@
 //! Orders each group's targets: the first is its preferred primary.
 //!
 //! The present primary stays preferred, unless another one evens out the number of primaries per node.
+//! A group prefers its home whenever that can lead. It then does not count for the other groups.
 //!
 //! Source: the limit on primaries is that of `xsan_protocol::placement`.
 
@@ -34,7 +35,11 @@ pub fn targets(layout: &Layout<'_>, input: &PlanInput<'_>) -> Targets {
         let acting = group.places.iter().filter(|place| place.state == ReplicaState::Acting);
         acting.map(|place| node(place.store)).filter(|node| !hands_over(*node)).collect()
     };
-    let able: Vec<Vec<NodeId>> = layout.groups.iter().map(able).collect();
+    let mut able: Vec<Vec<NodeId>> = layout.groups.iter().map(able).collect();
+    let home = |(group, able): (&Group, &mut Vec<NodeId>)| {
+        group.home.filter(|home| able.contains(home)).inspect(|_| able.clear())
+    };
+    let homes: Vec<Option<NodeId>> = layout.groups.iter().zip(&mut able).map(home).collect();
     let mut leads: BTreeMap<NodeId, Lead> = BTreeMap::new();
     able.iter().flatten().for_each(|node| leads.entry(*node).or_default().replicas += 1);
     let mut preferred: Vec<Option<NodeId>> = Vec::with_capacity(able.len());
@@ -47,13 +52,14 @@ pub fn targets(layout: &Layout<'_>, input: &PlanInput<'_>) -> Targets {
         preferred.push(first);
     }
     even_out(&able, &mut preferred, &mut leads);
-    let replicas = |(group, preferred): (&Group, &Option<NodeId>)| {
+    let replicas = |(group, preferred): (&Group, Option<NodeId>)| {
         let mut replicas: Vec<_> =
             group.places.iter().map(|place| layout.stores[place.store].replica).collect();
-        replicas.sort_by_key(|replica| Some(replica.node) != *preferred);
+        replicas.sort_by_key(|replica| Some(replica.node) != preferred);
         (group.id, replicas)
     };
-    layout.groups.iter().zip(&preferred).map(replicas).collect()
+    let preferred = homes.into_iter().zip(preferred).map(|(home, other)| home.or(other));
+    layout.groups.iter().zip(preferred).map(replicas).collect()
 }
 
 /// Evens out the preferred primaries, while a node is too far from its share.

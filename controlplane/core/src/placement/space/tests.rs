@@ -6,6 +6,7 @@ use super::*;
 use crate::state::Departure;
 
 mod fleet;
+mod homes;
 
 use fleet::{CAPACITY, Fleet, MIB};
 

@@ -23,6 +23,7 @@ fn records_and_images_restore_the_same_state() {
             fill_limit_percent: Some(80),
             rebuild_weight: Some(8),
             scrub_weight: Some(2),
+            home_delay: Some(Duration::from_secs(90)),
             ..Default::default()
         }
         .into(),
@@ -115,6 +116,7 @@ fn commands_and_replies_survive_their_encoding() {
         }),
         Command::RollBack(RollBack { snapshot: 2 }),
         Command::Flatten(Flatten { volume: 3 }),
+        Command::MoveHome(proto::command::MoveHome { lineage: 1, home: 2 }),
         attach("v", 1, 1000),
         detach(1, 1000),
         maintenance(3, true),

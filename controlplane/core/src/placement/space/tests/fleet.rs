@@ -13,7 +13,7 @@ use crate::placement::usage::{StoreSpace, Usage};
 use crate::placement::{Proposal, ProposedChange};
 use crate::sample;
 use crate::state::command::{
-    Command, DataStarted, GroupChange, LeaveNode, NewNode, NewVolume, Reply, SettingsChange,
+    Command, DataStarted, GroupChange, LeaveNode, NewNode, NewVolume, Reply, SetMaintenance, SettingsChange,
 };
 use crate::state::{ClusterState, Departure};
 use crate::time::BootTime;
@@ -50,6 +50,8 @@ pub struct Fleet {
     pub copy_bytes: u64,
     /// Nodes that send no reports of their space.
     pub silent: BTreeSet<NodeId>,
+    /// Nodes that are far slower than their peers.
+    pub slow: BTreeSet<NodeId>,
     /// The lowest number of acting members that any group has had.
     pub acting_min: usize,
     next_incarnation: u64,
@@ -77,6 +79,7 @@ impl Fleet {
             copied_bytes: 0,
             copy_bytes: MIB,
             silent: BTreeSet::new(),
+            slow: BTreeSet::new(),
             acting_min: usize::MAX,
             next_incarnation: 0,
         };
@@ -175,6 +178,39 @@ impl Fleet {
         assert_eq!(reply, Reply::Done);
     }
 
+    pub fn set_maintenance(&mut self, node: NodeId, on: bool) {
+        let command = Command::SetMaintenance(SetMaintenance { node: node.0, on, force: false });
+        assert_eq!(self.state.apply(&command).0, Reply::Done);
+    }
+
+    pub fn demote_slow_nodes(&mut self) {
+        let change = SettingsChange { demote_slow_nodes: Some(true), ..Default::default() };
+        self.state.apply(&Command::ChangeSettings(change.into()));
+    }
+
+    /// Creates a volume with three replicas that is at home on this node.
+    pub fn add_home(&mut self, node: NodeId) {
+        let name = format!("home-{}", node.0);
+        sample::add_home_volume(&mut self.state, &name, 3);
+        sample::open(&mut self.state, &name, node.0);
+    }
+
+    /// Clients write until one replica of the volume at this home takes these bytes.
+    pub fn fill_home(&mut self, node: NodeId, bytes: u64) {
+        for (pool, group) in self.state.groups().filter(|(pool, _)| pool.home == Some(node)) {
+            self.bytes.insert(group.id, bytes / u64::from(pool.group_count));
+        }
+        self.write();
+    }
+
+    /// The number of groups with this home that it leads.
+    pub fn led_at_home(&self, node: NodeId) -> usize {
+        self.state
+            .groups()
+            .filter(|(pool, group)| pool.home == Some(node) && group.primary == Some(node))
+            .count()
+    }
+
     pub fn new_leader(&mut self) {
         self.planner = Planner::default();
         self.leases = LeaseTable::new(self.now, GRACE);
@@ -236,8 +272,8 @@ impl Fleet {
         }
         let proposals = self.copy();
         let usage = self.usage();
-        let none = BTreeSet::new();
-        let changes = self.planner.plan(self.now, &self.state, &mut self.leases, &proposals, &none, &usage);
+        let changes =
+            self.planner.plan(self.now, &self.state, &mut self.leases, &proposals, &self.slow, &usage);
         let place = |change: &GroupChange, member: &Member| (change.group, member.node, member.store);
         let is_new = |change: &GroupChange, member: &Member| {
             let before = &self.state.map().groups[&change.group].members;

@@ -1,0 +1,88 @@
+//! Decides when a lineage follows its writers to another home, or to the common pool (see `state::homes`).
+//!
+//! - The same writers' pool must have been due for `home_delay` without a break. A new leader counts from zero.
+//! - No operator has asked for such a move. So it waits while it would stall, or while many others run.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use xsan_protocol::ids::{Lineage, NodeId};
+use xsan_protocol::map::{Pool, bytes_for_moves};
+
+use crate::placement::space::home_fill_percents;
+use crate::placement::usage::Usage;
+use crate::state::ClusterState;
+use crate::state::command::{Command, MoveHome};
+use crate::time::BootTime;
+
+/// Interval of the search for writers that are not at home, which visits all volumes.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// No home begins to move while this many lineages move. The guests of a whole host may have migrated.
+const MOVES_MAX: usize = 4;
+
+/// The lineages whose writers are not at home.
+#[derive(Debug, Default)]
+pub struct Homes {
+    /// The pool that suits the writers, and since when.
+    away: BTreeMap<Lineage, (Pool, BootTime)>,
+    checked: BootTime,
+}
+
+impl Homes {
+    /// Returns a command that is due. `usage` has the stores of the nodes that serve.
+    pub fn decide(&mut self, now: BootTime, state: &ClusterState, usage: &Usage) -> Option<Command> {
+        if now.since(self.checked) < INTERVAL {
+            return None;
+        }
+        self.checked = now;
+        self.follow(now, state);
+        if state.map().moves.len() >= MOVES_MAX {
+            return None;
+        }
+        let is_due = |since: &BootTime| now.since(*since) >= state.settings().home_delay;
+        let mut due =
+            self.away.iter().filter(|(_, (pool, since))| is_due(since) && has_room(state, usage, pool));
+        let (lineage, (pool, _)) = due.next()?;
+        let (lineage, home) = (*lineage, state.possible_pool(pool.clone()).home);
+        // If the move does not begin, the next attempt follows after another delay.
+        self.away.remove(&lineage);
+        let present = state.map().pools[&state.volumes_of(lineage).next()?.pool].home;
+        let command = MoveHome { lineage: lineage.0, home: home.map_or(0, |node| node.0) };
+        (home != present).then_some(Command::MoveHome(command))
+    }
+
+    fn follow(&mut self, now: BootTime, state: &ClusterState) {
+        if !state.has_home_policy() {
+            return self.away.clear();
+        }
+        let open = state.map().volumes.values().filter(|volume| !volume.attached_nodes.is_empty());
+        let lineages: BTreeSet<Lineage> = open.map(|volume| volume.lineage).collect();
+        let away = lineages.into_iter().filter_map(|lineage| {
+            let pool = state.writers_pool(lineage)?;
+            let same = self.away.get(&lineage).filter(|(known, _)| *known == pool);
+            Some((lineage, (pool, same.map_or(now, |(_, since)| *since))))
+        });
+        self.away = away.collect();
+    }
+}
+
+/// Whether all stores on the devices of a pool take data that moves, and its home takes replicas.
+fn has_room(state: &ClusterState, usage: &Usage, pool: &Pool) -> bool {
+    let limit = state.settings().fill_limit_percent;
+    let suits = |node: &NodeId, id| {
+        let data = state.map().nodes.get(node).and_then(|node| node.data.as_ref());
+        let mut stores = data.into_iter().flat_map(|data| &data.stores);
+        stores.any(|store| store.id == id && !store.failed && pool.media.includes(&store.media))
+    };
+    let stores = || usage.stores.iter().filter(|((node, store), _)| suits(node, *store));
+    let (takes_percent, _) = home_fill_percents(limit.into());
+    let has_home = |home: NodeId| {
+        let mut own = stores().filter(|((node, _), _)| *node == home);
+        own.any(|(_, space)| space.used_bytes <= space.capacity_bytes / 100 * takes_percent)
+    };
+    stores().all(|(_, space)| space.used_bytes <= bytes_for_moves(space.capacity_bytes, limit))
+        && pool.home.is_none_or(has_home)
+}
+
+#[cfg(test)]
+mod tests;

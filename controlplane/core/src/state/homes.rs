@@ -1,0 +1,207 @@
+//! Homes: a lineage whose policy has the locality `home` is in a small pool that its writers' node leads.
+//!
+//! A volume begins in the common pool of its policy. It changes its pool in one of three ways:
+//! - Its first open puts it into the pool of that node. It has no data yet, so nothing moves.
+//! - `MoveHome` begins a move. The leader proposes it when the writers have stayed elsewhere (`crate::leader::homes`).
+//! - An operator changes the placement that its policy asks for.
+//!
+//! Every node where a volume of the lineage is attached counts as a writer. Snapshots do not count.
+//!
+//! Why the first open needs no move
+//! 1. A request needs the token of an attachment, and the volume never had one. So no pool has data of it.
+//! 2. The first token and the new pool come with the same map.
+//! 3. A gateway admits a request only under a map with its token. So no request goes to the old pool.
+//! 4. A primary with an older map knows no such token, and lets the gateway try again.
+//! 5. The lineage has no snapshot, move or erasure. So the leader awaits no search of the old pool.
+//!
+//! Invariants
+//! - A missing home refuses no command: the lineage then uses the common pool.
+//! - The volumes of object stores and file systems have no home, because all nodes write to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use xsan_protocol::ids::{Layer, Lineage, NodeId, PoolId, StoreId, VolumeId};
+use xsan_protocol::limits::{GROUPS_PER_HOME, GROUPS_PER_POOL, HOME_POOLS_MAX, STORE_HOME_GROUPS_MAX};
+use xsan_protocol::map::{Access, Pool, Volume};
+use xsan_protocol::objects::is_internal;
+use xsan_protocol::placement::{Candidate, Placement, place_at_home};
+use xsan_protocol::policy::{Locality, Policy};
+
+use super::command::{MoveHome, Reply};
+use super::error::StateError;
+use super::policy::places_alike;
+use super::{ClusterState, Departure, Touched};
+
+/// Ids of pools are never used again, and homes come and go with their guests.
+/// The ids from here on are left for common pools, without which no volume can be created.
+const HOME_POOL_END: PoolId = PoolId(60_000);
+
+/// Returns a pool with the rules of `pool` and another home, without an id.
+pub(super) fn at_home(pool: &Pool, home: Option<NodeId>) -> Pool {
+    let group_count = match (pool.home, home) {
+        // Only tests have smaller pools.
+        _ if pool.group_count < GROUPS_PER_HOME => pool.group_count,
+        (_, Some(_)) => GROUPS_PER_HOME,
+        (Some(_), None) => GROUPS_PER_POOL,
+        (None, None) => pool.group_count,
+    };
+    Pool { id: PoolId::default(), group_count, home, ..pool.clone() }
+}
+
+impl ClusterState {
+    /// Whether any policy has the locality `home`.
+    pub fn has_home_policy(&self) -> bool {
+        self.policies.values().any(|policy| policy.locality == Locality::Home)
+    }
+
+    /// Whether a volume follows a policy with the locality `home`.
+    fn wants_home(&self, volume: &Volume) -> bool {
+        let is_its = |policy: &Policy| policy.locality == Locality::Home && policy.name == volume.policy;
+        self.policies.values().any(is_its)
+            && self.volumes.get(&volume.id).is_some_and(|private| private.follows_policy)
+            && !is_internal(&volume.name)
+    }
+
+    fn writers(&self, lineage: Lineage) -> Vec<NodeId> {
+        let nodes = self.volumes_of(lineage).flat_map(|volume| volume.attached_nodes.iter().copied());
+        BTreeSet::from_iter(nodes).into_iter().collect()
+    }
+
+    /// Returns the pool that suits the present writers of a lineage, if it should and can move there.
+    ///
+    /// The home of that pool may be impossible: see `possible_pool`.
+    pub fn writers_pool(&self, lineage: Lineage) -> Option<Pool> {
+        let pool = &self.map.pools[&self.volumes_of(lineage).next()?.pool];
+        let may_move = |volume: &Volume| self.wants_home(volume) && volume.erasing_since.is_none();
+        if self.is_in_move(lineage) || !self.volumes_of(lineage).all(may_move) {
+            return None;
+        }
+        let home = match self.writers(lineage)[..] {
+            [] => return None,
+            [node] => Some(node).filter(|node| self.has_store_for(pool, *node)),
+            _ => None,
+        };
+        (home != pool.home).then(|| at_home(pool, home))
+    }
+
+    fn is_in_move(&self, lineage: Lineage) -> bool {
+        self.map.moves.contains_key(&lineage) || self.map.moves.to(lineage).is_some()
+    }
+
+    /// Whether a node stays in the cluster, and has a working store on the devices that a pool asks for.
+    fn has_store_for(&self, pool: &Pool, node: NodeId) -> bool {
+        let data = self.map.nodes.get(&node).and_then(|node| node.data.as_ref());
+        let mut stores = data.into_iter().flat_map(|data| &data.stores);
+        self.departure(node) == Departure::Stays
+            && stores.any(|store| !store.failed && pool.media.includes(&store.media))
+    }
+
+    /// Returns `wanted`, or the common pool with its rules if its home cannot have such a pool.
+    pub fn possible_pool(&self, wanted: Pool) -> Pool {
+        let Some(home) = wanted.home else { return wanted };
+        let exists = self.map.pools.values().any(|pool| places_alike(pool, &wanted));
+        if self.has_store_for(&wanted, home) && (exists || self.place_home(&wanted).is_some()) {
+            wanted
+        } else {
+            at_home(&wanted, None)
+        }
+    }
+
+    /// Places the groups of a new pool with a home. Returns `None` if a limit or the failure domains forbid it.
+    pub(super) fn place_home(&self, pool: &Pool) -> Option<Vec<Placement>> {
+        let count = self.map.pools.values().filter(|pool| pool.home.is_some()).count();
+        if count >= HOME_POOLS_MAX || self.next.pool >= HOME_POOL_END {
+            return None;
+        }
+        let pool = &Pool { id: self.next.pool, ..pool.clone() };
+        let mut held: BTreeMap<(NodeId, StoreId), usize> = BTreeMap::new();
+        let mut acting = BTreeSet::new();
+        for (of, group) in self.groups() {
+            acting.extend(group.acting().map(|member| member.node));
+            for member in group.members.iter().filter(|_| of.home.is_some()) {
+                *held.entry((member.node, member.store)).or_default() += 1;
+            }
+        }
+        let mut all = self.candidates(&BTreeSet::new());
+        for Candidate { node, stores, .. } in &mut all {
+            let held = |store: StoreId| held.get(&(*node, store)).copied().unwrap_or(0);
+            stores.retain(|(store, _)| held(*store) + usize::from(pool.group_count) <= STORE_HOME_GROUPS_MAX);
+        }
+        let suited = self.on_media(&all, pool.media);
+        let home = suited.iter().find(|candidate| Some(candidate.node) == pool.home)?;
+        // A node that acts in no group may be down. The first writes would wait until its groups give it up.
+        let active = |candidates: &[Candidate]| -> Vec<Candidate> {
+            candidates.iter().filter(|candidate| acting.contains(&candidate.node)).cloned().collect()
+        };
+        [&active(&suited), &active(&all), &suited, &all]
+            .into_iter()
+            .find_map(|others| place_at_home(pool, home, others))
+    }
+
+    /// Returns the pool with the rules of `rules` in which a volume belongs under a policy.
+    pub(super) fn pool_under(&self, volume: &Volume, policy: &Policy, rules: &Pool) -> Pool {
+        if policy.locality == Locality::Any || is_internal(&volume.name) {
+            return at_home(rules, None);
+        }
+        let one = self.map.moves.get(&volume.lineage);
+        let ends = [self.destination(volume), volume.pool].into_iter().chain(one.map(|one| one.pool));
+        let ends = ends.map(|pool| &self.map.pools[&pool]);
+        let fitting = ends.filter(|end| places_alike(end, &at_home(rules, end.home)));
+        // Only the leader moves a home while the placement stays. A move can only go on or turn back.
+        let is_kept = self.wants_home(volume);
+        match fitting.min_by_key(|end| !is_kept && end.home.is_none()) {
+            Some(end) if is_kept || one.is_some() || end.home.is_some() => at_home(rules, end.home),
+            _ => {
+                let home = match self.writers(volume.lineage)[..] {
+                    [] => rules.home,
+                    [node] => Some(node),
+                    _ => None,
+                };
+                self.possible_pool(at_home(rules, home))
+            }
+        }
+    }
+
+    /// Called before each new attachment. The first one of an empty volume makes `node` its home.
+    pub(super) fn maybe_choose_home(&mut self, id: VolumeId, node: NodeId, touched: &mut Touched) {
+        if !self.volumes.get(&id).is_some_and(|private| private.is_unopened) {
+            return;
+        }
+        self.volumes[&id].is_unopened = false;
+        let volume = &self.map.volumes[&id];
+        let Volume { lineage, created_unix_ms, .. } = *volume;
+        let has_layers =
+            self.map.layers.range((lineage, Layer(0))..=(lineage, Layer(u32::MAX))).next().is_some();
+        let is_plain = !has_layers && !self.is_in_move(lineage) && volume.erasing_since.is_none();
+        if !is_plain || !self.wants_home(volume) || volume.access == Access::Shared {
+            return;
+        }
+        let wanted = self.possible_pool(at_home(&self.map.pools[&volume.pool], Some(node)));
+        let mut created = Touched::default();
+        let Ok(pool) = self.pool_for(&wanted, &mut created) else { return };
+        self.count_scrubs_from(&created, created_unix_ms);
+        touched.add(created);
+        self.map.volumes[&id].pool = pool;
+    }
+
+    /// Begins to move a lineage to the pool of its writers. Does nothing if they have changed meanwhile.
+    pub(super) fn move_home(
+        &mut self,
+        command: &MoveHome,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let lineage = Lineage(command.lineage);
+        let wanted = self.writers_pool(lineage).map(|pool| self.possible_pool(pool));
+        let wanted = wanted.filter(|pool| pool.home.map_or(0, |node| node.0) == command.home);
+        let volume = self.volumes_of(lineage).next().cloned();
+        if let Some((volume, wanted)) = volume.zip(wanted)
+            && self.map.pools[&volume.pool].home != wanted.home
+        {
+            self.move_to(&volume, &wanted, true, touched)?;
+        }
+        Ok(Reply::Done)
+    }
+}
+
+#[cfg(test)]
+mod tests;

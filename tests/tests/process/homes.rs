@@ -1,0 +1,96 @@
+//! A volume with the locality `home` has its primaries on the node of its writers.
+
+use xsan_protocol::error::Code;
+use xsan_protocol::ids::GroupId;
+use xsan_tests::cluster::node::node_name;
+use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
+use xsan_tests::load::nbd::Client;
+use xsan_tests::support::wait::{Look, until};
+
+const BLOCK: u64 = 4 << 20;
+const BLOCKS: u64 = 64;
+
+fn run(cluster: &Cluster, line: &str) -> serde_json::Value {
+    cluster.cli_json(&line.split(' ').collect::<Vec<_>>()).unwrap()
+}
+
+fn write(client: &mut Client, generation: u8) {
+    (0..BLOCKS).for_each(|block| client.write(block * BLOCK, &[generation + block as u8; 4096]).unwrap());
+}
+
+fn verify(client: &mut Client, generation: u8) {
+    let mut page = [0; 4096];
+    for block in 0..BLOCKS {
+        client.read(block * BLOCK, &mut page).unwrap();
+        assert!(page == [generation + block as u8; 4096], "block {block} differs");
+    }
+}
+
+/// The number of groups of the volume `vm` that a node leads.
+fn led_by(cluster: &Cluster, index: usize) -> anyhow::Result<usize> {
+    let map = cluster.control().map()?;
+    let node = map.nodes.iter().find(|node| node.name == node_name(index)).expect("the node exists").id;
+    let pool = map.volumes.iter().find(|volume| volume.name == "vm").expect("the volume exists").pool;
+    let groups = map.groups.iter().filter(|group| u32::from(GroupId(group.id).pool().0) == pool);
+    Ok(groups.filter(|group| group.primary == node).count())
+}
+
+/// Waits until the volume `vm` is at home on a node, or in the common pool, and no other home is left.
+fn wait_home(cluster: &Cluster, index: Option<usize>) {
+    until("the volume gets its home", RESYNC_DEADLINE, || {
+        let (status, pools) = (cluster.control().volume("vm")?, cluster.control().map()?.pools);
+        let led = index.map(|index| led_by(cluster, index)).transpose()?;
+        let is_there = status.home == index.map(node_name).unwrap_or_default() && status.moving_to.is_empty();
+        let is_done = is_there && led.is_none_or(|led| led == 32) && pools.len() == 1 + index.iter().len();
+        Ok(if is_done { Look::Done(()) } else { Look::NotYet(format!("{led:?}, {pools:?}, {status:?}")) })
+    })
+    .unwrap();
+}
+
+#[test]
+fn primaries_are_at_home_return_after_a_failure_and_follow_the_writer() {
+    let mut cluster = Cluster::start(3).unwrap();
+    assert_eq!(run(&cluster, "policy create near --replica-count 3 --locality home")["locality"], "home");
+    let created = run(&cluster, "volume create --name vm --size 256MiB --policy near");
+    assert!(created["home"].is_null());
+    let mut client = cluster.connect(1, "vm").unwrap();
+    write(&mut client, 1);
+    assert_eq!(led_by(&cluster, 1).unwrap(), 32);
+    let shown = run(&cluster, "volume info vm");
+    assert_eq!(
+        (&shown["home"], &shown["lineage"]),
+        (&node_name(1).into(), &created["lineage"]),
+        "nothing moved"
+    );
+    let text = cluster.cli(&["volume", "info", "vm"]).unwrap().succeeded().unwrap().stdout;
+    assert!(text.lines().any(|line| line.starts_with("Home") && line.ends_with(&node_name(1))), "{text}");
+
+    cluster.kill_node(1).unwrap();
+    let mut client = cluster.connect(2, "vm").unwrap();
+    verify(&mut client, 1);
+    write(&mut client, 2);
+    cluster.restart(1).unwrap();
+    wait_home(&cluster, Some(1));
+    verify(&mut client, 2);
+
+    let refused = cluster.cli(&["cluster", "set", "home-delay", "400d"]).unwrap();
+    refused.refused_with(&[Code::InvalidArgument], &["home-delay"]).unwrap();
+    assert_eq!(run(&cluster, "cluster set home-delay 2s")["home_delay_ms"], 2000);
+    until("the home follows a busy writer", RESYNC_DEADLINE, || {
+        write(&mut client, 4);
+        write(&mut client, 3);
+        let home = cluster.control().volume("vm")?.home;
+        Ok(if home == node_name(2) { Look::Done(()) } else { Look::NotYet(home) })
+    })
+    .unwrap();
+    wait_home(&cluster, Some(2));
+    verify(&mut client, 3);
+
+    let plan = run(&cluster, "policy set near --locality any --dry-run");
+    assert_eq!(plan["moves"][0]["from"], format!("3 replicas on any devices, with home {}", node_name(2)));
+    run(&cluster, "policy set near --locality any");
+    wait_home(&cluster, None);
+    verify(&mut client, 3);
+    drop(client);
+    cluster.stop().unwrap();
+}
