@@ -43,11 +43,11 @@ fn status(state: &ClusterState, policy: &Policy) -> proto::PolicyStatus {
 }
 
 pub async fn create(context: &Context, change: proto::PolicyChange) -> Result<proto::Policy, ApiError> {
-    propose(context, Command::CreatePolicy(at_level(context, change)?)).await
+    propose(context, Command::CreatePolicy(at_level(&context.handle.state(), change)?)).await
 }
 
 pub async fn change(context: &Context, change: proto::PolicyChange) -> Result<proto::Policy, ApiError> {
-    let command = Command::ChangePolicy(at_level(context, change)?);
+    let command = Command::ChangePolicy(at_level(&context.handle.state(), change)?);
     check_fit(context, &command).await?;
     propose(context, command).await
 }
@@ -55,8 +55,8 @@ pub async fn change(context: &Context, change: proto::PolicyChange) -> Result<pr
 /// Returns the change with only the fields of the cluster's feature level.
 ///
 /// Policy files name the locality `any`, which all policies have below its level.
-fn at_level(context: &Context, change: proto::PolicyChange) -> Result<proto::PolicyChange, ApiError> {
-    match check_level(&context.handle.state(), FeatureLevel::HOLDS, "volumes can have a home") {
+fn at_level(state: &ClusterState, change: proto::PolicyChange) -> Result<proto::PolicyChange, ApiError> {
+    match check_level(state, FeatureLevel::HOLDS, "volumes can have a home") {
         Ok(()) => Ok(change),
         Err(error) if change.locality.is_some_and(|number| number != Locality::Any.to_message()) => {
             Err(error)
@@ -112,7 +112,7 @@ pub async fn plan_change(
     change: proto::PolicyChange,
 ) -> Result<proto::PolicyPlan, ApiError> {
     let state = context.handle.state();
-    let command = Command::ChangePolicy(at_level(context, change)?);
+    let command = Command::ChangePolicy(at_level(&state, change)?);
     let (Reply::Policy(after), moves) = dry_run(context, &state, &command).await? else {
         return Err(ApiError::Unexpected);
     };
@@ -173,4 +173,28 @@ pub async fn dry_run(
         })
     });
     Ok((reply, plans.collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use xsan_control_core::sample;
+    use xsan_protocol::error::Code;
+
+    use super::*;
+
+    #[test]
+    fn only_the_locality_home_needs_its_feature_level() {
+        let new = sample::state(3, 3);
+        let old = sample::at_level(&new, FeatureLevel::POLICIES);
+        let locality = |state, locality: Locality| {
+            let change = proto::PolicyChange { locality: Some(locality.to_message()), ..Default::default() };
+            at_level(state, change).map(|change| change.locality)
+        };
+        assert!(matches!(locality(&new, Locality::Home), Ok(Some(_))));
+        assert!(matches!(locality(&old, Locality::Any), Ok(None)));
+        let refused = locality(&old, Locality::Home);
+        assert!(
+            matches!(refused, Err(ApiError::Refused(refusal)) if refusal.code == Code::UpgradeUnfinished)
+        );
+    }
 }

@@ -271,8 +271,5 @@ fn before_the_end_of_an_upgrade_commands_work_without_a_hold() {
     tools::run("kill", ["-TERM", &import.0.id().to_string()]).unwrap();
     import.fails_with(&["error 18", "volume half was deleted"]);
     run(&cluster, "task list").refused_with(&[Code::UpgradeUnfinished], &[]).unwrap();
-    for line in ["policy create near --locality home", "cluster set home-delay 5s"] {
-        run(&cluster, line).refused_with(&[Code::UpgradeUnfinished], &["home"]).unwrap();
-    }
-    run(&cluster, "policy create far --locality any").succeeded().unwrap();
+    run(&cluster, "cluster set home-delay 5s").refused_with(&[Code::UpgradeUnfinished], &["home"]).unwrap();
 }
