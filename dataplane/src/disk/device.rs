@@ -147,13 +147,12 @@ impl FileDevice {
     /// Takes the operator's word that the device has no volatile cache. Fills the unwritten parts of a file first.
     ///
     /// # Errors
-    /// 209 `DeviceUnusable`: the file system needs flushes, or is full.
+    /// 209 `DeviceUnusable`: the file system or a layer below needs flushes, or a write fails.
     pub fn declare_write_through(&mut self) -> Result<(), DeviceError> {
-        if self.is_file {
-            self.write_unwritten()
-                .map_err(|source| DeviceError::NeedsFlushes { path: self.path.clone(), source })?;
-        }
         if self.write_cache == WriteCache::Volatile {
+            write_cache::check_not_stacked(&self.file)
+                .and_then(|()| if self.is_file { self.write_unwritten() } else { Ok(()) })
+                .map_err(|source| DeviceError::NeedsFlushes { path: self.path.clone(), source })?;
             self.write_cache = WriteCache::Declared;
         }
         Ok(())

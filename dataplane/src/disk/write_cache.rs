@@ -8,7 +8,7 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// `FS_IOC_FIEMAP` and its flags, from linux/fiemap.h.
 const FIEMAP: libc::Ioctl = 0xC020_660B_u32 as libc::Ioctl;
@@ -32,18 +32,47 @@ impl WriteCache {
     /// The kernel's report about a block device.
     pub(super) fn of_block_device(device: &File) -> Self {
         let Ok(number) = device.metadata().map(|metadata| metadata.rdev()) else { return Self::Volatile };
-        let directory =
-            PathBuf::from(format!("/sys/dev/block/{}:{}", libc::major(number), libc::minor(number)));
+        let directory = sysfs_directory(number);
         // A partition has the queue of its disk.
         let queue = if directory.join("partition").exists() { "../queue" } else { "queue" };
-        let reported = Self::Reported(directory.join(queue).join("write_cache"));
-        if reported.has_appeared() { Self::Volatile } else { reported }
+        let report = directory.join(queue).join("write_cache");
+        if says_write_through(&report).is_ok_and(|is_so| is_so) {
+            Self::Reported(report)
+        } else {
+            Self::Volatile
+        }
     }
 
     /// Whether the kernel no longer reports what it did when the device was opened.
     pub fn has_appeared(&self) -> bool {
         let Self::Reported(path) = self else { return false };
-        !std::fs::read_to_string(path).is_ok_and(|mode| mode.trim() == "write through")
+        // The next check may find a free descriptor.
+        says_write_through(path).is_ok_and(|is_so| !is_so)
+    }
+}
+
+fn sysfs_directory(device_number: u64) -> PathBuf {
+    format!("/sys/dev/block/{}:{}", libc::major(device_number), libc::minor(device_number)).into()
+}
+
+fn says_write_through(report: &Path) -> io::Result<bool> {
+    Ok(std::fs::read_to_string(report)?.trim() == "write through")
+}
+
+/// Checks that a block device, or the one below a file, is no layer of software.
+///
+/// # Errors
+/// It is one. Thin volumes, caches, loop devices and others make their own records stable only at a flush.
+pub(super) fn check_not_stacked(device: &File) -> io::Result<()> {
+    let metadata = device.metadata()?;
+    let number = if metadata.is_file() { metadata.dev() } else { metadata.rdev() };
+    // A file system without a device has no directory there.
+    match sysfs_directory(number).canonicalize() {
+        Ok(path) if path.starts_with("/sys/devices/virtual/block") => {
+            let name = path.file_name().unwrap_or_default().display();
+            Err(io::Error::other(format!("{name} is a layer of software, which may need flushes of its own")))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -211,7 +211,7 @@ pub fn open(
 /// Whether a device is missing or fails. All other errors of a device are errors of the configuration.
 fn is_lost(error: &BootError) -> bool {
     let source = match error {
-        BootError::Device(DeviceError::Open { source, .. })
+        BootError::Device(DeviceError::Open { source, .. } | DeviceError::NeedsFlushes { source, .. })
         | BootError::Format { source: FormatError::Device(source), .. }
         | BootError::Open { source: OpenError::Device(FormatError::Device(source)), .. } => source,
         _ => return false,
@@ -267,12 +267,18 @@ fn open_store(
     if existing.is_some() {
         grow(&capacity, cache.as_ref(), pool);
     }
-    for (device, plan) in
-        std::iter::once((&mut capacity, &plan.capacity)).chain(cache.iter_mut().zip(&plan.cache))
-    {
-        if plan.write_cache == WriteCache::None {
-            device.declare_write_through()?;
+    let record_doubt = || {
+        if let Err(error) = failures.record_earlier(id) {
+            tracing::error!(store = %id, %error, "cannot record in the data directory that the store may lack writes");
         }
+    };
+    let devices = std::iter::once((&mut capacity, &plan.capacity)).chain(cache.iter_mut().zip(&plan.cache));
+    for (device, _) in devices.filter(|(_, plan)| plan.write_cache == WriteCache::None) {
+        let declared = device.declare_write_through().map_err(BootError::Device);
+        if declared.as_ref().is_err_and(is_lost) {
+            record_doubt();
+        }
+        declared?;
     }
     let mark = failures.mark(id).unwrap_or_else(|error| {
         tracing::error!(store = %id, %error, "cannot check whether the store is an older copy: its recorded progress is unreadable");
@@ -283,10 +289,8 @@ fn open_store(
         let cache = cache.as_ref().map(|cache| ReadAhead::new(cache, pool));
         Store::open(&ReadAhead::new(&capacity, pool), cache.as_ref().map(|device| device as _), pool, options)
     };
-    if may_lack_writes(&opened)
-        && let Err(error) = failures.record_earlier(id)
-    {
-        tracing::error!(store = %id, %error, "cannot record in the data directory that the store may lack writes");
+    if may_lack_writes(&opened) {
+        record_doubt();
     }
     let (store, recovered) = match opened {
         Ok(opened) => opened,

@@ -439,7 +439,7 @@ impl Shard {
                     to == node && map.route(group).is_some_and(|(_, owner, _)| owner == shard)
                 }
                 Destination::Pool { node: to, .. } => to == node,
-                Destination::Local => false,
+                Destination::Local { .. } => false,
             });
             // A replica whose shard is not in the map may be on any shard of the node.
             let holds = |group| {
@@ -496,6 +496,7 @@ impl Shard {
                     // An idle shard has no other ticks.
                     self.tick();
                     self.check_write_caches();
+                    self.client.end_slow_local_reads();
                 }
                 let report = Box::new(self.answer(question));
                 self.send_message(from, Message::Report { number, report });

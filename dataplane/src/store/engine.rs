@@ -67,6 +67,8 @@ pub(super) enum DeviceOperation {
     DestageWrite {
         run: u64,
     },
+    /// A flush for which nothing waits.
+    CapacityFlush,
     /// A write of a destage cycle: a block record, a checkpoint, or zeroes.
     CycleWrite,
     /// A flush of a destage cycle. `covered` is the journal position it covers, if it flushes the journal.
@@ -358,9 +360,13 @@ impl Store {
         }
     }
 
-    /// Flushes the devices from now on, and the journal at once: a device has got a volatile cache.
+    /// Flushes the devices now and from now on, because one has got a volatile cache.
     pub fn use_flushes(&mut self) {
         self.flushes.is_forced = true;
+        if self.layout.journal_device != DeviceRole::Capacity && !self.failed {
+            let id = self.operation(DeviceOperation::CapacityFlush);
+            self.actions.push(DiskAction::Flush { id, device: DeviceRole::Capacity });
+        }
         self.write_through = WriteThrough::default();
     }
 
@@ -460,6 +466,7 @@ impl Store {
             }
             (DeviceOperation::Repair { repair }, Ok(_)) => self.on_repair_written(repair),
             (DeviceOperation::DestageWrite { run }, Ok(_)) => self.on_destage_written(run),
+            (DeviceOperation::CapacityFlush, Ok(_)) => {}
             (DeviceOperation::CycleWrite, Ok(_)) => self.on_cycle_written(),
             (DeviceOperation::CycleFlush { covered }, Ok(_)) => {
                 if let Some(covered) = covered {

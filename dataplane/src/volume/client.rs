@@ -54,6 +54,10 @@ use crate::store::PageData;
 const BACKOFF_FIRST: Duration = Duration::from_millis(2);
 const BACKOFF_MAX: Duration = Duration::from_millis(50);
 
+/// A local read that takes this long goes to the primary. All reads then do so for `LOCAL_PAUSE_NS`.
+const LOCAL_WAIT_MAX_NS: u64 = 1_000_000_000;
+const LOCAL_PAUSE_NS: u64 = 30_000_000_000;
+
 /// Most parts of one request in flight at once. A write-zeroes of a whole volume has thousands of parts.
 const PARTS_MAX: usize = 32;
 
@@ -110,6 +114,8 @@ pub struct VolumeClient {
     minimums: Minimums,
     dirty: Rc<DirtyVolumes>,
     routes: Rc<RefCell<Routes>>,
+    /// No read is tried locally before this time.
+    local_from_ns: Rc<Cell<u64>>,
 }
 
 /// Kinds of zeroing a range.
@@ -159,6 +165,7 @@ impl VolumeClient {
             minimums: Minimums::default(),
             dirty,
             routes: Rc::default(),
+            local_from_ns: Rc::default(),
         }
     }
 
@@ -166,6 +173,21 @@ impl VolumeClient {
     pub fn on_map(&self, map: &ClusterMap) {
         self.pending.on_map(map);
         self.dirty.on_map(map, self.transport.node());
+    }
+
+    /// Sends reads that wait too long for this node's replica to their primaries. The shard calls this regularly.
+    ///
+    /// Only writes reveal a member whose device hangs, so no new map would end these reads.
+    pub fn end_slow_local_reads(&self) {
+        let now_ns = self.transport.now_ns();
+        self.pending.fail_where(Code::Timeout, |destination| {
+            let is_slow =
+                matches!(destination, Destination::Local { since_ns } if now_ns >= since_ns + LOCAL_WAIT_MAX_NS);
+            if is_slow && self.local_from_ns.replace(now_ns + LOCAL_PAUSE_NS) <= now_ns {
+                tracing::warn!("a device of this node answers reads slowly; reads go to the primaries for a while");
+            }
+            is_slow
+        });
     }
 
     /// Describes from the map why a volume could not be opened.
@@ -237,10 +259,16 @@ impl VolumeClient {
     }
 
     /// Tries a read on this node's own replica. `None`: the primary has to serve it.
-    async fn read_locally(&self, context: &Context, group: GroupId, read: &GroupOperation) -> Option<Answer> {
+    async fn read_locally(
+        &self,
+        context: &Context,
+        group: GroupId,
+        read: &GroupOperation,
+        since_ns: u64,
+    ) -> Option<Answer> {
         let node = self.transport.node();
         let (shard, epoch) = self.routes.borrow_mut().of(&self.transport.map(), node, group)?.local?;
-        let (number, call) = self.pending.start(Destination::Local);
+        let (number, call) = self.pending.start(Destination::Local { since_ns });
         let target = Target { group, epoch, node, shard, is_urgent: context.is_urgent };
         self.transport.send(number, target, context.durability, read.clone());
         call.await.ok()
@@ -267,8 +295,8 @@ impl VolumeClient {
             }
             let route = self.locate(context, &mut operation)?;
             let sent_ns = self.transport.now_ns();
-            let (node, outcome) = if std::mem::take(&mut is_local) {
-                let Some(answer) = self.read_locally(context, route.group, &operation).await else {
+            let (node, outcome) = if std::mem::take(&mut is_local) && sent_ns >= self.local_from_ns.get() {
+                let Some(answer) = self.read_locally(context, route.group, &operation, sent_ns).await else {
                     continue;
                 };
                 (self.transport.node(), Ok(answer))

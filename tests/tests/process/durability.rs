@@ -88,22 +88,41 @@ fn write_cache(cluster: &Cluster, node: usize) -> String {
 }
 
 #[test]
-fn devices_without_a_volatile_cache_get_no_flush_until_one_appears() {
+fn a_declaration_of_no_cache_is_reported_or_refused() {
     let options =
         NodeOptions { is_write_through: true, file_size: "256MiB".to_owned(), ..NodeOptions::default() };
-    let mut cluster = Cluster::prepare(options).unwrap();
-    // The kernel reports the first device. The second one, and the file of the third node, are only declared.
-    for node in 0..2 {
-        let device =
-            LoopDevice::over_file(&cluster.directory().join(format!("disk-{node}.img")), DEVICE_BYTES);
-        cluster.use_device(node, device.unwrap());
+    let mut cluster = Cluster::prepare(options.clone()).unwrap();
+    cluster
+        .use_device(0, LoopDevice::over_file(&cluster.directory().join("disk.img"), DEVICE_BYTES).unwrap());
+    let refusal = format!("{:#}", cluster.add_nodes(1).unwrap_err());
+    assert!(refusal.contains("is a layer of software"), "{refusal}");
+    drop(cluster);
+
+    match Cluster::start_with(1, options) {
+        Ok(cluster) => {
+            assert_eq!(write_cache(&cluster, 0), "declared-none");
+            let health = cluster.cli(&["health"]).unwrap();
+            assert_eq!(
+                (health.exit_code, health.stdout.matches("WRITE_CACHE_DECLARED").count()),
+                (Some(0), 1)
+            );
+        }
+        // The work directory of this host is in a place that needs flushes.
+        Err(error) => assert!(format!("{error:#}").contains("cannot be used without flushes"), "{error:#}"),
     }
-    cluster.device(0).set_write_through(true).unwrap();
+}
+
+#[test]
+fn devices_without_a_volatile_cache_get_no_flush_until_one_appears() {
+    let mut cluster = Cluster::prepare(NodeOptions::default()).unwrap();
+    for node in 0..NODE_COUNT {
+        let file = cluster.directory().join(format!("disk-{node}.img"));
+        cluster.use_device(node, LoopDevice::over_file(&file, DEVICE_BYTES).unwrap());
+        cluster.device(node).set_write_through(true).unwrap();
+    }
     cluster.add_nodes(NODE_COUNT).unwrap();
     let mut client = create_volume(&cluster, "on-flush");
-    assert_eq!([0, 1, 2].map(|node| write_cache(&cluster, node)), ["none", "declared-none", "declared-none"]);
-    let health = cluster.cli(&["health"]).unwrap();
-    assert_eq!((health.exit_code, health.stdout.matches("WRITE_CACHE_DECLARED").count()), (Some(0), 2));
+    assert_eq!([0, 1, 2].map(|node| write_cache(&cluster, node)), ["none"; 3]);
 
     let counter = |name| cluster.control().counter(name).unwrap();
     // Two writes before each flush, so that no write includes the flush.
@@ -117,7 +136,6 @@ fn devices_without_a_volatile_cache_get_no_flush_until_one_appears() {
     };
     // The first flush covers all groups.
     write_and_flush(0, true);
-    let before = cluster.device(1).flush_count().unwrap();
     let [without, with] = [false, true].map(|flushes| {
         let before = counter("frames_sent");
         (0..ROUNDS).for_each(|round| write_and_flush(round, flushes));
@@ -128,7 +146,7 @@ fn devices_without_a_volatile_cache_get_no_flush_until_one_appears() {
         "{without} frames, and {with} with flushes; a round takes at least 4"
     );
     cluster.wait_destaged().unwrap();
-    assert_eq!((counter("device_flushes"), cluster.device(1).flush_count().unwrap()), (0, before));
+    assert_eq!(counter("device_flushes"), 0);
 
     cluster.device(0).set_write_through(false).unwrap();
     until("the node to notice the cache", SETTLE_DEADLINE, || {

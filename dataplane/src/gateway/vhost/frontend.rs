@@ -357,7 +357,7 @@ impl<V: Volumes> VhostUserBackendReqHandlerMut for Frontend<V> {
         }
         regions.push(**region);
         files.push(file);
-        self.set_mem_table(&regions, files, None)
+        self.set_mem_table(&regions, files, None).map(|_| None)
     }
 
     fn remove_mem_region(&mut self, region: &VhostUserSingleMemoryRegion) -> Result<()> {

@@ -542,3 +542,34 @@ fn groups_list_blocks_only_from_feature_level_five_on_and_not_during_a_move() {
         }
     });
 }
+
+/// A guest that only read waited for ever on a hung device of its own node, although the primary was well.
+#[test]
+fn a_slow_local_read_goes_to_the_primary_and_later_reads_do_so_at_once() {
+    run(async {
+        let mut map = map(&[OTHER_NODE, NODE]);
+        let [first, second] = [0, 1].map(|index| GroupId::new(POOL, index));
+        let own = map.groups[&second].members[0];
+        map.groups[&first].members.push(own);
+        (map.pools[&POOL].group_count, map.feature_level) = (1, FeatureLevel::HOLDS);
+        let rig = Rig::with(map);
+        // Returns how many requests the reads in progress send again, when this much time has passed.
+        let resent_after = async |ns: u64| {
+            let before = rig.sent();
+            rig.transport.now_ns.set(rig.transport.now_ns.get() + ns);
+            rig.client.end_slow_local_reads();
+            monoio::time::sleep(LONG).await;
+            rig.sent() - before
+        };
+        rig.start(BlockOperation::Read, 0, 4096);
+        rig.until_sent(1).await;
+        assert_eq!(resent_after(LOCAL_WAIT_MAX_NS - 1).await, 0);
+        assert_eq!(resent_after(1).await, 1);
+        rig.start(BlockOperation::Read, 0, 4096);
+        rig.until_sent(3).await;
+        assert_eq!(resent_after(LOCAL_PAUSE_NS).await, 0, "both reads wait for the primary");
+        rig.start(BlockOperation::Read, 0, 4096);
+        rig.until_sent(4).await;
+        assert_eq!(resent_after(LOCAL_WAIT_MAX_NS).await, 1, "the third read was local again");
+    });
+}
