@@ -54,9 +54,10 @@ pub enum DeviceError {
 }
 
 impl DeviceError {
-    pub const fn code(&self) -> Code {
+    pub fn code(&self) -> Code {
         match self {
             Self::TooSmall { .. } => Code::DeviceTooSmall,
+            Self::NeedsFlushes { source, .. } if source.raw_os_error().is_none() => Code::ConfigInvalid,
             _ => Code::DeviceUnusable,
         }
     }
@@ -147,7 +148,7 @@ impl FileDevice {
     /// Takes the operator's word that the device has no volatile cache. Fills the unwritten parts of a file first.
     ///
     /// # Errors
-    /// 209 `DeviceUnusable`: the file system or a layer below needs flushes, or a write fails.
+    /// 8 `ConfigInvalid`: the file system or a layer below needs flushes. 209 `DeviceUnusable`: a write fails.
     pub fn declare_write_through(&mut self) -> Result<(), DeviceError> {
         if self.write_cache == WriteCache::Volatile {
             write_cache::check_not_stacked(&self.file)

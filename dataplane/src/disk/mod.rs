@@ -1,6 +1,7 @@
 //! Devices, their buffers, and the io_uring ring that carries out [`crate::io::DiskAction`]s.
 
 pub mod buffers;
+pub mod crc;
 pub mod device;
 pub mod eventfd;
 pub mod monoio_buffers;

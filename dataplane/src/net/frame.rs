@@ -13,6 +13,7 @@ use xsan_protocol::wire::header::{HEADER_SIZE, Header, Opcode, flags};
 use xsan_protocol::wire::replication::{AppendMeta, FetchMeta, MetaError, PeerInfo, PlaceMeta, PushMeta};
 
 use crate::disk::buffers::Buffer;
+use crate::disk::crc;
 
 /// Size of the largest meta part. A Hello has none, because its payload is data.
 pub const META_MAX: usize = AppendMeta::SIZE;
@@ -221,8 +222,8 @@ impl Frame {
             let table: Arc<[u32]> = table.chunks_exact(4).map(entry).collect();
             let lost = if let Meta::Push(push) = meta { push.lost } else { 0 };
             let is_lost = |page: usize| page < u16::BITS as usize && lost >> page & 1 == 1;
-            let mut pages = bytes.chunks_exact(PAGE_SIZE).zip(table.iter()).enumerate();
-            let wrong = pages.find(|(page, (bytes, crc))| crc32c(bytes) != **crc && !is_lost(*page));
+            let mut pages = crc::of_pages(bytes).zip(table.iter()).enumerate();
+            let wrong = pages.find(|(page, (found, crc))| *found != **crc && !is_lost(*page));
             if let Some((page, _)) = wrong {
                 return Err(PayloadError::Page { page });
             }

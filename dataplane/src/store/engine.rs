@@ -16,7 +16,6 @@
 
 use std::sync::Arc;
 
-use xsan_protocol::checksum::crc32c;
 use xsan_protocol::disk::checkpoint::GROUPS_MAX;
 use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Seq, StoreId, Version};
 use xsan_protocol::map::bytes_for_moves;
@@ -40,6 +39,7 @@ use super::reserve::{Reservation, Reservations, SpaceNeeded};
 use super::status::{Counters, StoreSpace, StoreStatus, UnitLocation};
 use super::{CopyReserve, GroupTail, Record, Refused, StoreError, StoreEvent, StoreView, Withdrawn};
 use crate::disk::buffers::BufferPool;
+use crate::disk::crc;
 use crate::group_map::GroupMap;
 use crate::hash::DeterministicMap;
 use crate::io::{DeviceRole, DiskAction, DiskCompletion, DiskError, DiskOk};
@@ -799,8 +799,8 @@ impl StoreView for Store {
 /// Returns the numbers of the pages in `bytes` that do not match their CRC32C.
 pub(super) fn mismatches(bytes: &[u8], checksums: &[u32]) -> Vec<u16> {
     assert!(bytes.len() == checksums.len() * PAGE_SIZE);
-    let pages = bytes.chunks_exact(PAGE_SIZE).zip(checksums).enumerate();
-    pages.filter(|(_, (page, checksum))| crc32c(page) != **checksum).map(|(index, _)| index as u16).collect()
+    let pages = crc::of_pages(bytes).zip(checksums).enumerate();
+    pages.filter(|(_, (found, checksum))| *found != **checksum).map(|(index, _)| index as u16).collect()
 }
 
 /// Returns the buffer of a completed read.

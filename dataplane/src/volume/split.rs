@@ -5,12 +5,12 @@
 //! All pages between them are written whole, without a copy.
 //! The whole units of a large write are one part, because stores write them straight to their place.
 
-use xsan_protocol::checksum::page_checksums;
 use xsan_protocol::ids::{BlockIndex, BlockKey, FencingToken, Lineage};
 use xsan_protocol::limits::PAGES_PER_WRITE_MAX;
 use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PageRange, UNIT_SIZE};
 
 use crate::disk::buffers::Buffer;
+use crate::disk::crc;
 use crate::replication::GroupOperation;
 use crate::store::PageData;
 
@@ -144,7 +144,7 @@ pub fn write(address: Address, offset: u64, data: &Buffer, fua: bool) -> Vec<Gro
         let key = address.key(start);
         let in_block = (start % BLOCK) as u32;
         parts.push(if start.is_multiple_of(PAGE) && count.is_multiple_of(PAGE) {
-            let checksums = page_checksums(&bytes);
+            let checksums = crc::of_pages(&bytes).collect();
             let pages = PageRange::around(in_block, count as u32);
             GroupOperation::Write { key, pages, data: PageData { bytes, checksums }, fua }
         } else {
