@@ -18,7 +18,7 @@ const EXTENT_UNWRITTEN: u32 = 0x800;
 const EXTENT_SHARED: u32 = 0x2000;
 const EXTENTS_AT_ONCE: usize = 256;
 
-/// What is known about the cache of a device.
+/// The cache of a device, as the kernel or the operator describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteCache {
     Volatile,

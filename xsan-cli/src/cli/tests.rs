@@ -177,8 +177,8 @@ fn node_info_shows_addresses_and_stores() {
             "Space           1.40 GiB of 8 GiB used (17 %)",
             "Release         0.1.0",
             "",
-            "STORE             DEVICE                          CACHE         MEDIA  WRITE CACHE  STATE       USED  CAPACITY  JOURNAL  WRITE P99 µs  CHECKSUM ERRORS  REPAIRED PAGES",
-            "0123456789abcdef  /var/lib/xsan/data/store-0.img  /dev/nvme0n1  ssd    volatile     errors  1.40 GiB     8 GiB     29 %           180                1               1",
+            "STORE             DEVICE                          CACHE         MEDIA  STATE       USED  CAPACITY  JOURNAL  WRITE P99 µs  CHECKSUM ERRORS  REPAIRED PAGES  WRITE CACHE",
+            "0123456789abcdef  /var/lib/xsan/data/store-0.img  /dev/nvme0n1  ssd    errors  1.40 GiB     8 GiB     29 %           180                1               1  volatile",
         ]
     );
 }
@@ -492,7 +492,7 @@ fn unknown_values_of_a_silent_node_are_not_shown_as_zero() {
     );
     let shown = node::show::node(&silent);
     let row = shown.lines().last().expect("the last line is a store");
-    assert_eq!(row.split_whitespace().filter(|word| *word == "?").count(), 5, "{row}");
+    assert_eq!(row.split_whitespace().filter(|word| *word == "?").count(), 6, "{row}");
 }
 
 #[test]

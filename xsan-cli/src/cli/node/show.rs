@@ -133,7 +133,6 @@ fn stores(status: &NodeStatus) -> String {
             store.device.clone(),
             if store.cache_device.is_empty() { "-".into() } else { store.cache_device.clone() },
             store.media.clone(),
-            StoreView::of(store, status.used_bytes.is_some()).write_cache.unwrap_or("?").into(),
             if store.failed { "failed".into() } else { if_known(&|| store_state(store).into()) },
             if_known(&|| Amount(store.used_bytes).to_string()),
             Amount(store.capacity_bytes).to_string(),
@@ -141,6 +140,7 @@ fn stores(status: &NodeStatus) -> String {
             store.write_us_p99.map_or_else(|| "-".into(), |us| us.to_string()),
             if_known(&|| store.checksum_errors.to_string()),
             if_known(&|| store.repaired_pages.to_string()),
+            StoreView::of(store, status.used_bytes.is_some()).write_cache.unwrap_or("?").into(),
         ]
     });
     let columns = [
@@ -148,7 +148,6 @@ fn stores(status: &NodeStatus) -> String {
         Text("DEVICE"),
         Text("CACHE"),
         Text("MEDIA"),
-        Text("WRITE CACHE"),
         Text("STATE"),
         Number("USED"),
         Number("CAPACITY"),
@@ -156,6 +155,7 @@ fn stores(status: &NodeStatus) -> String {
         Number("WRITE P99 µs"),
         Number("CHECKSUM ERRORS"),
         Number("REPAIRED PAGES"),
+        Text("WRITE CACHE"),
     ];
     table(&columns, rows)
 }
