@@ -98,13 +98,14 @@ fn a_declaration_of_no_cache_is_reported_or_refused() {
     assert!(refusal.contains("is a layer of software"), "{refusal}");
     drop(cluster);
 
-    match Cluster::start_with(1, options) {
+    match Cluster::start_with(NODE_COUNT, options) {
         Ok(cluster) => {
             assert_eq!(write_cache(&cluster, 0), "declared-none");
+            cluster.wait_healthy(SETTLE_DEADLINE).unwrap();
             let health = cluster.cli(&["health"]).unwrap();
             assert_eq!(
                 (health.exit_code, health.stdout.matches("WRITE_CACHE_DECLARED").count()),
-                (Some(0), 1)
+                (Some(0), NODE_COUNT)
             );
         }
         // The work directory of this host is in a place that needs flushes.
