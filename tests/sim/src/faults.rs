@@ -21,7 +21,7 @@ use crate::plan::{MS, OUT_MIN, SECOND, US};
 use crate::world::{Event, World};
 
 /// The names under which faults are counted. A run of 1,000 seeds must meet each of them.
-pub const FAULTS: [&str; 50] = [
+pub const FAULTS: [&str; 51] = [
     "all hosts down at a checkpoint",
     "all hosts down during destage",
     "all hosts down right after a block has moved",
@@ -64,6 +64,7 @@ pub const FAULTS: [&str; 50] = [
     "store found damaged",
     "write lost by a device",
     "write misdirected by a device",
+    "write stable without a flush",
     "volume moved to another pool",
     "move reversed",
     "home moved",

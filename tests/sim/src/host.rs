@@ -415,6 +415,11 @@ impl World {
         }
         // One host may stay down for so long that the others continue without it.
         let late = if self.random.one_in(4) { self.random.index(self.hosts.len()) } else { usize::MAX };
+        // A host without a volatile cache has all writes. Only its absence shows whether the others were flushed.
+        let late = match self.plan.write_through {
+            0 | u8::MAX => late,
+            some => some.trailing_zeros() as usize,
+        };
         for host in 0..self.hosts.len() {
             let wait = self.random.below(3 * SECOND) + if host == late { 15 * SECOND } else { 0 };
             let boot = self.hosts[host].boot;

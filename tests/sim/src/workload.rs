@@ -18,6 +18,7 @@ use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::ids::{
     BlockIndex, BlockKey, FencingToken, GroupId, Layer, Lineage, MapVersion, VolumeHandle, VolumeId,
 };
+use xsan_protocol::map::min_replicas;
 use xsan_protocol::map::{Pool, Volume};
 use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, SECTOR_SIZE};
 
@@ -527,8 +528,23 @@ impl World {
         }
     }
 
+    /// A write needs no flush only if each of its replicas is on a host without a volatile cache.
+    fn check_stable_answer(&mut self) {
+        self.count("write stable without a flush");
+        let hosts = (0..self.hosts.len()).filter(|host| self.plan.write_through >> host & 1 == 1).count();
+        // Only moves change the number of replicas.
+        let needed = if self.plan.weights.move_data == 0 { min_replicas(self.plan.replica_count) } else { 1 };
+        if hosts < usize::from(needed) {
+            self.ledger.violation =
+                Some(format!("a write is called stable, but only {hosts} hosts have no cache"));
+        }
+    }
+
     /// Handles the answer to one call of operation `number`.
     pub fn on_answer(&mut self, dirty: &DirtyGroups, number: u64, result: Result<Answer, Code>) {
+        if matches!(&result, Ok(Answer::Reply(_, served)) if served.is_stable) {
+            self.check_stable_answer();
+        }
         let Some(pending) = self.workload.operations.get_mut(&number) else { return };
         match (&mut pending.kind, result) {
             (Kind::One { group, operation }, Ok(Answer::Reply(reply, served))) => {

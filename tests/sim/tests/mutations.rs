@@ -31,7 +31,7 @@ fn finds_bugs_in_writes_reads_and_flushes() {
     assert_found(&[Mutation::FlushAnsweredAtOnce, Mutation::ClaimUnnoticed], 4);
     assert_found(&[Mutation::FuaForgotten], 7);
     assert_found(&[Mutation::DirtyForgotten], 457);
-    assert_found(&[Mutation::StableByPrimaryOnly], 8);
+    assert_found(&[Mutation::StableByPrimaryOnly], 3224);
     assert_found(&[Mutation::PreviousVersionIgnored], 3);
 }
 

@@ -415,7 +415,7 @@ fn power_loss_while_entries_are_relogged_in_a_cache_device() {
 fn power_loss_on_devices_without_a_volatile_cache() {
     for (capacity, journal) in [(true, true), (false, true), (true, false)] {
         let first = Step::RemoveCaches(WriteThrough { capacity, journal });
-        let workload = Vec::from_iter([first].into_iter().chain(every_kind()));
+        let workload = Vec::from_iter([first].into_iter().chain(every_kind()).chain(every_kind()));
         crash_everywhere(&workload, true, capacity != journal);
     }
 }
