@@ -13,7 +13,7 @@
 
 use std::collections::VecDeque;
 
-use xsan_protocol::ids::{BlockKey, GroupId, Seq, StoreId, Version};
+use xsan_protocol::ids::{BlockKey, GroupId, Layer, Seq, StoreId, Version};
 use xsan_protocol::units::{PageRange, UNITS_PER_BLOCK};
 
 use super::action::Action;
@@ -64,6 +64,11 @@ enum ResetState {
     Offered(Version),
     /// The store refused the record. The next tick offers it again, before any entry.
     Refused(Version),
+}
+
+/// Whether the entry is for any layer of this block.
+fn is_of_block(entry: &Entry, key: BlockKey) -> bool {
+    (entry.key.lineage, entry.key.index) == (key.lineage, key.index)
 }
 
 impl Replica {
@@ -266,19 +271,21 @@ impl Replica {
 
     /// The newest unacknowledged entry that changes one of these pages, in any layer of the block.
     pub fn newest_unacked_of_block(&self, key: BlockKey, pages: PageRange) -> Option<Seq> {
-        self.newest_of_block(self.acked, key, pages)
+        self.entries_from(self.acked.next())
+            .rev()
+            .find(|entry| is_of_block(entry, key) && entry.pages.overlaps(pages))
+            .map(|entry| entry.version.seq)
     }
 
     /// Whether an entry that is not applied changes one of these pages, in any layer of the block.
+    ///
+    /// Above layer 0, an entry may change its whole unit: one page makes a whiteout, which hides the layers below.
     pub fn has_unapplied(&self, key: BlockKey, pages: PageRange) -> bool {
-        self.newest_of_block(self.applied, key, pages).is_some()
-    }
-
-    fn newest_of_block(&self, after: Seq, key: BlockKey, pages: PageRange) -> Option<Seq> {
-        let is_here = |entry: &&Entry| {
-            (entry.key.lineage, entry.key.index) == (key.lineage, key.index) && entry.pages.overlaps(pages)
+        let changes = |entry: &Entry| match entry.key.layer {
+            Layer(0) => entry.pages.overlaps(pages),
+            _ => pages.units().any(|unit| entry.pages.overlaps(PageRange::of_unit(unit))),
         };
-        self.entries_from(after.next()).rev().find(is_here).map(|entry| entry.version.seq)
+        self.entries_from(self.applied.next()).any(|entry| is_of_block(entry, key) && changes(entry))
     }
 
     /// Version that `unit` will have once all present entries are applied.
