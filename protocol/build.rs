@@ -6,6 +6,9 @@ use std::error::Error;
 use std::path::PathBuf;
 use std::{env, fs};
 
+const WITH_SECRETS: [&str; 5] =
+    ["AccessKey", "BeatKey", "CreateTokenReply", "FetchAuthorityReply", "JoinRequest"];
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     let files = [
@@ -27,8 +30,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".xsan.v1.GetObjectReply.data")
         .bytes(".xsan.v1.PutFileRequest.data")
         .bytes(".xsan.v1.GetFileReply.data")
-        // Its own form leaves out the secret.
-        .skip_debug([".xsan.v1.AccessKey"])
+        // Their own forms leave out the secrets.
+        .skip_debug(WITH_SECRETS.map(|name| format!(".xsan.v1.{name}")))
         .compile_fds(descriptors)?;
     Ok(())
 }

@@ -19,8 +19,12 @@ impl Address {
         Self(std::path::absolute(path).as_deref().unwrap_or(path).display().to_string())
     }
 
+    pub(crate) fn is_socket(&self) -> bool {
+        self.0.starts_with('/')
+    }
+
     pub(crate) fn uri(&self) -> String {
-        format!("{}://{self}", if self.0.starts_with('/') { "unix" } else { "http" })
+        format!("{}://{self}", if self.is_socket() { "unix" } else { "http" })
     }
 }
 

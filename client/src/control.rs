@@ -11,6 +11,7 @@
 mod buckets;
 mod hosts;
 mod nodes;
+mod security;
 mod stores;
 mod tasks;
 mod volumes;
@@ -18,6 +19,7 @@ mod volumes;
 use std::collections::HashMap;
 use std::future::Future;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -29,9 +31,11 @@ use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto;
 use xsan_protocol::proto::cluster_client::ClusterClient;
 use xsan_protocol::proto::raft_client::RaftClient;
+use xsan_trust::{Credentials, Dialer};
 
 use crate::address::Address;
 use crate::error::{ClientError, Refusal};
+use crate::identity::{Identity, refusal_of};
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
@@ -83,6 +87,7 @@ enum Effect {
 #[derive(Clone)]
 pub struct ControlClient {
     options: Options,
+    identity: Arc<Identity>,
     state: Arc<Mutex<State>>,
 }
 
@@ -107,6 +112,8 @@ enum AttemptError {
     /// The request was not sent, because the node did not answer the question before it.
     Silent(Duration),
     Refused(Refusal),
+    /// The request was not sent, because the handshake has failed. Another node may be the right one.
+    Untrusted(Refusal),
     /// The request was sent and may have been carried out.
     Broken,
     TimedOut(Duration),
@@ -134,7 +141,34 @@ impl ControlClient {
     /// `addresses` is empty.
     pub fn new(addresses: Vec<Address>, options: Options) -> Self {
         assert!(!addresses.is_empty());
-        Self { options, state: Arc::new(Mutex::new(State { addresses, channels: HashMap::new() })) }
+        let state = Arc::new(Mutex::new(State { addresses, channels: HashMap::new() }));
+        Self { options, identity: Arc::new(Identity::Fixed(Dialer::Plain)), state }
+    }
+
+    /// Acts as a user of a secure cluster, also for volumes, objects and files.
+    pub fn with_credentials(self, credentials: &Credentials) -> Self {
+        self.with_dialer(credentials.dialer())
+    }
+
+    /// Makes all connections with `dialer`.
+    pub fn with_dialer(self, dialer: Dialer) -> Self {
+        self.with_identity(Identity::Fixed(dialer))
+    }
+
+    /// Acts as an operator in the secure cluster of this host's node, if that node's Unix `socket` admits the user.
+    ///
+    /// Towards other clusters, the client stays without credentials.
+    pub fn with_local_node(self, socket: PathBuf) -> Self {
+        self.with_identity(Identity::Host { socket, pass: Mutex::default() })
+    }
+
+    fn with_identity(self, identity: Identity) -> Self {
+        Self { identity: Arc::new(identity), ..Self::new(self.addresses(), self.options) }
+    }
+
+    /// Returns the dialer for the other ports of the nodes, for example for [`crate::Disk::open_with`].
+    pub async fn dialer(&self) -> Dialer {
+        self.identity.present().await
     }
 
     /// From now on tries the nodes at `addresses` first, and earlier known ones after them.
@@ -149,7 +183,11 @@ impl ControlClient {
     pub(crate) fn separate(&self) -> Self {
         let state = self.state();
         let state = State { addresses: state.addresses.clone(), channels: state.channels.clone() };
-        Self { options: self.options, state: Arc::new(Mutex::new(state)) }
+        Self {
+            options: self.options,
+            identity: Arc::clone(&self.identity),
+            state: Arc::new(Mutex::new(state)),
+        }
     }
 
     pub(crate) const fn options(&self) -> Options {
@@ -248,6 +286,7 @@ impl ControlClient {
             let address = address.clone();
             match failure {
                 AttemptError::NoConnection(reason) => unreachable = Some(reason),
+                AttemptError::Untrusted(refusal) => drop(error.get_or_insert(ClientError::Refused(refusal))),
                 AttemptError::Silent(after) => {
                     error.get_or_insert(ClientError::Timeout { address, after, uncertain: false });
                 }
@@ -292,6 +331,9 @@ impl ControlClient {
         });
         match error {
             ClientError::NotXsan { .. } => Err(RoundError::Final(error)),
+            ClientError::Refused(ref refusal) if refusal.retry() == Retry::Never => {
+                Err(RoundError::Final(error))
+            }
             error => Err(RoundError::Retry { error, at_once: false }),
         }
     }
@@ -311,7 +353,7 @@ impl ControlClient {
         let left = || deadline.saturating_duration_since(Instant::now());
         let too_late = || AttemptError::NoConnection("no connection in time".to_owned());
         let connecting = timeout(time_share(left(), others), self.channel(address));
-        let channel = connecting.await.map_err(|_| too_late())?.map_err(AttemptError::NoConnection)?;
+        let channel = connecting.await.map_err(|_| too_late())??;
         if effect != Effect::Read && self.state().addresses.len() > 1 {
             let wait = PROBE_MAX.min(self.options.attempt_timeout).min(time_share(left(), others));
             self.probe(address, channel.clone(), wait).await?;
@@ -329,6 +371,10 @@ impl ControlClient {
             }
         };
         if let Some(refusal) = Refusal::from_status(&status) {
+            // The cluster may have become secure since this connection was made.
+            if refusal.code() == Some(Code::CredentialsNeeded) && self.may_get_pass(address).await {
+                return Err(AttemptError::NoConnection(refusal.message));
+            }
             return Err(AttemptError::Refused(refusal));
         }
         self.forget(address);
@@ -338,6 +384,15 @@ impl ControlClient {
             _ if is_transport(&status) => AttemptError::Broken,
             _ => AttemptError::NotXsan(status.message().to_owned()),
         })
+    }
+
+    /// Drops a plain connection if a new one would have a pass.
+    async fn may_get_pass(&self, address: &Address) -> bool {
+        let is_new = !self.dialer().await.uses_tls() && self.identity.choose(address).await.uses_tls();
+        if is_new {
+            self.state().channels.clear();
+        }
+        is_new
     }
 
     /// Checks that a node answers. The kernel accepts connections for a process that hangs.
@@ -353,17 +408,23 @@ impl ControlClient {
     }
 
     /// Returns the connection to `address`, and connects first if there is none.
-    async fn channel(&self, address: &Address) -> Result<Channel, String> {
+    async fn channel(&self, address: &Address) -> Result<Channel, AttemptError> {
         if let Some(channel) = self.state().channels.get(address) {
             return Ok(channel.clone());
         }
         let endpoint = Endpoint::from_shared(address.uri())
-            .map_err(|error| error.to_string())?
+            .map_err(|error| AttemptError::NoConnection(error.to_string()))?
             .connect_timeout(self.options.connect_timeout)
             .tcp_nodelay(true)
             .keep_alive_while_idle(true)
             .http2_keep_alive_interval(Duration::from_secs(10));
-        let channel = endpoint.connect().await.map_err(|error| root_cause(&error))?;
+        let dialer = self.identity.choose(address).await;
+        let connected =
+            if address.is_socket() { endpoint.connect().await } else { dialer.channel(&endpoint).await };
+        let channel = connected.map_err(|error| {
+            refusal_of(&error, address)
+                .map_or_else(|| AttemptError::NoConnection(root_cause(&error)), AttemptError::Untrusted)
+        })?;
         self.state().channels.insert(address.clone(), channel.clone());
         Ok(channel)
     }

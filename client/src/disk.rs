@@ -5,6 +5,7 @@
 //!
 //! Source: <https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>
 
+mod connect;
 mod handshake;
 mod send;
 
@@ -17,13 +18,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use xsan_protocol::error::Code;
 use xsan_protocol::units::{BLOCK_SIZE, SECTOR_SIZE};
+use xsan_trust::Dialer;
 
-use handshake::{Contexts, Opened, negotiate};
+pub use connect::relay;
+use handshake::{Contexts, Opened, greet, negotiate};
 
 const REQUEST_MAGIC: u32 = 0x2560_9513;
 const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
@@ -69,7 +72,7 @@ pub enum DiskError {
     #[error("the connection failed: {0}")]
     Connection(#[from] io::Error),
     /// The server does not allow it now. The text comes from the server.
-    #[error("{0}")]
+    #[error("{}", numbered(.0).map_or(&.0[..], |(_, text)| text))]
     Refused(String),
     #[error("{0}")]
     NotFound(String),
@@ -84,12 +87,18 @@ impl DiskError {
     pub fn code(&self) -> Code {
         match self {
             Self::Connection(_) => Code::Unreachable,
-            Self::Refused(_) => Code::VolumeAttached,
+            Self::Refused(text) => numbered(text).map_or(Code::VolumeAttached, |(code, _)| code),
             Self::NotFound(_) => Code::NotFound,
             Self::Request(errno) => code_of(*errno),
             Self::Protocol(_) => Code::FrameInvalid,
         }
     }
+}
+
+/// Splits a text such as `error 131 Denied: …` into its error and the rest.
+fn numbered(text: &str) -> Option<(Code, &str)> {
+    let (head, rest) = text.strip_prefix("error ")?.split_once(": ")?;
+    Some((Code::from_number(head.split(' ').next()?.parse().ok()?)?, rest))
 }
 
 const fn code_of(errno: u32) -> Code {
@@ -179,11 +188,18 @@ impl Disk {
     ///
     /// With `since`, the full name of a snapshot, extents also show what may have changed since then.
     pub async fn open(address: SocketAddr, name: &str, since: Option<&str>) -> Result<Self, DiskError> {
-        let stream = timeout(CONNECT_WAIT, TcpStream::connect(address)).await;
-        let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-        stream.set_nodelay(true)?;
-        let (reader, writer) = stream.into_split();
-        let disk = Self::start(Box::new(reader), Box::new(writer), name, since).await?;
+        Self::open_with(&Dialer::Plain, address, name, since).await
+    }
+
+    /// Like [`Disk::open`], also in a secure cluster. [`crate::ControlClient::dialer`] returns the `dialer`.
+    pub async fn open_with(
+        dialer: &Dialer,
+        address: SocketAddr,
+        name: &str,
+        since: Option<&str>,
+    ) -> Result<Self, DiskError> {
+        let (reader, writer) = connect::split(connect::connect(dialer, address).await?)?;
+        let disk = Self::start(reader, writer, name, since).await?;
         Ok(Self { address: Some(address), ..disk })
     }
 
@@ -193,15 +209,25 @@ impl Disk {
         name: &str,
         since: Option<&str>,
     ) -> Result<Self, DiskError> {
+        Self::open_any_with(&Dialer::Plain, addresses, name, since).await
+    }
+
+    /// Like [`Disk::open_any`], also in a secure cluster.
+    pub async fn open_any_with(
+        dialer: &Dialer,
+        addresses: &[SocketAddr],
+        name: &str,
+        since: Option<&str>,
+    ) -> Result<Self, DiskError> {
         let mut last = DiskError::Protocol("no node serves volumes");
         for &address in addresses {
-            let mut opened = Self::open(address, name, since).await;
+            let mut opened = Self::open_with(dialer, address, name, since).await;
             // The node may not know a new snapshot yet. An open without one waits for the present map.
             if since.is_some()
                 && matches!(opened, Err(DiskError::NotFound(_)))
-                && let Ok(plain) = Self::open(address, name, None).await
+                && let Ok(plain) = Self::open_with(dialer, address, name, None).await
             {
-                opened = Self::open(address, name, since).await;
+                opened = Self::open_with(dialer, address, name, since).await;
                 plain.close().await;
             }
             match opened {
@@ -218,7 +244,8 @@ impl Disk {
     pub async fn open_here(socket: &Path, name: &str) -> Result<Self, DiskError> {
         let stream = timeout(CONNECT_WAIT, UnixStream::connect(socket)).await;
         let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-        let (reader, writer) = stream.into_split();
+        let (mut reader, mut writer) = stream.into_split();
+        greet(&mut reader, &mut writer).await?;
         Self::start(Box::new(reader), Box::new(writer), name, None).await
     }
 
@@ -365,6 +392,7 @@ impl Disk {
         if let Ok(mut writer) = connection.writer.try_lock() {
             // The server notices the end of the connection in any case.
             let _ = writer.write_all(&header(DISCONNECT, 0, 0).encode(0)).await;
+            let _ = writer.flush().await;
         }
     }
 }
@@ -395,7 +423,7 @@ impl Header {
 }
 
 /// Reads bytes behind their length, which has a limit.
-async fn bounded(reader: &mut Reader) -> Result<Vec<u8>, DiskError> {
+async fn bounded(reader: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>, DiskError> {
     let length = reader.read_u32().await? as usize;
     if length > MESSAGE_MAX {
         return Err(DiskError::Protocol("a message is too long"));

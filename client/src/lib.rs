@@ -10,6 +10,7 @@ mod control;
 mod disk;
 mod error;
 mod files;
+mod identity;
 mod objects;
 pub mod view;
 mod volume;
@@ -18,10 +19,11 @@ pub use address::{Address, AddressError};
 pub use changes::{Change, ChangesError, ChangesHead, ChangesReader, ChangesWriter};
 pub use closing::{CLOSE_WAIT, once_closed};
 pub use control::{ControlClient, Options};
-pub use disk::{DISK_REQUEST_MAX, Disk, DiskError, Extent};
+pub use disk::{DISK_REQUEST_MAX, Disk, DiskError, Extent, relay};
 pub use error::{ClientError, Refusal};
 pub use files::{FileChange, FileDownload, Listing, PutFileOptions};
 pub use objects::{
     Bucket, Download, FileSystem, GatewayReport, GetOptions, Object, ObjectClient, ObjectError, PutOptions,
 };
 pub use volume::{OpenVolume, VolumeError};
+pub use xsan_trust::{Credentials, CredentialsError, Dialer};

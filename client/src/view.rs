@@ -20,6 +20,7 @@ pub mod node;
 pub mod object;
 pub mod policy;
 pub mod scrub;
+pub mod security;
 pub mod service;
 pub mod snapshot;
 pub mod stats;

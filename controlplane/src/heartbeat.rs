@@ -5,16 +5,16 @@
 //!
 //! Invariants
 //! - A datagram of another cluster, or one that cannot be decoded, is dropped.
+//! - In a secure cluster, so is one without the seal of a node (`security::beats`).
 //! - A beat carries its send time, and the grant returns it. So a late answer only makes the lease shorter.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
 use tokio::net::UdpSocket;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 use xsan_control_core::lease::{Beat, Grant};
 use xsan_control_core::state::ClusterState;
@@ -27,8 +27,9 @@ use xsan_protocol::proto::heartbeat::Body;
 
 use crate::controller::Leader;
 use crate::data_process::Link;
+use crate::security::beats::{BeatKeys, Sender};
 
-/// Receive buffer. Beats and grants have less than 100 bytes, so a longer datagram is not a heartbeat.
+/// Receive buffer. Beats and grants have less than 150 bytes, so a longer datagram is not a heartbeat.
 const DATAGRAM_BYTES_MAX: usize = 512;
 
 pub fn encode_beat(cluster: u64, beat: &Beat) -> Vec<u8> {
@@ -112,8 +113,7 @@ pub struct Heartbeats {
     pub state: watch::Receiver<Arc<ClusterState>>,
     pub link: Arc<Link>,
     pub leader: Arc<Leader>,
-    /// Notified when the cluster has removed this node.
-    pub removed: Arc<Notify>,
+    pub keys: BeatKeys,
 }
 
 impl Heartbeats {
@@ -125,6 +125,7 @@ impl Heartbeats {
             tokio::select! {
                 _ = ticks.tick() => {}
                 () = self.link.changed() => {}
+                () = self.keys.agreed() => {}
             }
             self.beat().await;
         }
@@ -134,8 +135,8 @@ impl Heartbeats {
     /// A stopping node sends a last one, so that the leader need not wait for the lease to expire.
     pub async fn beat(&self) {
         let bytes = encode_beat(self.cluster, &self.link.beat(self.node, crate::clock::now()));
-        for address in self.addresses(|node| node.voter) {
-            self.send_to(&bytes, address).await;
+        for (node, address) in self.addresses(|node| node.voter) {
+            self.send_to(&bytes, node, address).await;
         }
     }
 
@@ -152,20 +153,26 @@ impl Heartbeats {
                 }
             };
             let now = crate::clock::now();
+            let Some(sender) = self.keys.open(&buffer[..length]) else { continue };
             match decode(self.cluster, &buffer[..length]) {
+                Some(Datagram::Beat(beat))
+                    if ![Sender::Anyone, Sender::Node(beat.node)].contains(&sender) => {}
                 Some(Datagram::Beat(beat)) => {
                     if self.leader.has_removed(beat.node) {
-                        self.send_to(&encode_removed(self.cluster, beat.node), from).await;
+                        self.send_to(&encode_removed(self.cluster, beat.node), beat.node, from).await;
                     } else if let Some(grant) = self.leader.on_beat(now, beat, from) {
-                        self.send_to(&encode_grant(self.cluster, &grant), from).await;
+                        self.send_to(&encode_grant(self.cluster, &grant), grant.node, from).await;
                         self.send_thaws(now).await;
                     }
                 }
                 Some(Datagram::Thaw(since)) => {
                     self.link.tell(proto::link_message::Body::Thaw(proto::Thaw { since: since.0 }));
                 }
-                Some(Datagram::Grant(grant)) if grant.node == self.node => self.link.on_grant(now, &grant),
-                Some(Datagram::Removed(node)) if node == self.node => self.removed.notify_one(),
+                Some(Datagram::Grant(grant)) if grant.node == self.node => {
+                    self.keys.on_granted();
+                    self.link.on_grant(now, &grant);
+                }
+                Some(Datagram::Removed(node)) if node == self.node => self.keys.on_removed(),
                 Some(Datagram::Grant(_) | Datagram::Removed(_)) | None => {}
             }
         }
@@ -176,7 +183,7 @@ impl Heartbeats {
         let mut elected = self.leader.watch_elected();
         while elected.changed().await.is_ok() {
             for (grant, to) in self.leader.grant_latest(crate::clock::now()) {
-                self.send_to(&encode_grant(self.cluster, &grant), to).await;
+                self.send_to(&encode_grant(self.cluster, &grant), grant.node, to).await;
             }
         }
     }
@@ -184,22 +191,23 @@ impl Heartbeats {
     async fn send_thaws(&self, now: BootTime) {
         for since in self.leader.thaws(now) {
             let bytes = encode_thaw(self.cluster, since);
-            for address in self.addresses(|_| true) {
-                self.send_to(&bytes, address).await;
+            for (node, address) in self.addresses(|_| true) {
+                self.send_to(&bytes, node, address).await;
             }
         }
     }
 
-    async fn send_to(&self, bytes: &[u8], address: SocketAddr) {
-        if let Err(error) = self.socket.send_to(bytes, address).await {
+    async fn send_to(&self, message: &[u8], node: NodeId, address: SocketAddr) {
+        let Some(bytes) = self.keys.seal(message, node) else { return };
+        if let Err(error) = self.socket.send_to(&bytes, address).await {
             tracing::debug!("the heartbeat to {address} was not sent: {error}");
         }
     }
 
-    fn addresses(&self, is_wanted: fn(&&Node) -> bool) -> BTreeSet<SocketAddr> {
+    fn addresses(&self, is_wanted: fn(&&Node) -> bool) -> Vec<(NodeId, SocketAddr)> {
         let state = self.state.borrow();
         let nodes = state.map().nodes.values().filter(is_wanted);
-        nodes.map(|node| SocketAddr::new(node.address, node.control_port)).collect()
+        nodes.map(|node| (node.id, SocketAddr::new(node.address, node.control_port))).collect()
     }
 }
 

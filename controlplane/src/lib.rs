@@ -20,3 +20,4 @@ pub mod node;
 pub mod observe;
 pub mod raft;
 pub mod scrub;
+pub mod security;

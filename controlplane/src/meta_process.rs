@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use xsan_control_core::state::command::Command;
 use xsan_control_core::timing::META_SILENT_MAX;
 use xsan_protocol::health::Check;
-use xsan_protocol::proto::{Catalog, HostFinding, MetaProblem, MetaProcess};
+use xsan_protocol::proto::{Catalog, HostFinding, MetaProblem, MetaProcess, PlainClient};
 
 use crate::raft::handle::RaftHandle;
 
@@ -26,6 +26,7 @@ struct Report {
     /// `None`: the process has not reported since the cluster needs it.
     process: Option<MetaProcess>,
     problems: Vec<MetaProblem>,
+    plain_clients: Vec<PlainClient>,
     time: Instant,
 }
 
@@ -38,6 +39,7 @@ impl Default for Meta {
         Self(Arc::new(watch::Sender::new(Report {
             process: None,
             problems: Vec::new(),
+            plain_clients: Vec::new(),
             time: Instant::now(),
         })))
     }
@@ -45,8 +47,18 @@ impl Default for Meta {
 
 impl Meta {
     /// Records that the process is alive.
-    pub fn on_report(&self, process: MetaProcess, problems: Vec<MetaProblem>) {
-        self.0.send_replace(Report { process: Some(process), problems, time: Instant::now() });
+    pub fn on_report(
+        &self,
+        process: MetaProcess,
+        problems: Vec<MetaProblem>,
+        plain_clients: Vec<PlainClient>,
+    ) {
+        self.0.send_replace(Report { process: Some(process), problems, plain_clients, time: Instant::now() });
+    }
+
+    /// The clients that have used the process without TLS.
+    pub fn plain_clients(&self) -> Vec<PlainClient> {
+        self.0.borrow().plain_clients.clone()
     }
 
     /// The problems of the process, for `health`.
@@ -117,6 +129,7 @@ mod tests {
         meta.on_report(
             MetaProcess::default(),
             vec![problem(0, 10), problem(home, 202), problem(home + 1, 202)],
+            Vec::new(),
         );
         let found = meta.findings(state.catalog());
         let found: Vec<_> =

@@ -16,12 +16,11 @@ use std::time::Duration;
 
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
-use tonic::transport::server::TcpIncoming;
-use xsan_control_core::state::command::{Command, NewNode};
+use xsan_control_core::state::command::{AddNode, Command, NewNode};
 use xsan_control_core::timing::RaftTiming;
 use xsan_nodekit::config::{NodeConfig, Startup};
 use xsan_nodekit::exit::code_of;
@@ -32,6 +31,8 @@ use xsan_protocol::ids::{ClusterId, NodeId};
 use xsan_protocol::placement::DEFAULT_FAILURE_DOMAIN;
 use xsan_protocol::proto::cluster_server::ClusterServer;
 use xsan_protocol::proto::raft_server::RaftServer;
+use xsan_trust::audit::Audit;
+use xsan_trust::{Directory, Guard, Key, Trust, View, certificates, listen};
 
 use crate::api::internal::Internal;
 use crate::api::local;
@@ -55,6 +56,7 @@ use crate::raft::rollback::{Evidence, OwnRecord};
 use crate::raft::service::Receiver;
 use crate::raft::state_machine::StateMachine;
 use crate::scrub::Scrubs;
+use crate::security::Security;
 
 /// Threads of Raft's runtime.
 /// Before its thread waits for the disk or a lock, another one takes over: see `raft::blocking`.
@@ -118,10 +120,11 @@ impl Settings {
         self.data_dir.join("control")
     }
 
-    fn new_node(&self, instance: u64) -> NewNode {
+    /// A founder that xsan-node has given an authority founds a secure cluster.
+    fn add_node(&self, instance: u64, trust: &View) -> AddNode {
         let named = !self.failure_domain.is_empty();
         let failure_domain = if named { &self.failure_domain } else { DEFAULT_FAILURE_DOMAIN };
-        NewNode {
+        let new = NewNode {
             cluster_id: self.cluster.name.clone(),
             name: self.name.clone(),
             address: self.bind_ip,
@@ -130,6 +133,12 @@ impl Settings {
             instance,
             founder: self.startup == Startup::Init,
             feature_level: FeatureLevel::HIGHEST,
+        };
+        AddNode {
+            key: trust.key().map(Key::fingerprint).unwrap_or_default(),
+            authority: trust.roster.authority.clone(),
+            trusts_network: trust.roster.trusts_network,
+            ..new.into()
         }
     }
 }
@@ -216,7 +225,7 @@ impl ControlNode {
     /// - 117, 122, 121: the log of a node that has served is missing, damaged or an older copy.
     pub async fn start(settings: Settings) -> Result<Self, NodeError> {
         let (store, machine) = open_stores(&settings)?;
-        let channels = Channels::new(&settings.cluster);
+        let guard = open_trust(&settings, &machine)?;
         let raft_runtime = Builder::new_multi_thread()
             .worker_threads(RAFT_THREADS)
             .thread_name("raft")
@@ -229,7 +238,7 @@ impl ControlNode {
         let events = EventLog::after(file.load());
         let record = OwnRecord::new(store.clone(), NodeId(settings.identity.node));
         let (handle, tasks, stop, context, heartbeats) =
-            Self::start_on(&settings, &on, store, machine, channels, events, &record).await?;
+            Self::start_on(&settings, &on, store, machine, guard, events, &record).await?;
         let events = EventSaver::start(file, Arc::clone(&context.leader)).map_err(NodeError::Threads)?;
         Ok(Self { handle, tasks, stop: Some(stop), raft_runtime, context, heartbeats, record, events })
     }
@@ -239,15 +248,16 @@ impl ControlNode {
         raft_runtime: &Handle,
         store: LogStore,
         machine: StateMachine,
-        channels: Channels,
+        guard: Guard,
         events: EventLog,
         record: &OwnRecord,
     ) -> Result<(RaftHandle, JoinSet<()>, oneshot::Sender<()>, Context, Heartbeats), NodeError> {
+        let channels = Channels::new(&settings.cluster).with_trust(&guard.trust);
         let sockets = bind_sockets(settings, raft_runtime).await?;
         let identity = identify(settings, &store)?;
         let node = NodeId(identity.node);
         if settings.established {
-            check_age(settings, record, &machine).await?;
+            check_age(settings, record, &machine, &guard.trust).await?;
         }
         let handle = {
             let timing = RaftTiming::new(settings.election_timeout);
@@ -265,6 +275,7 @@ impl ControlNode {
             Guests::new(handle.clone(), Arc::clone(&link), channels.clone(), settings.data_dir.clone());
         let context = Context {
             guests,
+            security: Security::new(guard, settings.data_dir.clone(), handle.clone(), channels.clone()),
             meta: Default::default(),
             usage: Default::default(),
             progress: Default::default(),
@@ -287,10 +298,10 @@ impl ControlNode {
             state: handle.watch_state(),
             link: Arc::clone(&context.link),
             leader: Arc::clone(&context.leader),
-            removed: Arc::new(Notify::new()),
+            keys: context.security.beats.clone(),
         };
         spawn_tasks(settings, raft_runtime, &mut tasks, &heartbeats, &context, record)?;
-        let registered = settings.new_node(identity.instance);
+        let registered = settings.add_node(identity.instance, &context.security.trust.view());
         tasks.spawn(keep_registered(handle.clone(), registered));
         context.guests.spawn(&mut tasks);
         let socket = settings.data_dir.join(META_SOCKET);
@@ -324,7 +335,7 @@ impl ControlNode {
         let node = self.handle.node();
         let mut state = self.handle.watch_state();
         tokio::select! {
-            () = self.heartbeats.removed.notified() => {}
+            () = self.heartbeats.keys.removed() => {}
             Ok(_) = state.wait_for(|state| state.was_removed(node)) => {}
         }
     }
@@ -375,12 +386,33 @@ fn open_stores(settings: &Settings) -> Result<(LogStore, StateMachine), NodeErro
     Ok((store, machine))
 }
 
+/// Refuses to start a node of a secure cluster without its keys. It would be open.
+fn open_trust(settings: &Settings, machine: &StateMachine) -> Result<Guard, NodeError> {
+    let failed =
+        |source| NodeError::Storage { path: Directory::of(&settings.data_dir).path().to_owned(), source };
+    let trust = Trust::load(&settings.data_dir, certificates::hosts(settings.bind_ip)).map_err(failed)?;
+    if trust.view().key().is_none()
+        && machine.watch().borrow().roster().node(settings.identity.node).is_some()
+    {
+        return Err(failed(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "is missing, with the key of the node",
+        )));
+    }
+    Ok(Guard { trust, audit: Audit::start(&settings.data_dir, "control").map_err(NodeError::Threads)? })
+}
+
 /// Refuses to start if the other members know that the log of this node is an older copy.
-async fn check_age(settings: &Settings, record: &OwnRecord, machine: &StateMachine) -> Result<(), NodeError> {
+async fn check_age(
+    settings: &Settings,
+    record: &OwnRecord,
+    machine: &StateMachine,
+    trust: &Trust,
+) -> Result<(), NodeError> {
     let path = settings.control_dir();
     let state = machine.watch().borrow().clone();
     // Use separate connections: these belong to this runtime, and those of Raft must not.
-    let found = record.look_up(&state, &Channels::new(&settings.cluster)).await;
+    let found = record.look_up(&state, &Channels::new(&settings.cluster).with_trust(trust)).await;
     match found.map_err(|source| NodeError::Storage { path: path.clone(), source })? {
         Some(evidence) => Err(NodeError::Outdated { path: settings.data_dir.clone(), evidence }),
         None => Ok(()),
@@ -429,19 +461,18 @@ fn serve(
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let server = Server::builder()
         .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
+        .layer(context.security.guard())
         .add_service(InterceptedService::new(internal, ClusterCheck(settings.cluster.digest())))
         .add_service(ClusterServer::new(context.clone()));
+    let (trust, main_runtime) = (context.security.trust.clone(), context.runtime.clone());
     raft_runtime.spawn(async move {
         let end = async { drop(stopped.await) };
-        if let Err(error) = server.serve_with_incoming_shutdown(connections(listener), end).await {
+        if let Err(error) =
+            server.serve_with_incoming_shutdown(listen::for_grpc(listener, trust, main_runtime), end).await
+        {
             tracing::error!("the API has ended: {error}");
         }
     });
-}
-
-/// tonic ignores `Server::tcp_nodelay` for a listener that it has not bound itself.
-fn connections(listener: TcpListener) -> TcpIncoming {
-    TcpIncoming::from(listener).with_nodelay(Some(true))
 }
 
 /// Starts the tasks of the node: heartbeats on the runtime of Raft, the others on this one.
@@ -459,6 +490,8 @@ fn spawn_tasks(
     let leader = Arc::clone(&context.leader);
     tasks.spawn_on(async move { leader.watch_elections().await }, raft_runtime);
     tasks.spawn(Controller::new(context.handle.clone(), Arc::clone(&context.leader)).run());
+    tasks.spawn(context.security.clone().keep());
+    tasks.spawn(context.security.clone().end_isolation());
     tasks.spawn(Progress::watch(context.clone()));
     tasks.spawn(Controller::watch_voters(context.handle.clone()));
     tasks.spawn(Scrubs::new(context.handle.clone(), Arc::clone(&context.link)).run());
@@ -484,14 +517,14 @@ fn spawn_tasks(
 
 /// Registers the founder in the cluster state that it has founded.
 /// Repeats this after a restart, if the founder died before.
-async fn keep_registered(handle: RaftHandle, new: NewNode) {
+async fn keep_registered(handle: RaftHandle, new: AddNode) {
     let node = handle.node();
     let known = |handle: &RaftHandle| handle.state().map().nodes.contains_key(&node);
     while !known(&handle) {
         tokio::time::sleep(RETRY_INTERVAL).await;
         let leads = handle.leadership().is_some_and(|leadership| leadership.may_grant);
         if leads && !known(&handle) {
-            match handle.propose_here(Command::AddNode(new.clone().into())).await {
+            match handle.propose_here(Command::AddNode(new.clone())).await {
                 Ok(reply) => tracing::info!(?reply, "the cluster is founded"),
                 Err(error @ (ProposeError::NotLeader | ProposeError::NoQuorum)) => {
                     tracing::debug!("the cluster is not founded yet: {error}");
@@ -507,20 +540,7 @@ async fn keep_registered(handle: RaftHandle, new: NewNode) {
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpStream;
-    use tokio_stream::StreamExt;
-
     use super::*;
-
-    /// With Nagle's algorithm, answers waited 40 ms for the client's delayed acknowledgement.
-    #[tokio::test]
-    async fn accepted_connections_send_without_delay() -> std::io::Result<()> {
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let _client = TcpStream::connect(listener.local_addr()?).await?;
-        let accepted = connections(listener).next().await.expect("a listener never ends")?;
-        assert!(accepted.nodelay()?);
-        Ok(())
-    }
 
     #[test]
     fn a_log_of_another_format_has_its_own_error() {

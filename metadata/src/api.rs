@@ -2,6 +2,7 @@
 
 mod files;
 mod put;
+mod visitor;
 
 use std::sync::Arc;
 
@@ -17,8 +18,10 @@ use xsan_meta_gateway::Gateway;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::objects_server::Objects;
 use xsan_protocol::proto::{self, GetObjectReply, ObjectInfo, Sibling};
+use xsan_trust::audit::Audit;
 
 use crate::host::Host;
+use visitor::Visitor;
 
 /// The name of a value's media type among its headers.
 const CONTENT_TYPE: &str = "content-type";
@@ -29,6 +32,7 @@ type Answer<T> = Result<Response<T>, Status>;
 pub struct Api {
     pub gateway: Gateway,
     pub host: Arc<Host>,
+    pub audit: Audit,
 }
 
 fn status(refusal: Refusal) -> Status {
@@ -76,6 +80,16 @@ fn info(key: String, entry: &Entry, own: Option<&Value>) -> ObjectInfo {
 }
 
 impl Api {
+    fn visitor<T>(&self, request: &Request<T>) -> Result<Visitor, Status> {
+        Visitor::of(request, &self.audit)
+    }
+
+    /// Returns the message of a request, if its caller may use the bucket or file system that it names.
+    fn admit<T>(&self, request: Request<T>, noun: &str, name: fn(&T) -> &str) -> Result<T, Status> {
+        self.visitor(&request)?.uses(noun, name(request.get_ref())).map_err(status)?;
+        Ok(request.into_inner())
+    }
+
     async fn get(&self, request: proto::GetObjectRequest) -> Result<BoxStream<GetObjectReply>, Refusal> {
         let proto::GetObjectRequest { bucket, key, version, offset } = request;
         let object = object(&bucket, &key);
@@ -159,63 +173,71 @@ impl Api {
 #[tonic::async_trait]
 impl Objects for Api {
     async fn put_object(&self, request: Request<Streaming<proto::PutObjectRequest>>) -> Answer<ObjectInfo> {
-        answer(put::run(&self.gateway, request.into_inner())).await
+        answer(put::run(&self.gateway, &self.visitor(&request)?, request.into_inner())).await
     }
 
     async fn get_object(
         &self,
         request: Request<proto::GetObjectRequest>,
     ) -> Answer<BoxStream<GetObjectReply>> {
-        answer(self.get(request.into_inner())).await
+        answer(self.get(self.admit(request, "bucket", |r| &r.bucket)?)).await
     }
 
     async fn describe_object(&self, request: Request<proto::DescribeObjectRequest>) -> Answer<ObjectInfo> {
-        answer(self.describe(request.into_inner())).await
+        answer(self.describe(self.admit(request, "bucket", |r| &r.bucket)?)).await
     }
 
     async fn list_objects(
         &self,
         request: Request<proto::ListObjectsRequest>,
     ) -> Answer<proto::ListObjectsReply> {
-        answer(self.list(request.into_inner())).await
+        answer(self.list(self.admit(request, "bucket", |r| &r.bucket)?)).await
     }
 
     async fn delete_object(&self, request: Request<proto::DeleteObjectRequest>) -> Answer<ObjectInfo> {
-        answer(self.delete(request.into_inner())).await
+        answer(self.delete(self.admit(request, "bucket", |r| &r.bucket)?)).await
     }
 
     async fn describe_bucket(
         &self,
         request: Request<proto::DescribeBucketRequest>,
     ) -> Answer<proto::BucketUsage> {
-        answer(self.usage(&request.into_inner().name)).await
+        answer(self.usage(&self.admit(request, "bucket", |r| &r.name)?.name)).await
     }
 
     async fn delete_bucket(
         &self,
         request: Request<proto::DeleteBucketRequest>,
     ) -> Answer<proto::DeleteBucketReply> {
-        let name = request.into_inner().name;
-        answer(async {
-            self.gateway.bucket(&name).await?.delete().await.map(|()| proto::DeleteBucketReply {})
-        })
-        .await
+        let (visitor, name) = (self.visitor(&request)?, self.admit(request, "bucket", |r| &r.name)?.name);
+        let delete =
+            async { self.gateway.bucket(&name).await?.delete().await.map(|()| proto::DeleteBucketReply {}) };
+        answer(visitor.audited(&format!("name: {name:?}"), delete)).await
     }
 
     async fn list_services(
         &self,
-        _: Request<proto::ListServicesRequest>,
+        request: Request<proto::ListServicesRequest>,
     ) -> Answer<proto::ListServicesReply> {
-        Ok(Response::new(proto::ListServicesReply { services: self.host.stats() }))
+        let (visitor, mut services) = (self.visitor(&request)?, self.host.stats());
+        services.retain_mut(|service| {
+            let (rights, store) = (visitor.rights(), service.store.clone().unwrap_or_default());
+            let has_store = rights.covers(&store.name);
+            service.buckets.retain(|bucket| {
+                if bucket.name.is_empty() { has_store } else { rights.covers(&bucket.name) }
+            });
+            has_store || !service.buckets.is_empty()
+        });
+        Ok(Response::new(proto::ListServicesReply { services }))
     }
 
     async fn describe_file_system(
         &self,
         request: Request<proto::DescribeFileSystemRequest>,
     ) -> Answer<proto::FileSystemUsage> {
+        let name = self.admit(request, "file system", |r| &r.name)?.name;
         answer(async {
-            let state =
-                self.gateway.file_system(&request.into_inner().name).await?.call(DescribeFiles {}).await?;
+            let state = self.gateway.file_system(&name).await?.call(DescribeFiles {}).await?;
             let client = |Client { node, mount_point, open_files, locks }| proto::FileSystemClient {
                 node,
                 mount_point,

@@ -6,6 +6,7 @@
 //! - `api` serves the SDK, and `xsan_s3` serves S3. Both use the gateway.
 
 mod api;
+mod certificate;
 mod database;
 mod host;
 mod problems;
@@ -25,16 +26,17 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Server;
-use tonic::transport::server::TcpIncoming;
 use xsan_meta_core::proto::stores_server::StoresServer;
 use xsan_meta_gateway::{Gateway, Link, NbdSocket, Place};
-use xsan_nodekit::config::NodeConfig;
+use xsan_nodekit::config::{Metadata, NodeConfig};
 use xsan_nodekit::sockets::META_SOCKET;
 use xsan_nodekit::{exit, logging, open_files, random};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::MetaProcess;
 use xsan_protocol::proto::files_server::FilesServer;
 use xsan_protocol::proto::objects_server::ObjectsServer;
+use xsan_trust::audit::Audit;
+use xsan_trust::{Guard, Trust, certificates, listen};
 
 use host::Host;
 use problems::Problems;
@@ -90,13 +92,19 @@ async fn run(config: NodeConfig) -> std::io::Result<()> {
     let (node, nbd_socket) = (config.numeric_id.0, config.cluster.nbd_socket());
     let (problems, run) = (Problems::default(), random::number());
     let place = Place { cluster: config.cluster_id().digest(), node, run, mount_point: String::new() };
-    let link = Link::new(&config.cluster.data_dir.join(META_SOCKET))?;
+    let guard = open_trust(&config)?;
+    let link = Link::new(&config.cluster.data_dir.join(META_SOCKET))?.with_trust(&guard.trust);
     let host = Arc::new(Host::new(place.clone(), nbd_socket.clone(), link.clone(), problems.clone()));
     let gateway =
         Gateway::new(place, link.clone(), Some(Arc::clone(&host) as _), Arc::new(NbdSocket(nbd_socket)));
     let process = watch::Sender::new(MetaProcess { node, run, ..MetaProcess::default() });
-    let parts =
-        Parts { config, gateway: gateway.clone(), process: process.clone(), problems: problems.clone() };
+    let parts = Parts {
+        config,
+        guard,
+        gateway: gateway.clone(),
+        process: process.clone(),
+        problems: problems.clone(),
+    };
     tokio::spawn(parts.clone().serve_grpc(Arc::clone(&host)));
     tokio::spawn(parts.serve_s3());
     tokio::spawn(host.follow_catalog(gateway.clone()));
@@ -113,6 +121,14 @@ async fn run(config: NodeConfig) -> std::io::Result<()> {
     Ok(())
 }
 
+fn open_trust(config: &NodeConfig) -> std::io::Result<Guard> {
+    let mut hosts = certificates::hosts(config.cluster.bind_ip);
+    hosts
+        .extend(config.metadata.s3_domains.iter().flat_map(|domain| [domain.clone(), format!("*.{domain}")]));
+    let data_dir = &config.cluster.data_dir;
+    Ok(Guard { trust: Trust::load(data_dir, hosts)?, audit: Audit::start(data_dir, "meta")? })
+}
+
 async fn keep_reporting(link: Link, mut process: watch::Receiver<MetaProcess>, problems: Problems) {
     loop {
         let present = process.borrow_and_update().clone();
@@ -127,6 +143,7 @@ async fn keep_reporting(link: Link, mut process: watch::Receiver<MetaProcess>, p
 #[derive(Clone)]
 struct Parts {
     config: NodeConfig,
+    guard: Guard,
     gateway: Gateway,
     process: watch::Sender<MetaProcess>,
     problems: Problems,
@@ -154,16 +171,18 @@ impl Parts {
     async fn serve_grpc(self, host: Arc<Host>) {
         let (listener, address) = self.listen("metadata.port", self.config.metadata.port).await;
         self.process.send_modify(|process| process.address = address);
-        let api = api::Api { gateway: self.gateway, host: Arc::clone(&host) };
+        let api =
+            api::Api { gateway: self.gateway, host: Arc::clone(&host), audit: self.guard.audit.clone() };
+        let connections =
+            listen::for_grpc(listener, self.guard.trust.clone(), tokio::runtime::Handle::current());
         let server = Server::builder()
             .http2_keepalive_interval(Some(KEEP_ALIVE))
             .http2_keepalive_timeout(Some(KEEP_ALIVE))
+            .layer(self.guard)
             .add_service(FilesServer::new(api.clone()))
             .add_service(ObjectsServer::new(api))
             .add_service(StoresServer::new(host::Peers(host)));
-        if let Err(error) =
-            server.serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true))).await
-        {
+        if let Err(error) = server.serve_with_incoming(connections).await {
             self.problems.set(0, "metadata.port", Code::HostShort, &format!("the server has ended: {error}"));
             self.process.send_modify(|process| process.address.clear());
         }
@@ -174,9 +193,25 @@ impl Parts {
             return;
         }
         let (listener, address) = self.listen("metadata.s3_port", self.config.metadata.s3_port).await;
-        self.process.send_modify(|process| process.s3_address = address);
+        let (Metadata { s3_domains: domains, s3_tls, .. }, trust) =
+            (self.config.metadata, self.guard.trust.clone());
+        let has_files = s3_tls.is_some();
+        let certificate = certificate::follow(s3_tls, trust.clone(), self.problems).await;
         let connections_max = self.config.network.max_connections as usize;
-        let options = xsan_s3::Options { domains: self.config.metadata.s3_domains, connections_max };
-        match xsan_s3::serve(listener, self.gateway, options).await {}
+        let options = xsan_s3::Options { domains, connections_max, guard: self.guard, certificate };
+        let announce = async {
+            loop {
+                let s3_has_tls = has_files || trust.view().roster.is_secure();
+                self.process.send_if_modified(|process| {
+                    let present = MetaProcess { s3_address: address.clone(), s3_has_tls, ..process.clone() };
+                    std::mem::replace(process, present) != *process
+                });
+                if s3_has_tls {
+                    return;
+                }
+                sleep(LISTEN_RETRY).await;
+            }
+        };
+        tokio::join!(announce, xsan_s3::serve(listener, self.gateway, options));
     }
 }

@@ -158,7 +158,9 @@ fn run(args: &Args, options: &Options) -> Result<(), Failure> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from).clamp(2, THREADS_MAX);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
     let result = runtime.block_on(async {
-        let mounted = Mounted::new(connect(&config, &args.name, &directory).await?, &config).await;
+        let trust = crate::node::trust(&config)?;
+        let files = connect(&config, &trust, &args.name, &directory).await?;
+        let mounted = Mounted::new(files, crate::node::client(&config, trust)).await;
         let mut fuse = Config::default();
         (fuse.n_threads, fuse.clone_fd) = (Some(threads), true);
         let device = attach(&args.name, &directory, options.flags).map_err(unusable)?;
@@ -172,8 +174,13 @@ fn run(args: &Args, options: &Options) -> Result<(), Failure> {
 }
 
 /// Returns the file system once its service has answered.
-async fn connect(config: &NodeConfig, name: &str, directory: &Path) -> Result<FileSystem, Failure> {
-    let link = Link::new(&config.cluster.data_dir.join(META_SOCKET))?;
+async fn connect(
+    config: &NodeConfig,
+    trust: &xsan_trust::Trust,
+    name: &str,
+    directory: &Path,
+) -> Result<FileSystem, Failure> {
+    let link = Link::new(&config.cluster.data_dir.join(META_SOCKET))?.with_trust(trust);
     let place = Place {
         cluster: config.cluster_id().digest(),
         node: config.numeric_id.0,

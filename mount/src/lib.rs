@@ -6,5 +6,6 @@
 
 pub mod files;
 mod kernel;
+mod node;
 pub mod pool;
 mod signals;

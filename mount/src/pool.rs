@@ -130,7 +130,7 @@ fn run(args: &Args) -> Result<(), Failure> {
 async fn keep_mounted(args: &Args, config: &NodeConfig) -> Result<(), Failure> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let server = server::Server::new(config, random::number());
+    let server = server::Server::new(config, random::number())?;
     let workers = worker::Supervisor::new(&args.data_dir, server.number)?;
     let directory = args.directory.clone().unwrap_or_else(|| remembered_directory(&config.cluster.data_dir));
     let unusable = |source| Failure::Mount { directory: directory.clone(), source };

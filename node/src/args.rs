@@ -8,11 +8,11 @@ use clap::Parser;
 const EXAMPLES: &str = "\
 Examples:
   Create a cluster with its first node:
-    xsan-node --init-cluster --cluster-id xsan-cluster-001 --node-id node-001 \\
+    xsan-node --init-cluster --secure --cluster-id xsan-cluster-001 --node-id node-001 \\
               --bind-ip 192.168.1.10 --data-dir /var/lib/xsan
-  Join the cluster from another host:
+  Join the cluster from another host, with a token from xsan-cli token create:
     xsan-node --join-cluster --cluster-id xsan-cluster-001 --node-id node-002 \\
-              --bind-ip 192.168.1.11 --join-address 192.168.1.10:8080 --data-dir /var/lib/xsan
+              --bind-ip 192.168.1.11 --join-address 192.168.1.10:8080 --token-file token
   Start an existing node again:
     xsan-node --data-dir /var/lib/xsan
 
@@ -40,6 +40,16 @@ pub struct Args {
     /// Join the existing cluster of the node at --join-address
     #[arg(long, requires = "join_address")]
     pub join_cluster: bool,
+    /// With --init-cluster: make the cluster secure. Without this option, anyone who reaches it may do everything
+    #[arg(long, requires = "init_cluster")]
+    pub secure: bool,
+    /// With --secure: do not encrypt the data between nodes. They still prove who they are
+    #[arg(long, requires = "secure")]
+    pub trusted_network: bool,
+    /// File with a token from xsan-cli token create, or - for standard input.
+    /// Without it, a secure cluster lets the node wait for xsan-cli node approve
+    #[arg(long, value_name = "FILE", requires = "join_cluster")]
+    pub token_file: Option<PathBuf>,
     /// Name of the cluster, equal on all its nodes [config file: cluster.cluster_id]
     #[arg(long, value_name = "NAME")]
     pub cluster_id: Option<String>,

@@ -39,6 +39,9 @@ pub enum NodeError {
     JoinDead { source: ClientError },
     #[error("node {node} cannot join cluster {cluster}: {source}")]
     Join { node: String, cluster: String, source: ClientError },
+    /// The message names no path, because that may be the token itself.
+    #[error("the file of --token-file {}", source.as_ref().map_or("has no whole token".to_owned(), |error| format!("cannot be read: {error}")))]
+    TokenFile { source: Option<io::Error> },
     #[error("program {name} is neither in the directory of xsan-node nor in PATH")]
     ProgramMissing { name: &'static str },
     /// A process of the node ended with exit code 78, so a restart cannot help.
@@ -56,6 +59,9 @@ impl NodeError {
             Self::Config(error) => error.code(),
             Self::Field { .. } | Self::ChildRefused { .. } => Code::ConfigInvalid,
             Self::Exists { .. } => Code::ClusterExists,
+            Self::DataDir { source, .. } if source.kind() == io::ErrorKind::InvalidData => {
+                Code::DataDirDamaged
+            }
             Self::DataDir { source, .. } | Self::Socket { source, .. } => {
                 exit::code_of(source, Code::DataDirUnusable)
             }
@@ -65,6 +71,8 @@ impl NodeError {
             Self::Device { .. } => Code::DeviceUnusable,
             Self::JoinDead { .. } => Code::JoinAddressDead,
             Self::Join { source, .. } => source.code(),
+            Self::TokenFile { source: Some(_) } => Code::FileUnusable,
+            Self::TokenFile { source: None } => Code::TokenInvalid,
             Self::ProgramMissing { .. } => Code::NotFound,
             Self::Logging(error) => error.code(),
             Self::System(error) => exit::code_of(error, Code::Internal),

@@ -1,7 +1,7 @@
 //! xsan-node: creates or joins a node, and keeps its processes running.
 //!
 //! - `args` parses the command line.
-//! - `prepare` checks everything and decides what to start.
+//! - `prepare` checks everything and decides what to start. `entry` brings a new node into its cluster.
 //! - `supervise` runs xsan-control and xsan-data, and xsan-meta once the cluster has objects.
 //! - `sockets` keeps the NBD sockets open while the data process restarts.
 //! - `ready` detects when the node serves, and `notify` reports that to systemd.
@@ -21,9 +21,11 @@ use xsan_nodekit::config::NodeConfig;
 use xsan_nodekit::exit::Report;
 use xsan_nodekit::logging::{self, Process};
 use xsan_nodekit::{notify, output};
+use xsan_trust::{Directory, Trust};
 
 mod args;
 mod data_dir;
+mod entry;
 mod error;
 mod ports;
 mod prepare;
@@ -106,18 +108,23 @@ async fn run(args: &Args) -> Result<(), NodeError> {
         program("xsan-meta").unwrap_or_else(|_| Program::at("xsan-meta", "xsan-meta".into())).with(&arguments)
     };
     let stop = supervise::run_on_demand(meta, Policy::default(), signals.stop());
+    let trust = Trust::load(&cluster.data_dir, Vec::new());
+    let trust = trust.map_err(|source| NodeError::DataDir {
+        data_dir: Directory::of(&cluster.data_dir).path().into(),
+        source,
+    })?;
     let supervised = supervise::run(control, data, Policy::default(), stop);
     tokio::select! {
         end = supervised => end?,
-        never = report_ready(config.clone()) => match never {},
+        never = report_ready(config.clone(), trust) => match never {},
     }
     drop(prepared.data_dir);
     Ok(())
 }
 
 /// Reports that the node serves, and stores this fact in the data directory.
-async fn report_ready(mut config: NodeConfig) -> std::convert::Infallible {
-    notify::when_ready(ready::wait(&config), READY_WAIT).await;
+async fn report_ready(mut config: NodeConfig, trust: Trust) -> std::convert::Infallible {
+    notify::when_ready(ready::wait(&config, trust), READY_WAIT).await;
     let line = ready::line(&config);
     tracing::info!("{line}");
     // A closed stdout must not stop the node.

@@ -15,16 +15,14 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use xsan_client::{Address, ClientError, ControlClient, Options};
+use xsan_client::{ClientError, Options};
 use xsan_nodekit::config::{Cluster, ConfigError, DEFAULT_FILE, FieldError, NodeConfig, Startup};
-use xsan_protocol::error::Code;
-use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::NodeId;
-use xsan_protocol::proto::JoinRequest;
-use xsan_protocol::wire::header::{VERSION, VERSION_MIN};
+use xsan_trust::Directory;
 
 use super::args::Args;
 use super::data_dir::DataDir;
+use super::entry::Entry;
 use super::error::NodeError;
 use super::ports;
 
@@ -45,6 +43,7 @@ pub struct Plan {
     pub is_first_start: bool,
     /// Warnings for the log. They arise before logging starts.
     pub warnings: Vec<String>,
+    pub entry: Entry,
 }
 
 /// Decides what to start. It reads the disk but changes nothing.
@@ -96,7 +95,7 @@ fn first_start(args: &Args, file: Option<&Path>, data_dir: PathBuf) -> Result<Pl
         let overridden = differences(&read.cluster, &config.cluster);
         config.overridden = overridden.into_iter().map(|difference| difference.field.into()).collect();
     }
-    Ok(Plan { config, is_first_start: true, warnings: Vec::new() })
+    Ok(Plan { config, is_first_start: true, warnings: Vec::new(), entry: Entry::of(args)? })
 }
 
 /// Replaces values of the configuration file by options.
@@ -126,7 +125,9 @@ fn check_repeated_start(args: &Args, named: Option<&Path>, remembered: &NodeConf
         node: cluster.node_id.clone(),
         cluster: cluster.cluster_id.clone(),
     };
-    if remembered.established {
+    // The earlier start may have founded the cluster, as an open one.
+    let was_open = remembered.numeric_id != NodeId(0) && !Directory::of(&cluster.data_dir).path().exists();
+    if remembered.established || args.secure && was_open {
         return Err(exists);
     }
     let file = named.or(remembered.config_file.as_deref().filter(|file| file.exists()));
@@ -177,7 +178,7 @@ fn later_start(
     apply_options(args, &mut wanted)?;
     config.force_format = std::mem::take(&mut wanted.force_format);
     match differences(&wanted.cluster, cluster).into_iter().next() {
-        None => Ok(Plan { config, is_first_start: false, warnings }),
+        None => Ok(Plan { config, is_first_start: false, warnings, entry: Entry::of(args)? }),
         Some(difference) => Err(NodeError::Field { source: difference.contradiction() }),
     }
 }
@@ -281,7 +282,7 @@ pub async fn carry_out(plan: Plan) -> Result<Prepared, NodeError> {
 }
 
 async fn carry_out_with(plan: Plan, options: Options) -> Result<Prepared, NodeError> {
-    let Plan { mut config, is_first_start, .. } = plan;
+    let Plan { mut config, entry, is_first_start, .. } = plan;
     // At a later start, a device may have failed. The node then serves with the others.
     if is_first_start {
         devices_exist(&config)?;
@@ -296,11 +297,15 @@ async fn carry_out_with(plan: Plan, options: Options) -> Result<Prepared, NodeEr
         return Err(error);
     }
     if config.numeric_id == NodeId(0) {
-        match assign_identity(&mut config, is_first_start, options).await {
+        match assign_identity(&mut config, &entry, is_first_start, options).await {
             Ok(()) => {}
             Err(error) => {
                 // The cluster may have accepted the node. The next attempt must then use the same instance.
-                if is_first_start && !error.may_have_joined() && config.remove().is_ok() {
+                if is_first_start
+                    && !error.may_have_joined()
+                    && Directory::of(&config.cluster.data_dir).remove().is_ok()
+                    && config.remove().is_ok()
+                {
                     data_dir.restore();
                 }
                 return Err(error);
@@ -316,18 +321,30 @@ async fn carry_out_with(plan: Plan, options: Options) -> Result<Prepared, NodeEr
 /// The instance number is stored durably before the node asks to join.
 async fn assign_identity(
     config: &mut NodeConfig,
+    entry: &Entry,
     is_first_start: bool,
     options: Options,
 ) -> Result<(), NodeError> {
     if is_first_start {
+        let keys = Directory::of(&config.cluster.data_dir);
+        keys.remove().map_err(|source| NodeError::DataDir { data_dir: keys.path().into(), source })?;
         config.instance = random_number().map_err(NodeError::System)?;
         config.save()?;
     }
     (config.numeric_id, config.founding) = match config.startup {
-        Startup::Init => (FOUNDER, random_number().map_err(NodeError::System)?),
+        Startup::Init => {
+            entry.found(config, FOUNDER.0)?;
+            (FOUNDER, random_number().map_err(NodeError::System)?)
+        }
         Startup::Join { address } => {
-            let client = ControlClient::new(vec![Address::from(address)], options);
-            join(&client, config, address).await?
+            let reply = entry.join(config, address, options).await?;
+            if reply.node_id == 0 {
+                let source =
+                    ClientError::NotXsan { address: address.into(), reason: "it returned node id 0".into() };
+                let (node, cluster) = (config.cluster.node_id.clone(), config.cluster.cluster_id.clone());
+                return Err(NodeError::Join { node, cluster, source });
+            }
+            (NodeId(reply.node_id), reply.founding)
         }
     };
     Ok(())
@@ -338,36 +355,6 @@ fn random_number() -> io::Result<u64> {
     let mut bytes = [0; 8];
     fs::File::open("/dev/urandom")?.read_exact(&mut bytes)?;
     Ok(u64::from_le_bytes(bytes))
-}
-
-async fn join(
-    client: &ControlClient,
-    config: &NodeConfig,
-    address: std::net::SocketAddr,
-) -> Result<(NodeId, u64), NodeError> {
-    let cluster = &config.cluster;
-    let request = JoinRequest {
-        cluster_id: cluster.cluster_id.clone(),
-        name: cluster.node_id.clone(),
-        address: cluster.bind_ip.to_string(),
-        control_port: u32::from(cluster.bind_port),
-        failure_domain: cluster.failure_domain.clone(),
-        version_min: u32::from(VERSION_MIN),
-        version_max: u32::from(VERSION),
-        instance: config.instance,
-        feature_level: FeatureLevel::HIGHEST.to_message(),
-    };
-    let source = match client.join(request).await {
-        Ok(reply) if reply.node_id == 0 => {
-            ClientError::NotXsan { address: address.into(), reason: "it returned node id 0".into() }
-        }
-        Ok(reply) => return Ok((NodeId(reply.node_id), reply.founding)),
-        Err(source) => source,
-    };
-    if source.code() == Code::Unreachable && !source.is_uncertain() {
-        return Err(NodeError::JoinDead { source });
-    }
-    Err(NodeError::Join { node: cluster.node_id.clone(), cluster: cluster.cluster_id.clone(), source })
 }
 
 fn devices_exist(config: &NodeConfig) -> Result<(), NodeError> {

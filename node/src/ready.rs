@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use xsan_client::{Address, ControlClient, Options};
 use xsan_nodekit::config::NodeConfig;
 use xsan_protocol::proto::ClusterStatusReply;
+use xsan_trust::{Dialer, Trust};
 
 /// Length of the whole greeting. A client that leaves a part unread resets the connection, which the gateway logs.
 const GREETING_BYTES: usize = 18;
@@ -23,14 +24,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns when the node of `config` serves.
-pub async fn wait(config: &NodeConfig) {
+pub async fn wait(config: &NodeConfig, trust: Trust) {
     let options = Options {
         connect_timeout: Duration::from_millis(500),
         attempt_timeout: Duration::from_secs(2),
         deadline: Duration::from_secs(2),
         unreachable_deadline: Duration::ZERO,
     };
-    let client = ControlClient::new(vec![Address::from(config.cluster.control_address())], options);
+    let client = ControlClient::new(vec![Address::from(config.cluster.control_address())], options)
+        .with_dialer(Dialer::Node(trust));
     let nbd = SocketAddr::new(config.cluster.bind_ip, config.dataplane.nbd_port);
     let mut report_at = Instant::now() + REPORT_INTERVAL;
     loop {

@@ -178,11 +178,13 @@ pub struct Metadata {
     pub s3_port: u16,
     /// Domains under which S3 takes the bucket from the host's name, as in `BUCKET.DOMAIN`.
     pub s3_domains: Vec<String>,
+    /// The files with the operator's own certificates for S3, and with their key.
+    pub s3_tls: Option<(PathBuf, PathBuf)>,
 }
 
 impl Default for Metadata {
     fn default() -> Self {
-        Self { port: 9001, s3_port: 9000, s3_domains: Vec::new() }
+        Self { port: 9001, s3_port: 9000, s3_domains: Vec::new(), s3_tls: None }
     }
 }
 

@@ -3,6 +3,7 @@
 //! Used by xsan-node, xsan-control, xsan-data, xsan-pool and the command-line tools.
 //! Knows no network, no gRPC and no device.
 
+pub mod accounts;
 pub mod backoff;
 pub mod child;
 pub mod clock;

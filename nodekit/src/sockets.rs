@@ -50,8 +50,7 @@ pub fn listen_for_guests(path: &Path) -> io::Result<UnixListener> {
 
 /// The number of the local group `kvm`, or `None` on a host without it.
 pub fn kvm_group() -> Option<u32> {
-    let groups = fs::read_to_string("/etc/group").ok()?;
-    groups.lines().find_map(|line| line.strip_prefix("kvm:")?.split(':').nth(1)?.parse().ok())
+    crate::accounts::group("kvm")
 }
 
 /// An inherited socket, as the command line of the data process names it.

@@ -105,6 +105,13 @@ errors! {
     120 UpgradeUnfinished   Never   "some nodes do not support the new release yet" "upgrade and start the nodes that the message names, or remove them; then finish the upgrade";
     121 DataDirOutdated     Never   "the data directory was restored from an older copy, which lacks data that the node has acknowledged since" "restore the directory as it was when the node last stopped; else remove the node with xsan-cli node remove --force, delete its data directory, and join the cluster again with --force-format PATH for each of its block devices";
     122 DataDirDamaged      Never   "a required file in the data directory is damaged, or belongs to another node" "follow the message, or restore the file as it was when the node last stopped, never an older copy; else remove the node with xsan-cli node remove --force, delete its data directory, and join the cluster again with --force-format PATH for each of its block devices";
+    130 CredentialsNeeded   Never   "the cluster is secure, and does not know the caller" "name a user's file with --credentials or XSAN_CREDENTIALS, or run the command as root on a node; xsan-cli user create makes that file";
+    131 Denied              Never   "the caller's role does not allow it" "use the credentials of another user; xsan-cli user list shows the roles";
+    132 ClusterOpen         Never   "the cluster is not secure, so it has no users, tokens or certificates" "run xsan-cli cluster secure, or leave out the credentials or the token";
+    133 SecuringUnfinished  Never   "not all nodes have followed the change of the cluster's keys" "start or remove the nodes that the message names, then repeat the command";
+    134 TokenInvalid        Never   "the token is damaged, used, expired, of another cluster, or older than the last rotation" "make a new one with xsan-cli token create";
+    135 ApprovalNeeded      Never   "the cluster is secure, and nobody has approved the node" "run xsan-cli node approve on a node of the cluster, or join with --token-file";
+    136 NodeUntrusted       Never   "the certificate of the node is not one of the cluster that the credentials belong to" "check the address and the clock of this host; else get new credentials with xsan-cli user export";
 
     200 StoreNotFormatted   Never   "the device contains no store" "correct the path; when a node starts, it formats empty devices, and other devices only if --force-format names them";
     201 DeviceInUse         Never   "the device contains other data, or a store that this node cannot use: of another cluster or node, damaged, or without its second device" "correct the path, or erase the device: start the node with --force-format PATH, and all data on the device that the message names is lost";
@@ -193,6 +200,7 @@ errors! {
     387 SpecialFile         Never   "it is a device, socket or named pipe, which has no content to copy" "leave it out, or use a mount";
     388 FileSystemReadOnly  Never   "the snapshot of a file system never changes" "copy the files out of it, or use xsan-cli fs snapshot rollback";
     389 FileSnapshotsLeft   Never   "the file system has snapshots" "delete them first, with xsan-cli fs snapshot delete";
+    390 FileDenied          Never   "the owner, mode or ACL of the file or a directory above it does not allow it" "show them with xsan-cli file ls -l, and your uid with xsan-cli user list; their owner or an operator can change them";
 }
 
 impl Code {

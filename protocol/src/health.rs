@@ -98,6 +98,9 @@ checks! {
     GuestPaused        "GUEST_PAUSED"        Error   "libvirt has paused a guest because one of its volumes fails" "follow the other findings; the node continues the guest when the volume works again";
     DiskDisconnected   "DISK_DISCONNECTED"   Error   "a disk of a running guest does not come back by itself" "stop the guest and start it again; a vhost-user disk needs reconnect enabled, and must not be hot-plugged";
     PoolServerDown     "POOL_SERVER_DOWN"    Error   "xsan-pool does not run on a host that has libvirt pools; files that were open are broken" "the node starts it again; if the finding stays, read the log of xsan-pool on that host";
+    AuthorityExpired   "AUTHORITY_EXPIRED"   Error   "the authority has expired, so clients with credentials refuse the nodes" "run xsan-cli cluster rotate as root on a node, then xsan-cli user export for each user";
+    AuthorityExpiring  "AUTHORITY_EXPIRING"  Warning "the authority expires within a year, and with it all credentials of users" "run xsan-cli cluster rotate, then xsan-cli user export for each user";
+    SecuringUnfinished "SECURING_UNFINISHED" Warning "xsan-cli cluster secure was interrupted: the cluster is still open, and no node can join" "repeat xsan-cli cluster secure";
     GuestReplaced      "GUEST_REPLACED"      Warning "a guest has lost a volume to another client, and never gets it back" "end the guest on that host with virsh destroy; a new start is no problem";
     PoolInactive       "POOL_INACTIVE"       Warning "libvirt on a host has deactivated a pool; at its next start, libvirtd may end the guests with disks in it" "the node starts pools that have autostart; else run virsh pool-start POOL on that host";
     NodeDown           "NODE_DOWN"           Warning "a node is down: the cluster receives no heartbeats from it" "start the node; if it must stay down, set it to maintenance or remove it";
@@ -123,6 +126,9 @@ checks! {
     Resync             "RESYNC"              Info    "replicas are being brought up to date" "wait";
     ScrubRepaired      "SCRUB_REPAIRED"      Info    "the last scrubs of some groups found damaged pages and repaired them" "no action is needed; replace the device if the damage returns";
     WriteCacheDeclared "WRITE_CACHE_DECLARED" Info   "a store is never flushed, because the configuration declares that its devices have no volatile cache" "if a power failure can lose completed writes of these devices, remove write_cache from the node's configuration and restart the node";
+    ClusterOpen        "CLUSTER_OPEN"        Info    "the cluster is open: anyone who reaches its ports can read and delete everything" "run xsan-cli cluster secure";
+    AuthorityExposed   "AUTHORITY_EXPOSED"   Info    "a removed node still has the key of the authority, so it could pose as a node to clients" "run xsan-cli cluster rotate";
+    CredentialsOutdated "CREDENTIALS_OUTDATED" Info  "credentials name an earlier authority; they work until that expires, or until the fifth rotation after it" "replace them with xsan-cli user export NAME --replace";
     UpgradeUnfinished  "UPGRADE_UNFINISHED"  Info    "every node runs the new release, but the cluster still uses only the features of the old one" "finish the upgrade when no node has to go back to the old release: xsan-cli cluster upgrade finish";
     ReleasesMixed      "RELEASES_MIXED"      Info    "the nodes run different releases" "upgrade the other nodes, one at a time";
 }

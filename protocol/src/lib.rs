@@ -24,6 +24,7 @@ pub mod mutation;
 pub mod objects;
 pub mod placement;
 pub mod policy;
+pub mod roster;
 mod searched;
 pub mod status;
 mod task;

@@ -101,3 +101,15 @@ pub const IO_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 pub const HEARTBEAT_INTERVAL_MS_MAX: u64 = 375;
 /// Smallest `network.election_timeout`. With a lower value, a busy host would lose its leader without reason.
 pub const ELECTION_TIMEOUT_MS_MIN: u64 = 400;
+
+/// Most users of a cluster, most keys of one user, and most groups of one user in calls about files.
+pub const USERS_MAX: usize = 1024;
+pub const USER_KEYS_MAX: usize = 32;
+pub const USER_GROUPS_MAX: usize = 64;
+/// Most tokens and approvals that wait for their nodes.
+pub const INVITATIONS_MAX: usize = 256;
+/// Most networks whose clients need no certificate.
+pub const ALLOWED_NETWORKS_MAX: usize = 64;
+/// Most records of the audit in one reply, and their number for a request without a limit.
+pub const AUDIT_RECORDS_MAX: u32 = 5000;
+pub const AUDIT_RECORDS_DEFAULT: u32 = 100;

@@ -44,6 +44,8 @@ const fn grpc_code(code: Code) -> tonic::Code {
         Code::Busy | Code::NodeBusy | Code::NoQuorum | Code::JoinAddressDead | Code::SnapshotLate => {
             tonic::Code::Unavailable
         }
+        Code::CredentialsNeeded => tonic::Code::Unauthenticated,
+        Code::Denied | Code::FileDenied => tonic::Code::PermissionDenied,
         Code::Unsupported => tonic::Code::Unimplemented,
         Code::OutOfRange => tonic::Code::OutOfRange,
         Code::StorageFull | Code::ClusterFull => tonic::Code::ResourceExhausted,

@@ -9,6 +9,7 @@ pub mod control;
 pub mod network;
 pub mod node;
 pub mod released;
+pub mod secure;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -23,11 +24,12 @@ use serde_json::Value;
 use tempfile::TempDir;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::ClusterStatusReply;
+use xsan_trust::Credentials;
 
 use crate::cluster::control::Control;
 use crate::cluster::network::Network;
 use crate::cluster::node::{
-    FirstStart, Node, NodeOptions, Part, Paused, binary_directory, node_name, program,
+    FirstStart, Node, NodeOptions, Part, Paused, Security, binary_directory, node_name, program,
 };
 use crate::faults::device::LoopDevice;
 use crate::faults::switch::{Link, Switch};
@@ -60,6 +62,8 @@ pub struct Cluster {
     /// Incarnations of killed data processes, by node.
     /// The cluster shows a killed process as up until its lease ends, so `wait_healthy` checks this list.
     killed_data: Mutex<BTreeMap<usize, u64>>,
+    /// The harness's own user, once the cluster is secure.
+    admin: Option<Credentials>,
     // Fields are dropped in order: the directory must outlive the nodes.
     directory: WorkDirectory,
     /// `None`: it runs beside another cluster.
@@ -131,7 +135,17 @@ impl Cluster {
         let directory = WorkDirectory::create()?;
         let (nodes, avoided, devices) = (Vec::new(), BTreeSet::new(), Vec::new());
         let (network, killed_data) = (network()?, Mutex::default());
-        Ok(Self { nodes, network, options, avoided, devices, killed_data, directory, _turn: turn })
+        Ok(Self {
+            nodes,
+            network,
+            options,
+            avoided,
+            devices,
+            killed_data,
+            admin: None,
+            directory,
+            _turn: turn,
+        })
     }
 
     pub fn add_nodes(&mut self, count: usize) -> Result<()> {
@@ -163,9 +177,19 @@ impl Cluster {
     /// Adds a node and waits until it serves. The first node founds the cluster.
     pub fn add_node(&mut self) -> Result<usize> {
         let mut node = self.spare_node()?;
-        node.start_first(CLUSTER_ID, self.next_start())?;
+        let mut command = node.first_command(CLUSTER_ID, self.next_start());
+        command.args(self.entry_options()?);
+        node.start(command)?;
+        self.adopt(node)
+    }
+
+    /// Adds a started `spare_node`, and waits until it serves.
+    pub fn adopt(&mut self, mut node: Node) -> Result<usize> {
         node.wait_ready(1)?;
         self.nodes.push(node);
+        if self.options.security != Security::Open && self.admin.is_none() {
+            self.log_in()?;
+        }
         Ok(self.nodes.len() - 1)
     }
 
@@ -177,6 +201,11 @@ impl Cluster {
         node.wait_ready(1)?;
         self.nodes.push(node);
         Ok(self.nodes.len() - 1)
+    }
+
+    /// Ends the last node, after the cluster has removed it.
+    pub fn forget_last_node(&mut self) {
+        self.nodes.pop();
     }
 
     /// Prepares the next node without starting it or adding it to the cluster.
@@ -336,7 +365,7 @@ impl Cluster {
 
     /// A client for the control API of all running nodes that are not avoided.
     pub fn control(&self) -> Control {
-        Control::new(self.usable_nodes().map(|node| node.control).collect())
+        Control::new(self.usable_nodes().map(|node| node.control).collect()).with_dialer(self.dialer())
     }
 
     fn usable_nodes(&self) -> impl Iterator<Item = &Node> {
@@ -366,7 +395,7 @@ impl Cluster {
         until("every replica to act", deadline, || {
             let mut last = None;
             for node in self.usable_nodes() {
-                let status = match Control::new(vec![node.control]).status() {
+                let status = match Control::new(vec![node.control]).with_dialer(self.dialer()).status() {
                     Ok(status) => status,
                     Err(error) => return Ok(Look::NotYet(format!("{}: {error:#}", node.name))),
                 };
@@ -443,7 +472,7 @@ impl Cluster {
 
     fn command(&self, name: &str, arguments: &[&str]) -> Result<Answer> {
         let node = self.usable_nodes().next().context("no node runs")?;
-        Self::command_at(node, name, arguments)
+        self.command_at(node, name, arguments)
     }
 
     /// Waits until `health` has a finding of this code that contains `text`, or until it has none.
@@ -459,11 +488,12 @@ impl Cluster {
 
     /// Runs `xsan-cli` against one node, as on its host. The command must succeed.
     pub fn cli_at(&self, index: usize, arguments: &[&str]) -> Result<Answer> {
-        Self::command_at(&self.nodes[index], "xsan-cli", arguments)?.succeeded()
+        self.command_at(&self.nodes[index], "xsan-cli", arguments)?.succeeded()
     }
 
-    fn command_at(node: &Node, name: &str, arguments: &[&str]) -> Result<Answer> {
+    fn command_at(&self, node: &Node, name: &str, arguments: &[&str]) -> Result<Answer> {
         let mut command = Command::new(program(name));
+        command.envs(self.admin.iter().map(|admin| ("XSAN_CREDENTIALS", self.credentials_file(&admin.user))));
         command.arg("--address").arg(node.control.to_string()).args(arguments);
         Answer::of(&mut command)
     }
@@ -495,14 +525,14 @@ impl Cluster {
     }
 
     pub fn uri(&self, index: usize, volume: &str) -> String {
-        format!("nbd://{}/{volume}", self.nodes[index].nbd)
+        self.gateway(index).uri(volume)
     }
 
     /// Connects the harness's own NBD client through a node's gateway. Waits until the gateway accepts it.
     pub fn connect(&self, index: usize, volume: &str) -> Result<Client> {
-        let address = self.nodes[index].nbd;
+        let address = self.gateway(index);
         until(&format!("{volume} at {address}"), SETTLE_DEADLINE, || {
-            match Client::connect(address, volume, NBD_TIMEOUT) {
+            match Client::connect(address.clone(), volume, NBD_TIMEOUT) {
                 Ok(client) => Ok(Look::Done(client)),
                 Err(error) => Ok(Look::NotYet(error.to_string())),
             }

@@ -84,6 +84,8 @@ mod resync;
 mod s3;
 #[path = "process/scrub.rs"]
 mod scrub;
+#[path = "process/security.rs"]
+mod security;
 #[path = "process/shards.rs"]
 mod shards;
 #[path = "process/sizes.rs"]

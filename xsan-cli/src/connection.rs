@@ -2,10 +2,11 @@
 
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgMatches, Args, CommandFactory, Parser};
-use xsan_client::{Address, ControlClient, Options};
+use xsan_client::{Address, ControlClient, Credentials, Options};
 use xsan_nodekit::sockets::local_api;
 use xsan_protocol::limits::NAME_BYTES_MAX;
 
@@ -51,6 +52,10 @@ pub struct Connection {
         value_delimiter = ','
     )]
     pub address: Vec<Address>,
+    /// File of a user of a secure cluster, from xsan-cli user create. It also has the addresses of the nodes.
+    /// Root on a node needs none
+    #[arg(long, global = true, env = "XSAN_CREDENTIALS", value_name = "FILE")]
+    pub credentials: Option<PathBuf>,
     /// Seconds to wait for an answer. If no address accepts a connection, the tool waits at most 3 seconds
     #[arg(long, global = true, value_name = "SECONDS", default_value_t = 15,
           value_parser = clap::value_parser!(u64).range(1..=3600))]
@@ -61,12 +66,26 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub fn client(&self) -> ControlClient {
-        let options = self.options();
-        let is_given = !self.address.is_empty();
-        let addresses =
-            if is_given { self.address.clone() } else { local_addresses(options.connect_timeout) };
-        ControlClient::new(addresses, options)
+    pub fn client(&self) -> Result<ControlClient, Failure> {
+        let (options, mut addresses) = (self.options(), self.address.clone());
+        let credentials =
+            self.credentials.as_deref().map(Credentials::read).transpose().map_err(Failure::Credentials)?;
+        if addresses.is_empty() {
+            addresses.extend(
+                credentials
+                    .iter()
+                    .flat_map(|file| &file.addresses)
+                    .filter_map(|address| address.parse().ok()),
+            );
+        }
+        if addresses.is_empty() {
+            addresses = local_addresses(options.connect_timeout);
+        }
+        let client = ControlClient::new(addresses, options);
+        Ok(match credentials {
+            Some(credentials) => client.with_credentials(&credentials),
+            None => client.with_local_node(local_api()),
+        })
     }
 
     fn options(&self) -> Options {
@@ -110,7 +129,8 @@ mod tests {
     /// `vm snapshot --timeout 60` gave up after 12 s.
     #[test]
     fn one_attempt_may_take_the_whole_timeout() {
-        let options = Connection { address: Vec::new(), timeout: 60, json: false }.options();
+        let options =
+            Connection { address: Vec::new(), credentials: None, timeout: 60, json: false }.options();
         assert_eq!(options.attempt_timeout, Duration::from_secs(60));
     }
 }

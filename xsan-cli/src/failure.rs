@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Write};
 use std::process::ExitCode;
 
 use serde_json::json;
-use xsan_client::{ChangesError, ClientError, DiskError, ObjectError, VolumeError};
+use xsan_client::{ChangesError, ClientError, CredentialsError, DiskError, ObjectError, VolumeError};
 use xsan_nodekit::config::ConfigError;
 use xsan_nodekit::{exit, output};
 use xsan_protocol::error::Code;
@@ -41,6 +41,12 @@ pub enum Failure {
     Output(io::Error),
     /// A file that the user named has a problem.
     File(ConfigError),
+    Credentials(CredentialsError),
+    /// The file for credentials or a token cannot be written.
+    Secret {
+        path: String,
+        source: io::Error,
+    },
     PolicyNotFound {
         name: String,
     },
@@ -172,6 +178,8 @@ impl fmt::Display for Failure {
             Self::Cluster { source, .. } => source.fmt(f),
             Self::System(error) => error.fmt(f),
             Self::File(error) => error.fmt(f),
+            Self::Credentials(error) => error.fmt(f),
+            Self::Secret { path, source } => write!(f, "file {path}: {source}"),
             Self::Image(error) => error.fmt(f),
             Self::Volume(error) => error.fmt(f),
             Self::Object(error) => error.fmt(f),
@@ -238,6 +246,9 @@ impl Failure {
             Self::Volume(error) => error.code(),
             Self::Object(error) => error.code(),
             Self::File(error) => error.code(),
+            Self::Credentials(error) => error.code(),
+            Self::Secret { source, .. } if source.kind() == ErrorKind::AlreadyExists => Code::AlreadyExists,
+            Self::Secret { .. } => Code::FileUnusable,
             Self::Disk { source, .. } => source.code(),
             Self::Image(error) => error.code(),
             Self::Changes { source: ChangesError::Io(error), .. }
@@ -354,7 +365,7 @@ impl Failure {
             | Self::Unfinished { volume, .. }
             | Self::ContentDiffers { volume, .. } => format!("volume {volume}"),
             Self::OtherBase { snapshot, .. } => format!("snapshot {snapshot}"),
-            Self::Changes { path, .. } => format!("file {path}"),
+            Self::Changes { path, .. } | Self::Secret { path, .. } => format!("file {path}"),
             _ => String::new(),
         };
         let error = json!({

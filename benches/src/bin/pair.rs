@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
 use xsan_benches::rounds::Figure;
-use xsan_tests::cluster::node::NodeOptions;
+use xsan_tests::cluster::node::{NodeOptions, Security};
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::load::fio::Job;
 use xsan_tests::support::perf;
@@ -71,6 +71,9 @@ struct Arguments {
     /// The volumes of the new cluster have a home at their client
     #[arg(long)]
     home: bool,
+    /// Founds the new cluster with these options. The clients of both clusters then use Unix sockets
+    #[arg(long)]
+    security: Option<Security>,
 }
 
 /// One run of fio for each client.
@@ -82,6 +85,7 @@ struct Run {
     runtime: Option<Duration>,
     seed: u64,
     counts_calls: bool,
+    is_local: bool,
 }
 
 /// Runs `work` for all items at the same time.
@@ -102,8 +106,8 @@ fn costs(cluster: &Cluster) -> Result<[u64; 3]> {
 impl Run {
     /// Returns the operations of one client. The first client also counts the system calls of all nodes.
     fn client(self, cluster: &Cluster, index: usize) -> Result<(u64, u64)> {
-        let (uri, (_, pattern, block_size, depth)) =
-            (cluster.uri(index, &format!("v{index}")), self.case.load());
+        let gateway = if self.is_local { cluster.node(index).socket() } else { cluster.gateway(index) };
+        let (uri, (_, pattern, block_size, depth)) = (gateway.uri(&format!("v{index}")), self.case.load());
         let job = Job {
             pattern,
             block_size,
@@ -168,7 +172,8 @@ fn create_volumes(cluster: &Cluster, count: usize, home: bool) -> Result<()> {
 }
 
 fn main() -> Result<()> {
-    let Arguments { old, new, mut cases, clients, rounds, shards, nodes, home } = Arguments::parse();
+    let Arguments { old, new, mut cases, clients, rounds, shards, nodes, home, security } =
+        Arguments::parse();
     let options = |programs| NodeOptions {
         file_size: "2GiB".to_owned(),
         memory: format!("{}MiB", 128 * usize::from(shards)),
@@ -176,12 +181,22 @@ fn main() -> Result<()> {
         ..if shards == 1 { NodeOptions::one_shard() } else { NodeOptions::two_shards() }
     };
     let first = Cluster::start_with(nodes.into(), options(old))?;
-    let second = first.start_beside(nodes.into(), options(new))?;
+    let second = first.start_beside(
+        nodes.into(),
+        NodeOptions { security: security.unwrap_or(Security::Open), ..options(new) },
+    )?;
     let (clusters, most) = ([first, second], usize::from(clients.iter().copied().max().unwrap_or(1)));
     together(&[(&clusters[0], false), (&clusters[1], home)], |(cluster, home)| {
         create_volumes(cluster, most, *home)
     })?;
-    let fill = Run { case: Case::WriteLarge, clients: most, runtime: None, seed: 1, counts_calls: false };
+    let fill = Run {
+        case: Case::WriteLarge,
+        clients: most,
+        runtime: None,
+        seed: 1,
+        counts_calls: false,
+        is_local: security.is_some(),
+    };
     fill.on(&clusters)?;
     together(&clusters, Cluster::wait_destaged)?;
     let counts_calls = perf::is_usable();

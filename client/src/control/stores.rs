@@ -37,7 +37,11 @@ impl ControlClient {
         name: &str,
         policy: &str,
     ) -> Result<ObjectStoreStatus, ClientError> {
-        let request = proto::CreateFileSystemRequest { name: name.to_owned(), policy: policy.to_owned() };
+        let request = proto::CreateFileSystemRequest {
+            name: name.to_owned(),
+            policy: policy.to_owned(),
+            ..Default::default()
+        };
         self.call(Effect::Once, request, |channel, request| async move {
             cluster(channel).create_file_system(request).await
         })

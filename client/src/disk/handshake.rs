@@ -2,11 +2,13 @@
 
 use std::io;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::{CONNECT_WAIT, DiskError, Reader, Writer, bounded};
 
+/// Two magic numbers, and the flags for fixed newstyle without zeroes.
+pub const GREETING: &[u8; 18] = b"NBDMAGICIHAVEOPT\0\x03";
 const OPTION_MAGIC: u64 = u64::from_be_bytes(*b"IHAVEOPT");
 const OPTION_REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
 const HELLO_FLAGS: u32 = 0b11;
@@ -40,20 +42,28 @@ pub struct Contexts {
     pub changed: Option<u32>,
 }
 
+/// Takes the greeting of the server, and answers it.
+pub async fn greet(
+    reader: &mut (impl AsyncRead + Unpin),
+    writer: &mut (impl AsyncWrite + Unpin),
+) -> Result<(), DiskError> {
+    let mut greeting = [0; GREETING.len()];
+    // The connection alone proves nothing: it may wait for the restart of the node's data process.
+    let greeted = timeout(CONNECT_WAIT, reader.read_exact(&mut greeting)).await;
+    greeted.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+    if greeting[..16] != GREETING[..16] {
+        return Err(DiskError::Protocol("its greeting is not that of a newstyle NBD server"));
+    }
+    Ok(writer.write_all(&HELLO_FLAGS.to_be_bytes()).await?)
+}
+
+/// Continues after [`greet`].
 pub async fn negotiate(
     reader: &mut Reader,
     writer: &mut Writer,
     name: &str,
     since: Option<&str>,
 ) -> Result<Opened, DiskError> {
-    let mut greeting = [0; 18];
-    // The connection alone proves nothing: it may wait for the restart of the node's data process.
-    let greeted = timeout(CONNECT_WAIT, reader.read_exact(&mut greeting)).await;
-    greeted.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-    if greeting[..8] != *b"NBDMAGIC" || greeting[8..16] != OPTION_MAGIC.to_be_bytes() {
-        return Err(DiskError::Protocol("its greeting is not that of a newstyle NBD server"));
-    }
-    writer.write_all(&HELLO_FLAGS.to_be_bytes()).await?;
     ask(reader, writer, OPTION_STRUCTURED_REPLY, &[], |_, _| {}).await?;
     let changed = since.map(|since| format!("{CHANGED}{since}"));
     let queries: Vec<&str> = std::iter::once(ALLOCATION).chain(changed.as_deref()).collect();
@@ -89,9 +99,9 @@ pub async fn negotiate(
 }
 
 /// Sends an option, and passes on all replies to it until the last one.
-async fn ask(
-    reader: &mut Reader,
-    writer: &mut Writer,
+pub async fn ask(
+    reader: &mut (impl AsyncRead + Unpin),
+    writer: &mut (impl AsyncWrite + Unpin),
     option: u32,
     payload: &[u8],
     mut on_reply: impl FnMut(u32, &[u8]),
@@ -101,6 +111,7 @@ async fn ask(
     bytes.extend_from_slice(&(payload.len() as u32).to_be_bytes());
     bytes.extend_from_slice(payload);
     writer.write_all(&bytes).await?;
+    writer.flush().await?;
     loop {
         if reader.read_u64().await? != OPTION_REPLY_MAGIC || reader.read_u32().await? != option {
             return Err(DiskError::Protocol("a reply belongs to another option"));

@@ -26,16 +26,19 @@ pub async fn whole(writer: OwnedMutexGuard<Writer>, header: &[u8], payload: &[u8
         let of_header = count.min(rest.header.len());
         (rest.header, rest.payload) = (&rest.header[of_header..], &rest.payload[count - of_header..]);
     }
+    // TLS may still hold the end.
+    rest.writer.as_mut().expect("only the drop takes it").flush().await?;
+    rest.writer = None;
     Ok(())
 }
 
 impl Drop for Rest<'_> {
     fn drop(&mut self) {
         let rest = [self.header, self.payload].concat();
-        let writer = self.writer.take().filter(|_| !rest.is_empty());
-        let (Some(mut writer), Ok(runtime)) = (writer, Handle::try_current()) else { return };
+        let (Some(mut writer), Ok(runtime)) = (self.writer.take(), Handle::try_current()) else { return };
         runtime.spawn(async move {
-            if !matches!(timeout(REQUEST_WAIT, writer.write_all(&rest)).await, Ok(Ok(()))) {
+            let sent = async { writer.write_all(&rest).await.and(writer.flush().await) };
+            if !matches!(timeout(REQUEST_WAIT, sent).await, Ok(Ok(()))) {
                 // No other request may follow the half one.
                 let _ = writer.shutdown().await;
             }

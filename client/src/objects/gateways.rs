@@ -175,7 +175,7 @@ impl Gateways {
                     .initial_connection_window_size(CONNECTION_WINDOW)
                     .http2_keep_alive_interval(PING_INTERVAL)
                     .keep_alive_timeout(if is_patient { PING_WAIT_LONG } else { PING_WAIT });
-                endpoint.connect().await.map_err(|error| root_cause(&error))?
+                self.control.dialer().await.channel(&endpoint).await.map_err(|error| root_cause(&error))?
             }
         };
         if !is_patient {

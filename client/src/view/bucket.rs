@@ -140,8 +140,9 @@ pub struct NewKeyView<'a> {
 impl<'a> NewKeyView<'a> {
     /// Creates the view.
     pub fn of(key: &'a AccessKey, gateways: &[MetaProcess]) -> Self {
-        let address = gateways.iter().find_map(|gateway| unless_empty(&gateway.s3_address));
-        let endpoint = address.map(|address| format!("http://{address}"));
+        let gateway = gateways.iter().find(|gateway| !gateway.s3_address.is_empty());
+        let endpoint = gateway
+            .map(|one| format!("{}://{}", if one.s3_has_tls { "https" } else { "http" }, one.s3_address));
         Self { key: KeyView::of(key), secret_key: &key.secret_key, endpoint }
     }
 }

@@ -8,6 +8,7 @@ use super::bucket::ObjectStoreView;
 use super::file_system::FileSystemView;
 use super::health::{FindingView, severity};
 use super::node::{NodeView, node_name};
+use super::security::SecurityView;
 
 /// The state of the cluster and its nodes.
 #[derive(Clone, Debug, Serialize)]
@@ -28,6 +29,7 @@ pub struct StatusView<'a> {
     pub nodes: Vec<NodeView<'a>>,
     pub object_stores: Vec<ObjectStoreView<'a>>,
     pub file_systems: Vec<FileSystemView<'a>>,
+    pub security: SecurityView,
 }
 
 impl<'a> StatusView<'a> {
@@ -51,6 +53,7 @@ impl<'a> StatusView<'a> {
             nodes: status.nodes.iter().map(NodeView::of).collect(),
             object_stores: status.object_stores.iter().map(ObjectStoreView::of).collect(),
             file_systems: status.file_systems.iter().map(FileSystemView::of).collect(),
+            security: SecurityView::of(status.security.as_ref()),
         }
     }
 }

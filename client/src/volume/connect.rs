@@ -67,7 +67,12 @@ impl Connector {
         while let Ok(result) = timeout_at(deadline, self.connect()).await {
             match result {
                 Ok(link) => return Ok(link),
-                Err(error) if matches!(error.code(), Code::VolumeNotFound | Code::Fenced) => {
+                Err(error)
+                    if matches!(
+                        error.code(),
+                        Code::VolumeNotFound | Code::Fenced | Code::Denied | Code::CredentialsNeeded
+                    ) =>
+                {
                     return Err(error);
                 }
                 Err(error) => last = error,
@@ -101,8 +106,9 @@ impl Connector {
         } else {
             self.unsettled = None;
         }
-        let disk =
-            Disk::open_any(&addresses, &self.export, None).await.map_err(|source| self.disk_error(source))?;
+        let disk = Disk::open_any_with(&self.control.dialer().await, &addresses, &self.export, None)
+            .await
+            .map_err(|source| self.disk_error(source))?;
         let (nodes, volume) = self.look().await?;
         if let Some(old) = self.unsettled.as_ref().filter(|old| !has_ended(old, &nodes, volume.as_ref())) {
             return Err(self.unsettled_error(old));

@@ -142,7 +142,11 @@ pub fn add_bucket(name: &str, policy: &str, store: &str) -> Command {
 
 /// Creates a file system. Equal arguments make the same request.
 pub fn add_file_system(name: &str, policy: &str) -> Command {
-    let new = xsan_protocol::proto::CreateFileSystemRequest { name: name.into(), policy: policy.into() };
+    let new = xsan_protocol::proto::CreateFileSystemRequest {
+        name: name.into(),
+        policy: policy.into(),
+        ..Default::default()
+    };
     Command::AddFileSystem(AddFileSystem {
         file_system: Some(new),
         created_unix_ms: NOW_UNIX_MS,

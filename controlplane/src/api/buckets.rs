@@ -7,6 +7,7 @@ use xsan_control_core::state::command::{AddBucket, Command, RemoveKey};
 use xsan_nodekit::random;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{self, AccessKey, Bucket, BucketStatus};
+use xsan_trust::Caller;
 
 use super::error::ApiError;
 use super::{Context, stores};
@@ -84,13 +85,19 @@ pub async fn list_gateways(context: &Context) -> Result<proto::ListGatewaysReply
     }
 }
 
-pub async fn create_key(context: &Context, request: proto::CreateKeyRequest) -> Result<AccessKey, ApiError> {
+pub async fn create_key(
+    context: &Context,
+    caller: &Caller,
+    request: proto::CreateKeyRequest,
+) -> Result<AccessKey, ApiError> {
+    let all = format!("{}*", caller.rights.prefix);
     let key = AccessKey {
         name: request.name,
         access_key: format!("XSAN{}", random_text(ACCESS_KEY_SIGNS, 16)),
         secret_key: random_text(SECRET_KEY_SIGNS, 40),
-        buckets: if request.buckets.is_empty() { vec!["*".to_owned()] } else { request.buckets },
+        buckets: if request.buckets.is_empty() { vec![all] } else { request.buckets },
         created_unix_ms: unix_ms(),
+        user: caller.user.clone().unwrap_or_default(),
     };
     context.propose(Command::AddKey(key.clone())).await?;
     Ok(key)

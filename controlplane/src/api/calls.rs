@@ -5,10 +5,13 @@ use xsan_control_core::state::command::{Command, LimitVolume, RenameVolume};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto;
 use xsan_protocol::proto::cluster_server::Cluster;
+use xsan_trust::Admission;
 
+use super::admitted::Call;
+use super::error::ApiError;
 use super::{
-    access, buckets, cluster, file_snapshots, guests, locks, nodes, policy, pools, scrub, snapshot, stores,
-    tasks, upgrade, vhost, volumes,
+    access, buckets, cluster, file_snapshots, guests, joins, locks, nodes, policy, pools, scrub, security,
+    snapshot, stores, tasks, upgrade, users, vhost, volumes,
 };
 use crate::observe::survey::Survey;
 use crate::observe::{Context, fan_out, status};
@@ -17,16 +20,20 @@ use crate::observe::{Context, fan_out, status};
 macro_rules! calls {
     ($(
         $call:ident($request:ident) -> $reply:ident $(, needs $level:ident $what:expr)?
-            => |$node:ident, $message:pat_param| $handler:expr;
+            => |$node:ident, $message:pat_param $(, $admission:ident)?| $handler:expr;
     )+) => {
         #[tonic::async_trait]
         impl Cluster for Context {$(
             async fn $call(&self, request: Request<proto::$request>) -> Result<Response<proto::$reply>, Status> {
                 $(upgrade::check_level(&self.handle.state(), FeatureLevel::$level, $what)?;)?
-                let (context, $message) = (self.clone(), request.into_inner());
+                let (context, admission, message) = (self.clone(), Admission::of(&request)?, request.into_inner());
                 self.answer(async move {
-                    let $node = &context;
-                    $handler
+                    let call = Call::begin(&context, &admission, &message).await?;
+                    let ($node, $message) = (&context, message);
+                    $(let $admission = &admission;)?
+                    let mut result: Result<proto::$reply, ApiError> = async move { $handler }.await;
+                    call.end(result.as_mut().map(|reply| reply as _));
+                    result
                 })
                 .await
             }
@@ -142,7 +149,10 @@ calls! {
     set_store_policy(SetStorePolicyRequest) -> SetStorePolicyReply, needs HOLDS stores::WHAT
         => |node, r| stores::set_policy(node, r).await;
     create_file_system(CreateFileSystemRequest) -> ObjectStoreStatus, needs HOLDS stores::WHAT
-        => |node, r| stores::create_file_system(node, r).await;
+        => |node, r, by| {
+            let (root_uid, root_gid) = (by.caller.rights.uid, by.caller.rights.gid);
+            stores::create_file_system(node, proto::CreateFileSystemRequest { root_uid, root_gid, ..r }).await
+        };
     delete_file_system(DeleteFileSystemRequest) -> DeleteFileSystemReply, needs HOLDS stores::WHAT
         => |node, r| {
             node.handle.propose_and_apply(Command::RemoveFileSystem(r)).await?;
@@ -159,7 +169,7 @@ calls! {
     list_gateways(ListGatewaysRequest) -> ListGatewaysReply, needs HOLDS buckets::WHAT
         => |node, _| buckets::list_gateways(node).await;
     create_key(CreateKeyRequest) -> AccessKey, needs HOLDS buckets::WHAT
-        => |node, r| buckets::create_key(node, r).await;
+        => |node, r, by| buckets::create_key(node, &by.caller, r).await;
     list_keys(ListKeysRequest) -> ListKeysReply, needs HOLDS buckets::WHAT
         => |node, _| buckets::list_keys(node).await;
     delete_key(DeleteKeyRequest) -> DeleteKeyReply, needs HOLDS buckets::WHAT
@@ -167,7 +177,7 @@ calls! {
     locate_block(LocateBlockRequest) -> LocateBlockReply
         => |node, r| volumes::locate_block(node, r).await;
     perf_stats(PerfStatsRequest) -> PerfStatsReply
-        => |node, r| cluster::perf_stats(node, r).await;
+        => |node, r, by| cluster::perf_stats(node, &by.caller, r).await;
     set_maintenance(SetMaintenanceRequest) -> NodePlan
         => |node, r| nodes::set_maintenance(node, r).await;
     remove_node(RemoveNodeRequest) -> NodePlan
@@ -188,4 +198,28 @@ calls! {
         => |node, _| Ok(proto::HealthReply { findings: status::of_cluster(node).await.findings });
     list_events(ListEventsRequest) -> ListEventsReply
         => |node, _| Ok(fan_out::events(node).await);
+    list_audit(ListAuditRequest) -> ListAuditReply
+        => |node, r| Ok(fan_out::audit(node, r).await);
+    get_authority(GetAuthorityRequest) -> GetAuthorityReply
+        => |node, _| Ok(users::authority(node));
+    secure_cluster(SecureClusterRequest) -> SecureClusterReply, needs HOLDS security::WHAT
+        => |node, r| security::secure(node, r).await;
+    get_pass(GetPassRequest) -> GetPassReply
+        => |node, r, by| users::pass(node, by, &r.public_key);
+    rotate_authority(RotateAuthorityRequest) -> SecurityStatus
+        => |node, _| security::rotate(node).await;
+    create_token(CreateTokenRequest) -> CreateTokenReply
+        => |node, r| joins::create_token(node, r.lifetime_ms).await;
+    list_applicants(ListApplicantsRequest) -> ListApplicantsReply
+        => |node, _| joins::list_applicants(node).await;
+    approve_node(ApproveNodeRequest) -> ApproveNodeReply, needs HOLDS security::WHAT
+        => |node, r| joins::approve(node, r).await;
+    create_user(CreateUserRequest) -> UserCertificate
+        => |node, r| users::create(node, r).await;
+    certify_user(CertifyUserRequest) -> UserCertificate
+        => |node, r, by| users::add_key(node, &by.caller, r).await;
+    list_users(ListUsersRequest) -> ListUsersReply
+        => |node, _| users::list(node).await;
+    delete_user(DeleteUserRequest) -> DeleteUserReply
+        => |node, r, by| users::delete(node, &by.caller, &r.name).await;
 }

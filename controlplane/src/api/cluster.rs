@@ -6,6 +6,7 @@ use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, SettingsChange};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto;
+use xsan_trust::Caller;
 
 use super::error::ApiError;
 use super::upgrade::check_level;
@@ -22,8 +23,12 @@ pub fn map(state: &ClusterState, request: proto::GetMapRequest) -> proto::Cluste
 
 pub async fn perf_stats(
     context: &Context,
+    caller: &Caller,
     request: proto::PerfStatsRequest,
 ) -> Result<proto::PerfStatsReply, ApiError> {
+    if request.reset_volumes && !matches!(caller.role(), proto::Role::Operator | proto::Role::Node) {
+        return Err(ApiError::denied(caller, "reset the statistics"));
+    }
     let state = context.handle.state();
     let nodes = match &request.node {
         None => state.map().nodes.values().collect(),

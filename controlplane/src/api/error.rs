@@ -8,6 +8,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::status::status;
+use xsan_trust::Caller;
 
 use crate::raft::handle::ProposeError;
 
@@ -71,6 +72,10 @@ pub enum ApiError {
     NoDataProcess,
     #[error("the request was for another node that had this address before")]
     OtherNode,
+    #[error("this node does not have the key of the authority yet")]
+    NoAuthority,
+    #[error("the data directory of this node: {problem}")]
+    DataDir { problem: String },
 }
 
 impl ApiError {
@@ -78,6 +83,15 @@ impl ApiError {
     pub fn not_found(name: &str) -> Self {
         let name = name.to_owned();
         if name.contains('@') { Self::SnapshotNotFound { name } } else { Self::VolumeNotFound { name } }
+    }
+
+    /// The error for a caller who may not do `what`.
+    pub fn denied(caller: &Caller, what: &str) -> Self {
+        Self::Refused(Refusal {
+            code: Code::Denied,
+            object: caller.who.clone(),
+            message: caller.denial(what),
+        })
     }
 
     pub const fn code(&self) -> Code {
@@ -98,7 +112,8 @@ impl ApiError {
             Self::Unexpected => Code::Internal,
             Self::Libvirt { .. } => Code::LibvirtFailed,
             Self::VhostSocket { code, .. } | Self::Catalog { code, .. } => *code,
-            Self::FileErasing { .. } | Self::Stopping | Self::NoDataProcess => Code::Busy,
+            Self::FileErasing { .. } | Self::Stopping | Self::NoDataProcess | Self::NoAuthority => Code::Busy,
+            Self::DataDir { .. } => Code::DataDirUnusable,
         }
     }
 
@@ -127,6 +142,8 @@ impl ApiError {
             | Self::Unexpected
             | Self::Stopping
             | Self::NoDataProcess
+            | Self::NoAuthority
+            | Self::DataDir { .. }
             | Self::OtherNode => "cluster".to_owned(),
         }
     }

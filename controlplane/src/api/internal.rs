@@ -1,16 +1,17 @@
 //! The gRPC service between control processes: Raft's messages, joins, forwarded commands and node status.
 
 use tonic::{Request, Response, Status, Streaming};
-use xsan_control_core::state::command::{Command, Reply};
+use xsan_control_core::state::command::Command;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{Incarnation, NodeId};
 use xsan_protocol::proto;
 use xsan_protocol::proto::raft_server::Raft;
 use xsan_protocol::status::status;
+use xsan_trust::Admission;
 
 use super::error::ApiError;
+use super::joins;
 use crate::link::server::decode_proposals;
-use crate::membership::join;
 use crate::observe::{Context, fan_out};
 use crate::raft::handle::ProposeError;
 use crate::raft::service::Receiver;
@@ -51,15 +52,9 @@ impl Raft for Internal {
     }
 
     async fn join(&self, request: Request<proto::JoinRequest>) -> Result<Response<proto::JoinReply>, Status> {
-        let command = join::command(request.into_inner()).map_err(ApiError::Refused)?;
-        let (context, founding) = (self.context.clone(), self.founding);
+        let (context, admission, founding) = (self.context.clone(), Admission::of(&request)?, self.founding);
         self.context
-            .answer(async move {
-                match context.propose(command).await? {
-                    Reply::Node(node) => Ok(proto::JoinReply { node_id: node.0, founding }),
-                    _ => Err(ApiError::Unexpected),
-                }
-            })
+            .answer(async move { joins::join(&context, &admission, request.into_inner(), founding).await })
             .await
     }
 
@@ -194,6 +189,58 @@ impl Raft for Internal {
                 async move { fan_out::local_flush(&context, request).await.ok_or(ApiError::NoDataProcess) },
             )
             .await
+    }
+
+    async fn local_audit(
+        &self,
+        request: Request<proto::ListAuditRequest>,
+    ) -> Result<Response<proto::ListAuditReply>, Status> {
+        self.context.check_addressee(&request)?;
+        let (context, request) = (self.context.clone(), request.into_inner());
+        let unreadable = |error: std::io::Error| ApiError::DataDir { problem: error.to_string() };
+        self.context
+            .answer(async move { fan_out::local_audit(&context, request).await.map_err(unreadable) })
+            .await
+    }
+
+    async fn local_roster(
+        &self,
+        request: Request<proto::LocalRosterRequest>,
+    ) -> Result<Response<proto::LocalRosterReply>, Status> {
+        self.context.check_addressee(&request)?;
+        let (context, version) = (self.context.clone(), request.into_inner().version);
+        self.context.answer(async move { Ok(fan_out::local_roster(&context, version).await) }).await
+    }
+
+    async fn fetch_roster(
+        &self,
+        request: Request<proto::FetchRosterRequest>,
+    ) -> Result<Response<proto::FetchRosterReply>, Status> {
+        let view = self.context.security.trust.view();
+        let roster = (view.roster.version > request.into_inner().known).then(|| view.roster.clone());
+        Ok(Response::new(proto::FetchRosterReply { roster }))
+    }
+
+    async fn fetch_authority(
+        &self,
+        request: Request<proto::FetchAuthorityRequest>,
+    ) -> Result<Response<proto::FetchAuthorityReply>, Status> {
+        let (directory, fingerprint) = (self.context.security.directory(), request.into_inner().key);
+        let read = async move { directory.authority(&fingerprint).ok_or(ApiError::NoAuthority) };
+        Ok(self
+            .context
+            .answer(read)
+            .await?
+            .map(|key| proto::FetchAuthorityReply { private_key: key.to_pem() }))
+    }
+
+    async fn get_beat_key(
+        &self,
+        request: Request<proto::BeatKey>,
+    ) -> Result<Response<proto::BeatKey>, Status> {
+        self.context.check_addressee(&request)?;
+        let node = Admission::of(&request)?.caller.node.ok_or(ApiError::Unexpected)?;
+        Ok(Response::new(self.context.security.beats.on_key(node, request.get_ref())))
     }
 
     async fn local_block(

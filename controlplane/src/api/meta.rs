@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::net::UnixListener;
 use tokio::time::timeout;
+use tokio_stream::StreamExt;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
@@ -12,6 +13,7 @@ use xsan_control_core::state::command::{Appoint, Command};
 use xsan_control_core::timing::META_REPORT_INTERVAL;
 use xsan_protocol::proto::meta_link_server::{MetaLink, MetaLinkServer};
 use xsan_protocol::proto::{self, MetaLinkReply, WatchCatalogReply};
+use xsan_trust::{Proof, Stream};
 
 use super::error::ApiError;
 use super::{Context, buckets, file_snapshots, stores};
@@ -26,8 +28,13 @@ type Answer<T> = Result<Response<T>, Status>;
 
 /// Serves until the task is dropped.
 pub async fn serve(listener: UnixListener, context: Context) {
-    let server = Server::builder().add_service(MetaLinkServer::new(context));
-    if let Err(error) = server.serve_with_incoming(UnixListenerStream::new(listener)).await {
+    let server = Server::builder().layer(context.security.guard()).add_service(MetaLinkServer::new(context));
+    let own = |stream| {
+        Stream::local(stream, Proof::Local { name: "xsan-meta".to_owned(), role: proto::Role::Node })
+    };
+    if let Err(error) =
+        server.serve_with_incoming(UnixListenerStream::new(listener).map(|stream| stream.map(own))).await
+    {
         tracing::error!(%error, "xsan-meta cannot reach this process any more");
     }
 }
@@ -48,9 +55,9 @@ impl Context {
 #[tonic::async_trait]
 impl MetaLink for Context {
     async fn watch_catalog(&self, request: Request<proto::WatchCatalogRequest>) -> Answer<WatchCatalogReply> {
-        let proto::WatchCatalogRequest { process, known, problems } = request.into_inner();
+        let proto::WatchCatalogRequest { process, known, problems, plain_clients } = request.into_inner();
         if let Some(process) = process {
-            self.meta.on_report(process, problems);
+            self.meta.on_report(process, problems, plain_clients);
         }
         let mut state = self.handle.watch_state();
         // The process reports again after the answer, with or without news.

@@ -1,12 +1,13 @@
 //! The gRPC API for xsan-cli, xsan-debug and the SDK. Every node answers it.
 //!
 //! Changes are forwarded to the Raft leader. Reads use this node's own applied state.
-//! `calls` has the table of all calls. The other files have their handlers.
+//! `calls` has the table of all calls, and `admitted` the steps around each. The other files have their handlers.
 //!
 //! Invariants
 //! - Every error has a number of the error table and names its object, in the details of the gRPC status.
 
 mod access;
+mod admitted;
 mod buckets;
 mod calls;
 mod cluster;
@@ -14,6 +15,7 @@ pub mod error;
 mod file_snapshots;
 mod guests;
 pub mod internal;
+mod joins;
 pub mod local;
 mod locks;
 pub mod meta;
@@ -21,10 +23,13 @@ mod nodes;
 mod policy;
 mod pools;
 mod scrub;
+mod security;
 mod snapshot;
 mod stores;
 mod tasks;
+mod tenants;
 mod upgrade;
+mod users;
 mod vhost;
 mod volumes;
 

@@ -3,7 +3,7 @@
 //! Used by the internal service. xsan-node sends the request before it starts Raft.
 //! It repeats the request with the same `instance` until it gets an answer, so a lost answer costs no id.
 
-use xsan_control_core::state::command::{Command, CommandError, NewNode};
+use xsan_control_core::state::command::{AddNode, CommandError, NewNode};
 use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto;
@@ -13,7 +13,7 @@ use xsan_protocol::wire::header::{VERSION, VERSION_MIN};
 ///
 /// # Errors
 /// 102 `VersionMismatch`, 2 `InvalidArgument`.
-pub fn command(request: proto::JoinRequest) -> Result<Command, Refusal> {
+pub fn add_node(request: proto::JoinRequest) -> Result<AddNode, Refusal> {
     let object = format!("node {}", request.name);
     let (ours_min, ours_max) = (u32::from(VERSION_MIN), u32::from(VERSION));
     if request.version_max < ours_min || request.version_min > ours_max {
@@ -32,7 +32,7 @@ pub fn command(request: proto::JoinRequest) -> Result<Command, Refusal> {
         );
         return Err(Refusal { code: Code::InvalidArgument, object, message });
     }
-    let message = proto::command::AddNode {
+    let message = AddNode {
         cluster_id: request.cluster_id,
         name: request.name,
         address: request.address,
@@ -41,11 +41,12 @@ pub fn command(request: proto::JoinRequest) -> Result<Command, Refusal> {
         instance: request.instance,
         founder: false,
         feature_level: request.feature_level,
+        ..AddNode::default()
     };
     let new = NewNode::try_from(&message).map_err(|error: CommandError| Refusal {
         code: Code::InvalidArgument,
         object,
         message: error.to_string(),
     })?;
-    Ok(Command::AddNode(new.into()))
+    Ok(new.into())
 }

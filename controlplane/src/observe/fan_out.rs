@@ -7,6 +7,7 @@ use xsan_control_core::state::ClusterState;
 use xsan_control_core::timing::{FLUSH_WAIT, GATHER_WAIT};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BlockIndex, NodeId, VolumeId};
+use xsan_protocol::limits::{AUDIT_RECORDS_DEFAULT, AUDIT_RECORDS_MAX};
 use xsan_protocol::map::{Group, Member, Node, Volume};
 use xsan_protocol::proto;
 use xsan_protocol::proto::cluster_client::ClusterClient;
@@ -136,6 +137,63 @@ pub async fn events(context: &Context) -> proto::ListEventsReply {
     all.events.drain(..surplus);
     all.left_out = u32::try_from(surplus).unwrap_or(u32::MAX);
     all
+}
+
+/// Returns this node's newest records of the audit.
+pub async fn local_audit(
+    context: &Context,
+    request: proto::ListAuditRequest,
+) -> std::io::Result<proto::ListAuditReply> {
+    context.security.audit.flush().await;
+    let data_dir = context.security.data_dir.clone();
+    let read = move || xsan_trust::audit::read(&data_dir, audit_limit(&request), request.only_changes);
+    Ok(proto::ListAuditReply { records: tokio::task::spawn_blocking(read).await??, silent_nodes: Vec::new() })
+}
+
+fn audit_limit(request: &proto::ListAuditRequest) -> usize {
+    (if request.limit == 0 { AUDIT_RECORDS_DEFAULT } else { request.limit.min(AUDIT_RECORDS_MAX) }) as usize
+}
+
+/// Returns the newest records of all nodes, sorted by time.
+pub async fn audit(context: &Context, request: proto::ListAuditRequest) -> proto::ListAuditReply {
+    let state = context.handle.state();
+    let ask = async |node: &Node| {
+        if node.id == context.handle.node() {
+            return local_audit(context, request).await.ok();
+        }
+        answer_in_time(client(&context.channels, node)?.local_audit(addressed_to(node, request))).await
+    };
+    let (nodes, mut all) = (|| state.map().nodes.values(), proto::ListAuditReply::default());
+    for (node, reply) in nodes().zip(join_all(nodes().map(ask)).await) {
+        let named = |record| proto::AuditRecord { node: node.name.clone(), ..record };
+        match reply {
+            Some(reply) => all.records.extend(reply.records.into_iter().map(named)),
+            None => all.silent_nodes.push(node.name.clone()),
+        }
+    }
+    all.records.sort_by_key(|record| record.unix_ms);
+    all.records.drain(..all.records.len().saturating_sub(audit_limit(&request)));
+    all
+}
+
+/// Describes this node's keys, and the plain clients of all its processes.
+pub async fn local_roster(context: &Context, version: u64) -> proto::LocalRosterReply {
+    let mut report = context.security.report(version).await;
+    report.plain_clients.extend(context.link.status().unwrap_or_default().plain_clients);
+    report.plain_clients.extend(context.meta.plain_clients());
+    report
+}
+
+/// Returns that description for each node of `state`, once it has saved the roster of `state`.
+pub async fn rosters(context: &Context, state: &ClusterState) -> Vec<Option<proto::LocalRosterReply>> {
+    let request = proto::LocalRosterRequest { version: state.roster().version };
+    let ask = async |node: &Node| {
+        if node.id == context.handle.node() {
+            return Some(local_roster(context, request.version).await);
+        }
+        answer_in_time(client(&context.channels, node)?.local_roster(addressed_to(node, request))).await
+    };
+    join_all(state.map().nodes.values().map(ask)).await
 }
 
 /// Lists the guests on this host that use volumes.

@@ -5,12 +5,13 @@
 use std::collections::BTreeSet;
 
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::health::{Check, fill_check, fill_percent};
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::map::{Access, Member};
 use xsan_protocol::objects::volume_label;
 use xsan_protocol::policy::Media;
-use xsan_protocol::proto::{self, StoreKind, TaskKind, TaskState};
+use xsan_protocol::proto::{self, Stage, StoreKind, TaskKind, TaskState};
 
 use super::survey::Survey;
 use super::{levels, tasks};
@@ -19,6 +20,9 @@ use crate::scrub::is_overdue;
 /// Free space of a node's directories below which they count as nearly full, or full.
 const SPACE_WARNING_BYTES: u64 = 512 << 20;
 const SPACE_ERROR_BYTES: u64 = 64 << 20;
+/// All users need new credentials before the authority expires, and guests need a restart for them.
+const AUTHORITY_WARNING_DAYS: u64 = 365;
+const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The names of node states in a node's status.
 const UP: &str = "up";
 const DOWN: &str = "down";
@@ -27,6 +31,7 @@ const DOWN: &str = "down";
 pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<proto::Finding> {
     let mut found = Findings::default();
     check_cluster(survey, status, &mut found);
+    check_roster(survey, &mut found);
     check_groups(&status.groups.unwrap_or_default(), &mut found);
     check_space(survey, &mut found);
     check_devices(survey, &mut found);
@@ -87,6 +92,44 @@ fn check_cluster(survey: &Survey, status: &proto::ClusterStatusReply, found: &mu
     }
     if releases.len() > 1 {
         found.add(Check::ReleasesMixed, cluster(), format!("releases {}", releases.join(", ")));
+    }
+}
+
+fn check_roster(survey: &Survey, found: &mut Findings) {
+    let (roster, object) = (survey.state.roster(), format!("cluster {}", survey.state.map().cluster_id));
+    let mut add = |check, message: &str| found.add(check, object.clone(), message.to_owned());
+    match roster.stage() {
+        // An earlier level has no remedy yet.
+        Stage::Open if survey.state.feature_level() < FeatureLevel::HOLDS => return,
+        Stage::Open => {
+            return add(Check::ClusterOpen, "anyone who reaches a node can read and delete everything");
+        }
+        Stage::Enrolling | Stage::Switching => {
+            return add(Check::SecuringUnfinished, "the cluster is still open");
+        }
+        Stage::Secure => {}
+    }
+    match roster.status().authority_expires_unix_ms.checked_sub(survey.unix_ms).map(|ms| ms / DAY_MS) {
+        None => add(Check::AuthorityExpired, "the authority has expired"),
+        Some(days @ ..AUTHORITY_WARNING_DAYS) => {
+            add(Check::AuthorityExpiring, &format!("the authority expires in {days} days"))
+        }
+        Some(_) => {}
+    }
+    if roster.is_exposed {
+        add(Check::AuthorityExposed, "a node was removed since the last rotation");
+    }
+    let is_outdated =
+        |user: &&proto::User| user.keys.iter().any(|key| key.authority != roster.authority_key());
+    let mut outdated = roster.users.iter().filter(is_outdated);
+    if let Some(user) = outdated.next() {
+        let message = match outdated.count() {
+            0 => format!("user {} has credentials from before the last rotation", user.name),
+            more => {
+                format!("user {} and {more} more have credentials from before the last rotation", user.name)
+            }
+        };
+        add(Check::CredentialsOutdated, &message);
     }
 }
 

@@ -28,6 +28,7 @@ use crate::guests::Guests;
 use crate::meta_process::Meta;
 use crate::raft::channels::Channels;
 use crate::raft::handle::RaftHandle;
+use crate::security::Security;
 
 /// The parts of a node that observations and the API use.
 #[derive(Clone)]
@@ -40,6 +41,7 @@ pub struct Context {
     pub directories: Directories,
     pub guests: Guests,
     pub meta: Meta,
+    pub security: Security,
     pub usage: usage::Recent,
     pub progress: tasks::Progress,
     /// The runtime that computes answers. Raft has its own runtime, so that its heartbeats are never delayed.

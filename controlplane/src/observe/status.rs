@@ -225,6 +225,7 @@ pub fn cluster(survey: &Survey) -> proto::ClusterStatusReply {
         feature_level_next: levels::next_level(survey).number(),
         object_stores,
         file_systems,
+        security: Some(survey.state.roster()).filter(|roster| roster.version != 0).map(proto::Roster::status),
     };
     status.findings = health::findings(survey, &status);
     status

@@ -17,6 +17,7 @@ use tonic::{Request, Status};
 use xsan_protocol::ids::ClusterId;
 use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto::raft_client::RaftClient;
+use xsan_trust::{Dialer, Trust};
 
 /// Largest message between control processes.
 pub const MESSAGE_BYTES_MAX: usize = API_MESSAGE_MAX;
@@ -63,11 +64,17 @@ pub type Client = RaftClient<InterceptedService<Channel, ClusterTag>>;
 pub struct Channels {
     open: Arc<Mutex<HashMap<String, Channel>>>,
     tag: ClusterTag,
+    dialer: Dialer,
 }
 
 impl Channels {
     pub fn new(cluster: &ClusterId) -> Self {
-        Self { open: Arc::default(), tag: ClusterTag(cluster.digest()) }
+        Self { open: Arc::default(), tag: ClusterTag(cluster.digest()), dialer: Dialer::Plain }
+    }
+
+    /// Connects as this node, with TLS once its cluster does.
+    pub fn with_trust(self, trust: &Trust) -> Self {
+        Self { dialer: Dialer::Node(trust.clone()), ..self }
     }
 
     /// Returns the channel to `address`. It connects on first use and reconnects after a failure.
@@ -82,11 +89,10 @@ impl Channels {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|_| Status::invalid_argument("the address is not host:port"))?
             .connect_timeout(CONNECT_WAIT)
-            .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .keep_alive_timeout(KEEP_ALIVE_WAIT)
             .keep_alive_while_idle(true);
-        let channel = endpoint.connect_lazy();
+        let channel = self.dialer.lazy_channel(&endpoint);
         open.insert(address.to_owned(), channel.clone());
         Ok(channel)
     }

@@ -21,8 +21,13 @@ pub fn client(channels: &Channels, node: &Node) -> Option<Client> {
 
 /// Builds a request that names its node. Another node may have that node's address by now.
 pub fn addressed_to<T>(node: &Node, message: T) -> Request<T> {
+    addressed_to_id(node.id, message)
+}
+
+/// The same, for a node that the map may lack.
+pub fn addressed_to_id<T>(node: NodeId, message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.metadata_mut().insert(NODE_KEY, MetadataValue::from(node.id.0));
+    request.metadata_mut().insert(NODE_KEY, MetadataValue::from(node.0));
     request
 }
 

@@ -5,6 +5,7 @@
 //! Invariant: every address passed to monoio stays valid while the operation is in flight.
 //! The memory is in the arena, static, or on the heap in a `Vec` that the operation owns.
 
+use std::io::IoSlice;
 use std::ops::Range;
 
 use monoio::buf::{IoBuf, IoBufMut, IoVecBuf};
@@ -34,6 +35,51 @@ unsafe impl IoBufMut for BufferMut {
     }
 
     unsafe fn set_init(&mut self, _bytes: usize) {}
+}
+
+/// The bytes that monoio would send.
+pub fn bytes_of(buffer: &impl IoBuf) -> &[u8] {
+    // SAFETY: `IoBuf` promises this many initialised bytes, for as long as the buffer exists.
+    unsafe { std::slice::from_raw_parts(buffer.read_ptr(), buffer.bytes_init()) }
+}
+
+/// The parts that monoio would send.
+pub fn slices_of(buffers: &impl IoVecBuf) -> &[IoSlice<'_>] {
+    // SAFETY: `IoVecBuf` promises this many valid vectors, and `IoSlice` has the layout of `iovec`.
+    unsafe { std::slice::from_raw_parts(buffers.read_iovec_ptr().cast(), buffers.read_iovec_len()) }
+}
+
+/// Fills a buffer from its start, as the kernel would.
+pub struct Filler<'a, B> {
+    buffer: &'a mut B,
+    filled: usize,
+    total: usize,
+}
+
+impl<'a, B: IoBufMut> Filler<'a, B> {
+    pub fn new(buffer: &'a mut B) -> Self {
+        Self { total: buffer.bytes_total(), buffer, filled: 0 }
+    }
+
+    pub const fn is_full(&self) -> bool {
+        self.filled == self.total
+    }
+
+    /// Appends as many bytes as fit, and returns their number.
+    pub fn push(&mut self, bytes: &[u8]) -> usize {
+        let count = bytes.len().min(self.total - self.filled);
+        // SAFETY: `IoBufMut` promises `total` writable bytes. They are borrowed here, so `bytes` is elsewhere.
+        unsafe { self.buffer.write_ptr().add(self.filled).copy_from_nonoverlapping(bytes.as_ptr(), count) };
+        self.filled += count;
+        count
+    }
+
+    /// Returns the number of all appended bytes.
+    pub fn finish(self) -> usize {
+        // SAFETY: `push` has initialised them.
+        unsafe { self.buffer.set_init(self.filled) };
+        self.filled
+    }
 }
 
 /// Most parts that one `writev` accepts (`IOV_MAX` of Linux).

@@ -15,22 +15,23 @@
 use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
-use monoio::io::{
-    AsyncReadRent, AsyncWriteRent, AsyncWriteRentExt, OwnedReadHalf, OwnedWriteHalf, Splitable,
-};
+use monoio::io::{AsyncReadRent, AsyncWriteRent, AsyncWriteRentExt};
 use monoio::net::TcpStream;
 use xsan_protocol::error::Code;
 use xsan_protocol::wire::header::{HEADER_SIZE, Header, HeaderError, Opcode};
 use xsan_protocol::wire::session::{Hello, HelloError};
+use xsan_trust::{Caller, Trust};
 
 use super::frame::{Frame, PayloadError, Shape};
 use super::notify::Notify;
+use super::peer_tls;
 use super::race::race;
 use super::receive::{ReceiveError, Receiver};
+use super::stream::{self, Reader, Writer};
 use crate::disk::buffers::{BufferMut, BufferPool, Claim, Overflow};
 use crate::disk::monoio_buffers::Gather;
 use crate::disk::os;
@@ -68,6 +69,8 @@ pub enum ConnectionError {
     NoHello,
     #[error("{0}")]
     Refused(Code),
+    #[error("the peer is no node of this cluster: {}", .0.who)]
+    NoNode(Box<Caller>),
 }
 
 /// Counters of all connections of one shard.
@@ -128,8 +131,8 @@ impl Outbox {
 /// A connection on which both sides have sent their hello.
 pub struct Connection {
     pub hello: Hello,
-    receiver: Receiver<OwnedReadHalf<TcpStream>>,
-    writer: OwnedWriteHalf<TcpStream>,
+    receiver: Receiver<Reader<TcpStream>>,
+    writer: Writer<TcpStream>,
 }
 
 impl Connection {
@@ -137,12 +140,15 @@ impl Connection {
     ///
     /// # Errors
     /// The peer does not answer in time, or refuses.
-    pub async fn dial(address: SocketAddr, hello: &Hello) -> Result<Self, ConnectionError> {
+    pub async fn dial(address: SocketAddr, hello: &Hello, trust: &Trust) -> Result<Self, ConnectionError> {
         timeout(async {
-            let (receiver, mut writer) = split(TcpStream::connect_addr(address).await?)?;
+            let (mut receiver, mut writer) =
+                split(TcpStream::connect_addr(address).await?, trust, address.ip())?;
+            let proved = peer_tls::dial(trust, address.ip(), (receiver.stream(), &mut writer)).await?;
             send_hello(&mut writer, hello).await?;
             let mut connection = Self { hello: hello.clone(), receiver, writer };
             connection.hello = receive_hello(&mut connection.receiver).await?;
+            peer_tls::check(trust, proved, connection.hello.node).map_err(ConnectionError::Refused)?;
             connection.receiver.grow(RECEIVE_BYTES);
             Ok(connection)
         })
@@ -153,11 +159,19 @@ impl Connection {
     ///
     /// # Errors
     /// - The peer sends no hello in time.
-    /// - The peer belongs to another cluster or release, or uses this node's id. It receives the reason.
-    pub async fn accept(stream: TcpStream, hello: &Hello) -> Result<Self, ConnectionError> {
+    /// - The peer belongs to another cluster or release, uses this node's id, or has not proved its own. It receives the reason.
+    pub async fn accept(
+        (stream, from): (TcpStream, SocketAddr),
+        hello: &Hello,
+        trust: &Trust,
+    ) -> Result<Self, ConnectionError> {
         timeout(async {
-            let (mut receiver, mut writer) = split(stream)?;
+            let (mut receiver, mut writer) = split(stream, trust, from.ip())?;
+            let proved = peer_tls::accept(trust, from.ip(), (receiver.stream(), &mut writer)).await?;
             let theirs = match receive_hello(&mut receiver).await {
+                Ok(theirs) if let Err(code) = peer_tls::check(trust, proved, theirs.node) => {
+                    return Err(refuse(&mut writer, code).await);
+                }
                 Ok(theirs) if theirs.cluster != hello.cluster => {
                     return Err(refuse(&mut writer, Code::ClusterIdMismatch).await);
                 }
@@ -208,9 +222,9 @@ async fn timeout<T>(work: impl Future<Output = Result<T, ConnectionError>>) -> R
     race(work, expiry).await
 }
 
-type Halves = (Receiver<OwnedReadHalf<TcpStream>>, OwnedWriteHalf<TcpStream>);
+type Halves = (Receiver<Reader<TcpStream>>, Writer<TcpStream>);
 
-fn split(stream: TcpStream) -> Result<Halves, ConnectionError> {
+fn split(stream: TcpStream, trust: &Trust, peer: IpAddr) -> Result<Halves, ConnectionError> {
     stream.set_nodelay(true)?;
     os::set_user_timeout(&stream, SILENCE_MAX)?;
     match os::set_retransmission_interval(&stream, RETRANSMISSION_MAX) {
@@ -219,11 +233,11 @@ fn split(stream: TcpStream) -> Result<Halves, ConnectionError> {
         set => set?,
     }
     stream.set_tcp_keepalive(Some(Duration::from_secs(1)), Some(Duration::from_secs(1)), Some(3))?;
-    let (reader, writer) = stream.into_split();
+    let (reader, writer) = stream::split(stream, Some((trust, peer)));
     Ok((Receiver::new(reader, HEADER_SIZE), writer))
 }
 
-async fn send_hello(writer: &mut OwnedWriteHalf<TcpStream>, hello: &Hello) -> Result<(), ConnectionError> {
+async fn send_hello(writer: &mut Writer<TcpStream>, hello: &Hello) -> Result<(), ConnectionError> {
     let payload = hello.encode();
     let mut header = Header::new(Opcode::Hello);
     header.payload_length = payload.len() as u32;
@@ -233,7 +247,7 @@ async fn send_hello(writer: &mut OwnedWriteHalf<TcpStream>, hello: &Hello) -> Re
 }
 
 /// Sends the peer the reason for refusing its connection.
-async fn refuse(writer: &mut OwnedWriteHalf<TcpStream>, code: Code) -> ConnectionError {
+async fn refuse(writer: &mut Writer<TcpStream>, code: Code) -> ConnectionError {
     let mut header = Header::new(Opcode::Hello);
     header.status = Some(code);
     match writer.write_all(header.encode().to_vec()).await.0 {
@@ -366,7 +380,7 @@ impl Memory {
 }
 
 /// Sends all queued frames at each wake, until the connection is closed.
-async fn write_frames(mut writer: OwnedWriteHalf<TcpStream>, outbox: Outbox, counters: Rc<Counters>) {
+async fn write_frames(mut writer: Writer<TcpStream>, outbox: Outbox, counters: Rc<Counters>) {
     let mut gather = Gather::default();
     let (mut head, mut frames) = (Vec::new(), Vec::new());
     let queue = &outbox.0;

@@ -4,5 +4,7 @@ pub mod connection;
 pub mod frame;
 pub mod listener;
 pub mod notify;
+mod peer_tls;
 pub mod race;
 pub mod receive;
+pub mod stream;

@@ -58,6 +58,11 @@ impl<R: AsyncReadRent> Receiver<R> {
         }
     }
 
+    /// The stream below. Bytes that `holds` reports have left it already.
+    pub const fn stream(&mut self) -> &mut R {
+        &mut self.stream
+    }
+
     /// Enlarges the receive buffer to `bytes` and keeps its content.
     pub fn grow(&mut self, bytes: usize) {
         let mut buffer = vec![0; bytes.max(BYTES_FIRST)].into_boxed_slice();

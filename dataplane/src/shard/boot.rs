@@ -25,6 +25,8 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BootId, Incarnation, ShardIndex, StoreId};
 use xsan_protocol::map;
 use xsan_protocol::proto;
+use xsan_trust::audit::Audit;
+use xsan_trust::{Directory, Guard, Trust, certificates};
 
 use super::failures::Failures;
 use super::incarnation;
@@ -82,6 +84,7 @@ struct ShardPlan {
     failed_before: Arc<BTreeSet<StoreId>>,
     lease_until_ns: Arc<AtomicU64>,
     dirty: SharedDirty,
+    guard: Guard,
     nbd: Arc<nbd::Counters>,
     mesh: MeshEnd<Message>,
     ready: mpsc::Sender<Result<Ready, BootError>>,
@@ -134,6 +137,7 @@ impl Process {
             .map_err(|source| BootError::Path { path: directory.join(incarnation::FILE), source })?;
         let failures = Failures::new(directory.clone(), incarnation);
         let failed_before = Arc::new(failures.failed_before().map_err(path_error)?);
+        let guard = open_trust(&config)?;
         let plans = stores::plan(&config);
         let process = map::DataProcess {
             incarnation,
@@ -162,6 +166,7 @@ impl Process {
                 failed_before: failed_before.clone(),
                 lease_until_ns: lease_until_ns.clone(),
                 dirty: dirty.clone(),
+                guard: guard.clone(),
                 nbd: counters.clone(),
                 mesh,
                 ready: ready.clone(),
@@ -215,6 +220,16 @@ impl Process {
             }
         }
     }
+}
+
+fn open_trust(config: &NodeConfig) -> Result<Guard, BootError> {
+    let data_dir = &config.cluster.data_dir;
+    let trust = Trust::load(data_dir, certificates::hosts(config.cluster.bind_ip));
+    let trust = trust
+        .map_err(|source| BootError::Path { path: Directory::of(data_dir).path().to_owned(), source })?;
+    let audit = Audit::start(data_dir, "data")
+        .map_err(|source| BootError::System { what: "starting a thread", source })?;
+    Ok(Guard { trust, audit })
 }
 
 /// Removes the devices named with `--force-format` from the configuration once they are formatted.
@@ -284,13 +299,17 @@ fn assemble(plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<NbdS
         open_max: config.network.max_connections,
         file_warnings: Rc::default(),
         sessions: Rc::new(Cell::new(plan.incarnation.0)),
+        guard: plan.guard.clone(),
     };
     let replication = Replication::new(identity.node, identity.incarnation, identity.shard, pool);
     monoio::spawn(tasks::watch(plan.mesh.eventfd().clone(), handle.clone()));
     monoio::spawn(tasks::tick(handle.clone()));
     opening::start(&plan, connections.clone());
-    let options =
-        nbd::Options { connections_max: config.network.max_connections as usize, ..nbd::Options::default() };
+    let options = nbd::Options {
+        connections_max: config.network.max_connections as usize,
+        guard: plan.guard.clone(),
+        ..nbd::Options::default()
+    };
     let share = Share::new(pool, plan.nbd.clone());
     let vhost = {
         let options = vhost::Options {

@@ -478,6 +478,7 @@ fn add_status(all: &mut proto::DataStatus, one: proto::DataStatus) {
     all.scrubs_ended.extend(one.scrubs_ended);
     all.written_volumes.extend(one.written_volumes);
     all.vhost_volumes.extend(one.vhost_volumes);
+    all.plain_clients.extend(one.plain_clients);
     all.searched = all.searched.min(one.searched);
     all.unfinished.extend(&one.unfinished);
 }

@@ -111,6 +111,11 @@ impl Shard {
             scrubs_running: scrubs.running.iter().map(scrub_report).collect(),
             scrubs_ended: scrubs.outcomes.iter().map(scrub_report).collect(),
             written_volumes: written.into_iter().filter(is_open_elsewhere).map(|volume| volume.0).collect(),
+            plain_clients: if self.control.is_some() {
+                self.connections.guard.trust.plain_clients()
+            } else {
+                Vec::new()
+            },
             searched: searched.0,
             unfinished: unfinished.into_iter().map(|lineage| lineage.0).collect(),
             vhost_volumes: self.vhost.connected().into_iter().map(|volume| volume.0).collect(),

@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 
 use monoio::net::TcpListener;
 use xsan_nodekit::open_files;
+use xsan_protocol::error::Code;
 use xsan_protocol::ids::{Incarnation, ShardIndex};
 use xsan_protocol::map::ClusterMap;
 use xsan_protocol::wire::session::Hello;
+use xsan_trust::{Guard, Proof};
 
 use super::mailbox::MeshEnd;
 use super::peers::PeerShard;
@@ -155,6 +157,7 @@ pub(super) struct Connections {
     pub open_max: u32,
     pub file_warnings: Rc<FileWarnings>,
     pub sessions: Rc<Cell<u64>>,
+    pub guard: Guard,
 }
 
 impl Connections {
@@ -188,17 +191,34 @@ impl Connections {
             let this = self.clone();
             monoio::spawn(async move {
                 this.open.set(this.open.get() + 1);
-                match Connection::accept(stream, &this.hello()).await {
+                match Connection::accept((stream, from), &this.hello(), &this.guard.trust).await {
                     Ok(connection) => {
                         let (hello, outbox) = (connection.hello.clone(), Outbox::default());
                         let accepted =
                             |connection, outbox| Event::Accepted { connection, hello: hello.clone(), outbox };
                         this.run_connection(connection, accepted, outbox).await;
                     }
-                    Err(error) => xsan_nodekit::warn_limited!(%from, %error, "a connection was not accepted"),
+                    Err(error) => this.on_refused(from, &error),
                 }
                 this.open.set(this.open.get() - 1);
             });
+        }
+    }
+
+    fn on_refused(&self, from: SocketAddr, error: &ConnectionError) {
+        xsan_nodekit::warn_limited!(%from, %error, "a connection was not accepted");
+        let Guard { trust, audit } = &self.guard;
+        match error {
+            ConnectionError::NoNode(caller) => audit.refusal(caller, "Shard", "", Code::Denied),
+            ConnectionError::Refused(code @ (Code::CredentialsNeeded | Code::Denied)) => {
+                audit.refusal(
+                    &trust.identify(&xsan_trust::Peer::at(from.ip(), Proof::None)),
+                    "Shard",
+                    "",
+                    *code,
+                );
+            }
+            _ => {}
         }
     }
 
@@ -226,7 +246,7 @@ impl Connections {
         let mut wait = DIAL_WAIT_FIRST;
         let mut warnings = UnreachableWarnings::default();
         while wanted.get() {
-            match Connection::dial(to.address, &self.hello()).await {
+            match Connection::dial(to.address, &self.hello(), &self.guard.trust).await {
                 Ok(connection) if connection.hello.incarnation == to.incarnation => {
                     (wait, warnings) = (DIAL_WAIT_FIRST, UnreachableWarnings::default());
                     let outbox = Outbox::default();

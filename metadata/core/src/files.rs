@@ -7,7 +7,7 @@
 //! - A file without links stays until no session has it open.
 //! - Each quota counts exactly the inodes below its directory. That of the root also counts the files without links.
 
-mod acl;
+pub mod acl;
 mod attributes;
 mod check;
 mod content;
@@ -155,12 +155,12 @@ pub(crate) fn load(txn: &Transaction, id: u64) -> Result<Option<Inode>, Fault> {
     Ok(txn.get(&keys::inode(id))?.or_else(|| (id == ROOT).then(root)))
 }
 
-/// Gives the root of a new file system its times.
-pub(crate) fn create_root(txn: &mut Transaction, time: Time) -> Result<(), Fault> {
+/// Gives the root of a new file system its times and its first owner.
+pub(crate) fn create_root(txn: &mut Transaction, time: Time, (uid, gid): (u32, u32)) -> Result<(), Fault> {
     if let Some(root) = load(txn, ROOT)?.filter(|root| root.accessed.is_none()) {
         let time = Some(time);
         let (modified, changed) = (root.modified.or(time), root.changed.or(time));
-        txn.put(keys::inode(ROOT), &Inode { accessed: time, modified, changed, ..root });
+        txn.put(keys::inode(ROOT), &Inode { accessed: time, modified, changed, uid, gid, ..root });
     }
     Ok(())
 }

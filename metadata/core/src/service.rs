@@ -151,7 +151,7 @@ impl<C> Service<C> {
         self.snapshot_used = store.is_snapshot().then_some(self.serves_from);
         if store.kind() == StoreKind::Files {
             let created = Duration::from_millis(store.created_unix_ms).into();
-            self.change(|txn, _| files::create_root(txn, created))?;
+            self.change(|txn, _| files::create_root(txn, created, (store.root_uid, store.root_gid)))?;
         }
         // One change for each, because all together may exceed the log.
         for session in self.sessions.foreign(store.id) {

@@ -13,6 +13,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto::meta_link_client::MetaLinkClient;
 use xsan_protocol::proto::{self, Catalog, WatchCatalogReply};
+use xsan_trust::Trust;
 
 use crate::Result;
 
@@ -25,6 +26,7 @@ pub struct Link {
     client: MetaLinkClient<Channel>,
     catalog: watch::Sender<Arc<Catalog>>,
     is_connected: Arc<AtomicBool>,
+    pub(crate) trust: Trust,
 }
 
 fn refusal(status: Status) -> Refusal {
@@ -43,7 +45,17 @@ impl Link {
         let channel =
             Endpoint::from_shared(uri).map_err(std::io::Error::other)?.timeout(CALL_WAIT).connect_lazy();
         let client = MetaLinkClient::new(channel).max_decoding_message_size(API_MESSAGE_MAX);
-        Ok(Self { client, catalog: watch::Sender::default(), is_connected: Arc::default() })
+        Ok(Self {
+            client,
+            catalog: watch::Sender::default(),
+            is_connected: Arc::default(),
+            trust: Trust::default(),
+        })
+    }
+
+    /// Lets the gateway reach the other nodes of a secure cluster.
+    pub fn with_trust(self, trust: &Trust) -> Self {
+        Self { trust: trust.clone(), ..self }
     }
 
     /// The newest catalog that this process knows.
@@ -90,7 +102,8 @@ impl Link {
         process: Option<proto::MetaProcess>,
         problems: Vec<proto::MetaProblem>,
     ) -> Result<()> {
-        let request = proto::WatchCatalogRequest { process, known: self.catalog().version, problems };
+        let (known, plain_clients) = (self.catalog().version, self.trust.plain_clients());
+        let request = proto::WatchCatalogRequest { process, known, problems, plain_clients };
         let reply = self.client.clone().watch_catalog(request).await;
         self.is_connected.store(reply.is_ok(), Ordering::Relaxed);
         self.on_reply(reply.map_err(refusal)?.into_inner());

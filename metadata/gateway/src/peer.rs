@@ -11,6 +11,7 @@ use tonic::transport::{Channel, Endpoint};
 use xsan_meta_core::proto::stores_client::StoresClient;
 use xsan_meta_core::proto::{Appointed, Locate, Reply, Request, TaggedReply, TaggedRequest};
 use xsan_protocol::limits::API_MESSAGE_MAX;
+use xsan_trust::{Dialer, Trust};
 
 use crate::lock;
 
@@ -34,9 +35,9 @@ impl Drop for Peer {
 }
 
 impl Peer {
-    pub fn connect(address: &str) -> Option<Self> {
+    pub fn connect(address: &str, trust: &Trust) -> Option<Self> {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
-        let channel = endpoint.connect_timeout(CONNECT_WAIT).tcp_nodelay(true).connect_lazy();
+        let channel = Dialer::Node(trust.clone()).lazy_channel(&endpoint.connect_timeout(CONNECT_WAIT));
         let client = StoresClient::new(channel).max_decoding_message_size(API_MESSAGE_MAX);
         let ((requests, queue), callers) =
             (mpsc::unbounded_channel(), Arc::new(Mutex::new(Some(Default::default()))));

@@ -134,7 +134,7 @@ impl Router {
     fn peer(&self, address: &str) -> Option<Arc<Peer>> {
         let mut peers = lock(&self.peers);
         if peers.get(address).is_none_or(|peer| peer.has_ended()) && !address.is_empty() {
-            peers.insert(address.to_owned(), Arc::new(Peer::connect(address)?));
+            peers.insert(address.to_owned(), Arc::new(Peer::connect(address, &self.link.trust)?));
         }
         peers.get(address).cloned()
     }

@@ -11,10 +11,13 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::time::{Sleep, sleep, timeout};
+use xsan_protocol::error::Code;
+use xsan_trust::{Guard, Stream, listen};
 
+use crate::Options;
 use crate::dispatch::Dispatcher;
 use crate::limits::{BUFFER_BYTES, HEADERS_MAX, RECEIVE_WAIT, SEND_WAIT};
 
@@ -25,16 +28,13 @@ const LINGER: Duration = Duration::from_secs(5);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves each connection in a task of its own.
-pub async fn accept(
-    listener: TcpListener,
-    dispatcher: Arc<Dispatcher>,
-    connections_max: usize,
-) -> Infallible {
+pub async fn accept(listener: TcpListener, dispatcher: Arc<Dispatcher>, options: Options) -> Infallible {
+    let (connections_max, options) = (options.connections_max, Arc::new(options));
     let served = Arc::new(Semaphore::new(connections_max));
     let accepted = Arc::new(Semaphore::new(connections_max + REFUSALS_MAX));
     loop {
         let place = Arc::clone(&accepted).acquire_owned().await.expect("the semaphore is never closed");
-        let mut stream = match listener.accept().await {
+        let tcp = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
                 xsan_nodekit::warn_limited!("S3 cannot accept a connection: {error}");
@@ -43,8 +43,17 @@ pub async fn accept(
             }
         };
         let (permit, dispatcher) = (Arc::clone(&served).try_acquire_owned(), Arc::clone(&dispatcher));
+        let options = Arc::clone(&options);
         tokio::spawn(async move {
+            let accepted =
+                timeout(RECEIVE_WAIT, listen::accept(&options.guard.trust, tcp, &*options.certificate)).await;
+            let Ok(Ok(mut stream)) = accepted else { return };
             let last_words = match permit {
+                _ if !admit(&stream, &options.guard) => error_reply(
+                    "403 Forbidden",
+                    "AccessDenied",
+                    "the cluster is secure; use https:// at the same port",
+                ),
                 Ok(_permit) => serve(&mut stream, &dispatcher).await,
                 Err(_) => {
                     xsan_nodekit::warn_limited!(
@@ -60,12 +69,26 @@ pub async fn accept(
     }
 }
 
+/// Whether the connection may carry requests. Each of them still needs a key.
+fn admit(stream: &Stream, Guard { trust, audit }: &Guard) -> bool {
+    let (watch, peer) = (stream.watch().expect("an accepted socket is watched"), stream.peer.clone());
+    if stream.is_tls() {
+        watch.keep_while(|_| true);
+    } else if peer.is_known(&trust.view().roster) {
+        watch.note_plain("s3");
+        watch.keep_while(move |roster| peer.is_known(roster));
+    } else {
+        audit.refusal(&trust.identify(&peer), "S3", "without TLS", Code::CredentialsNeeded);
+        return false;
+    }
+    true
+}
+
 /// Answers requests until the connection ends. Returns a last reply, which may be empty.
-async fn serve(stream: &mut TcpStream, dispatcher: &Arc<Dispatcher>) -> String {
-    // A failure costs only latency.
-    let _ = stream.set_nodelay(true);
+async fn serve(stream: &mut Stream, dispatcher: &Arc<Dispatcher>) -> String {
+    let from = stream.peer.address;
     let mut socket = Socket { stream, blocked: None, has_unanswered_input: false };
-    let service = service_fn(|request| Arc::clone(dispatcher).answer(request));
+    let service = service_fn(|request| Arc::clone(dispatcher).answer(request, from));
     let ended = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(RECEIVE_WAIT)
@@ -88,7 +111,7 @@ fn error_reply(status: &str, code: &str, message: &str) -> String {
 }
 
 /// Closing a socket with unread input resets it. A client that still sends would then lose the reply.
-async fn close(mut stream: TcpStream, last_words: &str) -> io::Result<u64> {
+async fn close(mut stream: Stream, last_words: &str) -> io::Result<u64> {
     if !last_words.is_empty() {
         stream.write_all(last_words.as_bytes()).await?;
     }
@@ -98,9 +121,20 @@ async fn close(mut stream: TcpStream, last_words: &str) -> io::Result<u64> {
 
 /// A socket whose writes fail when the client has stopped reading. Only `close` shuts it down.
 struct Socket<'a> {
-    stream: &'a mut TcpStream,
+    stream: &'a mut Stream,
     blocked: Option<Pin<Box<Sleep>>>,
     has_unanswered_input: bool,
+}
+
+impl Socket<'_> {
+    fn unless_blocked<T>(&mut self, cx: &mut Context, result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if result.is_ready() {
+            self.blocked = None;
+            return result;
+        }
+        ready!(self.blocked.get_or_insert_with(|| Box::pin(sleep(SEND_WAIT))).as_mut().poll(cx));
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+    }
 }
 
 impl AsyncRead for Socket<'_> {
@@ -122,20 +156,19 @@ impl AsyncWrite for Socket<'_> {
         cx: &mut Context,
         data: &[IoSlice],
     ) -> Poll<io::Result<usize>> {
-        if let Poll::Ready(result) = Pin::new(&mut *self.stream).poll_write_vectored(cx, data) {
-            (self.blocked, self.has_unanswered_input) = (None, false);
-            return Poll::Ready(result);
-        }
-        ready!(self.blocked.get_or_insert_with(|| Box::pin(sleep(SEND_WAIT))).as_mut().poll(cx));
-        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+        let written = Pin::new(&mut *self.stream).poll_write_vectored(cx, data);
+        self.has_unanswered_input &= written.is_pending();
+        self.unless_blocked(cx, written)
     }
 
     fn is_write_vectored(&self) -> bool {
         true
     }
 
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context) -> Poll<io::Result<()>> {
+        let flushed = Pin::new(&mut *self.stream).poll_flush(cx);
+        // A plain socket has nothing to flush, even while it takes no data.
+        if self.stream.is_tls() { self.unless_blocked(cx, flushed) } else { flushed }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context) -> Poll<io::Result<()>> {

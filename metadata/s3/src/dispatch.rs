@@ -3,6 +3,7 @@
 //! CORS and the reply of a long copy are made here, because s3s has no place for them.
 
 use std::convert::Infallible;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -18,6 +19,9 @@ use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{Body, HttpResponse, S3Error, S3Result, s3_error};
 use tokio::time::timeout;
 use xsan_meta_gateway::Gateway;
+use xsan_protocol::error::Code;
+use xsan_trust::audit::Audit;
+use xsan_trust::{Peer, Proof};
 
 use crate::calls::Calls;
 use crate::limits::{CLOCK_SKEW_MAX, COPY_BLANK_INTERVAL, COPY_SILENT_MAX, DOCUMENT_BYTES_MAX};
@@ -25,8 +29,8 @@ use crate::memory::{self, Memory, Pool};
 use crate::request::auth::Keys;
 use crate::request::host::Domains;
 use crate::request::version2::{self, Probe};
-use crate::request::{Exchange, body};
-use crate::{cors, wire};
+use crate::request::{Exchange, Signer, body};
+use crate::{Options, cors, wire};
 
 const XML: HeaderValue = HeaderValue::from_static("application/xml");
 const XML_DECLARATION: &[u8] = br#"<?xml version="1.0" encoding="UTF-8"?>"#;
@@ -36,14 +40,14 @@ pub struct Dispatcher {
     service: S3Service,
     gateway: Gateway,
     domains: Domains,
+    audit: Audit,
     memory: Arc<Memory>,
     next_request_id: AtomicU64,
 }
 
 impl Dispatcher {
-    /// `domains` are those of host-style requests.
-    pub fn new(gateway: Gateway, domains: &[String]) -> Self {
-        let domains = Domains::new(domains);
+    pub fn new(gateway: Gateway, options: &Options) -> Self {
+        let domains = Domains::new(&options.domains);
         let mut config = S3Config::default();
         config.xml_max_body_size = DOCUMENT_BYTES_MAX;
         config.post_object_max_file_size = 0;
@@ -58,17 +62,23 @@ impl Dispatcher {
             service: builder.build(),
             gateway,
             domains,
+            audit: options.guard.audit.clone(),
             memory: Arc::default(),
             next_request_id: xsan_nodekit::random::number().into(),
         }
     }
 
     /// Answers a request.
-    pub async fn answer(self: Arc<Self>, request: Request<Incoming>) -> Result<HttpResponse, Infallible> {
+    pub async fn answer(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        from: Option<IpAddr>,
+    ) -> Result<HttpResponse, Infallible> {
         let id = format!("{:016X}", self.next_request_id.fetch_add(1, Ordering::Relaxed));
         let exchange = Arc::new(Exchange::new(id, Arc::clone(&self.memory)));
         let (mut head, incoming) = request.into_parts();
         let body = body::guard(incoming, &head.headers, &exchange);
+        let (audit, method, uri) = (self.audit.clone(), head.method.clone(), head.uri.clone());
         let mut reply = if head.method == Method::OPTIONS {
             let allowed = cors::preflight(&self.gateway, self.domains.bucket_of(&head), &head).await;
             allowed.unwrap_or_else(|error| error_reply(error, &exchange))
@@ -84,6 +94,7 @@ impl Dispatcher {
             reply.headers_mut().extend(cors_headers.unwrap_or_default());
             reply
         };
+        record(&audit, (&method, uri.path(), from), exchange.signer.get(), reply.status());
         // s3s answers a HEAD of a range with 200.
         if reply.status() == StatusCode::OK && reply.headers().contains_key(CONTENT_RANGE) {
             *reply.status_mut() = StatusCode::PARTIAL_CONTENT;
@@ -138,6 +149,32 @@ impl Dispatcher {
             reply.map_err(|error| S3Error::with_source(s3s::S3ErrorCode::InternalError, error.into()))?;
         let reply = if has_bare_etag { reply.map(unquote_etag) } else { reply }.map(escape_returns);
         if is_read { with_share(reply, &self.memory.listings) } else { Ok(reply) }
+    }
+}
+
+/// Records a refusal, or a change of a bucket itself. The query is left out, because it may have a signature.
+fn record(
+    audit: &Audit,
+    (method, path, from): (&Method, &str, Option<IpAddr>),
+    signer: Option<&Signer>,
+    status: StatusCode,
+) {
+    let is_change = signer.is_some_and(|signer| signer.call.contains("Bucket")) && !method.is_safe();
+    if !is_change && status != StatusCode::FORBIDDEN {
+        return;
+    }
+    let mut caller = Peer { address: from, proof: Proof::None }.caller(&Default::default());
+    let (call, request) = match signer {
+        Some(Signer { key, call, bucket }) => {
+            caller.who = format!("key {key}");
+            (&call[..], format!("bucket: {bucket:?}"))
+        }
+        None => ("S3", format!("{method} {path}")),
+    };
+    match status {
+        StatusCode::FORBIDDEN => audit.refusal(&caller, call, &request, Code::Denied),
+        _ if status.is_success() => audit.change(&caller, call, &request, "ok".to_owned()),
+        _ => audit.change(&caller, call, &request, status.to_string()),
     }
 }
 

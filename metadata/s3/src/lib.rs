@@ -28,20 +28,28 @@ use std::sync::Arc;
 
 use tokio::net::TcpListener;
 use xsan_meta_gateway::Gateway;
+use xsan_trust::Guard;
+use xsan_trust::tls::ServerConfig;
 
 use dispatch::Dispatcher;
 
 /// The settings of the server.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Options {
     /// A request to the host `BUCKET.DOMAIN` names its bucket there. All other requests name it in their path.
     pub domains: Vec<String>,
     /// Most connections at one time. Further clients get `SlowDown`, on at most 32 more sockets.
     pub connections_max: usize,
+    /// A secure cluster refuses clients without TLS, unless their network is allowed.
+    pub guard: Guard,
+    pub certificate: Certificate,
 }
+
+/// Returns the settings for the next handshake. `None`: the node has no certificate.
+pub type Certificate = Arc<dyn Fn() -> Option<Arc<ServerConfig>> + Send + Sync>;
 
 /// Serves S3. Dropping the future closes the listener; open connections go on.
 pub async fn serve(listener: TcpListener, gateway: Gateway, options: Options) -> Infallible {
-    let dispatcher = Arc::new(Dispatcher::new(gateway, &options.domains));
-    connection::accept(listener, dispatcher, options.connections_max).await
+    let dispatcher = Arc::new(Dispatcher::new(gateway, &options));
+    connection::accept(listener, dispatcher, options).await
 }

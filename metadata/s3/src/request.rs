@@ -35,6 +35,16 @@ pub struct Exchange {
     fault: Mutex<Option<S3Error>>,
     has_unread_body: AtomicBool,
     is_copying: AtomicBool,
+    /// Set once the signature is checked.
+    pub signer: OnceLock<Signer>,
+}
+
+/// The facts about a signed request that the audit needs.
+pub struct Signer {
+    /// The name of the key.
+    pub key: String,
+    pub call: String,
+    pub bucket: String,
 }
 
 impl Exchange {
@@ -48,6 +58,7 @@ impl Exchange {
             fault: Mutex::default(),
             has_unread_body: AtomicBool::new(false),
             is_copying: AtomicBool::new(false),
+            signer: OnceLock::new(),
         }
     }
 

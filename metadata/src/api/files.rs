@@ -1,12 +1,14 @@
 //! The service `Files`, through which the SDK and xsan-cli use file systems by paths.
 //!
 //! `path` resolves the paths, `names` changes directories, and `get` and `put` move data.
+//! All of them ask `permissions`.
 //!
 //! Invariant: an error names the path of the request, and never an inode.
 
 mod get;
 mod names;
 mod path;
+mod permissions;
 mod put;
 
 use tonic::codegen::BoxStream;
@@ -14,11 +16,13 @@ use tonic::{Request, Response, Streaming};
 use xsan_meta_core::limits::PAGE_ITEMS_MAX;
 use xsan_meta_core::proto::{GetQuota, Inode, ListNames, Quota, Refusal, SetInode, SetQuota, Time};
 use xsan_protocol::error::Code;
+use xsan_protocol::files::describe;
 use xsan_protocol::proto::files_server::Files;
 use xsan_protocol::proto::{self, DirectoryQuota, FileInfo, FilePath, FileTime};
 
-use super::{Answer, Api, answer};
+use super::{Answer, Api, Visitor, answer};
 use path::{Found, Path};
+use permissions::{READ, SEARCH};
 
 type Result<T> = std::result::Result<T, Refusal>;
 
@@ -51,7 +55,11 @@ fn times(accessed: Option<FileTime>, modified: Option<FileTime>) -> Result<SetIn
 }
 
 async fn list(path: &Path, request: &proto::ListDirectoryRequest) -> Result<proto::ListDirectoryReply> {
-    let directory = path.inode().await?.id;
+    let inode = path.inode().await?;
+    if inode.is_directory() {
+        path.require(&inode, READ | SEARCH, "list it").await?;
+    }
+    let directory = inode.id;
     if ![0, directory].contains(&request.inode) {
         return Err(path.refuse(Code::FileStale));
     }
@@ -67,8 +75,9 @@ async fn list(path: &Path, request: &proto::ListDirectoryRequest) -> Result<prot
 
 async fn change(path: &Path, request: &proto::ChangeFileRequest) -> Result<FileInfo> {
     let &proto::ChangeFileRequest { permissions, uid, gid, accessed, modified, .. } = request;
-    let set = SetInode { inode: path.inode().await?.id, permissions, uid, gid, ..times(accessed, modified)? };
-    path.files.set_inode(set).await.map(info)
+    let inode = path.inode().await?;
+    let set = SetInode { inode: inode.id, permissions, uid, gid, ..times(accessed, modified)? };
+    path.files.set_inode(path.limit_change(&inode, set)?).await.map(info)
 }
 
 fn quota_at(found: &Found, quota: Quota) -> DirectoryQuota {
@@ -94,6 +103,9 @@ async fn quota(path: &Path, bytes_max: Option<u64>, files_max: Option<u64>) -> R
     if (set.bytes_max, set.files_max) == (own.bytes_max, own.files_max) {
         return Ok(quota_at(&found, nearest));
     }
+    if !path.is_root() {
+        return Err(path.deny("change quotas; only uid 0 may"));
+    }
     match path.files.call(set).await {
         Err(refusal) if refusal.reason() == Code::DirectoryNotEmpty => {
             Err(path.because(Code::DirectoryNotEmpty, "only an empty directory can get its first quota"))
@@ -106,11 +118,12 @@ impl Api {
     /// Does some work at a path, and names that path in its errors.
     async fn at<T, F: Future<Output = Result<T>>>(
         &self,
+        visitor: Visitor,
         path: Option<FilePath>,
         work: impl FnOnce(Path) -> F,
     ) -> Answer<T> {
         answer(async {
-            let path = Path::new(&self.gateway, path).await?;
+            let path = Path::new(&self.gateway, visitor, path).await?;
             work(path.clone()).await.map_err(|refusal| path.name_in(refusal))
         })
         .await
@@ -123,63 +136,74 @@ impl Files for Api {
         &self,
         request: Request<proto::IdentifyFileSystemRequest>,
     ) -> Answer<proto::FileSystemIdentity> {
+        let name = self.admit(request, "file system", |r| &r.name)?.name;
         answer(async {
             self.gateway.catalog().await?;
-            let files = self.gateway.file_system(&request.into_inner().name).await?;
+            let files = self.gateway.file_system(&name).await?;
             Ok(proto::FileSystemIdentity { identity: files.record.identity() })
         })
         .await
     }
 
     async fn describe_file(&self, request: Request<FilePath>) -> Answer<FileInfo> {
-        self.at(Some(request.into_inner()), |path| async move { path.inode().await.map(info) }).await
+        let visitor = self.visitor(&request)?;
+        self.at(visitor, Some(request.into_inner()), |path| async move { path.inode().await.map(info) }).await
     }
 
     async fn list_directory(
         &self,
         request: Request<proto::ListDirectoryRequest>,
     ) -> Answer<proto::ListDirectoryReply> {
+        let visitor = self.visitor(&request)?;
         let mut request = request.into_inner();
-        self.at(request.path.take(), |path| async move { list(&path, &request).await }).await
+        self.at(visitor, request.path.take(), |path| async move { list(&path, &request).await }).await
     }
 
     async fn get_file(
         &self,
         request: Request<proto::GetFileRequest>,
     ) -> Answer<BoxStream<proto::GetFileReply>> {
+        let visitor = self.visitor(&request)?;
         let proto::GetFileRequest { path, offset, resumes } = request.into_inner();
-        self.at(path, |path| get::run(path, offset, resumes)).await
+        self.at(visitor, path, |path| get::run(path, offset, resumes)).await
     }
 
     async fn put_file(
         &self,
         request: Request<Streaming<proto::PutFileRequest>>,
     ) -> Answer<BoxStream<FileInfo>> {
-        answer(put::start(&self.gateway, request.into_inner())).await
+        let visitor = self.visitor(&request)?;
+        answer(put::start(&self.gateway, visitor, request.into_inner())).await
     }
 
     async fn settle_put(&self, request: Request<proto::SettlePutRequest>) -> Answer<proto::SettlePutReply> {
+        let visitor = self.visitor(&request)?;
         let proto::SettlePutRequest { path, attempt, inode } = request.into_inner();
-        self.at(path, |path| put::settle(path, attempt, inode)).await
+        self.at(visitor, path, |path| put::settle(path, attempt, inode)).await
     }
 
     async fn make_directory(&self, request: Request<proto::MakeDirectoryRequest>) -> Answer<FileInfo> {
+        let visitor = self.visitor(&request)?;
         let proto::MakeDirectoryRequest { path, new, makes_parents } = request.into_inner();
-        self.at(path, |path| names::make_directory(path, new.unwrap_or_default(), makes_parents)).await
+        self.at(visitor, path, |path| names::make_directory(path, new.unwrap_or_default(), makes_parents))
+            .await
     }
 
     async fn make_symlink(&self, request: Request<proto::MakeSymlinkRequest>) -> Answer<FileInfo> {
+        let visitor = self.visitor(&request)?;
         let proto::MakeSymlinkRequest { path, new, target, replaces } = request.into_inner();
-        self.at(path, |path| names::make_symlink(path, new.unwrap_or_default(), target, replaces)).await
+        self.at(visitor, path, |path| names::make_symlink(path, new.unwrap_or_default(), target, replaces))
+            .await
     }
 
     async fn rename_file(
         &self,
         request: Request<proto::RenameFileRequest>,
     ) -> Answer<proto::RenameFileReply> {
+        let visitor = self.visitor(&request)?;
         let proto::RenameFileRequest { path, new_path, replaces } = request.into_inner();
         answer(async {
-            let from = Path::new(&self.gateway, path).await?;
+            let from = Path::new(&self.gateway, visitor, path).await?;
             names::rename(&from, &from.beside(new_path)?, replaces).await.map(|()| proto::RenameFileReply {})
         })
         .await
@@ -189,31 +213,44 @@ impl Files for Api {
         &self,
         request: Request<proto::RemoveFileRequest>,
     ) -> Answer<proto::RemoveFileReply> {
+        let visitor = self.visitor(&request)?;
         let proto::RemoveFileRequest { path, is_directory } = request.into_inner();
-        self.at(path, |path| names::remove(path, is_directory)).await?;
+        self.at(visitor, path, |path| names::remove(path, is_directory)).await?;
         Ok(Response::new(proto::RemoveFileReply {}))
     }
 
     async fn change_file(&self, request: Request<proto::ChangeFileRequest>) -> Answer<FileInfo> {
+        let visitor = self.visitor(&request)?;
         let mut request = request.into_inner();
-        self.at(request.path.take(), |path| async move { change(&path, &request).await }).await
+        self.at(visitor, request.path.take(), |path| async move { change(&path, &request).await }).await
     }
 
     async fn get_quota(&self, request: Request<FilePath>) -> Answer<DirectoryQuota> {
-        self.at(Some(request.into_inner()), |path| async move { quota(&path, None, None).await }).await
+        let visitor = self.visitor(&request)?;
+        self.at(visitor, Some(request.into_inner()), |path| async move { quota(&path, None, None).await })
+            .await
     }
 
     async fn set_quota(&self, request: Request<proto::SetQuotaRequest>) -> Answer<DirectoryQuota> {
+        let visitor = self.visitor(&request)?;
         let proto::SetQuotaRequest { path, bytes_max, files_max } = request.into_inner();
-        self.at(path, |path| async move { quota(&path, bytes_max, files_max).await }).await
+        self.at(visitor, path, |path| async move {
+            let request = format!(
+                "{} bytes_max: {bytes_max:?} files_max: {files_max:?}",
+                describe(&path.files.record.name, &path.bytes)
+            );
+            path.visitor.audited(&request, quota(&path, bytes_max, files_max)).await
+        })
+        .await
     }
 
     async fn check_file_system(
         &self,
         request: Request<proto::CheckFileSystemRequest>,
     ) -> Answer<proto::FileSystemCheck> {
+        let name = self.admit(request, "file system", |r| &r.name)?.name;
         answer(async {
-            let files = self.gateway.file_system(&request.into_inner().name).await?;
+            let files = self.gateway.file_system(&name).await?;
             let report = self.host.check(&files.record).await?;
             Ok(proto::FileSystemCheck {
                 inode_count: report.inodes,

@@ -13,7 +13,7 @@ use xsan_protocol::objects::key_problem;
 use xsan_protocol::proto::put_object_request::Body;
 use xsan_protocol::proto::{ObjectInfo, PutHead, PutObjectRequest};
 
-use super::{CONTENT_TYPE, info, object, seen};
+use super::{CONTENT_TYPE, Visitor, info, object, seen};
 
 const PART_BYTES: u64 = 1 << 30;
 const _: () = assert!(PART_BYTES * PARTS_MAX as u64 >= OBJECT_BYTES_MAX);
@@ -39,12 +39,14 @@ fn check(head: &PutHead, object: &str) -> Result<(), Refusal> {
 
 pub async fn run(
     gateway: &Gateway,
+    visitor: &Visitor,
     mut messages: Streaming<PutObjectRequest>,
 ) -> Result<ObjectInfo, Refusal> {
     let mut next = async || messages.message().await.ok().flatten().and_then(|message| message.body);
     let Some(Body::Head(head)) = next().await else {
         return Err(Refusal::because(Code::InvalidArgument, "put", "its first message is not the head"));
     };
+    visitor.uses("bucket", &head.bucket)?;
     let object = object(&head.bucket, &head.key);
     check(&head, &object)?;
     // A write that names no version has seen none.

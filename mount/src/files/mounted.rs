@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use xsan_client::ControlClient;
 use xsan_protocol::objects::file_system_of;
 
 use bytes::Bytes;
@@ -16,7 +17,6 @@ use xsan_meta_core::proto::{
     GetAttribute, GetInode, Inode, ListAttributes, ListNames, SetAttribute, SetInode,
 };
 use xsan_meta_gateway::FileSystem;
-use xsan_nodekit::config::NodeConfig;
 
 use super::convert::{Error, Result, with_limit};
 use super::inodes::Inodes;
@@ -54,11 +54,11 @@ fn caller_has_group(gid: u32) -> bool {
 }
 
 impl Mounted {
-    pub async fn new(files: FileSystem, config: &NodeConfig) -> Arc<Self> {
+    pub async fn new(files: FileSystem, control: ControlClient) -> Arc<Self> {
         let inodes = Arc::new(Inodes::default());
         let watched = Arc::clone(&inodes);
         let files = files.with_watcher(move |inode| watched.on_changed(inode));
-        let space = Space::new(config, file_system_of(&files.record.name)).await;
+        let space = Space::new(control, file_system_of(&files.record.name)).await;
         let page_items = [PAGE_SLACK; 2].map(AtomicU32::new);
         Arc::new(Self {
             files,

@@ -6,9 +6,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Mutex;
 use tokio::time::timeout;
-use xsan_client::{Address, ClientError, ControlClient, Options};
+use xsan_client::{ClientError, ControlClient};
 use xsan_meta_core::proto::Quota;
-use xsan_nodekit::config::NodeConfig;
 
 /// The free space is asked for again after this time. The answer involves all nodes.
 const VALID: Duration = Duration::from_secs(1);
@@ -34,9 +33,7 @@ fn amounts(used: u64, max: u64, free: u64) -> Amounts {
 }
 
 impl Space {
-    pub async fn new(config: &NodeConfig, name: &str) -> Self {
-        let control =
-            ControlClient::new(vec![Address::from(config.cluster.control_address())], Options::default());
+    pub async fn new(control: ControlClient, name: &str) -> Self {
         let space =
             Self { control, name: name.to_owned(), free_bytes: Arc::default(), asked: Mutex::default() };
         space.refresh().await;

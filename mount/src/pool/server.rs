@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use tokio::sync::OnceCell;
-use xsan_client::{Address, ClientError, ControlClient, Options};
+use xsan_client::{ClientError, ControlClient};
 use xsan_nodekit::config::NodeConfig;
 use xsan_protocol::error::Code;
 
@@ -19,10 +19,9 @@ pub struct Server {
 }
 
 impl Server {
-    pub fn new(config: &NodeConfig, number: u64) -> Self {
-        let client =
-            ControlClient::new(vec![Address::from(config.cluster.control_address())], Options::default());
-        Self { client, number, is_registered: OnceCell::new() }
+    pub fn new(config: &NodeConfig, number: u64) -> std::io::Result<Self> {
+        let client = crate::node::client(config, crate::node::trust(config)?);
+        Ok(Self { client, number, is_registered: OnceCell::new() })
     }
 
     /// Waits until the node answers, and the locks of an earlier mount have ended.

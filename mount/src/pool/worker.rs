@@ -39,7 +39,7 @@ pub fn run(config: &NodeConfig, server: u64, records: RawFd) -> Result<(), Failu
         }
     });
     let records = Records::open(records)?;
-    let server = Arc::new(Server::new(config, server));
+    let server = Arc::new(Server::new(config, server)?);
     let names = Names::load(server.client.clone(), config.cluster.node_id.clone(), &records)?;
     runtime.spawn(names.clone().publish_owners());
     let handles = Handles::load(names.clone(), server, config.cluster.nbd_socket(), &records)?;

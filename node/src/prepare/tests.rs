@@ -12,6 +12,8 @@ use tonic::codegen::{BoxFuture, Context, Poll, Service, http};
 use tonic::server::{NamedService, UnaryService};
 use tonic::{Request, Response, Status};
 use xsan_nodekit::config::Level;
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::JoinRequest;
 use xsan_protocol::proto::{ErrorDetail, JoinReply};
 
 use super::*;
@@ -291,7 +293,9 @@ impl UnaryService<JoinRequest> for Member {
         Box::pin(async move {
             match answer {
                 None => std::future::pending().await,
-                Some(Ok(node_id)) => Ok(Response::new(JoinReply { node_id, founding: FOUNDING })),
+                Some(Ok(node_id)) => {
+                    Ok(Response::new(JoinReply { node_id, founding: FOUNDING, roster: None }))
+                }
                 // The caller receives this status when the connection breaks.
                 Some(Err((Code::Unreachable, _))) => Err(Status::unavailable("")),
                 Some(Err((code, message))) => {

@@ -198,6 +198,21 @@ fn metadata(mut fields: Fields, metadata: &mut Metadata) -> Result<(), FieldErro
             fields.wrong("s3_domains", format!("{wrong:?} is not a domain, for example s3.example.org"))
         );
     }
+    let paths =
+        (fields.text("s3_certificate")?.map(PathBuf::from), fields.text("s3_key")?.map(PathBuf::from));
+    metadata.s3_tls = match paths {
+        (None, None) => None,
+        (Some(certificate), Some(key)) if certificate.is_absolute() && key.is_absolute() => {
+            Some((certificate, key))
+        }
+        (certificate, _) => {
+            let field =
+                if certificate.is_some_and(|path| path.is_absolute()) { "s3_key" } else { "s3_certificate" };
+            return Err(
+                fields.wrong(field, "s3_certificate and s3_key both need an absolute path".to_owned())
+            );
+        }
+    };
     fields.end()
 }
 

@@ -79,6 +79,10 @@ pub(super) fn node_file(config: &NodeConfig) -> Value {
     if *metadata != Metadata::default() {
         file["metadata"] =
             json!({ "port": metadata.port, "s3_port": metadata.s3_port, "s3_domains": metadata.s3_domains });
+        if let Some((certificate, key)) = &metadata.s3_tls {
+            (file["metadata"]["s3_certificate"], file["metadata"]["s3_key"]) =
+                (json!(certificate), json!(key));
+        }
     }
     file
 }

@@ -8,6 +8,7 @@ mod disk;
 mod nbd;
 mod records;
 mod store;
+mod trust;
 mod wire;
 
 use crate::target::Target;
@@ -16,7 +17,7 @@ use crate::target::Target;
 pub fn all() -> impl Iterator<Item = &'static Target> {
     [wire::TARGETS, connection::TARGETS, disk::TARGETS, cluster::TARGETS, records::TARGETS, nbd::TARGETS]
         .into_iter()
-        .chain([config::TARGETS, store::TARGETS])
+        .chain([config::TARGETS, store::TARGETS, trust::TARGETS])
         .flatten()
 }
 

@@ -13,6 +13,7 @@ const REFUSED_SEEDS: &[(&str, u32, &str)] = &[
     ("heartbeat", 1, "the heartbeat is from another cluster"),
     ("nbd-option", 4, "export name, abort, list and structured replies have nothing to decode"),
     ("nbd-request", 1, "a disconnect does not access a volume"),
+    ("pass", 1, "the claims are forged"),
     ("size", 1, "16384PiB are 2^64 bytes"),
 ];
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use xsan_tests::cluster::control;
-use xsan_tests::cluster::node::NodeOptions;
+use xsan_tests::cluster::node::{NodeOptions, Security};
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::load::fio::{Job, Load};
 use xsan_tests::load::image::Image;
@@ -33,6 +33,8 @@ const WRITER_PAGES: u64 = GIB / 2 / 4096;
 const WRITER_SEED: u64 = 1;
 const BUCKET: &str = "backups";
 const OBJECT: &str = "backups/image.qcow2";
+/// The directory of the certificates for QEMU.
+const KEYS: &str = "keys";
 /// The tree of files.
 const TREE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs");
 
@@ -70,8 +72,12 @@ impl Demo {
     }
 
     fn run(&mut self) -> Result<()> {
-        self.say("three nodes start, each with a device of its own (a file of 6 GiB)");
-        let options = NodeOptions { file_size: "6GiB".to_owned(), ..NodeOptions::default() };
+        self.say("three nodes found a secure cluster, each with a device of its own (a file of 6 GiB)");
+        let options = NodeOptions {
+            file_size: "6GiB".to_owned(),
+            security: Security::Secure,
+            ..NodeOptions::default()
+        };
         let mut cluster = Cluster::start_with(3, options)?;
         for node in cluster.nodes() {
             self.say(format!("  {} serves: control {}, NBD {}", node.name, node.control, node.nbd));
@@ -93,6 +99,8 @@ impl Demo {
         let objects = ObjectCrowd::start(&cluster, BUCKET, 3)?;
         self.show(&cluster, &["object", "put", OBJECT, &qcow2])?;
 
+        let keys = cluster.directory().join(KEYS).display().to_string();
+        self.show(&cluster, &["user", "export", "admin", "--qemu", &keys])?;
         self.show(&cluster, &["policy", "create", "three", "--replica-count", "3"])?;
         self.show(&cluster, &["fs", "create", "home", "--policy", "three"])?;
         let tree = std::fs::canonicalize(TREE)?.display().to_string();
@@ -133,7 +141,7 @@ impl Demo {
         let job = Job { runtime: Some(FIO_TIME), ..Job::verified(uri, IMAGE_BYTES, FIO_BYTES, 1) };
         let load = Load::start(&job, &cluster.directory().join("fio.json"))?;
         let pages = WRITER_FIRST_PAGE..WRITER_FIRST_PAGE + WRITER_PAGES;
-        let writer = Writer::start(Work::new(vec![cluster.node(GATEWAY).nbd], VOLUME, pages, WRITER_SEED))?;
+        let writer = Writer::start(Work::new(vec![cluster.gateway(GATEWAY)], VOLUME, pages, WRITER_SEED))?;
         writer.wait_operations(500, SETTLE_DEADLINE)?;
 
         let victim = cluster.node(FIRST_VICTIM).name.clone();
@@ -207,7 +215,7 @@ impl Demo {
         run("e2fsck", ["-fn", &back.display().to_string()])?;
         std::fs::remove_file(&back)?;
         self.say(format!(
-            "  the image read back through {} is identical; e2fsck -fn finds no error",
+            "  the image read back over TLS through {} is identical; e2fsck -fn finds no error",
             cluster.node(gateway).name
         ));
         Ok(())
@@ -254,16 +262,18 @@ impl Demo {
     }
 }
 
-/// Copies the image out of the volume with qemu-img.
+/// Copies the image out of the volume with qemu-img, over TLS.
 fn read_back(cluster: &Cluster, gateway: usize, into: &Path) -> Result<()> {
     let address = cluster.node(gateway).nbd;
     let source = format!(
         "driver=raw,offset=0,size={IMAGE_BYTES},file.driver=nbd,file.server.type=inet,file.server.host={},\
-         file.server.port={},file.export={VOLUME}",
+         file.server.port={},file.export={VOLUME},file.tls-creds=keys",
         address.ip(),
         address.port()
     );
     let into = into.display().to_string();
-    run("qemu-img", ["convert", "--image-opts", &source, "-O", "raw", &into])?;
+    let keys =
+        format!("tls-creds-x509,id=keys,endpoint=client,dir={}", cluster.directory().join(KEYS).display());
+    run("qemu-img", ["convert", "--object", &keys, "--image-opts", &source, "-O", "raw", &into])?;
     Ok(())
 }

@@ -2,6 +2,7 @@
 //!
 //! Started by `tools/upgrade`, which builds both releases.
 //! One node returns to the earlier release for a while.
+//! At the end the cluster is secured and its authority is replaced, each with a kill in the middle.
 //! Clients write, read and flush through all gateways, and verify every answer.
 //! Any error, lost write or unexpected refusal ends the run.
 
@@ -13,8 +14,9 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use serde_json::Value;
 use xsan_protocol::error::Code;
-use xsan_tests::cluster::node::{NodeOptions, binary_directory};
+use xsan_tests::cluster::node::{Node, NodeOptions, binary_directory};
 use xsan_tests::cluster::released;
+use xsan_tests::cluster::secure::Change;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::load::writer::{Pages, Work, Writer};
 
@@ -73,7 +75,7 @@ impl Upgrade {
         let options = NodeOptions { programs: Some(old.clone()), ..NodeOptions::default() };
         let cluster = Cluster::start_with(NODES, options)?;
         cluster.create_volume(VOLUME, "1GiB", NODES)?;
-        let gateways: Vec<_> = cluster.nodes().iter().map(|node| node.nbd).collect();
+        let gateways: Vec<_> = cluster.nodes().iter().map(Node::socket).collect();
         let writer = |index: usize| {
             let mut gateways = gateways.clone();
             gateways.rotate_left(index);
@@ -116,15 +118,25 @@ impl Upgrade {
         let (level, next) = (&status["feature_level"], &status["feature_level_next"]);
         ensure!(level == next && *level != 1, "the upgrade is not finished: {status}");
         self.use_new_features()?;
-        ensure!(
-            self.health_codes()?.is_empty(),
-            "health reports findings after the upgrade: {:?}",
-            self.health_codes()?
-        );
+        let findings = self.health_codes()?;
+        ensure!(findings == ["CLUSTER_OPEN"], "health reports findings after the upgrade: {findings:?}");
         self.say(format!("the upgrade is finished: feature level {level}"));
         self.earlier_release_is_refused(2)?;
         self.restart(0, Release::New)?;
+        self.interrupt(Change::Secure, 1)?;
+        self.interrupt(Change::Rotate, 2)?;
         self.verify()
+    }
+
+    fn interrupt(&mut self, change: Change, victim: usize) -> Result<()> {
+        self.writers.iter().for_each(Writer::reset_stall);
+        self.cluster.interrupt(change, victim)?;
+        self.wait_operations()?;
+        let stall = self.writers.iter().map(Writer::stall).max().unwrap_or_default();
+        let what = format!("a node is killed during {}", change.arguments()[..2].join(" "));
+        self.say(format!("{what}; the repeated command succeeds"));
+        self.stalls.push((what, stall));
+        Ok(())
     }
 
     /// Uses what the new feature level adds, while the clients go on.

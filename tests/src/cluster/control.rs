@@ -16,6 +16,7 @@ use xsan_protocol::proto::{
     GetMapRequest, GetVolumeRequest, Latency, LocateBlockReply, LocateBlockRequest, PerfStatsReply,
     PerfStatsRequest, ScrubStatusReply, ScrubStatusRequest, VolumeStatus,
 };
+use xsan_trust::Dialer;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -23,11 +24,17 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub struct Control {
     addresses: Vec<SocketAddr>,
+    dialer: Dialer,
 }
 
 impl Control {
     pub const fn new(addresses: Vec<SocketAddr>) -> Self {
-        Self { addresses }
+        Self { addresses, dialer: Dialer::Plain }
+    }
+
+    #[must_use]
+    pub fn with_dialer(self, dialer: Dialer) -> Self {
+        Self { dialer, ..self }
     }
 
     pub fn status(&self) -> Result<ClusterStatusReply> {
@@ -75,7 +82,8 @@ impl Control {
     ) -> Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
-            let client = ClusterClient::connect(format!("http://{}", self.addresses[0])).await?;
+            let endpoint = Endpoint::from_shared(format!("http://{}", self.addresses[0]))?;
+            let client = ClusterClient::new(self.dialer.channel(&endpoint).await?);
             let mut running: JoinSet<Result<_, tonic::Status>> = JoinSet::new();
             for request in requests {
                 if running.len() == parallel
@@ -105,7 +113,7 @@ impl Control {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let mut last = anyhow!("no node is running");
         for address in &self.addresses {
-            match runtime.block_on(ask(*address, &request)) {
+            match runtime.block_on(ask(&self.dialer, *address, &request)) {
                 Ok(reply) => return Ok(reply),
                 Err(error) => last = error.context(format!("request to {address}")),
             }
@@ -114,12 +122,16 @@ impl Control {
     }
 }
 
-async fn ask<T, F>(address: SocketAddr, request: impl Fn(ClusterClient<Channel>) -> F) -> Result<T>
+async fn ask<T, F>(
+    dialer: &Dialer,
+    address: SocketAddr,
+    request: impl Fn(ClusterClient<Channel>) -> F,
+) -> Result<T>
 where
     F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?.connect_timeout(CALL_TIMEOUT);
-    let channel = endpoint.timeout(CALL_TIMEOUT).connect().await.context("connecting")?;
+    let channel = dialer.channel(&endpoint.timeout(CALL_TIMEOUT)).await.context("connecting")?;
     match tokio::time::timeout(CALL_TIMEOUT, request(ClusterClient::new(channel))).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
         Ok(Err(status)) => bail!("{}: {}", status.code(), status.message()),

@@ -14,6 +14,7 @@ use xsan_protocol::ids::ClusterId;
 use crate::cluster::network::Network;
 use crate::faults::namespace::Namespace;
 use crate::guests::libvirt;
+use crate::load::nbd::Gateway;
 use crate::support::process::{self, Handle, Running, Usage};
 use crate::support::wait::{Look, until};
 
@@ -44,6 +45,15 @@ pub struct NodeOptions {
     pub s3_domain: Option<String>,
     /// Declares that the devices have no volatile cache.
     pub is_write_through: bool,
+    pub security: Security,
+}
+
+/// The options with which the first node founds its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Security {
+    Open,
+    TrustedNetwork,
+    Secure,
 }
 
 impl Default for NodeOptions {
@@ -63,6 +73,7 @@ impl Default for NodeOptions {
             programs: None,
             s3_domain: None,
             is_write_through: false,
+            security: Security::Open,
         }
     }
 }
@@ -224,7 +235,8 @@ impl Node {
         self.start(command)
     }
 
-    fn start(&mut self, mut command: Command) -> Result<()> {
+    /// Starts the node with a changed `first_command`.
+    pub fn start(&mut self, mut command: Command) -> Result<()> {
         assert!(self.running.is_none(), "{} runs already", self.name);
         let log = File::options().create(true).append(true).open(&self.log)?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
@@ -349,6 +361,11 @@ impl Node {
 
     pub fn log_text(&self) -> Result<String> {
         Ok(fs::read_to_string(&self.log)?)
+    }
+
+    /// The Unix socket of the node's NBD server.
+    pub fn socket(&self) -> Gateway {
+        Gateway::Socket(self.data_dir.join("nbd.sock"))
     }
 
     /// Backing file of the node's first store.

@@ -1,4 +1,4 @@
-//! A small NBD client: blocking, over TCP, with one request at a time.
+//! A small NBD client: blocking, over TCP or a Unix socket, with one request at a time.
 //!
 //! Compatibility tests use third-party clients. This client does what those cannot:
 //! it times each request, survives a lost connection and sends malformed requests.
@@ -6,8 +6,12 @@
 //!
 //! Source: the NBD project's `doc/proto.md`.
 
+use std::fs::File;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 use std::time::Duration;
 
 const INIT_MAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");
@@ -45,22 +49,65 @@ pub enum NbdError {
     Protocol(&'static str),
 }
 
+/// The address of a node's NBD server.
+#[derive(Clone, Debug)]
+pub enum Gateway {
+    Tcp(SocketAddr),
+    Socket(PathBuf),
+}
+
+impl From<SocketAddr> for Gateway {
+    fn from(address: SocketAddr) -> Self {
+        Self::Tcp(address)
+    }
+}
+
+impl std::fmt::Display for Gateway {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Tcp(address) => address.fmt(f),
+            Self::Socket(path) => path.display().fmt(f),
+        }
+    }
+}
+
+impl Gateway {
+    pub fn uri(&self, export: &str) -> String {
+        match self {
+            Self::Tcp(_) => format!("nbd://{self}/{export}"),
+            Self::Socket(_) => format!("nbd+unix:///{export}?socket={self}"),
+        }
+    }
+
+    fn connect(&self, timeout: Duration) -> io::Result<OwnedFd> {
+        match self {
+            Self::Tcp(address) => {
+                let stream = TcpStream::connect_timeout(address, timeout)?;
+                stream.set_nodelay(true)?;
+                stream.set_read_timeout(Some(timeout))?;
+                stream.set_write_timeout(Some(timeout)).map(|()| stream.into())
+            }
+            Self::Socket(path) => {
+                let stream = UnixStream::connect(path)?;
+                stream.set_read_timeout(Some(timeout))?;
+                stream.set_write_timeout(Some(timeout)).map(|()| stream.into())
+            }
+        }
+    }
+}
+
 /// One connection to one export.
 #[derive(Debug)]
 pub struct Client {
-    stream: TcpStream,
+    stream: File,
     size_bytes: u64,
     cookie: u64,
 }
 
 impl Client {
     /// Connects and opens `export`. `timeout` limits connecting and each read or write of the socket.
-    pub fn connect(address: SocketAddr, export: &str, timeout: Duration) -> Result<Self, NbdError> {
-        let mut stream = TcpStream::connect_timeout(&address, timeout)?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(timeout))?;
-        stream.set_write_timeout(Some(timeout))?;
-
+    pub fn connect(gateway: impl Into<Gateway>, export: &str, timeout: Duration) -> Result<Self, NbdError> {
+        let mut stream = File::from(gateway.into().connect(timeout)?);
         let mut greeting = [0; 18];
         stream.read_exact(&mut greeting)?;
         if greeting[..8] != INIT_MAGIC.to_be_bytes() || greeting[8..16] != OPTION_MAGIC.to_be_bytes() {
@@ -199,7 +246,7 @@ pub fn go_option(export: &str) -> Vec<u8> {
 }
 
 /// Reads all answers to GO and returns the export's size.
-fn finish_go(stream: &mut TcpStream) -> Result<u64, NbdError> {
+fn finish_go(stream: &mut File) -> Result<u64, NbdError> {
     let mut size_bytes = None;
     loop {
         let mut head = [0; 20];

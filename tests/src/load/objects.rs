@@ -18,6 +18,7 @@ use xsan_protocol::limits::OBJECT_CHUNK_MAX;
 use xsan_protocol::proto::objects_client::ObjectsClient;
 use xsan_protocol::proto::put_object_request::Body;
 use xsan_protocol::proto::{GetObjectRequest, ObjectInfo, PutEnd, PutHead, PutObjectRequest};
+use xsan_trust::Dialer;
 
 use super::history::{History, PageOperation};
 use crate::cluster::{Cluster, SETTLE_DEADLINE};
@@ -84,8 +85,14 @@ impl ObjectCrowd {
         let addresses: Vec<_> = (0..cluster.nodes().len()).map(|index| address(cluster, index)).collect();
         let start = |index: usize| {
             let (addresses, operations) = (addresses.clone(), Arc::new(AtomicU64::new(0)));
-            let client =
-                Client { bucket: bucket.to_owned(), addresses, home: index, node: index, connection: None };
+            let client = Client {
+                bucket: bucket.to_owned(),
+                addresses,
+                dialer: cluster.dialer(),
+                home: index,
+                node: index,
+                connection: None,
+            };
             let run = client.run(count as u64, origin, Arc::clone(&shared), Arc::clone(&operations));
             (runtime.spawn(run), operations)
         };
@@ -130,6 +137,7 @@ impl ObjectCrowd {
 struct Client {
     bucket: String,
     addresses: Vec<SocketAddr>,
+    dialer: Dialer,
     home: usize,
     node: usize,
     connection: Option<ObjectsClient<Channel>>,
@@ -237,7 +245,7 @@ impl Client {
         let connect = || {
             let endpoint =
                 Endpoint::from_shared(format!("http://{address}")).expect("an address is a valid host");
-            ObjectsClient::new(endpoint.connect_lazy())
+            ObjectsClient::new(self.dialer.lazy_channel(&endpoint))
         };
         let client = self.connection.get_or_insert_with(connect);
         match operation {

@@ -8,7 +8,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,7 +17,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 
 use crate::load::history::{History, PageOperation};
-use crate::load::nbd::{Client, NbdError};
+use crate::load::nbd::{Client, Gateway, NbdError};
 use crate::load::stamp::{PAGE_SIZE, Stamp};
 use crate::support::random::Random;
 use crate::support::wait::{Look, until};
@@ -51,7 +50,7 @@ impl From<Range<u64>> for Pages {
 #[derive(Clone, Debug)]
 pub struct Work {
     /// Gateways, tried in order. The writer stays with one until its connection breaks.
-    pub gateways: Vec<SocketAddr>,
+    pub gateways: Vec<Gateway>,
     pub export: String,
     /// Pages that only this writer writes.
     pub pages: Pages,
@@ -66,8 +65,8 @@ pub struct Work {
 
 impl Work {
     /// Parameters of a writer that writes `pages` and reads nothing.
-    pub fn new(gateways: Vec<SocketAddr>, export: &str, pages: impl Into<Pages>, seed: u64) -> Self {
-        let pages = pages.into();
+    pub fn new(gateways: Vec<impl Into<Gateway>>, export: &str, pages: impl Into<Pages>, seed: u64) -> Self {
+        let (pages, gateways) = (pages.into(), gateways.into_iter().map(Into::into).collect());
         let (export, read_pages) = (export.to_owned(), vec![pages]);
         Self { gateways, export, pages, read_pages, flush_interval: 0, read_percent: 0, seed }
     }
@@ -134,7 +133,7 @@ impl Writer {
             thread::Builder::new().name("writer".to_owned()).spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     if let Err(error) = task.step() {
-                        let gateway = task.work.gateways[task.gateway];
+                        let gateway = &task.work.gateways[task.gateway];
                         let message = format!("{error:#}, through {gateway}");
                         *failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(message);
                         return Err(error);
@@ -211,7 +210,7 @@ struct Task {
 impl Task {
     fn connect(work: Work, origin: Instant, reset_stall: Arc<AtomicBool>) -> Result<Self> {
         ensure!(!work.gateways.is_empty(), "a writer needs a gateway");
-        let client = Client::connect(work.gateways[0], &work.export, REQUEST_TIMEOUT)?;
+        let client = Client::connect(work.gateways[0].clone(), &work.export, REQUEST_TIMEOUT)?;
         // Writers with the same seed get different random numbers.
         let random = Random::new(work.seed ^ work.pages.first.rotate_left(32));
         let (last_answer, buffer) = (Instant::now(), vec![0; PAGE_SIZE]);
@@ -294,8 +293,8 @@ impl Task {
 
     fn reconnect(&mut self) -> Result<()> {
         self.report.reconnects += 1;
-        let address = self.work.gateways[self.gateway];
-        match Client::connect(address, &self.work.export, REQUEST_TIMEOUT) {
+        let address = &self.work.gateways[self.gateway];
+        match Client::connect(address.clone(), &self.work.export, REQUEST_TIMEOUT) {
             Ok(client) => self.client = Some(client),
             Err(error) => {
                 let waited = self.last_answer.elapsed();

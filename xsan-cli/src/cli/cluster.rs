@@ -11,6 +11,7 @@ use xsan_protocol::proto::ChangeSettingsRequest;
 use super::values::{interval, interval_or_off, percent, rate};
 use crate::failure::Failure;
 
+mod secure;
 pub mod show;
 mod upgrade;
 
@@ -27,6 +28,17 @@ pub enum ClusterCommand {
         #[command(subcommand)]
         setting: Setting,
     },
+    /// Make the cluster secure: nodes and clients must then prove who they are. Guests on local sockets notice nothing.
+    /// On a secure cluster, the command replaces all earlier options
+    #[command(after_help = "Examples:\n  xsan-cli cluster secure --dry-run\n  \
+        xsan-cli cluster secure --yes --allow 10.0.5.0/24=tenant:ci-")]
+    Secure(secure::SecureOptions),
+    /// Replace the authority, by which clients recognise the nodes. No connection is interrupted
+    #[command(after_help = "Example:\n  xsan-cli cluster rotate")]
+    Rotate,
+    /// Print the certificate of the authority, for clients of S3
+    #[command(after_help = "Example:\n  xsan-cli cluster authority > xsan-ca.pem")]
+    Authority,
     /// Show or finish an upgrade of all nodes to a new release
     Upgrade {
         #[command(subcommand)]
@@ -121,6 +133,9 @@ pub async fn run(client: &ControlClient, command: ClusterCommand, as_json: bool)
             let settings = client.change_settings(change(&setting)).await?;
             Ok(if as_json { json(SettingsView::of(&settings)) } else { show::settings(&settings) })
         }
+        ClusterCommand::Secure(options) => secure::secure(client, options, as_json).await,
+        ClusterCommand::Rotate => secure::rotate(client, as_json).await,
+        ClusterCommand::Authority => secure::authority(client, as_json).await,
         ClusterCommand::Upgrade { command } => upgrade::run(client, command, as_json).await,
     }
 }

@@ -27,6 +27,7 @@ mod error;
 mod export;
 mod header;
 mod qemu;
+mod server;
 mod sniff;
 mod source;
 mod sparse;
@@ -208,7 +209,7 @@ async fn fill(job: &Job<'_>, image: &Image, info: &Info, progress: &mut Progress
     }
     let address = disk.address.expect("`open` uses TCP");
     disk.close().await;
-    image.copy_to(info, address, &job.export(), progress).await?;
+    image.copy_to(info, &server::Server::at(job.client, address).await?, &job.export(), progress).await?;
     // qemu-img ignores errors of its last flush. A flush covers the writes of all connections.
     let disk = job.open(None).await?;
     disk.flush().await.map_err(failed)?;

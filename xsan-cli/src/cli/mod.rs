@@ -9,6 +9,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use xsan_nodekit::output;
 
+mod audit;
 mod bucket;
 mod cluster;
 mod diff;
@@ -33,6 +34,8 @@ mod stats;
 mod stdout;
 mod store;
 mod task;
+mod token;
+mod user;
 mod values;
 mod vm;
 mod volume;
@@ -91,6 +94,16 @@ pub enum Command {
     Node {
         #[command(subcommand)]
         command: node::NodeCommand,
+    },
+    /// Create, show and delete the users of a secure cluster
+    User {
+        #[command(subcommand)]
+        command: user::UserCommand,
+    },
+    /// Create tokens, with which nodes join a secure cluster
+    Token {
+        #[command(subcommand)]
+        command: token::TokenCommand,
     },
     /// Create, show, resize and delete volumes, which are the virtual disks of the cluster
     Volume {
@@ -168,6 +181,9 @@ pub enum Command {
     /// List recent events, for example nodes that went down
     #[command(after_help = "Example:\n  xsan-cli events")]
     Events,
+    /// List who has changed what, and who was refused
+    #[command(after_help = "Examples:\n  xsan-cli audit\n  xsan-cli audit --changes --limit 1000")]
+    Audit(audit::AuditOptions),
     /// Print a completion script for a shell
     #[command(after_help = "Example:\n  xsan-cli completion bash > /etc/bash_completion.d/xsan-cli")]
     Completion {
@@ -194,10 +210,13 @@ pub fn main() -> ExitCode {
 }
 
 async fn run(args: Args) -> Result<Shown, Failure> {
-    let (client, as_json) = (&args.connection.client(), args.connection.json);
+    let (client, as_json) = (&args.connection.client()?, args.connection.json);
     let text = match args.command {
         Command::Cluster { command } => cluster::run(client, command, as_json).await?,
         Command::Node { command } => return node::run(client, command, as_json).await,
+        Command::User { command } => user::run(client, command, as_json).await?,
+        Command::Token { command } => token::run(client, command, as_json).await?,
+        Command::Audit(options) => audit::run(client, options, as_json).await?,
         Command::Volume { command } => volume::run(client, command, as_json).await?,
         Command::Snapshot { command } => snapshot::run(client, command, as_json).await?,
         Command::Bucket { command } => bucket::run(client, command, as_json).await?,

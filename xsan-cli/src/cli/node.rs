@@ -11,6 +11,7 @@ use xsan_protocol::proto::{NodePlan, PlanJoinRequest, SetMaintenanceRequest};
 use crate::failure::{About, Failure, Shown};
 use crate::text::count;
 
+mod approval;
 mod removal;
 pub mod show;
 
@@ -56,6 +57,9 @@ pub enum NodeCommand {
         #[arg(long, required = true)]
         dry_run: bool,
     },
+    /// Admit a node that waits to join a secure cluster without a token
+    #[command(after_help = "Examples:\n  xsan-cli node approve\n  xsan-cli node approve node-004")]
+    Approve(approval::ApproveOptions),
     /// Move the replicas of a node to other nodes, then remove the node from the cluster
     #[command(
         after_help = "Examples:\n  xsan-cli node remove node-004 --dry-run\n  xsan-cli node remove node-004 --wait\n  \
@@ -113,6 +117,7 @@ pub async fn run(client: &ControlClient, command: NodeCommand, as_json: bool) ->
             let plan = client.plan_join(PlanJoinRequest { capacity_bytes, failure_domain }).await?;
             return Ok(dry_run(&plan, as_json));
         }
+        NodeCommand::Approve(options) => approval::run(client, options, as_json).await?,
         NodeCommand::Remove(options) => return removal::remove(client, options, as_json).await,
     };
     Ok(text.into())

@@ -35,7 +35,7 @@ pub async fn open_as(
     since: Option<&str>,
 ) -> Result<Disk, Failure> {
     let addresses = client.gateways().await?;
-    let opened = Disk::open_any(&addresses, export, since).await;
+    let opened = Disk::open_any_with(&client.dialer().await, &addresses, export, since).await;
     opened.map_err(|source| Failure::Disk { volume: name.to_owned(), source })
 }
 

@@ -35,7 +35,7 @@ pub fn main() -> ExitCode {
 }
 
 async fn run(args: Args) -> Result<Shown, Failure> {
-    let client = args.connection.client();
+    let client = args.connection.client()?;
     let pick = |json: &dyn Fn() -> Value, text: &dyn Fn() -> String| {
         if args.connection.json { format!("{:#}", json()) } else { text() }
     };

@@ -118,6 +118,9 @@ impl ClusterState {
 
     pub(super) fn add_key(&mut self, key: &AccessKey, touched: &mut Touched) -> Result<Reply, StateError> {
         check_name("key", &key.name)?;
+        if !key.user.is_empty() && self.roster.user(&key.user).is_none() {
+            return Err(StateError::UserNotFound { name: key.user.clone() });
+        }
         let invalid = |problem| StateError::CatalogInvalid { what: "key", name: key.name.clone(), problem };
         let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '-' | '*');
         let is_pattern = |text: &&String| {

@@ -107,6 +107,7 @@ impl From<NewNode> for AddNode {
             instance: new.instance,
             founder: new.founder,
             feature_level: new.feature_level.to_message(),
+            ..Self::default()
         }
     }
 }

@@ -213,6 +213,16 @@ pub enum StateError {
     CatalogExists { what: &'static str, name: String },
     #[error("the cluster has {max} {what}, which is the limit")]
     CatalogFull { what: &'static str, max: usize },
+    #[error("the cluster is not secure, so it has no users, tokens or certificates")]
+    NotSecure,
+    #[error("xsan-cli cluster secure has begun, and has not finished")]
+    Securing,
+    #[error("the cluster's nodes or its authority have changed meanwhile")]
+    AuthorityChanged,
+    #[error("the token or approval of node {name} is used up")]
+    NotInvited { name: String },
+    #[error("user {name} does not exist; xsan-cli user list shows the users")]
+    UserNotFound { name: String },
     #[error("policy {name} is used by {store}; {remedy}")]
     PolicyOfStore { name: String, store: String, remedy: String },
     #[error(
@@ -255,6 +265,10 @@ impl StateError {
             Self::CatalogInvalid { .. } => Code::InvalidArgument,
             Self::CatalogExists { .. } => Code::AlreadyExists,
             Self::CatalogFull { .. } => Code::ClusterFull,
+            Self::NotSecure => Code::ClusterOpen,
+            Self::Securing | Self::AuthorityChanged => Code::SecuringUnfinished,
+            Self::NotInvited { .. } => Code::TokenInvalid,
+            Self::UserNotFound { .. } => Code::NotFound,
             Self::TaskRunning { .. } => Code::TaskRunning,
             Self::VolumeIncomplete { .. } => Code::VolumeIncomplete,
             Self::TaskEnded { .. } => Code::TaskEnded,
@@ -320,6 +334,8 @@ impl StateError {
             Self::NameInvalid { what, name }
             | Self::CatalogInvalid { what, name, .. }
             | Self::CatalogExists { what, name } => format!("{what} {name}"),
+            Self::NotInvited { name } => format!("node {name}"),
+            Self::UserNotFound { name } => format!("user {name}"),
             Self::FileNameInvalid { name } => format!("file {name}"),
             Self::PoolNotFound { pool }
             | Self::PoolExists { pool, .. }
@@ -390,6 +406,9 @@ impl StateError {
             | Self::OwnerInvalid { .. }
             | Self::TooManyTasks
             | Self::TooManyPools
+            | Self::NotSecure
+            | Self::Securing
+            | Self::AuthorityChanged
             | Self::CatalogFull { .. }
             | Self::NotFounded
             | Self::NodesChanged

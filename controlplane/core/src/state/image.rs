@@ -39,6 +39,7 @@ pub enum Key {
     /// The layers of a lineage that had snapshots.
     Lineage(Lineage),
     Catalog,
+    Roster,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -58,6 +59,7 @@ impl Key {
         let (letter, id) = match self {
             Self::Head => (b'h', 0),
             Self::Catalog => (b'c', 0),
+            Self::Roster => (b's', 0),
             Self::Node(id) => (b'n', id.0),
             Self::Pool(id) => (b'p', u32::from(id.0)),
             Self::Group(id) => (b'g', id.0),
@@ -92,6 +94,7 @@ impl ClusterState {
         let lineage = |id: &Lineage| (Key::Lineage(*id), self.lineage_record(*id).map(|r| r.encode_to_vec()));
         records.extend(touched.lineages.iter().map(lineage));
         records.extend(touched.catalog.then(|| (Key::Catalog, Some(self.catalog.encode_to_vec()))));
+        records.extend(touched.roster.then(|| (Key::Roster, Some(self.roster.encode_to_vec()))));
         records
     }
 
@@ -106,6 +109,7 @@ impl ClusterState {
             lineages: self.lineages(),
             settings: true,
             catalog: self.has_catalog(),
+            roster: self.has_roster(),
         }
     }
 
@@ -121,12 +125,17 @@ impl ClusterState {
             policies: self.policies.keys().filter_map(|id| self.policy_record(*id)).collect(),
             lineages: self.lineages().into_iter().filter_map(|id| self.lineage_record(id)).collect(),
             catalog: self.has_catalog().then(|| self.catalog().clone()),
+            roster: self.has_roster().then(|| self.roster().clone()),
         }
     }
 
     /// Earlier releases refuse a state with a record of the catalog.
     fn has_catalog(&self) -> bool {
         self.catalog.version != 0
+    }
+
+    fn has_roster(&self) -> bool {
+        self.roster.version != 0
     }
 
     /// # Errors
@@ -141,6 +150,7 @@ impl ClusterState {
         image.policies.into_iter().try_for_each(|record| state.load_policy(record))?;
         image.lineages.into_iter().try_for_each(|record| state.load_lineage(record))?;
         state.catalog = image.catalog.unwrap_or_default().into();
+        state.roster = image.roster.unwrap_or_default().into();
         state.check()?;
         Ok(state)
     }
@@ -160,6 +170,7 @@ impl ClusterState {
                 Some(b'v') => state.load_volume(decode(value)?)?,
                 Some(b'r') => state.load_policy(decode(value)?)?,
                 Some(b'c') => state.catalog = Arc::new(decode(value)?),
+                Some(b's') => state.roster = Arc::new(decode(value)?),
                 Some(b'l') => state.load_lineage(decode(value)?)?,
                 _ => return Err(ImageError::Key { length: key.len() }),
             }
@@ -176,6 +187,8 @@ impl ClusterState {
         // A catalog without a version would not be saved.
         if !is_complete || !self.has_catalog() && *self.catalog != proto::Catalog::default() {
             return Err(ImageError::Field { field: "catalog" });
+        } else if !self.has_roster() && *self.roster != proto::Roster::default() {
+            return Err(ImageError::Field { field: "roster" });
         }
         let map = xsan_protocol::map::ClusterMap::try_from(proto::ClusterMap::from(&self.map))?;
         let is_named =

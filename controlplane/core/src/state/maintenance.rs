@@ -180,6 +180,7 @@ impl ClusterState {
         held.into_iter().for_each(|volume| self.end_holds(volume, id, None, touched));
         self.detach_all(id, touched);
         self.end_locks(id, touched);
+        self.dismiss(id, touched);
         self.map.nodes.remove(&id);
         self.nodes.remove(&id);
         touched.nodes.insert(id);

@@ -29,6 +29,7 @@ mod moves;
 mod node;
 pub mod policy;
 mod pools;
+mod roster;
 pub mod scrub;
 mod settings;
 pub mod snapshots;
@@ -46,7 +47,7 @@ use xsan_protocol::limits::NAME_BYTES_MAX;
 use xsan_protocol::map::{ClusterMap, Node, change_where};
 use xsan_protocol::placement::Candidate;
 use xsan_protocol::policy::Policy;
-use xsan_protocol::proto::{Catalog, EarlierPolicy, FileOwner, Hold, LimitsChange};
+use xsan_protocol::proto::{Catalog, EarlierPolicy, FileOwner, Hold, LimitsChange, Roster};
 
 pub use settings::Settings;
 
@@ -85,6 +86,7 @@ pub struct ClusterState {
     earlier: OrdMap<VolumeId, EarlierPolicy>,
     tasks: Tasks,
     catalog: Arc<Catalog>,
+    roster: Arc<Roster>,
     settings: Settings,
     next: NextIds,
 }
@@ -108,6 +110,7 @@ impl Default for ClusterState {
             earlier: OrdMap::new(),
             tasks: Tasks::default(),
             catalog: Arc::default(),
+            roster: Arc::default(),
             settings: Settings::default(),
             next,
         }
@@ -198,6 +201,7 @@ pub struct Touched {
     pub settings: bool,
     /// Whether object stores, buckets or keys changed.
     pub catalog: bool,
+    pub roster: bool,
 }
 
 impl Touched {
@@ -208,7 +212,7 @@ impl Touched {
             && self.volumes.is_empty()
             && self.policies.is_empty()
             && self.lineages.is_empty();
-        no_object && !self.settings && !self.catalog
+        no_object && !self.settings && !self.catalog && !self.roster
     }
 
     pub fn add(&mut self, other: Self) {
@@ -220,6 +224,7 @@ impl Touched {
         self.lineages.extend(other.lineages);
         self.settings |= other.settings;
         self.catalog |= other.catalog;
+        self.roster |= other.roster;
     }
 }
 

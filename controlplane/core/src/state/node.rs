@@ -59,6 +59,7 @@ impl ClusterState {
         self.map.nodes.insert(id, node);
         self.nodes.insert(id, NodePrivate { instance: new.instance, ..NodePrivate::default() });
         touched.nodes.insert(id);
+        self.admit(id, command, founding, touched)?;
         Ok(Reply::Node(id))
     }
 

@@ -113,8 +113,13 @@ impl ClusterState {
         }
         let policy = if new.policy.is_empty() { DEFAULT } else { &new.policy };
         self.policy(policy).ok_or_else(|| StateError::PolicyNotFound { name: policy.to_owned() })?;
-        let new = NewStore { kind, name, policy, created_unix_ms, request, default_replica_count };
-        self.add_store(&new, touched).map(|_| Reply::Done)
+        self.add_store(
+            &NewStore { kind, name, policy, created_unix_ms, request, default_replica_count },
+            touched,
+        )?;
+        let store = self.change_catalog(touched).stores.last_mut().expect("it was just added");
+        (store.root_uid, store.root_gid) = (new.root_uid, new.root_gid);
+        Ok(Reply::Done)
     }
 
     pub(super) fn remove_object_store(

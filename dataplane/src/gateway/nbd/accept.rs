@@ -133,7 +133,12 @@ impl<V: Volumes> Gateway<V> {
         if let Err(error) = set {
             xsan_nodekit::warn_limited!(%peer, %error, "socket options of an NBD connection were not set");
         }
-        let serving = self.clone().serve(stream, peer, Opener { owner: peer.ip().to_string(), pid: 0 });
+        let serving = self.clone().serve(
+            stream,
+            peer,
+            Opener { owner: peer.ip().to_string(), pid: 0 },
+            Some(peer.ip()),
+        );
         monoio::spawn(async move {
             serving.await;
             drop(place);
@@ -145,7 +150,7 @@ impl<V: Volumes> Gateway<V> {
         let stop = self.listening.enter();
         while let Some((stream, _)) = next(async || listener.accept().await, &stop).await {
             let opener = Opener { owner: String::new(), pid: os::peer_pid(&stream) };
-            monoio::spawn(self.clone().serve(stream, "unix", opener));
+            monoio::spawn(self.clone().serve(stream, "unix", opener, None));
         }
     }
 }

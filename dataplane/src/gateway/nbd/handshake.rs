@@ -4,6 +4,7 @@
 //!
 //! Invariants
 //! - The client must send each option, and accept each reply, within `handshake_timeout`.
+//! - Nothing that a client has sent or agreed before `STARTTLS` counts after it.
 //! - No option makes the server allocate more than `OPTION_BYTES_MAX`.
 
 use std::future::Future;
@@ -15,10 +16,12 @@ use xsan_protocol::ids::VolumeHandle;
 use xsan_protocol::units::{PAGE_SIZE, SECTOR_SIZE};
 
 use super::Closed;
+use super::access::Access;
 use super::rules::{Agreed, REQUEST_BYTES_MAX};
 use super::wire::{self, ContextQuery, ExportQuery, OptionHeader, hello, option, reply};
 use crate::gateway::Attachment;
 use crate::net::receive::Receiver;
+use crate::net::stream::{Reader, Socket, Writer};
 use crate::volume::request::{Export, Opener, Refusal, Volumes};
 
 /// Longest payload of an option. A client that announces a longer one is disconnected.
@@ -35,22 +38,24 @@ pub(super) struct Negotiated<V: Volumes> {
 /// The step that follows an option.
 enum Next<V: Volumes> {
     Option,
+    StartTls,
     Transmission(Attachment<V>),
     /// The client ended the handshake with `ABORT`.
     End,
 }
 
 /// Negotiates with a new client until it has chosen an export. Returns `None` if it chose none.
-pub(super) async fn negotiate<R: AsyncReadRent, W: AsyncWriteRent, V: Volumes>(
-    receiver: &mut Receiver<R>,
-    writer: &mut W,
+pub(super) async fn negotiate<S: Socket, V: Volumes>(
+    receiver: &mut Receiver<Reader<S>>,
+    writer: &mut Writer<S>,
     volumes: &V,
-    opener: &Opener,
+    (opener, access): (&Opener, Access<'_>),
     timeout: Duration,
 ) -> Result<Option<Negotiated<V>>, Closed> {
+    access.tolerate(receiver.stream());
     send(writer, wire::greeting(), timeout).await?;
     let Some(flags) = in_time(timeout, receiver.array::<4>()).await? else { return Ok(None) };
-    let mut handshake = Handshake::new(volumes, opener, u32::from_be_bytes(flags))?;
+    let mut handshake = Handshake::new(volumes, opener, access, u32::from_be_bytes(flags))?;
     for _ in 0..OPTIONS_MAX {
         let Some((option, payload)) = in_time(timeout, next_option(receiver)).await? else {
             return Ok(None);
@@ -61,7 +66,13 @@ pub(super) async fn negotiate<R: AsyncReadRent, W: AsyncWriteRent, V: Volumes>(
         match next {
             Next::Option => {}
             Next::End => return Ok(None),
+            Next::StartTls if receiver.holds(1) => return Err(Closed::BytesBeforeTls),
+            Next::StartTls => {
+                (handshake.structured, handshake.selected) = (false, None);
+                handshake.access.start_tls(receiver.stream(), writer).await?;
+            }
             Next::Transmission(attachment) => {
+                handshake.access.bind_to(receiver.stream(), &attachment.export.name);
                 let agreed = handshake.agreed_for(&attachment.export);
                 return Ok(Some(Negotiated { attachment, agreed }));
             }
@@ -102,6 +113,7 @@ struct Selected {
 struct Handshake<'a, V> {
     volumes: &'a V,
     opener: &'a Opener,
+    access: Access<'a>,
     fixed: bool,
     no_zeroes: bool,
     structured: bool,
@@ -109,7 +121,7 @@ struct Handshake<'a, V> {
 }
 
 impl<'a, V: Volumes> Handshake<'a, V> {
-    fn new(volumes: &'a V, opener: &'a Opener, flags: u32) -> Result<Self, Closed> {
+    fn new(volumes: &'a V, opener: &'a Opener, access: Access<'a>, flags: u32) -> Result<Self, Closed> {
         let known = u32::from(hello::FIXED_NEWSTYLE | hello::NO_ZEROES);
         if flags & !known != 0 {
             return Err(Closed::ClientFlags(flags));
@@ -118,6 +130,7 @@ impl<'a, V: Volumes> Handshake<'a, V> {
         Ok(Self {
             volumes,
             opener,
+            access,
             fixed: has(hello::FIXED_NEWSTYLE),
             no_zeroes: has(hello::NO_ZEROES),
             structured: false,
@@ -144,6 +157,10 @@ impl<'a, V: Volumes> Handshake<'a, V> {
             // A client without fixed newstyle expects no replies to options.
             return Err(Closed::NotFixedNewstyle(option));
         }
+        if let Err((kind, reason)) = self.check_access(option, payload) {
+            refuse(out, option, kind, &reason);
+            return Ok(Next::Option);
+        }
         if matches!(
             option,
             option::INFO | option::LIST | option::LIST_META_CONTEXT | option::SET_META_CONTEXT
@@ -155,10 +172,16 @@ impl<'a, V: Volumes> Handshake<'a, V> {
                 wire::option_reply(out, option, reply::ACK, &[]);
                 return Ok(Next::End);
             }
+            option::STARTTLS if payload.is_empty() => {
+                wire::option_reply(out, option, reply::ACK, &[]);
+                return Ok(Next::StartTls);
+            }
             option::GO => return Ok(self.on_go(payload, out).await),
             option::INFO => self.on_info(payload, out),
             option::LIST if payload.is_empty() => {
-                for export in self.volumes.exports() {
+                for export in
+                    self.volumes.exports().into_iter().filter(|export| self.access.sees(&export.name))
+                {
                     wire::option_reply(out, option, reply::SERVER, &wire::server_payload(&export.name));
                 }
                 wire::option_reply(out, option, reply::ACK, &[]);
@@ -167,16 +190,36 @@ impl<'a, V: Volumes> Handshake<'a, V> {
                 self.structured = true;
                 wire::option_reply(out, option, reply::ACK, &[]);
             }
-            option::LIST | option::STRUCTURED_REPLY => refuse(out, option, reply::ERR_INVALID, "no payload"),
+            option::LIST | option::STRUCTURED_REPLY | option::STARTTLS => {
+                refuse(out, option, reply::ERR_INVALID, "no payload")
+            }
             option::LIST_META_CONTEXT | option::SET_META_CONTEXT => self.on_contexts(option, payload, out),
             _ => refuse(out, option, reply::ERR_UNSUP, "not supported"),
         }
         Ok(Next::Option)
     }
 
+    /// An option that names no export, or is malformed, needs a client that may use some.
+    fn check_access(&self, option: u32, payload: &[u8]) -> Result<(), super::access::Refusal> {
+        let name = match option {
+            option::ABORT => return Ok(()),
+            option::STARTTLS => return self.access.check_start_tls(),
+            option::GO | option::INFO => ExportQuery::decode(payload).ok().map(|query| query.name),
+            option::LIST_META_CONTEXT | option::SET_META_CONTEXT => {
+                ContextQuery::decode(payload).ok().map(|query| query.name)
+            }
+            option::LIST => None,
+            _ if self.access.needs_tls() => None,
+            // Clients show the reason of a refusal only for the options above.
+            _ => return Ok(()),
+        };
+        self.access.check(name.map(|name| split_owner(name).0))
+    }
+
     /// The old way to choose an export. The only way to refuse it is to close the connection.
     async fn on_export_name(&mut self, payload: &[u8], out: &mut Vec<u8>) -> Result<Next<V>, Closed> {
         let name = wire::export_name(payload)?;
+        self.access.check(Some(split_owner(name).0)).map_err(|(_, reason)| Closed::Denied(reason))?;
         let attachment = self.attach(name).await.map_err(Closed::Refused)?;
         let flags = wire::export_flags(self.structured, attachment.export.is_read_only);
         wire::export_name_reply(out, attachment.export.size_bytes, flags, self.no_zeroes);
@@ -247,7 +290,7 @@ impl<'a, V: Volumes> Handshake<'a, V> {
         for (snapshot, handle) in self.volumes.snapshots(export) {
             // A client can select only one snapshot's context, because all these contexts have the same id.
             let name = format!("{}{snapshot}", wire::CONTEXT_CHANGED);
-            if is_wanted(&name) && (!sets || since.is_none()) {
+            if self.access.sees(&snapshot) && is_wanted(&name) && (!sets || since.is_none()) {
                 reply_context(wire::CONTEXT_CHANGED_ID, &name);
                 since = Some(handle);
             }

@@ -1,7 +1,7 @@
 //! The NBD gateway: serves the fixed newstyle protocol over TCP and Unix sockets, one [`Gateway`] per shard.
 //!
 //! - `accept` accepts connections, and spreads them over the gateways of all shards.
-//! - `handshake` agrees on an export with the client, then `session` receives its requests.
+//! - `handshake` agrees on an export with the client, as `access` allows. Then `session` receives its requests.
 //! - `request` carries out each request and replies, and `outbox` sends the replies.
 //! - `wire` encodes and decodes the protocol, and `rules` holds the decisions that need no I/O.
 //!
@@ -19,6 +19,7 @@
 //!   The client reconnects and sends its other requests again.
 
 mod accept;
+mod access;
 mod handshake;
 mod outbox;
 mod request;
@@ -29,24 +30,26 @@ pub mod wire;
 use std::cell::RefCell;
 use std::fmt;
 use std::io;
-use std::os::fd::AsRawFd;
+use std::net::IpAddr;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use monoio::io::{AsyncReadRent, AsyncWriteRent, Split, Splitable};
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::limits::IO_TIMEOUT;
+use xsan_trust::Guard;
 
 use crate::disk::buffers::BufferPool;
 pub use crate::gateway::Counters;
 use crate::gateway::budget::{Budget, Share};
 use crate::net::receive::{ReceiveError, Receiver};
+use crate::net::stream::{self, Socket};
 use crate::volume::request::{Opener, Refusal, Volumes};
 pub use accept::Client;
 use accept::Listening;
+use access::Access;
 use wire::{Errno, Malformed};
 
 /// How long a renewal waits for a moment in which the session's client has no request in flight.
@@ -72,6 +75,8 @@ pub struct Options {
     /// While others wait for its buffers, each batch of replies and each payload has the same limit.
     /// It must be shorter than `IO_TIMEOUT`, so that requests of waiting clients do not time out.
     pub stall_timeout: Duration,
+    /// Decides about clients on TCP.
+    pub guard: Guard,
 }
 
 impl Default for Options {
@@ -83,6 +88,7 @@ impl Default for Options {
             receive_bytes: 256 * 1024,
             handshake_timeout: Duration::from_secs(10),
             stall_timeout: IO_TIMEOUT / 2,
+            guard: Guard::default(),
         }
     }
 }
@@ -104,6 +110,10 @@ enum Closed {
     NotFixedNewstyle(u32),
     #[error("option {option} claims {length} bytes")]
     OptionTooLong { option: u32, length: u32 },
+    #[error("{0}")]
+    Denied(String),
+    #[error("the client sent bytes between STARTTLS and its answer")]
+    BytesBeforeTls,
     #[error("the handshake does not end")]
     TooManyOptions,
     #[error("the export cannot be opened: {0}")]
@@ -223,17 +233,21 @@ impl<V: Volumes> Gateway<V> {
     ///
     /// - `peer` names the client in the log.
     /// - `opener` opens the volumes. The client may name another owner.
-    pub async fn serve<S>(self, stream: S, peer: impl fmt::Display, opener: Opener)
-    where
-        S: AsyncReadRent + AsyncWriteRent + Split + AsRawFd + 'static,
-    {
+    /// - `address` is that of a client on TCP.
+    pub async fn serve(
+        self,
+        stream: impl Socket,
+        peer: impl fmt::Display,
+        opener: Opener,
+        address: Option<IpAddr>,
+    ) {
         let Some(connection) = self.counters.enter(self.options.connections_max) else {
             self.counters.refused_connections.fetch_add(1, Ordering::Relaxed);
             xsan_nodekit::warn_limited!(%peer, max = self.options.connections_max, "NBD connection refused");
             return;
         };
         self.counters.accepted_connections.fetch_add(1, Ordering::Relaxed);
-        match self.converse(stream, &opener).await {
+        match self.converse(stream, &opener, address).await {
             Ok(()) => tracing::debug!(%peer, "NBD connection ended"),
             Err(reason) => {
                 self.counters.broken_connections.fetch_add(1, Ordering::Relaxed);
@@ -243,17 +257,25 @@ impl<V: Volumes> Gateway<V> {
         drop(connection);
     }
 
-    async fn converse<S>(&self, stream: S, opener: &Opener) -> Result<(), Closed>
-    where
-        S: AsyncReadRent + AsyncWriteRent + Split + AsRawFd + 'static,
-    {
-        let socket = stream.as_raw_fd();
-        let (reader, mut writer) = stream.into_split();
-        let mut receiver = Receiver::new(reader, wire::Request::SIZE);
+    async fn converse(
+        &self,
+        stream: impl Socket,
+        opener: &Opener,
+        address: Option<IpAddr>,
+    ) -> Result<(), Closed> {
+        let (socket, guard) = (stream.as_raw_fd(), &self.options.guard);
+        let (reader, mut writer) = stream::split(stream, address.map(|address| (&guard.trust, address)));
+        let (mut receiver, access) =
+            (Receiver::new(reader, wire::Request::SIZE), Access::new(guard, address));
         let timeout = self.options.handshake_timeout;
-        match handshake::negotiate(&mut receiver, &mut writer, &self.volumes, opener, timeout).await? {
+        match handshake::negotiate(&mut receiver, &mut writer, &self.volumes, (opener, access), timeout)
+            .await?
+        {
             Some(negotiated) => session::run(receiver, writer, socket, negotiated, self).await,
-            None => Ok(()),
+            None => {
+                outbox::say_goodbye(&mut writer).await;
+                Ok(())
+            }
         }
     }
 }

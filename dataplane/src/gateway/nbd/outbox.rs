@@ -12,6 +12,7 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use monoio::io::AsyncWriteRent;
 
@@ -19,6 +20,8 @@ use super::wire;
 use crate::disk::monoio_buffers::Gather;
 use crate::gateway::budget::Permit;
 use crate::volume::request::Segment;
+
+const GOODBYE_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -141,6 +144,9 @@ impl Outbox {
             batch.gather.clear();
             batch.permits.clear();
         }
+        if !self.is_aborted() {
+            say_goodbye(&mut stream).await;
+        }
         Ok(())
     }
 
@@ -183,6 +189,11 @@ impl Outbox {
         })
         .await
     }
+}
+
+/// Ends TLS cleanly, if the client still listens. Clients report the end of the socket as an error otherwise.
+pub(super) async fn say_goodbye(stream: &mut impl AsyncWriteRent) {
+    let _ = monoio::time::timeout(GOODBYE_WAIT, stream.shutdown()).await;
 }
 
 fn wake(slot: &RefCell<Option<Waker>>) {

@@ -56,7 +56,7 @@ fn frames_of_every_size_come_back_in_order() {
         let echo_counters = counters.clone();
         monoio::spawn(async move {
             let stream = crate::net::listener::accept(&listener).await;
-            let connection = Connection::accept(stream.0, &hello(2, "c")).await.unwrap();
+            let connection = Connection::accept(stream, &hello(2, "c"), &Trust::default()).await.unwrap();
             assert_eq!(connection.hello.node, NodeId(1));
             let outbox = Outbox::default();
             let echo = outbox.clone();
@@ -67,7 +67,7 @@ fn frames_of_every_size_come_back_in_order() {
                 })
                 .await;
         });
-        let connection = Connection::dial(address, &hello(1, "c")).await.unwrap();
+        let connection = Connection::dial(address, &hello(1, "c"), &Trust::default()).await.unwrap();
         assert_eq!(connection.hello.node, NodeId(2));
         let outbox = Outbox::default();
         let (sender, expected) = (outbox.clone(), Rc::new(Cell::new(0u64)));
@@ -117,10 +117,10 @@ fn a_node_of_another_cluster_is_refused_with_the_reason() {
         let (listener, address) = listener();
         monoio::spawn(async move {
             let stream = crate::net::listener::accept(&listener).await;
-            let refused = Connection::accept(stream.0, &hello(2, "ours")).await.err();
+            let refused = Connection::accept(stream, &hello(2, "ours"), &Trust::default()).await.err();
             assert!(matches!(refused, Some(ConnectionError::Refused(Code::ClusterIdMismatch))));
         });
-        let refused = Connection::dial(address, &hello(1, "theirs")).await.err();
+        let refused = Connection::dial(address, &hello(1, "theirs"), &Trust::default()).await.err();
         assert!(matches!(refused, Some(ConnectionError::Refused(Code::ClusterIdMismatch))), "{refused:?}");
     });
 }
@@ -132,10 +132,10 @@ fn a_node_that_claims_to_be_this_one_is_refused_with_the_reason() {
         let (listener, address) = listener();
         monoio::spawn(async move {
             let stream = crate::net::listener::accept(&listener).await;
-            let refused = Connection::accept(stream.0, &hello(2, "c")).await.err();
+            let refused = Connection::accept(stream, &hello(2, "c"), &Trust::default()).await.err();
             assert!(matches!(refused, Some(ConnectionError::Refused(Code::NodeIdTaken))));
         });
-        let refused = Connection::dial(address, &hello(2, "c")).await.err();
+        let refused = Connection::dial(address, &hello(2, "c"), &Trust::default()).await.err();
         assert!(matches!(refused, Some(ConnectionError::Refused(Code::NodeIdTaken))), "{refused:?}");
     });
 }
@@ -146,7 +146,7 @@ fn a_flipped_bit_closes_the_connection_and_no_frame_is_passed_on() {
         let pool = BufferPool::anonymous(16 << 20);
         let (listener, address) = listener();
         monoio::spawn(async move {
-            let connection = Connection::dial(address, &hello(1, "c")).await.unwrap();
+            let connection = Connection::dial(address, &hello(1, "c"), &Trust::default()).await.unwrap();
             let frame = write_frame(pool, 1, 1);
             let mut bytes = Vec::new();
             frame.encode_head(&mut bytes);
@@ -157,7 +157,7 @@ fn a_flipped_bit_closes_the_connection_and_no_frame_is_passed_on() {
             monoio::time::sleep(Duration::from_secs(60)).await;
         });
         let stream = crate::net::listener::accept(&listener).await;
-        let connection = Connection::accept(stream.0, &hello(2, "c")).await.unwrap();
+        let connection = Connection::accept(stream, &hello(2, "c"), &Trust::default()).await.unwrap();
         let error = connection
             .run(Outbox::default(), memory(pool), Rc::default(), |_| panic!("a damaged frame was passed on"))
             .await;
@@ -176,7 +176,7 @@ fn a_request_without_a_buffer_is_passed_on_as_busy_and_later_frames_are_complete
         }
         let (listener, address) = listener();
         monoio::spawn(async move {
-            let connection = Connection::dial(address, &hello(1, "c")).await.unwrap();
+            let connection = Connection::dial(address, &hello(1, "c"), &Trust::default()).await.unwrap();
             let outbox = Outbox::default();
             outbox.push(write_frame(senders, 1, 3));
             outbox.push(write_frame(senders, 2, 0));
@@ -184,7 +184,7 @@ fn a_request_without_a_buffer_is_passed_on_as_busy_and_later_frames_are_complete
             connection.run(outbox, memory(senders), Rc::default(), drop).await;
         });
         let stream = crate::net::listener::accept(&listener).await;
-        let connection = Connection::accept(stream.0, &hello(2, "c")).await.unwrap();
+        let connection = Connection::accept(stream, &hello(2, "c"), &Trust::default()).await.unwrap();
         let (outbox, received) = (Outbox::default(), RefCell::new(Vec::new()));
         let closer = outbox.clone();
         connection

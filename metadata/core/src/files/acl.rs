@@ -1,4 +1,4 @@
-//! POSIX access control lists, in the encoding of Linux's extended attributes. The kernel enforces them.
+//! POSIX access control lists, in the encoding of Linux's extended attributes. The kernel enforces them for mounts.
 //!
 //! Invariant: the permissions of a mode are those of the entries for the owner, the mask or else the group, and others.
 //!
@@ -9,7 +9,9 @@ const VERSION: [u8; 4] = 2u32.to_le_bytes();
 const ENTRY_BYTES: usize = 8;
 const PERMISSIONS_AT: usize = 2;
 const OWNER: u16 = 0x01;
+const NAMED_USER: u16 = 0x02;
 const GROUP: u16 = 0x04;
+const NAMED_GROUP: u16 = 0x08;
 const MASK: u16 = 0x10;
 const OTHERS: u16 = 0x20;
 
@@ -42,6 +44,31 @@ impl Acl {
     /// The nine bits of the mode.
     pub fn permissions(&self) -> u32 {
         self.places.iter().rev().fold(0, |bits, place| bits << 3 | u32::from(self.bytes[*place] & 7))
+    }
+
+    /// Whether a user who is not the owner has all `wanted` permissions. `gid` is the group of the file.
+    pub fn allows(&self, uid: u32, gid: u32, is_member: impl Fn(u32) -> bool, wanted: u32) -> bool {
+        let entries = || {
+            self.bytes[VERSION.len()..].as_chunks::<ENTRY_BYTES>().0.iter().map(
+                |&[low, high, bits, _, id @ ..]| {
+                    (u16::from_le_bytes([low, high]), u32::from(bits), u32::from_le_bytes(id))
+                },
+            )
+        };
+        let has = |bits: u32| bits & wanted == wanted;
+        let mask = entries().find(|(tag, ..)| *tag == MASK).map_or(7, |(_, bits, _)| bits);
+        if let Some((_, bits, _)) = entries().find(|(tag, _, id)| (*tag, *id) == (NAMED_USER, uid)) {
+            return has(bits & mask);
+        }
+        let is_own = |(tag, _, id): &(u16, u32, u32)| {
+            *tag == GROUP && is_member(gid) || *tag == NAMED_GROUP && is_member(*id)
+        };
+        let mut groups = entries().filter(is_own).peekable();
+        if groups.peek().is_some() {
+            groups.any(|(_, bits, _)| has(bits & mask))
+        } else {
+            has(self.permissions())
+        }
     }
 
     pub fn set_permissions(&mut self, mode: u32) {

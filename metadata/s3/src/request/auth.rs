@@ -19,7 +19,7 @@ use xsan_meta_gateway::Gateway;
 use xsan_protocol::proto::AccessKey;
 
 use super::document::Expected;
-use super::{Exchange, header, parameters, supported};
+use super::{Exchange, Signer, header, parameters, supported};
 use crate::error::OrS3;
 use crate::limits::{CLOCK_SKEW_MAX, PRESIGNED_LIFETIME_MAX};
 
@@ -67,6 +67,11 @@ impl S3Access for Keys {
         let anonymous =
             || s3_error!(AccessDenied, "the request is not signed, and there is no anonymous access");
         let key = self.find(&context.credentials().ok_or_else(anonymous)?.access_key).await?;
+        let bucket = context.s3_path().get_bucket_name().unwrap_or_default().to_owned();
+        let signer = Signer { key: key.name.clone(), call: context.s3_op().name().to_owned(), bucket };
+        let exchange =
+            Arc::clone(context.extensions_mut().get::<Arc<Exchange>>().expect("the dispatcher has added it"));
+        exchange.signer.get_or_init(|| signer);
         let mut query: Vec<_> = parameters(context.uri().query().unwrap_or_default()).collect();
         let is_version_2 = check_signature(context.headers(), &mut query)?;
         if let Some(bucket) = context.s3_path().get_bucket_name() {
@@ -76,8 +81,6 @@ impl S3Access for Keys {
         let query_headers = supported::check(call, context.headers(), &query)?;
         if !matches!(call, "PutObject" | "UploadPart") && context.method() != http::Method::GET {
             let expected = Expected::new(call, context.headers())?;
-            let exchange =
-                context.extensions_mut().get::<Arc<Exchange>>().expect("the dispatcher has added it");
             // s3s would report a wrong digest of an empty body as an internal error.
             if expected.is_needed() && !exchange.has_unread_body() {
                 expected.check(&[])?;

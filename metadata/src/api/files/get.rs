@@ -9,6 +9,7 @@ use xsan_protocol::limits::OBJECT_CHUNK_MAX;
 use xsan_protocol::proto::{FileInfo, GetFileReply};
 
 use super::path::Path;
+use super::permissions::READ;
 use super::{Result, info};
 use crate::api::status;
 
@@ -42,9 +43,14 @@ async fn open(path: &Path) -> Result<(File, Inode)> {
 
 pub async fn run(path: Path, offset: u64, resumes: Option<FileInfo>) -> Result<BoxStream<GetFileReply>> {
     let (file, inode) = match &resumes {
+        // The number of an inode would pass by the directories above it.
+        Some(earlier) if !path.is_root() && path.inode().await?.id != earlier.inode => {
+            return Err(path.refuse(Code::FileStale));
+        }
         Some(earlier) => open_inode(&path, earlier.inode).await?,
         None => open(&path).await?,
     };
+    path.require(&inode, READ, "read it").await?;
     let size_bytes = inode.size_bytes;
     if resumes.is_some_and(|earlier| (earlier.version, earlier.size_bytes) != (inode.version, size_bytes)) {
         return Err(path.refuse(Code::FileStale));

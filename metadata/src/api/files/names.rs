@@ -8,6 +8,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::proto::{FileInfo, NewFile};
 
 use super::path::{Found, Path};
+use super::permissions::WRITE;
 use super::put::Temporary;
 use super::{Result, info, times};
 
@@ -19,6 +20,7 @@ pub fn make_name(directory: u64, name: Bytes, kind: u32, new: &NewFile) -> MakeN
 
 async fn make(path: &Path, make: MakeName, new: &NewFile) -> Result<Inode> {
     let times = times(new.accessed, new.modified)?;
+    path.require_change(make.directory, None).await?;
     let inode = path.files.inode(make).await?;
     if times == SetInode::default() {
         return Ok(inode);
@@ -47,6 +49,7 @@ async fn one_directory(path: &Path, new: &NewFile, may_exist: bool) -> Result<In
 }
 
 pub async fn make_directory(path: Path, new: NewFile, makes_parents: bool) -> Result<FileInfo> {
+    let new = path.own(new);
     match one_directory(&path, &new, makes_parents).await {
         Err(refusal) if makes_parents && refusal.reason() == Code::PathNotFound => {}
         result => return result.map(info),
@@ -62,7 +65,7 @@ pub async fn make_directory(path: Path, new: NewFile, makes_parents: bool) -> Re
 }
 
 pub async fn make_symlink(path: Path, new: NewFile, target: Vec<u8>, replaces: bool) -> Result<FileInfo> {
-    let found = path.resolve(false).await?;
+    let (found, new) = (path.resolve(false).await?, path.own(new));
     let name = found.name.clone().ok_or_else(|| path.refuse(Code::PathExists))?;
     if found.wants_directory && found.inode.is_none() {
         return Err(path.refuse(Code::NotADirectory));
@@ -74,6 +77,7 @@ pub async fn make_symlink(path: Path, new: NewFile, target: Vec<u8>, replaces: b
     if found.inode.is_none() || !replaces {
         return make(&path, link, &new).await.map(info);
     }
+    path.require_change(found.directory(), found.inode.as_ref()).await?;
     let temporary = Temporary::random(&path, found.directory());
     let inode = make(&path, MakeName { name: temporary.name(), ..link }, &new).await?;
     temporary.rename(name).await.map(|()| info(inode))
@@ -87,6 +91,13 @@ pub async fn rename(from: &Path, to: &Path, replaces: bool) -> Result<()> {
     if target.wants_directory && !moved.is_directory() {
         return Err(to.refuse(Code::NotADirectory));
     }
+    from.require_change(source.directory(), Some(moved)).await?;
+    to.require_change(target.directory(), target.inode.as_ref()).await?;
+    if moved.is_directory() && source.directory() != target.directory() {
+        from.require(moved, WRITE, "move it to another directory").await?;
+    }
+    // Without the check above, a name that appears meanwhile must not be replaced.
+    let replaces = replaces && (from.is_root() || target.inode.is_some());
     let rename = Rename {
         directory: source.directory(),
         name: last_name(from, &source)?,
@@ -102,6 +113,11 @@ pub async fn rename(from: &Path, to: &Path, replaces: bool) -> Result<()> {
 
 pub async fn remove(path: Path, is_directory: bool) -> Result<()> {
     let found = path.resolve(false).await?;
+    if let Some(inode) = &found.inode {
+        path.require_change(found.directory(), Some(inode)).await?;
+    } else if !path.is_root() {
+        return Err(path.refuse(Code::PathNotFound));
+    }
     let unlink = Unlink { directory: found.directory(), name: last_name(&path, &found)?, is_directory };
     path.files.call(unlink).await.map(drop)
 }

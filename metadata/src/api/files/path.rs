@@ -8,7 +8,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::files::{PATH_BYTES_MAX, describe};
 use xsan_protocol::proto::FilePath;
 
-use super::Result;
+use super::{Result, Visitor};
 
 /// Most symbolic links in one path, as in Linux.
 const LINKS_MAX: u32 = 40;
@@ -17,6 +17,7 @@ const LINKS_MAX: u32 = 40;
 #[derive(Clone)]
 pub struct Path {
     pub files: FileSystem,
+    pub visitor: Visitor,
     pub bytes: Bytes,
     /// Whether a symbolic link at its end stands for the link's target.
     pub follows: bool,
@@ -60,8 +61,9 @@ fn names(path: &Bytes) -> impl Iterator<Item = Bytes> {
 }
 
 impl Path {
-    pub async fn new(gateway: &Gateway, path: Option<FilePath>) -> Result<Self> {
+    pub async fn new(gateway: &Gateway, visitor: Visitor, path: Option<FilePath>) -> Result<Self> {
         let FilePath { file_system, path, follows, identity } = path.unwrap_or_default();
+        visitor.uses("file system", &file_system)?;
         let is_meant = |files: &FileSystem| [0, files.record.identity()].contains(&identity);
         let mut files = gateway.file_system(&file_system).await?;
         if !is_meant(&files) {
@@ -69,7 +71,7 @@ impl Path {
             gateway.catalog().await?;
             files = gateway.file_system(&file_system).await?;
         }
-        let path = Self { files, bytes: Bytes::new(), follows }.beside(path)?;
+        let path = Self { files, visitor, bytes: Bytes::new(), follows }.beside(path)?;
         if is_meant(&path.files) { Ok(path) } else { Err(path.replaced()) }
     }
 
@@ -106,7 +108,7 @@ impl Path {
         Refusal { code: refusal.code, ..self.because(refusal.reason(), reason.unwrap_or(&refusal.message)) }
     }
 
-    async fn find(&self, directory: u64, name: Bytes) -> Result<Option<Inode>> {
+    pub async fn find(&self, directory: u64, name: Bytes) -> Result<Option<Inode>> {
         match self.files.inode(FindName { directory, name }).await {
             Err(refusal) if refusal.reason() == Code::PathNotFound => Ok(None),
             result => result.map(Some),
@@ -119,6 +121,7 @@ impl Path {
         let mut found = Found { trail: Vec::new(), name: None, inode: None, wants_directory };
         let (mut rest, mut link_count) = (Vec::from_iter(names(&self.bytes)), 0);
         while let Some(name) = rest.pop() {
+            self.require_search(found.directory()).await?;
             if name == ".." {
                 found.trail.pop();
             }

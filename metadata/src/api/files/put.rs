@@ -21,7 +21,8 @@ use xsan_protocol::proto::{FileInfo, NewFile, PutFileHead, PutFileRequest, Settl
 
 use super::names::make_name;
 use super::path::Path;
-use super::{Result, info, times};
+use super::permissions::WRITE;
+use super::{Result, Visitor, info, times};
 use crate::api::status;
 
 /// An error waits this long for the removal of the temporary name.
@@ -104,12 +105,13 @@ async fn next(requests: &mut Streaming<PutFileRequest>) -> Option<Body> {
 /// Returns the replies of a put. It runs in a task of its own, which cleans up after a client that vanishes.
 pub async fn start(
     gateway: &Gateway,
+    visitor: Visitor,
     mut requests: Streaming<PutFileRequest>,
 ) -> Result<BoxStream<FileInfo>> {
     let Some(Body::Head(mut head)) = next(&mut requests).await else {
         return Err(Refusal::because(Code::InvalidArgument, "put", "its first message is not the head"));
     };
-    let (path, (replies, receiver)) = (Path::new(gateway, head.path.take()).await?, unbounded());
+    let (path, (replies, receiver)) = (Path::new(gateway, visitor, head.path.take()).await?, unbounded());
     let mut put = Put { path, head, requests, replies };
     tokio::spawn(async move {
         let result = put.run().await.map_err(|refusal| put.path.name_in(refusal));
@@ -130,6 +132,11 @@ impl Put {
             None if found.wants_directory => return Err(self.path.refuse(Code::NotADirectory)),
             _ => {}
         }
+        self.path.require_change(found.directory(), found.inode.as_ref()).await?;
+        if let Some(old) = found.inode.as_ref().filter(|old| old.is_regular()) {
+            self.path.require(old, WRITE, "overwrite it").await?;
+        }
+        require_attempt(&self.path, found.directory(), self.head.attempt).await?;
         let temporary = match self.head.attempt {
             0 => Temporary::random(&self.path, found.directory()),
             attempt => Temporary::new(&self.path, found.directory(), attempt),
@@ -146,7 +153,7 @@ impl Put {
 
     /// Writes and syncs the temporary file. It gets the owner and the permissions of `model`.
     async fn write(&mut self, temporary: &Temporary, model: Option<Inode>) -> Result<Inode> {
-        let (files, new) = (self.path.files.clone(), self.head.new.unwrap_or_default());
+        let (files, new) = (self.path.files.clone(), self.path.own(self.head.new.unwrap_or_default()));
         let times = times(new.accessed, new.modified)?;
         let new = if model.is_some() { NewFile { permissions: 0o600, ..new } } else { new };
         let (file, inode) =
@@ -193,9 +200,18 @@ async fn copy_acl(files: &FileSystem, from: &Inode, to: &Inode) -> Result<()> {
     files.set_attribute(SetAttribute { inode: to.id, name, value, ..SetAttribute::default() }).await.map(drop)
 }
 
+/// The client chooses the temporary name, which may be that of another user's put.
+async fn require_attempt(path: &Path, directory: u64, attempt: u64) -> Result<()> {
+    if path.is_root() {
+        return Ok(());
+    }
+    path.require_change(directory, path.find(directory, temporary_name(attempt)).await?.as_ref()).await
+}
+
 /// Ends a put whose call broke. Its node may be dead, or may still try to rename the file.
 pub async fn settle(path: Path, attempt: u64, inode: u64) -> Result<SettlePutReply> {
     let directory = path.resolve(path.follows).await?.directory();
+    require_attempt(&path, directory, attempt).await?;
     match path.files.call(Unlink { directory, name: temporary_name(attempt), is_directory: false }).await {
         Ok(_) => Ok(SettlePutReply { stored: None, is_dropped: true }),
         Err(refusal) if refusal.reason() == Code::PathNotFound => {

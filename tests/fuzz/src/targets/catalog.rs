@@ -5,7 +5,12 @@ use xsan_control_core::state::command::{
     AddBucket, AddFileSystem, Appoint, Command, RemoveKey, RemoveObjectStore, SetStorePolicy,
 };
 use xsan_control_core::state::command::{KnownFileSnapshot, NewFileSnapshot};
-use xsan_protocol::proto;
+use xsan_protocol::proto::change_roster::Change;
+use xsan_protocol::proto::{self, Rights, Role};
+
+const fn roster(change: Change) -> Command {
+    Command::ChangeRoster(proto::ChangeRoster { change: Some(change) })
+}
 
 fn add_bucket(name: &str, store: &str) -> Command {
     let new = proto::CreateBucketRequest { name: name.into(), store: store.into(), ..Default::default() };
@@ -18,7 +23,11 @@ fn add_bucket(name: &str, store: &str) -> Command {
 }
 
 fn add_file_system(name: &str) -> Command {
-    let file_system = Some(proto::CreateFileSystemRequest { name: name.into(), policy: "default".into() });
+    let file_system = Some(proto::CreateFileSystemRequest {
+        name: name.into(),
+        policy: "default".into(),
+        ..Default::default()
+    });
     Command::AddFileSystem(AddFileSystem {
         file_system,
         created_unix_ms: 1,
@@ -48,6 +57,7 @@ pub fn commands(state: &ClusterState) -> Vec<Command> {
             secret_key: "secret".into(),
             buckets: vec!["photos*".into()],
             created_unix_ms: 5,
+            user: String::new(),
         }),
         Command::RemoveKey(RemoveKey { access_key: "XSANKEY".into() }),
         Command::SetMetaProcess(proto::MetaProcess {
@@ -55,6 +65,7 @@ pub fn commands(state: &ClusterState) -> Vec<Command> {
             run: 3,
             address: "10.0.0.2:9001".into(),
             s3_address: "10.0.0.2:9000".into(),
+            s3_has_tls: false,
         }),
         Command::Appoint(Appoint { store, replaces: store, node: 2 }),
         Command::FenceGateway(proto::FenceGatewayRequest { store, node: 1 }),
@@ -65,5 +76,19 @@ pub fn commands(state: &ClusterState) -> Vec<Command> {
         Command::RemoveFileSnapshot(KnownFileSnapshot { store: home, data_snapshot: 7 }),
         Command::RollBackFileSystem(KnownFileSnapshot { store: home, data_snapshot: 7 }),
         Command::SetStorePolicy(SetStorePolicy { store, policy: "capacity".into(), related: true }),
+        roster(Change::Begin(proto::SecureClusterRequest {
+            networks: vec![proto::AllowedNetwork {
+                network: "10.0.0.0/24".into(),
+                rights: Some(Rights::of(Role::Viewer)),
+            }],
+            nodes: state.map().nodes.keys().map(|node| node.0).collect(),
+            ..Default::default()
+        })),
+        roster(Change::Enrol(proto::NodeKey { node: 1, key: "a1".repeat(32), ..Default::default() })),
+        roster(Change::AddUser(proto::User {
+            name: "alice".into(),
+            rights: Some(Rights::of(Role::Operator)),
+            ..Default::default()
+        })),
     ]
 }

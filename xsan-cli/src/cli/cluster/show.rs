@@ -82,6 +82,7 @@ pub fn cluster_status(status: &ClusterStatusReply) -> String {
         lines.push(("Resync", resync(&groups)));
     }
     lines.push(("Rebuild", interval(status.settings.unwrap_or_default())));
+    lines.push(("Access", super::secure::summary(status.security.as_ref())));
     let mut text = facts(&lines);
     text.push('\n');
     text += &nodes(&status.nodes);

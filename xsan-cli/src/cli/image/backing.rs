@@ -12,6 +12,7 @@ use xsan_protocol::error::Code;
 use super::content;
 use super::error::ImageError;
 use super::qemu::{Image, Info};
+use super::server::Server;
 use crate::cli::open::open;
 use crate::failure::{About, Failure};
 
@@ -53,7 +54,11 @@ pub async fn chain(
         let seen = content::format_of(&disk, &volume).await?;
         // The header's text must not add options of qemu-img.
         let format = format.as_deref().or(seen).unwrap_or("raw").replace(',', ",,");
-        let image = Image::volume(&format, disk.address.expect("`open` uses TCP"), &snapshot);
+        let image = Image::volume(
+            &format,
+            &Server::at(client, disk.address.expect("`open` uses TCP")).await?,
+            &snapshot,
+        );
         disk.close().await;
         next = image.info(None).await?.backing;
         names.push(volume);

@@ -19,6 +19,7 @@ use xsan_protocol::proto::TaskKind;
 use super::backing::{self, Chain};
 use super::error::ImageError;
 use super::qemu::Image;
+use super::server::Server;
 use super::source::temporary_file;
 use super::{check_closed, content, is_pool_file};
 use crate::cli::job::{self, Job, unblocked};
@@ -191,7 +192,8 @@ async fn top(
         )),
         None => {}
     }
-    let mut image = Image::volume(format.unwrap_or(ImageFormat::Raw).name(), address, &read);
+    let mut image =
+        Image::volume(format.unwrap_or(ImageFormat::Raw).name(), &Server::at(client, address).await?, &read);
     name.clone_into(&mut image.shown);
     Ok(Source { image, size_bytes, name: read })
 }

@@ -9,7 +9,6 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{ErrorKind, Read};
-use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
@@ -20,6 +19,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::Command;
 
 use super::error::ImageError;
+use super::server::Server;
 use super::source::{spool_error, temporary_file};
 use crate::cli::open::Progress;
 use xsan_nodekit::child;
@@ -92,9 +92,9 @@ impl Image {
     }
 
     /// Describes the content of a volume or snapshot as an image in `format`.
-    pub fn volume(format: &str, address: SocketAddr, name: &str) -> Self {
+    pub fn volume(format: &str, server: &Server, name: &str) -> Self {
         Self {
-            argument: options(format, address, name).into(),
+            argument: options(format, server, name).into(),
             is_options: true,
             unnamed: None,
             shown: name.to_owned(),
@@ -202,13 +202,13 @@ impl Image {
     pub async fn copy_to(
         &self,
         info: &Info,
-        address: SocketAddr,
+        server: &Server,
         volume: &str,
         progress: &mut Progress,
     ) -> Result<(), ImageError> {
         let mut command = self.command("convert");
         command.args(["-p", "-n", "--target-is-zero", "-W", "-m", WRITES, "-f", &info.format]);
-        command.arg("--target-image-opts").arg(&self.argument).arg(options("raw", address, volume));
+        command.arg("--target-image-opts").arg(&self.argument).arg(options("raw", server, volume));
         self.convert(command, progress).await.map_err(|error| match error {
             // Only the volume is written, so no disk of this host is meant.
             ImageError::Tool { message, .. } if message.contains("No space left on device") => {
@@ -312,11 +312,10 @@ pub fn is_url(name: &str) -> bool {
 }
 
 /// Describes a volume to qemu-img. A comma in a name is doubled there.
-fn options(format: &str, address: SocketAddr, volume: &str) -> String {
-    let (host, port, volume) = (address.ip(), address.port(), volume.replace(',', ",,"));
+fn options(format: &str, Server(server): &Server, volume: &str) -> String {
+    let volume = volume.replace(',', ",,");
     format!(
-        "driver={format},file.driver=nbd,file.server.type=inet,file.server.host={host},file.server.port={port},\
-         file.export={volume},file.reconnect-delay={RECONNECT_SECONDS}"
+        "driver={format},file.driver=nbd,{server},file.export={volume},file.reconnect-delay={RECONNECT_SECONDS}"
     )
 }
 

@@ -154,6 +154,7 @@ fn commands_and_replies_survive_their_encoding() {
             secret_key: "secret".into(),
             buckets: vec!["photos*".into()],
             created_unix_ms: 5,
+            user: String::new(),
         }),
         Command::RemoveKey(RemoveKey { access_key: "XSANKEY".into() }),
         Command::SetMetaProcess(proto::MetaProcess {
@@ -161,6 +162,7 @@ fn commands_and_replies_survive_their_encoding() {
             run: 3,
             address: "10.0.0.2:9001".into(),
             s3_address: "10.0.0.2:9000".into(),
+            s3_has_tls: false,
         }),
         Command::Appoint(Appoint { store: 8, replaces: 8, node: 2 }),
         Command::FenceGateway(proto::FenceGatewayRequest { store: 8, node: 1 }),

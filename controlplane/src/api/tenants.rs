@@ -1,0 +1,235 @@
+//! Confines tenants to the names with their prefix, in requests and in replies.
+//!
+//! Every message of the API has a line here, or `calls` does not compile.
+//!
+//! Invariant: a foreign name is refused in the same way whether it exists or not.
+
+use std::fmt::Debug;
+
+use xsan_control_core::state::ClusterState;
+use xsan_protocol::ids::VolumeId;
+use xsan_protocol::proto::change_in_task_request::Change;
+use xsan_protocol::proto::{self, ObjectStoreStatus, StoreKind, TaskKind};
+use xsan_trust::Caller;
+
+/// The error is the action that the tenant may not take.
+type Checked = Result<(), String>;
+
+/// A tenant, and the state in which its ids are looked up.
+pub struct Tenant<'a> {
+    caller: &'a Caller,
+    state: &'a ClusterState,
+    /// The first object that a check has accepted.
+    pub object: Option<String>,
+}
+
+impl<'a> Tenant<'a> {
+    pub const fn new(caller: &'a Caller, state: &'a ClusterState) -> Self {
+        Self { caller, state, object: None }
+    }
+
+    fn owns(&self, name: &str) -> bool {
+        self.caller.rights.covers(name)
+    }
+
+    fn uses(&mut self, noun: &str, name: &str) -> Checked {
+        if !self.owns(name) {
+            return Err(format!("use {noun} {name}"));
+        }
+        self.object.get_or_insert_with(|| format!("{noun} {name}"));
+        Ok(())
+    }
+
+    /// An empty name stands for all objects, or for a default.
+    fn may_name(&mut self, noun: &str, name: &str) -> Checked {
+        if name.is_empty() { Ok(()) } else { self.uses(noun, name) }
+    }
+
+    fn uses_volume(&mut self, name: &str) -> Checked {
+        self.uses(if name.contains('@') { "snapshot" } else { "volume" }, name)
+    }
+
+    /// The handler reports a task that has ended. Numbers are map versions, so a higher one may still begin.
+    fn uses_task(&mut self, number: u64) -> Checked {
+        let task = self.state.tasks().iter().find(|task| task.number == number);
+        match task.and_then(|task| self.state.map().volumes.get(&VolumeId(task.volume))) {
+            Some(volume) if self.owns(&volume.name) => self.uses_volume(&volume.name),
+            None if task.is_none() && number <= self.state.version().0 => Ok(()),
+            _ => Err(format!("use task {number}")),
+        }
+    }
+
+    /// `object` is a noun and a name, as in events.
+    fn owns_object(&self, object: &str) -> bool {
+        ["volume ", "file system "]
+            .iter()
+            .any(|noun| object.strip_prefix(noun).is_some_and(|name| self.owns(name)))
+    }
+
+    fn sees_store(&self, store: &ObjectStoreStatus) -> bool {
+        let mut buckets = self.state.catalog().buckets_in(store.id());
+        self.owns(&store.name)
+            || store.kind() == StoreKind::Objects && buckets.any(|bucket| self.owns(&bucket.name))
+    }
+
+    fn has_key(&self, key: &proto::AccessKey) -> bool {
+        self.caller.user.as_ref() == Some(&key.user)
+    }
+}
+
+/// A request of the API.
+pub trait Request: Debug + Sync {
+    fn check(&self, tenant: &mut Tenant) -> Checked;
+
+    /// Whether the check looks something up, and so needs the newest state.
+    fn has_ids(&self) -> bool;
+}
+
+/// A reply of the API.
+pub trait Reply {
+    /// Removes the objects of others.
+    fn filter(&mut self, tenant: &Tenant);
+}
+
+macro_rules! requests {
+    (has_ids: $has_ids:literal; $( $($message:ident)+ => |$request:pat_param, $tenant:pat_param| $check:expr; )+) => {$(
+        requests!(@each $has_ids, |$request, $tenant| $check, $($message)+);
+    )+};
+    (@each $has_ids:literal, |$request:pat_param, $tenant:pat_param| $check:expr, $($message:ident)+) => {$(
+        impl Request for proto::$message {
+            fn check(&self, $tenant: &mut Tenant) -> Checked {
+                let $request = self;
+                $check
+            }
+
+            fn has_ids(&self) -> bool {
+                $has_ids
+            }
+        }
+    )+};
+}
+
+requests! {
+    has_ids: false;
+    GetAuthorityRequest ClusterStatusRequest GetMapRequest ListVolumesRequest ListPoliciesRequest ListTasksRequest
+    ListObjectStoresRequest ListGatewaysRequest ListKeysRequest ListEventsRequest ListUsersRequest CertifyUserRequest
+    PerfStatsRequest
+        => |_, _| Ok(());
+    CreateVolumeRequest GetVolumeRequest ResizeVolumeRequest DeleteVolumeRequest SetVolumeAccessRequest
+    TakeOverVolumeRequest DeleteSnapshotRequest FlattenVolumeRequest
+        => |r, tenant| tenant.uses_volume(&r.name);
+    RenameVolumeRequest => |r, tenant| tenant.uses_volume(&r.name).and(tenant.uses_volume(&r.new_name));
+    CloneSnapshotRequest => |r, tenant| tenant.uses_volume(&r.snapshot).and(tenant.uses_volume(&r.name));
+    RollBackVolumeRequest => |r, tenant| tenant.uses_volume(&r.snapshot);
+    CreateSnapshotsRequest => |r, tenant| r.names.iter().try_for_each(|name| tenant.uses_volume(name));
+    ListSnapshotsRequest => |r, tenant| tenant.may_name("volume", &r.volume);
+    BeginTaskRequest => |r, tenant| {
+        r.create.as_ref().map_or(Ok(()), |create| create.check(tenant))?;
+        std::iter::once(&r.volume).chain(&r.snapshots).try_for_each(|name| tenant.may_name("volume", name))
+    };
+    CreateBucketRequest => |r, tenant| tenant.uses("bucket", &r.name).and(tenant.may_name("object store", &r.store));
+    ListBucketsRequest => |r, tenant| tenant.may_name("bucket", &r.name);
+    CreateFileSystemRequest FileSnapshotName => |r, tenant| tenant.uses("file system", &r.name);
+    ListFileSnapshotsRequest => |r, tenant| tenant.may_name("file system", &r.file_system);
+    CreateKeyRequest => |r, tenant| {
+        // A key ends with its user. A network is none.
+        tenant.caller.user.as_ref().ok_or("create keys without credentials")?;
+        tenant.uses("key", &r.name)?;
+        r.buckets.iter().try_for_each(|pattern| tenant.uses("buckets", pattern))
+    };
+    // The table of roles refuses these calls before.
+    GetNodeRequest LimitVolumeRequest PolicyChange DeletePolicyRequest SetVolumePolicyRequest SetStorePolicyRequest
+    ServePoolRequest ListPoolRequest DefinePoolRequest SetOvercommitRequest SetFileOwnerRequest ResizeFileRequest
+    UseFileRequest ListGuestsRequest AttachDiskRequest DetachDiskRequest SnapshotGuestRequest LockFileRequest
+    SetPoolServerRequest OpenVhostRequest CloseVhostRequest LocateBlockRequest SetMaintenanceRequest RemoveNodeRequest
+    PlanJoinRequest ChangeSettingsRequest FinishUpgradeRequest StartScrubRequest StopScrubRequest ScrubStatusRequest
+    HealthRequest ListAuditRequest SecureClusterRequest GetPassRequest RotateAuthorityRequest CreateTokenRequest
+    ListApplicantsRequest ApproveNodeRequest CreateUserRequest DeleteUserRequest
+        => |_, _| Err("make this call".to_owned());
+}
+
+requests! {
+    has_ids: true;
+    ReportTaskRequest EndTaskRequest => |r, tenant| tenant.uses_task(r.task);
+    ChangeInTaskRequest => |r, tenant| {
+        tenant.uses_task(r.task)?;
+        match &r.change {
+            Some(Change::Resize(resize)) => resize.check(tenant),
+            Some(Change::RollBack(back)) => back.check(tenant),
+            Some(Change::Snapshots(snapshots)) => snapshots.check(tenant),
+            None => Ok(()),
+        }
+    };
+    CancelTaskRequest => |r, tenant| match TaskKind::parse(&r.id) {
+        Some((TaskKind::Import | TaskKind::Restore | TaskKind::Export, number)) => tenant.uses_task(number),
+        _ => Err(format!("cancel task {}", r.id)),
+    };
+    DeleteFileSystemRequest => |r, tenant| match tenant.state.catalog().store(r.store) {
+        Some(store) if tenant.owns(&store.name) => tenant.uses("file system", &store.name),
+        _ => Err(format!("use the file system with the id {}", r.store)),
+    };
+    DeleteKeyRequest => |r, tenant| {
+        tenant.uses("key", &r.name)?;
+        match tenant.state.catalog().keys.iter().find(|key| key.name == r.name) {
+            Some(key) if !tenant.has_key(key) => Err(format!("delete key {}, which another user has created", r.name)),
+            _ => Ok(()),
+        }
+    };
+}
+
+macro_rules! replies {
+    ($( $($message:ident)+ => |$reply:pat_param, $tenant:pat_param| $filter:expr; )+) => {$(
+        replies!(@each |$reply, $tenant| $filter, $($message)+);
+    )+};
+    (@each |$reply:pat_param, $tenant:pat_param| $filter:expr, $($message:ident)+) => {$(
+        impl Reply for proto::$message {
+            fn filter(&mut self, $tenant: &Tenant) {
+                let $reply = self;
+                $filter
+            }
+        }
+    )+};
+}
+
+replies! {
+    ClusterStatusReply => |r, tenant| {
+        r.findings.clear();
+        r.volume_count = tenant.state.map().volumes.values().filter(|one| tenant.owns(&one.name) && !one.name.contains('@')).count() as u32;
+        r.object_stores.retain(|store| tenant.sees_store(store));
+        r.file_systems.retain(|store| tenant.sees_store(store));
+        r.security.iter_mut().for_each(|security| security.networks.clear());
+    };
+    ClusterMap => |r, tenant| {
+        r.volumes.retain(|volume| tenant.owns(&volume.name));
+        (r.groups, r.layers, r.moves) = Default::default();
+    };
+    ListVolumesReply => |r, tenant| r.volumes.retain(|one| one.volume.as_ref().is_some_and(|volume| tenant.owns(&volume.name)));
+    ListSnapshotsReply => |r, tenant| {
+        r.snapshots.retain(|one| one.snapshot.as_ref().is_some_and(|snapshot| tenant.owns(&snapshot.name)));
+        r.snapshots.iter_mut().for_each(|one| one.clones.retain(|clone| tenant.owns(clone)));
+    };
+    ListPoliciesReply => |r, _| r.policies.iter_mut().for_each(|policy| policy.volumes = 0);
+    ListTasksReply => |r, tenant| r.tasks.retain(|task| tenant.owns_object(&task.object));
+    ListBucketsReply => |r, tenant| r.buckets.retain(|one| one.bucket.as_ref().is_some_and(|bucket| tenant.owns(&bucket.name)));
+    ListObjectStoresReply => |r, tenant| r.stores.retain(|store| tenant.sees_store(store));
+    ListFileSnapshotsReply => |r, tenant| r.snapshots.retain(|snapshot| tenant.owns(&snapshot.name));
+    ListKeysReply => |r, tenant| r.keys.retain(|key| tenant.has_key(key));
+    ListUsersReply => |r, tenant| r.users.retain(|user| tenant.caller.user.as_ref() == Some(&user.name));
+    ListEventsReply => |r, tenant| r.events.retain(|event| tenant.owns_object(&event.object));
+    PerfStatsReply => |r, tenant| for node in &mut r.nodes {
+        node.volumes.retain(|volume| tenant.owns(&volume.name));
+        (node.latencies, node.counters) = Default::default();
+    };
+    // These are about the objects of the request, or have no name.
+    Volume VolumeStatus Task BucketStatus ObjectStoreStatus FileSnapshot AccessKey UserCertificate GetAuthorityReply
+    ListGatewaysReply DeleteVolumeReply DeleteSnapshotReply DeleteFileSystemReply DeleteKeyReply ReportTaskReply
+    EndTaskReply
+        => |_, _| ();
+    // No request of a tenant leads to these.
+    NodeStatus NodePlan Policy PolicyPlan DeletePolicyReply SetVolumePolicyReply SetStorePolicyReply ListPoolReply
+    DefinePoolReply SetOvercommitReply SetFileOwnerReply UseFileReply ListGuestsReply GuestDisk DetachDiskReply
+    SnapshotGuestReply LockFileReply SetPoolServerReply OpenVhostReply CloseVhostReply LocateBlockReply ClusterSettings
+    FinishUpgradeReply StartScrubReply StopScrubReply ScrubStatusReply HealthReply ListAuditReply SecureClusterReply
+    GetPassReply SecurityStatus CreateTokenReply ListApplicantsReply ApproveNodeReply DeleteUserReply
+        => |r, _| *r = Self::default();
+}

@@ -1,0 +1,192 @@
+//! The way of a new node into a cluster: it founds a secure one, or joins with a token, an approval, or neither.
+//!
+//! Invariants
+//! - With a token, the node joins no other cluster than that of the token, and no open one.
+//! - The node's key is durable before the cluster sees it, so a join can be repeated.
+
+use std::io::{self, Read};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use xsan_client::{ClientError, ControlClient, Options, Refusal};
+use xsan_nodekit::config::NodeConfig;
+use xsan_nodekit::output;
+use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::proto::{JoinReply, JoinRequest, NodeKey, Roster, Stage};
+use xsan_protocol::wire::header::{VERSION, VERSION_MIN};
+use xsan_trust::token::Token;
+use xsan_trust::{Dialer, Directory, Key, certificates};
+
+use crate::args::Args;
+use crate::error::NodeError;
+
+const TOKEN_FILE_BYTES_MAX: u64 = 64 * 1024;
+const APPROVAL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The options of the command line about security.
+pub struct Entry {
+    founds_secure: bool,
+    trusts_network: bool,
+    token: Option<Token>,
+}
+
+/// A roster that admits nobody.
+fn closed() -> Roster {
+    Roster { stage: Stage::Secure.into(), ..Roster::default() }
+}
+
+fn read_token(path: &Path) -> Result<Token, NodeError> {
+    let mut bytes = Vec::new();
+    let read = match path == Path::new("-") {
+        true => io::stdin().take(TOKEN_FILE_BYTES_MAX).read_to_end(&mut bytes),
+        false => {
+            std::fs::File::open(path).and_then(|file| file.take(TOKEN_FILE_BYTES_MAX).read_to_end(&mut bytes))
+        }
+    };
+    read.map_err(|source| NodeError::TokenFile { source: Some(source) })?;
+    // A file in UTF-16 has a zero byte beside each character.
+    bytes.retain(|byte| *byte != 0);
+    Token::find(&String::from_utf8_lossy(&bytes)).ok_or(NodeError::TokenFile { source: None })
+}
+
+impl Entry {
+    pub fn of(args: &Args) -> Result<Self, NodeError> {
+        let token = args.token_file.as_deref().map(read_token).transpose()?;
+        Ok(Self { founds_secure: args.secure, trusts_network: args.trusted_network, token })
+    }
+
+    /// Makes the keys of a founder with the number `node`, if its cluster is to be secure.
+    pub fn found(&self, config: &NodeConfig, node: u32) -> Result<(), NodeError> {
+        let (cluster, directory) = (&config.cluster, Directory::of(&config.cluster.data_dir));
+        if !self.founds_secure {
+            output::note(
+                "note: the cluster is open: anyone who reaches its ports can read and delete everything; run xsan-cli cluster secure",
+            );
+            return Ok(());
+        }
+        let (key, signer) = (Key::generate(), Key::generate());
+        let (name, address) = (cluster.node_id.clone(), cluster.bind_ip.to_string());
+        let roster = Roster {
+            trusts_network: self.trusts_network,
+            authority: Some(certificates::authority(&signer, None, SystemTime::now())),
+            nodes: vec![NodeKey {
+                node,
+                name,
+                address,
+                control_port: cluster.bind_port.into(),
+                key: key.fingerprint(),
+            }],
+            ..closed()
+        };
+        directory
+            .remove()
+            .and_then(|()| directory.create(&key, &roster, Some(&signer)))
+            .map_err(failed(config))
+    }
+
+    /// Joins the cluster of the node at `address`. Without a token, it waits for its approval by a secure cluster.
+    pub async fn join(
+        &self,
+        config: &NodeConfig,
+        address: SocketAddr,
+        options: Options,
+    ) -> Result<JoinReply, NodeError> {
+        let (client, directory) =
+            (ControlClient::new(vec![address.into()], options), Directory::of(&config.cluster.data_dir));
+        let refused = |source| refusal(config, source);
+        if self.token.is_none() && !directory.exists().map_err(failed(config))? {
+            match client.join(request(config, "")).await {
+                Err(error) if error.code() == Code::CredentialsNeeded => {}
+                result => return result.map_err(refused),
+            }
+        }
+        let authority = match client.authority().await {
+            Err(ClientError::NotXsan { .. }) => Vec::new(),
+            result => result.map_err(refused)?,
+        };
+        let own = |code: Code, message: &str| {
+            let (number, message) = (code.number(), message.to_owned());
+            refused(ClientError::Refused(Refusal {
+                number,
+                object: String::new(),
+                message,
+                uncertain: false,
+            }))
+        };
+        let fingerprint =
+            certificates::key_of(&authority).ok_or_else(|| own(Code::ClusterOpen, "it is not secure"))?;
+        if self.token.as_ref().is_some_and(|token| token.authority != fingerprint) {
+            return Err(own(
+                Code::TokenInvalid,
+                "the token is of another cluster, or older than its last rotation",
+            ));
+        }
+        if !directory.exists().map_err(failed(config))? {
+            directory.create(&Key::generate(), &closed(), None).map_err(failed(config))?;
+        }
+        let key = directory.node_key().map_err(failed(config))?;
+        let dialer = Dialer::with_key(&key, None, &authority)
+            .ok_or_else(|| own(Code::FrameInvalid, "its authority is malformed"))?;
+        let (client, secret) =
+            (client.with_dialer(dialer), self.token.as_ref().map_or("", |token| &token.secret));
+        let mut is_told = false;
+        let reply = loop {
+            match client.join(request(config, secret)).await {
+                Err(error) if error.code() == Code::ApprovalNeeded => {
+                    if !std::mem::replace(&mut is_told, true) {
+                        ask_for_approval(&config.cluster.node_id, &key.fingerprint(), &fingerprint);
+                    }
+                    tokio::time::sleep(APPROVAL_INTERVAL).await;
+                }
+                result => break result.map_err(refused)?,
+            }
+        };
+        let roster =
+            reply.roster.as_ref().ok_or_else(|| own(Code::FrameInvalid, "its answer has no roster"))?;
+        directory.save_roster(roster).map_err(failed(config))?;
+        Ok(reply)
+    }
+}
+
+fn ask_for_approval(name: &str, key: &str, authority: &str) {
+    output::notes(format_args!(
+        "node {name} waits for its approval. Run this on a node of the cluster, and compare both fingerprints:\n  \
+         xsan-cli node approve {name}\nNode       {key}\nAuthority  {authority}"
+    ));
+}
+
+fn failed(config: &NodeConfig) -> impl Fn(io::Error) -> NodeError {
+    |source| NodeError::DataDir {
+        data_dir: Directory::of(&config.cluster.data_dir).path().to_owned(),
+        source,
+    }
+}
+
+fn refusal(config: &NodeConfig, source: ClientError) -> NodeError {
+    if source.code() == Code::Unreachable && !source.is_uncertain() {
+        return NodeError::JoinDead { source };
+    }
+    NodeError::Join {
+        node: config.cluster.node_id.clone(),
+        cluster: config.cluster.cluster_id.clone(),
+        source,
+    }
+}
+
+fn request(config: &NodeConfig, secret: &str) -> JoinRequest {
+    let cluster = &config.cluster;
+    JoinRequest {
+        cluster_id: cluster.cluster_id.clone(),
+        name: cluster.node_id.clone(),
+        address: cluster.bind_ip.to_string(),
+        control_port: u32::from(cluster.bind_port),
+        failure_domain: cluster.failure_domain.clone(),
+        version_min: u32::from(VERSION_MIN),
+        version_max: u32::from(VERSION),
+        instance: config.instance,
+        feature_level: FeatureLevel::HIGHEST.to_message(),
+        secret: secret.to_owned(),
+    }
+}

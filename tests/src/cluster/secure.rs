@@ -1,0 +1,126 @@
+//! The part of the harness for secure clusters: tokens, users, and the ways of clients that have no credentials.
+
+use std::ffi::OsString;
+use std::fs;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use xsan_trust::{Credentials, Dialer, Directory};
+
+use crate::cluster::node::{Part, Security, program};
+use crate::cluster::{Answer, Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
+use crate::load::nbd::Gateway;
+use crate::support::process::Running;
+use crate::support::wait::{Look, until};
+
+const ADMIN: &str = "admin";
+
+/// A command that changes the keys of all nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    Secure,
+    Rotate,
+}
+
+impl Change {
+    pub const fn arguments(self) -> &'static [&'static str] {
+        match self {
+            Self::Secure => &["cluster", "secure", "--yes"],
+            Self::Rotate => &["cluster", "rotate"],
+        }
+    }
+}
+
+impl Cluster {
+    /// Kills a node as soon as a change has begun. Then restarts the node, and repeats the command.
+    ///
+    /// The node's control process is paused until the kill, so that the change cannot end before.
+    pub fn interrupt(&mut self, change: Change, victim: usize) -> Result<()> {
+        let witness = Directory::of(&self.node((victim + 1) % self.nodes.len()).data_dir);
+        let keys = || fs::read_dir(witness.path()).map_or(0, Iterator::count);
+        let before = keys();
+        let paused = self.pause(victim, Part::Control)?;
+        let mut command = self.root_command(change.arguments());
+        let mut first = Running::start(command.stdout(Stdio::null()))?;
+        until("a node to get a new key", SETTLE_DEADLINE, || {
+            ensure!(
+                keys() > before || first.exit_status()?.is_none(),
+                "{command:?} has ended without a new key"
+            );
+            Ok(if keys() > before { Look::Done(()) } else { Look::NotYet(format!("it has {before} files")) })
+        })?;
+        self.nodes[victim].kill()?;
+        drop(paused);
+        first.kill()?;
+        self.restart(victim)?;
+        Answer::of(&mut self.root_command(change.arguments()))?.succeeded()?;
+        if self.admin.is_none() {
+            self.log_in()?;
+        }
+        self.wait_healthy(RESYNC_DEADLINE).map(drop)
+    }
+
+    /// Returns the options with which the next node founds or joins the cluster.
+    pub(super) fn entry_options(&self) -> Result<Vec<OsString>> {
+        if self.admin.is_some() {
+            let token = self.directory().join("token");
+            self.cli(&["token", "create", "--out", &token.display().to_string()])?.succeeded()?;
+            return Ok(vec!["--token-file".into(), token.into()]);
+        }
+        Ok(match self.options.security {
+            Security::Open => Vec::new(),
+            Security::Secure => vec!["--secure".into()],
+            Security::TrustedNetwork => vec!["--secure".into(), "--trusted-network".into()],
+        })
+    }
+
+    /// `xsan-cli` of root on the host of a node: it has neither an address nor credentials.
+    pub fn root_command(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(program("xsan-cli"));
+        command.env("XSAN_RUN_DIR", self.directory().join("run")).args(arguments);
+        command
+    }
+
+    /// Creates the operator as which the harness asks a secure cluster from now on.
+    pub fn log_in(&mut self) -> Result<()> {
+        let file = self.credentials_file(ADMIN);
+        let mut create = self.root_command(&["user", "create", ADMIN, "--role", "operator", "--out"]);
+        Answer::of(create.arg(&file))?.succeeded()?;
+        self.admin = Some(Credentials::read(&file)?);
+        Ok(())
+    }
+
+    pub fn credentials_file(&self, user: &str) -> PathBuf {
+        self.directory().join(format!("{user}.xsan"))
+    }
+
+    /// Creates a user with these options of `user create`.
+    pub fn create_user(&self, name: &str, options: &[&str]) -> Result<Credentials> {
+        let file = self.credentials_file(name);
+        let out = file.to_str().context("the path is no text")?;
+        self.cli(&[&["user", "create", name, "--out", out], options].concat())?.succeeded()?;
+        Ok(Credentials::read(&file)?)
+    }
+
+    /// Runs `xsan-cli` with the credentials of a user of `create_user`.
+    pub fn cli_as(&self, user: &str, arguments: &[&str]) -> Result<Answer> {
+        Answer::of(
+            Command::new(program("xsan-cli"))
+                .arg("--credentials")
+                .arg(self.credentials_file(user))
+                .args(arguments),
+        )
+    }
+
+    /// Makes connections with all rights.
+    pub fn dialer(&self) -> Dialer {
+        self.admin.as_ref().map(Credentials::dialer).unwrap_or_default()
+    }
+
+    /// Where a client without credentials reaches the volumes of a node.
+    pub fn gateway(&self, index: usize) -> Gateway {
+        let node = self.node(index);
+        if self.admin.is_some() { node.socket() } else { node.nbd.into() }
+    }
+}

@@ -1,0 +1,118 @@
+//! The table of roles for every call of every gRPC service. A call that it lacks is refused.
+//!
+//! For tenants, the servers also check the names in each request and reply.
+
+use xsan_protocol::proto::Role;
+
+use crate::caller::Caller;
+
+/// The callers of a call. A node may make every call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Need {
+    /// Strangers too.
+    Anyone,
+    /// Viewers, tenants and operators.
+    User,
+    /// Viewers and operators.
+    Viewer,
+    /// Tenants and operators.
+    Tenant,
+    Operator,
+    Node,
+    /// A node that has proved its key, even while the cluster is still open.
+    NodeKey,
+}
+
+/// One line of the table.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Rule {
+    pub service: &'static str,
+    pub call: &'static str,
+    pub need: Need,
+    /// Whether the audit records each call. It records refusals of all calls.
+    pub is_audited: bool,
+}
+
+macro_rules! rules {
+    (@audited changes) => { true };
+    (@audited other) => { false };
+    ($( $service:ident { $( $need:ident $kind:ident: $($call:ident)+; )+ } )+) => {
+        /// All calls.
+        pub const RULES: &[Rule] = &[$($($(
+            Rule {
+                service: stringify!($service),
+                call: stringify!($call),
+                need: Need::$need,
+                is_audited: rules!(@audited $kind),
+            },
+        )+)+)+];
+    };
+}
+
+// `other` calls read, move data, or repeat many times for one change that is audited.
+rules! {
+    Cluster {
+        Anyone other: GetAuthority;
+        User other: ClusterStatus GetMap ListVolumes GetVolume ListPolicies ListSnapshots ListTasks ListBuckets
+            ListObjectStores ListFileSnapshots ListGateways ListKeys PerfStats ListEvents ListUsers;
+        User changes: CertifyUser;
+        Viewer other: GetNode PlanPolicyChange PlanJoin LocateBlock ListPool ListGuests ScrubStatus Health;
+        Tenant other: ReportTask;
+        Tenant changes: CreateVolume ResizeVolume DeleteVolume RenameVolume SetVolumeAccess TakeOverVolume
+            CreateSnapshots DeleteSnapshot RollBackVolume CloneSnapshot FlattenVolume
+            BeginTask ChangeInTask EndTask CancelTask CreateBucket CreateKey DeleteKey
+            CreateFileSystem DeleteFileSystem CreateFileSnapshot DeleteFileSnapshot RollBackFileSystem;
+        Operator other: ListAudit ListApplicants GetPass UseFile LockFile ResizeFile SetPoolServer;
+        Operator changes: LimitVolume SetVolumePolicy CreatePolicy ChangePolicy DeletePolicy SetStorePolicy
+            ServePool DefinePool SetOvercommit SetFileOwner AttachDisk DetachDisk SnapshotGuest OpenVhost CloseVhost
+            SetMaintenance RemoveNode ChangeSettings FinishUpgrade StartScrub StopScrub
+            SecureCluster RotateAuthority CreateToken ApproveNode CreateUser DeleteUser;
+    }
+    Raft {
+        Anyone changes: Join;
+        Node other: Vote PreVote AppendEntries InstallSnapshot TransferLeader LookUpMember Propose ProposeGroups
+            ReportSlow ReportSpace LocalStatus LocalPerf LocalBlock LocalEvents LocalGuests LocalGuestStays
+            LocalFlush LocalUsage LocalAudit LocalRoster;
+        NodeKey other: FetchRoster FetchAuthority GetBeatKey;
+    }
+    Objects {
+        User other: DescribeBucket ListServices DescribeFileSystem;
+        Tenant other: PutObject GetObject DescribeObject ListObjects DeleteObject;
+        Tenant changes: DeleteBucket;
+    }
+    Files {
+        Tenant other: IdentifyFileSystem DescribeFile ListDirectory GetFile PutFile SettlePut MakeDirectory
+            MakeSymlink RenameFile RemoveFile ChangeFile GetQuota;
+        Tenant changes: SetQuota;
+        Operator other: CheckFileSystem;
+    }
+    Stores {
+        Node other: Call LocateService;
+    }
+    MetaLink {
+        Node other: WatchCatalog RefreshCatalog Resign FenceGateway AddBucket RemoveBucket OpenFileSnapshot
+            CloseFileSnapshot;
+    }
+}
+
+impl Rule {
+    /// Finds the rule for the path of a request, for example `/xsan.v1.Cluster/GetMap`.
+    pub fn of(path: &str) -> Option<&'static Self> {
+        let (service, call) = path.strip_prefix('/')?.split_once('/')?;
+        let (_, service) = service.rsplit_once('.')?;
+        RULES.iter().find(|rule| rule.call == call && rule.service == service)
+    }
+
+    /// Whether the caller may make the call.
+    pub fn allows(&self, caller: &Caller) -> bool {
+        match (self.need, caller.role()) {
+            (Need::NodeKey, _) => caller.node.is_some(),
+            (Need::Anyone, _) | (_, Role::Node) => true,
+            (Need::Node, _) | (_, Role::Stranger) => false,
+            (_, Role::Operator) | (Need::User, _) => true,
+            (need, role) => {
+                matches!((need, role), (Need::Viewer, Role::Viewer) | (Need::Tenant, Role::Tenant))
+            }
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Makes the certificates of authorities, nodes and users.
+//!
+//! A node shows its certificate to strangers, so that has no name of the node or the cluster.
+//! Only certificates of nodes are valid for servers, so a user cannot pose as a node.
+
+use std::net::IpAddr;
+use std::time::{Duration, SystemTime};
+
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyUsagePurpose, PublicKeyData,
+};
+use rustls::pki_types::CertificateDer;
+use rustls::server::ParsedCertificate;
+use xsan_protocol::proto::Authority;
+
+use crate::keys::{Key, PublicKey, random, sha256};
+use crate::unix_ms;
+
+/// Every node's certificate has this host name, so that clients may use any address of a node.
+pub const NODE_NAME: &str = "node.xsan.invalid";
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+const AUTHORITY_LIFETIME: Duration = DAY.saturating_mul(3653);
+const NODE_LIFETIME: Duration = DAY.saturating_mul(30);
+/// A node replaces its certificate after this time.
+pub(crate) const NODE_RENEWAL: Duration = DAY;
+/// Certificates begin this much earlier, for clients whose clocks are late.
+const BACKDATING: Duration = DAY;
+/// Most earlier authorities whose clients still recognise the nodes. TLS libraries limit the length of a chain.
+const BRIDGES_MAX: usize = 4;
+
+/// The names under which clients reach a node with this address.
+pub fn hosts(address: IpAddr) -> Vec<String> {
+    std::iter::once(address.to_string())
+        .chain(address.is_loopback().then(|| "localhost".to_owned()))
+        .collect()
+}
+
+fn parameters(name: &str, hosts: Vec<String>, now: SystemTime, end: SystemTime) -> CertificateParams {
+    let mut new = CertificateParams::new(hosts).expect("hosts are addresses, or names in ASCII");
+    new.distinguished_name = DistinguishedName::new();
+    new.distinguished_name.push(DnType::CommonName, name);
+    (new.not_before, new.not_after) = ((now - BACKDATING).into(), end.into());
+    new.serial_number = Some(random::<16>().to_vec().into());
+    new.is_ca = IsCa::ExplicitNoCa;
+    new.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    new.use_authority_key_identifier_extension = true;
+    new
+}
+
+/// The name follows from the key, so signing needs no parser for the authority's certificate.
+fn of_authority(key: &Key, now: SystemTime) -> CertificateParams {
+    let name = format!("XSAN authority {}", &key.fingerprint()[..16]);
+    let mut new = parameters(&name, Vec::new(), now, now + AUTHORITY_LIFETIME);
+    new.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    new.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    new
+}
+
+fn sign(new: &CertificateParams, subject: &impl PublicKeyData, authority: &Key, now: SystemTime) -> Vec<u8> {
+    let issuer = Issuer::new(of_authority(authority, now), &*authority.0);
+    new.signed_by(subject, &issuer).expect("the parameters are valid").der().to_vec()
+}
+
+/// Makes an authority. Clients of the `earlier` one will accept its certificates too.
+pub fn authority(key: &Key, earlier: Option<(&Authority, &Key)>, now: SystemTime) -> Authority {
+    let own = || of_authority(key, now);
+    let bridges = earlier.into_iter().flat_map(|(authority, earlier_key)| {
+        let bridge = sign(&own(), &key.public(), earlier_key, now);
+        std::iter::once(bridge).chain(authority.bridges.iter().cloned())
+    });
+    Authority {
+        key: key.fingerprint(),
+        certificate: sign(&own(), &key.public(), key, now),
+        bridges: bridges.take(BRIDGES_MAX).collect(),
+        expires_unix_ms: unix_ms(now + AUTHORITY_LIFETIME),
+    }
+}
+
+/// Makes the certificate of a node, for `hosts` and [`NODE_NAME`].
+pub(crate) fn node(key: &Key, hosts: &[String], authority: &Key, now: SystemTime) -> Vec<u8> {
+    let hosts = hosts.iter().cloned().chain([NODE_NAME.to_owned()]).collect();
+    let mut new = parameters("XSAN node", hosts, now, now + NODE_LIFETIME);
+    new.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    sign(&new, &key.public(), authority, now)
+}
+
+/// Makes the certificate of a user. It lasts as long as a new authority would.
+pub fn user(name: &str, key: &PublicKey, authority: &Key, now: SystemTime) -> Vec<u8> {
+    let mut new = parameters(name, Vec::new(), now, now + AUTHORITY_LIFETIME);
+    new.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    sign(&new, key, authority, now)
+}
+
+/// Makes a certificate that only carries a key. Nodes need no more.
+pub(crate) fn bare(key: &Key, now: SystemTime) -> Vec<u8> {
+    let new = parameters("XSAN key", Vec::new(), now, now + NODE_LIFETIME);
+    new.self_signed(&*key.0).expect("the parameters are valid").der().to_vec()
+}
+
+/// Returns the fingerprint of the key in a certificate, or `None` if the certificate is malformed.
+pub fn key_of(certificate: &[u8]) -> Option<String> {
+    let certificate = CertificateDer::from(certificate);
+    Some(sha256(&ParsedCertificate::try_from(&certificate).ok()?.subject_public_key_info()))
+}
+
+/// Returns a certificate as the text that other programs read.
+pub fn to_pem(certificate: &[u8]) -> String {
+    let format = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+    pem::encode_config(&pem::Pem::new("CERTIFICATE", certificate), format)
+}

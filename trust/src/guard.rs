@@ -1,0 +1,105 @@
+//! Applies the table of roles to each request of a gRPC server, before its message is read.
+
+use std::task::{Context, Poll};
+
+use http::{Request, Response};
+use http_body_util::Limited;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::BoxFuture;
+use tower::{Layer, Service};
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::Role;
+use xsan_protocol::status::status;
+
+use crate::audit::Audit;
+use crate::caller::{Caller, Peer, Proof};
+use crate::calls::{Need, Rule};
+use crate::node::Trust;
+
+/// Longest request of a stranger.
+const STRANGER_BYTES_MAX: usize = 4096;
+
+/// The trust and the audit of a process. It is also the layer for a gRPC server whose connections are each a [`crate::Stream`].
+#[derive(Clone, Debug, Default)]
+pub struct Guard {
+    pub trust: Trust,
+    pub audit: Audit,
+}
+
+/// A request that has passed the table.
+#[derive(Clone, Debug)]
+pub struct Admission {
+    pub rule: &'static Rule,
+    pub peer: Peer,
+    pub caller: Caller,
+}
+
+impl Admission {
+    /// Returns the admission of a request. A server without a guard thus refuses everything.
+    pub fn of<T>(request: &tonic::Request<T>) -> Result<Self, Status> {
+        let missing = || status(Code::Internal, "cluster".to_owned(), "the request has passed no guard");
+        request.extensions().get::<Self>().cloned().ok_or_else(missing)
+    }
+}
+
+impl Guard {
+    fn admit(&self, request: &Request<Body>) -> Result<Admission, Status> {
+        let rule = Rule::of(request.uri().path()).ok_or_else(|| Status::unimplemented(""))?;
+        let peer =
+            request.extensions().get::<Peer>().ok_or_else(|| Status::internal("the peer is unknown"))?;
+        let caller = self.trust.identify(peer);
+        if !rule.allows(&caller) {
+            let (code, message) = peer.refusal(&self.trust.view().roster, &format!("call {}", rule.call));
+            self.audit.refusal(&caller, rule.call, "", code);
+            return Err(status(code, String::new(), &message));
+        }
+        if let (Some(address), Proof::None) = (peer.address, &peer.proof)
+            && !matches!(rule.need, Need::Node | Need::Anyone)
+        {
+            self.trust.note_plain(address, "api");
+        }
+        Ok(Admission { rule, peer: peer.clone(), caller })
+    }
+}
+
+impl<S> Layer<S> for Guard {
+    type Service = Guarded<S>;
+
+    fn layer(&self, inner: S) -> Guarded<S> {
+        Guarded { guard: self.clone(), inner }
+    }
+}
+
+/// The services behind a guard.
+#[derive(Clone)]
+pub struct Guarded<S> {
+    guard: Guard,
+    inner: S,
+}
+
+impl<S> Service<Request<Body>> for Guarded<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Future: Send + 'static>,
+{
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = BoxFuture<Response<Body>, S::Error>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        match self.guard.admit(&request) {
+            Err(refusal) => Box::pin(async move { Ok(refusal.into_http()) }),
+            Ok(admission) => {
+                if admission.caller.role() == Role::Stranger {
+                    request = request.map(|body| Body::new(Limited::new(body, STRANGER_BYTES_MAX)));
+                }
+                request.extensions_mut().insert(admission);
+                Box::pin(self.inner.call(request))
+            }
+        }
+    }
+}

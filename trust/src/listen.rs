@@ -1,0 +1,113 @@
+//! Accepts connections of tokio. One port serves TLS and plain clients; their first byte tells them apart.
+
+use std::io;
+use std::os::fd::AsRawFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::ServerConfig;
+use tokio::io::AsyncWriteExt;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+use tokio_stream::wrappers::ReceiverStream;
+
+use crate::caller::{Peer, Proof};
+use crate::node::Trust;
+use crate::stream::{Io, Socket, Stream};
+use crate::tls;
+
+/// Pause after a failed `accept`, most likely for lack of file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The fatal alert `unrecognized_name`, as a whole record. A node without a key answers a handshake with it.
+const NO_TLS_HERE: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
+
+/// Waits for the first byte of a connection, and makes the handshake if that asks for one.
+///
+/// The connection counts as a stranger until the caller gives its watch a condition.
+pub async fn accept(
+    trust: &Trust,
+    tcp: TcpStream,
+    config: impl FnOnce() -> Option<Arc<ServerConfig>>,
+) -> io::Result<Stream> {
+    let address = tcp.peer_addr()?.ip();
+    tcp.set_nodelay(true)?;
+    let mut socket = Socket { watch: Some(trust.watch(tcp.as_raw_fd(), address)), tcp };
+    let mut first = [0];
+    if socket.tcp.peek(&mut first).await? == 0 || first != [tls::FIRST_BYTE] {
+        return Ok(Stream { io: Io::Plain(socket), peer: Peer::at(address, Proof::None) });
+    }
+    let Some(config) = config() else {
+        socket.write_all(&NO_TLS_HERE).await?;
+        // A close with unread input would discard the alert.
+        timeout(tls::HANDSHAKE_WAIT, tokio::io::copy(&mut socket, &mut tokio::io::sink())).await??;
+        return Err(io::Error::other("the client wants TLS, but the cluster is open"));
+    };
+    let delay = socket.watch.as_ref().map(crate::Watch::handshake_delay).unwrap_or_default();
+    if !delay.is_zero() {
+        sleep(delay).await;
+    }
+    let stream = timeout(tls::HANDSHAKE_WAIT, TlsAcceptor::from(config).accept(socket)).await??;
+    let peer = Peer::at(address, tls::proof_of(stream.get_ref().1));
+    Ok(Stream { io: Io::Tls(Box::new(stream.into())), peer })
+}
+
+/// Returns the connections for a gRPC server. The listener closes when the result is dropped.
+///
+/// Handshakes run on `handshakes`, so that strangers take no time from the server's own runtime.
+pub fn for_grpc(
+    listener: TcpListener,
+    trust: Trust,
+    handshakes: Handle,
+) -> ReceiverStream<io::Result<Stream>> {
+    let (sender, receiver) = mpsc::channel(1);
+    tokio::spawn(async move {
+        loop {
+            let accepted = tokio::select! {
+                accepted = listener.accept() => accepted,
+                () = sender.closed() => return,
+            };
+            let Ok((tcp, _)) = accepted else {
+                sleep(ACCEPT_PAUSE).await;
+                continue;
+            };
+            let is_open = trust.view().key().is_none();
+            let serving = pass_on(trust.clone(), tcp, sender.clone());
+            drop(if is_open { tokio::spawn(serving) } else { handshakes.spawn(serving) });
+        }
+    });
+    ReceiverStream::new(receiver)
+}
+
+async fn pass_on(trust: Trust, tcp: TcpStream, server: mpsc::Sender<io::Result<Stream>>) {
+    let stream = match accept(&trust, tcp, || trust.view().server(&[tls::GRPC])).await {
+        Ok(stream) => stream,
+        Err(error) => return tracing::debug!("a connection was not accepted: {error}"),
+    };
+    let (peer, watch) = (stream.peer.clone(), stream.watch().expect("an accepted socket is watched"));
+    // The guard checks each call. Only the streams of a known key could outlast its rights.
+    if peer.proof != Proof::None && trust.identify(&peer).role() != xsan_protocol::proto::Role::Stranger {
+        watch.keep_while(move |roster| peer.is_known(roster));
+    } else {
+        watch.tolerate_while(move |roster| peer.is_known(roster));
+    }
+    // The server may have ended.
+    let _ = server.send(Ok(stream)).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// With Nagle's algorithm, answers waited 40 ms for the client's delayed acknowledgement.
+    #[tokio::test]
+    async fn accepted_connections_send_without_delay() -> io::Result<()> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        TcpStream::connect(listener.local_addr()?).await?.write_all(b"P").await?;
+        let accepted = accept(&Trust::default(), listener.accept().await?.0, || None).await?;
+        assert!(matches!(accepted.io, Io::Plain(socket) if socket.tcp.nodelay()?));
+        Ok(())
+    }
+}

@@ -1,0 +1,209 @@
+//! `xsan-cli user`: the users of a secure cluster, and their files of credentials.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use clap::{ArgGroup, Subcommand, ValueEnum};
+use xsan_client::view::json;
+use xsan_client::view::security::UserView;
+use xsan_client::{ControlClient, Credentials};
+use xsan_protocol::proto::{self, Rights, Role};
+use xsan_protocol::roster::UID_DEFAULT;
+use xsan_trust::write_private;
+
+use super::NoQuestion;
+use crate::failure::{About, Failure};
+use crate::text::{Text, join, table, time};
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum UserCommand {
+    /// Create a user, and write its credentials to a file
+    #[command(after_help = "Examples:\n  xsan-cli user create alice --role operator --out alice.xsan\n  \
+        xsan-cli user create web --role tenant --prefix web- --uid 1000 --out web.xsan")]
+    Create {
+        /// Name of the user
+        name: String,
+        #[arg(long, ignore_case = true)]
+        role: UserRole,
+        /// Beginning of the names of a tenant's volumes, buckets and file systems
+        #[arg(long, required_if_eq("role", "tenant"))]
+        prefix: Option<String>,
+        /// Owner for xsan-cli file and the SDK. 0 may use all files [default: 65534 for a tenant, else 0]
+        #[arg(long)]
+        uid: Option<u32>,
+        /// Group of that owner, then its further groups, separated by commas [default: the uid]
+        #[arg(long, value_delimiter = ',')]
+        gid: Vec<u32>,
+        /// New file for the credentials. Whoever reads it is this user
+        #[arg(long, value_name = "FILE")]
+        out: PathBuf,
+    },
+    /// List users
+    #[command(after_help = "Example:\n  xsan-cli user list")]
+    List,
+    /// Make further credentials for a user: a file, or certificates for QEMU and libnbd
+    #[command(
+        group = ArgGroup::new("target").required(true).multiple(true),
+        after_help = "Examples:\n  xsan-cli user export alice --qemu /etc/pki/xsan\n  \
+        xsan-cli user export alice --replace --out alice.xsan"
+    )]
+    Export {
+        /// Name of the user
+        name: String,
+        /// File for the credentials
+        #[arg(long, value_name = "FILE", group = "target")]
+        out: Option<PathBuf>,
+        /// Directory for ca-cert.pem, client-cert.pem and client-key.pem
+        #[arg(long, value_name = "DIR", group = "target")]
+        qemu: Option<PathBuf>,
+        /// End all earlier credentials of the user, and close their connections
+        #[arg(long)]
+        replace: bool,
+    },
+    /// Delete a user with its keys for S3, and close its connections. Its data stays
+    #[command(after_help = "Example:\n  xsan-cli user delete alice")]
+    Delete {
+        /// Name of the user
+        name: String,
+        #[command(flatten)]
+        no_question: NoQuestion,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum UserRole {
+    /// May do everything
+    Operator,
+    /// Sees the state of the cluster, changes nothing, and gets no data
+    Viewer,
+    /// Uses the volumes, buckets and file systems whose names begin with --prefix
+    Tenant,
+}
+
+impl UserRole {
+    /// The rights of the role, with its default owner of files.
+    pub fn rights(self, prefix: String) -> Rights {
+        let (role, uid) = match self {
+            Self::Operator => (Role::Operator, 0),
+            Self::Viewer => (Role::Viewer, 0),
+            Self::Tenant => (Role::Tenant, UID_DEFAULT),
+        };
+        Rights { prefix, uid, gid: uid, ..Rights::of(role) }
+    }
+}
+
+/// Runs a command, and returns its output.
+pub async fn run(client: &ControlClient, command: UserCommand, as_json: bool) -> Result<String, Failure> {
+    let show = |value, text| Ok(if as_json { json(value) } else { text });
+    match command {
+        UserCommand::Create { name, role, prefix, uid, gid, out } => {
+            let mut rights = role.rights(prefix.unwrap_or_default());
+            rights.uid = uid.unwrap_or(rights.uid);
+            (rights.gid, rights.groups) =
+                gid.split_first().map_or((rights.uid, Vec::new()), |(own, rest)| (*own, rest.to_vec()));
+            check_writable(&out, false)?;
+            let credentials = client.create_user(&name, rights).await.about("user", &name)?;
+            save_secret(&out, &credentials.to_text())?;
+            let out = out.display().to_string();
+            show(
+                serde_json::json!({ "created": name, "file": out }),
+                format!("user {name} created; use it with --credentials {out}"),
+            )
+        }
+        UserCommand::List => {
+            let reply = client.list_users().await?;
+            let users = Vec::from_iter(reply.users.iter().map(|user| UserView::of(user, &reply.authority)));
+            Ok(if as_json { json(users) } else { list(&users) })
+        }
+        UserCommand::Export { name, out, qemu, replace } => {
+            out.as_deref().map_or(Ok(()), |out| check_writable(out, true))?;
+            if let Some(directory) = &qemu {
+                fs::create_dir_all(directory).map_err(unwritable(directory))?;
+                check_writable(&directory.join("client-key.pem"), true)?;
+            }
+            let credentials = client.export_user(&name, replace).await.about("user", &name)?;
+            out.as_deref().map_or(Ok(()), |out| save_secret(out, &credentials.to_text()))?;
+            qemu.as_deref().map_or(Ok(()), |directory| save_for_qemu(directory, &credentials))?;
+            let places = Vec::from_iter(out.iter().chain(&qemu).map(|path| path.display().to_string()));
+            let earlier = if replace { "; all earlier ones have ended" } else { "" };
+            let text = format!("user {name} has new credentials in {}{earlier}", places.join(" and "));
+            show(serde_json::json!({ "exported": name, "files": places }), text)
+        }
+        UserCommand::Delete { name, .. } => {
+            let proto::DeleteUserReply { access_keys, silent_nodes } =
+                client.delete_user(&name).await.about("user", &name)?;
+            let mut text = format!("user {name} deleted");
+            if !access_keys.is_empty() {
+                text += &format!(", with its keys for S3: {}", join(&access_keys));
+            }
+            for node in &silent_nodes {
+                text += &format!(
+                    "\nnote: node {node} does not answer; it refuses the user once it reaches the cluster"
+                );
+            }
+            show(
+                serde_json::json!({ "deleted": name, "access_keys": access_keys, "silent_nodes": silent_nodes }),
+                text,
+            )
+        }
+    }
+}
+
+fn unwritable(path: &Path) -> impl Fn(io::Error) -> Failure {
+    |source| Failure::Secret { path: path.display().to_string(), source }
+}
+
+/// The secret exists only in this process, so its file is tried before the cluster changes.
+pub fn check_writable(file: &Path, may_replace: bool) -> Result<(), Failure> {
+    let problem = match fs::symlink_metadata(file) {
+        Ok(present) if !present.is_file() => io::Error::other("it is not a regular file"),
+        Ok(_) if !may_replace => io::Error::new(io::ErrorKind::AlreadyExists, "it exists already"),
+        _ => {
+            let directory = super::partial::parent(file);
+            return tempfile::tempfile_in(directory).map(drop).map_err(unwritable(file));
+        }
+    };
+    Err(unwritable(file)(problem))
+}
+
+/// Writes a file that only its owner can read.
+pub fn save_secret(file: &Path, text: &str) -> Result<(), Failure> {
+    write_private(file, text.as_bytes()).map_err(unwritable(file))
+}
+
+fn save_for_qemu(directory: &Path, credentials: &Credentials) -> Result<(), Failure> {
+    for (name, text) in credentials.qemu_files() {
+        let file = directory.join(name);
+        save_secret(&file, &text)?;
+        if name.ends_with("-cert.pem") {
+            fs::set_permissions(&file, Permissions::from_mode(0o644)).map_err(unwritable(&file))?;
+        }
+    }
+    Ok(())
+}
+
+fn list(users: &[UserView]) -> String {
+    if users.is_empty() {
+        return String::from("no users");
+    }
+    let row = |user: &UserView| {
+        let outdated = if user.outdated_count == 0 {
+            String::new()
+        } else {
+            format!(" ({} outdated)", user.outdated_count)
+        };
+        vec![
+            user.name.to_owned(),
+            user.role.to_owned(),
+            user.prefix.clone().unwrap_or_else(|| "-".to_owned()),
+            format!("{}:{}", user.uid, user.gid),
+            format!("{}{outdated}", user.credential_count),
+            time(user.created_unix_ms),
+        ]
+    };
+    let columns =
+        [Text("USER"), Text("ROLE"), Text("PREFIX"), Text("UID:GID"), Text("CREDENTIALS"), Text("CREATED")];
+    table(&columns, users.iter().map(row))
+}
