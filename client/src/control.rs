@@ -94,7 +94,8 @@ pub struct ControlClient {
 struct State {
     /// The addresses in the order of attempts. The address that answered last is first.
     addresses: Vec<Address>,
-    channels: HashMap<Address, Channel>,
+    /// Each connection, and whether it was made without a key.
+    channels: HashMap<Address, (Channel, bool)>,
 }
 
 /// The result of a round over all addresses without an answer.
@@ -169,6 +170,11 @@ impl ControlClient {
     /// Returns the dialer for the other ports of the nodes, for example for [`crate::Disk::open_with`].
     pub async fn dialer(&self) -> Dialer {
         self.identity.present().await
+    }
+
+    /// Whether a refusal for lack of credentials may end with the next call of this client.
+    pub(crate) fn may_have_pass(&self) -> bool {
+        self.identity.may_have_pass()
     }
 
     /// From now on tries the nodes at `addresses` first, and earlier known ones after them.
@@ -353,7 +359,7 @@ impl ControlClient {
         let left = || deadline.saturating_duration_since(Instant::now());
         let too_late = || AttemptError::NoConnection("no connection in time".to_owned());
         let connecting = timeout(time_share(left(), others), self.channel(address));
-        let channel = connecting.await.map_err(|_| too_late())??;
+        let (channel, is_plain) = connecting.await.map_err(|_| too_late())??;
         if effect != Effect::Read && self.state().addresses.len() > 1 {
             let wait = PROBE_MAX.min(self.options.attempt_timeout).min(time_share(left(), others));
             self.probe(address, channel.clone(), wait).await?;
@@ -372,7 +378,11 @@ impl ControlClient {
         };
         if let Some(refusal) = Refusal::from_status(&status) {
             // The cluster may have become secure since this connection was made.
-            if refusal.code() == Some(Code::CredentialsNeeded) && self.may_get_pass(address).await {
+            if refusal.code() == Some(Code::CredentialsNeeded)
+                && is_plain
+                && self.identity.choose(address).await.uses_tls()
+            {
+                self.state().channels.retain(|_, (_, is_plain)| !*is_plain);
                 return Err(AttemptError::NoConnection(refusal.message));
             }
             return Err(AttemptError::Refused(refusal));
@@ -384,15 +394,6 @@ impl ControlClient {
             _ if is_transport(&status) => AttemptError::Broken,
             _ => AttemptError::NotXsan(status.message().to_owned()),
         })
-    }
-
-    /// Drops a plain connection if a new one would have a pass.
-    async fn may_get_pass(&self, address: &Address) -> bool {
-        let is_new = !self.dialer().await.uses_tls() && self.identity.choose(address).await.uses_tls();
-        if is_new {
-            self.state().channels.clear();
-        }
-        is_new
     }
 
     /// Checks that a node answers. The kernel accepts connections for a process that hangs.
@@ -408,7 +409,7 @@ impl ControlClient {
     }
 
     /// Returns the connection to `address`, and connects first if there is none.
-    async fn channel(&self, address: &Address) -> Result<Channel, AttemptError> {
+    async fn channel(&self, address: &Address) -> Result<(Channel, bool), AttemptError> {
         if let Some(channel) = self.state().channels.get(address) {
             return Ok(channel.clone());
         }
@@ -425,6 +426,7 @@ impl ControlClient {
             refusal_of(&error, address)
                 .map_or_else(|| AttemptError::NoConnection(root_cause(&error)), AttemptError::Untrusted)
         })?;
+        let channel = (channel, !dialer.uses_tls());
         self.state().channels.insert(address.clone(), channel.clone());
         Ok(channel)
     }

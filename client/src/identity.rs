@@ -8,7 +8,7 @@ use tokio::time::{Instant, timeout};
 use tonic::transport::Endpoint;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::cluster_client::ClusterClient;
-use xsan_protocol::proto::{GetAuthorityRequest, GetPassRequest};
+use xsan_protocol::proto::{GetAuthorityRequest, GetPassReply, GetPassRequest};
 use xsan_trust::{Dialer, Key, pass, tls_failure};
 
 use crate::address::Address;
@@ -33,9 +33,12 @@ impl Identity {
     pub async fn choose(&self, address: &Address) -> Dialer {
         let Self::Host { socket, pass } = self else { return self.present().await };
         let mut found = fetch_pass(socket).await;
-        if let Some((_, own)) = found.as_ref().filter(|_| !address.is_socket())
+        // The answer to a plain question may be forged, so it never decides about a node of this cluster.
+        if let Some((_, own)) = &found
+            && !address.is_socket()
+            && !own.addresses.contains(&address.to_string())
             // A node that does not answer now says nothing about its cluster.
-            && ask_authority(address).await.is_some_and(|theirs| theirs != *own)
+            && ask_authority(address).await.is_some_and(|theirs| theirs != own.authority)
         {
             found = None;
         }
@@ -46,6 +49,11 @@ impl Identity {
             *pass = Some((dialer, Instant::now()));
         }
         pass.as_ref().map(|(dialer, _)| dialer.clone()).unwrap_or_default()
+    }
+
+    /// Whether a connection that was plain could have a pass now.
+    pub fn may_have_pass(&self) -> bool {
+        matches!(self, Self::Host { socket, .. } if pass::mark_of(socket).exists())
     }
 
     /// Returns the dialer for the cluster of the last control connection.
@@ -70,8 +78,8 @@ async fn plain_client(address: &Address) -> Option<ClusterClient<tonic::transpor
     ClusterClient::connect(Endpoint::from_shared(address.uri()).ok()?).await.ok()
 }
 
-/// Returns the dialer and the authority. Without a pass, a secure cluster refuses the call and says why.
-async fn fetch_pass(socket: &std::path::Path) -> Option<(Dialer, Vec<u8>)> {
+/// Returns the dialer and the node's reply. Without a pass, a secure cluster refuses the call and says why.
+async fn fetch_pass(socket: &std::path::Path) -> Option<(Dialer, GetPassReply)> {
     if !pass::mark_of(socket).exists() {
         return None;
     }
@@ -79,7 +87,7 @@ async fn fetch_pass(socket: &std::path::Path) -> Option<(Dialer, Vec<u8>)> {
     let request = GetPassRequest { public_key: key.public().to_hex() };
     let ask = async { plain_client(&Address::of_socket(socket)).await?.get_pass(request).await.ok() };
     let reply = timeout(ANSWER_MAX, ask).await.ok()??.into_inner();
-    Some((Dialer::with_key(&key, Some(reply.pass), &reply.authority)?, reply.authority))
+    Some((Dialer::with_key(&key, Some(reply.pass.clone()), &reply.authority)?, reply))
 }
 
 /// An open cluster has none, and an earlier release does not know the question.

@@ -460,6 +460,7 @@ fn serve(
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let server = Server::builder()
+        .max_concurrent_streams(listen::STREAMS_MAX)
         .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
         .layer(context.security.guard())
         .add_service(InterceptedService::new(internal, ClusterCheck(settings.cluster.digest())))

@@ -176,6 +176,7 @@ impl Parts {
         let connections =
             listen::for_grpc(listener, self.guard.trust.clone(), tokio::runtime::Handle::current());
         let server = Server::builder()
+            .max_concurrent_streams(listen::STREAMS_MAX)
             .http2_keepalive_interval(Some(KEEP_ALIVE))
             .http2_keepalive_timeout(Some(KEEP_ALIVE))
             .layer(self.guard)

@@ -3,6 +3,7 @@
 //! Each process appends lines of JSON to its own files in the directory `audit` of the node, on a thread of their own.
 //! A change has two lines with one id. The first is written before the change begins, so a crash cannot hide it.
 //! Refusals have other files and a bounded rate, so strangers cannot push changes out.
+//! The changes of tenants and viewers have their own files too, so they cannot push out those of operators.
 //!
 //! The files are not synced: a flush would delay Raft's log. A power loss may take their last seconds.
 
@@ -18,7 +19,7 @@ use std::time::{Duration, Instant, SystemTime};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use xsan_protocol::error::Code;
-use xsan_protocol::proto::AuditRecord;
+use xsan_protocol::proto::{AuditRecord, Role};
 
 use crate::caller::Caller;
 use crate::keys::{hex, random};
@@ -48,6 +49,9 @@ struct Line {
     result: String,
     is_refusal: bool,
     left_out: u64,
+    /// The caller is neither an operator nor a node.
+    #[serde(skip)]
+    is_limited: bool,
 }
 
 /// A line to write, and the sender that is dropped once all earlier lines are written.
@@ -140,6 +144,7 @@ fn line(caller: &Caller, call: &str, request: &str, result: String) -> Line {
         call: call.to_owned(),
         request: request[..request.floor_char_boundary(REQUEST_BYTES_MAX)].to_owned(),
         result,
+        is_limited: !matches!(caller.role(), Role::Operator | Role::Node),
         ..Line::default()
     }
 }
@@ -147,8 +152,12 @@ fn line(caller: &Caller, call: &str, request: &str, result: String) -> Line {
 fn write_all(directory: &Path, process: &str, jobs: mpsc::Receiver<Job>) {
     for (line, _done) in jobs {
         let Some(line) = line else { continue };
-        let file =
-            directory.join(format!("{process}-{}.log", if line.is_refusal { "refusals" } else { "changes" }));
+        let kind = match line {
+            Line { is_refusal: true, .. } => "refusals",
+            Line { is_limited: true, .. } => "changes-tenants",
+            _ => "changes",
+        };
+        let file = directory.join(format!("{process}-{kind}.log"));
         if let Err(error) = append(&file, &line) {
             let path = file.display();
             tracing::error!(%path, line.who, line.call, line.request, line.result, "a record is not in the audit: {error}");

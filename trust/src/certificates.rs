@@ -90,6 +90,8 @@ pub(crate) fn node(key: &Key, hosts: &[String], authority: &Key, now: SystemTime
 pub fn user(name: &str, key: &PublicKey, authority: &Key, now: SystemTime) -> Vec<u8> {
     let mut new = parameters(name, Vec::new(), now, now + AUTHORITY_LIFETIME);
     new.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    // QEMU refuses a list of usages without encipherment, which a key of P-256 must not have.
+    new.key_usages.clear();
     sign(&new, key, authority, now)
 }
 

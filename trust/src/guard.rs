@@ -3,7 +3,8 @@
 use std::task::{Context, Poll};
 
 use http::{Request, Response};
-use http_body_util::Limited;
+use http_body_util::{BodyExt, Full, Limited};
+use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
@@ -19,6 +20,8 @@ use crate::node::Trust;
 
 /// Longest request of a stranger.
 const STRANGER_BYTES_MAX: usize = 4096;
+/// The unfinished calls of all strangers.
+static STRANGERS_CALLS: Semaphore = Semaphore::const_new(1024);
 
 /// The trust and the audit of a process. It is also the layer for a gRPC server whose connections are each a [`crate::Stream`].
 #[derive(Clone, Debug, Default)]
@@ -80,7 +83,7 @@ pub struct Guarded<S> {
 
 impl<S> Service<Request<Body>> for Guarded<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>, Future: Send + 'static>,
+    S: Service<Request<Body>, Response = Response<Body>, Future: Send + 'static> + Clone + Send + 'static,
 {
     type Response = Response<Body>;
     type Error = S::Error;
@@ -94,12 +97,51 @@ where
         match self.guard.admit(&request) {
             Err(refusal) => Box::pin(async move { Ok(refusal.into_http()) }),
             Ok(admission) => {
-                if admission.caller.role() == Role::Stranger {
-                    request = request.map(|body| Body::new(Limited::new(body, STRANGER_BYTES_MAX)));
-                }
+                let is_stranger = admission.caller.role() == Role::Stranger;
                 request.extensions_mut().insert(admission);
-                Box::pin(self.inner.call(request))
+                if !is_stranger {
+                    return Box::pin(self.inner.call(request));
+                }
+                let fresh = self.inner.clone();
+                let mut ready = std::mem::replace(&mut self.inner, fresh);
+                Box::pin(async move {
+                    let Ok(_permit) = STRANGERS_CALLS.try_acquire() else {
+                        return Ok(status(Code::Busy, String::new(), "too many strangers call this node")
+                            .into_http());
+                    };
+                    let (head, body) = request.into_parts();
+                    match read_short(body).await {
+                        Some(body) => ready.call(Request::from_parts(head, body)).await,
+                        None => {
+                            Ok(Status::invalid_argument("the request is too long, or incomplete").into_http())
+                        }
+                    }
+                })
             }
         }
+    }
+}
+
+/// Reads the one message of a stranger. tonic would reserve any length that its prefix announces.
+async fn read_short(body: Body) -> Option<Body> {
+    let bytes = Limited::new(body, STRANGER_BYTES_MAX).collect().await.ok()?.to_bytes();
+    let ([_, length @ ..], message) = bytes.split_first_chunk::<5>()?;
+    (u32::from_be_bytes(*length) as usize == message.len()).then(|| Body::new(Full::new(bytes)))
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::codegen::Bytes;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stranger_cannot_announce_a_long_message() {
+        let read = async |bytes: &[u8]| {
+            read_short(Body::new(Full::new(Bytes::copy_from_slice(bytes)))).await.is_some()
+        };
+        assert!(read(b"\0\0\0\0\x02ab").await);
+        assert!(!read(b"\0\x07\0\0\x02ab").await);
+        assert!(!read(&[&b"\0\0\0\x20\0"[..], &[0; 8192]].concat()).await);
     }
 }

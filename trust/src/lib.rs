@@ -38,7 +38,7 @@ pub use directory::{Directory, write_private};
 pub use guard::{Admission, Guard};
 pub use keys::{Key, PublicKey, is_fingerprint};
 pub use node::{Trust, View};
-pub use sockets::Watch;
+pub use sockets::{Keeper, Watch};
 pub use stream::Stream;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_stream::wrappers::ReceiverStream;
+use xsan_protocol::proto::Role;
 
 use crate::caller::{Peer, Proof};
 use crate::node::Trust;
@@ -23,6 +24,9 @@ use crate::tls;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The fatal alert `unrecognized_name`, as a whole record. A node without a key answers a handshake with it.
 const NO_TLS_HERE: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
+
+/// Most calls at a time on one connection to a gRPC server. Further ones wait in the client.
+pub const STREAMS_MAX: u32 = 1024;
 
 /// Waits for the first byte of a connection, and makes the handshake if that asks for one.
 ///
@@ -45,9 +49,11 @@ pub async fn accept(
         timeout(tls::HANDSHAKE_WAIT, tokio::io::copy(&mut socket, &mut tokio::io::sink())).await??;
         return Err(io::Error::other("the client wants TLS, but the cluster is open"));
     };
-    let delay = socket.watch.as_ref().map(crate::Watch::handshake_delay).unwrap_or_default();
+    let watch = socket.watch.as_ref().expect("it was just made");
+    let delay = watch.handshake_delay()?;
     if !delay.is_zero() {
         sleep(delay).await;
+        watch.check_open()?;
     }
     let stream = timeout(tls::HANDSHAKE_WAIT, TlsAcceptor::from(config).accept(socket)).await??;
     let peer = Peer::at(address, tls::proof_of(stream.get_ref().1));
@@ -87,11 +93,12 @@ async fn pass_on(trust: Trust, tcp: TcpStream, server: mpsc::Sender<io::Result<S
         Err(error) => return tracing::debug!("a connection was not accepted: {error}"),
     };
     let (peer, watch) = (stream.peer.clone(), stream.watch().expect("an accepted socket is watched"));
-    // The guard checks each call. Only the streams of a known key could outlast its rights.
-    if peer.proof != Proof::None && trust.identify(&peer).role() != xsan_protocol::proto::Role::Stranger {
-        watch.keep_while(move |roster| peer.is_known(roster));
-    } else {
-        watch.tolerate_while(move |roster| peer.is_known(roster));
+    // The guard checks only the start of a call, so a stream could outlast the rights of its caller.
+    let rights = trust.identify(&peer).rights;
+    match (&peer.proof, rights.role()) {
+        (_, Role::Stranger) => watch.tolerate_while(move |roster| peer.is_known(roster)),
+        (Proof::None, _) => watch.tolerate_while(move |roster| peer.caller(roster).rights == rights),
+        _ => watch.keep_while(move |roster| peer.is_known(roster)),
     }
     // The server may have ended.
     let _ = server.send(Ok(stream)).await;

@@ -4,10 +4,11 @@
 //!
 //! Invariants
 //! - In a secure cluster, a connection that proves nothing lasts `STRANGER_LIFETIME` at most.
-//! - Strangers never cause a refusal of a new connection. The address with the most strangers loses its oldest.
+//! - Strangers never cause a refusal of a connection from another address. The address with the most strangers loses its oldest.
 //! - Handshakes from the addresses of nodes never wait for those from other addresses.
 
 use std::collections::{BTreeMap, HashMap};
+use std::io;
 use std::net::IpAddr;
 use std::os::fd::RawFd;
 use std::sync::{Arc, Mutex};
@@ -28,6 +29,8 @@ const STRANGERS_MAX: usize = 512;
 const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(5);
 /// The credit for a burst, and the longest delay of a handshake.
 const HANDSHAKE_BURST: Duration = Duration::from_secs(1);
+/// While others fill the queue, an address may still have this many strangers that wait.
+const HANDSHAKES_OF_ADDRESS: usize = 8;
 /// A plain client is remembered this long after its last connection.
 const PLAIN_REMEMBERED: Duration = Duration::from_secs(24 * 3600);
 const PLAIN_CLIENTS_MAX: usize = 256;
@@ -144,6 +147,22 @@ pub(crate) struct Watched {
     pub sockets: Sockets,
 }
 
+impl Watched {
+    fn set(&mut self, id: u64, condition: Condition, is_lenient: bool) {
+        if let Some(entry) = self.sockets.entries.get_mut(&id) {
+            (entry.condition, entry.is_lenient) = (Some(condition), is_lenient);
+        }
+        self.sockets.check(id, &self.view.roster, Instant::now());
+    }
+}
+
+fn crowded() -> io::Error {
+    io::Error::other("too many strangers wait for a handshake")
+}
+
+/// Ends the limits of strangers for one connection. It may outlive that connection.
+pub type Keeper = Arc<dyn Fn() + Send + Sync>;
+
 /// Keeps one socket in the list. It must be dropped before that socket is closed.
 pub struct Watch {
     watched: Arc<Mutex<Watched>>,
@@ -162,34 +181,44 @@ impl Watch {
         Self { watched: Arc::clone(watched), id }
     }
 
-    /// Returns how long the server must wait before it begins the handshake.
-    pub fn handshake_delay(&self) -> Duration {
+    /// Returns how long the server must wait before it begins the handshake. Call `check_open` after that.
+    ///
+    /// # Errors
+    /// The queue is full, and this address has its share of it.
+    pub fn handshake_delay(&self) -> io::Result<Duration> {
         let (Watched { view, sockets }, now) = (&mut *lock(&self.watched), Instant::now());
-        let Some(entry) = sockets.entries.get_mut(&self.id) else { return HANDSHAKE_BURST };
+        let entry = sockets.entries.get_mut(&self.id).ok_or_else(crowded)?;
         let address = entry.address.to_string();
         let lane = usize::from(view.roster.nodes.iter().any(|node| node.address == address));
         let earliest = now.checked_sub(HANDSHAKE_BURST).unwrap_or(now);
-        let start = sockets.lanes[lane].unwrap_or(earliest).clamp(earliest, now + HANDSHAKE_BURST);
+        let start = sockets.lanes[lane].unwrap_or(earliest).max(earliest);
+        if start > now + HANDSHAKE_BURST {
+            let own = sockets.strangers.values().filter(|(address, _)| *address == entry.address).count();
+            return if own <= HANDSHAKES_OF_ADDRESS { Ok(HANDSHAKE_BURST) } else { Err(crowded()) };
+        }
         (sockets.lanes[lane], entry.charged) = (Some(start + HANDSHAKE_INTERVAL), Some(lane));
-        start.saturating_duration_since(now)
+        Ok(start.saturating_duration_since(now))
+    }
+
+    /// Fails if the connection was closed. Its received bytes could still be read.
+    pub fn check_open(&self) -> io::Result<()> {
+        lock(&self.watched).sockets.entries.contains_key(&self.id).then_some(()).ok_or_else(crowded)
+    }
+
+    /// Returns the means to keep the connection for good, once a request has proved its client.
+    pub fn keeper(&self) -> Keeper {
+        let (watched, id) = (Arc::clone(&self.watched), self.id);
+        Arc::new(move || lock(&watched).set(id, Box::new(|_| true), false))
     }
 
     /// Closes the connection as soon as the roster does not meet `condition`. That may be now.
     pub fn keep_while(&self, condition: impl Fn(&Roster) -> bool + Send + 'static) {
-        self.set(Box::new(condition), false);
+        lock(&self.watched).set(self.id, Box::new(condition), false);
     }
 
     /// Treats the connection as that of a stranger while the roster does not meet `condition`.
     pub fn tolerate_while(&self, condition: impl Fn(&Roster) -> bool + Send + 'static) {
-        self.set(Box::new(condition), true);
-    }
-
-    fn set(&self, condition: Condition, is_lenient: bool) {
-        let Watched { view, sockets } = &mut *lock(&self.watched);
-        if let Some(entry) = sockets.entries.get_mut(&self.id) {
-            (entry.condition, entry.is_lenient) = (Some(condition), is_lenient);
-        }
-        sockets.check(self.id, &view.roster, Instant::now());
+        lock(&self.watched).set(self.id, Box::new(condition), true);
     }
 
     /// Notes a client without TLS, for the plan of `cluster secure`.

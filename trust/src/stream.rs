@@ -1,7 +1,8 @@
 //! A connection of tokio, with or without TLS. Writes may be buffered until a flush.
 
 use std::io::{self, IoSlice};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::net::Ipv4Addr;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -11,6 +12,7 @@ use tokio_rustls::TlsStream;
 use tonic::transport::server::Connected;
 
 use crate::caller::{Peer, Proof};
+use crate::node::Trust;
 use crate::sockets::Watch;
 
 /// The order of the fields drops the watch first.
@@ -22,7 +24,7 @@ pub(crate) struct Socket {
 pub(crate) enum Io {
     Plain(Socket),
     Tls(Box<TlsStream<Socket>>),
-    Local(UnixStream),
+    Local(Option<Watch>, UnixStream),
 }
 
 /// A connection, and its other side.
@@ -34,7 +36,20 @@ pub struct Stream {
 impl Stream {
     /// A connection to a Unix socket, whose user the caller has checked.
     pub fn local(stream: UnixStream, proof: Proof) -> Self {
-        Self { io: Io::Local(stream), peer: Peer { address: None, proof } }
+        Self { io: Io::Local(None, stream), peer: Peer { address: None, proof } }
+    }
+
+    /// Applies the limits of strangers to a Unix socket that every user may open.
+    #[must_use]
+    pub fn watched(mut self, trust: &Trust) -> Self {
+        if let Io::Local(watch, stream) = &mut self.io {
+            let (watch, peer) = (
+                watch.insert(trust.watch(stream.as_raw_fd(), Ipv4Addr::UNSPECIFIED.into())),
+                self.peer.clone(),
+            );
+            watch.tolerate_while(move |roster| peer.is_known(roster));
+        }
+        self
     }
 
     /// Whether it is encrypted.
@@ -47,7 +62,7 @@ impl Stream {
         match &self.io {
             Io::Plain(socket) => socket.watch.as_ref(),
             Io::Tls(stream) => stream.get_ref().0.watch.as_ref(),
-            Io::Local(_) => None,
+            Io::Local(watch, _) => watch.as_ref(),
         }
     }
 
@@ -55,7 +70,7 @@ impl Stream {
         match &mut self.io {
             Io::Plain(socket) => socket,
             Io::Tls(stream) => stream,
-            Io::Local(stream) => stream,
+            Io::Local(_, stream) => stream,
         }
     }
 }
@@ -74,7 +89,7 @@ impl AsFd for Stream {
         match &self.io {
             Io::Plain(socket) => socket.tcp.as_fd(),
             Io::Tls(stream) => stream.get_ref().0.tcp.as_fd(),
-            Io::Local(stream) => stream.as_fd(),
+            Io::Local(_, stream) => stream.as_fd(),
         }
     }
 }

@@ -70,6 +70,7 @@ pub fn node_status(id: u32) -> NodeStatus {
 
 pub fn cluster_status() -> ClusterStatusReply {
     ClusterStatusReply {
+        security: None,
         cluster_id: "xsan-cluster-001".into(),
         map_version: 42,
         leader: 1,

@@ -283,6 +283,14 @@ impl<'a> Attempts<'a> {
                 ClientError::Timeout { address: address.clone(), after, uncertain: false }
             }
             Failure::Status(status) => match Refusal::from_status(&status) {
+                // The cluster has become secure. The next refresh gets a pass.
+                Some(refusal)
+                    if refusal.code() == Some(Code::CredentialsNeeded)
+                        && self.gateways.control.may_have_pass() =>
+                {
+                    self.gateways.state().channels.remove(&address);
+                    ClientError::Refused(refusal)
+                }
                 Some(refusal) if refusal.retry() == Retry::Never => {
                     return Err(self.marked(ClientError::Refused(refusal)));
                 }

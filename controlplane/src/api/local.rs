@@ -27,9 +27,11 @@ pub async fn serve(path: PathBuf, context: Context) {
     let served = async {
         let (_lock, listener) = listen(&path)?;
         let server = Server::builder()
+            .max_concurrent_streams(xsan_trust::listen::STREAMS_MAX)
             .layer(context.security.guard())
             .add_service(ClusterServer::new(context.clone()));
-        let connections = UnixListenerStream::new(listener).map(|stream| stream.and_then(identify));
+        let connections = UnixListenerStream::new(listener)
+            .map(|stream| stream.and_then(identify).map(|stream| stream.watched(&context.security.trust)));
         let serving = async { server.serve_with_incoming(connections).await.map_err(io::Error::other) };
         tokio::try_join!(serving, announce_passes(&path, &context))
     };

@@ -115,7 +115,8 @@ pub fn pass(context: &Context, admission: &Admission, key: &str) -> Result<proto
         return Err(ApiError::Refused(StateError::NotSecure.into()));
     };
     let pass = pass::issue(own, &public_key(key, name)?, name, SystemTime::now());
-    Ok(proto::GetPassReply { pass, authority: authority(context).certificate })
+    let addresses = view.roster.nodes.iter().map(address_of).collect();
+    Ok(proto::GetPassReply { pass, addresses, authority: authority(context).certificate })
 }
 
 pub fn authority(context: &Context) -> proto::GetAuthorityReply {

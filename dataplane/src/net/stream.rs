@@ -68,10 +68,11 @@ pub async fn handshake<S: Socket>(
     mut tls: Connection,
 ) -> io::Result<Connection> {
     if let (Connection::Server(_), Some(watch)) = (&tls, &reader.watch)
-        && let delay = watch.handshake_delay()
+        && let delay = watch.handshake_delay()?
         && !delay.is_zero()
     {
         monoio::time::sleep(delay).await;
+        watch.check_open()?;
     }
     let steps = async {
         let mut bytes_left = HANDSHAKE_BYTES_MAX;

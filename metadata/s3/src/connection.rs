@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::time::{Sleep, sleep, timeout};
 use xsan_protocol::error::Code;
-use xsan_trust::{Guard, Stream, listen};
+use xsan_trust::{Guard, Stream, Watch, listen};
 
 use crate::Options;
 use crate::dispatch::Dispatcher;
@@ -73,7 +73,7 @@ pub async fn accept(listener: TcpListener, dispatcher: Arc<Dispatcher>, options:
 fn admit(stream: &Stream, Guard { trust, audit }: &Guard) -> bool {
     let (watch, peer) = (stream.watch().expect("an accepted socket is watched"), stream.peer.clone());
     if stream.is_tls() {
-        watch.keep_while(|_| true);
+        // It stays a stranger until its first signed request.
     } else if peer.is_known(&trust.view().roster) {
         watch.note_plain("s3");
         watch.keep_while(move |roster| peer.is_known(roster));
@@ -86,9 +86,9 @@ fn admit(stream: &Stream, Guard { trust, audit }: &Guard) -> bool {
 
 /// Answers requests until the connection ends. Returns a last reply, which may be empty.
 async fn serve(stream: &mut Stream, dispatcher: &Arc<Dispatcher>) -> String {
-    let from = stream.peer.address;
+    let (from, keeper) = (stream.peer.address, stream.watch().filter(|_| stream.is_tls()).map(Watch::keeper));
     let mut socket = Socket { stream, blocked: None, has_unanswered_input: false };
-    let service = service_fn(|request| Arc::clone(dispatcher).answer(request, from));
+    let service = service_fn(|request| Arc::clone(dispatcher).answer(request, from, keeper.clone()));
     let ended = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(RECEIVE_WAIT)

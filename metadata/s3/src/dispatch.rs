@@ -20,6 +20,7 @@ use s3s::{Body, HttpResponse, S3Error, S3Result, s3_error};
 use tokio::time::timeout;
 use xsan_meta_gateway::Gateway;
 use xsan_protocol::error::Code;
+use xsan_trust::Keeper;
 use xsan_trust::audit::Audit;
 use xsan_trust::{Peer, Proof};
 
@@ -73,9 +74,10 @@ impl Dispatcher {
         self: Arc<Self>,
         request: Request<Incoming>,
         from: Option<IpAddr>,
+        keeper: Option<Keeper>,
     ) -> Result<HttpResponse, Infallible> {
         let id = format!("{:016X}", self.next_request_id.fetch_add(1, Ordering::Relaxed));
-        let exchange = Arc::new(Exchange::new(id, Arc::clone(&self.memory)));
+        let exchange = Arc::new(Exchange::new(id, Arc::clone(&self.memory), keeper));
         let (mut head, incoming) = request.into_parts();
         let body = body::guard(incoming, &head.headers, &exchange);
         let (audit, method, uri) = (self.audit.clone(), head.method.clone(), head.uri.clone());
@@ -238,7 +240,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_early_reply_is_one_document() {
-        let failed = error_reply(s3_error!(PreconditionFailed), &Exchange::new("7".into(), Arc::default()));
+        let failed =
+            error_reply(s3_error!(PreconditionFailed), &Exchange::new("7".into(), Arc::default(), None));
         let mut reply = early_reply(async { failed }.boxed());
         assert_eq!(reply.status(), StatusCode::OK);
         let text = reply.body_mut().store_all_limited(1000).await.expect("the body is short");

@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use http::HeaderMap;
 use s3s::{S3Error, S3Result};
+use xsan_trust::Keeper;
 
 use crate::memory::{Memory, Share};
 
@@ -37,6 +38,8 @@ pub struct Exchange {
     is_copying: AtomicBool,
     /// Set once the signature is checked.
     pub signer: OnceLock<Signer>,
+    /// Called then, for a connection that began as that of a stranger.
+    keeper: Option<Keeper>,
 }
 
 /// The facts about a signed request that the audit needs.
@@ -49,7 +52,7 @@ pub struct Signer {
 
 impl Exchange {
     /// The state of a new request.
-    pub fn new(id: String, memory: Arc<Memory>) -> Self {
+    pub fn new(id: String, memory: Arc<Memory>, keeper: Option<Keeper>) -> Self {
         Self {
             id,
             memory,
@@ -59,6 +62,7 @@ impl Exchange {
             has_unread_body: AtomicBool::new(false),
             is_copying: AtomicBool::new(false),
             signer: OnceLock::new(),
+            keeper,
         }
     }
 

@@ -205,8 +205,15 @@ fn local_clients_see_no_error_while_an_interrupted_change_of_keys_is_repeated() 
     let mut cluster = start(3, Security::Open);
     cluster.create_volume("vm", "64MiB", 3).unwrap();
     cluster.wait_finding("CLUSTER_OPEN", "", true).unwrap();
-    let plan = cluster.cli_json(&["cluster", "secure", "--dry-run"]).unwrap();
-    assert_eq!(plan["cut_off"][0]["service"], "nbd", "{plan}");
+    until("the plan to name the client of NBD", SETTLE_DEADLINE, || {
+        let plan = cluster.cli_json(&["cluster", "secure", "--dry-run"])?;
+        Ok(if plan["cut_off"][0]["service"] == "nbd" {
+            Look::Done(())
+        } else {
+            Look::NotYet(plan.to_string())
+        })
+    })
+    .unwrap();
     let work = Work {
         read_percent: 30,
         flush_interval: 50,

@@ -38,12 +38,18 @@ fn a_flood_evicts_only_its_own_connections() {
 #[test]
 fn handshakes_of_strangers_delay_neither_nodes_nor_each_other_without_bound() {
     let (all, (socket, _)) = (secure(), UnixStream::pair().expect("sockets"));
-    let delay = |address| watch(&all, &socket, address, Instant::now()).handshake_delay();
-    let longest = (0..5000).map(|_| delay("10.0.0.3")).max();
-    assert_eq!(longest, Some(HANDSHAKE_BURST));
+    let flood: Vec<_> = (0..5000).map(|_| watch(&all, &socket, "10.0.0.3", Instant::now())).collect();
+    assert!(flood[0].handshake_delay().is_err() && flood[0].check_open().is_err(), "it was evicted");
+    let delays = Vec::from_iter(flood.iter().chain(&flood).filter_map(|one| one.handshake_delay().ok()));
+    assert!(delays.len() < 2 * STRANGERS_MAX && delays.iter().all(|delay| *delay <= HANDSHAKE_BURST));
+    assert!(watch(&all, &socket, "10.0.0.4", Instant::now()).handshake_delay().is_ok());
     for _ in 0..5000 {
         let node = watch(&all, &socket, NODE, Instant::now());
-        assert_eq!(node.handshake_delay(), Duration::ZERO, "a handshake that succeeds takes no credit");
+        assert_eq!(
+            node.handshake_delay().ok(),
+            Some(Duration::ZERO),
+            "a handshake that succeeds takes no credit"
+        );
         node.keep_while(|_| true);
     }
 }

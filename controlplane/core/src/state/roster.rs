@@ -160,14 +160,25 @@ impl ClusterState {
             return Err(StateError::CatalogInvalid { what: "user", name, problem });
         }
         self.check_new_key("user", &name, &key.key)?;
+        if add.replaces {
+            self.end_invitations_of(index, touched);
+        }
         let keys = &mut self.edit_roster(touched).users[index].keys;
         keys.retain(|_| !add.replaces);
         keys.push(key.clone());
         Ok(())
     }
 
+    /// An operator who loses its keys could come back as a node. It may know any token, so all of them end.
+    fn end_invitations_of(&mut self, user: usize, touched: &mut Touched) {
+        if self.roster.users[user].rights.as_ref().is_some_and(|rights| rights.role() == Role::Operator) {
+            self.edit_roster(touched).invitations.clear();
+        }
+    }
+
     fn remove_user(&mut self, user: &User, touched: &mut Touched) {
         let Some(index) = self.index_of_user(&user.name, user.created_unix_ms) else { return };
+        self.end_invitations_of(index, touched);
         self.edit_roster(touched).users.remove(index);
         if self.catalog.keys.iter().any(|key| key.user == user.name) {
             self.change_catalog(touched).keys.retain(|key| key.user != user.name);

@@ -29,27 +29,35 @@ pub struct Schema {
 impl Schema {
     pub fn read() -> Self {
         let mut schema = Self::default();
-        for file in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../protocol/proto")).unwrap() {
+        let list =
+            |folder| fs::read_dir(format!("{}/../{folder}/proto", env!("CARGO_MANIFEST_DIR"))).unwrap();
+        for file in ["protocol", "metadata/core"].into_iter().flat_map(list) {
             let text = fs::read_to_string(file.unwrap().path()).unwrap();
             let text = Vec::from_iter(text.lines().filter_map(|line| line.split("//").next())).join(" ");
-            let mut scopes: Vec<&str> = Vec::new();
+            let package = text.split("package ").nth(1).and_then(|rest| rest.split(';').next()).unwrap();
+            let mut scopes: Vec<String> = Vec::new();
             for statement in text.split_inclusive(['{', '}', ';']) {
                 let words = statement.split(|c: char| !c.is_alphanumeric() && c != '_');
                 let words = Vec::from_iter(
                     words.filter(|word| !["", "stream", "repeated", "optional"].contains(word)),
                 );
-                match (&words[..], scopes.last().copied()) {
+                match (&words[..], scopes.last().cloned()) {
                     (["oneof", _], Some(outer)) => scopes.push(outer),
-                    ([_, name], _) if statement.ends_with('{') => scopes.push(name),
+                    ([_, name], _) if statement.ends_with('{') => scopes.push(format!("{package}.{name}")),
                     (["rpc", name, request, ..], Some(service)) => {
                         schema.calls.push(Call {
-                            path: format!("/xsan.v1.{service}/{name}"),
-                            request: request.to_string(),
+                            path: format!("/{service}/{name}"),
+                            request: format!("{package}.{request}"),
                         });
                     }
                     ([kind, name, number], Some(message)) if statement.contains('=') => {
-                        let field = (kind.to_string(), name.to_string(), number.parse().unwrap());
-                        schema.messages.entry(message.to_owned()).or_default().push(field);
+                        let kind = if kind.starts_with(char::is_uppercase) {
+                            format!("{package}.{kind}")
+                        } else {
+                            kind.to_string()
+                        };
+                        let field = (kind, name.to_string(), number.parse().unwrap());
+                        schema.messages.entry(message).or_default().push(field);
                     }
                     _ if statement.ends_with('}') => drop(scopes.pop()),
                     _ => {}

@@ -54,13 +54,16 @@ fn state(cluster: &Cluster) -> Vec<String> {
         "user list",
         "key list",
         "policy list",
-        "object ls secret",
+        "object list secret",
         "file ls -l secret-home:/",
         "fs snapshot list",
     ];
     let lists = lines.map(|line| ask(cluster, &format!("--json {line}")));
     let names = Vec::from_iter(map.nodes.iter().map(|node| &node.name));
-    [format!("{:?} {:?} {names:?}", map.volumes, map.settings)].into_iter().chain(lists).collect()
+    [format!("{:?} {:?} {names:?}", map.volumes, cluster.status().unwrap().settings)]
+        .into_iter()
+        .chain(lists)
+        .collect()
 }
 
 /// Makes every call at both ports. Returns the path, the name in the request, and the result.

@@ -103,3 +103,14 @@ fn an_authority_that_a_removed_node_has_seen_is_not_adopted() {
     assert!(state.roster().is_exposed);
     assert_eq!(change(&mut state, Change::AdoptAuthority("b".into())), Some(Code::SecuringUnfinished));
 }
+
+#[test]
+fn a_deleted_operator_cannot_use_a_token() {
+    let mut state = secure();
+    assert_eq!(change(&mut state, user("key of alice")), None);
+    let invitation = Some(Invitation { id: "token".into(), expires_unix_ms: 9, ..Invitation::default() });
+    assert_eq!(change(&mut state, Change::Invite(Invite { invitation, unix_ms: 1 })), None);
+    let alice = state.roster().users[0].clone();
+    assert_eq!(change(&mut state, Change::RemoveUser(alice)), None);
+    assert_eq!(join(&mut state, "new", "token"), Some(Code::TokenInvalid));
+}
