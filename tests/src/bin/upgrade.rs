@@ -130,11 +130,11 @@ impl Upgrade {
 
     fn interrupt(&mut self, change: Change, victim: usize) -> Result<()> {
         self.writers.iter().for_each(Writer::reset_stall);
-        self.cluster.interrupt(change, victim)?;
+        let first = if self.cluster.interrupt(change, victim)? { "fails" } else { "succeeds" };
         self.wait_operations()?;
         let stall = self.writers.iter().map(Writer::stall).max().unwrap_or_default();
         let what = format!("a node is killed during {}", change.arguments()[..2].join(" "));
-        self.say(format!("{what}; the repeated command succeeds"));
+        self.say(format!("{what}; the command {first}, and its repetition succeeds"));
         self.stalls.push((what, stall));
         Ok(())
     }

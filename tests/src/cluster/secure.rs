@@ -1,18 +1,19 @@
 //! The part of the harness for secure clusters: tokens, users, and the ways of clients that have no credentials.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use xsan_trust::{Credentials, Dialer, Directory};
 
-use crate::cluster::node::{Part, Security, program};
+use crate::cluster::node::{Security, program};
 use crate::cluster::{Answer, Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use crate::load::nbd::Gateway;
 use crate::support::process::Running;
-use crate::support::wait::{Look, until};
 
 const ADMIN: &str = "admin";
 
@@ -33,32 +34,29 @@ impl Change {
 }
 
 impl Cluster {
-    /// Kills a node as soon as a change has begun. Then restarts the node, and repeats the command.
+    /// Kills a node as soon as another one has a new key. Then restarts the node, and repeats the command.
     ///
-    /// The node's control process is paused until the kill, so that the change cannot end before.
-    pub fn interrupt(&mut self, change: Change, victim: usize) -> Result<()> {
+    /// Returns whether the first command has failed.
+    pub fn interrupt(&mut self, change: Change, victim: usize) -> Result<bool> {
         let witness = Directory::of(&self.node((victim + 1) % self.nodes.len()).data_dir);
-        let keys = || fs::read_dir(witness.path()).map_or(0, Iterator::count);
-        let before = keys();
-        let paused = self.pause(victim, Part::Control)?;
-        let mut command = self.root_command(change.arguments());
-        let mut first = Running::start(command.stdout(Stdio::null()))?;
-        until("a node to get a new key", SETTLE_DEADLINE, || {
-            ensure!(
-                keys() > before || first.exit_status()?.is_none(),
-                "{command:?} has ended without a new key"
-            );
-            Ok(if keys() > before { Look::Done(()) } else { Look::NotYet(format!("it has {before} files")) })
-        })?;
+        let files =
+            || fs::read_dir(witness.path()).into_iter().flatten().flatten().map(|file| file.file_name());
+        let before = BTreeSet::from_iter(files());
+        let mut first = Running::start(self.root_command(change.arguments()).stdout(Stdio::null()))?;
+        let started = Instant::now();
+        // The steps of a change take a few milliseconds each.
+        while files().all(|file| before.contains(&file)) {
+            ensure!(started.elapsed() < SETTLE_DEADLINE, "{change:?} has made no key");
+            std::thread::sleep(Duration::from_millis(1));
+        }
         self.nodes[victim].kill()?;
-        drop(paused);
-        first.kill()?;
+        let has_failed = !first.wait(SETTLE_DEADLINE)?.success();
         self.restart(victim)?;
         Answer::of(&mut self.root_command(change.arguments()))?.succeeded()?;
         if self.admin.is_none() {
             self.log_in()?;
         }
-        self.wait_healthy(RESYNC_DEADLINE).map(drop)
+        self.wait_healthy(RESYNC_DEADLINE).map(|_| has_failed)
     }
 
     /// Returns the options with which the next node founds or joins the cluster.

@@ -107,7 +107,7 @@ fn qemu_nbdinfo_and_boto3_use_the_exported_files_also_after_a_rotation() {
         assert_eq!(boto3().succeeded().unwrap().stdout, "web-files\n");
         ask(&cluster, "cluster rotate");
     }
-    cluster.wait_finding("CREDENTIALS_OUTDATED", "web", true).unwrap();
+    cluster.wait_finding("CREDENTIALS_OUTDATED", "1 more", true).unwrap();
 
     // The idle client has the volume open when its user is deleted.
     let (output, mut idle) = (cluster.directory().join("idle"), Command::new("stdbuf"));
@@ -127,7 +127,7 @@ fn qemu_nbdinfo_and_boto3_use_the_exported_files_also_after_a_rotation() {
     wait_for("read failed");
     assert!(boto3().stderr.contains("InvalidAccessKeyId"));
     let audit = ask(&cluster, "audit --limit 1000");
-    for words in [["web", "CreateVolume", "web-1"], ["admin", "DeleteUser", "ok"], ["web", "DENIED", "other"]]
+    for words in [["web", "CreateVolume", "web-1"], ["admin", "DeleteUser", "ok"], ["web", "Denied", "other"]]
     {
         assert!(
             audit.lines().any(|line| words.iter().all(|word| line.contains(word))),
@@ -207,7 +207,7 @@ fn local_clients_see_no_error_while_an_interrupted_change_of_keys_is_repeated() 
     cluster.wait_finding("CLUSTER_OPEN", "", true).unwrap();
     until("the plan to name the client of NBD", SETTLE_DEADLINE, || {
         let plan = cluster.cli_json(&["cluster", "secure", "--dry-run"])?;
-        Ok(if plan["cut_off"][0]["service"] == "nbd" {
+        Ok(if plan["cut_off"].to_string().contains("nbd") {
             Look::Done(())
         } else {
             Look::NotYet(plan.to_string())

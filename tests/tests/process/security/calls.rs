@@ -78,6 +78,7 @@ impl Schema {
                 ("string", "key") if message.contains("Object") => {
                     encoding::string::encode(*number, &"item".to_owned(), &mut bytes)
                 }
+                ("string", "version" | "seen") => {}
                 ("string", _) => encoding::string::encode(*number, &name.to_owned(), &mut bytes),
                 ("uint32" | "uint64", "id" | "store" | "task" | "volume" | "node") => {
                     encoding::uint64::encode(*number, &1, &mut bytes)
