@@ -32,7 +32,7 @@ pub struct Entry {
     token: Option<Token>,
 }
 
-/// A roster that admits nobody.
+/// A roster that admits no caller.
 fn closed() -> Roster {
     Roster { stage: Stage::Secure.into(), ..Roster::default() }
 }

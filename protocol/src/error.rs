@@ -110,7 +110,7 @@ errors! {
     132 ClusterOpen         Never   "the cluster is not secure, so it has no users, tokens or certificates" "run xsan-cli cluster secure, or leave out the credentials or the token";
     133 SecuringUnfinished  Never   "not all nodes have followed the change of the cluster's keys" "start or remove the nodes that the message names, then repeat the command";
     134 TokenInvalid        Never   "the token is damaged, used, expired, of another cluster, or older than the last rotation" "make a new one with xsan-cli token create";
-    135 ApprovalNeeded      Never   "the cluster is secure, and nobody has approved the node" "run xsan-cli node approve on a node of the cluster, or join with --token-file";
+    135 ApprovalNeeded      Never   "the cluster is secure, and no operator has approved the node" "run xsan-cli node approve on a node of the cluster, or join with --token-file";
     136 NodeUntrusted       Never   "the certificate of the node is not one of the cluster that the credentials belong to" "check the address and the clock of this host; else get new credentials with xsan-cli user export";
 
     200 StoreNotFormatted   Never   "the device contains no store" "correct the path; when a node starts, it formats empty devices, and other devices only if --force-format names them";

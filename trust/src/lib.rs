@@ -1,4 +1,4 @@
-//! Who may do what: keys, TLS, roles and the audit. `docs/security.md` says what is protected against whom.
+//! Keys, TLS, roles and the audit. `docs/security.md` says what is protected against whom.
 //!
 //! A node knows its callers by their keys, which the roster lists. It never relies on a caller's certificate.
 //! So a deletion needs no list of revoked certificates, and nodes reach each other whatever their clocks say.

@@ -39,13 +39,20 @@ impl SecurityView {
 pub struct SecuringView<'a> {
     pub dry_run: bool,
     pub nodes: Vec<NamedAddress<'a>>,
-    /// The name of each is its service: `api`, `nbd` or `s3`.
-    pub cut_off: Vec<NamedAddress<'a>>,
+    pub cut_off: Vec<PlainClientView<'a>>,
     pub silent_nodes: &'a [String],
     pub security: SecurityView,
 }
 
-/// A node or a client.
+/// A client without TLS.
+#[derive(Clone, Debug, Serialize)]
+pub struct PlainClientView<'a> {
+    /// `api`, `nbd` or `s3`.
+    pub service: &'a str,
+    pub address: &'a str,
+}
+
+/// A node.
 #[derive(Clone, Debug, Serialize)]
 pub struct NamedAddress<'a> {
     pub name: &'a str,
@@ -65,7 +72,7 @@ impl<'a> SecuringView<'a> {
             cut_off: reply
                 .cut_off
                 .iter()
-                .map(|one| NamedAddress { name: &one.service, address: &one.address })
+                .map(|one| PlainClientView { service: &one.service, address: &one.address })
                 .collect(),
             silent_nodes: &reply.silent_nodes,
             security: SecurityView::of(reply.security.as_ref()),

@@ -37,6 +37,20 @@ pub fn answers(node_count: u32, down: &[u32]) -> HashMap<NodeId, Answer> {
     up.map(|node| (NodeId(node), Answer { status: answer(node), skew_ms: 0 })).collect()
 }
 
+/// The roster of a secure cluster that has no finding.
+pub fn roster() -> proto::Roster {
+    let authority = Some(proto::Authority { expires_unix_ms: u64::MAX, ..Default::default() });
+    proto::Roster { version: 1, stage: proto::Stage::Secure.into(), authority, ..Default::default() }
+}
+
+/// A survey of the cluster, after it was made secure.
 pub fn survey(state: &ClusterState, answers: HashMap<NodeId, Answer>) -> Survey {
-    Survey::new(Arc::new(state.clone()), answers, NodeId(1), 1, NOW_UNIX_MS)
+    survey_with(state, roster(), answers)
+}
+
+pub fn survey_with(state: &ClusterState, roster: proto::Roster, answers: HashMap<NodeId, Answer>) -> Survey {
+    let mut image = state.image();
+    image.roster = Some(roster);
+    let state = ClusterState::from_image(image).expect("only the roster is new");
+    Survey::new(Arc::new(state), answers, NodeId(1), 1, NOW_UNIX_MS)
 }

@@ -265,8 +265,8 @@ fn a_dead_node_keeps_no_volume_open_and_can_be_removed() {
 fn commands_that_lose_redundancy_are_refused_and_health_reports_dead_nodes() {
     let mut cluster = Cluster::start(3).unwrap();
     cluster.create_volume("vm", "256MiB", 3).unwrap();
-    wait_health(&cluster, "health to report nothing", |codes, exit_code| {
-        codes.is_empty() && exit_code == Some(0)
+    wait_health(&cluster, "health to report no problem", |codes, exit_code| {
+        codes == ["CLUSTER_OPEN"] && exit_code == Some(0)
     });
 
     let remove = ["node", "remove", "node-003", "--yes"];
@@ -294,8 +294,8 @@ fn commands_that_lose_redundancy_are_refused_and_health_reports_dead_nodes() {
     cluster.cli(&["node", "maintenance", "node-003", "off"]).unwrap().succeeded().unwrap();
     cluster.restart(2).unwrap();
     cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
-    wait_health(&cluster, "health to report nothing again", |codes, exit_code| {
-        codes.is_empty() && exit_code == Some(0)
+    wait_health(&cluster, "health to report no problem again", |codes, exit_code| {
+        codes == ["CLUSTER_OPEN"] && exit_code == Some(0)
     });
 
     // A leader without the other voters still believes that it leads, but its view of the nodes is uncertain.

@@ -207,7 +207,7 @@ fn local_clients_see_no_error_while_an_interrupted_change_of_keys_is_repeated() 
     cluster.wait_finding("CLUSTER_OPEN", "", true).unwrap();
     until("the plan to name the client of NBD", SETTLE_DEADLINE, || {
         let plan = cluster.cli_json(&["cluster", "secure", "--dry-run"])?;
-        Ok(if plan["cut_off"].to_string().contains("nbd") {
+        Ok(if plan["cut_off"][0]["service"] == "nbd" {
             Look::Done(())
         } else {
             Look::NotYet(plan.to_string())

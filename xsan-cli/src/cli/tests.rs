@@ -41,6 +41,7 @@ fn cluster_status_shows_health_nodes_and_warnings() {
             "Groups   256: 256 degraded, 12 resyncing, 256 at risk",
             "Resync   12 MiB moved, 100 MiB left, 10 MiB/s, 10.0 s to go",
             "Rebuild  600 s after a node went down (down-out-interval)",
+            "Access   open to anyone who reaches a node; run xsan-cli cluster secure",
             "",
             "NODE      ID  STATE        ADDRESS         DOMAIN  PRIMARY  REPLICAS  LEARNERS      USED  CAPACITY",
             "node-001   1  up (leader)  127.0.0.1:8080  rack-1      128       256         0  1.40 GiB     8 GiB",

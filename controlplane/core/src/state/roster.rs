@@ -3,7 +3,7 @@
 //! Invariants
 //! - The stage never goes back. From `Switching` on, every node has a key. From `Secure` on, there is an authority.
 //! - A key belongs to one node or one user. A node's key never changes.
-//! - Users and invitations exist only in a secure cluster, so nobody can plant one while it is open.
+//! - Users and invitations exist only in a secure cluster, so no stranger can plant one while it is open.
 
 use std::sync::Arc;
 

@@ -31,6 +31,27 @@ fn a_healthy_cluster_has_no_findings() {
 }
 
 #[test]
+fn an_open_cluster_and_a_weak_authority_are_reported() {
+    let codes = |roster| {
+        let status = status::cluster(&sample::survey_with(&state(3, 3), roster, answers(3, &[])));
+        Vec::from_iter(status.findings.into_iter().map(|finding| finding.code))
+    };
+    let at = |stage: Stage| proto::Roster { stage: stage.into(), ..sample::roster() };
+    assert_eq!(codes(at(Stage::Open)), ["CLUSTER_OPEN"]);
+    assert_eq!(codes(at(Stage::Switching)), ["SECURING_UNFINISHED"]);
+    let until = |expires_unix_ms| proto::Roster {
+        authority: Some(proto::Authority { expires_unix_ms, ..Default::default() }),
+        ..sample::roster()
+    };
+    assert_eq!(codes(until(NOW_UNIX_MS + DAY_MS)), ["AUTHORITY_EXPIRING"]);
+    assert_eq!(codes(until(NOW_UNIX_MS - 1)), ["AUTHORITY_EXPIRED"]);
+    assert_eq!(codes(proto::Roster { is_exposed: true, ..sample::roster() }), ["AUTHORITY_EXPOSED"]);
+    let keys = vec![proto::UserKey { authority: "earlier".into(), ..Default::default() }];
+    let users = vec![proto::User { keys, ..Default::default() }];
+    assert_eq!(codes(proto::Roster { users, ..sample::roster() }), ["CREDENTIALS_OUTDATED"]);
+}
+
+#[test]
 fn a_dead_node_is_reported_with_its_consequences() {
     let expected = [
         ("NODE_DOWN", "node n3"),

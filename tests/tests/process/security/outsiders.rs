@@ -47,7 +47,7 @@ fn fill(cluster: &Cluster) {
     }
 }
 
-/// What an outsider could change.
+/// The parts of the cluster that an outsider might change.
 fn state(cluster: &Cluster) -> Vec<String> {
     let mut map = cluster.control().map().unwrap();
     // Services open and clone their hidden volumes by themselves.
