@@ -37,6 +37,7 @@ use xsan_trust::{Directory, Guard, Key, Trust, View, certificates, listen};
 use crate::api::internal::Internal;
 use crate::api::local;
 use crate::api::meta;
+use crate::api::security::confirm_roster;
 use crate::controller::{Controller, Leader};
 use crate::data_process::Link;
 use crate::directories::Directories;
@@ -493,6 +494,7 @@ fn spawn_tasks(
     tasks.spawn(Controller::new(context.handle.clone(), Arc::clone(&context.leader)).run());
     tasks.spawn(context.security.clone().keep());
     tasks.spawn(context.security.clone().end_isolation());
+    tasks.spawn(confirm_roster(context.clone()));
     tasks.spawn(Progress::watch(context.clone()));
     tasks.spawn(Controller::watch_voters(context.handle.clone()));
     tasks.spawn(Scrubs::new(context.handle.clone(), Arc::clone(&context.link)).run());

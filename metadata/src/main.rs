@@ -153,6 +153,7 @@ impl Parts {
     /// Waits until the port is free. Meanwhile `health` names it, and the rest of the node runs.
     async fn listen(&self, field: &str, port: u16) -> (TcpListener, String) {
         let address = SocketAddr::new(self.config.cluster.bind_ip, port);
+        self.guard.trust.until_current(sleep).await;
         loop {
             match TcpListener::bind(address).await {
                 Ok(listener) => {

@@ -108,7 +108,9 @@ async fn run(args: &Args) -> Result<(), NodeError> {
         program("xsan-meta").unwrap_or_else(|_| Program::at("xsan-meta", "xsan-meta".into())).with(&arguments)
     };
     let stop = supervise::run_on_demand(meta, Policy::default(), signals.stop());
-    let trust = Trust::load(&cluster.data_dir, Vec::new());
+    let trust = Directory::of(&cluster.data_dir)
+        .mark_stale()
+        .and_then(|()| Trust::load(&cluster.data_dir, Vec::new()));
     let trust = trust.map_err(|source| NodeError::DataDir {
         data_dir: Directory::of(&cluster.data_dir).path().into(),
         source,

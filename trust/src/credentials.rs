@@ -54,13 +54,14 @@ pub struct Credentials {
     key: Key,
     certificate: Vec<u8>,
     authority: Vec<u8>,
+    bridge: Vec<u8>,
     dialer: Dialer,
 }
 
 impl Credentials {
     /// Joins a key and the cluster's reply for it. Returns `None` if they do not belong together.
     pub fn new(key: Key, reply: UserCertificate) -> Option<Self> {
-        let UserCertificate { user, certificate, authority, addresses } = reply;
+        let UserCertificate { user, certificate, authority, addresses, bridge } = reply;
         let config = tls::client(key.certified(vec![certificate.clone()]), &authority)?;
         let (user, dialer) = (user?.name, Dialer::Tls(config));
         (key_of(&certificate)? == key.fingerprint()).then_some(Self {
@@ -69,6 +70,7 @@ impl Credentials {
             key,
             certificate,
             authority,
+            bridge,
             dialer,
         })
     }
@@ -91,13 +93,15 @@ impl Credentials {
             certificate: pem::parse(content.certificate).ok()?.into_contents(),
             authority: pem::parse(content.authority).ok()?.into_contents(),
             addresses: content.addresses,
+            bridge: Vec::new(),
         };
         Self::new(Key::from_pem(&content.key)?, reply)
     }
 
     /// The content of the file, with the secret.
     pub fn to_text(&self) -> String {
-        let [(_, authority), (_, certificate), (_, key)] = self.qemu_files();
+        let (authority, certificate, key) =
+            (to_pem(&self.authority), to_pem(&self.certificate), self.key.to_pem());
         let (user, addresses) = (self.user.clone(), self.addresses.clone());
         let content = Content { format: FORMAT, user, addresses, key, certificate, authority };
         serde_json::to_string_pretty(&content).expect("it has only text") + "\n"
@@ -105,8 +109,10 @@ impl Credentials {
 
     /// The names and contents of the files that QEMU and libnbd read from a directory.
     pub fn qemu_files(&self) -> [(&'static str, String); 3] {
+        // GnuTLS finds its authority in the middle of a node's chain only by the exact bytes.
+        let authorities = [&self.authority, &self.bridge].into_iter().filter(|one| !one.is_empty());
         [
-            ("ca-cert.pem", to_pem(&self.authority)),
+            ("ca-cert.pem", authorities.map(|one| to_pem(one)).collect()),
             ("client-cert.pem", to_pem(&self.certificate)),
             ("client-key.pem", self.key.to_pem()),
         ]

@@ -23,6 +23,7 @@ use crate::keys::{Key, hex, is_fingerprint, random};
 
 const NODE_KEY: &str = "node.key";
 const ROSTER: &str = "roster";
+const STALE: &str = "stale";
 
 /// The keys and the roster of one node.
 #[derive(Clone, Debug)]
@@ -57,6 +58,20 @@ impl Directory {
         aside.save_roster(roster)?;
         fs::rename(&aside.0, &self.0)?;
         sync_parent(&self.0)
+    }
+
+    /// Marks the roster, if there is one, as possibly older than that of the cluster. A node does so at its start.
+    pub fn mark_stale(&self) -> io::Result<()> {
+        unless_missing(fs::write(self.0.join(STALE), [])).map(drop)
+    }
+
+    /// Removes that mark, after the newest roster was saved.
+    pub fn mark_current(&self) -> io::Result<()> {
+        unless_missing(fs::remove_file(self.0.join(STALE))).map(drop)
+    }
+
+    pub(crate) fn is_stale(&self) -> bool {
+        self.0.join(STALE).try_exists().unwrap_or(true)
     }
 
     /// Deletes the directory, if it exists.

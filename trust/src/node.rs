@@ -10,6 +10,7 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::RawFd;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -26,6 +27,7 @@ use crate::{lock, tls};
 
 /// The interval at which a process looks for a new roster.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const CURRENT_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The roster and the keys at one moment.
 #[derive(Default)]
@@ -75,6 +77,8 @@ struct Files {
     hosts: Vec<String>,
     /// The file that was read last. Its lock orders the changes of the view.
     stamp: Mutex<Option<Stamp>>,
+    /// Set once the mark of a stale roster was seen to be gone.
+    is_current: AtomicBool,
 }
 
 /// The trust of one process. Clones share it. The default belongs to no node, and is open for ever.
@@ -98,7 +102,7 @@ impl Trust {
     pub fn load(data_dir: &Path, hosts: Vec<String>) -> io::Result<Self> {
         let directory = Directory::of(data_dir);
         let exists = directory.exists()?;
-        let files = Files { directory: Some(directory.clone()), hosts, stamp: Mutex::default() };
+        let files = Files { directory: Some(directory.clone()), hosts, ..Files::default() };
         let trust = Self { files: Arc::new(files), watched: Arc::default() };
         if exists {
             trust.adopt(directory.roster()?, SystemTime::now())?;
@@ -140,6 +144,25 @@ impl Trust {
     /// The clients that have used this process without TLS within the last day.
     pub fn plain_clients(&self) -> Vec<PlainClient> {
         lock(&self.watched).sockets.plain_clients(Instant::now())
+    }
+
+    /// Whether the node has caught up since its start. Before that, its roster may have users that were deleted.
+    pub fn is_current(&self) -> bool {
+        if !self.files.is_current.load(Ordering::Acquire) {
+            if self.directory().is_some_and(Directory::is_stale) {
+                return false;
+            }
+            self.refresh();
+            self.files.is_current.store(true, Ordering::Release);
+        }
+        true
+    }
+
+    /// Waits until `is_current`, with the `sleep` of the caller's runtime.
+    pub async fn until_current<F: Future>(&self, sleep: impl Fn(Duration) -> F) {
+        while !self.is_current() {
+            sleep(CURRENT_INTERVAL).await;
+        }
     }
 
     /// Takes over the changes of the files, and renews the certificate if that is due.

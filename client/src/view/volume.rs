@@ -183,9 +183,10 @@ impl LimitsView {
 
 /// Returns the addresses where a volume can be opened: all nodes whose data process has registered.
 pub fn nbd_addresses(map: &ClusterMap, volume: &str) -> Vec<String> {
+    let scheme = if map.is_secure { "nbds" } else { "nbd" };
     let uri = |node: &Node| {
         let data = node.data.as_ref()?;
-        Some(format!("nbd://{}/{volume}", endpoint(&node.address, data.nbd_port)))
+        Some(format!("{scheme}://{}/{volume}", endpoint(&node.address, data.nbd_port)))
     };
     map.nodes.iter().filter_map(uri).collect()
 }

@@ -1,7 +1,9 @@
 //! The steps around the handler of every call: the check of a tenant's names, the audit, and the filter of the reply.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::time::{sleep, timeout};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::Code;
@@ -13,6 +15,10 @@ use super::Context;
 use super::buckets::newest;
 use super::error::ApiError;
 use super::tenants::{Reply, Request, Tenant};
+use crate::raft::handle::ProposeError;
+
+/// Longest wait of a change for a node that has just started.
+const CURRENT_WAIT: Duration = Duration::from_secs(5);
 
 /// Errors whose messages name only the objects of the request. Other messages may name those of other tenants.
 const SAFE_ERRORS: [Code; 11] = [
@@ -45,6 +51,16 @@ impl<'a> Call<'a> {
         request: &dyn Request,
     ) -> Result<Self, ApiError> {
         let (Admission { caller, rule, .. }, audit) = (admission, &context.security.audit);
+        let trust = &context.security.trust;
+        if rule.is_audited && caller.user.is_some() && !trust.is_current() {
+            // The user may have been deleted while this node was down.
+            timeout(CURRENT_WAIT, trust.until_current(sleep))
+                .await
+                .map_err(|_| ApiError::Raft(ProposeError::NoQuorum))?;
+        }
+        if caller.user.is_some() && admission.peer.caller(&trust.view().roster) != *caller {
+            return Err(ApiError::denied(caller, "go on, because its credentials have ended"));
+        }
         let mut tenant_object = None;
         if caller.role() == Role::Tenant {
             let state: Arc<ClusterState> =

@@ -18,7 +18,12 @@ pub fn map(state: &ClusterState, request: proto::GetMapRequest) -> proto::Cluste
         return state.map().into();
     }
     let nodes = state.map().nodes.values().map(proto::Node::from).collect();
-    proto::ClusterMap { nodes, version: state.version().0, ..proto::ClusterMap::default() }
+    proto::ClusterMap {
+        nodes,
+        version: state.version().0,
+        is_secure: state.roster().is_secure(),
+        ..proto::ClusterMap::default()
+    }
 }
 
 pub async fn perf_stats(

@@ -23,7 +23,7 @@ mod nodes;
 mod policy;
 mod pools;
 mod scrub;
-mod security;
+pub mod security;
 mod snapshot;
 mod stores;
 mod tasks;

@@ -17,7 +17,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::map::Node;
 use xsan_protocol::proto::change_roster::{Change, OfferAuthority};
 use xsan_protocol::proto::{
-    self, LocalRosterReply, NodeKey, PlainClient, Roster, SecureClusterRequest, Stage,
+    self, LocalRosterReply, NodeKey, PlainClient, Role, Roster, SecureClusterRequest, Stage,
 };
 use xsan_trust::{Key, Peer, Proof, certificates, parse_network};
 
@@ -35,6 +35,25 @@ const STEP_WAIT: Duration = Duration::from_secs(6);
 const STEP_INTERVAL: Duration = Duration::from_millis(50);
 /// The other processes of a node read a saved roster within this time.
 pub const PROCESSES_WAIT: Duration = Duration::from_millis(300);
+
+/// Tells the node's processes when the saved roster is as new as that of the leader.
+pub async fn confirm_roster(context: Context) {
+    let security = &context.security;
+    while !security.trust.is_current() {
+        if let Some(state) = fan_out::catch_up(&context).await
+            && let version = state.roster().version
+            && security.report(version).await.version >= version
+        {
+            match security.directory().mark_current() {
+                Ok(()) => return,
+                Err(error) => xsan_nodekit::warn_limited!(
+                    "clients on the network wait, because the roster keeps its mark: {error}"
+                ),
+            }
+        }
+        tokio::time::sleep(STEP_INTERVAL).await;
+    }
+}
 
 /// Commits a change of the roster, and returns a state that shows it.
 pub async fn change(context: &Context, change: Change) -> Result<Arc<ClusterState>, ApiError> {
@@ -136,7 +155,10 @@ async fn plan(
         let Ok(address) = client.address.parse::<IpAddr>() else { return false };
         // Nodes and the tools on their hosts change to TLS by themselves.
         let is_node = address.is_loopback() || state.map().nodes.values().any(|node| node.address == address);
-        !(is_node && client.service == "api" || Peer::at(address, Proof::None).is_known(&roster))
+        let role = Peer::at(address, Proof::None).caller(&roster).role();
+        // The roles of viewers and tenants may not cover the client's work. S3 has its own keys.
+        let goes_on = role == Role::Operator || client.service == "s3" && role != Role::Stranger;
+        !(is_node && client.service == "api" || goes_on)
     };
     let mut reply = proto::SecureClusterReply::default();
     for (node, report) in state.map().nodes.values().zip(fan_out::rosters(context, state).await) {

@@ -36,10 +36,12 @@ async fn certify(
     let after =
         change(context, add(UserKey { key: key.fingerprint(), authority: signer.fingerprint() })).await?;
     spread(context).await;
+    let authority = roster.authority.clone().unwrap_or_default();
     Ok(UserCertificate {
         user: Some(find(&after, name)?),
         certificate: certificates::user(name, &key, &signer, SystemTime::now()),
-        authority: roster.authority.clone().unwrap_or_default().certificate,
+        authority: authority.certificate,
+        bridge: authority.bridges.into_iter().next().unwrap_or_default(),
         addresses: roster.nodes.iter().map(address_of).collect(),
     })
 }

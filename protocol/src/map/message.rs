@@ -166,6 +166,7 @@ impl From<&ClusterMap> for proto::ClusterMap {
             pool_end: map.pool_end.0.into(),
             fill_limit_percent: map.fill_limit_percent.into(),
             moves: map.moves.iter().map(|(from, one)| one.to_message(*from)).collect(),
+            is_secure: false,
         }
     }
 }

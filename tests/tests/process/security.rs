@@ -74,17 +74,17 @@ print(*[bucket["Name"] for bucket in s3.list_buckets()["Buckets"]])
 "#;
 
 #[test]
-fn qemu_nbdinfo_and_boto3_use_the_exported_files_also_after_a_rotation() {
+fn qemu_nbdinfo_and_boto3_use_the_exported_files_also_after_rotations() {
     let cluster = start(2, Security::Secure);
     cluster.create_user("web", &["--role", "tenant", "--prefix", "web-"]).unwrap();
     cluster.create_volume("other", "64MiB", 2).unwrap();
     ask(&cluster, "bucket create others");
-    ask_as(&cluster, "web", "volume create web-1 --size 64MiB");
+    assert!(ask_as(&cluster, "web", "volume create web-1 --size 64MiB").contains("nbds://"));
     ask_as(&cluster, "web", "bucket create web-files");
     let key: Value =
         serde_json::from_str(&ask_as(&cluster, "web", "--json key create web-key --buckets web-*")).unwrap();
     let (keys, node) = (export(&cluster, "web"), cluster.node(1));
-    let boto3 = || {
+    let boto3 = |keys: &str| {
         let address = SocketAddr::new(node.control.ip(), S3_PORT);
         wait_listens(address);
         let mut python =
@@ -95,7 +95,8 @@ fn qemu_nbdinfo_and_boto3_use_the_exported_files_also_after_a_rotation() {
         Answer::of(python.env("AWS_SECRET_ACCESS_KEY", key["secret_key"].as_str().unwrap())).unwrap()
     };
     let uri = |volume: &str| format!("nbds://{}/{volume}?tls-certificates={keys}", node.nbd);
-    for pattern in [1, 2] {
+    let mut exports = Vec::new();
+    for pattern in [1, 2, 3] {
         let commands = ["write", "read"].map(|verb| format!("--cmd={verb} -P {pattern} 4k 9M"));
         run("qemu-io", qemu_options(node, &keys, "web-1").iter().chain(&commands)).unwrap();
         let mut page = [0; 4096];
@@ -104,9 +105,18 @@ fn qemu_nbdinfo_and_boto3_use_the_exported_files_also_after_a_rotation() {
         let list = run("nbdinfo", ["--list", &uri("")]).unwrap().stdout;
         assert!(list.contains("with TLS") && list.contains("web-1") && !list.contains("other"), "{list}");
         assert_ne!(try_run("nbdinfo", [uri("other")]).unwrap().exit_code, Some(0));
-        assert_eq!(boto3().succeeded().unwrap().stdout, "web-files\n");
+        assert_eq!(boto3(&keys).succeeded().unwrap().stdout, "web-files\n");
+        // GnuTLS refused files whose authority was in the middle of the chain.
         ask(&cluster, "cluster rotate");
+        exports.push(format!("{keys}-{pattern}"));
+        ask(&cluster, &format!("user export web --qemu {}", exports.last().unwrap()));
+        for keys in &exports {
+            run("nbdinfo", [format!("nbds://{}/web-1?tls-certificates={keys}", node.nbd)]).unwrap();
+            run("qemu-img", ["info".to_owned()].into_iter().chain(qemu_options(node, keys, "web-1")))
+                .unwrap();
+        }
     }
+    exports.iter().for_each(|keys| drop(boto3(keys).succeeded().unwrap()));
     cluster.wait_finding("CREDENTIALS_OUTDATED", "1 more", true).unwrap();
 
     // The idle client has the volume open when its user is deleted.
@@ -125,7 +135,7 @@ fn qemu_nbdinfo_and_boto3_use_the_exported_files_also_after_a_rotation() {
     wait_for("read 4096/4096");
     assert!(ask(&cluster, "user delete web").contains("web-key"));
     wait_for("read failed");
-    assert!(boto3().stderr.contains("InvalidAccessKeyId"));
+    assert!(boto3(&keys).stderr.contains("InvalidAccessKeyId"));
     let audit = ask(&cluster, "audit --limit 1000");
     for words in [["web", "CreateVolume", "web-1"], ["admin", "DeleteUser", "ok"], ["web", "Denied", "other"]]
     {
@@ -170,6 +180,29 @@ fn a_tenant_imports_exports_and_uses_files_as_their_modes_allow() {
     ask_as(&cluster, "ann", "file chmod 644 web-home:/image");
     ask_as(&cluster, "bob", &format!("file get web-home:/image {back}"));
     assert!(is_back());
+}
+
+/// The starting node used its old list of users for a moment after it had reached the cluster.
+#[test]
+fn a_node_that_has_missed_a_deletion_never_serves_that_user() {
+    let mut cluster = start(3, Security::Secure);
+    cluster.create_volume("vm", "64MiB", 3).unwrap();
+    for user in ["one", "two", "three"] {
+        cluster.create_user(user, &["--role", "operator"]).unwrap();
+        let (options, address) =
+            (qemu_options(cluster.node(2), &export(&cluster, user), "vm"), cluster.node(2).nbd);
+        run("qemu-io", options.iter().map(String::as_str).chain(["--cmd=read 0 4k"])).unwrap();
+        cluster.stop_node(2).unwrap();
+        assert!(ask(&cluster, &format!("user delete {user}")).contains("node-003"));
+        let early = std::thread::spawn(move || {
+            wait_listens(address);
+            try_run("qemu-io", options.iter().map(String::as_str).chain(["--cmd=write -P 7 0 4k"])).unwrap()
+        });
+        cluster.restart(2).unwrap();
+        let answer = early.join().unwrap();
+        assert!(answer.stderr.contains("can't open"), "{answer:?}");
+        cluster.wait_healthy(SETTLE_DEADLINE).unwrap();
+    }
 }
 
 #[test]

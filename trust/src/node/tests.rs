@@ -27,7 +27,7 @@ fn user(signer: &Key, authority: &Authority) -> (Key, Credentials) {
         user: Some(User::default()),
         certificate: certificates::user("alice", &key.public(), signer, SystemTime::now()),
         authority: authority.certificate.clone(),
-        addresses: Vec::new(),
+        ..UserCertificate::default()
     };
     let text = Credentials::new(key.clone(), reply).expect("they belong together").to_text();
     (

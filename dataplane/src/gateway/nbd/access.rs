@@ -37,6 +37,13 @@ impl<'a> Access<'a> {
         Self { guard, peer: address.map(|address| Peer::at(address, Proof::None)), is_tls: false }
     }
 
+    /// Lets a client on TCP wait while this node may not know that its user was deleted.
+    pub async fn until_current(&self) {
+        if self.peer.is_some() {
+            self.guard.trust.until_current(monoio::time::sleep).await;
+        }
+    }
+
     /// Answers `STARTTLS`, unless it is accepted.
     pub fn check_start_tls(&self) -> Result<(), Refusal> {
         match self.peer {

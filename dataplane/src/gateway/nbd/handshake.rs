@@ -52,6 +52,9 @@ pub(super) async fn negotiate<S: Socket, V: Volumes>(
     (opener, access): (&Opener, Access<'_>),
     timeout: Duration,
 ) -> Result<Option<Negotiated<V>>, Closed> {
+    if monoio::time::timeout(timeout, access.until_current()).await.is_err() {
+        return Ok(None);
+    }
     access.tolerate(receiver.stream());
     send(writer, wire::greeting(), timeout).await?;
     let Some(flags) = in_time(timeout, receiver.array::<4>()).await? else { return Ok(None) };

@@ -82,7 +82,7 @@ fn describe(reply: &SecureClusterReply, request: &SecureClusterRequest) -> Strin
         ("Data between nodes", if request.trusts_network { "not encrypted" } else { "encrypted" }.to_owned()),
         ("Allowed networks", or_none(join(SecurityView::of(Some(&options)).allow))),
         (
-            "Clients cut off",
+            "Clients cut off or limited",
             or_none(join(reply.cut_off.iter().map(|one| format!("{} ({})", one.address, one.service)))),
         ),
     ];
@@ -98,7 +98,7 @@ pub async fn rotate(client: &ControlClient, as_json: bool) -> Result<String, Fai
         return Ok(json(SecurityView::of(Some(&status))));
     }
     let lines = [("Authority", status.authority), ("Expires", time(status.authority_expires_unix_ms))];
-    let advice = "Earlier credentials still work, but accept the earlier authority too. Replace them with xsan-cli user export.";
+    let advice = "Earlier credentials still work, but accept the earlier authority too. End them with xsan-cli user export --replace.";
     Ok(format!("{}\n{advice}", facts(&lines)))
 }
 
