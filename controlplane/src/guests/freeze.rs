@@ -43,7 +43,7 @@ impl Guests {
         loop {
             self.wait_for_guests().await;
             let markers = std::fs::read_dir(self.markers()).into_iter().flatten().flatten();
-            let thaw = async |entry: std::fs::DirEntry| {
+            let thaw = |entry: std::fs::DirEntry| async move {
                 let guest = entry.file_name().to_string_lossy().into_owned();
                 let request = Request::Thaw { guest: guest.clone(), marker: entry.path() };
                 if let Err(error) = libvirt::call::<()>(request).await {
