@@ -205,9 +205,10 @@ impl Upgrade {
         self.cluster.use_programs(index, self.old.clone());
         let error = self.cluster.restart(index).err().context("the earlier release started on newer data")?;
         let message = format!("{error:#}");
-        let code = Code::FormatUnsupported;
+        // 0.1.0 cannot read the stores. Later releases can, but do not know the feature level.
+        let codes = [Code::FormatUnsupported, Code::ReleaseTooOld];
         ensure!(
-            message.contains(&format!("error {}", code.number())),
+            codes.iter().any(|code| message.contains(&format!("error {} ", code.number()))),
             "it failed for another reason: {message}"
         );
         self.cluster.use_programs(index, self.new.clone());
