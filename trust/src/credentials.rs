@@ -54,14 +54,14 @@ pub struct Credentials {
     key: Key,
     certificate: Vec<u8>,
     authority: Vec<u8>,
-    bridge: Vec<u8>,
+    bridges: Vec<Vec<u8>>,
     dialer: Dialer,
 }
 
 impl Credentials {
     /// Joins a key and the cluster's reply for it. Returns `None` if they do not belong together.
     pub fn new(key: Key, reply: UserCertificate) -> Option<Self> {
-        let UserCertificate { user, certificate, authority, addresses, bridge } = reply;
+        let UserCertificate { user, certificate, authority, addresses, bridges } = reply;
         let config = tls::client(key.certified(vec![certificate.clone()]), &authority)?;
         let (user, dialer) = (user?.name, Dialer::Tls(config));
         (key_of(&certificate)? == key.fingerprint()).then_some(Self {
@@ -70,7 +70,7 @@ impl Credentials {
             key,
             certificate,
             authority,
-            bridge,
+            bridges,
             dialer,
         })
     }
@@ -93,7 +93,7 @@ impl Credentials {
             certificate: pem::parse(content.certificate).ok()?.into_contents(),
             authority: pem::parse(content.authority).ok()?.into_contents(),
             addresses: content.addresses,
-            bridge: Vec::new(),
+            bridges: Vec::new(),
         };
         Self::new(Key::from_pem(&content.key)?, reply)
     }
@@ -109,8 +109,8 @@ impl Credentials {
 
     /// The names and contents of the files that QEMU and libnbd read from a directory.
     pub fn qemu_files(&self) -> [(&'static str, String); 3] {
-        // GnuTLS finds its authority in the middle of a node's chain only by the exact bytes.
-        let authorities = [&self.authority, &self.bridge].into_iter().filter(|one| !one.is_empty());
+        // GnuTLS looks for an authority only at the old end of a node's chain, which moves with the rotations.
+        let authorities = std::iter::once(&self.authority).chain(&self.bridges);
         [
             ("ca-cert.pem", authorities.map(|one| to_pem(one)).collect()),
             ("client-cert.pem", to_pem(&self.certificate)),

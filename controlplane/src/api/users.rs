@@ -41,7 +41,7 @@ async fn certify(
         user: Some(find(&after, name)?),
         certificate: certificates::user(name, &key, &signer, SystemTime::now()),
         authority: authority.certificate,
-        bridge: authority.bridges.into_iter().next().unwrap_or_default(),
+        bridges: authority.bridges,
         addresses: roster.nodes.iter().map(address_of).collect(),
     })
 }

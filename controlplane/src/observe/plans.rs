@@ -138,6 +138,12 @@ fn join_by_hash(survey: &Survey, capacity_bytes: u64, failure_domain: String) ->
 
 /// Adds a node with one store to a copy of the state.
 fn join(state: &mut ClusterState, capacity_bytes: u64, failure_domain: String) -> Result<Replica, Refusal> {
+    if state.roster().stage() != proto::Stage::Open {
+        // The imagined node has no invitation.
+        let mut image = state.image();
+        image.roster = None;
+        *state = ClusterState::from_image(image).expect("a state can be read from its image");
+    }
     let map = state.map();
     let names = (0..).map(|number| format!("new-node-{number}"));
     let new = NewNode {
