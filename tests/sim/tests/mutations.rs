@@ -47,7 +47,7 @@ fn finds_bugs_in_local_reads() {
     assert_found(&[Mutation::LocalReadUnapplied], 1);
     assert_found(&[Mutation::LocalReadInMove], 33);
     assert_found(&[Mutation::RemovedMemberServes], 74);
-    assert_found(&[Mutation::LocalReadOtherMap], 149);
+    assert_found(&[Mutation::LocalReadOtherMap], 321);
 }
 
 #[test]
