@@ -43,7 +43,7 @@ pub struct Args {
     /// With --init-cluster: make the cluster secure. Without this option, anyone who reaches it may do everything
     #[arg(long, requires = "init_cluster")]
     pub secure: bool,
-    /// With --secure: do not encrypt the data between nodes. They still prove who they are
+    /// With --secure: do not encrypt the data between nodes. They still authenticate
     #[arg(long, requires = "secure")]
     pub trusted_network: bool,
     /// File with a token from xsan-cli token create, or - for standard input.

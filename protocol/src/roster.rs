@@ -57,7 +57,7 @@ impl Rights {
 }
 
 impl Roster {
-    /// Whether callers must prove who they are.
+    /// Whether callers must authenticate.
     pub fn is_secure(&self) -> bool {
         self.stage >= Stage::Secure.into()
     }

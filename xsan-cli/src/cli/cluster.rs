@@ -28,7 +28,7 @@ pub enum ClusterCommand {
         #[command(subcommand)]
         setting: Setting,
     },
-    /// Make the cluster secure: nodes and clients must then prove who they are. Guests on local sockets notice nothing.
+    /// Make the cluster secure: nodes and clients must then authenticate. Guests on local sockets notice nothing.
     /// On a secure cluster, the command replaces all earlier options
     #[command(after_help = "Examples:\n  xsan-cli cluster secure --dry-run\n  \
         xsan-cli cluster secure --yes --allow 10.0.5.0/24=tenant:ci-")]

@@ -36,7 +36,7 @@ pub enum UserCommand {
         /// Group of that owner, then its further groups, separated by commas [default: the uid]
         #[arg(long, value_delimiter = ',')]
         gid: Vec<u32>,
-        /// New file for the credentials. Anyone who can read it is this user
+        /// New file for the credentials. Keep it secret
         #[arg(long, value_name = "FILE")]
         out: PathBuf,
     },

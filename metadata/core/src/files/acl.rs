@@ -46,7 +46,7 @@ impl Acl {
         self.places.iter().rev().fold(0, |bits, place| bits << 3 | u32::from(self.bytes[*place] & 7))
     }
 
-    /// Whether a user who is not the owner has all `wanted` permissions. `gid` is the group of the file.
+    /// Whether a user other than the owner has all `wanted` permissions. `gid` is the group of the file.
     pub fn allows(&self, uid: u32, gid: u32, is_member: impl Fn(u32) -> bool, wanted: u32) -> bool {
         let entries = || {
             self.bytes[VERSION.len()..].as_chunks::<ENTRY_BYTES>().0.iter().map(

@@ -16,7 +16,7 @@ use crate::text::{facts, join, time};
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct SecureOptions {
-    /// Do not encrypt the data between nodes. They still prove who they are, but anyone who can see or alter
+    /// Do not encrypt the data between nodes. They still authenticate, but anyone who can see or alter
     /// their traffic can read or change data
     #[arg(long)]
     trusted_network: bool,
