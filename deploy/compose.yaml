@@ -1,0 +1,55 @@
+# Three nodes of an open cluster on one host, to try XSAN. See docs/operations/containers.md.
+#
+#   docker compose -f deploy/compose.yaml up
+name: xsan
+
+x-node: &node
+  image: xsan:0.3.0
+  pull_policy: never
+  # The engine may give a container another address at each start. The nodes find each other by name.
+  entrypoint:
+    - bash
+    - -c
+    - >-
+      exec xsan-node --cluster-id xsan-compose --node-id "$$HOSTNAME" --bind-ip "$$(hostname -i)"
+      --peers node-1,node-2,node-3 --probe-address 127.0.0.1:8081 "$$@"
+    - xsan-node
+  cap_add: [IPC_LOCK]
+  security_opt: [seccomp=seccomp.json]
+  healthcheck:
+    test: [CMD, curl, --fail, --silent, --show-error, "http://127.0.0.1:8081/readyz"]
+    interval: 5s
+    start_period: 2m
+  restart: unless-stopped
+  stop_grace_period: 35s
+
+# An open cluster trusts every caller, so the ports are published on loopback only: commands, S3 and NBD.
+services:
+  node-1:
+    <<: *node
+    build:
+      context: ..
+      dockerfile: deploy/Containerfile
+    hostname: node-1
+    command: [--init-cluster]
+    ports: ["127.0.0.1:8080:8080", "127.0.0.1:9000:9000", "127.0.0.1:10809:10809"]
+    volumes: ["node-1:/var/lib/xsan", "./compose-node.conf:/etc/xsan/node.conf:ro,z"]
+
+  node-2:
+    <<: *node
+    hostname: node-2
+    command: [--join-cluster]
+    ports: ["127.0.0.1:8082:8080", "127.0.0.1:9002:9000", "127.0.0.1:10812:10809"]
+    volumes: ["node-2:/var/lib/xsan", "./compose-node.conf:/etc/xsan/node.conf:ro,z"]
+
+  node-3:
+    <<: *node
+    hostname: node-3
+    command: [--join-cluster]
+    ports: ["127.0.0.1:8083:8080", "127.0.0.1:9003:9000", "127.0.0.1:10813:10809"]
+    volumes: ["node-3:/var/lib/xsan", "./compose-node.conf:/etc/xsan/node.conf:ro,z"]
+
+volumes:
+  node-1:
+  node-2:
+  node-3:
