@@ -21,7 +21,7 @@ use crate::plan::{MS, OUT_MIN, SECOND, US};
 use crate::world::{Event, World};
 
 /// The names under which faults are counted. A run of 1,000 seeds must meet each of them.
-pub const FAULTS: [&str; 51] = [
+pub const FAULTS: [&str; 52] = [
     "all hosts down at a checkpoint",
     "all hosts down during destage",
     "all hosts down right after a block has moved",
@@ -44,6 +44,7 @@ pub const FAULTS: [&str; 51] = [
     "lost node removed",
     "maintenance ended",
     "maps delayed",
+    "member cut off from its primary, with late maps",
     "no space for replicas",
     "node joined",
     "node removed",
@@ -103,7 +104,7 @@ impl World {
         let host = present[place];
         let other = present[(place + 1 + self.random.index(present.len() - 1)) % present.len()];
         let weights = self.plan.weights;
-        let kinds: [(u64, Kind); 24] = [
+        let kinds: [(u64, Kind); 25] = [
             (weights.kill_data, Self::fault_kill_data),
             (weights.kill_control, Self::fault_kill_control),
             (weights.kill_host, Self::fault_kill_host),
@@ -128,6 +129,7 @@ impl World {
             (weights.snapshot, Self::fault_snapshot),
             (weights.reopen, Self::fault_reopen),
             (weights.move_data, Self::fault_move),
+            (weights.drop_member, Self::fault_drop_member),
         ];
         let mut choice = self.random.below(kinds.iter().map(|(weight, _)| weight).sum());
         for (weight, kind) in kinds {
@@ -440,6 +442,30 @@ impl World {
         self.log(|| format!("host {host}: maps are delayed for {} ms", time / MS));
         self.count("maps delayed");
         self.hosts[host].maps_late_until = self.now + time;
+    }
+
+    /// Lets a primary drop a member that keeps its lease, and learns late that it was dropped.
+    ///
+    /// Such a member still serves local reads, so no write may be acknowledged without it yet.
+    fn fault_drop_member(&mut self, host: usize, _: usize) {
+        let primary = self.control.state.map().groups.values().find_map(|group| group.primary);
+        let (Some(other), Some(leader)) = (primary.map(|node| node.0 as usize - 1), &self.control.leader)
+        else {
+            return;
+        };
+        // The member must still reach the leader.
+        if leader.host == other {
+            return self.fault_kill_control(other, other);
+        } else if host == other || host == leader.host {
+            return;
+        }
+        self.log(|| format!("host {host} is cut off from host {other}, and its maps are delayed"));
+        self.count("member cut off from its primary, with late maps");
+        self.heal_network();
+        self.block(host, other);
+        self.block(other, host);
+        self.no_faults_until = self.now + TAKEOVER_MAX;
+        self.hosts[host].maps_late_until = self.no_faults_until;
     }
 
     /// Ends all faults and restarts the processes that are down.

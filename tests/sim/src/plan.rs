@@ -138,6 +138,7 @@ pub struct Weights {
     pub snapshot: u64,
     pub reopen: u64,
     pub move_data: u64,
+    pub drop_member: u64,
 }
 
 impl Plan {
@@ -192,6 +193,7 @@ impl Plan {
             snapshot: 0,
             reopen: 0,
             move_data: 0,
+            drop_member: 0,
         };
         let full = random.chance(8);
         let nodes = [3, 3, 3, 4, 5, 6][random.index(6)];
@@ -361,6 +363,9 @@ impl Plan {
         if is_plain && plan.weights.snapshot == 0 && plan.weights.damage == 0 && random.chance(25) {
             plan.gather(&mut random);
         }
+        if is_plain && !heavy && seed % 25 == 2 {
+            plan.drop_members();
+        }
         plan.has_home = plan.opens && seed.is_multiple_of(5);
         plan
     }
@@ -374,6 +379,16 @@ impl Plan {
         (self.nodes, self.group_count) = (self.nodes.max(2 * usize::from(self.replica_count)), 8);
         (self.clients, self.readers, self.depth, self.blocks) = (2, 0, 2, 2 + random.below(5) as u32);
         (self.weights.reopen, self.weights.late_maps) = (0, 10);
+    }
+
+    /// Lets readers on all hosts watch few pages, while primaries drop members that do not know it.
+    fn drop_members(&mut self) {
+        (self.nodes, self.replica_count, self.group_count, self.blocks) = (3, 3, 1, 1);
+        (self.clients, self.readers, self.depth, self.think_ns) = (3, 6, 1, 20 * MS);
+        (self.part_ns, self.parts, self.fault_interval_ns) = (20 * SECOND, 1, 300 * MS);
+        (self.opens, self.one_gateway, self.grant_delay_ns) = (false, false, 0);
+        self.blackout_at = BlackoutAt::AnyTime;
+        self.weights = Weights { drop_member: 10, heal: 4, reset: 1, ..Weights::default() };
     }
 
     /// Makes the stores so small that three replicas of all blocks reach the fill limit, or exceed it.

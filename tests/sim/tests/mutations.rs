@@ -8,13 +8,19 @@ use xsan_protocol::mutation::Mutation;
 use xsan_sim::{Plan, run};
 
 /// Seeds that must suffice to find each bug.
-const SEEDS_MAX: u64 = 300;
+const SEEDS_MAX: usize = 300;
 
 /// Tries the seed `known` first, which saves minutes. If a change makes it miss a bug, enter the printed one.
 fn assert_found(mutations: &[Mutation], known: u64) {
+    assert_found_among(mutations, known, |_| true);
+}
+
+/// Like `assert_found`, for bugs that only some plans can show.
+fn assert_found_among(mutations: &[Mutation], known: u64, suits: fn(&Plan) -> bool) {
     let find = |mutation: &Mutation| {
         Mutation::inject(Some(*mutation));
-        let found = [known].into_iter().chain(1..=SEEDS_MAX).find(|seed| run(&Plan::of(*seed)).is_err());
+        let others = (1..).filter(|seed| suits(&Plan::of(*seed))).take(SEEDS_MAX);
+        let found = [known].into_iter().chain(others).find(|seed| run(&Plan::of(*seed)).is_err());
         Mutation::inject(None);
         println!("{mutation:?}: found by seed {found:?}");
         found.unwrap_or_else(|| panic!("{SEEDS_MAX} seeds did not find {mutation:?}"))
@@ -46,13 +52,13 @@ fn finds_bugs_in_snapshots_and_layers() {
 fn finds_bugs_in_local_reads() {
     assert_found(&[Mutation::LocalReadUnapplied], 1);
     assert_found(&[Mutation::LocalReadInMove], 33);
-    assert_found(&[Mutation::RemovedMemberServes], 74);
+    assert_found_among(&[Mutation::RemovedMemberServes], 2, |plan| plan.weights.drop_member > 0);
     assert_found(&[Mutation::LocalReadOtherMap], 321);
 }
 
 #[test]
 fn finds_a_fenced_writer() {
-    assert_found(&[Mutation::FencedWriterKept], 538);
+    assert_found_among(&[Mutation::FencedWriterKept], 538, |plan| plan.weights.reopen >= 100);
 }
 
 #[test]
