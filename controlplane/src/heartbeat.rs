@@ -27,6 +27,7 @@ use xsan_protocol::proto::heartbeat::Body;
 
 use crate::controller::Leader;
 use crate::data_process::Link;
+use crate::raft::addresses::Addresses;
 use crate::security::beats::{BeatKeys, Sender};
 
 /// Receive buffer. Beats and grants have less than 150 bytes, so a longer datagram is not a heartbeat.
@@ -114,6 +115,7 @@ pub struct Heartbeats {
     pub link: Arc<Link>,
     pub leader: Arc<Leader>,
     pub keys: BeatKeys,
+    pub addresses: Addresses,
 }
 
 impl Heartbeats {
@@ -205,9 +207,9 @@ impl Heartbeats {
     }
 
     fn addresses(&self, is_wanted: fn(&&Node) -> bool) -> Vec<(NodeId, SocketAddr)> {
-        let state = self.state.borrow();
+        let state = self.state.borrow().clone();
         let nodes = state.map().nodes.values().filter(is_wanted);
-        nodes.map(|node| (node.id, SocketAddr::new(node.address, node.control_port))).collect()
+        nodes.map(|node| (node.id, self.addresses.of_node(node))).collect()
     }
 }
 

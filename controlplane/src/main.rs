@@ -18,6 +18,9 @@ struct Arguments {
     /// The node's data directory, prepared by xsan-node.
     #[arg(long)]
     data_dir: PathBuf,
+    /// Where the other nodes may be, if their addresses have changed.
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+    peers: Vec<String>,
 }
 
 /// Why the process ends without a signal.
@@ -59,7 +62,7 @@ fn main() -> ExitCode {
     };
     open_files::raise_limit();
     suspect_state_after_panic(arguments.data_dir.join("control/state.sled"));
-    match run(Settings::new(config)) {
+    match run(Settings { peers: arguments.peers, ..Settings::new(config) }) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => exit::daemon_fails(failure.code(), &failure),
     }

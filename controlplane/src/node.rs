@@ -47,8 +47,10 @@ use crate::guests::Guests;
 use crate::heartbeat::Heartbeats;
 use crate::link;
 use crate::link::server::{LinkServer, bind};
+use crate::membership::address::{AddressError, OwnAddress};
 use crate::observe::Context;
 use crate::observe::tasks::Progress;
+use crate::raft::addresses::Addresses;
 use crate::raft::channels::{Channels, ClusterCheck, MESSAGE_BYTES_MAX};
 use crate::raft::encoding::RecordError;
 use crate::raft::handle::{ProposeError, RaftHandle, StartError};
@@ -81,6 +83,8 @@ pub struct Settings {
     /// Where tools of this host find the API without an address.
     pub local_api: Option<PathBuf>,
     pub startup: Startup,
+    /// Where the other nodes may be, as `HOST:PORT`, if not at their addresses in the map.
+    pub peers: Vec<String>,
     pub heartbeat_interval: Duration,
     pub election_timeout: Duration,
     pub default_replica_count: u8,
@@ -104,6 +108,7 @@ impl Settings {
             log_file: config.logging.file,
             local_api: Some(xsan_nodekit::sockets::local_api()),
             startup: config.startup,
+            peers: Vec::new(),
             heartbeat_interval: config.network.heartbeat_interval,
             election_timeout: config.network.election_timeout,
             default_replica_count: config.storage.default_replica_count,
@@ -114,6 +119,10 @@ impl Settings {
 
     fn address(&self) -> SocketAddr {
         SocketAddr::new(self.bind_ip, self.bind_port)
+    }
+
+    fn own_address(&self, channels: &Channels) -> OwnAddress {
+        OwnAddress { node: NodeId(self.identity.node), address: self.address(), channels: channels.clone() }
     }
 
     /// The directory with the state of the control process.
@@ -155,6 +164,8 @@ pub enum NodeError {
     #[error("address {address}: {source}")]
     Address { address: SocketAddr, source: io::Error },
     #[error("{0}")]
+    NewAddress(#[from] AddressError),
+    #[error("{0}")]
     Raft(#[from] StartError),
     #[error("threads could not be started: {0}")]
     Threads(io::Error),
@@ -167,6 +178,7 @@ impl NodeError {
             Self::LogLost { .. } => Code::RaftLogLost,
             Self::Outdated { .. } => Code::DataDirOutdated,
             Self::Address { source, .. } => code_of(source, Code::AddressInUse),
+            Self::NewAddress(error) => error.code(),
             Self::Raft(error) => error.code(),
             Self::Threads(error) => code_of(error, Code::HostShort),
         }
@@ -253,12 +265,13 @@ impl ControlNode {
         events: EventLog,
         record: &OwnRecord,
     ) -> Result<(RaftHandle, JoinSet<()>, oneshot::Sender<()>, Context, Heartbeats), NodeError> {
-        let channels = Channels::new(&settings.cluster).with_trust(&guard.trust);
+        let addresses = Addresses::new(NodeId(settings.identity.node), settings.address(), machine.watch());
+        let channels = Channels::new(&settings.cluster).with_trust(&guard.trust).with_addresses(addresses);
         let sockets = bind_sockets(settings, raft_runtime).await?;
         let identity = identify(settings, &store)?;
         let node = NodeId(identity.node);
         if settings.established {
-            check_age(settings, record, &machine, &guard.trust).await?;
+            check_directory(settings, record, &machine, &guard.trust).await?;
         }
         let handle = {
             let timing = RaftTiming::new(settings.election_timeout);
@@ -300,6 +313,7 @@ impl ControlNode {
             link: Arc::clone(&context.link),
             leader: Arc::clone(&context.leader),
             keys: context.security.beats.clone(),
+            addresses: context.channels.addresses.clone(),
         };
         spawn_tasks(settings, raft_runtime, &mut tasks, &heartbeats, &context, record)?;
         let registered = settings.add_node(identity.instance, &context.security.trust.view());
@@ -403,8 +417,8 @@ fn open_trust(settings: &Settings, machine: &StateMachine) -> Result<Guard, Node
     Ok(Guard { trust, audit: Audit::start(&settings.data_dir, "control").map_err(NodeError::Threads)? })
 }
 
-/// Refuses to start if the other members know that the log of this node is an older copy.
-async fn check_age(
+/// Refuses to start if the data directory is a copy: an older one, or one of a node that still runs.
+async fn check_directory(
     settings: &Settings,
     record: &OwnRecord,
     machine: &StateMachine,
@@ -413,7 +427,9 @@ async fn check_age(
     let path = settings.control_dir();
     let state = machine.watch().borrow().clone();
     // Use separate connections: these belong to this runtime, and those of Raft must not.
-    let found = record.look_up(&state, &Channels::new(&settings.cluster).with_trust(trust)).await;
+    let channels = Channels::new(&settings.cluster).with_trust(trust);
+    settings.own_address(&channels).check(&state).await?;
+    let found = record.look_up(&state, &channels).await;
     match found.map_err(|source| NodeError::Storage { path: path.clone(), source })? {
         Some(evidence) => Err(NodeError::Outdated { path: settings.data_dir.clone(), evidence }),
         None => Ok(()),
@@ -456,8 +472,8 @@ fn serve(
     stopped: oneshot::Receiver<()>,
 ) {
     let receiver = Receiver { handle: context.handle.clone() };
-    let founding = settings.cluster.founding;
-    let internal = RaftServer::new(Internal { context: context.clone(), receiver, founding })
+    let (address, founding) = (settings.own_address(&context.channels), settings.cluster.founding);
+    let internal = RaftServer::new(Internal { context: context.clone(), receiver, address, founding })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let server = Server::builder()
@@ -492,6 +508,8 @@ fn spawn_tasks(
     let leader = Arc::clone(&context.leader);
     tasks.spawn_on(async move { leader.watch_elections().await }, raft_runtime);
     tasks.spawn(Controller::new(context.handle.clone(), Arc::clone(&context.leader)).run());
+    let address = settings.own_address(&context.channels);
+    tasks.spawn_on(address.keep(context.handle.clone(), settings.peers.clone()), raft_runtime);
     tasks.spawn(context.security.clone().keep());
     tasks.spawn(context.security.clone().end_isolation());
     tasks.spawn(confirm_roster(context.clone()));

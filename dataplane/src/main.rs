@@ -1,11 +1,13 @@
 //! `xsan-data`: the data plane of one node. `xsan-node` starts it with the data directory and open sockets.
 
+use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
 use xsan_dataplane::disk::os;
 use xsan_dataplane::shard::boot::Process;
+use xsan_dataplane::shard::examine;
 use xsan_dataplane::shard::sockets::Inherited;
 use xsan_nodekit::config::NodeConfig;
 use xsan_nodekit::sockets::InheritedSocket;
@@ -25,10 +27,31 @@ struct Arguments {
     /// A listening socket that xsan-node has opened. Without this option, the process binds its own sockets.
     #[arg(long = "socket", value_name = "NAME=DESCRIPTOR")]
     sockets: Vec<InheritedSocket>,
+    /// For xsan-cli doctor: read a node.json from standard input, and print findings about the host as JSON.
+    #[arg(long)]
+    examine: bool,
+    /// With --examine: the node runs, and has its devices.
+    #[arg(long, requires = "examine")]
+    running: bool,
+}
+
+fn examine(arguments: &Arguments) -> ExitCode {
+    // An input that cannot be read is refused like an empty one.
+    let text = std::io::read_to_string(std::io::stdin()).unwrap_or_default();
+    match NodeConfig::decode_node(&arguments.data_dir, text.as_bytes()) {
+        Ok(config) => {
+            let found = examine::host(&config, arguments.running).to_json();
+            writeln!(std::io::stdout(), "{found}").map_or(exit::NOT_SHOWN.into(), |()| ExitCode::SUCCESS)
+        }
+        Err(error) => exit::daemon_fails(error.code(), &error),
+    }
 }
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    if arguments.examine {
+        return examine(&arguments);
+    }
     let inherited = match Inherited::take(&arguments.sockets) {
         Ok(inherited) => inherited,
         Err(error) => return exit::daemon_fails(error.code(), &error),

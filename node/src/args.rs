@@ -3,7 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use clap::Parser;
+use clap::{ArgGroup, Parser};
+
+use crate::peers::Peer;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -15,6 +17,8 @@ Examples:
               --bind-ip 192.168.1.11 --join-address 192.168.1.10:8080 --token-file token
   Start an existing node again:
     xsan-node --data-dir /var/lib/xsan
+  Start it after all hosts have got new addresses:
+    xsan-node --data-dir /var/lib/xsan --bind-ip 10.0.0.10 --peers 10.0.0.11,10.0.0.12
 
 Exit codes:
   0   the node has stopped cleanly after SIGTERM or SIGINT
@@ -31,14 +35,17 @@ Exit codes:
 ///
 /// Options override the configuration file.
 /// The data directory keeps all settings, so later starts need only --data-dir.
+/// They may also repeat the options of the first start.
 #[derive(Clone, Debug, Default, Parser)]
 #[command(name = "xsan-node", version, after_help = EXAMPLES)]
+#[command(group = ArgGroup::new("members").args(["join_address", "peers"]).multiple(true))]
+#[command(group = ArgGroup::new("may_join").args(["join_cluster", "peers"]).multiple(true))]
 pub struct Args {
     /// Create a new cluster with this host as its first node
     #[arg(long, conflicts_with = "join_cluster")]
     pub init_cluster: bool,
-    /// Join the existing cluster of the node at --join-address
-    #[arg(long, requires = "join_address")]
+    /// Join the cluster of the node at --join-address, or wait for one among --peers
+    #[arg(long, requires = "members")]
     pub join_cluster: bool,
     /// With --init-cluster: make the cluster secure. Without this option, anyone who reaches it may do everything
     #[arg(long, requires = "init_cluster")]
@@ -48,7 +55,7 @@ pub struct Args {
     pub trusted_network: bool,
     /// File with a token from xsan-cli token create, or - for standard input.
     /// Without it, a secure cluster lets the node wait for xsan-cli node approve
-    #[arg(long, value_name = "FILE", requires = "join_cluster")]
+    #[arg(long, value_name = "FILE", requires = "may_join")]
     pub token_file: Option<PathBuf>,
     /// Name of the cluster, equal on all its nodes [config file: cluster.cluster_id]
     #[arg(long, value_name = "NAME")]
@@ -56,7 +63,7 @@ pub struct Args {
     /// Name of this node, unique in the cluster [config file: cluster.node_id]
     #[arg(long, value_name = "NAME")]
     pub node_id: Option<String>,
-    /// IP address of this host where other nodes and clients reach the node
+    /// IP address of this host where other nodes and clients reach the node. A later start may change it
     /// [config file: cluster.bind_ip] [default: 127.0.0.1]
     #[arg(long, value_name = "IP")]
     pub bind_ip: Option<IpAddr>,
@@ -67,6 +74,17 @@ pub struct Args {
     /// Address of any running node of the cluster to join
     #[arg(long, value_name = "IP:PORT", requires = "join_cluster")]
     pub join_address: Option<SocketAddr>,
+    /// Addresses of the nodes of the cluster, with commas. This node may be among them.
+    ///
+    /// With --init-cluster, the node founds the cluster only when all of them wait to join it.
+    /// If one is a member already, the node joins instead.
+    /// With --join-cluster, the node waits until one is a member, and until --token-file has a token.
+    /// A member looks for the other nodes there, if their addresses have changed.
+    #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',')]
+    pub peers: Vec<Peer>,
+    /// Answer /healthz and /readyz over HTTP at this address, for the probes of a container
+    #[arg(long, value_name = "IP:PORT")]
+    pub probe_address: Option<SocketAddr>,
     /// Rack, row or room of this host. Copies of the same data are stored in different failure domains
     /// [config file: cluster.failure_domain]
     #[arg(long, value_name = "NAME")]

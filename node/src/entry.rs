@@ -1,16 +1,16 @@
 //! The way of a new node into a cluster: it founds a secure one, or joins with a token, an approval, or neither.
 //!
 //! Invariants
-//! - With a token, the node joins no other cluster than that of the token, and no open one.
+//! - With a token, the node joins no other cluster than that of the token. With a token or `--secure`, no open one.
 //! - The node's key is durable before the cluster sees it, so a join can be repeated.
 
 use std::io::{self, Read};
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use xsan_client::{ClientError, ControlClient, Options, Refusal};
-use xsan_nodekit::config::NodeConfig;
+use xsan_nodekit::config::{NodeConfig, Startup};
 use xsan_nodekit::output;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
@@ -21,15 +21,21 @@ use xsan_trust::{Dialer, Directory, Key, certificates};
 
 use crate::args::Args;
 use crate::error::NodeError;
+use crate::peers;
 
 const TOKEN_FILE_BYTES_MAX: u64 = 64 * 1024;
 const APPROVAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The options of the command line about security.
+/// The options of the command line about the way into the cluster.
 pub struct Entry {
+    /// The addresses of `--peers`, as `HOST:PORT`.
+    pub peers: Vec<String>,
+    founds: bool,
     founds_secure: bool,
     trusts_network: bool,
     token: Option<Token>,
+    /// The file in which the token will appear once a peer has founded the cluster.
+    later_token_file: Option<PathBuf>,
 }
 
 /// A roster that admits no caller.
@@ -52,9 +58,50 @@ fn read_token(path: &Path) -> Result<Token, NodeError> {
 }
 
 impl Entry {
-    pub fn of(args: &Args) -> Result<Self, NodeError> {
-        let token = args.token_file.as_deref().map(read_token).transpose()?;
-        Ok(Self { founds_secure: args.secure, trusts_network: args.trusted_network, token })
+    /// A member needs no token, so its file may be missing by now.
+    pub fn of(args: &Args, config: &NodeConfig) -> Result<Self, NodeError> {
+        let file = args.token_file.clone().filter(|_| config.numeric_id.0 == 0);
+        let comes_later = |file: &PathBuf| !args.peers.is_empty() && file != Path::new("-");
+        Ok(Self {
+            peers: args.peers.iter().map(|peer| peer.with_port(config.cluster.bind_port)).collect(),
+            founds: !args.join_cluster && config.startup == Startup::Init,
+            founds_secure: args.secure,
+            trusts_network: args.trusted_network,
+            token: file
+                .as_ref()
+                .filter(|file| !comes_later(file))
+                .map(|file| read_token(file))
+                .transpose()?,
+            later_token_file: file.filter(comes_later),
+        })
+    }
+
+    /// With `--peers`, waits until the node can found or join its cluster, and notes which in `config`.
+    pub async fn meet_peers(&mut self, config: &mut NodeConfig) -> Result<(), NodeError> {
+        if self.peers.is_empty() {
+            return Ok(());
+        }
+        let Some(address) = peers::meet(&config.cluster, &self.peers, self.founds).await? else {
+            return Ok(());
+        };
+        if self.founds {
+            tracing::warn!(member = %address, "the cluster exists already, so this node joins it instead of founding it");
+        }
+        config.startup = Startup::Join { address };
+        if let Some(file) = &self.later_token_file {
+            let is_missing = || match std::fs::metadata(file) {
+                Ok(found) => found.is_file() && found.len() == 0,
+                Err(error) => error.kind() == io::ErrorKind::NotFound,
+            };
+            if is_missing() {
+                tracing::info!("the node waits for a token in the file of --token-file");
+            }
+            while is_missing() {
+                tokio::time::sleep(APPROVAL_INTERVAL).await;
+            }
+            self.token = Some(read_token(file)?);
+        }
+        config.validate().map_err(|source| NodeError::Field { source })
     }
 
     /// Makes the keys of a founder with the number `node`, if its cluster is to be secure.
@@ -96,7 +143,7 @@ impl Entry {
         let (client, directory) =
             (ControlClient::new(vec![address.into()], options), Directory::of(&config.cluster.data_dir));
         let refused = |source| refusal(config, source);
-        if self.token.is_none() && !directory.exists().map_err(failed(config))? {
+        if self.token.is_none() && !self.founds_secure && !directory.exists().map_err(failed(config))? {
             match client.join(request(config, "")).await {
                 Err(error) if error.code() == Code::CredentialsNeeded => {}
                 result => return result.map_err(refused),

@@ -18,6 +18,8 @@ pub enum NodeError {
     Field { source: FieldError },
     #[error("data directory {}: already contains node {node} of cluster {cluster}", data_dir.display())]
     Exists { data_dir: PathBuf, node: String, cluster: String },
+    #[error("data directory {}: its cluster was founded without --secure; start the node without that option, then run xsan-cli cluster secure", data_dir.display())]
+    FoundedOpen { data_dir: PathBuf },
     #[error("data directory {}: {source}", data_dir.display())]
     DataDir { data_dir: PathBuf, source: io::Error },
     #[error("data directory {}: another xsan-node already uses it{}", data_dir.display(), process(*pid))]
@@ -30,7 +32,7 @@ pub enum NodeError {
     AddressInUse { what: &'static str, address: SocketAddr },
     /// The address is missing at a later start. Its network interface may come up after the node.
     #[error(
-        "cluster.bind_ip: \"{ip}\" is not an address of this host; start the network interface with this address"
+        "cluster.bind_ip: \"{ip}\" is not an address of this host; start the network interface with this address, or give the node its new one with --bind-ip"
     )]
     AddressMissing { ip: IpAddr },
     #[error("device {}: {source}", path.display())]
@@ -58,7 +60,7 @@ impl NodeError {
         match self {
             Self::Config(error) => error.code(),
             Self::Field { .. } | Self::ChildRefused { .. } => Code::ConfigInvalid,
-            Self::Exists { .. } => Code::ClusterExists,
+            Self::Exists { .. } | Self::FoundedOpen { .. } => Code::ClusterExists,
             Self::DataDir { source, .. } if source.kind() == io::ErrorKind::InvalidData => {
                 Code::DataDirDamaged
             }

@@ -2,13 +2,13 @@
 //!
 //! - `args` parses the command line.
 //! - `prepare` checks everything and decides what to start. `entry` brings a new node into its cluster.
+//! - `peers` lets new nodes start in any order, and keeps a founder from founding twice.
 //! - `supervise` runs xsan-control and xsan-data, and xsan-meta once the cluster has objects.
 //! - `sockets` keeps the NBD sockets open while the data process restarts.
-//! - `ready` detects when the node serves, and `notify` reports that to systemd.
+//! - `ready` detects when the node serves, and `notify` reports that to systemd. `probes` answers over HTTP.
 //!
 //! Everything runs on the main thread. Only this thread may start the children, see `child::kill_with_parent`.
 
-use std::env;
 use std::ffi::OsString;
 use std::io::Write;
 use std::path::PathBuf;
@@ -20,15 +20,17 @@ use xsan_nodekit::backoff::Policy;
 use xsan_nodekit::config::NodeConfig;
 use xsan_nodekit::exit::Report;
 use xsan_nodekit::logging::{self, Process};
-use xsan_nodekit::{notify, output};
+use xsan_nodekit::{host, notify, output};
 use xsan_trust::{Directory, Trust};
 
 mod args;
 mod data_dir;
 mod entry;
 mod error;
+mod peers;
 mod ports;
 mod prepare;
+mod probes;
 mod ready;
 mod sockets;
 mod supervise;
@@ -36,6 +38,7 @@ mod supervise;
 pub use args::Args;
 pub use error::NodeError;
 
+use probes::Probes;
 use sockets::Sockets;
 use supervise::Program;
 
@@ -85,6 +88,12 @@ async fn run(args: &Args) -> Result<(), NodeError> {
     for warning in &plan.warnings {
         tracing::warn!("{warning}");
     }
+    let probes = Probes::default();
+    if let Some(address) = args.probe_address {
+        probes.listen(address).await?;
+    }
+    let peers = plan.entry.peers.iter().flat_map(|peer| ["--peers".into(), OsString::from(peer)]);
+    let peers: Vec<OsString> = peers.collect();
     let prepared = tokio::select! {
         prepared = prepare::carry_out(plan) => prepared?,
         () = signals.stop() => return Ok(()),
@@ -96,7 +105,7 @@ async fn run(args: &Args) -> Result<(), NodeError> {
         data_dir = %cluster.data_dir.display(), "xsan-node {} starts", env!("CARGO_PKG_VERSION")
     );
     let arguments = [OsString::from("--data-dir"), cluster.data_dir.clone().into_os_string()];
-    let (control, mut data) = (control.with(&arguments), data.with(&arguments));
+    let (control, mut data) = (control.with(&[&arguments[..], &peers].concat()), data.with(&arguments));
     data.sockets = Some(Sockets::listen(&config)?);
     let wake = sockets::listen_for_wake(&cluster.data_dir)?;
     let meta = async {
@@ -118,15 +127,17 @@ async fn run(args: &Args) -> Result<(), NodeError> {
     let supervised = supervise::run(control, data, Policy::default(), stop);
     tokio::select! {
         end = supervised => end?,
-        never = report_ready(config.clone(), trust) => match never {},
+        never = report_ready(config.clone(), trust, probes) => match never {},
     }
     drop(prepared.data_dir);
     Ok(())
 }
 
 /// Reports that the node serves, and stores this fact in the data directory.
-async fn report_ready(mut config: NodeConfig, trust: Trust) -> std::convert::Infallible {
-    notify::when_ready(ready::wait(&config, trust), READY_WAIT).await;
+async fn report_ready(mut config: NodeConfig, trust: Trust, probes: Probes) -> std::convert::Infallible {
+    let client = ready::client(&config, trust);
+    notify::when_ready(ready::wait(&config, &client), READY_WAIT).await;
+    probes.on_serving(client, config.numeric_id.0);
     let line = ready::line(&config);
     tracing::info!("{line}");
     // A closed stdout must not stop the node.
@@ -162,11 +173,7 @@ impl Signals {
 
 /// Finds a program in the directory of xsan-node, else in PATH.
 fn program(name: &'static str) -> Result<Program, NodeError> {
-    let own = env::current_exe().ok().and_then(|path| Some(path.parent()?.to_owned()));
-    let path = env::var_os("PATH").unwrap_or_default();
-    let candidates = own.into_iter().chain(env::split_paths(&path)).map(|directory| directory.join(name));
-    let path: PathBuf =
-        candidates.into_iter().find(|path| path.is_file()).ok_or(NodeError::ProgramMissing { name })?;
+    let path = host::find_program(name).ok_or(NodeError::ProgramMissing { name })?;
     Ok(Program::at(name, path))
 }
 

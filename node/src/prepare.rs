@@ -10,13 +10,14 @@
 //!   After a lost answer, the cluster therefore recognises the same node.
 
 use std::fs;
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use xsan_client::{ClientError, Options};
 use xsan_nodekit::config::{Cluster, ConfigError, DEFAULT_FILE, FieldError, NodeConfig, Startup};
+use xsan_nodekit::random;
 use xsan_protocol::ids::NodeId;
 use xsan_trust::Directory;
 
@@ -95,7 +96,7 @@ fn first_start(args: &Args, file: Option<&Path>, data_dir: PathBuf) -> Result<Pl
         let overridden = differences(&read.cluster, &config.cluster);
         config.overridden = overridden.into_iter().map(|difference| difference.field.into()).collect();
     }
-    Ok(Plan { config, is_first_start: true, warnings: Vec::new(), entry: Entry::of(args)? })
+    Ok(Plan { entry: Entry::of(args, &config)?, config, is_first_start: true, warnings: Vec::new() })
 }
 
 /// Replaces values of the configuration file by options.
@@ -115,31 +116,28 @@ fn apply_options(args: &Args, config: &mut NodeConfig) -> Result<(), NodeError> 
     Ok(())
 }
 
-/// Checks a repeated first start. The same command may be repeated until the node has served.
-///
-/// Example: the first start failed because a device was refused.
+/// Checks that `--init-cluster` or `--join-cluster` names the node that the directory has.
 fn check_repeated_start(args: &Args, named: Option<&Path>, remembered: &NodeConfig) -> Result<(), NodeError> {
     let cluster = &remembered.cluster;
-    let exists = NodeError::Exists {
-        data_dir: cluster.data_dir.clone(),
-        node: cluster.node_id.clone(),
-        cluster: cluster.cluster_id.clone(),
-    };
-    // The earlier start may have founded the cluster, as an open one.
-    let was_open = remembered.numeric_id != NodeId(0) && !Directory::of(&cluster.data_dir).path().exists();
-    if remembered.established || args.secure && was_open {
-        return Err(exists);
-    }
-    let file = named.or(remembered.config_file.as_deref().filter(|file| file.exists()));
-    let mut wanted = file.map(NodeConfig::read_file).transpose()?.unwrap_or_default();
-    wanted.cluster.data_dir = cluster.data_dir.clone();
+    let (data_dir, is_member) = (cluster.data_dir.clone(), remembered.numeric_id != NodeId(0));
+    let file = named.map(|file| NodeConfig::read_file_over(file, cluster.clone())).transpose()?;
+    let mut wanted = file.unwrap_or_else(|| remembered.clone());
     apply_options(args, &mut wanted)?;
-    let same = wanted.cluster == *cluster
-        && matches!(
-            (&wanted.startup, &remembered.startup),
-            (Startup::Init, Startup::Init) | (Startup::Join { .. }, Startup::Join { .. })
-        );
-    if same { Ok(()) } else { Err(exists) }
+    // A join with an unknown result must be finished. A founder with --peers may have begun one.
+    let has_same_way = args.init_cluster == (remembered.startup == Startup::Init);
+    let is_same =
+        (&wanted.cluster.cluster_id, &wanted.cluster.node_id) == (&cluster.cluster_id, &cluster.node_id);
+    if !is_same || !(has_same_way || remembered.established || !args.peers.is_empty()) {
+        return Err(NodeError::Exists {
+            data_dir,
+            node: cluster.node_id.clone(),
+            cluster: cluster.cluster_id.clone(),
+        });
+    }
+    if args.secure && is_member && !Directory::of(&data_dir).path().exists() {
+        return Err(NodeError::FoundedOpen { data_dir });
+    }
+    Ok(())
 }
 
 /// Plans a later start. The identity comes from the data directory, and the settings from the file.
@@ -167,8 +165,8 @@ fn later_start(
     config.cluster = cluster.clone();
     config.startup = match args.join_address {
         // If a join was not answered, the next start may ask another member.
-        Some(address) => Startup::Join { address },
-        None => remembered.startup,
+        Some(address) if remembered.numeric_id == NodeId(0) => Startup::Join { address },
+        _ => remembered.startup,
     };
     config.numeric_id = remembered.numeric_id;
     config.instance = remembered.instance;
@@ -177,10 +175,23 @@ fn later_start(
     let mut wanted = config.clone();
     apply_options(args, &mut wanted)?;
     config.force_format = std::mem::take(&mut wanted.force_format);
-    match differences(&wanted.cluster, cluster).into_iter().next() {
-        None => Ok(Plan { config, is_first_start: false, warnings, entry: Entry::of(args)? }),
-        Some(difference) => Err(NodeError::Field { source: difference.contradiction() }),
+    // A container repeats the options of its first start for ever.
+    if (args.init_cluster || args.join_cluster) && remembered.established && !config.force_format.is_empty() {
+        config.force_format.clear();
+        warnings.push("--force-format is ignored, because this start repeats the first one; to format a device again, leave out --init-cluster and --join-cluster".to_owned());
     }
+    for difference in differences(&wanted.cluster, cluster) {
+        let Difference { field, wanted, actual } = &difference;
+        if !ADDRESS.contains(field) {
+            return Err(NodeError::Field { source: difference.contradiction() });
+        }
+        warnings.push(format!("{field} changes from {actual} to {wanted}"));
+        if !config.overridden.iter().any(|other| other == field) {
+            config.overridden.push((*field).into());
+        }
+    }
+    (config.cluster.bind_ip, config.cluster.bind_port) = (wanted.cluster.bind_ip, wanted.cluster.bind_port);
+    Ok(Plan { entry: Entry::of(args, &config)?, config, is_first_start: false, warnings })
 }
 
 /// Reads the node's configuration file again.
@@ -202,7 +213,12 @@ fn reread(
         } else if IDENTITY.contains(field) {
             return Err(invalid(&config, difference.contradiction()));
         } else {
-            warnings.push(format!("{field} is {wanted:?} in the file, but the node keeps {actual:?}"));
+            let way = if ADDRESS.contains(field) {
+                "; only --bind-ip and --bind-port change its address"
+            } else {
+                ""
+            };
+            warnings.push(format!("{field} is {wanted:?} in the file, but the node keeps {actual:?}{way}"));
         }
     }
     Ok(config)
@@ -231,6 +247,9 @@ fn read_default_file(
 
 /// The fields that identify the node of a configuration file.
 const IDENTITY: [&str; 3] = ["cluster.cluster_id", "cluster.node_id", "cluster.data_dir"];
+
+/// The fields that an option may change at a later start. Releases before 0.3.0 ignored them in a file, so that stays.
+const ADDRESS: [&str; 2] = ["cluster.bind_ip", "cluster.bind_port"];
 
 /// A field for which a file or an option contradicts the data directory.
 struct Difference {
@@ -282,7 +301,7 @@ pub async fn carry_out(plan: Plan) -> Result<Prepared, NodeError> {
 }
 
 async fn carry_out_with(plan: Plan, options: Options) -> Result<Prepared, NodeError> {
-    let Plan { mut config, entry, is_first_start, .. } = plan;
+    let Plan { mut config, mut entry, is_first_start, .. } = plan;
     // At a later start, a device may have failed. The node then serves with the others.
     if is_first_start {
         devices_exist(&config)?;
@@ -290,7 +309,11 @@ async fn carry_out_with(plan: Plan, options: Options) -> Result<Prepared, NodeEr
     // The lock comes first. A second process in this directory must not report the ports of the first one.
     let data_dir = DataDir::take(&config)?;
     let wait_max = if is_first_start { Duration::ZERO } else { ports::RESTART_WAIT };
-    if let Err(error) = ports::check(&config, wait_max).await {
+    let mut checked = ports::check(&config, wait_max).await;
+    if checked.is_ok() && config.numeric_id == NodeId(0) {
+        checked = entry.meet_peers(&mut config).await;
+    }
+    if let Err(error) = checked {
         if is_first_start {
             data_dir.restore();
         }
@@ -328,13 +351,13 @@ async fn assign_identity(
     if is_first_start {
         let keys = Directory::of(&config.cluster.data_dir);
         keys.remove().map_err(|source| NodeError::DataDir { data_dir: keys.path().into(), source })?;
-        config.instance = random_number().map_err(NodeError::System)?;
+        config.instance = random::number();
         config.save()?;
     }
     (config.numeric_id, config.founding) = match config.startup {
         Startup::Init => {
             entry.found(config, FOUNDER.0)?;
-            (FOUNDER, random_number().map_err(NodeError::System)?)
+            (FOUNDER, random::number())
         }
         Startup::Join { address } => {
             let reply = entry.join(config, address, options).await?;
@@ -348,13 +371,6 @@ async fn assign_identity(
         }
     };
     Ok(())
-}
-
-/// Returns a random 64-bit number.
-fn random_number() -> io::Result<u64> {
-    let mut bytes = [0; 8];
-    fs::File::open("/dev/urandom")?.read_exact(&mut bytes)?;
-    Ok(u64::from_le_bytes(bytes))
 }
 
 fn devices_exist(config: &NodeConfig) -> Result<(), NodeError> {

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 use xsan_client::{Address, ControlClient, Options};
 use xsan_nodekit::config::NodeConfig;
-use xsan_protocol::proto::ClusterStatusReply;
+use xsan_protocol::proto::{ClusterStatusReply, NodeStatus};
 use xsan_trust::{Dialer, Trust};
 
 /// Length of the whole greeting. A client that leaves a part unread resets the connection, which the gateway logs.
@@ -23,23 +23,30 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time between two log lines that explain why the node does not serve yet.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Returns when the node of `config` serves.
-pub async fn wait(config: &NodeConfig, trust: Trust) {
+/// Returns a client of the node itself, which gives up soon.
+pub fn client(config: &NodeConfig, trust: Trust) -> ControlClient {
     let options = Options {
         connect_timeout: Duration::from_millis(500),
         attempt_timeout: Duration::from_secs(2),
         deadline: Duration::from_secs(2),
         unreachable_deadline: Duration::ZERO,
     };
-    let client = ControlClient::new(vec![Address::from(config.cluster.control_address())], options)
-        .with_dialer(Dialer::Node(trust));
+    ControlClient::new(vec![Address::from(config.cluster.control_address())], options)
+        .with_dialer(Dialer::Node(trust))
+}
+
+/// Returns when the node of `config` serves.
+pub async fn wait(config: &NodeConfig, client: &ControlClient) {
     let nbd = SocketAddr::new(config.cluster.bind_ip, config.dataplane.nbd_port);
     let mut report_at = Instant::now() + REPORT_INTERVAL;
     loop {
         let missing = match client.cluster_status().await {
             Err(error) => format!("the control process: {error}"),
-            Ok(status) if !data_is_up(&status, config.numeric_id.0) => {
+            Ok(status) if serving(&status, config.numeric_id.0).is_none() => {
                 String::from("the data process has not registered its stores yet")
+            }
+            Ok(status) if !has_address(&status, config) => {
+                String::from("the cluster does not know its address yet")
             }
             // This check comes last, because each attempt opens a useless connection to the gateway.
             Ok(_) => match greeting(nbd).await {
@@ -62,11 +69,21 @@ async fn greeting(address: SocketAddr) -> io::Result<()> {
     Ok(())
 }
 
-fn data_is_up(status: &ClusterStatusReply, id: u32) -> bool {
+fn has_address(status: &ClusterStatusReply, config: &NodeConfig) -> bool {
+    let own = (config.numeric_id.0, Ok(config.cluster.bind_ip), u32::from(config.cluster.bind_port));
+    status
+        .nodes
+        .iter()
+        .flat_map(|status| &status.node)
+        .any(|node| (node.id, node.address.parse(), node.control_port) == own)
+}
+
+/// Returns the status of the node with this id, if its data process serves.
+pub fn serving(status: &ClusterStatusReply, id: u32) -> Option<&NodeStatus> {
     let mine = status.nodes.iter().find(|status| status.node.as_ref().is_some_and(|node| node.id == id));
     // A leader that was just elected knows no node yet, and a node whose stores are open then counts as up.
     let has_leader = status.nodes.iter().any(|status| status.leader);
-    mine.is_some_and(|status| {
+    mine.filter(|status| {
         status.state == "up"
             && status.used_bytes.is_some()
             && (status.last_heartbeat_age_ms.is_some() || !has_leader)
@@ -83,7 +100,11 @@ pub fn line(config: &NodeConfig) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use xsan_protocol::proto::{Node, NodeStatus};
+    use xsan_protocol::proto::Node;
+
+    fn data_is_up(status: &ClusterStatusReply, id: u32) -> bool {
+        serving(status, id).is_some()
+    }
 
     #[test]
     fn only_the_data_process_of_this_node_counts() {

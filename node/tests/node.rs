@@ -279,7 +279,7 @@ fn the_ready_line_appears_when_the_node_serves() {
     signal("-TERM", node.0.id());
     assert!(node.0.wait().expect("the node was started by this test").success());
 
-    let output = run(|| host.init().output());
+    let output = run(|| host.init().arg("--secure").output());
     assert_eq!(output.status.code(), Some(1));
     assert!(stderr(&output).starts_with("error 107 ClusterExists: data directory "), "{}", stderr(&output));
 }

@@ -76,7 +76,7 @@ pub struct NodeConfig {
     /// Fields in which command-line options replaced the value of `config_file`.
     /// The file may contradict the node in these fields.
     pub overridden: Vec<String>,
-    /// Whether the node has ever served. Until then, its --init-cluster or --join-cluster may be repeated.
+    /// Whether the node has ever served. From then on, its Raft log must exist.
     pub established: bool,
 }
 

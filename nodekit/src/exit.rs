@@ -46,7 +46,7 @@ pub enum Restart {
 pub const START_ERRORS: &[(Code, Restart, &str)] = &[
     (Code::InvalidArgument, Restart::Retry, "the host does not have the address yet"),
     (Code::NotFound, Restart::Retry, "a program of the node is missing, for example during an upgrade"),
-    (Code::Unsupported, Restart::Never, "the kernel does not support io_uring, or forbids it"),
+    (Code::Unsupported, Restart::Never, "the host allows io_uring only in part"),
     (Code::ConfigInvalid, Restart::Never, "a field is wrong, or names a device that can never hold a store"),
     (Code::DataDirUnusable, Restart::Retry, "another process uses the directory, or it is not writable now"),
     (Code::AddressInUse, Restart::Retry, "a process that is stopping still uses the address"),

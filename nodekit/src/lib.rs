@@ -9,6 +9,8 @@ pub mod child;
 pub mod clock;
 pub mod config;
 pub mod exit;
+pub mod findings;
+pub mod host;
 pub mod logging;
 pub mod notify;
 pub mod open_files;

@@ -10,6 +10,11 @@ pub fn limit() -> u64 {
     get().rlim_cur
 }
 
+/// Returns the number that `raise_limit` would reach.
+pub fn hard_limit() -> u64 {
+    get().rlim_max
+}
+
 /// Raises the soft limit to the hard limit, and logs the result.
 pub fn raise_limit() {
     let before = get();

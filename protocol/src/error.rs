@@ -68,7 +68,7 @@ errors! {
     8   ConfigInvalid       Never   "a setting in the configuration of the node is not valid" "correct the field that the message names";
     9   DataDirUnusable     Never   "the node cannot use its data directory" "check that the directory is writable, has free space and is not used by another node";
     10  AddressInUse        Never   "another program uses an address or port of the node" "stop the other program, or configure another port";
-    11  MemoryShort         Never   "the node cannot lock or reserve the memory that dataplane.memory asks for" "lower dataplane.memory, or raise the memlock limit of the service";
+    11  MemoryShort         Never   "the node cannot lock or reserve the memory that dataplane.memory asks for" "lower dataplane.memory, or raise the memlock limit of the service; a container needs the capability IPC_LOCK";
     12  Unreachable         Backoff "no node answers at the address" "check that the node runs and is reachable, or name another node with --address or XSAN_ADDRESS";
     13  HostShort           Backoff "the host has too little free memory, lockable memory, file descriptors or threads" "wait, because the node tries again by itself; if the error stays, stop other programs or raise the limits of the service";
     14  FileInvalid         Never   "a file is damaged, incomplete, or of another kind" "name another file, or write this one again";
@@ -83,13 +83,13 @@ errors! {
     23  SeveralDisks        Never   "the archive contains several disks" "import each into a volume of its own, with --member NAME";
 
     100 ClusterIdMismatch   Never   "the node belongs to another cluster" "correct --cluster-id or --join-address";
-    101 NodeIdTaken         Never   "another node of the cluster already has this name" "give this node another name with --node-id";
+    101 NodeIdTaken         Never   "another node of the cluster already has this name" "give this node another name with --node-id; if it has lost its data directory, first run xsan-cli node remove --force NODE";
     102 VersionMismatch     Never   "the two programs have no protocol version in common" "upgrade the older program";
     103 JoinAddressDead     Backoff "no node answers at the join address" "check that the node at --join-address runs and is reachable, then try again";
     104 NoQuorum            Backoff "the control plane has no leader, because too few voters are up" "start the nodes that are down, until a majority of the voters is up";
     105 NotLeader           Refresh "this node is not the leader of the control plane" "send the request to the leader that the answer names";
     106 NodeNotFound        Never   "the cluster has no node with this name or number" "find the node with xsan-cli node list";
-    107 ClusterExists       Never   "the data directory already contains a node" "start without --init-cluster and --join-cluster, or choose another --data-dir";
+    107 ClusterExists       Never   "the data directory already contains another node" "to start that node, give only --data-dir; for a new node, choose another --data-dir";
     108 TooFewNodes         Never   "the cluster has fewer nodes or failure domains than the volume needs replicas" "add nodes, or lower the replica count";
     109 LeaseEnded          Backoff "the lease of the node has ended, because the node cannot reach the leader" "check the network between the node and the leader";
     110 ClusterFull         Never   "the cluster has reached its maximum number of nodes, volumes, pools or tasks" "delete those that are no longer needed, or create a second cluster";

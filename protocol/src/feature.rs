@@ -27,7 +27,7 @@ impl FeatureLevel {
     /// Long work has records, moves obey the fill limit and can be reversed, and unused pools are removed.
     /// Primaries list the changed blocks of a volume. The cluster has buckets and access keys.
     /// Members serve local reads, and gateways flush only dirty groups. Volumes can have a home.
-    /// The cluster can be secure.
+    /// The cluster can be secure, and nodes can change their addresses.
     pub const HOLDS: Self = Self(5);
     /// The highest level that this release supports. New clusters start with it.
     pub const HIGHEST: Self = Self::HOLDS;

@@ -414,6 +414,13 @@ impl Node {
     }
 }
 
+impl Node {
+    /// The address of the node's API, Raft and heartbeats.
+    pub const fn control_address(&self) -> std::net::SocketAddr {
+        std::net::SocketAddr::new(self.address, self.control_port)
+    }
+}
+
 impl ClusterMap {
     /// The layer that the snapshot of a frozen volume will keep.
     pub fn frozen_layer(&self, volume: &Volume) -> Option<Layer> {

@@ -221,6 +221,10 @@ impl Cluster {
         &self.nodes[index]
     }
 
+    pub fn node_mut(&mut self, index: usize) -> &mut Node {
+        &mut self.nodes[index]
+    }
+
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }

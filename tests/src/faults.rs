@@ -5,5 +5,6 @@ pub mod flushes;
 pub mod garbage;
 pub mod namespace;
 pub mod rot;
+pub mod seccomp;
 pub mod switch;
 pub mod throttle;

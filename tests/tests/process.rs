@@ -16,6 +16,8 @@ mod timed {
     mod why;
 }
 
+#[path = "process/addresses.rs"]
+mod addresses;
 #[path = "process/backups.rs"]
 mod backups;
 #[path = "process/basics.rs"]
@@ -34,6 +36,8 @@ mod corruption;
 mod devices;
 #[path = "process/durability.rs"]
 mod durability;
+#[path = "process/epoll.rs"]
+mod epoll;
 #[path = "process/errors.rs"]
 mod errors;
 #[path = "process/faults.rs"]
@@ -72,6 +76,8 @@ mod objects;
 mod policies;
 #[path = "process/pools.rs"]
 mod pools;
+#[path = "process/proxmox.rs"]
+mod proxmox;
 #[path = "process/quick_start.rs"]
 mod quick_start;
 #[path = "process/releases.rs"]

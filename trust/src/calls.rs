@@ -72,7 +72,7 @@ rules! {
         Anyone changes: Join;
         Node other: Vote PreVote AppendEntries InstallSnapshot TransferLeader LookUpMember Propose ProposeGroups
             ReportSlow ReportSpace LocalStatus LocalPerf LocalBlock LocalEvents LocalGuests LocalGuestStays
-            LocalFlush LocalUsage LocalAudit LocalRoster;
+            LocalFlush LocalUsage LocalAudit LocalRoster Introduce;
         NodeKey other: FetchRoster FetchAuthority GetBeatKey;
     }
     Objects {

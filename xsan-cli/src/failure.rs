@@ -37,6 +37,13 @@ pub enum Failure {
     },
     /// The operating system reported an error, for example at the start of the runtime.
     System(io::Error),
+    /// This host cannot become a node.
+    Host {
+        code: Code,
+        object: String,
+        message: String,
+        remedy: String,
+    },
     /// The output could not be written.
     Output(io::Error),
     /// A file that the user named has a problem.
@@ -177,6 +184,7 @@ impl fmt::Display for Failure {
             }
             Self::Cluster { source, .. } => source.fmt(f),
             Self::System(error) => error.fmt(f),
+            Self::Host { object, message, .. } => write!(f, "{object}: {message}"),
             Self::File(error) => error.fmt(f),
             Self::Credentials(error) => error.fmt(f),
             Self::Secret { path, source } => write!(f, "file {path}: {source}"),
@@ -239,6 +247,7 @@ impl Failure {
         match self {
             Self::Cluster { source, .. } | Self::RemovalUnobserved { source, .. } => source.code(),
             Self::System(_) => Code::Internal,
+            Self::Host { code, .. } => *code,
             Self::Output(_) => Code::FileUnusable,
             Self::NotConfirmed | Self::NoTerminal | Self::NameTooLong { .. } | Self::Line(_) => {
                 Code::InvalidArgument
@@ -294,8 +303,9 @@ impl Failure {
         }
     }
 
-    pub fn remedy(&self) -> &'static str {
+    pub fn remedy(&self) -> &str {
         match self {
+            Self::Host { remedy, .. } => remedy,
             Self::Cluster { source: ClientError::Refused(refusal), .. } if refusal.code().is_none() => {
                 "upgrade this program to the release of the cluster"
             }
@@ -354,7 +364,7 @@ impl Failure {
         let (number, name) = self.number_and_name();
         let object = match self {
             Self::Cluster { source: ClientError::Refused(refusal), .. } => refusal.object.clone(),
-            Self::Cluster { object, .. } => object.clone(),
+            Self::Cluster { object, .. } | Self::Host { object, .. } => object.clone(),
             Self::RemovalCancelled { node } | Self::RemovalUnobserved { node, .. } => format!("node {node}"),
             Self::PolicyNotFound { name } => format!("policy {name}"),
             Self::PoolNotFound { name } => format!("libvirt pool {name}"),

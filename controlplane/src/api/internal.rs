@@ -12,6 +12,7 @@ use xsan_trust::Admission;
 use super::error::ApiError;
 use super::joins;
 use crate::link::server::decode_proposals;
+use crate::membership::address::OwnAddress;
 use crate::observe::{Context, fan_out};
 use crate::raft::handle::ProposeError;
 use crate::raft::service::Receiver;
@@ -20,6 +21,7 @@ use crate::raft::service::Receiver;
 pub struct Internal {
     pub context: Context,
     pub receiver: Receiver,
+    pub address: OwnAddress,
     /// Identifies the cluster's founding. It tells clusters with the same name apart when a node joins.
     pub founding: u64,
 }
@@ -63,6 +65,13 @@ impl Raft for Internal {
         request: Request<proto::LookUpMemberRequest>,
     ) -> Result<Response<proto::LookUpMemberReply>, Status> {
         Ok(Response::new(self.context.handle.look_up_member(NodeId(request.into_inner().node))))
+    }
+
+    async fn introduce(
+        &self,
+        request: Request<proto::Introduction>,
+    ) -> Result<Response<proto::Introduction>, Status> {
+        Ok(Response::new(self.address.answer(request.get_ref(), &self.context.handle.state())))
     }
 
     async fn propose(

@@ -1,4 +1,5 @@
 //! The members of the cluster: how nodes join, and which of them vote in Raft.
 
+pub mod address;
 pub mod join;
 pub mod voters;

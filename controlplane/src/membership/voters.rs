@@ -1,7 +1,5 @@
 //! Adapts Raft's membership to the nodes of the cluster, on the leader. Driven by `controller`.
 
-use std::net::SocketAddr;
-
 use xsan_control_core::state::command::{Command, RemoveNode, Reply};
 use xsan_control_core::voters::{hand_over, retiring, wanted};
 use xsan_protocol::ids::NodeId;
@@ -24,7 +22,7 @@ pub async fn reconcile(handle: &RaftHandle) -> Result<(), ProposeError> {
     for node in state.map().nodes.values() {
         let id = u64::from(node.id.0);
         if !members.addresses.contains_key(&id) {
-            let address = SocketAddr::new(node.address, node.control_port).to_string();
+            let address = node.control_address().to_string();
             tracing::info!(node = id, address, "starting to replicate to a new node");
             return handle.add_learner(id, &address).await;
         }

@@ -310,6 +310,13 @@ fn check_node(survey: &Survey, status: &proto::NodeStatus, found: &mut Findings)
             format!("its clock differs by {} ms from that of the node that answers", answer.skew_ms),
         );
     }
+    if let Some(why) = answer.status.data.as_ref().and_then(|data| data.no_io_uring.as_ref()) {
+        found.add(
+            Check::NoIoUring,
+            object(),
+            format!("it uses epoll and threads instead of io_uring: {why}"),
+        );
+    }
     check_directories(&answer.status.directories, object, found);
     for slow in answer.status.data.iter().flat_map(|data| &data.slow_members) {
         let nodes = &survey.state.map().nodes;

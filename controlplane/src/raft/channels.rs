@@ -19,6 +19,8 @@ use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto::raft_client::RaftClient;
 use xsan_trust::{Dialer, Trust};
 
+use super::addresses::Addresses;
+
 /// Largest message between control processes.
 pub const MESSAGE_BYTES_MAX: usize = API_MESSAGE_MAX;
 const CONNECT_WAIT: Duration = Duration::from_millis(500);
@@ -65,16 +67,27 @@ pub struct Channels {
     open: Arc<Mutex<HashMap<String, Channel>>>,
     tag: ClusterTag,
     dialer: Dialer,
+    pub addresses: Addresses,
 }
 
 impl Channels {
     pub fn new(cluster: &ClusterId) -> Self {
-        Self { open: Arc::default(), tag: ClusterTag(cluster.digest()), dialer: Dialer::Plain }
+        Self {
+            open: Arc::default(),
+            tag: ClusterTag(cluster.digest()),
+            dialer: Dialer::Plain,
+            addresses: Addresses::default(),
+        }
     }
 
     /// Connects as this node, with TLS once its cluster does.
     pub fn with_trust(self, trust: &Trust) -> Self {
         Self { dialer: Dialer::Node(trust.clone()), ..self }
+    }
+
+    /// Looks for nodes at their present addresses.
+    pub fn with_addresses(self, addresses: Addresses) -> Self {
+        Self { addresses, ..self }
     }
 
     /// Returns the channel to `address`. It connects on first use and reconnects after a failure.

@@ -225,8 +225,16 @@ impl RaftHandle {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let leader = metrics.current_leader?;
-        let address = metrics.membership_config.get_node(&leader)?.addr.clone();
-        Some((NodeId(u32::try_from(leader).ok()?), address))
+        let joined_at = metrics.membership_config.get_node(&leader)?.addr.clone();
+        drop(metrics);
+        let leader = NodeId(u32::try_from(leader).ok()?);
+        Some((leader, self.channels.addresses.or(leader, &joined_at)))
+    }
+
+    /// Whether a leader reaches this node now, or this node leads with a quorum.
+    pub fn is_in_touch(&self) -> bool {
+        self.leadership()
+            .map_or_else(|| self.contact.is_within(BEAT_AGE_MAX), |leadership| leadership.may_grant)
     }
 
     pub fn members(&self) -> Members {

@@ -3,7 +3,7 @@
 //! - `log_store` keeps the vote, the log and snapshots in redb. They must survive a power failure.
 //! - `log_writer` is the thread that writes the log.
 //! - `state_machine` keeps the applied state in sled. It can be rebuilt from the log and the newest snapshot.
-//! - `channels` holds the gRPC connections to other control processes.
+//! - `channels` holds the gRPC connections to other control processes, and `addresses` says where these are.
 //! - `network` sends Raft's messages, `service` receives them.
 //! - `handle` is the interface for the rest of the control plane.
 //! - `rollback` detects a data directory that was restored from an older copy.
@@ -16,6 +16,7 @@
 //!
 //! Source: Ongaro, "Consensus: Bridging Theory and Practice", 2014.
 
+pub mod addresses;
 pub mod channels;
 pub mod encoding;
 pub mod handle;

@@ -25,6 +25,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 use xsan_protocol::checksum::crc64;
+use xsan_protocol::ids::NodeId;
 use xsan_protocol::proto;
 
 use super::channels::MESSAGE_BYTES_MAX;
@@ -101,13 +102,19 @@ impl SnapshotHead {
 type CallResult<R> = Result<R, RPCError<TypeConfig>>;
 
 impl Peer {
+    fn node(&self) -> NodeId {
+        NodeId(u32::try_from(self.target).expect("a membership is checked when it is decoded"))
+    }
+
     fn message(&self, body: Vec<u8>) -> proto::RaftMessage {
-        let to = u32::try_from(self.target).expect("a membership is checked when it is decoded");
-        proto::RaftMessage { body, to }
+        proto::RaftMessage { body, to: self.node().0 }
     }
 
     fn client(&self) -> CallResult<Client> {
-        self.network.channels.client(&self.address).map_err(|status| Unreachable::new(&status).into())
+        let channels = &self.network.channels;
+        channels
+            .client(&channels.addresses.or(self.node(), &self.address))
+            .map_err(|status| Unreachable::new(&status).into())
     }
 
     /// Sends entries or a heartbeat. With `is_ahead`, the answer also waits for the write of earlier entries.

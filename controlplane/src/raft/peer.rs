@@ -1,7 +1,5 @@
 //! Questions to the control process of one other node. Each names that node, and has a deadline.
 
-use std::net::SocketAddr;
-
 use tonic::Request;
 use tonic::metadata::MetadataValue;
 use xsan_control_core::timing::GATHER_WAIT;
@@ -16,7 +14,7 @@ const NODE_KEY: &str = "xsan-node";
 
 /// Returns a client for the node. `None`: its address is invalid.
 pub fn client(channels: &Channels, node: &Node) -> Option<Client> {
-    channels.client(&SocketAddr::new(node.address, node.control_port).to_string()).ok()
+    channels.client(&channels.addresses.of_node(node).to_string()).ok()
 }
 
 /// Builds a request that names its node. Another node may have that node's address by now.

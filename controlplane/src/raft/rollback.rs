@@ -19,7 +19,6 @@
 
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -158,7 +157,7 @@ impl OwnRecord {
     /// Queries all other members of `state` in parallel. Members that do not answer in time are ignored.
     async fn ask(&self, state: &ClusterState, channels: &Channels) -> io::Result<Answer> {
         let others = state.map().nodes.values().filter(|node| node.id != self.node);
-        let addresses = others.map(|node| SocketAddr::new(node.address, node.control_port).to_string());
+        let addresses = others.map(|node| channels.addresses.of_node(node).to_string());
         let ask = async |address: String| {
             let mut client = channels.client(&address).ok()?;
             let call = client.look_up_member(proto::LookUpMemberRequest { node: self.node.0 });

@@ -43,6 +43,11 @@ impl LeaderContact {
         *last = (*last).max(Some(passed));
     }
 
+    /// Whether the last accepted message is younger than `age`.
+    pub fn is_within(&self, age: Duration) -> bool {
+        self.lease_end(Instant::now(), age).is_some()
+    }
+
     /// Returns the end of the lease of the leader, if it is after `now`.
     fn lease_end(&self, now: Instant, lease: Duration) -> Option<Instant> {
         let last = *self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, watch};
 use xsan_control_core::state::command::Command;
+use xsan_protocol::ids::NodeId;
 use xsan_protocol::proto::change_roster::Change;
 use xsan_protocol::proto::{self, ChangeRoster, NodeKey};
 use xsan_trust::audit::Audit;
@@ -97,5 +98,5 @@ pub fn address_of(node: &NodeKey) -> String {
 }
 
 fn client_of(channels: &Channels, node: &NodeKey) -> Option<Client> {
-    channels.client(&address_of(node)).ok()
+    channels.client(&channels.addresses.or(NodeId(node.node), &address_of(node))).ok()
 }

@@ -38,6 +38,7 @@ pub fn settings(directory: &Path, number: u8, startup: Startup) -> Settings {
         local_api: None,
         identity: RaftIdentity { instance: 1, node: if startup == Startup::Init { 1 } else { 0 } },
         startup,
+        peers: Vec::new(),
         heartbeat_interval: Duration::from_millis(100),
         election_timeout: Duration::from_millis(1000),
         default_replica_count: 3,

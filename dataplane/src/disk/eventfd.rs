@@ -4,13 +4,16 @@
 //!
 //! Invariants
 //! - A signal without a waiter is kept: the next wait returns at once.
-//! - Each `EventWaiter` has at most one wait in progress.
+//! - An eventfd has one `EventWaiter`, with at most one wait in progress.
 
 use std::fs::File;
-use std::io::{self, Write};
-use std::os::fd::{AsRawFd, RawFd};
+use std::io::{self, Read, Write};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 
+use monoio::net::UnixStream;
+
+use crate::disk::driver::Driver;
 use crate::disk::os;
 
 /// The signalling end. Clones share the counter.
@@ -31,8 +34,15 @@ impl EventFd {
 
     /// Creates the waiting end, for one task on the current thread.
     pub fn waiter(&self) -> io::Result<EventWaiter> {
-        let file = monoio::fs::File::from_std(self.0.try_clone()?)?;
-        Ok(EventWaiter { file, counter: vec![0; 8] })
+        let copy = self.0.try_clone()?;
+        Ok(EventWaiter(match Driver::of_runtime() {
+            Driver::IoUring => Waiter::Reads { file: monoio::fs::File::from_std(copy)?, counter: vec![0; 8] },
+            // The runtime can poll only sockets, so the eventfd is wrapped as one. The kernel polls both alike.
+            Driver::Epoll => Waiter::Polls {
+                socket: UnixStream::from_std(OwnedFd::from(copy).into())?,
+                file: self.0.clone(),
+            },
+        }))
     }
 }
 
@@ -43,9 +53,11 @@ impl AsRawFd for EventFd {
 }
 
 /// The waiting end of an [`EventFd`], on the runtime of one thread.
-pub struct EventWaiter {
-    file: monoio::fs::File,
-    counter: Vec<u8>,
+pub struct EventWaiter(Waiter);
+
+enum Waiter {
+    Reads { file: monoio::fs::File, counter: Vec<u8> },
+    Polls { socket: UnixStream, file: Arc<File> },
 }
 
 impl EventWaiter {
@@ -55,10 +67,18 @@ impl EventWaiter {
     /// The kernel refuses the read: the ring of the runtime is broken.
     pub async fn wait(&mut self) -> io::Result<()> {
         loop {
-            let counter = std::mem::take(&mut self.counter);
-            let counter = if counter.len() == 8 { counter } else { vec![0; 8] };
-            let (result, counter) = self.file.read_at(counter, 0).await;
-            self.counter = counter;
+            let result = match &mut self.0 {
+                Waiter::Reads { file, counter } => {
+                    let buffer = Some(std::mem::take(counter)).filter(|buffer| buffer.len() == 8);
+                    let (result, buffer) = file.read_at(buffer.unwrap_or_else(|| vec![0; 8]), 0).await;
+                    *counter = buffer;
+                    result
+                }
+                // No other task reads the counter, so the read does not block.
+                Waiter::Polls { socket, file } => {
+                    socket.readable(false).await.and_then(|()| (&**file).read(&mut [0; 8]))
+                }
+            };
             match result {
                 Ok(_) => return Ok(()),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

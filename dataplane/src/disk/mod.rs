@@ -3,6 +3,7 @@
 pub mod buffers;
 pub mod crc;
 pub mod device;
+pub mod driver;
 pub mod eventfd;
 pub mod monoio_buffers;
 pub mod os;

@@ -48,6 +48,13 @@ pub fn eventfd() -> io::Result<File> {
     Ok(File::from(unsafe { OwnedFd::from_raw_fd(fd) }))
 }
 
+/// Sets or clears `O_NONBLOCK`. All copies of the descriptor share it, also those of other processes.
+pub fn set_nonblocking(file: &impl AsRawFd, is_nonblocking: bool) -> io::Result<()> {
+    let mut value = libc::c_int::from(is_nonblocking);
+    // SAFETY: the request reads one c_int, which is valid during the call.
+    check(unsafe { libc::ioctl(file.as_raw_fd(), libc::FIONBIO, &raw mut value) }).map(drop)
+}
+
 /// Takes over a listening socket that the parent process opened. Programs started later do not inherit it.
 ///
 /// Call it once for each descriptor, before the process opens files.

@@ -1,6 +1,5 @@
-//! The device ring of one shard: carries out [`DiskAction`]s with io_uring.
+//! The device ring of one shard: carries out [`DiskAction`]s with io_uring (`uring`), or else with `threads`.
 //!
-//! The ring of the runtime has no registered buffers and files, so devices have a second ring.
 //! The shard queues actions during its turn.
 //! At the end of the turn, `flush_submissions` enters the kernel once.
 //! An eventfd wakes a task of the runtime when operations complete.
@@ -11,45 +10,50 @@
 //! - Every action ends in exactly one completion.
 //! - A partial transfer continues with the rest. A transfer that moves nothing is an error.
 //! - The kernel has at most `depth` operations of each device, so a slow device does not block the others.
-//! - The completion queue has twice as many entries as the kernel can have operations, so it never overflows.
-//!
-//! The ring uses COOP_TASKRUN: completions are posted whenever this thread enters the kernel.
-//! The thread does that for its sockets anyway, so completions need no system call of their own.
-//! DEFER_TASKRUN would need one.
+
+mod threads;
+mod uring;
 
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
 
-use io_uring::{IoUring, Probe, opcode, squeue, types};
+use xsan_nodekit::host;
 use xsan_protocol::error::Code;
 use xsan_protocol::units::PAGE_SIZE;
 
 use crate::disk::buffers::{Buffer, BufferMut, BufferPool};
 use crate::disk::device::FileDevice;
+use crate::disk::driver::Driver;
 use crate::disk::eventfd::EventFd;
 use crate::disk::monoio_buffers::VECTORS_PER_WRITE_MAX as IOV_MAX;
 use crate::disk::os;
 use crate::io::{Device, DiskAction, DiskCompletion, DiskError, DiskOk};
+use threads::Threads;
+use uring::Uring;
 
-/// Largest registration that the kernel accepts. A larger arena is registered in several parts.
-const REGISTRATION_BYTES_MAX: usize = 1 << 30;
 /// Most entries that the kernel allows for a ring.
 const ENTRIES_MAX: usize = 32_768;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RingError {
-    #[error("io_uring is not available: {source}; it needs Linux 5.19 and kernel.io_uring_disabled = 0")]
+    #[error(
+        "the queues for I/O cannot be created: {source}{}",
+        in_container("; start the container with the seccomp profile deploy/seccomp.json")
+    )]
     Unavailable { source: io::Error },
     #[error(
-        "{bytes} bytes could not be registered with io_uring: {source}; the memlock limit is {limit} bytes: \
-         set LimitMEMLOCK=infinity in the unit of the service, or lower dataplane.memory"
+        "{bytes} bytes could not be registered with io_uring: {source}; the memlock limit is {limit} bytes: {}, or lower dataplane.memory",
+        host::memlock_remedy()
     )]
     Memory { bytes: usize, limit: u64, source: io::Error },
     #[error("the devices could not be registered with io_uring: {source}")]
     Devices { source: io::Error },
     #[error("io_uring refused submissions: {source}")]
     Submit { source: io::Error },
+}
+
+fn in_container(remedy: &str) -> &str {
+    if host::is_container() { remedy } else { "" }
 }
 
 impl RingError {
@@ -73,8 +77,6 @@ enum Work {
         iovecs: Box<[libc::iovec]>,
         /// Number of completely written iovecs.
         next: usize,
-        /// The registration that holds all parts, if there is one.
-        registration: Option<u16>,
     },
     Flush,
 }
@@ -111,10 +113,31 @@ pub struct RingCounters {
     pub enters: u64,
 }
 
-/// One registered part of an arena.
-struct Registration {
-    start: usize,
-    end: usize,
+/// One request to the kernel: the rest of an operation. Its memory belongs to that operation.
+#[derive(Clone, Copy)]
+struct Transfer {
+    /// The index of the operation.
+    index: u32,
+    device: usize,
+    offset: u64,
+    kind: TransferKind,
+}
+
+#[derive(Clone, Copy)]
+enum TransferKind {
+    Read {
+        start: *mut u8,
+        length: usize,
+    },
+    /// At least one iovec, and at most `IOV_MAX`.
+    Write(*const [libc::iovec]),
+    Flush,
+}
+
+/// Carries out transfers. Each ends with the index of its operation, and with its bytes or a negative errno.
+enum Queue {
+    Uring(Box<Uring>),
+    Threads(Threads),
 }
 
 /// State of one device.
@@ -127,14 +150,12 @@ struct Slot {
 }
 
 pub struct DiskRing {
-    ring: IoUring,
+    queue: Queue,
     eventfd: EventFd,
     /// Most operations in the kernel for each device.
     depth: usize,
     slots: Vec<Slot>,
-    registrations: Vec<Registration>,
-    has_writev_fixed: bool,
-    /// Operations by index, which is also the `user_data` of their ring entries.
+    /// Operations by index.
     operations: Vec<Option<RingOperation>>,
     free: Vec<u32>,
     counters: RingCounters,
@@ -144,53 +165,33 @@ impl DiskRing {
     /// Creates a ring for `devices`, with up to `depth` operations of each device in the kernel.
     ///
     /// Actions name a device by its index in the list.
-    /// Buffers of `pools` are registered.
+    /// With io_uring, the buffers of `pools` are registered.
     /// Other buffers work too, but the kernel must pin their pages for each operation.
     /// Call this on the thread that submits.
     ///
     /// # Errors
-    /// 11 `MemoryShort`: the memlock limit is too low. 7 `Unsupported`: no io_uring. 209 `DeviceUnusable`.
+    /// 11 `MemoryShort`: the memlock limit is too low. 7 `Unsupported`. 209 `DeviceUnusable`.
     pub fn new(
+        driver: Driver,
         devices: &[&FileDevice],
         pools: &[&'static BufferPool],
         depth: u32,
     ) -> Result<Self, RingError> {
         let unavailable = |source| RingError::Unavailable { source };
         let depth = (depth as usize).min(ENTRIES_MAX / devices.len().max(1));
-        let entries = (depth * devices.len().max(1)).next_power_of_two() as u32;
-        let ring = IoUring::builder()
-            .setup_coop_taskrun()
-            .setup_taskrun_flag()
-            .setup_single_issuer()
-            .setup_submit_all()
-            .setup_cqsize(entries * 2)
-            .build(entries)
-            .or_else(|error| match error.raw_os_error() {
-                // Kernels before 6.0 do not support SINGLE_ISSUER.
-                Some(libc::EINVAL) => IoUring::builder().setup_cqsize(entries * 2).build(entries),
-                _ => Err(error),
-            })
-            .map_err(unavailable)?;
         let eventfd = EventFd::new().map_err(unavailable)?;
-        ring.submitter().register_eventfd(eventfd.as_raw_fd()).map_err(unavailable)?;
-        let fds: Vec<RawFd> = devices.iter().map(|device| device.as_raw_fd()).collect();
-        // A shard may have no store, but the kernel refuses an empty list.
-        if !fds.is_empty() {
-            ring.submitter().register_files(&fds).map_err(|source| RingError::Devices { source })?;
-        }
-        let registrations = register_arenas(&ring, pools)?;
-        let mut probe = Probe::new();
-        let probed = ring.submitter().register_probe(&mut probe).is_ok();
+        let queue = match driver {
+            Driver::IoUring => Queue::Uring(Box::new(Uring::new(devices, pools, depth, &eventfd)?)),
+            Driver::Epoll => Queue::Threads(Threads::start(devices, &eventfd).map_err(unavailable)?),
+        };
         Ok(Self {
-            ring,
+            queue,
             eventfd,
             depth,
             slots: devices
                 .iter()
                 .map(|device| Slot { bytes: device.size_bytes(), backlog: VecDeque::new(), in_kernel: 0 })
                 .collect(),
-            registrations,
-            has_writev_fixed: probed && probe.is_supported(opcode::WritevFixed::CODE),
             operations: Vec::new(),
             free: Vec::new(),
             counters: RingCounters::default(),
@@ -219,7 +220,7 @@ impl DiskRing {
         let (id, offset, length, work) = match action {
             DiskAction::Read { id, offset, buffer, .. } => (id, offset, buffer.len(), Work::Read(buffer)),
             DiskAction::Write { id, offset, parts, .. } => {
-                let (work, length) = self.write_work(parts);
+                let (work, length) = write_work(parts);
                 (id, offset, length, work)
             }
             DiskAction::Flush { id, .. } => {
@@ -254,31 +255,34 @@ impl DiskRing {
             while self.slots[slot].in_kernel < self.depth
                 && let Some(index) = self.slots[slot].backlog.pop_front()
             {
-                let entry = self.entry(index);
-                // SAFETY: the operation owns the memory of the entry until it completes.
+                let operation = self.operations[index as usize].as_mut().expect("the operation is in flight");
+                let transfer = operation.rest(index);
+                // SAFETY: the operation owns the memory of the transfer until it completes.
                 // The iovecs are boxed and change only then.
-                let pushed = unsafe { self.ring.submission().push(&entry) };
-                pushed.expect("the queue has `depth` entries for each device, and fewer are in the kernel");
+                unsafe {
+                    match &mut self.queue {
+                        Queue::Uring(uring) => uring.push(transfer),
+                        Queue::Threads(threads) => threads.push(transfer),
+                    }
+                }
                 self.slots[slot].in_kernel += 1;
             }
         }
-        if self.ring.submission().is_empty() {
-            return Ok(());
+        if let Queue::Uring(uring) = &mut self.queue {
+            self.counters.enters += u64::from(uring.submit()?);
         }
-        self.enter()
+        Ok(())
     }
 
     /// Appends the completed operations to `out`. Does not enter the kernel.
     pub fn completions(&mut self, out: &mut Vec<Completed>) {
-        loop {
-            let next = self.ring.completion().next();
-            let Some(entry) = next else { break };
-            let index = u32::try_from(entry.user_data()).expect("user_data is the index of an operation");
+        while let Some((index, result)) = match &mut self.queue {
+            Queue::Uring(uring) => uring.next_result(),
+            Queue::Threads(threads) => threads.next_result(),
+        } {
             let operation = self.operations[index as usize].as_ref().expect("the operation is in flight");
             self.slots[operation.device].in_kernel -= 1;
-            if let Some(completed) = self.on_result(index, entry.result()) {
-                out.push(completed);
-            }
+            out.extend(self.on_result(index, result));
         }
     }
 
@@ -289,97 +293,13 @@ impl DiskRing {
     pub fn drain(&mut self, out: &mut Vec<Completed>) -> Result<(), RingError> {
         while self.in_flight() > 0 {
             self.flush_submissions()?;
-            match self.ring.submit_and_wait(1) {
-                Ok(_) => {}
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(source) => return Err(RingError::Submit { source }),
+            match &mut self.queue {
+                Queue::Uring(uring) => uring.wait()?,
+                Queue::Threads(threads) => threads.wait(),
             }
             self.completions(out);
         }
         Ok(())
-    }
-
-    fn enter(&mut self) -> Result<(), RingError> {
-        self.counters.enters += 1;
-        loop {
-            match self.ring.submit() {
-                Ok(_) if self.ring.submission().is_empty() => return Ok(()),
-                Ok(_) => {}
-                Err(error) => match error.raw_os_error() {
-                    // EAGAIN and EBUSY mean that the kernel has no memory for requests at the moment.
-                    Some(libc::EINTR | libc::EAGAIN | libc::EBUSY) => {}
-                    _ => return Err(RingError::Submit { source: error }),
-                },
-            }
-        }
-    }
-
-    /// The registration that holds all `length` bytes at `start`.
-    fn registration(&self, start: *const u8, length: usize) -> Option<u16> {
-        let (start, end) = (start as usize, start as usize + length);
-        let found = self.registrations.iter().position(|part| part.start <= start && end <= part.end);
-        found.map(|index| index as u16)
-    }
-
-    fn write_work(&self, parts: Vec<Buffer>) -> (Work, usize) {
-        let mut iovecs: Vec<libc::iovec> = Vec::with_capacity(parts.len());
-        let mut length = 0;
-        let mut registrations = parts.first().and_then(|part| self.registration(part.as_ptr(), part.len()));
-        for part in &parts {
-            assert!(
-                part.len().is_multiple_of(PAGE_SIZE) && (part.as_ptr() as usize).is_multiple_of(PAGE_SIZE)
-            );
-            length += part.len();
-            if self.registration(part.as_ptr(), part.len()) != registrations {
-                registrations = None;
-            }
-            match iovecs.last_mut() {
-                // Parts that are adjacent in the arena become one transfer.
-                Some(last) if last.iov_base as usize + last.iov_len == part.as_ptr() as usize => {
-                    last.iov_len += part.len();
-                }
-                _ => iovecs
-                    .push(libc::iovec { iov_base: part.as_ptr().cast_mut().cast(), iov_len: part.len() }),
-            }
-        }
-        let iovecs = iovecs.into_boxed_slice();
-        (Work::Write { _parts: parts, iovecs, next: 0, registration: registrations }, length)
-    }
-
-    /// Builds the ring entry for the rest of an operation.
-    fn entry(&mut self, index: u32) -> squeue::Entry {
-        let operation = self.operations[index as usize].as_mut().expect("the operation is in flight");
-        let file = types::Fixed(operation.device as u32);
-        let offset = operation.offset + operation.done as u64;
-        let entry = match &mut operation.work {
-            Work::Flush => opcode::Fsync::new(file).flags(types::FsyncFlags::DATASYNC).build(),
-            Work::Read(buffer) => {
-                let rest = &mut buffer[operation.done..];
-                let (start, length) = (rest.as_mut_ptr(), rest.len());
-                match self.registration(start, length) {
-                    Some(registration) => opcode::ReadFixed::new(file, start, length as u32, registration)
-                        .offset(offset)
-                        .build(),
-                    None => opcode::Read::new(file, start, length as u32).offset(offset).build(),
-                }
-            }
-            Work::Write { iovecs, next, registration, .. } => {
-                let rest = &iovecs[*next..];
-                let count = rest.len().min(IOV_MAX) as u32;
-                let (start, length) = (rest[0].iov_base.cast::<u8>().cast_const(), rest[0].iov_len as u32);
-                match (rest.len(), *registration) {
-                    (1, Some(index)) => {
-                        opcode::WriteFixed::new(file, start, length, index).offset(offset).build()
-                    }
-                    (1, None) => opcode::Write::new(file, start, length).offset(offset).build(),
-                    (_, Some(index)) if self.has_writev_fixed => {
-                        opcode::WritevFixed::new(file, rest.as_ptr(), count, index).offset(offset).build()
-                    }
-                    _ => opcode::Writev::new(file, rest.as_ptr(), count).offset(offset).build(),
-                }
-            }
-        };
-        entry.user_data(u64::from(index))
     }
 
     /// Completes the operation, or queues its remainder after a short transfer.
@@ -450,30 +370,37 @@ impl Drop for DiskRing {
     }
 }
 
-fn register_arenas(ring: &IoUring, pools: &[&'static BufferPool]) -> Result<Vec<Registration>, RingError> {
-    let mut registrations = Vec::new();
-    for (base, bytes) in pools.iter().map(|pool| pool.arena()) {
-        for skip in (0..bytes).step_by(REGISTRATION_BYTES_MAX) {
-            let start = base as usize + skip;
-            registrations
-                .push(Registration { start, end: start + (bytes - skip).min(REGISTRATION_BYTES_MAX) });
+impl RingOperation {
+    fn rest(&mut self, index: u32) -> Transfer {
+        let kind = match &mut self.work {
+            Work::Flush => TransferKind::Flush,
+            Work::Read(buffer) => {
+                let rest = &mut buffer[self.done..];
+                TransferKind::Read { start: rest.as_mut_ptr(), length: rest.len() }
+            }
+            Work::Write { iovecs, next, .. } => {
+                TransferKind::Write(&raw const iovecs[*next..iovecs.len().min(*next + IOV_MAX)])
+            }
+        };
+        Transfer { index, device: self.device, offset: self.offset + self.done as u64, kind }
+    }
+}
+
+fn write_work(parts: Vec<Buffer>) -> (Work, usize) {
+    let mut iovecs: Vec<libc::iovec> = Vec::with_capacity(parts.len());
+    let mut length = 0;
+    for part in &parts {
+        assert!(part.len().is_multiple_of(PAGE_SIZE) && (part.as_ptr() as usize).is_multiple_of(PAGE_SIZE));
+        length += part.len();
+        match iovecs.last_mut() {
+            // Parts that are adjacent in the arena become one transfer.
+            Some(last) if last.iov_base as usize + last.iov_len == part.as_ptr() as usize => {
+                last.iov_len += part.len();
+            }
+            _ => iovecs.push(libc::iovec { iov_base: part.as_ptr().cast_mut().cast(), iov_len: part.len() }),
         }
     }
-    if registrations.is_empty() {
-        return Ok(registrations);
-    }
-    let iovecs: Vec<libc::iovec> = registrations
-        .iter()
-        .map(|part| libc::iovec {
-            iov_base: std::ptr::with_exposed_provenance_mut(part.start),
-            iov_len: part.end - part.start,
-        })
-        .collect();
-    let bytes = iovecs.iter().map(|iovec| iovec.iov_len).sum();
-    // SAFETY: arenas are never unmapped, so the registration stays valid.
-    let registered = unsafe { ring.submitter().register_buffers(&iovecs) };
-    registered.map_err(|source| RingError::Memory { bytes, limit: os::memlock_limit(), source })?;
-    Ok(registrations)
+    (Work::Write { _parts: parts, iovecs: iovecs.into_boxed_slice(), next: 0 }, length)
 }
 
 /// Removes `count` transferred bytes from the front of `iovecs`. Returns the number of completed iovecs.

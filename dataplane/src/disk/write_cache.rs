@@ -32,10 +32,7 @@ impl WriteCache {
     /// The kernel's report about a block device.
     pub(super) fn of_block_device(device: &File) -> Self {
         let Ok(number) = device.metadata().map(|metadata| metadata.rdev()) else { return Self::Volatile };
-        let directory = sysfs_directory(number);
-        // A partition has the queue of its disk.
-        let queue = if directory.join("partition").exists() { "../queue" } else { "queue" };
-        let report = directory.join(queue).join("write_cache");
+        let report = xsan_nodekit::host::disk_directory(number).join("queue/write_cache");
         if says_write_through(&report).is_ok_and(|is_so| is_so) {
             Self::Reported(report)
         } else {

@@ -41,6 +41,7 @@ use super::{
     Admissions, Control, Event, Handle, Identity, Message, Opens, Peers, ReportedSpace, Scratch, Shard,
 };
 use crate::disk::buffers::BufferPool;
+use crate::disk::driver::{self, NoIoUring};
 use crate::disk::os;
 use crate::disk::ring::RingError;
 use crate::gateway::budget::Share;
@@ -77,6 +78,7 @@ struct ShardPlan {
     shard: ShardIndex,
     shard_count: u16,
     core: Core,
+    no_io_uring: Option<NoIoUring>,
     stores: Vec<StorePlan>,
     inherited: Inherited,
     incarnation: Incarnation,
@@ -124,6 +126,12 @@ impl Process {
         if let Some((_, warning)) = config.dataplane.memory_raised(cores.len()) {
             tracing::warn!("{warning}");
         }
+        let no_io_uring = NoIoUring::find().map_err(|source| RingError::Unavailable { source })?;
+        if let Some(NoIoUring { cause, remedy }) = &no_io_uring {
+            tracing::warn!(
+                "the node uses epoll and threads, which are slower than io_uring: {cause}; {remedy}"
+            );
+        }
         let shard_count = cores.len() as u16;
         let (lease_until_ns, dirty) = (Arc::new(AtomicU64::new(0)), SharedDirty::default());
         let counters = Arc::new(nbd::Counters::default());
@@ -158,6 +166,7 @@ impl Process {
                 shard: ShardIndex(index as u16),
                 shard_count,
                 core,
+                no_io_uring: no_io_uring.clone(),
                 stores: own.cloned().collect(),
                 // The first shard takes all sockets.
                 inherited: std::mem::take(&mut inherited),
@@ -255,8 +264,8 @@ fn serve(mut plan: ShardPlan) -> Result<(), BootError> {
     topology::pin(&plan.core);
     let memory = config.dataplane.memory_bytes(usize::from(plan.shard_count)) / u64::from(plan.shard_count);
     let pool = topology::memory(&plan.core, memory as usize, config.dataplane.numa)?;
-    let driver = monoio::RuntimeBuilder::<monoio::IoUringDriver>::new().enable_timer().build();
-    let mut runtime = driver.map_err(|source| RingError::Unavailable { source })?;
+    let driver = if plan.no_io_uring.is_some() { driver::Driver::Epoll } else { driver::Driver::IoUring };
+    let mut runtime = driver.runtime().map_err(|source| RingError::Unavailable { source })?;
     runtime.block_on(async {
         let nbd = match plan.shard {
             ShardIndex(0) => Some(sockets::open_nbd(&config, std::mem::take(&mut plan.inherited)).await?),
@@ -338,6 +347,7 @@ fn assemble(plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<NbdS
         record_threads: Vec::new(),
         reports_failures: plan.shard == ShardIndex(0),
         ring: None,
+        no_io_uring: plan.no_io_uring,
         peers: Peers::default(),
         connections,
         dialled: Default::default(),

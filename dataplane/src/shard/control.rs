@@ -479,6 +479,7 @@ fn add_status(all: &mut proto::DataStatus, one: proto::DataStatus) {
     all.written_volumes.extend(one.written_volumes);
     all.vhost_volumes.extend(one.vhost_volumes);
     all.plain_clients.extend(one.plain_clients);
+    all.no_io_uring = one.no_io_uring;
     all.searched = all.searched.min(one.searched);
     all.unfinished.extend(&one.unfinished);
 }

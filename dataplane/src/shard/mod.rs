@@ -30,6 +30,7 @@ use xsan_protocol::wire::header::Opcode;
 use xsan_protocol::wire::session::Hello;
 
 use crate::disk::buffers::{BufferPool, Claim};
+use crate::disk::driver::NoIoUring;
 use crate::disk::os;
 use crate::disk::ring::{Completed, DiskRing};
 use crate::disk::write_cache::WriteCache;
@@ -52,6 +53,7 @@ use crate::volume::{VolumeClient, wire};
 
 pub mod boot;
 mod control;
+pub mod examine;
 mod failures;
 mod incarnation;
 pub mod link;
@@ -202,6 +204,7 @@ pub struct Shard {
     reports_failures: bool,
     /// `None` until the stores are open.
     ring: Option<DiskRing>,
+    no_io_uring: Option<NoIoUring>,
     peers: Peers,
     connections: tasks::Connections,
     dialled: HashMap<PeerShard, tasks::Dialling>,

@@ -15,6 +15,7 @@ use xsan_nodekit::config::NodeConfig;
 use xsan_nodekit::sockets::{InheritedSocket, NBD_TCP, NBD_UNIX, listen_for_guests};
 
 use super::boot::BootError;
+use crate::disk::driver::for_runtime;
 use crate::disk::os;
 use crate::net::listener::{self, BindError};
 
@@ -73,9 +74,9 @@ pub async fn open_nbd(config: &NodeConfig, inherited: Inherited) -> Result<NbdSo
     let path = &config.cluster.nbd_socket();
     let Inherited(mut inherited) = inherited;
     let tcp = match inherited.remove(NBD_TCP) {
-        Some(socket) => {
-            TcpListener::from_std(socket.into()).map_err(|source| BindError { address, source })?
-        }
+        Some(socket) => for_runtime(socket.into())
+            .and_then(TcpListener::from_std)
+            .map_err(|source| BindError { address, source })?,
         None => bind(address).await?,
     };
     let unix = match inherited.remove(NBD_UNIX) {
@@ -83,7 +84,7 @@ pub async fn open_nbd(config: &NodeConfig, inherited: Inherited) -> Result<NbdSo
         // The lock on the directory guarantees that no earlier process listens here.
         None => listen_for_guests(path),
     };
-    let unix = unix.and_then(UnixListener::from_std);
+    let unix = unix.and_then(for_runtime).and_then(UnixListener::from_std);
     let unix = unix.map_err(|source| BootError::Path { path: path.to_owned(), source })?;
     for name in inherited.keys() {
         tracing::warn!(name, "this release does not serve a socket of xsan-node");

@@ -32,7 +32,7 @@ use crate::disk::read_ahead::ReadAhead;
 use crate::store::{Content, FormatError, FormatParameters, Growth, OpenError, Options, Recovered, Store};
 
 /// Smallest size of a store.
-const STORE_BYTES_MIN: u64 = 128 << 20;
+pub(super) const STORE_BYTES_MIN: u64 = 128 << 20;
 /// Longest wait for a missing device.
 const DEVICE_WAIT: Duration = Duration::from_secs(5);
 const DEVICE_RETRY: Duration = Duration::from_millis(100);

@@ -1,6 +1,6 @@
 //! Selects the cores of the shards, and memory close to each core.
 //!
-//! Used by `boot`; `pin` and `memory` run on the shard's own thread.
+//! Used by `boot` and `examine`; `pin` and `memory` run on the shard's own thread.
 
 use std::io;
 
@@ -75,6 +75,32 @@ fn choose(text: &str, allowed: &[usize]) -> Result<Vec<usize>, TopologyError> {
     if chosen.is_empty() { Err(TopologyError::None) } else { Ok(chosen) }
 }
 
+/// One hardware thread of each physical core that this process may use, with the core's NUMA node.
+pub fn physical_cores() -> io::Result<Vec<(usize, usize)>> {
+    let topology = Topology::new().map_err(|error| io::Error::other(error.to_string()))?;
+    let allowed = core_affinity::get_core_ids().unwrap_or_default();
+    let cores = topology.objects_with_type(ObjectType::Core).filter_map(|core| {
+        let thread =
+            core.cpuset()?.iter_set().map(usize::from).find(|id| allowed.contains(&CoreId { id: *id }))?;
+        Some((thread, core.nodeset()?.first_set().map_or(0, usize::from)))
+    });
+    Ok(cores.collect())
+}
+
+/// Proposes the cores of the shards, in their order. `devices` and `card` are NUMA nodes, as far as known.
+///
+/// Each store gets a shard near its device, and a single store a second one near the network card.
+/// Three quarters of the cores stay free for guests. The last ones are taken, because the first get most interrupts.
+pub fn propose(mut cores: Vec<(usize, usize)>, devices: &[Option<usize>], card: Option<usize>) -> Vec<usize> {
+    let count = devices.len().max(2).min(cores.len().div_ceil(4)).min(SHARDS_MAX);
+    let take = |shard: usize| {
+        let wanted = devices.get(shard).copied().flatten().or(card);
+        let near = cores.iter().rposition(|(_, node)| Some(*node) == wanted);
+        cores.remove(near.unwrap_or(cores.len() - 1)).0
+    };
+    (0..count).map(take).collect()
+}
+
 /// Pins the calling thread to `core`.
 pub fn pin(core: &Core) {
     if !core_affinity::set_for_current(core.0) {
@@ -133,6 +159,16 @@ mod tests {
                 "{malformed}"
             );
         }
+    }
+
+    #[test]
+    fn proposed_cores_are_near_the_devices_and_leave_most_to_guests() {
+        let host = |count: usize| (0..count).map(|core| (core, core * 2 / count)).collect();
+        assert_eq!(propose(host(16), &[Some(0), Some(1), None], Some(0)), [7, 15, 6]);
+        assert_eq!(propose(host(16), &[Some(0)], Some(1)), [7, 15]);
+        assert_eq!(propose(host(16), &[None; 9], None), [15, 14, 13, 12]);
+        assert_eq!(propose(host(2), &[Some(5)], None), [1]);
+        assert!(!physical_cores().unwrap().is_empty());
     }
 
     #[test]

@@ -126,7 +126,16 @@ fn errors_name_the_option_of_the_field() {
 fn a_data_directory_accepts_only_one_new_node() {
     let host = Host::new();
     host.settle(INIT, true);
-    let error = host.plan(INIT).err().expect("the path exists");
+    let join = "--join-cluster --node-id n1 --join-address 127.0.0.9:1 --token-file /no/such/file";
+    for repeated in [INIT, join] {
+        let plan =
+            host.plan(&format!("{repeated} --force-format /dev/sdb")).expect("the options name this node");
+        assert!(plan.config.force_format.is_empty(), "a restart would erase the store");
+        assert!(!plan.is_first_start && plan.config.startup == Startup::Init);
+    }
+    let error = host.plan(&format!("{INIT} --secure")).err().expect("the cluster is open");
+    assert!(error.to_string().contains("was founded without --secure"), "{error}");
+    let error = host.plan(&INIT.replace("n1", "n2")).err().expect("the directory has another node");
     assert_eq!(error.code(), Code::ClusterExists);
     assert!(error.to_string().ends_with("already contains node n1 of cluster c"), "{error}");
 }
@@ -165,7 +174,8 @@ fn a_later_start_keeps_the_node_and_reads_its_file_again() {
     let plan = host.plan("").expect("a good plan");
     assert_eq!(plan.config.logging.level, Level::Debug);
     assert_eq!(plan.config.cluster, first.cluster);
-    assert_eq!(plan.warnings, ["cluster.bind_port is \"81\" in the file, but the node keeps \"8080\""]);
+    let kept = "cluster.bind_port is \"81\" in the file, but the node keeps \"8080\"";
+    assert!(plan.warnings.len() == 1 && plan.warnings[0].starts_with(kept), "{:?}", plan.warnings);
 
     fs::remove_file(&file).expect("the file exists");
     let plan = host.plan("").expect("a good plan");
@@ -252,14 +262,23 @@ fn the_default_file_of_another_node_is_ignored() {
 }
 
 #[test]
+fn options_change_the_address_for_all_later_starts() {
+    let host = Host::new();
+    let file = host.file("node.conf", r#"{"cluster": {"bind_ip": "127.0.78.1"}}"#);
+    host.settle(&format!("{INIT} --config {}", file.display()), true);
+    let moved = host.settle("--bind-ip 127.0.0.2 --bind-port 81", true);
+    assert_eq!(moved.cluster.control_address().to_string(), "127.0.0.2:81");
+    let plan = host.plan("").expect("a good plan");
+    assert_eq!((plan.config.cluster, plan.warnings.len()), (moved.cluster, 0));
+}
+
+#[test]
 fn options_that_name_another_node_are_refused() {
     let host = Host::new();
     host.settle(INIT, true);
     for (option, field) in [
         ("--cluster-id d", "cluster.cluster_id"),
         ("--node-id n2", "cluster.node_id"),
-        ("--bind-ip 127.0.0.2", "cluster.bind_ip"),
-        ("--bind-port 81", "cluster.bind_port"),
         ("--failure-domain r", "cluster.failure_domain"),
     ] {
         let error = host.plan(option).err().expect(option);

@@ -83,7 +83,10 @@ fn cluster(config: &NodeConfig) -> Result<(), FieldError> {
             format!("\"{ip}\" is not an address that other nodes can reach; use an IP address of this host");
         return Err(FieldError::new("cluster.bind_ip", problem));
     }
+    // A member no longer uses its join address, and may have moved there.
+    let is_new = config.numeric_id.0 == 0;
     if let Startup::Join { address } = &config.startup
+        && is_new
         && *address == cluster.control_address()
     {
         return Err(FieldError::new(
@@ -92,6 +95,7 @@ fn cluster(config: &NodeConfig) -> Result<(), FieldError> {
         ));
     }
     if let Startup::Join { address } = &config.startup
+        && is_new
         && ip.is_loopback()
         && !address.ip().is_loopback()
     {

@@ -66,7 +66,7 @@ impl Network {
     }
 
     /// Reserves the one network that recorded data directories use, and waits while another harness has it.
-    /// A node keeps its addresses, because they are part of the cluster's map.
+    /// Below feature level 5, a node must keep its addresses.
     pub fn recorded() -> Result<Self> {
         let prefix = [127, 200, 84];
         let name = until("the network of recorded nodes to be free", RECORDED_DEADLINE, || {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -13,6 +13,7 @@ use xsan_protocol::ids::ClusterId;
 
 use crate::cluster::network::Network;
 use crate::faults::namespace::Namespace;
+use crate::faults::seccomp;
 use crate::guests::libvirt;
 use crate::load::nbd::Gateway;
 use crate::support::process::{self, Handle, Running, Usage};
@@ -46,6 +47,8 @@ pub struct NodeOptions {
     /// Declares that the devices have no volatile cache.
     pub is_write_through: bool,
     pub security: Security,
+    /// Whether the node with an index must not use io_uring. With `XSAN_NO_IO_URING` set, none may by default.
+    pub forbids_io_uring: fn(usize) -> bool,
 }
 
 /// The options with which the first node founds its cluster.
@@ -74,6 +77,7 @@ impl Default for NodeOptions {
             s3_domain: None,
             is_write_through: false,
             security: Security::Open,
+            forbids_io_uring: |_| std::env::var_os("XSAN_NO_IO_URING").is_some(),
         }
     }
 }
@@ -105,6 +109,7 @@ pub struct Node {
     config: PathBuf,
     log: PathBuf,
     namespace: Option<Namespace>,
+    forbids_io_uring: bool,
     running: Option<Running>,
 }
 
@@ -138,6 +143,8 @@ pub enum Part {
 pub enum FirstStart {
     Init,
     Join(SocketAddr),
+    /// The test adds `--peers`.
+    JoinPeers,
 }
 
 impl Node {
@@ -179,6 +186,7 @@ impl Node {
             config: path,
             log: directory.join(format!("{name}.log")),
             namespace: network.namespace(index),
+            forbids_io_uring: (options.forbids_io_uring)(index),
             running: None,
             name,
         })
@@ -200,6 +208,7 @@ impl Node {
         let mut command = self.command();
         match how {
             FirstStart::Init => command.arg("--init-cluster"),
+            FirstStart::JoinPeers => command.arg("--join-cluster"),
             FirstStart::Join(address) => {
                 command.args(["--join-cluster", "--join-address"]).arg(address.to_string())
             }
@@ -235,6 +244,17 @@ impl Node {
         self.start(command)
     }
 
+    /// Starts the node again at another address. It looks for the other nodes at `peers`.
+    pub fn start_at(&mut self, address: IpAddr, peers: &[IpAddr]) -> Result<()> {
+        for own in [&mut self.control, &mut self.nbd, &mut self.data] {
+            own.set_ip(address);
+        }
+        let mut command = self.command();
+        command.arg("--data-dir").arg(&self.data_dir).arg(format!("--bind-ip={address}"));
+        command.args(peers.iter().map(|peer| format!("--peers={peer}")));
+        self.start(command)
+    }
+
     /// Starts the node with a changed `first_command`.
     pub fn start(&mut self, mut command: Command) -> Result<()> {
         assert!(self.running.is_none(), "{} runs already", self.name);
@@ -242,6 +262,9 @@ impl Node {
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         if let Some(namespace) = &self.namespace {
             namespace.confine(&mut command);
+        }
+        if self.forbids_io_uring {
+            seccomp::forbid_io_uring(&mut command);
         }
         self.running = Some(Running::start(&mut command)?);
         Ok(())

@@ -1,4 +1,4 @@
-//! The first steps of a new operator, with the defaults of libvirt.
+//! The first steps of a new operator, with the defaults of XSAN and libvirt.
 
 use std::fs;
 use std::process::Command;
@@ -9,34 +9,72 @@ use xsan_tests::cluster::node::{NodeOptions, program};
 use xsan_tests::cluster::{Answer, Cluster};
 use xsan_tests::guests::hypervisor::Hypervisor;
 
-/// A host with its own addresses, processes and system directories. Its argument is an empty directory.
-/// `host N COMMAND` starts a node. The second and the third have their own directories, as on other hosts.
-const HOST: &str = r#"
+/// Three hosts on one bridge, each with its own name, addresses and system directories. The argument is an empty directory.
+/// The script runs on the first, and `on N COMMAND` on another. `systemctl` is a stand-in that starts the node.
+const HOSTS: &str = r#"
 set -e
 cd "$1"
-mkdir lib-1 lib-2 lib-3
-cp -a /etc etc
-rm -rf etc/libvirt/* etc/xsan
-mkdir etc/xsan
-echo '{ "dataplane": { "cores": "0", "memory": "64MiB", "file_size": "512MiB" } }' > etc/xsan/node.conf
-mount --bind etc /etc
-mount --bind lib-1 /var/lib
+mkdir bin
+cat > bin/systemctl <<'END'
+#!/bin/sh
+case "$*" in
+"cat xsan-node.service" | "is-active xsan-node.service") ;;
+"enable xsan-node.service --now")
+    [ ! -e /run/node.pid ] || exit 0
+    xsan-node --data-dir /var/lib/xsan > /run/node.log 2>&1 < /dev/null &
+    echo $! > /run/node.pid
+    until grep -q " serves" /run/node.log; do kill -0 $! || exit; sleep 0.1; done ;;
+*) exit 1 ;;
+esac
+END
+cat > bin/boot <<'END'
+#!/bin/sh -e
+hostname "host-$1"
+mkdir "lib-$1"
+cp -a /etc "etc-$1"
+rm -rf "etc-$1"/libvirt/* "etc-$1/xsan"
+mount --bind "etc-$1" /etc
+mount --bind "lib-$1" /var/lib
 for private in /run /var/log /var/cache; do mount -t tmpfs none $private; done
+mkdir -p /run/systemd/system
+truncate -s 512M /var/lib/disk
 ip link set lo up
-for last in 10 11 12; do ip address add 192.168.1.$last/32 dev lo; done
-host() {
-    number=$1
+END
+chmod +x bin/*
+PATH=$PWD/bin:$PATH
+boot 1
+ip link add lan up type bridge
+ip address add 192.168.1.11/24 dev lan
+on() {
+    pid=$(cat "host-$1.pid")
     shift
-    if [ "$number" = 1 ]; then
-        "$@" > node-1.log 2>&1 &
-        first=$!
-    else
-        unshare --mount sh -c 'mount --bind "$0" /var/lib && mount -t tmpfs none /run && exec "$@"' \
-            "lib-$number" "$@" > "node-$number.log" 2>&1 &
-    fi
-    until grep -q " serves" "node-$number.log"; do kill -0 $!; sleep 0.1; done
+    nsenter --target "$pid" --mount --net --uts --wd="$PWD" "$@"
 }
+for host in 2 3; do
+    unshare --mount --net --uts sh -c "boot $host && echo \$\$ > host-$host.pid && exec sleep 600" &
+    until [ -s host-$host.pid ]; do kill -0 $!; sleep 0.1; done
+    ip link add to-$host up master lan type veth peer name eth0 netns $!
+    on $host ip address add 192.168.1.1$host/24 dev eth0
+    on $host ip link set eth0 up
+done
+token() { grep -o 'xsan1-[^ ]*' init.log | sed -n "$1p"; }
 xsan-cli libvirt list-pools 2> no-node.log && exit 1
+
+# A disk with a file system is refused, and nothing changes.
+truncate -s 256M /var/lib/used
+mkfs.ext4 -q /var/lib/used
+xsan-cli init --devices /var/lib/used 2> used.log && exit 1
+grep -q "error 201 DeviceInUse: /var/lib/used: holds an ext2/3/4 file system" used.log
+e2fsck -n /var/lib/used >&2
+[ ! -e /etc/xsan ] && [ ! -e /var/lib/xsan ] || exit 1
+"#;
+
+/// A used token leaves nothing behind, and the command can be repeated on a node.
+const WRONG_JOIN: &str = r#"
+on 3 xsan-cli join "$(token 1)" --devices /var/lib/disk 2> join.log && exit 1
+grep -q "error 134 TokenInvalid" join.log
+on 3 test ! -e /etc/xsan/node.conf
+on 2 xsan-cli join "$(token 1)" --devices /var/lib/disk
 "#;
 
 /// Without libvirtd the pool cannot be made, and nothing of it may stay.
@@ -51,9 +89,9 @@ until virsh version > /dev/null 2>&1; do kill -0 $!; sleep 0.1; done
 const AFTERWARDS: &str = r#"
 file=/run/xsan/pools/xsan-pool/vm1-disk.img
 exec 3<> $file
-kill $first
-wait $first
-host 1 xsan-node --data-dir /var/lib/xsan
+kill "$(cat /run/node.pid)"
+flock /var/lib/xsan/node.lock rm /run/node.pid /run/node.log
+systemctl enable xsan-node.service --now
 echo written >&3
 exec 3>&-
 server=$(cat /var/lib/xsan/pool.lock)
@@ -69,26 +107,42 @@ head -c 7 $file
 fn the_commands_of_the_readme_work_as_typed() {
     let readme = include_str!("../../../README.md");
     let block = readme.split("## A first cluster").nth(1).and_then(|rest| rest.split("```").nth(1)).unwrap();
-    let (mut script, mut hosts) = (HOST.to_owned(), 1..);
-    for line in block.replace("\\\n", "").lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        if line.starts_with("xsan-node") {
-            script += &format!("host {} ", hosts.next().unwrap());
-        } else if line.contains("create-pool") {
-            script += FAILED_ATTEMPT;
-        }
-        script += &format!("{line}\n");
+    let mut script = HOSTS.to_owned();
+    for line in block.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let line = line.replace("/dev/nvme1n1", "/var/lib/disk");
+        let join = |host: u8| {
+            format!("on {host} {}\n", line.replace("TOKEN", &format!("\"$(token {})\"", host - 1)))
+        };
+        script += &match line.split(' ').nth(1) {
+            Some("init") => format!("{line} > init.log\n"),
+            Some("join") => join(2) + WRONG_JOIN + &join(3),
+            Some("libvirt") => format!("{FAILED_ATTEMPT}{line}\n"),
+            _ => format!("{line}\n"),
+        };
     }
-    assert_eq!(hosts.next(), Some(4), "the README has three nodes");
     let cluster = Cluster::prepare(NodeOptions::default()).unwrap();
     fs::write(cluster.directory().join("script"), script + AFTERWARDS).unwrap();
     let path = format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", program("xsan-node").parent().unwrap().display());
     let mut command = Command::new("timeout");
-    command.args(["--signal=KILL", "120", "unshare", "--mount", "--net", "--pid", "--fork", "--kill-child"]);
+    command.args([
+        "--signal=KILL",
+        "120",
+        "unshare",
+        "--mount",
+        "--net",
+        "--uts",
+        "--pid",
+        "--fork",
+        "--kill-child",
+    ]);
     command
         .args(["--mount-proc", "sh", "-x"])
         .arg(cluster.directory().join("script"))
         .arg(cluster.directory());
     let answer = Answer::of(command.env_clear().env("PATH", path)).unwrap().succeeded().unwrap();
+    assert!(
+        answer.stdout.contains("This host is node host-3 of cluster xsan, at 192.168.1.13:8080. It runs.")
+    );
     assert!(answer.stdout.contains("50.00 GiB") && answer.stdout.ends_with("written"), "{}", answer.stdout);
 }
 

@@ -28,6 +28,7 @@ mod partial;
 mod policy;
 mod properties;
 mod scrub;
+mod setup;
 mod shell;
 mod snapshot;
 mod stats;
@@ -45,6 +46,7 @@ use crate::failure::{Failure, Shown, block_on, finish};
 
 const EXAMPLES: &str = "\
 Examples:
+  xsan-cli init --devices /dev/nvme1n1
   xsan-cli cluster status
   xsan-cli volume create --name vm-1 --size 100GB --replica-count 3
   xsan-cli --address 192.168.1.12 volume list
@@ -62,7 +64,7 @@ Exit codes:
   4  no answer in time, or no quorum: the change may or may not have been made
   5  the command succeeded, but its output could not be written
   With --dry-run, exit code 1 means that the change would be refused.
-  For xsan-cli health, 0 means healthy, 1 warnings and 2 errors.
+  For xsan-cli health and doctor, 0 means healthy, 1 warnings and 2 errors.
 
 Words:
   replica         a copy of data on one node
@@ -85,6 +87,21 @@ pub struct Args {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
+    /// Found a secure cluster on this host, start its service, and print the commands for the other hosts
+    #[command(
+        after_help = "Examples:\n  xsan-cli init --devices /dev/nvme1n1\n  xsan-cli init --devices /dev/sdb,/dev/sdc --bind-ip 10.0.0.1 --cluster-id lab\n\nIt needs root, runs doctor first, and writes /etc/xsan/node.conf unless that exists."
+    )]
+    Init(setup::InitOptions),
+    /// Add this host to a cluster, and start its service
+    #[command(
+        after_help = "Examples:\n  xsan-cli join TOKEN --devices /dev/nvme1n1\n  xsan-cli join - --devices /dev/sdb --failure-domain rack-2\n\nIt needs root, runs doctor first, and writes /etc/xsan/node.conf unless that exists."
+    )]
+    Join(setup::JoinOptions),
+    /// Examine whether this host can run a node well: kernel, limits, ports, clock, cores and devices
+    #[command(
+        after_help = "Examples:\n  xsan-cli doctor\n  xsan-cli doctor --devices /dev/nvme1n1\n\nIt changes no data. Exit codes: 0 all is well, 1 warnings, 2 errors."
+    )]
+    Doctor(setup::HostOptions),
     /// Show and configure the whole cluster
     Cluster {
         #[command(subcommand)]
@@ -212,6 +229,9 @@ pub fn main() -> ExitCode {
 async fn run(args: Args) -> Result<Shown, Failure> {
     let (client, as_json) = (&args.connection.client()?, args.connection.json);
     let text = match args.command {
+        Command::Init(options) => setup::run_init(options, as_json).await?,
+        Command::Join(options) => setup::run_join(options, as_json).await?,
+        Command::Doctor(options) => return setup::run_doctor(options, as_json).await,
         Command::Cluster { command } => cluster::run(client, command, as_json).await?,
         Command::Node { command } => return node::run(client, command, as_json).await,
         Command::User { command } => user::run(client, command, as_json).await?,

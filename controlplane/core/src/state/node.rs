@@ -5,7 +5,7 @@ use xsan_protocol::ids::{BootId, GroupId, Incarnation, NodeId, ShardIndex, Store
 use xsan_protocol::limits::NODES_MAX;
 use xsan_protocol::map::{DamagedStore, DataProcess, Group, Member, Node, Volume, change_where};
 
-use super::command::{AddNode, CommandError, DataStarted, NewNode, Reply, StoreFailed};
+use super::command::{AddNode, CommandError, DataStarted, NewNode, Reply, SetAddress, StoreFailed};
 use super::error::StateError;
 use super::{ClusterState, NodePrivate, Touched, check_name};
 
@@ -61,6 +61,27 @@ impl ClusterState {
         touched.nodes.insert(id);
         self.admit(id, command, founding, touched)?;
         Ok(Reply::Node(id))
+    }
+
+    /// Records the address at which a node runs now. Its replicas stay, because groups name nodes by their ids.
+    ///
+    /// Another node may still have that address in the map: it may be down, or about to report its own.
+    pub(super) fn set_address(
+        &mut self,
+        command: &SetAddress,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let id = NodeId(command.node);
+        let address = command.address.parse().map_err(|_| CommandError::Field { field: "address" })?;
+        let port =
+            u16::try_from(command.control_port).map_err(|_| CommandError::Field { field: "control_port" })?;
+        let node = self.map.nodes.get_mut(&id).ok_or(StateError::NodeNotFound { node: id })?;
+        if (node.address, node.control_port) != (address, port) {
+            (node.address, node.control_port) = (address, port);
+            touched.nodes.insert(id);
+            self.readdress(id, address.to_string(), port, touched);
+        }
+        Ok(Reply::Done)
     }
 
     /// Registers a new incarnation of a data process, in place of `replaces`.

@@ -88,6 +88,14 @@ impl ClusterState {
         Ok(())
     }
 
+    /// Gives the entry of a node its new address, if it has an entry.
+    pub(super) fn readdress(&mut self, id: NodeId, address: String, port: u16, touched: &mut Touched) {
+        if let Some(index) = self.roster.nodes.iter().position(|entry| entry.node == id.0) {
+            let entry = &mut self.edit_roster(touched).nodes[index];
+            (entry.address, entry.control_port) = (address, port.into());
+        }
+    }
+
     fn check_new_key(&self, what: &'static str, name: &str, key: &str) -> Result {
         let roster = &self.roster;
         let is_known = roster.node_with(key).is_some() || roster.user_with(key).is_some();

@@ -9,6 +9,34 @@ const DEVICE_PAGES: usize = 512;
 /// The ring selects devices by slot number, so the role does not matter here.
 const CAPACITY: DeviceRole = DeviceRole::Capacity;
 
+/// Makes two tests of each function, one for each driver.
+macro_rules! with_both_drivers {
+    ($($name:ident),* $(,)?) => {$(
+        mod $name {
+            #[test]
+            fn io_uring() {
+                super::$name(super::Driver::IoUring);
+            }
+
+            #[test]
+            fn threads() {
+                super::$name(super::Driver::Epoll);
+            }
+        }
+    )*};
+}
+
+with_both_drivers!(
+    devices_match_a_model,
+    a_write_with_more_parts_than_one_call_accepts_is_complete,
+    a_partial_transfer_continues_with_the_rest,
+    a_transfer_that_moves_nothing_or_half_a_page_fails,
+    a_read_past_the_end_of_a_shrunk_device_fails,
+    a_task_of_the_runtime_is_woken_for_completions,
+    a_busy_device_does_not_delay_others,
+    a_ring_without_devices_works,
+);
+
 struct Bench {
     _directory: tempfile::TempDir,
     devices: Vec<FileDevice>,
@@ -49,13 +77,12 @@ fn random() -> TestRng {
 /// Random reads, writes and flushes on two devices must match arrays in memory.
 ///
 /// Each round has several turns of operations in flight. They never overlap, as in the store.
-#[test]
-fn devices_match_a_model() {
+fn devices_match_a_model(driver: Driver) {
     let bench = bench(2);
     let pool = BufferPool::anonymous(32 << 20);
     let other_pool = BufferPool::anonymous(16 << 20);
     let devices: Vec<&FileDevice> = bench.devices.iter().collect();
-    let mut ring = DiskRing::new(&devices, &[pool], 8).unwrap();
+    let mut ring = DiskRing::new(driver, &devices, &[pool], 8).unwrap();
     let mut model = [vec![0_u8; DEVICE_PAGES], vec![0_u8; DEVICE_PAGES]];
     let mut random = random();
     let mut below = |bound: usize| random.next_u32() as usize % bound;
@@ -120,14 +147,13 @@ fn devices_match_a_model() {
     }
 }
 
-#[test]
-fn a_write_with_more_parts_than_one_call_accepts_is_complete() {
+fn a_write_with_more_parts_than_one_call_accepts_is_complete(driver: Driver) {
     let directory = tempfile::tempdir().unwrap();
     let pages = IOV_MAX + 100;
     let options = DeviceOptions::new(directory.path().join("store.img")).create((pages * PAGE_SIZE) as u64);
     let device = FileDevice::open(&options).unwrap();
     let pool = BufferPool::anonymous(64 << 20);
-    let mut ring = DiskRing::new(&[&device], &[pool], 8).unwrap();
+    let mut ring = DiskRing::new(driver, &[&device], &[pool], 8).unwrap();
     let mut parts: Vec<Buffer> = (0..pages).map(|index| filled(pool, 1, index as u8)).collect();
     // The parts go from the end of the arena to its start, so no two of them are joined.
     parts.reverse();
@@ -140,11 +166,10 @@ fn a_write_with_more_parts_than_one_call_accepts_is_complete() {
     }
 }
 
-#[test]
-fn a_partial_transfer_continues_with_the_rest() {
+fn a_partial_transfer_continues_with_the_rest(driver: Driver) {
     let bench = bench(1);
     let pool = BufferPool::anonymous(16 << 20);
-    let mut ring = DiskRing::new(&[&bench.devices[0]], &[pool], 8).unwrap();
+    let mut ring = DiskRing::new(driver, &[&bench.devices[0]], &[pool], 8).unwrap();
     let parts = vec![filled(pool, 2, 7), filled(pool, 1, 8), filled(pool, 3, 9)];
     ring.submit(0, DiskAction::Write { id: 5, device: CAPACITY, offset: 0, parts });
     // The test plays the kernel: it takes the entry and moves three of the six pages.
@@ -162,11 +187,10 @@ fn a_partial_transfer_continues_with_the_rest() {
     assert_eq!(pages, [0, 0, 0, 9, 9, 9, 0], "the rest was not written at its offset");
 }
 
-#[test]
-fn a_transfer_that_moves_nothing_or_half_a_page_fails() {
+fn a_transfer_that_moves_nothing_or_half_a_page_fails(driver: Driver) {
     let bench = bench(1);
     let pool = BufferPool::anonymous(16 << 20);
-    let mut ring = DiskRing::new(&[&bench.devices[0]], &[pool], 8).unwrap();
+    let mut ring = DiskRing::new(driver, &[&bench.devices[0]], &[pool], 8).unwrap();
     for result in [0, 512, -libc::ENOSPC] {
         ring.submit(
             0,
@@ -180,24 +204,22 @@ fn a_transfer_that_moves_nothing_or_half_a_page_fails() {
     assert_eq!(ring.counters().failures, 3);
 }
 
-#[test]
-fn a_read_past_the_end_of_a_shrunk_device_fails() {
+fn a_read_past_the_end_of_a_shrunk_device_fails(driver: Driver) {
     let bench = bench(1);
     let pool = BufferPool::anonymous(16 << 20);
-    let mut ring = DiskRing::new(&[&bench.devices[0]], &[pool], 8).unwrap();
+    let mut ring = DiskRing::new(driver, &[&bench.devices[0]], &[pool], 8).unwrap();
     std::fs::OpenOptions::new().write(true).open(bench.devices[0].path()).unwrap().set_len(8192).unwrap();
     let buffer = pool.alloc(4 * PAGE_SIZE).unwrap();
     let completion = run(&mut ring, 0, DiskAction::Read { id: 9, device: CAPACITY, offset: 0, buffer });
     assert_eq!(completion.result.unwrap_err(), DiskError { errno: libc::EIO });
 }
 
-#[test]
-fn a_task_of_the_runtime_is_woken_for_completions() {
+fn a_task_of_the_runtime_is_woken_for_completions(driver: Driver) {
     let bench = bench(1);
     let pool = BufferPool::anonymous(16 << 20);
-    let mut runtime = monoio::RuntimeBuilder::<monoio::IoUringDriver>::new().enable_timer().build().unwrap();
+    let mut runtime = driver.runtime().unwrap();
     runtime.block_on(async {
-        let mut ring = DiskRing::new(&[&bench.devices[0]], &[pool], 8).unwrap();
+        let mut ring = DiskRing::new(driver, &[&bench.devices[0]], &[pool], 8).unwrap();
         let mut waiter = ring.eventfd().waiter().unwrap();
         let mut out = Vec::new();
         for id in 0..500 {
@@ -222,12 +244,11 @@ fn a_task_of_the_runtime_is_woken_for_completions() {
 ///
 /// All devices once shared one limit of operations in the kernel.
 /// So a hundred reads of a slow disk delayed the journal on a fast one.
-#[test]
-fn a_busy_device_does_not_delay_others() {
+fn a_busy_device_does_not_delay_others(driver: Driver) {
     let bench = bench(2);
     let pool = BufferPool::anonymous(16 << 20);
     let devices: Vec<&FileDevice> = bench.devices.iter().collect();
-    let mut ring = DiskRing::new(&devices, &[pool], 2).unwrap();
+    let mut ring = DiskRing::new(driver, &devices, &[pool], 2).unwrap();
     for (id, device) in [0, 0, 0, 1].into_iter().enumerate() {
         let buffer = pool.alloc(PAGE_SIZE).unwrap();
         ring.submit(device, DiskAction::Read { id: id as u64, device: CAPACITY, offset: 0, buffer });
@@ -244,9 +265,8 @@ fn a_busy_device_does_not_delay_others() {
 /// A shard without a store must start.
 ///
 /// By default all cores share one store, so other shards have none. They once failed to start.
-#[test]
-fn a_ring_without_devices_works() {
-    let mut ring = DiskRing::new(&[], &[BufferPool::anonymous(16 << 20)], 8).unwrap();
+fn a_ring_without_devices_works(driver: Driver) {
+    let mut ring = DiskRing::new(driver, &[], &[BufferPool::anonymous(16 << 20)], 8).unwrap();
     ring.drain(&mut Vec::new()).unwrap();
     assert_eq!(ring.in_flight(), 0);
 }

@@ -53,6 +53,7 @@ use monoio::net::UnixListener;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::VolumeId;
 
+use crate::disk::driver::for_runtime;
 use crate::gateway::Counters;
 use crate::gateway::budget::{Budget, Share};
 use crate::volume::request::{Refusal, Volumes};
@@ -134,7 +135,7 @@ impl<V: Volumes> Gateway<V> {
         let path = self.path(volume);
         if !self.0.sockets.borrow().contains_key(&volume) {
             self.0.volumes.present(volume).ok_or(Code::VolumeNotFound)?;
-            let listener = socket::bind(&path).and_then(UnixListener::from_std).map_err(|error| {
+            let listener = socket::bind(&path).and_then(for_runtime).and_then(UnixListener::from_std).map_err(|error| {
                 tracing::warn!(path = %path.display(), %error, "a socket for virtual machines cannot be opened");
                 Code::VhostSocketFailed
             })?;
@@ -218,6 +219,8 @@ impl<V: Volumes> Gateway<V> {
             let served = accepted.and_then(|(stream, _)| {
                 // SAFETY: the runtime gives up the descriptor, which has no other owner.
                 let socket = UnixStream::from(unsafe { OwnedFd::from_raw_fd(stream.into_raw_fd()) });
+                // A thread reads it.
+                socket.set_nonblocking(false)?;
                 self.serve(volume, socket, &openers)
             });
             if let Err(error) = served {

@@ -1,23 +1,34 @@
 //! Notifications: the eventfds by which a guest and its device wake each other.
 //!
 //! Both come from the front end, which may pass any file. So this process never blocks on them:
-//! it reads only what is there, and the runtime's ring writes.
+//! it reads only what is there, and the runtime's ring writes. With epoll, it relies on `O_NONBLOCK` instead.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use monoio::net::UnixStream;
 
+use crate::disk::driver::{Driver, for_runtime};
+
 /// The guest's signal that its ring has new requests.
-pub struct Kick(UnixStream);
+pub struct Kick {
+    socket: UnixStream,
+    read_flags: libc::c_int,
+}
 
 impl Kick {
     /// # Errors
     /// The runtime cannot take the file.
     pub fn new(file: File) -> io::Result<Self> {
+        let (file, read_flags) = match Driver::of_runtime() {
+            // Another process may have read the counter since the poll, and must not make this one wait.
+            Driver::IoUring => (file, libc::RWF_NOWAIT),
+            // Before Linux 5.8, an eventfd refuses that flag.
+            Driver::Epoll => (for_runtime(file)?, 0),
+        };
         // The runtime can poll only sockets, so the eventfd is wrapped as a socket. The kernel polls both alike.
-        UnixStream::from_std(OwnedFd::from(file).into()).map(Self)
+        Ok(Self { socket: UnixStream::from_std(OwnedFd::from(file).into())?, read_flags })
     }
 
     /// Waits for a signal. It may also return without one.
@@ -26,12 +37,12 @@ impl Kick {
     /// The file is no eventfd, or it is broken.
     pub async fn wait(&self) -> io::Result<()> {
         // QEMU's eventfds are non-blocking. The runtime's ring does not wait when it reads such a descriptor.
-        self.0.readable(false).await?;
+        self.socket.readable(false).await?;
         let mut counter = [0u8; 8];
         let vector = libc::iovec { iov_base: counter.as_mut_ptr().cast(), iov_len: counter.len() };
         // SAFETY: the vector describes `counter`, which is valid during the call.
-        // RWF_NOWAIT: another process may have read the counter since, and must not make this one wait.
-        let read = unsafe { libc::preadv2(self.0.as_raw_fd(), &raw const vector, 1, -1, libc::RWF_NOWAIT) };
+        let read =
+            unsafe { libc::preadv2(self.socket.as_raw_fd(), &raw const vector, 1, -1, self.read_flags) };
         match read {
             8 => Ok(()),
             0.. => Err(io::ErrorKind::InvalidData.into()),
@@ -44,16 +55,25 @@ impl Kick {
 }
 
 /// The device's signal that the guest's requests have been answered.
-pub struct Call(monoio::fs::File);
+pub enum Call {
+    Ring(monoio::fs::File),
+    Direct(File),
+}
 
 impl Call {
     pub fn new(file: File) -> io::Result<Self> {
-        monoio::fs::File::from_std(file).map(Self)
+        match Driver::of_runtime() {
+            Driver::IoUring => monoio::fs::File::from_std(file).map(Self::Ring),
+            Driver::Epoll => for_runtime(file).map(Self::Direct),
+        }
     }
 
     pub async fn signal(&self) {
         const ONE: &[u8] = &1u64.to_ne_bytes();
-        let (result, _) = self.0.write_at(ONE, 0).await;
+        let result = match self {
+            Self::Ring(file) => file.write_at(ONE, 0).await.0,
+            Self::Direct(file) => (&*file).write(ONE),
+        };
         if let Err(error) = result {
             tracing::debug!(%error, "a guest was not notified");
         }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use xsan_nodekit::config::{ConfigError, FieldError};
 use xsan_nodekit::exit::{code_of, code_of_config};
+use xsan_nodekit::host;
 use xsan_protocol::error::Code;
 
 use crate::disk::device::DeviceError;
@@ -54,7 +55,9 @@ impl BootError {
     /// `xsan_nodekit::exit::START_ERRORS` uses the code to decide whether the process is restarted.
     pub fn code(&self) -> Code {
         match self {
-            Self::Topology(TopologyError::Memory { bytes, .. }) if *bytes as u64 <= host_memory_bytes() => {
+            Self::Topology(TopologyError::Memory { bytes, .. })
+                if *bytes as u64 <= host::memory_bytes("MemTotal") =>
+            {
                 Code::HostShort
             }
             Self::Topology(error) => error.code(),
@@ -99,13 +102,6 @@ impl BootError {
             error => Self::Ring(error),
         }
     }
-}
-
-/// The host's memory in bytes, or 0 if the kernel does not report it.
-fn host_memory_bytes() -> u64 {
-    let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB"));
-    total.and_then(|kib| kib.parse::<u64>().ok()).unwrap_or_default() * 1024
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use xsan_protocol::map;
 use super::{BootError, ShardPlan};
 use crate::disk::buffers::BufferPool;
 use crate::disk::device::FileDevice;
+use crate::disk::driver::Driver;
 use crate::disk::ring::DiskRing;
 use crate::shard::stores::{self, OpenStore, Opened, Owner, media_name};
 use crate::shard::tasks::{self, Connections};
@@ -147,7 +148,7 @@ impl Shard {
     fn take_stores(&mut self, opened: Vec<OpenStore>, memory_bytes: u64) -> Result<(), BootError> {
         let files: Vec<&FileDevice> =
             opened.iter().flat_map(|open| std::iter::once(&open.capacity).chain(&open.cache)).collect();
-        let ring = DiskRing::new(&files, &[self.buffers], RING_DEPTH);
+        let ring = DiskRing::new(Driver::of_runtime(), &files, &[self.buffers], RING_DEPTH);
         let ring = ring.map_err(|error| BootError::of_ring(error, memory_bytes))?;
         monoio::spawn(tasks::watch(ring.eventfd().clone(), self.handle.clone()));
         self.ring = Some(ring);

@@ -228,6 +228,11 @@ pub fn commands() -> Vec<Command> {
         Command::SetMaintenance(SetMaintenance { node: 2, on: true, force: false }),
         Command::LeaveNode(LeaveNode { node: 3, departure: Departure::Lost.to_message() }),
         Command::RemoveNode(RemoveNode { node: 3 }),
+        Command::SetAddress(proto::command::SetAddress {
+            node: 1,
+            address: "10.0.0.9".into(),
+            control_port: 81,
+        }),
         Command::MoveHome(proto::command::MoveHome { lineage: 1, home: 1 }),
         Command::ChangeSettings(
             SettingsChange { down_out_interval: Some(Duration::from_secs(60)), ..Default::default() }.into(),

@@ -145,7 +145,7 @@ impl ImageError {
         }
     }
 
-    pub fn remedy(&self) -> &'static str {
+    pub fn remedy(&self) -> &str {
         match self {
             Self::Damaged { .. } => {
                 "copy the image again from its origin, or repair it with qemu-img check -r all"

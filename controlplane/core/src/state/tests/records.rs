@@ -66,6 +66,11 @@ fn commands_and_replies_survive_their_encoding() {
         started(1, 2, true),
         new_volume("v", 3),
         Command::StoreFailed(StoreFailed { node: 1, incarnation: 2, store: 3 }),
+        Command::SetAddress(proto::command::SetAddress {
+            node: 1,
+            address: "fd00::9".into(),
+            control_port: 81,
+        }),
         Command::ReconfigureGroups(
             [GroupChange {
                 group: group.id,

@@ -1,0 +1,248 @@
+//! The data plane's part of `xsan-cli doctor`: io_uring, memory, cores and devices, with the code that a start uses.
+//!
+//! Invariant: it changes no content. It writes only to a device that a start would format, and only what is there.
+
+use std::fs;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use xsan_nodekit::config::{NodeConfig, Role};
+use xsan_nodekit::findings::{Examination, Finding};
+use xsan_nodekit::host;
+use xsan_nodekit::size::Amount;
+use xsan_protocol::error::Code;
+use xsan_protocol::units::PAGE_SIZE;
+
+use super::stores::STORE_BYTES_MIN;
+use super::topology;
+use crate::disk::buffers::BufferPool;
+use crate::disk::device::{DeviceError, DeviceOptions, FileDevice};
+use crate::disk::driver::NoIoUring;
+use crate::disk::os;
+use crate::io::Device;
+use crate::store::{Content, Store};
+
+const FLUSHES: usize = 15;
+/// A guest's fsync waits for the slowest replica. Devices with protection against power loss are far below this.
+const FLUSH_SLOW: Duration = Duration::from_millis(2);
+/// Bytes of stored data for each byte of the index: 1.4 GiB for a TiB.
+const BYTES_PER_INDEX_BYTE: u64 = 730;
+const PROBE_MEMORY_BYTES: usize = 32 << 20;
+
+/// Examines the host for a node with this configuration. The devices of a node that `is_running` are left alone.
+pub fn host(config: &NodeConfig, is_running: bool) -> Examination {
+    let no_io_uring = NoIoUring::find();
+    let mut findings = vec![match &no_io_uring {
+        Ok(None) => Finding::ok("io_uring", "available"),
+        Ok(Some(NoIoUring { cause, remedy })) => Finding::warning(
+            "io_uring",
+            format!("{cause}, so the node uses epoll and threads, which are slower"),
+            *remedy,
+        ),
+        Err(error) => {
+            Finding::error(Code::HostShort, "io_uring", error.to_string(), "free memory or file descriptors")
+        }
+    }];
+    let mut bytes = 0;
+    if config.storage.devices.is_empty() {
+        findings.push(directory(&config.cluster.data_dir));
+        bytes = u64::from(config.dataplane.stores) * config.dataplane.file_size;
+    } else if !is_running {
+        for planned in &config.storage.devices {
+            let (finding, size) = device(&planned.path, config).unwrap_or_else(|finding| (finding, 0));
+            findings.push(finding);
+            bytes += if planned.role == Role::Capacity { size } else { 0 };
+        }
+    }
+    let proposal = propose_cores(config);
+    match topology::cores(
+        proposal.as_deref().filter(|_| config.config_file.is_none()).unwrap_or(&config.dataplane.cores),
+    ) {
+        Ok(cores) => {
+            findings.push(cores_finding(config, proposal.as_deref()));
+            findings.push(memory(
+                config.dataplane.memory_bytes(cores.len()),
+                bytes,
+                matches!(no_io_uring, Ok(None)),
+            ));
+        }
+        Err(error) => {
+            findings.push(Finding::error(error.code(), "cores", error.to_string(), error.code().remedy()))
+        }
+    }
+    Examination { findings, cores: proposal }
+}
+
+fn cores_finding(config: &NodeConfig, proposal: Option<&str>) -> Finding {
+    let Some(proposal) = proposal else {
+        return Finding::warning(
+            "cores",
+            "the topology of the host is unknown",
+            "choose dataplane.cores yourself",
+        );
+    };
+    let proposed = format!("proposed: {proposal}, near the devices and the network card");
+    match config.config_file {
+        Some(_) => Finding::ok("cores", format!("configured: {}; {proposed}", config.dataplane.cores)),
+        None => Finding::ok("cores", proposed),
+    }
+}
+
+fn memory(buffers: u64, stored: u64, is_locked: bool) -> Finding {
+    let (needed, total) = (buffers + stored / BYTES_PER_INDEX_BYTE, host::memory_bytes("MemTotal"));
+    let limit = os::memlock_limit();
+    if is_locked && !host::may_lock_memory() && limit < buffers {
+        let message =
+            format!("the node locks {}, but the limit of this user is {}", Amount(buffers), Amount(limit));
+        let remedy = if host::is_container() {
+            host::memlock_remedy()
+        } else {
+            "run the command as root, or raise ulimit -l"
+        };
+        return Finding::error(Code::MemoryShort, "memory", message, remedy);
+    }
+    let message =
+        format!("the node needs up to {} of {}, when its devices are full", Amount(needed), Amount(total));
+    if needed > total / 2 {
+        return Finding::warning("memory", message, "add memory, or give the node fewer devices");
+    }
+    Finding::ok("memory", message)
+}
+
+fn refusal(subject: &str, error: &DeviceError) -> Finding {
+    let remedy = match error {
+        DeviceError::Open { source, .. } if source.kind() == std::io::ErrorKind::PermissionDenied => {
+            "run the command as root"
+        }
+        DeviceError::Locked { .. } => "name another device; lsblk shows what uses this one",
+        _ => "name another device; lsblk lists them",
+    };
+    Finding::error(error.code(), subject, error.to_string(), remedy)
+}
+
+/// Returns the finding of a usable device with its size, or the reason why it is refused.
+fn device(path: &Path, config: &NodeConfig) -> Result<(Finding, u64), Finding> {
+    let subject = &path.display().to_string();
+    let unusable = |error: &dyn std::fmt::Display| {
+        Finding::error(Code::DeviceUnusable, subject, error.to_string(), "check the device, or name another")
+    };
+    let options = DeviceOptions {
+        lock_wait: Duration::from_secs(1),
+        ..DeviceOptions::new(path).minimum(STORE_BYTES_MIN)
+    };
+    let device = FileDevice::open(&options).map_err(|error| refusal(subject, &error))?;
+    let pool = BufferPool::mapped(PROBE_MEMORY_BYTES).map_err(|error| unusable(&error))?;
+    let (size, is_forced) = (device.size_bytes(), config.force_format.iter().any(|forced| forced == path));
+    let content = match Store::probe(&device, pool).map_err(|error| unusable(&error))? {
+        Content::Blank => return Ok((flushes(subject, &format!("{}, empty", Amount(size)), &device), size)),
+        Content::Ours { cluster, node, .. }
+            if cluster == config.cluster_id() && node == config.numeric_id && !is_forced =>
+        {
+            return Ok((Finding::ok(subject, format!("{}, holds a store of this node", Amount(size))), size));
+        }
+        Content::Ours { cluster, node, .. } => format!("a store of node {node} of cluster {}", cluster.name),
+        Content::OtherVersion { .. } => "a store of a newer release".to_owned(),
+        Content::Foreign(kind) => kind.name().to_owned(),
+    };
+    if is_forced {
+        return Ok((
+            flushes(subject, &format!("{}, holds {content}, which will be erased", Amount(size)), &device),
+            size,
+        ));
+    }
+    let remedy = "name another device; to destroy the content of this one, add --force-format with its path";
+    Err(Finding::error(Code::DeviceInUse, subject, format!("holds {content}"), remedy))
+}
+
+/// Examines the file system of a node without devices, with a file that has no name afterwards.
+fn directory(data_dir: &Path) -> Finding {
+    let existing = data_dir.ancestors().find(|path| path.exists()).unwrap_or(data_dir);
+    let (subject, path) =
+        (&data_dir.display().to_string(), existing.join(format!(".xsan-doctor-{}", std::process::id())));
+    let opened = FileDevice::open(&DeviceOptions::new(&path).create(PAGE_SIZE as u64));
+    // The file does not exist if its creation has failed.
+    let _ = fs::remove_file(&path);
+    match opened {
+        Ok(file) => {
+            flushes(subject, "no devices are named, so the node keeps its data in a file here", &file)
+        }
+        Err(error) => Finding::error(
+            Code::DataDirUnusable,
+            subject,
+            error.to_string(),
+            "run the command as root, or name devices with --devices",
+        ),
+    }
+}
+
+/// Times writes of one page, each with a flush.
+fn flushes(subject: &str, description: &str, device: &FileDevice) -> Finding {
+    let mut page = [0; PAGE_SIZE];
+    let timed = device.read_at(0, &mut page).and_then(|()| {
+        let once = |_| {
+            let started = Instant::now();
+            device.write_at(0, &page).and_then(|()| device.flush()).map(|()| started.elapsed())
+        };
+        (0..FLUSHES).map(once).collect::<Result<Vec<_>, _>>()
+    });
+    let mut times = match timed {
+        Ok(times) => times,
+        Err(error) => {
+            return Finding::error(
+                Code::DeviceUnusable,
+                subject,
+                format!("a write fails: {error}"),
+                "check the device, or name another",
+            );
+        }
+    };
+    times.sort();
+    let (median, cache) =
+        (times[FLUSHES / 2], if device.is_write_through() { ", no volatile cache" } else { "" });
+    let message = format!("{description}{cache}; a write with a flush takes {} µs", median.as_micros());
+    if median > FLUSH_SLOW {
+        let remedy = "each fsync of a guest takes at least as long; prefer an SSD with protection against power loss, also as cache of a hard disk";
+        return Finding::warning(subject, message, remedy);
+    }
+    Finding::ok(subject, message)
+}
+
+fn propose_cores(config: &NodeConfig) -> Option<String> {
+    let stores = config.storage.devices.iter().filter(|device| device.role == Role::Capacity);
+    let of_store = |path: &Path| {
+        let file = fs::metadata(path).ok()?;
+        numa_node(&host::disk_directory(if file.file_type().is_block_device() {
+            file.rdev()
+        } else {
+            file.dev()
+        }))
+    };
+    let devices: Vec<_> = stores.map(|device| of_store(&device.path)).collect();
+    let interface =
+        host::addresses().ok()?.into_iter().find(|(_, address)| *address == config.cluster.bind_ip);
+    let card = interface.and_then(|(name, _)| numa_node_of_card(&Path::new("/sys/class/net").join(name)));
+    let cores = topology::propose(topology::physical_cores().ok()?, &devices, card);
+    (!cores.is_empty()).then(|| cores.iter().map(usize::to_string).collect::<Vec<_>>().join(","))
+}
+
+/// The NUMA node of a device in sysfs, which the nearest bus device above it reports.
+fn numa_node(directory: &Path) -> Option<usize> {
+    let directory = fs::canonicalize(directory).ok()?;
+    // The kernel writes -1 if it does not know the node.
+    directory
+        .ancestors()
+        .find_map(|above| fs::read_to_string(above.join("numa_node")).ok())?
+        .trim()
+        .parse()
+        .ok()
+}
+
+/// Like `numa_node`, through bridges, bonds and VLANs.
+fn numa_node_of_card(interface: &Path) -> Option<usize> {
+    numa_node(interface).or_else(|| {
+        let entries = fs::read_dir(interface).ok()?.flatten();
+        let mut lower = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("lower_"));
+        lower.find_map(|entry| numa_node_of_card(&entry.path()))
+    })
+}

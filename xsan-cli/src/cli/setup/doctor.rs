@@ -1,0 +1,243 @@
+//! `xsan-cli doctor`: examines whether this host can run a node well. xsan-data examines what it uses itself.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::process::Stdio;
+
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+use xsan_nodekit::config::{Media, NodeConfig};
+use xsan_nodekit::findings::{Examination, Finding, Verdict};
+use xsan_nodekit::size::Amount;
+use xsan_nodekit::{host, open_files, space};
+use xsan_protocol::error::Code;
+
+use super::plan::Plan;
+use super::service;
+use crate::failure::Failure;
+use crate::text::{Text, table};
+
+/// The kernel of RHEL 8.
+const KERNEL_MIN: (u32, u32) = (4, 18);
+const OPEN_FILES_MIN: u64 = 16_384;
+/// Below this, `health` warns of the data directory.
+const FREE_BYTES_MIN: u64 = 512 << 20;
+
+pub async fn examine(plan: &Plan) -> Result<Examination, Failure> {
+    let config = &plan.config;
+    let mut found = match programs() {
+        Ok(()) => of_data_plane(plan).await?,
+        Err(finding) => Examination { findings: vec![finding], cores: None },
+    };
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").map_err(Failure::System)?;
+    found.findings.insert(0, kernel(release.trim()));
+    let proposed =
+        found.cores.as_ref().filter(|_| config.config_file.is_none()).map(|cores| cores.split(',').count());
+    let all = || std::thread::available_parallelism().map_or(1, usize::from);
+    let shards = proposed.or(config.dataplane.core_count()).unwrap_or_else(all);
+    found.findings.extend([files(), clock(), free_space(plan)]);
+    match plan.is_running {
+        true => found.findings.push(Finding::ok(
+            "node",
+            "it runs, so its ports and devices are not examined; see xsan-cli health",
+        )),
+        false => found.findings.extend(ports(config, shards)),
+    }
+    for device in config
+        .storage
+        .devices
+        .iter()
+        .filter(|device| device.media == Media::Hdd && config.config_file.is_none())
+    {
+        let remedy =
+            "if it is an SSD, correct its type in /etc/xsan/node.conf afterwards, and restart the node";
+        found.findings.push(Finding::warning(
+            &device.path.display().to_string(),
+            "the kernel reports a hard disk, so it gets the type hdd",
+            remedy,
+        ));
+    }
+    Ok(found)
+}
+
+pub fn text(found: &Examination) -> String {
+    let rows = found.findings.iter().map(|Finding { verdict, subject, message, remedy }| {
+        let separator = if *verdict == Verdict::Ok { "" } else { "; " };
+        vec![verdict.word().to_owned(), subject.clone(), format!("{message}{separator}{remedy}")]
+    });
+    table(&[Text("VERDICT"), Text("SUBJECT"), Text("FINDING")], rows)
+}
+
+fn programs() -> Result<(), Finding> {
+    match ["xsan-node", "xsan-control", "xsan-data", "xsan-meta"]
+        .into_iter()
+        .find(|name| host::find_program(name).is_none())
+    {
+        Some(name) => Err(Finding::error(
+            Code::ProgramMissing,
+            name,
+            "is neither beside xsan-cli nor in PATH",
+            "install all programs of XSAN",
+        )),
+        None => Ok(()),
+    }
+}
+
+async fn of_data_plane(plan: &Plan) -> Result<Examination, Failure> {
+    let mut command = Command::new(service::program("xsan-data")?);
+    command
+        .arg("--examine")
+        .arg("--data-dir")
+        .arg(&plan.config.cluster.data_dir)
+        .args(plan.is_running.then_some("--running"));
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .map_err(Failure::System)?;
+    // If the program ends early, its own message says why.
+    let _ = child.stdin.take().expect("it is a pipe").write_all(plan.config.encode_node().as_bytes()).await;
+    let output = child.wait_with_output().await.map_err(Failure::System)?;
+    let found = serde_json::from_slice(&output.stdout).ok().as_ref().and_then(Examination::from_json);
+    found.ok_or_else(|| service::failure_of("xsan-data", &String::from_utf8_lossy(&output.stderr)))
+}
+
+fn kernel(release: &str) -> Finding {
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().unwrap_or(0));
+    if (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) < KERNEL_MIN {
+        return Finding::error(
+            Code::Unsupported,
+            "kernel",
+            format!("Linux {release} is too old"),
+            "use Linux 4.18 or newer",
+        );
+    }
+    Finding::ok("kernel", format!("Linux {release}"))
+}
+
+fn files() -> Finding {
+    let limit = open_files::hard_limit();
+    let message = format!("this user may open {limit} files");
+    if limit < OPEN_FILES_MIN {
+        return Finding::warning(
+            "open files",
+            message,
+            "the unit xsan-node raises the limit; without it, raise ulimit -Hn",
+        );
+    }
+    Finding::ok("open files", message)
+}
+
+fn clock() -> Finding {
+    if host::is_clock_synchronised() {
+        return Finding::ok("clock", "synchronised");
+    }
+    let remedy =
+        "run chrony or systemd-timesyncd; certificates, tokens and S3 need the right time, I/O does not";
+    Finding::warning("clock", "no time service keeps it right", remedy)
+}
+
+fn free_space(plan: &Plan) -> Finding {
+    let (config, subject) = (&plan.config, "data directory");
+    let data_dir = &config.cluster.data_dir;
+    let free = match space::free_bytes(data_dir.ancestors().find(|path| path.exists()).unwrap_or(data_dir)) {
+        Ok(free) => free,
+        Err(error) => {
+            return Finding::error(
+                Code::DataDirUnusable,
+                subject,
+                format!("{}: {error}", data_dir.display()),
+                Code::DataDirUnusable.remedy(),
+            );
+        }
+    };
+    let files =
+        config.store_files().into_iter().filter(|file| config.storage.devices.is_empty() && !file.exists());
+    let needed = files.count() as u64 * config.dataplane.file_size;
+    let message = format!("{} has {} free", data_dir.display(), Amount(free));
+    if free < needed {
+        Finding::error(
+            Code::DataDirUnusable,
+            subject,
+            format!("{message}, but its stores need {}", Amount(needed)),
+            "free space, or name disks with --devices",
+        )
+    } else if free < needed + FREE_BYTES_MIN {
+        Finding::warning(subject, message, "free space; a node stops when the directory is full")
+    } else {
+        Finding::ok(subject, message)
+    }
+}
+
+fn ports(config: &NodeConfig, shards: usize) -> Vec<Finding> {
+    let (ip, control, data) = (config.cluster.bind_ip, config.cluster.bind_port, config.dataplane.port);
+    let last = data.saturating_add(shards as u16 - 1);
+    let mut needed = vec![(control, "cluster.bind_port"), (config.dataplane.nbd_port, "dataplane.nbd_port")];
+    needed.extend((data..=last).map(|port| (port, "dataplane.port")));
+    let optional = [(config.metadata.port, "metadata.port"), (config.metadata.s3_port, "metadata.s3_port")];
+    let mut findings = Vec::new();
+    for &(port, field) in needed.iter().chain(&optional).filter(|(port, _)| *port != 0) {
+        let address = SocketAddr::new(ip, port);
+        let bound = TcpListener::bind(address)
+            .and_then(|_| if port == control { UdpSocket::bind(address).map(drop) } else { Ok(()) });
+        let remedy =
+            format!("stop the program that ss -tulpn shows there, or set {field} in /etc/xsan/node.conf");
+        match bound {
+            Ok(()) => {}
+            Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
+                return vec![Finding::error(
+                    Code::ConfigInvalid,
+                    "address",
+                    format!("{ip} is not an address of this host"),
+                    "correct --bind-ip",
+                )];
+            }
+            Err(error) if optional.contains(&(port, field)) => {
+                findings.push(Finding::warning(
+                    &format!("port {port}"),
+                    format!("{error}; objects and files need it"),
+                    remedy,
+                ));
+            }
+            Err(error) => findings.push(Finding::error(
+                Code::AddressInUse,
+                &format!("port {port}"),
+                error.to_string(),
+                remedy,
+            )),
+        }
+    }
+    if findings.is_empty() {
+        let (nbd, meta) = (config.dataplane.nbd_port, config.metadata.port);
+        let message = format!(
+            "free at {ip}; a firewall must let the other nodes reach TCP {control}, {meta}, {data}-{last} and {nbd}, and UDP {control}"
+        );
+        findings.push(Finding::ok("ports", message));
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kernels_are_compared_by_their_numbers() {
+        let is_ok = |release| kernel(release).verdict == Verdict::Ok;
+        assert!(["4.18.0-553.el8_10.x86_64", "5.4.0-216-generic", "6.1", "10.0-rc1"].into_iter().all(is_ok));
+        assert!(!["4.9.0", "3.10.0-1160.el7.x86_64"].into_iter().any(is_ok));
+    }
+
+    #[test]
+    fn only_a_port_that_the_node_needs_is_an_error() {
+        let mut config = NodeConfig::default();
+        config.cluster.bind_ip = [127, 0, 75, 1].into();
+        let verdicts = || Vec::from_iter(ports(&config, 2).into_iter().map(|finding| finding.verdict));
+        assert_eq!(verdicts(), [Verdict::Ok]);
+        let _taken =
+            [9101, 9000].map(|port| TcpListener::bind(("127.0.75.1", port)).expect("no other test uses it"));
+        assert_eq!(verdicts(), [Verdict::Error(Code::AddressInUse), Verdict::Warning]);
+    }
+}
