@@ -32,6 +32,8 @@ mod commands;
 mod configuration;
 #[path = "process/corruption.rs"]
 mod corruption;
+#[path = "process/csi.rs"]
+mod csi;
 #[path = "process/devices.rs"]
 mod devices;
 #[path = "process/durability.rs"]

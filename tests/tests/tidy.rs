@@ -66,6 +66,7 @@ const CRATES: &[(&str, &str, &[&str])] = &[
         ],
     ),
     ("xsan-cli", "xsan_cli", &["xsan_protocol", "xsan_trust", "xsan_client", "xsan_nodekit"]),
+    ("csi", "xsan_csi", &["xsan_protocol", "xsan_client", "xsan_nodekit"]),
     ("tests", "xsan_tests", &["xsan_protocol", "xsan_trust"]),
 ];
 
@@ -263,7 +264,9 @@ fn every_call_has_a_handler() {
         blocks.filter(|block| starts.iter().any(|start| block.starts_with(start))).collect();
     let services = services.replace('_', "");
     let definitions = files(&[".proto"]);
-    let lines = definitions.iter().flat_map(|file| file.text.lines());
+    // The services of xsan-csi have no default methods.
+    let definitions = definitions.iter().filter(|file| !file.name.starts_with("csi/"));
+    let lines = definitions.flat_map(|file| file.text.lines());
     let calls: Vec<&str> =
         lines.filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next()).collect();
     assert!(calls.len() > 50, "only {calls:?} were found: the search is broken");

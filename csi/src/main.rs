@@ -1,0 +1,9 @@
+//! The program xsan-csi; see `xsan_csi`.
+
+use std::process::ExitCode;
+
+use clap::Parser;
+
+fn main() -> ExitCode {
+    xsan_csi::main(xsan_csi::Args::parse())
+}

@@ -1,0 +1,186 @@
+//! The loop device of a volume, on its file in the directory of xsan-pool.
+//!
+//! The device gets a file that is locked, and keeps it open. So the lock lasts as long as the device, without a process.
+//! The cluster ends the lock of a silent host for another one, after it has fenced that host (`state::locks`).
+//! xsan-pool then fails all requests of the first device for good.
+//!
+//! A link in the driver's directory names the device of each volume. It is made first and removed last.
+//! The kernel confirms it by the end of the file's path: the beginning is lost with the container that opened it.
+//!
+//! Source: `include/uapi/linux/loop.h` of Linux, for the numbers.
+
+use std::fs::{self, File};
+use std::io::{self, Seek};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::error::{At, Error, Result};
+use crate::kernel::{self, Mount};
+
+const LOOP_SET_FD: libc::Ioctl = 0x4c00;
+const LOOP_CLR_FD: libc::Ioctl = 0x4c01;
+const LOOP_SET_CAPACITY: libc::Ioctl = 0x4c07;
+const LOOP_SET_DIRECT_IO: libc::Ioctl = 0x4c08;
+const LOOP_CTL_GET_FREE: libc::Ioctl = 0x4c82;
+
+/// Other programs may take a free device first, this many times.
+const ATTEMPTS_MAX: usize = 100;
+/// udev opens a device for a moment after each change, and so delays its end.
+const DETACH_WAIT: Duration = Duration::from_secs(10);
+const RETRY: Duration = Duration::from_millis(10);
+
+/// Held while a free device is chosen and taken.
+static ATTACHING: Mutex<()> = Mutex::new(());
+
+pub struct Device {
+    pub path: PathBuf,
+    number: u64,
+    volume: String,
+    link: PathBuf,
+}
+
+#[repr(align(4096))]
+struct Page([u8; 4096]);
+
+fn control(file: &File, request: libc::Ioctl, argument: libc::c_int) -> io::Result<libc::c_int> {
+    // SAFETY: the file is open, and none of the requests above takes a pointer.
+    kernel::check(unsafe { libc::ioctl(file.as_raw_fd(), request, libc::c_long::from(argument)) })
+}
+
+fn link_of(links: &Path, volume: &str) -> PathBuf {
+    links.join(volume.replace('/', ":"))
+}
+
+pub fn remove_file(path: &Path) -> Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result.at(path),
+    }
+}
+
+impl Device {
+    /// Returns the device that a volume has on this host.
+    pub fn find(links: &Path, volume: &str) -> Result<Option<Self>> {
+        let link = link_of(links, volume);
+        let found = fs::read_link(&link).and_then(|path| Ok((fs::metadata(&path)?.rdev(), path)));
+        let (number, path) = match found {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            found => found.at(&link)?,
+        };
+        let device = Self { path, number, volume: volume.to_owned(), link };
+        Ok(device.is_attached()?.then_some(device))
+    }
+
+    /// Gives a locked file a device. It is read-only if the file is.
+    pub fn attach(links: &Path, volume: &str, file: &File) -> Result<Self> {
+        let (link, loops) = (link_of(links, volume), Path::new("/dev/loop-control"));
+        let free = File::open(loops).at(loops)?;
+        let alone = ATTACHING.lock().unwrap_or_else(PoisonError::into_inner);
+        for _ in 0..ATTEMPTS_MAX {
+            let path = PathBuf::from(format!("/dev/loop{}", control(&free, LOOP_CTL_GET_FREE, 0).at(loops)?));
+            remove_file(&link)?;
+            symlink(&path, &link).at(&link)?;
+            let opened = File::options().read(true).write(true).open(&path);
+            let opened =
+                match opened.and_then(|open| control(&open, LOOP_SET_FD, file.as_raw_fd()).map(|_| open)) {
+                    Err(error) if matches!(error.raw_os_error(), Some(libc::EBUSY | libc::ENXIO)) => {
+                        std::thread::sleep(RETRY);
+                        continue;
+                    }
+                    opened => opened.at(&path)?,
+                };
+            drop(alone);
+            // Without it, the device has one request in flight.
+            control(&opened, LOOP_SET_DIRECT_IO, 1).at(&path)?;
+            let number = opened.metadata().at(&path)?.rdev();
+            return Ok(Self { path, number, volume: volume.to_owned(), link });
+        }
+        Err(io::Error::from_raw_os_error(libc::EBUSY)).at(loops)
+    }
+
+    /// Returns an attribute of the device. Those below `loop/` are empty once it is detached.
+    fn attribute(&self, name: &str) -> Result<String> {
+        let (major, minor) = (libc::major(self.number), libc::minor(self.number));
+        let path = PathBuf::from(format!("/sys/dev/block/{major}:{minor}/{name}"));
+        match fs::read(&path) {
+            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENODEV)) => {
+                Ok(String::new())
+            }
+            text => Ok(String::from_utf8_lossy(&text.at(&path)?).trim_end().to_owned()),
+        }
+    }
+
+    fn is_attached(&self) -> Result<bool> {
+        let file = self.attribute("loop/backing_file")?;
+        Ok(file.trim_end_matches(" (deleted)").ends_with(&format!("/{}", self.volume)))
+    }
+
+    pub fn is_read_only(&self) -> Result<bool> {
+        Ok(self.attribute("ro")? == "1")
+    }
+
+    /// Whether a mount shows this device, or its file system.
+    pub fn is_behind(&self, mount: &Mount) -> bool {
+        mount.device == self.number
+            || mount.kind.ends_with("tmpfs")
+                && self.path.strip_prefix("/dev").ok() == mount.root.strip_prefix("/").ok()
+    }
+
+    /// Reads from the volume. That fails after a fence, and after the end of xsan-pool.
+    pub fn check(&self) -> Result<()> {
+        let broken = |source| Error::Broken { id: self.volume.clone(), source };
+        // The kernel detaches such a device at its last close. Another volume may get its number then.
+        if self.attribute("loop/autoclear")? == "1" {
+            return Err(broken(io::Error::other("its device is being detached")));
+        }
+        let opened =
+            File::options().read(true).custom_flags(libc::O_DIRECT).open(&self.path).at(&self.path)?;
+        opened.read_exact_at(&mut Page([0; 4096]).0[..512], 0).map_err(broken)
+    }
+
+    pub fn size_bytes(&self) -> Result<u64> {
+        File::open(&self.path).and_then(|mut opened| opened.seek(io::SeekFrom::End(0))).at(&self.path)
+    }
+
+    /// Gives the device the size that the kernel knows for its file.
+    pub fn follow_size(&self) -> Result<()> {
+        File::open(&self.path)
+            .and_then(|opened| control(&opened, LOOP_SET_CAPACITY, 0))
+            .map(drop)
+            .at(&self.path)
+    }
+
+    /// Puts all writes on stable media.
+    pub fn flush(&self) -> Result<()> {
+        File::open(&self.path).and_then(|opened| opened.sync_all()).at(&self.path)
+    }
+
+    /// Flushes and ends the device, and with it the lock.
+    pub fn detach(self) -> Result<()> {
+        // A fenced device must end too, and a second attempt would save nothing.
+        if let Err(error) = self.flush() {
+            tracing::warn!(
+                code = error.code().number(),
+                "{}: unflushed writes may be lost: {error}",
+                self.volume
+            );
+        }
+        let opened = File::open(&self.path).at(&self.path)?;
+        // An earlier attempt may have taken effect just now. While the device is open, it stays as it is.
+        if self.is_attached()? {
+            control(&opened, LOOP_CLR_FD, 0).at(&self.path)?;
+        }
+        drop(opened);
+        let started = Instant::now();
+        while self.is_attached()? {
+            if started.elapsed() > DETACH_WAIT {
+                return Err(io::Error::other("a program or a container still has it open")).at(&self.path);
+            }
+            std::thread::sleep(RETRY);
+        }
+        remove_file(&self.link)
+    }
+}

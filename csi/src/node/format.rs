@@ -1,0 +1,116 @@
+//! Makes, mounts and enlarges ext4 and XFS, with their own programs.
+//!
+//! Invariant: mkfs runs only on a volume that is one hole, or that holds only the output of an interrupted mkfs.
+//! A missing signature proves nothing: the volume may have a database, or a damaged file system.
+//! During mkfs, the volume's file belongs to a special group. So every host can recognise an interrupted one.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::os::unix::fs::fchown;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use super::device::Device;
+use crate::error::{At, Error, Result};
+use crate::kernel;
+use crate::request::Format;
+
+/// The letters `mkfs` as a number.
+const GROUP_WHILE_FORMATTING: u32 = 0x6d6b_6673;
+/// ext4 leaves up to this much of a device unused, if its last group would be too small.
+const EXT4_UNUSED_MAX: u64 = 8 << 20;
+
+/// Runs a program, and returns its output if it ends with one of the `accepted` codes.
+fn run_accepting(program: &str, options: &[&str], paths: &[&Path], accepted: &[i32]) -> Result<String> {
+    let failed = |output: String| Error::Program { program: program.to_owned(), output };
+    let mut command = Command::new(program);
+    command.args(options).args(paths.iter().map(OsStr::new)).env("LC_ALL", "C").stdin(Stdio::null());
+    let output = command.output().map_err(|error| failed(format!("it does not start: {error}")))?;
+    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+    if output.status.code().is_some_and(|code| accepted.contains(&code)) {
+        return Ok(stdout.trim().to_owned());
+    }
+    let words = Vec::from_iter(stderr.split_whitespace().chain(stdout.split_whitespace()).take(100));
+    Err(failed(format!("{} ({})", words.join(" "), output.status)))
+}
+
+pub fn run(program: &str, options: &[&str], paths: &[&Path]) -> Result<String> {
+    run_accepting(program, options, paths, &[0])
+}
+
+fn is_marked(file: &File, path: &Path) -> Result<bool> {
+    Ok(kernel::present_attributes(file).at(path)?.stx_gid == GROUP_WHILE_FORMATTING)
+}
+
+/// Declares the content of a volume to be data, before a pod can write to it.
+pub fn unmark(file: &File, path: &Path) -> Result<()> {
+    if is_marked(file, path)? { fchown(file, None, Some(0)).at(path) } else { Ok(()) }
+}
+
+/// Returns the file system of a volume, after it has made one on an empty volume. The device has locked `file`.
+///
+/// `wanted`: `None` accepts both kinds, and makes ext4.
+pub fn prepare(id: &str, file: &File, device: &Device, wanted: Option<Format>) -> Result<Format> {
+    let refuse = |found: &str| Error::Content {
+        id: id.to_owned(),
+        found: found.to_owned(),
+        wanted: wanted.map_or("ext4 or xfs", Format::name),
+    };
+    if !kernel::is_empty(file).at(&device.path)? && !is_marked(file, &device.path)? {
+        // blkid ends with 2 if it finds nothing.
+        let found = run_accepting("blkid", &["-p", "-o", "value", "-s", "TYPE"], &[&device.path], &[0, 2])?;
+        let format = Format::named(&found).filter(|format| wanted.is_none_or(|wanted| wanted == *format));
+        return format.ok_or_else(|| refuse(if found.is_empty() { "other data" } else { &found }));
+    }
+    if device.is_read_only()? {
+        return Err(refuse("nothing"));
+    }
+    let format = wanted.unwrap_or(Format::Ext4);
+    fchown(file, None, Some(GROUP_WHILE_FORMATTING)).at(&device.path)?;
+    // Blocks of a page spare the cluster a read for each write.
+    match format {
+        Format::Ext4 => run("mkfs.ext4", &["-q", "-F", "-b4096", "-m0", "-Enodiscard"], &[&device.path])?,
+        Format::Xfs => run("mkfs.xfs", &["-q", "-f", "-K", "-ssize=4096"], &[&device.path])?,
+    };
+    device.flush()?;
+    unmark(file, &device.path).map(|()| format)
+}
+
+/// Mounts a device. A writer's file system grows to the size of the device, as a larger clone needs.
+pub fn mount(device: &Device, format: Format, directory: &Path, options: &[String]) -> Result<()> {
+    let is_read_only = device.is_read_only()?;
+    if format == Format::Ext4
+        && !is_read_only
+        && ext4_bytes(device)? + EXT4_UNUSED_MAX < device.size_bytes()?
+    {
+        // e2fsck ends with 1 if it has repaired something.
+        run_accepting("e2fsck", &["-f", "-p"], &[&device.path], &[0, 1])?;
+        run("resize2fs", &[], &[&device.path])?;
+    }
+    let mut options = Vec::from_iter(options.iter().map(String::as_str));
+    // A clone has the UUID of its origin.
+    options.extend((format == Format::Xfs).then_some("nouuid"));
+    options.extend(is_read_only.then_some("ro"));
+    run("mount", &["-t", format.name(), "-o", &options.join(",")], &[&device.path, directory])?;
+    if format == Format::Xfs && !kernel::mount_at(directory)?.is_some_and(|mount| mount.is_read_only) {
+        grow(device, format, directory)?;
+    }
+    Ok(())
+}
+
+fn ext4_bytes(device: &Device) -> Result<u64> {
+    let text = run("dumpe2fs", &["-h"], &[&device.path])?;
+    let field =
+        |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
+    let size =
+        field("Block count:").zip(field("Block size:")).and_then(|(count, size)| count.checked_mul(size));
+    size.ok_or_else(|| Error::Program { program: "dumpe2fs".into(), output: "it shows no size".into() })
+}
+
+/// Enlarges a mounted file system to the size of its device.
+pub fn grow(device: &Device, format: Format, directory: &Path) -> Result<()> {
+    match format {
+        Format::Ext4 => run("resize2fs", &[], &[&device.path]).map(drop),
+        Format::Xfs => run("xfs_growfs", &["-d"], &[directory]).map(drop),
+    }
+}

@@ -1,0 +1,299 @@
+//! xsan-csi, called as kubelet and the sidecars of Kubernetes call it. The tests need root, for mounts and loop devices.
+//!
+//! `tools/kubernetes` runs the Helm chart with real kubelets.
+
+#[path = "csi/host.rs"]
+mod host;
+
+use std::fmt::Debug;
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::Path;
+use std::thread;
+
+use tonic::{Code, Status};
+use xsan_csi::proto::content_source::Kind;
+use xsan_csi::proto::registration::InfoRequest;
+use xsan_csi::proto::registration::registration_client::RegistrationClient;
+use xsan_csi::proto::{self, CreateVolumeRequest, Mode, SourceId};
+use xsan_tests::cluster::node::{NodeOptions, Part, Security};
+use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
+use xsan_tests::support::process::own_descriptors;
+use xsan_tests::support::wait::{Look, until};
+
+use host::{Claim, Host, MIB, mounted, policy, raw, request};
+
+const WRITER: Mode = Mode::SingleNodeWriter;
+const WRITERS: Mode = Mode::MultiNodeMultiWriter;
+const READERS: Mode = Mode::MultiNodeReaderOnly;
+
+#[track_caller]
+fn assert_refused(result: Result<impl Debug, Status>, code: Code, words: &str) {
+    let status = result.unwrap_err();
+    assert!(status.code() == code && status.message().contains(words), "{status:?}");
+}
+
+fn from(kind: fn(SourceId) -> Kind, id: &str, request: CreateVolumeRequest) -> CreateVolumeRequest {
+    let source = Some(proto::ContentSource { kind: Some(kind(SourceId { id: id.into() })) });
+    CreateVolumeRequest { source, ..request }
+}
+
+fn volume_names(cluster: &Cluster) -> Vec<String> {
+    let listed = cluster.cli_json(&["volume", "list"]).unwrap();
+    listed.as_array().unwrap().iter().map(|volume| volume["name"].as_str().unwrap().to_owned()).collect()
+}
+
+/// Writes the first page of a device or file to stable media.
+fn write(path: &Path, byte: u8) -> std::io::Result<()> {
+    let file = File::options().create(true).truncate(false).write(true).open(path)?;
+    file.write_all_at(&[byte; 4096], 0)?;
+    file.sync_all()
+}
+
+/// Returns the byte that fills the first page.
+fn read(path: &Path) -> u8 {
+    let mut page = [0; 4096];
+    File::open(path).unwrap().read_exact_at(&mut page, 0).unwrap();
+    assert_eq!(page, [page[0]; 4096]);
+    page[0]
+}
+
+#[test]
+fn calls_can_be_repeated_and_objects_deleted_in_any_order() {
+    let options =
+        NodeOptions { file_size: "256MiB".into(), security: Security::Secure, ..NodeOptions::default() };
+    let cluster = Cluster::start_with(2, options).unwrap();
+    let host = Host::of_controller(&cluster, 0);
+    let ask = async |channel| RegistrationClient::new(channel).get_info(InfoRequest {}).await;
+    assert_eq!(
+        Path::new(&host.call("xsan@csi.sock", ask).unwrap().endpoint),
+        host.directory.join("csi.sock")
+    );
+
+    cluster.cli(&["policy", "create", "gold", "--iops-max", "5000"]).unwrap().succeeded().unwrap();
+    let policy_of = |id: &str| cluster.cli_json(&["volume", "info", id]).unwrap()["policy"].clone();
+    let gold =
+        |name: &str| CreateVolumeRequest { parameters: policy("gold"), ..request(name, MIB, &raw(WRITER)) };
+    let volume = host.create(gold("a")).unwrap();
+    assert_eq!((volume.volume_id.as_str(), volume.capacity_bytes), ("kubernetes/a", MIB));
+    assert_eq!(host.create(gold("a")).unwrap(), volume);
+    assert_eq!(policy_of("kubernetes/a"), "gold");
+    assert_refused(host.create(request("a", 2 * MIB, &raw(WRITER))), Code::AlreadyExists, "1048576 bytes");
+    assert_refused(
+        host.create(request("a", MIB, &mounted("", WRITERS))),
+        Code::AlreadyExists,
+        "another type",
+    );
+    assert_refused(
+        host.create(request("b", MIB, &mounted("ext4", WRITERS))),
+        Code::InvalidArgument,
+        "destroy",
+    );
+    let unknown = CreateVolumeRequest { parameters: policy("tin"), ..gold("b") };
+    assert_refused(host.create(unknown), Code::InvalidArgument, "policy tin");
+    let mistyped = CreateVolumeRequest { parameters: [("polcy".into(), "gold".into())].into(), ..gold("b") };
+    assert_refused(host.create(mistyped), Code::InvalidArgument, "polcy");
+    // A clone that cannot be completed leaves nothing.
+    let capacity_range = Some(proto::CapacityRange { required_bytes: 0, limit_bytes: 4096 });
+    let small = from(Kind::Volume, "kubernetes/a", CreateVolumeRequest { capacity_range, ..gold("b") });
+    assert_refused(host.create(small), Code::OutOfRange, "4096");
+    assert_eq!(volume_names(&cluster), ["kubernetes-pool", "kubernetes/a"]);
+    let modify =
+        proto::ModifyRequest { volume_id: "kubernetes/a".into(), mutable_parameters: policy("default") };
+    host.controller(async |mut client| client.controller_modify_volume(modify).await).unwrap();
+    assert_eq!(policy_of("kubernetes/a"), "default");
+
+    // This is the state after a crash in the middle of a clone.
+    cluster.cli(&["snapshot", "create", "kubernetes/a@csi-clone.b"]).unwrap().succeeded().unwrap();
+    cluster
+        .cli(&["volume", "clone", "kubernetes/a@csi-clone.b", "kubernetes/b"])
+        .unwrap()
+        .succeeded()
+        .unwrap();
+    let larger = CreateVolumeRequest { capacity_range: host::at_least(2 * MIB), ..gold("b") };
+    assert_eq!(host.create(from(Kind::Volume, "kubernetes/a", larger)).unwrap().capacity_bytes, 2 * MIB);
+    assert_eq!(policy_of("kubernetes/b"), "gold");
+
+    let files = host.claim(request("shared files", 8 * MIB, &mounted("", WRITERS)));
+    assert_eq!(host.claim(request("shared files", 8 * MIB, &files.capability)).id, files.id);
+    let (first, second) =
+        (host.snapshot(&files.id, "one").unwrap(), host.snapshot("kubernetes/a", "two").unwrap());
+    assert_eq!(host.snapshot("kubernetes/a", "two").unwrap(), second);
+    assert_refused(host.snapshot("kubernetes/b", "two"), Code::AlreadyExists, "kubernetes/a");
+    assert_refused(host.snapshot("kubernetes/c", "three"), Code::NotFound, "error 304");
+    assert_refused(host.delete(&files.id), Code::FailedPrecondition, "error 389");
+    (0..2).for_each(|_| host.delete("kubernetes/a").unwrap());
+    let mut starting_token = String::new();
+    for wanted in [&first, &second] {
+        let request = proto::ListSnapshotsRequest { max_entries: 1, starting_token, ..Default::default() };
+        let page = host.controller(async |mut client| client.list_snapshots(request).await).unwrap();
+        assert_eq!(page.entries, [proto::SnapshotEntry { snapshot: Some(wanted.clone()) }]);
+        starting_token = page.next_token;
+    }
+    assert_eq!(starting_token, "");
+    host.claim(from(Kind::Snapshot, &second.snapshot_id, gold("c")));
+    for snapshot in [&first, &second, &first, &second] {
+        host.delete_snapshot(&snapshot.snapshot_id);
+    }
+    assert_refused(host.create(from(Kind::Snapshot, &second.snapshot_id, gold("d"))), Code::NotFound, "two");
+    for id in ["kubernetes/b", "kubernetes/c", &files.id, &files.id, "no id"] {
+        host.delete(id).unwrap();
+    }
+    assert_eq!(volume_names(&cluster), ["kubernetes-pool"]);
+    assert_eq!(cluster.cli_json(&["fs", "list"]).unwrap().as_array().unwrap().len(), 0);
+}
+
+#[test]
+fn pods_keep_their_volumes_while_the_driver_and_the_node_restart() {
+    let mut cluster = Cluster::start_small(2).unwrap();
+    let (mut here, there) = (Host::start(&cluster, 1), Host::start(&cluster, 0));
+    let device = here.claim(request("device", 8 * MIB, &raw(WRITER)));
+    let ext4 = here.claim(request("ext4", 16 * MIB, &mounted("", WRITER)));
+    let xfs = here.claim(request("xfs", MIB, &mounted("xfs", WRITER)));
+    let files = here.claim(request("files", MIB, &mounted("", WRITERS)));
+    let claims = [&device, &ext4, &xfs, &files];
+    let data = |host: &Host, claim: &Claim| {
+        let target = host.target(claim);
+        if target.is_dir() { target.join("data") } else { target }
+    };
+    for claim in claims {
+        here.start_pod(claim);
+        write(&data(&here, claim), 1).unwrap();
+    }
+    assert_eq!(read(&there.start_pod(&files).join("data")), 1);
+    let reader = here.directory.join("reader");
+    here.publish(&ext4, &reader, true).unwrap();
+    assert_eq!(write(&reader.join("data"), 9).unwrap_err().kind(), ErrorKind::ReadOnlyFilesystem);
+    assert_refused(here.publish(&xfs, &reader, true), Code::AlreadyExists, "another volume");
+    here.unpublish(&ext4, &reader);
+    assert_refused(here.unstage(&device), Code::FailedPrecondition, "still mounted");
+    let snapshot = here.snapshot(&ext4.id, "mounted").unwrap().snapshot_id;
+
+    here.restart_driver();
+    cluster.stop_node(1).unwrap();
+    thread::scope(|scope| {
+        let write_alone = |path: &Path| own_descriptors().and_then(|()| write(path, 2));
+        let writers =
+            claims.map(|claim| data(&here, claim)).map(|path| scope.spawn(move || write_alone(&path)));
+        cluster.restart(1).unwrap();
+        writers.into_iter().for_each(|writer| writer.join().unwrap().unwrap());
+    });
+
+    let total = |host: &Host, claim: &Claim| host.stats(claim).unwrap().usage[0].total;
+    let mut full = File::create(here.target(&files).join("large")).unwrap();
+    let filled = full.write_all(&vec![1; 2 << 20]).and_then(|()| full.sync_all());
+    assert_eq!(filled.unwrap_err().kind(), ErrorKind::QuotaExceeded);
+    drop(full);
+    for (claim, size, usable) in [(&device, 12, 12), (&xfs, 400, 330), (&files, 4, 4)] {
+        assert!(total(&here, claim) < usable * MIB);
+        here.expand(claim, size * MIB);
+        assert!(total(&here, claim) >= usable * MIB, "{:?}", here.stats(claim));
+    }
+
+    // Clones are mounted beside their origins. A reader needs the journal replayed, and a larger clone grows.
+    let clones = [
+        (here.claim(from(Kind::Snapshot, &snapshot, request("ro", 0, &mounted("", READERS)))), 1),
+        (here.claim(from(Kind::Volume, &ext4.id, request("large", 64 * MIB, &ext4.capability))), 2),
+        (here.claim(from(Kind::Volume, &xfs.id, request("twin", 0, &xfs.capability))), 2),
+    ];
+    for (clone, byte) in &clones {
+        assert_eq!(read(&here.start_pod(clone).join("data")), *byte);
+    }
+    assert!(total(&here, &clones[1].0) > 48 * MIB);
+    assert_eq!(read(&there.start_pod(&clones[0].0).join("data")), 1);
+    there.stop_pod(&clones[0].0);
+    clones.iter().for_each(|(clone, _)| here.stop_pod(clone));
+
+    for claim in claims {
+        here.stop_pod(claim);
+        assert_refused(here.stats(claim), Code::NotFound, "not mounted");
+        there.start_pod(claim);
+        assert_eq!(read(&data(&there, claim)), 2);
+        there.stop_pod(claim);
+        there.delete(&claim.id).unwrap();
+    }
+    for host in [&here, &there] {
+        assert_eq!((host.mounts(), host.devices()), (vec![host.directory.join("pools")], Vec::new()));
+    }
+}
+
+#[test]
+fn only_an_empty_volume_is_formatted() {
+    let cluster = Cluster::start_small(2).unwrap();
+    let (mut here, there) = (Host::start(&cluster, 0), Host::start(&cluster, 1));
+    let volume = here.claim(request("a", 16 * MIB, &mounted("ext4", WRITER)));
+    assert_refused(here.stage(&volume.used_as(mounted("", READERS))), Code::FailedPrecondition, "nothing");
+
+    // This mkfs ends in the middle of its work. Another host must not take its output for data.
+    let mkfs = here.directory.join("bin/mkfs.ext4");
+    fs::write(&mkfs, "#!/bin/sh\nfor last; do :; done\necho half >\"$last\"\nexit 1\n").unwrap();
+    fs::set_permissions(&mkfs, fs::Permissions::from_mode(0o755)).unwrap();
+    assert_refused(here.stage(&volume), Code::Internal, "mkfs.ext4");
+    write(&there.start_pod(&volume).join("data"), 1).unwrap();
+    there.stop_pod(&volume);
+    assert_refused(
+        here.stage(&volume.used_as(mounted("xfs", WRITER))),
+        Code::FailedPrecondition,
+        "holds ext4",
+    );
+    assert_eq!(read(&here.start_pod(&volume).join("data")), 1);
+
+    // The data of a raw device has no signature, and follows an interrupted mkfs.
+    let other = here.claim(request("b", 16 * MIB, &volume.capability));
+    assert_refused(here.stage(&other), Code::Internal, "mkfs.ext4");
+    let device = other.used_as(raw(WRITER));
+    write(&here.start_pod(&device), 7).unwrap();
+    here.stop_pod(&device);
+    assert_refused(there.stage(&other), Code::FailedPrecondition, "other data");
+    assert_eq!(read(&there.start_pod(&device)), 7);
+
+    // After the end of xsan-pool, the next pod gets a new device. The first one must have ended.
+    here.restart_servers();
+    assert!(here.stats(&volume).unwrap().condition.unwrap().abnormal);
+    let next = here.directory.join("next");
+    assert_refused(here.publish(&volume, &next, false), Code::FailedPrecondition, "delete the pods");
+    here.unpublish(&volume, &here.target(&volume));
+    here.publish(&volume, &next, false).unwrap();
+    assert_eq!(read(&next.join("data")), 1);
+}
+
+#[test]
+fn a_silent_host_is_fenced_before_another_one_gets_its_volume() {
+    let mut cluster = Cluster::start_small(3).unwrap();
+    let (mut old, new) = (Host::start(&cluster, 1), Host::start(&cluster, 0));
+    let volume = new.claim(request("a", 8 * MIB, &raw(WRITER)));
+    let abandoned = new.claim(request("b", 8 * MIB, &raw(WRITER)));
+    let path = old.start_pod(&volume);
+    write(&path, 1).unwrap();
+    write(&old.start_pod(&abandoned), 1).unwrap();
+    // The lock needs no process of the driver, and a live host keeps it.
+    old.restart_driver();
+    assert_refused(new.stage(&volume), Code::FailedPrecondition, "error 306 VolumeAttached");
+    assert_refused(new.delete(&volume.id), Code::FailedPrecondition, "node-002");
+
+    cluster.avoid(1);
+    let paused = cluster.pause(1, Part::All).unwrap();
+    // This write waits until the host is back.
+    let late = thread::spawn(move || write(&path, 3));
+    let repeat = |what: &str, call: &dyn Fn() -> Result<(), Status>| {
+        let look = || Ok(call().map_or_else(|status| Look::NotYet(status.to_string()), Look::Done));
+        until(what, SETTLE_DEADLINE, look).unwrap();
+    };
+    repeat("the fence", &|| new.stage(&volume));
+    assert_eq!(read(&new.start_pod(&volume)), 1);
+    write(&new.target(&volume), 2).unwrap();
+    repeat("the deletion of a dead host's volume", &|| new.delete(&abandoned.id));
+    assert!(!late.is_finished());
+    paused.resume();
+    assert_eq!(late.join().unwrap().unwrap_err().raw_os_error(), Some(libc::EIO));
+    assert!(old.stats(&volume).unwrap().condition.unwrap().abnormal);
+    assert!(!new.stats(&volume).unwrap().condition.unwrap().abnormal);
+
+    // The fence outlasts the new owner.
+    new.stop_pod(&volume);
+    write(&old.target(&volume), 4).unwrap_err();
+    old.stop_pod(&volume);
+    old.stop_pod(&abandoned);
+    assert_eq!(read(&old.start_pod(&volume)), 2);
+}
