@@ -1,0 +1,71 @@
+{{/* The hosts that store data, each with its address, as YAML under the key "list". */}}
+{{- define "xsan.hosts" -}}
+{{- $hosts := deepCopy .Values.hosts -}}
+{{- if not $hosts -}}
+  {{- range $node := (lookup "v1" "Node" "" "").items -}}
+    {{- $fits := true -}}
+    {{- range $node.spec.taints -}}
+      {{- /* A host that is cordoned or down keeps its disks. */ -}}
+      {{- $fits = and $fits (hasPrefix "node.kubernetes.io/" .key) -}}
+    {{- end -}}
+    {{- range $key, $value := $.Values.nodeSelector -}}
+      {{- $fits = and $fits (eq (get $node.metadata.labels $key) $value) -}}
+    {{- end -}}
+    {{- if $fits -}}{{- $hosts = append $hosts (dict "name" $node.metadata.name) -}}{{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- if not $hosts -}}{{- fail "no host would store data; name them in the value hosts" -}}{{- end -}}
+{{- range $host := $hosts -}}
+  {{- $peer := $host.address -}}
+  {{- if not $peer -}}
+    {{- range dig "status" "addresses" list (lookup "v1" "Node" "" (required "a host needs a name" $host.name)) -}}
+      {{- if and (not $peer) (eq .type "InternalIP") -}}{{- $peer = .address -}}{{- end -}}
+    {{- end -}}
+  {{- end -}}
+  {{- $_ := set $host "peer" (required (printf "Kubernetes knows no address of %s; correct its name, or give its address" $host.name) $peer) -}}
+{{- end -}}
+{{- toYaml (dict "list" $hosts) -}}
+{{- end -}}
+
+{{/* The arguments: the root, and the name of the component. */}}
+{{- define "xsan.labels" -}}
+app.kubernetes.io/name: xsan
+app.kubernetes.io/instance: {{ (first .).Release.Name }}
+app.kubernetes.io/component: {{ last . }}
+{{- end -}}
+
+{{- define "xsan.image" -}}
+image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{- end -}}
+
+{{/* With the host's network, storage works before the network of pods does. */}}
+{{- define "xsan.pod" -}}
+hostNetwork: true
+{{ include "xsan.placement" . }}
+{{- end -}}
+
+{{- define "xsan.placement" -}}
+nodeSelector: {{ toJson .Values.nodeSelector }}
+tolerations: {{ toJson .Values.tolerations }}
+imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+{{- end -}}
+
+{{- define "xsan.environment" -}}
+- {name: HOST_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+- {name: HOST_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+- {name: CONTROL_PORT, value: {{ .Values.controlPort | quote }}}
+- {name: JOIN_SECRET, value: {{ .Release.Name }}-join}
+{{- end -}}
+
+{{/* The socket in this directory makes root an operator. */}}
+{{- define "xsan.runVolume" -}}
+- {name: run, hostPath: {path: /run/xsan, type: DirectoryOrCreate}}
+{{- end -}}
+
+{{- define "xsan.driverProbe" -}}
+readinessProbe:
+  exec: {command: [xsan-csi, probe, --socket, {{ quote . }}]}
+  periodSeconds: 10
+  timeoutSeconds: 20
+{{- end -}}

@@ -1,0 +1,18 @@
+{{- range .Values.storageClasses }}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: {{ .name }}
+  annotations:
+    storageclass.kubernetes.io/is-default-class: {{ .isDefault | default false | quote }}
+provisioner: csi.xsan
+allowVolumeExpansion: true
+reclaimPolicy: {{ .reclaimPolicy | default "Delete" }}
+mountOptions: {{ .mountOptions | default list | toJson }}
+parameters:
+  policy: {{ .policy | default "default" | quote }}
+  {{- with .fsType }}
+  csi.storage.k8s.io/fstype: {{ quote . }}
+  {{- end }}
+{{- end }}

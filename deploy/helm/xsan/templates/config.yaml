@@ -1,0 +1,26 @@
+{{- $hosts := (include "xsan.hosts" . | fromYaml).list }}
+{{- $common := mergeOverwrite (dict "storage" (dict "default_replica_count" (min 3 (len $hosts)))) (deepCopy .Values.config) }}
+{{- $peers := list }}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}-config
+  labels: {{- include "xsan.labels" (list . "node") | nindent 4 }}
+data:
+  {{- range $hosts }}
+  {{- $peers = append $peers .peer }}
+  {{- $config := deepCopy $common }}
+  {{- with .devices }}{{ $_ := set $config.storage "devices" . }}{{ end }}
+  {{- with .failureDomain }}{{ $_ := set $config "cluster" (dict "failure_domain" .) }}{{ end }}
+  {{ .name }}.conf: {{ toJson $config | quote }}
+  {{- if .address }}
+  {{ .name }}.address: {{ quote .address }}
+  {{- end }}
+  {{- end }}
+  {{- $diskless := mergeOverwrite (dict "dataplane" dict) (deepCopy $common) }}
+  {{- $_ := unset $diskless.storage "devices" }}
+  {{- $_ := set $diskless.dataplane "stores" 0 }}
+  without_disks.conf: {{ toJson $diskless | quote }}
+  founder: {{ (first $hosts).name | quote }}
+  peers: {{ join "," $peers | quote }}
+  {{- (.Files.Glob "scripts/*").AsConfig | nindent 2 }}
