@@ -509,7 +509,13 @@ fn spawn_tasks(
     tasks.spawn_on(async move { leader.watch_elections().await }, raft_runtime);
     tasks.spawn(Controller::new(context.handle.clone(), Arc::clone(&context.leader)).run());
     let address = settings.own_address(&context.channels);
-    tasks.spawn_on(address.keep(context.handle.clone(), settings.peers.clone()), raft_runtime);
+    let mut peers = settings.peers.clone();
+    if let Startup::Join { address } = settings.startup
+        && !settings.established
+    {
+        peers.push(address.to_string());
+    }
+    tasks.spawn_on(address.keep(context.handle.clone(), peers), raft_runtime);
     tasks.spawn(context.security.clone().keep());
     tasks.spawn(context.security.clone().end_isolation());
     tasks.spawn(confirm_roster(context.clone()));

@@ -94,6 +94,7 @@ async fn run(args: &Args) -> Result<(), NodeError> {
     }
     let peers = plan.entry.peers.iter().flat_map(|peer| ["--peers".into(), OsString::from(peer)]);
     let peers: Vec<OsString> = peers.collect();
+    let before = NodeConfig::load(&plan.config.cluster.data_dir).ok();
     let prepared = tokio::select! {
         prepared = prepare::carry_out(plan) => prepared?,
         () = signals.stop() => return Ok(()),
@@ -126,11 +127,21 @@ async fn run(args: &Args) -> Result<(), NodeError> {
     })?;
     let supervised = supervise::run(control, data, Policy::default(), stop);
     tokio::select! {
-        end = supervised => end?,
+        end = supervised => end.inspect_err(|error| keep_old_address(error, &config, before))?,
         never = report_ready(config.clone(), trust, probes) => match never {},
     }
     drop(prepared.data_dir);
     Ok(())
+}
+
+/// Saves the old address again if xsan-control has refused the new one. Otherwise no later start would work.
+fn keep_old_address(error: &NodeError, config: &NodeConfig, before: Option<NodeConfig>) {
+    let is_refused =
+        matches!(error, NodeError::ChildRefused { message, .. } if message.contains(": cluster.bind_ip: "));
+    let moved = before.filter(|before| before.cluster.control_address() != config.cluster.control_address());
+    if let Some(Err(error)) = moved.filter(|_| is_refused).map(|before| before.save()) {
+        tracing::warn!(code = error.code().number(), "{error}");
+    }
 }
 
 /// Reports that the node serves, and stores this fact in the data directory.

@@ -134,7 +134,8 @@ fn check_repeated_start(args: &Args, named: Option<&Path>, remembered: &NodeConf
             cluster: cluster.cluster_id.clone(),
         });
     }
-    if args.secure && is_member && !Directory::of(&data_dir).path().exists() {
+    let wants_secure = args.secure || args.join_cluster && args.token_file.is_some();
+    if wants_secure && is_member && !Directory::of(&data_dir).path().exists() {
         return Err(NodeError::FoundedOpen { data_dir });
     }
     Ok(())

@@ -213,7 +213,7 @@ impl UnaryService<ClusterStatusRequest> for Control {
     type Future = BoxFuture<Response<ClusterStatusReply>, Status>;
 
     fn call(&mut self, _: Request<ClusterStatusRequest>) -> Self::Future {
-        let node = Node { id: 1, ..Node::default() };
+        let node = Node { id: 1, address: "127.0.79.6".into(), control_port: 8080, ..Node::default() };
         let nodes = vec![NodeStatus {
             node: Some(node),
             state: "up".into(),

@@ -74,6 +74,9 @@ struct Arguments {
     /// Founds the new cluster with these options. The clients of both clusters then use Unix sockets
     #[arg(long)]
     security: Option<Security>,
+    /// Forbids io_uring for the new cluster. The null device of benches/pair does not work then
+    #[arg(long)]
+    no_io_uring: bool,
 }
 
 /// One run of fio for each client.
@@ -172,7 +175,7 @@ fn create_volumes(cluster: &Cluster, count: usize, home: bool) -> Result<()> {
 }
 
 fn main() -> Result<()> {
-    let Arguments { old, new, mut cases, clients, rounds, shards, nodes, home, security } =
+    let Arguments { old, new, mut cases, clients, rounds, shards, nodes, home, security, no_io_uring } =
         Arguments::parse();
     let options = |programs| NodeOptions {
         file_size: "2GiB".to_owned(),
@@ -183,7 +186,11 @@ fn main() -> Result<()> {
     let first = Cluster::start_with(nodes.into(), options(old))?;
     let second = first.start_beside(
         nodes.into(),
-        NodeOptions { security: security.unwrap_or(Security::Open), ..options(new) },
+        NodeOptions {
+            security: security.unwrap_or(Security::Open),
+            forbids_io_uring: if no_io_uring { |_| true } else { |_| false },
+            ..options(new)
+        },
     )?;
     let (clusters, most) = ([first, second], usize::from(clients.iter().copied().max().unwrap_or(1)));
     together(&[(&clusters[0], false), (&clusters[1], home)], |(cluster, home)| {

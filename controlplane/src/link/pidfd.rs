@@ -1,16 +1,28 @@
 //! Reports the death of a process, through a pidfd: it is readable once all threads have ended.
+//! Before Linux 5.3, it polls until the parent has reaped the process, which proves the same.
 //!
 //! Used by `server`. A closed socket proves no death: a process can close its socket and continue to run.
 
 use std::io;
 use std::os::fd::{FromRawFd, OwnedFd, RawFd};
+use std::time::Duration;
 
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 #[derive(Debug)]
-pub struct ProcessWatch {
-    descriptor: AsyncFd<OwnedFd>,
+pub enum ProcessWatch {
+    Descriptor(AsyncFd<OwnedFd>),
+    /// If another process gets this id, the death is not reported, and the lease has to end.
+    Polled(i32),
+}
+
+fn exists(pid: i32) -> bool {
+    // SAFETY: the call takes two integers, and the signal 0 is not sent.
+    let result = unsafe { libc::kill(pid, 0) };
+    result == 0 || io::Error::last_os_error().raw_os_error() != Some(libc::ESRCH)
 }
 
 impl ProcessWatch {
@@ -20,14 +32,20 @@ impl ProcessWatch {
         // SAFETY: pidfd_open takes two integers and touches no memory of ours.
         let result = unsafe { libc::syscall(libc::SYS_pidfd_open, libc::pid_t::from(pid), 0) };
         if result < 0 {
-            return Err(io::Error::last_os_error());
+            let error = io::Error::last_os_error();
+            let is_unknown_call = matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM));
+            return if is_unknown_call && pid > 0 && exists(pid) {
+                Ok(Self::Polled(pid))
+            } else {
+                Err(error)
+            };
         }
         let raw = RawFd::try_from(result).expect("descriptors are small");
         // SAFETY: the kernel has just returned this descriptor, and no other code knows it.
         let owned = unsafe { OwnedFd::from_raw_fd(raw) };
         // SAFETY: an `OwnedFd` keeps its descriptor open and unchanged until it is dropped.
         let descriptor = unsafe { AsyncFd::register_with_interest(owned, Interest::READABLE) };
-        Ok(Self { descriptor: descriptor.map_err(io::Error::from)? })
+        Ok(Self::Descriptor(descriptor.map_err(io::Error::from)?))
     }
 
     /// Waits until the process is dead.
@@ -35,7 +53,14 @@ impl ProcessWatch {
     /// # Errors
     /// The runtime is shutting down.
     pub async fn dead(&self) -> io::Result<()> {
-        self.descriptor.readable().await?.retain_ready();
+        match self {
+            Self::Descriptor(descriptor) => descriptor.readable().await?.retain_ready(),
+            Self::Polled(pid) => {
+                while exists(*pid) {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+            }
+        }
         Ok(())
     }
 }
@@ -43,7 +68,6 @@ impl ProcessWatch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     #[tokio::test]
     async fn death_is_reported_only_after_the_process_has_ended() {
@@ -56,7 +80,13 @@ mod tests {
             .await
             .expect("the child dies")
             .expect("watched");
+        let polled = ProcessWatch::Polled(pid);
+        assert!(
+            tokio::time::timeout(2 * POLL_INTERVAL, polled.dead()).await.is_err(),
+            "it is not reaped yet"
+        );
         child.wait().await.expect("the child ran");
+        polled.dead().await.expect("watched");
         assert!(ProcessWatch::open(pid).is_err());
     }
 }

@@ -31,7 +31,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, thiserror::Error)]
 pub enum AddressError {
     #[error(
-        "cluster.bind_ip: the node has the address {old}, which can change only after xsan-cli cluster upgrade finish"
+        "cluster.bind_ip: the node keeps the address {old}, which can change only after xsan-cli cluster upgrade finish"
     )]
     NotUpgraded { old: SocketAddr },
     #[error(
@@ -93,7 +93,9 @@ impl OwnAddress {
 
     /// Takes the introduction of another node, and returns that of this one.
     pub fn answer(&self, other: &Introduction, state: &ClusterState) -> Introduction {
-        self.note(other);
+        if state.feature_level() >= FeatureLevel::HOLDS {
+            self.note(other);
+        }
         self.introduction(state)
     }
 
@@ -116,7 +118,8 @@ impl OwnAddress {
                 }
                 continue;
             }
-            if state.feature_level() >= FeatureLevel::HOLDS {
+            // A node without a map may have joined with an address that the leader cannot reach.
+            if state.feature_level() >= FeatureLevel::HOLDS || state.map().nodes.is_empty() {
                 heard_of.extend(peers.iter().cloned().chain(self.others(&state)));
                 heard_of.remove(&self.address.to_string());
                 let answers =

@@ -38,7 +38,7 @@ impl NoIoUring {
     /// # Errors
     /// The host is short of memory or descriptors at the moment. That is no reason to be slow until the next start.
     pub fn find() -> io::Result<Option<Self>> {
-        // This flag came with Linux 5.19, the oldest kernel whose io_uring has all that shards need.
+        // This flag came with Linux 5.19, the oldest kernel whose io_uring has every feature of the shards.
         let Err(error) = IoUring::<io_uring::squeue::Entry>::builder().setup_coop_taskrun().build(2) else {
             return Ok(None);
         };

@@ -151,7 +151,12 @@ fn device(path: &Path, config: &NodeConfig) -> Result<(Finding, u64), Finding> {
             size,
         ));
     }
-    let remedy = "name another device; to destroy the content of this one, add --force-format with its path";
+    let remedy = match config.established {
+        true => {
+            "correct storage.devices; to destroy the content of this device, start the node once with xsan-node --force-format PATH"
+        }
+        false => "name another device; to destroy the content of this one, add --force-format with its path",
+    };
     Err(Finding::error(Code::DeviceInUse, subject, format!("holds {content}"), remedy))
 }
 

@@ -20,6 +20,7 @@ use super::{Event, Handle, Identity, Message, Shard};
 use crate::disk::eventfd::EventFd;
 use crate::net::connection::{Connection, ConnectionError, Counters, Memory, Outbox};
 use crate::net::listener;
+use crate::net::race::race;
 
 /// Interval of ticks, which drive commits of idle groups, retries and destage.
 /// A shard without such work ticks only when it reports its status, so that it rarely wakes.
@@ -66,8 +67,12 @@ async fn run_turns(
         if turns_at_once == TURNS_AT_ONCE {
             turns_at_once = 0;
             // The runtime checks sockets and timers only when a task waits for the kernel.
-            pause.signal();
-            paused.wait().await.expect("the runtime's ring reads an eventfd");
+            // The signal comes after the wait has begun, because epoll's driver would not wait otherwise.
+            let signal = async {
+                pause.signal();
+                std::future::pending().await
+            };
+            race(paused.wait(), signal).await.expect("the runtime reads an eventfd");
         }
         handle.0.wake.notified().await;
         mesh.borrow().unpark();
@@ -379,12 +384,16 @@ mod tests {
 
     mod timed {
         use super::*;
+        use crate::disk::driver::Driver;
 
         /// A shard that always got messages did not check its sockets, its timers and the link with its lease.
         #[test]
         fn a_busy_shard_still_checks_its_timers() {
-            let driver = monoio::RuntimeBuilder::<monoio::IoUringDriver>::new().enable_timer().build();
-            driver.unwrap().block_on(async {
+            [Driver::IoUring, Driver::Epoll].into_iter().for_each(check_timers);
+        }
+
+        fn check_timers(driver: Driver) {
+            driver.runtime().unwrap().block_on(async {
                 let mut ends = mesh(2, 64);
                 let mut other = ends.pop().unwrap();
                 let own = RefCell::new(ends.pop().unwrap());

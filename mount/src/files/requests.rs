@@ -140,17 +140,18 @@ impl Filesystem for Requests {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
         use InitFlags as Flags;
         kernel::widen(config);
-        // The first two only make listings faster. Without the third, a file that is open for appending cannot be mapped.
-        for flag in
-            [Flags::FUSE_DO_READDIRPLUS, Flags::FUSE_READDIRPLUS_AUTO, Flags::FUSE_DIRECT_IO_ALLOW_MMAP]
-        {
+        // The first three only save requests. Without the last, a file that is open for appending cannot be mapped.
+        for flag in [
+            Flags::FUSE_DO_READDIRPLUS,
+            Flags::FUSE_READDIRPLUS_AUTO,
+            Flags::FUSE_CACHE_SYMLINKS,
+            Flags::FUSE_DIRECT_IO_ALLOW_MMAP,
+        ] {
             let _ = config.add_capabilities(flag);
         }
         let needed =
             Flags::FUSE_POSIX_LOCKS | Flags::FUSE_FLOCK_LOCKS | Flags::FUSE_POSIX_ACL | Flags::FUSE_DONT_MASK;
-        config
-            .add_capabilities(needed | Flags::FUSE_CACHE_SYMLINKS)
-            .map_err(|_| io::ErrorKind::Unsupported.into())
+        config.add_capabilities(needed).map_err(|_| io::ErrorKind::Unsupported.into())
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {

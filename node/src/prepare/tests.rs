@@ -126,15 +126,20 @@ fn errors_name_the_option_of_the_field() {
 fn a_data_directory_accepts_only_one_new_node() {
     let host = Host::new();
     host.settle(INIT, true);
-    let join = "--join-cluster --node-id n1 --join-address 127.0.0.9:1 --token-file /no/such/file";
+    let join = "--join-cluster --node-id n1 --join-address 127.0.0.9:1";
     for repeated in [INIT, join] {
         let plan =
             host.plan(&format!("{repeated} --force-format /dev/sdb")).expect("the options name this node");
         assert!(plan.config.force_format.is_empty(), "a restart would erase the store");
         assert!(!plan.is_first_start && plan.config.startup == Startup::Init);
     }
-    let error = host.plan(&format!("{INIT} --secure")).err().expect("the cluster is open");
-    assert!(error.to_string().contains("was founded without --secure"), "{error}");
+    let secure = [format!("{INIT} --secure"), format!("{join} --token-file /no/such/file")];
+    for options in &secure {
+        let error = host.plan(options).err().expect("the cluster is open");
+        assert!(error.to_string().contains("was founded without --secure"), "{error}");
+    }
+    fs::create_dir(Directory::of(&host.data_dir()).path()).expect("a directory");
+    assert!(secure.iter().all(|options| host.plan(options).is_ok()), "a member needs no token");
     let error = host.plan(&INIT.replace("n1", "n2")).err().expect("the directory has another node");
     assert_eq!(error.code(), Code::ClusterExists);
     assert!(error.to_string().ends_with("already contains node n1 of cluster c"), "{error}");

@@ -58,7 +58,7 @@ fn finds_bugs_in_local_reads() {
 
 #[test]
 fn finds_a_fenced_writer() {
-    assert_found_among(&[Mutation::FencedWriterKept], 538, |plan| plan.weights.reopen >= 100);
+    assert_found_among(&[Mutation::FencedWriterKept], 209, |plan| plan.weights.reopen >= 100);
 }
 
 #[test]

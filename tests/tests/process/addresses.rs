@@ -109,6 +109,11 @@ fn one_node_moves_under_load_and_a_copy_of_it_is_refused() {
         .unwrap()
         .refused_with(&[Code::ConfigInvalid], &["this node still runs at"])
         .unwrap();
+    let saved = fs::read_to_string(format!("{copy}/node.json")).unwrap();
+    assert!(
+        saved.contains(&format!("\"bind_ip\": \"{}\"", cluster.node(mover).control.ip())),
+        "the refused address stays: {saved}"
+    );
     cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
 }
 

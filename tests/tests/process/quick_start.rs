@@ -75,6 +75,8 @@ on 3 xsan-cli join "$(token 1)" --devices /var/lib/disk 2> join.log && exit 1
 grep -q "error 134 TokenInvalid" join.log
 on 3 test ! -e /etc/xsan/node.conf
 on 2 xsan-cli join "$(token 1)" --devices /var/lib/disk
+on 2 xsan-cli join "$(token 1 | sed 's/^xsan1-......../xsan1-00000000/')" 2> other.log && exit 1
+grep -q "error 107 ClusterExists" other.log
 "#;
 
 /// Without libvirtd the pool cannot be made, and nothing of it may stay.

@@ -24,6 +24,7 @@ use xsan_nodekit::findings::Verdict;
 use xsan_nodekit::output;
 use xsan_protocol::error::Code;
 use xsan_trust::Trust;
+use xsan_trust::token::Token;
 
 use super::token::{Ticket, join_command};
 use crate::failure::{Failure, Shown};
@@ -112,10 +113,28 @@ pub async fn run_init(options: InitOptions, as_json: bool) -> Result<String, Fai
 pub async fn run_join(options: JoinOptions, as_json: bool) -> Result<String, Failure> {
     let Ticket { token, cluster_id, address } = Ticket::read(&options.token)?;
     let plan = Plan::new(&options.host, Some(&cluster_id), Some(address))?;
+    check_same_cluster(&plan.config, &token)?;
     let arguments = ["--join-cluster", "--join-address", &address.to_string(), "--token-file", "-"];
-    let (config, node) = start(plan, arguments.map(str::to_owned).into(), &token, as_json).await?;
+    let (config, node) = start(plan, arguments.map(str::to_owned).into(), &token.to_text(), as_json).await?;
     let service = service::take_over(&config, node).await?;
     Ok(if as_json { json(facts(&config, service)) } else { summary(&config, service) })
+}
+
+/// Refuses a member of another cluster than that of the token. Their names are often the same.
+fn check_same_cluster(config: &NodeConfig, token: &Token) -> Result<(), Failure> {
+    let (data_dir, name) = (&config.cluster.data_dir, &config.cluster.cluster_id);
+    if config.numeric_id.0 == 0 {
+        return Ok(());
+    }
+    let trust = Trust::load(data_dir, Vec::new()).map_err(|error| unusable(data_dir, &error))?;
+    if trust.view().roster.authority_key() == token.authority {
+        return Ok(());
+    }
+    let message = format!(
+        "it has a node of a cluster {name} already, and the token is of another cluster, or older than the last rotation"
+    );
+    let remedy = "to give up that node and its data, stop it, empty the data directory, and repeat the command with --force-format";
+    Err(host_failure(Code::ClusterExists, &format!("data directory {}", data_dir.display()), message, remedy))
 }
 
 /// Examines the host, and runs the node until it serves. Without a child, the node was running already.

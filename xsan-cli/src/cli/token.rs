@@ -62,9 +62,9 @@ pub fn join_command(reply: &CreateTokenReply) -> String {
     format!("xsan-cli join {} --devices DEVICE", quoted(&Ticket::text(reply)))
 }
 
-/// A token with all that `xsan-cli join` needs: `TOKEN@CLUSTER@ADDRESS`. xsan-node ignores the last two parts.
+/// A token with the cluster and the address for `xsan-cli join`: `TOKEN@CLUSTER@ADDRESS`. xsan-node ignores the last two parts.
 pub struct Ticket {
-    pub token: String,
+    pub token: Token,
     pub cluster_id: String,
     pub address: SocketAddr,
 }
@@ -100,7 +100,7 @@ impl Ticket {
         text.split(|c: char| c.is_whitespace() || "'\"".contains(c)).find_map(|word| {
             let [token, cluster_id, address] = word.split('@').collect::<Vec<_>>()[..] else { return None };
             Some(Self {
-                token: Token::find(token)?.to_text(),
+                token: Token::find(token)?,
                 cluster_id: cluster_id.to_owned(),
                 address: address.parse().ok()?,
             })
@@ -131,7 +131,7 @@ mod tests {
             let command = join_command(&reply);
             let ticket = Ticket::find(&command).expect("it has one");
             assert_eq!(
-                (&ticket.token, &*ticket.cluster_id, &*ticket.address.to_string()),
+                (&ticket.token.to_text(), &*ticket.cluster_id, &*ticket.address.to_string()),
                 (&token, "c.1", address)
             );
             assert_eq!(Token::find(&command).expect("it has one").to_text(), token);

@@ -406,6 +406,14 @@ fn the_reason_for_an_absent_service_decides_the_remedy() {
     assert_eq!((status.object_stores.len(), status.file_systems.len(), status.volume_count), (0, 1, 1));
 }
 
+#[test]
+fn a_node_without_io_uring_is_named() {
+    let mut answers = answers(3, &[]);
+    let data = answers.get_mut(&NodeId(2)).expect("the node answers").status.data.as_mut().expect("data");
+    data.no_io_uring = Some("the kernel lacks it".into());
+    assert_eq!(found(&state(3, 3), answers), pairs(&[("NO_IO_URING", "node n2")]));
+}
+
 /// A finding that no test provokes might never be reported.
 #[test]
 fn every_finding_occurs_in_some_test() {

@@ -46,10 +46,11 @@ impl Plan {
         let exists = NodeConfig::exists(&data_dir).map_err(|error| unusable(&data_dir, &error))?;
         if exists {
             let node = NodeConfig::load(&data_dir).map_err(Failure::File)?;
-            let (numeric_id, founding) = (node.numeric_id, node.founding);
+            let NodeConfig { numeric_id, founding, established, .. } = node;
             config = NodeConfig {
                 numeric_id,
                 founding,
+                established,
                 cluster: node.cluster.clone(),
                 ..read(node.cluster.clone())?.unwrap_or(node)
             };
@@ -149,9 +150,7 @@ impl Plan {
         });
         let forced = forced.collect::<Result<_, _>>()?;
         // A repeated command must not erase the stores that its first run has made.
-        let has_served = self.exists
-            && NodeConfig::load(&self.config.cluster.data_dir).map_err(Failure::File)?.established;
-        self.config.force_format = if has_served { Vec::new() } else { forced };
+        self.config.force_format = if self.config.established { Vec::new() } else { forced };
         Ok(())
     }
 
@@ -234,19 +233,8 @@ fn describe(path: &Path) -> Result<Device, Failure> {
     let (found, mut path) =
         (fs::metadata(path).map_err(missing)?, std::path::absolute(path).map_err(missing)?);
     let is_block = found.file_type().is_block_device();
-    // Names such as /dev/sdb depend on the order in which the kernel finds the disks.
-    if is_block && path.parent() == Some(Path::new("/dev")) {
-        let links = ["by-id", "by-partuuid"]
-            .into_iter()
-            .flat_map(|kind| fs::read_dir(Path::new("/dev/disk").join(kind)))
-            .flatten();
-        // LVM's link names the content, which a format replaces.
-        let links =
-            links.flatten().filter(|link| !link.file_name().to_string_lossy().starts_with("lvm-pv-uuid"));
-        let same = links
-            .map(|link| link.path())
-            .filter(|link| fs::metadata(link).is_ok_and(|other| other.rdev() == found.rdev()));
-        path = same.min().unwrap_or(path);
+    if is_block {
+        path = stable_name(&fs::canonicalize(&path).map_err(missing)?, Path::new("/dev/disk"));
     }
     let rotational =
         host::disk_directory(if is_block { found.rdev() } else { found.dev() }).join("queue/rotational");
@@ -256,4 +244,56 @@ fn describe(path: &Path) -> Result<Device, Failure> {
         Media::Ssd
     };
     Ok(Device { path, media, role: Role::Capacity, write_cache: None })
+}
+
+/// The best name that udev has in `links` for the block device at `path`, or else `path`.
+///
+/// A name such as `/dev/sdb` depends on the order in which the kernel finds the disks.
+/// `nvme-MODEL_SERIAL` moves between the namespaces of a drive, and `lvm-pv-uuid` ends with a format.
+fn stable_name(path: &Path, links: &Path) -> PathBuf {
+    const BEST_FIRST: [&str; 11] = [
+        "by-id/nvme-eui.",
+        "by-id/nvme-uuid.",
+        "by-id/nvme-nvme.",
+        "by-id/wwn-",
+        "by-id/dm-uuid-",
+        "by-id/md-uuid-",
+        "by-partuuid/",
+        "by-id/scsi-3",
+        "by-id/ata-",
+        "by-id/scsi-",
+        "by-id/virtio-",
+    ];
+    let all = ["by-id", "by-partuuid"]
+        .into_iter()
+        .flat_map(|kind| fs::read_dir(links.join(kind)))
+        .flatten()
+        .flatten();
+    let own =
+        all.map(|link| link.path()).filter(|link| fs::canonicalize(link).is_ok_and(|target| target == path));
+    let ranked = own.filter_map(|link| {
+        let name = link.strip_prefix(links).ok()?.to_str()?;
+        Some((BEST_FIRST.iter().position(|start| name.starts_with(start))?, link))
+    });
+    ranked.min().map_or_else(|| path.to_owned(), |(_, link)| link)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The name that sorts first was one that udev moves to other namespaces, whose content could then be erased.
+    #[test]
+    fn a_disk_gets_only_a_name_that_always_means_it() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let links = directory.path().canonicalize().expect("it exists");
+        let disk = links.join("nvme0n2");
+        fs::write(&disk, "").and_then(|()| fs::create_dir(links.join("by-id"))).expect("it is writable");
+        let add = |name: &str| std::os::unix::fs::symlink(&disk, links.join(name)).expect("it is writable");
+        add("by-id/nvme-ACME_123");
+        add("by-id/lvm-pv-uuid-abc");
+        assert_eq!(stable_name(&disk, &links), disk);
+        add("by-id/nvme-eui.0025");
+        assert_eq!(stable_name(&disk, &links), links.join("by-id/nvme-eui.0025"));
+    }
 }
