@@ -87,7 +87,7 @@ sub stop_node {
 # Runs the test again in namespaces of its own, and exits with its result. All its processes end with it.
 sub isolate {
     return if $ENV{XSAN_TEST_DIRECTORY};
-    local $ENV{XSAN_TEST_DIRECTORY} = tempdir(DIR => '/var/tmp', CLEANUP => 1);
+    local $ENV{XSAN_TEST_DIRECTORY} = tempdir(DIR => $ENV{TMPDIR} // '/var/tmp', CLEANUP => 1);
     my @namespaces = qw(--mount --net --uts --pid --fork --kill-child --mount-proc);
     my $pid = fork() // die "fork: $!\n";
     $pid or exec('unshare', @namespaces, $^X, $0, @ARGV) or POSIX::_exit(1);

@@ -6,7 +6,7 @@
 # PROGRAMS is the directory with XSAN's programs. The SOURCEs are checkouts of pve-storage, pve-common,
 # pve-cluster, pve-access-control, pve-guest-common and qemu-server, all for one release.
 # It needs root, the Perl modules that those packages depend on, QEMU, OVMF, swtpm-tools and genisoimage.
-# TEST_VERBOSE=1 shows all commands.
+# TMPDIR needs 2 GiB. TEST_VERBOSE=1 shows all commands.
 use strict;
 use warnings;
 
