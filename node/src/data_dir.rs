@@ -163,7 +163,7 @@ mod tests {
         let first = DataDir::take(&config(root.path())).expect("no other node uses the directory");
         let error = DataDir::take(&config(root.path())).expect_err("another node uses the directory");
         assert_eq!(error.code(), Code::DataDirUnusable);
-        assert!(error.to_string().ends_with(&format!("(process {})", std::process::id())), "{error}");
+        assert!(error.to_string().contains(&format!("(process {})", std::process::id())), "{error}");
         drop(first);
         DataDir::take(&config(root.path())).expect("the first lock was released");
     }

@@ -22,7 +22,7 @@ pub enum NodeError {
     FoundedOpen { data_dir: PathBuf },
     #[error("data directory {}: {source}", data_dir.display())]
     DataDir { data_dir: PathBuf, source: io::Error },
-    #[error("data directory {}: another xsan-node already uses it{}", data_dir.display(), process(*pid))]
+    #[error("data directory {}: another xsan-node already uses it{}; stop that one, or its service", data_dir.display(), process(*pid))]
     DataDirLocked { data_dir: PathBuf, pid: Option<u32> },
     #[error("data directory {}: {free} of space is free, but the node needs {needed}", data_dir.display())]
     DataDirFull { data_dir: PathBuf, free: xsan_nodekit::size::Amount, needed: xsan_nodekit::size::Amount },

@@ -61,8 +61,7 @@ fn check_once(config: &NodeConfig) -> Result<(), NodeError> {
     tcp("NBD address", "dataplane.nbd_port", dataplane.nbd_port)
 }
 
-/// The error for an address that cannot be bound.
-pub fn refused(what: &'static str, field: &str, address: SocketAddr, error: &io::Error) -> NodeError {
+fn refused(what: &'static str, field: &str, address: SocketAddr, error: &io::Error) -> NodeError {
     match error.kind() {
         io::ErrorKind::AddrInUse => NodeError::AddressInUse { what, address },
         io::ErrorKind::AddrNotAvailable => NodeError::AddressMissing { ip: address.ip() },

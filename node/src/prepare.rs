@@ -186,7 +186,7 @@ fn later_start(
         if !ADDRESS.contains(field) {
             return Err(NodeError::Field { source: difference.contradiction() });
         }
-        warnings.push(format!("{field} changes from {actual} to {wanted}"));
+        warnings.push(format!("an option asks to change {field} from {actual} to {wanted}"));
         if !config.overridden.iter().any(|other| other == field) {
             config.overridden.push((*field).into());
         }

@@ -4,6 +4,7 @@
 //! `/readyz` lets a rolling upgrade go on only when this node has its replicas again.
 
 use std::convert::Infallible;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -16,10 +17,11 @@ use tokio::net::TcpListener;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 use xsan_client::ControlClient;
+use xsan_nodekit::config::FieldError;
 use xsan_protocol::proto::ClusterStatusReply;
 
 use crate::error::NodeError;
-use crate::{ports, ready};
+use crate::ready;
 
 const CONNECTIONS_MAX: usize = 64;
 const CONNECTION_WAIT: Duration = Duration::from_secs(5);
@@ -64,8 +66,15 @@ impl Probes {
     /// Serves the probes in a task.
     pub async fn listen(&self, address: SocketAddr) -> Result<(), NodeError> {
         let listener = TcpListener::bind(address).await;
-        let listener =
-            listener.map_err(|error| ports::refused("probe address", "--probe-address", address, &error))?;
+        let listener = listener.map_err(|error| match error.kind() {
+            ErrorKind::AddrInUse => NodeError::AddressInUse { what: "probe address", address },
+            _ => NodeError::Field {
+                source: FieldError {
+                    field: "--probe-address".into(),
+                    problem: format!("{address} cannot be bound: {error}"),
+                },
+            },
+        })?;
         let (probes, places) = (self.clone(), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
         tokio::spawn(async move {
             while let Ok(place) = places.clone().acquire_owned().await {

@@ -36,7 +36,7 @@ async fn invite(context: &Context, id: String, name: String, lifetime: Duration)
 pub async fn create_token(context: &Context, lifetime_ms: u64) -> Result<proto::CreateTokenReply, ApiError> {
     let (state, lifetime) = (secure_state(context).await?, Duration::from_millis(lifetime_ms));
     if lifetime.is_zero() || lifetime > TOKEN_LIFETIME_MAX {
-        let message = "a token lasts between a moment and 30 days".to_owned();
+        let message = "its lifetime (--expires) must be more than 0, and at most 30 days".to_owned();
         return Err(ApiError::Refused(Refusal {
             code: Code::InvalidArgument,
             object: "token".to_owned(),

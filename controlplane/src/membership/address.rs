@@ -38,6 +38,8 @@ pub enum AddressError {
         "cluster.bind_ip: this node still runs at {old}, so the data directory is a copy; stop the node there, or join with an empty directory"
     )]
     RunsElsewhere { old: SocketAddr },
+    #[error("cluster.bind_ip: the other nodes cannot reach a loopback address, so the node keeps {old}")]
+    Loopback { old: SocketAddr },
 }
 
 impl AddressError {
@@ -65,6 +67,9 @@ impl OwnAddress {
         let Some(old) = self.old(state) else { return Ok(()) };
         if state.feature_level() < FeatureLevel::HOLDS {
             return Err(AddressError::NotUpgraded { old });
+        }
+        if self.address.ip().is_loopback() && !old.ip().is_loopback() && state.map().nodes.len() > 1 {
+            return Err(AddressError::Loopback { old });
         }
         match self.introduce(old.to_string(), state).await {
             Some(answer) if answer.node == self.node.0 => Err(AddressError::RunsElsewhere { old }),
@@ -124,6 +129,11 @@ impl OwnAddress {
                 heard_of.remove(&self.address.to_string());
                 let answers =
                     join_all(heard_of.into_iter().map(|address| self.introduce(address, &state))).await;
+                if !is_known && !answers.is_empty() && answers.iter().all(Option::is_none) {
+                    xsan_nodekit::warn_limited!(
+                        "this node has a new address, and no other node answers; if they have new ones too, name them with xsan-node --peers"
+                    );
+                }
                 heard_of = answers
                     .into_iter()
                     .flatten()

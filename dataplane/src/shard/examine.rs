@@ -134,7 +134,9 @@ fn device(path: &Path, config: &NodeConfig) -> Result<(Finding, u64), Finding> {
     let device = FileDevice::open(&options).map_err(|error| refusal(subject, &error))?;
     let pool = BufferPool::mapped(PROBE_MEMORY_BYTES).map_err(|error| unusable(&error))?;
     let (size, is_forced) = (device.size_bytes(), config.force_format.iter().any(|forced| forced == path));
-    let content = match Store::probe(&device, pool).map_err(|error| unusable(&error))? {
+    let found = Store::probe(&device, pool).map_err(|error| unusable(&error))?;
+    let is_store = matches!(found, Content::Ours { .. });
+    let content = match found {
         Content::Blank => return Ok((flushes(subject, &format!("{}, empty", Amount(size)), &device), size)),
         Content::Ours { cluster, node, .. }
             if cluster == config.cluster_id() && node == config.numeric_id && !is_forced =>
@@ -154,6 +156,9 @@ fn device(path: &Path, config: &NodeConfig) -> Result<(Finding, u64), Finding> {
     let remedy = match config.established {
         true => {
             "correct storage.devices; to destroy the content of this device, start the node once with xsan-node --force-format PATH"
+        }
+        false if is_store => {
+            "if this host has lost its data directory, do not run init: remove the node from its cluster, then join with --force-format and this path; else name another device"
         }
         false => "name another device; to destroy the content of this one, add --force-format with its path",
     };

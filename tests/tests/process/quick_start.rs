@@ -66,6 +66,7 @@ mkfs.ext4 -q /var/lib/used
 xsan-cli init --devices /var/lib/used 2> used.log && exit 1
 grep -q "error 201 DeviceInUse: /var/lib/used: holds an ext2/3/4 file system" used.log
 e2fsck -n /var/lib/used >&2
+xsan-cli doctor --devices /dev/no-such-disk >&2 && exit 1 || [ $? = 2 ]
 [ ! -e /etc/xsan ] && [ ! -e /var/lib/xsan ] || exit 1
 "#;
 

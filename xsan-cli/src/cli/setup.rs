@@ -20,7 +20,7 @@ use clap::Args;
 use xsan_client::view::json;
 use xsan_client::{ControlClient, Dialer, Options};
 use xsan_nodekit::config::NodeConfig;
-use xsan_nodekit::findings::Verdict;
+use xsan_nodekit::findings::{Examination, Finding, Verdict};
 use xsan_nodekit::output;
 use xsan_protocol::error::Code;
 use xsan_trust::Trust;
@@ -38,8 +38,8 @@ const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 // The options about this host, which `doctor`, `init` and `join` share.
 #[derive(Clone, Debug, Args)]
 pub struct HostOptions {
-    /// Empty disks or partitions for the data, with commas or spaces [default: a file of 8 GiB in the data directory]
-    #[arg(long, value_name = "PATH", value_delimiter = ',', num_args = 1..)]
+    /// Empty disks or partitions for the data, with commas [default: a file of 8 GiB in the data directory]
+    #[arg(long, value_name = "PATH", value_delimiter = ',')]
     devices: Vec<PathBuf>,
     /// Use this one of the devices although it has content. The content is LOST. The option may be repeated
     #[arg(long, value_name = "PATH")]
@@ -77,7 +77,15 @@ pub struct JoinOptions {
 
 /// Runs `doctor`. The exit code is the worst verdict.
 pub async fn run_doctor(options: HostOptions, as_json: bool) -> Result<Shown, Failure> {
-    let found = doctor::examine(&Plan::new(&options, None, None)?).await?;
+    let found = match Plan::new(&options, None, None) {
+        Ok(plan) => doctor::examine(&plan).await,
+        Err(failure) => Err(failure),
+    };
+    // The exit code of a failure would pass for that of a warning.
+    let found = found.unwrap_or_else(|failure| {
+        let finding = Finding::error(failure.code(), "setup", failure.to_string(), failure.remedy());
+        Examination { findings: vec![finding], cores: None }
+    });
     let codes = found.findings.iter().map(|finding| match finding.verdict {
         Verdict::Ok => 0,
         Verdict::Warning => 1,

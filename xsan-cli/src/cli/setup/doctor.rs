@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::process::Stdio;
 
 use tokio::io::AsyncWriteExt;
@@ -37,6 +38,15 @@ pub async fn examine(plan: &Plan) -> Result<Examination, Failure> {
     let all = || std::thread::available_parallelism().map_or(1, usize::from);
     let shards = proposed.or(config.dataplane.core_count()).unwrap_or_else(all);
     found.findings.extend([files(), clock(), free_space(plan)]);
+    found.findings.extend(overlap(config));
+    if config.cluster.bind_ip.is_loopback() {
+        let message = format!("no other host can reach {}", config.cluster.bind_ip);
+        found.findings.push(Finding::warning(
+            "address",
+            message,
+            "for a cluster of several hosts, name another with --bind-ip",
+        ));
+    }
     match plan.is_running {
         true => found.findings.push(Finding::ok(
             "node",
@@ -102,6 +112,27 @@ async fn of_data_plane(plan: &Plan) -> Result<Examination, Failure> {
     let output = child.wait_with_output().await.map_err(Failure::System)?;
     let found = serde_json::from_slice(&output.stdout).ok().as_ref().and_then(Examination::from_json);
     found.ok_or_else(|| service::failure_of("xsan-data", &String::from_utf8_lossy(&output.stderr)))
+}
+
+/// Refuses a disk together with a partition of it. Each looks empty by itself.
+fn overlap(config: &NodeConfig) -> Option<Finding> {
+    let blocks = config.storage.devices.iter().filter_map(|device| {
+        let found = fs::metadata(&device.path).ok().filter(|found| found.file_type().is_block_device())?;
+        let number = fs::read_to_string(host::disk_directory(found.rdev()).join("dev")).ok()?;
+        let is_whole =
+            number.trim() == format!("{}:{}", libc::major(found.rdev()), libc::minor(found.rdev()));
+        Some((device.path.display().to_string(), number, is_whole))
+    });
+    let (disks, parts): (Vec<_>, Vec<_>) = blocks.partition(|(.., is_whole)| *is_whole);
+    parts.iter().find_map(|(part, number, _)| {
+        let (disk, ..) = disks.iter().find(|(_, other, _)| other == number)?;
+        Some(Finding::error(
+            Code::ConfigInvalid,
+            part,
+            format!("is a partition of {disk}"),
+            "name either the disk or its partitions",
+        ))
+    })
 }
 
 fn kernel(release: &str) -> Finding {
@@ -191,7 +222,11 @@ fn ports(config: &NodeConfig, shards: usize) -> Vec<Finding> {
                     Code::ConfigInvalid,
                     "address",
                     format!("{ip} is not an address of this host"),
-                    "correct --bind-ip",
+                    if config.established {
+                        "give the node its new address with xsan-node --bind-ip"
+                    } else {
+                        "correct --bind-ip"
+                    },
                 )];
             }
             Err(error) if optional.contains(&(port, field)) => {

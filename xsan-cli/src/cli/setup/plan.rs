@@ -133,7 +133,7 @@ impl Plan {
             return Err(host_failure(
                 Code::ConfigInvalid,
                 &path.display().to_string(),
-                "the host has a configuration already, which lacks this device",
+                "the host has a configuration already, which --devices does not change, and it lacks this device",
                 remedy,
             ));
         }

@@ -21,7 +21,7 @@ const SERVE_WAIT: Duration = Duration::from_secs(120);
 const NODE_UNIT: &str = "xsan-node.service";
 const POOL_UNIT: &str = "xsan-pool.service";
 /// Lines of a program's log that are kept, to find its error.
-const LOG_LINES: usize = 50;
+const LOG_LINES: usize = 200;
 
 /// Finds a program of XSAN.
 pub fn program(name: &str) -> Result<PathBuf, Failure> {
@@ -94,6 +94,10 @@ impl FirstRun {
             Ok(_) => Err(failure_of("xsan-node", &run.end().await?)),
             Err(_) => {
                 let log = run.stop().await?;
+                // A process that keeps failing says more than the node that waits for it.
+                if log.lines().any(|line| line.starts_with("error ")) {
+                    return Err(failure_of("xsan-node", &log));
+                }
                 let why = log
                     .lines()
                     .rev()
