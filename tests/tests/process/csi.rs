@@ -169,6 +169,8 @@ fn pods_keep_their_volumes_while_the_driver_and_the_node_restart() {
     here.unpublish(&ext4, &reader);
     assert_refused(here.unstage(&device), Code::FailedPrecondition, "still mounted");
     let snapshot = here.snapshot(&ext4.id, "mounted").unwrap().snapshot_id;
+    let earlier_files =
+        Claim { id: here.snapshot(&files.id, "earlier").unwrap().snapshot_id, ..files.clone() };
 
     here.restart_driver();
     cluster.stop_node(1).unwrap();
@@ -204,6 +206,15 @@ fn pods_keep_their_volumes_while_the_driver_and_the_node_restart() {
     assert_eq!(read(&there.start_pod(&clones[0].0).join("data")), 1);
     there.stop_pod(&clones[0].0);
     clones.iter().for_each(|(clone, _)| here.stop_pod(clone));
+    assert_eq!(read(&here.start_pod(&earlier_files).join("data")), 1);
+    here.stop_pod(&earlier_files);
+    here.delete_snapshot(&earlier_files.id);
+
+    let shared = here.claim(request("shared", MIB, &raw(WRITERS)));
+    let (first, second) = (here.start_pod(&shared), there.start_pod(&shared));
+    write(&first, 5).unwrap();
+    assert_eq!(read(&second), 5);
+    [&here, &there].iter().for_each(|host| host.stop_pod(&shared));
 
     for claim in claims {
         here.stop_pod(claim);
