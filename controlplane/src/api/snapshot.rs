@@ -131,6 +131,10 @@ pub async fn delete(context: &Context, name: &str) -> Result<proto::DeleteSnapsh
 
 pub async fn roll_back(context: &Context, name: &str, task: Option<u64>) -> Result<proto::Volume, ApiError> {
     let snapshot = find(context, name).await?;
+    if let Some(volume) = context.handle.state().map().volumes.get(&snapshot).and_then(|one| one.snapshot_of)
+    {
+        super::volumes::check_not_locked(context, volume).await?;
+    }
     context.propose_volume(in_task(task, Command::RollBack(RollBack { snapshot: snapshot.0 }))).await
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use xsan_control_core::state::command::{Command, DeleteVolume, NewVolume, ResizeVolume};
+use xsan_control_core::state::error::StateError;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BlockIndex, VolumeId};
@@ -104,9 +105,27 @@ pub async fn erase(context: &Context, id: VolumeId) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Refuses to destroy the content of a pool's file while a host that answers has locks on it.
+///
+/// A restart of that host's node ends the attachment of an idle guest, but not its locks.
+pub async fn check_not_locked(context: &Context, volume: VolumeId) -> Result<(), ApiError> {
+    let state = context.handle.state();
+    let (map, locking) = (state.map(), state.locking_nodes(volume));
+    let Some(name) = map.volumes.get(&volume).map(|volume| volume.name.clone()) else { return Ok(()) };
+    for node in locking.iter().filter_map(|node| map.nodes.get(node)) {
+        if fan_out::status(context, node).await.is_some() {
+            return Err(ApiError::Refused(
+                StateError::VolumeAttached { name, nodes: vec![node.name.clone()] }.into(),
+            ));
+        }
+    }
+    Ok(())
+}
+
 pub async fn delete(context: &Context, name: String) -> Result<proto::DeleteVolumeReply, ApiError> {
     let mut volume = context.volume_id(&name).await?;
     loop {
+        check_not_locked(context, volume).await?;
         match context.propose(Command::DeleteVolume(DeleteVolume { volume: volume.0 })).await {
             // This node may have found the id of an earlier volume with the same name.
             Err(ApiError::Refused(refusal)) if refusal.code == Code::VolumeNotFound => {
