@@ -104,16 +104,16 @@ fn a_guest_starts_on_one_host_only() {
     assert_locked(&there.path("vm.img"));
     assert_eq!(locked_by(&cluster), ["node-001"]);
     // The locks outlive the processes of the node.
-    cluster.cli_at(1, &["snapshot", "create", "xsan-pool/vm.img@first"]).unwrap();
+    cluster.cli_at(1, &["snapshot", "create", "images/vm.img@first"]).unwrap();
     cluster.kill_data(0).unwrap();
     // The idle guest has no attachment now. Its disk was once rolled back or deleted under it.
     cluster.wait_healthy(SETTLE_DEADLINE).unwrap();
     let refused = |command: &[&str]| {
         cluster.cli(command).unwrap().refused_with(&[Code::VolumeAttached], &["node-001"]).unwrap()
     };
-    refused(&["snapshot", "rollback", "xsan-pool/vm.img@first", "--yes"]);
-    cluster.cli_at(1, &["snapshot", "delete", "xsan-pool/vm.img@first", "--yes"]).unwrap();
-    refused(&["volume", "delete", "xsan-pool/vm.img", "--yes"]);
+    refused(&["snapshot", "rollback", "images/vm.img@first", "--yes"]);
+    cluster.cli_at(1, &["snapshot", "delete", "images/vm.img@first", "--yes"]).unwrap();
+    refused(&["volume", "delete", "images/vm.img", "--yes"]);
     assert_locked(&there.path("vm.img"));
     cluster.kill_control(0).unwrap();
     assert_locked(&there.path("vm.img"));
