@@ -210,14 +210,14 @@ impl Host {
     pub fn unstage(&self, id: &VolumeId, staging: &Path) -> Result<()> {
         if let VolumeId::Files(_) = id {
             // The mounts of pods keep their own process, so they do not mind.
-            return self.mounted(id, staging)?.map_or(Ok(()), |_| kernel::unmount(staging));
+            return self.mounted(id, staging)?.map_or(Ok(()), |_| unmount_everywhere(staging));
         }
         let Some(device) = Device::find(&self.links, id.name())? else { return Ok(()) };
         let mounts = Vec::from_iter(kernel::mounts()?.into_iter().filter(|mount| device.is_behind(mount)));
         if let Some(other) = mounts.iter().find(|mount| mount.path != staging) {
             return Err(Error::Published { id: id.to_string(), path: other.path.clone() });
         }
-        mounts.iter().try_for_each(|mount| kernel::unmount(&mount.path))?;
+        mounts.iter().try_for_each(|mount| unmount_everywhere(&mount.path))?;
         device.detach()
     }
 
@@ -334,6 +334,19 @@ fn check_stage(
         }
         _ => Ok(()),
     }
+}
+
+/// Unmounts a staging directory, also in mount namespaces that have a private copy of it.
+/// Such a copy would keep the volume in use. The kernel drops it when the directory is removed.
+fn unmount_everywhere(staging: &Path) -> Result<()> {
+    kernel::unmount(staging)?;
+    let permissions = fs::metadata(staging).at(staging)?.permissions();
+    match fs::remove_dir(staging) {
+        // It has another mount, or files that the driver has not made.
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EBUSY | libc::ENOTEMPTY)) => return Ok(()),
+        result => result.at(staging)?,
+    }
+    fs::create_dir(staging).and_then(|()| fs::set_permissions(staging, permissions)).at(staging)
 }
 
 /// Removes a mount, and the empty file or directory below it.
