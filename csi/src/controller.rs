@@ -112,6 +112,13 @@ impl Controller {
     async fn create(self, id: VolumeId, other: VolumeId, request: proto::CreateVolumeRequest) -> Result<u64> {
         let capabilities = Capability::parse_all(&request.capabilities)?;
         capabilities.iter().try_for_each(|capability| capability.check_fits(&id))?;
+        // Kubernetes would attach such a volume to several hosts, and kubelet would name only the first mode.
+        let mode = |one: &Capability| (one.is_shared, one.is_read_only);
+        if matches!(id, VolumeId::Block(_))
+            && capabilities.windows(2).any(|pair| mode(&pair[0]) != mode(&pair[1]))
+        {
+            return Err(Error::Invalid(format!("{id} can have only one access mode; name one in its claim")));
+        }
         let wanted = Wanted {
             sizes: Sizes::parse(request.capacity_range)?,
             bytes_min: capabilities.iter().map(Capability::bytes_min).fold(0, u64::max),

@@ -11,6 +11,8 @@ mod device;
 mod format;
 mod host;
 
+pub use format::finish_growing;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 

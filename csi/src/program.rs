@@ -134,6 +134,7 @@ fn run(command: Command) -> Result<(), Failure> {
             }
         }
     });
+    crate::node::finish_growing();
     // A call may wait in the kernel for a node that is away.
     runtime.shutdown_background();
     result

@@ -1,8 +1,8 @@
 //! The data directory of a node: created if missing, checked, and locked for one xsan-node at a time.
 
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use xsan_nodekit::config::NodeConfig;
@@ -12,6 +12,7 @@ use xsan_nodekit::space;
 use super::error::NodeError;
 
 const LOCK_FILE: &str = "node.lock";
+const PRIVATE: [&str; 2] = ["control", "data"];
 /// Minimum free space for Raft's log, its snapshots and the applied state of a new node.
 const STATE_BYTES_MIN: u64 = 64 << 20;
 
@@ -78,6 +79,19 @@ impl DataDir {
             });
         }
         Ok(())
+    }
+
+    /// Lets only this user into the directories with the stores and with the cluster's state, which has secrets.
+    ///
+    /// The data directory itself stays open, because guests reach their sockets through it.
+    pub fn protect(&self) {
+        for path in PRIVATE.map(|name| self.path.join(name)) {
+            let closed = fs::create_dir_all(&path)
+                .and_then(|()| fs::set_permissions(&path, Permissions::from_mode(0o700)));
+            if let Err(error) = closed {
+                tracing::warn!(path = %path.display(), %error, "other users of this host may be able to read the directory");
+            }
+        }
     }
 
     /// Restores the state from before `take`.
@@ -155,6 +169,17 @@ mod tests {
         taken.restore();
         assert!(!root.path().join("a").exists());
         assert!(root.path().exists());
+    }
+
+    /// Every user of the host could read the volumes in a file-backed store, and the keys of S3 in Raft's log.
+    #[test]
+    fn stores_and_state_are_closed_to_other_users() {
+        let root = tempfile::tempdir().expect("a directory");
+        fs::create_dir(root.path().join("data")).expect("the test directory is writable");
+        DataDir::take(&config(root.path())).expect("no other node uses the directory").protect();
+        for name in PRIVATE {
+            assert_eq!(fs::metadata(root.path().join(name)).expect("it exists").mode() & 0o777, 0o700);
+        }
     }
 
     #[test]

@@ -99,6 +99,7 @@ async fn run(args: &Args) -> Result<(), NodeError> {
         prepared = prepare::carry_out(plan) => prepared?,
         () = signals.stop() => return Ok(()),
     };
+    prepared.data_dir.protect();
     let config = prepared.config;
     let cluster = &config.cluster;
     tracing::info!(

@@ -8,7 +8,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BlockIndex, VolumeId};
 use xsan_protocol::limits::GROUPS_PER_POOL;
-use xsan_protocol::map::{Access, Durability};
+use xsan_protocol::map::{Access, Durability, Volume};
 use xsan_protocol::proto;
 use xsan_protocol::units::BLOCK_SIZE;
 
@@ -111,7 +111,12 @@ pub async fn erase(context: &Context, id: VolumeId) -> Result<(), ApiError> {
 pub async fn check_not_locked(context: &Context, volume: VolumeId) -> Result<(), ApiError> {
     let state = context.handle.state();
     let (map, locking) = (state.map(), state.locking_nodes(volume));
-    let Some(name) = map.volumes.get(&volume).map(|volume| volume.name.clone()) else { return Ok(()) };
+    // The state refuses a volume that is attached or held itself, and names the guests.
+    let is_free =
+        |found: &&Volume| found.attached_nodes.is_empty() && state.valid_holds(volume).next().is_none();
+    let Some(name) = map.volumes.get(&volume).filter(is_free).map(|found| found.name.clone()) else {
+        return Ok(());
+    };
     for node in locking.iter().filter_map(|node| map.nodes.get(node)) {
         if fan_out::status(context, node).await.is_some() {
             return Err(ApiError::Refused(

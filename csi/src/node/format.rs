@@ -9,6 +9,7 @@ use std::fs::File;
 use std::os::unix::fs::fchown;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::{PoisonError, RwLock};
 
 use super::device::Device;
 use crate::error::{At, Error, Result};
@@ -76,6 +77,14 @@ pub fn prepare(id: &str, file: &File, device: &Device, wanted: Option<Format>) -
     unmark(file, &device.path).map(|()| format)
 }
 
+/// Held while an unmounted ext4 grows. That has no journal, so the end of the container would damage it.
+static GROWING: RwLock<()> = RwLock::new(());
+
+/// Blocks until no unmounted file system grows, and lets none begin. For the end of the process.
+pub fn finish_growing() {
+    std::mem::forget(GROWING.write());
+}
+
 /// Mounts a device. A writer's file system grows to the size of the device, as a larger clone needs.
 pub fn mount(device: &Device, format: Format, directory: &Path, options: &[String]) -> Result<()> {
     let is_read_only = device.is_read_only()?;
@@ -83,6 +92,7 @@ pub fn mount(device: &Device, format: Format, directory: &Path, options: &[Strin
         && !is_read_only
         && ext4_bytes(device)? + EXT4_UNUSED_MAX < device.size_bytes()?
     {
+        let _growing = GROWING.read().unwrap_or_else(PoisonError::into_inner);
         // e2fsck ends with 1 if it has repaired something.
         run_accepting("e2fsck", &["-f", "-p"], &[&device.path], &[0, 1])?;
         run("resize2fs", &[], &[&device.path])?;

@@ -23,8 +23,8 @@ const RARE: [&str; 7] = [
 ];
 /// Seeds without a special reason.
 const ORDINARY: std::ops::Range<u64> = 31..61;
-/// Seeds with faults that are rare elsewhere: excluded or lost hosts, cancelled removals, damaged stores.
-const WITH_RARE_FAULTS: [u64; 10] = [13, 15, 69, 74, 108, 124, 136, 149, 159, 165];
+/// Seeds with faults that are rare elsewhere: excluded or lost hosts, cancelled removals, damaged stores, dropped members.
+const WITH_RARE_FAULTS: [u64; 11] = [13, 15, 27, 69, 74, 108, 124, 136, 149, 159, 165];
 
 fn run(seed: u64) -> Summary {
     match xsan_sim::run(&Plan::of(seed)) {

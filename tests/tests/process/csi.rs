@@ -98,6 +98,9 @@ fn calls_can_be_repeated_and_objects_deleted_in_any_order() {
     let capacity_range = Some(proto::CapacityRange { required_bytes: 0, limit_bytes: 4096 });
     let small = from(Kind::Volume, "kubernetes/a", CreateVolumeRequest { capacity_range, ..gold("b") });
     assert_refused(host.create(small), Code::OutOfRange, "4096");
+    let mut mixed = request("b", MIB, &raw(WRITER));
+    mixed.capabilities.push(raw(WRITERS));
+    assert_refused(host.create(mixed), Code::InvalidArgument, "only one access mode");
     assert_eq!(volume_names(&cluster), ["kubernetes-pool", "kubernetes/a"]);
     let modify =
         proto::ModifyRequest { volume_id: "kubernetes/a".into(), mutable_parameters: policy("default") };

@@ -2,12 +2,15 @@
 {{- define "xsan.hosts" -}}
 {{- $hosts := deepCopy .Values.hosts -}}
 {{- if not $hosts -}}
+  {{- $present := dig "data" dict (lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-config" .Release.Name)) -}}
   {{- range $node := (lookup "v1" "Node" "" "").items -}}
     {{- $fits := true -}}
     {{- range $node.spec.taints -}}
       {{- /* A host that is cordoned or down keeps its disks. */ -}}
       {{- $fits = and $fits (hasPrefix "node.kubernetes.io/" .key) -}}
     {{- end -}}
+    {{- /* So does one that has got another taint since. */ -}}
+    {{- $fits = or $fits (hasKey $present (printf "%s.conf" $node.metadata.name)) -}}
     {{- range $key, $value := $.Values.nodeSelector -}}
       {{- $fits = and $fits (eq (get $node.metadata.labels $key) $value) -}}
     {{- end -}}

@@ -24,6 +24,8 @@ spec:
       {{- include "xsan.pod" . | nindent 6 }}
       priorityClassName: system-node-critical
       automountServiceAccountToken: false
+      # The driver finishes the growth of an unmounted ext4 first.
+      terminationGracePeriodSeconds: 600
       containers:
         - name: driver
           {{- include "xsan.image" . | nindent 10 }}
