@@ -126,7 +126,7 @@ checks! {
     Resync             "RESYNC"              Info    "replicas are being brought up to date" "wait";
     ScrubRepaired      "SCRUB_REPAIRED"      Info    "the last scrubs of some groups found damaged pages and repaired them" "no action is needed; replace the device if the damage returns";
     WriteCacheDeclared "WRITE_CACHE_DECLARED" Info   "a store is never flushed, because the configuration declares that its devices have no volatile cache" "if a power failure can lose completed writes of these devices, remove write_cache from the node's configuration and restart the node";
-    NoIoUring          "NO_IO_URING"         Info    "a node uses epoll and threads, which cost more CPU and time than io_uring" "for more speed, remove the cause and restart the node; the data is safe either way";
+    NoIoUring          "NO_IO_URING"         Info    "a node uses epoll and threads, which need more system calls than io_uring" "for more speed, remove the cause and restart the node; the data is safe either way";
     ClusterOpen        "CLUSTER_OPEN"        Info    "the cluster is open: anyone who reaches its ports can read and delete everything" "run xsan-cli cluster secure";
     AuthorityExposed   "AUTHORITY_EXPOSED"   Info    "a removed node still has the key of the authority, so it could pose as a node to clients" "run xsan-cli cluster rotate";
     CredentialsOutdated "CREDENTIALS_OUTDATED" Info  "credentials name an earlier authority; they work until that expires, or until the fifth rotation after it" "replace them with xsan-cli user export NAME --replace";
