@@ -8,7 +8,7 @@ use xsan_protocol::mutation::Mutation;
 use xsan_sim::{Plan, run};
 
 /// Seeds that must suffice to find each bug.
-const SEEDS_MAX: usize = 300;
+const SEEDS_MAX: u64 = 300;
 
 /// Tries the seed `known` first, which saves minutes. If a change makes it miss a bug, enter the printed one.
 fn assert_found(mutations: &[Mutation], known: u64) {
@@ -19,7 +19,7 @@ fn assert_found(mutations: &[Mutation], known: u64) {
 fn assert_found_among(mutations: &[Mutation], known: u64, suits: fn(&Plan) -> bool) {
     let find = |mutation: &Mutation| {
         Mutation::inject(Some(*mutation));
-        let others = (1..).filter(|seed| suits(&Plan::of(*seed))).take(SEEDS_MAX);
+        let others = (1..=SEEDS_MAX).filter(|seed| suits(&Plan::of(*seed)));
         let found = [known].into_iter().chain(others).find(|seed| run(&Plan::of(*seed)).is_err());
         Mutation::inject(None);
         println!("{mutation:?}: found by seed {found:?}");
