@@ -6,6 +6,7 @@
 //! docs/format/store.md describes the format on disk.
 
 mod allocator;
+mod batches;
 mod change_log;
 mod destage;
 mod engine;
@@ -21,10 +22,12 @@ mod read;
 mod recover;
 mod relog;
 mod reserve;
+mod room;
 mod status;
 #[cfg(test)]
 pub(crate) mod tests;
 mod usage;
+mod view;
 
 use std::sync::Arc;
 

@@ -22,7 +22,8 @@ use xsan_protocol::disk::checkpoint::Checkpoint;
 use xsan_protocol::ids::GroupId;
 use xsan_protocol::units::{PAGES_PER_UNIT, PageRange};
 
-use super::engine::{Reserve, Store};
+use super::engine::Store;
+use super::room::Reserve;
 use super::{CopyReserve, Record};
 use crate::io::DeviceRole;
 

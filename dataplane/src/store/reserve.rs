@@ -1,6 +1,6 @@
 //! Reservations for pending entries: capacity they may need, and journal space to relog them.
 //!
-//! Used by `engine`, `group`, `relog` and `recover`.
+//! Used by `engine`, `room`, `group`, `relog` and `recover`.
 //! Space that several entries share is reserved once: many small writes to a new block reserve one block.
 //!
 //! Invariant: `units` and `blocks` count each unit and block once, however many pending entries need it.

@@ -1,6 +1,10 @@
 //! Status of a store: sizes, counters, and the location of a block.
 
-use xsan_protocol::ids::{GroupId, Version};
+use xsan_protocol::ids::{BlockKey, GroupId, Version};
+use xsan_protocol::units::UNIT_SIZE;
+
+use super::engine::Store;
+use super::room::Reserve;
 
 /// Counters since the store was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -67,4 +71,69 @@ pub struct UnitLocation {
     pub device_offset: Option<u64>,
     pub present_pages: u8,
     pub journalled_pages: u8,
+}
+
+impl Store {
+    pub fn status(&self) -> StoreStatus {
+        let unit = UNIT_SIZE as u64;
+        StoreStatus {
+            capacity_bytes: u64::from(self.units.count()) * unit,
+            used_bytes: u64::from(self.index.used_units()) * unit,
+            journal_bytes: self.journal.ring_bytes(),
+            journal_used_bytes: self.journal.used_bytes().min(self.journal.ring_bytes()),
+            journalled_pages: self.index.journalled_pages(),
+            blocks: self.index.block_count() as u64,
+            failed: self.failed,
+            damaged: self.damaged,
+            counters: self.counters,
+        }
+    }
+
+    /// Space used by the store and by each of its groups.
+    ///
+    /// A store can run out of slots for blocks before it runs out of units. The scarcer of the two counts.
+    pub fn space(&self) -> StoreSpace {
+        let replicas = self.index.usage().iter();
+        let replicas = replicas.map(|(group, usage)| (*group, self.bytes_of(usage.units, usage.blocks)));
+        StoreSpace {
+            capacity_bytes: self.open_bytes(),
+            used_bytes: self.bytes_of(self.index.used_units(), self.used_slots()),
+            replicas: replicas.collect(),
+        }
+    }
+
+    pub(super) fn bytes_of(&self, units: u32, slots: u32) -> u64 {
+        let of_slots = u64::from(slots) * u64::from(self.units.count()) / u64::from(self.slots.count());
+        u64::from(units).max(of_slots) * UNIT_SIZE as u64
+    }
+
+    pub(super) fn used_slots(&self) -> u32 {
+        self.slots.count() - self.slots.free() + self.index.blocks_without_slot()
+    }
+
+    /// The capacity that clients may use.
+    pub(super) fn open_bytes(&self) -> u64 {
+        let (units, slots) = (self.units.count(), self.slots.count());
+        let open_units = self.bytes_of(units.saturating_sub(Reserve::ENTRIES.units(units)), 0);
+        open_units.min(self.bytes_of(0, slots.saturating_sub(Reserve::ENTRIES.slots(slots))))
+    }
+
+    /// Grows with every change of `space`.
+    pub fn space_changes(&self) -> u64 {
+        self.index.usage_changes()
+    }
+
+    /// Returns the locations of a block's units, for diagnosis. The list is empty when nothing is stored.
+    pub fn locate(&self, group: GroupId, key: BlockKey) -> Vec<UnitLocation> {
+        let block = self.index.get(group, key);
+        let units = block.into_iter().flat_map(|block| block.units());
+        let places = units.map(|(unit, state)| UnitLocation {
+            unit,
+            version: state.version(),
+            device_offset: (state.present != 0).then(|| self.layout.unit_offset(state.capacity)),
+            present_pages: state.present.count_ones() as u8,
+            journalled_pages: state.journalled.count_ones() as u8,
+        });
+        places.collect()
+    }
 }

@@ -1,0 +1,123 @@
+//! Decides whether the journal and the capacity have room for a record, and which parts of them must stay free.
+//!
+//! `engine` asks before it queues a record. A primary asks through `view`, before it gives a write its seq.
+
+use xsan_protocol::disk::checkpoint::GROUPS_MAX;
+use xsan_protocol::ids::{GroupId, Version};
+use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
+
+use super::engine::Store;
+use super::group::Group;
+use super::relog::pages_to_relog;
+use super::reserve::{Reservation, SpaceNeeded};
+use super::{CopyReserve, Record, StoreError};
+
+/// A part of the capacity that stays free: the size divided by `divisor`, within limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Reserve {
+    divisor: u32,
+    units_max: u32,
+    slots_max: u32,
+}
+
+impl Reserve {
+    /// Reserve for entries of acting members, which are never refused. All other uses must leave it free.
+    pub(super) const ENTRIES: Self = Self { divisor: 64, units_max: 4096, slots_max: 1024 };
+
+    /// Capacity that resync must leave free.
+    pub(super) const fn for_resync(reserve: CopyReserve) -> Self {
+        let divisor = match reserve {
+            CopyReserve::Large => 10,
+            CopyReserve::Small => 40,
+            CopyReserve::Least => return Self { divisor: 128, units_max: 2048, slots_max: 512 },
+        };
+        Self { divisor, units_max: u32::MAX, slots_max: u32::MAX }
+    }
+
+    pub(super) fn units(self, count: u32) -> u32 {
+        (count / self.divisor).clamp(16, self.units_max)
+    }
+
+    pub(super) fn slots(self, count: u32) -> u32 {
+        (count / self.divisor).clamp(4, self.slots_max)
+    }
+}
+
+impl Store {
+    /// Checks whether there is room for the record. Returns the reservation for an entry.
+    pub(super) fn check(&self, record: &Record) -> Result<Reservation, StoreError> {
+        if self.failed {
+            return Err(StoreError::Failed);
+        }
+        if !self.has_row_for(record.group()) {
+            // Rows become free as the journal moves on.
+            return Err(StoreError::JournalFull);
+        }
+        match record {
+            Record::Entry(entry) => {
+                let pages = entry.data.as_ref().map_or(0, |_| usize::from(entry.pages.count));
+                let mut space = SpaceNeeded::default();
+                if let Some(data) = &entry.data {
+                    assert!(data.checksums.len() == pages);
+                    assert!(data.bytes.len() == pages * PAGE_SIZE);
+                    space = self.index.space_needed(entry.group, entry.key, entry.pages);
+                }
+                // Zeroes free space, so they may use almost all of the journal.
+                // Capacity is not checked here: the primary checks it before it assigns a seq.
+                // An entry that does not fit waits in the journal until capacity is freed.
+                self.check_journal(pages, if entry.data.is_some() { 16 } else { 64 })?;
+                Ok(Reservation { space, journal_pages: pages_to_relog(pages) })
+            }
+            Record::Push { group, key, unit, version, data, .. } => {
+                self.check_journal(data.as_ref().map_or(0, |_| PAGES_PER_UNIT), 16)?;
+                if let Some(data) = data {
+                    assert!(data.checksums.len() == PAGES_PER_UNIT);
+                    assert!(data.bytes.len() == UNIT_SIZE);
+                }
+                if data.is_some() || *version != Version::ZERO {
+                    let space = self.index.space_needed(*group, *key, PageRange::of_unit(*unit));
+                    self.check_capacity(space.counts(), Reserve::ENTRIES)?;
+                }
+                Ok(Reservation::default())
+            }
+            // A reset releases reservations, and there are few resets.
+            Record::Reset { .. } if self.journal.has_room(1 + self.relog_ends_due(), 0) => {
+                Ok(Reservation::default())
+            }
+            Record::Reset { .. } => Err(StoreError::JournalFull),
+        }
+    }
+
+    /// Whether a checkpoint has room for the group. Placement stays far below that limit.
+    fn has_row_for(&self, group: GroupId) -> bool {
+        let needs_row = |group: &Group| group.needs_row(self.journal.tail);
+        self.groups.len() < GROUPS_MAX
+            || self.groups.get(&group).is_some_and(|group| needs_row(group))
+            || self.groups.values().filter(|group| needs_row(group)).count() < GROUPS_MAX
+    }
+
+    /// Whether the journal has room for `pages` more pages.
+    ///
+    /// One `share`-th of the ring must stay free for records with a larger `share`.
+    /// The space to relog all pending entries must also stay free.
+    pub(super) fn check_journal(&self, pages: usize, share: u64) -> Result<(), StoreError> {
+        let reserve = self.journal.ring_bytes() / share;
+        let relog = self.relog_reserve(pages_to_relog(pages));
+        if self.journal.has_room(pages + 1, reserve + relog) { Ok(()) } else { Err(StoreError::JournalFull) }
+    }
+
+    /// Whether new units and blocks fit without using the reserve.
+    pub(super) fn check_capacity(
+        &self,
+        (units, blocks): (u32, u32),
+        reserve: Reserve,
+    ) -> Result<(), StoreError> {
+        let (unit_reserve, slot_reserve) =
+            (reserve.units(self.units.count()), reserve.slots(self.slots.count()));
+        let units_used = self.index.promised_units() + self.reservations.units();
+        let slots_used = self.index.blocks_without_slot() + self.reservations.blocks();
+        let units_fit = units == 0 || units_used + units + unit_reserve <= self.units.free();
+        let slots_fit = blocks == 0 || slots_used + blocks + slot_reserve <= self.free_blocks();
+        if units_fit && slots_fit { Ok(()) } else { Err(StoreError::Full) }
+    }
+}

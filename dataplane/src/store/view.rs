@@ -1,0 +1,92 @@
+//! Answers the questions of `replication` about a store's content and room. Changes nothing.
+
+use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Version};
+use xsan_protocol::map::bytes_for_moves;
+use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
+use xsan_protocol::wire::replication::block_digest;
+
+use super::engine::Store;
+use super::index::Place;
+use super::room::Reserve;
+use super::{CopyReserve, StoreError, StoreView};
+
+impl StoreView for Store {
+    fn unit_version(&self, group: GroupId, key: BlockKey, unit: u8) -> Version {
+        let block = self.index.get(group, key);
+        block.and_then(|block| block.unit(unit)).map_or(Version::ZERO, |unit| unit.version())
+    }
+
+    fn unit_versions(&self, group: GroupId, key: BlockKey) -> [Version; UNITS_PER_BLOCK] {
+        self.index.versions(group, key)
+    }
+
+    fn layers(&self, group: GroupId, lineage: Lineage, index: BlockIndex) -> Vec<Layer> {
+        self.index.layers(group, lineage, index).map(|(layer, _)| layer).collect()
+    }
+
+    fn layers_with(&self, group: GroupId, key: BlockKey, pages: PageRange) -> Vec<Layer> {
+        let wanted = pages.units().fold(0_u64, |all, unit| all | 1 << unit);
+        let layers = self.index.layers(group, key.lineage, key.index);
+        layers.filter(|(_, units)| units & wanted != 0).map(|(layer, _)| layer).collect()
+    }
+
+    fn blocks_after(&self, group: GroupId, after: Option<BlockKey>, max: usize) -> Vec<(BlockKey, u64)> {
+        let keys = self.index.keys_after(group, after);
+        let digests = keys.map(|key| (key, block_digest(&self.index.versions(group, key))));
+        digests.filter(|(_, digest)| *digest != 0).take(max).collect()
+    }
+
+    fn allocated(&self, group: GroupId, key: BlockKey, pages: PageRange) -> Vec<bool> {
+        let mut flags = Vec::with_capacity(usize::from(pages.count));
+        self.index.places(group, key, pages, |_, place| flags.push(place != Place::Zero));
+        flags
+    }
+
+    fn admit(&self, pages: usize) -> Result<(), StoreError> {
+        if self.failed {
+            return Err(StoreError::Failed);
+        }
+        self.check_journal(pages, 8)?;
+        let units = if pages == 0 { 0 } else { (pages - 1).div_ceil(PAGES_PER_UNIT) + 1 } as u32;
+        self.check_capacity((units, u32::from(pages > 0)), Reserve::ENTRIES)
+    }
+
+    fn is_write_through(&self) -> bool {
+        self.write_through.journal
+    }
+
+    fn is_full(&self) -> bool {
+        !self.failed && self.check_capacity((1, 1), Reserve::ENTRIES).is_err()
+    }
+
+    fn admit_write(&self, group: GroupId, key: BlockKey, pages: PageRange) -> Result<(), StoreError> {
+        if self.failed {
+            return Err(StoreError::Failed);
+        }
+        self.check_journal(usize::from(pages.count), 8)?;
+        self.check_capacity(self.index.space_needed(group, key, pages).counts(), Reserve::ENTRIES)
+    }
+
+    fn wants_room(&self, group: GroupId, key: BlockKey, pages: PageRange) -> bool {
+        !self.index.space_needed(group, key, pages).is_none()
+    }
+
+    fn has_room(&self, group: GroupId, key: BlockKey, pages: PageRange) -> bool {
+        self.check_capacity(self.index.space_needed(group, key, pages).counts(), Reserve::ENTRIES).is_ok()
+    }
+
+    fn is_below(&self, percent: u8) -> bool {
+        let units = self.index.used_units() + self.reservations.units();
+        let used = self.bytes_of(units, self.used_slots() + self.reservations.blocks());
+        used <= bytes_for_moves(self.open_bytes(), percent)
+    }
+
+    fn is_full_for_copies(&self, reserve: CopyReserve) -> bool {
+        !self.failed && self.check_capacity((1, 1), Reserve::for_resync(reserve)).is_err()
+    }
+
+    fn has_room_for_copy(&self, group: GroupId, key: BlockKey, unit: u8, reserve: CopyReserve) -> bool {
+        let space = self.index.space_needed(group, key, PageRange::of_unit(unit));
+        self.check_capacity(space.counts(), Reserve::for_resync(reserve)).is_ok()
+    }
+}
