@@ -19,7 +19,8 @@ impl Address {
         Self(std::path::absolute(path).as_deref().unwrap_or(path).display().to_string())
     }
 
-    pub(crate) fn is_socket(&self) -> bool {
+    /// Whether it names a Unix socket.
+    pub fn is_socket(&self) -> bool {
         self.0.starts_with('/')
     }
 

@@ -123,7 +123,7 @@ where
 }
 
 /// Reads the one message of a stranger. tonic would reserve any length that its prefix announces.
-async fn read_short(body: Body) -> Option<Body> {
+pub async fn read_short(body: Body) -> Option<Body> {
     let bytes = Limited::new(body, STRANGER_BYTES_MAX).collect().await.ok()?.to_bytes();
     let ([_, length @ ..], message) = bytes.split_first_chunk::<5>()?;
     (u32::from_be_bytes(*length) as usize == message.len()).then(|| Body::new(Full::new(bytes)))

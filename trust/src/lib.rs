@@ -35,7 +35,7 @@ pub use caller::{Caller, Peer, Proof, parse_network};
 pub use credentials::{Credentials, CredentialsError};
 pub use dial::{Dialer, TlsFailure, tls_failure};
 pub use directory::{Directory, write_private};
-pub use guard::{Admission, Guard};
+pub use guard::{Admission, Guard, read_short};
 pub use keys::{Key, PublicKey, is_fingerprint};
 pub use node::{Trust, View};
 pub use sockets::{Keeper, Watch};

@@ -2,7 +2,8 @@
 
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{ArgMatches, Args, CommandFactory, Parser};
@@ -41,7 +42,8 @@ fn check_lengths(matches: &ArgMatches) -> Result<(), Failure> {
 /// Options that select the cluster and the output format.
 #[derive(Clone, Debug, Args)]
 pub struct Connection {
-    /// Address of any node of the cluster. Separate several addresses with commas. The default port is 8080
+    /// Address of any node of the cluster. Separate several addresses with commas. The default port is 8080.
+    /// An absolute path names the socket of a node on this host
     /// [default: 127.0.0.1:8080, or the node of this host if nothing listens there]
     #[arg(
         long,
@@ -49,7 +51,8 @@ pub struct Connection {
         global = true,
         env = "XSAN_ADDRESS",
         value_name = "HOST[:PORT]",
-        value_delimiter = ','
+        value_delimiter = ',',
+        value_parser = address_or_socket
     )]
     pub address: Vec<Address>,
     /// File of a user of a secure cluster, from xsan-cli user create. It also has the addresses of the nodes.
@@ -65,9 +68,17 @@ pub struct Connection {
     pub json: bool,
 }
 
+/// Only the user may name a socket. An address from a file or from a node never does.
+fn address_or_socket(text: &str) -> Result<Address, <Address as FromStr>::Err> {
+    if text.starts_with('/') { Ok(Address::of_socket(Path::new(text))) } else { text.parse() }
+}
+
 impl Connection {
     pub fn client(&self) -> Result<ControlClient, Failure> {
         let (options, mut addresses) = (self.options(), self.address.clone());
+        if self.credentials.is_some() && addresses.iter().any(Address::is_socket) {
+            return Err(Failure::CredentialsAtSocket);
+        }
         let credentials =
             self.credentials.as_deref().map(Credentials::read).transpose().map_err(Failure::Credentials)?;
         if addresses.is_empty() {

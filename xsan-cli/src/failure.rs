@@ -49,6 +49,8 @@ pub enum Failure {
     /// A file that the user named has a problem.
     File(ConfigError),
     Credentials(CredentialsError),
+    /// A node knows the caller of its Unix socket by the user id, and would ignore the credentials.
+    CredentialsAtSocket,
     /// The file for credentials or a token cannot be written.
     Secret {
         path: String,
@@ -187,6 +189,9 @@ impl fmt::Display for Failure {
             Self::Host { object, message, .. } => write!(f, "{object}: {message}"),
             Self::File(error) => error.fmt(f),
             Self::Credentials(error) => error.fmt(f),
+            Self::CredentialsAtSocket => {
+                f.write_str("--address names a Unix socket, which takes no credentials")
+            }
             Self::Secret { path, source } => write!(f, "file {path}: {source}"),
             Self::Image(error) => error.fmt(f),
             Self::Volume(error) => error.fmt(f),
@@ -256,6 +261,7 @@ impl Failure {
             Self::Object(error) => error.code(),
             Self::File(error) => error.code(),
             Self::Credentials(error) => error.code(),
+            Self::CredentialsAtSocket => Code::InvalidArgument,
             Self::Secret { source, .. } if source.kind() == ErrorKind::AlreadyExists => Code::AlreadyExists,
             Self::Secret { .. } => Code::FileUnusable,
             Self::Disk { source, .. } => source.code(),
@@ -306,6 +312,9 @@ impl Failure {
     pub fn remedy(&self) -> &str {
         match self {
             Self::Host { remedy, .. } => remedy,
+            Self::CredentialsAtSocket => {
+                "give the IP address of the node, or drop --credentials and XSAN_CREDENTIALS"
+            }
             Self::Cluster { source: ClientError::Refused(refusal), .. } if refusal.code().is_none() => {
                 "upgrade this program to the release of the cluster"
             }

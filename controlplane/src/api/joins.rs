@@ -71,6 +71,9 @@ pub async fn approve(
             object: format!("node {name}"),
         });
     }
+    if context.handle.state().map().node_named(&name).is_some() {
+        return Err(ApiError::Refused(StateError::NodeIdTaken { name }.into()));
+    }
     invite(context, key, name, APPROVAL_LIFETIME).await.map(|_| proto::ApproveNodeReply {})
 }
 

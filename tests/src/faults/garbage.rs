@@ -50,7 +50,7 @@ impl Garbage {
         self.rounds += 1;
         let (address, mut stream) = match round % 4 {
             0 | 1 => (node.nbd, self.client[round as usize % 2].clone()),
-            2 => (node.data, hello(node.cluster_id()?)),
+            2 => (node.data, hello(NodeId(0), node.cluster_id()?)),
             _ => (node.data, peer(node.cluster_id()?)),
         };
         if round % 10 == 9 {
@@ -105,7 +105,7 @@ pub fn send_stream(address: SocketAddr, bytes: &[u8]) -> Result<Vec<u8>> {
 
 /// Frames of a data plane peer.
 fn peer(cluster: ClusterId) -> Vec<u8> {
-    let mut frames = hello(cluster);
+    let mut frames = hello(NodeId(0), cluster);
     frames.extend(framed(Opcode::Ping, &[]));
     frames.extend(framed(Opcode::Append, &[1; 200]));
     frames.extend(framed(Opcode::Read, &[]));
@@ -114,9 +114,9 @@ fn peer(cluster: ClusterId) -> Vec<u8> {
 }
 
 /// First frame of a data plane client.
-pub fn hello(cluster: ClusterId) -> Vec<u8> {
+pub fn hello(node: NodeId, cluster: ClusterId) -> Vec<u8> {
     let payload = Hello {
-        node: NodeId(0),
+        node,
         incarnation: Incarnation(0),
         client_id: 77,
         session: 1,

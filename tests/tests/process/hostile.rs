@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::ClusterId;
+use xsan_protocol::ids::{ClusterId, NodeId};
 use xsan_protocol::wire::header::{HEADER_SIZE, Header, Opcode};
 use xsan_tests::cluster::Cluster;
 use xsan_tests::faults::garbage::{Garbage, framed, hello, send_stream};
@@ -76,12 +76,12 @@ fn a_peer_of_another_cluster_or_version_gets_an_error() {
     };
     let own = cluster.node(0).cluster_id().unwrap();
     let other = ClusterId { name: "another-cluster".to_owned(), ..own.clone() };
-    assert_eq!(status_of(&hello(other)), Some(Code::ClusterIdMismatch));
+    assert_eq!(status_of(&hello(NodeId(0), other)), Some(Code::ClusterIdMismatch));
     // An earlier cluster of the same name has an older founding number.
     let earlier = ClusterId { founding: own.founding - 1, ..own.clone() };
-    assert_eq!(status_of(&hello(earlier)), Some(Code::ClusterIdMismatch));
+    assert_eq!(status_of(&hello(NodeId(0), earlier)), Some(Code::ClusterIdMismatch));
 
-    let mut payload = hello(own)[HEADER_SIZE..].to_vec();
+    let mut payload = hello(NodeId(0), own)[HEADER_SIZE..].to_vec();
     // The first two bytes are the oldest and the newest version that the peer supports.
     payload[..2].copy_from_slice(&[200, 201]);
     assert_eq!(status_of(&framed(Opcode::Hello, &payload)), Some(Code::VersionMismatch));

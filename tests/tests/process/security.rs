@@ -4,6 +4,8 @@
 mod calls;
 #[path = "security/outsiders.rs"]
 mod outsiders;
+#[path = "security/sockets.rs"]
+mod sockets;
 
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
@@ -80,6 +82,11 @@ fn qemu_nbdinfo_and_boto3_use_the_exported_files_also_after_rotations() {
     cluster.create_volume("other", "64MiB", 2).unwrap();
     ask(&cluster, "bucket create others");
     assert!(ask_as(&cluster, "web", "volume create web-1 --size 64MiB").contains("nbds://"));
+    let at_socket =
+        format!("--address {}/run/control.sock node info node-001", cluster.directory().display());
+    let as_root = Answer::of(&mut cluster.root_command(&Vec::from_iter(at_socket.split(' ')))).unwrap();
+    assert!(as_root.stdout.contains("nbds://"), "{as_root:?}");
+    try_as(&cluster, "web", &at_socket).refused_with(&[Code::InvalidArgument], &["credentials"]).unwrap();
     ask_as(&cluster, "web", "bucket create web-files");
     let key: Value =
         serde_json::from_str(&ask_as(&cluster, "web", "--json key create web-key --buckets web-*")).unwrap();

@@ -108,7 +108,11 @@ pub async fn run(client: &ControlClient, command: NodeCommand, as_json: bool) ->
         }
         NodeCommand::Info { id } => {
             let node = client.get_node(&id).await.about("node", &id)?;
-            if as_json { json(NodeView::of(&node)) } else { show::node(&node) }
+            if as_json {
+                json(NodeView::of(&node))
+            } else {
+                show::node(&node, client.get_map_of_nodes().await?.is_secure)
+            }
         }
         NodeCommand::Maintenance { id, state, force, dry_run } => {
             return maintenance(client, id, state, force, dry_run, as_json).await;

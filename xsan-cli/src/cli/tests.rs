@@ -131,7 +131,7 @@ fn a_store_is_ok_only_where_health_finds_nothing_wrong_with_it() {
     let shown = |change: &dyn Fn(&mut NodeStatus)| {
         let mut status = sample::node_status(1);
         change(&mut status);
-        let text = node::show::node(&status);
+        let text = node::show::node(&status, false);
         let cells: Vec<String> = lines(&text)[13].split("  ").map(|cell| cell.trim().to_owned()).collect();
         (cells.into_iter().filter(|cell| !cell.is_empty()).nth(4), lines(&text)[1][16..].to_owned())
     };
@@ -162,7 +162,7 @@ fn a_resize_names_the_nodes_with_open_clients() {
 
 #[test]
 fn node_info_shows_addresses_and_stores() {
-    let shown = node::show::node(&sample::node_status(2));
+    let shown = node::show::node(&sample::node_status(2), false);
     assert_eq!(
         lines(&shown),
         [
@@ -257,7 +257,7 @@ fn the_problem_of_a_store_is_shown() {
     let mut status = sample::node_status(2);
     assert_eq!(view::value(NodeView::of(&status))["stores"][0]["problem"], serde_json::Value::Null);
     status.stores[0].problem = "cannot be opened: neither checkpoint is valid".into();
-    let shown = node::show::node(&status);
+    let shown = node::show::node(&status, false);
     assert_eq!(
         lines(&shown)[14..],
         ["", "warning: /var/lib/xsan/data/store-0.img cannot be opened: neither checkpoint is valid"]
@@ -491,7 +491,7 @@ fn unknown_values_of_a_silent_node_are_not_shown_as_zero() {
         (&value["stores"][0]["checksum_errors"], &value["stores"][0]["capacity_bytes"]),
         (&serde_json::Value::Null, &(8u64 << 30).into())
     );
-    let shown = node::show::node(&silent);
+    let shown = node::show::node(&silent, false);
     let row = shown.lines().last().expect("the last line is a store");
     assert_eq!(row.split_whitespace().filter(|word| *word == "?").count(), 6, "{row}");
 }

@@ -10,6 +10,8 @@ use std::sync::{Arc, LazyLock};
 use std::time::SystemTime;
 
 use anyhow::{Context, ensure};
+use futures::FutureExt;
+use http_body_util::{BodyExt, Collected, Full};
 use monoio::time::TimeDriver;
 use monoio::{IoUringDriver, Runtime, RuntimeBuilder};
 use prost::Message;
@@ -17,6 +19,8 @@ use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::sign::CertifiedKey;
 use rustls::{ServerConfig, ServerConnection};
+use tonic::body::Body;
+use tonic::codegen::Bytes;
 use xsan_dataplane::net::stream;
 use xsan_protocol::proto::{Pass, PassClaims, Rights};
 use xsan_trust::seal::Seals;
@@ -54,6 +58,14 @@ pub const TARGETS: &[Target] = &[
         description: "a heartbeat with a seal",
         seeds: || vec![[&b"beat\x7a\x2c\x01\0\0\0\x09\0\0\0\0\0\0\0"[..], &[7; 32]].concat()],
         check: check_seal,
+        ..BYTES
+    },
+    Target {
+        name: "stranger",
+        description: "the body of a stranger's call",
+        bytes_max: 8 * 1024,
+        seeds: || vec![b"\0\0\0\0\x04\x0a\x02ab".to_vec(), vec![0; 5]],
+        check: check_stranger,
         ..BYTES
     },
     Target {
@@ -144,6 +156,23 @@ fn check_seal(bytes: &[u8]) -> anyhow::Result<Verdict> {
         seals.open(&sealed).is_ok() && seals.open(&sealed).is_err(),
         "a seal does not count exactly once"
     );
+    Ok(Verdict::Accepted)
+}
+
+/// tonic must get the bytes unchanged, and only if they are as many as their prefix announces.
+fn check_stranger(bytes: &[u8]) -> anyhow::Result<Verdict> {
+    let read = async {
+        let body = xsan_trust::read_short(Body::new(Full::new(Bytes::copy_from_slice(bytes)))).await?;
+        Some(body.collect().await.map(Collected::to_bytes))
+    };
+    let passed = BOUND.enforce(bytes.len(), || read.now_or_never())?.context("the whole body is there")?;
+    let Some(passed) = passed.transpose()? else { return Ok(Verdict::Refused) };
+    let announced = u32::from_be_bytes(passed[1..5].try_into()?) as usize;
+    ensure!(
+        passed == bytes && announced == bytes.len() - 5,
+        "a body that announces {announced} bytes has passed"
+    );
+    ensure!(bytes.len() <= 4096, "a body of {} bytes has passed", bytes.len());
     Ok(Verdict::Accepted)
 }
 

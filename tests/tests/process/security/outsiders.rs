@@ -1,31 +1,25 @@
 //! Every socket and every call of a secure cluster, for callers who must get nothing.
 
-use std::collections::BTreeSet;
 use std::fs;
-use std::net::{SocketAddr, UdpSocket};
-use std::time::Duration;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 
-use prost::Message;
 use tonic::Code::{Internal, PermissionDenied, Unauthenticated, Unimplemented};
-use tonic::transport::Endpoint;
-use xsan_protocol::proto::{Heartbeat, Removed, heartbeat};
+use tonic::transport::{Channel, Endpoint};
 use xsan_tests::cluster::node::Security;
-use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
-use xsan_tests::faults::garbage::{hello, send_stream};
-use xsan_tests::load::nbd::{Client, NbdError};
+use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::load::objects;
-use xsan_tests::support::tools::{run, try_run};
 use xsan_tests::support::wait::{Look, until};
 use xsan_trust::{Dialer, Directory, Key};
 
 use super::calls::Schema;
-use super::{S3_PORT, ask, export, start, wait_listens};
+use super::sockets::{self, Caller, Reach, S3Key};
+use super::{ask, start};
 
 /// All names of the owner contain this word, and all its data the next.
-const NAME: &str = "secret";
-const DATA: &str = "confidential";
+pub const NAME: &str = "secret";
+pub const DATA: &str = "confidential";
 const NAMES: [&str; 5] = ["secret", "secret@secret", "secret-home", "secret-home@secret", ""];
-const NBD_TLS_REQUIRED: u32 = 0x8000_0005;
 
 /// Creates a volume, a snapshot, a bucket, a key, a user and a file system, each with data.
 fn fill(cluster: &Cluster) {
@@ -70,34 +64,48 @@ fn state(cluster: &Cluster) -> Vec<String> {
         .collect()
 }
 
-/// Makes every call at both ports. Returns the path, the name in the request, and the result.
-fn call_all(
-    cluster: &Cluster,
-    dialer: &Dialer,
-    names: &[&str],
-) -> Vec<(String, String, Result<String, tonic::Status>)> {
-    let (schema, mut results) = (Schema::read(), Vec::new());
+/// The path of a call, the name in its request, and its result.
+type Outcome = (String, String, Result<String, tonic::Status>);
+
+/// Makes every call with each name.
+fn call_each(connect: impl Fn() -> Channel, names: &[&str], schema: &Schema) -> Vec<Outcome> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    for address in [cluster.node(0).control, objects::address(cluster, 0)] {
-        runtime.block_on(async {
-            let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
-            let mut channel = dialer.lazy_channel(&endpoint);
-            for (index, call) in schema.calls.iter().enumerate() {
-                // A node closes a stranger's connection after some seconds.
-                if index % 20 == 0 {
-                    channel = dialer.lazy_channel(&endpoint);
-                }
-                for name in names {
-                    results.push((
-                        call.path.clone(),
-                        (*name).to_owned(),
-                        schema.make(&channel, call, name).await,
-                    ));
-                }
+    runtime.block_on(async {
+        let mut results = Vec::new();
+        // A node closes a stranger's connection after some seconds.
+        for calls in schema.calls.chunks(20) {
+            let channel = connect();
+            for (call, name) in calls.iter().flat_map(|call| names.iter().map(move |name| (call, *name))) {
+                results.push((call.path.clone(), name.to_owned(), schema.make(&channel, call, name).await));
             }
-        });
+        }
+        results
+    })
+}
+
+/// Makes every call at both ports.
+fn call_all(cluster: &Cluster, dialer: &Dialer, names: &[&str]) -> Vec<Outcome> {
+    let schema = Schema::read();
+    let at = |address| {
+        let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
+        call_each(|| dialer.lazy_channel(&endpoint), names, &schema)
+    };
+    [cluster.node(0).control, objects::address(cluster, 0)].into_iter().flat_map(at).collect()
+}
+
+#[track_caller]
+fn assert_all_refused(caller: &str, outcomes: Vec<Outcome>) {
+    for (path, _, result) in outcomes {
+        let is_refused = match &result {
+            Err(status) => {
+                [Unauthenticated, PermissionDenied, Unimplemented].contains(&status.code())
+                    || status.message().starts_with("error 115 ")
+                    || path.ends_with("/Join")
+            }
+            Ok(_) => path.ends_with("/GetAuthority"),
+        };
+        assert!(is_refused && !text_of(&result).contains(NAME), "{caller}, {path}: {result:?}");
     }
-    results
 }
 
 fn text_of(result: &Result<String, tonic::Status>) -> String {
@@ -106,81 +114,45 @@ fn text_of(result: &Result<String, tonic::Status>) -> String {
     })
 }
 
-/// The protocols and ports at which the processes of the first node listen.
-fn listening(cluster: &Cluster) -> BTreeSet<(String, u16)> {
-    let pids = ["xsan-control", "xsan-data", "xsan-meta"]
-        .map(|name| format!("pid={},", cluster.node(0).child(name).unwrap().pid));
-    let sockets = run("ss", ["--listening", "--tcp", "--udp", "--numeric", "--processes", "--no-header"])
-        .unwrap()
-        .stdout;
-    let own = sockets.lines().filter(|line| pids.iter().any(|pid| line.contains(pid)));
-    own.map(|line| {
-        let words = Vec::from_iter(line.split_whitespace());
-        (words[0].to_owned(), words[4].parse::<SocketAddr>().unwrap().port())
-    })
-    .collect()
-}
-
-/// Tries each socket that does not speak gRPC, without a key.
-fn try_other_sockets(cluster: &Cluster) {
-    let (node, cluster_id) = (cluster.node(0), cluster.node(0).cluster_id().unwrap());
-    let s3 = SocketAddr::new(node.control.ip(), S3_PORT);
-    wait_listens(s3);
-    let tried = [node.control, objects::address(cluster, 0), node.nbd, node.data, s3]
-        .map(|at| ("tcp".to_owned(), at.port()));
-    assert_eq!(
-        listening(cluster),
-        tried.into_iter().chain([("udp".to_owned(), node.control.port())]).collect()
-    );
-
-    for volume in [NAME, "absent"] {
-        let refused = Client::connect(node.nbd, volume, Duration::from_secs(10));
-        assert!(matches!(refused, Err(NbdError::Refused(NBD_TLS_REQUIRED))), "{refused:?}");
-    }
-    let list = try_run("nbdinfo", ["--list", &format!("nbd://{}", node.nbd)]).unwrap();
-    assert!(!list.stdout.contains(NAME), "{list:?}");
-
-    let answer = send_stream(node.data, &hello(cluster_id.clone())).unwrap();
-    let header =
-        answer.first_chunk().map(|bytes| xsan_protocol::wire::header::Header::decode(bytes).unwrap());
-    assert!(header.is_none_or(|header| header.status.is_some()), "a shard has accepted a stranger");
-
-    for scheme in ["http", "https"] {
-        let answer =
-            run("curl", ["--silent", "--insecure", "--include", &format!("{scheme}://{s3}/secret/item")])
-                .unwrap()
-                .stdout;
-        assert!(answer.starts_with("HTTP/1.1 40") && !answer.contains(DATA), "{answer}");
-    }
-
-    let (socket, before) = (UdpSocket::bind((node.control.ip(), 0)).unwrap(), cluster.processes().unwrap());
-    let removed = heartbeat::Body::Removed(Removed { node: 1 });
-    let beat = Heartbeat { cluster: cluster_id.digest(), body: Some(removed) };
-    socket.send_to(&beat.encode_to_vec(), node.control).unwrap();
-    socket.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
-    assert!(socket.recv(&mut [0; 2000]).is_err(), "a heartbeat without a seal has an answer");
-    assert_eq!(cluster.processes().unwrap(), before);
+/// Tries the Unix sockets of the first node as a user of its host who has no rights.
+fn try_local_sockets(cluster: &Cluster) {
+    // Only the node's own modes may keep that user out.
+    fs::set_permissions(cluster.directory(), fs::Permissions::from_mode(0o755)).unwrap();
+    let (schema, paths) = (Schema::read(), sockets::listening_locally(cluster));
+    let open = sockets::as_nobody(cluster.directory(), |directory| {
+        let is_open = |path: &&PathBuf| std::os::unix::net::UnixStream::connect(directory.join(path)).is_ok();
+        let open = Vec::from_iter(paths.iter().filter(is_open).cloned());
+        for path in &open {
+            let endpoint =
+                Endpoint::from_shared(format!("unix://{}", directory.join(path).display())).unwrap();
+            let outcomes = call_each(|| endpoint.connect_lazy(), &["absent"], &schema);
+            assert_all_refused(&format!("a local user at {}", path.display()), outcomes);
+        }
+        open
+    });
+    assert!(!open.is_empty() && open.len() < paths.len(), "{open:?} of {paths:?}");
 }
 
 #[test]
 fn strangers_deleted_users_and_removed_nodes_get_nothing() {
     let mut cluster = start(3, Security::Secure);
     let deleted = cluster.create_user("gone", &["--role", "operator"]).unwrap();
-    let keys = export(&cluster, "gone");
-    let of_node = Directory::of(&cluster.node(2).data_dir);
-    let (node_key, authority) =
-        (of_node.node_key().unwrap(), of_node.roster().unwrap().authority.unwrap().certificate);
+    let deleted =
+        Caller { s3_key: Some(S3Key::of(&cluster, "gone", "*")), ..Caller::new("gone", deleted.dialer()) };
     let own_key = Key::generate();
-    let pass = xsan_trust::pass::issue(&node_key, &own_key.public(), "root", std::time::SystemTime::now());
-    let with_key = |key, pass| Dialer::with_key(key, pass, &authority).unwrap();
-    let former = [deleted.dialer(), with_key(&node_key, None), with_key(&own_key, Some(pass))];
-    let control = |dialer: &Dialer| cluster.control().with_dialer(dialer.clone());
-    former.iter().for_each(|dialer| drop(control(dialer).map().unwrap()));
+    let of_node = Directory::of(&cluster.node(2).data_dir);
+    let authority = of_node.roster().unwrap().authority.unwrap().certificate;
+    let now = std::time::SystemTime::now();
+    let pass = xsan_trust::pass::issue(&of_node.node_key().unwrap(), &own_key.public(), "root", now);
+    let with_key = |name, pass| Caller::new(name, Dialer::with_key(&own_key, pass, &authority).unwrap());
+    let former = [deleted, with_key("root of the removed node", Some(pass)), Caller::node(&mut cluster, 2)];
+    let control = |cluster: &Cluster, caller: &Caller| cluster.control().with_dialer(caller.dialer.clone());
+    former.iter().for_each(|caller| drop(control(&cluster, caller).map().unwrap()));
     ask(&cluster, "user delete gone");
     ask(&cluster, "node remove node-003 --yes");
     until("the node to leave", RESYNC_DEADLINE, || {
         let nodes = cluster.status()?.nodes.len();
-        Ok(if nodes == 2 && control(&former[1]).map().is_err() {
+        Ok(if nodes == 2 && control(&cluster, &former[2]).map().is_err() {
             Look::Done(())
         } else {
             Look::NotYet(format!("{nodes} nodes"))
@@ -191,25 +163,28 @@ fn strangers_deleted_users_and_removed_nodes_get_nothing() {
     cluster.wait_finding("AUTHORITY_EXPOSED", "", true).unwrap();
     fill(&cluster);
 
-    let before = state(&cluster);
-    for (index, dialer) in [Dialer::Plain, with_key(&own_key, None)].iter().chain(&former).enumerate() {
-        for (path, _, result) in call_all(&cluster, dialer, &["absent"]) {
-            let is_refused = match &result {
-                Err(status) => {
-                    [Unauthenticated, PermissionDenied].contains(&status.code())
-                        || status.message().starts_with("error 115 ")
-                        || path.ends_with("/Join")
-                        || status.code() == Unimplemented
-                }
-                Ok(_) => path.ends_with("/GetAuthority"),
-            };
-            assert!(is_refused && !text_of(&result).contains(NAME), "caller {index}, {path}: {result:?}");
-        }
+    let before = (state(&cluster), cluster.processes().unwrap());
+    let strangers = [Caller::new("a stranger", Dialer::Plain), with_key("a stranger with a key", None)];
+    for mut caller in strangers.into_iter().chain(former) {
+        assert_all_refused(caller.name, call_all(&cluster, &caller.dialer, &["absent"]));
+        assert_eq!(caller.reach(&cluster), Reach::default(), "{}", caller.name);
     }
-    let uri = format!("nbds://{}/{NAME}?tls-certificates={keys}", cluster.node(0).nbd);
-    assert_ne!(try_run("nbdinfo", [uri]).unwrap().exit_code, Some(0));
-    try_other_sockets(&cluster);
-    assert_eq!(state(&cluster), before);
+    try_local_sockets(&cluster);
+    assert_eq!((state(&cluster), cluster.processes().unwrap()), before);
+
+    // The same attempts do succeed for an operator and for a node.
+    let s3_key = Some(S3Key::of(&cluster, "admin", "*"));
+    let reach = Caller { s3_key, ..Caller::new("an operator", cluster.dialer()) }.reach(&cluster);
+    let (volume, object, names) = (true, true, true);
+    assert_eq!(reach, Reach { volume, object, names, ..Reach::default() });
+    let mut node = Caller::node(&mut cluster, 1);
+    assert!(node.reaches_shard(&cluster));
+    node.report_removal(&cluster);
+    let look = || {
+        let is_there = cluster.node(0).child("xsan-data").is_ok();
+        Ok(if is_there { Look::NotYet("it runs".to_owned()) } else { Look::Done(()) })
+    };
+    until("a sealed heartbeat to end the node", SETTLE_DEADLINE, look).unwrap();
 }
 
 #[test]
@@ -218,7 +193,7 @@ fn a_viewer_gets_no_data_and_a_tenant_no_foreign_name() {
     fill(&cluster);
     let viewer = cluster.create_user("viewer", &["--role", "viewer"]).unwrap();
     let tenant = cluster.create_user("web", &["--role", "tenant", "--prefix", "web-"]).unwrap();
-    let keys = ["viewer", "web"].map(|user| export(&cluster, user));
+    let s3_key = Some(S3Key::of(&cluster, "web", "web-*"));
     let before = state(&cluster);
 
     let seen = call_all(&cluster, &viewer.dialer(), &NAMES);
@@ -248,10 +223,13 @@ fn a_viewer_gets_no_data_and_a_tenant_no_foreign_name() {
         assert!(!result.is_ok_and(|reply| reply.contains(NAME)), "{path} of {name}");
     }
 
-    for keys in keys {
-        let uri = |volume| format!("nbds://{}/{volume}?tls-certificates={keys}", cluster.node(0).nbd);
-        assert_ne!(try_run("nbdinfo", [uri(NAME)]).unwrap().exit_code, Some(0));
+    let processes = cluster.processes().unwrap();
+    for mut caller in
+        [Caller::new("viewer", viewer.dialer()), Caller { s3_key, ..Caller::new("web", tenant.dialer()) }]
+    {
+        assert_eq!(caller.reach(&cluster), Reach::default(), "{}", caller.name);
     }
+    assert_eq!(cluster.processes().unwrap(), processes);
     assert_eq!(state(&cluster), before);
     // The same requests do reach the data for an operator.
     let schema = Schema::read();

@@ -63,7 +63,7 @@ pub fn nodes(nodes: &[NodeStatus]) -> String {
     table(&columns, rows)
 }
 
-pub fn node(status: &NodeStatus) -> String {
+pub fn node(status: &NodeStatus, is_secure: bool) -> String {
     let node = status.node.clone().unwrap_or_default();
     let mut lines = vec![
         ("Node", format!("{} (number {})", node.name, node.id)),
@@ -81,7 +81,8 @@ pub fn node(status: &NodeStatus) -> String {
     ];
     if let Some(data) = &node.data {
         lines.push(("Data plane", join(data.shard_ports.iter().map(|port| endpoint(&node.address, *port)))));
-        lines.push(("NBD", format!("nbd://{}", endpoint(&node.address, data.nbd_port))));
+        let scheme = if is_secure { "nbds" } else { "nbd" };
+        lines.push(("NBD", format!("{scheme}://{}", endpoint(&node.address, data.nbd_port))));
     }
     lines.push((
         "Groups",
