@@ -6,6 +6,7 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
+use std::io;
 use std::os::unix::fs::fchown;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -106,6 +107,14 @@ pub fn mount(device: &Device, format: Format, directory: &Path, options: &[Strin
         grow(device, format, directory)?;
     }
     Ok(())
+}
+
+/// Fails if a mounted file system has given up after an I/O error. It stays so, even when its device answers again.
+pub fn check(directory: &Path) -> io::Result<()> {
+    let root = File::open(directory)?;
+    // XFS reports it at the first call, and ext4 at the second.
+    root.metadata()?;
+    root.sync_all()
 }
 
 fn ext4_bytes(device: &Device) -> Result<u64> {

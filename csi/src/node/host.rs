@@ -58,7 +58,12 @@ impl Staged {
                 .map(drop)
                 .map_err(|source| Error::Broken { id: id.to_string(), source });
         };
-        device.check()
+        device.check()?;
+        let mount = kernel::mount_at(path)?.filter(|mount| device.is_behind(mount));
+        match mount.and_then(|mount| Format::named(&mount.kind)) {
+            Some(_) => format::check(path).map_err(|source| Error::Broken { id: id.to_string(), source }),
+            None => Ok(()),
+        }
     }
 }
 
@@ -107,7 +112,7 @@ impl Host {
         Ok(self.mounted(id, staging)?.map(|(staged, _)| staged))
     }
 
-    /// Also replaces a stage that has failed, once no pod has it.
+    /// Also replaces a stage that has failed once no pod has it.
     pub fn stage(&self, id: &VolumeId, staging: &Path, capability: &Capability) -> Result<()> {
         capability.check_fits(id)?;
         let mount = kernel::mount_at(staging)?;
@@ -115,6 +120,8 @@ impl Host {
             None if mount.is_some() => return Err(differs(staging, "another volume")),
             None => {}
             Some(staged) => match staged.check(id, staging) {
+                // The driver has ended during the replay of a journal. A writer's lock must not outlast it.
+                Ok(()) if is_replay(&staged, staging, capability)? => self.unstage(id, staging)?,
                 Ok(()) => return check_stage(&staged, staging, mount.as_ref(), capability),
                 Err(broken @ Error::Broken { .. }) => match self.unstage(id, staging) {
                     Err(Error::Published { .. }) => return Err(broken),
@@ -314,6 +321,13 @@ impl Host {
         }
         device.size_bytes()
     }
+}
+
+/// Whether a reader finds a writer's stage that no pod has.
+fn is_replay(staged: &Staged, staging: &Path, capability: &Capability) -> Result<bool> {
+    let Staged::Device(device) = staged else { return Ok(false) };
+    let is_published = kernel::mounts()?.iter().any(|mount| device.is_behind(mount) && mount.path != staging);
+    Ok(capability.is_read_only && capability.form != Form::Device && !device.is_read_only()? && !is_published)
 }
 
 /// Refuses a stage of an earlier request that differs.

@@ -20,6 +20,7 @@ use xsan_csi::proto::{self, CreateVolumeRequest, Mode, SourceId};
 use xsan_tests::cluster::node::{NodeOptions, Part, Security};
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::support::process::own_descriptors;
+use xsan_tests::support::tools::run;
 use xsan_tests::support::wait::{Look, until};
 
 use host::{Claim, Host, MIB, mounted, policy, raw, request};
@@ -233,7 +234,7 @@ fn pods_keep_their_volumes_while_the_driver_and_the_node_restart() {
 }
 
 #[test]
-fn only_an_empty_volume_is_formatted() {
+fn only_an_empty_volume_is_formatted_and_a_failed_stage_is_replaced() {
     let cluster = Cluster::start_small(2).unwrap();
     let (mut here, there) = (Host::start(&cluster, 0), Host::start(&cluster, 1));
     let volume = here.claim(request("a", 16 * MIB, &mounted("ext4", WRITER)));
@@ -261,6 +262,29 @@ fn only_an_empty_volume_is_formatted() {
     here.stop_pod(&device);
     assert_refused(there.stage(&other), Code::FailedPrecondition, "other data");
     assert_eq!(read(&there.start_pod(&device)), 7);
+
+    fs::remove_file(&mkfs).unwrap();
+    // A file system that had given up after an I/O error counted as healthy, and the next pod got it.
+    for kind in ["ext4", "xfs"] {
+        let claim = here.claim(request(kind, 16 * MIB, &mounted(kind, WRITER)));
+        let target = here.start_pod(&claim);
+        write(&target.join("data"), 3).unwrap();
+        assert!(!here.stats(&claim).unwrap().condition.unwrap().abnormal);
+        run("xfs_io", ["-x", "-c", "shutdown", target.to_str().unwrap()]).unwrap();
+        assert!(here.stats(&claim).unwrap().condition.unwrap().abnormal, "{kind}");
+        here.unpublish(&claim, &target);
+        here.publish(&claim, &target, false).unwrap();
+        assert_eq!(read(&target.join("data")), 3);
+        write(&target.join("data"), 4).unwrap();
+
+        // A driver that ends during a replay for a reader leaves such a stage. It kept other readers out for good.
+        here.unpublish(&claim, &target);
+        let reader = claim.used_as(mounted(kind, READERS));
+        for host in [&here, &there] {
+            assert_eq!(read(&host.start_pod(&reader).join("data")), 4);
+        }
+        [&here, &there].iter().for_each(|host| host.stop_pod(&reader));
+    }
 
     // After the end of xsan-pool, the next pod gets a new device. The first one must have ended.
     here.restart_servers();

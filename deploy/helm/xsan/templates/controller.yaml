@@ -41,6 +41,11 @@ spec:
           command: [xsan-csi, driver, --socket=/csi/csi.sock, --pool={{ .Values.pool }}]
           resources: {{ toJson .Values.resources.driver }}
           {{- include "xsan.driverProbe" "/csi/csi.sock" | nindent 10 }}
+          # The sidecars end with the driver. So the other pod takes over when this host's node is down.
+          livenessProbe:
+            exec: {command: [xsan-csi, probe, --socket, /csi/csi.sock]}
+            periodSeconds: 20
+            timeoutSeconds: 20
           volumeMounts:
             - {name: run, mountPath: /run/xsan}
             - {name: socket, mountPath: /csi}
