@@ -19,7 +19,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The data plane of one XSAN node.
 #[derive(Debug, Parser)]
-#[command(version)]
+#[command(name = "xsan-data", version)]
 struct Arguments {
     /// The node's data directory, prepared by xsan-node.
     #[arg(long)]

@@ -32,7 +32,11 @@ cp -a "%{tree}/." "%{buildroot}"
 /usr/share/xsan/hook configure
 
 %preun
-if [ "$1" -eq 0 ]; then /usr/share/xsan/hook remove; fi
+# After a refusal, rpm still removes the other packages of the transaction.
+if [ "$1" -eq 0 ] && ! /usr/share/xsan/hook remove; then
+    echo "xsan: if dnf removes hwloc-libs now, install it again" >&2
+    exit 1
+fi
 
 %postun
 if [ "$1" -eq 0 ] && [ -d /run/systemd/system ]; then systemctl daemon-reload; fi

@@ -27,8 +27,8 @@ use constant {
     API_VERSION_MAX => 15,
     # Proxmox allows no dot in the name of a snapshot, so a user cannot choose this one.
     TEMPLATE_SNAPSHOT => 'pve.template',
-    # pvestatd asks all storages in turn, every 10 s.
-    STATUS_TIMEOUT_S => 3,
+    # pvestatd asks all storages in turn, every 10 s. A node waits 3 s for a silent one before it answers.
+    STATUS_TIMEOUT_S => 5,
     # Covers the close of a file, and the second for which the kernel keeps its name and size.
     SETTLE_S => 3,
     COPY_BYTES => 4 << 20,
@@ -51,11 +51,13 @@ sub checked {
 sub settles {
     my ($condition) = @_;
     my $deadline = clock_gettime(CLOCK_MONOTONIC) + SETTLE_S;
-    until ($condition->()) {
-        return 0 if clock_gettime(CLOCK_MONOTONIC) > $deadline;
+    while (1) {
+        # A slow look may itself have brought the condition about, so another one follows it.
+        my $is_last = clock_gettime(CLOCK_MONOTONIC) > $deadline;
+        return 1 if $condition->();
+        return 0 if $is_last;
         sleep(0.05);
     }
-    return 1;
 }
 
 # Runs a program. Returns its exit code, its output and its errors.
@@ -71,17 +73,19 @@ sub capture {
 
 sub run_directory { return checked('XSAN_RUN_DIR', $ENV{XSAN_RUN_DIR} // '/run/xsan', qr{/\S+}) }
 
-sub cli_program {
+# The files belong to this node, so the commands must too, whichever cluster the caller's shell names.
+sub cli_command {
     # Proxmox removes /usr/local/bin from the PATH.
     my $program = first { -x } map { "$_/xsan-cli" } split(/:/, $ENV{PATH}), '/usr/local/bin';
     die "XSAN: xsan-cli is not installed on this host\n" if !$program;
-    return checked('path of xsan-cli', $program, qr{/.+});
+    my @program = (qw(env -u XSAN_ADDRESS -u XSAN_CREDENTIALS), checked('path of xsan-cli', $program, qr{/.+}));
+    return (@program, '--address', run_directory() . '/control.sock');
 }
 
 # Runs xsan-cli and returns its answer. After the error with the number `$expected`, returns undef.
 sub cli_unless {
     my ($expected, @arguments) = @_;
-    my ($exit_code, $output, $errors) = capture([cli_program(), '--json', @arguments]);
+    my ($exit_code, $output, $errors) = capture([cli_command(), '--json', @arguments]);
     return decode_json($output) if $exit_code == 0;
     my $error = $errors =~ /^(\{.*)/ms && eval { decode_json($1)->{error} };
     die "XSAN: xsan-cli @arguments ended with $exit_code: $errors\n" if !$error;
@@ -317,7 +321,9 @@ sub activate_storage {
 sub status {
     my ($class, $storeid, $scfg, $cache) = @_;
     my @quickly = ('--timeout', STATUS_TIMEOUT_S);
-    my $cluster = $cache->{xsan_status} //= cli(@quickly, 'cluster', 'status');
+    # A failure is kept too, or each storage would wait for it.
+    my $cluster = $cache->{xsan_status} //= eval { cli(@quickly, 'cluster', 'status') } // { error => $@ };
+    die $cluster->{error} if $cluster->{error};
     die "XSAN: the node of this host has no quorum\n" if !$cluster->{leader};
     my $pool = cli(@quickly, 'volume', 'info', pool_of($storeid, $scfg));
     my ($total, $used) = map { int($_ / $pool->{replica_count}) } $cluster->@{qw(capacity_bytes used_bytes)};
@@ -593,7 +599,7 @@ sub volume_export {
     write_all($stream, pack('Q<', $info->{size_bytes}));
     if ($snapname) {
         my $snapshot = volume_of($storeid, $scfg, $volname, $snapname);
-        my @command = (cli_program(), 'volume', 'export', $snapshot, '-', '--content-format', 'raw');
+        my @command = (cli_command(), 'volume', 'export', $snapshot, '-', '--content-format', 'raw');
         run_command(\@command, output => '>&' . fileno($stream));
     } else {
         my $file = wait_for_file($volume, $info);

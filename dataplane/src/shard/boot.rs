@@ -128,9 +128,7 @@ impl Process {
         }
         let no_io_uring = NoIoUring::find().map_err(|source| RingError::Unavailable { source })?;
         if let Some(NoIoUring { cause, remedy }) = &no_io_uring {
-            tracing::warn!(
-                "the node uses epoll and threads, which are slower than io_uring: {cause}; {remedy}"
-            );
+            tracing::warn!("the node uses epoll and threads instead of io_uring: {cause}; {remedy}");
         }
         let shard_count = cores.len() as u16;
         let (lease_until_ns, dirty) = (Arc::new(AtomicU64::new(0)), SharedDirty::default());

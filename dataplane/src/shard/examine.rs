@@ -37,7 +37,7 @@ pub fn host(config: &NodeConfig, is_running: bool) -> Examination {
         Ok(None) => Finding::ok("io_uring", "available"),
         Ok(Some(NoIoUring { cause, remedy })) => Finding::warning(
             "io_uring",
-            format!("{cause}, so the node uses epoll and threads, which are slower"),
+            format!("{cause}, so the node uses epoll and threads, with more system calls"),
             *remedy,
         ),
         Err(error) => {

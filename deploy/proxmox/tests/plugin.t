@@ -2,7 +2,7 @@
 # Tests the plug-in against a running cluster, with a stand-in for the few parts of Proxmox that it uses.
 # tests/tests/process/proxmox.rs runs it. `sources.t` tests with the real Proxmox.
 #
-# It needs root, xsan-cli in PATH, a cluster of two or more nodes at XSAN_ADDRESS, and its XSAN_RUN_DIR.
+# It needs root, xsan-cli in PATH, and the XSAN_RUN_DIR of a cluster of two or more nodes.
 # xsan-pool must serve XSAN_RUN_DIR/pools.
 use strict;
 use warnings;
@@ -56,7 +56,7 @@ package PVE::Storage::Plugin {
     }
 }
 
-$ENV{$_} or die "set $_\n" for qw(XSAN_ADDRESS XSAN_RUN_DIR);
+$ENV{XSAN_RUN_DIR} or die "set XSAN_RUN_DIR\n";
 # Taint mode refuses a PATH with directories that all users can write to.
 ($ENV{PATH}) = join(':', grep { m{\A/} && -d && !((stat)[2] & 2) } split(/:/, $ENV{PATH})) =~ /(.*)/;
 delete @ENV{qw(IFS CDPATH ENV BASH_ENV)};
@@ -67,7 +67,7 @@ my $MIB = 1 << 20;
 my @warnings;
 local $SIG{__WARN__} = sub { push @warnings, @_ };
 
-sub outside { return $_[0] . substr($ENV{XSAN_ADDRESS}, 0, 0) }
+sub outside { return $_[0] . substr($ENV{XSAN_RUN_DIR}, 0, 0) }
 
 # Passes each call on with tainted arguments, as pvedaemon may.
 sub Tainting::AUTOLOAD {
@@ -107,6 +107,9 @@ sub read_disk {
     sysread(open_disk($_[0]), my $text, 512) or die "$_[0]: $!";
     return $text =~ s/\0+\z//r;
 }
+
+# The plug-in sent its commands to the cluster of the caller's shell.
+@ENV{qw(XSAN_ADDRESS XSAN_CREDENTIALS)} = ('no address', '/absent');
 
 cli(qw(policy create gold --replica-count 2));
 refused(sub { add_storage('tank', policy => 'tin') }, qr/error \d+.*tin/, 'an unknown policy');

@@ -33,6 +33,6 @@ fn the_plug_in_manages_only_the_disks_of_its_storage() {
     let mut command = Command::new("perl");
     command.arg("-T").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/proxmox/tests/plugin.t"));
     command.env("PATH", format!("{}:{}", binary_directory().display(), env::var("PATH").unwrap()));
-    command.env("XSAN_ADDRESS", cluster.node(0).control.to_string()).env("XSAN_RUN_DIR", &run_directory);
+    command.env("XSAN_RUN_DIR", &run_directory);
     print!("{}", Answer::of(&mut command).unwrap().succeeded().unwrap().stdout);
 }
