@@ -137,7 +137,9 @@ fn device(path: &Path, config: &NodeConfig) -> Result<(Finding, u64), Finding> {
     let found = Store::probe(&device, pool).map_err(|error| unusable(&error))?;
     let is_store = matches!(found, Content::Ours { .. });
     let content = match found {
-        Content::Blank => return Ok((flushes(subject, &format!("{}, empty", Amount(size)), &device), size)),
+        Content::Blank | Content::Unfinished { .. } => {
+            return Ok((flushes(subject, &format!("{}, empty", Amount(size)), &device), size));
+        }
         Content::Ours { cluster, node, .. }
             if cluster == config.cluster_id() && node == config.numeric_id && !is_forced =>
         {

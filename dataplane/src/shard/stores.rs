@@ -364,7 +364,7 @@ fn find_existing_store<'a>(
     owner: &Owner,
     pool: &'static BufferPool,
 ) -> Result<Option<StoreId>, ExistingStoreError> {
-    let mut stores = Vec::new();
+    let (mut stores, mut unfinished) = (Vec::new(), None);
     for (device, plan) in devices {
         let path = || device.path().to_owned();
         let refused = |code, content: String| ExistingStoreError::Foreign { path: path(), content, code };
@@ -372,6 +372,10 @@ fn find_existing_store<'a>(
         let content = Store::probe(device, pool).map_err(ExistingStoreError::Probe)?;
         let store = match content {
             Content::Blank => None,
+            Content::Unfinished { store } => {
+                unfinished = Some(store);
+                None
+            }
             _ if plan.force_format => {
                 tracing::warn!(device = %path().display(), ?content, "--force-format names this device: its present content is lost");
                 None
@@ -397,7 +401,10 @@ fn find_existing_store<'a>(
         stores.push((path(), store));
     }
     let found = stores.iter().find_map(|(path, store)| store.map(|store| (path.clone(), store)));
-    let Some((path, existing)) = found else { return Ok(None) };
+    // A cache device gets its superblock before the format of its store ends.
+    let Some((path, existing)) = found.filter(|(_, store)| Some(*store) != unfinished) else {
+        return Ok(None);
+    };
     match stores.iter().find(|(_, store)| *store != Some(existing)) {
         None => Ok(Some(existing)),
         Some((other, _)) => {

@@ -3,7 +3,7 @@
 //! Used by `recover` and by tools, before a shard serves. All calls block.
 //!
 //! Invariant: the superblock is written last, after everything that it names is on stable media.
-//! So a device whose format was interrupted is not a store.
+//! So a device whose format was interrupted is not a store, and `probe` tells it from one that was ever opened.
 
 use std::io;
 
@@ -16,7 +16,7 @@ use xsan_protocol::ids::{ClusterId, NodeId, StoreId};
 use xsan_protocol::units::PAGE_SIZE;
 
 use super::engine::Store;
-use super::layout::{Layout, TooSmall};
+use super::layout::{CHECKPOINTS_OFFSET, Layout, TooSmall};
 use crate::disk::buffers::BufferPool;
 use crate::io::Device;
 
@@ -24,6 +24,8 @@ use crate::io::Device;
 const SLOTS_MARK_FIRST: u32 = 64;
 /// Most bytes of the journal that format writes on a device with slow first writes.
 const PREPARED_BYTES_MAX: u64 = 1 << 30;
+/// The checkpoint that format writes. Each opening writes another one before it takes data.
+const FIRST_CHECKPOINT: u64 = 1;
 /// Bytes that `probe` reads at the start and at the end of a device.
 const PROBE_BYTES: u64 = 1 << 20;
 
@@ -71,6 +73,8 @@ impl From<TooSmall> for FormatError {
 pub enum Content {
     /// Both ends of the device are zero.
     Blank,
+    /// The format of a blank device was interrupted. The store has never been open.
+    Unfinished { store: StoreId },
     /// The device belongs to an XSAN store.
     Ours { cluster: ClusterId, node: NodeId, store: StoreId, role: Role },
     /// The device belongs to an XSAN store whose format version this release cannot read.
@@ -207,7 +211,7 @@ impl Store {
         let first = Checkpoint {
             change_log: None,
             store: parameters.store,
-            number: 1,
+            number: FIRST_CHECKPOINT,
             tail: start,
             flushed: start,
             session: 0,
@@ -270,11 +274,27 @@ fn probe_foreign(device: &dyn Device, pool: &'static BufferPool) -> Result<Conte
     if let Some(known) = recognise(&start) {
         return Ok(Content::Foreign(known));
     }
+    let unfinished = hide_unfinished_format(&mut start);
     let mut blank = start.iter().all(|byte| *byte == 0);
     device.read_at(size - bytes, &mut start)?;
     blank &= start.iter().all(|byte| *byte == 0);
     // If only the first superblock was zeroed, the second copy makes the start of the device not blank.
-    Ok(if blank { Content::Blank } else { Content::Foreign(Foreign::Unknown) })
+    Ok(match unfinished {
+        _ if !blank => Content::Foreign(Foreign::Unknown),
+        Some(store) => Content::Unfinished { store },
+        None => Content::Blank,
+    })
+}
+
+/// Zeroes the pages in `start` that a format writes before its first valid superblock, and returns their store.
+fn hide_unfinished_format(start: &mut [u8]) -> Option<StoreId> {
+    let offset = CHECKPOINTS_OFFSET as usize + FIRST_CHECKPOINT as usize % 2 * checkpoint::SLOT_SIZE;
+    let slot = start.get_mut(offset..offset + checkpoint::SLOT_SIZE)?;
+    let first = Checkpoint::decode(slot).ok().filter(|found| found.number == FIRST_CHECKPOINT)?;
+    slot[..Checkpoint::size(0)].fill(0);
+    // A power failure may have torn this copy, which is written first.
+    start[superblock::OFFSETS[1] as usize..][..Superblock::SIZE].fill(0);
+    Some(first.store)
 }
 
 /// Recognises other formats by the first bytes of a device.

@@ -25,7 +25,7 @@ const UNITS_MIN: u64 = 256;
 /// Capacity units for each slot of block records.
 /// A store whose blocks hold only 8 of their 64 units can still use all its capacity.
 const UNITS_PER_SLOT: u64 = 8;
-const CHECKPOINTS_OFFSET: u64 = 2 * UNIT_SIZE as u64;
+pub const CHECKPOINTS_OFFSET: u64 = 2 * UNIT_SIZE as u64;
 const JOURNAL_OFFSET: u64 = 1 << 20;
 
 const _: () = assert!(superblock::OFFSETS[1] + Superblock::SIZE as u64 <= CHECKPOINTS_OFFSET);

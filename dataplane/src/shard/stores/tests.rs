@@ -356,3 +356,35 @@ fn a_store_that_lacks_writes_is_reported_until_the_cluster_knows() {
     drop(opened);
     assert_eq!(host.failures().failed_before().expect("it reads"), ids.into_iter().collect());
 }
+
+/// A kill between the first checkpoint and the superblock left "data of an unknown kind", and a node that never started.
+#[test]
+fn an_interrupted_format_is_repeated_but_a_used_store_without_superblocks_is_kept() {
+    let (capacity, cache) = (("disk", Role::Capacity), ("cache", Role::Cache));
+    for devices in [&[capacity][..], &[capacity, cache]] {
+        let host = Host::new(devices);
+        let erase_superblocks = || {
+            let file = fs::File::options().write(true).open(host.path("disk")).expect("it opens");
+            OFFSETS
+                .iter()
+                .for_each(|offset| file.write_all_at(&[0; Superblock::SIZE], *offset).expect("it writes"));
+        };
+        let open = |name| FileDevice::open(&DeviceOptions::new(host.path(name))).expect("it opens");
+        let parameters = FormatParameters {
+            cluster: ClusterId { name: "c".into(), founding: 1 },
+            node: NodeId(1),
+            store: StoreId(5),
+            created_ns: 0,
+            journal_bytes: None,
+        };
+        let journal = devices.get(1).map(|(name, _)| open(name));
+        let pool = BufferPool::anonymous(8 << 20);
+        Store::format(&open("disk"), journal.as_ref().map(|device| device as _), &parameters, pool)
+            .expect("it formats");
+        drop(journal);
+        erase_superblocks();
+        assert!(host.ids().is_ok_and(|ids| ids.len() == 1 && ids != [StoreId(5)]));
+        erase_superblocks();
+        host.refused("disk");
+    }
+}
