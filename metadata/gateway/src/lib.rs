@@ -107,6 +107,13 @@ impl Gateway {
         self.find(|catalog| catalog.keys.iter().find(|key| key.access_key == access_key).cloned()).await
     }
 
+    /// Returns when no key has this id any more. `key` must have found it before.
+    pub async fn until_key_deleted(&self, access_key: &str) {
+        let is_deleted = |catalog: &Arc<Catalog>| catalog.keys.iter().all(|key| key.access_key != access_key);
+        let mut catalog = self.router.link.watch_catalog();
+        catalog.wait_for(is_deleted).await.map(drop).expect("the link has the sender");
+    }
+
     /// Returns a bucket, without asking its service.
     ///
     /// # Errors

@@ -12,14 +12,16 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Sleep, sleep, timeout};
+use xsan_meta_gateway::Gateway;
 use xsan_protocol::error::Code;
 use xsan_trust::{Guard, Stream, Watch, listen};
 
 use crate::Options;
 use crate::dispatch::Dispatcher;
 use crate::limits::{BUFFER_BYTES, HEADERS_MAX, RECEIVE_WAIT, SEND_WAIT};
+use crate::request::OnSigned;
 
 /// Most connections above the limit that get an answer at one time. Further ones wait in the kernel's queue.
 const REFUSALS_MAX: usize = 32;
@@ -87,20 +89,42 @@ fn admit(stream: &Stream, Guard { trust, audit }: &Guard) -> bool {
 /// Answers requests until the connection ends. Returns a last reply, which may be empty.
 async fn serve(stream: &mut Stream, dispatcher: &Arc<Dispatcher>) -> String {
     let (from, keeper) = (stream.peer.address, stream.watch().filter(|_| stream.is_tls()).map(Watch::keeper));
+    let (signer, signers) = watch::channel(None);
+    let on_signed: OnSigned = Arc::new(move |access_key| {
+        keeper.iter().for_each(|keep| keep());
+        signer.send_if_modified(|last| last.replace(access_key.to_owned()).as_deref() != Some(access_key));
+    });
     let mut socket = Socket { stream, blocked: None, has_unanswered_input: false };
-    let service = service_fn(|request| Arc::clone(dispatcher).answer(request, from, keeper.clone()));
-    let ended = http1::Builder::new()
+    let service = service_fn(|request| Arc::clone(dispatcher).answer(request, from, Arc::clone(&on_signed)));
+    let requests = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(RECEIVE_WAIT)
         .max_buf_size(BUFFER_BYTES)
         .max_headers(HEADERS_MAX)
         .half_close(true)
-        .serve_connection(TokioIo::new(&mut socket), service)
-        .await;
+        .serve_connection(TokioIo::new(&mut socket), service);
+    let ended = tokio::select! {
+        biased;
+        () = until_signer_deleted(signers, &dispatcher.gateway) => return String::new(),
+        ended = requests => ended,
+    };
     if ended.is_err_and(|error| error.is_timeout()) && socket.has_unanswered_input {
         return error_reply("400 Bad Request", "RequestTimeout", "the headers did not arrive in time");
     }
     String::new()
+}
+
+/// Returns when the key of a connection's latest request is deleted. A slow transfer could outlast it by days.
+async fn until_signer_deleted(mut signers: watch::Receiver<Option<String>>, gateway: &Gateway) {
+    loop {
+        let signer = signers.borrow_and_update().clone();
+        let deleted = gateway.until_key_deleted(signer.as_deref().unwrap_or_default());
+        tokio::select! {
+            biased;
+            changed = signers.changed() => changed.expect("the connection has the sender"),
+            () = deleted, if signer.is_some() => return,
+        }
+    }
 }
 
 fn error_reply(status: &str, code: &str, message: &str) -> String {

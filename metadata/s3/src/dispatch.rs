@@ -20,7 +20,6 @@ use s3s::{Body, HttpResponse, S3Error, S3Result, s3_error};
 use tokio::time::timeout;
 use xsan_meta_gateway::Gateway;
 use xsan_protocol::error::Code;
-use xsan_trust::Keeper;
 use xsan_trust::audit::Audit;
 use xsan_trust::{Peer, Proof};
 
@@ -30,7 +29,7 @@ use crate::memory::{self, Memory, Pool};
 use crate::request::auth::Keys;
 use crate::request::host::Domains;
 use crate::request::version2::{self, Probe};
-use crate::request::{Exchange, Signer, body};
+use crate::request::{Exchange, OnSigned, Signer, body};
 use crate::{Options, cors, wire};
 
 const XML: HeaderValue = HeaderValue::from_static("application/xml");
@@ -39,7 +38,7 @@ const XML_DECLARATION: &[u8] = br#"<?xml version="1.0" encoding="UTF-8"?>"#;
 /// Answers the requests of all connections.
 pub struct Dispatcher {
     service: S3Service,
-    gateway: Gateway,
+    pub gateway: Gateway,
     domains: Domains,
     audit: Audit,
     memory: Arc<Memory>,
@@ -74,10 +73,10 @@ impl Dispatcher {
         self: Arc<Self>,
         request: Request<Incoming>,
         from: Option<IpAddr>,
-        keeper: Option<Keeper>,
+        on_signed: OnSigned,
     ) -> Result<HttpResponse, Infallible> {
         let id = format!("{:016X}", self.next_request_id.fetch_add(1, Ordering::Relaxed));
-        let exchange = Arc::new(Exchange::new(id, Arc::clone(&self.memory), keeper));
+        let exchange = Arc::new(Exchange::new(id, Arc::clone(&self.memory), on_signed));
         let (mut head, incoming) = request.into_parts();
         let body = body::guard(incoming, &head.headers, &exchange);
         let (audit, method, uri) = (self.audit.clone(), head.method.clone(), head.uri.clone());
@@ -240,8 +239,10 @@ mod tests {
 
     #[tokio::test]
     async fn an_early_reply_is_one_document() {
-        let failed =
-            error_reply(s3_error!(PreconditionFailed), &Exchange::new("7".into(), Arc::default(), None));
+        let failed = error_reply(
+            s3_error!(PreconditionFailed),
+            &Exchange::new("7".into(), Arc::default(), Arc::new(|_| {})),
+        );
         let mut reply = early_reply(async { failed }.boxed());
         assert_eq!(reply.status(), StatusCode::OK);
         let text = reply.body_mut().store_all_limited(1000).await.expect("the body is short");

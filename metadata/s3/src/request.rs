@@ -18,9 +18,11 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use http::HeaderMap;
 use s3s::{S3Error, S3Result};
-use xsan_trust::Keeper;
 
 use crate::memory::{Memory, Share};
+
+/// Gives a connection the id of the key that has signed a request.
+pub type OnSigned = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// The state of one request that s3s cannot carry between the dispatcher, the body and the call.
 pub struct Exchange {
@@ -38,8 +40,8 @@ pub struct Exchange {
     is_copying: AtomicBool,
     /// Set once the signature is checked.
     pub signer: OnceLock<Signer>,
-    /// Called then, for a connection that began as that of a stranger.
-    keeper: Option<Keeper>,
+    /// Called then.
+    on_signed: OnSigned,
 }
 
 /// The facts about a signed request that the audit needs.
@@ -52,7 +54,7 @@ pub struct Signer {
 
 impl Exchange {
     /// The state of a new request.
-    pub fn new(id: String, memory: Arc<Memory>, keeper: Option<Keeper>) -> Self {
+    pub fn new(id: String, memory: Arc<Memory>, on_signed: OnSigned) -> Self {
         Self {
             id,
             memory,
@@ -62,7 +64,7 @@ impl Exchange {
             has_unread_body: AtomicBool::new(false),
             is_copying: AtomicBool::new(false),
             signer: OnceLock::new(),
-            keeper,
+            on_signed,
         }
     }
 

@@ -72,7 +72,7 @@ impl S3Access for Keys {
         let exchange =
             Arc::clone(context.extensions_mut().get::<Arc<Exchange>>().expect("the dispatcher has added it"));
         exchange.signer.get_or_init(|| signer);
-        exchange.keeper.iter().for_each(|keep| keep());
+        (exchange.on_signed)(&key.access_key);
         let mut query: Vec<_> = parameters(context.uri().query().unwrap_or_default()).collect();
         let is_version_2 = check_signature(context.headers(), &mut query)?;
         if let Some(bucket) = context.s3_path().get_bucket_name() {
