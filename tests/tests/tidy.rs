@@ -349,6 +349,28 @@ fn crates_import_in_one_direction() {
     assert_none("imports against the direction of the crates", &broken);
 }
 
+/// One such dependency made the data plane and the simulator use unoptimised iterators, and all tests slow.
+#[test]
+fn no_dependency_of_the_data_plane_is_built_without_optimisation() {
+    let [manifest, lock] =
+        ["Cargo.toml", "Cargo.lock"].map(|name| fs::read_to_string(root().join(name)).unwrap());
+    let mut needed = vec!["xsan-dataplane"];
+    for index in 0.. {
+        let Some(name) = needed.get(index).map(|name| format!("name = \"{name}\"\n")) else { break };
+        let lines = lock.split("[[package]]\n").filter(|entry| entry.starts_with(&name)).flat_map(str::lines);
+        for dependency in lines.filter_map(|line| line.strip_prefix(" \"")?.split(['"', ' ']).next()) {
+            if !needed.contains(&dependency) {
+                needed.push(dependency);
+            }
+        }
+    }
+    assert!(needed.contains(&"rcgen"), "only {needed:?} were found: the walk is broken");
+    let is_unoptimised =
+        |name: &&str| manifest.contains(&format!("[profile.dev.package.{name}]\nopt-level = 0"));
+    let broken = Vec::from_iter(needed.into_iter().filter(is_unoptimised).map(str::to_owned));
+    assert_none("dependencies of the data plane at opt-level 0", &broken);
+}
+
 fn crate_of(file: &Source) -> Option<&'static (&'static str, &'static str, &'static [&'static str])> {
     CRATES.iter().find(|(directory, ..)| file.name.starts_with(&format!("{directory}/")))
 }

@@ -5,7 +5,9 @@ use std::net::{Shutdown, SocketAddr};
 use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -16,6 +18,9 @@ use super::{CONNECT_WAIT, DiskError, Writer};
 use crate::identity::refusal_of;
 
 const OPTION_START_TLS: u32 = 5;
+/// A relay probes an idle connection at this interval, and ends it after this time without progress.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+const SILENT_MAX: Duration = Duration::from_secs(20);
 
 fn timed_out<E>(_: E) -> io::Error {
     io::ErrorKind::TimedOut.into()
@@ -81,15 +86,25 @@ impl AsyncWrite for Closing {
     }
 }
 
-/// Serves a plain NBD client, for example qemu-img, through a connection of `dialer` to the node at `address`.
+/// Serves a plain NBD client, for example qemu-img, through a connection of `dialer` to the first node that answers.
 ///
-/// Returns when either side ends. The client has all rights of the dialer.
+/// Returns when either side ends, or the node's host is silent. The client has all rights of the dialer.
 pub async fn relay(
     dialer: &Dialer,
-    address: SocketAddr,
+    addresses: &[SocketAddr],
     mut client: impl AsyncRead + AsyncWrite + Unpin,
 ) -> Result<(), DiskError> {
-    let mut node = connect(dialer, address).await?;
+    let mut node = Err(io::Error::from(io::ErrorKind::AddrNotAvailable).into());
+    for address in addresses {
+        node = connect(dialer, *address).await;
+        if node.is_ok() {
+            break;
+        }
+    }
+    let mut node = node?;
+    let (socket, probes) = (SockRef::from(&node), TcpKeepalive::new().with_time(PROBE_INTERVAL));
+    socket.set_tcp_keepalive(&probes.with_interval(PROBE_INTERVAL))?;
+    socket.set_tcp_user_timeout(Some(SILENT_MAX))?;
     client.write_all(GREETING).await?;
     // The node has got the flags that every present client sends.
     client.read_u32().await?;

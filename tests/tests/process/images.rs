@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::node::program;
-use xsan_tests::cluster::{Answer, Cluster};
+use xsan_tests::cluster::{Answer, Cluster, SETTLE_DEADLINE};
+use xsan_tests::support::process::Running;
 use xsan_tests::support::random::Random;
 use xsan_tests::support::tools::run as run_tool;
 use xsan_tests::support::wait::{Look, until};
@@ -88,6 +89,31 @@ fn images_of_all_formats_make_the_round_trip() {
     assert!(partial.is_empty(), "{partial:?} are left");
     run(&["volume", "import", "by-url", &cluster.uri(1, "vm@a")]).succeeded().unwrap();
     assert!(read(&cluster, "by-url", SIZE) == content, "the copy by URL differs");
+}
+
+/// qemu-img knew only the first node. It waited a minute for it, and failed.
+#[test]
+fn an_export_goes_on_when_its_node_is_killed() {
+    let mut cluster = Cluster::start_small(3).unwrap();
+    cluster.create_volume("vm", "12MiB", 3).unwrap();
+    let mut content = vec![0; 12 * MIB];
+    Random::new(5).fill(&mut content);
+    cluster.connect(1, "vm").unwrap().write(0, &content).unwrap();
+    cluster.cli(&["volume", "qos", "vm", "--rate-max", "2MB"]).unwrap().succeeded().unwrap();
+    let file = cluster.directory().join("vm.raw");
+    let mut export = Command::new(program("xsan-cli"));
+    export.env("XSAN_ADDRESS", cluster.node(1).control.to_string());
+    let mut export = Running::start(export.args(["volume", "export", "vm"]).arg(&file)).unwrap();
+    until("the export to have data", SETTLE_DEADLINE, || {
+        let task = cluster.cli_json(&["task", "list"])?;
+        let percent = task[0]["percent"].as_u64().unwrap_or(0);
+        Ok(if percent > 0 { Look::Done(()) } else { Look::NotYet(task.to_string()) })
+    })
+    .unwrap();
+    cluster.kill_node(0).unwrap();
+    assert!(!file.exists(), "the export has ended before the kill");
+    assert!(export.wait(SETTLE_DEADLINE).unwrap().success());
+    assert!(fs::read(file).unwrap() == content, "the export differs");
 }
 
 pub fn data_is_replaced_only_on_request(cluster: &Cluster) {
