@@ -129,7 +129,7 @@ checks! {
     NoIoUring          "NO_IO_URING"         Info    "a node uses epoll and threads, which need more system calls than io_uring" "for more speed, remove the cause and restart the node; the data is safe either way";
     ClusterOpen        "CLUSTER_OPEN"        Info    "the cluster is open: anyone who reaches its ports can read and delete everything" "run xsan-cli cluster secure";
     AuthorityExposed   "AUTHORITY_EXPOSED"   Info    "a removed node still has the key of the authority, so it could pose as a node to clients" "run xsan-cli cluster rotate";
-    CredentialsOutdated "CREDENTIALS_OUTDATED" Info  "credentials name an earlier authority; they work until that expires, or until the fifth rotation after it" "replace them with xsan-cli user export NAME --replace";
+    CredentialsOutdated "CREDENTIALS_OUTDATED" Info  "credentials name an earlier authority; they work until that expires, and allow four rotations" "replace them with xsan-cli user export NAME --replace --out FILE";
     UpgradeUnfinished  "UPGRADE_UNFINISHED"  Info    "every node runs the new release, but the cluster still uses only the features of the old one" "finish the upgrade when no node has to go back to the old release: xsan-cli cluster upgrade finish";
     ReleasesMixed      "RELEASES_MIXED"      Info    "the nodes run different releases" "upgrade the other nodes, one at a time";
 }

@@ -78,6 +78,12 @@ pub fn authority(key: &Key, earlier: Option<(&Authority, &Key)>, now: SystemTime
     }
 }
 
+/// Whether clients of the authority with this key would still recognise the nodes after one more rotation.
+pub fn outlasts_rotation(present: &Authority, key: &str) -> bool {
+    present.bridges.len() < BRIDGES_MAX
+        || present.bridges.iter().any(|bridge| key_of(bridge).as_deref() == Some(key))
+}
+
 /// Makes the certificate of a node, for `hosts` and [`NODE_NAME`].
 pub(crate) fn node(key: &Key, hosts: &[String], authority: &Key, now: SystemTime) -> Vec<u8> {
     let hosts = hosts.iter().cloned().chain([NODE_NAME.to_owned()]).collect();

@@ -74,6 +74,8 @@ pub enum ApiError {
     OtherNode,
     #[error("this node does not have the key of the authority yet")]
     NoAuthority,
+    #[error("a further rotation would end credentials of these users: {users}")]
+    CredentialsTooOld { users: String },
     #[error("the data directory of this node: {problem}")]
     DataDir { problem: String },
 }
@@ -114,6 +116,7 @@ impl ApiError {
             Self::VhostSocket { code, .. } | Self::Catalog { code, .. } => *code,
             Self::FileErasing { .. } | Self::Stopping | Self::NoDataProcess | Self::NoAuthority => Code::Busy,
             Self::DataDir { .. } => Code::DataDirUnusable,
+            Self::CredentialsTooOld { .. } => Code::CredentialsTooOld,
         }
     }
 
@@ -143,6 +146,7 @@ impl ApiError {
             | Self::Stopping
             | Self::NoDataProcess
             | Self::NoAuthority
+            | Self::CredentialsTooOld { .. }
             | Self::DataDir { .. }
             | Self::OtherNode => "cluster".to_owned(),
         }

@@ -33,6 +33,8 @@ pub const WHAT: &str = "the cluster can be made secure";
 /// Longest wait for the nodes in one step. It outlasts the restart of a node.
 const STEP_WAIT: Duration = Duration::from_secs(6);
 const STEP_INTERVAL: Duration = Duration::from_millis(50);
+/// Most users that the refusal of a rotation names.
+const USERS_NAMED_MAX: usize = 20;
 /// The other processes of a node read a saved roster within this time.
 pub const PROCESSES_WAIT: Duration = Duration::from_millis(300);
 
@@ -208,7 +210,15 @@ async fn carry_out(context: &Context, request: SecureClusterRequest) -> Result<(
 }
 
 pub async fn rotate(context: &Context) -> Result<proto::SecurityStatus, ApiError> {
-    replace_authority(context, &*secure_state(context).await?).await?;
+    let state = secure_state(context).await?;
+    let authority = state.roster().authority.clone().unwrap_or_default();
+    let would_end = |key: &proto::UserKey| !certificates::outlasts_rotation(&authority, &key.authority);
+    let users = state.roster().users.iter().filter(|user| user.keys.iter().any(would_end));
+    let users = Vec::from_iter(users.map(|user| user.name.as_str()).take(USERS_NAMED_MAX));
+    if !users.is_empty() {
+        return Err(ApiError::CredentialsTooOld { users: users.join(", ") });
+    }
+    replace_authority(context, &state).await?;
     spread(context).await;
     tokio::time::sleep(PROCESSES_WAIT).await;
     Ok(context.handle.state().roster().status())

@@ -49,6 +49,14 @@ fn wait_listens(address: SocketAddr) {
     until(&format!("{address} to listen"), SETTLE_DEADLINE, look).unwrap();
 }
 
+fn wait_for_text(file: &Path, text: &str) {
+    let look = || {
+        let all = fs::read_to_string(file)?;
+        Ok(if all.contains(text) { Look::Done(()) } else { Look::NotYet(all) })
+    };
+    until(text, SETTLE_DEADLINE, look).unwrap();
+}
+
 /// Exports a user's certificates, and returns their directory.
 fn export(cluster: &Cluster, user: &str) -> String {
     let keys = cluster.directory().join(user).display().to_string();
@@ -125,6 +133,10 @@ fn qemu_nbdinfo_and_boto3_use_the_exported_files_also_after_rotations() {
     }
     exports.iter().for_each(|keys| drop(boto3(keys).succeeded().unwrap()));
     cluster.wait_finding("CREDENTIALS_OUTDATED", "1 more", true).unwrap();
+    // The fifth rotation ended the first credentials, and said that they still work.
+    ask(&cluster, "cluster rotate");
+    let fifth = cluster.cli(&["cluster", "rotate"]).unwrap();
+    fifth.refused_with(&[Code::CredentialsTooOld], &["admin, web"]).unwrap();
 
     // The idle client has the volume open when its user is deleted.
     let (output, mut idle) = (cluster.directory().join("idle"), Command::new("stdbuf"));
@@ -132,16 +144,18 @@ fn qemu_nbdinfo_and_boto3_use_the_exported_files_also_after_rotations() {
     idle.args(["--cmd=read 0 4k", "--cmd=sleep 100"].repeat(600));
     let _idle =
         Running::start(idle.stdout(fs::File::create(&output).unwrap()).stderr(Stdio::null())).unwrap();
-    let wait_for = |text: &str| {
-        let look = || {
-            fs::read_to_string(&output)
-                .map(|all| if all.contains(text) { Look::Done(()) } else { Look::NotYet(all) })
-        };
-        until(text, SETTLE_DEADLINE, || Ok(look()?)).unwrap();
-    };
-    wait_for("read 4096/4096");
+    wait_for_text(&output, "read 4096/4096");
+    // A put that had begun before went on, and replaced newer values.
+    let secret = format!("{}:{}", key["access_key"].as_str().unwrap(), key["secret_key"].as_str().unwrap());
+    let (mut put, trace) = (Command::new("curl"), cluster.directory().join("put"));
+    put.args(["--verbose", "--insecure", "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", &secret]);
+    put.args(["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "--limit-rate", "64k", "--upload-file"]);
+    put.arg(program("xsan-cli")).arg(format!("https://{}:{S3_PORT}/web-files/late", node.control.ip()));
+    let mut put = Running::start(put.stderr(fs::File::create(&trace).unwrap())).unwrap();
+    wait_for_text(&trace, "100 Continue");
     assert!(ask(&cluster, "user delete web").contains("web-key"));
-    wait_for("read failed");
+    wait_for_text(&output, "read failed");
+    assert!(!put.wait(SETTLE_DEADLINE).unwrap().success());
     assert!(boto3(&keys).stderr.contains("InvalidAccessKeyId"));
     let audit = ask(&cluster, "audit --limit 1000");
     for words in [["web", "CreateVolume", "web-1"], ["admin", "DeleteUser", "ok"], ["web", "Denied", "other"]]

@@ -98,7 +98,8 @@ pub async fn rotate(client: &ControlClient, as_json: bool) -> Result<String, Fai
         return Ok(json(SecurityView::of(Some(&status))));
     }
     let lines = [("Authority", status.authority), ("Expires", time(status.authority_expires_unix_ms))];
-    let advice = "Earlier credentials still work, but accept the earlier authority too. End them with xsan-cli user export --replace.";
+    let advice = "Earlier credentials still work, but accept the earlier authority too. Replace them with xsan-cli user export --replace.\n\
+        Give clients of S3 the output of xsan-cli cluster authority. Their earlier file works through four rotations.";
     Ok(format!("{}\n{advice}", facts(&lines)))
 }
 
