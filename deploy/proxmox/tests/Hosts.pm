@@ -163,6 +163,7 @@ sub start_host {
 # `$programs`: the directory of XSAN's programs. `@sources`: the directories of Proxmox's repositories.
 sub start {
     my ($programs, @sources) = map { abs_path($_) // die "$_: $!\n" } @_;
+    m{\A/var/tmp/} and die "$_ is below /var/tmp, which the hosts replace; move it\n" for $programs, @sources;
     isolate();
     delete @ENV{ grep { !/\A(XSAN_TEST_DIRECTORY|TEST_VERBOSE)\z/ } keys %ENV };
     $ENV{PATH} = '/usr/local/bin:/usr/sbin:/usr/bin';

@@ -33,7 +33,14 @@ if ! is_member; then (fetch_token &); fi
 options=(--join-cluster)
 if [ "$HOST_NAME" = "$(</etc/xsan/founder)" ]; then options=(--init-cluster --secure "$@"); fi
 config=/etc/xsan/$HOST_NAME.conf
-[ -e "$config" ] || config=/etc/xsan/without_disks.conf
+if [ ! -e "$config" ]; then
+    # A new installation does not choose a host that has got a taint since. Its replicas would be lost without a word.
+    if is_member && [ -e "$DATA_DIR/data/store-0.img" ]; then
+        echo "error 8: host $HOST_NAME has a store, but the chart gives it none; name all hosts with data in the value hosts" >&2
+        exit 1
+    fi
+    config=/etc/xsan/without_disks.conf
+fi
 
 exec xsan-node "${options[@]}" --token-file "$TOKEN" --peers "$(</etc/xsan/peers)" --config "$config" \
     --cluster-id "$CLUSTER_ID" --node-id "$HOST_NAME" --data-dir "$DATA_DIR" \
