@@ -5,7 +5,9 @@
 #[path = "../src/shard/parker.rs"]
 mod parker;
 
-use loom::sync::Arc;
+// With loom's own `Arc`, each count would multiply the interleavings.
+use std::sync::Arc;
+
 use loom::sync::atomic::{self, AtomicUsize, Ordering};
 use loom::thread;
 use parker::Parker;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use xsan_protocol::ids::{BlockKey, GroupId, Layer, Seq, Version};
 use xsan_protocol::units::PageRange;
 
-use super::rig::{self, Rig, data, page_bytes};
+use super::rig::{self, Rig, data, has_content};
 use crate::store::{Entry, GroupTail, ReadError, StoreView};
 
 pub const GROUPS: u32 = 3;
@@ -262,7 +262,7 @@ fn read_state(rig: &mut Rig, group: GroupId) -> State {
             // The first word of a page encodes its content number. The other words must match it.
             let first = u64::from_le_bytes(bytes[..8].try_into().expect("8 bytes"));
             let content = first.wrapping_mul(0xf1de_83e1_9937_733d);
-            assert!(bytes == page_bytes(content), "a page mixes two contents");
+            assert!(has_content(bytes, content), "a page mixes two contents");
             state.set(key(index), PageRange::new(page, 1), content);
         }
     }

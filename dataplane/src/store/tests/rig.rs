@@ -51,6 +51,12 @@ pub fn page_bytes(content: u64) -> [u8; PAGE_SIZE] {
     page
 }
 
+/// Whether a page has the bytes of `page_bytes`. The crash tests check millions of pages, most of them zeroes.
+pub fn has_content(page: &[u8], content: u64) -> bool {
+    static ZEROES: [u8; PAGE_SIZE] = [0; PAGE_SIZE];
+    if content == 0 { page == ZEROES.as_slice() } else { page == page_bytes(content) }
+}
+
 /// Pages with the content numbers `first`, `first + 1` and so on.
 pub fn data(first: u64, count: u16) -> PageData {
     let mut buffer = pool().alloc(usize::from(count) * PAGE_SIZE).expect("the test pool has free buffers");
