@@ -48,7 +48,8 @@ fn all_nodes_get_new_addresses_and_serve_their_data_without_a_rebuild() {
     client.flush().unwrap();
     drop(client);
 
-    cluster.kill_all().unwrap();
+    // After a kill, a replica may not know that its last write was acknowledged, and gets that write again.
+    (0..3).for_each(|node| cluster.stop_node(node).unwrap());
     // The second node takes the old address of the first. The first and the third know only the second.
     start_at(&mut cluster, &[(0, 3, &[0]), (1, 0, &[]), (2, 4, &[0])]);
     let moved = cluster.status().unwrap().groups.unwrap().resync_bytes_moved;
@@ -61,12 +62,12 @@ fn all_nodes_get_new_addresses_and_serve_their_data_without_a_rebuild() {
         }
     }
 
-    // Objects follow too.
+    // Objects follow too, also after a kill.
     let [file, copy] = ["object", "copy"].map(|name| cluster.directory().join(name).display().to_string());
     fs::write(&file, &content[..100_000]).unwrap();
     cluster.cli_at(0, &["bucket", "create", "files"]).unwrap();
     cluster.cli_at(0, &["object", "put", "files/a", &file]).unwrap();
-    (0..3).for_each(|node| cluster.stop_node(node).unwrap());
+    cluster.kill_all().unwrap();
     start_at(&mut cluster, &[(0, 1, &[2, 5]), (1, 2, &[1, 5]), (2, 5, &[1, 2])]);
     cluster.cli_at(2, &["object", "get", "files/a", &copy]).unwrap();
     assert!(fs::read(&copy).unwrap() == content[..100_000]);

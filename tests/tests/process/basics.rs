@@ -271,17 +271,25 @@ fn a_gateway_reads_its_own_replicas_and_flushes_in_one_round() {
     assert!(frames < 8 * BLOCKS * 10, "{frames} frames");
 
     let mut second = cluster.connect(1, "v").unwrap();
-    let local_reads = counted("local_reads", &mut || {
-        for value in 2..6 {
-            offsets().for_each(|offset| second.write(offset, &[value; 4096]).unwrap());
-            for offset in offsets() {
-                let mut page = [0; 4096];
-                first.read(offset, &mut page).unwrap();
-                assert_eq!(page, [value; 4096]);
+    // The attachment makes a new map. A member refuses local reads while it has another map than its primary.
+    until("local reads under one map", SETTLE_DEADLINE, || {
+        let local_reads = counted("local_reads", &mut || {
+            for value in 2..6 {
+                offsets().for_each(|offset| second.write(offset, &[value; 4096]).unwrap());
+                for offset in offsets() {
+                    let mut page = [0; 4096];
+                    first.read(offset, &mut page).unwrap();
+                    assert_eq!(page, [value; 4096]);
+                }
             }
-        }
-    });
-    assert!(local_reads >= BLOCKS, "{local_reads} local reads");
+        });
+        Ok(if local_reads >= BLOCKS {
+            Look::Done(())
+        } else {
+            Look::NotYet(format!("{local_reads} local reads"))
+        })
+    })
+    .unwrap();
     let flushes = counted("device_flushes", &mut || first.flush().unwrap());
     assert!(flushes >= 3, "the writes of another gateway got {flushes} flushes");
     drop((first, second));
