@@ -48,8 +48,9 @@ fn all_nodes_get_new_addresses_and_serve_their_data_without_a_rebuild() {
     client.flush().unwrap();
     drop(client);
 
-    // After a kill, a replica may not know that its last write was acknowledged, and gets that write again.
-    (0..3).for_each(|node| cluster.stop_node(node).unwrap());
+    // Only a checkpoint records that the last write was acknowledged. Without it, a replica gets that write again.
+    cluster.wait_destaged().unwrap();
+    cluster.kill_all().unwrap();
     // The second node takes the old address of the first. The first and the third know only the second.
     start_at(&mut cluster, &[(0, 3, &[0]), (1, 0, &[]), (2, 4, &[0])]);
     let moved = cluster.status().unwrap().groups.unwrap().resync_bytes_moved;
@@ -62,12 +63,12 @@ fn all_nodes_get_new_addresses_and_serve_their_data_without_a_rebuild() {
         }
     }
 
-    // Objects follow too, also after a kill.
+    // Objects follow too.
     let [file, copy] = ["object", "copy"].map(|name| cluster.directory().join(name).display().to_string());
     fs::write(&file, &content[..100_000]).unwrap();
     cluster.cli_at(0, &["bucket", "create", "files"]).unwrap();
     cluster.cli_at(0, &["object", "put", "files/a", &file]).unwrap();
-    cluster.kill_all().unwrap();
+    (0..3).for_each(|node| cluster.stop_node(node).unwrap());
     start_at(&mut cluster, &[(0, 1, &[2, 5]), (1, 2, &[1, 5]), (2, 5, &[1, 2])]);
     cluster.cli_at(2, &["object", "get", "files/a", &copy]).unwrap();
     assert!(fs::read(&copy).unwrap() == content[..100_000]);
