@@ -148,9 +148,12 @@ impl Cluster {
         })
     }
 
+    /// Adds nodes, and waits until they are healthy and have their votes. Before that, the founder must not fail.
     pub fn add_nodes(&mut self, count: usize) -> Result<()> {
         let added = (0..count).try_for_each(|_| self.add_node().map(drop));
-        let healthy = added.and_then(|()| self.wait_healthy(SETTLE_DEADLINE).map(drop));
+        let voting =
+            added.and_then(|()| self.wait_status("the votes", SETTLE_DEADLINE, control::has_all_voters));
+        let healthy = voting.and_then(|_| self.wait_healthy(SETTLE_DEADLINE).map(drop));
         // The caller drops the cluster on an error, before the test panics: mark it as failed here.
         self.directory.failed |= healthy.is_err();
         healthy

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail};
 use tokio::task::JoinSet;
 use tonic::transport::{Channel, Endpoint};
+use xsan_protocol::limits::VOTERS_MAX;
 use xsan_protocol::proto::cluster_client::ClusterClient;
 use xsan_protocol::proto::{
     ClusterMap, ClusterStatusReply, ClusterStatusRequest, CreateSnapshotsRequest, CreateVolumeRequest,
@@ -149,6 +150,13 @@ pub fn is_healthy(status: &ClusterStatusReply, node_count: usize) -> bool {
         && (groups.total > 0 || status.volume_count == 0)
         && groups.healthy == groups.total
         && groups.resyncing == 0
+}
+
+/// Whether as many nodes vote as can: an odd number, and `VOTERS_MAX` at most.
+pub fn has_all_voters(status: &ClusterStatusReply) -> bool {
+    let voters = status.nodes.iter().filter_map(|status| status.node.as_ref()).filter(|node| node.voter);
+    let most = status.nodes.len().min(VOTERS_MAX);
+    voters.count() + usize::from(most.is_multiple_of(2)) >= most
 }
 
 /// Incarnation of a node's data process; `None` if no data process was ever reported.
