@@ -15,7 +15,9 @@ pub mod cluster;
 pub mod file;
 pub mod file_system;
 pub mod health;
+pub mod history;
 pub mod libvirt;
+pub mod load;
 pub mod node;
 pub mod object;
 pub mod policy;
@@ -27,6 +29,7 @@ pub mod stats;
 pub mod task;
 pub mod vm;
 pub mod volume;
+pub mod why;
 
 /// Returns a view as a tree of values. Its fields are sorted by name.
 ///

@@ -323,13 +323,13 @@ impl Controller {
 
     /// Keeps Raft's membership in line with the nodes, while this node leads. Never returns.
     pub async fn watch_voters(handle: RaftHandle) {
-        let mut role = handle.watch_role();
+        let (mut role, mut silence) = (handle.watch_role(), voters::Silence::default());
         loop {
             handle.wait_until_leader(&mut role).await;
             tokio::time::sleep(VOTERS_INTERVAL).await;
-            if handle.leadership().is_some_and(|leadership| leadership.may_grant)
-                && let Err(error) = voters::reconcile(&handle).await
-            {
+            if !handle.leadership().is_some_and(|leadership| leadership.may_grant) {
+                silence = voters::Silence::default();
+            } else if let Err(error) = voters::reconcile(&handle, &mut silence).await {
                 tracing::debug!(code = error.code().number(), "cannot update Raft's voters: {error}");
             }
         }

@@ -1,5 +1,6 @@
 //! `xsan-control`: the control process of a node. `xsan-node` starts and restarts it.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -7,6 +8,7 @@ use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
 use xsan_controlplane::node::{ControlNode, NodeError, Settings};
 use xsan_controlplane::raft::state_machine;
+use xsan_controlplane::recovery::{self, RecoveryError};
 use xsan_nodekit::config::NodeConfig;
 use xsan_nodekit::{exit, logging, open_files};
 use xsan_protocol::error::Code;
@@ -21,6 +23,16 @@ struct Arguments {
     /// Where the other nodes may be, if their addresses have changed.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     peers: Vec<String>,
+    /// Only prepare the data directory, as `xsan-node --recover` describes.
+    #[arg(long)]
+    recover: bool,
+    #[arg(long, requires = "recover")]
+    join_address: Option<SocketAddr>,
+    /// Only prepare the data directory, as `xsan-node --restore` describes.
+    #[arg(long, conflicts_with = "recover")]
+    restore: Option<PathBuf>,
+    #[arg(long)]
+    yes: bool,
 }
 
 /// Why the process ends without a signal.
@@ -32,8 +44,8 @@ enum Failure {
     System(#[from] std::io::Error),
     #[error("Raft has stopped: its storage failed")]
     Raft,
-    #[error("{data_dir}: is an older copy of this node's data directory")]
-    Outdated { data_dir: PathBuf },
+    #[error(transparent)]
+    Recovery(#[from] RecoveryError),
     #[error("the cluster has removed this node; the contents of {data_dir} are obsolete")]
     Removed { data_dir: PathBuf },
 }
@@ -44,7 +56,7 @@ impl Failure {
             Self::Node(error) => error.code(),
             Self::System(error) => exit::code_of(error, Code::HostShort),
             Self::Raft => Code::DataDirUnusable,
-            Self::Outdated { .. } => Code::DataDirOutdated,
+            Self::Recovery(error) => error.code(),
             Self::Removed { .. } => Code::NodeRemoved,
         }
     }
@@ -62,7 +74,16 @@ fn main() -> ExitCode {
     };
     open_files::raise_limit();
     suspect_state_after_panic(arguments.data_dir.join("control/state.sled"));
-    match run(Settings { peers: arguments.peers, ..Settings::new(config) }) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let result =
+        runtime.map_err(Failure::from).and_then(|runtime| match (&arguments.restore, arguments.recover) {
+            (Some(file), _) => Ok(recovery::restore::run(config, file, arguments.yes)?),
+            (_, true) => {
+                Ok(runtime.block_on(recovery::run(config, arguments.join_address, arguments.yes))?)
+            }
+            (_, false) => run(&runtime, Settings { peers: arguments.peers, ..Settings::new(config) }),
+        });
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => exit::daemon_fails(failure.code(), &failure),
     }
@@ -83,8 +104,7 @@ fn suspect_state_after_panic(state: PathBuf) {
     }));
 }
 
-fn run(settings: Settings) -> Result<(), Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+fn run(runtime: &tokio::runtime::Runtime, settings: Settings) -> Result<(), Failure> {
     let data_dir = settings.data_dir.clone();
     runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
@@ -105,9 +125,9 @@ fn run(settings: Settings) -> Result<(), Failure> {
             _ = interrupt.recv() => {}
             // `xsan-node` restarts the process.
             () = node.failed() => return Err(Failure::Raft),
-            () = node.outdated() => {
+            evidence = node.outdated() => {
                 node.stop().await;
-                return Err(Failure::Outdated { data_dir });
+                return Err(NodeError::Outdated { path: data_dir, evidence }.into());
             }
             () = node.removed() => {
                 node.stop().await;

@@ -22,7 +22,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 use xsan_control_core::state::command::{AddNode, Command, NewNode};
 use xsan_control_core::timing::RaftTiming;
-use xsan_nodekit::config::{NodeConfig, Startup};
+use xsan_nodekit::config::{NodeConfig, Startup, Web};
 use xsan_nodekit::exit::code_of;
 use xsan_nodekit::sockets::{META_SOCKET, WAKE_SOCKET};
 use xsan_protocol::error::Code;
@@ -37,6 +37,7 @@ use xsan_trust::{Directory, Guard, Key, Trust, View, certificates, listen};
 use crate::api::internal::Internal;
 use crate::api::local;
 use crate::api::meta;
+use crate::api::schedule;
 use crate::api::security::confirm_roster;
 use crate::controller::{Controller, Leader};
 use crate::data_process::Link;
@@ -49,6 +50,7 @@ use crate::link;
 use crate::link::server::{LinkServer, bind};
 use crate::membership::address::{AddressError, OwnAddress};
 use crate::observe::Context;
+use crate::observe::history::History;
 use crate::observe::tasks::Progress;
 use crate::raft::addresses::Addresses;
 use crate::raft::channels::{Channels, ClusterCheck, MESSAGE_BYTES_MAX};
@@ -60,6 +62,7 @@ use crate::raft::service::Receiver;
 use crate::raft::state_machine::StateMachine;
 use crate::scrub::Scrubs;
 use crate::security::Security;
+use crate::web;
 
 /// Threads of Raft's runtime.
 /// Before its thread waits for the disk or a lock, another one takes over: see `raft::blocking`.
@@ -82,6 +85,8 @@ pub struct Settings {
     pub log_file: Option<PathBuf>,
     /// Where tools of this host find the API without an address.
     pub local_api: Option<PathBuf>,
+    pub web: Web,
+    pub founding_of_stores: u64,
     pub startup: Startup,
     /// Where the other nodes may be, as `HOST:PORT`, if not at their addresses in the map.
     pub peers: Vec<String>,
@@ -96,7 +101,7 @@ pub struct Settings {
 
 impl Settings {
     pub fn new(config: NodeConfig) -> Self {
-        let cluster_id = config.cluster_id();
+        let (cluster_id, founding_of_stores) = (config.cluster_id(), config.cluster_id_of_stores().founding);
         let cluster = config.cluster;
         Self {
             cluster: cluster_id,
@@ -107,6 +112,8 @@ impl Settings {
             data_dir: cluster.data_dir,
             log_file: config.logging.file,
             local_api: Some(xsan_nodekit::sockets::local_api()),
+            web: config.web,
+            founding_of_stores,
             startup: config.startup,
             peers: Vec::new(),
             heartbeat_interval: config.network.heartbeat_interval,
@@ -117,7 +124,7 @@ impl Settings {
         }
     }
 
-    fn address(&self) -> SocketAddr {
+    pub(crate) fn address(&self) -> SocketAddr {
         SocketAddr::new(self.bind_ip, self.bind_port)
     }
 
@@ -159,7 +166,7 @@ pub enum NodeError {
     Storage { path: PathBuf, source: io::Error },
     #[error("{path}: is missing or empty, and node {name} cannot vote again without its contents")]
     LogLost { path: PathBuf, name: String },
-    #[error("{path}: is an older copy: {evidence}")]
+    #[error("{path}: {evidence}")]
     Outdated { path: PathBuf, evidence: Evidence },
     #[error("address {address}: {source}")]
     Address { address: SocketAddr, source: io::Error },
@@ -176,7 +183,7 @@ impl NodeError {
         match self {
             Self::Storage { source, .. } => storage_code(source),
             Self::LogLost { .. } => Code::RaftLogLost,
-            Self::Outdated { .. } => Code::DataDirOutdated,
+            Self::Outdated { evidence, .. } => evidence.code(),
             Self::Address { source, .. } => code_of(source, Code::AddressInUse),
             Self::NewAddress(error) => error.code(),
             Self::Raft(error) => error.code(),
@@ -293,6 +300,11 @@ impl ControlNode {
             meta: Default::default(),
             usage: Default::default(),
             progress: Default::default(),
+            history: Default::default(),
+            problems: Default::default(),
+            page: Default::default(),
+            log_file: settings.log_file.clone(),
+            founding_of_stores: settings.founding_of_stores,
             handle: handle.clone(),
             leader,
             link,
@@ -356,8 +368,8 @@ impl ControlNode {
     }
 
     /// Waits until the data directory proves to be an older copy. The node must stop serving then.
-    pub async fn outdated(&self) {
-        self.record.outdated().await;
+    pub async fn outdated(&self) -> Evidence {
+        self.record.outdated().await
     }
 
     /// Stops the node cleanly: it ends the API, sends a last beat, stops Raft and closes the stores.
@@ -379,7 +391,7 @@ impl ControlNode {
     }
 }
 
-fn open_stores(settings: &Settings) -> Result<(LogStore, StateMachine), NodeError> {
+pub(crate) fn open_stores(settings: &Settings) -> Result<(LogStore, StateMachine), NodeError> {
     let directory = settings.control_dir();
     let failed = |path: &PathBuf| {
         let path = path.clone();
@@ -402,7 +414,7 @@ fn open_stores(settings: &Settings) -> Result<(LogStore, StateMachine), NodeErro
 }
 
 /// Refuses to start a node of a secure cluster without its keys. It would be open.
-fn open_trust(settings: &Settings, machine: &StateMachine) -> Result<Guard, NodeError> {
+pub(crate) fn open_trust(settings: &Settings, machine: &StateMachine) -> Result<Guard, NodeError> {
     let failed =
         |source| NodeError::Storage { path: Directory::of(&settings.data_dir).path().to_owned(), source };
     let trust = Trust::load(&settings.data_dir, certificates::hosts(settings.bind_ip)).map_err(failed)?;
@@ -447,7 +459,7 @@ async fn bind_sockets(settings: &Settings, raft_runtime: &Handle) -> Result<Sock
 }
 
 /// Returns the identity of this node. Refuses a log that belongs to another node.
-fn identify(settings: &Settings, store: &LogStore) -> Result<RaftIdentity, NodeError> {
+pub(crate) fn identify(settings: &Settings, store: &LogStore) -> Result<RaftIdentity, NodeError> {
     let path = settings.control_dir().join("raft.redb");
     let failed = |source| NodeError::Storage { path: path.clone(), source };
     match store.read_identity().map_err(failed)? {
@@ -480,7 +492,10 @@ fn serve(
         .max_concurrent_streams(listen::STREAMS_MAX)
         .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
         .layer(context.security.guard())
-        .add_service(InterceptedService::new(internal, ClusterCheck(settings.cluster.digest())))
+        .add_service(InterceptedService::new(
+            internal,
+            ClusterCheck { digest: settings.cluster.digest(), state: context.handle.watch_state() },
+        ))
         .add_service(ClusterServer::new(context.clone()));
     let (trust, main_runtime) = (context.security.trust.clone(), context.runtime.clone());
     raft_runtime.spawn(async move {
@@ -520,6 +535,9 @@ fn spawn_tasks(
     tasks.spawn(context.security.clone().end_isolation());
     tasks.spawn(confirm_roster(context.clone()));
     tasks.spawn(Progress::watch(context.clone()));
+    tasks.spawn(History::keep(context.clone()));
+    tasks.spawn(schedule::run(context.clone()));
+    tasks.spawn(web::serve(settings.bind_ip, settings.web.clone(), context.clone()));
     tasks.spawn(Controller::watch_voters(context.handle.clone()));
     tasks.spawn(Scrubs::new(context.handle.clone(), Arc::clone(&context.link)).run());
     let path = settings.data_dir.join("link.sock");

@@ -7,8 +7,8 @@ use std::process::ExitCode;
 use clap::Parser;
 use xsan_dataplane::disk::os;
 use xsan_dataplane::shard::boot::Process;
-use xsan_dataplane::shard::examine;
 use xsan_dataplane::shard::sockets::Inherited;
+use xsan_dataplane::shard::{examine, inventory};
 use xsan_nodekit::config::NodeConfig;
 use xsan_nodekit::sockets::InheritedSocket;
 use xsan_nodekit::{exit, logging, open_files};
@@ -33,6 +33,9 @@ struct Arguments {
     /// With --examine: the node runs, and has its devices.
     #[arg(long, requires = "examine")]
     running: bool,
+    /// For xsan-node --restore: only list the content of the stores, in a file of the data directory.
+    #[arg(long)]
+    inventory: bool,
 }
 
 fn examine(arguments: &Arguments) -> ExitCode {
@@ -67,6 +70,10 @@ fn main() -> ExitCode {
         Err(error) => return exit::daemon_fails(error.code(), &error),
     };
     open_files::raise_limit();
+    if arguments.inventory {
+        return inventory::write(&config)
+            .map_or_else(|error| exit::daemon_fails(error.code(), &error), |()| ExitCode::SUCCESS);
+    }
     // A broken invariant ends the process in every build profile. The other replicas continue.
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

@@ -4,7 +4,7 @@
 //! A histogram is created at the first sample of its stage, so an idle node uses little memory.
 
 use hdrhistogram::Histogram;
-use xsan_protocol::proto;
+use xsan_protocol::{latency, proto};
 
 pub mod slow;
 pub mod volumes;
@@ -64,6 +64,9 @@ names! {
         FramesReceived "frames_received",
         SentBytes "sent_bytes",
         ReceivedBytes "received_bytes",
+        /// Bytes that the clients of this node have read and written.
+        ClientReadBytes "client_read_bytes",
+        ClientWrittenBytes "client_written_bytes",
         /// Payload bytes copied in user space.
         CopiedBytes "copied_bytes",
         /// Data bytes of all entries that the stores accepted.
@@ -119,16 +122,24 @@ fn add(own: &mut Option<Box<Histogram<u64>>>, other: &Option<Box<Histogram<u64>>
 fn latency_message(name: &str, histogram: Option<&Histogram<u64>>) -> proto::Latency {
     let name = name.to_owned();
     let Some(histogram) = histogram else { return proto::Latency { name, ..Default::default() } };
-    let us_at = |quantile| histogram.value_at_quantile(quantile) / 1000;
-    proto::Latency {
-        name,
-        count: histogram.len(),
-        us_p50: us_at(0.50),
-        us_p99: us_at(0.99),
-        us_p999: us_at(0.999),
-        us_max: histogram.max() / 1000,
-        us_mean: histogram.mean() / 1000.0,
+    // A shard does this for each volume at each scrape, so one pass computes all figures.
+    let (count, mut message) = (histogram.len(), proto::Latency { name, ..Default::default() });
+    let mut ns_sum = 0.0;
+    for step in histogram.iter_recorded() {
+        let (ns, steps) = (step.value_iterated_to(), step.count_at_value());
+        let middle_ns = histogram.median_equivalent(ns);
+        ns_sum += middle_ns as f64 * steps as f64;
+        latency::record(&mut message.histogram, middle_ns / 1000, steps);
+        for (per_mille, us) in
+            [(500, &mut message.us_p50), (990, &mut message.us_p99), (999, &mut message.us_p999)]
+        {
+            if message.count * 1000 < count * per_mille {
+                *us = ns / 1000;
+            }
+        }
+        (message.count, message.us_max) = (message.count + steps, ns / 1000);
     }
+    proto::Latency { us_mean: ns_sum / count.max(1) as f64 / 1000.0, ..message }
 }
 
 /// Latencies of the last seconds, from the present interval and the previous one.
@@ -180,6 +191,8 @@ pub struct Stats {
     latencies: [Option<Box<Histogram<u64>>>; Stage::ALL.len()],
     counters: [u64; Counter::ALL.len()],
     pub volumes: volumes::AllVolumes,
+    /// Only in reports.
+    pub shards: Vec<proto::ShardPerf>,
 }
 
 impl Stats {
@@ -196,10 +209,17 @@ impl Stats {
         self.counters[counter as usize] += amount;
     }
 
+    /// A copy whose size does not depend on the number of volumes.
+    pub fn without_volumes(&self) -> Self {
+        Self { latencies: self.latencies.clone(), counters: self.counters, ..Self::default() }
+    }
+
     /// Adds another shard's numbers to these.
     pub fn combine(&mut self, other: &Self) {
         self.latencies.iter_mut().zip(&other.latencies).for_each(|(own, other)| add(own, other));
         self.volumes.combine(&other.volumes);
+        self.shards.extend(&other.shards);
+        self.shards.sort_by_key(|shard| shard.shard);
         for (own, other) in self.counters.iter_mut().zip(other.counters) {
             *own += other;
         }
@@ -236,7 +256,8 @@ mod tests {
         one.combine(&two);
         let (latencies, counters) = one.to_messages();
         let write = latencies.iter().find(|latency| latency.name == "write.total").unwrap();
-        assert_eq!(write.count, 100);
+        assert_eq!((write.count, write.histogram[1], write.histogram.iter().sum::<u64>()), (100, 99, 100));
+        assert!(write.us_p99 <= 101 && write.us_p999 == write.us_max, "{write:?}");
         assert!((99..=101).contains(&write.us_p50), "{write:?}");
         assert!((890_000..=910_000).contains(&write.us_max), "{write:?}");
         let count = |name| latencies.iter().find(|latency| latency.name == name).map(|latency| latency.count);

@@ -6,7 +6,6 @@
 //! - `api` serves the SDK, and `xsan_s3` serves S3. Both use the gateway.
 
 mod api;
-mod certificate;
 mod database;
 mod host;
 mod problems;
@@ -198,7 +197,12 @@ impl Parts {
         let (Metadata { s3_domains: domains, s3_tls, .. }, trust) =
             (self.config.metadata, self.guard.trust.clone());
         let has_files = s3_tls.is_some();
-        let certificate = certificate::follow(s3_tls, trust.clone(), self.problems).await;
+        let (problems, field) = (self.problems, "metadata.s3_certificate");
+        let report = move |problem: Option<String>| match problem {
+            None => problems.clear(field),
+            Some(problem) => problems.set(0, field, Code::FileUnusable, &problem),
+        };
+        let certificate = xsan_trust::https::follow(s3_tls, trust.clone(), report).await;
         let connections_max = self.config.network.max_connections as usize;
         let options = xsan_s3::Options { domains, connections_max, guard: self.guard, certificate };
         let announce = async {

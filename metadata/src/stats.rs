@@ -1,4 +1,4 @@
-//! The counters of one service, for `xsan-cli stats` and `xsan-debug why`.
+//! The counters of one service, for `xsan-cli stats`, `xsan-debug why` and the metrics.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -46,12 +46,14 @@ impl Stats {
     pub fn on_answer(&self, Timed { bucket, is_change, arrived }: Timed) {
         let mut counters = self.lock();
         let calls = counters.buckets.entry(bucket).or_default();
-        let (count, us) = match is_change {
-            true => (&mut calls.changes, &mut calls.change_us),
-            false => (&mut calls.lookups, &mut calls.lookup_us),
+        let (count, us, histogram) = match is_change {
+            true => (&mut calls.changes, &mut calls.change_us, &mut calls.change_histogram),
+            false => (&mut calls.lookups, &mut calls.lookup_us, &mut calls.lookup_histogram),
         };
+        let took_us = arrived.elapsed().as_micros() as u64;
         *count += 1;
-        *us += arrived.elapsed().as_micros() as u64;
+        *us += took_us;
+        xsan_protocol::latency::record(histogram, took_us, 1);
     }
 
     pub fn of(&self, store: ObjectStore) -> ServiceStats {

@@ -19,6 +19,10 @@ Examples:
     xsan-node --data-dir /var/lib/xsan
   Start it after all hosts have got new addresses:
     xsan-node --data-dir /var/lib/xsan --bind-ip 10.0.0.10 --peers 10.0.0.11,10.0.0.12
+  Continue with this node after most voters are lost for good:
+    xsan-node --data-dir /var/lib/xsan --recover
+  Bring a node back from its devices, after all hosts have lost their data directories:
+    xsan-node --restore cluster.backup --node-id node-001 --config /etc/xsan/node.conf
 
 Exit codes:
   0   the node has stopped cleanly after SIGTERM or SIGINT
@@ -40,6 +44,8 @@ Exit codes:
 #[command(name = "xsan-node", version, after_help = EXAMPLES)]
 #[command(group = ArgGroup::new("members").args(["join_address", "peers"]).multiple(true))]
 #[command(group = ArgGroup::new("may_join").args(["join_cluster", "peers"]).multiple(true))]
+#[command(group = ArgGroup::new("asks").args(["recover", "restore"]))]
+#[command(group = ArgGroup::new("joins").args(["join_cluster", "recover"]))]
 pub struct Args {
     /// Create a new cluster with this host as its first node
     #[arg(long, conflicts_with = "join_cluster")]
@@ -47,6 +53,22 @@ pub struct Args {
     /// Join the cluster of the node at --join-address, or wait for one among --peers
     #[arg(long, requires = "members")]
     pub join_cluster: bool,
+    /// Continue the cluster with this node as its only voter, because most voters are lost for good.
+    ///
+    /// It says which data may be missing, and asks. The other nodes are refused from then on.
+    /// With --join-address, this node instead returns to a cluster that another node has recovered.
+    /// Give this option once, and never in a service.
+    #[arg(long, conflicts_with_all = ["init_cluster", "force_format"])]
+    pub recover: bool,
+    /// Make a new data directory from a file of xsan-cli cluster backup, because all nodes have lost theirs.
+    ///
+    /// It needs --node-id, and the node's devices in the configuration file. It asks first.
+    /// The cluster serves when all its nodes are restored from the same file.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["init_cluster", "join_cluster", "force_format"])]
+    pub restore: Option<PathBuf>,
+    /// With --recover or --restore: do not ask
+    #[arg(long, short, requires = "asks")]
+    pub yes: bool,
     /// With --init-cluster: make the cluster secure. Without this option, anyone who reaches it may do everything
     #[arg(long, requires = "init_cluster")]
     pub secure: bool,
@@ -72,7 +94,7 @@ pub struct Args {
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub bind_port: Option<u16>,
     /// Address of any running node of the cluster to join
-    #[arg(long, value_name = "IP:PORT", requires = "join_cluster")]
+    #[arg(long, value_name = "IP:PORT", requires = "joins")]
     pub join_address: Option<SocketAddr>,
     /// Addresses of the nodes of the cluster, with commas. This node may be among them.
     ///

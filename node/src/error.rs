@@ -44,6 +44,8 @@ pub enum NodeError {
     /// The message names no path, because that may be the token itself.
     #[error("the file of --token-file {}", source.as_ref().map_or("has no whole token".to_owned(), |error| format!("cannot be read: {error}")))]
     TokenFile { source: Option<io::Error> },
+    #[error("file {}: {problem}", path.display())]
+    Backup { path: PathBuf, problem: String },
     #[error("program {name} is neither in the directory of xsan-node nor in PATH")]
     ProgramMissing { name: &'static str },
     /// A process of the node ended with exit code 78, so a restart cannot help.
@@ -73,7 +75,7 @@ impl NodeError {
             Self::Device { .. } => Code::DeviceUnusable,
             Self::JoinDead { .. } => Code::JoinAddressDead,
             Self::Join { source, .. } => source.code(),
-            Self::TokenFile { source: Some(_) } => Code::FileUnusable,
+            Self::TokenFile { source: Some(_) } | Self::Backup { .. } => Code::FileUnusable,
             Self::TokenFile { source: None } => Code::TokenInvalid,
             Self::ProgramMissing { .. } => Code::NotFound,
             Self::Logging(error) => error.code(),

@@ -3,6 +3,7 @@
 //! - `args` parses the command line.
 //! - `prepare` checks everything and decides what to start. `entry` brings a new node into its cluster.
 //! - `peers` lets new nodes start in any order, and keeps a founder from founding twice.
+//! - `recover` lets xsan-control prepare the data directory after the loss of the majority, or of all data directories.
 //! - `supervise` runs xsan-control and xsan-data, and xsan-meta once the cluster has objects.
 //! - `sockets` keeps the NBD sockets open while the data process restarts.
 //! - `ready` detects when the node serves, and `notify` reports that to systemd. `probes` answers over HTTP.
@@ -32,6 +33,7 @@ mod ports;
 mod prepare;
 mod probes;
 mod ready;
+mod recover;
 mod sockets;
 mod supervise;
 
@@ -100,7 +102,19 @@ async fn run(args: &Args) -> Result<(), NodeError> {
         () = signals.stop() => return Ok(()),
     };
     prepared.data_dir.protect();
-    let config = prepared.config;
+    let mut config = prepared.config;
+    if args.recover {
+        config = tokio::select! {
+            recovered = recover::run(&control.path, &config, args) => recovered?,
+            () = signals.stop() => return Ok(()),
+        };
+    }
+    if let Some(file) = args.restore.as_ref().filter(|_| !recover::has_log(&config.cluster.data_dir)) {
+        tokio::select! {
+            restored = recover::restore([&control.path, &data.path], &config, file, args.yes) => restored?,
+            () = signals.stop() => return Ok(()),
+        }
+    }
     let cluster = &config.cluster;
     tracing::info!(
         node = %cluster.node_id, id = config.numeric_id.0, cluster = %cluster.cluster_id,

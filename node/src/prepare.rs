@@ -25,7 +25,7 @@ use super::args::Args;
 use super::data_dir::DataDir;
 use super::entry::Entry;
 use super::error::NodeError;
-use super::ports;
+use super::{ports, recover};
 
 /// Number of the first node of a cluster. The cluster assigns the numbers of all other nodes.
 const FOUNDER: NodeId = NodeId(1);
@@ -60,10 +60,17 @@ pub fn plan(args: &Args, default_file: &Path) -> Result<Plan, NodeError> {
     let exists = NodeConfig::exists(&data_dir)
         .map_err(|source| NodeError::DataDir { data_dir: data_dir.clone(), source })?;
     let founds_or_joins = args.init_cluster || args.join_cluster;
-    let mut plan = if founds_or_joins && !exists {
+    let restores = args.restore.is_some() && !recover::has_log(&data_dir);
+    let mut plan = if founds_or_joins && !exists || restores {
         first_start(args, file.as_deref(), data_dir)?
     } else {
         let remembered = NodeConfig::load(&data_dir)?;
+        if let Some(backup) = &args.restore
+            && recover::read_backup(backup)?.founding != remembered.founding
+        {
+            let Cluster { node_id: node, cluster_id: cluster, .. } = remembered.cluster;
+            return Err(NodeError::Exists { data_dir, node, cluster });
+        }
         if founds_or_joins {
             check_repeated_start(args, named.as_deref(), &remembered)?;
         }
@@ -91,6 +98,9 @@ fn first_start(args: &Args, file: Option<&Path>, data_dir: PathBuf) -> Result<Pl
     let mut config = file.map(NodeConfig::read_file).transpose()?.unwrap_or_default();
     config.cluster.data_dir = data_dir;
     apply_options(args, &mut config)?;
+    if let Some(backup) = &args.restore {
+        recover::identify(&mut config, backup, args)?;
+    }
     if let Some(file) = file {
         let read = NodeConfig::read_file_over(file, config.cluster.clone())?;
         let overridden = differences(&read.cluster, &config.cluster);
@@ -172,6 +182,7 @@ fn later_start(
     config.numeric_id = remembered.numeric_id;
     config.instance = remembered.instance;
     config.founding = remembered.founding;
+    config.founding_of_stores = remembered.founding_of_stores;
     config.established = remembered.established;
     let mut wanted = config.clone();
     apply_options(args, &mut wanted)?;

@@ -56,6 +56,7 @@ pub struct NodeConfig {
     pub network: Network,
     pub dataplane: DataPlane,
     pub metadata: Metadata,
+    pub web: Web,
     pub logging: Logging,
     /// The way the node became a member of the cluster. Later starts use the same value.
     pub startup: Startup,
@@ -67,6 +68,8 @@ pub struct NodeConfig {
     pub instance: u64,
     /// Random number of the cluster, see `ClusterId::founding`. Each node receives it when it joins.
     pub founding: u64,
+    /// The number that the node's stores have, if a recovery has replaced `founding` since.
+    pub founding_of_stores: Option<u64>,
     /// Devices that are formatted at the next start, even if they contain data.
     /// The data process clears the list after formatting, before it serves.
     /// A second start therefore keeps all new data.
@@ -188,6 +191,21 @@ impl Default for Metadata {
     }
 }
 
+/// The settings of the web page and the metrics.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Web {
+    /// TCP port. 0: the node serves neither.
+    pub port: u16,
+    /// The files with the operator's own certificates, and with their key.
+    pub tls: Option<(PathBuf, PathBuf)>,
+}
+
+impl Default for Web {
+    fn default() -> Self {
+        Self { port: 9080, tls: None }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Numa {
     /// Each shard's memory comes from the NUMA node of its core.
@@ -249,6 +267,7 @@ impl Default for NodeConfig {
                 file_size: 8 << 30,
             },
             metadata: Metadata::default(),
+            web: Web::default(),
             logging: Logging {
                 level: Level::Info,
                 file: None,
@@ -260,6 +279,7 @@ impl Default for NodeConfig {
             numeric_id: NodeId(0),
             instance: 0,
             founding: 0,
+            founding_of_stores: None,
             force_format: Vec::new(),
             config_file: None,
             overridden: Vec::new(),
@@ -423,6 +443,11 @@ impl NodeConfig {
     /// Returns the id of the cluster, which distinguishes it from other clusters with the same name.
     pub fn cluster_id(&self) -> ClusterId {
         ClusterId { name: self.cluster.cluster_id.clone(), founding: self.founding }
+    }
+
+    /// Returns the cluster that the node's stores name. A recovery does not change it.
+    pub fn cluster_id_of_stores(&self) -> ClusterId {
+        ClusterId { founding: self.founding_of_stores.unwrap_or(self.founding), ..self.cluster_id() }
     }
 
     /// Returns the files of the file-backed stores. Only a node without `storage.devices` uses them.

@@ -62,6 +62,8 @@ pub const START_ERRORS: &[(Code, Restart, &str)] = &[
     (Code::ReleaseTooOld, Restart::Never, "the cluster uses features of a newer release"),
     (Code::DataDirOutdated, Restart::Never, "the data directory was restored from an older copy"),
     (Code::DataDirDamaged, Restart::Never, "a file of the data directory is damaged"),
+    (Code::NodeFenced, Restart::Never, "the cluster was recovered without the node"),
+    (Code::RecoveryRefused, Restart::Never, "another node has a newer state"),
     (Code::StoreNotFormatted, Restart::Never, "the device contains no store"),
     (Code::DeviceInUse, Restart::Never, "the device contains other data"),
     (Code::DeviceTooSmall, Restart::Never, "the device is too small"),

@@ -61,6 +61,13 @@ impl Command {
     }
 }
 
+impl proto::LogPosition {
+    /// Whether a log that ends here is newer than one that ends at `other`, as in Raft's elections.
+    pub fn is_after(&self, other: &Self) -> bool {
+        (self.term, self.index) > (other.term, other.index)
+    }
+}
+
 impl proto::command::InTask {
     /// The command to apply. `None` if it is missing, or this release does not know it.
     pub fn inner(&self) -> Option<&Command> {

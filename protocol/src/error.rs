@@ -81,6 +81,8 @@ errors! {
     21  ImageEncrypted      Never   "the disk image is encrypted" "decrypt it first, for example with qemu-img convert; to copy the encrypted bytes, repeat the command with --format raw";
     22  BackingMissing      Never   "the disk image takes data from another file, which is not available" "put that file where the image expects it, or get an image that is complete in itself";
     23  SeveralDisks        Never   "the archive contains several disks" "import each into a volume of its own, with --member NAME";
+    24  RepositoryUnusable  Never   "the repository of backups cannot be read or written" "check its address, its permissions and its free space; S3 needs AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and --endpoint or AWS_ENDPOINT_URL";
+    25  BackupDamaged       Never   "a file of a backup is damaged or missing" "xsan-cli backup verify lists the points that can be restored; make a new one with xsan-cli backup create --full";
 
     100 ClusterIdMismatch   Never   "the node belongs to another cluster" "correct --cluster-id or --join-address";
     101 NodeIdTaken         Never   "another node of the cluster already has this name" "give this node another name with --node-id; if it has lost its data directory, first run xsan-cli node remove --force NODE";
@@ -105,6 +107,8 @@ errors! {
     120 UpgradeUnfinished   Never   "some nodes do not support the new release yet" "upgrade and start the nodes that the message names, or remove them; then finish the upgrade";
     121 DataDirOutdated     Never   "the data directory was restored from an older copy, which lacks data that the node has acknowledged since" "restore the directory as it was when the node last stopped; else remove the node with xsan-cli node remove --force, delete its data directory, and join the cluster again with --force-format PATH for each of its block devices";
     122 DataDirDamaged      Never   "a required file in the data directory is damaged, or belongs to another node" "follow the message, or restore the file as it was when the node last stopped, never an older copy; else remove the node with xsan-cli node remove --force, delete its data directory, and join the cluster again with --force-format PATH for each of its block devices";
+    123 NodeFenced          Never   "the cluster was recovered without this node" "start the node once with --recover --join-address and the address of a running node; if it was removed since, delete its data directory, and join the cluster again with --force-format PATH for each of its block devices";
+    124 RecoveryRefused     Never   "a recovery or restore is not needed, or would discard newer state" "follow the message";
     130 CredentialsNeeded   Never   "the cluster is secure, and does not know the caller" "name a user's file with --credentials or XSAN_CREDENTIALS, or run the command as root on a node; xsan-cli user create makes that file";
     131 Denied              Never   "the caller's role does not allow it" "use the credentials of another user; xsan-cli user list shows the roles";
     132 ClusterOpen         Never   "the cluster is not secure, so it has no users, tokens or certificates" "run xsan-cli cluster secure, or leave out the credentials or the token";

@@ -88,7 +88,7 @@ macro_rules! checks {
 }
 
 checks! {
-    NoLeader           "NO_LEADER"           Error   "the control plane has no leader, so the other findings may be outdated" "start the nodes that are down, until a majority of the voters is up";
+    NoLeader           "NO_LEADER"           Error   "the control plane has no leader, so the other findings may be outdated" "start the nodes that are down, until a majority of the voters is up; if they are lost for good, recover the cluster with xsan-node --recover";
     GroupsUnavailable  "GROUPS_UNAVAILABLE"  Error   "groups have too few live replicas, so their I/O has stopped" "start the nodes that are down";
     StoreFailed        "STORE_FAILED"        Error   "a store has failed or cannot be opened; its replicas are rebuilt on other stores if copies and space exist" "replace the device and restart the node; to use the same device again, restart the node with --force-format PATH";
     StoreFull          "STORE_FULL"          Error   "a store is more than 95 % full; it will soon refuse writes" "delete or trim data, or add devices or nodes";
@@ -104,8 +104,11 @@ checks! {
     GuestReplaced      "GUEST_REPLACED"      Warning "a guest has lost a volume to another client, and never gets it back" "end the guest on that host with virsh destroy; a new start is no problem";
     PoolInactive       "POOL_INACTIVE"       Warning "libvirt on a host has deactivated a pool; at its next start, libvirtd may end the guests with disks in it" "the node starts pools that have autostart; else run virsh pool-start POOL on that host";
     NodeDown           "NODE_DOWN"           Warning "a node is down: the cluster receives no heartbeats from it" "start the node; if it must stay down, set it to maintenance or remove it";
+    NodeFenced         "NODE_FENCED"         Warning "the cluster was recovered without a node; data that only this node holds is missing" "if the node has survived, start it once with xsan-node --recover --join-address IP:PORT; else give it up with xsan-cli node remove --force NODE";
+    MinimumLowered     "MINIMUM_LOWERED"     Warning "since a recovery, groups accept writes with fewer replicas than their policy asks for" "add nodes; the usual minimum returns by itself";
+    SnapshotsFailing   "SNAPSHOTS_FAILING"   Warning "scheduled snapshots cannot be taken" "remove the cause that the message names; the snapshots then follow by themselves";
     DataDown           "DATA_DOWN"           Warning "the control process of a node runs, but its data process does not serve I/O" "find the reason in the log of the node";
-    NoQuorumMargin     "NO_QUORUM_MARGIN"    Warning "the control plane stops if one more voter fails" "start the voters that are down; remove a voter that will not return with xsan-cli node remove, because it keeps its vote until then; the loss of one node is tolerated only with three nodes or more";
+    NoQuorumMargin     "NO_QUORUM_MARGIN"    Warning "the control plane stops if one more voter fails" "start the voters that are down; the loss of one node is tolerated only with three nodes or more, and the third needs no disks";
     GroupsDegraded     "GROUPS_DEGRADED"     Warning "groups have fewer live replicas than configured" "start the nodes that are down, or wait until the resync is complete";
     GroupsAtRisk       "GROUPS_AT_RISK"      Warning "the I/O of some groups stops if one more node or store fails" "do not stop any other node until the resync is complete";
     SpaceMissing       "SPACE_MISSING"       Warning "some replicas are not created because no store has room for them" "add devices or nodes, or delete or trim data; the replicas are created as soon as there is room";
@@ -127,6 +130,7 @@ checks! {
     ScrubRepaired      "SCRUB_REPAIRED"      Info    "the last scrubs of some groups found damaged pages and repaired them" "no action is needed; replace the device if the damage returns";
     WriteCacheDeclared "WRITE_CACHE_DECLARED" Info   "a store is never flushed, because the configuration declares that its devices have no volatile cache" "if a power failure can lose completed writes of these devices, remove write_cache from the node's configuration and restart the node";
     NoIoUring          "NO_IO_URING"         Info    "a node uses epoll and threads, which need more system calls than io_uring" "for more speed, remove the cause and restart the node; the data is safe either way";
+    PageDown           "PAGE_DOWN"           Info    "a node serves neither its web page nor its metrics" "free the port, or correct the section web of the node's configuration and restart the node";
     ClusterOpen        "CLUSTER_OPEN"        Info    "the cluster is open: anyone who reaches its ports can read and delete everything" "run xsan-cli cluster secure";
     AuthorityExposed   "AUTHORITY_EXPOSED"   Info    "a removed node still has the key of the authority, so it could pose as a node to clients" "run xsan-cli cluster rotate";
     CredentialsOutdated "CREDENTIALS_OUTDATED" Info  "credentials name an earlier authority; they work until that expires, and allow four rotations" "replace them with xsan-cli user export NAME --replace --out FILE";

@@ -10,6 +10,7 @@
 //! Every other crate uses this crate.
 //! The crate does no I/O, starts no threads and reads no clock.
 
+pub mod backup;
 pub mod checksum;
 pub mod command;
 pub mod disk;
@@ -18,6 +19,7 @@ pub mod feature;
 pub mod files;
 pub mod health;
 pub mod ids;
+pub mod latency;
 pub mod limits;
 pub mod map;
 pub mod mutation;

@@ -113,3 +113,10 @@ pub const ALLOWED_NETWORKS_MAX: usize = 64;
 /// Most records of the audit in one reply, and their number for a request without a limit.
 pub const AUDIT_RECORDS_MAX: u32 = 5000;
 pub const AUDIT_RECORDS_DEFAULT: u32 = 100;
+
+/// Rules for scheduled snapshots in one policy.
+pub const SNAPSHOT_RULES_MAX: usize = 4;
+/// The period of one rule, from 5 s to a year.
+pub const SNAPSHOT_EVERY_MS: std::ops::RangeInclusive<u64> = 5000..=366 * 86_400_000;
+/// Snapshots that one rule keeps.
+pub const SNAPSHOT_KEEP: std::ops::RangeInclusive<u64> = 1..=1000;

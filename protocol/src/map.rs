@@ -108,6 +108,8 @@ pub struct Pool {
     /// The node that should hold a replica of each group, and lead it. `None`: a common pool.
     /// The node may have left the cluster.
     pub home: Option<NodeId>,
+    /// The value of `min_replicas` before a recovery lowered it. `None`: it is not lowered.
+    pub usual_min_replicas: Option<u8>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -388,6 +390,11 @@ impl Group {
 }
 
 impl Pool {
+    /// The `min_replicas` that the policies of the pool's volumes ask for.
+    pub fn wanted_min_replicas(&self) -> u8 {
+        self.usual_min_replicas.unwrap_or(self.min_replicas)
+    }
+
     /// Returns the group of a block. All layers of a block belong to the same group.
     pub fn group_of(&self, lineage: Lineage, index: BlockIndex) -> GroupId {
         Self::group_in(self.id, self.group_count, lineage, index)

@@ -123,6 +123,8 @@ pub struct Policy {
     pub spread: Spread,
     pub locality: Locality,
     pub limits: Limits,
+    /// The schedule of snapshots, the shortest period first.
+    pub snapshots: Vec<proto::SnapshotRule>,
 }
 
 impl Policy {
@@ -137,6 +139,7 @@ impl Policy {
             spread: Spread::from_message(policy.spread)?,
             locality: Locality::from_message(policy.locality)?,
             limits: policy.limits.map(Limits::from).unwrap_or_default(),
+            snapshots: policy.snapshots,
         })
     }
 }
@@ -152,6 +155,7 @@ impl From<&Policy> for proto::Policy {
             spread: policy.spread.to_message(),
             locality: policy.locality.to_message(),
             limits: Some(policy.limits.into()),
+            snapshots: policy.snapshots.clone(),
         }
     }
 }

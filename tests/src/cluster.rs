@@ -35,6 +35,7 @@ use crate::faults::device::LoopDevice;
 use crate::faults::switch::{Link, Switch};
 use crate::load::nbd::Client;
 use crate::support::process::Usage;
+use crate::support::random::Random;
 use crate::support::wait::{Look, until};
 
 pub const CLUSTER_ID: &str = "xsan-test";
@@ -42,6 +43,7 @@ pub const CLUSTER_ID: &str = "xsan-test";
 pub const SETTLE_DEADLINE: Duration = Duration::from_secs(30);
 /// Deadline for a state that needs data to be moved.
 pub const RESYNC_DEADLINE: Duration = Duration::from_secs(180);
+const REQUEST_BYTES: usize = 4 << 20;
 const NBD_TIMEOUT: Duration = Duration::from_secs(40);
 /// Longest path of a work directory in bytes; `tools/lib.sh` has the same limit.
 /// A Unix socket's path has at most 107 bytes, and the file name of a bridge's socket takes 36 of them.
@@ -467,6 +469,11 @@ impl Cluster {
         self.command("xsan-cli", arguments)
     }
 
+    /// Like `cli`, for a line whose words have no spaces. The command must succeed. Returns its output.
+    pub fn run(&self, line: &str) -> Result<String> {
+        Ok(self.cli(&Vec::from_iter(line.split(' ')))?.succeeded()?.stdout)
+    }
+
     /// Like `cli`, with `--json`. The command must succeed.
     pub fn cli_json(&self, arguments: &[&str]) -> Result<Value> {
         let answer = self.cli(&[&["--json"], arguments].concat())?.succeeded()?;
@@ -529,6 +536,28 @@ impl Cluster {
         ensure!(found["lost_pages"] == 0 && found["differences"] == 0, "the scrub found {found}");
         let bytes = |group: &Value| group["last_deep"]["findings"]["bytes"].as_u64();
         Ok(status["groups"].as_array().into_iter().flatten().filter_map(bytes).sum())
+    }
+
+    /// Writes random bytes to the start of a volume, flushes them, and returns them.
+    pub fn fill(&self, index: usize, volume: &str, length: usize, seed: u64) -> Result<Vec<u8>> {
+        let (mut client, mut bytes) = (self.connect(index, volume)?, vec![0; length]);
+        Random::new(seed).fill(&mut bytes);
+        (0..)
+            .step_by(REQUEST_BYTES)
+            .zip(bytes.chunks(REQUEST_BYTES))
+            .try_for_each(|(at, part)| client.write(at, part))?;
+        client.flush()?;
+        Ok(bytes)
+    }
+
+    /// Reads the start of a volume.
+    pub fn content(&self, index: usize, volume: &str, length: usize) -> Result<Vec<u8>> {
+        let (mut client, mut bytes) = (self.connect(index, volume)?, vec![0; length]);
+        (0..)
+            .step_by(REQUEST_BYTES)
+            .zip(bytes.chunks_mut(REQUEST_BYTES))
+            .try_for_each(|(at, part)| client.read(at, part))?;
+        Ok(bytes)
     }
 
     pub fn uri(&self, index: usize, volume: &str) -> String {

@@ -68,12 +68,16 @@ mod lineages;
 mod locks;
 #[path = "process/maintenance.rs"]
 mod maintenance;
+#[path = "process/metrics.rs"]
+mod metrics;
 #[path = "process/moves.rs"]
 mod moves;
 #[path = "process/network.rs"]
 mod network;
 #[path = "process/objects.rs"]
 mod objects;
+#[path = "process/page.rs"]
+mod page;
 #[path = "process/policies.rs"]
 mod policies;
 #[path = "process/pools.rs"]
@@ -82,8 +86,12 @@ mod pools;
 mod proxmox;
 #[path = "process/quick_start.rs"]
 mod quick_start;
+#[path = "process/recovery.rs"]
+mod recovery;
 #[path = "process/releases.rs"]
 mod releases;
+#[path = "process/repositories.rs"]
+mod repositories;
 #[path = "process/restarts.rs"]
 mod restarts;
 #[path = "process/resync.rs"]

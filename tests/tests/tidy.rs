@@ -25,7 +25,7 @@ const CRATES: &[(&str, &str, &[&str])] = &[
     (
         "controlplane",
         "xsan_controlplane",
-        &["xsan_protocol", "xsan_trust", "xsan_nodekit", "xsan_control_core"],
+        &["xsan_protocol", "xsan_trust", "xsan_nodekit", "xsan_control_core", "xsan_client"],
     ),
     ("client", "xsan_client", &["xsan_protocol", "xsan_trust"]),
     ("node", "xsan_node", &["xsan_protocol", "xsan_trust", "xsan_client", "xsan_nodekit"]),
@@ -77,7 +77,9 @@ const DATAPLANE_LEVELS: &[&[&str]] =
 
 /// Modules of the control process, in the same way.
 const CONTROLPLANE_LEVELS: &[&[&str]] = &[
+    &["recovery"],
     &["node"],
+    &["web"],
     &["api"],
     &["observe"],
     &["link"],
@@ -90,7 +92,7 @@ const CONTROLPLANE_LEVELS: &[&[&str]] = &[
     &["membership"],
     &["events"],
     &["data_process", "meta_process"],
-    &["directories"],
+    &["directories", "problems"],
     &["raft"],
     &["clock"],
 ];

@@ -54,25 +54,25 @@ rules! {
     Cluster {
         Anyone other: GetAuthority;
         User other: ClusterStatus GetMap ListVolumes GetVolume ListPolicies ListSnapshots ListTasks ListBuckets
-            ListObjectStores ListFileSnapshots ListGateways ListKeys PerfStats ListEvents ListUsers;
+            ListObjectStores ListFileSnapshots ListGateways ListKeys PerfStats ListEvents ListUsers ListMissing;
         User changes: CertifyUser;
-        Viewer other: GetNode PlanPolicyChange PlanJoin LocateBlock ListPool ListGuests ScrubStatus Health;
+        Viewer other: GetNode PlanPolicyChange PlanJoin LocateBlock ListPool ListGuests ScrubStatus Health GetHistory;
         Tenant other: ReportTask;
         Tenant changes: CreateVolume ResizeVolume DeleteVolume RenameVolume SetVolumeAccess TakeOverVolume
             CreateSnapshots DeleteSnapshot RollBackVolume CloneSnapshot FlattenVolume
             BeginTask ChangeInTask EndTask CancelTask CreateBucket CreateKey DeleteKey
             CreateFileSystem DeleteFileSystem CreateFileSnapshot DeleteFileSnapshot RollBackFileSystem;
-        Operator other: ListAudit ListApplicants GetPass UseFile LockFile ResizeFile SetPoolServer;
+        Operator other: ListAudit ListApplicants GetPass UseFile LockFile ResizeFile SetPoolServer ReadLogs;
         Operator changes: LimitVolume SetVolumePolicy CreatePolicy ChangePolicy DeletePolicy SetStorePolicy
             ServePool DefinePool SetOvercommit SetFileOwner AttachDisk DetachDisk SnapshotGuest OpenVhost CloseVhost
-            SetMaintenance RemoveNode ChangeSettings FinishUpgrade StartScrub StopScrub
+            SetMaintenance SetVoting BackUpState RemoveNode ChangeSettings FinishUpgrade StartScrub StopScrub
             SecureCluster RotateAuthority CreateToken ApproveNode CreateUser DeleteUser;
     }
     Raft {
         Anyone changes: Join;
         Node other: Vote PreVote AppendEntries InstallSnapshot TransferLeader LookUpMember Propose ProposeGroups
             ReportSlow ReportSpace LocalStatus LocalPerf LocalBlock LocalEvents LocalGuests LocalGuestStays
-            LocalFlush LocalUsage LocalAudit LocalRoster Introduce;
+            LocalFlush LocalUsage LocalAudit LocalRoster LocalHistory LocalLogs Introduce Rejoin;
         NodeKey other: FetchRoster FetchAuthority GetBeatKey;
     }
     Objects {
@@ -100,6 +100,11 @@ impl Rule {
     pub fn of(path: &str) -> Option<&'static Self> {
         let (service, call) = path.strip_prefix('/')?.split_once('/')?;
         let (_, service) = service.rsplit_once('.')?;
+        Self::named(service, call)
+    }
+
+    /// Finds the rule of a call.
+    pub fn named(service: &str, call: &str) -> Option<&'static Self> {
         RULES.iter().find(|rule| rule.call == call && rule.service == service)
     }
 

@@ -51,16 +51,22 @@ impl Guard {
         let rule = Rule::of(request.uri().path()).ok_or_else(|| Status::unimplemented(""))?;
         let peer =
             request.extensions().get::<Peer>().ok_or_else(|| Status::internal("the peer is unknown"))?;
+        let admission = self.admit_to(rule, peer)?;
+        if let (Some(address), Proof::None) = (peer.address, &peer.proof)
+            && !matches!(rule.need, Need::Node | Need::Anyone)
+        {
+            self.trust.note_plain(address, "api");
+        }
+        Ok(admission)
+    }
+
+    /// Applies one rule. The audit records a refusal.
+    pub fn admit_to(&self, rule: &'static Rule, peer: &Peer) -> Result<Admission, Status> {
         let caller = self.trust.identify(peer);
         if !rule.allows(&caller) {
             let (code, message) = peer.refusal(&self.trust.view().roster, &format!("call {}", rule.call));
             self.audit.refusal(&caller, rule.call, "", code);
             return Err(status(code, String::new(), &message));
-        }
-        if let (Some(address), Proof::None) = (peer.address, &peer.proof)
-            && !matches!(rule.need, Need::Node | Need::Anyone)
-        {
-            self.trust.note_plain(address, "api");
         }
         Ok(Admission { rule, peer: peer.clone(), caller })
     }

@@ -73,6 +73,11 @@ impl PublicKey {
         (bytes.len() == POINT_BYTES && bytes[0] == POINT_TAG).then_some(Self(bytes))
     }
 
+    /// Returns the point at the end of a `SubjectPublicKeyInfo` of P-256.
+    pub(crate) fn point_in(info: &[u8]) -> Option<&[u8; POINT_BYTES]> {
+        info.last_chunk()
+    }
+
     /// Reads the text of [`PublicKey::to_hex`].
     pub fn from_hex(text: &str) -> Option<Self> {
         Self::from_point(unhex(text)?)

@@ -4,7 +4,8 @@
 //! So a deletion needs no list of revoked certificates, and nodes reach each other whatever their clocks say.
 //! Only clients rely on the authority, to recognise a node.
 //!
-//! - `keys`, `certificates` and `tls` wrap the libraries. `credentials`, `token` and `pass` are the proofs of callers.
+//! - `keys`, `certificates` and `tls` wrap the libraries. `https` chooses the certificate for browsers and S3.
+//! - `credentials`, `token`, `pass` and `ticket` are the proofs of callers.
 //! - `node` is the view of one process: the files of `directory`, and the connections of `sockets`.
 //! - `caller` derives the rights of a connection. `calls` is the table of roles, and `guard` applies it to gRPC.
 //! - `dial` and `listen` make each `stream` of tokio. The data plane has its own adapter.
@@ -18,6 +19,7 @@ mod credentials;
 mod dial;
 mod directory;
 mod guard;
+pub mod https;
 mod keys;
 pub mod listen;
 mod node;
@@ -25,6 +27,7 @@ pub mod pass;
 pub mod seal;
 mod sockets;
 mod stream;
+pub mod ticket;
 pub mod tls;
 pub mod token;
 

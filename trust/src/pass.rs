@@ -35,6 +35,12 @@ pub fn issue(node: &Key, key: &PublicKey, name: &str, now: SystemTime) -> Vec<u8
     Pass { signature: node.sign(&[CONTEXT, &claims].concat()), claims }.encode_to_vec()
 }
 
+/// Returns the end that a pass claims.
+pub(crate) fn expires_unix_ms(bytes: &[u8]) -> Option<u64> {
+    let pass = Pass::decode(bytes).ok().filter(|pass| !pass.claims.is_empty())?;
+    Some(PassClaims::decode(&pass.claims[..]).ok()?.expires_unix_ms)
+}
+
 /// Returns the proof in a valid pass for `key`. The roster decides whether its signer is a node.
 pub fn check(bytes: &[u8], key: &str, now: SystemTime) -> Option<Proof> {
     let pass = Pass::decode(bytes).ok()?;

@@ -46,8 +46,17 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     };
     let cipher_suites =
         vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256];
-    Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
+    Arc::new(CryptoProvider { cipher_suites, ..ring_provider() })
 });
+
+/// All algorithms of ring, for servers that are not XSAN.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum algorithms; aws-lc-rs takes 3.5 times as long to build"
+)]
+pub fn ring_provider() -> CryptoProvider {
+    ring::default_provider()
+}
 
 #[derive(Debug)]
 struct AnyKey;

@@ -37,7 +37,7 @@ pub enum Failure {
     },
     /// The operating system reported an error, for example at the start of the runtime.
     System(io::Error),
-    /// This host cannot become a node.
+    /// A problem on this host, for example one that keeps it from becoming a node.
     Host {
         code: Code,
         object: String,
@@ -51,7 +51,7 @@ pub enum Failure {
     Credentials(CredentialsError),
     /// A node knows the caller of its Unix socket by the user id, and would ignore the credentials.
     CredentialsAtSocket,
-    /// The file for credentials or a token cannot be written.
+    /// A file that only its owner may read, such as credentials, cannot be written.
     Secret {
         path: String,
         source: io::Error,

@@ -148,6 +148,16 @@ pub fn time(unix_ms: u64) -> String {
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
 }
 
+/// Formats the same for the name of a file, for example `20261121-043000`.
+pub fn compact_time(unix_ms: u64) -> String {
+    time(unix_ms).trim_end_matches(" UTC").replace(['-', ':'], "").replace(' ', "-")
+}
+
+/// The time of this host's clock.
+pub fn now_unix_ms() -> u64 {
+    std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

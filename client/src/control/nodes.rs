@@ -65,6 +65,32 @@ impl ControlClient {
         .await
     }
 
+    /// Chooses whether the node with this name or id should vote. The leader moves the votes afterwards.
+    pub async fn set_voting(&self, node: &str, voting: proto::Voting) -> Result<(), ClientError> {
+        let request = proto::SetVotingRequest { node: node.to_owned(), voting: voting.into() };
+        let reply = self.call(Effect::Repeatable, request, |channel, request| async move {
+            cluster(channel).set_voting(request).await
+        });
+        reply.await.map(drop)
+    }
+
+    /// Returns a file from which `xsan-node --restore` makes new data directories. It has secrets.
+    pub async fn back_up_state(&self) -> Result<proto::BackUpStateReply, ClientError> {
+        self.call(Effect::Read, proto::BackUpStateRequest {}, |channel, request| async move {
+            cluster(channel).back_up_state(request).await
+        })
+        .await
+    }
+
+    /// Returns the end of the logs of the node with this name or id, and its settings.
+    pub async fn read_logs(&self, node: &str) -> Result<proto::ReadLogsReply, ClientError> {
+        let request = proto::ReadLogsRequest { node: node.to_owned() };
+        self.call(Effect::Read, request, |channel, request| async move {
+            cluster(channel).read_logs(request).await
+        })
+        .await
+    }
+
     /// Returns what the join of a node would move. Changes nothing.
     pub async fn plan_join(&self, request: proto::PlanJoinRequest) -> Result<proto::NodePlan, ClientError> {
         self.call(Effect::Repeatable, request, |channel, request| async move {
@@ -153,13 +179,13 @@ impl ControlClient {
 
     /// Returns the statistics of the node with this name or id, or of every node if `node` is `None`.
     pub async fn perf_stats(&self, node: Option<&str>) -> Result<Vec<proto::NodePerf>, ClientError> {
-        let request = proto::PerfStatsRequest { node: node.map(str::to_owned), reset_volumes: false };
+        let request = proto::PerfStatsRequest { node: node.map(str::to_owned), ..Default::default() };
         self.ask_perf(Effect::Read, request).await
     }
 
     /// Sets the numbers of all volumes to 0, and returns the statistics from before.
     pub async fn reset_volume_stats(&self) -> Result<Vec<proto::NodePerf>, ClientError> {
-        let request = proto::PerfStatsRequest { node: None, reset_volumes: true };
+        let request = proto::PerfStatsRequest { reset_volumes: true, ..Default::default() };
         self.ask_perf(Effect::Repeatable, request).await
     }
 

@@ -236,4 +236,17 @@ impl ControlClient {
         })
         .await
     }
+
+    /// Returns the ranges of a volume or snapshot that cannot be read now, from `offset` on.
+    pub async fn list_missing(
+        &self,
+        name: &str,
+        offset: u64,
+    ) -> Result<proto::ListMissingReply, ClientError> {
+        let request = proto::ListMissingRequest { name: name.to_owned(), offset };
+        self.call(Effect::Read, request, |channel, request| async move {
+            cluster(channel).list_missing(request).await
+        })
+        .await
+    }
 }

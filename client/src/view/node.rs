@@ -1,8 +1,8 @@
 //! Views of nodes, of their stores, and of the effects of their changes.
 
 use serde::Serialize;
-use xsan_protocol::proto::WriteCache;
 use xsan_protocol::proto::{ErrorDetail, NodePlan, NodeStatus, StoreStatus};
+use xsan_protocol::proto::{Voting, WriteCache};
 
 use super::{id, unless_empty};
 
@@ -25,6 +25,12 @@ pub struct NodeView<'a> {
     pub maintenance: bool,
     pub leaving: bool,
     pub lost: bool,
+    /// The cluster was recovered without it.
+    pub fenced: bool,
+    /// `auto`, `prefer` or `never`.
+    pub voting: &'static str,
+    /// The URL of its web page.
+    pub page: Option<&'a str>,
     pub last_heartbeat_age_ms: Option<u64>,
     pub used_bytes: Option<u64>,
     pub primary_groups: u32,
@@ -56,6 +62,9 @@ impl<'a> NodeView<'a> {
             maintenance: status.maintenance,
             leaving: status.leaving,
             lost: status.lost,
+            fenced: status.fenced,
+            voting: voting(status.voting()),
+            page: unless_empty(&status.page),
             last_heartbeat_age_ms: status.last_heartbeat_age_ms,
             used_bytes: status.used_bytes,
             primary_groups: status.primary_groups,
@@ -182,6 +191,15 @@ impl<'a> RefusalView<'a> {
     /// Creates the view.
     pub fn of(detail: &'a ErrorDetail) -> Self {
         Self { number: detail.code, object: &detail.object, message: &detail.message }
+    }
+}
+
+/// Returns the word for the operator's choice about the vote of a node.
+pub const fn voting(voting: Voting) -> &'static str {
+    match voting {
+        Voting::Auto => "auto",
+        Voting::Prefer => "prefer",
+        Voting::Never => "never",
     }
 }
 

@@ -17,8 +17,16 @@ pub struct PolicyView {
     pub failure_domain: &'static str,
     pub locality: &'static str,
     pub limits: LimitsView,
+    pub snapshots: Vec<SnapshotRuleView>,
     pub built_in: bool,
     pub volumes: u32,
+}
+
+/// One rule of the schedule of snapshots.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct SnapshotRuleView {
+    pub every_ms: u64,
+    pub keep: u32,
 }
 
 impl PolicyView {
@@ -35,6 +43,11 @@ impl PolicyView {
             failure_domain: failure_domain(policy.spread),
             locality: locality(policy.locality),
             limits: LimitsView::of(&policy.limits.unwrap_or_default()),
+            snapshots: policy
+                .snapshots
+                .iter()
+                .map(|rule| SnapshotRuleView { every_ms: rule.every_ms, keep: rule.keep })
+                .collect(),
             built_in: status.built_in,
             volumes: status.volumes,
         }

@@ -129,6 +129,7 @@ mod tests {
             lookup_us: 50 * count,
             changes: count,
             change_us: 900 * count,
+            ..CallStats::default()
         };
         let store = Some(ObjectStore { id: 7, appointment, ..ObjectStore::default() });
         ServiceStats { store, busy_us: 1000 * count, buckets: vec![calls(""), calls("photos")] }

@@ -6,6 +6,7 @@ pub mod leader;
 pub mod lease;
 pub mod placement;
 pub mod sample;
+pub mod schedule;
 pub mod state;
 pub mod time;
 pub mod timing;

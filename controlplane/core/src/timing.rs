@@ -44,6 +44,8 @@ pub const STATUS_AGE_MAX: Duration = Duration::from_millis(1000);
 pub const DEAF_AFTER: Duration = Duration::from_millis(1000);
 /// A control process without a beat for this long is shown as down.
 pub const BEAT_AGE_MAX: Duration = Duration::from_millis(2000);
+/// A voter that has not answered the leader for this long is replaced. A shorter down-out interval applies instead.
+pub const VOTER_SILENT_MAX: Duration = Duration::from_secs(60);
 /// Groups with fewer live members than `min_replicas` wait this long for the missing ones.
 /// After this time, such groups continue with fewer members.
 pub const REGROUP_AFTER: Duration = Duration::from_secs(10);

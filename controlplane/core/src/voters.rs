@@ -3,11 +3,15 @@
 //! The number of voters is odd and at most `VOTERS_MAX`.
 //! An even number tolerates no more failures and needs more acknowledgements.
 //! The other nodes are learners with the same state.
+//! From feature level 5 on, the voters are spread over the failure domains, and silent ones are replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::limits::VOTERS_MAX;
+use xsan_protocol::placement::DEFAULT_FAILURE_DOMAIN;
+use xsan_protocol::proto::Voting;
 
 use crate::state::{ClusterState, Departure};
 
@@ -23,11 +27,63 @@ pub struct Members {
     pub caught_up: BTreeSet<u64>,
 }
 
-/// Returns the voters that Raft should have.
+/// The fewest voters that tolerate a failure.
+const VOTERS_MIN: usize = 3;
+
+/// Returns the voters that Raft should have. `own` leads, and the nodes in `silent` have long stopped answering.
+pub fn choose(members: &Members, own: u64, state: &ClusterState, silent: &BTreeSet<u64>) -> BTreeSet<u64> {
+    let retiring: BTreeSet<u64> = retiring(state).iter().map(|node| u64::from(node.0)).collect();
+    let is_willing = |id: &u64| state.voting(node_of(*id)) != Voting::Never;
+    let is_spare = |id: &&u64| state.map().nodes.contains_key(&node_of(**id)) && !state.avoids(node_of(**id));
+    let mut fit: BTreeSet<u64> =
+        members.voters.iter().chain(members.caught_up.iter().filter(is_spare)).copied().collect();
+    fit.retain(|id| is_willing(id) && !silent.contains(id) && !retiring.contains(id));
+    let voters = if state.feature_level() >= FeatureLevel::HOLDS && fit.len() >= VOTERS_MIN {
+        spread(fit, members, own, state)
+    } else {
+        let mut members = members.clone();
+        members.caught_up.retain(|id| is_willing(id) || members.voters.contains(id));
+        wanted(&members, own, &retiring)
+    };
+    hand_over(voters, members, state)
+}
+
+fn node_of(id: u64) -> NodeId {
+    NodeId(u32::try_from(id).unwrap_or_default())
+}
+
+/// Chooses three or five of the `fit` nodes. Present voters stay where that is as good as a change.
+fn spread(mut fit: BTreeSet<u64>, members: &Members, own: u64, state: &ClusterState) -> BTreeSet<u64> {
+    // A node without a configured domain is a domain of its own.
+    let domain = |id: u64| {
+        let name = state.map().nodes.get(&node_of(id)).map(|node| node.failure_domain.as_str());
+        name.filter(|name| !["", DEFAULT_FAILURE_DOMAIN].contains(name)).ok_or(id)
+    };
+    let beside =
+        |chosen: &[u64], id: u64| chosen.iter().filter(|other| domain(**other) == domain(id)).count();
+    let (count, mut chosen) = (voter_count(fit.len()), Vec::new());
+    while chosen.len() < count {
+        let rank = |id: &u64| {
+            let is_preferred = state.voting(node_of(*id)) == Voting::Prefer;
+            (*id != own, !is_preferred, beside(&chosen, *id), !members.voters.contains(id), *id)
+        };
+        let best = fit.iter().copied().min_by_key(rank).expect("there are enough nodes");
+        fit.remove(&best);
+        chosen.push(best);
+    }
+    // Three voters may survive the loss of any domain although five do not.
+    let needs_one_domain = |voters: &[u64]| voters.iter().any(|id| 2 * beside(voters, *id) > voters.len());
+    if needs_one_domain(&chosen) && !needs_one_domain(&chosen[..VOTERS_MIN]) {
+        chosen.truncate(VOTERS_MIN);
+    }
+    chosen.into_iter().collect()
+}
+
+/// Chooses the voters of a cluster with few nodes, or below feature level 5.
 ///
 /// Present voters come first, then nodes whose logs are nearly complete, with the lowest ids first.
 /// If a present voter is `retiring`, lagging nodes come last, because the others may have to do without them.
-pub fn wanted(members: &Members, own: u64, retiring: &BTreeSet<u64>) -> BTreeSet<u64> {
+fn wanted(members: &Members, own: u64, retiring: &BTreeSet<u64>) -> BTreeSet<u64> {
     if members.voters.iter().any(|voter| retiring.contains(voter)) {
         let stays = |node: &u64| !retiring.contains(node);
         let rank = |node: &u64| {
@@ -51,8 +107,8 @@ pub fn wanted(members: &Members, own: u64, retiring: &BTreeSet<u64>) -> BTreeSet
 /// Gives the votes of nodes in maintenance to other nodes, if the remaining voters are no majority.
 ///
 /// A node in maintenance may stop at any time. It keeps its vote if no other node is up to date.
-pub fn hand_over(mut voters: BTreeSet<u64>, members: &Members, state: &ClusterState) -> BTreeSet<u64> {
-    let node = |id: &u64| NodeId(u32::try_from(*id).unwrap_or_default());
+fn hand_over(mut voters: BTreeSet<u64>, members: &Members, state: &ClusterState) -> BTreeSet<u64> {
+    let node = |id: &u64| node_of(*id);
     let mut resting: Vec<u64> =
         voters.iter().filter(|id| state.is_in_maintenance(node(id))).copied().collect();
     let is_spare = |id: &&u64| {
@@ -84,7 +140,7 @@ pub fn retiring(state: &ClusterState) -> BTreeSet<NodeId> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::command::{Command, SetMaintenance};
+    use crate::state::command::{Command, SetMaintenance, SetVoting};
 
     fn members(voters: &[u64], caught_up: &[u64]) -> Members {
         Members {
@@ -140,6 +196,50 @@ mod tests {
         assert_eq!(after(&[1], &[1]), [1]);
         assert_eq!(after(&[1, 2, 3], &[1, 2, 3, 4]), [1, 2, 3]);
         assert_eq!(after(&[1, 2, 3], &[1, 2, 4]), [2, 3, 4]);
+    }
+
+    /// Node 1 leads. The result must stay as it is once it has taken effect.
+    fn chosen(state: &ClusterState, voters: &[u64], silent: &[u64]) -> Vec<u64> {
+        let nodes = state.map().nodes.keys().map(|node| u64::from(node.0));
+        let caught_up = Vec::from_iter(nodes.filter(|node| !silent.contains(node)));
+        let step = |voters: &[u64]| {
+            Vec::from_iter(choose(&members(voters, &caught_up), 1, state, &silent.iter().copied().collect()))
+        };
+        let after = step(voters);
+        assert_eq!(step(&after), after);
+        after
+    }
+
+    #[test]
+    fn voters_are_spread_over_the_domains() {
+        let sites = crate::sample::racks(&["a", "a", "a", "b", "b", "b", "witness"], 2);
+        assert_eq!(chosen(&sites, &[1, 2, 3, 4, 5], &[]), [1, 2, 4, 5, 7]);
+        let uneven = crate::sample::racks(&["a", "a", "a", "b", "witness"], 2);
+        assert_eq!(chosen(&uneven, &[1, 2, 3], &[]), [1, 4, 5]);
+        let old = crate::sample::at_level(&sites, FeatureLevel::POLICIES);
+        assert_eq!(chosen(&old, &[1, 2, 3, 4, 5], &[]), [1, 2, 3, 4, 5]);
+    }
+
+    #[test]
+    fn a_silent_voter_is_replaced_while_three_nodes_are_left() {
+        let state = |nodes| crate::sample::state(nodes, 2);
+        assert_eq!(chosen(&state(4), &[1, 2, 3], &[2]), [1, 3, 4]);
+        assert_eq!(chosen(&state(4), &[1, 3, 4], &[]), [1, 3, 4]);
+        assert_eq!(chosen(&state(5), &[1, 2, 3, 4, 5], &[2]), [1, 3, 4]);
+        assert_eq!(chosen(&state(3), &[1, 2, 3], &[2]), [1, 2, 3]);
+    }
+
+    #[test]
+    fn the_operator_chooses_voters() {
+        let with = |nodes, node, voting: Voting| {
+            let mut state = crate::sample::state(nodes, 2);
+            state.apply(&Command::SetVoting(SetVoting { node, voting: voting.into() }));
+            state
+        };
+        assert_eq!(chosen(&with(4, 4, Voting::Prefer), &[1, 2, 3], &[]), [1, 2, 4]);
+        assert_eq!(chosen(&with(4, 2, Voting::Never), &[1, 2, 3], &[]), [1, 3, 4]);
+        assert_eq!(chosen(&with(3, 2, Voting::Never), &[1, 2, 3], &[]), [1, 2, 3]);
+        assert_eq!(chosen(&with(3, 2, Voting::Never), &[1], &[]), [1]);
     }
 
     #[test]

@@ -10,11 +10,11 @@ use xsan_trust::Admission;
 use super::admitted::Call;
 use super::error::ApiError;
 use super::{
-    access, buckets, cluster, file_snapshots, guests, joins, locks, nodes, policy, pools, scrub, security,
-    snapshot, stores, tasks, upgrade, users, vhost, volumes,
+    access, backup, buckets, cluster, file_snapshots, guests, joins, locks, nodes, policy, pools, scrub,
+    security, snapshot, stores, tasks, upgrade, users, vhost, volumes,
 };
 use crate::observe::survey::Survey;
-use crate::observe::{Context, fan_out, status};
+use crate::observe::{Context, fan_out, history, status};
 
 /// Implements the service. The text behind a level names the feature, for the message that refuses it.
 macro_rules! calls {
@@ -178,6 +178,16 @@ calls! {
         => |node, r| volumes::locate_block(node, r).await;
     perf_stats(PerfStatsRequest) -> PerfStatsReply
         => |node, r, by| cluster::perf_stats(node, &by.caller, r).await;
+    get_history(HistoryRequest) -> HistoryReply
+        => |node, _| Ok(history::of_cluster(node).await);
+    read_logs(ReadLogsRequest) -> ReadLogsReply
+        => |node, r| cluster::read_logs(node, r).await;
+    list_missing(ListMissingRequest) -> ListMissingReply
+        => |node, r| volumes::list_missing(node, r).await;
+    back_up_state(BackUpStateRequest) -> BackUpStateReply, needs HOLDS "the state can be saved"
+        => |node, _| backup::make(node).await;
+    set_voting(SetVotingRequest) -> SetVotingReply, needs HOLDS "voters can be chosen"
+        => |node, r| nodes::set_voting(node, r).await;
     set_maintenance(SetMaintenanceRequest) -> NodePlan
         => |node, r| nodes::set_maintenance(node, r).await;
     remove_node(RemoveNodeRequest) -> NodePlan

@@ -1,4 +1,4 @@
-//! Answers requests about the whole cluster: its map, its settings and its statistics.
+//! Answers requests about the whole cluster: its map, its settings, its statistics and its logs.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use xsan_trust::Caller;
 use super::error::ApiError;
 use super::upgrade::check_level;
 use super::{Context, find_node};
-use crate::observe::{fan_out, status};
+use crate::observe::{fan_out, logs, status};
 
 pub fn map(state: &ClusterState, request: proto::GetMapRequest) -> proto::ClusterMap {
     if !request.only_nodes {
@@ -39,7 +39,14 @@ pub async fn perf_stats(
         None => state.map().nodes.values().collect(),
         Some(name) => vec![find_node(&state, name)?],
     };
-    Ok(fan_out::perf(context, &state, &nodes, request.reset_volumes).await)
+    Ok(fan_out::perf(context, &state, &nodes, &request).await)
+}
+
+pub async fn read_logs(
+    context: &Context,
+    request: proto::ReadLogsRequest,
+) -> Result<proto::ReadLogsReply, ApiError> {
+    Ok(logs::of_node(context, find_node(&context.handle.state(), &request.node)?).await)
 }
 
 pub async fn change_settings(

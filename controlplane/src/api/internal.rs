@@ -10,10 +10,10 @@ use xsan_protocol::status::status;
 use xsan_trust::Admission;
 
 use super::error::ApiError;
-use super::joins;
+use super::{joins, nodes};
 use crate::link::server::decode_proposals;
 use crate::membership::address::OwnAddress;
-use crate::observe::{Context, fan_out};
+use crate::observe::{Context, fan_out, logs};
 use crate::raft::handle::ProposeError;
 use crate::raft::service::Receiver;
 
@@ -57,6 +57,16 @@ impl Raft for Internal {
         let (context, admission, founding) = (self.context.clone(), Admission::of(&request)?, self.founding);
         self.context
             .answer(async move { joins::join(&context, &admission, request.into_inner(), founding).await })
+            .await
+    }
+
+    async fn rejoin(
+        &self,
+        request: Request<proto::RejoinRequest>,
+    ) -> Result<Response<proto::RejoinReply>, Status> {
+        let (context, reply) = (self.context.clone(), proto::RejoinReply { founding: self.founding });
+        self.context
+            .answer(async move { nodes::rejoin(&context, request.into_inner()).await.map(|()| reply) })
             .await
     }
 
@@ -145,6 +155,23 @@ impl Raft for Internal {
         Ok(Response::new(fan_out::local_events(&self.context)))
     }
 
+    async fn local_history(
+        &self,
+        request: Request<proto::HistoryRequest>,
+    ) -> Result<Response<proto::NodeHistory>, Status> {
+        self.context.check_addressee(&request)?;
+        Ok(Response::new(self.context.history.report()))
+    }
+
+    async fn local_logs(
+        &self,
+        request: Request<proto::ReadLogsRequest>,
+    ) -> Result<Response<proto::ReadLogsReply>, Status> {
+        self.context.check_addressee(&request)?;
+        let context = self.context.clone();
+        self.context.answer(async move { Ok(logs::local(&context).await) }).await
+    }
+
     async fn local_guests(
         &self,
         request: Request<proto::ListGuestsRequest>,
@@ -179,11 +206,11 @@ impl Raft for Internal {
         request: Request<proto::PerfStatsRequest>,
     ) -> Result<Response<proto::PerfStatsReply>, Status> {
         self.context.check_addressee(&request)?;
-        let (context, reset_volumes) = (self.context.clone(), request.into_inner().reset_volumes);
+        let (context, request) = (self.context.clone(), request.into_inner());
         self.context
-            .answer(async move {
-                fan_out::local_perf(&context, reset_volumes).await.ok_or(ApiError::NoDataProcess)
-            })
+            .answer(
+                async move { fan_out::local_perf(&context, request).await.ok_or(ApiError::NoDataProcess) },
+            )
             .await
     }
 

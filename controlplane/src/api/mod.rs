@@ -8,6 +8,7 @@
 
 mod access;
 mod admitted;
+mod backup;
 mod buckets;
 mod calls;
 mod cluster;
@@ -22,6 +23,7 @@ pub mod meta;
 mod nodes;
 mod policy;
 mod pools;
+pub mod schedule;
 mod scrub;
 pub mod security;
 mod snapshot;

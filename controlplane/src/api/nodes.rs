@@ -1,9 +1,11 @@
-//! Answers requests about nodes: their status, maintenance, removal and joins.
+//! Answers requests about nodes: their status, maintenance, votes, removal and joins.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use xsan_control_core::state::command::{Command, Reply, SetMaintenance};
+use xsan_control_core::state::command::{Command, Reply, SetMaintenance, SetVoting};
+use xsan_control_core::state::error::Refusal;
+use xsan_protocol::error::Code;
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::proto;
 
@@ -59,6 +61,32 @@ pub async fn set_maintenance(
             .await?;
     }
     Err(ApiError::Refused(plans::vote_needed(node)))
+}
+
+pub async fn set_voting(
+    context: &Context,
+    request: proto::SetVotingRequest,
+) -> Result<proto::SetVotingReply, ApiError> {
+    let node = find_node(&context.handle.state(), &request.node)?.id.0;
+    context.propose(Command::SetVoting(SetVoting { node, voting: request.voting })).await?;
+    Ok(proto::SetVotingReply {})
+}
+
+/// Admits a node that a recovery has fenced.
+pub async fn rejoin(context: &Context, request: proto::RejoinRequest) -> Result<(), ApiError> {
+    let state = context.handle.state();
+    let (code, message) = if !state.is_recovered() {
+        (Code::RecoveryRefused, "its cluster was not recovered; first run xsan-node --recover on one node")
+    } else if state.was_removed(NodeId(request.node)) {
+        (Code::NodeRemoved, Code::NodeRemoved.what())
+    } else {
+        return context.propose(Command::Rejoin(request)).await.map(drop);
+    };
+    Err(ApiError::Refused(Refusal {
+        code,
+        object: format!("node {}", request.node),
+        message: message.to_owned(),
+    }))
 }
 
 /// # Errors

@@ -56,12 +56,15 @@ pub async fn change(context: &Context, change: proto::PolicyChange) -> Result<pr
 ///
 /// Policy files name the locality `any`, which all policies have below its level.
 fn at_level(state: &ClusterState, change: proto::PolicyChange) -> Result<proto::PolicyChange, ApiError> {
+    if change.snapshots.as_ref().is_some_and(|snapshots| !snapshots.rules.is_empty()) {
+        check_level(state, FeatureLevel::HOLDS, "snapshots can be scheduled")?;
+    }
     match check_level(state, FeatureLevel::HOLDS, "volumes can have a home") {
         Ok(()) => Ok(change),
         Err(error) if change.locality.is_some_and(|number| number != Locality::Any.to_message()) => {
             Err(error)
         }
-        Err(_) => Ok(proto::PolicyChange { locality: None, ..change }),
+        Err(_) => Ok(proto::PolicyChange { locality: None, snapshots: None, ..change }),
     }
 }
 

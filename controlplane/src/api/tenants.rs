@@ -116,7 +116,7 @@ requests! {
     PerfStatsRequest
         => |_, _| Ok(());
     CreateVolumeRequest GetVolumeRequest ResizeVolumeRequest DeleteVolumeRequest SetVolumeAccessRequest
-    TakeOverVolumeRequest DeleteSnapshotRequest FlattenVolumeRequest
+    TakeOverVolumeRequest DeleteSnapshotRequest FlattenVolumeRequest ListMissingRequest
         => |r, tenant| tenant.uses_volume(&r.name);
     RenameVolumeRequest => |r, tenant| tenant.uses_volume(&r.name).and(tenant.uses_volume(&r.new_name));
     CloneSnapshotRequest => |r, tenant| tenant.uses_volume(&r.snapshot).and(tenant.uses_volume(&r.name));
@@ -144,7 +144,8 @@ requests! {
     SetPoolServerRequest OpenVhostRequest CloseVhostRequest LocateBlockRequest SetMaintenanceRequest RemoveNodeRequest
     PlanJoinRequest ChangeSettingsRequest FinishUpgradeRequest StartScrubRequest StopScrubRequest ScrubStatusRequest
     HealthRequest ListAuditRequest SecureClusterRequest GetPassRequest RotateAuthorityRequest CreateTokenRequest
-    ListApplicantsRequest ApproveNodeRequest CreateUserRequest DeleteUserRequest
+    ListApplicantsRequest ApproveNodeRequest CreateUserRequest DeleteUserRequest HistoryRequest ReadLogsRequest
+    SetVotingRequest BackUpStateRequest
         => |_, _| Err("make this call".to_owned());
 }
 
@@ -218,18 +219,19 @@ replies! {
     ListEventsReply => |r, tenant| r.events.retain(|event| tenant.owns_object(&event.object));
     PerfStatsReply => |r, tenant| for node in &mut r.nodes {
         node.volumes.retain(|volume| tenant.owns(&volume.name));
-        (node.latencies, node.counters) = Default::default();
+        (node.latencies, node.counters, node.shards) = Default::default();
     };
     // These are about the objects of the request, or have no name.
     Volume VolumeStatus Task BucketStatus ObjectStoreStatus FileSnapshot AccessKey UserCertificate GetAuthorityReply
     ListGatewaysReply DeleteVolumeReply DeleteSnapshotReply DeleteFileSystemReply DeleteKeyReply ReportTaskReply
-    EndTaskReply
+    EndTaskReply ListMissingReply
         => |_, _| ();
     // No request of a tenant leads to these.
     NodeStatus NodePlan Policy PolicyPlan DeletePolicyReply SetVolumePolicyReply SetStorePolicyReply ListPoolReply
     DefinePoolReply SetOvercommitReply SetFileOwnerReply UseFileReply ListGuestsReply GuestDisk DetachDiskReply
     SnapshotGuestReply LockFileReply SetPoolServerReply OpenVhostReply CloseVhostReply LocateBlockReply ClusterSettings
     FinishUpgradeReply StartScrubReply StopScrubReply ScrubStatusReply HealthReply ListAuditReply SecureClusterReply
-    GetPassReply SecurityStatus CreateTokenReply ListApplicantsReply ApproveNodeReply DeleteUserReply
+    GetPassReply SecurityStatus CreateTokenReply ListApplicantsReply ApproveNodeReply DeleteUserReply HistoryReply
+    ReadLogsReply SetVotingReply BackUpStateReply
         => |r, _| *r = Self::default();
 }

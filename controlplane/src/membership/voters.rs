@@ -1,16 +1,35 @@
 //! Adapts Raft's membership to the nodes of the cluster, on the leader. Driven by `controller`.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::time::Instant;
 use xsan_control_core::state::command::{Command, RemoveNode, Reply};
-use xsan_control_core::voters::{hand_over, retiring, wanted};
+use xsan_control_core::timing::VOTER_SILENT_MAX;
+use xsan_control_core::voters::{Members, choose, retiring};
 use xsan_protocol::ids::NodeId;
 
 use crate::raft::handle::{ProposeError, RaftHandle};
+
+/// Since when each voter has lagged or been silent, as far as this leader knows.
+#[derive(Debug, Default)]
+pub struct Silence(BTreeMap<u64, Instant>);
+
+impl Silence {
+    /// Returns the voters that have been silent for `limit`.
+    fn update(&mut self, members: &Members, own: u64, limit: Duration) -> BTreeSet<u64> {
+        let silent = members.voters.difference(&members.caught_up).filter(|voter| **voter != own);
+        self.0 =
+            silent.map(|voter| (*voter, self.0.get(voter).copied().unwrap_or_else(Instant::now))).collect();
+        self.0.iter().filter(|(_, since)| since.elapsed() >= limit).map(|(voter, _)| *voter).collect()
+    }
+}
 
 /// Makes one step towards the wanted voters.
 ///
 /// # Errors
 /// This node does not lead, or another change is in progress. The next step retries.
-pub async fn reconcile(handle: &RaftHandle) -> Result<(), ProposeError> {
+pub async fn reconcile(handle: &RaftHandle, silence: &mut Silence) -> Result<(), ProposeError> {
     let members = handle.members();
     if members.is_joint {
         // A leader died in the middle of a change of the voters, and Raft does not complete it by itself.
@@ -19,7 +38,7 @@ pub async fn reconcile(handle: &RaftHandle) -> Result<(), ProposeError> {
         return handle.change_voters(members.voters).await;
     }
     let state = handle.state();
-    for node in state.map().nodes.values() {
+    for node in state.map().nodes.values().filter(|node| !state.is_fenced(node.id)) {
         let id = u64::from(node.id.0);
         if !members.addresses.contains_key(&id) {
             let address = node.control_address().to_string();
@@ -27,14 +46,14 @@ pub async fn reconcile(handle: &RaftHandle) -> Result<(), ProposeError> {
             return handle.add_learner(id, &address).await;
         }
     }
-    let retiring = retiring(&state);
-    let retiring_ids = retiring.iter().map(|node| u64::from(node.0)).collect();
-    let voters = hand_over(wanted(&members, u64::from(handle.node().0), &retiring_ids), &members, &state);
+    let own = u64::from(handle.node().0);
+    let silent = silence.update(&members, own, VOTER_SILENT_MAX.min(state.settings().down_out_interval));
+    let voters = choose(&members, own, &state, &silent);
     if voters != members.voters {
         tracing::info!(?voters, "changing the voters");
         return handle.change_voters(voters).await;
     }
-    for node in retiring.iter().filter(|node| !members.voters.contains(&u64::from(node.0))) {
+    for node in retiring(&state).iter().filter(|node| !members.voters.contains(&u64::from(node.0))) {
         remove(handle, *node).await?;
     }
     let was_removed = |id: &u64| u32::try_from(*id).is_ok_and(|id| state.was_removed(NodeId(id)));
@@ -65,8 +84,6 @@ async fn remove(handle: &RaftHandle, node: NodeId) -> Result<(), ProposeError> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use xsan_protocol::ids::ClusterId;
 
     use super::*;
@@ -100,7 +117,7 @@ mod tests {
         assert!(handle.members().is_joint);
         while handle.members().is_joint {
             assert!(tokio::time::Instant::now() < end, "the membership stays joint");
-            if let Err(error) = reconcile(&handle).await {
+            if let Err(error) = reconcile(&handle, &mut Silence::default()).await {
                 assert_eq!(error, ProposeError::NotLeader, "this node is not elected yet");
             }
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -38,8 +38,16 @@ pub fn local_status(context: &Context) -> proto::LocalStatusReply {
         scrub_bytes_per_second: context.link.scrub_rate(),
         feature_level: context.link.feature_level().to_message(),
         directories: context.directories.space(),
-        findings: [context.guests.findings(), context.meta.findings(context.handle.state().catalog())]
-            .concat(),
+        findings: [
+            context.guests.findings(),
+            context.meta.findings(context.handle.state().catalog()),
+            context.problems.findings(),
+        ]
+        .concat(),
+        page: context.page.get().map_or_else(String::new, |(address, has_certificate)| {
+            let has_tls = *has_certificate || context.security.trust.view().roster.is_secure();
+            format!("{}://{address}/", if has_tls { "https" } else { "http" })
+        }),
     }
 }
 
@@ -57,9 +65,11 @@ pub async fn catch_up(context: &Context) -> Option<Arc<ClusterState>> {
 }
 
 /// Returns the latencies and counters of this node's data process, or `None` if it does not answer.
-pub async fn local_perf(context: &Context, reset_volumes: bool) -> Option<proto::PerfStatsReply> {
-    let ask = Body::PerfStatsRequest(proto::PerfStatsRequest { reset_volumes, ..Default::default() });
-    match context.link.request(ask, GATHER_WAIT).await {
+pub async fn local_perf(
+    context: &Context,
+    request: proto::PerfStatsRequest,
+) -> Option<proto::PerfStatsReply> {
+    match context.link.request(Body::PerfStatsRequest(request), GATHER_WAIT).await {
         Ok(Body::PerfStats(reply)) => Some(reply),
         _ => None,
     }
@@ -271,16 +281,15 @@ pub async fn perf(
     context: &Context,
     state: &ClusterState,
     nodes: &[&Node],
-    reset_volumes: bool,
+    request: &proto::PerfStatsRequest,
 ) -> proto::PerfStatsReply {
     let ask = async |node: &Node| {
         let reply = if node.id == context.handle.node() {
-            local_perf(context, reset_volumes).await
+            local_perf(context, request.clone()).await
         } else {
             match client(&context.channels, node) {
                 Some(mut client) => {
-                    let request = proto::PerfStatsRequest { reset_volumes, ..Default::default() };
-                    answer_in_time(client.local_perf(addressed_to(node, request))).await
+                    answer_in_time(client.local_perf(addressed_to(node, request.clone()))).await
                 }
                 None => None,
             }

@@ -83,6 +83,14 @@ fn check_cluster(survey: &Survey, status: &proto::ClusterStatusReply, found: &mu
     } else if alive <= quorum {
         found.add(Check::NoQuorumMargin, cluster(), message());
     }
+    let lowered = survey.state.map().pools.values().filter(|pool| pool.usual_min_replicas.is_some());
+    if let groups @ 1.. = lowered.map(|pool| u32::from(pool.group_count)).sum::<u32>() {
+        found.add(
+            Check::MinimumLowered,
+            "groups".to_owned(),
+            format!("{groups} groups accept writes with one replica"),
+        );
+    }
     let releases: BTreeSet<&str> = status.nodes.iter().map(|node| node.release.as_str()).collect();
     let releases: Vec<&str> = releases.into_iter().filter(|release| !release.is_empty()).collect();
     if survey.state.feature_level() < levels::next_level(survey) && levels::lacking(survey).is_empty() {
@@ -268,6 +276,9 @@ fn check_scrubs(survey: &Survey, found: &mut Findings) {
 fn check_node(survey: &Survey, status: &proto::NodeStatus, found: &mut Findings) {
     let object = || format!("node {}", name(status));
     match status.state.as_str() {
+        _ if status.fenced && !status.lost => {
+            found.add(Check::NodeFenced, object(), "the cluster was recovered without it".to_owned());
+        }
         UP => {}
         DOWN => {
             // The age is unknown if the node has sent no heartbeat since this leader was elected.
@@ -330,7 +341,7 @@ fn check_node(survey: &Survey, status: &proto::NodeStatus, found: &mut Findings)
     }
 }
 
-/// Reports the problems of the guests and of xsan-meta on a host whose node answers.
+/// Reports the problems of the guests, of xsan-meta and of the node's own tasks on a host whose node answers.
 fn check_guests(survey: &Survey, node: NodeId, findings: &[proto::HostFinding], found: &mut Findings) {
     let host = survey.state.node_name(node);
     for finding in findings {

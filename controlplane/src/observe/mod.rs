@@ -1,13 +1,16 @@
 //! Observes the cluster: asks the nodes, and derives status, health, forecasts and plans from their answers.
 //!
-//! The API is the only user. Nothing here changes the cluster state.
+//! The API, the web port and the recovery use it. Nothing here changes the cluster state.
 //! A node that does not answer within a deadline is marked in the result.
 
 pub mod fan_out;
 pub mod fit;
 pub mod forecast;
 mod health;
+pub mod history;
 pub mod levels;
+pub mod logs;
+pub mod missing;
 pub mod moves;
 pub mod plans;
 #[cfg(test)]
@@ -17,7 +20,8 @@ pub mod survey;
 pub mod tasks;
 pub mod usage;
 
-use std::sync::Arc;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 
 use tokio::runtime::Handle;
 
@@ -26,6 +30,7 @@ use crate::data_process::Link;
 use crate::directories::Directories;
 use crate::guests::Guests;
 use crate::meta_process::Meta;
+use crate::problems::Problems;
 use crate::raft::channels::Channels;
 use crate::raft::handle::RaftHandle;
 use crate::security::Security;
@@ -44,6 +49,13 @@ pub struct Context {
     pub security: Security,
     pub usage: usage::Recent,
     pub progress: tasks::Progress,
+    pub history: history::History,
+    pub problems: Problems,
+    /// The address of the web page once it is served, and whether that has the operator's certificate.
+    pub page: Arc<OnceLock<(std::net::SocketAddr, bool)>>,
+    pub log_file: Option<PathBuf>,
+    /// The number of the cluster before all recoveries. The devices have it.
+    pub founding_of_stores: u64,
     /// The runtime that computes answers. Raft has its own runtime, so that its heartbeats are never delayed.
     pub runtime: Handle,
 }

@@ -93,7 +93,7 @@ pub fn removal(survey: &Survey, node: &Node, request: &proto::RemoveNodeRequest)
     let departure = if request.force { Departure::Lost } else { Departure::Leaving };
     let refusal = if request.force {
         plan.groups_lost = lost.iter().map(|group| group.0).collect();
-        plan.volumes_lost = volumes_of(survey, &lost);
+        plan.volumes_lost = volumes_of(&survey.state, &lost);
         plan.groups_in_doubt = count(groups_in_doubt(survey, node.id));
         refuse_live_node(survey, node).or_else(|| refuse_unagreed_losses(node, &plan, request.agreed))
     } else {
@@ -359,8 +359,8 @@ fn groups_in_doubt(survey: &Survey, node: NodeId) -> usize {
 }
 
 /// Returns the names of the volumes that have a block in one of `groups`.
-pub fn volumes_of(survey: &Survey, groups: &[GroupId]) -> Vec<String> {
-    let map = survey.state.map();
+pub fn volumes_of(state: &xsan_control_core::state::ClusterState, groups: &[GroupId]) -> Vec<String> {
+    let map = state.map();
     let groups: BTreeSet<&GroupId> = groups.iter().collect();
     let pools: BTreeSet<PoolId> = groups.iter().map(|group| group.pool()).collect();
     // Checking a volume without such a block is slow, so volumes of other pools are excluded first.

@@ -121,7 +121,7 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
             damaged.push(group.id);
         }
     }
-    let damaged: BTreeSet<String> = volumes_of(survey, &damaged).into_iter().collect();
+    let damaged: BTreeSet<String> = volumes_of(&survey.state, &damaged).into_iter().collect();
     let known = &survey.state.map().volumes;
     let mut volumes: Vec<&Volume> = match wanted {
         Wanted::One(id) => known.get(&id).into_iter().collect(),
@@ -279,6 +279,9 @@ fn node(survey: &Survey, node: &Node) -> proto::NodeStatus {
         maintenance: state.is_in_maintenance(node.id),
         leaving: departure != Departure::Stays,
         lost: departure == Departure::Lost,
+        page: answer.map(|answer| answer.page.clone()).unwrap_or_default(),
+        voting: state.voting(node.id).into(),
+        fenced: state.is_fenced(node.id),
         feature_level: levels::level_of(survey, node.id).map(FeatureLevel::number),
     }
 }

@@ -9,14 +9,18 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tonic::metadata::MetadataValue;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
+use xsan_control_core::state::ClusterState;
+use xsan_protocol::error::Code;
 use xsan_protocol::ids::ClusterId;
 use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto::raft_client::RaftClient;
+use xsan_protocol::status::status;
 use xsan_trust::{Dialer, Trust};
 
 use super::addresses::Addresses;
@@ -44,17 +48,21 @@ impl Interceptor for ClusterTag {
 
 /// Refuses calls from another cluster, which may have used this address before.
 /// A call without a cluster passes: a node that joins does not know the cluster yet.
-#[derive(Clone, Copy, Debug)]
-pub struct ClusterCheck(pub u64);
+#[derive(Clone, Debug)]
+pub struct ClusterCheck {
+    pub digest: u64,
+    pub state: watch::Receiver<Arc<ClusterState>>,
+}
 
 impl Interceptor for ClusterCheck {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        let own = MetadataValue::from(self.0);
-        match request.metadata().get(CLUSTER_KEY) {
-            Some(cluster) if *cluster != own => {
-                Err(Status::permission_denied("the call is from another cluster"))
+        let Some(cluster) = request.metadata().get(CLUSTER_KEY) else { return Ok(request) };
+        match cluster.to_str().ok().and_then(|digest| digest.parse().ok()) {
+            Some(digest) if digest == self.digest => Ok(request),
+            Some(digest) if self.state.borrow().was_cluster(digest) => {
+                Err(status(Code::NodeFenced, String::new(), Code::NodeFenced.what()))
             }
-            _ => Ok(request),
+            _ => Err(Status::permission_denied("the call is from another cluster")),
         }
     }
 }

@@ -175,6 +175,11 @@ impl RaftHandle {
         self.raft.metrics().borrow_watched().clone()
     }
 
+    /// The last entry of this node's log.
+    pub fn log_end(&self) -> Option<proto::LogPosition> {
+        self.raft.data_metrics().borrow_watched().last_log.as_ref().map(super::encoding::position)
+    }
+
     /// `None` if this node does not lead.
     pub fn leadership(&self) -> Option<Leadership> {
         let metrics = self.raft.metrics();

@@ -33,7 +33,7 @@ use super::{Entry, LogId, TypeConfig, Vote};
 pub(super) const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 
-const VOTE: &str = "vote";
+pub(super) const VOTE: &str = "vote";
 pub(super) const COMMITTED: &str = "committed";
 pub(super) const PURGED: &str = "purged";
 const SNAPSHOT: &str = "snapshot";
@@ -193,6 +193,20 @@ impl LogStore {
         Ok(self.entries(index..=index)?.first().is_some_and(|entry| entry.log_id == *applied))
     }
 
+    /// Appends entries of a new term while Raft does not run. They and the vote are durable together.
+    pub(super) fn append_offline(&self, entries: &[Entry], vote: &proto::VoteRecord) -> io::Result<()> {
+        let sealed = |entry: &Entry| (entry.log_id.index(), seal(&encoding::entry_record(entry)));
+        let (records, vote) = (Vec::from_iter(entries.iter().map(sealed)), seal(vote));
+        self.writer.run(move |database| {
+            let write = database.begin_write().map_err(failed)?;
+            for (index, record) in records {
+                write.open_table(LOG).map_err(failed)?.insert(index, record.as_slice()).map_err(failed)?;
+            }
+            write.open_table(META).map_err(failed)?.insert(VOTE, vote.as_slice()).map_err(failed)?;
+            write.commit().map_err(failed)
+        })
+    }
+
     fn log_state(&self) -> io::Result<LogState<TypeConfig>> {
         let (purged_here, last_here) = {
             let tail = self.writer.tail();
@@ -215,7 +229,7 @@ impl LogStore {
         last.map(|(_, value)| Ok(encoding::entry(unseal(value.value())?)?.log_id)).transpose()
     }
 
-    fn entries(&self, range: impl RangeBounds<u64>) -> io::Result<Vec<Entry>> {
+    pub(super) fn entries(&self, range: impl RangeBounds<u64>) -> io::Result<Vec<Entry>> {
         let start = match range.start_bound() {
             Bound::Included(start) => *start,
             Bound::Excluded(before) => before + 1,

@@ -7,6 +7,7 @@
 //! - `network` sends Raft's messages, `service` receives them.
 //! - `handle` is the interface for the rest of the control plane.
 //! - `rollback` detects a data directory that was restored from an older copy.
+//! - `offline` reads and extends the log for a recovery.
 //! - `ticks` pauses Raft's ticks while they have nothing to do.
 //!
 //! Invariants
@@ -23,6 +24,7 @@ pub mod handle;
 pub mod log_store;
 mod log_writer;
 pub mod network;
+pub mod offline;
 pub mod peer;
 mod pipeline;
 pub mod rollback;

@@ -3,6 +3,7 @@
 use tonic::Request;
 use tonic::metadata::MetadataValue;
 use xsan_control_core::timing::GATHER_WAIT;
+use xsan_protocol::error::Code;
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::map::Node;
 
@@ -40,6 +41,11 @@ pub async fn answer_in_time<T>(
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> Option<T> {
     Some(tokio::time::timeout(GATHER_WAIT * 2, call).await.ok()?.ok()?.into_inner())
+}
+
+/// Whether an answer says that the cluster was recovered without the caller.
+pub fn is_fenced(status: &tonic::Status) -> bool {
+    xsan_client::Refusal::from_status(status).is_some_and(|refusal| refusal.code() == Some(Code::NodeFenced))
 }
 
 #[cfg(test)]

@@ -10,6 +10,8 @@
 //! - A leader knows the last entry that each member acknowledged.
 //!   If a member's log ends earlier, the member has lost entries.
 //!
+//! The same question reveals that the cluster was recovered without this node.
+//!
 //! Used by `node` before it votes, and until a leader has answered.
 //! Used by `link::server` before it registers a data process.
 //!
@@ -25,8 +27,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use openraft::storage::RaftLogStorage;
 use openraft::{RaftLogReader, ServerState};
-use tokio::sync::Notify;
+use tokio::sync::watch;
 use xsan_control_core::state::ClusterState;
+use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Incarnation, NodeId};
 use xsan_protocol::proto;
@@ -35,8 +38,9 @@ use super::channels::Channels;
 use super::encoding;
 use super::handle::RaftHandle;
 use super::log_store::LogStore;
+use super::peer::is_fenced;
 
-const ANNOUNCED: &str = "announced";
+pub(super) const ANNOUNCED: &str = "announced";
 /// Longest list. A node hardly starts as many data processes while the cluster registers none.
 /// A list beyond this length keeps its oldest entry and its newest ones.
 const ANNOUNCED_MAX: usize = 1000;
@@ -45,25 +49,37 @@ const ASK_WAIT: Duration = Duration::from_millis(700);
 /// Interval between two queries while no leader has answered.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 
-/// Proof that this node's log file is an older copy.
+/// Proof that this node's log file is an older copy, or belongs to the cluster before its recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Evidence {
     /// The cluster has registered a data process that the log file does not list.
     Registered(Incarnation),
     /// The node acknowledged entry `last`, but its log ends at entry `has`.
     Acknowledged { last: u64, has: u64 },
+    /// Another node answers that it was recovered.
+    Fenced,
+}
+
+impl Evidence {
+    pub const fn code(self) -> Code {
+        if matches!(self, Self::Fenced) { Code::NodeFenced } else { Code::DataDirOutdated }
+    }
 }
 
 impl fmt::Display for Evidence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Fenced => f.write_str(Code::NodeFenced.what()),
             Self::Registered(incarnation) => {
-                write!(f, "the cluster knows data process {incarnation} of this node, the directory does not")
+                write!(
+                    f,
+                    "is an older copy: the cluster knows data process {incarnation} of this node, the directory does not"
+                )
             }
             Self::Acknowledged { last, has } => {
                 write!(
                     f,
-                    "the node has acknowledged entry {last} of Raft's log, and the directory ends at {has}"
+                    "is an older copy: the node has acknowledged entry {last} of Raft's log, and the directory ends at {has}"
                 )
             }
         }
@@ -87,7 +103,7 @@ pub struct OwnRecord {
     /// A connection that is still open must not keep the log file open.
     store: Arc<Mutex<Option<LogStore>>>,
     node: NodeId,
-    outdated: Arc<Notify>,
+    outdated: watch::Sender<Option<Evidence>>,
 }
 
 /// The end of the log of this node.
@@ -100,7 +116,7 @@ struct LogEnd {
 
 impl OwnRecord {
     pub fn new(store: LogStore, node: NodeId) -> Self {
-        Self { store: Arc::new(Mutex::new(Some(store))), node, outdated: Arc::default() }
+        Self { store: Arc::new(Mutex::new(Some(store))), node, outdated: watch::Sender::default() }
     }
 
     /// Closes the log file for all clones of this record.
@@ -114,8 +130,9 @@ impl OwnRecord {
     }
 
     /// Waits until this log file proves to be an older copy.
-    pub async fn outdated(&self) {
-        self.outdated.notified().await;
+    pub async fn outdated(&self) -> Evidence {
+        let found = self.outdated.subscribe().wait_for(Option::is_some).await.ok().and_then(|found| *found);
+        found.expect("this record keeps the sender")
     }
 
     /// Lists a data process before it is registered in place of the one in `state`.
@@ -129,8 +146,7 @@ impl OwnRecord {
     pub fn announce(&self, incarnation: Incarnation, state: &ClusterState) -> io::Result<bool> {
         let (listed, registered) = (self.announced()?, state.registered(self.node));
         if let Some(evidence) = registered.and_then(|known| unlisted(known, &listed, state.feature_level())) {
-            tracing::error!("the data directory is an older copy: {evidence}");
-            self.outdated.notify_one();
+            self.outdated.send_replace(Some(evidence));
             return Ok(false);
         }
         let list = extended(&listed, registered, incarnation);
@@ -156,19 +172,15 @@ impl OwnRecord {
 
     /// Queries all other members of `state` in parallel. Members that do not answer in time are ignored.
     async fn ask(&self, state: &ClusterState, channels: &Channels) -> io::Result<Answer> {
-        let others = state.map().nodes.values().filter(|node| node.id != self.node);
-        let addresses = others.map(|node| channels.addresses.of_node(node).to_string());
-        let ask = async |address: String| {
-            let mut client = channels.client(&address).ok()?;
-            let call = client.look_up_member(proto::LookUpMemberRequest { node: self.node.0 });
-            Some(tokio::time::timeout(ASK_WAIT, call).await.ok()?.ok()?.into_inner())
-        };
-        let answers = join_all(addresses.map(ask)).await;
+        let answers = ask_members(self.node, state, channels, ASK_WAIT).await;
+        if answers.iter().any(|(_, answer)| answer.as_ref().is_err_and(is_fenced)) {
+            return Ok(Answer::Outdated(Evidence::Fenced));
+        }
         // Read the log only after the answers have arrived.
         // The log may have grown since the query, and it never shrinks under one leader.
         let (end, listed) = (self.log_end().await?, self.announced()?);
         let mut confirmed = false;
-        for answer in answers.into_iter().flatten() {
+        for answer in answers.into_iter().filter_map(|(_, answer)| answer.ok()) {
             if let Some(evidence) = contradiction(end, &listed, &answer) {
                 return Ok(Answer::Outdated(evidence));
             }
@@ -194,8 +206,8 @@ impl OwnRecord {
         while handle.leadership().is_none() {
             match self.ask(&handle.state(), &channels).await {
                 Ok(Answer::Outdated(evidence)) => {
-                    tracing::error!("the data directory is an older copy: {evidence}");
-                    return self.outdated.notify_one();
+                    self.outdated.send_replace(Some(evidence));
+                    return;
                 }
                 Ok(Answer::Confirmed) => return,
                 Ok(Answer::Unsure) => {}
@@ -206,6 +218,22 @@ impl OwnRecord {
             tokio::time::sleep(ASK_AGAIN).await;
         }
     }
+}
+
+/// Asks all other members of `state` about the node `own`, in parallel. Returns the answers that arrive in time.
+pub async fn ask_members(
+    own: NodeId,
+    state: &ClusterState,
+    channels: &Channels,
+    wait: Duration,
+) -> Vec<(NodeId, Result<proto::LookUpMemberReply, tonic::Status>)> {
+    let ask = async |node: &xsan_protocol::map::Node| {
+        let mut client = super::peer::client(channels, node)?;
+        let call = client.look_up_member(proto::LookUpMemberRequest { node: own.0 });
+        Some((node.id, tokio::time::timeout(wait, call).await.ok()?.map(tonic::Response::into_inner)))
+    };
+    let others = state.map().nodes.values().filter(|node| node.id != own);
+    join_all(others.map(ask)).await.into_iter().flatten().collect()
 }
 
 /// Whether the cluster has registered a data process that is not `listed`.
@@ -259,6 +287,7 @@ impl RaftHandle {
             feature_level: state.feature_level().to_message(),
             leader_term: if leads { metrics.current_term } else { 0 },
             acknowledged: acknowledged.map(encoding::position),
+            log_end: self.log_end(),
         }
     }
 }
@@ -273,6 +302,7 @@ mod tests {
         proto::LookUpMemberReply {
             incarnation,
             feature_level: FeatureLevel::SPACE.to_message(),
+            log_end: None,
             leader_term,
             acknowledged: Some(proto::LogPosition { term: 1, index }),
         }

@@ -180,6 +180,12 @@ pub fn thread_times() -> [u64; 3] {
     std::array::from_fn(|_| numbers.next().unwrap_or(0))
 }
 
+/// The core on which this thread runs.
+pub fn present_core() -> u32 {
+    // SAFETY: the call has no arguments.
+    u32::try_from(unsafe { libc::sched_getcpu() }).unwrap_or(0)
+}
+
 /// SIGTERM, SIGINT and SIGHUP, which are blocked in all threads.
 pub struct Signals(libc::sigset_t);
 

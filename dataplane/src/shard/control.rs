@@ -301,7 +301,8 @@ impl Control {
                 Outcome::Scrub { bytes_per_second: wanted.bytes_per_second, orders, weights }
             }
             Some(Body::PerfStatsRequest(request)) => {
-                self.ask(Some(request_id), Question::Perf { reset_volumes: request.reset_volumes })
+                let proto::PerfStatsRequest { reset_volumes, skips_volumes, .. } = request;
+                self.ask(Some(request_id), Question::Perf { reset_volumes, skips_volumes })
             }
             Some(Body::FlushRequest(request)) => {
                 Outcome::Flush { request_id, volume: VolumeId(request.volume) }
@@ -449,8 +450,14 @@ fn combine_reports(reports: Vec<Report>) -> Option<Body> {
     if let Some(stats) = stats {
         let (latencies, counters) = stats.to_messages();
         let volumes = stats.volumes.to_messages();
-        let node =
-            proto::NodePerf { latencies, counters, volumes, reachable: true, ..proto::NodePerf::default() };
+        let node = proto::NodePerf {
+            latencies,
+            counters,
+            volumes,
+            shards: stats.shards,
+            reachable: true,
+            ..proto::NodePerf::default()
+        };
         return Some(Body::PerfStats(proto::PerfStatsReply { nodes: vec![node] }));
     }
     if let Some(socket) = socket {

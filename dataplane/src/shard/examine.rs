@@ -141,7 +141,7 @@ fn device(path: &Path, config: &NodeConfig) -> Result<(Finding, u64), Finding> {
             return Ok((flushes(subject, &format!("{}, empty", Amount(size)), &device), size));
         }
         Content::Ours { cluster, node, .. }
-            if cluster == config.cluster_id() && node == config.numeric_id && !is_forced =>
+            if cluster == config.cluster_id_of_stores() && node == config.numeric_id && !is_forced =>
         {
             return Ok((Finding::ok(subject, format!("{}, holds a store of this node", Amount(size))), size));
         }

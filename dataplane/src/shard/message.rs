@@ -112,7 +112,7 @@ pub enum Message {
 pub enum Question {
     /// Latencies and counters since the process started.
     /// With `reset_volumes`, the latencies and counters of the volumes restart at 0.
-    Perf { reset_volumes: bool },
+    Perf { reset_volumes: bool, skips_volumes: bool },
     /// State of the stores and of resync, and the map version in use.
     Status,
     /// Where a block is stored on this node.

@@ -56,6 +56,7 @@ mod control;
 pub mod examine;
 mod failures;
 mod incarnation;
+pub mod inventory;
 pub mod link;
 pub mod mailbox;
 mod message;

@@ -21,8 +21,8 @@ const SPACE_INTERVAL_NS: u64 = 1_000_000_000;
 impl Shard {
     pub(super) fn answer(&mut self, question: Question) -> Report {
         match question {
-            Question::Perf { reset_volumes } => {
-                let stats = self.stats_now();
+            Question::Perf { reset_volumes, skips_volumes } => {
+                let stats = self.stats_now(skips_volumes);
                 if reset_volumes {
                     self.stats.borrow_mut().volumes = AllVolumes::default();
                 }
@@ -47,13 +47,22 @@ impl Shard {
     }
 
     /// The shard's latencies and counters, including the values of its stores, connections and replication.
-    fn stats_now(&mut self) -> Stats {
+    fn stats_now(&mut self, skips_volumes: bool) -> Stats {
         self.record_latencies();
         let mut kept = self.stats.borrow_mut();
-        kept.volumes.retain(|volume| self.map.volumes.contains_key(&volume));
-        let mut stats = kept.clone();
+        let mut stats = kept.without_volumes();
+        if !skips_volumes {
+            kept.volumes.retain(|volume| self.map.volumes.contains_key(&volume));
+            stats.volumes = kept.volumes.clone();
+        }
         drop(kept);
         let [ran_ns, waited_ns, runs] = os::thread_times();
+        stats.shards.push(proto::ShardPerf {
+            shard: self.identity.shard.0.into(),
+            core: os::present_core(),
+            cpu_us: ran_ns / 1000,
+            cpu_wait_us: waited_ns / 1000,
+        });
         stats.add(Counter::CpuUs, ran_ns / 1000);
         stats.add(Counter::CpuWaitUs, waited_ns / 1000);
         stats.add(Counter::CpuRuns, runs);

@@ -54,10 +54,21 @@ pub struct StorePlan {
     capacity: DevicePlan,
     cache: Option<DevicePlan>,
     media: Media,
+    /// Whether an empty device is formatted, and a missing file created.
+    may_create: bool,
 }
 
 /// The stores of a node: one for each capacity device, or one for each file if no devices are configured.
 pub fn plan(config: &NodeConfig) -> Vec<StorePlan> {
+    plan_with(config, true)
+}
+
+/// Like `plan`, but it leaves empty devices as they are.
+pub fn plan_existing(config: &NodeConfig) -> Vec<StorePlan> {
+    plan_with(config, false)
+}
+
+fn plan_with(config: &NodeConfig, may_create: bool) -> Vec<StorePlan> {
     let device = |path: &Path, write_cache: Option<WriteCache>| DevicePlan {
         write_cache: write_cache.unwrap_or(config.storage.write_cache),
         options: DeviceOptions::new(path).minimum(STORE_BYTES_MIN),
@@ -67,9 +78,14 @@ pub fn plan(config: &NodeConfig) -> Vec<StorePlan> {
         let file = |path: PathBuf| {
             let mut capacity = device(&path, None);
             capacity.options = capacity.options.create(config.dataplane.file_size);
-            StorePlan { capacity, cache: None, media: Media::Ssd }
+            StorePlan { capacity, cache: None, media: Media::Ssd, may_create }
         };
-        return config.store_files().into_iter().map(file).collect();
+        return config
+            .store_files()
+            .into_iter()
+            .filter(|path| may_create || path.exists())
+            .map(file)
+            .collect();
     }
     let of_role = |role| config.storage.devices.iter().filter(move |device| device.role == role);
     let mut caches = of_role(Role::Cache).map(|cache| device(&cache.path, cache.write_cache));
@@ -78,6 +94,7 @@ pub fn plan(config: &NodeConfig) -> Vec<StorePlan> {
             capacity: device(&capacity.path, capacity.write_cache),
             cache: caches.next(),
             media: capacity.media,
+            may_create,
         })
         .collect()
 }
@@ -251,6 +268,10 @@ fn open_store(
         ExistingStoreError::Probe(source) => format_error(source),
         ExistingStoreError::Foreign { path, content, code } => BootError::Foreign { path, content, code },
     })?;
+    if existing.is_none() && !plan.may_create {
+        let (device, problem) = (path.display().to_string(), "is empty".to_owned());
+        return Ok(Err(BrokenStore { id: None, device, media: plan.media, problem }));
+    }
     let id = existing.unwrap_or_else(|| StoreId(random_id()));
     if existing.is_none() {
         let parameters = FormatParameters {

@@ -211,6 +211,12 @@ impl Connections {
     }
 
     fn on_refused(&self, from: SocketAddr, error: &ConnectionError) {
+        if matches!(error, ConnectionError::Refused(Code::NodeIdTaken)) {
+            return xsan_nodekit::warn_limited!(
+                %from,
+                "a caller has the id of this node: it is a copy, or this node has taken the old address of another"
+            );
+        }
         xsan_nodekit::warn_limited!(%from, %error, "a connection was not accepted");
         let Guard { trust, audit } = &self.guard;
         match error {

@@ -16,7 +16,7 @@ use crate::disk::os;
 use crate::replication::{GroupOperation, Origin, Request, RequestId};
 use crate::stats::slow::SlowLog;
 use crate::stats::volumes::{Operation, PartTimes};
-use crate::stats::{Stage, Stats};
+use crate::stats::{Counter, Stage, Stats};
 use crate::volume::pending::PendingRequest;
 use crate::volume::request::{Opener, Refusal};
 use crate::volume::{Decision, Target, Transport, wire};
@@ -107,6 +107,9 @@ impl Transport for ShardTransport {
             Stage::Flush => (Operation::Flush, 0),
             _ => return,
         };
+        let counter =
+            if operation == Operation::Read { Counter::ClientReadBytes } else { Counter::ClientWrittenBytes };
+        stats.add(counter, bytes);
         stats.volumes.record(volume, operation, bytes, ns);
     }
 

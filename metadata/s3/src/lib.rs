@@ -29,7 +29,7 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 use xsan_meta_gateway::Gateway;
 use xsan_trust::Guard;
-use xsan_trust::tls::ServerConfig;
+use xsan_trust::https::Certificate;
 
 use dispatch::Dispatcher;
 
@@ -44,9 +44,6 @@ pub struct Options {
     pub guard: Guard,
     pub certificate: Certificate,
 }
-
-/// Returns the settings for the next handshake. `None`: the node has no certificate.
-pub type Certificate = Arc<dyn Fn() -> Option<Arc<ServerConfig>> + Send + Sync>;
 
 /// Serves S3. Dropping the future closes the listener; open connections go on.
 pub async fn serve(listener: TcpListener, gateway: Gateway, options: Options) -> Infallible {

@@ -9,7 +9,7 @@ use super::fields::{Fields, Reading, whole_number};
 use super::validate::{FILE_SIZE_MAX, FILE_SIZE_MIN, LOG_SIZE_MIN};
 use super::{
     Cluster, DataPlane, Device, ELECTION_TIMEOUT_MS_MIN, FieldError, HEARTBEAT_INTERVAL_MS_MAX, Level,
-    Logging, Media, Metadata, Network, NodeConfig, Numa, Role, Startup, Storage, WriteCache,
+    Logging, Media, Metadata, Network, NodeConfig, Numa, Role, Startup, Storage, Web, WriteCache,
 };
 
 /// Format of `node.json`. A newer format is refused.
@@ -29,6 +29,7 @@ pub(super) fn config_file(
 
 pub(super) fn node_file(value: Value) -> Result<NodeConfig, FieldError> {
     let reading = Reading::exact();
+    let is_recovered = value.get("founding_of_stores").is_some();
     let mut root = Fields::of(&reading, String::new(), value)?;
     let mut format = 0;
     root.integer("format", 1..=u32::MAX, &mut format)?;
@@ -41,6 +42,7 @@ pub(super) fn node_file(value: Value) -> Result<NodeConfig, FieldError> {
     root.integer("numeric_id", 0..=u32::MAX, &mut config.numeric_id.0)?;
     config.instance = root.hexadecimal("instance")?;
     config.founding = root.hexadecimal("founding")?;
+    config.founding_of_stores = is_recovered.then(|| root.hexadecimal("founding_of_stores")).transpose()?;
     root.boolean("established", &mut config.established)?;
     if let Some(path) = root.text("config_file")? {
         config.config_file = Some(PathBuf::from(path));
@@ -67,6 +69,7 @@ fn sections(root: &mut Fields, mut config: NodeConfig) -> Result<NodeConfig, Fie
     network(root.section("network")?, &mut config.network)?;
     data_plane(root.section("dataplane")?, &mut config.dataplane)?;
     metadata(root.section("metadata")?, &mut config.metadata)?;
+    web(root.section("web")?, &mut config.web)?;
     logging(root.section("logging")?, &mut config.logging)?;
     Ok(config)
 }
@@ -198,22 +201,31 @@ fn metadata(mut fields: Fields, metadata: &mut Metadata) -> Result<(), FieldErro
             fields.wrong("s3_domains", format!("{wrong:?} is not a domain, for example s3.example.org"))
         );
     }
-    let paths =
-        (fields.text("s3_certificate")?.map(PathBuf::from), fields.text("s3_key")?.map(PathBuf::from));
-    metadata.s3_tls = match paths {
-        (None, None) => None,
-        (Some(certificate), Some(key)) if certificate.is_absolute() && key.is_absolute() => {
-            Some((certificate, key))
-        }
-        (certificate, _) => {
-            let field =
-                if certificate.is_some_and(|path| path.is_absolute()) { "s3_key" } else { "s3_certificate" };
-            return Err(
-                fields.wrong(field, "s3_certificate and s3_key both need an absolute path".to_owned())
-            );
-        }
-    };
+    metadata.s3_tls = certificate_files(&mut fields, "s3_certificate", "s3_key")?;
     fields.end()
+}
+
+fn web(mut fields: Fields, web: &mut Web) -> Result<(), FieldError> {
+    fields.integer("port", 0..=u16::MAX, &mut web.port)?;
+    web.tls = certificate_files(&mut fields, "certificate", "key")?;
+    fields.end()
+}
+
+fn certificate_files(
+    fields: &mut Fields,
+    certificate: &'static str,
+    key: &'static str,
+) -> Result<Option<(PathBuf, PathBuf)>, FieldError> {
+    match (fields.text(certificate)?.map(PathBuf::from), fields.text(key)?.map(PathBuf::from)) {
+        (None, None) => Ok(None),
+        (Some(first), Some(second)) if first.is_absolute() && second.is_absolute() => {
+            Ok(Some((first, second)))
+        }
+        (first, _) => {
+            let field = if first.is_some_and(|path| path.is_absolute()) { key } else { certificate };
+            Err(fields.wrong(field, format!("{certificate} and {key} both need an absolute path")))
+        }
+    }
 }
 
 fn logging(mut fields: Fields, logging: &mut Logging) -> Result<(), FieldError> {

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::decode::NODE_FILE_FORMAT;
-use super::{Level, Media, Metadata, NodeConfig, Numa, Role, Startup, WriteCache};
+use super::{Level, Media, Metadata, NodeConfig, Numa, Role, Startup, Web, WriteCache};
 
 pub(super) fn node_file(config: &NodeConfig) -> Value {
     let NodeConfig { cluster, storage, network, dataplane, metadata, logging, .. } = config;
@@ -83,6 +83,15 @@ pub(super) fn node_file(config: &NodeConfig) -> Value {
             (file["metadata"]["s3_certificate"], file["metadata"]["s3_key"]) =
                 (json!(certificate), json!(key));
         }
+    }
+    if config.web != Web::default() {
+        file["web"] = json!({ "port": config.web.port });
+        if let Some((certificate, key)) = &config.web.tls {
+            (file["web"]["certificate"], file["web"]["key"]) = (json!(certificate), json!(key));
+        }
+    }
+    if let Some(founding) = config.founding_of_stores {
+        file["founding_of_stores"] = format!("{founding:016x}").into();
     }
     file
 }

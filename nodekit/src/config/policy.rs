@@ -3,20 +3,22 @@
 use std::ops::RangeInclusive;
 
 use serde_json::Value;
-use xsan_protocol::limits::REPLICAS_MAX;
+use xsan_protocol::limits::{REPLICAS_MAX, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP};
 use xsan_protocol::map::Durability;
 use xsan_protocol::policy::{Locality, Media, Spread};
-use xsan_protocol::proto::{LimitsChange, PolicyChange};
+use xsan_protocol::proto::{LimitsChange, PolicyChange, SnapshotRule, SnapshotRules};
 
 use super::FieldError;
 use super::fields::{Fields, Reading};
 
 /// Decodes the file of the policy `name`.
 pub(super) fn policy_file(value: Value, name: &str, reading: &Reading) -> Result<PolicyChange, FieldError> {
+    let has_snapshots = value.get("snapshots").is_some_and(|rules| !rules.is_null());
     let mut root = Fields::of(reading, String::new(), value)?;
     if let Some(other) = root.text("name")?.filter(|other| other != name) {
         root.warn("name", format!("{other:?} is ignored; the policy is called {name}"));
     }
+    let rules = root.sections("snapshots")?.into_iter().map(snapshot_rule).collect::<Result<_, _>>()?;
     let replicas = 1..=REPLICAS_MAX as u64;
     let policy = PolicyChange {
         name: name.to_owned(),
@@ -43,6 +45,7 @@ pub(super) fn policy_file(value: Value, name: &str, reading: &Reading) -> Result
             &[Locality::Any, Locality::Home].map(|locality| (locality.name(), locality.to_message())),
         )?,
         limits: Some(limits(root.section("limits")?)?),
+        snapshots: has_snapshots.then_some(SnapshotRules { rules }),
     };
     // The output of `policy info` has these too.
     for told in ["built_in", "volumes"] {
@@ -50,6 +53,17 @@ pub(super) fn policy_file(value: Value, name: &str, reading: &Reading) -> Result
     }
     root.end()?;
     Ok(policy)
+}
+
+fn snapshot_rule(mut fields: Fields<'_>) -> Result<SnapshotRule, FieldError> {
+    let mut needed =
+        |name, range| number(&mut fields, name, range)?.ok_or_else(|| fields.wrong(name, "is missing"));
+    let rule = SnapshotRule {
+        every_ms: needed("every_ms", SNAPSHOT_EVERY_MS)?,
+        keep: needed("keep", SNAPSHOT_KEEP)? as u32,
+    };
+    fields.end()?;
+    Ok(rule)
 }
 
 fn limits(mut fields: Fields<'_>) -> Result<LimitsChange, FieldError> {

@@ -65,7 +65,7 @@ fn every_wrong_field_is_reported_with_its_path() {
         (r#"[]"#, "the whole file: [] is not an object"),
         (
             r#"{"clutser": {}}"#,
-            "clutser: unknown field; known here: cluster, storage, network, dataplane, metadata, logging",
+            "clutser: unknown field; known here: cluster, storage, network, dataplane, metadata, web, logging",
         ),
         (r#"{"metadata": {"s3_port": 9001}}"#, "metadata.s3_port: 9001 is also metadata.port"),
         (r#"{"metadata": {"s3_domains": ["a:80"]}}"#, "metadata.s3_domains: \"a:80\" is not a domain"),

@@ -277,11 +277,15 @@ impl TryFrom<proto::Pool> for Pool {
             media: Media::from_message(pool.media).ok_or(MapError { field: "pools.media", entry })?,
             spread: Spread::from_message(pool.spread).ok_or(MapError { field: "pools.spread", entry })?,
             home: (pool.home != 0).then_some(NodeId(pool.home)),
+            usual_min_replicas: Some(narrow(pool.usual_min_replicas, "pools.usual_min_replicas", entry)?)
+                .filter(|usual| *usual != 0),
         };
         if !decoded.group_count.is_power_of_two() {
             return Err(MapError { field: "pools.group_count", entry });
         }
-        if decoded.min_replicas == 0 || decoded.min_replicas > decoded.replica_count {
+        if decoded.min_replicas == 0
+            || !(decoded.min_replicas..=decoded.replica_count).contains(&decoded.wanted_min_replicas())
+        {
             return Err(MapError { field: "pools.min_replicas", entry });
         }
         Ok(decoded)
@@ -298,6 +302,7 @@ impl From<&Pool> for proto::Pool {
             media: pool.media.to_message(),
             spread: pool.spread.to_message(),
             home: pool.home.map_or(0, |node| node.0),
+            usual_min_replicas: pool.usual_min_replicas.map_or(0, u32::from),
         }
     }
 }

@@ -23,6 +23,7 @@ use crate::support::wait::{Look, until};
 pub const READY_DEADLINE: Duration = Duration::from_secs(30);
 /// Time limit for a clean stop, which drains requests and flushes the store.
 const STOP_DEADLINE: Duration = Duration::from_secs(20);
+const WEB_PORT: u16 = 9080;
 const LOG_TAIL_LINES: usize = 25;
 
 /// Settings of a node that a test may choose.
@@ -239,9 +240,32 @@ impl Node {
 
     /// Starts the node again. It needs only its data directory.
     pub fn start_again(&mut self) -> Result<()> {
+        self.start(self.later_command(&[]))
+    }
+
+    /// Command of a later start, with further options.
+    pub fn later_command(&self, options: &[&str]) -> Command {
         let mut command = self.command();
-        command.arg("--data-dir").arg(&self.data_dir);
-        self.start(command)
+        command.arg("--data-dir").arg(&self.data_dir).args(options);
+        command
+    }
+
+    /// Command that makes the data directory again from a file of `xsan-cli cluster backup`.
+    pub fn restore_command(&self, backup: &Path) -> Command {
+        let mut command = self.later_command(&["--yes", "--node-id", &self.name]);
+        command.arg("--restore").arg(backup).arg("--config").arg(&self.config);
+        command
+    }
+
+    /// Deletes the data directory and the log of a node that does not run.
+    pub fn wipe(&self) -> Result<()> {
+        fs::remove_dir_all(&self.data_dir)?;
+        Ok(fs::remove_file(&self.log)?)
+    }
+
+    /// The address of the web page and of the metrics.
+    pub const fn web(&self) -> SocketAddr {
+        SocketAddr::new(self.control.ip(), WEB_PORT)
     }
 
     /// Starts the node again at another address. It looks for the other nodes at `peers`.

@@ -24,7 +24,9 @@ pub fn call<T>(
 ) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let client = ClusterClient::connect(format!("http://{}", cluster.node(0).control)).await?;
+        let endpoint =
+            tonic::transport::Endpoint::from_shared(format!("http://{}", cluster.node(0).control))?;
+        let client = ClusterClient::new(cluster.dialer().channel(&endpoint).await?);
         Ok(tokio::time::timeout(WAIT, request(client)).await??)
     })
 }

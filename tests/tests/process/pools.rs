@@ -34,6 +34,14 @@ pub fn cluster_with_pool(node_count: usize) -> Cluster {
     cluster
 }
 
+/// Creates the pool `images`, and a file in it with three replicas.
+pub fn create_file(cluster: &Cluster, name: &str, size: &str) {
+    cluster.create_volume("parent", "1GiB", 3).unwrap();
+    let request = ServePoolRequest { volume: "parent".into(), pool: "images".into() };
+    call(cluster, async |mut client| client.serve_pool(request).await).unwrap();
+    cluster.create_volume(name, size, 3).unwrap();
+}
+
 pub fn create(path: &Path) -> File {
     OpenOptions::new().read(true).write(true).create_new(true).open(path).unwrap()
 }

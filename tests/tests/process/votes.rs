@@ -1,6 +1,8 @@
-//! Maintenance and removal count the votes of Raft, and not only replicas.
+//! Which nodes vote in Raft. Maintenance and removal count the votes, and not only replicas.
 
 use xsan_protocol::error::Code;
+use xsan_protocol::proto::ClusterStatusReply;
+use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
 
 /// Regression: the maintenance of the only voter was accepted, and all I/O stopped with that node.
@@ -33,4 +35,44 @@ fn the_only_voter_hands_over_its_vote_or_is_refused() {
         .succeeded()
         .unwrap();
     cluster.connect(0, "next").unwrap().write_fua(0, &[1; 4096]).unwrap();
+}
+
+fn wait_voters(cluster: &Cluster, wanted: &[usize]) {
+    let is_reached = |status: &ClusterStatusReply| {
+        let nodes = status.nodes.iter().filter_map(|status| status.node.as_ref());
+        nodes.filter(|node| node.voter).map(|node| node.id as usize - 1).eq(wanted.iter().copied())
+    };
+    cluster.wait_status(&format!("the voters {wanted:?}"), RESYNC_DEADLINE, is_reached).unwrap();
+}
+
+#[test]
+fn with_a_witness_either_host_may_fail() {
+    let options =
+        NodeOptions { without_stores: Some(2), file_size: "256MiB".into(), ..NodeOptions::default() };
+    let mut cluster = Cluster::start_with(3, options).unwrap();
+    cluster.create_volume("vm", "16MiB", 2).unwrap();
+    let mut content = cluster.fill(0, "vm", 16 << 20, 9).unwrap();
+    for (failed, other) in [(0, 1), (1, 0)] {
+        cluster.kill_node(failed).unwrap();
+        assert!(cluster.content(other, "vm", content.len()).unwrap() == content);
+        content = cluster.fill(other, "vm", content.len(), failed as u64).unwrap();
+        cluster.restart(failed).unwrap();
+        cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+    }
+    assert!(cluster.content(1, "vm", content.len()).unwrap() == content);
+}
+
+#[test]
+fn votes_follow_the_operator_and_leave_dead_nodes() {
+    let mut cluster = Cluster::start_small(4).unwrap();
+    cluster.run("node vote node-002 never").unwrap();
+    wait_voters(&cluster, &[0, 2, 3]);
+    cluster.run("node vote node-002 auto").unwrap();
+    cluster.run("cluster set down-out-interval 5s").unwrap();
+    cluster.kill_node(3).unwrap();
+    wait_voters(&cluster, &[0, 1, 2]);
+    // This commit comes after the end of the change of the voters.
+    cluster.run("cluster set down-out-interval 10min").unwrap();
+    cluster.kill_node(2).unwrap();
+    cluster.run("cluster set down-out-interval 11min").unwrap();
 }

@@ -11,6 +11,7 @@ use xsan_protocol::proto::ChangeSettingsRequest;
 use super::values::{interval, interval_or_off, percent, rate};
 use crate::failure::Failure;
 
+mod backup;
 mod secure;
 pub mod show;
 mod upgrade;
@@ -39,6 +40,9 @@ pub enum ClusterCommand {
     /// Print the certificate of the authority, for clients of S3
     #[command(after_help = "Example:\n  xsan-cli cluster authority > xsan-ca.pem")]
     Authority,
+    /// Save the state of the cluster. With it and their devices, nodes that have all lost their data directories return
+    #[command(after_help = backup::HELP)]
+    Backup(backup::BackupOptions),
     /// Show or finish an upgrade of all nodes to a new release
     Upgrade {
         #[command(subcommand)]
@@ -134,6 +138,7 @@ pub async fn run(client: &ControlClient, command: ClusterCommand, as_json: bool)
             Ok(if as_json { json(SettingsView::of(&settings)) } else { show::settings(&settings) })
         }
         ClusterCommand::Secure(options) => secure::secure(client, options, as_json).await,
+        ClusterCommand::Backup(options) => backup::run(client, &options, as_json).await,
         ClusterCommand::Rotate => secure::rotate(client, as_json).await,
         ClusterCommand::Authority => secure::authority(client, as_json).await,
         ClusterCommand::Upgrade { command } => upgrade::run(client, command, as_json).await,

@@ -43,7 +43,7 @@ pub async fn show(
     let (from, to) = (short_name(volume, from), to.map(|to| short_name(volume, to)));
     let name = to.map_or_else(|| volume.to_owned(), |to| format!("{volume}@{to}"));
     let since = format!("{volume}@{from}");
-    let mut request = job::request(TaskKind::Export, &name, "diff", None);
+    let mut request = job::request(TaskKind::Export, &name, "volume diff", None);
     request.snapshots.push(since.clone());
     let job = Job::begin(client, request, &Progress::new("compared")).await?;
     let mut changes: Vec<Extent> = Vec::new();
@@ -111,7 +111,7 @@ pub async fn export(
     } else {
         stdout::check()?;
     }
-    let mut request = job::request(TaskKind::Export, &name, "export-diff", Some(path));
+    let mut request = job::request(TaskKind::Export, &name, "volume export-diff", Some(path));
     request.snapshots = since.iter().chain([&name]).cloned().collect();
     let job = Job::begin(client, request, progress).await?;
     let work = async {
@@ -165,7 +165,7 @@ fn check_absent(path: &Path) -> Result<(), Failure> {
 }
 
 /// Returns the bytes of data among the changes.
-async fn write_changes(
+pub async fn write_changes(
     disk: &Disk,
     head: &ChangesHead,
     output: Output,

@@ -102,7 +102,7 @@ async fn begin<'a>(
     progress: &Progress,
 ) -> Result<Job<'a>, Failure> {
     let name = options.name.as_str();
-    let request = job::request(TaskKind::Import, name, "import", Some(Path::new(&options.source)));
+    let request = job::request(TaskKind::Import, name, "volume import", Some(Path::new(&options.source)));
     let may_be_new = match client.get_volume(name).await {
         Err(ClientError::Refused(refusal)) if refusal.code() == Some(Code::VolumeNotFound) => true,
         found => is_incomplete(&found.about("volume", name)?),

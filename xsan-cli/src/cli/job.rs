@@ -34,13 +34,13 @@ const REPORT_WAIT: Duration = Duration::from_secs(4);
 /// How long to try to delete an incomplete volume. Its node may still be busy with the last requests.
 const DELETE_WAIT: Duration = Duration::from_secs(15);
 
-/// Describes the task of `volume COMMAND` for [`Job::begin`].
+/// Describes the task of a command for [`Job::begin`].
 pub fn request(kind: TaskKind, volume: &str, command: &str, file: Option<&Path>) -> BeginTaskRequest {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname");
     let host = host.as_deref().map_or("an unknown host", str::trim);
     let file = file.map_or_else(String::new, |file| format!(": {}", public_name(&file.to_string_lossy())));
     // The cluster cuts a long text, so the file comes last.
-    let detail = format!("volume {command} on {host}{file}");
+    let detail = format!("{command} on {host}{file}");
     BeginTaskRequest { kind: kind.into(), volume: volume.to_owned(), detail, ..BeginTaskRequest::default() }
 }
 

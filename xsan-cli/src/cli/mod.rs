@@ -10,6 +10,7 @@ use clap::{Parser, Subcommand};
 use xsan_nodekit::output;
 
 mod audit;
+mod backup;
 mod bucket;
 mod cluster;
 mod diff;
@@ -21,9 +22,11 @@ pub(crate) mod image;
 mod job;
 mod key;
 mod libvirt;
+mod missing;
 mod node;
 mod object;
 mod open;
+mod page;
 mod partial;
 mod policy;
 mod properties;
@@ -36,6 +39,7 @@ mod stdout;
 mod store;
 mod task;
 mod token;
+mod top;
 mod user;
 mod values;
 mod vm;
@@ -132,6 +136,11 @@ pub enum Command {
         #[command(subcommand)]
         command: snapshot::SnapshotCommand,
     },
+    /// Keep incremental backups of volumes in a directory or an S3 bucket, and restore them
+    Backup {
+        #[command(subcommand)]
+        command: backup::BackupCommand,
+    },
     /// Create, show and delete buckets, which hold objects
     Bucket {
         #[command(subcommand)]
@@ -190,6 +199,12 @@ pub enum Command {
         #[command(subcommand)]
         command: stats::StatsCommand,
     },
+    /// Watch the busiest volumes and nodes, and the load of each shard's core
+    #[command(after_help = top::HELP)]
+    Top(top::TopOptions),
+    /// Print the links to the web page, or write the files with which Prometheus reads the metrics
+    #[command(after_help = page::HELP)]
+    Page(page::PageOptions),
     /// List problems and notices, the highest severity first. The exit code is the highest severity
     #[command(
         after_help = "Examples:\n  xsan-cli health\n  xsan-cli --json health\n\nExit codes: 0 no finding or info, 1 warning, 2 error.\nAll findings: docs/health.md"
@@ -251,6 +266,9 @@ async fn run(args: Args) -> Result<Shown, Failure> {
         Command::Libvirt { command } => libvirt::run(client, command, as_json).await?,
         Command::Vm { command } => vm::run(client, command, as_json).await?,
         Command::Stats { command } => stats::run(client, command, as_json).await?,
+        Command::Backup { command } => return backup::run(client, command, as_json).await,
+        Command::Top(options) => top::run(client, options, as_json).await?,
+        Command::Page(options) => page::run(client, options, as_json).await?,
         Command::Health => return health::run_health(client, as_json).await,
         Command::Events => health::run_events(client, as_json).await?,
         Command::Completion { .. } => unreachable!("`main` handles completion"),

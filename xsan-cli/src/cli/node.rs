@@ -6,7 +6,7 @@ use xsan_client::view::json;
 use xsan_client::view::node::{NodeView, PlanView};
 use xsan_nodekit::{exit, size};
 use xsan_protocol::placement::DEFAULT_FAILURE_DOMAIN;
-use xsan_protocol::proto::{NodePlan, PlanJoinRequest, SetMaintenanceRequest};
+use xsan_protocol::proto::{NodePlan, PlanJoinRequest, SetMaintenanceRequest, Voting};
 
 use crate::failure::{About, Failure, Shown};
 use crate::text::count;
@@ -41,6 +41,16 @@ pub enum NodeCommand {
         /// Change nothing. Only show the expected effect
         #[arg(long)]
         dry_run: bool,
+    },
+    /// Choose whether a node should be one of the voters, whose majority the cluster needs
+    #[command(
+        after_help = "Examples:\n  xsan-cli node vote witness prefer\n  xsan-cli node vote laptop never"
+    )]
+    Vote {
+        /// Name of the node, or its number
+        id: String,
+        #[arg(value_enum, ignore_case = true)]
+        choice: Vote,
     },
     /// Estimate how much data would move to a new node. To join a node, use xsan-node --join-cluster
     #[command(
@@ -95,6 +105,16 @@ pub enum Switch {
     Off,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Vote {
+    /// The cluster decides, and spreads the voters over the failure domains
+    Auto,
+    /// The node gets a vote before other nodes do
+    Prefer,
+    /// The node gives up its vote, as soon as three other nodes can vote
+    Never,
+}
+
 /// Runs a command, and returns its output.
 pub async fn run(client: &ControlClient, command: NodeCommand, as_json: bool) -> Result<Shown, Failure> {
     let text = match command {
@@ -120,6 +140,18 @@ pub async fn run(client: &ControlClient, command: NodeCommand, as_json: bool) ->
         NodeCommand::Join { capacity: capacity_bytes, failure_domain, dry_run: _ } => {
             let plan = client.plan_join(PlanJoinRequest { capacity_bytes, failure_domain }).await?;
             return Ok(dry_run(&plan, as_json));
+        }
+        NodeCommand::Vote { id, choice } => {
+            let (voting, effect) = match choice {
+                Vote::Auto => (Voting::Auto, "votes if the cluster needs it"),
+                Vote::Prefer => (Voting::Prefer, "votes before other nodes, once three nodes can vote"),
+                Vote::Never => (Voting::Never, "does not vote, once three other nodes can"),
+            };
+            client.set_voting(&id, voting).await.about("node", &id)?;
+            match as_json {
+                true => json(NodeView::of(&client.get_node(&id).await.about("node", &id)?)),
+                false => format!("node {id} {effect}; xsan-cli node info shows whether it is a voter"),
+            }
         }
         NodeCommand::Approve(options) => approval::run(client, options, as_json).await?,
         NodeCommand::Remove(options) => return removal::remove(client, options, as_json).await,

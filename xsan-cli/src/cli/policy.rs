@@ -12,13 +12,14 @@ use xsan_nodekit::config;
 use xsan_nodekit::output::note;
 use xsan_protocol::limits::REPLICAS_MAX;
 use xsan_protocol::policy;
-use xsan_protocol::proto::{LimitsChange, Policy, PolicyChange, PolicyStatus};
+use xsan_protocol::proto::{LimitsChange, Policy, PolicyChange, PolicyStatus, SnapshotRules};
 
 use super::dry_run;
 use super::properties::{Durability, LimitOptions, limits_change};
+use super::values::snapshot_rules;
 use super::volume::show;
 use crate::failure::{About, Failure};
-use crate::text::{Number, Text, count, facts, table};
+use crate::text::{Number, Text, count, facts, interval, join, table};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum PolicyCommand {
@@ -103,6 +104,9 @@ pub struct PolicyOptions {
     /// Nodes that order the writes of a volume
     #[arg(long, value_enum, ignore_case = true)]
     pub locality: Option<Locality>,
+    /// Snapshots of each volume: periods with the number to keep, such as 1h:24,1d:7, or off
+    #[arg(long, value_name = "PERIOD:COUNT,…", value_parser = snapshot_rules)]
+    pub snapshots: Option<SnapshotRules>,
     #[command(flatten)]
     pub limits: LimitOptions,
 }
@@ -217,6 +221,7 @@ fn change(options: &PolicyOptions) -> Result<PolicyChange, Failure> {
     change.media = media.map(|media| media.number()).or(change.media);
     change.spread = options.failure_domain.map(|domain| domain.number()).or(change.spread);
     change.locality = options.locality.map(|locality| locality.number()).or(change.locality);
+    change.snapshots = options.snapshots.clone().or(change.snapshots);
     let (own, from_file) = (limits_change(options.limits), change.limits.unwrap_or_default());
     change.limits = Some(LimitsChange {
         iops_max: own.iops_max.or(from_file.iops_max),
@@ -296,6 +301,17 @@ fn status_facts(status: &PolicyStatus) -> Vec<(&'static str, String)> {
         ("Failure domain", failure_domain(policy.spread).into()),
         ("Locality", locality(policy.locality).into()),
         ("Limits", show::limits(&policy.limits.unwrap_or_default())),
+        (
+            "Snapshots",
+            match &policy.snapshots[..] {
+                [] => "none".into(),
+                rules => join(
+                    rules
+                        .iter()
+                        .map(|rule| format!("the last {} of every {}", rule.keep, interval(rule.every_ms))),
+                ),
+            },
+        ),
         ("Volumes", status.volumes.to_string()),
     ]
 }

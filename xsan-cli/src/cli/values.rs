@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use xsan_nodekit::size;
+use xsan_protocol::proto::{SnapshotRule, SnapshotRules};
 
 /// Explains why a text is not a valid interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -57,4 +58,19 @@ pub fn interval_or_off(text: &str) -> Result<Duration, IntervalError> {
 /// Parses a rate in bytes per second.
 pub fn rate(text: &str) -> Result<u64, size::SizeError> {
     size::parse(text.trim_end().strip_suffix("/s").unwrap_or(text))
+}
+
+/// Parses rules such as `1h:24,1d:7`, or the word `off`. The cluster checks their limits.
+pub fn snapshot_rules(text: &str) -> Result<SnapshotRules, String> {
+    let rule = |part: &str| {
+        let form = || format!("{part:?} is not PERIOD:COUNT, for example 1h:24");
+        let (period, keep) = part.split_once(':').ok_or_else(form)?;
+        let period = interval(period.trim()).map_err(|error| format!("the period {period:?} {error}"))?;
+        Ok(SnapshotRule {
+            every_ms: period.as_millis() as u64,
+            keep: keep.trim().parse().map_err(|_| form())?,
+        })
+    };
+    let parts = text.split(',').filter(|_| !text.trim().eq_ignore_ascii_case("off"));
+    Ok(SnapshotRules { rules: parts.map(rule).collect::<Result<_, String>>()? })
 }

@@ -148,6 +148,13 @@ pub enum VolumeCommand {
         #[command(flatten)]
         name: VolumeName,
     },
+    /// Show which parts of a volume or snapshot cannot be read, because too few of their replicas are up
+    #[command(after_help = "Example:\n  xsan-cli volume missing vm-1\n\n\
+        Parts are shown in steps of 4 MiB, also if they were never written.")]
+    Missing {
+        #[command(flatten)]
+        name: VolumeName,
+    },
     /// Show which parts of a volume have changed since a snapshot
     #[command(after_help = "Examples:\n  xsan-cli volume diff vm-1 --from monday --to tuesday\n  \
         xsan-cli volume diff vm-1 --from monday\n\n\
@@ -403,6 +410,7 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
             let volume = client.flatten_volume(name.get()).await.about("volume", name.get())?;
             Ok(describe_changed(client, &volume, as_json, "detached from its snapshot").await)
         }
+        VolumeCommand::Missing { name } => super::missing::run(client, name.get(), as_json).await,
         VolumeCommand::Diff { name, from, to } => {
             diff::show(client, name.get(), &from, to.as_deref(), as_json).await
         }

@@ -91,6 +91,13 @@ pub enum Command {
         /// Name of the file system
         name: String,
     },
+    /// Collect the state of the cluster and the logs of all nodes in one archive, for a bug report
+    #[command(after_help = "Examples:\n  xsan-debug bundle\n  xsan-debug bundle report.tar.gz\n\n\
+        The archive has names and addresses, but no keys, no tokens, and no data of clients.")]
+    Bundle {
+        /// The new file [default: xsan-bundle-TIME.tar.gz]
+        file: Option<std::path::PathBuf>,
+    },
     /// Print a completion script for a shell
     #[command(after_help = "Example:\n  xsan-debug completion bash > /etc/bash_completion.d/xsan-debug")]
     Completion {

@@ -6,11 +6,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use serde_json::Value;
-use xsan_client::ObjectClient;
+use xsan_client::{ObjectClient, view};
 use xsan_nodekit::exit;
 use xsan_protocol::feature::FeatureLevel;
 
 mod args;
+mod bundle;
 mod check;
 mod json;
 mod layout;
@@ -84,8 +85,8 @@ async fn run(args: Args) -> Result<Shown, Failure> {
             let after = Sample::take(&client, objects.as_ref()).await?;
             match subject {
                 Subject::Volume(volume) => {
-                    let answer = why::explain(&volume, &before.nodes, &after.nodes, seconds as f64);
-                    pick(&|| answer.json(), &|| answer.text())
+                    let answer = view::why::explain(&volume, &before.nodes, &after.nodes, seconds as f64);
+                    pick(&|| view::value(&answer), &|| why::text(&answer))
                 }
                 Subject::Store { store, bucket } => {
                     let answer = why::store::explain(&store, bucket, &before, &after);
@@ -93,6 +94,7 @@ async fn run(args: Args) -> Result<Shown, Failure> {
                 }
             }
         }
+        Command::Bundle { file } => bundle::run(&client, file, args.connection.json).await?,
         Command::FsCheck { name } => return check::run(&client, &name, args.connection.json).await,
         Command::Completion { .. } => unreachable!("`main` handles completion"),
     };

@@ -198,6 +198,7 @@ fn latencies_have_readable_units() {
         us_p999: 9_000,
         us_max: 2_100_000,
         us_mean: 99.5,
+        histogram: Vec::new(),
     };
     let counter = |name: &str, value| Counter { name: name.into(), value };
     let nodes = [

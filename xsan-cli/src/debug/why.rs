@@ -1,327 +1,37 @@
-//! `why`: where the operations of a volume spend their time, the reasons, and what to do.
-//!
-//! Pure functions over two answers of the nodes. Gateways count for each volume how long its operations were on the
-//! way to each primary, and how long primaries waited for each member. Nodes count what their devices and cores do.
-//!
-//! The time at a node goes to its device, to its cores and to its network, in this order:
-//! the mean time of a device operation, the mean wait for a core, and the rest.
-//! If the device is far slower than those of other nodes, the rest goes to it too: requests wait behind slow ones.
+//! `why` as text: where the operations of a volume spend their time, the reasons, and what to do.
 
 pub mod store;
 
-use std::collections::BTreeMap;
-
-use serde_json::{Value, json};
-use xsan_protocol::objects::{describe_volume, is_internal, volume_label};
-use xsan_protocol::proto::volume_time::Leg;
-use xsan_protocol::proto::{NodePerf, Volume, VolumePerf};
+use xsan_client::view::why::WhyView;
+use xsan_protocol::objects::describe_volume;
 
 use crate::text::{Number, Text, latency, table};
 
-/// An operation waits about this often for a core at each node: when its frame arrives, and when its device is done.
-const CORE_WAITS: f64 = 2.0;
-/// A device with more than this many times the mean time of the fastest node's, and more than this time, is slow.
-const SLOW_FACTOR: f64 = 4.0;
-const SLOW_US: f64 = 1000.0;
-/// Smaller shares of the time are not shown.
-const SHARE_MIN: f64 = 0.01;
-
-/// A reason for the time that operations take.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Reason {
-    Limit,
-    Device,
-    Core,
-    Rebuild,
-    Network,
+pub fn text(view: &WhyView) -> String {
+    costs_text(view) + &silent_text(view)
 }
 
-impl Reason {
-    const fn name(self) -> &'static str {
-        match self {
-            Self::Limit => "limit",
-            Self::Device => "device",
-            Self::Core => "core",
-            Self::Rebuild => "rebuild",
-            Self::Network => "network",
-        }
+fn silent_text(view: &WhyView) -> String {
+    if view.silent_nodes.is_empty() {
+        return String::new();
     }
-
-    const fn what(self) -> &'static str {
-        match self {
-            Self::Limit => "the volume's limits",
-            Self::Device => "its devices",
-            Self::Core => "its cores are busy",
-            Self::Rebuild => "replicas are being rebuilt",
-            Self::Network => "its network and queues",
-        }
-    }
-
-    const fn remedy(self) -> &'static str {
-        match self {
-            Self::Limit => "raise the limits with xsan-cli volume qos, or those of the policy",
-            Self::Device => {
-                "replace the device if others of its kind are faster; xsan-cli node info shows each"
-            }
-            Self::Core => "stop other programs on the host, or give the node more cores with dataplane.cores",
-            Self::Rebuild => "wait; xsan-cli cluster status shows the progress",
-            Self::Network => "check the links and the switch of the host",
-        }
-    }
+    format!("\nno answer from {}\n", view.silent_nodes.join(", "))
 }
 
-/// The work of one node during the measurement.
-#[derive(Clone, Copy, Debug, Default)]
-struct Machine {
-    /// Mean time of a device operation, in µs.
-    write_us: f64,
-    read_us: f64,
-    /// Mean wait for a core, in µs.
-    core_us: f64,
-    /// Whether a rebuild moved more data than clients wrote.
-    rebuilds: bool,
-}
-
-/// The time that one reason costs each operation on average.
-#[derive(Clone, Debug)]
-struct Cost {
-    reason: Reason,
-    node: String,
-    us: f64,
-}
-
-#[derive(Clone, Debug)]
-pub struct Answer {
-    volume: String,
-    operations_per_second: f64,
-    /// Mean time of an operation, with the wait for limits.
-    us: f64,
-    /// The most expensive one first.
-    costs: Vec<Cost>,
-    silent: Vec<String>,
-}
-
-/// Growth of a number. After a restart of the node or a reset, it starts at 0 again.
-fn grown(before: u64, now: u64) -> f64 {
-    (if now >= before { now - before } else { now }) as f64
-}
-
-fn counter(counters: &[xsan_protocol::proto::Counter], name: &str) -> u64 {
-    counters.iter().find(|counter| counter.name == name).map_or(0, |counter| counter.value)
-}
-
-/// Count and total time of a latency, in µs.
-fn total(latencies: &[xsan_protocol::proto::Latency], name: &str) -> (u64, u64) {
-    let found = latencies.iter().find(|latency| latency.name == name);
-    found.map_or((0, 0), |latency| (latency.count, (latency.us_mean * latency.count as f64) as u64))
-}
-
-fn machine(before: &NodePerf, now: &NodePerf) -> Machine {
-    let mean = |name| {
-        let (old, new) = (total(&before.latencies, name), total(&now.latencies, name));
-        grown(old.1, new.1) / grown(old.0, new.0).max(1.0)
-    };
-    let count = |name| grown(counter(&before.counters, name), counter(&now.counters, name));
-    Machine {
-        write_us: mean("device.write"),
-        read_us: mean("device.read"),
-        core_us: count("cpu_wait_us") / count("cpu_runs").max(1.0),
-        rebuilds: count("resync_bytes_moved") > count("entry_bytes").max(1e6),
+fn costs_text(view: &WhyView) -> String {
+    let volume = describe_volume(&view.name);
+    if view.operations_per_second == 0.0 {
+        return format!("no client used {volume} during the measurement\n");
     }
-}
-
-/// Compares the answers from before and after a measurement.
-pub fn explain(volume: &Volume, before: &[NodePerf], after: &[NodePerf], seconds: f64) -> Answer {
-    let earlier = |node: &NodePerf| before.iter().find(|old| old.node == node.node && old.reachable);
-    let of_volume = |perf: &NodePerf| -> Option<VolumePerf> {
-        perf.volumes.iter().find(|perf| perf.volume == volume.id).cloned()
-    };
-    let machines: BTreeMap<u32, Machine> =
-        after.iter().filter_map(|node| Some((node.node, machine(earlier(node)?, node)))).collect();
-    let fastest_us = machines.values().map(|machine| machine.write_us).fold(f64::INFINITY, f64::min);
-    let rebuilds = machines.values().any(|machine| machine.rebuilds);
-    let (mut operations, mut limited_us, mut served_us) = (0.0, 0.0, 0.0);
-    // The number of parts and their times, by node and leg.
-    let mut times: BTreeMap<(u32, Leg), (f64, f64)> = BTreeMap::new();
-    for node in after {
-        let Some(now) = of_volume(node) else { continue };
-        let old = earlier(node).and_then(of_volume).unwrap_or_default();
-        for name in ["read", "write"] {
-            let (before, now) = (total(&old.latencies, name), total(&now.latencies, name));
-            operations += grown(before.0, now.0);
-            served_us += grown(before.1, now.1);
-        }
-        limited_us += grown(counter(&old.counters, "limited_us"), counter(&now.counters, "limited_us"));
-        for time in &now.times {
-            let old = old.times.iter().find(|old| (old.node, old.leg) == (time.node, time.leg));
-            let (count, us) = old.map_or((0, 0), |old| (old.count, old.us));
-            let sum = times.entry((time.node, time.leg())).or_default();
-            sum.0 += grown(count, time.count);
-            sum.1 += grown(us, time.us);
-        }
-    }
-    let name_of = |id: u32| {
-        after
-            .iter()
-            .find(|node| node.node == id)
-            .map_or_else(|| format!("node {id}"), |node| node.name.clone())
-    };
-    let mut sums: BTreeMap<(Reason, String), f64> = BTreeMap::new();
-    sums.insert((Reason::Limit, String::new()), limited_us);
-    for ((node, leg), (count, us)) in times {
-        let machine = machines.get(&node).copied().unwrap_or_default();
-        let device_us = match leg {
-            Leg::Way => 0.0,
-            Leg::Primary => machine.read_us,
-            Leg::LastMember => machine.write_us,
-        };
-        let device = (device_us * count).min(us);
-        let core = (machine.core_us * CORE_WAITS * count).min(us - device);
-        let is_slow = machine.write_us > SLOW_US.max(fastest_us * SLOW_FACTOR);
-        // A read needs no network after it has reached its primary: the rest is the queue of the device.
-        let rest = if is_slow || leg == Leg::Primary { Reason::Device } else { Reason::Network };
-        let reason_of = |reason| if rebuilds { Reason::Rebuild } else { reason };
-        for (reason, us) in
-            [(reason_of(Reason::Device), device), (reason_of(Reason::Core), core), (rest, us - device - core)]
-        {
-            *sums.entry((reason, name_of(node))).or_default() += us;
-        }
-    }
-    let each = operations.max(1.0);
-    // The parts of one operation run at the same time, so their sum may be more than its time.
-    let parts_us: f64 =
-        sums.iter().filter(|((reason, _), _)| *reason != Reason::Limit).map(|(_, us)| us).sum();
-    let scale = if parts_us > 0.0 { (served_us / parts_us).min(1.0) } else { 1.0 };
-    let cost = |((reason, node), us): ((Reason, String), f64)| {
-        let us = if reason == Reason::Limit { us } else { us * scale } / each;
-        Cost { reason, node, us }
-    };
-    let us = (limited_us + served_us) / each;
-    let mut costs: Vec<Cost> = sums.into_iter().map(cost).filter(|cost| cost.us > us * SHARE_MIN).collect();
-    costs.sort_by(|a, b| b.us.total_cmp(&a.us));
-    Answer {
-        volume: volume.name.clone(),
-        operations_per_second: operations / seconds,
-        us,
-        costs,
-        silent: after.iter().filter(|node| !node.reachable).map(|node| node.name.clone()).collect(),
-    }
-}
-
-impl Answer {
-    fn remedy(&self, cost: &Cost) -> &'static str {
-        match cost.reason {
-            Reason::Limit if is_internal(&self.volume) => {
-                "raise the limits of its policy with xsan-cli policy set"
-            }
-            reason => reason.remedy(),
-        }
-    }
-
-    pub fn text(&self) -> String {
-        self.costs_text() + &self.silent_text()
-    }
-
-    fn silent_text(&self) -> String {
-        if self.silent.is_empty() {
-            String::new()
-        } else {
-            format!("\nno answer from {}\n", self.silent.join(", "))
-        }
-    }
-
-    fn costs_text(&self) -> String {
-        let volume = describe_volume(&self.volume);
-        if self.operations_per_second == 0.0 {
-            format!("no client used {volume} during the measurement\n")
-        } else {
-            let (rate, us) = (self.operations_per_second, latency(self.us));
-            let rows = self.costs.iter().map(|cost| {
-                let node = if cost.node.is_empty() { "-".into() } else { cost.node.clone() };
-                let share = format!("{:.0} %", 100.0 * cost.us / self.us);
-                vec![latency(cost.us), share, node, cost.reason.what().to_owned()]
-            });
-            let columns = [Number("TIME"), Number("SHARE"), Text("NODE"), Text("REASON")];
-            let remedy = self.costs.first().map_or("", |cost| self.remedy(cost));
-            format!(
-                "{volume}: {rate:.0} reads and writes per second, {us} each\n\n{}\nwhat to do about the first: {remedy}\n",
-                table(&columns, rows)
-            )
-        }
-    }
-
-    pub fn json(&self) -> Value {
-        let cost = |cost: &Cost| {
-            json!({
-                "reason": cost.reason.name(),
-                "node": (!cost.node.is_empty()).then_some(&cost.node),
-                "us": cost.us,
-                "remedy": self.remedy(cost),
-            })
-        };
-        json!({
-            "volume": volume_label(&self.volume),
-            "operations_per_second": self.operations_per_second,
-            "us_mean": self.us,
-            "reasons": self.costs.iter().map(cost).collect::<Value>(),
-            "silent_nodes": self.silent,
-        })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use xsan_protocol::proto::{Counter, Latency, VolumeTime};
-
-    /// Node 1 is gateway and primary, and node 2 was the last member of each of `count` writes.
-    fn perf(count: u64, member_us: u64, device_us: f64, core_us: u64, resync: u64) -> Vec<NodePerf> {
-        let latency =
-            |name: &str, us_mean| Latency { name: name.into(), count, us_mean, ..Latency::default() };
-        let counter = |name: &str, value| Counter { name: name.into(), value };
-        let time = |leg: Leg, node, us| VolumeTime { leg: leg as i32, node, count, us: us * count };
-        let volume = VolumePerf {
-            volume: 7,
-            latencies: vec![latency("write", (member_us + 100) as f64)],
-            counters: vec![counter("limited_us", 10 * count)],
-            times: vec![time(Leg::Way, 1, 100), time(Leg::LastMember, 2, member_us)],
-            ..VolumePerf::default()
-        };
-        let node = |node, volumes| NodePerf {
-            node,
-            name: format!("node-00{node}"),
-            reachable: true,
-            latencies: vec![latency("device.write", if node == 2 { device_us } else { 20.0 })],
-            counters: vec![
-                counter("cpu_runs", count),
-                counter("cpu_wait_us", if node == 2 { core_us * count } else { 0 }),
-                counter("resync_bytes_moved", resync * count),
-            ],
-            volumes,
-        };
-        vec![node(1, vec![volume]), node(2, Vec::new())]
-    }
-
-    #[test]
-    fn the_first_reason_is_the_one_that_costs_most() {
-        let volume = Volume { id: 7, name: "vm-1".into(), ..Volume::default() };
-        for (device_us, core_us, resync, expected) in [
-            (900.0, 10, 0, Reason::Device),
-            (20.0, 400, 0, Reason::Core),
-            (20.0, 10, 0, Reason::Network),
-            (900.0, 10, 10_000_000, Reason::Rebuild),
-        ] {
-            let before = perf(100, 500, 20.0, 10, 0);
-            // The means since the start differ from those of the measurement.
-            let mut after = perf(200, 1000, device_us, core_us, resync);
-            after[0].volumes[0].times[1].us = 100 * 500 + 100 * 1000;
-            let answer = explain(&volume, &before, &after, 2.0);
-            assert_eq!(answer.operations_per_second, 50.0);
-            let first = &answer.costs[0];
-            assert_eq!((first.reason, first.node.as_str()), (expected, "node-002"), "{answer:?}");
-            assert!(answer.text().contains(expected.remedy()));
-        }
-        let idle = explain(&volume, &perf(5, 1, 1.0, 1, 0), &perf(5, 1, 1.0, 1, 0), 1.0);
-        assert_eq!(idle.text(), "no client used volume vm-1 during the measurement\n");
-    }
+    let (rate, us) = (view.operations_per_second, latency(view.us_mean));
+    let rows = view.reasons.iter().map(|cost| {
+        let share = format!("{:.0} %", 100.0 * cost.us / view.us_mean);
+        vec![latency(cost.us), share, cost.node.clone().unwrap_or_default(), cost.description.to_owned()]
+    });
+    let columns = [Number("TIME"), Number("SHARE"), Text("NODE"), Text("REASON")];
+    let remedy = view.reasons.first().map_or("", |cost| cost.remedy);
+    format!(
+        "{volume}: {rate:.0} reads and writes per second, {us} each\n\n{}\nwhat to do about the first: {remedy}\n",
+        table(&columns, rows)
+    )
 }

@@ -3,6 +3,7 @@
 mod costs;
 mod limits;
 mod many;
+mod scrapes;
 mod taking;
 
 use std::path::PathBuf;
@@ -20,11 +21,12 @@ enum Case {
     Snapshots,
     Pauses,
     Ext4,
+    Scrapes,
 }
 
 #[derive(Parser)]
 struct Arguments {
-    #[arg(long, value_delimiter = ',', default_value = "many,maximum,minimum,snapshots,pauses,ext4")]
+    #[arg(long, value_delimiter = ',', default_value = "many,maximum,minimum,snapshots,pauses,ext4,scrapes")]
     cases: Vec<Case>,
     #[arg(long, default_value_t = 20_000)]
     volumes: usize,
@@ -50,6 +52,7 @@ fn main() -> Result<()> {
         Case::Minimum => limits::minimum(&mut cluster("8GiB")?),
         Case::Snapshots => costs::snapshots(),
         Case::Pauses => taking::pauses(&cluster("2GiB")?),
+        Case::Scrapes => scrapes::run(&cluster("2GiB")?),
         Case::Ext4 => taking::file_system(&cluster("2GiB")?),
     })
 }

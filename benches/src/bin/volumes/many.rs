@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use xsan_protocol::proto::CreateVolumeRequest;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
+use xsan_tests::support::http;
 
 /// Number of volumes that the others are compared with.
 const FEW: usize = 10;
@@ -22,6 +23,8 @@ struct Figures {
     list_prefix: Duration,
     list: Duration,
     list_json: Duration,
+    page: Duration,
+    scrape: Duration,
     node_bytes: u64,
 }
 
@@ -48,6 +51,8 @@ pub fn run(volumes: usize, snapshots: usize) -> Result<()> {
     row("volume list --prefix, ms", ms(few.list_prefix), ms(many.list_prefix));
     row("volume list, ms", ms(few.list), ms(many.list));
     row("volume list --json, ms", ms(few.list_json), ms(many.list_json));
+    row("list on the page, ms", ms(few.page), ms(many.page));
+    row("/metrics of the leader, ms", ms(few.scrape), ms(many.scrape));
     row("memory of a node, MiB", mib(few.node_bytes), mib(many.node_bytes));
     cluster.stop()
 }
@@ -96,7 +101,19 @@ fn measure(cluster: &mut Cluster) -> Result<Figures> {
         let times = (0..COMMANDS).map(|_| Ok(cluster.cli(arguments)?.succeeded()?.took));
         times.collect::<Result<_>>().map(median)
     };
+    let web = cluster.node(cluster.leader()?).web();
+    let get = |path: &str| -> Result<Duration> {
+        let once = |_| {
+            // A node repeats an answer for half a second.
+            std::thread::sleep(Duration::from_millis(600));
+            let started = Instant::now();
+            http::get(&format!("http://{web}/{path}")).map(|_| started.elapsed())
+        };
+        (0..COMMANDS).map(once).collect::<Result<_>>().map(median)
+    };
     Ok(Figures {
+        page: get("api/volumes")?,
+        scrape: get("metrics")?,
         attach: median(attaches),
         failover: median(failovers),
         info: command(&["volume", "info", &name(1)])?,

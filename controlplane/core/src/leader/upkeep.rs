@@ -1,4 +1,4 @@
-//! Decisions that need no haste: the end of erasures, of silent tasks, and of unused pools.
+//! Decisions that need no haste: the end of erasures, of silent tasks, of lowered minimums, and of unused pools.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Lineage, MapVersion, NodeId, PoolId, VolumeId};
 use xsan_protocol::map::Volumes;
 use xsan_protocol::proto::TaskEnding;
-use xsan_protocol::proto::command::{EndErasure, EndTask, RemovePool};
+use xsan_protocol::proto::command::{EndErasure, EndTask, RemovePool, RestoreMinimum};
 
 use super::merges::is_searched;
 use crate::state::ClusterState;
@@ -46,6 +46,10 @@ impl Upkeep {
         }
         self.end_erasure(state, searched)
             .or_else(|| self.end_task(now, state))
+            .or_else(|| {
+                let pool = state.map().pools.values().find(|pool| state.may_restore_minimum(pool))?;
+                Some(Command::RestoreMinimum(RestoreMinimum { pool: pool.id.0.into() }))
+            })
             .or_else(|| self.remove_pool(now, state))
     }
 

@@ -8,6 +8,7 @@
 //!
 //! Invariants
 //! - A group continues without a lost node only if no other member can serve or may return with data.
+//! - Without a fenced node, a group continues only with a whole copy. That node may still rejoin.
 
 use std::collections::BTreeSet;
 
@@ -17,6 +18,7 @@ use xsan_protocol::map::{Group, Member};
 use super::decide::sources;
 use super::{MemberState, PrimaryCounts, View};
 use crate::lease::Health;
+use crate::state::Departure;
 use crate::state::command::GroupChange;
 
 /// Primaries that hand over in one batch. Each handover pauses its group for one round of peering.
@@ -89,6 +91,14 @@ fn continue_without_lost_nodes(view: &View<'_>, group: &Group) -> Option<GroupCh
     members = sources(members);
     if members.is_empty() {
         members = sources(newcomers_with_losses(view, group)?);
+    }
+    let is_only_fenced = |member: &Member| {
+        view.state.is_fenced(member.node) && view.state.departure(member.node) != Departure::Lost
+    };
+    if members.iter().all(|member| member.damaged)
+        && group.holders().chain(group.newcomers()).any(is_only_fenced)
+    {
+        return None;
     }
     if members.is_empty() {
         members = sources(group.learners().filter_map(renewed).collect());

@@ -143,7 +143,7 @@ impl Planner {
 
     /// Updates `out`: the nodes that have been gone for longer than `down_out_interval`.
     ///
-    /// Time in maintenance does not count, unless the node is leaving the cluster.
+    /// Time in maintenance does not count, unless the node is leaving the cluster. A fenced node is out at once.
     fn mark_out(&mut self, now: BootTime, state: &ClusterState, gone: &BTreeSet<NodeId>) {
         let stays = |node: NodeId| state.departure(node) == Departure::Stays;
         let waits = |node: NodeId| state.is_in_maintenance(node) && stays(node);
@@ -154,6 +154,7 @@ impl Planner {
         });
         let interval = state.settings().down_out_interval;
         let long = self.gone_since.iter().filter(|(_, since)| now.since(**since) >= interval);
-        self.out = long.map(|(node, _)| *node).collect();
+        let fenced = gone.iter().filter(|node| state.is_fenced(**node));
+        self.out = long.map(|(node, _)| node).chain(fenced).copied().collect();
     }
 }

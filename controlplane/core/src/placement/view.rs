@@ -142,9 +142,11 @@ impl View<'_> {
         group.holders().filter(|holder| holder.node == node).any(|holder| held(&holder))
     }
 
-    /// Whether the operator declared the member's node lost, and the node is in fact gone.
+    /// Whether the operator declared the member's node lost, or recovered without it, and the node is in fact gone.
     pub fn is_declared_lost(&self, member: &Member) -> bool {
-        self.state.departure(member.node) == Departure::Lost && self.member_state(member) == MemberState::Gone
+        let is_declared =
+            self.state.departure(member.node) == Departure::Lost || self.state.is_fenced(member.node);
+        is_declared && self.member_state(member) == MemberState::Gone
     }
 
     /// Returns the newcomers of `group` that are live, or have restarted and lost nothing.

@@ -38,6 +38,10 @@ pub enum StateError {
     PoolFull { pool: String, parent: String, wanted: u64, limit: u64 },
     #[error("the request is for cluster {found}, this is cluster {expected}")]
     ClusterIdMismatch { found: String, expected: String },
+    #[error(
+        "node {name} has a newer state than the one from which the cluster was recovered, so its stores cannot be used; remove it with xsan-cli node remove --force, and join it as a new node"
+    )]
+    AheadOfRecovery { name: String },
     #[error("the cluster is being founded; try again in a moment")]
     NotFounded,
     #[error("node id {name} belongs to another node of the cluster already; choose another")]
@@ -280,6 +284,7 @@ impl StateError {
             Self::NodeNeeded { .. } => Code::NodeNeeded,
             Self::LastNode { .. } => Code::LastNode,
             Self::NodeBusy { .. } => Code::NodeBusy,
+            Self::AheadOfRecovery { .. } => Code::RecoveryRefused,
             Self::ClusterIdMismatch { .. } => Code::ClusterIdMismatch,
             // Retry: the founder is the only voter and has not registered itself yet.
             Self::NotFounded => Code::NoQuorum,
@@ -346,6 +351,7 @@ impl StateError {
             | Self::MaintenanceStopsIo { name, .. }
             | Self::NodeNeeded { name, .. }
             | Self::LastNode { name }
+            | Self::AheadOfRecovery { name }
             | Self::ReleaseTooOld { name, .. }
             | Self::NodeStays { name }
             | Self::LifeNotRegistered { name }

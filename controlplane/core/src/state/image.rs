@@ -230,6 +230,7 @@ impl ClusterState {
             lock_claims: self.lock_claims.iter().map(proto::LockClaim::from).collect(),
             tasks: self.tasks.all.clone(),
             succeeded_tasks: self.tasks.succeeded.clone(),
+            fenced_clusters: self.fenced_clusters.clone(),
         }
     }
 
@@ -243,6 +244,8 @@ impl ClusterState {
             maintenance: private.maintenance,
             departure: proto::Departure::from(private.departure) as i32,
             pool_server: private.pool_server,
+            voting: private.voting.into(),
+            fenced_at: private.fenced_at,
         })
     }
 
@@ -337,6 +340,7 @@ impl ClusterState {
         self.claims = head.claims.into_iter().map(Claim::from).collect();
         self.lock_claims = head.lock_claims.into_iter().map(LockClaim::from).collect();
         (self.tasks.all, self.tasks.succeeded) = (head.tasks, head.succeeded_tasks);
+        self.fenced_clusters = head.fenced_clusters;
         self.publish_settings();
         Ok(())
     }
@@ -352,6 +356,8 @@ impl ClusterState {
             maintenance: record.maintenance,
             departure,
             pool_server: record.pool_server,
+            voting: record.voting.try_into().map_err(|_| ImageError::Field { field: "voting" })?,
+            fenced_at: record.fenced_at,
         };
         self.nodes.insert(node.id, private);
         self.map.nodes.insert(node.id, node);

@@ -1,4 +1,4 @@
-//! Commands that put a node into maintenance or remove it from the cluster.
+//! Commands that put a node into maintenance, choose its vote, or remove it from the cluster.
 //!
 //! `placement` then moves replicas and primaries. `membership::voters` finally removes the node.
 //! `observe::plans` first checks the health of the other nodes. This file knows only the state.
@@ -11,7 +11,7 @@ use xsan_protocol::ids::{GroupId, NodeId};
 use xsan_protocol::map::{Group, Pool};
 use xsan_protocol::{placement, proto};
 
-use super::command::{CommandError, LeaveNode, RemoveNode, Reply, SetMaintenance};
+use super::command::{CommandError, LeaveNode, RemoveNode, Reply, SetMaintenance, SetVoting};
 use super::error::StateError;
 use super::{ClusterState, Departure, NodePrivate, Touched};
 
@@ -50,6 +50,11 @@ impl ClusterState {
         self.nodes.get(&node).map_or(Departure::Stays, |private| private.departure)
     }
 
+    /// The operator's choice about the vote of a node.
+    pub fn voting(&self, node: NodeId) -> proto::Voting {
+        self.nodes.get(&node).map(|private| private.voting).unwrap_or_default()
+    }
+
     /// Whether placement prefers another node as primary.
     pub fn avoids(&self, node: NodeId) -> bool {
         self.is_in_maintenance(node) || self.departure(node) != Departure::Stays
@@ -83,7 +88,7 @@ impl ClusterState {
         self.groups().filter(stops).map(|(_, group)| group.id).collect()
     }
 
-    fn private_mut(&mut self, id: NodeId) -> Result<(&mut NodePrivate, String), StateError> {
+    pub(super) fn private_mut(&mut self, id: NodeId) -> Result<(&mut NodePrivate, String), StateError> {
         let not_found = StateError::NodeNotFound { node: id };
         let name = self.map.nodes.get(&id).map(|node| node.name.clone());
         match (self.nodes.get_mut(&id), name) {
@@ -111,6 +116,18 @@ impl ClusterState {
         }
         self.private_mut(id)?.0.maintenance = on;
         touched.nodes.insert(id);
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn set_voting(
+        &mut self,
+        command: &SetVoting,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let voting = command.voting.try_into().map_err(|_| CommandError::Field { field: "voting" })?;
+        if std::mem::replace(&mut self.private_mut(NodeId(command.node))?.0.voting, voting) != voting {
+            touched.nodes.insert(NodeId(command.node));
+        }
         Ok(Reply::Done)
     }
 

@@ -29,6 +29,8 @@ mod moves;
 mod node;
 pub mod policy;
 mod pools;
+mod recovery;
+mod restore;
 mod roster;
 pub mod scrub;
 mod settings;
@@ -47,7 +49,9 @@ use xsan_protocol::limits::NAME_BYTES_MAX;
 use xsan_protocol::map::{ClusterMap, Node, change_where};
 use xsan_protocol::placement::Candidate;
 use xsan_protocol::policy::Policy;
-use xsan_protocol::proto::{Catalog, EarlierPolicy, FileOwner, Hold, LimitsChange, Roster};
+use xsan_protocol::proto::{
+    Catalog, EarlierPolicy, FileOwner, Hold, LimitsChange, LogPosition, Roster, Voting,
+};
 
 pub use settings::Settings;
 
@@ -88,6 +92,8 @@ pub struct ClusterState {
     catalog: Arc<Catalog>,
     roster: Arc<Roster>,
     settings: Settings,
+    /// Digests of the ids that the cluster had before its recoveries.
+    fenced_clusters: Vec<u64>,
     next: NextIds,
 }
 
@@ -112,6 +118,7 @@ impl Default for ClusterState {
             catalog: Arc::default(),
             roster: Arc::default(),
             settings: Settings::default(),
+            fenced_clusters: Vec::new(),
             next,
         }
     }
@@ -132,6 +139,9 @@ struct NodePrivate {
     departure: Departure,
     /// The run of xsan-pool on the host of the node. 0: none.
     pool_server: u64,
+    voting: Voting,
+    /// The end of the log from which the cluster was recovered without this node.
+    fenced_at: Option<LogPosition>,
 }
 
 /// State of a volume that is not part of the map.
@@ -298,9 +308,10 @@ impl ClusterState {
     }
 
     /// Nodes that can hold replicas: those with a working store.
-    /// Nodes in `left_out` and nodes that are being removed are excluded.
+    /// Nodes in `left_out` and nodes that are fenced or being removed are excluded.
     pub fn candidates(&self, left_out: &BTreeSet<NodeId>) -> Vec<Candidate> {
-        let stays = |id| self.departure(id) == Departure::Stays && !left_out.contains(&id);
+        let stays =
+            |id| self.departure(id) == Departure::Stays && !self.is_fenced(id) && !left_out.contains(&id);
         let nodes = self.map.nodes.values().filter(|node| stays(node.id));
         nodes
             .filter_map(|node| {

@@ -11,11 +11,13 @@
 
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::VolumeId;
-use xsan_protocol::limits::{POLICIES_MAX, REPLICAS_MAX};
+use xsan_protocol::limits::{
+    POLICIES_MAX, REPLICAS_MAX, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP, SNAPSHOT_RULES_MAX,
+};
 use xsan_protocol::map::{Durability, Limits, Pool, Volume, min_replicas};
 use xsan_protocol::objects::is_internal;
 use xsan_protocol::policy::{Locality, Media, Policy, Spread};
-use xsan_protocol::proto::{LimitsChange, PolicyChange};
+use xsan_protocol::proto::{LimitsChange, PolicyChange, SnapshotRule};
 
 use super::command::{DeletePolicy, NewVolume, Reply, SetPolicy};
 use super::error::StateError;
@@ -43,7 +45,8 @@ pub fn is_built_in(name: &str) -> bool {
 
 /// Whether two pools place their replicas by the same rules.
 pub(super) fn places_alike(a: &Pool, b: &Pool) -> bool {
-    let rules = |pool: &Pool| (pool.replica_count, pool.min_replicas, pool.media, pool.spread, pool.home);
+    let rules =
+        |pool: &Pool| (pool.replica_count, pool.wanted_min_replicas(), pool.media, pool.spread, pool.home);
     rules(a) == rules(b)
 }
 
@@ -313,7 +316,26 @@ fn changed(before: &Policy, change: &PolicyChange, level: FeatureLevel) -> Resul
     };
     let limits = changed_limits(&object, before.limits, change.limits.unwrap_or_default())?;
     let name = before.name.clone();
-    Ok(Policy { name, replica_count, min_replicas, durability, media, spread, locality, limits })
+    let snapshots = match change.snapshots.as_ref().filter(|_| level >= FeatureLevel::HOLDS) {
+        None => before.snapshots.clone(),
+        Some(new) => checked_rules(&object, new.rules.clone())?,
+    };
+    Ok(Policy { name, replica_count, min_replicas, durability, media, spread, locality, limits, snapshots })
+}
+
+fn checked_rules(object: &str, mut rules: Vec<SnapshotRule>) -> Result<Vec<SnapshotRule>, StateError> {
+    let check = |value: u64, unit, range: std::ops::RangeInclusive<u64>| {
+        let (object, min, max) = (object.to_owned(), *range.start(), *range.end());
+        let invalid = StateError::FieldInvalid { object, field: "snapshots", value, unit, min, max };
+        if range.contains(&value) { Ok(()) } else { Err(invalid) }
+    };
+    check(rules.len() as u64, "rules", 0..=SNAPSHOT_RULES_MAX as u64)?;
+    for rule in &rules {
+        check(rule.every_ms, "ms", SNAPSHOT_EVERY_MS)?;
+        check(rule.keep.into(), "snapshots", SNAPSHOT_KEEP)?;
+    }
+    rules.sort_by_key(|rule| (rule.every_ms, rule.keep));
+    Ok(rules)
 }
 
 #[cfg(test)]

@@ -31,6 +31,7 @@ use super::command::{
 use super::error::StateError;
 use super::limits::with_own;
 use super::{ClusterState, Touched, VolumePrivate, check_name, lineage_of};
+use crate::schedule::is_scheduled_name;
 
 /// A request for snapshots that has frozen its volumes.
 #[derive(Clone, Debug, PartialEq)]
@@ -65,6 +66,21 @@ impl ClusterState {
             VolumePrivate { content_id: 0, request, .. } => request ^ u64::from(snapshot.0),
             copy => copy.content_id,
         }
+    }
+
+    /// Returns the snapshots of a volume that belong to the schedule of its policy, oldest first.
+    pub fn scheduled_snapshots(&self, volume: VolumeId) -> impl Iterator<Item = &Volume> {
+        // A snapshot that was imported from another volume has that volume's names.
+        let is_own =
+            |snapshot: &Volume| self.volumes.get(&snapshot.id).is_some_and(|private| private.content_id == 0);
+        self.snapshots_of(volume)
+            .filter(move |snapshot| is_scheduled_name(&snapshot.name) && is_own(snapshot))
+    }
+
+    /// Whether a snapshot of the volume can begin now, and may have data.
+    pub fn is_worth_a_snapshot(&self, volume: &Volume) -> bool {
+        let is_unopened = self.volumes.get(&volume.id).is_some_and(|private| private.is_unopened);
+        !is_unopened && self.changeable(volume.id).is_ok() && self.check_no_task(volume).is_ok()
     }
 
     /// Refuses a change of a snapshot.

@@ -297,6 +297,13 @@ impl ClusterState {
             let nodes = self.attached(volume);
             return Err(StateError::VolumeAttached { name: volume.name.clone(), nodes });
         }
+        // The schedule would replace them faster than a user deletes them.
+        let has_schedule = self.policy(&volume.policy).is_some_and(|policy| !policy.snapshots.is_empty());
+        let scheduled = self.scheduled_snapshots(id).filter(|_| has_schedule);
+        for snapshot in Vec::from_iter(scheduled.map(|snapshot| snapshot.id.0)) {
+            self.delete_volume(&DeleteVolume { volume: snapshot }, touched)?;
+        }
+        let volume = &self.map.volumes[&id];
         self.check_unused(volume)?;
         self.check_no_files(&volume.libvirt_pool)?;
         self.remove_volume(id, touched);

@@ -414,6 +414,25 @@ fn a_node_without_io_uring_is_named() {
     assert_eq!(found(&state(3, 3), answers), pairs(&[("NO_IO_URING", "node n2")]));
 }
 
+#[test]
+fn a_recovery_and_the_problems_of_own_tasks_are_reported() {
+    use xsan_control_core::state::command::{Command, Recover};
+
+    let (mut state, mut answers) = (state(3, 3), answers(3, &[2, 3]));
+    state.apply(&Command::Recover(Recover { node: 1, log_end: Some(Default::default()), clusters: vec![7] }));
+    let own = [("SNAPSHOTS_FAILING", "schedule"), ("PAGE_DOWN", "web.port")];
+    let finding = |(code, object): (&str, &str)| proto::HostFinding {
+        code: code.into(),
+        object: object.into(),
+        ..Default::default()
+    };
+    answers.get_mut(&NodeId(1)).expect("it answers").status.findings.extend(own.map(finding));
+    let all = found(&state, answers);
+    for expected in pairs(&[("NODE_FENCED", "node n2"), ("MINIMUM_LOWERED", "groups"), own[0], own[1]]) {
+        assert!(all.contains(&expected), "{expected:?} is not in {all:?}");
+    }
+}
+
 /// A finding that no test provokes might never be reported.
 #[test]
 fn every_finding_occurs_in_some_test() {

@@ -75,8 +75,8 @@ fn only_copies_on_a_dead_node_are_reported_and_a_live_node_cannot_be_lost() {
     let dead = survey(&state, answers(2, &[2]));
     let lost = groups_held_alone(&dead, NodeId(2));
     assert!(!lost.is_empty() && lost.len() < 256);
-    assert_eq!(volumes_of(&dead, &lost), ["vm"]);
-    assert_eq!(volumes_of(&dead, &[]), Vec::<String>::new());
+    assert_eq!(volumes_of(&state, &lost), ["vm"]);
+    assert_eq!(volumes_of(&state, &[]), Vec::<String>::new());
     let refusal =
         refuse_dead_only_copy(&dead, node(&dead, 2), lost.len()).expect("the only copy is on a dead node");
     assert!(refusal.message.contains(&format!("{} groups", lost.len())), "{}", refusal.message);

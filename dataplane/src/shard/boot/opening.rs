@@ -77,7 +77,7 @@ pub(super) fn start(plan: &ShardPlan, connections: Connections) {
 
 /// Returns the work of the thread. Its argument has the buffers for opening.
 fn opener(plan: &ShardPlan, shard_pool: &'static BufferPool) -> impl FnOnce(&'static BufferPool) + use<> {
-    let owner = Owner { cluster: plan.config.cluster_id(), node: plan.config.numeric_id };
+    let owner = Owner { cluster: plan.config.cluster_id_of_stores(), node: plan.config.numeric_id };
     let memory_bytes = plan.config.dataplane.memory_bytes(usize::from(plan.shard_count));
     let (plans, failures, failed_before) =
         (plan.stores.clone(), plan.failures.clone(), plan.failed_before.clone());

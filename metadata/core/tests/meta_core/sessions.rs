@@ -18,7 +18,7 @@ fn rule(request: u64) -> Option<Rule> {
 fn a_silent_session_is_fenced() {
     let mut store = Store::new();
     store.idle(SESSION_SILENT_MAX - SECOND);
-    assert_eq!(store.fenced, []);
+    assert!(store.fenced.is_empty(), "{:?}", store.fenced);
     store.idle(2 * SECOND);
     assert_eq!((store.call(Beat::default()), &store.fenced), (Err(Code::SessionEnded), &vec![store.session]));
 }
@@ -30,7 +30,7 @@ fn the_session_of_a_replaced_process_ends_sooner() {
     store.take_over();
     store.service.set_runs([(1, RUN), (2, RUN + 1)].into());
     store.idle(2 * REPLACED_SILENT_MAX);
-    assert_eq!(store.fenced, []);
+    assert!(store.fenced.is_empty(), "{:?}", store.fenced);
     store.service.set_runs([(1, RUN + 1)].into());
     store.idle(SECOND);
     assert_eq!(store.fenced, [store.session]);

@@ -228,6 +228,14 @@ pub fn commands() -> Vec<Command> {
         Command::SetMaintenance(SetMaintenance { node: 2, on: true, force: false }),
         Command::LeaveNode(LeaveNode { node: 3, departure: Departure::Lost.to_message() }),
         Command::RemoveNode(RemoveNode { node: 3 }),
+        Command::SetVoting(proto::command::SetVoting { node: 1, voting: 2 }),
+        Command::Recover(proto::command::Recover {
+            node: 1,
+            log_end: Some(Default::default()),
+            clusters: vec![7],
+        }),
+        Command::Rejoin(proto::RejoinRequest { node: 2, instance: 2, log_end: Some(Default::default()) }),
+        Command::RestoreMinimum(proto::command::RestoreMinimum { pool: 1 }),
         Command::SetAddress(proto::command::SetAddress {
             node: 1,
             address: "10.0.0.9".into(),

@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, LazyLock};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, ensure};
 use futures::FutureExt;
@@ -25,7 +25,7 @@ use xsan_dataplane::net::stream;
 use xsan_protocol::proto::{Pass, PassClaims, Rights};
 use xsan_trust::seal::Seals;
 use xsan_trust::token::Token;
-use xsan_trust::{Key, Proof, certificates, is_fingerprint, pass, tls};
+use xsan_trust::{Dialer, Key, Proof, certificates, is_fingerprint, pass, ticket, tls};
 
 use crate::measure::Bound;
 use crate::target::{Form, Target, Verdict, no_checksum};
@@ -51,6 +51,14 @@ pub const TARGETS: &[Target] = &[
         form: Form::Message,
         seeds: pass_seeds,
         check: check_pass,
+        ..BYTES
+    },
+    Target {
+        name: "ticket",
+        description: "a text in place of a ticket at the web port, and behind a valid one",
+        form: Form::Text,
+        seeds: || vec![Vec::new(), b"CgIQARICMAA".to_vec()],
+        check: check_ticket,
         ..BYTES
     },
     Target {
@@ -98,7 +106,7 @@ static KEY: LazyLock<Key> = LazyLock::new(Key::generate);
 static SERVER: LazyLock<Arc<ServerConfig>> = LazyLock::new(|| {
     let chain = vec![certificates::authority(&KEY, None, SystemTime::now()).certificate.into()];
     let key = PrivateKeyDer::from_pem_slice(KEY.to_pem().as_bytes()).expect("it is a key");
-    let own = CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider());
+    let own = CertifiedKey::from_der(chain, key, &tls::ring_provider());
     tls::server(Arc::new(own.expect("both belong together")), &[])
 });
 
@@ -137,6 +145,24 @@ fn pass_seeds() -> Vec<Vec<u8>> {
     let claims = PassClaims { name: "root".to_owned(), expires_unix_ms: u64::MAX, ..PassClaims::default() };
     let forged = Pass { claims: claims.encode_to_vec(), signature: Vec::new() };
     vec![Rights { uid: 1, gid: 2, ..Rights::default() }.encode_to_vec(), forged.encode_to_vec()]
+}
+
+fn check_ticket(bytes: &[u8]) -> anyhow::Result<Verdict> {
+    static VALID: LazyLock<String> = LazyLock::new(|| {
+        let (now, year) = (SystemTime::now(), Duration::from_secs(365 * 86_400));
+        let authority = certificates::authority(&KEY, None, now).certificate;
+        let dialer = Dialer::with_key(&KEY, None, &authority).expect("it is a certificate");
+        ticket::issue(&dialer, now + year).expect("the dialer has a key").text
+    });
+    let (now, changed) = (SystemTime::now(), [VALID.as_bytes(), bytes].concat());
+    let [alone, proof] =
+        BOUND.enforce(changed.len(), || [bytes, &changed].map(|text| ticket::check(text, now)))?;
+    ensure!(alone.is_none(), "a text without a key has become {alone:?}");
+    ensure!(
+        proof.as_ref().is_none_or(|proof| *proof == Proof::Key(KEY.fingerprint())),
+        "the ticket has become {proof:?}"
+    );
+    Ok(Verdict::of(&proof.ok_or(())))
 }
 
 fn check_pass(bytes: &[u8]) -> anyhow::Result<Verdict> {

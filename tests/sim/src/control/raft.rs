@@ -49,8 +49,8 @@ impl World {
         let caught_up = self.present().filter(|host| self.is_reached(leader, *host));
         let caught_up = caught_up.map(|host| self.hosts[host].node).collect();
         let members = Members { voters: ids(&voters), caught_up: ids(&caught_up), ..Members::default() };
-        let wanted = voters::wanted(&members, u64::from(self.hosts[leader].node.0), &ids(&retiring));
-        let wanted = voters::hand_over(wanted, &members, &self.control.state);
+        let own = u64::from(self.hosts[leader].node.0);
+        let wanted = voters::choose(&members, own, &self.control.state, &BTreeSet::new());
         let wanted: BTreeSet<NodeId> = wanted.into_iter().map(|id| NodeId(id as u32)).collect();
         if wanted != voters {
             if self.reaches_majority(leader, &wanted) {

@@ -208,8 +208,9 @@ impl Caller {
         let node = cluster.node(0);
         let s3 = SocketAddr::new(node.control.ip(), S3_PORT);
         wait_listens(s3);
-        let tried =
-            [node.control, objects::address(cluster, 0), node.nbd, node.data, s3].map(|at| ("tcp", at));
+        wait_listens(node.web());
+        let tried = [node.control, objects::address(cluster, 0), node.nbd, node.data, s3, node.web()]
+            .map(|at| ("tcp", at));
         let found = listening(cluster, &["--tcp", "--udp"]);
         assert_eq!(
             BTreeSet::from_iter(
@@ -227,10 +228,15 @@ impl Caller {
         let shows_volume =
             String::from_utf8_lossy(&present).replace(NAME, "absent") != String::from_utf8_lossy(&absent);
         let exports = self.ask_nbd(cluster, &[nbd_option(NBD_LIST), nbd_option(NBD_ABORT)]);
+        // The tests of the page try its tickets.
+        let page = ["api/volumes", "metrics"].map(|path| self.ask_s3(node.web(), path)).concat();
         Reach {
             volume: contains(&present, DATA),
             object: self.ask_s3(s3, "secret/item").contains(DATA),
-            names: shows_volume || contains(&exports, NAME) || self.ask_s3(s3, "").contains(NAME),
+            names: shows_volume
+                || contains(&exports, NAME)
+                || self.ask_s3(s3, "").contains(NAME)
+                || page.contains(NAME),
             shard: self.reaches_shard(cluster),
             heartbeat: self.report_removal(cluster),
         }

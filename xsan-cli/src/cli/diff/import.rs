@@ -147,7 +147,7 @@ async fn import_all(
         let why = format!("is open at {}", status.attached.join(", "));
         return Err(differs(volume, why, "close it there, then repeat the command"));
     }
-    let mut request = job::request(TaskKind::Restore, volume, "import-diff", Some(path));
+    let mut request = job::request(TaskKind::Restore, volume, "volume import-diff", Some(path));
     // The task protects the base, and a failure rolls back to it.
     request.snapshots.extend(base_of(volume, &head, &snapshots, trust_base)?.map(|(name, _)| name));
     let job = Job::begin(client, request, progress).await?;

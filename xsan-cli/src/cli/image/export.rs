@@ -48,7 +48,7 @@ pub async fn export(
     } else {
         stdout::check()?;
     }
-    let mut request = job::request(TaskKind::Export, &name, "export", Some(&file));
+    let mut request = job::request(TaskKind::Export, &name, "volume export", Some(&file));
     if name.contains('@') {
         request.snapshots.push(name.clone());
     } else {

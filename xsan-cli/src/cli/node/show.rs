@@ -1,12 +1,12 @@
 //! Text output of `xsan-cli node`: pure functions of the cluster's replies.
 
 use xsan_client::view::node::StoreView;
-use xsan_client::view::node::{endpoint, move_ms};
+use xsan_client::view::node::{endpoint, move_ms, voting};
 use xsan_nodekit::output::escape;
 use xsan_nodekit::size::Amount;
 use xsan_protocol::health::{Check, fill_check};
 use xsan_protocol::placement::DEFAULT_FAILURE_DOMAIN;
-use xsan_protocol::proto::{GroupCounts, NodePlan, NodeStatus, StoreStatus};
+use xsan_protocol::proto::{GroupCounts, NodePlan, NodeStatus, StoreStatus, Voting};
 
 use crate::cli::cluster::show::resync;
 use crate::text::{Number, Text, age, count, facts, join, percent, space, table, yes_or_no};
@@ -20,6 +20,9 @@ fn state(status: &NodeStatus) -> String {
         if status.stores.iter().any(|store| store_state(store) == word) {
             text += &format!(", store {word}");
         }
+    }
+    if status.fenced {
+        text += ", fenced";
     }
     if status.leaving {
         text += if status.lost { ", given up" } else { ", leaving" };
@@ -72,7 +75,13 @@ pub fn node(status: &NodeStatus, is_secure: bool) -> String {
             "Last heartbeat",
             status.last_heartbeat_age_ms.map_or_else(|| "unknown".into(), |ms| format!("{} ago", age(ms))),
         ),
-        ("Voter", yes_or_no(node.voter).into()),
+        (
+            "Voter",
+            match status.voting() {
+                Voting::Auto => yes_or_no(node.voter).into(),
+                choice => format!("{} ({})", yes_or_no(node.voter), voting(choice)),
+            },
+        ),
         (
             "Failure domain",
             configured_domain(node.failure_domain.clone()).unwrap_or_else(|| "its own".into()),
@@ -83,6 +92,9 @@ pub fn node(status: &NodeStatus, is_secure: bool) -> String {
         lines.push(("Data plane", join(data.shard_ports.iter().map(|port| endpoint(&node.address, *port)))));
         let scheme = if is_secure { "nbds" } else { "nbd" };
         lines.push(("NBD", format!("{scheme}://{}", endpoint(&node.address, data.nbd_port))));
+    }
+    if !status.page.is_empty() {
+        lines.push(("Page", status.page.clone()));
     }
     lines.push((
         "Groups",

@@ -46,10 +46,11 @@ impl Plan {
         let exists = NodeConfig::exists(&data_dir).map_err(|error| unusable(&data_dir, &error))?;
         if exists {
             let node = NodeConfig::load(&data_dir).map_err(Failure::File)?;
-            let NodeConfig { numeric_id, founding, established, .. } = node;
+            let NodeConfig { numeric_id, founding, founding_of_stores, established, .. } = node;
             config = NodeConfig {
                 numeric_id,
                 founding,
+                founding_of_stores,
                 established,
                 cluster: node.cluster.clone(),
                 ..read(node.cluster.clone())?.unwrap_or(node)

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use xsan_client::view::service::{CallView, ServiceView};
+use xsan_client::view::why::{self, WhyView};
 use xsan_protocol::proto::{ObjectStoreStatus, Volume};
 
 use crate::measure::{Sample, silent_gateways_note};
@@ -18,8 +19,8 @@ pub struct Answer {
     service: ServiceView,
     /// `None`: the thread of the service is not the limit.
     remedy: Option<&'static str>,
-    metadata: super::Answer,
-    data: super::Answer,
+    metadata: WhyView,
+    data: WhyView,
     silent_gateways: Vec<String>,
 }
 
@@ -42,7 +43,7 @@ pub fn explain(store: &ObjectStoreStatus, bucket: Option<String>, before: &Sampl
     };
     let volume = |id, name| {
         let volume = Volume { id, name, ..Volume::default() };
-        super::explain(&volume, &before.nodes, &after.nodes, after.seconds_since(before))
+        why::explain(&volume, &before.nodes, &after.nodes, after.seconds_since(before))
     };
     Answer {
         bucket,
@@ -57,8 +58,8 @@ pub fn explain(store: &ObjectStoreStatus, bucket: Option<String>, before: &Sampl
 
 impl Answer {
     pub fn text(&self) -> String {
-        let [metadata, data] = [&self.metadata, &self.data].map(super::Answer::costs_text);
-        let silent = self.data.silent_text() + &silent_gateways_note(&self.silent_gateways);
+        let [metadata, data] = [&self.metadata, &self.data].map(super::costs_text);
+        let silent = super::silent_text(&self.data) + &silent_gateways_note(&self.silent_gateways);
         format!("{}\n\n{metadata}\n{data}{silent}", self.service_text())
     }
 
@@ -97,9 +98,9 @@ impl Answer {
             "service": self.service,
             "service_is_limit": self.service.busy_share.map(|_| self.remedy.is_some()),
             "remedy": self.remedy,
-            "metadata": self.metadata.json(),
-            "data": self.data.json(),
-            "silent_nodes": self.data.silent,
+            "metadata": self.metadata,
+            "data": self.data,
+            "silent_nodes": self.data.silent_nodes,
             "silent_gateways": self.silent_gateways,
         })
     }

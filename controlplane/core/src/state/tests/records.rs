@@ -66,6 +66,14 @@ fn commands_and_replies_survive_their_encoding() {
         started(1, 2, true),
         new_volume("v", 3),
         Command::StoreFailed(StoreFailed { node: 1, incarnation: 2, store: 3 }),
+        Command::SetVoting(proto::command::SetVoting { node: 1, voting: 2 }),
+        Command::Recover(proto::command::Recover {
+            node: 1,
+            log_end: Some(Default::default()),
+            clusters: vec![7],
+        }),
+        Command::Rejoin(proto::RejoinRequest { node: 2, instance: 3, log_end: Some(Default::default()) }),
+        Command::RestoreMinimum(proto::command::RestoreMinimum { pool: 1 }),
         Command::SetAddress(proto::command::SetAddress {
             node: 1,
             address: "fd00::9".into(),

@@ -1,0 +1,117 @@
+//! Compares a saved state with the devices of one node, before the cluster continues from that state.
+//!
+//! A state that is older than the devices would serve outdated replicas, or free data that it does not know.
+//! Changes without a trace on the devices pass: a volume that was deleted since then returns without its data.
+
+use std::collections::BTreeSet;
+
+use xsan_protocol::ids::{GroupId, Layer, Lineage, NodeId, StoreId};
+use xsan_protocol::map::{Group, MOVED};
+use xsan_protocol::proto::{Inventory, LayerEnd};
+
+use super::ClusterState;
+
+impl ClusterState {
+    /// The devices of `node` whose stores have replicas, and are not in the inventory.
+    pub fn missing_devices(&self, node: NodeId, inventory: &Inventory) -> Vec<String> {
+        let used: BTreeSet<StoreId> = self
+            .map
+            .groups
+            .values()
+            .flat_map(Group::holders)
+            .filter(|one| one.node == node)
+            .map(|one| one.store)
+            .collect();
+        let stores =
+            self.map.nodes.get(&node).into_iter().flat_map(|node| &node.data).flat_map(|data| &data.stores);
+        let is_found = |id: StoreId| inventory.stores.iter().any(|found| found.store == id.0);
+        let missing = stores.filter(|store| !store.failed && used.contains(&store.id) && !is_found(store.id));
+        missing.map(|store| store.device.clone()).collect()
+    }
+
+    /// Names a change that the devices of `node` have seen, and that this state lacks.
+    pub fn first_later_change(&self, node: NodeId, inventory: &Inventory) -> Option<String> {
+        let layers = inventory.stores.iter().flat_map(|store| &store.layers);
+        // A node that was down keeps replicas that the cluster has replaced.
+        let was_up = self.map.groups.values().any(|group| group.acting().any(|member| member.node == node));
+        let of_groups = || {
+            inventory.stores.iter().find_map(|store| {
+                store.epochs.iter().find_map(|(id, epoch)| {
+                    let group = self.map.groups.get(&GroupId(*id))?;
+                    let is_whole =
+                        group.acting().count() >= self.map.pools[&group.id.pool()].replica_count.into();
+                    let is_listed =
+                        group.replicas().any(|member| member.node == node && member.store.0 == store.store);
+                    if *epoch > group.epoch.0 {
+                        Some(format!(
+                            "group {} was written after a later failure or restart of a node",
+                            group.id
+                        ))
+                    } else {
+                        (was_up && is_whole && !is_listed)
+                            .then(|| format!("a replica of group {} has moved here", group.id))
+                    }
+                })
+            })
+        };
+        layers.into_iter().find_map(|layer| self.later_change_of(layer)).or_else(of_groups)
+    }
+
+    fn later_change_of(&self, found: &LayerEnd) -> Option<String> {
+        let (lineage, layer) = (Lineage(found.lineage), Layer(found.layer));
+        if lineage >= self.map.lineage_end {
+            return Some("a volume, bucket or file system was created, or moved to another pool".to_owned());
+        }
+        let mut volumes = self.map.volumes.of_lineage(lineage).filter(|volume| volume.snapshot_of.is_none());
+        if layer != MOVED && layer != Layer(0) && layer >= self.map.layer_end {
+            let name = volumes.next().map_or("a volume", |volume| &volume.name);
+            return Some(format!("{name} was written after a later snapshot, clone or rollback"));
+        }
+        let volume = volumes.find(|volume| volume.top == layer)?;
+        let has_grown = self.ends_clean(volume.id)
+            && volume.erasing_since.is_none()
+            && found.last_page > 0
+            && found.last_page >= volume.size_bytes;
+        has_grown.then(|| format!("{} has grown", volume.name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use xsan_protocol::proto::StoreInventory;
+
+    use super::*;
+    use crate::sample;
+
+    #[test]
+    fn devices_that_are_newer_than_the_state_are_found() {
+        let (state, node) = (sample::state(4, 3), NodeId(1));
+        let volume = state.map().volumes.values().next().expect("the sample has one");
+        let has_node = |group: &&Group| group.member(node).is_some();
+        let group = state.map().groups.values().find(has_node).expect("the node has replicas");
+        let foreign = state.map().groups.values().find(|group| !has_node(group)).expect("it lacks others");
+        let last = LayerEnd { lineage: volume.lineage.0, layer: 0, last_page: volume.size_bytes - 4096 };
+        let inventory = |layer: LayerEnd, group: &Group, later: u32| {
+            let store =
+                state.map().groups.values().find_map(|group| group.member(node)).expect("a replica").store.0;
+            let epochs = [(group.id.0, group.epoch.0 + later)].into();
+            Inventory { stores: vec![StoreInventory { store, epochs, layers: vec![layer] }] }
+        };
+        let same = inventory(last, group, 0);
+        assert_eq!(
+            (state.first_later_change(node, &same), state.missing_devices(node, &same)),
+            (None, vec![])
+        );
+        assert_eq!(state.missing_devices(node, &Inventory::default()).len(), 1);
+        for (newer, expected) in [
+            (inventory(last, group, 1), "later failure"),
+            (inventory(last, foreign, 0), "moved here"),
+            (inventory(LayerEnd { lineage: state.map().lineage_end.0, ..last }, group, 0), "was created"),
+            (inventory(LayerEnd { layer: state.map().layer_end.0 + 1, ..last }, group, 0), "later snapshot"),
+            (inventory(LayerEnd { last_page: volume.size_bytes, ..last }, group, 0), "has grown"),
+        ] {
+            let found = state.first_later_change(node, &newer).unwrap_or_default();
+            assert!(found.contains(expected), "{found:?} lacks {expected}");
+        }
+    }
+}

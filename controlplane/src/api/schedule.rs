@@ -1,0 +1,81 @@
+//! Takes and deletes the snapshots that policies ask for, while this node leads.
+//!
+//! `xsan_control_core::schedule` decides from the state alone, so a new leader continues where the last one stopped.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+use xsan_control_core::schedule;
+use xsan_control_core::state::command::{Command, DeleteVolume};
+use xsan_protocol::health::Check;
+use xsan_protocol::ids::VolumeId;
+use xsan_protocol::proto;
+
+use super::error::ApiError;
+use super::{Context, snapshot};
+use crate::clock::unix_ms;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a failure. Each attempt is an entry of Raft's log.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Volumes of one request. Their writes wait together, and each needs a flush afterwards.
+const BATCH: usize = 16;
+
+/// Never returns.
+pub async fn run(context: Context) {
+    let (mut role, mut states) = (context.handle.watch_role(), context.handle.watch_state());
+    let report = |problem| context.problems.set(Check::SnapshotsFailing, "schedule", problem);
+    let mut seen = None;
+    loop {
+        let state = states.borrow_and_update().clone();
+        let rules = Vec::from_iter(state.policies().into_iter().flat_map(|policy| policy.snapshots));
+        if rules.is_empty() || !role.leads() {
+            report(None);
+            tokio::select! {
+                Ok(()) = states.changed() => {}
+                () = context.handle.role_changed(&mut role) => {}
+            }
+            continue;
+        }
+        // The work depends only on the state and on the present periods.
+        let now = unix_ms();
+        let input =
+            Some((state.version(), Vec::from_iter(rules.iter().map(|rule| now / rule.every_ms.max(1)))));
+        let mut pause = INTERVAL;
+        if seen != input && context.handle.leadership().is_some_and(|leadership| leadership.may_grant) {
+            let mut problem = None;
+            for volumes in schedule::due(&state, now).volumes.chunks(BATCH) {
+                problem = take(&context, volumes).await.err().map(|error| error.to_string()).or(problem);
+            }
+            let is_done = delete_expired(&context).await && problem.is_none();
+            (seen, pause) = if is_done { (input, INTERVAL) } else { (None, RETRY_INTERVAL) };
+            report(problem);
+        }
+        sleep(pause).await;
+    }
+}
+
+async fn take(context: &Context, volumes: &[VolumeId]) -> Result<(), ApiError> {
+    let (state, name) = (context.handle.state(), schedule::name(unix_ms()));
+    let volumes = volumes.iter().filter_map(|id| state.map().volumes.get(id));
+    let volumes = volumes.filter(|volume| state.is_worth_a_snapshot(volume));
+    let names = Vec::from_iter(volumes.map(|volume| format!("{}@{name}", volume.name)));
+    if names.is_empty() {
+        return Ok(());
+    }
+    snapshot::create(context, proto::CreateSnapshotsRequest { names, content_id: 0 }, None).await.map(drop)
+}
+
+/// Returns whether no deletion has failed. A snapshot with clones or clients stays until those have ended.
+async fn delete_expired(context: &Context) -> bool {
+    let (state, mut is_done) = (context.handle.state(), true);
+    for snapshot in schedule::due(&state, unix_ms()).expired {
+        let command = Command::DeleteVolume(DeleteVolume { volume: snapshot.0 });
+        let is_free = !matches!(
+            (*state).clone().apply(&command).0,
+            xsan_control_core::state::command::Reply::Refused(_)
+        );
+        is_done &= !is_free || context.propose(command).await.is_ok();
+    }
+    is_done
+}

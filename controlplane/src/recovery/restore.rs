@@ -1,0 +1,110 @@
+//! `xsan-node --restore`: gives a new data directory the keys and the log from a file of `xsan-cli cluster backup`.
+//!
+//! xsan-node has written `node.json`, and xsan-data the inventory of the devices.
+//!
+//! Invariants
+//! - The log appears last, and at once. Without it, the node does not start.
+//! - The cluster serves only when every node has passed the checks here (`raft::offline::seed`).
+//!
+//! Source: etcd's command `snapshot restore`.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use prost::Message;
+use xsan_control_core::state::ClusterState;
+use xsan_nodekit::config::NodeConfig;
+use xsan_nodekit::output;
+use xsan_protocol::backup::INVENTORY_FILE;
+use xsan_protocol::ids::NodeId;
+use xsan_protocol::proto::{Inventory, StateBackup};
+use xsan_trust::{Directory, Key};
+
+use super::{RecoveryError, confirm, names};
+use crate::node::{NodeError, Settings};
+use crate::raft::encoding::check_level;
+use crate::raft::log_store::LogStore;
+use crate::raft::offline;
+
+/// Restores this node from the file at `path`.
+pub fn run(config: NodeConfig, path: &Path, yes: bool) -> Result<(), RecoveryError> {
+    let (own, settings) = (config.numeric_id, Settings::new(config));
+    let unusable = |problem: &dyn std::fmt::Display| RecoveryError::Backup {
+        path: path.into(),
+        problem: problem.to_string(),
+    };
+    let backup = StateBackup::from_file(&fs::read(path).map_err(|error| unusable(&error))?)
+        .map_err(|error| unusable(&error))?;
+    if backup.founding != settings.cluster.founding {
+        return Err(unusable(&"was replaced during the restore; stop the command that writes it"));
+    }
+    let state = ClusterState::from_image(backup.image.clone().unwrap_or_default())
+        .map_err(|error| unusable(&error))?;
+    check_level(state.feature_level()).map_err(|error| unusable(&error))?;
+    let failed = |source| NodeError::Storage { path: settings.data_dir.clone(), source };
+    let inventory = take_inventory(&settings.data_dir.join(INVENTORY_FILE)).map_err(failed)?;
+    let missing = state.missing_devices(own, &inventory);
+    if !missing.is_empty() {
+        return Err(RecoveryError::DevicesMissing { name: settings.name, devices: missing.join(", ") });
+    } else if let Some(change) = state.first_later_change(own, &inventory) {
+        return Err(RecoveryError::BackupOutdated { path: path.into(), change });
+    }
+    let nodes =
+        BTreeSet::from_iter(backup.nodes().filter_map(|record| Some(NodeId(record.node.as_ref()?.id))));
+    output::notes(describe(&backup, &state, &nodes));
+    if !yes && !confirm("Restore this node? [y/N] ") {
+        return Err(RecoveryError::NotConfirmed);
+    }
+    let keys = Directory::of(&settings.data_dir);
+    keys.remove().map_err(failed)?;
+    if let Some(key) = backup.node_keys.get(&own.0) {
+        let key = Key::from_pem(key).ok_or_else(|| unusable(&"has a damaged key"))?;
+        keys.create(&key, state.roster(), Key::from_pem(&backup.authority_key).as_ref()).map_err(failed)?;
+    }
+    let write_log = || {
+        let directory = settings.data_dir.join("control");
+        let aside = directory.join("raft.new");
+        fs::read_dir(&directory)?.try_for_each(|entry| {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() {
+                fs::remove_dir_all(entry.path())
+            } else {
+                fs::remove_file(entry.path())
+            }
+        })?;
+        offline::seed(&LogStore::open(&aside)?, settings.identity, state, &nodes)?;
+        fs::rename(aside, directory.join("raft.redb"))?;
+        File::open(directory)?.sync_all()
+    };
+    Ok(write_log().map_err(failed)?)
+}
+
+fn take_inventory(file: &Path) -> io::Result<Inventory> {
+    let content = fs::read(file)?;
+    fs::remove_file(file)?;
+    Ok(Inventory::decode(&*content)?)
+}
+
+fn describe(backup: &StateBackup, state: &ClusterState, nodes: &BTreeSet<NodeId>) -> String {
+    let age = (UNIX_EPOCH + Duration::from_millis(backup.created_unix_ms)).elapsed().unwrap_or_default();
+    let mut lines = vec![
+        format!("The devices agree with this backup of cluster {}, which is {} minutes old.", state.map().cluster_id, age.as_secs() / 60),
+        format!("The cluster serves when all these nodes run, each restored from this very file: {}.", names(state, nodes.iter().copied())),
+        "Volumes and snapshots that were deleted after the backup return without their data.".to_owned(),
+        "If a node has joined after the backup, the data that has moved to it is missing, and may read as zeroes.".to_owned(),
+    ];
+    let moving =
+        state.map().volumes.values().filter(|volume| state.map().moves.get(&volume.lineage).is_some());
+    let moving =
+        Vec::from_iter(moving.filter(|volume| volume.snapshot_of.is_none()).map(|volume| &*volume.name));
+    if !moving.is_empty() {
+        lines.push(format!(
+            "These volumes read as zeroes if their move has ended after the backup: {}.",
+            moving.join(", ")
+        ));
+    }
+    lines.join("\n")
+}

@@ -1,0 +1,146 @@
+//! The caller of one request, its calls of the API, and its errors as JSON.
+
+use std::time::{Duration, SystemTime};
+
+use axum::Json;
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+use xsan_client::Refusal;
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::Role;
+use xsan_trust::calls::Rule;
+use xsan_trust::{Admission, Keeper, Peer, Proof, ticket};
+
+use crate::observe::Context;
+
+/// Longest wait for the roster, at a node that has just started.
+const CURRENT_WAIT: Duration = Duration::from_secs(5);
+
+/// The facts about the connection of a request.
+#[derive(Clone)]
+pub struct Connection {
+    pub peer: Peer,
+    pub is_tls: bool,
+    pub keep: Keeper,
+}
+
+/// A refused request. Its JSON is that of `xsan-cli --json`.
+pub struct Failure {
+    code: Code,
+    object: String,
+    message: String,
+}
+
+impl Failure {
+    pub fn new(code: Code, message: impl Into<String>) -> Self {
+        Self { code, object: String::new(), message: message.into() }
+    }
+}
+
+impl From<tonic::Status> for Failure {
+    fn from(status: tonic::Status) -> Self {
+        match Refusal::from_status(&status) {
+            Some(refusal) => Self {
+                code: refusal.code().unwrap_or(Code::Unsupported),
+                object: refusal.object,
+                message: refusal.message,
+            },
+            None => Self::new(Code::Internal, status.message()),
+        }
+    }
+}
+
+impl IntoResponse for Failure {
+    fn into_response(self) -> Response {
+        let Self { code, object, message } = self;
+        let (status, remedy) = match code {
+            Code::CredentialsNeeded => {
+                (StatusCode::UNAUTHORIZED, "xsan-cli page prints a link, and writes a ticket for scrapers")
+            }
+            Code::Denied | Code::ClusterOpen => (StatusCode::FORBIDDEN, code.remedy()),
+            Code::NoQuorum | Code::Busy | Code::Timeout => (StatusCode::SERVICE_UNAVAILABLE, code.remedy()),
+            _ => (StatusCode::BAD_REQUEST, code.remedy()),
+        };
+        let error = json!({
+            "number": code.number(), "name": code.name(), "object": object, "message": message, "remedy": remedy,
+        });
+        (status, Json(json!({ "error": error }))).into_response()
+    }
+}
+
+/// The sender of a request.
+pub struct Caller {
+    pub context: Context,
+    pub peer: Peer,
+}
+
+impl FromRequestParts<Context> for Caller {
+    type Rejection = Failure;
+
+    async fn from_request_parts(parts: &mut Parts, context: &Context) -> Result<Self, Failure> {
+        let connection = parts.extensions.get::<Connection>().expect("`serve_one` adds it");
+        let (mut peer, trust) = (connection.peer.clone(), &context.security.trust);
+        let given = parts.headers.get(header::AUTHORIZATION).filter(|_| trust.view().roster.is_secure());
+        if let Some(given) = given {
+            let refused = |why| Failure::new(Code::CredentialsNeeded, why);
+            if !connection.is_tls {
+                return Err(refused("a ticket needs HTTPS"));
+            }
+            let text = given.as_bytes().strip_prefix(b"Bearer ").unwrap_or_default();
+            peer.proof = ticket::check(text.trim_ascii(), SystemTime::now())
+                .ok_or_else(|| refused("the ticket has expired, or is damaged"))?;
+            // Each request is checked against the roster again.
+            if peer.is_known(&trust.view().roster) {
+                (connection.keep)();
+            }
+        }
+        Ok(Self { context: context.clone(), peer })
+    }
+}
+
+impl Caller {
+    /// Applies the role that a call of the API needs.
+    pub fn admit(&self, call: &str) -> Result<Admission, Failure> {
+        let rule = Rule::named("Cluster", call).expect("the web port names only calls of the table");
+        Ok(self.context.security.guard().admit_to(rule, &self.peer)?)
+    }
+
+    /// Makes the request for a handler of the API.
+    pub fn request<T>(&self, call: &str, message: T) -> Result<tonic::Request<T>, Failure> {
+        let mut request = tonic::Request::new(message);
+        request.extensions_mut().insert(self.admit(call)?);
+        Ok(request)
+    }
+
+    /// Whether the caller has a ticket with which it may make some changes.
+    pub fn may_change(&self) -> bool {
+        let role = self.context.security.trust.identify(&self.peer).role();
+        self.peer.proof != Proof::None && matches!(role, Role::Operator | Role::Tenant)
+    }
+
+    /// Refuses a change without a ticket. The rights of a network would let any site in a browser there make it.
+    pub async fn check_ticket(&self) -> Result<(), Failure> {
+        let trust = &self.context.security.trust;
+        if !trust.view().roster.is_secure() {
+            return Err(Failure::new(Code::ClusterOpen, "the page of an open cluster only reads"));
+        } else if self.peer.proof == Proof::None {
+            return Err(Failure::new(Code::CredentialsNeeded, "a change needs a ticket"));
+        }
+        // The node that has signed a pass may have been removed while this one was down.
+        let current = timeout(CURRENT_WAIT, trust.until_current(sleep)).await;
+        current.map_err(|_| Failure::new(Code::NoQuorum, Code::NoQuorum.what()))
+    }
+}
+
+/// Makes a call of the API as the caller, and returns from the present function if that fails.
+macro_rules! call {
+    ($caller:expr, $call:ident, $method:ident, $message:expr) => {{
+        let request = $caller.request(stringify!($call), $message)?;
+        xsan_protocol::proto::cluster_server::Cluster::$method(&$caller.context, request).await?.into_inner()
+    }};
+}
+pub(super) use call;

@@ -1,0 +1,290 @@
+//! `/metrics`: the numbers of this node, and on the leader those of the whole cluster.
+//!
+//! The numbers are read at each scrape. The data path counts them anyway, so it pays only for the answer.
+//!
+//! Invariant: the number of series does not depend on the number of volumes, buckets or groups in the cluster.
+
+mod families;
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Extension;
+use axum::http::header;
+use axum::response::IntoResponse;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+use xsan_protocol::health::Check;
+use xsan_protocol::objects::volume_label;
+use xsan_protocol::proto::objects_client::ObjectsClient;
+use xsan_protocol::proto::{
+    self, ClusterStatusReply, DataStatus, Latency, NodePerf, ServiceStats, StoreKind,
+};
+
+use super::caller::{Caller, Failure};
+use crate::observe::survey::Survey;
+use crate::observe::{Context, fan_out, status};
+use crate::raft::peer::answer_in_time;
+use families::Families;
+
+const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+/// Volumes of a node that get series, and likewise buckets. Those with the most operations are chosen.
+const NAMES_MAX: usize = 200;
+/// An answer is used for this long, so that many scrapers cost no more than one.
+const ANSWER_LIFETIME: Duration = Duration::from_millis(500);
+
+/// The last answer.
+#[derive(Default)]
+pub struct Cache(Mutex<Option<(Instant, String)>>);
+
+pub async fn scrape(
+    caller: Caller,
+    Extension(cache): Extension<Arc<Cache>>,
+) -> Result<impl IntoResponse, Failure> {
+    caller.admit("Health")?;
+    let mut last = cache.0.lock().await;
+    let text = match last.as_ref().filter(|(time, _)| time.elapsed() < ANSWER_LIFETIME) {
+        Some((_, text)) => text.clone(),
+        None => {
+            let text = collect(&caller.context).await;
+            *last = Some((Instant::now(), text.clone()));
+            text
+        }
+    };
+    Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], text))
+}
+
+async fn collect(context: &Context) -> String {
+    let (state, own) = (context.handle.state(), context.handle.node());
+    let leads = context.handle.leadership().is_some_and(|leadership| leadership.may_grant);
+    let cluster =
+        async { if leads { Some(status::cluster(&Survey::of_serving(context).await)) } else { None } };
+    let (nodes, request) = (Vec::from_iter(state.map().nodes.get(&own)), proto::PerfStatsRequest::default());
+    let (perf, services, cluster) =
+        tokio::join!(fan_out::perf(context, &state, &nodes, &request), services(context), cluster);
+    let (mut all, raft) = (Families::default(), context.handle.metrics());
+    all.gauge("release", "The release of the node, as a label", &[("release", fan_out::RELEASE)], true);
+    all.gauge("raft_leads", "Whether this node leads with a majority", &[], leads);
+    all.gauge(
+        "raft_has_leader",
+        "Whether this node leads, or a leader reaches it",
+        &[],
+        context.handle.is_in_touch(),
+    );
+    all.gauge("raft_term", "The term of Raft", &[], raft.current_term);
+    all.gauge("raft_log_index", "The last entry of Raft's log", &[], raft.last_log_index.unwrap_or_default());
+    all.gauge("map_version", "The version of the cluster map", &[], state.version().0);
+    let perf = perf.nodes.into_iter().find(|perf| perf.reachable);
+    all.gauge("data_up", "Whether the data process answers", &[], perf.is_some());
+    stores(&mut all, &context.link.status().unwrap_or_default());
+    if let Some(mut perf) = perf {
+        data_process(&mut all, &perf);
+        volumes(&mut all, &mut perf.volumes);
+    }
+    calls(&mut all, &services);
+    if let Some(cluster) = &cluster {
+        whole_cluster(&mut all, cluster);
+    }
+    all.encode([("cluster", state.map().cluster_id.clone()), ("node", state.node_name(own))])
+}
+
+/// Asks this node's xsan-meta, if it runs.
+async fn services(context: &Context) -> Vec<ServiceStats> {
+    let ask = async {
+        let address = context.handle.state().catalog().process(context.handle.node().0)?.address.clone();
+        let mut client = ObjectsClient::new(context.channels.to(&address).ok()?);
+        answer_in_time(client.list_services(proto::ListServicesRequest {})).await
+    };
+    ask.await.unwrap_or_default().services
+}
+
+fn seconds(us: u64) -> f64 {
+    us as f64 / 1e6
+}
+
+fn sum_us(latency: &Latency) -> u64 {
+    (latency.us_mean * latency.count as f64) as u64
+}
+
+fn stores(all: &mut Families, status: &DataStatus) {
+    for store in &status.stores {
+        let device = &[("device", &*store.device)];
+        all.gauge("store_failed", "Whether the store has failed", device, store.failed);
+        all.gauge("store_capacity_bytes", "The capacity of the store", device, store.capacity_bytes);
+        all.gauge("store_used_bytes", "The used space of the store", device, store.used_bytes);
+        all.gauge("store_journal_bytes", "The size of the journal", device, store.journal_bytes);
+        all.gauge(
+            "store_journal_used_bytes",
+            "The used part of the journal",
+            device,
+            store.journal_used_bytes,
+        );
+        all.counter(
+            "store_checksum_errors",
+            "Pages that did not match their checksums",
+            device,
+            store.checksum_errors as f64,
+        );
+        all.counter(
+            "store_repaired_pages",
+            "Pages that were repaired from other replicas",
+            device,
+            store.repaired_pages as f64,
+        );
+        if let Some(us) = store.write_us_p99 {
+            all.gauge_seconds(
+                "store_write_p99_seconds",
+                "The latency of journal writes in the last 5 to 10 s",
+                device,
+                seconds(us),
+            );
+        }
+    }
+}
+
+fn data_process(all: &mut Families, perf: &NodePerf) {
+    for shard in &perf.shards {
+        let (index, core) = (shard.shard.to_string(), shard.core.to_string());
+        let labels = &[("shard", &*index), ("core", &*core)];
+        all.counter("shard_cpu_seconds", "Time that the shard has run", labels, seconds(shard.cpu_us));
+        all.counter(
+            "shard_cpu_wait_seconds",
+            "Time that the shard has waited for its core",
+            labels,
+            seconds(shard.cpu_wait_us),
+        );
+    }
+    for stage in &perf.latencies {
+        let help = "The latency of a stage of requests, as in xsan-debug perf-stats";
+        all.histogram("stage_seconds", help, &[("stage", &stage.name)], &stage.histogram, sum_us(stage));
+    }
+    for counter in perf.counters.iter().filter(|counter| !counter.name.starts_with("cpu_")) {
+        all.counter(
+            &format!("data_{}", counter.name),
+            "A counter of xsan-debug perf-stats",
+            &[],
+            counter.value as f64,
+        );
+    }
+}
+
+fn volumes(all: &mut Families, volumes: &mut [proto::VolumePerf]) {
+    let left_out = volumes.len().saturating_sub(NAMES_MAX) as u64;
+    all.gauge("volumes_left_out", "Used volumes of this node without series", &[], left_out);
+    volumes.sort_by_key(|volume| Reverse(volume.latencies.iter().map(|latency| latency.count).sum::<u64>()));
+    for volume in volumes.iter().take(NAMES_MAX) {
+        let name = volume_label(&volume.name);
+        for latency in &volume.latencies {
+            let labels = &[("volume", &*name), ("operation", &latency.name)];
+            all.histogram(
+                "volume_seconds",
+                "The latency of clients' operations",
+                labels,
+                &latency.histogram,
+                sum_us(latency),
+            );
+        }
+        for counter in &volume.counters {
+            let (family, help, value) = match counter.name.as_str() {
+                "read_bytes" => ("volume_read_bytes", "Bytes that clients have read", counter.value as f64),
+                "written_bytes" => {
+                    ("volume_written_bytes", "Bytes that clients have written", counter.value as f64)
+                }
+                "limited_us" => {
+                    ("volume_limited_seconds", "The wait for the volume's limits", seconds(counter.value))
+                }
+                _ => continue,
+            };
+            all.counter(family, help, &[("volume", &name)], value);
+        }
+    }
+}
+
+/// The calls of the buckets and file systems whose services run here.
+fn calls(all: &mut Families, services: &[ServiceStats]) {
+    let mut add = |family, label: (&str, &str), calls: &proto::CallStats| {
+        let help = "The latency of calls, from their arrival at the service to their answer";
+        all.histogram(
+            family,
+            help,
+            &[label, ("operation", "lookup")],
+            &calls.lookup_histogram,
+            calls.lookup_us,
+        );
+        all.histogram(
+            family,
+            help,
+            &[label, ("operation", "change")],
+            &calls.change_histogram,
+            calls.change_us,
+        );
+    };
+    let stores = || services.iter().filter_map(|service| Some((service.store.as_ref()?, service)));
+    let mut buckets = Vec::new();
+    for (store, service) in stores().filter(|(store, _)| !store.is_snapshot()) {
+        match store.kind() {
+            StoreKind::Objects => {
+                buckets.extend(service.buckets.iter().filter(|calls| !calls.name.is_empty()))
+            }
+            StoreKind::Files => service
+                .buckets
+                .iter()
+                .for_each(|calls| add("file_system_seconds", ("file_system", &store.name), calls)),
+        }
+    }
+    buckets.sort_by_key(|calls| Reverse(calls.lookups + calls.changes));
+    buckets.iter().take(NAMES_MAX).for_each(|calls| add("bucket_seconds", ("bucket", &calls.name), calls));
+    all.gauge(
+        "buckets_left_out",
+        "Used buckets of this node without series",
+        &[],
+        buckets.len().saturating_sub(NAMES_MAX) as u64,
+    );
+    for (store, service) in stores().filter(|(store, _)| !store.is_snapshot()) {
+        let labels = &[("kind", store.kind().name()), ("store", &store.name)];
+        all.counter(
+            "service_busy_seconds",
+            "Time that the one thread of a service has worked",
+            labels,
+            seconds(service.busy_us),
+        );
+    }
+}
+
+fn whole_cluster(all: &mut Families, status: &ClusterStatusReply) {
+    for check in Check::ALL {
+        let count = status.findings.iter().filter(|finding| finding.code == check.code()).count() as u64;
+        let labels = &[("code", check.code()), ("severity", check.severity().name())];
+        all.gauge("health_findings", "The findings of xsan-cli health", labels, count);
+    }
+    let groups = status.groups.unwrap_or_default();
+    for (state, count) in
+        [("healthy", groups.healthy), ("degraded", groups.degraded), ("inactive", groups.inactive)]
+    {
+        all.gauge(
+            "groups",
+            "Groups with all replicas, with fewer, or without I/O",
+            &[("state", state)],
+            count,
+        );
+    }
+    all.gauge("groups_at_risk", "Groups whose I/O stops after one more failure", &[], groups.at_risk);
+    all.gauge("groups_resyncing", "Groups that bring a replica up to date", &[], groups.resyncing);
+    all.gauge("resync_left_bytes", "Data that resyncs still have to copy", &[], groups.resync_bytes_left);
+    all.gauge("cluster_capacity_bytes", "The capacity of all nodes that answer", &[], status.capacity_bytes);
+    all.gauge("cluster_used_bytes", "The used space of those nodes", &[], status.used_bytes);
+    all.gauge("cluster_volumes", "The number of volumes", &[], status.volume_count);
+    for member in &status.nodes {
+        let (name, is_voter) = member.node.as_ref().map_or(("", false), |node| (&node.name, node.voter));
+        let labels = &[("member", name)];
+        all.gauge(
+            "member_up",
+            "Whether a node serves I/O, according to the leader",
+            labels,
+            member.state == "up",
+        );
+        all.gauge("member_votes", "Whether a node is a voter", labels, is_voter);
+        all.gauge("member_in_maintenance", "Whether a node is in maintenance", labels, member.maintenance);
+    }
+}

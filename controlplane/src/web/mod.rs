@@ -1,0 +1,176 @@
+//! The web port of a node: the page, its JSON, and the metrics.
+//!
+//! - `caller` decides who asks, and makes calls of the API on that caller's behalf. So roles and audit are those of gRPC.
+//! - `views` and `actions` are the JSON of the page, and `page/` has its files. `metrics` is for Prometheus.
+//!
+//! Invariants
+//! - Only a ticket in a header allows a change. Browsers add no such header for other sites, and there are no cookies.
+//! - A secure cluster accepts tickets only over TLS.
+//! - A node that cannot serve this port runs without it.
+
+mod actions;
+mod caller;
+mod metrics;
+mod views;
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{DefaultBodyLimit, Request};
+use axum::http::{HeaderName, HeaderValue, header};
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse, Redirect, Response};
+use axum::routing::{get, post};
+use axum::{Extension, Router};
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use xsan_nodekit::config::Web;
+use xsan_protocol::health::Check;
+use xsan_trust::https::{self, Certificate};
+use xsan_trust::listen;
+
+use crate::observe::Context;
+use caller::Connection;
+
+const CONNECTIONS_MAX: usize = 256;
+/// Longest wait for the handshake, and for the head of each request.
+const HEAD_WAIT: Duration = Duration::from_secs(20);
+/// A connection ends after this time, also if its client sends or reads very slowly.
+const CONNECTION_MAX: Duration = Duration::from_secs(600);
+const CLOSE_WAIT: Duration = Duration::from_secs(60);
+const HEAD_BYTES_MAX: usize = 16 << 10;
+const BODY_BYTES_MAX: usize = 4096;
+const BIND_RETRY: Duration = Duration::from_secs(5);
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+const FILES: [(&str, &str, &str); 9] = [
+    ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
+    ("/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
+    ("/style.css", "text/css; charset=utf-8", include_str!("page/style.css")),
+    ("/main.js", SCRIPT, include_str!("page/main.js")),
+    ("/api.js", SCRIPT, include_str!("page/api.js")),
+    ("/widgets.js", SCRIPT, include_str!("page/widgets.js")),
+    ("/overview.js", SCRIPT, include_str!("page/overview.js")),
+    ("/lists.js", SCRIPT, include_str!("page/lists.js")),
+    ("/actions.js", SCRIPT, include_str!("page/actions.js")),
+];
+
+const HEADERS: [(HeaderName, &str); 4] = [
+    (
+        header::CONTENT_SECURITY_POLICY,
+        "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'",
+    ),
+    (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    (header::REFERRER_POLICY, "no-referrer"),
+    (header::CACHE_CONTROL, "no-store"),
+];
+
+/// Serves until the task is dropped.
+pub async fn serve(ip: IpAddr, settings: Web, context: Context) {
+    if settings.port == 0 {
+        return;
+    }
+    let (address, problems) = (SocketAddr::new(ip, settings.port), context.problems.clone());
+    // The data process and the other nodes of this host bind their ports first.
+    if context
+        .handle
+        .watch_state()
+        .wait_for(|state| state.registered(context.handle.node()).is_some())
+        .await
+        .is_err()
+    {
+        return;
+    }
+    let listener = loop {
+        let bound = TcpListener::bind(address).await;
+        problems.set(
+            Check::PageDown,
+            "web.port",
+            bound.as_ref().err().map(|error| format!("{address}: {error}")),
+        );
+        match bound {
+            Ok(listener) => break listener,
+            Err(_) => sleep(BIND_RETRY).await,
+        }
+    };
+    context.page.get_or_init(|| (address, settings.tls.is_some()));
+    let report = move |problem| problems.set(Check::PageDown, "web.certificate", problem);
+    let certificate = https::follow(settings.tls, context.security.trust.clone(), report).await;
+    let (router, mut connections) = (router(&context), JoinSet::new());
+    loop {
+        tokio::select! {
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+                Ok((tcp, _)) => drop(connections.spawn(serve_one(tcp, context.clone(), certificate.clone(), router.clone()))),
+                Err(_) => sleep(ACCEPT_PAUSE).await,
+            },
+            Some(_) = connections.join_next() => {}
+        }
+    }
+}
+
+async fn serve_one(tcp: TcpStream, context: Context, certificate: Certificate, router: Router) {
+    let accept = listen::accept(&context.security.trust, tcp, || certificate());
+    let Ok(Ok(stream)) = timeout(HEAD_WAIT, accept).await else { return };
+    let (watch, peer) = (stream.watch().expect("an accepted socket is watched"), stream.peer.clone());
+    let connection = Connection { peer: peer.clone(), is_tls: stream.is_tls(), keep: watch.keeper() };
+    watch.tolerate_while(move |roster| peer.is_known(roster));
+    let service = TowerToHyperService::new(router.layer(Extension(connection)));
+    let mut builder = http1::Builder::new();
+    builder.timer(TokioTimer::new()).header_read_timeout(HEAD_WAIT).max_buf_size(HEAD_BYTES_MAX);
+    let mut serving = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
+    if timeout(CONNECTION_MAX, serving.as_mut()).await.is_err() {
+        serving.as_mut().graceful_shutdown();
+        // A client whose connection fails sees that itself.
+        let _ = timeout(CLOSE_WAIT, serving).await;
+    }
+}
+
+fn router(context: &Context) -> Router {
+    let mut router = Router::new();
+    for (path, kind, content) in FILES {
+        router = router.route(path, get(async move || ([(header::CONTENT_TYPE, kind)], content)));
+    }
+    router
+        .route_layer(middleware::from_fn_with_state(context.clone(), prefer_tls))
+        .route("/metrics", get(metrics::scrape))
+        .route("/api/session", get(views::session))
+        .route("/api/status", get(views::status))
+        .route("/api/history", get(views::history))
+        .route("/api/load", get(views::load))
+        .route("/api/volumes", get(views::volumes))
+        .route("/api/volume", get(views::volume))
+        .route("/api/policies", get(views::policies))
+        .route("/api/buckets", get(views::buckets))
+        .route("/api/tasks", get(views::tasks))
+        .route("/api/events", get(views::events))
+        .route("/api/action", post(actions::run))
+        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+        .layer(Extension(Arc::<metrics::Cache>::default()))
+        .layer(middleware::map_response(async |mut response: Response| {
+            response
+                .headers_mut()
+                .extend(HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
+            response
+        }))
+        .with_state(context.clone())
+}
+
+/// Sends a browser to HTTPS, before it gets the script that would send its ticket.
+async fn prefer_tls(
+    axum::extract::State(context): axum::extract::State<Context>,
+    Extension(connection): Extension<Connection>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+    match host.filter(|_| !connection.is_tls && context.security.trust.view().roster.is_secure()) {
+        Some(host) => Redirect::temporary(&format!("https://{host}/")).into_response(),
+        None => next.run(request).await,
+    }
+}

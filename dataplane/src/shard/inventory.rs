@@ -1,0 +1,73 @@
+//! Lists what the stores of a stopped node contain, for `xsan-node --restore`. It formats no device.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+use xsan_nodekit::config::{self, NodeConfig};
+use xsan_protocol::backup::INVENTORY_FILE;
+use xsan_protocol::ids::{BlockKey, Incarnation, Version};
+use xsan_protocol::proto::{Inventory, LayerEnd, StoreInventory};
+use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PAGES_PER_BLOCK, PageRange};
+
+use super::boot::BootError;
+use super::failures::Failures;
+use super::incarnation;
+use super::stores::{self, OpenStore, Owner};
+use crate::disk::buffers::BufferPool;
+use crate::store::StoreView;
+
+/// Buffers for opening a store, and for its entries that are not acknowledged.
+const BUFFER_BYTES: usize = 256 << 20;
+
+/// Writes the inventory into the data directory.
+///
+/// # Errors
+/// A device cannot be used, or belongs to another node.
+pub fn write(config: &NodeConfig) -> Result<(), BootError> {
+    let directory = config.cluster.data_dir.join("data");
+    let failed = |source| BootError::Path { path: directory.clone(), source };
+    incarnation::lock(&directory).map_err(failed)?;
+    let pool = BufferPool::mapped(BUFFER_BYTES)
+        .map_err(|source| BootError::System { what: "memory for opening the stores", source })?;
+    let owner = Owner { cluster: config.cluster_id_of_stores(), node: config.numeric_id };
+    let (failures, mut inventory) = (Failures::new(directory.clone(), Incarnation(0)), Inventory::default());
+    for plan in stores::plan_existing(config) {
+        inventory.stores.extend(stores::open(&[plan], &owner, &failures, pool)?.stores.iter().map(of_store));
+    }
+    config::replace(&config.cluster.data_dir.join(INVENTORY_FILE), &inventory.encode_to_vec()).map_err(failed)
+}
+
+fn of_store(OpenStore { store, recovered, .. }: &OpenStore) -> StoreInventory {
+    let mut ends = BTreeMap::new();
+    let mut note = |key: BlockKey, last_page: &dyn Fn() -> Option<usize>| {
+        let (end, start) = (
+            ends.entry((key.lineage.0, key.layer.0)).or_insert(0),
+            u64::from(key.index.0) * BLOCK_SIZE as u64,
+        );
+        if start + BLOCK_SIZE as u64 > *end
+            && let Some(page) = last_page()
+        {
+            *end = u64::max(*end, start + (page * PAGE_SIZE) as u64);
+        }
+    };
+    for group in &recovered.groups {
+        for (key, _) in store.blocks_after(group.group, None, usize::MAX).into_iter().rev() {
+            let pages = PageRange::new(0, PAGES_PER_BLOCK as u16);
+            note(key, &|| store.allocated(group.group, key, pages).iter().rposition(|is_data| *is_data));
+        }
+        for entry in &group.pending {
+            note(entry.key, &|| {
+                entry.data.as_ref().map(|_| usize::from(entry.pages.first + entry.pages.count - 1))
+            });
+        }
+    }
+    let written = recovered.groups.iter().filter(|group| group.tail.last != Version::ZERO);
+    StoreInventory {
+        store: store.id().0,
+        epochs: written.map(|group| (group.group.0, group.tail.last.epoch.0)).collect(),
+        layers: ends
+            .into_iter()
+            .map(|((lineage, layer), last_page)| LayerEnd { lineage, layer, last_page })
+            .collect(),
+    }
+}

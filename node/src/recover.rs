@@ -1,0 +1,94 @@
+//! `--recover` and `--restore`: xsan-control changes the data directory, because only it knows Raft's log.
+
+use std::ffi::OsString;
+use std::fs;
+use std::path::Path;
+
+use tokio::process::Command;
+use xsan_nodekit::config::{NodeConfig, Startup};
+use xsan_protocol::ids::NodeId;
+use xsan_protocol::proto::StateBackup;
+
+use crate::args::Args;
+use crate::error::NodeError;
+
+/// Returns the configuration after the recovery. xsan-control uses the terminal of this process.
+pub async fn run(control: &Path, config: &NodeConfig, args: &Args) -> Result<NodeConfig, NodeError> {
+    let join = args.join_address.map(|address| format!("--join-address={address}"));
+    let options =
+        ["--recover".to_owned()].into_iter().chain(args.yes.then(|| "--yes".to_owned())).chain(join);
+    step(control, config, "the recovery", options.map(OsString::from)).await?;
+    Ok(NodeConfig::load(&config.cluster.data_dir)?)
+}
+
+/// Whether the directory has a log. A restore is then complete, or would replace newer state.
+pub fn has_log(data_dir: &Path) -> bool {
+    data_dir.join("control/raft.redb").try_exists().unwrap_or(true)
+}
+
+/// Restores a node that has its identity from `identify`.
+pub async fn restore(
+    programs: [&Path; 2],
+    config: &NodeConfig,
+    file: &Path,
+    yes: bool,
+) -> Result<(), NodeError> {
+    let [control, data] = programs;
+    let steps = async {
+        step(data, config, "the restore", ["--inventory".into()]).await?;
+        let options = ["--restore".into(), file.into()].into_iter().chain(yes.then(|| "--yes".into()));
+        step(control, config, "the restore", options).await
+    };
+    let result = steps.await;
+    if result.is_err() && !has_log(&config.cluster.data_dir) {
+        // The first error says more, and another restore replaces the file.
+        let _ = config.remove();
+    }
+    result
+}
+
+pub fn read_backup(file: &Path) -> Result<StateBackup, NodeError> {
+    let unusable = |problem: String| NodeError::Backup { path: file.into(), problem };
+    let content = fs::read(file).map_err(|error| unusable(error.to_string()))?;
+    StateBackup::from_file(&content).map_err(|error| unusable(error.to_string()))
+}
+
+/// Makes `config` that of the node with its name in the backup. Options may give it a new address.
+pub fn identify(config: &mut NodeConfig, file: &Path, args: &Args) -> Result<(), NodeError> {
+    let (backup, cluster) = (read_backup(file)?, &mut config.cluster);
+    let unusable = |problem: String| NodeError::Backup { path: file.into(), problem };
+    let nodes =
+        Vec::from_iter(backup.nodes().filter_map(|record| Some((record.node.as_ref()?, record.instance))));
+    let (node, instance) = nodes.iter().find(|(node, _)| node.name == cluster.node_id).ok_or_else(|| {
+        let names = Vec::from_iter(nodes.iter().map(|(node, _)| &*node.name)).join(", ");
+        unusable(format!("has no node {}; give --node-id one of {names}", cluster.node_id))
+    })?;
+    let address = node.address.parse().ok().zip(u16::try_from(node.control_port).ok());
+    let (ip, port) = address.ok_or_else(|| unusable("is damaged".to_owned()))?;
+    let head = backup.image.as_ref().and_then(|image| image.head.as_ref());
+    cluster.cluster_id = head.map(|head| head.cluster_id.clone()).unwrap_or_default();
+    (cluster.bind_ip, cluster.bind_port) = (args.bind_ip.unwrap_or(ip), args.bind_port.unwrap_or(port));
+    cluster.failure_domain.clone_from(&node.failure_domain);
+    config.startup = Startup::Join { address: (ip, port).into() };
+    (config.numeric_id, config.instance, config.established) = (NodeId(node.id), *instance, true);
+    (config.founding, config.founding_of_stores) = (backup.founding, Some(backup.founding_of_stores));
+    Ok(())
+}
+
+async fn step(
+    program: &Path,
+    config: &NodeConfig,
+    what: &'static str,
+    options: impl IntoIterator<Item = OsString>,
+) -> Result<(), NodeError> {
+    let mut command = Command::new(program);
+    command.arg("--data-dir").arg(&config.cluster.data_dir).args(options);
+    // It must not outlive the lock on the data directory.
+    xsan_nodekit::child::kill_with_parent(&mut command);
+    let status = command.kill_on_drop(true).status().await.map_err(NodeError::System)?;
+    if status.success() {
+        Ok(())
+    } else {
+        Err(NodeError::ChildRefused { program: what, message: status.to_string() })
+    }
+}

@@ -1,0 +1,234 @@
+//! A cluster returns after the loss of most of its nodes, or of all its data directories.
+
+use std::fs;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use xsan_protocol::error::Code;
+use xsan_tests::cluster::node::{NodeOptions, Security};
+use xsan_tests::cluster::{Answer, Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
+use xsan_tests::load::nbd::Client;
+use xsan_tests::support::process::Running;
+use xsan_tests::support::wait::{Look, until};
+
+const BLOCK: usize = 4 << 20;
+const SIZE: usize = 4 * BLOCK;
+const TEXT: &str = "the only copy\n";
+
+fn secure_cluster() -> Cluster {
+    let options =
+        NodeOptions { security: Security::Secure, file_size: "512MiB".into(), ..NodeOptions::default() };
+    Cluster::start_with(3, options).unwrap()
+}
+
+/// Stores `TEXT` as an object and as a file, with three replicas.
+fn store_text(cluster: &Cluster) {
+    let file = cluster.directory().join("text");
+    fs::write(&file, TEXT.repeat(1000)).unwrap();
+    for line in [
+        "policy create three --replica-count 3",
+        "bucket create papers --policy three",
+        "fs create home --policy three",
+        &format!("object put papers/text {}", file.display()),
+        &format!("file put {} home:/text", file.display()),
+    ] {
+        cluster.run(line).unwrap();
+    }
+}
+
+fn assert_text(cluster: &Cluster) {
+    for line in ["--timeout 60 object get papers/text -", "--timeout 60 file cat home:/text"] {
+        assert_eq!(cluster.run(line).unwrap(), TEXT.repeat(1000));
+    }
+}
+
+fn kill(cluster: &mut Cluster, indexes: &[usize]) {
+    indexes.iter().for_each(|index| cluster.node_mut(*index).kill().unwrap());
+}
+
+fn try_start(cluster: &Cluster, index: usize, options: &[&str]) -> Answer {
+    Answer::of(&mut cluster.node(index).later_command(options)).unwrap()
+}
+
+fn start(cluster: &mut Cluster, index: usize, options: &[&str]) {
+    let node = cluster.node_mut(index);
+    let starts = node.ready_count().unwrap() + 1;
+    node.start(node.later_command(options)).unwrap();
+    node.wait_ready(starts).unwrap();
+}
+
+#[test]
+fn one_survivor_of_three_gives_back_its_data_and_gets_new_nodes() {
+    let mut cluster = secure_cluster();
+    cluster.create_volume("whole", "16MiB", 3).unwrap();
+    cluster.create_volume("part", "128MiB", 1).unwrap();
+    let earlier = cluster.fill(1, "whole", SIZE, 1).unwrap();
+    cluster.run("snapshot create whole@earlier").unwrap();
+    let (whole, part) =
+        (cluster.fill(1, "whole", SIZE, 2).unwrap(), cluster.fill(2, "part", 32 * BLOCK, 3).unwrap());
+    store_text(&cluster);
+    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+    let is_kept =
+        |block| cluster.control().locate("part", block).unwrap().replicas[0].node_name == "node-001";
+    let kept = Vec::from_iter((0..32).map(is_kept));
+    assert!(kept.contains(&true) && kept.contains(&false));
+
+    kill(&mut cluster, &[0, 1, 2]);
+    cluster.node(2).wipe().unwrap();
+    let unasked = try_start(&cluster, 0, &["--recover"]);
+    unasked.refused_with(&[Code::RecoveryRefused], &["These lack data: part.", "--yes"]).unwrap();
+    start(&mut cluster, 0, &["--recover", "--yes"]);
+    try_start(&cluster, 1, &[]).refused_with(&[Code::NodeFenced], &["--recover"]).unwrap();
+    try_start(&cluster, 1, &["--recover", "--yes"]).refused_with(&[Code::NodeFenced], &["node-001"]).unwrap();
+    cluster.node(1).wipe().unwrap();
+
+    assert!(cluster.content(0, "whole", SIZE).unwrap() == whole);
+    assert!(cluster.content(0, "whole@earlier", SIZE).unwrap() == earlier);
+    assert_text(&cluster);
+    cluster.wait_finding("NODE_FENCED", "node-003", true).unwrap();
+    cluster.wait_finding("MINIMUM_LOWERED", "", true).unwrap();
+    until("the list of missing ranges", SETTLE_DEADLINE, || {
+        let ranges = cluster.cli_json(&["volume", "missing", "part"])?;
+        let mut listed = vec![true; kept.len()];
+        for range in ranges.as_array().unwrap() {
+            let [first, count] =
+                ["offset", "length"].map(|field| range[field].as_u64().unwrap() as usize / BLOCK);
+            listed[first..first + count].fill(false);
+        }
+        Ok(if listed == kept { Look::Done(()) } else { Look::NotYet(format!("{ranges}, but {kept:?}")) })
+    })
+    .unwrap();
+    let (mut client, mut bytes) = (cluster.connect(0, "part").unwrap(), vec![0; BLOCK]);
+    for block in (0..kept.len()).filter(|block| kept[*block]) {
+        client.read((block * BLOCK) as u64, &mut bytes).unwrap();
+        assert!(bytes == part[block * BLOCK..][..BLOCK], "block {block}");
+    }
+    drop(client);
+    // The gateway gives up after 30 to 40 s, which is long after the cluster would continue without a replica.
+    let lost = (kept.iter().position(|is_kept| !is_kept).unwrap() * BLOCK) as u64;
+    let mut patient = Client::connect(cluster.gateway(0), "part", 3 * SETTLE_DEADLINE).unwrap();
+    assert_eq!(
+        patient.read(lost, &mut bytes[..4096]).unwrap_err().to_string(),
+        "the request failed with errno 5"
+    );
+    drop(patient);
+
+    let whole = cluster.fill(0, "whole", SIZE, 4).unwrap();
+    for line in [
+        "volume delete --yes part",
+        "node remove --force --yes --wait node-003",
+        "node remove --force --yes --wait node-002",
+    ] {
+        cluster.run(line).unwrap();
+    }
+    (0..2).for_each(|_| cluster.forget_last_node());
+    (0..2).try_for_each(|_| cluster.add_node().map(drop)).unwrap();
+    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+    cluster.wait_finding("MINIMUM_LOWERED", "", false).unwrap();
+    cluster.wait_finding("NO_QUORUM_MARGIN", "", false).unwrap();
+    cluster.kill_node(0).unwrap();
+    assert!(cluster.content(1, "whole", SIZE).unwrap() == whole);
+    assert_text(&cluster);
+}
+
+#[test]
+fn a_second_survivor_rejoins_with_its_data() {
+    let mut cluster = Cluster::start_small(3).unwrap();
+    cluster.create_volume("vm", "64MiB", 1).unwrap();
+    let content = cluster.fill(0, "vm", 16 * BLOCK, 1).unwrap();
+    kill(&mut cluster, &[0]);
+    try_start(&cluster, 0, &["--recover", "--yes"])
+        .refused_with(&[Code::RecoveryRefused], &["majority"])
+        .unwrap();
+    cluster.restart(0).unwrap();
+    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+
+    // The leader is the last to stop, so no log is newer than its own.
+    let leader = cluster.leader().unwrap();
+    let others = [(leader + 1) % 3, (leader + 2) % 3];
+    kill(&mut cluster, &[others[0], others[1], leader]);
+    start(&mut cluster, leader, &["--recover", "--yes"]);
+    let address = cluster.node(leader).control.to_string();
+    others.iter().for_each(|other| start(&mut cluster, *other, &["--recover", "--join-address", &address]));
+    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+    assert!(cluster.content(others[0], "vm", 16 * BLOCK).unwrap() == content);
+    assert_eq!(cluster.run("volume missing vm").unwrap(), "every part of vm can be read\n");
+}
+
+/// Deletes all of the data directories but the devices, which these nodes keep there.
+fn lose_directories(cluster: &mut Cluster) {
+    kill(cluster, &[0, 1, 2]);
+    for node in cluster.nodes() {
+        let aside = cluster.directory().join("device");
+        fs::rename(node.device_file(), &aside).unwrap();
+        node.wipe().unwrap();
+        fs::create_dir_all(node.device_file().parent().unwrap()).unwrap();
+        fs::rename(&aside, node.device_file()).unwrap();
+    }
+}
+
+fn begin_restore(cluster: &mut Cluster, index: usize, backup: &Path) {
+    let node = cluster.node_mut(index);
+    node.start(node.restore_command(backup)).unwrap();
+}
+
+#[test]
+fn a_cluster_without_data_directories_returns_from_its_devices_and_a_backup() {
+    let mut cluster = secure_cluster();
+    let [old, followed] = ["old.backup", "followed.backup"].map(|name| cluster.directory().join(name));
+    cluster.create_volume("vm", "16MiB", 3).unwrap();
+    let earlier = cluster.fill(0, "vm", SIZE, 1).unwrap();
+    cluster.run(&format!("cluster backup {}", old.display())).unwrap();
+    let mut follow = cluster.root_command(&["cluster", "backup", "--follow"]);
+    let mut follower = Running::start(follow.arg(&followed).stdout(Stdio::null())).unwrap();
+
+    // Only the file that follows gets these changes. The third node misses the last writes.
+    store_text(&cluster);
+    cluster.run("snapshot create vm@earlier").unwrap();
+    kill(&mut cluster, &[2]);
+    let content = cluster.fill(0, "vm", SIZE, 2).unwrap();
+    cluster.run("snapshot create vm@last").unwrap();
+    until("the file to follow", SETTLE_DEADLINE, || {
+        let file = fs::read(&followed).unwrap_or_default();
+        Ok(if file.windows(7).any(|bytes| bytes == b"vm@last") {
+            Look::Done(())
+        } else {
+            Look::NotYet(String::new())
+        })
+    })
+    .unwrap();
+    follower.kill().unwrap();
+    lose_directories(&mut cluster);
+
+    let refusal = |backup: &Path| Answer::of(&mut cluster.node(0).restore_command(backup)).unwrap();
+    refusal(&old).refused_with(&[Code::RecoveryRefused], &["is older than the devices"]).unwrap();
+    let (device, aside) = (cluster.node(0).device_file(), cluster.directory().join("aside"));
+    fs::rename(&device, &aside).unwrap();
+    refusal(&followed).refused_with(&[Code::RecoveryRefused], &["lacks its stores", "store-0.img"]).unwrap();
+    fs::rename(&aside, &device).unwrap();
+
+    // A majority is not enough, because the last node may be the one that finds the backup outdated.
+    [2, 1].into_iter().for_each(|index| begin_restore(&mut cluster, index, &followed));
+    until("both nodes to answer", SETTLE_DEADLINE, || {
+        let answers = [1, 2].map(|index| cluster.cli_at(index, &["cluster", "status"]).map(drop));
+        Ok(if answers.iter().all(Result::is_ok) {
+            Look::Done(())
+        } else {
+            Look::NotYet(format!("{answers:?}"))
+        })
+    })
+    .unwrap();
+    assert!(Client::connect(cluster.gateway(1), "vm", Duration::from_secs(5)).is_err());
+    begin_restore(&mut cluster, 0, &followed);
+    (0..3).for_each(|index| cluster.node_mut(index).wait_ready(1).unwrap());
+    assert!(cluster.content(2, "vm", SIZE).unwrap() == content);
+    assert!(cluster.content(2, "vm@earlier", SIZE).unwrap() == earlier);
+    assert_text(&cluster);
+
+    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+    cluster.kill_node(0).unwrap();
+    let content = cluster.fill(1, "vm", SIZE, 3).unwrap();
+    cluster.restart(0).unwrap();
+    assert!(cluster.content(0, "vm", SIZE).unwrap() == content);
+}

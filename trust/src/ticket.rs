@@ -1,0 +1,94 @@
+//! Tickets, with which browsers and scrapers prove a user to the web port of any node.
+//!
+//! The user signs a ticket with its own key, so no node issues or stores it.
+//! A ticket ends at its time, or with that key or its pass.
+
+use std::time::SystemTime;
+
+use base64_simd::URL_SAFE_NO_PAD;
+use prost::Message;
+use rustls::SignatureScheme;
+use xsan_protocol::proto::{Ticket, TicketClaims};
+
+use crate::caller::Proof;
+use crate::dial::Dialer;
+use crate::keys::PublicKey;
+use crate::{pass, unix_ms};
+
+/// The user's key also signs handshakes. This prefix keeps the two apart.
+const CONTEXT: &[u8] = b"XSAN ticket\0";
+const TEXT_BYTES_MAX: usize = 2048;
+
+/// A ticket. It has no `Debug`, so that no log shows it.
+pub struct Issued {
+    pub text: String,
+    /// The earlier of the wanted end and the end of the pass.
+    pub expires_unix_ms: u64,
+}
+
+/// Returns a ticket of the user that `dialer` connects as, unless it has no user's key.
+pub fn issue(dialer: &Dialer, end: SystemTime) -> Option<Issued> {
+    let Dialer::Tls(config) = dialer else { return None };
+    let scheme = [SignatureScheme::ECDSA_NISTP256_SHA256];
+    let own = config.client_auth_cert_resolver.resolve(&[], &scheme)?;
+    let pass = own.cert.get(1).map(|pass| pass.to_vec()).unwrap_or_default();
+    let expires_unix_ms = unix_ms(end).min(pass::expires_unix_ms(&pass).unwrap_or(u64::MAX));
+    let public_key = PublicKey::point_in(&own.key.public_key()?)?.to_vec();
+    let claims = TicketClaims { public_key, expires_unix_ms, pass }.encode_to_vec();
+    let signature = own.key.choose_scheme(&scheme)?.sign(&[CONTEXT, &claims].concat()).ok()?;
+    let text = URL_SAFE_NO_PAD.encode_to_string(Ticket { claims, signature }.encode_to_vec());
+    Some(Issued { text, expires_unix_ms })
+}
+
+/// Returns the proof in a valid ticket. The roster decides about its rights.
+pub fn check(text: &[u8], now: SystemTime) -> Option<Proof> {
+    if text.len() > TEXT_BYTES_MAX {
+        return None;
+    }
+    let ticket = Ticket::decode(&URL_SAFE_NO_PAD.decode_to_vec(text).ok()?[..]).ok()?;
+    let claims = TicketClaims::decode(&ticket.claims[..]).ok()?;
+    let key = PublicKey::from_point(claims.public_key)?;
+    if unix_ms(now) >= claims.expires_unix_ms
+        || !key.verifies(&[CONTEXT, &ticket.claims].concat(), &ticket.signature)
+    {
+        return None;
+    }
+    match claims.pass.is_empty() {
+        true => Some(Proof::Key(key.fingerprint())),
+        false => pass::check(&claims.pass, &key.fingerprint(), now),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::{Key, certificates};
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    #[test]
+    fn a_ticket_proves_its_key_until_its_end() {
+        let (node, user, now) = (Key::generate(), Key::generate(), SystemTime::now());
+        let authority = certificates::authority(&node, None, now).certificate;
+        let ticket = |pass, hours| {
+            let dialer = Dialer::with_key(&user, pass, &authority).expect("a valid authority");
+            issue(&dialer, now + hours * HOUR).expect("it has a key")
+        };
+        let text = ticket(None, 1).text.into_bytes();
+        assert_eq!(check(&text, now), Some(Proof::Key(user.fingerprint())));
+        assert_eq!(check(&text, now + HOUR), None);
+        for index in 0..text.len() {
+            let mut changed = text.clone();
+            changed[index] ^= 1;
+            assert_eq!(check(&changed, now), None, "byte {index}");
+        }
+        let of_root = ticket(Some(pass::issue(&node, &user.public(), "root", now)), 48);
+        assert_eq!(of_root.expires_unix_ms, unix_ms(now + 24 * HOUR));
+        assert!(matches!(check(of_root.text.as_bytes(), now), Some(Proof::Pass { .. })));
+        let borrowed = ticket(Some(pass::issue(&node, &node.public(), "root", now)), 1);
+        assert_eq!(check(borrowed.text.as_bytes(), now), None);
+        assert!(issue(&Dialer::Plain, now + HOUR).is_none());
+    }
+}

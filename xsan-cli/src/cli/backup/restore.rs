@@ -1,0 +1,125 @@
+//! `backup restore`: applies a point, with those that it builds on, to a new volume.
+//!
+//! Invariant: the volume refuses clients until it has all data. After a failure it is deleted.
+
+use serde_json::json;
+use tokio::sync::mpsc;
+use xsan_client::{Change, ControlClient, Disk};
+use xsan_nodekit::size::Size;
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::TaskKind;
+
+use super::point::{Catalog, Point};
+use super::repository::Repository;
+use super::{RestoreOptions, failure, no_points};
+use crate::cli::job::{self, Job, unblocked};
+use crate::cli::open::{Progress, Writer};
+use crate::cli::volume::new_volume;
+use crate::failure::Failure;
+use crate::text::time;
+
+const CHANGES_QUEUED: usize = 8;
+
+pub async fn run(client: &ControlClient, options: RestoreOptions, as_json: bool) -> Result<String, Failure> {
+    let repository = Repository::open(&options.place)?;
+    let (source, reader) = (options.source.clone(), repository.clone());
+    let chain = unblocked(move || find_chain(&reader, &source)).await?;
+    let point = chain.last().expect("a chain has its point");
+    let (name, progress) = (options.name.as_ref().unwrap_or(&point.volume), &mut Progress::new("restored"));
+    let mut request = job::request(TaskKind::Import, name, "backup restore", Some(&options.place.repository));
+    request.create = Some(new_volume(name, point.size_bytes, options.properties.clone()));
+    let job = Job::begin(client, request, progress).await.map_err(|cause| match cause.code() {
+        code @ Code::VolumeExists => Failure::Host {
+            code,
+            object: format!("volume {name}"),
+            message: "it exists, and a restore never replaces a volume".to_owned(),
+            remedy: "give the new volume another name with --name".to_owned(),
+        },
+        _ => cause,
+    })?;
+    let work = async {
+        job.begin_writing().await?;
+        let (disk, total, mut done) = (job.open(None).await?, chain.iter().map(Point::stored_bytes).sum(), 0);
+        for one in &chain {
+            let report = |bytes| {
+                done += bytes;
+                progress.at(done, Some(total));
+            };
+            apply(&repository, one, &disk, name, report).await?;
+        }
+        disk.close().await;
+        Ok(())
+    };
+    job.run(work).await?;
+    let origin = format!("{}@{}", point.volume, point.id);
+    Ok(match as_json {
+        true => {
+            format!("{:#}", json!({ "volume": name, "restored": origin, "size_bytes": point.size_bytes }))
+        }
+        false => format!(
+            "volume {name} ({}) has the content of {origin}, from {}",
+            Size(point.size_bytes),
+            time(point.created_unix_ms)
+        ),
+    })
+}
+
+fn find_chain(repository: &Repository, source: &str) -> Result<Vec<Point>, Failure> {
+    let (volume, id) = source.split_once('@').map_or((source, None), |(volume, id)| (volume, Some(id)));
+    let catalog = Catalog::read(repository, Some(volume))?;
+    let damaged = |message| failure(Code::BackupDamaged, repository.to_string(), message);
+    let found = catalog.points.iter().rev().find(|point| id.is_none_or(|id| id == point.id));
+    match (found, id, catalog.damaged.last()) {
+        // An older point must never take the place of the newest without a word.
+        (_, None, Some(file)) => Err(damaged(format!(
+            "{file} is damaged, and may be the newest point; name one as {volume}@POINT"
+        ))),
+        (Some(point), ..) => match catalog.chain(point) {
+            Ok(chain) => Ok(chain.into_iter().cloned().collect()),
+            Err(file) => {
+                Err(damaged(format!("{volume}@{} needs {file}, which is missing or damaged", point.id)))
+            }
+        },
+        (None, Some(id), _) if catalog.has(volume, id) => {
+            Err(damaged(format!("the file of point {source} is damaged")))
+        }
+        (None, ..) => Err(no_points(repository, format!("it has no point of {source}"))),
+    }
+}
+
+/// Writes the changes of one point, and flushes them. `report` gets the bytes of each change.
+///
+/// An earlier point may be larger than the disk. Where a volume has grown, its changes cover the whole new range.
+async fn apply(
+    repository: &Repository,
+    point: &Point,
+    disk: &Disk,
+    name: &str,
+    mut report: impl FnMut(u64),
+) -> Result<(), Failure> {
+    let ((sender, mut changes), repository, point) =
+        (mpsc::channel(CHANGES_QUEUED), repository.clone(), point.clone());
+    let read =
+        unblocked(move || point.changes(&repository).all(|change| sender.blocking_send(change).is_ok()));
+    let write = async {
+        let mut writer = Writer::new(disk, name);
+        while let Some(change) = changes.recv().await {
+            let room = |offset| disk.size_bytes.saturating_sub(offset);
+            match change? {
+                Change::Data { offset, mut data } => {
+                    report(data.len() as u64);
+                    data.truncate(room(offset).min(data.len() as u64) as usize);
+                    if !data.is_empty() {
+                        writer.add(Change::Data { offset, data }).await?;
+                    }
+                }
+                Change::Zero { offset, length } if room(offset) > 0 => {
+                    writer.add(Change::Zero { offset, length: length.min(room(offset)) }).await?;
+                }
+                Change::Zero { .. } => {}
+            }
+        }
+        writer.finish().await
+    };
+    tokio::try_join!(async { Ok(read.await) }, write).map(drop)
+}

@@ -1,0 +1,181 @@
+//! The objects of a repository in an S3 bucket. `rusty-s3` signs the requests, and `ureq` sends them.
+//!
+//! The keys come only from the environment. No message has a signed URL.
+
+use std::sync::Arc;
+use std::time::Duration;
+use std::{env, io, thread};
+
+use rusty_s3::actions::ListObjectsV2;
+use rusty_s3::{Credentials, S3Action, UrlStyle};
+use ureq::http::Response;
+use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
+use ureq::{Agent, Body};
+
+use super::repository::FILE_BYTES_MAX;
+
+const SIGNED_FOR: Duration = Duration::from_secs(900);
+const CONNECT_WAIT: Duration = Duration::from_secs(10);
+/// A server that moves no byte for this long has failed.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// The pauses between the attempts. Together they outlast the restart of a server.
+const PAUSES_SECONDS: [u64; 5] = [1, 2, 4, 8, 15];
+
+pub struct Bucket {
+    /// As `s3://BUCKET/PREFIX`.
+    pub name: String,
+    bucket: rusty_s3::Bucket,
+    /// Empty, or with a slash at its end.
+    prefix: String,
+    credentials: Credentials,
+    agent: Agent,
+}
+
+fn variable(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+fn authorities() -> io::Result<RootCerts> {
+    let Some(file) = variable("AWS_CA_BUNDLE") else { return Ok(RootCerts::PlatformVerifier) };
+    let wrong =
+        |problem: &dyn std::fmt::Display| io::Error::other(format!("AWS_CA_BUNDLE {file}: {problem}"));
+    let text = std::fs::read(&file).map_err(|error| wrong(&error))?;
+    let certificates = Vec::from_iter(parse_pem(&text).filter_map(|item| match item {
+        Ok(PemItem::Certificate(certificate)) => Some(certificate),
+        _ => None,
+    }));
+    if certificates.is_empty() {
+        return Err(wrong(&"it has no certificate in the format PEM"));
+    }
+    Ok(RootCerts::new_with_certs(&certificates))
+}
+
+impl Bucket {
+    /// `path` is `BUCKET` or `BUCKET/PREFIX`.
+    pub fn new(path: &str, endpoint: Option<&str>) -> io::Result<Self> {
+        let path = path.trim_matches('/');
+        let (name, prefix) =
+            path.split_once('/').map_or((path, String::new()), |(name, rest)| (name, format!("{rest}/")));
+        let endpoint = endpoint
+            .ok_or_else(|| io::Error::other("neither --endpoint nor AWS_ENDPOINT_URL names its server"))?;
+        let wrong = || {
+            io::Error::other(
+                "the endpoint is no URL such as https://s3.example.org, or the bucket has no name",
+            )
+        };
+        let region = variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"));
+        let region = region.unwrap_or_else(|| "us-east-1".to_owned());
+        let bucket = rusty_s3::Bucket::new(
+            endpoint.parse().map_err(|_| wrong())?,
+            UrlStyle::Path,
+            name.to_owned(),
+            region,
+        );
+        let credentials = Credentials::from_env();
+        let tls = TlsConfig::builder()
+            .unversioned_rustls_crypto_provider(Arc::new(xsan_trust::tls::ring_provider()))
+            .root_certs(authorities()?);
+        let config = Agent::config_builder()
+            .tls_config(tls.build())
+            .http_status_as_error(false)
+            .max_redirects(0)
+            .timeout_connect(Some(CONNECT_WAIT))
+            .timeout_per_read(Some(SILENCE_MAX))
+            .timeout_per_write(Some(SILENCE_MAX));
+        Ok(Self {
+            name: format!("s3://{path}"),
+            bucket: bucket.ok().filter(|_| !name.is_empty()).ok_or_else(wrong)?,
+            prefix,
+            credentials: credentials
+                .ok_or_else(|| io::Error::other("AWS_ACCESS_KEY_ID or AWS_SECRET_ACCESS_KEY is not set"))?,
+            agent: config.build().into(),
+        })
+    }
+
+    /// The address of the server.
+    pub fn server(&self) -> String {
+        self.bucket.base_url().origin().ascii_serialization()
+    }
+
+    /// Sends a request until it has an answer that another attempt would not change. Returns its body.
+    fn send(&self, request: impl Fn() -> Result<Response<Body>, ureq::Error>) -> io::Result<Vec<u8>> {
+        let attempt = || {
+            let mut response = request()?;
+            Ok((response.status(), response.body_mut().with_config().limit(FILE_BYTES_MAX).read_to_vec()?))
+        };
+        let mut pauses = PAUSES_SECONDS.into_iter();
+        loop {
+            let (may_pass, error) = match attempt() {
+                Ok((status, body)) if status.is_success() => return Ok(body),
+                Ok((status, body)) => {
+                    let body = String::from_utf8_lossy(&body);
+                    let field = |name: &str| {
+                        Some(body.split_once(&format!("<{name}>"))?.1.split_once('<')?.0.to_owned())
+                    };
+                    let (code, message) =
+                        (field("Code").unwrap_or_default(), field("Message").unwrap_or_default());
+                    let kind =
+                        if code == "NoSuchKey" { io::ErrorKind::NotFound } else { io::ErrorKind::Other };
+                    let error = io::Error::new(
+                        kind,
+                        format!("{} answers {status}: {code} {message:.200}", self.server()),
+                    );
+                    (matches!(status.as_u16(), 408 | 429 | 500 | 502..=504), error)
+                }
+                Err(error) => {
+                    let may_pass = match &error {
+                        ureq::Error::Io(error) => error.kind() != io::ErrorKind::InvalidData,
+                        error => matches!(error, ureq::Error::Timeout(_) | ureq::Error::ConnectionFailed),
+                    };
+                    (may_pass, io::Error::other(format!("{}: {error}", self.server())))
+                }
+            };
+            match pauses.next().filter(|_| may_pass) {
+                Some(seconds) => thread::sleep(Duration::from_secs(seconds)),
+                None => return Err(error),
+            }
+        }
+    }
+
+    fn key(&self, name: &str) -> String {
+        format!("{}{name}", self.prefix)
+    }
+
+    pub fn get(&self, name: &str) -> io::Result<Vec<u8>> {
+        let url = self.bucket.get_object(Some(&self.credentials), &self.key(name)).sign(SIGNED_FOR);
+        self.send(|| self.agent.get(url.as_str()).call())
+    }
+
+    pub fn put(&self, name: &str, content: &[u8]) -> io::Result<()> {
+        let url = self.bucket.put_object(Some(&self.credentials), &self.key(name)).sign(SIGNED_FOR);
+        self.send(|| self.agent.put(url.as_str()).send(content)).map(drop)
+    }
+
+    pub fn delete(&self, name: &str) -> io::Result<()> {
+        let url = self.bucket.delete_object(Some(&self.credentials), &self.key(name)).sign(SIGNED_FOR);
+        self.send(|| self.agent.delete(url.as_str()).call()).map(drop)
+    }
+
+    /// Returns all names that begin with `start`.
+    pub fn list(&self, start: &str) -> io::Result<Vec<String>> {
+        let (mut names, mut action) = (Vec::new(), self.bucket.list_objects_v2(Some(&self.credentials)));
+        action.with_prefix(self.key(start));
+        loop {
+            let url = action.sign(SIGNED_FOR);
+            let body = self.send(|| self.agent.get(url.as_str()).call())?;
+            let page = ListObjectsV2::parse_response(&String::from_utf8_lossy(&body));
+            let page = page.map_err(|_| {
+                io::Error::other(format!("{} does not answer as a server of S3", self.server()))
+            })?;
+            names.extend(
+                page.contents
+                    .iter()
+                    .filter_map(|object| Some(object.key.strip_prefix(&self.prefix)?.to_owned())),
+            );
+            match page.next_continuation_token {
+                Some(token) => action.with_continuation_token(token),
+                None => return Ok(names),
+            }
+        }
+    }
+}
