@@ -27,6 +27,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use xsan_control_core::lease::Health;
 use xsan_control_core::state::{ClusterState, Departure};
 use xsan_protocol::ids::{GroupId, MapVersion, NodeId, StoreId};
+use xsan_protocol::map::Group;
 use xsan_protocol::proto;
 use xsan_protocol::proto::{ScrubFindings, StoreKind};
 
@@ -228,7 +229,19 @@ impl Observer {
     fn look_at_learners(&mut self, unix_ms: u64, state: &ClusterState, log: &mut EventLog) {
         let learners = state.map().groups.values().filter(|group| group.learners().count() > 0).count();
         if learners == 0 && self.learners > 0 {
-            let message = "every replica is up to date".to_owned();
+            let map = state.map();
+            let is_short = |group: &&Group| {
+                map.pools
+                    .get(&group.id.pool())
+                    .is_some_and(|pool| group.acting().count() < pool.replica_count.into())
+            };
+            let message = match map.groups.values().filter(is_short).count() {
+                0 => "every replica is up to date".to_owned(),
+                short => format!(
+                    "no replica is being copied now, but replicas are missing in {short} of {} groups",
+                    map.groups.len()
+                ),
+            };
             log.add(unix_ms, "resync-finished", "groups".to_owned(), message);
         }
         self.learners = learners;
