@@ -113,6 +113,12 @@ pub(super) fn unwritten_ranges(file: &File, bytes: u64) -> io::Result<Vec<Range<
         libc::EXT4_SUPER_MAGIC | libc::XFS_SUPER_MAGIC => {}
         _ => return Err(io::Error::other("its file system is neither ext4 nor XFS")),
     }
+    // ext4 buffers direct writes of some files without a word. Only since Linux 6.1 can a program find that out.
+    if system.f_type == libc::EXT4_SUPER_MAGIC && super::os::direct_alignment(file).is_none() {
+        return Err(io::Error::other(
+            "this kernel does not report whether ext4 buffers its writes; Linux 6.1 does",
+        ));
+    }
     let (mut ranges, mut written_end, mut start) = (Vec::new(), 0, 0);
     while start < bytes {
         let extents = extents(file, start..bytes)?;
