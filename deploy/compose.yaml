@@ -23,7 +23,7 @@ x-node: &node
   restart: unless-stopped
   stop_grace_period: 35s
 
-# An open cluster trusts every caller, so the ports are published on loopback only: commands, S3 and NBD.
+# An open cluster trusts every caller, so the ports are published on loopback only: commands, S3, the page and NBD.
 services:
   node-1:
     <<: *node
@@ -32,21 +32,21 @@ services:
       dockerfile: deploy/Containerfile
     hostname: node-1
     command: [--init-cluster]
-    ports: ["127.0.0.1:8080:8080", "127.0.0.1:9000:9000", "127.0.0.1:10809:10809"]
+    ports: ["127.0.0.1:8080:8080", "127.0.0.1:9000:9000", "127.0.0.1:9080:9080", "127.0.0.1:10809:10809"]
     volumes: ["node-1:/var/lib/xsan", "./compose-node.conf:/etc/xsan/node.conf:ro,z"]
 
   node-2:
     <<: *node
     hostname: node-2
     command: [--join-cluster]
-    ports: ["127.0.0.1:8082:8080", "127.0.0.1:9002:9000", "127.0.0.1:10812:10809"]
+    ports: ["127.0.0.1:8082:8080", "127.0.0.1:9002:9000", "127.0.0.1:9082:9080", "127.0.0.1:10812:10809"]
     volumes: ["node-2:/var/lib/xsan", "./compose-node.conf:/etc/xsan/node.conf:ro,z"]
 
   node-3:
     <<: *node
     hostname: node-3
     command: [--join-cluster]
-    ports: ["127.0.0.1:8083:8080", "127.0.0.1:9003:9000", "127.0.0.1:10813:10809"]
+    ports: ["127.0.0.1:8083:8080", "127.0.0.1:9003:9000", "127.0.0.1:9083:9080", "127.0.0.1:10813:10809"]
     volumes: ["node-3:/var/lib/xsan", "./compose-node.conf:/etc/xsan/node.conf:ro,z"]
 
 volumes:
