@@ -125,6 +125,9 @@ pub struct Group {
     /// Members that were added since the last settled epoch and do not act any more.
     /// They may hold writes that the members of `former` have lost. Empty if the current epoch is settled.
     pub dropped: Vec<Member>,
+    /// The newest map in which the group went on although all its holders had lost something. 0: none.
+    /// Writes that were acknowledged before and not flushed may be lost.
+    pub lost_in: MapVersion,
 }
 
 /// A store that lost records.
@@ -207,7 +210,7 @@ pub struct Volume {
     pub has_id_serial: bool,
     /// The map since which primaries erase the data behind the end. Until they are done, the volume does not grow.
     pub erasing_since: Option<MapVersion>,
-    /// A node waits to attach it. That node may write before a map with its attachment arrives here.
+    /// A node may write that is not among the attached ones: it waits to attach, or its fence is not known everywhere.
     pub is_claimed: bool,
 }
 

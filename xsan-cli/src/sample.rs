@@ -188,6 +188,7 @@ pub fn map() -> ClusterMap {
         members: vec![member(1, false), member(2, id == 3), member(3, true)],
         former: Vec::new(),
         dropped: Vec::new(),
+        lost_in: 0,
     };
     ClusterMap {
         version: 42,

@@ -128,7 +128,13 @@ pub fn close(state: &mut ClusterState, name: &str, node: u32) {
     let incarnation = state.registered(NodeId(node)).expect("the node has a data process").0;
     let volume = state.map().volume_named(name).expect("the volume exists");
     let token = volume.token_for(NodeId(node)).expect("the volume is attached");
-    state.apply(&Command::Detach(Detach { volume: volume.id.0, node, incarnation, name: token.0 }));
+    state.apply(&Command::Detach(Detach {
+        volume: volume.id.0,
+        node,
+        incarnation,
+        name: token.0,
+        is_forced: false,
+    }));
 }
 
 /// Creates a bucket. Equal arguments make the same request.

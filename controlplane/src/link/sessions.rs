@@ -285,6 +285,7 @@ impl LinkServer {
             node: self.handle.node().0,
             incarnation: incarnation.0,
             name: token.0,
+            is_forced: false,
         }))
         .await
     }
@@ -317,6 +318,7 @@ impl LinkServer {
                     node: node.0,
                     incarnation: incarnation.0,
                     name: token.0,
+                    is_forced: false,
                 })
             } else {
                 // The owner may come back.

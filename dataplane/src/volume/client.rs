@@ -223,6 +223,10 @@ impl VolumeClient {
         if end > volume.size_bytes {
             return Err(Code::OutOfRange);
         }
+        let known = &request.client.losses_known;
+        if known.get().is_none() {
+            known.set(Some(self.dirty.with(volume.id, |dirty| dirty.losses_reported())));
+        }
         Ok(self.context(volume, request.client.clone()))
     }
 
@@ -294,7 +298,7 @@ impl VolumeClient {
                 return Err(code);
             }
             let route = self.locate(context, &mut operation)?;
-            let sent_ns = self.transport.now_ns();
+            let (sent_ns, sent_in) = (self.transport.now_ns(), self.dirty.version());
             let (node, outcome) = if std::mem::take(&mut is_local) && sent_ns >= self.local_from_ns.get() {
                 let Some(answer) = self.read_locally(context, route.group, &operation, sent_ns).await else {
                     continue;
@@ -309,7 +313,7 @@ impl VolumeClient {
             match outcome {
                 Ok(Answer::Reply(reply, served)) => {
                     if operation.needs_flush(context.durability) && !served.is_stable {
-                        self.dirty.with(context.volume, |dirty| dirty.on_written(route.group));
+                        self.dirty.with(context.volume, |dirty| dirty.on_written(route.group, sent_in));
                     }
                     let ns = self.transport.now_ns().saturating_sub(sent_ns);
                     let retried = retried.map(|(first_ns, code)| (sent_ns - first_ns, code));

@@ -5,17 +5,20 @@
 //! It is complete only while no other node can write, and only after a flush of all groups under the same map.
 //! Earlier maps may have had other writers, and an earlier process has not passed its knowledge on.
 //!
+//! A group whose members all lose power may lose such writes. The next flush of each connection then fails.
+//!
 //! Invariant: a write is noted before its client gets the answer.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{GroupId, MapVersion, NodeId, VolumeId};
 use xsan_protocol::limits::GROUPS_PER_POOL;
-use xsan_protocol::map::{ClusterMap, Volume};
+use xsan_protocol::map::{ClusterMap, Group, Volume};
 use xsan_protocol::mutation::Mutation;
 
 use crate::hash::DeterministicMap;
@@ -37,6 +40,11 @@ pub struct DirtyGroups {
     writes: AtomicU64,
     /// The number of flushes in a row that followed a single write.
     streak: AtomicU64,
+    /// The newest `Group::lost_in` of each group since the volume is used here.
+    lost_in: [AtomicU64; PLACES],
+    /// The number of times that unflushed writes may have been lost, and how many of them a flush has reported.
+    losses: AtomicU64,
+    losses_reported: AtomicU64,
 }
 
 /// A flush that has begun.
@@ -60,10 +68,27 @@ pub fn is_sole_writer(map: &ClusterMap, volume: &Volume, node: NodeId) -> bool {
         && map.moves.get(&volume.lineage).is_none()
 }
 
+/// Whether a flush can rely on this map to know the pools with writes.
+///
+/// Without a lease, the map may lack a move. That matters only if other nodes write.
+/// A node that opens the volume later fences this one first.
+pub fn knows_pools(volume: &Volume, node: NodeId, has_lease: bool) -> bool {
+    has_lease || !volume.is_claimed && volume.attached_nodes.iter().all(|attached| *attached == node)
+}
+
 impl Default for DirtyGroups {
     fn default() -> Self {
         let (zero, zeroes) = (AtomicU64::default, || std::array::from_fn(|_| AtomicU64::new(0)));
-        Self { written: zeroes(), flushed: zeroes(), complete_in: zero(), writes: zero(), streak: zero() }
+        Self {
+            written: zeroes(),
+            flushed: zeroes(),
+            complete_in: zero(),
+            writes: zero(),
+            streak: zero(),
+            lost_in: zeroes(),
+            losses: zero(),
+            losses_reported: zero(),
+        }
     }
 }
 
@@ -77,9 +102,34 @@ impl DirtyGroups {
         earlier == 0 && self.streak.load(Relaxed) >= STREAK_MIN
     }
 
-    /// A group has carried out a write, and has not flushed it.
-    pub fn on_written(&self, group: GroupId) {
+    /// A group has carried out a write that was sent under the map `sent_in`, and has not flushed it.
+    pub fn on_written(&self, group: GroupId, sent_in: MapVersion) {
         self.written[place(group)].fetch_add(1, SeqCst);
+        // The answer was on its way while another shard learned of the loss.
+        if self.lost_in[place(group)].load(SeqCst) > sent_in.0 {
+            self.losses.fetch_add(1, SeqCst);
+        }
+    }
+
+    /// A group has lost its unflushed writes. Returns whether this is news, and this volume had some there.
+    fn on_loss(&self, group: &Group) -> bool {
+        let place = place(group.id);
+        let is_new = self.lost_in[place].fetch_max(group.lost_in.0, SeqCst) < group.lost_in.0;
+        let is_hit = is_new && self.written[place].load(SeqCst) > self.flushed[place].load(SeqCst);
+        self.losses.fetch_add(is_hit.into(), SeqCst);
+        is_hit
+    }
+
+    /// The losses that a new connection need not learn of, because a flush has reported them.
+    pub fn losses_reported(&self) -> u64 {
+        self.losses_reported.load(SeqCst)
+    }
+
+    /// Returns the number of losses, which a flush now reports unless its connection knows them.
+    pub fn report_losses(&self) -> u64 {
+        let losses = self.losses.load(SeqCst);
+        self.losses_reported.fetch_max(losses, SeqCst);
+        losses
     }
 
     /// Begins a flush under the map `version`.
@@ -125,11 +175,17 @@ pub type SharedDirty = Arc<Mutex<DeterministicMap<VolumeId, Weak<DirtyGroups>>>>
 pub struct DirtyVolumes {
     shared: SharedDirty,
     own: RefCell<DeterministicMap<VolumeId, Arc<DirtyGroups>>>,
+    version: Cell<MapVersion>,
 }
 
 impl DirtyVolumes {
     pub fn new(shared: SharedDirty) -> Self {
-        Self { shared, own: RefCell::default() }
+        Self { shared, own: RefCell::default(), version: Cell::default() }
+    }
+
+    /// The version of the shard's map.
+    pub fn version(&self) -> MapVersion {
+        self.version.get()
     }
 
     /// Calls `act` with the dirty groups of a volume.
@@ -143,11 +199,35 @@ impl DirtyVolumes {
         }))
     }
 
-    /// Forgets the volumes that are not attached here any more.
+    /// Notes the losses of groups, and forgets the volumes that are not attached here any more.
     pub fn on_map(&self, map: &ClusterMap, node: NodeId) {
         let is_here =
             |id: &VolumeId| map.volumes.get(id).is_some_and(|volume| volume.attached_nodes.contains(&node));
         self.own.borrow_mut().retain(|id, _| is_here(id));
+        let before = self.version.replace(map.version);
+        let lost = Vec::from_iter(map.groups.values().filter(|group| group.lost_in > before));
+        if !lost.is_empty() {
+            self.on_losses(map, &lost);
+        }
+    }
+
+    /// The lock lets no shard use the map before the volumes of all shards know these losses.
+    fn on_losses(&self, map: &ClusterMap, lost: &[&Group]) {
+        let shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
+        for (id, dirty) in shared.iter() {
+            let Some((volume, dirty)) = map.volumes.get(id).zip(dirty.upgrade()) else { continue };
+            let pools = [Some(volume.pool), map.moves.get(&volume.lineage).map(|one| one.pool)];
+            let own = lost.iter().filter(|group| pools.contains(&Some(group.id.pool())));
+            let groups = own.filter(|group| dirty.on_loss(group)).count();
+            if groups > 0 {
+                tracing::error!(
+                    code = Code::WritesUnflushed.number(),
+                    volume = volume.name,
+                    groups,
+                    "unflushed writes may be lost, so the next flush fails; restart the guest, and check its file systems"
+                );
+            }
+        }
     }
 }
 

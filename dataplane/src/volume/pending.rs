@@ -201,6 +201,8 @@ mod tests {
     use xsan_protocol::ids::Epoch;
     use xsan_protocol::map::Group;
 
+    use xsan_protocol::ids::MapVersion;
+
     use super::*;
     use crate::testing::node_of_map;
 
@@ -239,7 +241,15 @@ mod tests {
         let node = node_of_map(NodeId(1), Incarnation(7), Vec::new());
         let id = GroupId(3);
         let (members, former, dropped) = (Vec::new(), Vec::new(), Vec::new());
-        let group = Group { id, epoch: Epoch(1), primary: Some(primary), members, former, dropped };
+        let group = Group {
+            id,
+            epoch: Epoch(1),
+            primary: Some(primary),
+            members,
+            former,
+            dropped,
+            lost_in: MapVersion(0),
+        };
         ClusterMap {
             nodes: [(NodeId(1), node)].into_iter().collect(),
             groups: [(id, group)].into_iter().collect(),

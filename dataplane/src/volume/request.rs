@@ -32,6 +32,8 @@ pub struct BlockRequest {
 #[derive(Clone, Debug, Default)]
 pub struct Client {
     is_cancelled: Rc<Cell<bool>>,
+    /// The losses of unflushed writes that no flush has to report to it. `None` before its first request.
+    pub(super) losses_known: Rc<Cell<Option<u64>>>,
     /// The token in the client's requests.
     pub token: FencingToken,
 }

@@ -318,6 +318,7 @@ impl TryFrom<proto::Group> for Group {
             members: group.members.into_iter().map(Member::from).collect(),
             former: group.former.into_iter().map(Member::from).collect(),
             dropped: group.dropped.into_iter().map(Member::from).collect(),
+            lost_in: MapVersion(group.lost_in),
         };
         if let Some(primary) = decoded.primary
             && !decoded.acting().any(|member| member.node == primary)
@@ -337,6 +338,7 @@ impl From<&Group> for proto::Group {
             members: group.members.iter().map(proto::Member::from).collect(),
             former: group.former.iter().map(proto::Member::from).collect(),
             dropped: group.dropped.iter().map(proto::Member::from).collect(),
+            lost_in: group.lost_in.0,
         }
     }
 }

@@ -136,6 +136,7 @@ fn random_command(random: &mut Random, state: &ClusterState, number: u64) -> Com
                 node: node.0,
                 incarnation: incarnation.0,
                 name: token.0,
+                is_forced: false,
             })
         }
         8 => Command::SetMaintenance(SetMaintenance {

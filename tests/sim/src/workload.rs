@@ -11,7 +11,7 @@ use xsan_dataplane::disk::buffers::{Buffer, CLASS_BYTES, Claim};
 use xsan_dataplane::replication::GroupOperation;
 use xsan_dataplane::store::PageData;
 use xsan_dataplane::volume::Route;
-use xsan_dataplane::volume::dirty::{Cover, DirtyGroups, is_sole_writer};
+use xsan_dataplane::volume::dirty::{Cover, DirtyGroups, is_sole_writer, knows_pools};
 use xsan_dataplane::volume::pending::Answer;
 use xsan_protocol::checksum::page_checksums;
 use xsan_protocol::error::{Code, Retry};
@@ -366,7 +366,7 @@ impl World {
         let operation = match self.random.below(12) {
             0..4 => GroupOperation::Read { key, pages },
             4 => GroupOperation::Zero { key, pages, fua },
-            5 => GroupOperation::Flush,
+            5 => self.may_flush(host).then_some(GroupOperation::Flush)?,
             6..8 => {
                 let count = 1 + self.random.below(3) as u16;
                 let first = pages.first * SECTORS_PER_PAGE + self.random.below(6) as u16;
@@ -450,6 +450,15 @@ impl World {
         };
         self.workload.operations.insert(number, pending);
         self.try_operation(number);
+    }
+
+    /// Whether the gateway would begin a flush now. A real one waits until then.
+    fn may_flush(&self, host: usize) -> bool {
+        let this = &self.hosts[host];
+        this.process.as_ref().is_none_or(|process| {
+            let has_lease = this.clock(self.now).0 < process.lease_until;
+            moves::volume(&process.map).is_none_or(|volume| knows_pools(volume, this.node, has_lease))
+        })
     }
 
     /// Clones have no attachments here, so their writers are unknown.
@@ -549,7 +558,7 @@ impl World {
         match (&mut pending.kind, result) {
             (Kind::One { group, operation }, Ok(Answer::Reply(reply, served))) => {
                 if operation.needs_flush(self.plan.durability()) && !served.is_stable {
-                    dirty.on_written(*group);
+                    dirty.on_written(*group, self.control.state.version());
                 }
                 let (group, data) = (*group, data_of(reply));
                 // The pool of a late answer may be removed.

@@ -243,6 +243,22 @@ impl Node {
         self.start(self.later_command(&[]))
     }
 
+    /// Starts the node again as if its host had booted: it sees another boot id. Needs root.
+    pub fn start_after_boot(&mut self) -> Result<()> {
+        let boot_id = self.data_dir.with_extension("boot-id");
+        fs::write(&boot_id, fs::read("/proc/sys/kernel/random/uuid")?)?;
+        let (node, mut command) = (self.later_command(&[]), Command::new("unshare"));
+        command.args([
+            "--mount",
+            "sh",
+            "-c",
+            r#"mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@""#,
+        ]);
+        command.arg(boot_id).arg(node.get_program()).args(node.get_args());
+        command.envs(node.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        self.start(command)
+    }
+
     /// Command of a later start, with further options.
     pub fn later_command(&self, options: &[&str]) -> Command {
         let mut command = self.command();

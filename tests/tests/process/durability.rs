@@ -80,6 +80,30 @@ fn every_member_flushes_its_device_before_an_answer_that_promises_it() {
     });
 }
 
+#[test]
+fn a_flush_fails_after_all_replicas_of_an_unflushed_write_have_booted() {
+    let mut cluster = Cluster::start_small(NODE_COUNT).unwrap();
+    let mut clients = [("one", 1), ("flushed", 1), ("three", 3)].map(|(name, replica_count)| {
+        cluster.create_volume(name, "256MiB", replica_count).unwrap();
+        cluster.connect(0, name).unwrap()
+    });
+    for has_booted in [false, true] {
+        cluster.wait_healthy(SETTLE_DEADLINE).unwrap();
+        for (client, round) in (0..ROUNDS).flat_map(|round| [0, 1, 2].map(|client| (client, round))) {
+            clients[client].write(round * PAGES_APART * PAGE_SIZE as u64, &[1; PAGE_SIZE]).unwrap();
+        }
+        clients[1].flush().unwrap();
+        cluster.kill_node(1).unwrap();
+        let node = cluster.node_mut(1);
+        let starts = node.ready_count().unwrap();
+        if has_booted { node.start_after_boot() } else { node.start_again() }.unwrap();
+        node.wait_ready(starts + 1).unwrap();
+        assert_eq!(clients.each_mut().map(|client| client.flush().is_ok()), [!has_booted, true, true]);
+        clients[0].flush().unwrap();
+    }
+    assert!(cluster.node(0).log_text().unwrap().contains("unflushed writes may be lost"));
+}
+
 /// Returns what `node info` shows about the write cache of a node's store.
 fn write_cache(cluster: &Cluster, node: usize) -> String {
     let shown = cluster.cli(&["--json", "node", "info", &cluster.node(node).name]).unwrap().stdout;

@@ -200,6 +200,7 @@ impl Term {
                     node: node.0,
                     incarnation: incarnation.0,
                     name: volume.token_for(node)?.0,
+                    is_forced: true,
                 }))
             })
         })

@@ -29,7 +29,7 @@ use super::{ClusterState, Touched};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
     pub volume: VolumeId,
-    /// `None`: no node opens the volume. An operator has taken it over.
+    /// `None`: no node opens the volume. Attachments have ended against the will of their nodes.
     pub node: Option<NodeId>,
     pub incarnation: Incarnation,
     pub owner: String,
@@ -81,13 +81,12 @@ impl ClusterState {
             || self.map.groups.values().any(|group| group.removed().next().is_some())
     }
 
-    /// Marks the volumes that a node waits to attach. Their gateways then flush all groups.
+    /// Marks the volumes that have a claim. Their gateways then flush all groups.
     pub(super) fn publish_claims(&mut self, before: &Self, touched: &mut Touched) {
         if self.feature_level() < FeatureLevel::HOLDS {
             return;
         }
-        let claimed = self.claims.iter().filter(|claim| claim.node.is_some());
-        let claimed = BTreeSet::from_iter(claimed.map(|claim| claim.volume));
+        let claimed = BTreeSet::from_iter(self.claims.iter().map(|claim| claim.volume));
         for id in before.claims.iter().map(|claim| claim.volume).chain(claimed.iter().copied()) {
             if self.map.volumes.get(&id).is_some_and(|volume| volume.is_claimed != claimed.contains(&id)) {
                 self.map.volumes[&id].is_claimed = claimed.contains(&id);
@@ -247,6 +246,12 @@ impl ClusterState {
             self.claims.iter_mut().filter(|claim| claim.volume == id).for_each(|claim| claim.since = since);
             let locks = self.lock_claims.iter_mut().filter(|claim| claim.volume == id);
             locks.for_each(|claim| claim.since = since);
+            // Without a claim, the node itself has reported the death of its data process.
+            let is_forced = self.claims.iter().any(|claim| claim.volume == id)
+                || self.lock_claims.iter().any(|claim| claim.volume == id);
+            if is_forced {
+                self.await_fence(id);
+            }
         }
         Ok(Reply::Done)
     }
@@ -293,6 +298,14 @@ impl ClusterState {
         self.claims.iter_mut().filter(|claim| claim.volume == id).for_each(|claim| claim.since = since);
         if !self.claims.iter().any(|claim| (claim.volume, claim.node) == (id, None) && claim.owner == owner) {
             self.claims.push(Claim { volume: id, node, incarnation, owner: owner.to_owned(), since });
+        }
+    }
+
+    /// Keeps a claim until all primaries refuse a node that may still run, even if the claim that fenced it ends first.
+    fn await_fence(&mut self, id: VolumeId) {
+        let volume = &self.map.volumes[&id];
+        if self.feature_level() >= FeatureLevel::HOLDS && volume.snapshot_of.is_none() {
+            self.delay_opens(id, &volume.owner.clone());
         }
     }
 
@@ -361,6 +374,9 @@ impl ClusterState {
                 volume.owner.clear();
             }
             touched.volumes.insert(id);
+            if command.is_forced {
+                self.await_fence(id);
+            }
         }
         Ok(Reply::Done)
     }

@@ -6,7 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::ids::BootId;
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::{BootId, GroupId};
 use xsan_protocol::limits::REPLICAS_MAX;
 use xsan_protocol::map::{Group, Member};
 use xsan_protocol::mutation::Mutation;
@@ -41,6 +42,7 @@ impl ClusterState {
     fn reconfigure_one(&mut self, change: &GroupChange, touched: &mut Touched) -> Result<bool, StateError> {
         self.check_change(change)?;
         let version = self.next_version();
+        let has_lost = self.feature_level() >= FeatureLevel::HOLDS && self.have_all_lost(change.group);
         let group = self.map.groups.get_mut(&change.group).expect("checked above");
         if group.epoch != change.expected {
             return Ok(false);
@@ -75,6 +77,9 @@ impl ClusterState {
         } else if before != after {
             group.former = group.acting().copied().collect();
         }
+        if has_lost {
+            group.lost_in = version;
+        }
         group.epoch = group.epoch.next();
         group.primary = change.primary;
         // The change may have been planned before a member was marked as possibly lacking writes.
@@ -90,6 +95,17 @@ impl ClusterState {
             self.clear_damage(replica, change.group, touched);
         }
         Ok(true)
+    }
+
+    /// Whether each holder of the group has restarted, and may have lost unflushed writes in doing so.
+    fn have_all_lost(&self, id: GroupId) -> bool {
+        self.map.groups[&id].holders().all(|holder| {
+            let data = self.map.nodes.get(&holder.node).and_then(|node| node.data.as_ref());
+            let is_damaged = holder.damaged || self.is_damaged(holder.node, id);
+            data.is_some_and(|data| {
+                data.incarnation != holder.incarnation && (data.boot_id != holder.boot_id || is_damaged)
+            })
+        })
     }
 
     fn check_change(&self, change: &GroupChange) -> Result<(), StateError> {

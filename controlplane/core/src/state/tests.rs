@@ -68,7 +68,7 @@ const TOKEN: FencingToken = FencingToken(1);
 /// Detaches the first volume.
 fn detach(node: u32, incarnation: u64) -> Command {
     let incarnation = Incarnation(incarnation);
-    Command::Detach(Detach { volume: 1, node, incarnation: incarnation.0, name: TOKEN.0 })
+    Command::Detach(Detach { volume: 1, node, incarnation: incarnation.0, name: TOKEN.0, is_forced: false })
 }
 
 pub(super) fn new_volume(name: &str, request: u64) -> Command {

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Epoch, Incarnation, Layer, NodeId, PoolId, VolumeHandle, VolumeId};
+use xsan_protocol::ids::{Epoch, Incarnation, Layer, MapVersion, NodeId, PoolId, VolumeHandle, VolumeId};
 use xsan_protocol::limits::{POOLS_MAX, REPLICAS_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX, VOLUMES_MAX_OLD};
 use xsan_protocol::map::{Group, Member, Pool, Volume};
 use xsan_protocol::objects::is_internal;
@@ -144,6 +144,7 @@ impl ClusterState {
                     members,
                     former: Vec::new(),
                     dropped: Vec::new(),
+                    lost_in: MapVersion(0),
                 },
                 touched,
             );

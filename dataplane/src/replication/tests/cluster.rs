@@ -147,6 +147,7 @@ impl Cluster {
                 members: (1..=NODES).map(member).collect(),
                 former: Vec::new(),
                 dropped: Vec::new(),
+                lost_in: MapVersion(0),
             };
             map.groups.insert(group.id, group);
         }

@@ -105,6 +105,7 @@ impl Shard {
             members: vec![member],
             former: Vec::new(),
             dropped: Vec::new(),
+            lost_in: MapVersion(0),
         };
         let pool =
             Pool { id: GROUP.pool(), replica_count: 1, min_replicas: 1, group_count: 1, ..Pool::default() };
@@ -185,6 +186,7 @@ fn an_incomplete_copy_is_emptied_once_the_map_drops_it() {
             members: members.to_vec(),
             former: former.to_vec(),
             dropped: Vec::new(),
+            lost_in: MapVersion(0),
         };
         let pool =
             Pool { id: GROUP.pool(), replica_count: 3, min_replicas: 2, group_count: 1, ..Pool::default() };

@@ -311,6 +311,7 @@ impl Script {
             members: acting.chain(learners).collect(),
             former: words.nodes("former").into_iter().map(|node| member(node, false)).collect(),
             dropped: words.nodes("dropped").into_iter().map(|node| member(node, false)).collect(),
+            lost_in: MapVersion(0),
         };
         map.groups.insert(group.id, group);
         let map = Arc::new(map);

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{GroupId, NodeId, PoolId, ShardIndex, VolumeId};
-use xsan_protocol::map::{Durability, Pool};
+use xsan_protocol::ids::{GroupId, Incarnation, MapVersion, NodeId, PoolId, ShardIndex, VolumeId};
+use xsan_protocol::map::{ClusterMap, Durability, Pool};
 
 use super::{Backoff, Context, VolumeClient};
 use crate::replication::GroupOperation;
-use crate::volume::dirty::is_sole_writer;
-use crate::volume::pending::{Answer, Destination, PendingRequest};
+use crate::volume::dirty::{is_sole_writer, knows_pools};
+use crate::volume::pending::{Answer, Destination};
 use crate::volume::request::{BlockReply, Client};
 
 impl VolumeClient {
@@ -21,17 +21,34 @@ impl VolumeClient {
         self.flush_groups(&self.context(volume, Client::default()), &|_| true).await
     }
 
+    /// # Errors
+    /// 364 `WritesUnflushed`: a group may have lost writes. Each connection gets this once, in all its flushes in progress.
     pub(super) async fn flush(&self, context: &Context) -> Result<BlockReply, Code> {
-        let (map, node) = (self.transport.map(), self.transport.node());
-        let volume = map.volumes.get(&context.volume).ok_or(Code::VolumeNotFound)?;
-        let is_sole = is_sole_writer(&map, volume, node) && self.transport.has_lease();
+        let known = context.client.losses_known.get().unwrap_or_default();
+        let (version, is_sole) = self.wait_for_pools(context).await?;
         let dirty = self.dirty.with(context.volume, Arc::clone);
-        let cover = dirty.begin_flush(map.version, is_sole);
+        let cover = dirty.begin_flush(version, is_sole);
         if !cover.is_empty() {
             self.flush_groups(context, &|group| cover.needs(group)).await?;
             dirty.on_flushed(&cover);
         }
-        Ok(BlockReply::Done)
+        let losses = dirty.report_losses();
+        context.client.losses_known.set(Some(losses));
+        if losses > known { Err(Code::WritesUnflushed) } else { Ok(BlockReply::Done) }
+    }
+
+    /// Waits for a map that has all pools with writes. Returns its version, and whether only this node writes.
+    async fn wait_for_pools(&self, context: &Context) -> Result<(MapVersion, bool), Code> {
+        let mut backoff = Backoff::new();
+        loop {
+            let (map, node, has_lease) =
+                (self.transport.map(), self.transport.node(), self.transport.has_lease());
+            let volume = map.volumes.get(&context.volume).ok_or(Code::VolumeNotFound)?;
+            if knows_pools(volume, node, has_lease) {
+                return Ok((map.version, has_lease && is_sole_writer(&map, volume, node)));
+            }
+            self.pause(&mut backoff, context, Code::StaleEpoch).await?;
+        }
     }
 
     async fn flush_groups(&self, context: &Context, needs: &dyn Fn(GroupId) -> bool) -> Result<(), Code> {
@@ -63,21 +80,25 @@ impl VolumeClient {
                 .filter_map(|group| map.route(*group))
                 .map(|(node, shard, _)| (node, shard))
                 .collect();
-            let pending: Vec<PendingRequest> = shards
+            let pending: Vec<_> = shards
                 .into_iter()
                 .filter_map(|(node, shard)| {
                     let incarnation = map.nodes[&node].data.as_ref()?.incarnation;
                     let (number, call) = self.pending.start(Destination::Pool { node, incarnation });
                     self.transport.send_flush(number, node, shard, pool);
-                    Some(call)
+                    Some((node, incarnation, call))
                 })
                 .collect();
             let mut refusal = Code::GroupInactive;
-            for call in pending {
+            for (node, incarnation, call) in pending {
                 match call.await {
                     Ok(Answer::Flushed(mut covered)) => {
                         covered.sort_unstable();
-                        missing.retain(|group| covered.binary_search(group).is_err());
+                        let map = self.transport.map();
+                        missing.retain(|group| {
+                            covered.binary_search(group).is_err()
+                                || !is_member(&map, *group, node, incarnation)
+                        });
                     }
                     Ok(Answer::Reply(..)) => return Err(Code::FrameInvalid),
                     Err(code) => refusal = code,
@@ -119,4 +140,12 @@ impl VolumeClient {
         }
         covered
     }
+}
+
+/// Whether the map has this data process as a member of the group.
+///
+/// If it answers for the group without being one, the map is old. It may then lack a loss of the group.
+fn is_member(map: &ClusterMap, group: GroupId, node: NodeId, incarnation: Incarnation) -> bool {
+    let member = map.groups.get(&group).and_then(|group| group.member(node));
+    member.is_some_and(|member| !member.learner && member.incarnation == incarnation)
 }

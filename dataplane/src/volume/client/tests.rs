@@ -1,6 +1,6 @@
 use std::cell::RefCell;
 
-use xsan_protocol::ids::{BootId, Incarnation, Lineage, StoreId};
+use xsan_protocol::ids::{BootId, Incarnation, Lineage, MapVersion, StoreId};
 use xsan_protocol::map::{Group, Limits, Member, Pool, Store};
 use xsan_protocol::units::{BLOCK_SIZE, PAGES_PER_BLOCK};
 
@@ -35,7 +35,18 @@ fn map(primaries: &[NodeId]) -> ClusterMap {
         let (node, store, id) = (*node, StoreId(node.0.into()), GroupId::new(POOL, index as u16));
         let member = Member { node, store, incarnation, boot_id, learner: false, damaged: false };
         let (former, dropped) = (Vec::new(), Vec::new());
-        (id, Group { id, epoch: Epoch(1), primary: Some(node), members: vec![member], former, dropped })
+        (
+            id,
+            Group {
+                id,
+                epoch: Epoch(1),
+                primary: Some(node),
+                members: vec![member],
+                former,
+                dropped,
+                lost_in: MapVersion(0),
+            },
+        )
     };
     let group_count = primaries.len() as u16;
     let volume = Volume {
@@ -65,7 +76,8 @@ fn map(primaries: &[NodeId]) -> ClusterMap {
 
 /// A transport whose clock stands still. It records each request, and the test answers.
 struct FakeTransport {
-    map: Arc<ClusterMap>,
+    map: RefCell<Arc<ClusterMap>>,
+    has_lease: Cell<bool>,
     sent: RefCell<Vec<u64>>,
     operations: RefCell<Vec<(Durability, GroupOperation)>>,
     /// The nodes that were asked to flush.
@@ -75,7 +87,7 @@ struct FakeTransport {
 
 impl Transport for FakeTransport {
     fn map(&self) -> Arc<ClusterMap> {
-        self.map.clone()
+        self.map.borrow().clone()
     }
 
     fn send(&self, number: u64, _: Target, durability: Durability, operation: GroupOperation) {
@@ -107,7 +119,7 @@ impl Transport for FakeTransport {
     }
 
     fn has_lease(&self) -> bool {
-        true
+        self.has_lease.get()
     }
 
     fn observe(&self, _: VolumeId, _: Stage, _: u64, _: u64) {}
@@ -136,7 +148,8 @@ impl Rig {
 
     fn with(map: ClusterMap) -> Self {
         let transport = Rc::new(FakeTransport {
-            map: Arc::new(map),
+            map: RefCell::new(Arc::new(map)),
+            has_lease: Cell::new(true),
             sent: RefCell::default(),
             operations: RefCell::default(),
             flushes: RefCell::default(),
@@ -162,6 +175,24 @@ impl Rig {
             *cell.borrow_mut() = Some(ended);
         });
         outcome
+    }
+
+    /// Gives the shard the next version of its map.
+    fn change_map(&self, change: impl FnOnce(&mut ClusterMap)) {
+        let mut map = ClusterMap::clone(&self.transport.map());
+        map.version.0 += 1;
+        change(&mut map);
+        self.client.on_map(&map);
+        self.transport.map.replace(Arc::new(map));
+    }
+
+    /// Runs a flush that the only group answers at once.
+    async fn flush(&self) -> Result<(), Code> {
+        let (index, result) = (self.sent(), self.start(BlockOperation::Flush, 0, 0));
+        self.until_sent(index + 1).await;
+        self.answer_flush(index, &[0]);
+        monoio::time::sleep(LONG).await;
+        result.take().expect("the flush has ended").map(drop)
     }
 
     fn sent(&self) -> usize {
@@ -497,6 +528,66 @@ fn a_flush_ends_when_every_primary_has_covered_its_groups() {
         monoio::time::sleep(LONG).await;
         assert!(matches!(*result.borrow(), Some(Ok(BlockReply::Done))), "{result:?}");
         assert_eq!(rig.sent(), 5);
+    });
+}
+
+/// All members of a group once lost power, and the next flush of a client on another host succeeded.
+#[test]
+fn each_connection_learns_once_that_unflushed_writes_may_be_lost() {
+    fn lose(map: &mut ClusterMap) {
+        map.groups[&GroupId::new(POOL, 0)].lost_in = map.version;
+    }
+    run(async {
+        let mut rig = Rig::new();
+        rig.change_map(|map| map.volumes[&VOLUME].attached_nodes = vec![NODE]);
+        let write = async |rig: &Rig, before_the_answer_is_read: fn(&mut ClusterMap)| {
+            let (index, _result) = (rig.sent(), rig.zero(0, 4096));
+            rig.until_sent(index + 1).await;
+            rig.answer(index, Ok(()));
+            rig.change_map(before_the_answer_is_read);
+            monoio::time::sleep(LONG).await;
+        };
+        write(&rig, |_| {}).await;
+        assert_eq!(rig.flush().await, Ok(()));
+        rig.change_map(lose);
+        write(&rig, |_| {}).await;
+        assert_eq!(rig.flush().await, Ok(()), "one write was flushed before the loss, and one came after it");
+
+        let first = std::mem::take(&mut rig.connection);
+        write(&rig, |_| {}).await;
+        rig.change_map(lose);
+        assert_eq!([rig.flush().await, rig.flush().await], [Err(Code::WritesUnflushed), Ok(())]);
+        rig.connection = first;
+        assert_eq!([rig.flush().await, rig.flush().await], [Err(Code::WritesUnflushed), Ok(())]);
+        rig.connection = Client::default();
+        assert_eq!(rig.flush().await, Ok(()), "the loss was reported before this connection began");
+
+        write(&rig, lose).await;
+        assert_eq!(rig.flush().await, Err(Code::WritesUnflushed));
+    });
+}
+
+#[test]
+fn a_flush_does_not_count_on_an_old_map() {
+    run(async {
+        let rig = Rig::new();
+        rig.change_map(|map| {
+            map.volumes[&VOLUME].attached_nodes = vec![NODE, OTHER_NODE];
+            map.groups[&GroupId::new(POOL, 0)].members[0].incarnation.0 -= 1;
+        });
+        rig.transport.has_lease.set(false);
+        let result = rig.start(BlockOperation::Flush, 0, 0);
+        monoio::time::sleep(LONG).await;
+        assert_eq!(rig.sent(), 0, "the other node may have written to a pool that the map lacks");
+        rig.transport.has_lease.set(true);
+        rig.until_sent(1).await;
+        rig.answer_flush(0, &[0]);
+        rig.until_sent(2).await;
+        assert!(result.borrow().is_none(), "the map does not say what the restart of the member has cost");
+        rig.change_map(|map| map.groups[&GroupId::new(POOL, 0)].members[0].incarnation.0 += 1);
+        rig.answer_flush(1, &[0]);
+        monoio::time::sleep(LONG).await;
+        assert!(matches!(*result.borrow(), Some(Ok(BlockReply::Done))), "{result:?}");
     });
 }
 

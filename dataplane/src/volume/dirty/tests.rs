@@ -17,10 +17,10 @@ fn a_flush_needs_only_the_groups_that_were_written_since_a_whole_one() {
     let dirty = DirtyGroups::default();
     let first = dirty.begin_flush(MAP, true);
     assert_eq!(needed(&dirty.begin_flush(MAP, true)), [0, 1, 2, 3], "the first one has not ended");
-    dirty.on_written(group(2));
+    dirty.on_written(group(2), MAP);
     dirty.on_flushed(&first);
     let second = dirty.begin_flush(MAP, true);
-    dirty.on_written(group(1));
+    dirty.on_written(group(1), MAP);
     assert_eq!((needed(&second), needed(&dirty.begin_flush(MAP, true))), (vec![2], vec![1, 2]));
     dirty.on_flushed(&second);
     assert_eq!(needed(&dirty.begin_flush(MAP, true)), [1]);
@@ -44,7 +44,20 @@ fn the_shards_of_a_process_share_the_groups_of_a_volume() {
     let (shared, volume) = (SharedDirty::default(), VolumeId(1));
     let [one, other] = [(), ()].map(|()| DirtyVolumes::new(shared.clone()));
     one.with(volume, |dirty| dirty.on_flushed(&dirty.begin_flush(MAP, true)));
-    other.with(volume, |dirty| dirty.on_written(group(3)));
+    other.with(volume, |dirty| dirty.on_written(group(3), MAP));
     other.on_map(&ClusterMap::default(), NodeId(1));
     assert_eq!(needed(&one.with(volume, |dirty| dirty.begin_flush(MAP, true))), [3]);
+}
+
+#[test]
+fn a_flush_waits_for_the_lease_only_beside_other_writers() {
+    let volume = |nodes: &[u32], is_claimed| Volume {
+        attached_nodes: nodes.iter().copied().map(NodeId).collect(),
+        is_claimed,
+        ..Volume::default()
+    };
+    assert!(knows_pools(&volume(&[1], false), NodeId(1), false));
+    for shared in [volume(&[1], true), volume(&[1, 2], false)] {
+        assert!(!knows_pools(&shared, NodeId(1), false) && knows_pools(&shared, NodeId(1), true));
+    }
 }

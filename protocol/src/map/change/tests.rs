@@ -24,6 +24,7 @@ fn map(version: u64, volumes: u32) -> ClusterMap {
         members: Vec::new(),
         former: Vec::new(),
         dropped: Vec::new(),
+        lost_in: MapVersion(0),
     }];
     let volume = |id| Volume {
         id: VolumeId(id),

@@ -75,6 +75,7 @@ impl World {
                     node: node.0,
                     incarnation: incarnation.0,
                     name: token.0,
+                    is_forced: false,
                 }),
             );
         }

@@ -118,6 +118,7 @@ fn a_dead_owner_can_come_back_for_a_while() {
     rig.open(2, "db");
     assert!(rig.decide(101), "node 1 never had a lease");
     (2..=3).for_each(|node| rig.beat(1500, node));
+    assert!(rig.decide(1500), "all nodes know of the fence");
     assert!(!rig.decide(1501));
     rig.open(3, OWNER);
     (2..=3).for_each(|node| rig.beat(1510, node));

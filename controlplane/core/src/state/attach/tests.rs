@@ -42,6 +42,7 @@ fn detach_with(state: &mut ClusterState, node: u32, token: FencingToken) {
         node: node.0,
         incarnation: incarnation.0,
         name: token.0,
+        is_forced: false,
     }));
 }
 
@@ -66,6 +67,37 @@ fn each_attachment_has_a_token_that_is_never_used_again() {
     assert!(token(&state, 2) > Some(first), "a late detach does not end the new attachment");
 }
 
+/// The remaining node once counted as the only writer while a primary with an old map still accepted the other one.
+#[test]
+fn a_volume_stays_claimed_until_a_forced_end_of_an_attachment_is_known() {
+    for is_fence in [true, false] {
+        let mut state = state(Access::Shared);
+        open(&mut state, "vm", 1, "a");
+        open(&mut state, "vm", 2, "b");
+        end(&mut state, 2, "b", true);
+        assert!(!state.map.volumes[&VM].is_claimed);
+        let name = token(&state, 2).expect("the volume is attached").0;
+        if is_fence {
+            open(&mut state, "vm", 3, "c");
+            state.apply(&Command::Fence(Fence { volume: VM.0, nodes: vec![2], names: vec![name] }));
+            end(&mut state, 3, "c", false);
+        } else {
+            let incarnation = incarnation(2).0;
+            state.apply(&Command::Detach(Detach {
+                volume: VM.0,
+                node: 2,
+                incarnation,
+                name,
+                is_forced: true,
+            }));
+        }
+        assert_eq!(state.map.volumes[&VM].attached_nodes, [NodeId(1)]);
+        assert!(state.map.volumes[&VM].is_claimed);
+        end(&mut state, 0, "", true);
+        assert!(!state.map.volumes[&VM].is_claimed);
+    }
+}
+
 #[test]
 fn a_volume_in_use_is_opened_in_steps() {
     let mut state = state(Access::Any);
@@ -83,6 +115,7 @@ fn a_volume_in_use_is_opened_in_steps() {
     assert_eq!(token(&state, 1), None);
     assert_eq!(state.claims()[0].since, state.version(), "all nodes must know of the fence");
     assert!(matches!(end(&mut state, 2, "b", true), Reply::Volume(_)));
+    end(&mut state, 0, "", true);
     assert!(state.claims().is_empty() && token(&state, 2) > Some(first));
     let image = ClusterState::from_image(state.image()).expect("the image is complete");
     assert_eq!(image, state);

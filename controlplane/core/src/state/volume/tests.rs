@@ -39,7 +39,13 @@ fn an_attached_volume_grows_and_does_not_shrink() {
     assert_eq!(resize(&mut state, SIZE * 2, false), Ok(SIZE * 2));
     let volume = state.map.volume_named("vm").expect("the volume exists").id;
     let token = state.map.volumes[&volume].token_for(NodeId(2)).expect("it is attached");
-    state.apply(&Command::Detach(Detach { volume: volume.0, node: 2, incarnation: 2, name: token.0 }));
+    state.apply(&Command::Detach(Detach {
+        volume: volume.0,
+        node: 2,
+        incarnation: 2,
+        name: token.0,
+        is_forced: false,
+    }));
     assert_eq!(resize(&mut state, SIZE / 2, false), Err(Code::ShrinkLosesData));
     assert_eq!(resize(&mut state, SIZE / 2, true), Ok(SIZE / 2));
 }
@@ -72,7 +78,13 @@ fn a_volume_is_renamed_while_it_is_closed() {
     assert_eq!(code, Code::VolumeAttached);
     assert!(message.contains("volume vm") && message.contains("n2"), "{message}");
     let token = state.map.volumes[&volume].token_for(NodeId(2)).expect("it is attached");
-    state.apply(&Command::Detach(Detach { volume: volume.0, node: 2, incarnation: 2, name: token.0 }));
+    state.apply(&Command::Detach(Detach {
+        volume: volume.0,
+        node: 2,
+        incarnation: 2,
+        name: token.0,
+        is_forced: false,
+    }));
     assert_eq!(rename(&mut state, "d b").expect_err("a space").0, Code::InvalidArgument);
     let version = state.version();
     assert_eq!(rename(&mut state, "db").expect("it is closed").name, "db");
