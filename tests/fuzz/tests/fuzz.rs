@@ -15,6 +15,7 @@ const REFUSED_SEEDS: &[(&str, u32, &str)] = &[
     ("nbd-request", 1, "a disconnect does not access a volume"),
     ("pass", 1, "the claims are forged"),
     ("size", 1, "16384PiB are 2^64 bytes"),
+    ("ticket", 1, "the claims are forged"),
 ];
 
 #[test]

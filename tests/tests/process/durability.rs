@@ -118,7 +118,7 @@ fn a_declaration_of_no_cache_is_reported_or_refused() {
     let mut cluster = Cluster::prepare(options.clone()).unwrap();
     cluster
         .use_device(0, LoopDevice::over_file(&cluster.directory().join("disk.img"), DEVICE_BYTES).unwrap());
-    let refusal = format!("{:#}", cluster.add_nodes(1).unwrap_err());
+    let refusal = format!("{:#}", cluster.add_node().unwrap_err());
     assert!(refusal.contains("is a layer of software"), "{refusal}");
     drop(cluster);
 
