@@ -196,13 +196,15 @@ impl Default for Metadata {
 pub struct Web {
     /// TCP port. 0: the node serves neither.
     pub port: u16,
+    /// Domain names under which the node is asked without TLS.
+    pub domains: Vec<String>,
     /// The files with the operator's own certificates, and with their key.
     pub tls: Option<(PathBuf, PathBuf)>,
 }
 
 impl Default for Web {
     fn default() -> Self {
-        Self { port: 9080, tls: None }
+        Self { port: 9080, domains: Vec::new(), tls: None }
     }
 }
 

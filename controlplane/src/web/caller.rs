@@ -61,6 +61,10 @@ impl IntoResponse for Failure {
             Code::CredentialsNeeded => {
                 (StatusCode::UNAUTHORIZED, "xsan-cli page prints a link, and writes a ticket for scrapers")
             }
+            Code::ConfigInvalid => (
+                StatusCode::MISDIRECTED_REQUEST,
+                "use the node's IP address, or add the domain to web.domains in its configuration",
+            ),
             Code::Denied | Code::ClusterOpen => (StatusCode::FORBIDDEN, code.remedy()),
             Code::NoQuorum | Code::Busy | Code::Timeout => (StatusCode::SERVICE_UNAVAILABLE, code.remedy()),
             _ => (StatusCode::BAD_REQUEST, code.remedy()),

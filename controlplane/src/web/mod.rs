@@ -6,6 +6,7 @@
 //! Invariants
 //! - Only a ticket in a header allows a change. Browsers add no such header for other sites, and there are no cookies.
 //! - A secure cluster accepts tickets only over TLS.
+//! - Without TLS, the node answers only under its own names. So no site reads it by giving its own name this address.
 //! - A node that cannot serve this port runs without it.
 
 mod actions;
@@ -18,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{DefaultBodyLimit, Request};
+use axum::http::uri::Authority;
 use axum::http::{HeaderName, HeaderValue, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Redirect, Response};
@@ -30,12 +32,14 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use xsan_nodekit::config::Web;
+use xsan_protocol::error::Code;
 use xsan_protocol::health::Check;
+use xsan_protocol::map::{ClusterMap, Node};
 use xsan_trust::https::{self, Certificate};
 use xsan_trust::listen;
 
 use crate::observe::Context;
-use caller::Connection;
+use caller::{Connection, Failure};
 
 const CONNECTIONS_MAX: usize = 256;
 /// Longest wait for the handshake, and for the head of each request.
@@ -88,7 +92,10 @@ pub async fn serve(ip: IpAddr, settings: Web, context: Context) {
         return;
     }
     let listener = loop {
-        let bound = TcpListener::bind(address).await;
+        let bound = match owner_of(address, context.handle.state().map()) {
+            Some(owner) => Err(std::io::Error::other(format!("is a port of node {owner}"))),
+            None => TcpListener::bind(address).await,
+        };
         problems.set(
             Check::PageDown,
             "web.port",
@@ -102,7 +109,7 @@ pub async fn serve(ip: IpAddr, settings: Web, context: Context) {
     context.page.get_or_init(|| (address, settings.tls.is_some()));
     let report = move |problem| problems.set(Check::PageDown, "web.certificate", problem);
     let certificate = https::follow(settings.tls, context.security.trust.clone(), report).await;
-    let (router, mut connections) = (router(&context), JoinSet::new());
+    let (router, mut connections) = (router(&context, settings.domains.into()), JoinSet::new());
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
@@ -112,6 +119,15 @@ pub async fn serve(ip: IpAddr, settings: Web, context: Context) {
             Some(_) = connections.join_next() => {}
         }
     }
+}
+
+/// Names the node that listens on this address whenever it runs.
+fn owner_of(address: SocketAddr, map: &ClusterMap) -> Option<String> {
+    let uses = |node: &&Node| {
+        let mut ports = node.data.iter().flat_map(|data| data.shard_ports.iter().chain([&data.nbd_port]));
+        node.control_port == address.port() || ports.any(|port| *port == address.port())
+    };
+    map.nodes.values().filter(|node| node.address == address.ip()).find(uses).map(|node| node.name.clone())
 }
 
 async fn serve_one(tcp: TcpStream, context: Context, certificate: Certificate, router: Router) {
@@ -131,7 +147,7 @@ async fn serve_one(tcp: TcpStream, context: Context, certificate: Certificate, r
     }
 }
 
-fn router(context: &Context) -> Router {
+fn router(context: &Context, domains: Arc<[String]>) -> Router {
     let mut router = Router::new();
     for (path, kind, content) in FILES {
         router = router.route(path, get(async move || ([(header::CONTENT_TYPE, kind)], content)));
@@ -150,6 +166,7 @@ fn router(context: &Context) -> Router {
         .route("/api/tasks", get(views::tasks))
         .route("/api/events", get(views::events))
         .route("/api/action", post(actions::run))
+        .layer(middleware::from_fn_with_state((context.clone(), domains), check_host))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(Extension(Arc::<metrics::Cache>::default()))
         .layer(middleware::map_response(async |mut response: Response| {
@@ -159,6 +176,33 @@ fn router(context: &Context) -> Router {
             response
         }))
         .with_state(context.clone())
+}
+
+/// Whether no stranger can have registered the name in a header `Host`.
+fn is_own_name(host: &str, domains: &[String]) -> bool {
+    let Ok(authority) = host.parse::<Authority>() else { return false };
+    let name = authority.host().trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase();
+    let is_within = |domain: &String| {
+        name.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+    };
+    !name.contains('.') || name.parse::<IpAddr>().is_ok() || domains.iter().any(is_within)
+}
+
+async fn check_host(
+    axum::extract::State((context, domains)): axum::extract::State<(Context, Arc<[String]>)>,
+    Extension(connection): Extension<Connection>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let host = request.headers().get(header::HOST).map(|host| String::from_utf8_lossy(host.as_bytes()));
+    let is_redirected = request.uri().path() == "/" && context.security.trust.view().roster.is_secure();
+    match host.filter(|host| !connection.is_tls && !is_redirected && !is_own_name(host, &domains)) {
+        Some(host) => {
+            Failure::new(Code::ConfigInvalid, format!("the node does not know itself as {host:.300}"))
+                .into_response()
+        }
+        None => next.run(request).await,
+    }
 }
 
 /// Sends a browser to HTTPS, before it gets the script that would send its ticket.
@@ -172,5 +216,31 @@ async fn prefer_tls(
     match host.filter(|_| !connection.is_tls && context.security.trust.view().roster.is_secure()) {
         Some(host) => Redirect::temporary(&format!("https://{host}/")).into_response(),
         None => next.run(request).await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_that_anyone_could_register_is_refused() {
+        let is_own = |host| is_own_name(host, &["example.org".to_owned()]);
+        for own in ["10.0.0.1:9080", "[::1]:9080", "localhost", "node-1:9080", "Node-1.Example.org.:9080"] {
+            assert!(is_own(own), "{own}");
+        }
+        for foreign in
+            ["example.net:9080", "anexample.org", "example.org.example.net", "10.0.0.1.example.net"]
+        {
+            assert!(!is_own(foreign), "{foreign}");
+        }
+    }
+
+    #[test]
+    fn the_port_of_a_node_that_restarts_stays_free() {
+        let state = xsan_control_core::sample::state(2, 1);
+        let node = state.map().nodes.values().next().expect("there are two");
+        assert!(owner_of(node.control_address(), state.map()).is_some());
+        assert_eq!(owner_of(SocketAddr::new(node.address, 9080), state.map()), None);
     }
 }

@@ -36,7 +36,7 @@ pub fn settings(directory: &Path, number: u8, startup: Startup) -> Settings {
         data_dir: directory.join(format!("node-{number}")),
         log_file: None,
         local_api: None,
-        web: xsan_nodekit::config::Web { port: 0, tls: None },
+        web: xsan_nodekit::config::Web { port: 0, ..Default::default() },
         founding_of_stores: 0,
         identity: RaftIdentity { instance: 1, node: if startup == Startup::Init { 1 } else { 0 } },
         startup,

@@ -192,21 +192,26 @@ fn metadata(mut fields: Fields, metadata: &mut Metadata) -> Result<(), FieldErro
             fields.wrong("s3_port", format!("{} is also metadata.port; choose another", metadata.port))
         );
     }
-    metadata.s3_domains =
-        fields.texts("s3_domains")?.iter().map(|domain| domain.to_ascii_lowercase()).collect();
-    let is_label =
-        |label: &str| !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
-    if let Some(wrong) = metadata.s3_domains.iter().find(|domain| !domain.split('.').all(is_label)) {
-        return Err(
-            fields.wrong("s3_domains", format!("{wrong:?} is not a domain, for example s3.example.org"))
-        );
-    }
+    metadata.s3_domains = domains(&mut fields, "s3_domains")?;
     metadata.s3_tls = certificate_files(&mut fields, "s3_certificate", "s3_key")?;
     fields.end()
 }
 
+fn domains(fields: &mut Fields, name: &'static str) -> Result<Vec<String>, FieldError> {
+    let domains = Vec::from_iter(fields.texts(name)?.iter().map(|domain| domain.to_ascii_lowercase()));
+    let is_label =
+        |label: &str| !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
+    match domains.iter().find(|domain| !domain.split('.').all(is_label)) {
+        Some(wrong) => {
+            Err(fields.wrong(name, format!("{wrong:?} is not a domain, for example xsan.example.org")))
+        }
+        None => Ok(domains),
+    }
+}
+
 fn web(mut fields: Fields, web: &mut Web) -> Result<(), FieldError> {
     fields.integer("port", 0..=u16::MAX, &mut web.port)?;
+    web.domains = domains(&mut fields, "domains")?;
     web.tls = certificate_files(&mut fields, "certificate", "key")?;
     fields.end()
 }

@@ -85,7 +85,7 @@ pub(super) fn node_file(config: &NodeConfig) -> Value {
         }
     }
     if config.web != Web::default() {
-        file["web"] = json!({ "port": config.web.port });
+        file["web"] = json!({ "port": config.web.port, "domains": config.web.domains });
         if let Some((certificate, key)) = &config.web.tls {
             (file["web"]["certificate"], file["web"]["key"]) = (json!(certificate), json!(key));
         }
