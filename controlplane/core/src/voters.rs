@@ -38,13 +38,18 @@ pub fn choose(members: &Members, own: u64, state: &ClusterState, silent: &BTreeS
     let mut fit: BTreeSet<u64> =
         members.voters.iter().chain(members.caught_up.iter().filter(is_spare)).copied().collect();
     fit.retain(|id| is_willing(id) && !silent.contains(id) && !retiring.contains(id));
-    let voters = if state.feature_level() >= FeatureLevel::HOLDS && fit.len() >= VOTERS_MIN {
-        spread(fit, members, own, state)
-    } else {
-        let mut members = members.clone();
-        members.caught_up.retain(|id| is_willing(id) || members.voters.contains(id));
-        wanted(&members, own, &retiring)
+    // A change to voters of which most are down would never be committed, and nothing after it.
+    let can_commit = |voters: &BTreeSet<u64>| {
+        let answering = voters.iter().filter(|id| **id == own || members.caught_up.contains(id));
+        *voters == members.voters || 2 * answering.count() > voters.len()
     };
+    let is_spread = state.feature_level() >= FeatureLevel::HOLDS && fit.len() >= VOTERS_MIN;
+    let voters =
+        is_spread.then(|| spread(fit, members, own, state)).filter(can_commit).unwrap_or_else(|| {
+            let mut members = members.clone();
+            members.caught_up.retain(|id| is_willing(id) || members.voters.contains(id));
+            wanted(&members, own, &retiring)
+        });
     hand_over(voters, members, state)
 }
 
@@ -240,6 +245,8 @@ mod tests {
         assert_eq!(chosen(&with(4, 2, Voting::Never), &[1, 2, 3], &[]), [1, 3, 4]);
         assert_eq!(chosen(&with(3, 2, Voting::Never), &[1, 2, 3], &[]), [1, 2, 3]);
         assert_eq!(chosen(&with(3, 2, Voting::Never), &[1], &[]), [1]);
+        let two_are_down = members(&[1, 2, 3, 4, 5], &[1, 4, 5]);
+        assert_eq!(choose(&two_are_down, 1, &with(5, 5, Voting::Never), &[].into()), two_are_down.voters);
     }
 
     #[test]
