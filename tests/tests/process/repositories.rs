@@ -190,6 +190,26 @@ fn a_flipped_bit_fails_verify_and_restore() {
         fs::write(&file, whole).unwrap();
     }
     assert_eq!(repository.verify(&cluster).len(), 2);
+    assert!(repository.run(&cluster, "create vm")[0]["base"].is_string(), "the files are whole again");
+
+    let first =
+        files(&directory).into_iter().find(|file| file.extension().is_some_and(|end| end == "000000"));
+    fs::write(first.unwrap(), "damaged").unwrap();
+    assert_eq!(repository.run_under(&[], &cluster, "verify").exit_code, Some(1));
+    assert!(repository.run(&cluster, "create vm")[0]["base"].is_null(), "it builds on a damaged point");
+}
+
+#[test]
+fn the_points_of_another_volume_with_the_same_name_stay() {
+    let cluster = start_with_volume("4MiB");
+    let other = cluster.start_beside(1, NodeOptions::default()).unwrap();
+    other.create_volume("vm", "8MiB", 1).unwrap();
+    let (repository, _) = Repository::directory(&cluster);
+    let first = repository.create(&cluster, "");
+    let second = repository.create(&other, " --keep 1");
+    assert_eq!(repository.verify(&cluster), [first, second]);
+    let last = repository.create(&other, " --keep 1 --full --adopt");
+    assert_eq!(repository.verify(&cluster), [last]);
 }
 
 #[test]

@@ -125,11 +125,13 @@ fn list(selection: &Selection, reads_all: bool, as_json: bool) -> Result<Shown, 
             }
             result => result?,
         }
+        if let Err(cause) = catalog.mark(&repository, point, broken.contains(&(&point.volume, &point.id))) {
+            note(format_args!("warning: the next backup will not know this result: {cause}"));
+        }
     }
     let is_whole = |point: &Point| {
-        catalog
-            .chain(point)
-            .is_ok_and(|chain| chain.iter().all(|one| !broken.contains(&(&one.volume, &one.id))))
+        let chain = if reads_all { catalog.chain(point).ok() } else { catalog.whole_chain(point) };
+        chain.is_some_and(|chain| chain.iter().all(|one| !broken.contains(&(&one.volume, &one.id))))
     };
     let states = Vec::from_iter(catalog.points.iter().map(|point| (point, is_whole(point))));
     let lost = states.iter().filter(|(_, is_whole)| !is_whole).count() + catalog.damaged.len();

@@ -44,6 +44,9 @@ pub struct CreateOptions {
     /// Afterwards, delete the points of each volume that the newest COUNT points do not need [default: keep all]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
+    /// Let --keep also delete the points of other volumes with the same name, such as one that this volume replaces
+    #[arg(long, requires = "keep")]
+    adopt: bool,
 }
 
 /// One command.
@@ -67,7 +70,12 @@ pub async fn run(client: &ControlClient, options: CreateOptions, as_json: bool) 
         run.catalog(volume).await?;
     }
     let names = Vec::from_iter(options.volumes.iter().map(|volume| run.snapshot_name(volume, &run.id)));
-    client.create_snapshots(&names).await.about("volume", &options.volumes.join(", "))?;
+    if let Err(cause) = client.create_snapshots(&names).await.about("volume", &options.volumes.join(", ")) {
+        for volume in options.volumes.iter().filter(|_| cause.code() == Code::SnapshotUnflushed) {
+            run.abandon(volume).await;
+        }
+        return Err(cause);
+    }
     let (mut lines, mut views) = (Vec::new(), Vec::new());
     for (index, volume) in options.volumes.iter().enumerate() {
         let point = match run.copy(volume).await {
@@ -76,6 +84,9 @@ pub async fn run(client: &ControlClient, options: CreateOptions, as_json: bool) 
                 lines.iter().for_each(note);
                 for volume in &options.volumes[index..] {
                     run.abandon(volume).await;
+                }
+                if index + 1 < options.volumes.len() {
+                    note(format_args!("no backup was made of {}", options.volumes[index..].join(", ")));
                 }
                 return Err(cause);
             }
@@ -116,17 +127,22 @@ impl Run<'_> {
         unblocked(move || Catalog::read(&repository, Some(&volume))).await
     }
 
-    /// Returns the newest point whose snapshot still exists, with that snapshot.
+    /// Returns the newest point with its snapshot, if that still exists.
+    ///
+    /// An older one will not do: its snapshot was deleted, and returns with later data if the cluster is restored.
     fn base<'a>(
         &self,
         catalog: &'a Catalog,
         snapshots: &'a [SnapshotStatus],
+        volume_created_unix_ms: u64,
     ) -> Option<(&'a Point, &'a SnapshotStatus)> {
-        let newest = catalog.points.iter().rev().find_map(|point| {
+        let newest =
+            catalog.points.iter().rfind(|point| point.volume_created_unix_ms == volume_created_unix_ms);
+        let newest = newest.and_then(|point| {
             Some((point, snapshots.iter().find(|status| id(status.content_id) == point.content_id)?))
         });
         let is_short = |chain: Vec<&Point>| chain.len() < usize::from(self.options.chain_max);
-        newest.filter(|(point, _)| !self.options.full && catalog.chain(point).is_ok_and(is_short))
+        newest.filter(|(point, _)| !self.options.full && catalog.whole_chain(point).is_some_and(is_short))
     }
 
     /// Copies the new snapshot of a volume.
@@ -137,11 +153,14 @@ impl Run<'_> {
         let own = own.ok_or_else(|| {
             failure(Code::NotFound, format!("snapshot {name}"), "another command has deleted it")
         })?;
-        let base = self.base(&catalog, &snapshots);
+        let status = self.client.get_volume(volume).await.about("volume", volume)?;
+        let volume_created_unix_ms = status.volume.unwrap_or_default().created_unix_ms;
+        let base = self.base(&catalog, &snapshots, volume_created_unix_ms);
         let since = base.map(|(_, status)| entry(status).name);
         let point = Point {
             format: FORMAT,
             volume: volume.to_owned(),
+            volume_created_unix_ms,
             id: self.id.clone(),
             base: base.map(|(point, _)| point.id.clone()),
             // The order of the points decides which are kept, so a clock that went back must not change it.
@@ -220,10 +239,19 @@ impl Run<'_> {
             }
         }
         let (repository, keep) = (self.repository.clone(), self.options.keep);
+        let origin = (!self.options.adopt).then_some(new.volume_created_unix_ms);
         unblocked(move || {
             let catalog = Catalog::read(&repository, Some(&volume))?;
             let unfinished = ended.into_iter().filter(|id| !catalog.has(&volume, id));
-            let surplus = keep.map_or_else(Vec::new, |keep| surplus(&catalog, keep as usize));
+            let is_own = |point: &&Point| origin.is_none_or(|origin| point.volume_created_unix_ms == origin);
+            let (own, foreign): (Vec<_>, Vec<_>) = catalog.points.iter().partition(is_own);
+            if keep.is_some() && !foreign.is_empty() {
+                let points = count(foreign.len() as u64, "point");
+                note(format_args!(
+                    "note: without --adopt, --keep spares {points} of another volume named {volume}"
+                ));
+            }
+            let surplus = keep.map_or_else(Vec::new, |keep| surplus(&catalog, &own, keep as usize));
             unfinished.chain(surplus.clone()).try_for_each(|id| catalog.delete(&repository, &volume, &id))?;
             Ok(surplus)
         })
@@ -231,24 +259,18 @@ impl Run<'_> {
     }
 }
 
-/// The points that the newest whole ones do not need, the newest first.
-fn surplus(catalog: &Catalog, keep: usize) -> Vec<String> {
+/// Those of `points` that the newest whole ones do not need, the newest first.
+fn surplus(catalog: &Catalog, points: &[&Point], keep: usize) -> Vec<String> {
     let chains =
-        Vec::from_iter(catalog.points.iter().rev().filter_map(|point| catalog.chain(point).ok()).take(keep));
+        Vec::from_iter(points.iter().rev().filter_map(|point| catalog.whole_chain(point)).take(keep));
     // A broken point that is younger than all kept ones may still be repaired from a copy.
     let oldest_ms =
         chains.iter().flatten().map(|point| point.created_unix_ms).min().filter(|_| chains.len() == keep);
     let younger =
-        catalog.points.iter().filter(|point| oldest_ms.is_none_or(|oldest| point.created_unix_ms >= oldest));
+        points.iter().copied().filter(|point| oldest_ms.is_none_or(|oldest| point.created_unix_ms >= oldest));
     let needed: BTreeSet<&String> = younger
         .flat_map(|point| catalog.chain(point).unwrap_or_else(|_| vec![point]))
         .map(|point| &point.id)
         .collect();
-    catalog
-        .points
-        .iter()
-        .rev()
-        .filter(|point| !needed.contains(&point.id))
-        .map(|point| point.id.clone())
-        .collect()
+    points.iter().rev().filter(|point| !needed.contains(&point.id)).map(|point| point.id.clone()).collect()
 }

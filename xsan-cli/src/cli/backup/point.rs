@@ -3,6 +3,7 @@
 //! ```text
 //! VOLUME/POINT.000000, VOLUME/POINT.000001, …   the parts: together one file of `client/src/changes.rs`
 //! VOLUME/POINT.point                            a line of JSON, and a line with its SHA-256
+//! VOLUME/POINT.broken                           empty; `verify` has found a damaged part
 //! ```
 //!
 //! In the name of the folder, `=XX` stands for each byte that is no letter, digit, `.`, `_` or `-`.
@@ -26,12 +27,15 @@ use crate::failure::Failure;
 
 pub const FORMAT: u32 = 1;
 const ENDING: &str = "point";
+const BROKEN_ENDING: &str = "broken";
 const PART_BYTES: usize = 32 << 20;
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Point {
     pub format: u32,
     pub volume: String,
+    /// Tells apart volumes of the same name, such as those of two clusters.
+    pub volume_created_unix_ms: u64,
     pub id: String,
     /// The point that the changes build on. `None`: they build on an empty volume.
     pub base: Option<String>,
@@ -73,6 +77,10 @@ fn damaged(repository: &Repository, message: impl std::fmt::Display) -> Failure 
 impl Point {
     fn file(&self) -> String {
         stem(&self.volume, &self.id) + ENDING
+    }
+
+    fn broken_file(&self) -> String {
+        stem(&self.volume, &self.id) + BROKEN_ENDING
     }
 
     fn part_file(&self, index: usize) -> String {
@@ -267,6 +275,23 @@ impl Catalog {
         Ok(chain)
     }
 
+    /// Like `chain`, but only if the last `verify` has found none of the points damaged.
+    pub fn whole_chain<'a>(&'a self, point: &'a Point) -> Option<Vec<&'a Point>> {
+        self.chain(point)
+            .ok()
+            .filter(|chain| chain.iter().all(|one| !self.files.contains(&one.broken_file())))
+    }
+
+    /// Records the result of reading a point, so that no later point builds on a damaged one.
+    pub fn mark(&self, repository: &Repository, point: &Point, is_broken: bool) -> Result<(), Failure> {
+        let file = point.broken_file();
+        match (self.files.contains(&file), is_broken) {
+            (false, true) => repository.put(&file, &[]),
+            (true, false) => repository.delete(&file),
+            _ => Ok(()),
+        }
+    }
+
     /// Whether a point has its `.point`, even a damaged one.
     pub fn has(&self, volume: &str, id: &str) -> bool {
         self.files.contains(&(stem(volume, id) + ENDING))
@@ -312,6 +337,7 @@ mod tests {
         };
         let point = Point {
             format: FORMAT,
+            volume_created_unix_ms: 0,
             volume,
             id,
             base: None,

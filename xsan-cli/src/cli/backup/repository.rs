@@ -133,7 +133,7 @@ fn list_directory(path: &Path, folder: Option<&str>) -> io::Result<Vec<String>> 
     for name in
         names(path)?.iter().filter(|name| folder.map_or(*name != "lost+found", |folder| folder == *name))
     {
-        if path.join(name).is_dir() {
+        if unless_missing(fs::metadata(path.join(name)))?.is_some_and(|found| found.is_dir()) {
             files.extend(names(&path.join(name))?.iter().map(|file| format!("{name}/{file}")));
         }
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{env, io, thread};
 
+use md5::{Digest, Md5};
 use rusty_s3::actions::ListObjectsV2;
 use rusty_s3::{Credentials, S3Action, UrlStyle};
 use ureq::http::Response;
@@ -120,7 +121,8 @@ impl Bucket {
                         kind,
                         format!("{} answers {status}: {code} {message:.200}", self.server()),
                     );
-                    (matches!(status.as_u16(), 408 | 429 | 500 | 502..=504), error)
+                    let is_of_network = matches!(&*code, "RequestTimeout" | "BadDigest");
+                    (is_of_network || matches!(status.as_u16(), 408 | 429 | 500 | 502..=504), error)
                 }
                 Err(error) => {
                     let may_pass = match &error {
@@ -147,8 +149,12 @@ impl Bucket {
     }
 
     pub fn put(&self, name: &str, content: &[u8]) -> io::Result<()> {
-        let url = self.bucket.put_object(Some(&self.credentials), &self.key(name)).sign(SIGNED_FOR);
-        self.send(|| self.agent.put(url.as_str()).send(content)).map(drop)
+        // The server checks it, and buckets with Object Lock demand it.
+        let (key, md5) = (self.key(name), base64_simd::STANDARD.encode_to_string(Md5::digest(content)));
+        let mut action = self.bucket.put_object(Some(&self.credentials), &key);
+        action.headers_mut().insert("content-md5", &md5);
+        let url = action.sign(SIGNED_FOR);
+        self.send(|| self.agent.put(url.as_str()).header("content-md5", &md5).send(content)).map(drop)
     }
 
     pub fn delete(&self, name: &str) -> io::Result<()> {
