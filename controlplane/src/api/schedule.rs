@@ -2,8 +2,10 @@
 //!
 //! `xsan_control_core::schedule` decides from the state alone, so a new leader continues where the last one stopped.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::time::sleep;
 use xsan_control_core::schedule;
 use xsan_control_core::state::command::{Command, DeleteVolume};
@@ -14,6 +16,7 @@ use xsan_protocol::proto;
 use super::error::ApiError;
 use super::{Context, snapshot};
 use crate::clock::unix_ms;
+use crate::observe::fan_out;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a failure. Each attempt is an entry of Raft's log.
@@ -21,11 +24,14 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Volumes of one request. Their writes wait together, and each needs a flush afterwards.
 const BATCH: usize = 16;
 
+/// Volumes whose newest snapshot may not be on stable media. They get no further one, and keep their older ones.
+type Unflushed = BTreeSet<VolumeId>;
+
 /// Never returns.
 pub async fn run(context: Context) {
     let (mut role, mut states) = (context.handle.watch_role(), context.handle.watch_state());
     let report = |problem| context.problems.set(Check::SnapshotsFailing, "schedule", problem);
-    let mut seen = None;
+    let (mut seen, mut unflushed) = (None, Unflushed::new());
     loop {
         let state = states.borrow_and_update().clone();
         let rules = Vec::from_iter(state.policies().into_iter().flat_map(|policy| policy.snapshots));
@@ -43,11 +49,20 @@ pub async fn run(context: Context) {
             Some((state.version(), Vec::from_iter(rules.iter().map(|rule| now / rule.every_ms.max(1)))));
         let mut pause = INTERVAL;
         if seen != input && context.handle.leadership().is_some_and(|leadership| leadership.may_grant) {
-            let mut problem = None;
-            for volumes in schedule::due(&state, now).volumes.chunks(BATCH) {
-                problem = take(&context, volumes).await.err().map(|error| error.to_string()).or(problem);
+            let (mut problem, earlier) = (None, Vec::from_iter(std::mem::take(&mut unflushed)));
+            unflushed.extend(flush(&context, &earlier).await);
+            let mut due = schedule::due(&state, now).volumes;
+            due.retain(|volume| !unflushed.contains(volume));
+            for volumes in due.chunks(BATCH) {
+                match take(&context, volumes).await {
+                    Ok(taken) => unflushed.extend(flush(&context, &taken).await),
+                    Err(error) => problem = Some(error.to_string()),
+                }
             }
-            let is_done = delete_expired(&context).await && problem.is_none();
+            let first = unflushed.iter().find_map(|id| state.map().volumes.get(id));
+            let problem =
+                problem.or_else(|| first.map(|volume| format!("volume {} cannot be flushed", volume.name)));
+            let is_done = delete_expired(&context, &unflushed).await && problem.is_none();
             (seen, pause) = if is_done { (input, INTERVAL) } else { (None, RETRY_INTERVAL) };
             report(problem);
         }
@@ -55,21 +70,32 @@ pub async fn run(context: Context) {
     }
 }
 
-async fn take(context: &Context, volumes: &[VolumeId]) -> Result<(), ApiError> {
+/// Returns the volumes that exist and could not be flushed.
+async fn flush(context: &Context, volumes: &[VolumeId]) -> Vec<VolumeId> {
+    let flushed = join_all(volumes.iter().map(|volume| fan_out::flush(context, *volume))).await;
+    let failed = volumes.iter().zip(flushed).filter(|(_, is_flushed)| !is_flushed).map(|(volume, _)| *volume);
+    failed.filter(|volume| context.handle.state().map().volumes.get(volume).is_some()).collect()
+}
+
+/// Returns the volumes that have a new snapshot.
+async fn take(context: &Context, volumes: &[VolumeId]) -> Result<Vec<VolumeId>, ApiError> {
     let (state, name) = (context.handle.state(), schedule::name(unix_ms()));
     let volumes = volumes.iter().filter_map(|id| state.map().volumes.get(id));
     let volumes = volumes.filter(|volume| state.is_worth_a_snapshot(volume));
     let names = Vec::from_iter(volumes.map(|volume| format!("{}@{name}", volume.name)));
     if names.is_empty() {
-        return Ok(());
+        return Ok(Vec::new());
     }
-    snapshot::create(context, proto::CreateSnapshotsRequest { names, content_id: 0 }, None).await.map(drop)
+    let taken = snapshot::take(context, proto::CreateSnapshotsRequest { names, content_id: 0 }, None).await?;
+    Ok(taken.iter().filter_map(|status| Some(VolumeId(status.snapshot.as_ref()?.snapshot_of))).collect())
 }
 
 /// Returns whether no deletion has failed. A snapshot with clones or clients stays until those have ended.
-async fn delete_expired(context: &Context) -> bool {
+async fn delete_expired(context: &Context, unflushed: &Unflushed) -> bool {
     let (state, mut is_done) = (context.handle.state(), true);
-    for snapshot in schedule::due(&state, unix_ms()).expired {
+    let may_go =
+        |id: &VolumeId| state.map().volumes[id].snapshot_of.is_some_and(|of| !unflushed.contains(&of));
+    for snapshot in schedule::due(&state, unix_ms()).expired.into_iter().filter(may_go) {
         let command = Command::DeleteVolume(DeleteVolume { volume: snapshot.0 });
         let is_free = !matches!(
             (*state).clone().apply(&command).0,
