@@ -151,8 +151,17 @@ impl Bucket {
     /// # Errors
     /// 352 `BucketNotEmpty`: it has objects.
     pub async fn delete_bucket(&self) -> Result<(), ObjectError> {
+        self.remove_bucket(false).await
+    }
+
+    /// Deletes the bucket with all its objects. Only a bucket whose store has lost data allows that.
+    pub async fn delete_lost_bucket(&self) -> Result<(), ObjectError> {
+        self.remove_bucket(true).await
+    }
+
+    async fn remove_bucket(&self, lost: bool) -> Result<(), ObjectError> {
         let object = self.check(None)?;
-        let request = proto::DeleteBucketRequest { name: self.name.clone() };
+        let request = proto::DeleteBucketRequest { name: self.name.clone(), lost };
         let reply = self.client.gateways.call(
             Target::Bucket(&self.name),
             true,

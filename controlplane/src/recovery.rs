@@ -5,9 +5,11 @@
 //! Invariants
 //! - Nothing changes before all checks have passed and the operator has agreed.
 //! - The node has the cluster's new number before its log makes it the only voter. So it never leads an old member.
-//! - A recovery that was interrupted can be repeated.
+//! - A node with the new number starts no election before its log has the recovery.
+//! - A recovery that was interrupted can be repeated. It begins with the former number again.
 
 pub mod restore;
+mod rivals;
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, IsTerminal};
@@ -54,6 +56,10 @@ pub enum RecoveryError {
     HasMajority { names: String },
     #[error("node {name} has a newer state, or may get one; stop it, and run the recovery there")]
     OtherIsNewer { name: String },
+    #[error(
+        "node {name} runs a recovery too; end it there or here, so that only one node continues the cluster"
+    )]
+    Rival { name: String },
     #[error("the cluster was recovered at node {name} already")]
     Recovered { name: String },
     #[error("it was not confirmed, and nothing was changed; answer y at a terminal, or give --yes")]
@@ -79,6 +85,7 @@ impl RecoveryError {
             Self::NoState { .. }
             | Self::HasMajority { .. }
             | Self::OtherIsNewer { .. }
+            | Self::Rival { .. }
             | Self::DevicesMissing { .. }
             | Self::BackupOutdated { .. }
             | Self::NotConfirmed => Code::RecoveryRefused,
@@ -95,24 +102,34 @@ pub async fn run(
     join_address: Option<SocketAddr>,
     yes: bool,
 ) -> Result<(), RecoveryError> {
-    let settings = Settings::new(config.clone());
+    let mut settings = Settings::new(config.clone());
     if !settings.established {
         return Err(RecoveryError::NoState { name: settings.name });
     }
     let (store, machine) = open_stores(&settings)?;
     let own = NodeId(identify(&settings, &store)?.node);
-    let channels = Channels::new(&settings.cluster).with_trust(&open_trust(&settings, &machine)?.trust);
-    let failed = |source| NodeError::Storage { path: settings.data_dir.join("control/raft.redb"), source };
+    let log = settings.data_dir.join("control/raft.redb");
+    let failed = |source| NodeError::Storage { path: log.clone(), source };
     let replayed = offline::replay(&store).map_err(failed)?;
     let mut renumber = |founding| {
         config.founding_of_stores = Some(config.cluster_id_of_stores().founding);
         config.founding = founding;
         config.save().map(|()| config.cluster_id_of_stores().digest())
     };
+    let former = offline::former_cluster(&store, &settings.cluster).map_err(failed)?;
+    if let Some(former) = former.filter(|former| !replayed.state.was_cluster(former.digest())) {
+        renumber(former.founding)?;
+        settings.cluster = former;
+    }
+    let channels = Channels::new(&settings.cluster).with_trust(&open_trust(&settings, &machine)?.trust);
     if let Some(address) = join_address {
-        let request =
-            RejoinRequest { node: own.0, instance: settings.identity.instance, log_end: Some(replayed.end) };
-        renumber(rejoin(&channels, address, request).await?)?;
+        let (instance, founding) = (settings.identity.instance, settings.cluster.founding);
+        let request = RejoinRequest { node: own.0, instance, log_end: Some(replayed.end), founding };
+        let founding = rejoin(&channels, address, request).await?;
+        if founding != settings.cluster.founding {
+            offline::leave(&store, &settings.cluster).map_err(failed)?;
+            renumber(founding)?;
+        }
         return Ok(());
     }
     if replayed.voters == [BTreeSet::from([u64::from(own.0)])] {
@@ -120,11 +137,16 @@ pub async fn run(
         return Ok(());
     }
     let Replayed { state, end, .. } = &replayed;
+    let address = settings.address();
+    rivals::announce(address).map_err(|source| NodeError::Address { address, source })?;
     let answering = check_others(own, &replayed, &channels).await?;
     output::notes(describe(state, own, &answering));
     if !yes && !confirm("Recover the cluster? [y/N] ") {
         return Err(RecoveryError::NotConfirmed);
     }
+    tokio::time::sleep(rivals::LOOK_AGAIN_AFTER).await;
+    check_others(own, &replayed, &channels).await?;
+    offline::leave(&store, &settings.cluster).map_err(failed)?;
     let clusters = vec![settings.cluster.digest(), renumber(random::number())?];
     let nodes = state.map().nodes.keys().map(|node| node.0).collect();
     let commands = vec![
@@ -144,6 +166,9 @@ async fn check_others(
     channels: &Channels,
 ) -> Result<BTreeSet<NodeId>, RecoveryError> {
     let state = &replayed.state;
+    if let Some(rival) = rivals::find(state.map().nodes.values().filter(|node| node.id != own)).await {
+        return Err(RecoveryError::Rival { name: rival.name.clone() });
+    }
     let answers = ask_members(own, state, channels, ASK_WAIT).await;
     if let Some((node, _)) = answers.iter().find(|(_, answer)| answer.as_ref().is_err_and(is_fenced)) {
         return Err(RecoveryError::Recovered { name: state.node_name(*node) });

@@ -29,7 +29,7 @@ tests:
           - exp_labels: {cluster: "c", severity: critical}
             exp_annotations:
               summary: "85 groups of cluster c have too few replicas for I/O."
-              description: "Start the nodes that are down. xsan-cli volume list shows the affected volumes."
+              description: "Start the nodes that are down, unless the cluster was recovered without them. xsan-cli volume list shows the affected volumes."
   - name: an error that has an alert of its own fires only that
     interval: 1m
     input_series:

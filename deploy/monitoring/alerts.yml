@@ -16,7 +16,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} groups of cluster {{ $labels.cluster }} have too few replicas for I/O."
-          description: "Start the nodes that are down. xsan-cli volume list shows the affected volumes."
+          description: "Start the nodes that are down, unless the cluster was recovered without them. xsan-cli volume list shows the affected volumes."
       - alert: XsanHealthError
         expr: max by (cluster, code) (xsan_health_findings{severity="error", code!~"NO_LEADER|GROUPS_UNAVAILABLE"}) > 0
         for: 1m

@@ -209,10 +209,15 @@ impl Objects for Api {
         &self,
         request: Request<proto::DeleteBucketRequest>,
     ) -> Answer<proto::DeleteBucketReply> {
-        let (visitor, name) = (self.visitor(&request)?, self.admit(request, "bucket", |r| &r.name)?.name);
-        let delete =
-            async { self.gateway.bucket(&name).await?.delete().await.map(|()| proto::DeleteBucketReply {}) };
-        answer(visitor.audited(&format!("name: {name:?}"), delete)).await
+        let visitor = self.visitor(&request)?;
+        let proto::DeleteBucketRequest { name, lost } = self.admit(request, "bucket", |r| &r.name)?;
+        let delete = async {
+            let bucket = self.gateway.bucket(&name).await?;
+            let deleted = if lost { bucket.delete_lost().await } else { bucket.delete().await };
+            deleted.map(|()| proto::DeleteBucketReply {})
+        };
+        let option = if lost { ", lost: true" } else { "" };
+        answer(visitor.audited(&format!("name: {name:?}{option}"), delete)).await
     }
 
     async fn list_services(

@@ -379,6 +379,7 @@ async fn assign_identity(
                 let (node, cluster) = (config.cluster.node_id.clone(), config.cluster.cluster_id.clone());
                 return Err(NodeError::Join { node, cluster, source });
             }
+            config.founding_of_stores = reply.founding_of_stores;
             (NodeId(reply.node_id), reply.founding)
         }
     };

@@ -109,6 +109,7 @@ errors! {
     122 DataDirDamaged      Never   "a required file in the data directory is damaged, or belongs to another node" "follow the message, or restore the file as it was when the node last stopped, never an older copy; else remove the node with xsan-cli node remove --force, delete its data directory, and join the cluster again with --force-format PATH for each of its block devices";
     123 NodeFenced          Never   "the cluster was recovered without this node" "start the node once with --recover --join-address and the address of a running node; if it was removed since, delete its data directory, and join the cluster again with --force-format PATH for each of its block devices";
     124 RecoveryRefused     Never   "a recovery or restore is not needed, or would discard newer state" "follow the message";
+    125 RecoveryUnfinished  Never   "new data would be placed in groups that only fenced nodes hold" "let these nodes rejoin, or give them up with xsan-cli node remove --force; xsan-cli health names them";
     130 CredentialsNeeded   Never   "the cluster is secure, and does not know the caller" "name a user's file with --credentials or XSAN_CREDENTIALS, or run the command as root on a node; xsan-cli user create makes that file";
     131 Denied              Never   "the caller's role does not allow it" "use the credentials of another user; xsan-cli user list shows the roles";
     132 ClusterOpen         Never   "the cluster is not secure, so it has no users, tokens or certificates" "run xsan-cli cluster secure, or leave out the credentials or the token";
@@ -184,6 +185,7 @@ errors! {
     362 MetadataDamaged     Never   "the log or the database of the object store or file system cannot be read" "keep the logs of the node that runs the service, and report the bug";
     363 WriteUnsettled      Backoff "a node may still carry out a write of a lost connection" "close the other clients of the volume at the node that the message names, then try again";
     364 WritesUnflushed     Never   "hosts have booted, so writes that were not flushed may be lost" "write all data since the last flush again";
+    365 StoreDataLost       Never   "the object store or file system has lost data, because the only copy was on a node that was given up" "copy out what can still be read; then run xsan-cli bucket delete --lost, or xsan-cli fs delete --force";
 
     370 FileSystemNotFound  Never   "no file system has this name" "find it with xsan-cli fs list, or a snapshot with xsan-cli fs snapshot list";
     371 PathNotFound        Never   "no file or directory has this name" "list the directory and correct the name";

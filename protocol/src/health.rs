@@ -89,12 +89,13 @@ macro_rules! checks {
 
 checks! {
     NoLeader           "NO_LEADER"           Error   "the control plane has no leader, so the other findings may be outdated" "start the nodes that are down, until a majority of the voters is up; if they are lost for good, recover the cluster with xsan-node --recover";
-    GroupsUnavailable  "GROUPS_UNAVAILABLE"  Error   "groups have too few live replicas, so their I/O has stopped" "start the nodes that are down";
+    GroupsUnavailable  "GROUPS_UNAVAILABLE"  Error   "groups have too few live replicas, so their I/O has stopped" "start the nodes that are down; after a recovery, follow NODE_FENCED instead";
     StoreFailed        "STORE_FAILED"        Error   "a store has failed or cannot be opened; its replicas are rebuilt on other stores if copies and space exist" "replace the device and restart the node; to use the same device again, restart the node with --force-format PATH";
     StoreFull          "STORE_FULL"          Error   "a store is more than 95 % full; it will soon refuse writes" "delete or trim data, or add devices or nodes";
     DataDirFull        "DATA_DIR_FULL"       Error   "the data directory of a node has less than 64 MiB of free space; the node stops when the space is used up" "free space on the file system of the data directory, or enlarge it";
     ScrubErrors        "SCRUB_ERRORS"        Error   "the last scrubs of a group found replicas that differ, or damaged pages that no replica can repair" "find the blocks in the log of the group's primary and restore their data; then scrub the group again: xsan-cli scrub start --deep --group G";
     ServiceAbsent      "SERVICE_ABSENT"      Error   "no node runs the service of an object store or file system, so its buckets or files do not answer" "follow the other findings; any node whose xsan-meta and data process run can take the service";
+    StoreDataLost      "STORE_DATA_LOST"     Error   "an object store or file system has lost data, so some of its reads and writes fail for good" "copy out what can still be read; then run xsan-cli bucket delete --lost for each of its buckets, or xsan-cli fs delete --force";
     GuestPaused        "GUEST_PAUSED"        Error   "libvirt has paused a guest because one of its volumes fails" "follow the other findings; the node continues the guest when the volume works again";
     DiskDisconnected   "DISK_DISCONNECTED"   Error   "a disk of a running guest does not come back by itself" "stop the guest and start it again; a vhost-user disk needs reconnect enabled, and must not be hot-plugged";
     PoolServerDown     "POOL_SERVER_DOWN"    Error   "xsan-pool does not run on a host that has libvirt pools; files that were open are broken" "the node starts it again; if the finding stays, read the log of xsan-pool on that host";

@@ -16,6 +16,9 @@ mod message;
 mod moves;
 mod volumes;
 
+use std::collections::BTreeSet;
+
+use crate::units::BLOCK_SIZE;
 use imbl::OrdMap;
 
 use crate::checksum::crc32c;
@@ -128,6 +131,8 @@ pub struct Group {
     /// The newest map in which the group went on although all its holders had lost something. 0: none.
     /// Writes that were acknowledged before and not flushed may be lost.
     pub lost_in: MapVersion,
+    /// Lineages below this one have lost their data in the group, when its last holder was given up. 0: none.
+    pub emptied_below: Lineage,
 }
 
 /// A store that lost records.
@@ -457,6 +462,25 @@ impl ClusterMap {
 
     pub fn node_named(&self, name: &str) -> Option<&Node> {
         self.nodes.values().find(|node| node.name == name)
+    }
+
+    /// Returns the groups that can have blocks of a volume. `None`: it moves, or is so large that nearly all can.
+    pub fn groups_with_blocks(&self, volume: &Volume) -> Option<BTreeSet<GroupId>> {
+        const BLOCKS_MAX: u32 = 4096;
+        let pool = self.pools.get(&volume.pool).filter(|_| self.moves.get(&volume.lineage).is_none())?;
+        let blocks = u32::try_from(volume.size_bytes.div_ceil(BLOCK_SIZE as u64)).ok();
+        let blocks = 0..blocks.filter(|blocks| *blocks <= BLOCKS_MAX)?;
+        Some(blocks.map(|block| pool.group_of(volume.lineage, BlockIndex(block))).collect())
+    }
+
+    /// Whether a block of a volume was in a group that has continued without its data.
+    pub fn was_emptied(&self, volume: &Volume, index: BlockIndex) -> bool {
+        let destination = self.moves.get(&volume.lineage).map(|one| (one.pool, one.to));
+        [(volume.pool, volume.lineage)].into_iter().chain(destination).any(|(pool, lineage)| {
+            let group =
+                self.pools.get(&pool).and_then(|pool| self.groups.get(&pool.group_of(lineage, index)));
+            group.is_some_and(|group| lineage < group.emptied_below)
+        })
     }
 
     /// Returns the node and shard that serve client requests for `group`, or `None` without a primary.

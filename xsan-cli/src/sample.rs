@@ -189,6 +189,7 @@ pub fn map() -> ClusterMap {
         former: Vec::new(),
         dropped: Vec::new(),
         lost_in: 0,
+        emptied_below: 0,
     };
     ClusterMap {
         version: 42,

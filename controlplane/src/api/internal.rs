@@ -66,7 +66,9 @@ impl Raft for Internal {
     ) -> Result<Response<proto::RejoinReply>, Status> {
         let (context, reply) = (self.context.clone(), proto::RejoinReply { founding: self.founding });
         self.context
-            .answer(async move { nodes::rejoin(&context, request.into_inner()).await.map(|()| reply) })
+            .answer(async move {
+                nodes::rejoin(&context, request.into_inner(), reply.founding).await.map(|()| reply)
+            })
             .await
     }
 

@@ -126,6 +126,7 @@ pub async fn join(
     founding: u64,
 ) -> Result<proto::JoinReply, ApiError> {
     let (key, invitation) = check(context, admission, &request)?;
+    let founding_of_stores = Some(context.founding_of_stores).filter(|of_stores| *of_stores != founding);
     let audited =
         context.security.audit.begin(&admission.caller, admission.rule.call, &describe(&request)).await;
     let result = async {
@@ -139,13 +140,13 @@ pub async fn join(
             return Err(ApiError::Unexpected);
         };
         if key.is_empty() {
-            return Ok(proto::JoinReply { node_id: node.0, founding, roster: None });
+            return Ok(proto::JoinReply { node_id: node.0, founding, founding_of_stores, roster: None });
         }
         spread(context).await;
         let roster = context.handle.state().roster().clone();
         match roster.node(node.0) {
             Some(entry) if entry.key == key => {
-                Ok(proto::JoinReply { node_id: node.0, founding, roster: Some(roster) })
+                Ok(proto::JoinReply { node_id: node.0, founding, founding_of_stores, roster: Some(roster) })
             }
             Some(_) => Err(ApiError::Refused(StateError::NodeIdTaken { name }.into())),
             None => Err(ApiError::Raft(crate::raft::handle::ProposeError::NoQuorum)),

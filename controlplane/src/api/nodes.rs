@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 use xsan_control_core::state::command::{Command, Reply, SetMaintenance, SetVoting};
 use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::NodeId;
+use xsan_protocol::ids::{ClusterId, NodeId};
 use xsan_protocol::proto;
 
 use super::error::ApiError;
@@ -73,12 +73,20 @@ pub async fn set_voting(
 }
 
 /// Admits a node that a recovery has fenced.
-pub async fn rejoin(context: &Context, request: proto::RejoinRequest) -> Result<(), ApiError> {
+pub async fn rejoin(context: &Context, request: proto::RejoinRequest, founding: u64) -> Result<(), ApiError> {
     let state = context.handle.state();
+    let theirs = ClusterId { name: state.map().cluster_id.clone(), founding: request.founding };
     let (code, message) = if !state.is_recovered() {
         (Code::RecoveryRefused, "its cluster was not recovered; first run xsan-node --recover on one node")
     } else if state.was_removed(NodeId(request.node)) {
         (Code::NodeRemoved, Code::NodeRemoved.what())
+    } else if request.founding == founding {
+        return Ok(());
+    } else if !state.was_cluster(theirs.digest()) {
+        (
+            Code::RecoveryRefused,
+            "the two nodes were recovered apart from each other; remove one, and let it join as a new node",
+        )
     } else {
         return context.propose(Command::Rejoin(request)).await.map(drop);
     };

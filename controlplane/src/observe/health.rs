@@ -141,9 +141,14 @@ fn check_roster(survey: &Survey, found: &mut Findings) {
     }
 }
 
-/// Reports the stores without a service, unless a node has already reported the reason.
+/// Reports the stores that have lost data. Also those without a service, unless a node has already reported the reason.
 fn check_services(status: &proto::ClusterStatusReply, found: &mut Findings) {
     let stores = status.object_stores.iter().chain(&status.file_systems);
+    for store in stores.clone().filter(|store| store.entry.as_ref().is_some_and(|entry| entry.has_lost_data))
+    {
+        let message = "the only copy of some of its data was on a node that was given up".to_owned();
+        found.add(Check::StoreDataLost, store.describe(), message);
+    }
     for store in stores.filter(|store| store.node.is_empty()) {
         let (check, object) = (Check::ServiceAbsent, store.describe());
         let message = match store.kind() {

@@ -105,11 +105,14 @@ pub async fn of_cluster(context: &Context) -> proto::ClusterStatusReply {
 /// Returns the states of the wanted volumes, by id.
 pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> {
     let mut worst: BTreeMap<PoolId, VolumeState> = BTreeMap::new();
-    let (full, mut damaged) = (full_stores(survey), Vec::new());
+    let (full, mut damaged, mut inactive) = (full_stores(survey), Vec::new(), BTreeSet::new());
     for (pool, group) in survey.state.groups() {
         let is_full = group.acting().any(|member| full.contains(&member.store));
         let state = match service(pool, survey.acting(group)) {
-            Service::Inactive => VolumeState::Inactive,
+            Service::Inactive => {
+                inactive.insert(group.id);
+                continue;
+            }
             _ if survey.health.is_empty() => VolumeState::Unknown,
             _ if is_full => VolumeState::Full,
             Service::Degraded => VolumeState::Degraded,
@@ -133,6 +136,13 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
     let state = |known: &Volume| {
         if survey.state.writing_task(known.id).is_some_and(|task| task.is_incomplete) {
             return VolumeState::Incomplete;
+        }
+        let pool = &survey.state.map().pools[&known.pool];
+        if !inactive.is_empty() && pool.groups().any(|group| inactive.contains(&group)) {
+            let own = survey.state.map().groups_with_blocks(known);
+            if own.is_none_or(|own| !own.is_disjoint(&inactive)) {
+                return VolumeState::Inactive;
+            }
         }
         let of_pool = worst.get(&known.pool).copied().unwrap_or_default();
         if damaged.contains(&known.name) { of_pool.max(VolumeState::Damaged) } else { of_pool }

@@ -31,7 +31,7 @@ use super::log_store::LogStore;
 use super::network::{COMMAND_BYTES_MAX, Network, SNAPSHOT_WAIT};
 use super::state_machine::StateMachine;
 use super::ticks::{self, LeaderContact};
-use super::{Raft, TypeConfig};
+use super::{Raft, TypeConfig, offline};
 use crate::clock::Sleep;
 
 /// Log entries between two snapshots. A short log makes a restart fast.
@@ -74,6 +74,8 @@ impl ProposeError {
 pub enum StartError {
     #[error("Raft's settings are invalid: {0}")]
     Config(#[from] openraft::ConfigError),
+    #[error("Raft's log cannot be read: {0}")]
+    Log(#[from] std::io::Error),
     #[error("Raft could not start: {0}")]
     Fatal(#[from] openraft::errors::Fatal<TypeConfig>),
     #[error("the cluster could not be founded: {0}")]
@@ -82,7 +84,7 @@ pub enum StartError {
 
 impl StartError {
     pub const fn code(&self) -> Code {
-        Code::Internal
+        if matches!(self, Self::Log(_)) { Code::DataDirDamaged } else { Code::Internal }
     }
 }
 
@@ -124,8 +126,13 @@ impl RaftHandle {
         let state = machine.watch();
         let (network_users, in_use) = watch::channel(());
         let network = Network { node: u64::from(node.0), channels: channels.clone(), in_use };
-        let config = Arc::new(config(&cluster.name, timing)?);
-        let raft = Raft::new(u64::from(node.0), config, network, store, machine).await?;
+        let former = offline::former_cluster(&store, cluster)?.map(|former| former.digest());
+        let awaited = former.filter(|former| !state.borrow().was_cluster(*former));
+        let config = openraft::Config { enable_elect: awaited.is_none(), ..config(&cluster.name, timing)? };
+        let raft = Raft::new(u64::from(node.0), Arc::new(config), network, store, machine).await?;
+        if let Some(former) = awaited {
+            tokio::spawn(elect_after_recovery(raft.clone(), state.clone(), former));
+        }
         let sleep = Arc::new(Mutex::new(Sleep::new(crate::clock::now(), Instant::now())));
         let contact = LeaderContact::default();
         tokio::spawn(ticks::pause_idle(raft.clone(), contact.clone(), timing));
@@ -463,6 +470,18 @@ fn write_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Pr
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => ProposeError::NoQuorum,
         RaftError::APIError(_) => ProposeError::NotLeader,
         RaftError::Fatal(_) => ProposeError::Stopped,
+    }
+}
+
+/// Allows elections once a node that has rejoined has the recovery in its log.
+///
+/// The voters of its earlier log could elect it. It would then replace the entries of the recovered cluster.
+async fn elect_after_recovery(raft: Raft, mut state: watch::Receiver<Arc<ClusterState>>, former: u64) {
+    tracing::info!(
+        "waiting for the leader of the recovered cluster; if xsan-node --recover was interrupted, repeat it"
+    );
+    if state.wait_for(|state| state.was_cluster(former)).await.is_ok() {
+        raft.runtime_config().elect(true);
     }
 }
 

@@ -36,6 +36,7 @@ pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("
 pub(super) const VOTE: &str = "vote";
 pub(super) const COMMITTED: &str = "committed";
 pub(super) const PURGED: &str = "purged";
+pub(super) const FORMER_CLUSTER: &str = "former-cluster";
 const SNAPSHOT: &str = "snapshot";
 const IDENTITY: &str = "identity";
 
@@ -194,6 +195,8 @@ impl LogStore {
     }
 
     /// Appends entries of a new term while Raft does not run. They and the vote are durable together.
+    ///
+    /// The log then is that of the recovered cluster, so the record of the former one goes.
     pub(super) fn append_offline(&self, entries: &[Entry], vote: &proto::VoteRecord) -> io::Result<()> {
         let sealed = |entry: &Entry| (entry.log_id.index(), seal(&encoding::entry_record(entry)));
         let (records, vote) = (Vec::from_iter(entries.iter().map(sealed)), seal(vote));
@@ -203,6 +206,7 @@ impl LogStore {
                 write.open_table(LOG).map_err(failed)?.insert(index, record.as_slice()).map_err(failed)?;
             }
             write.open_table(META).map_err(failed)?.insert(VOTE, vote.as_slice()).map_err(failed)?;
+            write.open_table(META).map_err(failed)?.remove(FORMER_CLUSTER).map_err(failed)?;
             write.commit().map_err(failed)
         })
     }

@@ -12,11 +12,11 @@ use openraft::impls::BasicNode;
 use openraft::{EntryPayload, Membership};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::Command;
-use xsan_protocol::ids::NodeId;
+use xsan_protocol::ids::{ClusterId, NodeId};
 use xsan_protocol::proto;
 
 use super::encoding::{self, RecordError};
-use super::log_store::{COMMITTED, LogStore, PURGED, RaftIdentity, VOTE};
+use super::log_store::{COMMITTED, FORMER_CLUSTER, LogStore, PURGED, RaftIdentity, VOTE};
 use super::rollback::ANNOUNCED;
 use super::{Entry, LogId};
 
@@ -50,6 +50,20 @@ pub fn replay(store: &LogStore) -> io::Result<Replayed> {
         }
     }
     Ok(replayed)
+}
+
+/// Records the cluster's number before the node gets another one.
+pub fn leave(store: &LogStore, cluster: &ClusterId) -> io::Result<()> {
+    store.write_meta(FORMER_CLUSTER, &proto::FormerClusterRecord { founding: cluster.founding })
+}
+
+/// Returns the id that the node had before it got the id `present`, if it had another.
+///
+/// Until its state knows that id as a former one, its log names the voters of the former cluster.
+pub fn former_cluster(store: &LogStore, present: &ClusterId) -> io::Result<Option<ClusterId>> {
+    let record: Option<proto::FormerClusterRecord> = store.read_meta(FORMER_CLUSTER)?;
+    let former = record.map(|record| ClusterId { founding: record.founding, ..present.clone() });
+    Ok(former.filter(|former| former != present))
 }
 
 /// Makes `node` the only member, and appends `commands` behind that. It commits all entries at its next start.

@@ -25,6 +25,7 @@ use xsan_trust::{Directory, Key};
 
 use super::{RecoveryError, confirm, names};
 use crate::node::{NodeError, Settings};
+use crate::observe::plans::volumes_of;
 use crate::raft::encoding::check_level;
 use crate::raft::log_store::LogStore;
 use crate::raft::offline;
@@ -96,6 +97,14 @@ fn describe(backup: &StateBackup, state: &ClusterState, nodes: &BTreeSet<NodeId>
         "Volumes and snapshots that were deleted after the backup return without their data.".to_owned(),
         "If a node has joined after the backup, the data that has moved to it is missing, and may read as zeroes.".to_owned(),
     ];
+    let copied = state.map().groups.values().filter(|group| group.learners().next().is_some());
+    let copied = volumes_of(state, &Vec::from_iter(copied.map(|group| group.id)));
+    if !copied.is_empty() {
+        lines.push(format!(
+            "Replicas were being copied. Data reads as zeroes if all its replicas have moved after the backup: {}.",
+            copied.join(", ")
+        ));
+    }
     let moving =
         state.map().volumes.values().filter(|volume| state.map().moves.get(&volume.lineage).is_some());
     let moving =

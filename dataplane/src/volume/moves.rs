@@ -9,6 +9,7 @@ use std::rc::Rc;
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Lineage, PoolId};
 use xsan_protocol::map::{ClusterMap, Durability, Volume};
+use xsan_protocol::objects::is_internal;
 
 use super::client::{Backoff, Context, VolumeClient};
 use crate::replication::GroupOperation;
@@ -69,11 +70,19 @@ impl VolumeClient {
     /// Returns the route to the request's block, after a change of the request's lineage if needed.
     ///
     /// # Errors
-    /// 304 `VolumeNotFound`: the volume was deleted.
+    /// - 304 `VolumeNotFound`: the volume was deleted.
+    /// - 365 `StoreDataLost`: it is that of an object store or file system, and the block would read as zeroes.
     pub(super) fn locate(&self, context: &Context, operation: &mut GroupOperation) -> Result<Route, Code> {
         let key = operation.key().expect("a flush has no block");
         let map = self.transport.map();
         let volume = map.volumes.get(&context.volume).ok_or(Code::VolumeNotFound)?;
+        // Freeing stays possible, so that objects and files can be deleted.
+        if is_internal(&volume.name)
+            && !matches!(operation, GroupOperation::Zero { .. })
+            && map.was_emptied(volume, key.index)
+        {
+            return Err(Code::StoreDataLost);
+        }
         let route = self.moved.locate(&map, volume, key.index);
         operation.set_lineage(route.lineage);
         Ok(route)

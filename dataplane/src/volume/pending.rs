@@ -201,7 +201,7 @@ mod tests {
     use xsan_protocol::ids::Epoch;
     use xsan_protocol::map::Group;
 
-    use xsan_protocol::ids::MapVersion;
+    use xsan_protocol::ids::{Lineage, MapVersion};
 
     use super::*;
     use crate::testing::node_of_map;
@@ -249,6 +249,7 @@ mod tests {
             former,
             dropped,
             lost_in: MapVersion(0),
+            emptied_below: Lineage(0),
         };
         ClusterMap {
             nodes: [(NodeId(1), node)].into_iter().collect(),

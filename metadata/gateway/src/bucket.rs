@@ -125,4 +125,17 @@ impl Bucket {
         self.call(CloseBucket {}).await?;
         self.store.router.link.remove_bucket(self.record.id).await.map(drop)
     }
+
+    /// Deletes the bucket with its objects. That needs no service, and frees space only with the store's last bucket.
+    ///
+    /// # Errors
+    /// 2 `InvalidArgument`: its store has lost no data.
+    pub async fn delete_lost(&self) -> Result<()> {
+        let link = &self.store.router.link;
+        if !link.catalog().store(self.record.store).is_some_and(|store| store.has_lost_data) {
+            let cause = "its store has lost no data; delete its objects, and then the bucket";
+            return Err(Refusal::because(Code::InvalidArgument, self.object(), cause));
+        }
+        link.remove_bucket(self.record.id).await.map(drop)
+    }
 }

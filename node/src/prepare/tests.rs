@@ -318,7 +318,7 @@ impl UnaryService<JoinRequest> for Member {
             match answer {
                 None => std::future::pending().await,
                 Some(Ok(node_id)) => {
-                    Ok(Response::new(JoinReply { node_id, founding: FOUNDING, roster: None }))
+                    Ok(Response::new(JoinReply { node_id, founding: FOUNDING, ..JoinReply::default() }))
                 }
                 // The caller receives this status when the connection breaks.
                 Some(Err((Code::Unreachable, _))) => Err(Status::unavailable("")),

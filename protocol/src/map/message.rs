@@ -319,6 +319,7 @@ impl TryFrom<proto::Group> for Group {
             former: group.former.into_iter().map(Member::from).collect(),
             dropped: group.dropped.into_iter().map(Member::from).collect(),
             lost_in: MapVersion(group.lost_in),
+            emptied_below: Lineage(group.emptied_below),
         };
         if let Some(primary) = decoded.primary
             && !decoded.acting().any(|member| member.node == primary)
@@ -339,6 +340,7 @@ impl From<&Group> for proto::Group {
             former: group.former.iter().map(proto::Member::from).collect(),
             dropped: group.dropped.iter().map(proto::Member::from).collect(),
             lost_in: group.lost_in.0,
+            emptied_below: group.emptied_below.0,
         }
     }
 }

@@ -127,9 +127,66 @@ fn one_survivor_of_three_gives_back_its_data_and_gets_new_nodes() {
     cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
     cluster.wait_finding("MINIMUM_LOWERED", "", false).unwrap();
     cluster.wait_finding("NO_QUORUM_MARGIN", "", false).unwrap();
+    // A restore gives all nodes one number for their stores, so the new nodes must have that of the survivor.
+    let file = cluster.directory().join("cluster.backup").display().to_string();
+    for node in 0..3 {
+        cluster.cli_at(node, &["cluster", "backup", &file]).unwrap().succeeded().unwrap();
+    }
     cluster.kill_node(0).unwrap();
     assert!(cluster.content(1, "whole", SIZE).unwrap() == whole);
     assert_text(&cluster);
+}
+
+/// Objects once came back with zeroes and their old ETag, and the next backup mixed two states of the volume.
+#[test]
+fn data_of_a_node_that_was_given_up_is_not_passed_off_as_whole() {
+    let mut cluster = Cluster::start_small(3).unwrap();
+    let (file, repository) = (cluster.directory().join("object"), cluster.directory().join("backups"));
+    fs::create_dir(&repository).unwrap();
+    let backup = format!("--json backup create vm --repository {}", repository.display());
+    let text = TEXT.repeat(BLOCK / TEXT.len());
+    fs::write(&file, &text).unwrap();
+    cluster.create_volume("vm", "128MiB", 1).unwrap();
+    cluster.fill(0, "vm", SIZE, 1).unwrap();
+    for line in ["policy create one --replica-count 1", "bucket create papers --policy one", &backup] {
+        cluster.run(line).unwrap();
+    }
+    let objects = Vec::from_iter((0..8).map(|index| format!("papers/{index}")));
+    objects
+        .iter()
+        .for_each(|object| drop(cluster.run(&format!("object put {object} {}", file.display())).unwrap()));
+    let small = Vec::from_iter((0..24).map(|index| format!("small-{index}")));
+    small.iter().for_each(|name| cluster.create_volume(name, "4MiB", 1).unwrap());
+    let is_kept =
+        |name: &&String| cluster.control().locate(name, 0).unwrap().replicas[0].node_name == "node-001";
+    let kept = small.iter().find(is_kept).unwrap();
+    let refused = cluster.cli(&["bucket", "delete", "papers", "--lost"]).unwrap();
+    refused.refused_with(&[Code::InvalidArgument], &["has lost no data"]).unwrap();
+
+    kill(&mut cluster, &[1, 2, 0]);
+    start(&mut cluster, 0, &["--recover", "--yes"]);
+    let mut client = cluster.connect(0, kept).unwrap();
+    client.write(0, &[1; 4096]).and_then(|()| client.flush()).unwrap();
+    assert_ne!(cluster.cli_json(&["volume", "info", kept]).unwrap()["state"], "inactive");
+    let refused =
+        cluster.cli(&["volume", "create", "--name", "new", "--size", "1GiB", "--replica-count", "1"]);
+    refused.unwrap().refused_with(&[Code::RecoveryUnfinished], &["node remove --force"]).unwrap();
+
+    for node in ["node-002", "node-003"] {
+        cluster.run(&format!("node remove --force --yes --wait {node}")).unwrap();
+    }
+    cluster.wait_finding("STORE_DATA_LOST", "object store one", true).unwrap();
+    let read =
+        objects.iter().filter_map(|object| cluster.run(&format!("--timeout 2 object get {object} -")).ok());
+    let read = Vec::from_iter(read);
+    assert!(read.len() < objects.len() && read.iter().all(|content| *content == text));
+    assert!(cluster.run(&backup).unwrap().contains(r#""base": null"#));
+    let refused = cluster.cli(&["bucket", "create", "more", "--policy", "one"]).unwrap();
+    refused.refused_with(&[Code::StoreDataLost], &["--store"]).unwrap();
+    cluster.run("bucket delete papers --lost").unwrap();
+    cluster.run("bucket create papers --policy one --store new").unwrap();
+    cluster.run(&format!("object put papers/new {}", file.display())).unwrap();
+    assert!(cluster.run("object get papers/new -").unwrap() == text);
 }
 
 #[test]
@@ -156,6 +213,51 @@ fn a_second_survivor_rejoins_with_its_data() {
     assert_eq!(cluster.run("volume missing vm").unwrap(), "every part of vm can be read\n");
 }
 
+/// The former voter once elected itself, and replaced the log of the recovered cluster with its own.
+#[test]
+fn the_only_voter_of_the_former_cluster_rejoins_as_a_follower() {
+    let mut cluster = Cluster::start_small(2).unwrap();
+    cluster.create_volume("vm", "16MiB", 2).unwrap();
+    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+    kill(&mut cluster, &[0, 1]);
+    start(&mut cluster, 1, &["--recover", "--yes"]);
+    let content = cluster.fill(1, "vm", SIZE, 2).unwrap();
+    cluster.run("volume create --name later --size 16MiB --replica-count 1").unwrap();
+    let address = cluster.node(1).control.to_string();
+    start(&mut cluster, 0, &["--recover", "--join-address", &address]);
+    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+    assert_eq!(cluster.leader().unwrap(), 1);
+    assert!(cluster.content(0, "vm", SIZE).unwrap() == content);
+    cluster.fill(0, "later", BLOCK, 3).unwrap();
+
+    // It may lead again once it has the recovered log.
+    cluster.run("node maintenance node-002 on --force").unwrap();
+    until("the first node to lead", SETTLE_DEADLINE, || {
+        Ok(if cluster.leader().is_ok_and(|leader| leader == 0) {
+            Look::Done(())
+        } else {
+            Look::NotYet(String::new())
+        })
+    })
+    .unwrap();
+}
+
+#[test]
+fn of_two_recoveries_at_the_same_time_at_most_one_succeeds() {
+    let mut cluster = Cluster::start_small(3).unwrap();
+    kill(&mut cluster, &[0, 1, 2]);
+    for index in [0, 1] {
+        let node = cluster.node_mut(index);
+        node.start(node.later_command(&["--recover", "--yes"])).unwrap();
+    }
+    until("a refusal", SETTLE_DEADLINE, || {
+        let logs = cluster.node(0).log_text()? + &cluster.node(1).log_text()?;
+        assert!(logs.matches("the cluster is recovered").count() < 2, "{logs}");
+        Ok(if logs.contains("runs a recovery too") { Look::Done(()) } else { Look::NotYet(logs) })
+    })
+    .unwrap();
+}
+
 /// Deletes all of the data directories but the devices, which these nodes keep there.
 fn lose_directories(cluster: &mut Cluster) {
     kill(cluster, &[0, 1, 2]);
@@ -179,6 +281,7 @@ fn a_cluster_without_data_directories_returns_from_its_devices_and_a_backup() {
     let [old, followed] = ["old.backup", "followed.backup"].map(|name| cluster.directory().join(name));
     cluster.create_volume("vm", "16MiB", 3).unwrap();
     let earlier = cluster.fill(0, "vm", SIZE, 1).unwrap();
+    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
     cluster.run(&format!("cluster backup {}", old.display())).unwrap();
     let mut follow = cluster.root_command(&["cluster", "backup", "--follow"]);
     let mut follower = Running::start(follow.arg(&followed).stdout(Stdio::null())).unwrap();

@@ -60,6 +60,9 @@ pub enum BucketCommand {
     Delete {
         /// Name of the bucket
         name: String,
+        /// Delete it with its objects. Only for a bucket whose store has lost data
+        #[arg(long)]
+        lost: bool,
         #[command(flatten)]
         no_question: NoQuestion,
     },
@@ -128,8 +131,9 @@ pub async fn run(client: &ControlClient, command: BucketCommand, as_json: bool) 
                 (false, _) => change.text(),
             })
         }
-        BucketCommand::Delete { name, .. } => {
-            ObjectClient::new(client).bucket(&name).delete_bucket().await?;
+        BucketCommand::Delete { name, lost, .. } => {
+            let bucket = ObjectClient::new(client).bucket(&name);
+            if lost { bucket.delete_lost_bucket().await } else { bucket.delete_bucket().await }?;
             Ok(if as_json {
                 json(serde_json::json!({ "deleted": name }))
             } else {

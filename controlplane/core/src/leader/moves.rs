@@ -30,7 +30,7 @@ pub fn decide(
     let moves = &state.map().moves;
     let is_copying = |one: &&Move| one.stage.is_split();
     let can_copy = moves.values().filter(is_copying).count() < COPYING_MAX;
-    moves.iter().find_map(|(lineage, one)| {
+    moves.iter().filter(|(lineage, _)| !state.is_of_lost_store(**lineage)).find_map(|(lineage, one)| {
         let is_over = match one.stage {
             MoveStage::Announced if !can_copy => false,
             MoveStage::Announced | MoveStage::Done => {

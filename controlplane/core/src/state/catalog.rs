@@ -96,6 +96,9 @@ impl ClusterState {
             let new = NewStore { kind, name, policy, created_unix_ms, request, default_replica_count };
             return self.add_store(&new, touched);
         };
+        if store.has_lost_data {
+            return Err(StateError::StoreDataLost { store: store.describe() });
+        }
         let present = self.object_store_status(store).policy;
         if !new.policy.is_empty() && present != policy {
             let problem = format!("it has policy {present}; for {policy}, name another store with --store");

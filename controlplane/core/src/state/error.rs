@@ -42,6 +42,12 @@ pub enum StateError {
         "node {name} has a newer state than the one from which the cluster was recovered, so its stores cannot be used; remove it with xsan-cli node remove --force, and join it as a new node"
     )]
     AheadOfRecovery { name: String },
+    #[error("some groups for its number of replicas are only on nodes that the recovery has fenced")]
+    PoolStranded { name: String },
+    #[error(
+        "{store} has lost data, so it takes no new bucket and no other policy; a new bucket can name another --store"
+    )]
+    StoreDataLost { store: String },
     #[error("the cluster is being founded; try again in a moment")]
     NotFounded,
     #[error("node id {name} belongs to another node of the cluster already; choose another")]
@@ -285,6 +291,8 @@ impl StateError {
             Self::LastNode { .. } => Code::LastNode,
             Self::NodeBusy { .. } => Code::NodeBusy,
             Self::AheadOfRecovery { .. } => Code::RecoveryRefused,
+            Self::PoolStranded { .. } => Code::RecoveryUnfinished,
+            Self::StoreDataLost { .. } => Code::StoreDataLost,
             Self::ClusterIdMismatch { .. } => Code::ClusterIdMismatch,
             // Retry: the founder is the only voter and has not registered itself yet.
             Self::NotFounded => Code::NoQuorum,
@@ -340,6 +348,8 @@ impl StateError {
             | Self::CatalogInvalid { what, name, .. }
             | Self::CatalogExists { what, name } => format!("{what} {name}"),
             Self::NotInvited { name } => format!("node {name}"),
+            Self::PoolStranded { name } => format!("volume {name}"),
+            Self::StoreDataLost { store } => store.clone(),
             Self::UserNotFound { name } => format!("user {name}"),
             Self::FileNameInvalid { name } => format!("file {name}"),
             Self::PoolNotFound { pool }

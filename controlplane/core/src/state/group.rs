@@ -25,9 +25,14 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         let mut changed = 0;
         let mut refused = 0;
-        for change in &command.changes {
-            match self.reconfigure_one(&change.into(), touched) {
-                Ok(true) => changed += 1,
+        let mut emptied = BTreeSet::new();
+        for change in command.changes.iter().map(GroupChange::from) {
+            let empties = self.empties(&change);
+            match self.reconfigure_one(&change, touched) {
+                Ok(true) => {
+                    changed += 1;
+                    emptied.extend(empties.then_some(change.group));
+                }
                 Ok(false) => refused += 1,
                 Err(error) => {
                     // A bug in the leader. Every node refuses the change alike, so the states stay equal.
@@ -36,6 +41,7 @@ impl ClusterState {
                 }
             }
         }
+        self.on_emptied(&emptied, touched);
         Ok(Reply::Groups { changed, refused })
     }
 

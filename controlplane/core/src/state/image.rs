@@ -246,6 +246,7 @@ impl ClusterState {
             pool_server: private.pool_server,
             voting: private.voting.into(),
             fenced_at: private.fenced_at,
+            rejoined_at: private.rejoined_at,
         })
     }
 
@@ -358,6 +359,7 @@ impl ClusterState {
             pool_server: record.pool_server,
             voting: record.voting.try_into().map_err(|_| ImageError::Field { field: "voting" })?,
             fenced_at: record.fenced_at,
+            rejoined_at: record.rejoined_at,
         };
         self.nodes.insert(node.id, private);
         self.map.nodes.insert(node.id, node);

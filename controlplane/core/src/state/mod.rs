@@ -24,6 +24,7 @@ mod homes;
 pub mod image;
 mod limits;
 pub mod locks;
+mod losses;
 mod maintenance;
 mod moves;
 mod node;
@@ -142,6 +143,8 @@ struct NodePrivate {
     voting: Voting,
     /// The end of the log from which the cluster was recovered without this node.
     fenced_at: Option<LogPosition>,
+    /// `fenced_at` before the node rejoined. A node that was interrupted asks again.
+    rejoined_at: Option<LogPosition>,
 }
 
 /// State of a volume that is not part of the map.

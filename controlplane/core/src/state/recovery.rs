@@ -85,12 +85,13 @@ impl ClusterState {
         if private.instance != command.instance {
             return Err(StateError::NodeNotFound { node: id });
         }
-        let Some(recovered) = private.fenced_at.take() else { return Ok(Reply::Done) };
-        if !log_end.is_after(&recovered) {
-            touched.nodes.insert(id);
-            return Ok(Reply::Done);
+        let recovered = private.fenced_at.or(private.rejoined_at);
+        if recovered.is_none_or(|recovered| log_end.is_after(&recovered)) {
+            return Err(StateError::AheadOfRecovery { name });
         }
-        Err(StateError::AheadOfRecovery { name })
+        (private.fenced_at, private.rejoined_at) = (None, recovered);
+        touched.nodes.insert(id);
+        Ok(Reply::Done)
     }
 
     pub(super) fn restore_minimum(
@@ -122,7 +123,8 @@ mod tests {
 
     fn rejoin(state: &mut ClusterState, node: u32, term: u64, index: u64) -> Option<Code> {
         let instance = state.nodes[&NodeId(node)].instance;
-        let request = RejoinRequest { node, instance, log_end: Some(LogPosition { term, index }) };
+        let request =
+            RejoinRequest { node, instance, log_end: Some(LogPosition { term, index }), founding: 7 };
         match state.apply(&Command::Rejoin(request)).0 {
             Reply::Refused(refusal) => Some(refusal.code),
             _ => None,
@@ -145,6 +147,9 @@ mod tests {
             assert!(state.is_fenced(NodeId(2)));
         }
         assert_eq!((rejoin(&mut state, 2, 3, 50), rejoin(&mut state, 3, 2, 60)), (None, None));
+        let repeated = [50, 51].map(|index| rejoin(&mut state, 2, 3, index));
+        assert_eq!(repeated, [None, Some(Code::RecoveryRefused)], "its log may have grown meanwhile");
+        assert_eq!(ClusterState::from_image(state.image()).expect("a good image"), state);
         state.apply(&restore);
         assert_eq!(state.map().pools, sample::state(3, 3).map().pools);
     }

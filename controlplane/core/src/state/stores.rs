@@ -161,6 +161,9 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let store = self.catalog.store(set.store).ok_or(StateError::StoreRemoved { id: set.store })?;
+        if store.has_lost_data {
+            return Err(StateError::StoreDataLost { store: store.describe() });
+        }
         let buckets = self.catalog.buckets_in(store.id).count();
         if buckets > 1 && !set.related {
             return Err(StateError::StoreShared { name: store.name.clone(), buckets });

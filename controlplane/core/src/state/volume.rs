@@ -6,7 +6,9 @@
 use std::collections::BTreeSet;
 
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Epoch, Incarnation, Layer, MapVersion, NodeId, PoolId, VolumeHandle, VolumeId};
+use xsan_protocol::ids::{
+    Epoch, Incarnation, Layer, Lineage, MapVersion, NodeId, PoolId, VolumeHandle, VolumeId,
+};
 use xsan_protocol::limits::{POOLS_MAX, REPLICAS_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX, VOLUMES_MAX_OLD};
 use xsan_protocol::map::{Group, Member, Pool, Volume};
 use xsan_protocol::objects::is_internal;
@@ -56,6 +58,7 @@ impl ClusterState {
         let next = VolumeId(id.0.checked_add(1).ok_or(StateError::IdsUsedUp { what: "volume" })?);
         let first = self.first_values(new);
         let pool = self.pool_for(&first.pool, touched)?;
+        self.check_not_stranded(pool, &new.name)?;
         self.count_scrubs_from(touched, new.created_unix_ms);
         self.next.volume = next;
         self.map.lineage_end = lineage_of(next);
@@ -145,6 +148,7 @@ impl ClusterState {
                     former: Vec::new(),
                     dropped: Vec::new(),
                     lost_in: MapVersion(0),
+                    emptied_below: Lineage(0),
                 },
                 touched,
             );

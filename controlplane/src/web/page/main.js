@@ -114,6 +114,7 @@ async function open() {
       errors[path] = error;
       if (path === 'status') {
         if (answer) lastStatus = Object.assign(answer, { seen: new Date() });
+        else if (lastStatus) lastStatus.isStale = true;
         showStatus(lastStatus, error);
       }
       draw();

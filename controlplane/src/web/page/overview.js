@@ -7,9 +7,11 @@ const FULL = 0.95;
 const FINDINGS_MAX = 30;
 const FORECAST_MS_MAX = 3 * 31536e6;
 
-function verdict({ groups, findings, leader, resync }) {
+function verdict({ groups, findings, leader, resync, isStale }) {
   const has = (code) => findings.some((finding) => finding.code === code);
   const part = (number) => `${number} of ${count(groups.total, 'group')}`;
+  if (isStale) return ['warning', 'Unknown: this node does not answer', 'Open the page of another node.'];
+  if (has('STORE_DATA_LOST')) return ['error', 'Some data is lost', 'An object store or file system had its only copy on a node that was given up.'];
   if (!leader) return ['error', 'Unknown: the cluster has no leader', 'Too few voters are up, so all I/O waits. No stored data is changed.'];
   if (groups.inactive) return ['error', 'Some data cannot be reached', `${part(groups.inactive)} have too few replicas, so their I/O has stopped.`];
   if (has('SCRUB_ERRORS')) return ['error', 'Some data is damaged', 'A scrub has found pages that no replica can repair, or replicas that differ.'];

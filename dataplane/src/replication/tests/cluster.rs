@@ -148,6 +148,7 @@ impl Cluster {
                 former: Vec::new(),
                 dropped: Vec::new(),
                 lost_in: MapVersion(0),
+                emptied_below: Lineage(0),
             };
             map.groups.insert(group.id, group);
         }

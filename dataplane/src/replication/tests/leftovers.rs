@@ -106,6 +106,7 @@ impl Shard {
             former: Vec::new(),
             dropped: Vec::new(),
             lost_in: MapVersion(0),
+            emptied_below: Lineage(0),
         };
         let pool =
             Pool { id: GROUP.pool(), replica_count: 1, min_replicas: 1, group_count: 1, ..Pool::default() };
@@ -187,6 +188,7 @@ fn an_incomplete_copy_is_emptied_once_the_map_drops_it() {
             former: former.to_vec(),
             dropped: Vec::new(),
             lost_in: MapVersion(0),
+            emptied_below: Lineage(0),
         };
         let pool =
             Pool { id: GROUP.pool(), replica_count: 3, min_replicas: 2, group_count: 1, ..Pool::default() };

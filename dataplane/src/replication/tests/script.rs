@@ -14,7 +14,7 @@ use std::sync::Arc;
 use words::{Words, content, filled, lost_pages, pages_of, place, show_entry, show_frame};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{
-    BootId, Epoch, GroupId, Incarnation, MapVersion, NodeId, PoolId, ShardIndex, StoreId,
+    BootId, Epoch, GroupId, Incarnation, Lineage, MapVersion, NodeId, PoolId, ShardIndex, StoreId,
 };
 use xsan_protocol::map::{ClusterMap, Durability, Group, Member, Pool};
 use xsan_protocol::units::{PAGE_SIZE, SECTOR_SIZE};
@@ -312,6 +312,7 @@ impl Script {
             former: words.nodes("former").into_iter().map(|node| member(node, false)).collect(),
             dropped: words.nodes("dropped").into_iter().map(|node| member(node, false)).collect(),
             lost_in: MapVersion(0),
+            emptied_below: Lineage(0),
         };
         map.groups.insert(group.id, group);
         let map = Arc::new(map);

@@ -18,7 +18,7 @@ impl VolumeClient {
     pub async fn flush_volume(&self, volume: VolumeId) -> Result<(), Code> {
         let map = self.transport.map();
         let volume = map.volumes.get(&volume).ok_or(Code::VolumeNotFound)?;
-        self.flush_groups(&self.context(volume, Client::default()), &|_| true).await
+        self.flush_groups(&self.context(volume, Client::default()), &|_| true, true).await
     }
 
     /// # Errors
@@ -29,7 +29,7 @@ impl VolumeClient {
         let dirty = self.dirty.with(context.volume, Arc::clone);
         let cover = dirty.begin_flush(version, is_sole);
         if !cover.is_empty() {
-            self.flush_groups(context, &|group| cover.needs(group)).await?;
+            self.flush_groups(context, &|group| cover.needs(group), is_sole).await?;
             dirty.on_flushed(&cover);
         }
         let losses = dirty.report_losses();
@@ -51,10 +51,17 @@ impl VolumeClient {
         }
     }
 
-    async fn flush_groups(&self, context: &Context, needs: &dyn Fn(GroupId) -> bool) -> Result<(), Code> {
+    /// `knows_size`: nothing was written behind the end that the volume has in this shard's map.
+    async fn flush_groups(
+        &self,
+        context: &Context,
+        needs: &dyn Fn(GroupId) -> bool,
+        knows_size: bool,
+    ) -> Result<(), Code> {
         for pool in self.pools(context) {
             let groups = self.transport.map().pools.get(&pool).map(Pool::groups).into_iter().flatten();
-            self.flush_pool(context, pool, groups.filter(|group| needs(*group)).collect()).await?;
+            self.flush_pool(context, pool, groups.filter(|group| needs(*group)).collect(), knows_size)
+                .await?;
         }
         Ok(())
     }
@@ -67,6 +74,7 @@ impl VolumeClient {
         context: &Context,
         pool: PoolId,
         mut missing: Vec<GroupId>,
+        mut knows_size: bool,
     ) -> Result<(), Code> {
         let mut backoff = Backoff::new();
         loop {
@@ -102,6 +110,14 @@ impl VolumeClient {
                     }
                     Ok(Answer::Reply(..)) => return Err(Code::FrameInvalid),
                     Err(code) => refusal = code,
+                }
+            }
+            // A group that has stopped does not concern a volume without a block in it.
+            if !missing.is_empty() && std::mem::take(&mut knows_size) {
+                let map = self.transport.map();
+                let volume = map.volumes.get(&context.volume).filter(|volume| volume.pool == pool);
+                if let Some(own) = volume.and_then(|volume| map.groups_with_blocks(volume)) {
+                    missing.retain(|group| own.contains(group));
                 }
             }
             if missing.is_empty() {

@@ -45,6 +45,7 @@ fn map(primaries: &[NodeId]) -> ClusterMap {
                 former,
                 dropped,
                 lost_in: MapVersion(0),
+                emptied_below: Lineage(0),
             },
         )
     };

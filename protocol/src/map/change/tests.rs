@@ -25,6 +25,7 @@ fn map(version: u64, volumes: u32) -> ClusterMap {
         former: Vec::new(),
         dropped: Vec::new(),
         lost_in: MapVersion(0),
+        emptied_below: Lineage(0),
     }];
     let volume = |id| Volume {
         id: VolumeId(id),

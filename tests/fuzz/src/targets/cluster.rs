@@ -240,7 +240,12 @@ pub fn commands() -> Vec<Command> {
             log_end: Some(Default::default()),
             clusters: vec![7],
         }),
-        Command::Rejoin(proto::RejoinRequest { node: 2, instance: 2, log_end: Some(Default::default()) }),
+        Command::Rejoin(proto::RejoinRequest {
+            node: 2,
+            instance: 2,
+            log_end: Some(Default::default()),
+            founding: 7,
+        }),
         Command::RestoreMinimum(proto::command::RestoreMinimum { pool: 1 }),
         Command::SetAddress(proto::command::SetAddress {
             node: 1,

@@ -38,6 +38,15 @@ pub struct BackupOptions {
 
 pub async fn run(client: &ControlClient, options: &BackupOptions, as_json: bool) -> Result<String, Failure> {
     let path = &options.file;
+    if !options.follow && client.cluster_status().await?.groups.is_some_and(|groups| groups.resyncing > 0) {
+        return Err(Failure::Host {
+            code: Code::Busy,
+            object: "cluster".to_owned(),
+            message: "replicas are being copied, so the file would soon name devices that lack the data"
+                .to_owned(),
+            remedy: "wait until xsan-cli cluster status shows no resync, or add --follow".to_owned(),
+        });
+    }
     let version = save(client, path).await?;
     if options.follow {
         note(format_args!("{} has the state of the cluster, and gets each change", path.display()));

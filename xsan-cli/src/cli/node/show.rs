@@ -198,6 +198,9 @@ pub fn losses(plan: &NodePlan) -> String {
             if plan.volumes_lost.is_empty() { "no volume".into() } else { join(&plan.volumes_lost) }
         ));
     }
+    if plan.volumes_lost.iter().any(|label| label.ends_with(" (data)")) {
+        parts.push("object stores and file systems return errors instead, and have to be deleted".to_owned());
+    }
     if plan.groups_in_doubt > 0 {
         let groups = count(plan.groups_in_doubt, "group");
         parts.push(format!(

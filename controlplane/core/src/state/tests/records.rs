@@ -72,7 +72,12 @@ fn commands_and_replies_survive_their_encoding() {
             log_end: Some(Default::default()),
             clusters: vec![7],
         }),
-        Command::Rejoin(proto::RejoinRequest { node: 2, instance: 3, log_end: Some(Default::default()) }),
+        Command::Rejoin(proto::RejoinRequest {
+            node: 2,
+            instance: 3,
+            log_end: Some(Default::default()),
+            founding: 7,
+        }),
         Command::RestoreMinimum(proto::command::RestoreMinimum { pool: 1 }),
         Command::SetAddress(proto::command::SetAddress {
             node: 1,
