@@ -5,7 +5,7 @@
 //! It is complete only while no other node can write, and only after a flush of all groups under the same map.
 //! Earlier maps may have had other writers, and an earlier process has not passed its knowledge on.
 //!
-//! A group whose members all lose power may lose such writes. The next flush of each connection then fails.
+//! A group whose members all lose power may lose such writes. The flushes of the present connections then fail.
 //!
 //! Invariant: a write is noted before its client gets the answer.
 
@@ -125,7 +125,7 @@ impl DirtyGroups {
         self.losses_reported.load(SeqCst)
     }
 
-    /// Returns the number of losses, which a flush now reports unless its connection knows them.
+    /// Returns the number of losses, which a flush now reports unless its connection began after their first report.
     pub fn report_losses(&self) -> u64 {
         let losses = self.losses.load(SeqCst);
         self.losses_reported.fetch_max(losses, SeqCst);
@@ -164,7 +164,12 @@ impl Cover {
     }
 
     pub fn needs(&self, group: GroupId) -> bool {
-        self.all.is_some() || self.places.binary_search_by_key(&place(group), |(place, _)| *place).is_ok()
+        self.all.is_some() || self.is_dirty(group)
+    }
+
+    /// Whether this node has written to the group since its last flush.
+    pub fn is_dirty(&self, group: GroupId) -> bool {
+        self.places.binary_search_by_key(&place(group), |(place, _)| *place).is_ok()
     }
 }
 
@@ -224,7 +229,7 @@ impl DirtyVolumes {
                     code = Code::WritesUnflushed.number(),
                     volume = volume.name,
                     groups,
-                    "unflushed writes may be lost, so the next flush fails; restart the guest, and check its file systems"
+                    "unflushed writes may be lost, so flushes fail; stop the guest, start it again, and check its file systems"
                 );
             }
         }

@@ -204,7 +204,8 @@ impl File {
                 return Err(errno);
             }
             let mut disk = self.volume.disk.lock().await;
-            if disk.0 == number {
+            // A connection that works stays. With it, the gateway would forget the writes that need a flush.
+            if disk.0 == number && !matches!(error, DiskError::Request(_)) {
                 disk.1 = None;
             }
             drop(disk);

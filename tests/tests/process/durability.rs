@@ -99,8 +99,9 @@ fn a_flush_fails_after_all_replicas_of_an_unflushed_write_have_booted() {
         if has_booted { node.start_after_boot() } else { node.start_again() }.unwrap();
         node.wait_ready(starts + 1).unwrap();
         assert_eq!(clients.each_mut().map(|client| client.flush().is_ok()), [!has_booted, true, true]);
-        clients[0].flush().unwrap();
     }
+    assert!(clients[0].flush().is_err(), "a repeated flush hides the loss");
+    cluster.connect(0, "one").unwrap().flush().unwrap();
     assert!(cluster.node(0).log_text().unwrap().contains("unflushed writes may be lost"));
 }
 

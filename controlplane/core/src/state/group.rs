@@ -7,14 +7,14 @@
 use std::collections::BTreeSet;
 
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{BootId, GroupId};
+use xsan_protocol::ids::BootId;
 use xsan_protocol::limits::REPLICAS_MAX;
 use xsan_protocol::map::{Group, Member};
 use xsan_protocol::mutation::Mutation;
 
 use super::command::{GroupChange, ReconfigureGroups, Reply};
 use super::error::StateError;
-use super::{ClusterState, Touched};
+use super::{ClusterState, Departure, Touched};
 
 impl ClusterState {
     /// Applies the changes of a batch whose group is still at the expected epoch.
@@ -48,7 +48,7 @@ impl ClusterState {
     fn reconfigure_one(&mut self, change: &GroupChange, touched: &mut Touched) -> Result<bool, StateError> {
         self.check_change(change)?;
         let version = self.next_version();
-        let has_lost = self.feature_level() >= FeatureLevel::HOLDS && self.have_all_lost(change.group);
+        let has_lost = self.feature_level() >= FeatureLevel::HOLDS && self.have_all_lost(change);
         let group = self.map.groups.get_mut(&change.group).expect("checked above");
         if group.epoch != change.expected {
             return Ok(false);
@@ -103,14 +103,16 @@ impl ClusterState {
         Ok(true)
     }
 
-    /// Whether each holder of the group has restarted, and may have lost unflushed writes in doing so.
-    fn have_all_lost(&self, id: GroupId) -> bool {
-        self.map.groups[&id].holders().all(|holder| {
+    /// Whether each holder of the group was given up, or may have lost unflushed writes in a restart.
+    fn have_all_lost(&self, change: &GroupChange) -> bool {
+        self.map.groups[&change.group].holders().all(|holder| {
             let data = self.map.nodes.get(&holder.node).and_then(|node| node.data.as_ref());
-            let is_damaged = holder.damaged || self.is_damaged(holder.node, id);
-            data.is_some_and(|data| {
-                data.incarnation != holder.incarnation && (data.boot_id != holder.boot_id || is_damaged)
-            })
+            let is_damaged = holder.damaged || self.is_damaged(holder.node, change.group);
+            let stays = change.members.iter().any(|member| member.node == holder.node);
+            self.departure(holder.node) == Departure::Lost && !stays
+                || data.is_some_and(|data| {
+                    data.incarnation != holder.incarnation && (data.boot_id != holder.boot_id || is_damaged)
+                })
         })
     }
 

@@ -18,23 +18,23 @@ impl VolumeClient {
     pub async fn flush_volume(&self, volume: VolumeId) -> Result<(), Code> {
         let map = self.transport.map();
         let volume = map.volumes.get(&volume).ok_or(Code::VolumeNotFound)?;
-        self.flush_groups(&self.context(volume, Client::default()), &|_| true, true).await
+        self.flush_groups(&self.context(volume, Client::default()), &|_| true, &|_| true).await
     }
 
     /// # Errors
-    /// 364 `WritesUnflushed`: a group may have lost writes. Each connection gets this once, in all its flushes in progress.
+    /// 364 `WritesUnflushed`: a group may have lost writes. The error lasts for the connection, because QEMU repeats a failed flush.
     pub(super) async fn flush(&self, context: &Context) -> Result<BlockReply, Code> {
         let known = context.client.losses_known.get().unwrap_or_default();
         let (version, is_sole) = self.wait_for_pools(context).await?;
         let dirty = self.dirty.with(context.volume, Arc::clone);
         let cover = dirty.begin_flush(version, is_sole);
         if !cover.is_empty() {
-            self.flush_groups(context, &|group| cover.needs(group), is_sole).await?;
+            // Another writer, or another shard of this node, may know a larger size.
+            let may_skip = |group| is_sole && !cover.is_dirty(group);
+            self.flush_groups(context, &|group| cover.needs(group), &may_skip).await?;
             dirty.on_flushed(&cover);
         }
-        let losses = dirty.report_losses();
-        context.client.losses_known.set(Some(losses));
-        if losses > known { Err(Code::WritesUnflushed) } else { Ok(BlockReply::Done) }
+        if dirty.report_losses() > known { Err(Code::WritesUnflushed) } else { Ok(BlockReply::Done) }
     }
 
     /// Waits for a map that has all pools with writes. Returns its version, and whether only this node writes.
@@ -51,17 +51,16 @@ impl VolumeClient {
         }
     }
 
-    /// `knows_size`: nothing was written behind the end that the volume has in this shard's map.
+    /// `may_skip`: the group has no write behind the end that the volume has in this shard's map.
     async fn flush_groups(
         &self,
         context: &Context,
         needs: &dyn Fn(GroupId) -> bool,
-        knows_size: bool,
+        may_skip: &dyn Fn(GroupId) -> bool,
     ) -> Result<(), Code> {
         for pool in self.pools(context) {
             let groups = self.transport.map().pools.get(&pool).map(Pool::groups).into_iter().flatten();
-            self.flush_pool(context, pool, groups.filter(|group| needs(*group)).collect(), knows_size)
-                .await?;
+            self.flush_pool(context, pool, groups.filter(|group| needs(*group)).collect(), may_skip).await?;
         }
         Ok(())
     }
@@ -74,9 +73,9 @@ impl VolumeClient {
         context: &Context,
         pool: PoolId,
         mut missing: Vec<GroupId>,
-        mut knows_size: bool,
+        may_skip: &dyn Fn(GroupId) -> bool,
     ) -> Result<(), Code> {
-        let mut backoff = Backoff::new();
+        let (mut backoff, mut is_first) = (Backoff::new(), true);
         loop {
             let map = self.transport.map();
             if map.has_removed(pool) {
@@ -113,11 +112,11 @@ impl VolumeClient {
                 }
             }
             // A group that has stopped does not concern a volume without a block in it.
-            if !missing.is_empty() && std::mem::take(&mut knows_size) {
+            if !missing.is_empty() && std::mem::take(&mut is_first) {
                 let map = self.transport.map();
                 let volume = map.volumes.get(&context.volume).filter(|volume| volume.pool == pool);
                 if let Some(own) = volume.and_then(|volume| map.groups_with_blocks(volume)) {
-                    missing.retain(|group| own.contains(group));
+                    missing.retain(|group| own.contains(group) || !may_skip(*group));
                 }
             }
             if missing.is_empty() {

@@ -534,7 +534,7 @@ fn a_flush_ends_when_every_primary_has_covered_its_groups() {
 
 /// All members of a group once lost power, and the next flush of a client on another host succeeded.
 #[test]
-fn each_connection_learns_once_that_unflushed_writes_may_be_lost() {
+fn the_flushes_of_each_connection_fail_after_unflushed_writes_may_be_lost() {
     fn lose(map: &mut ClusterMap) {
         map.groups[&GroupId::new(POOL, 0)].lost_in = map.version;
     }
@@ -557,9 +557,9 @@ fn each_connection_learns_once_that_unflushed_writes_may_be_lost() {
         let first = std::mem::take(&mut rig.connection);
         write(&rig, |_| {}).await;
         rig.change_map(lose);
-        assert_eq!([rig.flush().await, rig.flush().await], [Err(Code::WritesUnflushed), Ok(())]);
+        assert_eq!([rig.flush().await, rig.flush().await], [Err(Code::WritesUnflushed); 2]);
         rig.connection = first;
-        assert_eq!([rig.flush().await, rig.flush().await], [Err(Code::WritesUnflushed), Ok(())]);
+        assert_eq!([rig.flush().await, rig.flush().await], [Err(Code::WritesUnflushed); 2]);
         rig.connection = Client::default();
         assert_eq!(rig.flush().await, Ok(()), "the loss was reported before this connection began");
 

@@ -1,5 +1,7 @@
 //! The cases of `decide`, one per test, and balance.
 
+use xsan_protocol::feature::FeatureLevel;
+
 use super::*;
 
 #[test]
@@ -104,6 +106,17 @@ fn a_primary_hands_over_when_it_hangs_or_its_journal_is_shorter() {
     assert!(cluster.step());
     assert_eq!(cluster.primary(), third);
     assert_eq!(cluster.learners(), []);
+}
+
+#[test]
+fn the_map_records_only_a_restart_in_which_every_member_may_have_lost_writes() {
+    for (boot_ids, has_lost) in [([7, 7, 7], false), ([8, 7, 8], false), ([8, 8, 8], true)] {
+        let mut cluster = Cluster::new(3, 3);
+        cluster.state = crate::sample::at_level(&cluster.state, FeatureLevel::HOLDS);
+        (1..=3).zip(boot_ids).for_each(|(node, boot_id)| cluster.start(node, 2, boot_id, false));
+        assert!(cluster.step());
+        assert_eq!(cluster.group().lost_in.0 > 0, has_lost, "{boot_ids:?}");
+    }
 }
 
 /// All hosts lose their power while a replica is moving.
