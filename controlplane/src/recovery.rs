@@ -6,7 +6,7 @@
 //! - Nothing changes before all checks have passed and the operator has agreed.
 //! - The node has the cluster's new number before its log makes it the only voter. So it never leads an old member.
 //! - A node with the new number starts no election before its log has the recovery.
-//! - A recovery that was interrupted can be repeated. It begins with the former number again.
+//! - A recovery that was interrupted can be repeated. It asks the other nodes with the former number.
 
 pub mod restore;
 mod rivals;
@@ -32,7 +32,7 @@ use xsan_protocol::proto::raft_client::RaftClient;
 
 use crate::node::{NodeError, Settings, identify, open_stores, open_trust};
 use crate::observe::plans::volumes_of;
-use crate::raft::channels::Channels;
+use crate::raft::channels::{Channels, is_from_other_cluster};
 use crate::raft::offline::{self, Replayed};
 use crate::raft::peer::is_fenced;
 use crate::raft::rollback::ask_members;
@@ -60,6 +60,10 @@ pub enum RecoveryError {
         "node {name} runs a recovery too; end it there or here, so that only one node continues the cluster"
     )]
     Rival { name: String },
+    #[error(
+        "a node of another cluster answers in place of {name}; if {name} was recovered, rejoin it; else stop that node"
+    )]
+    OtherCluster { name: String },
     #[error("the cluster was recovered at node {name} already")]
     Recovered { name: String },
     #[error("it was not confirmed, and nothing was changed; answer y at a terminal, or give --yes")]
@@ -86,6 +90,7 @@ impl RecoveryError {
             | Self::HasMajority { .. }
             | Self::OtherIsNewer { .. }
             | Self::Rival { .. }
+            | Self::OtherCluster { .. }
             | Self::DevicesMissing { .. }
             | Self::BackupOutdated { .. }
             | Self::NotConfirmed => Code::RecoveryRefused,
@@ -117,29 +122,39 @@ pub async fn run(
         config.save().map(|()| config.cluster_id_of_stores().digest())
     };
     let former = offline::former_cluster(&store, &settings.cluster).map_err(failed)?;
-    if let Some(former) = former.filter(|former| !replayed.state.was_cluster(former.digest())) {
-        renumber(former.founding)?;
-        settings.cluster = former;
-    }
+    // An earlier attempt has given the node another number, and its log does not have the recovery yet.
+    let present = settings.cluster.founding;
+    settings.cluster =
+        former.filter(|former| !replayed.state.was_cluster(former.digest())).unwrap_or(settings.cluster);
+    let is_repeated = settings.cluster.founding != present;
     let channels = Channels::new(&settings.cluster).with_trust(&open_trust(&settings, &machine)?.trust);
     if let Some(address) = join_address {
-        let (instance, founding) = (settings.identity.instance, settings.cluster.founding);
-        let request = RejoinRequest { node: own.0, instance, log_end: Some(replayed.end), founding };
-        let founding = rejoin(&channels, address, request).await?;
+        let (node, instance, log_end) = (own.0, settings.identity.instance, Some(replayed.end));
+        let ask = async |founding| {
+            rejoin(&channels, address, RejoinRequest { node, instance, log_end, founding }).await
+        };
+        if is_repeated && ask(present).await.is_ok_and(|founding| founding == present) {
+            return Ok(());
+        }
+        let founding = ask(settings.cluster.founding).await?;
         if founding != settings.cluster.founding {
             offline::leave(&store, &settings.cluster).map_err(failed)?;
             renumber(founding)?;
         }
         return Ok(());
     }
-    if replayed.voters == [BTreeSet::from([u64::from(own.0)])] {
+    if !is_repeated && replayed.voters == [BTreeSet::from([u64::from(own.0)])] {
         output::note("note: this node is the only voter, so the cluster needs no recovery");
         return Ok(());
     }
     let Replayed { state, end, .. } = &replayed;
     let address = settings.address();
     rivals::announce(address).map_err(|source| NodeError::Address { address, source })?;
-    let answering = check_others(own, &replayed, &channels).await?;
+    let answering = check_others(own, &replayed, &channels).await;
+    if is_repeated && matches!(answering, Err(RecoveryError::HasMajority { .. })) {
+        renumber(settings.cluster.founding)?;
+    }
+    let answering = answering?;
     output::notes(describe(state, own, &answering));
     if !yes && !confirm("Recover the cluster? [y/N] ") {
         return Err(RecoveryError::NotConfirmed);
@@ -172,6 +187,12 @@ async fn check_others(
     let answers = ask_members(own, state, channels, ASK_WAIT).await;
     if let Some((node, _)) = answers.iter().find(|(_, answer)| answer.as_ref().is_err_and(is_fenced)) {
         return Err(RecoveryError::Recovered { name: state.node_name(*node) });
+    }
+    // A node that has just been recovered answers like this, until it has applied its log.
+    if let Some((node, _)) =
+        answers.iter().find(|(_, answer)| answer.as_ref().is_err_and(is_from_other_cluster))
+    {
+        return Err(RecoveryError::OtherCluster { name: state.node_name(*node) });
     }
     let answers = Vec::from_iter(answers.into_iter().filter_map(|(node, answer)| Some((node, answer.ok()?))));
     let answering: BTreeSet<NodeId> = answers.iter().map(|(node, _)| *node).chain([own]).collect();

@@ -24,6 +24,8 @@ use crate::runner::{End, Runner, Surroundings};
 
 /// A service that fails at once resigns after this time. Otherwise its appointments would fill Raft's log.
 const APPOINTMENT_MIN: Duration = Duration::from_millis(500);
+/// The same for a store that has lost data. Its next service most likely fails too.
+const LOST_PAUSE: Duration = Duration::from_secs(60);
 
 /// Most unanswered requests of one stream.
 const PEER_REQUESTS_MAX: usize = 16 << 10;
@@ -104,8 +106,16 @@ impl Host {
             }
             let end = ended.await;
             let is_unused = matches!(end, Ok(Ok(End::Unused)));
+            let is_lost = link.catalog().store(store.id).is_some_and(|store| store.has_lost_data);
+            let pause = if is_lost && matches!(end, Ok(Err(_))) { LOST_PAUSE } else { APPOINTMENT_MIN };
             match end {
                 Ok(Ok(_)) => tracing::info!(appointment, "this node no longer serves {object}"),
+                Ok(Err(_)) if is_lost => problems.set(
+                    store.id,
+                    &object,
+                    Code::StoreDataLost,
+                    "its metadata is lost, so nothing of it can be read",
+                ),
                 Ok(Err(failure)) if failure.is_lasting() => {
                     problems.set(store.id, &object, failure.code(), &failure.to_string())
                 }
@@ -116,7 +126,7 @@ impl Host {
                     problems.set(store.id, &object, Code::Internal, "the thread of its service has ended")
                 }
             }
-            tokio::time::sleep_until(begin + APPOINTMENT_MIN).await;
+            tokio::time::sleep_until(begin + pause).await;
             while is_appointed() && link.resign(store.id, appointment, is_unused).await.is_err() {
                 sleep(APPOINTMENT_MIN).await;
             }

@@ -182,7 +182,8 @@ async fn connect(
 ) -> Result<FileSystem, Failure> {
     let link = Link::new(&config.cluster.data_dir.join(META_SOCKET))?.with_trust(trust);
     let place = Place {
-        cluster: config.cluster_id().digest(),
+        // This id outlasts a recovery, and so does the mount.
+        cluster: config.cluster_id_of_stores().digest(),
         node: config.numeric_id.0,
         run: 0,
         mount_point: directory.to_string_lossy().into_owned(),

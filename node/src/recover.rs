@@ -6,6 +6,7 @@ use std::path::Path;
 
 use tokio::process::Command;
 use xsan_nodekit::config::{NodeConfig, Startup};
+use xsan_nodekit::output;
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::proto::StateBackup;
 
@@ -35,7 +36,11 @@ pub async fn restore(
 ) -> Result<(), NodeError> {
     let [control, data] = programs;
     let steps = async {
-        step(data, config, "the restore", ["--inventory".into()]).await?;
+        step(data, config, "the restore", ["--inventory".into()]).await.inspect_err(|_| {
+            output::note(
+                "note: check that --node-id names the node that had these devices, and format none of them",
+            );
+        })?;
         let options = ["--restore".into(), file.into()].into_iter().chain(yes.then(|| "--yes".into()));
         step(control, config, "the restore", options).await
     };

@@ -475,7 +475,8 @@ impl ClusterMap {
 
     /// Whether a block of a volume was in a group that has continued without its data.
     pub fn was_emptied(&self, volume: &Volume, index: BlockIndex) -> bool {
-        let destination = self.moves.get(&volume.lineage).map(|one| (one.pool, one.to));
+        let destination = self.moves.get(&volume.lineage).filter(|one| one.stage != MoveStage::Announced);
+        let destination = destination.map(|one| (one.pool, one.to));
         [(volume.pool, volume.lineage)].into_iter().chain(destination).any(|(pool, lineage)| {
             let group =
                 self.pools.get(&pool).and_then(|pool| self.groups.get(&pool.group_of(lineage, index)));

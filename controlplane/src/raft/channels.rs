@@ -35,6 +35,13 @@ const KEEP_ALIVE_WAIT: Duration = Duration::from_secs(2);
 /// Metadata key of every call: the sender's cluster, as `ClusterId::digest`.
 const CLUSTER_KEY: &str = "xsan-cluster";
 
+const OTHER_CLUSTER: &str = "the call is from another cluster";
+
+/// Whether the answer is the refusal of a node of another cluster.
+pub fn is_from_other_cluster(status: &Status) -> bool {
+    status.message() == OTHER_CLUSTER
+}
+
 /// Adds the cluster to every call.
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterTag(u64);
@@ -62,7 +69,7 @@ impl Interceptor for ClusterCheck {
             Some(digest) if self.state.borrow().was_cluster(digest) => {
                 Err(status(Code::NodeFenced, String::new(), Code::NodeFenced.what()))
             }
-            _ => Err(Status::permission_denied("the call is from another cluster")),
+            _ => Err(Status::permission_denied(OTHER_CLUSTER)),
         }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use xsan_meta_core::proto::{Appointed, Locate, Refusal, Reply, Request};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{Catalog, ObjectStore};
@@ -20,6 +20,8 @@ use crate::{DataVolumes, Link, Place, Result, lock};
 const ATTEMPT_WAIT: Duration = Duration::from_secs(4);
 /// Longest wait for the other nodes to name the service.
 const LOCATE_WAIT: Duration = Duration::from_millis(500);
+/// Longest wait for the service of a store that has lost data. It outlasts a takeover.
+const LOST_WAIT: Duration = Duration::from_secs(3);
 const PAUSE_FIRST: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
@@ -65,10 +67,16 @@ impl Router {
         self.link.catalog().store(id).cloned().ok_or_else(removed)
     }
 
-    /// Waits for as long as it takes. Fails only if the store was removed.
+    /// Returns the refusal for a store that has lost data.
+    pub fn loss(&self, store: u64, cause: &str) -> Option<Refusal> {
+        let store = self.store(store).ok().filter(|store| store.has_lost_data)?;
+        Some(Refusal::because(Code::StoreDataLost, store.describe(), cause))
+    }
+
+    /// Waits for as long as it takes. Fails only if the store was removed, or has lost data and does not answer.
     pub async fn send(&self, mut request: Request) -> Result<Answered> {
         let mut catalog = self.link.watch_catalog();
-        let (mut pause, mut is_repeated) = (PAUSE_FIRST, false);
+        let (mut pause, mut is_repeated, start) = (PAUSE_FIRST, false, Instant::now());
         loop {
             let (store, service) = (request.store, self.service(request.store)?);
             (request.cluster, request.appointment) = (self.place.cluster, service.appointment);
@@ -95,6 +103,9 @@ impl Router {
                 _ = async { catalog.wait_for(is_replaced).await.map(drop) } => pause = PAUSE_FIRST,
             }
             is_repeated = true;
+            if start.elapsed() >= LOST_WAIT {
+                self.loss(store, "it has lost data, and its service does not start").map_or(Ok(()), Err)?;
+            }
         }
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::node::{NodeOptions, Security};
 use xsan_tests::cluster::{Answer, Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
+use xsan_tests::load::files::Mount;
 use xsan_tests::load::nbd::Client;
 use xsan_tests::support::process::Running;
 use xsan_tests::support::wait::{Look, until};
@@ -74,6 +75,7 @@ fn one_survivor_of_three_gives_back_its_data_and_gets_new_nodes() {
     let kept = Vec::from_iter((0..32).map(is_kept));
     assert!(kept.contains(&true) && kept.contains(&false));
 
+    let mount = Mount::start(&cluster, 0, "home").unwrap();
     kill(&mut cluster, &[0, 1, 2]);
     cluster.node(2).wipe().unwrap();
     let unasked = try_start(&cluster, 0, &["--recover"]);
@@ -86,6 +88,8 @@ fn one_survivor_of_three_gives_back_its_data_and_gets_new_nodes() {
     assert!(cluster.content(0, "whole", SIZE).unwrap() == whole);
     assert!(cluster.content(0, "whole@earlier", SIZE).unwrap() == earlier);
     assert_text(&cluster);
+    assert_eq!(fs::read_to_string(mount.path("text")).unwrap(), TEXT.repeat(1000), "the mount continues");
+    drop(mount);
     cluster.wait_finding("NODE_FENCED", "node-003", true).unwrap();
     cluster.wait_finding("MINIMUM_LOWERED", "", true).unwrap();
     until("the list of missing ranges", SETTLE_DEADLINE, || {
@@ -160,7 +164,7 @@ fn data_of_a_node_that_was_given_up_is_not_passed_off_as_whole() {
     let is_kept =
         |name: &&String| cluster.control().locate(name, 0).unwrap().replicas[0].node_name == "node-001";
     let kept = small.iter().find(is_kept).unwrap();
-    let refused = cluster.cli(&["bucket", "delete", "papers", "--lost"]).unwrap();
+    let refused = cluster.cli(&["bucket", "delete", "papers", "--lost", "--yes"]).unwrap();
     refused.refused_with(&[Code::InvalidArgument], &["has lost no data"]).unwrap();
 
     kill(&mut cluster, &[1, 2, 0]);
@@ -176,14 +180,16 @@ fn data_of_a_node_that_was_given_up_is_not_passed_off_as_whole() {
         cluster.run(&format!("node remove --force --yes --wait {node}")).unwrap();
     }
     cluster.wait_finding("STORE_DATA_LOST", "object store one", true).unwrap();
-    let read =
-        objects.iter().filter_map(|object| cluster.run(&format!("--timeout 2 object get {object} -")).ok());
-    let read = Vec::from_iter(read);
-    assert!(read.len() < objects.len() && read.iter().all(|content| *content == text));
-    assert!(cluster.run(&backup).unwrap().contains(r#""base": null"#));
+    let get = |object: &String| cluster.cli(&["object", "get", object, "-"]).unwrap();
+    // Each refusal takes seconds, so the first one is enough.
+    let failed = objects.iter().map(get).find(|answer| answer.exit_code != Some(0) || answer.stdout != text);
+    failed.unwrap().refused_with(&[Code::StoreDataLost], &["bucket delete --lost"]).unwrap();
+    let refused = cluster.cli(&Vec::from_iter(backup.split(' ').skip(1))).unwrap();
+    refused.refused_with(&[Code::ContentDiffers], &["has lost data", "--full"]).unwrap();
+    assert!(cluster.run(&format!("{backup} --full")).unwrap().contains(r#""base": null"#));
     let refused = cluster.cli(&["bucket", "create", "more", "--policy", "one"]).unwrap();
     refused.refused_with(&[Code::StoreDataLost], &["--store"]).unwrap();
-    cluster.run("bucket delete papers --lost").unwrap();
+    cluster.run("bucket delete papers --lost --yes").unwrap();
     cluster.run("bucket create papers --policy one --store new").unwrap();
     cluster.run(&format!("object put papers/new {}", file.display())).unwrap();
     assert!(cluster.run("object get papers/new -").unwrap() == text);

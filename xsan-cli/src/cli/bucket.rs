@@ -60,7 +60,7 @@ pub enum BucketCommand {
     Delete {
         /// Name of the bucket
         name: String,
-        /// Delete it with its objects. Only for a bucket whose store has lost data
+        /// Delete it with its objects. Only for a bucket whose store has lost data. It asks, unless you give --yes
         #[arg(long)]
         lost: bool,
         #[command(flatten)]
@@ -131,7 +131,13 @@ pub async fn run(client: &ControlClient, command: BucketCommand, as_json: bool) 
                 (false, _) => change.text(),
             })
         }
-        BucketCommand::Delete { name, lost, .. } => {
+        BucketCommand::Delete { name, lost, no_question } => {
+            if lost
+                && !no_question.yes
+                && !super::confirm(&format!("Delete bucket {name} and all its objects?"))?
+            {
+                return Err(Failure::NotConfirmed);
+            }
             let bucket = ObjectClient::new(client).bucket(&name);
             if lost { bucket.delete_lost_bucket().await } else { bucket.delete_bucket().await }?;
             Ok(if as_json {

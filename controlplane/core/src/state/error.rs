@@ -157,7 +157,7 @@ pub enum StateError {
     VolumeTwice { name: String },
     #[error("a snapshot of volume {name} is being taken; try again in a moment")]
     VolumeFrozen { name: String },
-    #[error("volume {name} has {} snapshots, for example {}; delete them first", snapshots.len(), snapshots.first().map_or("", String::as_str))]
+    #[error("volume {name} has snapshots: {}, for example {}; delete them first", snapshots.len(), snapshots.first().map_or("", String::as_str))]
     HasSnapshots { name: String, snapshots: Vec<String> },
     #[error("{} volumes were cloned from snapshot {name}, for example {}; detach them first with xsan-cli volume flatten", clones.len(), clones.first().map_or("", String::as_str))]
     HasClones { name: String, clones: Vec<String> },

@@ -3,13 +3,13 @@
 //! - A volume reads zeroes there. Its snapshots get new content ids, so that no backup builds on their old content.
 //! - An object store or file system must not return such zeroes. Its gateways refuse these blocks for good.
 //!
-//! Invariant: no move of such a store ends. Its new groups would not know which blocks are lost.
+//! Invariant: no move of such a store advances. Its new groups would not know which blocks are lost.
 
 use std::collections::BTreeSet;
 
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{GroupId, Lineage, PoolId, VolumeId};
-use xsan_protocol::map::{Member, Volume};
+use xsan_protocol::map::{Member, MoveStage, Volume};
 use xsan_protocol::objects::volume_label;
 use xsan_protocol::proto::ObjectStore;
 
@@ -38,8 +38,11 @@ impl ClusterState {
         groups.iter().for_each(|id| self.map.groups[id].emptied_below = lineage_end);
         let pools = BTreeSet::from_iter(groups.iter().map(|group| group.pool()));
         let is_hit = |volume: &&Volume| {
-            let moves_there =
-                self.map.moves.get(&volume.lineage).is_some_and(|one| pools.contains(&one.pool));
+            let moves_there = self
+                .map
+                .moves
+                .get(&volume.lineage)
+                .is_some_and(|one| one.stage != MoveStage::Announced && pools.contains(&one.pool));
             (moves_there || pools.contains(&volume.pool))
                 && self.map.groups_with_blocks(volume).is_none_or(|own| !own.is_disjoint(groups))
         };

@@ -69,7 +69,13 @@ impl Session {
                 Err(error) if is_over(&error) && Instant::now() < deadline => {
                     self.disk.lock().await.take_if(|open| Arc::ptr_eq(open, &disk));
                 }
-                Err(error) => break failed(error.code(), &format!("its data volume failed: {error}")),
+                Err(error) => {
+                    let loss = self.router.loss(self.store, "this part of its data is lost");
+                    let loss = loss.filter(|_| matches!(error, DiskError::Request(_)));
+                    break loss.unwrap_or_else(|| {
+                        failed(error.code(), &format!("its data volume failed: {error}"))
+                    });
+                }
             }
         };
         if !matches!(io, Io::Read) {

@@ -127,7 +127,7 @@ impl Run<'_> {
         unblocked(move || Catalog::read(&repository, Some(&volume))).await
     }
 
-    /// Returns the newest point with its snapshot, if that still exists.
+    /// Returns the volume's newest point with its snapshot, if the next one can build on them.
     ///
     /// An older one will not do: its snapshot was deleted, and returns with later data if the cluster is restored.
     fn base<'a>(
@@ -135,14 +135,23 @@ impl Run<'_> {
         catalog: &'a Catalog,
         snapshots: &'a [SnapshotStatus],
         volume_created_unix_ms: u64,
-    ) -> Option<(&'a Point, &'a SnapshotStatus)> {
+    ) -> Result<Option<(&'a Point, &'a SnapshotStatus)>, Failure> {
         let newest =
             catalog.points.iter().rfind(|point| point.volume_created_unix_ms == volume_created_unix_ms);
-        let newest = newest.and_then(|point| {
-            Some((point, snapshots.iter().find(|status| id(status.content_id) == point.content_id)?))
-        });
+        let Some(point) = newest.filter(|_| !self.options.full) else { return Ok(None) };
+        let found = snapshots.iter().find(|status| id(status.content_id) == point.content_id);
+        // Only a loss gives a snapshot another content id. A schedule would replace the last good point with zeroes.
+        let name = self.snapshot_name(&point.volume, &point.id);
+        if found.is_none() && snapshots.iter().any(|status| entry(status).name == name) {
+            return Err(Failure::Host {
+                code: Code::ContentDiffers,
+                object: format!("volume {}", point.volume),
+                message: format!("it has lost data since point {}, because a node was given up", point.id),
+                remedy: "restore that point; or add --full once, to save the volume as it is".to_owned(),
+            });
+        }
         let is_short = |chain: Vec<&Point>| chain.len() < usize::from(self.options.chain_max);
-        newest.filter(|(point, _)| !self.options.full && catalog.whole_chain(point).is_some_and(is_short))
+        Ok(found.filter(|_| catalog.whole_chain(point).is_some_and(is_short)).map(|status| (point, status)))
     }
 
     /// Copies the new snapshot of a volume.
@@ -155,7 +164,7 @@ impl Run<'_> {
         })?;
         let status = self.client.get_volume(volume).await.about("volume", volume)?;
         let volume_created_unix_ms = status.volume.unwrap_or_default().created_unix_ms;
-        let base = self.base(&catalog, &snapshots, volume_created_unix_ms);
+        let base = self.base(&catalog, &snapshots, volume_created_unix_ms)?;
         let since = base.map(|(_, status)| entry(status).name);
         let point = Point {
             format: FORMAT,

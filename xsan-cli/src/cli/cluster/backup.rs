@@ -55,7 +55,10 @@ pub async fn run(client: &ControlClient, options: &BackupOptions, as_json: bool)
     Ok(if as_json {
         format!("{:#}", json!({ "file": path.to_string_lossy(), "map_version": version }))
     } else {
-        format!("{} has the present state of the cluster; --follow keeps it up to date", path.display())
+        format!(
+            "{} has the present state of the cluster\nit may be refused after the next change, even the stop of a node; --follow keeps it up to date",
+            path.display()
+        )
     })
 }
 
