@@ -108,20 +108,17 @@ fn each_alert_fires_for_its_fault() {
 
     cluster.create_volume("large", "1GiB", 3).unwrap();
     let (mut client, mut offset) = (cluster.connect(0, "large").unwrap(), 0);
+    // The reports of the stores lag, so the test counts the bytes itself. Each store gets all of them.
+    let store_bytes = cluster.status().unwrap().capacity_bytes / 3;
     let mut fill_to = |percent: u64| {
-        let is_reached = || {
-            let status = cluster.status().unwrap();
-            100 * status.used_bytes > percent * status.capacity_bytes
-        };
-        while !is_reached() && client.write_fua(offset, &vec![1; 2 << 20]).is_ok() {
+        while 100 * offset < percent * store_bytes && client.write_fua(offset, &vec![1; 2 << 20]).is_ok() {
             offset += 2 << 20;
         }
     };
-    fill_to(86);
+    fill_to(88);
     fires("XsanSpaceRunsOut", "");
-    // The reports of the stores lag, so the last writes may have filled them further.
-    fires("XsanHealthWarning", "code=~'STORE_NEARFULL|SPACE_MISSING'");
-    fill_to(96);
+    fires("XsanHealthWarning", "code='STORE_NEARFULL'");
+    fill_to(100);
     fires("XsanHealthError", "code='STORE_FULL'");
     drop(client);
     cluster.run("volume create --name single --size 4MiB --replica-count 1").unwrap();
