@@ -185,7 +185,7 @@ errors! {
     362 MetadataDamaged     Never   "the log or the database of the object store or file system cannot be read" "keep the logs of the node that runs the service, and report the bug";
     363 WriteUnsettled      Backoff "a node may still carry out a write of a lost connection" "close the other clients of the volume at the node that the message names, then try again";
     364 WritesUnflushed     Never   "hosts have booted, so writes that were not flushed may be lost" "open the volume again, and write all data since the last flush again";
-    365 StoreDataLost       Never   "the object store or file system has lost data, because the only copy was on a node that was given up" "copy out what can still be read; then run xsan-cli bucket delete --lost, or xsan-cli fs delete --force";
+    365 StoreDataLost       Never   "the object store or file system has lost data, because the only copy was on a node that was given up" "copy out the data that can still be read; then run xsan-cli bucket delete --lost, or xsan-cli fs delete --force";
 
     370 FileSystemNotFound  Never   "no file system has this name" "find it with xsan-cli fs list, or a snapshot with xsan-cli fs snapshot list";
     371 PathNotFound        Never   "no file or directory has this name" "list the directory and correct the name";

@@ -391,6 +391,20 @@ fn a_store_without_a_service_and_a_node_without_a_gateway_are_reported() {
 }
 
 #[test]
+fn a_store_that_has_lost_data_is_reported() {
+    let mut state = state(3, 3);
+    state.apply(&sample::add_file_system("home", ""));
+    let mut image = state.image();
+    image.catalog.as_mut().expect("it has a file system").stores[0].has_lost_data = true;
+    let state = ClusterState::from_image(image).expect("a good image");
+    let expected = [("STORE_DATA_LOST", "file system home"), ("SERVICE_ABSENT", "file system home")];
+    let (mut found, mut expected) = (found(&state, answers(3, &[])), pairs(&expected));
+    found.sort();
+    expected.sort();
+    assert_eq!(found, expected);
+}
+
+#[test]
 fn the_reason_for_an_absent_service_decides_the_remedy() {
     let (mut state, mut answers) = (state(3, 3), answers(3, &[]));
     state.apply(&sample::add_file_system("home", ""));
