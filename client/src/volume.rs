@@ -153,6 +153,7 @@ impl OpenVolume {
     /// # Errors
     /// [`VolumeError::Unflushed`]: changes since the last flush may be lost, so write them again.
     /// It is reported once, to the flushes that are in progress.
+    /// If the gateway has seen the loss, every flush fails with [`VolumeError::Disk`] until the volume is opened again.
     pub async fn flush(&self) -> Result<(), VolumeError> {
         let (count, written) = {
             let unflushed = self.unflushed();

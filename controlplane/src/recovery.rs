@@ -216,7 +216,7 @@ fn names(state: &ClusterState, nodes: impl Iterator<Item = NodeId>) -> String {
     Vec::from_iter(nodes.map(|node| state.node_name(node))).join(", ")
 }
 
-/// Says what the recovery does, and what may be missing afterwards.
+/// Describes the recovery, and names the data that may be missing afterwards.
 fn describe(state: &ClusterState, own: NodeId, answering: &BTreeSet<NodeId>) -> String {
     let (name, others) =
         (state.node_name(own), || state.map().nodes.keys().copied().filter(|node| *node != own));

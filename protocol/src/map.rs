@@ -18,7 +18,6 @@ mod volumes;
 
 use std::collections::BTreeSet;
 
-use crate::units::BLOCK_SIZE;
 use imbl::OrdMap;
 
 use crate::checksum::crc32c;
@@ -30,6 +29,7 @@ use crate::ids::{
 use crate::limits::SERIAL_BYTES_MAX;
 use crate::policy::{Media, Spread};
 use crate::proto;
+use crate::units::BLOCK_SIZE;
 
 pub use merges::Merge;
 use message::narrow;

@@ -198,10 +198,8 @@ impl<D, A> Drop for PendingRequest<D, A> {
 mod tests {
     use std::task::Waker;
 
-    use xsan_protocol::ids::Epoch;
+    use xsan_protocol::ids::{Epoch, Lineage, MapVersion};
     use xsan_protocol::map::Group;
-
-    use xsan_protocol::ids::{Lineage, MapVersion};
 
     use super::*;
     use crate::testing::node_of_map;

@@ -584,7 +584,7 @@ fn a_flush_does_not_count_on_an_old_map() {
         rig.until_sent(1).await;
         rig.answer_flush(0, &[0]);
         rig.until_sent(2).await;
-        assert!(result.borrow().is_none(), "the map does not say what the restart of the member has cost");
+        assert!(result.borrow().is_none(), "the map may lack a loss from the member's restart");
         rig.change_map(|map| map.groups[&GroupId::new(POOL, 0)].members[0].incarnation.0 += 1);
         rig.answer_flush(1, &[0]);
         monoio::time::sleep(LONG).await;
