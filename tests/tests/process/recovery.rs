@@ -6,6 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use xsan_protocol::error::Code;
+use xsan_protocol::proto::BlockReplica;
 use xsan_tests::cluster::node::{NodeOptions, Security};
 use xsan_tests::cluster::{Answer, Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::load::files::Mount;
@@ -70,10 +71,6 @@ fn one_survivor_of_three_gives_back_its_data_and_gets_new_nodes() {
         (cluster.fill(1, "whole", SIZE, 2).unwrap(), cluster.fill(2, "part", 32 * BLOCK, 3).unwrap());
     store_text(&cluster);
     cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
-    let is_kept =
-        |block| cluster.control().locate("part", block).unwrap().replicas[0].node_name == "node-001";
-    let kept = Vec::from_iter((0..32).map(is_kept));
-    assert!(kept.contains(&true) && kept.contains(&false));
 
     let mount = Mount::start(&cluster, 0, "home").unwrap();
     kill(&mut cluster, &[0, 1, 2]);
@@ -92,7 +89,11 @@ fn one_survivor_of_three_gives_back_its_data_and_gets_new_nodes() {
     drop(mount);
     cluster.wait_finding("NODE_FENCED", "node-003", true).unwrap();
     cluster.wait_finding("MINIMUM_LOWERED", "", true).unwrap();
-    until("the list of missing ranges", SETTLE_DEADLINE, || {
+    // Replicas move for balance until the kill, so only the survivor knows which blocks it has.
+    let kept = until("the list of missing ranges", SETTLE_DEADLINE, || {
+        let is_own = |replica: &BlockReplica| replica.node_name == "node-001" && replica.role != "learner";
+        let is_kept = |block| Ok(cluster.control().locate("part", block)?.replicas.iter().any(is_own));
+        let kept = (0..32).map(is_kept).collect::<anyhow::Result<Vec<bool>>>()?;
         let ranges = cluster.cli_json(&["volume", "missing", "part"])?;
         let mut listed = vec![true; kept.len()];
         for range in ranges.as_array().unwrap() {
@@ -100,9 +101,10 @@ fn one_survivor_of_three_gives_back_its_data_and_gets_new_nodes() {
                 ["offset", "length"].map(|field| range[field].as_u64().unwrap() as usize / BLOCK);
             listed[first..first + count].fill(false);
         }
-        Ok(if listed == kept { Look::Done(()) } else { Look::NotYet(format!("{ranges}, but {kept:?}")) })
+        Ok(if listed == kept { Look::Done(kept) } else { Look::NotYet(format!("{ranges}, but {kept:?}")) })
     })
     .unwrap();
+    assert!(kept.contains(&true) && kept.contains(&false));
     let (mut client, mut bytes) = (cluster.connect(0, "part").unwrap(), vec![0; BLOCK]);
     for block in (0..kept.len()).filter(|block| kept[*block]) {
         client.read((block * BLOCK) as u64, &mut bytes).unwrap();
