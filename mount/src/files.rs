@@ -257,7 +257,7 @@ async fn serve(
     if is_background {
         background::on_ready()?;
     }
-    let mut is_attached = true;
+    let (mut is_attached, mut is_lost) = (true, false);
     let result = loop {
         tokio::select! {
             result = &mut served => break result.map_err(io::Error::other).flatten(),
@@ -265,9 +265,14 @@ async fn serve(
                 logging::reopen();
                 continue;
             }
-            refusal = mounted.files.stay(), if is_attached => {
-                let (code, object) = (Code::FileSystemNotFound.number(), mounted.files.record.describe());
-                tracing::error!(code, "{object} cannot be used any more: {refusal}");
+            refusal = mounted.files.stay(), if is_attached && !is_lost => {
+                is_lost = refusal.reason() == Code::StoreDataLost;
+                let code = if is_lost { Code::StoreDataLost } else { Code::FileSystemNotFound }.number();
+                tracing::error!(code, "{} cannot be used any more: {refusal}", mounted.files.record.describe());
+                // Without the mount, programs would write to the directory below it.
+                if is_lost {
+                    continue;
+                }
             }
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
