@@ -12,7 +12,7 @@ use xsan_dataplane::store::{Entry, FormatParameters, Options, PageData, Record, 
 use xsan_dataplane::testing::{Random, SimDevice};
 use xsan_protocol::checksum::page_checksums;
 use xsan_protocol::ids::{
-    BlockIndex, BlockKey, ClusterId, Epoch, GroupId, Layer, Lineage, NodeId, PoolId, Seq, StoreId, Version,
+    BlockIndex, BlockKey, Epoch, GroupId, Layer, Lineage, PoolId, Seq, StoreId, Version,
 };
 use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 
@@ -57,11 +57,9 @@ impl Rig {
         let pool = BufferPool::anonymous(POOL_BYTES);
         let device = SimDevice::new(DEVICE_BYTES);
         let parameters = FormatParameters {
-            cluster: ClusterId::default(),
-            node: NodeId(1),
             store: StoreId(1),
-            created_ns: 1,
             journal_bytes: Some(JOURNAL_BYTES),
+            ..FormatParameters::default()
         };
         Store::format(&device, None, &parameters, pool).expect("the simulated device is large enough");
         let opened = Store::open(&device, None, pool, Options::default());

@@ -163,6 +163,14 @@ impl ControlClient {
         self.with_identity(Identity::Host { socket, pass: Mutex::default() })
     }
 
+    /// Returns a client that waits at least this long for an answer.
+    #[must_use]
+    pub fn with_timeout_at_least(&self, wait: Duration) -> Self {
+        let (attempt_timeout, deadline) =
+            (self.options.attempt_timeout.max(wait), self.options.deadline.max(wait));
+        Self { options: Options { attempt_timeout, deadline, ..self.options }, ..self.clone() }
+    }
+
     fn with_identity(self, identity: Identity) -> Self {
         Self { identity: Arc::new(identity), ..Self::new(self.addresses(), self.options) }
     }

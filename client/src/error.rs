@@ -93,8 +93,8 @@ impl fmt::Display for Refusal {
 }
 
 impl ClientError {
-    /// A refusal by the SDK itself. An empty `message` stands for the text of the error table.
-    pub(crate) fn refused(code: Code, object: String, message: &str) -> Self {
+    /// A refusal by the client itself. An empty `message` stands for the text of the error table.
+    pub fn refused(code: Code, object: String, message: &str) -> Self {
         Self::Refused(Refusal {
             number: code.number(),
             object,

@@ -192,7 +192,7 @@ impl Link {
         Ok(connection)
     }
 
-    /// Takes the second hello of a data process that was linked before its stores were open.
+    /// Takes the second hello of a data process when its stores are open, and each later one after a change of its devices.
     pub fn on_stores_open(&self, process: DataProcess, damaged_stores: Vec<DamagedStore>) {
         self.lock().holder.on_stores_open(process, damaged_stores);
         self.stores_open.notify_waiters();

@@ -12,6 +12,8 @@ pub enum DeviceRole {
     Capacity,
     /// Holds only the journal.
     Cache,
+    /// Holds copies of capacity units. Its errors never fail the store.
+    ReadCache,
 }
 
 /// One operation for a device of a store. Its completion has the same `id`. Completions come in any order.
@@ -23,12 +25,17 @@ pub enum DiskAction {
     Write { id: u64, device: DeviceRole, offset: u64, parts: Vec<Buffer> },
     /// Forces everything that completed before to stable media.
     Flush { id: u64, device: DeviceRole },
+    /// Lets the device forget whole pages. Their content is undefined afterwards.
+    Discard { id: u64, device: DeviceRole, offset: u64, bytes: u64 },
 }
 
 impl DiskAction {
     pub const fn device(&self) -> DeviceRole {
         match self {
-            Self::Read { device, .. } | Self::Write { device, .. } | Self::Flush { device, .. } => *device,
+            Self::Read { device, .. }
+            | Self::Write { device, .. }
+            | Self::Flush { device, .. }
+            | Self::Discard { device, .. } => *device,
         }
     }
 }
@@ -45,6 +52,7 @@ pub enum DiskOk {
     Read(BufferMut),
     Written,
     Flushed,
+    Discarded,
 }
 
 /// The device failed an operation. Short transfers count as failed.

@@ -78,6 +78,15 @@ names! {
         GroupWrites "group_writes",
         GroupReads "group_reads",
         LocalReads "local_reads",
+        /// Clients' reads that a read cache served, and reads that waited for the capacity device despite it.
+        CacheHits "cache_hits",
+        CacheMisses "cache_misses",
+        /// Reads and writes of read caches that failed, or returned other data.
+        CacheErrors "cache_errors",
+        /// Clients' reads whose data was in memory already, mostly by readahead.
+        MemoryHits "memory_hits",
+        PackedUnits "packed_units",
+        DiscardedBytes "discarded_bytes",
         ResyncBytesMoved "resync_bytes_moved",
         ChecksumErrors "checksum_errors",
         RepairedPages "repaired_pages",
@@ -186,7 +195,7 @@ impl Recent {
     }
 }
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct Stats {
     latencies: [Option<Box<Histogram<u64>>>; Stage::ALL.len()],
     counters: [u64; Counter::ALL.len()],
@@ -195,9 +204,16 @@ pub struct Stats {
     pub shards: Vec<proto::ShardPerf>,
 }
 
+impl Default for Stats {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Stats {
     pub fn new() -> Self {
-        Self::default()
+        let (latencies, volumes, shards) = Default::default();
+        Self { latencies, counters: [0; Counter::ALL.len()], volumes, shards }
     }
 
     pub fn record(&mut self, stage: Stage, ns: u64) {

@@ -28,7 +28,7 @@ Exit codes:
   0   the node has stopped cleanly after SIGTERM or SIGINT
   1   an error; stderr shows its number and what to do
   2   wrong usage
-  3   no node answers at the join address
+  3   no node answers at the join address, or none announces itself
   78  a restart cannot help until the configuration or a device is changed";
 
 /// Runs this host as a node of an XSAN storage cluster.
@@ -42,7 +42,6 @@ Exit codes:
 /// They may also repeat the options of the first start.
 #[derive(Clone, Debug, Default, Parser)]
 #[command(name = "xsan-node", version, after_help = EXAMPLES)]
-#[command(group = ArgGroup::new("members").args(["join_address", "peers"]).multiple(true))]
 #[command(group = ArgGroup::new("may_join").args(["join_cluster", "peers"]).multiple(true))]
 #[command(group = ArgGroup::new("asks").args(["recover", "restore"]))]
 #[command(group = ArgGroup::new("joins").args(["join_cluster", "recover"]))]
@@ -50,8 +49,9 @@ pub struct Args {
     /// Create a new cluster with this host as its first node
     #[arg(long, conflicts_with = "join_cluster")]
     pub init_cluster: bool,
-    /// Join the cluster of the node at --join-address, or wait for one among --peers
-    #[arg(long, requires = "members")]
+    /// Join the cluster of the node at --join-address, or wait for one among --peers.
+    /// Without these options, listen for a node of the cluster on the network of --bind-ip
+    #[arg(long)]
     pub join_cluster: bool,
     /// Continue the cluster with this node as its only voter, because most voters are lost for good.
     ///

@@ -31,6 +31,8 @@ pub struct Entry {
     /// The addresses of `--peers`, as `HOST:PORT`.
     pub peers: Vec<String>,
     founds: bool,
+    /// The node joins, and no option names a member.
+    discovers: bool,
     founds_secure: bool,
     trusts_network: bool,
     token: Option<Token>,
@@ -65,6 +67,7 @@ impl Entry {
         Ok(Self {
             peers: args.peers.iter().map(|peer| peer.with_port(config.cluster.bind_port)).collect(),
             founds: !args.join_cluster && config.startup == Startup::Init,
+            discovers: args.join_cluster && args.join_address.is_none() && args.peers.is_empty(),
             founds_secure: args.secure,
             trusts_network: args.trusted_network,
             token: file
@@ -77,7 +80,12 @@ impl Entry {
     }
 
     /// With `--peers`, waits until the node can found or join its cluster, and notes which in `config`.
+    /// A node that joins without any address listens for a member.
     pub async fn meet_peers(&mut self, config: &mut NodeConfig) -> Result<(), NodeError> {
+        if self.discovers {
+            config.startup = Startup::Join { address: super::discovery::find_member(&config.cluster).await? };
+            return config.validate().map_err(|source| NodeError::Field { source });
+        }
         if self.peers.is_empty() {
             return Ok(());
         }

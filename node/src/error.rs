@@ -37,6 +37,8 @@ pub enum NodeError {
     AddressMissing { ip: IpAddr },
     #[error("device {}: {source}", path.display())]
     Device { path: PathBuf, source: io::Error },
+    #[error("cluster {cluster} is not found on the network of {ip}: {problem}")]
+    Discovery { cluster: String, ip: std::net::IpAddr, problem: String },
     #[error("join address {source}")]
     JoinDead { source: ClientError },
     #[error("node {node} cannot join cluster {cluster}: {source}")]
@@ -73,6 +75,7 @@ impl NodeError {
             Self::AddressInUse { .. } => Code::AddressInUse,
             Self::AddressMissing { .. } => Code::InvalidArgument,
             Self::Device { .. } => Code::DeviceUnusable,
+            Self::Discovery { .. } => Code::ClusterNotFound,
             Self::JoinDead { .. } => Code::JoinAddressDead,
             Self::Join { source, .. } => source.code(),
             Self::TokenFile { source: Some(_) } | Self::Backup { .. } => Code::FileUnusable,
@@ -104,7 +107,7 @@ impl NodeError {
 
     pub fn exit_code(&self) -> u8 {
         match self.code() {
-            Code::JoinAddressDead => exit::UNREACHABLE,
+            Code::JoinAddressDead | Code::ClusterNotFound => exit::UNREACHABLE,
             code => exit::of_daemon(code),
         }
     }

@@ -3,6 +3,7 @@
 //! - `args` parses the command line.
 //! - `prepare` checks everything and decides what to start. `entry` brings a new node into its cluster.
 //! - `peers` lets new nodes start in any order, and keeps a founder from founding twice.
+//! - `discovery` announces the node, and finds a member for a join without an address.
 //! - `recover` lets xsan-control prepare the data directory after the loss of the majority, or of all data directories.
 //! - `supervise` runs xsan-control and xsan-data, and xsan-meta once the cluster has objects.
 //! - `sockets` keeps the NBD sockets open while the data process restarts.
@@ -26,6 +27,7 @@ use xsan_trust::{Directory, Trust};
 
 mod args;
 mod data_dir;
+mod discovery;
 mod entry;
 mod error;
 mod peers;
@@ -159,9 +161,9 @@ fn keep_old_address(error: &NodeError, config: &NodeConfig, before: Option<NodeC
     }
 }
 
-/// Reports that the node serves, and stores this fact in the data directory.
+/// Reports that the node serves, stores this fact in the data directory, and announces the node from then on.
 async fn report_ready(mut config: NodeConfig, trust: Trust, probes: Probes) -> std::convert::Infallible {
-    let client = ready::client(&config, trust);
+    let client = ready::client(&config, trust.clone());
     notify::when_ready(ready::wait(&config, &client), READY_WAIT).await;
     probes.on_serving(client, config.numeric_id.0);
     let line = ready::line(&config);
@@ -175,7 +177,7 @@ async fn report_ready(mut config: NodeConfig, trust: Trust, probes: Probes) -> s
     if let Err(error) = config.save() {
         tracing::warn!(code = error.code().number(), "{error}");
     }
-    std::future::pending().await
+    discovery::announce(&config, &trust).await
 }
 
 struct Signals {

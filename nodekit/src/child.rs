@@ -56,6 +56,12 @@ pub fn terminate(pid: u32) {
     send(pid, libc::SIGTERM);
 }
 
+/// Kills a child that leads a process group, with all processes of the group.
+pub fn kill_group(pid: u32) {
+    // SAFETY: kill has no memory effects.
+    unsafe { libc::killpg(pid as libc::pid_t, libc::SIGKILL) };
+}
+
 /// Asks a child to open its log file again. The caller must not have waited for the child yet.
 pub fn hang_up(pid: u32) {
     send(pid, libc::SIGHUP);

@@ -24,6 +24,7 @@ use xsan_protocol::units::BLOCK_SIZE;
 use crate::size::Size;
 
 mod decode;
+mod device_changes;
 mod document;
 mod encode;
 mod error;
@@ -31,6 +32,7 @@ mod fields;
 mod policy;
 mod validate;
 
+pub use device_changes::{DeviceChanges, is_same};
 pub use error::{ConfigError, FieldError};
 
 use document::Document;
@@ -113,6 +115,12 @@ pub struct Storage {
     pub write_cache: WriteCache,
     pub block_size: u64,
     pub default_replica_count: u8,
+    /// A shell command that prints the node's keys. With it, new stores are encrypted.
+    pub key_command: Option<String>,
+    /// Whether free capacity is discarded on SSDs.
+    pub discard: bool,
+    /// Data is compressed when it was not written for this long.
+    pub compress_after: Duration,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,7 +151,7 @@ pub enum Media {
 /// Field `storage.devices[].role`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Holds the journals of the capacity devices.
+    /// Holds the journals and the read caches of the capacity devices.
     Cache,
     Capacity,
 }
@@ -153,6 +161,8 @@ pub struct Network {
     pub heartbeat_interval: Duration,
     pub election_timeout: Duration,
     pub max_connections: u32,
+    /// Whether the node sends beacons.
+    pub discovery: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -253,11 +263,15 @@ impl Default for NodeConfig {
                 write_cache: WriteCache::Auto,
                 block_size: BLOCK_SIZE as u64,
                 default_replica_count: 2,
+                key_command: None,
+                discard: true,
+                compress_after: Duration::from_secs(600),
             },
             network: Network {
                 heartbeat_interval: Duration::from_millis(250),
                 election_timeout: Duration::from_millis(1000),
                 max_connections: 1000,
+                discovery: true,
             },
             dataplane: DataPlane {
                 cores: String::from("auto"),

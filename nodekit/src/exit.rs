@@ -69,6 +69,8 @@ pub const START_ERRORS: &[(Code, Restart, &str)] = &[
     (Code::DeviceTooSmall, Restart::Never, "the device is too small"),
     (Code::FormatUnsupported, Restart::Never, "a newer release wrote the data"),
     (Code::DeviceUnusable, Restart::Retry, "the device is missing, used by another process, or faulty"),
+    (Code::KeyWrong, Restart::Never, "no key of the node opens its stores"),
+    (Code::KeyUnavailable, Restart::Retry, "the key command fails, for example because its server is down"),
 ];
 
 /// Returns whether a restart may help a process that ended with `code`.

@@ -5,9 +5,11 @@
 
 pub mod accounts;
 pub mod backoff;
+pub mod beacon;
 pub mod child;
 pub mod clock;
 pub mod config;
+pub mod disks;
 pub mod exit;
 pub mod findings;
 pub mod host;

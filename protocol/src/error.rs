@@ -110,6 +110,7 @@ errors! {
     123 NodeFenced          Never   "the cluster was recovered without this node" "start the node once with --recover --join-address and the address of a running node; if it was removed since, delete its data directory, and join the cluster again with --force-format PATH for each of its block devices";
     124 RecoveryRefused     Never   "a recovery or restore is not needed, or would discard newer state" "follow the message";
     125 RecoveryUnfinished  Never   "new data would be placed in groups that only fenced nodes hold" "let these nodes rejoin, or give them up with xsan-cli node remove --force; xsan-cli health names them";
+    126 ClusterNotFound     Never   "no node of the cluster announces itself on this network" "check the cluster's name and --bind-ip; if the network drops multicast, name a node with --join-address";
     130 CredentialsNeeded   Never   "the cluster is secure, and does not know the caller" "name a user's file with --credentials or XSAN_CREDENTIALS, or run the command as root on a node; xsan-cli user create makes that file";
     131 Denied              Never   "the caller's role does not allow it" "use the credentials of another user; xsan-cli user list shows the roles";
     132 ClusterOpen         Never   "the cluster is not secure, so it has no users, tokens or certificates" "run xsan-cli cluster secure, or leave out the credentials or the token";
@@ -120,15 +121,21 @@ errors! {
     137 CredentialsTooOld   Never   "a further rotation would end credentials that users still have" "as root on a node, run xsan-cli user export NAME --replace --out FILE for each of these users, or delete them";
 
     200 StoreNotFormatted   Never   "the device contains no store" "correct the path; when a node starts, it formats empty devices, and other devices only if --force-format names them";
-    201 DeviceInUse         Never   "the device contains other data, or a store that this node cannot use: of another cluster or node, damaged, or without its second device" "correct the path, or erase the device: start the node with --force-format PATH, and all data on the device that the message names is lost";
+    201 DeviceInUse         Never   "the device contains other data, or a store that this node cannot use: of another cluster or node, damaged, or without its second device" "correct the path, or erase the device with --force-format PATH at the start of the node, or with that option of xsan-cli device add; all data on the device that the message names is then lost";
     202 StorageFull         Never   "the pool has no space left for the write" "delete or trim data, or add devices";
     203 JournalFull         Backoff "the journal of the store is full, because destage is slower than the writes" "try again; if the error stays, the capacity device is too slow";
-    204 StoreFailed         Refresh "a device of the store has failed, so the store accepts no more writes" "replace the device, put the path of the new device in its place in storage.devices, and restart the node, with --force-format PATH for the new device if it is not empty and for the other device of a store with a cache; meanwhile, the replicas are rebuilt on other stores";
+    204 StoreFailed         Refresh "a device of the store has failed, so the store accepts no more writes" "run xsan-cli device remove for the device, and xsan-cli device add for its replacement; meanwhile, the replicas are rebuilt on other stores";
     205 ChecksumMismatch    Backoff "stored data does not match its checksum" "no action is needed, because the data is repaired from another replica; replace the device if the error returns";
     206 StoreCorrupt        Never   "the store cannot be opened, because its own records are damaged" "restart the node with --force-format PATH for each device of the store, or replace the device if the error returns; meanwhile, the replicas are rebuilt on other stores";
     207 DeviceTooSmall      Never   "the device is too small for a store" "use a device or file of at least the size that the message names";
     208 FormatUnsupported   Never   "this release cannot read the format of the stored data" "start the release that wrote the data; to give up the data of a store, start the node with --force-format PATH for each of its devices";
     209 DeviceUnusable      Never   "the node cannot open, lock or measure the device" "check that the path exists and that no other process uses the device";
+    210 KeyWrong            Never   "a store is encrypted, and the node has no key that opens it" "let storage.key_command print the key of the store, and start the node again; the store is unchanged";
+    211 KeyUnavailable      Never   "storage.key_command fails, or prints no usable key" "run the command as the user of the node, and correct it; each key needs at least 32 random characters or bytes";
+    212 DeviceNeeded        Never   "the device holds data that has no other place" "follow the message; xsan-cli device list shows the devices of all nodes";
+    213 DeviceNotFound      Never   "the node has no device with this path" "use a path that xsan-cli device list shows";
+    214 EncryptionMissing   Never   "too few nodes have an encrypted store for the replicas of the policy" "set storage.key_command on more nodes and restart them; then remove and add their devices with xsan-cli device";
+    215 DevicesOutOfReach   Never   "the node or its data process does not answer, so its devices cannot be changed" "start the node; if none of its stores opens, its log names the cause";
 
     300 NotPrimary          Refresh "this node is not the primary of the group" "refresh the cluster map and send the request to the primary";
     301 StaleEpoch          Refresh "the request belongs to an older configuration of the group" "refresh the cluster map and send the request again";
@@ -159,7 +166,7 @@ errors! {
     326 LibvirtFailed       Never   "libvirt on the host of the node did not make the change" "follow the message, then repeat the command; libvirtd, xsan-pool and xsan-libvirt must be on that host";
     327 VolumeHasData       Never   "the volume has data, which the command would overwrite" "import into a new volume, or repeat the command with --overwrite: all data of the volume is lost";
     328 VolumeTooSmall      Never   "the volume is smaller than the disk image" "enlarge it with xsan-cli volume resize, or import into a new volume";
-    329 SnapshotUnflushed   Never   "the snapshot exists, but a power failure of all hosts could still take writes from it" "follow xsan-cli health; for a backup, delete the snapshot and take it again";
+    329 SnapshotUnflushed   Never   "the snapshot exists, but a power failure of all hosts could still take writes from it" "follow xsan-cli health, and check xsan-cli volume missing; for a backup, take a new snapshot";
     330 VhostSocketFailed   Never   "the socket for virtual machines cannot be opened" "follow the log of the node's data process; the path may have at most 107 bytes, so a shorter cluster.data_dir can help";
     331 VhostSocketInUse    Never   "a virtual machine uses the socket" "stop the virtual machine or remove the disk from it, then repeat the command";
     336 TooManyLocks        Never   "programs hold too many locks of one file, or of all files together" "end some of the programs that use the file; xsan-cli volume info shows their nodes";

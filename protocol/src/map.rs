@@ -27,7 +27,7 @@ use crate::ids::{
     PoolId, ShardIndex, StoreId, VolumeHandle, VolumeId,
 };
 use crate::limits::SERIAL_BYTES_MAX;
-use crate::policy::{Media, Spread};
+use crate::policy::{Compression, Media, Priority, Spread};
 use crate::proto;
 use crate::units::BLOCK_SIZE;
 
@@ -87,7 +87,7 @@ pub struct DataProcess {
     pub opens_stores: bool,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Store {
     pub id: StoreId,
     pub capacity_bytes: u64,
@@ -98,6 +98,10 @@ pub struct Store {
     /// The store failed in an earlier run of the process, or lacks data that it wrote in an earlier run.
     /// The cluster may not have received a report of that failure.
     pub failed_before: bool,
+    /// Always false below feature level `HOLDS`, like `leaving`.
+    pub encrypted: bool,
+    /// The store gets no new replicas, and its replicas move away. Its node then closes it.
+    pub leaving: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -113,6 +117,8 @@ pub struct Pool {
     pub home: Option<NodeId>,
     /// The value of `min_replicas` before a recovery lowered it. `None`: it is not lowered.
     pub usual_min_replicas: Option<u8>,
+    /// Only encrypted stores hold the replicas, without exception.
+    pub encrypted: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -217,6 +223,8 @@ pub struct Volume {
     pub erasing_since: Option<MapVersion>,
     /// A node may write that is not among the attached ones: it waits to attach, or its fence is not known everywhere.
     pub is_claimed: bool,
+    pub compression: Compression,
+    pub priority: Priority,
 }
 
 /// Which clients may open a volume.
@@ -398,6 +406,11 @@ impl Group {
 }
 
 impl Pool {
+    /// Whether a new replica of the pool may be placed on this store.
+    pub const fn may_use(&self, store: &Store) -> bool {
+        !store.failed && !store.leaving && (store.encrypted || !self.encrypted)
+    }
+
     /// The `min_replicas` that the policies of the pool's volumes ask for.
     pub fn wanted_min_replicas(&self) -> u8 {
         self.usual_min_replicas.unwrap_or(self.min_replicas)
@@ -471,6 +484,15 @@ impl ClusterMap {
         let blocks = u32::try_from(volume.size_bytes.div_ceil(BLOCK_SIZE as u64)).ok();
         let blocks = 0..blocks.filter(|blocks| *blocks <= BLOCKS_MAX)?;
         Some(blocks.map(|block| pool.group_of(volume.lineage, BlockIndex(block))).collect())
+    }
+
+    /// Whether `was_emptied` holds for a block of the volume, or may hold.
+    pub fn has_lost_data(&self, volume: &Volume) -> bool {
+        let pool = self.pools.get(&volume.pool).into_iter().flat_map(Pool::groups);
+        let is_emptied =
+            |id: &GroupId| self.groups.get(id).is_some_and(|group| volume.lineage < group.emptied_below);
+        let emptied = BTreeSet::from_iter(pool.filter(is_emptied));
+        !emptied.is_empty() && self.groups_with_blocks(volume).is_none_or(|own| !own.is_disjoint(&emptied))
     }
 
     /// Whether a block of a volume was in a group that has continued without its data.

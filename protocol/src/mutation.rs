@@ -35,6 +35,7 @@ macro_rules! mutations {
                         | Self::RelogFreedEarly
                         | Self::RelogUnfinished
                         | Self::SlotReusedEarly
+                        | Self::PackedFreedEarly
                 )
             }
 
@@ -108,6 +109,7 @@ mutations! {
     MoveTurnedUncleared: "a move is reversed while its new pool has parts of blocks that have not moved",
     ChangesDropped: "the change log is overwritten before whole block records include its changes",
     SlotReusedEarly: "the slot of a deleted block is reused while the change log has the block's older state",
+    PackedFreedEarly: "packing frees the plain units before the record of the packed ones is stable",
     RemovedMemberServes: "an epoch is settled while a removed member may still serve local reads",
     LocalReadUnapplied: "a member serves a local read past an entry of unknown fate",
     LocalReadInMove: "a member serves local reads of a volume that moves to another pool",

@@ -111,6 +111,76 @@ impl Locality {
     }
 }
 
+/// How stores compress data that is no longer written. A later one compresses better.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Compression {
+    #[default]
+    None,
+    Lz4,
+    Zstd,
+}
+
+impl Compression {
+    pub const ALL: [Self; 3] = [Self::None, Self::Lz4, Self::Zstd];
+
+    /// Returns `None` if only a newer release knows the number.
+    pub fn from_message(number: i32) -> Option<Self> {
+        Self::ALL.into_iter().find(|one| one.to_message() == number)
+    }
+
+    pub const fn to_message(self) -> i32 {
+        match self {
+            Self::None => proto::Compression::None as i32,
+            Self::Lz4 => proto::Compression::Lz4 as i32,
+            Self::Zstd => proto::Compression::Zstd as i32,
+        }
+    }
+
+    /// The name in commands and in JSON.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::None => "none",
+            Self::Lz4 => "lz4",
+            Self::Zstd => "zstd",
+        }
+    }
+}
+
+/// The share of a volume while a device is the limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Priority {
+    Low,
+    #[default]
+    Normal,
+    High,
+}
+
+impl Priority {
+    pub const ALL: [Self; 3] = [Self::Low, Self::Normal, Self::High];
+
+    /// Returns `None` if only a newer release knows the number.
+    pub fn from_message(number: i32) -> Option<Self> {
+        Self::ALL.into_iter().find(|one| one.to_message() == number)
+    }
+
+    pub const fn to_message(self) -> i32 {
+        match self {
+            Self::Low => proto::Priority::Low as i32,
+            Self::Normal => proto::Priority::Normal as i32,
+            Self::High => proto::Priority::High as i32,
+        }
+    }
+
+    /// The name in commands and in JSON.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Low => "low",
+            Self::Normal => "normal",
+            Self::High => "high",
+        }
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Policy {
     pub name: String,
@@ -125,6 +195,10 @@ pub struct Policy {
     pub limits: Limits,
     /// The schedule of snapshots, the shortest period first.
     pub snapshots: Vec<proto::SnapshotRule>,
+    pub compression: Compression,
+    /// Only encrypted stores hold the replicas.
+    pub encrypted: bool,
+    pub priority: Priority,
 }
 
 impl Policy {
@@ -140,6 +214,9 @@ impl Policy {
             locality: Locality::from_message(policy.locality)?,
             limits: policy.limits.map(Limits::from).unwrap_or_default(),
             snapshots: policy.snapshots,
+            compression: Compression::from_message(policy.compression)?,
+            encrypted: policy.encrypted,
+            priority: Priority::from_message(policy.priority)?,
         })
     }
 }
@@ -156,6 +233,9 @@ impl From<&Policy> for proto::Policy {
             locality: policy.locality.to_message(),
             limits: Some(policy.limits.into()),
             snapshots: policy.snapshots.clone(),
+            compression: policy.compression.to_message(),
+            encrypted: policy.encrypted,
+            priority: policy.priority.to_message(),
         }
     }
 }

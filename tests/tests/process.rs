@@ -36,6 +36,8 @@ mod corruption;
 mod csi;
 #[path = "process/devices.rs"]
 mod devices;
+#[path = "process/disks.rs"]
+mod disks;
 #[path = "process/durability.rs"]
 mod durability;
 #[path = "process/epoll.rs"]

@@ -66,13 +66,13 @@ rules! {
         Operator changes: LimitVolume SetVolumePolicy CreatePolicy ChangePolicy DeletePolicy SetStorePolicy
             ServePool DefinePool SetOvercommit SetFileOwner AttachDisk DetachDisk SnapshotGuest OpenVhost CloseVhost
             SetMaintenance SetVoting BackUpState RemoveNode ChangeSettings FinishUpgrade StartScrub StopScrub
-            SecureCluster RotateAuthority CreateToken ApproveNode CreateUser DeleteUser;
+            SecureCluster RotateAuthority CreateToken ApproveNode CreateUser DeleteUser ChangeDevice;
     }
     Raft {
         Anyone changes: Join;
         Node other: Vote PreVote AppendEntries InstallSnapshot TransferLeader LookUpMember Propose ProposeGroups
             ReportSlow ReportSpace LocalStatus LocalPerf LocalBlock LocalEvents LocalGuests LocalGuestStays
-            LocalFlush LocalUsage LocalAudit LocalRoster LocalHistory LocalLogs Introduce Rejoin;
+            LocalFlush LocalUsage LocalAudit LocalRoster LocalHistory LocalLogs LocalChangeDevice Introduce Rejoin;
         NodeKey other: FetchRoster FetchAuthority GetBeatKey;
     }
     Objects {

@@ -18,8 +18,7 @@ pub fn data_process(incarnation: u64) -> DataProcess {
             shard: 0,
             device: "/var/lib/xsan/data/store-0.img".into(),
             media: "ssd".into(),
-            failed: false,
-            failed_before: false,
+            ..Store::default()
         }],
     }
 }
@@ -59,10 +58,9 @@ pub fn node_status(id: u32) -> NodeStatus {
             failed: false,
             checksum_errors: u64::from(id == 2),
             repaired_pages: u64::from(id == 2),
-            problem: String::new(),
             write_us_p99: Some(180),
-            write_cache: 0,
             cache_device: if id == 2 { "/dev/nvme0n1".into() } else { String::new() },
+            ..StoreStatus::default()
         }],
         ..NodeStatus::default()
     }
@@ -71,6 +69,7 @@ pub fn node_status(id: u32) -> NodeStatus {
 pub fn cluster_status() -> ClusterStatusReply {
     ClusterStatusReply {
         security: None,
+        saved_bytes: 0,
         cluster_id: "xsan-cluster-001".into(),
         map_version: 42,
         leader: 1,
@@ -165,6 +164,9 @@ pub fn volume_status() -> VolumeStatus {
             node: "node-002".into(),
         }],
         used_bytes: Some(3 << 30),
+        saved_bytes: Some(0),
+        has_lost_data: false,
+        was_recovered: false,
     }
 }
 

@@ -110,6 +110,24 @@ impl ControlClient {
         .await
     }
 
+    /// Adds a device to a node, starts its removal, or wraps the keys of the node's devices again.
+    ///
+    /// A format can take longer than the default time limit of a call.
+    pub async fn change_device(
+        &self,
+        node: &str,
+        change: proto::change_device_request::Change,
+    ) -> Result<proto::ChangeDeviceReply, ClientError> {
+        let is_addition = matches!(change, proto::change_device_request::Change::Add(_));
+        let request = proto::ChangeDeviceRequest { node: node.to_owned(), change: Some(change) };
+        self.call(
+            if is_addition { Effect::Once } else { Effect::Repeatable },
+            request,
+            |channel, request| async move { cluster(channel).change_device(request).await },
+        )
+        .await
+    }
+
     pub async fn change_settings(
         &self,
         request: proto::ChangeSettingsRequest,

@@ -18,6 +18,8 @@ pub struct StatusView<'a> {
     pub map_version: u64,
     pub capacity_bytes: u64,
     pub used_bytes: u64,
+    /// Capacity that compression saves, of all replicas.
+    pub saved_bytes: u64,
     pub volume_count: u32,
     pub health: &'static str,
     pub severity: &'static str,
@@ -42,6 +44,7 @@ impl<'a> StatusView<'a> {
             map_version: status.map_version,
             capacity_bytes: status.capacity_bytes,
             used_bytes: status.used_bytes,
+            saved_bytes: status.saved_bytes,
             volume_count: status.volume_count,
             health: health(status),
             severity: severity(&status.findings).name(),

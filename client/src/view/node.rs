@@ -98,6 +98,14 @@ pub struct StoreView<'a> {
     pub journal_used_bytes: Option<u64>,
     pub checksum_errors: Option<u64>,
     pub repaired_pages: Option<u64>,
+    pub encrypted: bool,
+    /// Its device is being removed.
+    pub leaving: bool,
+    /// Capacity that compression saves.
+    pub saved_bytes: Option<u64>,
+    pub read_cache_device: Option<&'a str>,
+    pub read_cache_bytes: Option<u64>,
+    pub read_cache_used_bytes: Option<u64>,
 }
 
 impl<'a> StoreView<'a> {
@@ -118,6 +126,12 @@ impl<'a> StoreView<'a> {
             }),
             problem: unless_empty(&store.problem),
             used_bytes: node_answers.then_some(store.used_bytes),
+            encrypted: store.encrypted,
+            leaving: store.leaving,
+            saved_bytes: node_answers.then_some(store.saved_bytes),
+            read_cache_device: unless_empty(&store.read_cache_device),
+            read_cache_bytes: node_answers.then_some(store.read_cache_bytes),
+            read_cache_used_bytes: node_answers.then_some(store.read_cache_used_bytes),
             journal_bytes: node_answers.then_some(store.journal_bytes),
             journal_used_bytes: node_answers.then_some(store.journal_used_bytes),
             checksum_errors: node_answers.then_some(store.checksum_errors),

@@ -1,7 +1,7 @@
 //! Views of policies.
 
 use serde::Serialize;
-use xsan_protocol::policy::{Locality, Media, Spread};
+use xsan_protocol::policy::{Compression, Locality, Media, Priority, Spread};
 use xsan_protocol::proto::{MovePlan, PolicyStatus};
 
 use super::volume::{LimitsView, MoveView, durability};
@@ -16,6 +16,9 @@ pub struct PolicyView {
     pub media: &'static str,
     pub failure_domain: &'static str,
     pub locality: &'static str,
+    pub compression: &'static str,
+    pub encrypted: bool,
+    pub priority: &'static str,
     pub limits: LimitsView,
     pub snapshots: Vec<SnapshotRuleView>,
     pub built_in: bool,
@@ -42,6 +45,9 @@ impl PolicyView {
             media: media(policy.media),
             failure_domain: failure_domain(policy.spread),
             locality: locality(policy.locality),
+            compression: compression(policy.compression),
+            encrypted: policy.encrypted,
+            priority: priority(policy.priority),
             limits: LimitsView::of(&policy.limits.unwrap_or_default()),
             snapshots: policy
                 .snapshots
@@ -77,6 +83,16 @@ pub fn media(number: i32) -> &'static str {
 /// Returns the word for the place of the primaries of a policy.
 pub fn locality(number: i32) -> &'static str {
     Locality::from_message(number).map_or("of a newer release", Locality::name)
+}
+
+/// The name of a codec.
+pub fn compression(number: i32) -> &'static str {
+    Compression::from_message(number).map_or("of a newer release", Compression::name)
+}
+
+/// The name of a priority.
+pub fn priority(number: i32) -> &'static str {
+    Priority::from_message(number).map_or("of a newer release", Priority::name)
 }
 
 /// Returns the word for the places that keep the copies of a policy apart.

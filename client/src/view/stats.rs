@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Serialize, Serializer};
 use xsan_protocol::objects::volume_label;
-use xsan_protocol::proto::{Latency, NodePerf, VolumePerf};
+use xsan_protocol::proto::{Counter, Latency, NodePerf, VolumePerf};
 
 use super::service::{BucketUseView, ServiceView};
 
@@ -19,6 +19,47 @@ pub struct StatsView<'a> {
     pub services: &'a [ServiceView],
     /// The nodes whose xsan-meta does not answer.
     pub silent_gateways: &'a [String],
+    pub caches: Vec<CacheView>,
+}
+
+/// The reads of clients that one node has served from copies.
+#[derive(Clone, Debug, Serialize)]
+pub struct CacheView {
+    pub node: String,
+    /// Reads that a read cache has served.
+    pub hits_per_second: f64,
+    /// Reads that have waited for a capacity device despite a read cache.
+    pub misses_per_second: f64,
+    /// Reads whose data was in memory, mostly by readahead.
+    pub memory_hits_per_second: f64,
+    /// The share of both kinds of hits since the node started, from 0 to 1.
+    pub hit_share_since_start: f64,
+}
+
+impl CacheView {
+    /// Compares two answers that came `seconds` apart. Leaves out nodes that have never used a copy or missed one.
+    pub fn measure(before: &[NodePerf], after: &[NodePerf], seconds: f64) -> Vec<Self> {
+        let counts = |node: &NodePerf| {
+            ["cache_hits", "cache_misses", "memory_hits"].map(|name| counter(&node.counters, name))
+        };
+        let row = |node: &NodePerf| {
+            let (now, earlier) = (
+                counts(node),
+                before.iter().find(|other| other.node == node.node && other.reachable).map(counts),
+            );
+            let rate = |index: usize| {
+                earlier.map_or(0, |earlier| grown(now[index], Some(earlier[index]))) as f64 / seconds
+            };
+            (now != [0; 3]).then(|| Self {
+                node: node.name.clone(),
+                hits_per_second: rate(0),
+                misses_per_second: rate(1),
+                memory_hits_per_second: rate(2),
+                hit_share_since_start: (now[0] + now[2]) as f64 / now.iter().sum::<u64>() as f64,
+            })
+        };
+        after.iter().filter_map(row).collect()
+    }
 }
 
 /// The use of one volume through one node.
@@ -79,14 +120,11 @@ pub fn measure(before: &[NodePerf], after: &[NodePerf], seconds: f64) -> Vec<Use
         .collect();
     let row = |node: &NodePerf, volume: &VolumePerf| {
         let earlier = earlier.get(&(node.node, volume.volume));
-        // After a reset or a restart the numbers are lower than before.
-        let grown = |now: u64, before: Option<u64>| match before {
-            Some(before) if before <= now => now - before,
-            _ => now,
-        };
         let operations =
             |name| grown(timed(volume, name).count, earlier.map(|volume| timed(volume, name).count));
-        let counted = |name| grown(counter(volume, name), earlier.map(|volume| counter(volume, name)));
+        let counted = |name| {
+            grown(counter(&volume.counters, name), earlier.map(|volume| counter(&volume.counters, name)))
+        };
         let flow = |name, bytes| {
             let Latency { us_p50, us_p99, .. } = timed(volume, name);
             let (per_second, bytes_per_second) =
@@ -114,6 +152,11 @@ fn timed(volume: &VolumePerf, name: &str) -> Latency {
     volume.latencies.iter().find(|latency| latency.name == name).cloned().unwrap_or_default()
 }
 
-fn counter(volume: &VolumePerf, name: &str) -> u64 {
-    volume.counters.iter().find(|counter| counter.name == name).map_or(0, |counter| counter.value)
+/// After a reset or a restart the numbers are lower than before.
+fn grown(now: u64, before: Option<u64>) -> u64 {
+    before.and_then(|before| now.checked_sub(before)).unwrap_or(now)
+}
+
+fn counter(counters: &[Counter], name: &str) -> u64 {
+    counters.iter().find(|counter| counter.name == name).map_or(0, |counter| counter.value)
 }

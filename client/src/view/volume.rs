@@ -13,8 +13,11 @@ use crate::Extent;
 pub struct VolumeView<'a> {
     pub access: &'static str,
     pub attached: Option<&'a [String]>,
+    pub compression: &'static str,
     pub created_unix_ms: u64,
     pub durability: &'static str,
+    /// A node with the only copy of some parts was given up.
+    pub has_lost_data: bool,
     pub holds: Option<Vec<HoldView<'a>>>,
     pub home: Option<&'a str>,
     pub id: u32,
@@ -28,7 +31,10 @@ pub struct VolumeView<'a> {
     pub owner: Option<String>,
     pub policy: String,
     pub pool: u32,
+    pub priority: &'static str,
     pub replica_count: Option<u32>,
+    /// Capacity that compression saves in one replica of the volume, its snapshots and its clones.
+    pub saved_bytes: Option<u64>,
     pub size_bytes: u64,
     pub state: Option<&'a str>,
     pub used_bytes: Option<u64>,
@@ -63,6 +69,10 @@ impl<'a> VolumeView<'a> {
             size_bytes: volume.size_bytes,
             state: status.map(|status| status.state.as_str()),
             used_bytes: status.and_then(|status| status.used_bytes),
+            compression: super::policy::compression(volume.compression),
+            saved_bytes: status.and_then(|status| status.saved_bytes),
+            priority: super::policy::priority(volume.priority),
+            has_lost_data: status.is_some_and(|status| status.has_lost_data),
         }
     }
 }

@@ -24,8 +24,7 @@ pub fn process(store: StoreId, incarnation: Incarnation) -> DataProcess {
         shard: ShardIndex(0),
         device: "/dev/x".into(),
         media: "ssd".into(),
-        failed: false,
-        failed_before: false,
+        ..Store::default()
     };
     DataProcess {
         incarnation,

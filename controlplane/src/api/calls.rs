@@ -10,8 +10,8 @@ use xsan_trust::Admission;
 use super::admitted::Call;
 use super::error::ApiError;
 use super::{
-    access, backup, buckets, cluster, file_snapshots, guests, joins, locks, nodes, policy, pools, scrub,
-    security, snapshot, stores, tasks, upgrade, users, vhost, volumes,
+    access, backup, buckets, cluster, devices, file_snapshots, guests, joins, locks, nodes, policy, pools,
+    scrub, security, snapshot, stores, tasks, upgrade, users, vhost, volumes,
 };
 use crate::observe::survey::Survey;
 use crate::observe::{Context, fan_out, history, status};
@@ -194,6 +194,8 @@ calls! {
         => |node, r| nodes::remove(node, r).await;
     plan_join(PlanJoinRequest) -> NodePlan
         => |node, r| nodes::plan_join(node, r).await;
+    change_device(ChangeDeviceRequest) -> ChangeDeviceReply, needs HOLDS "devices can be changed while their node runs"
+        => |node, r, by| devices::change(node, by, r).await;
     change_settings(ChangeSettingsRequest) -> ClusterSettings
         => |node, r| cluster::change_settings(node, r).await;
     finish_upgrade(FinishUpgradeRequest) -> FinishUpgradeReply

@@ -165,6 +165,17 @@ impl Raft for Internal {
         Ok(Response::new(self.context.history.report()))
     }
 
+    async fn local_change_device(
+        &self,
+        request: Request<proto::ChangeDeviceRequest>,
+    ) -> Result<Response<proto::ChangeDeviceReply>, Status> {
+        self.context.check_addressee(&request)?;
+        let (context, change) = (self.context.clone(), request.into_inner().change);
+        let change =
+            change.ok_or_else(|| ApiError::Invalid { field: "change", object: "node".to_owned() })?;
+        self.context.answer(async move { super::devices::local(&context, change, false).await }).await
+    }
+
     async fn local_logs(
         &self,
         request: Request<proto::ReadLogsRequest>,

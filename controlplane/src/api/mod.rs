@@ -12,6 +12,7 @@ mod backup;
 mod buckets;
 mod calls;
 mod cluster;
+mod devices;
 pub mod error;
 mod file_snapshots;
 mod guests;

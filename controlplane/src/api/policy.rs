@@ -54,18 +54,28 @@ pub async fn change(context: &Context, change: proto::PolicyChange) -> Result<pr
 
 /// Returns the change with only the fields of the cluster's feature level.
 ///
-/// Policy files name the locality `any`, which all policies have below its level.
+/// Policy files name default values, which all policies have below their level.
 fn at_level(state: &ClusterState, change: proto::PolicyChange) -> Result<proto::PolicyChange, ApiError> {
     if change.snapshots.as_ref().is_some_and(|snapshots| !snapshots.rules.is_empty()) {
         check_level(state, FeatureLevel::HOLDS, "snapshots can be scheduled")?;
     }
-    match check_level(state, FeatureLevel::HOLDS, "volumes can have a home") {
-        Ok(()) => Ok(change),
-        Err(error) if change.locality.is_some_and(|number| number != Locality::Any.to_message()) => {
-            Err(error)
-        }
-        Err(_) => Ok(proto::PolicyChange { locality: None, snapshots: None, ..change }),
+    if change.locality.is_some_and(|number| number != Locality::Any.to_message()) {
+        check_level(state, FeatureLevel::HOLDS, "volumes can have a home")?;
     }
+    if (change.compression(), change.encrypted(), change.priority()) != Default::default() {
+        check_level(state, FeatureLevel::HOLDS, "policies can have compression, encryption and a priority")?;
+    }
+    if state.feature_level() >= FeatureLevel::HOLDS {
+        return Ok(change);
+    }
+    Ok(proto::PolicyChange {
+        locality: None,
+        snapshots: None,
+        compression: None,
+        encrypted: None,
+        priority: None,
+        ..change
+    })
 }
 
 async fn propose(context: &Context, command: Command) -> Result<proto::Policy, ApiError> {

@@ -145,7 +145,7 @@ requests! {
     PlanJoinRequest ChangeSettingsRequest FinishUpgradeRequest StartScrubRequest StopScrubRequest ScrubStatusRequest
     HealthRequest ListAuditRequest SecureClusterRequest GetPassRequest RotateAuthorityRequest CreateTokenRequest
     ListApplicantsRequest ApproveNodeRequest CreateUserRequest DeleteUserRequest HistoryRequest ReadLogsRequest
-    SetVotingRequest BackUpStateRequest
+    SetVotingRequest BackUpStateRequest ChangeDeviceRequest
         => |_, _| Err("make this call".to_owned());
 }
 
@@ -232,6 +232,6 @@ replies! {
     SnapshotGuestReply LockFileReply SetPoolServerReply OpenVhostReply CloseVhostReply LocateBlockReply ClusterSettings
     FinishUpgradeReply StartScrubReply StopScrubReply ScrubStatusReply HealthReply ListAuditReply SecureClusterReply
     GetPassReply SecurityStatus CreateTokenReply ListApplicantsReply ApproveNodeReply DeleteUserReply HistoryReply
-    ReadLogsReply SetVotingReply BackUpStateReply
+    ReadLogsReply SetVotingReply BackUpStateReply ChangeDeviceReply
         => |r, _| *r = Self::default();
 }

@@ -349,6 +349,7 @@ impl LinkServer {
                 Body::PerfStats(_)
                 | Body::FlushReply(_)
                 | Body::UsageReply(_)
+                | Body::DeviceChanged(_)
                 | Body::BlockReplica(_)
                 | Body::VhostSocketReply(_)
                 | Body::Error(_) => {

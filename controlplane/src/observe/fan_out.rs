@@ -349,13 +349,14 @@ async fn replica(
         None => None,
     };
     let stores = node.and_then(|node| node.data.as_ref()).map_or(&[][..], |data| &data.stores);
-    let device = stores.iter().find(|store| store.id == member.store).map(|store| store.device.clone());
+    let store = stores.iter().find(|store| store.id == member.store);
     proto::BlockReplica {
         node: member.node.0,
         node_name: node.map_or_else(String::new, |node| node.name.clone()),
         role: role(group, member.node, member.learner).to_owned(),
         store: member.store.0,
-        device: device.unwrap_or_default(),
+        device: store.map(|store| store.device.clone()).unwrap_or_default(),
+        encrypted: store.is_some_and(|store| store.encrypted),
         reachable: found.as_ref().is_some_and(|found| found.reachable),
         units: found.map(|found| found.units).unwrap_or_default(),
     }

@@ -28,6 +28,10 @@ pub struct Forecast {
     /// The number of replicas that each node receives.
     pub moves: BTreeMap<NodeId, u64>,
     pub bytes: u64,
+    /// Replicas that move to another store of their node. Their groups lack them meanwhile.
+    pub moves_within_nodes: u64,
+    /// Replicas that stay on leaving stores, by store.
+    pub stranded: BTreeMap<StoreId, u64>,
     pub shortage: Shortage,
     /// The node with the fullest store, and the fill of that store in percent.
     pub fullest: Option<(NodeId, u64)>,
@@ -78,6 +82,12 @@ pub fn forecast(survey: &Survey, mut state: ClusterState, joined: Option<(Replic
         let settled = changes.iter().map(settled).collect();
         state.apply(&Command::ReconfigureGroups(changes.into_iter().collect()));
         state.apply(&Command::ReconfigureGroups(settled));
+    }
+    let stores = state.map().nodes.values().flat_map(|node| &node.data).flat_map(|data| &data.stores);
+    for store in stores.filter(|store| store.leaving) {
+        let groups =
+            state.groups().filter(|(_, group)| group.members.iter().any(|member| member.store == store.id));
+        forecast.stranded.insert(store.id, groups.count() as u64);
     }
     let percent = |space: &StoreSpace| space.used_bytes.saturating_mul(100) / space.capacity_bytes.max(1);
     let stays = |node: &NodeId| state.candidates(&out).iter().any(|candidate| candidate.node == *node);
@@ -167,6 +177,7 @@ impl Forecast {
             let missing = bytes.saturating_sub(held);
             *self.moves.entry(*node).or_default() += 1;
             self.bytes += missing;
+            self.moves_within_nodes += u64::from(group.member(*node).is_some());
             if let Some(space) = usage.stores.get_mut(&(*node, *store)) {
                 space.used_bytes += missing;
             }
@@ -204,6 +215,12 @@ pub fn usage(survey: &Survey) -> Usage {
         let Some(data) = &answer.status.data else { continue };
         if let Some(report) = &data.space {
             reports::add(&mut usage, *node, report);
+            // The report may be older than an added device.
+            let listed = survey.state.map().nodes.get(node).into_iter().flat_map(|node| &node.data);
+            for store in listed.flat_map(|data| &data.stores).filter(|store| !store.failed) {
+                let empty = StoreSpace { capacity_bytes: store.capacity_bytes, used_bytes: 0 };
+                usage.stores.entry((*node, store.id)).or_insert(empty);
+            }
             continue;
         }
         for store in &data.stores {

@@ -41,6 +41,9 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
     for node in &status.nodes {
         check_node(survey, node, &mut found);
         node.stores.iter().for_each(|store| check_store(node, store, &mut found));
+        for cache in node.caches.iter().filter(|cache| !cache.problem.is_empty()) {
+            found.add(Check::CacheUnused, format!("node {}", name(node)), cache.problem.clone());
+        }
     }
     check_services(status, &mut found);
     found.0.sort_by_key(|(check, _)| *check);
@@ -398,7 +401,10 @@ fn slow_reason(stores: &[proto::StoreStatus], us_p99: u64) -> String {
 }
 
 fn check_store(node: &proto::NodeStatus, store: &proto::StoreStatus, found: &mut Findings) {
-    let object = || format!("store {:016x} of node {}", store.id, name(node));
+    let object = || match store.id {
+        0 => format!("device {} of node {}", store.device, name(node)),
+        id => format!("store {id:016x} of node {}", name(node)),
+    };
     if store.failed {
         let problem = if store.problem.is_empty() { "failed" } else { &store.problem };
         return found.add(Check::StoreFailed, object(), format!("{} {problem}", store.device));
@@ -410,6 +416,10 @@ fn check_store(node: &proto::NodeStatus, store: &proto::StoreStatus, found: &mut
     if store.write_cache() == proto::WriteCache::NoneDeclared {
         let message = format!("{} is declared to have no volatile cache", store.device);
         found.add(Check::WriteCacheDeclared, object(), message);
+    }
+    if !store.read_cache_device.is_empty() && store.read_cache_bytes == 0 {
+        let message = format!("{} has lost its read cache on {}", store.device, store.read_cache_device);
+        found.add(Check::CacheUnused, object(), message);
     }
     if store.checksum_errors > 0 {
         let (bad, good) = (store.checksum_errors, store.repaired_pages);

@@ -25,7 +25,8 @@ pub fn describe(state: &ClusterState, pool: &Pool) -> String {
     };
     let replicas = if pool.replica_count == 1 { "replica" } else { "replicas" };
     let home = pool.home.map_or_else(String::new, |node| format!(", with home {}", state.node_name(node)));
-    format!("{} {replicas} on {devices}{apart}{home}", pool.replica_count)
+    let encrypted = if pool.encrypted { "encrypted " } else { "" };
+    format!("{} {encrypted}{replicas} on {devices}{apart}{home}", pool.replica_count)
 }
 
 /// Where the data of a lineage moves. Empty if it does not move.

@@ -10,7 +10,7 @@ use xsan_control_core::state::error::{Refusal, StateError};
 use xsan_control_core::state::{ClusterState, Departure};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{BlockIndex, BootId, GroupId, Incarnation, NodeId, PoolId, ShardIndex, StoreId};
+use xsan_protocol::ids::{BlockIndex, BootId, GroupId, Incarnation, NodeId, PoolId, StoreId};
 use xsan_protocol::map::{DataProcess, Node, Store};
 use xsan_protocol::objects::volume_label;
 use xsan_protocol::placement::{Candidate, Replica, place, place_what_fits};
@@ -164,11 +164,8 @@ fn join(state: &mut ClusterState, capacity_bytes: u64, failure_domain: String) -
     let store = Store {
         id: StoreId(u64::MAX),
         capacity_bytes,
-        shard: ShardIndex(0),
-        device: String::new(),
-        media: String::new(),
-        failed: false,
-        failed_before: false,
+        encrypted: state.map().pools.values().any(|pool| pool.encrypted),
+        ..Store::default()
     };
     let replica = Replica { node, store: store.id };
     let process = DataProcess {
@@ -189,7 +186,7 @@ fn join(state: &mut ClusterState, capacity_bytes: u64, failure_domain: String) -
 }
 
 /// Copies the results of a forecast into a plan.
-fn add_forecast(plan: &mut proto::NodePlan, survey: &Survey, forecast: &Forecast) {
+pub(super) fn add_forecast(plan: &mut proto::NodePlan, survey: &Survey, forecast: &Forecast) {
     plan.moves = count(forecast.replicas());
     plan.bytes_to_move = forecast.bytes;
     plan.replicas_without_room = forecast.shortage.replicas;

@@ -80,10 +80,13 @@ pub enum Wanted<'a> {
 pub async fn of_volumes(context: &Context, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> {
     let (survey, usage) = tokio::join!(Survey::of_serving(context), Usage::count(context));
     let mut statuses = volumes(&survey, wanted);
+    let map = survey.state.map();
+    let has_losses = map.groups.values().any(|group| group.emptied_below.0 != 0);
     for status in &mut statuses {
-        let known =
-            status.volume.as_ref().and_then(|volume| survey.state.map().volumes.get(&VolumeId(volume.id)));
+        let known = status.volume.as_ref().and_then(|volume| map.volumes.get(&VolumeId(volume.id)));
+        status.has_lost_data = has_losses && known.is_some_and(|known| map.has_lost_data(known));
         status.used_bytes = known.and_then(|known| usage.used_bytes(known));
+        status.saved_bytes = known.and_then(|known| usage.saved_bytes(known.lineage));
     }
     statuses
 }
@@ -176,6 +179,9 @@ fn volume(state: &ClusterState, volume: &Volume, of_volume: VolumeState) -> prot
         holds: state.hold_statuses(volume.id),
         home: pool.home.and_then(|node| Some(state.map().nodes.get(&node)?.name.clone())).unwrap_or_default(),
         used_bytes: None,
+        saved_bytes: None,
+        has_lost_data: false,
+        was_recovered: state.is_recovered(),
     }
 }
 
@@ -228,6 +234,7 @@ pub fn cluster(survey: &Survey) -> proto::ClusterStatusReply {
             .expect("volume ids are 32 bits"),
         capacity_bytes: known().map(|(capacity, _)| capacity).sum(),
         used_bytes: known().map(|(_, used)| used).sum(),
+        saved_bytes: statuses.iter().flat_map(|node| &node.stores).map(|store| store.saved_bytes).sum(),
         nodes: statuses,
         settings: Some(settings(state)),
         findings: Vec::new(),
@@ -273,7 +280,11 @@ fn node(survey: &Survey, node: &Node) -> proto::NodeStatus {
         (false, false) => "down",
     };
     let data = answer.and_then(|answer| answer.data.as_ref());
-    let stores = data.map_or_else(|| known_stores(node), |data| data.stores.clone());
+    let mut stores = data.map_or_else(|| known_stores(node), |data| data.stores.clone());
+    for store in &mut stores {
+        let mut known = node.data.iter().flat_map(|data| &data.stores);
+        store.leaving = known.any(|known| known.id.0 == store.id && known.leaving);
+    }
     proto::NodeStatus {
         node: Some(node.into()),
         state: word.to_owned(),
@@ -286,6 +297,7 @@ fn node(survey: &Survey, node: &Node) -> proto::NodeStatus {
         capacity_bytes: stores.iter().map(|store| store.capacity_bytes).sum(),
         release: answer.map(|answer| answer.release.clone()).unwrap_or_default(),
         stores,
+        caches: data.map(|data| data.caches.clone()).unwrap_or_default(),
         maintenance: state.is_in_maintenance(node.id),
         leaving: departure != Departure::Stays,
         lost: departure == Departure::Lost,
@@ -307,6 +319,7 @@ fn known_stores(node: &Node) -> Vec<proto::StoreStatus> {
             media: store.media.clone(),
             capacity_bytes: store.capacity_bytes,
             failed: store.failed,
+            encrypted: store.encrypted,
             ..proto::StoreStatus::default()
         })
         .collect()

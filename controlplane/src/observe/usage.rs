@@ -33,6 +33,7 @@ struct Counts {
     /// Used and freed bytes, by lineage and layer.
     layers: HashMap<(u64, u32), (u64, u64)>,
     stored_bytes: HashMap<u64, u64>,
+    saved_bytes: HashMap<u64, u64>,
 }
 
 /// The last count for the files of pools, with the time of its start.
@@ -76,6 +77,10 @@ impl Usage {
                 let sum = counts.stored_bytes.entry(lineage).or_default();
                 *sum = sum.saturating_add(bytes);
             }
+            for (lineage, bytes) in reply.saved_bytes {
+                let sum = counts.saved_bytes.entry(lineage).or_default();
+                *sum = sum.saturating_add(bytes);
+            }
             for layer in reply.layers {
                 let (used, freed) = counts.layers.entry((layer.lineage, layer.layer)).or_default();
                 (*used, *freed) =
@@ -92,6 +97,11 @@ impl Usage {
     /// The data of all layers that is stored under a lineage, of one replica.
     pub fn stored_bytes(&self, lineage: Lineage) -> Option<u64> {
         Some(self.0.as_ref()?.stored_bytes.get(&lineage.0).copied().unwrap_or_default())
+    }
+
+    /// The capacity that compression saves in one replica of a lineage.
+    pub fn saved_bytes(&self, lineage: Lineage) -> Option<u64> {
+        Some(self.0.as_ref()?.saved_bytes.get(&lineage.0).copied().unwrap_or_default())
     }
 
     /// The data that a volume or snapshot reads, of one replica.

@@ -13,8 +13,9 @@
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, Seek, SeekFrom};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
-use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use xsan_protocol::error::Code;
@@ -100,7 +101,8 @@ pub struct FileDevice {
     created: bool,
     /// The device is a regular file, and not a block device.
     is_file: bool,
-    write_cache: WriteCache,
+    /// Unset: the cache is volatile.
+    write_cache: OnceLock<WriteCache>,
 }
 
 impl FileDevice {
@@ -137,24 +139,36 @@ impl FileDevice {
             return Err(DeviceError::TooSmall { path, bytes: end, minimum });
         }
         let is_file = file.metadata().is_ok_and(|metadata| metadata.is_file());
-        let write_cache = if is_file { WriteCache::Volatile } else { WriteCache::of_block_device(&file) };
+        let reported = (!is_file)
+            .then(|| WriteCache::of_block_device(&file))
+            .filter(|cache| *cache != WriteCache::Volatile);
+        let write_cache = reported.map_or_else(OnceLock::new, OnceLock::from);
         Ok(Self { file, path, size_bytes, created, is_file, write_cache })
     }
 
     pub fn write_cache(&self) -> &WriteCache {
-        &self.write_cache
+        self.write_cache.get().unwrap_or(&WriteCache::Volatile)
+    }
+
+    /// Whether this is a block device that accepts discards. A file must keep its blocks, or later writes could fail.
+    pub fn can_discard(&self) -> bool {
+        let number = self.file.metadata().ok().filter(|_| !self.is_file).map(|metadata| metadata.rdev());
+        let limit =
+            number.map(|number| xsan_nodekit::host::disk_directory(number).join("queue/discard_max_bytes"));
+        limit.and_then(|limit| std::fs::read_to_string(limit).ok()).is_some_and(|bytes| bytes.trim() != "0")
     }
 
     /// Takes the operator's word that the device has no volatile cache. Fills the unwritten parts of a file first.
+    /// Nothing else may write to the device meanwhile.
     ///
     /// # Errors
     /// 8 `ConfigInvalid`: the file system or a layer below needs flushes. 209 `DeviceUnusable`: a write fails.
-    pub fn declare_write_through(&mut self) -> Result<(), DeviceError> {
-        if self.write_cache == WriteCache::Volatile {
+    pub fn declare_write_through(&self) -> Result<(), DeviceError> {
+        if !self.is_write_through() {
             write_cache::check_not_stacked(&self.file)
                 .and_then(|()| if self.is_file { self.write_unwritten() } else { Ok(()) })
                 .map_err(|source| DeviceError::NeedsFlushes { path: self.path.clone(), source })?;
-            self.write_cache = WriteCache::Declared;
+            self.write_cache.get_or_init(|| WriteCache::Declared);
         }
         Ok(())
     }
@@ -220,7 +234,7 @@ impl Device for FileDevice {
     }
 
     fn is_write_through(&self) -> bool {
-        self.write_cache != WriteCache::Volatile
+        self.write_cache.get().is_some()
     }
 
     fn size_bytes(&self) -> u64 {

@@ -3,14 +3,16 @@
 //! The shard queues actions during its turn.
 //! At the end of the turn, `flush_submissions` enters the kernel once.
 //! An eventfd wakes a task of the runtime when operations complete.
-//! The ring knows devices by their slot number. It knows no store and no format.
+//! The ring knows regions of devices by their slot number, and encrypts for them. It knows no store and no format.
+//! Discards have no operation in io_uring before Linux 6.12, so threads carry them out.
 //!
 //! Invariants
 //! - The ring owns every buffer of an operation until the kernel has completed the operation.
 //! - Every action ends in exactly one completion.
 //! - A partial transfer continues with the rest. A transfer that moves nothing is an error.
-//! - The kernel has at most `depth` operations of each device, so a slow device does not block the others.
+//! - The kernel has at most `depth` operations of each region, so a slow device does not block the others.
 
+mod encrypted;
 mod threads;
 mod uring;
 
@@ -22,17 +24,22 @@ use xsan_protocol::error::Code;
 use xsan_protocol::units::PAGE_SIZE;
 
 use crate::disk::buffers::{Buffer, BufferMut, BufferPool};
-use crate::disk::device::FileDevice;
 use crate::disk::driver::Driver;
 use crate::disk::eventfd::EventFd;
 use crate::disk::monoio_buffers::VECTORS_PER_WRITE_MAX as IOV_MAX;
 use crate::disk::os;
-use crate::io::{Device, DiskAction, DiskCompletion, DiskError, DiskOk};
+use crate::disk::region::Region;
+use crate::io::{DiskAction, DiskCompletion, DiskError, DiskOk};
+use encrypted::{Chunk, Chunks};
 use threads::Threads;
 use uring::Uring;
 
-/// Most entries that the kernel allows for a ring.
-const ENTRIES_MAX: usize = 32_768;
+/// Most operations of all regions in the kernel.
+const IN_KERNEL_MAX: usize = 4096;
+/// Most regions. A store has up to three.
+const SLOTS_MAX: usize = 512;
+/// The most transfers that a region sees at once, without io_uring.
+const THREADS_PER_REGION: usize = 16;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RingError {
@@ -73,12 +80,15 @@ enum Work {
     Write {
         /// Keeps the memory allocated that `iovecs` points to.
         _parts: Vec<Buffer>,
+        /// The same for an encrypted write.
+        chunks: Vec<Box<Chunk>>,
         /// The parts of the write that are not written yet.
         iovecs: Box<[libc::iovec]>,
         /// Number of completely written iovecs.
         next: usize,
     },
     Flush,
+    Discard,
 }
 
 struct RingOperation {
@@ -132,6 +142,9 @@ enum TransferKind {
     /// At least one iovec, and at most `IOV_MAX`.
     Write(*const [libc::iovec]),
     Flush,
+    Discard {
+        length: usize,
+    },
 }
 
 /// Carries out transfers. Each ends with the index of its operation, and with its bytes or a negative errno.
@@ -140,9 +153,13 @@ enum Queue {
     Threads(Threads),
 }
 
-/// State of one device.
+/// State of one region.
+#[derive(Default)]
 struct Slot {
-    bytes: u64,
+    /// `None`: the slot is free.
+    region: Option<Region>,
+    /// The slot is free as soon as its operations have completed.
+    is_retired: bool,
     /// Operations that wait because `depth` operations of the device are in the kernel, in order.
     backlog: VecDeque<u32>,
     /// Number of operations in the submission queue or in the kernel.
@@ -152,8 +169,12 @@ struct Slot {
 pub struct DiskRing {
     queue: Queue,
     eventfd: EventFd,
-    /// Most operations in the kernel for each device.
+    /// Most operations in the kernel for each region.
     depth: usize,
+    discards: Threads,
+    discards_in_flight: usize,
+    chunks: Chunks,
+    has_retired: bool,
     slots: Vec<Slot>,
     /// Operations by index.
     operations: Vec<Option<RingOperation>>,
@@ -162,40 +183,76 @@ pub struct DiskRing {
 }
 
 impl DiskRing {
-    /// Creates a ring for `devices`, with up to `depth` operations of each device in the kernel.
+    /// Creates a ring without regions. The kernel gets up to `depth` operations of each region.
     ///
-    /// Actions name a device by its index in the list.
     /// With io_uring, the buffers of `pools` are registered.
     /// Other buffers work too, but the kernel must pin their pages for each operation.
     /// Call this on the thread that submits.
     ///
     /// # Errors
-    /// 11 `MemoryShort`: the memlock limit is too low. 7 `Unsupported`. 209 `DeviceUnusable`.
-    pub fn new(
-        driver: Driver,
-        devices: &[&FileDevice],
-        pools: &[&'static BufferPool],
-        depth: u32,
-    ) -> Result<Self, RingError> {
-        let unavailable = |source| RingError::Unavailable { source };
-        let depth = (depth as usize).min(ENTRIES_MAX / devices.len().max(1));
-        let eventfd = EventFd::new().map_err(unavailable)?;
+    /// 11 `MemoryShort`: the memlock limit is too low. 7 `Unsupported`.
+    pub fn new(driver: Driver, pools: &[&'static BufferPool], depth: u32) -> Result<Self, RingError> {
+        let eventfd = EventFd::new().map_err(|source| RingError::Unavailable { source })?;
         let queue = match driver {
-            Driver::IoUring => Queue::Uring(Box::new(Uring::new(devices, pools, depth, &eventfd)?)),
-            Driver::Epoll => Queue::Threads(Threads::start(devices, &eventfd).map_err(unavailable)?),
+            Driver::IoUring => Queue::Uring(Box::new(Uring::new(pools, &eventfd)?)),
+            Driver::Epoll => Queue::Threads(Threads::new(&eventfd)),
         };
         Ok(Self {
             queue,
+            discards: Threads::new(&eventfd),
+            discards_in_flight: 0,
             eventfd,
-            depth,
-            slots: devices
-                .iter()
-                .map(|device| Slot { bytes: device.size_bytes(), backlog: VecDeque::new(), in_kernel: 0 })
-                .collect(),
+            depth: depth as usize,
+            chunks: Chunks::default(),
+            has_retired: false,
+            slots: Vec::new(),
             operations: Vec::new(),
             free: Vec::new(),
             counters: RingCounters::default(),
         })
+    }
+
+    /// Adds a region, and returns the slot by which actions name it.
+    ///
+    /// # Errors
+    /// 209 `DeviceUnusable`.
+    pub fn add(&mut self, region: Region) -> Result<usize, RingError> {
+        let slot = self.slots.iter().position(|slot| slot.region.is_none()).unwrap_or(self.slots.len());
+        let file = region.file();
+        let added = match &mut self.queue {
+            _ if slot == SLOTS_MAX => {
+                Err(io::Error::other("the shard has too many devices; give the node more cores"))
+            }
+            Queue::Uring(uring) => uring.set_device(slot, Some(file)),
+            Queue::Threads(threads) => threads.start(slot, file, THREADS_PER_REGION),
+        };
+        let added =
+            added.and_then(|()| if file.can_discard() { self.discards.start(slot, file, 1) } else { Ok(()) });
+        added.map_err(|source| RingError::Devices { source })?;
+        self.slots.resize_with(self.slots.len().max(slot + 1), Slot::default);
+        self.slots[slot].region = Some(region);
+        Ok(slot)
+    }
+
+    /// Removes a region when its operations have completed. It must get no more.
+    pub fn retire(&mut self, slot: usize) {
+        (self.slots[slot].is_retired, self.has_retired) = (true, true);
+    }
+
+    fn free_retired_slots(&mut self) {
+        for (number, slot) in self.slots.iter_mut().enumerate() {
+            if !slot.is_retired || slot.in_kernel > 0 || !slot.backlog.is_empty() {
+                continue;
+            }
+            *slot = Slot::default();
+            self.discards.stop(number);
+            match &mut self.queue {
+                // After an error the device stays open until its slot is used again.
+                Queue::Uring(uring) => drop(uring.set_device(number, None)),
+                Queue::Threads(threads) => threads.stop(number),
+            }
+        }
+        self.has_retired = self.slots.iter().any(|slot| slot.is_retired);
     }
 
     /// The eventfd that signals completions, for one waiting task.
@@ -212,30 +269,32 @@ impl DiskRing {
         self.counters
     }
 
-    /// Queues `action` for the device with index `device`. The kernel sees it at `flush_submissions`.
+    /// Queues `action` for the region in slot `device`. The kernel sees it at `flush_submissions`.
     ///
     /// # Panics
-    /// Panics for partial pages, for a range past the device's end, and for an unknown device.
+    /// Panics for partial pages, for a range past the region's end, and for an unknown slot.
     pub fn submit(&mut self, device: usize, action: DiskAction) {
+        let region = self.slots[device].region.as_ref().expect("the slot has a region");
         let (id, offset, length, work) = match action {
             DiskAction::Read { id, offset, buffer, .. } => (id, offset, buffer.len(), Work::Read(buffer)),
+            DiskAction::Write { id, offset, parts, .. } if region.cipher().is_some() => {
+                let (chunks, iovecs) = self.chunks.encrypt(region, offset, &parts);
+                let length = parts.iter().map(|part| part.len()).sum();
+                (id, offset, length, Work::Write { _parts: parts, chunks, iovecs: iovecs.into(), next: 0 })
+            }
             DiskAction::Write { id, offset, parts, .. } => {
                 let (work, length) = write_work(parts);
                 (id, offset, length, work)
             }
-            DiskAction::Flush { id, .. } => {
-                assert!(device < self.slots.len());
-                (id, 0, 0, Work::Flush)
-            }
+            DiskAction::Flush { id, .. } => (id, 0, 0, Work::Flush),
+            DiskAction::Discard { id, offset, bytes, .. } => (id, offset, bytes as usize, Work::Discard),
         };
-        let submitted_ns = os::boottime_ns();
-        let operation = RingOperation { device, id, submitted_ns, offset, length, done: 0, work };
-        if !matches!(operation.work, Work::Flush) {
-            assert!(operation.offset.is_multiple_of(PAGE_SIZE as u64));
-            assert!(operation.length > 0 && operation.length.is_multiple_of(PAGE_SIZE));
-            let end = operation.offset + operation.length as u64;
-            assert!(end <= self.slots[device].bytes, "{end} is past the end of device {device}");
+        if !matches!(work, Work::Flush) {
+            assert!(offset.is_multiple_of(PAGE_SIZE as u64));
+            assert!(length > 0 && length.is_multiple_of(PAGE_SIZE));
         }
+        let (offset, submitted_ns) = (region.device_offset(offset, length), os::boottime_ns());
+        let operation = RingOperation { device, id, submitted_ns, offset, length, done: 0, work };
         let index = self.free.pop().unwrap_or_else(|| {
             self.operations.push(None);
             u32::try_from(self.operations.len() - 1).expect("memory ends before 2^32 operations")
@@ -251,8 +310,9 @@ impl DiskRing {
     /// # Errors
     /// The ring is broken. Operations in flight may never complete.
     pub fn flush_submissions(&mut self) -> Result<(), RingError> {
+        let depth = self.depth.min(IN_KERNEL_MAX / self.slots.len().max(1));
         for slot in 0..self.slots.len() {
-            while self.slots[slot].in_kernel < self.depth
+            while self.slots[slot].in_kernel < depth
                 && let Some(index) = self.slots[slot].backlog.pop_front()
             {
                 let operation = self.operations[index as usize].as_mut().expect("the operation is in flight");
@@ -261,7 +321,11 @@ impl DiskRing {
                 // The iovecs are boxed and change only then.
                 unsafe {
                     match &mut self.queue {
-                        Queue::Uring(uring) => uring.push(transfer),
+                        _ if matches!(transfer.kind, TransferKind::Discard { .. }) => {
+                            self.discards_in_flight += 1;
+                            self.discards.push(transfer);
+                        }
+                        Queue::Uring(uring) => self.counters.enters += u64::from(uring.push(transfer)?),
                         Queue::Threads(threads) => threads.push(transfer),
                     }
                 }
@@ -276,14 +340,25 @@ impl DiskRing {
 
     /// Appends the completed operations to `out`. Does not enter the kernel.
     pub fn completions(&mut self, out: &mut Vec<Completed>) {
-        while let Some((index, result)) = match &mut self.queue {
-            Queue::Uring(uring) => uring.next_result(),
-            Queue::Threads(threads) => threads.next_result(),
-        } {
+        while let Some((index, result)) = self.next_result() {
             let operation = self.operations[index as usize].as_ref().expect("the operation is in flight");
             self.slots[operation.device].in_kernel -= 1;
             out.extend(self.on_result(index, result));
         }
+        if self.has_retired {
+            self.free_retired_slots();
+        }
+    }
+
+    fn next_result(&mut self) -> Option<(u32, i32)> {
+        let result = match &mut self.queue {
+            Queue::Uring(uring) => uring.next_result(),
+            Queue::Threads(threads) => threads.next_result(),
+        };
+        if result.is_some() || self.discards_in_flight == 0 {
+            return result;
+        }
+        self.discards.next_result().inspect(|_| self.discards_in_flight -= 1)
     }
 
     /// Waits until everything submitted has completed.
@@ -294,6 +369,7 @@ impl DiskRing {
         while self.in_flight() > 0 {
             self.flush_submissions()?;
             match &mut self.queue {
+                _ if self.discards_in_flight > 0 => self.discards.wait(),
                 Queue::Uring(uring) => uring.wait()?,
                 Queue::Threads(threads) => threads.wait(),
             }
@@ -306,7 +382,7 @@ impl DiskRing {
     fn on_result(&mut self, index: u32, result: i32) -> Option<Completed> {
         let operation = self.operations[index as usize].as_mut().expect("the operation is in flight");
         let backlog = &mut self.slots[operation.device].backlog;
-        let is_flush = matches!(operation.work, Work::Flush);
+        let is_flush = matches!(operation.work, Work::Flush | Work::Discard);
         let failed = match result {
             _ if result == -libc::EINTR || result == -libc::EAGAIN => {
                 backlog.push_back(index);
@@ -340,12 +416,19 @@ impl DiskRing {
                 self.counters.failures += 1;
                 Err(DiskError { errno })
             }
-            (None, Work::Read(buffer)) => {
+            (None, Work::Read(mut buffer)) => {
+                if let Some(region) =
+                    self.slots[operation.device].region.as_ref().filter(|region| region.cipher().is_some())
+                {
+                    region.decrypt(operation.offset - region.extent().offset, &mut buffer);
+                }
                 self.counters.reads += 1;
                 self.counters.read_bytes += length;
                 Ok(DiskOk::Read(buffer))
             }
-            (None, Work::Write { .. }) => {
+            (None, Work::Discard) => Ok(DiskOk::Discarded),
+            (None, Work::Write { chunks, .. }) => {
+                self.chunks.put_back(chunks);
                 self.counters.writes += 1;
                 self.counters.written_bytes += length;
                 Ok(DiskOk::Written)
@@ -374,6 +457,7 @@ impl RingOperation {
     fn rest(&mut self, index: u32) -> Transfer {
         let kind = match &mut self.work {
             Work::Flush => TransferKind::Flush,
+            Work::Discard => TransferKind::Discard { length: self.length },
             Work::Read(buffer) => {
                 let rest = &mut buffer[self.done..];
                 TransferKind::Read { start: rest.as_mut_ptr(), length: rest.len() }
@@ -400,7 +484,7 @@ fn write_work(parts: Vec<Buffer>) -> (Work, usize) {
             _ => iovecs.push(libc::iovec { iov_base: part.as_ptr().cast_mut().cast(), iov_len: part.len() }),
         }
     }
-    (Work::Write { _parts: parts, iovecs: iovecs.into_boxed_slice(), next: 0 }, length)
+    (Work::Write { _parts: parts, chunks: Vec::new(), iovecs: iovecs.into_boxed_slice(), next: 0 }, length)
 }
 
 /// Removes `count` transferred bytes from the front of `iovecs`. Returns the number of completed iovecs.

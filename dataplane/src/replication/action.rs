@@ -30,7 +30,15 @@ pub enum Action {
     /// Calls `Store::apply`: entries up to `through` are acknowledged.
     Apply { store: StoreId, group: GroupId, through: Seq },
     /// Calls `Store::read`, which ends with `StoreEvent::ReadDone`.
-    Read { store: StoreId, token: u64, group: GroupId, key: BlockKey, pages: PageRange, buffer: BufferMut },
+    Read {
+        store: StoreId,
+        token: u64,
+        client: Option<VolumeHandle>,
+        group: GroupId,
+        key: BlockKey,
+        pages: PageRange,
+        buffer: BufferMut,
+    },
     /// Calls `Store::flush`, which ends with `StoreEvent::Flushed`.
     Flush { store: StoreId, token: u64 },
     /// Calls `Store::repair`, which rewrites damaged pages if `data` matches the expected checksums.

@@ -72,12 +72,14 @@ pub(super) enum ReadPurpose {
     /// A follower reads for a client of its own node, under this map.
     Local {
         request: RequestId,
+        handle: VolumeHandle,
         map: MapVersion,
         started_ns: u64,
     },
     /// A part of a read from several layers.
     Part {
         gather: u64,
+        handle: VolumeHandle,
     },
     PartialWrite(PartialWrite),
     /// A unit that is copied to the top layer of the volume whose handle is in `key`.
@@ -401,8 +403,14 @@ impl Context<'_> {
 
     pub fn read_into(&mut self, store: StoreId, job: ReadJob, buffer: BufferMut) {
         let (group, key, pages) = (job.group, job.key, job.pages);
+        let client = match job.purpose {
+            ReadPurpose::Client { handle, .. }
+            | ReadPurpose::Local { handle, .. }
+            | ReadPurpose::Part { handle, .. } => Some(handle),
+            _ => None,
+        };
         let token = self.shared.add_token(Token::Read(job));
-        self.out.push(Action::Read { store, token, group, key, pages, buffer });
+        self.out.push(Action::Read { store, token, client, group, key, pages, buffer });
     }
 
     /// Records how long a stage took that began at `since_ns`.

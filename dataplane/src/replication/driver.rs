@@ -11,9 +11,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
+use imbl::ordmap::DiffItem;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Epoch, GroupId, NodeId, PoolId, StoreId};
+use xsan_protocol::ids::{Epoch, GroupId, Lineage, NodeId, PoolId, StoreId};
+use xsan_protocol::map::ClusterMap;
 
 use super::action::{Action, Change, GroupOperation, Reply, RequestId, Served};
 use super::context::Stores;
@@ -22,7 +24,7 @@ use super::usage::{Usage, UsagePart};
 use super::{RecoveredGroup, Replication};
 use crate::io::{DiskAction, DiskCompletion};
 use crate::net::frame::Frame;
-use crate::store::{Recovered, Refused, Store, StoreEvent, StoreView, Withdrawn};
+use crate::store::{LineagePolicy, Recovered, Refused, Store, StoreEvent, StoreView, Withdrawn};
 
 /// Token of the flush at a clean stop. Replication's tokens count from 1 and never reach it.
 const STOP_TOKEN: u64 = u64::MAX;
@@ -67,6 +69,10 @@ pub struct Driver {
     usage: Usage,
     /// Stores whose failure was reported.
     failed: BTreeSet<StoreId>,
+    /// Stores whose devices are removed. They stay in the table, because replication may still name them.
+    closed: BTreeSet<StoreId>,
+    /// The map whose policies the stores have.
+    map: ClusterMap,
     /// Stores that a clean stop still waits for.
     stopping: BTreeSet<StoreId>,
     /// These lists are empty between calls. They only keep their memory.
@@ -100,6 +106,8 @@ impl Driver {
             stores: StoreTable::default(),
             usage: Usage::default(),
             failed: BTreeSet::new(),
+            closed: BTreeSet::new(),
+            map: ClusterMap::default(),
             stopping: BTreeSet::new(),
             actions: Vec::new(),
             events: Vec::new(),
@@ -108,7 +116,13 @@ impl Driver {
     }
 
     /// Adds a store with the groups that it recovered.
-    pub fn add_store(&mut self, store: Store, recovered: Recovered) {
+    pub fn add_store(&mut self, mut store: Store, recovered: Recovered) {
+        for (lineage, policy) in changed_policies(&ClusterMap::default(), &self.map) {
+            store.set_policy(lineage, policy);
+        }
+        if self.map.feature_level >= FeatureLevel::CHANGE_LOG {
+            store.use_change_log();
+        }
         let groups = recovered.groups.into_iter().map(|group| RecoveredGroup {
             group: group.group,
             tail: group.tail,
@@ -118,16 +132,28 @@ impl Driver {
         self.stores.0.insert(store.id(), store);
     }
 
-    /// Lets the stores use the formats of the cluster's feature level.
-    pub fn use_features(&mut self, level: FeatureLevel) {
-        if level >= FeatureLevel::CHANGE_LOG {
-            self.stores.0.values_mut().for_each(Store::use_change_log);
-        }
+    /// Stops a store that holds no replica.
+    pub fn close_store(&mut self, store: StoreId) {
+        self.replication.stop_using(store);
+        self.stores.get(store).close();
+        self.failed.insert(store);
+        self.closed.insert(store);
     }
 
-    /// Lets a store flush its devices from now on.
-    pub fn use_flushes(&mut self, store: StoreId) {
-        self.stores.get(store).use_flushes();
+    /// Lets the stores use the formats of the cluster's feature level, and the policies of its volumes.
+    pub fn use_map(&mut self, map: &ClusterMap) {
+        if map.feature_level >= FeatureLevel::CHANGE_LOG {
+            self.stores.0.values_mut().for_each(Store::use_change_log);
+        }
+        for (lineage, policy) in changed_policies(&self.map, map) {
+            self.stores.0.values_mut().for_each(|store| store.set_policy(lineage, policy.clone()));
+        }
+        self.map = map.clone();
+    }
+
+    /// For changes of a store that do not concern replication.
+    pub fn store_mut(&mut self, store: StoreId) -> &mut Store {
+        self.stores.get(store)
     }
 
     /// The groups of a pool that this node leads and that need no flush.
@@ -152,7 +178,7 @@ impl Driver {
     }
 
     pub fn stores(&self) -> impl Iterator<Item = &Store> {
-        self.stores.0.values()
+        self.stores.0.values().filter(|store| !self.closed.contains(&store.id()))
     }
 
     pub fn store(&self, id: StoreId) -> Option<&Store> {
@@ -207,8 +233,8 @@ impl Driver {
                 withdrawn.push((group, self.stores.get(store).withdraw(group)));
             }
             Action::Apply { store, group, through } => self.stores.get(store).apply(group, through),
-            Action::Read { store, token, group, key, pages, buffer } => {
-                self.stores.get(store).read(token, group, key, pages, buffer);
+            Action::Read { store, token, client, group, key, pages, buffer } => {
+                self.stores.get(store).read(token, client, group, key, pages, buffer);
             }
             Action::Flush { store, token } => self.stores.get(store).flush(token),
             Action::Repair { store, token, group, key, pages, data } => {
@@ -296,7 +322,7 @@ impl Driver {
 
     /// Begins a clean stop. Every store ends with `StoreStopped`, even if it has failed or fails now.
     pub fn stop(&mut self, out: &mut Vec<Output>) {
-        for (id, store) in &mut self.stores.0 {
+        for (id, store) in self.stores.0.iter_mut().filter(|(id, _)| !self.closed.contains(id)) {
             self.stopping.insert(*id);
             store.flush(STOP_TOKEN);
         }
@@ -311,4 +337,19 @@ impl Driver {
             out.push(Output::StoreStopped(store));
         }
     }
+}
+
+/// The policies of the lineages whose volumes or moves differ between two maps.
+fn changed_policies(before: &ClusterMap, map: &ClusterMap) -> impl Iterator<Item = (Lineage, LineagePolicy)> {
+    let volumes =
+        map.volumes.changes_since(&before.volumes).flat_map(|(old, new)| old.into_iter().chain(new));
+    let mut lineages: BTreeSet<Lineage> = volumes.map(|volume| volume.lineage).collect();
+    for item in before.moves.diff(&map.moves) {
+        let (DiffItem::Add(from, one)
+        | DiffItem::Update { new: (from, one), .. }
+        | DiffItem::Remove(from, one)) = item;
+        lineages.extend([*from, one.to]);
+    }
+    let copies = Vec::from_iter(lineages.iter().filter_map(|lineage| Some(map.moves.get(lineage)?.to)));
+    lineages.into_iter().chain(copies).map(|lineage| (lineage, LineagePolicy::of(map, lineage)))
 }

@@ -33,7 +33,9 @@ impl Follower {
         let (Origin::Shard(_), GroupOperation::Read { key, pages }) = (id.origin, request.operation) else {
             return context.complete(id, refusal);
         };
-        let Some(found) = self.locate(context, key, pages) else { return context.complete(id, refusal) };
+        let Some((handle, found)) = self.locate(context, key, pages) else {
+            return context.complete(id, refusal);
+        };
         if request.is_urgent {
             context.shared.pace.on_urgent(context.now_ns);
         }
@@ -42,7 +44,7 @@ impl Follower {
             return context.answer(id, Reply::Data(None), context.now_ns, NodeId(0));
         };
         let (map, started_ns) = (context.shared.lineages.map_version(), context.now_ns);
-        let purpose = ReadPurpose::Local { request: id, map, started_ns };
+        let purpose = ReadPurpose::Local { request: id, handle, map, started_ns };
         let job = ReadJob { group: self.id, tenure: 0, key, pages, purpose, attempt: 1 };
         if let Some(buffer) = request.buffer {
             context.read_into(self.replica.store, job, buffer);
@@ -61,8 +63,13 @@ impl Follower {
             && !context.shared.has_failed(self.replica.store)
     }
 
-    /// Returns the block in the layer that has these pages, if any has. `None`: the primary has to serve the read.
-    fn locate(&self, context: &Context<'_>, key: BlockKey, pages: PageRange) -> Option<Option<BlockKey>> {
+    /// Returns the volume, and the block in the layer that has these pages. `None`: the primary has to serve the read.
+    fn locate(
+        &self,
+        context: &Context<'_>,
+        key: BlockKey,
+        pages: PageRange,
+    ) -> Option<(VolumeHandle, Option<BlockKey>)> {
         let lineages = &context.shared.lineages;
         if !self.may_serve(context)
             || lineages.is_in_move(key.lineage) && !Mutation::LocalReadInMove.is_on()
@@ -73,11 +80,11 @@ impl Follower {
         let handle = lineages.resolve(key.lineage, key.token()).ok()?;
         let key = key.with_handle(handle);
         let Some(tree) = lineages.get(key.lineage) else {
-            return (handle == VolumeHandle::FIRST).then_some(Some(key));
+            return (handle == VolumeHandle::FIRST).then_some((handle, Some(key)));
         };
         let stack = self.replica.stack(context, tree.clone(), tree.view(handle)?, key, pages);
         let [(layer, _)] = self.replica.runs(context, &stack, key, pages)[..] else { return None };
-        Some(layer.map(|layer| BlockKey { layer, ..key }))
+        Some((handle, layer.map(|layer| BlockKey { layer, ..key })))
     }
 
     /// A read of the store has ended. The primary serves and repairs damaged pages.
@@ -87,7 +94,8 @@ impl Follower {
         job: ReadJob,
         result: Result<ReadPages, ReadError>,
     ) {
-        let ReadJob { key, pages, purpose: ReadPurpose::Local { request, map, started_ns }, .. } = job else {
+        let ReadJob { key, pages, purpose: ReadPurpose::Local { request, map, started_ns, .. }, .. } = job
+        else {
             unreachable!("`Group::on_read_done` passes only local reads")
         };
         let is_current = self.may_serve(context)

@@ -220,14 +220,19 @@ impl Replication {
             }
             StoreEvent::Failed => {
                 tracing::error!(%store, "the store has failed: its groups go on without it");
-                self.shared.stores.insert(store, true);
-                self.recovered.retain(|(of, _), _| *of != store);
-                self.leftovers.retain(|(of, _), _| *of != store);
-                for group in self.groups.values_mut() {
-                    if let Group::Follower(follower) = group {
-                        follower.drop_failed(&self.shared);
-                    }
-                }
+                self.stop_using(store);
+            }
+        }
+    }
+
+    /// A store has failed, or is closed.
+    pub fn stop_using(&mut self, store: StoreId) {
+        self.shared.stores.insert(store, true);
+        self.recovered.retain(|(of, _), _| *of != store);
+        self.leftovers.retain(|(of, _), _| *of != store);
+        for group in self.groups.values_mut() {
+            if let Group::Follower(follower) = group {
+                follower.drop_failed(&self.shared);
             }
         }
     }

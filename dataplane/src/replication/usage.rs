@@ -50,8 +50,8 @@ pub struct LayerUsage {
 pub struct UsagePart {
     pub number: u64,
     pub layers: Vec<LayerUsage>,
-    /// The bytes of all layers, by the lineage under which they are stored.
-    pub stored: Vec<(Lineage, u64)>,
+    /// The bytes of all layers, and the part of them that packing saves, by the lineage under which they are stored.
+    pub stored: Vec<(Lineage, u64, u64)>,
     /// Only the last part has the number of counted groups.
     pub groups: Option<u32>,
 }
@@ -248,6 +248,7 @@ impl Usage {
             total.added += sign * units.added;
             total.alone += sign * units.alone;
             total.stored += sign * units.stored;
+            total.saved += sign * units.saved;
             if *total == Units::default() {
                 self.totals.remove(&(lineage, *layer));
             }
@@ -282,13 +283,14 @@ impl Usage {
                 .range((stored, Layer(0))..=(stored, MOVED))
                 .map(|((_, layer), units)| (*layer, *units));
             let all: i64 = sums.clone().map(|(_, units)| units.stored).sum();
+            let saved: i64 = sums.clone().map(|(_, units)| units.saved).sum();
             let tops = match tree {
                 Some(tree) => tree.units_of_tops(sums),
                 None => sums.take(1).map(|(layer, units)| (layer, units.added, units.alone)).collect(),
             };
             // Counts from before a change of the layers may be inconsistent.
             let bytes = |units: i64| u64::try_from(units).unwrap_or(0) * UNIT_SIZE as u64;
-            totals.push((stored, bytes(all)));
+            totals.push((stored, bytes(all), bytes(saved)));
             layers.extend(tops.into_iter().filter(|(_, used, _)| *used > 0).map(|(layer, used, alone)| {
                 LayerUsage { lineage, layer, used_bytes: bytes(used), freed_bytes: bytes(alone.min(used)) }
             }));
@@ -308,6 +310,7 @@ fn count_block(tree: Option<&LayerTree>, block: &[LayerUnits], sums: &mut BTreeM
             let sum = sums.entry(only.layer).or_default();
             sum.added += i64::from(only.data.count_ones());
             (sum.alone, sum.stored) = (sum.added, sum.added);
+            sum.saved += i64::from(only.saved);
         }
         (None, _) => {}
     }

@@ -4,8 +4,9 @@
 //! So the gateways serve first, and a restart is a short pause for the guests of this host, whatever the stores hold.
 //!
 //! 1. Each shard runs without stores. Shard 0 sends an early hello to the control process.
-//! 2. A second thread on each shard's core opens the shard's stores and hands them over (`opening`).
-//! 3. When all shards have their stores, shard 0 sends the hello that lists them. Only then can groups use them.
+//! 2. The main thread opens the devices (`devices`).
+//! 3. A second thread on each shard's core opens the shard's stores and hands them over (`opening`).
+//! 4. When all shards have their stores, shard 0 sends the hello that lists them. Only then can groups use them.
 //!
 //! Used by `main`.
 
@@ -28,12 +29,13 @@ use xsan_protocol::proto;
 use xsan_trust::audit::Audit;
 use xsan_trust::{Directory, Guard, Trust, certificates};
 
+use super::devices::{DeviceCommand, DeviceSet, Keeper};
 use super::failures::Failures;
 use super::incarnation;
 use super::link::{self, LinkSender};
 use super::mailbox::{Inbox, MeshEnd, mesh};
 use super::sockets::{self, Inherited, NbdSockets};
-use super::stores::{self, StorePlan, wall_clock_ns};
+use super::stores::{BrokenStore, StorePlan, wall_clock_ns};
 use super::tasks::{self, Connections};
 use super::topology::{self, Core};
 use super::transport::ShardTransport;
@@ -79,7 +81,9 @@ struct ShardPlan {
     shard_count: u16,
     core: Core,
     no_io_uring: Option<NoIoUring>,
-    stores: Vec<StorePlan>,
+    /// Gets the plans of the shard's stores. `opening` takes it.
+    stores: Option<mpsc::Receiver<Vec<Result<StorePlan, BrokenStore>>>>,
+    device_commands: mpsc::Sender<DeviceCommand>,
     inherited: Inherited,
     incarnation: Incarnation,
     failures: Failures,
@@ -96,7 +100,7 @@ struct ShardPlan {
 }
 
 /// The hello for the control process.
-fn hello(process: &map::DataProcess, damaged_stores: &[map::DamagedStore]) -> proto::DataHello {
+pub(super) fn hello(process: &map::DataProcess, damaged_stores: &[map::DamagedStore]) -> proto::DataHello {
     proto::DataHello {
         pid: std::process::id(),
         process: Some(process.into()),
@@ -144,7 +148,9 @@ impl Process {
         let failures = Failures::new(directory.clone(), incarnation);
         let failed_before = Arc::new(failures.failed_before().map_err(path_error)?);
         let guard = open_trust(&config)?;
-        let plans = stores::plan(&config);
+        let scratch = opening::scratch()?;
+        let mut set = DeviceSet::new(config.clone(), cores.len(), failures.clone(), scratch)?;
+        let (device_commands, commands) = mpsc::channel();
         let process = map::DataProcess {
             incarnation,
             boot_id: boot_id()?,
@@ -153,19 +159,21 @@ impl Process {
             stores: Vec::new(),
             opens_stores: true,
         };
-        let mut inboxes = Vec::new();
+        let (mut inboxes, mut openers) = (Vec::new(), Vec::new());
         for (index, (core, mesh)) in
             cores.into_iter().zip(mesh(usize::from(shard_count), MESH_CAPACITY)).enumerate()
         {
             inboxes.push(mesh.inbox());
-            let own = plans.iter().skip(index).step_by(usize::from(shard_count));
+            let (opener, plans) = mpsc::channel();
+            openers.push(opener);
             let shard_plan = ShardPlan {
                 config: config.clone(),
                 shard: ShardIndex(index as u16),
                 shard_count,
                 core,
                 no_io_uring: no_io_uring.clone(),
-                stores: own.cloned().collect(),
+                stores: Some(plans),
+                device_commands: device_commands.clone(),
                 // The first shard takes all sockets.
                 inherited: std::mem::take(&mut inherited),
                 incarnation,
@@ -184,11 +192,14 @@ impl Process {
                 std::thread::Builder::new().name(format!("shard-{index}")).spawn(|| run(shard_plan));
             spawned.map_err(|source| BootError::System { what: "starting a thread", source })?;
         }
-        let Ready { stores, damaged_stores, .. } = opening::wait(&from_shards, shard_count)?;
+        let Ready { stores, damaged_stores, .. } = opening::open_all(&mut set, &openers, &from_shards)?;
         clear_force_format(&config)?;
         let process = map::DataProcess { stores, opens_stores: false, ..process };
-        let sent = inboxes[0].send(Message::AllStoresOpen(Box::new(hello(&process, &damaged_stores))));
-        sent.expect("the inbox of a starting shard has room");
+        let mut keeper = Keeper { set, inboxes: inboxes.clone(), process, damaged_stores };
+        keeper.publish();
+        let spawned =
+            std::thread::Builder::new().name("devices".to_owned()).spawn(move || keeper.run(&commands));
+        spawned.map_err(|source| BootError::System { what: "starting a thread", source })?;
         Ok(Self { inboxes, nbd: counters, stopped: all_stopped })
     }
 
@@ -275,7 +286,7 @@ fn serve(mut plan: ShardPlan) -> Result<(), BootError> {
 }
 
 /// Builds the shard and starts its tasks.
-fn assemble(plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<NbdSockets>) -> Shard {
+fn assemble(mut plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<NbdSockets>) -> Shard {
     let config = plan.config.clone();
     let identity = Rc::new(Identity {
         node: config.numeric_id,
@@ -311,7 +322,7 @@ fn assemble(plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<NbdS
     let replication = Replication::new(identity.node, identity.incarnation, identity.shard, pool);
     monoio::spawn(tasks::watch(plan.mesh.eventfd().clone(), handle.clone()));
     monoio::spawn(tasks::tick(handle.clone()));
-    opening::start(&plan, connections.clone());
+    opening::start(&mut plan, connections.clone());
     let options = nbd::Options {
         connections_max: config.network.max_connections as usize,
         guard: plan.guard.clone(),
@@ -340,6 +351,8 @@ fn assemble(plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<NbdS
         sharing: Sharing::new(config.numeric_id, plan.nbd, os::boottime_ns()),
         driver: Driver::new(replication),
         devices: Default::default(),
+        slot_owners: Vec::new(),
+        device_commands: plan.device_commands,
         broken_stores: Vec::new(),
         failures: plan.failures,
         record_threads: Vec::new(),

@@ -15,6 +15,7 @@ use xsan_protocol::map::{ClusterMap, MapError, Volume};
 use xsan_protocol::proto::link_message::Body;
 use xsan_protocol::proto::{self, LinkMessage};
 
+use super::devices::{DeviceCommand, DeviceNews};
 use super::link::{LinkEvent, LinkSender};
 use super::message::{Message, Question, Report};
 use super::usage::UsageRequests;
@@ -43,6 +44,8 @@ pub enum Outcome {
         request_id: u64,
         volume: VolumeId,
     },
+    /// Pass a command to the thread of the devices.
+    Device(DeviceCommand),
     /// Send these messages to shards.
     Messages(Vec<(ShardIndex, Message)>),
 }
@@ -101,6 +104,7 @@ pub struct Control {
     /// The hello that lists the open stores, and the question whose status must precede it.
     /// Otherwise the node would be up with a status that has no stores.
     hello: Option<(u64, Box<proto::DataHello>)>,
+    caches: Vec<proto::CacheStatus>,
 }
 
 impl Control {
@@ -129,6 +133,7 @@ impl Control {
             map: Arc::default(),
             map_parts: None,
             hello: None,
+            caches: Vec::new(),
         }
     }
 
@@ -184,11 +189,16 @@ impl Control {
                 self.send(0, Body::Proposals(proto::GroupProposals { proposals }));
             }
             Message::Report { number, report } => self.on_report(number, *report),
-            Message::AllStoresOpen(hello) => {
-                let asked = self.ask_status();
-                self.hello = Some((self.next_number, hello));
+            Message::Devices(news) => {
+                let (asked, DeviceNews { hello, caches }) = (self.ask_status(), *news);
+                let stores = Vec::from_iter(
+                    hello.process.iter().flat_map(|process| &process.stores).map(|store| store.id),
+                );
+                self.space.retain(|store, _| stores.contains(store));
+                (self.hello, self.caches) = (Some((self.next_number, Box::new(hello))), caches);
                 return asked;
             }
+            Message::DeviceChanged { request_id, reply } => _ = self.send(request_id, *reply),
             Message::VolumeFlushed { request_id, result } => {
                 self.send(
                     request_id,
@@ -308,6 +318,9 @@ impl Control {
                 Outcome::Flush { request_id, volume: VolumeId(request.volume) }
             }
             Some(Body::RenewSessions(renew)) => self.to_all(|| Message::Renew(VolumeId(renew.volume))),
+            Some(Body::ChangeDevice(proto::ChangeDeviceRequest { change: Some(change), .. })) => {
+                Outcome::Device(DeviceCommand::Change { request_id, change })
+            }
             Some(Body::UsageRequest(_)) => self.ask_usage(request_id),
             Some(Body::Thaw(thaw)) => self.to_all(|| Message::Thaw(MapVersion(thaw.since))),
             Some(Body::BlockQuery(query)) => {
@@ -398,6 +411,7 @@ impl Control {
         if let Some(mut body) = combine_reports(asked.reports) {
             if let Body::Status(status) = &mut body {
                 self.add_sessions(status);
+                status.caches.clone_from(&self.caches);
             }
             self.send(asked.request_id.unwrap_or(0), body);
         }

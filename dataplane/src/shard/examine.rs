@@ -14,6 +14,7 @@ use xsan_nodekit::size::Amount;
 use xsan_protocol::error::Code;
 use xsan_protocol::units::PAGE_SIZE;
 
+use super::devices::NodeKeys;
 use super::stores::STORE_BYTES_MIN;
 use super::topology;
 use crate::disk::buffers::BufferPool;
@@ -55,6 +56,7 @@ pub fn host(config: &NodeConfig, is_running: bool) -> Examination {
             bytes += if planned.role == Role::Capacity { size } else { 0 };
         }
     }
+    findings.extend(config.storage.key_command.as_deref().map(key));
     let proposal = propose_cores(config);
     match topology::cores(
         proposal.as_deref().filter(|_| config.config_file.is_none()).unwrap_or(&config.dataplane.cores),
@@ -72,6 +74,15 @@ pub fn host(config: &NodeConfig, is_running: bool) -> Examination {
         }
     }
     Examination { findings, cores: proposal }
+}
+
+fn key(command: &str) -> Finding {
+    match NodeKeys::fetch(Some(command)) {
+        Ok(_) => Finding::ok("storage.key_command", "prints a key, so new stores are encrypted"),
+        Err(error) => {
+            Finding::error(error.code(), "storage.key_command", error.to_string(), error.code().remedy())
+        }
+    }
 }
 
 fn cores_finding(config: &NodeConfig, proposal: Option<&str>) -> Finding {

@@ -52,6 +52,13 @@ impl Failures {
         self.record_for(store, EARLIER)
     }
 
+    /// Like `record_earlier`. An error is only logged.
+    pub fn record_doubt(&self, store: StoreId) {
+        if let Err(error) = self.record_earlier(store) {
+            tracing::error!(%store, %error, "cannot record in the data directory that the store may lack writes");
+        }
+    }
+
     fn record_for(&self, store: StoreId, incarnation: Incarnation) -> io::Result<()> {
         config::replace(&self.directory.join(format!("{PREFIX}{store}-{}", incarnation.0)), b"")
     }

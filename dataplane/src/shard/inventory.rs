@@ -1,6 +1,7 @@
 //! Lists what the stores of a stopped node contain, for `xsan-node --restore`. It formats no device.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use prost::Message;
 use xsan_nodekit::config::{self, NodeConfig};
@@ -10,9 +11,10 @@ use xsan_protocol::proto::{Inventory, LayerEnd, StoreInventory};
 use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PAGES_PER_BLOCK, PageRange};
 
 use super::boot::BootError;
+use super::devices::DeviceSet;
 use super::failures::Failures;
 use super::incarnation;
-use super::stores::{self, OpenStore, Owner};
+use super::stores::{self, OpenStore};
 use crate::disk::buffers::BufferPool;
 use crate::store::StoreView;
 
@@ -29,10 +31,14 @@ pub fn write(config: &NodeConfig) -> Result<(), BootError> {
     incarnation::lock(&directory).map_err(failed)?;
     let pool = BufferPool::mapped(BUFFER_BYTES)
         .map_err(|source| BootError::System { what: "memory for opening the stores", source })?;
-    let owner = Owner { cluster: config.cluster_id_of_stores(), node: config.numeric_id };
     let (failures, mut inventory) = (Failures::new(directory.clone(), Incarnation(0)), Inventory::default());
-    for plan in stores::plan_existing(config) {
-        inventory.stores.extend(stores::open(&[plan], &owner, &failures, pool)?.stores.iter().map(of_store));
+    let survey = DeviceSet::new(Arc::new(config.clone()), 1, failures.clone(), pool)?.survey(false)?;
+    // A store that only lacks its key must not count as lost.
+    if let Some(error @ BootError::Key { .. }) = survey.lost_device {
+        return Err(error);
+    }
+    for (_, plan) in survey.plans {
+        inventory.stores.extend(stores::open(vec![plan], &failures, pool)?.stores.iter().map(of_store));
     }
     config::replace(&config.cluster.data_dir.join(INVENTORY_FILE), &inventory.encode_to_vec()).map_err(failed)
 }

@@ -45,6 +45,12 @@ pub struct Inbox<T> {
     bell: Arc<Doorbell>,
 }
 
+impl<T> Clone for Inbox<T> {
+    fn clone(&self) -> Self {
+        Self { queue: self.queue.clone(), bell: self.bell.clone() }
+    }
+}
+
 impl<T> Inbox<T> {
     /// Sends a message. Returns it if too many are waiting.
     pub fn send(&self, message: T) -> Result<(), T> {

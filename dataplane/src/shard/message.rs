@@ -1,13 +1,17 @@
 //! Messages between the shards of one process, sent over `mailbox`. Buffers change owners and are not copied.
 
 use std::sync::Arc;
+use std::sync::mpsc::Sender;
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, GroupId, MapVersion, PoolId, VolumeId};
+use xsan_protocol::ids::{BlockKey, GroupId, MapVersion, PoolId, StoreId, VolumeId};
 use xsan_protocol::map::{ClusterMap, Volume};
 use xsan_protocol::proto;
 
-use super::boot::Handover;
+use super::boot::{BootError, Handover};
+use super::devices::DeviceNews;
+use super::stores::OpenStore;
+use crate::disk::region::Region;
 use crate::gateway::nbd;
 use crate::replication::{Reply, Request, ScrubOrder, Served, UsagePart, Weights};
 use crate::stats::Stats;
@@ -100,8 +104,24 @@ pub enum Message {
     Client(nbd::Client),
     /// From the thread that has opened the receiver's stores.
     StoresOpen(Box<Handover>),
-    /// To shard 0, from the main thread: every shard has its stores, and this hello lists them.
-    AllStoresOpen(Box<proto::DataHello>),
+    /// To shard 0: every shard has its stores, or the devices have changed since.
+    Devices(Box<DeviceNews>),
+    /// To shard 0, from the thread of the devices, like the next messages to any shard.
+    DeviceChanged {
+        request_id: u64,
+        reply: Box<proto::link_message::Body>,
+    },
+    AddStore(Box<OpenStore>, Sender<Result<(), BootError>>),
+    /// See `Shard::close_store`.
+    CloseStore {
+        device: String,
+        answer: Sender<Option<bool>>,
+    },
+    ReadCache(StoreId, Option<Region>),
+    /// The superblocks of the store have format 3.
+    Extended(StoreId),
+    /// The answer shows that the shard has handled the earlier messages.
+    Echo(Sender<()>),
     /// The process stops: finish the requests of the gateways' clients and close their connections.
     CloseGateways,
     /// The process stops: flush the stores and report when that is done.

@@ -45,7 +45,7 @@ use crate::replication::{
     Action, Change, Driver, GroupOperation, Origin, Output, Replication, Reply, Request, RequestId, Served,
     StoreTable,
 };
-use crate::stats::{Recent, Stats};
+use crate::stats::Stats;
 use crate::volume::pending::{Answer, PendingRequests};
 use crate::volume::request::Refusal;
 use crate::volume::routes::Routes;
@@ -53,6 +53,7 @@ use crate::volume::{VolumeClient, wire};
 
 pub mod boot;
 mod control;
+mod devices;
 pub mod examine;
 mod failures;
 mod incarnation;
@@ -63,6 +64,7 @@ mod message;
 mod parker;
 mod peers;
 mod report;
+mod slots;
 pub mod sockets;
 mod stores;
 mod tasks;
@@ -72,12 +74,14 @@ mod turn;
 mod usage;
 
 use control::Control;
+use devices::DeviceCommand;
 use failures::Failures;
 use link::LinkEvent;
 use mailbox::MeshEnd;
 pub use message::{Message, Question, Report};
 pub use peers::is_answer;
 use peers::{ConnectionId, PeerShard, Peers};
+use slots::Devices;
 use stores::BrokenStore;
 
 /// An event that a task of the shard's thread queues for the next turn.
@@ -157,32 +161,6 @@ impl Identity {
     }
 }
 
-/// The devices of one store of the shard, with their slots in the ring.
-struct Devices {
-    path: String,
-    cache_path: Option<String>,
-    media: String,
-    /// Of the capacity device, and then of the cache device if there is one.
-    write_caches: Vec<WriteCache>,
-    capacity_slot: usize,
-    cache_slot: Option<usize>,
-    /// Latencies of writes to the journal's device. Every client write waits for one.
-    writes: Recent,
-}
-
-impl Devices {
-    const fn journal_slot(&self) -> usize {
-        match self.cache_slot {
-            Some(cache) => cache,
-            None => self.capacity_slot,
-        }
-    }
-
-    fn has_slot(&self, slot: usize) -> bool {
-        self.capacity_slot == slot || self.cache_slot == Some(slot)
-    }
-}
-
 /// All state of the shard. The task that runs its turns owns it.
 pub struct Shard {
     identity: Rc<Identity>,
@@ -196,6 +174,9 @@ pub struct Shard {
     sharing: Sharing,
     driver: Driver,
     devices: DeterministicMap<StoreId, Devices>,
+    /// The store of each slot of the ring. A slot gets another one only after its last completion.
+    slot_owners: Vec<StoreId>,
+    device_commands: std::sync::mpsc::Sender<DeviceCommand>,
     /// Stores that could not be opened. They are only reported to the control plane.
     broken_stores: Vec<BrokenStore>,
     failures: Failures,

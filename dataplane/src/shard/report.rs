@@ -78,6 +78,12 @@ impl Shard {
             stats.add(Counter::WrittenBytes, counters.written_bytes());
             stats.add(Counter::ReadBytes, counters.read_bytes);
             stats.add(Counter::DeviceFlushes, counters.flushes);
+            stats.add(Counter::CacheHits, counters.cache_hits);
+            stats.add(Counter::CacheMisses, counters.cache_misses);
+            stats.add(Counter::CacheErrors, counters.cache_errors);
+            stats.add(Counter::MemoryHits, counters.memory_hits);
+            stats.add(Counter::PackedUnits, counters.packed_units);
+            stats.add(Counter::DiscardedBytes, counters.discarded_bytes);
             stats.add(Counter::ChecksumErrors, counters.checksum_errors);
             stats.add(Counter::RepairedPages, counters.repaired_pages);
         }
@@ -162,6 +168,8 @@ impl Shard {
                 device_offset: location.device_offset.unwrap_or(0),
                 journalled_pages: u32::from(location.journalled_pages),
                 layer: layer.0,
+                compression: location.packing.unwrap_or_default().codec.to_message(),
+                packed_pages: location.packing.unwrap_or_default().pages.into(),
             }
         };
         let open = self.driver.store(store)?;
@@ -177,6 +185,7 @@ impl Shard {
             store: store.0,
             device: self.devices.get(&store)?.path.clone(),
             reachable: true,
+            encrypted: open.status().is_encrypted,
             units: units.into_values().collect(),
             ..proto::BlockReplica::default()
         })
@@ -235,7 +244,7 @@ impl Devices {
         proto::StoreStatus {
             id: store.id().0,
             device: self.path.clone(),
-            media: self.media.clone(),
+            media: self.media.word().to_owned(),
             capacity_bytes: status.capacity_bytes,
             used_bytes: status.used_bytes,
             journal_bytes: status.journal_bytes,
@@ -247,6 +256,13 @@ impl Devices {
             write_cache: self.write_cache().into(),
             write_us_p99: self.writes.p99().map(|ns| ns / 1000),
             cache_device: self.cache_path.clone().unwrap_or_default(),
+            encrypted: status.is_encrypted,
+            // The control process takes it from the map.
+            leaving: false,
+            saved_bytes: status.saved_bytes,
+            read_cache_device: self.read_cache.as_ref().map(|(path, _)| path.clone()).unwrap_or_default(),
+            read_cache_bytes: status.read_cache_bytes,
+            read_cache_used_bytes: status.read_cache_used_bytes,
         }
     }
 }

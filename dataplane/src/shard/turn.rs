@@ -8,7 +8,7 @@ use xsan_protocol::wire::header::Header;
 use super::control::Outcome;
 use super::peers::{Accepted, Closed, Dialled};
 use super::*;
-use crate::io::{DeviceRole, DiskOk};
+use crate::io::DiskOk;
 use crate::net::frame::Meta;
 use crate::stats::{Counter, Stage};
 use crate::volume::pending::Destination;
@@ -98,7 +98,7 @@ impl Shard {
             if devices.write_caches.iter().any(WriteCache::has_appeared) {
                 tracing::warn!(%store, device = devices.path, "a device now has a volatile cache; the store is flushed again");
                 devices.write_caches.fill(WriteCache::Volatile);
-                self.driver.use_flushes(*store);
+                self.driver.store_mut(*store).use_flushes();
             }
         }
     }
@@ -201,21 +201,23 @@ impl Shard {
         let mut completions = std::mem::take(&mut self.scratch.completions);
         ring.completions(&mut completions);
         for Completed { slot, took_ns, completion } in completions.drain(..) {
-            let of_slot = self.devices.iter_mut().find(|(_, devices)| devices.has_slot(slot));
-            let (store, devices) = of_slot.expect("the ring has only slots of this shard's stores");
+            let store = self.slot_owners[slot];
             let stage = match &completion.result {
                 Ok(DiskOk::Read(_)) => Some(Stage::DeviceRead),
                 Ok(DiskOk::Written) => Some(Stage::DeviceWrite),
                 Ok(DiskOk::Flushed) => Some(Stage::DeviceFlush),
-                Err(_) => None,
+                Ok(DiskOk::Discarded) | Err(_) => None,
             };
             if let Some(stage) = stage {
                 self.stats.borrow_mut().record(stage, took_ns);
             }
-            if stage == Some(Stage::DeviceWrite) && slot == devices.journal_slot() {
+            if stage == Some(Stage::DeviceWrite)
+                && let Some(devices) =
+                    self.devices.get_mut(&store).filter(|devices| devices.journal_slot() == slot)
+            {
                 devices.writes.record(took_ns);
             }
-            self.driver.on_disk(*store, completion);
+            self.driver.on_disk(store, completion);
         }
         self.scratch.completions = completions;
     }
@@ -227,12 +229,8 @@ impl Shard {
         let mut outputs = std::mem::take(&mut self.scratch.outputs);
         self.driver.end_turn(os::boottime_ns(), &mut operations, &mut outputs);
         for (store, operation) in operations.drain(..) {
-            let devices = &self.devices[&store];
-            let slot = match (operation.device(), devices.cache_slot) {
-                (DeviceRole::Cache, Some(slot)) => slot,
-                _ => devices.capacity_slot,
-            };
-            ring.submit(slot, operation);
+            let slot = self.devices[&store].slot(operation.device());
+            ring.submit(slot.expect("a store uses only the regions that it has"), operation);
         }
         self.scratch.operations = operations;
         self.carry_out(outputs);
@@ -466,7 +464,7 @@ impl Shard {
         }
         // The registration of the stores creates a newer map, so replication needs no earlier map.
         if self.ring.is_some() {
-            self.driver.use_features(map.feature_level);
+            self.driver.use_map(&map);
             self.replicate(|replication, stores, now, out| replication.on_map(&map, stores, now, out));
         }
         self.client.on_map(&map);
@@ -496,6 +494,7 @@ impl Shard {
                     // An idle shard has no other ticks.
                     self.tick();
                     self.check_write_caches();
+                    self.ask_for_device_changes();
                     self.client.end_slow_local_reads();
                 }
                 let report = Box::new(self.answer(question));
@@ -532,8 +531,15 @@ impl Shard {
             }
             Message::Shutdown => self.shut_down(),
             Message::StoresOpen(handover) => self.on_stores_open(*handover),
+            // Without a receiver of these answers, the process is exiting.
+            Message::AddStore(open, answer) => drop(answer.send(self.add_store(*open))),
+            Message::CloseStore { device, answer } => _ = answer.send(self.close_store(&device)),
+            Message::Echo(answer) => _ = answer.send(()),
+            Message::ReadCache(store, region) => self.set_read_cache(store, region),
+            Message::Extended(store) => self.driver.store_mut(store).on_format_3(),
             Message::StatusDue
-            | Message::AllStoresOpen(_)
+            | Message::Devices(_)
+            | Message::DeviceChanged { .. }
             | Message::VolumeFlushed { .. }
             | Message::Open { .. }
             | Message::Admit { .. }
@@ -542,7 +548,7 @@ impl Shard {
             | Message::Usage(_)
             | Message::Propose(_)
             | Message::Report { .. } => {
-                if matches!(message, Message::AllStoresOpen(_)) {
+                if matches!(message, Message::Devices(_)) {
                     self.maybe_accept_clients();
                 }
                 let control = self.control.as_mut().expect("these messages are sent only to shard 0");
@@ -578,6 +584,7 @@ impl Shard {
                     ));
                 });
             }
+            Some(Outcome::Device(command)) => drop(self.device_commands.send(command)),
             Some(Outcome::Messages(messages)) => {
                 messages.into_iter().for_each(|(shard, message)| self.send_message(shard, message));
             }

@@ -50,6 +50,7 @@ struct Sum {
     groups: u32,
     layers: BTreeMap<(Lineage, Layer), proto::LayerUsage>,
     stored_bytes: HashMap<u64, u64>,
+    saved_bytes: HashMap<u64, u64>,
 }
 
 impl UsageRequests {
@@ -72,7 +73,10 @@ impl UsageRequests {
             all.used_bytes += used_bytes;
             all.freed_bytes += freed_bytes;
         }
-        for (lineage, bytes) in part.stored {
+        for (lineage, bytes, saved) in part.stored {
+            if saved > 0 {
+                *sum.saved_bytes.entry(lineage.0).or_default() += saved;
+            }
             *sum.stored_bytes.entry(lineage.0).or_default() += bytes;
         }
         sum.groups += part.groups?;
@@ -80,7 +84,11 @@ impl UsageRequests {
         if sum.shards_left > 0 {
             return None;
         }
-        let Sum { request_id, groups, layers, stored_bytes, .. } = self.0.remove(&part.number)?;
-        Some((request_id, proto::UsageReply { layers: layers.into_values().collect(), groups, stored_bytes }))
+        let Sum { request_id, groups, layers, stored_bytes, saved_bytes, .. } =
+            self.0.remove(&part.number)?;
+        Some((
+            request_id,
+            proto::UsageReply { layers: layers.into_values().collect(), groups, stored_bytes, saved_bytes },
+        ))
     }
 }

@@ -22,6 +22,8 @@ pub struct Units {
     cursor: u32,
     /// No word of a region has a longer run of free units. A search lowers it, and a release resets it.
     run_bounds: Vec<u8>,
+    /// A bit for each word with a unit that was released since `take_released`.
+    released: Vec<u64>,
 }
 
 impl Units {
@@ -32,7 +34,30 @@ impl Units {
             *words.last_mut().expect("a store has units") |= u64::MAX << (count % 64);
         }
         let run_bounds = vec![u8::MAX; words.len().div_ceil(REGION_WORDS)];
-        Self { words, count, free: count, cursor: 0, run_bounds }
+        let released = vec![0; words.len().div_ceil(64)];
+        Self { words, count, free: count, cursor: 0, run_bounds, released }
+    }
+
+    pub fn is_free(&self, unit: u32) -> bool {
+        unit < self.count && self.words[unit as usize / 64] >> (unit % 64) & 1 == 0
+    }
+
+    /// Counts all words up to the last unit in use as released, because an earlier process may have released them.
+    pub fn assume_released(&mut self) {
+        let whole = &self.words[..self.count as usize / 64];
+        let end = whole.iter().rposition(|used| *used != 0).map_or(0, |word| word + 1);
+        (0..end).for_each(|word| self.released[word / 64] |= 1 << (word % 64));
+    }
+
+    /// Returns a bit for each 64 units of which one was released since the last call.
+    pub fn take_released(&mut self) -> Vec<u64> {
+        let none = vec![0; self.released.len()];
+        std::mem::replace(&mut self.released, none)
+    }
+
+    /// Takes back units that were taken only for a discard.
+    pub fn end_discard(&mut self, units: std::ops::Range<u32>) {
+        units.for_each(|unit| self.set_free(unit));
     }
 
     pub fn count(&self) -> u32 {
@@ -80,7 +105,7 @@ impl Units {
     }
 
     /// Finds the lowest run of `count` free units within one word.
-    fn find_run(&mut self, count: u32) -> Option<u32> {
+    pub fn find_run(&mut self, count: u32) -> Option<u32> {
         let regions = self.words.chunks(REGION_WORDS).zip(&mut self.run_bounds).enumerate();
         for (region, (words, bound)) in regions.filter(|(_, (_, bound))| u32::from(**bound) >= count) {
             for (word, used) in words.iter().enumerate().filter(|(_, used)| used.count_zeros() >= count) {
@@ -97,6 +122,11 @@ impl Units {
     /// # Panics
     /// Panics if the unit is already free, which is a bug in the store.
     pub fn release(&mut self, unit: u32) {
+        self.set_free(unit);
+        self.released[unit as usize / 64 / 64] |= 1 << (unit / 64 % 64);
+    }
+
+    fn set_free(&mut self, unit: u32) {
         let (word, bit) = (unit as usize / 64, 1u64 << (unit % 64));
         assert!(unit < self.count);
         assert!(self.words[word] & bit != 0, "unit {unit} is already free");

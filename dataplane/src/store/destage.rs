@@ -10,6 +10,7 @@
 //!    Only then may a page be overwritten in place: its newer content is stable and known as acknowledged.
 //!    Otherwise replay could leave the new entry pending while the old page is already overwritten.
 //! 2. Read the pages back, verify them, and copy them to their units. The journal still covers torn writes.
+//!    A packed unit that was written gets a fresh unit, with its other pages decompressed.
 //! 3. Flush the capacity device, so that no record names content that is not stable.
 //! 4. Append the changed units of each block, or the complete state of a small one, to the change log.
 //!    Without a log, or if its oldest changes must make room, write whole block records instead.
@@ -55,6 +56,7 @@
 mod choose;
 mod copy;
 mod records;
+mod unpack;
 
 use std::collections::VecDeque;
 
@@ -62,6 +64,7 @@ use xsan_protocol::disk::block_record::SLOT_SIZE;
 use xsan_protocol::disk::checkpoint::{ChangeLogMark, Checkpoint, GroupRow};
 use xsan_protocol::ids::Version;
 use xsan_protocol::mutation::Mutation;
+use xsan_protocol::policy::Compression;
 use xsan_protocol::units::PAGE_SIZE;
 
 use super::change_log::ChangeLog;
@@ -72,6 +75,7 @@ use crate::hash::DeterministicMap;
 use crate::io::{DeviceRole, DiskAction};
 use choose::Home;
 use copy::{Copying, Run};
+pub(super) use unpack::Unpack;
 
 /// Most blocks in one cycle, when each of them needs a whole record.
 const CYCLE_BLOCKS_MAX: usize = 512;
@@ -87,6 +91,9 @@ pub(super) const SKIP_NS: u64 = 1_000_000_000;
 const COPY_DAMAGED_AFTER_CYCLES: u8 = 8;
 /// When this many eighths of the journal are taken, damaged pages are copied after one cycle.
 const COPY_DAMAGED_EIGHTHS: usize = 6;
+
+/// On a hard disk, a block that gets this many units at once begins in 64 free units.
+const HOME_UNITS_MIN: u32 = 8;
 
 /// Capacity of trimmed units is freed within this time when half of the store is taken.
 const FREE_AFTER_NS: u64 = 500_000_000;
@@ -112,6 +119,9 @@ pub struct Destage {
     blocks: Vec<Snapshot>,
     runs: VecDeque<Run>,
     copying: DeterministicMap<u64, Copying>,
+    unpacks: VecDeque<Unpack>,
+    /// Device operations for unpacking that are in flight.
+    unpacking: usize,
     next_run: u64,
     pages_in_flight: usize,
     next_record: usize,
@@ -136,6 +146,8 @@ impl Destage {
             blocks: Vec::new(),
             runs: VecDeque::new(),
             copying: DeterministicMap::default(),
+            unpacks: VecDeque::new(),
+            unpacking: 0,
             next_run: 0,
             pages_in_flight: 0,
             next_record: 0,
@@ -183,9 +195,14 @@ impl Store {
     }
 
     /// Eighths of the journal that new records cannot use: space in use, and space reserved for relogs.
-    fn eighths_taken(&self) -> usize {
+    pub(super) fn eighths_taken(&self) -> usize {
         let taken = self.journal.used_bytes() + self.relog_reserve(0);
         (taken * 8 / self.journal.ring_bytes()).min(8) as usize
+    }
+
+    /// Whether the capacity is on a hard disk, for which no write of a client waits.
+    fn is_behind_cache(&self) -> bool {
+        self.options.is_rotational && self.layout.journal_device != DeviceRole::Capacity
     }
 
     /// Whether a cycle should start. Bursts that fit half of the journal are copied after they end.
@@ -208,7 +225,7 @@ impl Store {
     }
 
     fn maybe_start_cycle(&mut self) {
-        if !self.reads.no_repairs() || self.reads.repairs_waiting() {
+        if !self.repairs.are_done() {
             return;
         }
         let chosen = if self.destage_is_due() {
@@ -254,9 +271,14 @@ impl Store {
                 Home::Slot => self.index.block(*id).slot,
                 Home::NewSlot => self.slots.allocate().expect("`choose_blocks` checked that enough are free"),
             };
+            let (home, period) = (self.place_for(*id), self.period() as u8);
             let units = &mut self.units;
-            let allocate = || units.allocate().expect("`choose_blocks` checked that enough are free");
-            let mut snapshot = self.index.begin_destage(*id, slot, self.id, allocate);
+            let allocate = |unit: u8| {
+                let at_home = home.map(|first| first + u32::from(unit)).filter(|wanted| units.take(*wanted));
+                at_home.or_else(|| units.allocate()).expect("`choose_blocks` checked that enough are free")
+            };
+            let mut snapshot = self.index.begin_destage(*id, slot, self.id, period, allocate);
+            snapshot.record.is_encrypted = self.is_encrypted;
             snapshot.copy_damaged =
                 self.index.block(*id).damaged_cycles >= cycles_min && !Mutation::DamageLeft.is_on();
             snapshot.record.timestamp_ns = self.now_ns;
@@ -275,7 +297,19 @@ impl Store {
         }
         runs.sort_unstable_by_key(|run: &Run| run.offset);
         self.destage.runs = runs.into();
+        let mut unpacks = Vec::new();
+        for (block, snapshot) in self.destage.blocks.iter().enumerate() {
+            unpacks.extend(snapshot.unpacked.iter().map(|&(extent, pages)| Unpack { block, extent, pages }));
+        }
+        unpacks.sort_unstable_by_key(|unpack| unpack.extent.page());
+        self.destage.unpacks = unpacks.into();
         self.destage.next_record = 0;
+    }
+
+    /// On a hard disk, returns the first of 64 capacity units that keep the block's units in their order.
+    fn place_for(&mut self, id: u32) -> Option<u32> {
+        let block = Some(self.index.block(id)).filter(|_| self.options.is_rotational)?;
+        block.home().or_else(|| (block.units_needed() >= HOME_UNITS_MIN).then(|| self.units.find_run(64))?)
     }
 
     fn cycle_write(&mut self, offset: u64, parts: Vec<Buffer>) {
@@ -472,6 +506,11 @@ impl Store {
         for snapshot in std::mem::take(&mut self.destage.blocks) {
             if !snapshot.failed {
                 snapshot.pages.iter().for_each(|page| self.payloads.remove(page.position));
+            }
+            if self.policies.has_compression()
+                && self.policies.compression(snapshot.record.key.lineage) != Compression::None
+            {
+                self.packer.mark(snapshot.id);
             }
             let mut freed = self.index.end_destage(&snapshot);
             if Mutation::UnitReusedEarly.is_on() {

@@ -14,26 +14,34 @@
 //! Source for the handling of failures: Rebello et al.,
 //! "Can Applications Recover from fsync Failures?", ATC '20.
 
+use xsan_protocol::disk::superblock::Extent;
 use xsan_protocol::ids::{GroupId, Seq, StoreId, Version};
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::PAGE_SIZE;
 
+use super::ahead::Ahead;
 use super::allocator::{Slots, Units};
 use super::change_log::ChangeLog;
-use super::destage::Destage;
+use super::destage::{Destage, Unpack};
+use super::discard::Discards;
 use super::group::{Group, Pending};
 use super::index::{Index, Place};
 use super::journal::{Item, Journal, Queued};
 use super::layout::Layout;
+use super::pack::Packer;
 use super::payloads::Payloads;
 use super::placed::Placing;
+use super::policies::Policies;
 use super::read::Reads;
+use super::read_cache::ReadCache;
 use super::recover::StoreMark;
 use super::relog::pages_to_relog;
+use super::repair::Repairs;
 use super::reserve::Reservations;
+use super::shares::Shares;
 use super::status::Counters;
-use super::{GroupTail, Record, Refused, StoreEvent, Withdrawn};
-use crate::disk::buffers::BufferPool;
+use super::{Entry, GroupTail, Record, Refused, StoreEvent, Withdrawn};
+use crate::disk::buffers::{BufferMut, BufferPool};
 use crate::disk::crc;
 use crate::group_map::GroupMap;
 use crate::hash::DeterministicMap;
@@ -51,7 +59,20 @@ pub(super) enum DeviceOperation {
     Read {
         read: u64,
         segment: usize,
+        /// It has waited for the share of its priority.
+        is_queued: bool,
     },
+    CacheFill {
+        slot: u32,
+        generation: u32,
+    },
+    Discard {
+        units: std::ops::Range<u32>,
+    },
+    PackWrite,
+    /// Has the buffer for the plain unit.
+    UnpackRead(Box<(Unpack, BufferMut)>),
+    UnpackWrite,
     Repair {
         repair: u64,
     },
@@ -83,11 +104,28 @@ pub struct Options {
     pub payloads: Option<&'static BufferPool>,
     /// Progress of the store when it was last open. A store with less progress now is damaged.
     pub mark: Option<StoreMark>,
+    /// The capacity is on a hard disk.
+    pub is_rotational: bool,
+    /// Free capacity is discarded.
+    pub discards: bool,
+    /// Memory for readahead, and for units on their way to the read cache. Without it, the store does neither.
+    pub loads: Option<&'static BufferPool>,
+    /// Units are packed when they were not written for 1 to 1.5 times this long.
+    pub pack_after_ns: u64,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { now_ns: 0, idle_after_ns: 500_000_000, payloads: None, mark: None }
+        Self {
+            now_ns: 0,
+            idle_after_ns: 500_000_000,
+            payloads: None,
+            mark: None,
+            is_rotational: false,
+            discards: false,
+            loads: None,
+            pack_after_ns: 600_000_000_000,
+        }
     }
 }
 
@@ -118,6 +156,9 @@ pub struct Store {
     /// Part of the store's data was lost. Cleared when every group was relearned.
     pub(super) damaged: bool,
     pub(super) failed: bool,
+    /// Both superblocks have format 3.
+    pub(super) is_extended: bool,
+    pub(super) is_encrypted: bool,
     pub(super) now_ns: u64,
     pub(super) last_append_ns: u64,
     pub(super) journal: Journal,
@@ -140,7 +181,14 @@ pub struct Store {
     pub(super) flushes: Flushes,
     pub(super) write_through: WriteThrough,
     pub(super) reads: Reads,
+    pub(super) ahead: Ahead,
+    pub(super) read_cache: ReadCache,
+    pub(super) repairs: Repairs,
+    pub(super) policies: Policies,
+    pub(super) shares: Shares,
     pub(super) destage: Destage,
+    pub(super) packer: Packer,
+    pub(super) discards: Discards,
     pub(super) operations: DeterministicMap<u64, DeviceOperation>,
     pub(super) next_operation: u64,
     pub(super) actions: Vec<DiskAction>,
@@ -171,6 +219,11 @@ impl Store {
         if !units.is_empty() {
             reservation.space.units = 0;
             reservation.journal_pages = pages_to_relog(0);
+        }
+        if let Record::Entry(entry @ Entry { data: Some(_), .. }) = &record
+            && self.policies.has_priorities()
+        {
+            self.charge_write(entry.key, entry.pages.count);
         }
         let group = self.groups.get_or_insert_with(record.group(), Box::default);
         let (reset_count, applied) = match &record {
@@ -265,7 +318,11 @@ impl Store {
             self.issue_flush();
             self.retry_stalled_reads();
             self.issue_repairs();
+            self.step_packing();
             self.step_destage();
+            self.step_discards();
+            self.expire_loads();
+            self.issue_queued_reads();
         }
         out.append(&mut self.actions);
     }
@@ -282,7 +339,8 @@ impl Store {
         let has_changes =
             self.index.oldest_dirty().is_some() || self.destage.drain || self.placing.has_dropped_units();
         let retries_relog = self.relog_retry_ns != u64::MAX;
-        !self.failed && (is_busy || has_changes || retries_relog)
+        let has_upkeep = !self.repairs.are_done() || self.packer.needs_ticks() || self.discards.needs_ticks();
+        !self.failed && (is_busy || has_changes || retries_relog || has_upkeep || !self.ahead.is_empty())
     }
 
     pub fn take_events(&mut self, out: &mut Vec<StoreEvent>) {
@@ -316,7 +374,17 @@ impl Store {
     pub fn on_disk(&mut self, completion: DiskCompletion) {
         let operation = self.operations.remove(&completion.id).expect("each operation completes once");
         match (operation, completion.result) {
-            (DeviceOperation::Read { read, segment }, result) => self.on_read(read, segment, result),
+            (DeviceOperation::Read { read, segment, is_queued }, result) => {
+                if is_queued {
+                    self.shares.on_read();
+                }
+                self.on_read(read, segment, result);
+            }
+            (DeviceOperation::CacheFill { slot, generation }, result) => {
+                self.on_cache_filled(slot, generation, result)
+            }
+            (DeviceOperation::Discard { units }, result) => self.on_discarded(units, result),
+            (DeviceOperation::UnpackRead(unpack), result) => self.on_unpack_read(*unpack, result),
             (DeviceOperation::DestageRead { run, piece }, result) => self.on_destage_read(run, piece, result),
             (_, Err(error)) => self.fail(error),
             (_, Ok(_)) if self.failed => {}
@@ -331,6 +399,8 @@ impl Store {
             }
             (DeviceOperation::Repair { repair }, Ok(_)) => self.on_repair_written(repair),
             (DeviceOperation::DestageWrite { run }, Ok(_)) => self.on_destage_written(run),
+            (DeviceOperation::UnpackWrite, Ok(_)) => self.on_unpack_written(),
+            (DeviceOperation::PackWrite, Ok(_)) => self.on_packed_written(),
             (DeviceOperation::CapacityFlush, Ok(_)) => {}
             (DeviceOperation::CycleWrite, Ok(_)) => self.on_cycle_written(),
             (DeviceOperation::CycleFlush { covered }, Ok(_)) => {
@@ -343,18 +413,34 @@ impl Store {
     }
 
     fn fail(&mut self, error: DiskError) {
-        if !std::mem::replace(&mut self.failed, true) {
+        if !self.failed {
             tracing::error!(store = %self.id, errno = error.errno, "a write or flush failed: the store accepts no more records");
             self.events.push(StoreEvent::Failed);
-            self.actions.clear();
-            self.fail_reads();
-            // Releases the buffers, because other stores need the memory.
-            self.journal.discard_queued();
-            self.destage.discard_copies();
-            self.payloads.clear();
-            let pending = self.groups.values_mut().flat_map(|group| &mut group.pending);
-            pending.for_each(|entry| entry.bytes = None);
+            self.stop();
         }
+    }
+
+    /// Stops a store whose devices are removed, and frees its index. It then behaves like a failed store.
+    pub fn close(&mut self) {
+        self.stop();
+        self.index = Index::default();
+        self.groups = GroupMap::default();
+        self.options.loads.iter().for_each(|pool| pool.release_free_memory());
+    }
+
+    /// Ends all work, and releases the buffers, because other stores need the memory.
+    fn stop(&mut self) {
+        self.failed = true;
+        self.actions.clear();
+        self.fail_reads();
+        self.shares.discard_waiting();
+        self.set_read_cache(Extent::default());
+        (self.ahead, self.repairs, self.packer) = Default::default();
+        self.journal.discard_queued();
+        self.destage.discard_copies();
+        self.payloads.clear();
+        let pending = self.groups.values_mut().flat_map(|group| &mut group.pending);
+        pending.for_each(|entry| entry.bytes = None);
     }
 
     /// Returns the end of a group's journal; zero for an unknown group.
@@ -371,7 +457,7 @@ impl Store {
             Place::Journal { position, .. } => {
                 Some((self.layout.journal_device, self.layout.journal_offset(position)))
             }
-            Place::Capacity { page, .. } => {
+            Place::Capacity { page, .. } | Place::Packed { page, .. } => {
                 Some((DeviceRole::Capacity, self.layout.units.offset + page * PAGE_SIZE as u64))
             }
         }
@@ -386,9 +472,11 @@ pub(super) fn mismatches(bytes: &[u8], checksums: &[u32]) -> Vec<u16> {
 }
 
 /// Returns the buffer of a completed read.
-pub(super) fn read_buffer(done: DiskOk) -> crate::disk::buffers::BufferMut {
+pub(super) fn read_buffer(done: DiskOk) -> BufferMut {
     match done {
         DiskOk::Read(buffer) => buffer,
-        DiskOk::Written | DiskOk::Flushed => unreachable!("a completed read has its buffer"),
+        DiskOk::Written | DiskOk::Flushed | DiskOk::Discarded => {
+            unreachable!("a completed read has its buffer")
+        }
     }
 }

@@ -10,7 +10,7 @@ use std::io;
 use xsan_protocol::disk::DiskFormatError;
 use xsan_protocol::disk::block_record::SLOT_SIZE;
 use xsan_protocol::disk::checkpoint::{self, Checkpoint};
-use xsan_protocol::disk::superblock::{self, Extent, Role, Superblock};
+use xsan_protocol::disk::superblock::{self, Extent, Role, Superblock, WRAPPED_KEY_BYTES};
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{ClusterId, NodeId, StoreId};
 use xsan_protocol::units::PAGE_SIZE;
@@ -30,7 +30,7 @@ const FIRST_CHECKPOINT: u64 = 1;
 const PROBE_BYTES: u64 = 1 << 20;
 
 /// Parameters of a new store.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct FormatParameters {
     pub cluster: ClusterId,
     pub node: NodeId,
@@ -40,6 +40,10 @@ pub struct FormatParameters {
     pub created_ns: u64,
     /// Size of the journal; `None` derives it from the size of the device.
     pub journal_bytes: Option<u64>,
+    /// The store gets format 3 at once.
+    pub is_extended: bool,
+    /// The keys with which the capacity device and the cache device encrypt. They need `is_extended`.
+    pub wrapped_keys: [Option<[u8; WRAPPED_KEY_BYTES]>; 2],
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -125,7 +129,7 @@ pub(super) fn buffer(
 }
 
 /// Returns the newer valid superblock of a device, or the reason why neither copy is valid.
-pub(super) fn read_superblock(
+pub fn read_superblock(
     device: &dyn Device,
     pool: &'static BufferPool,
 ) -> Result<Result<Superblock, DiskFormatError>, FormatError> {
@@ -159,6 +163,32 @@ pub(super) fn write_superblocks(
         device.flush()?;
     }
     Ok(())
+}
+
+/// Replaces both superblocks with a changed copy of the newer one. The store may be open meanwhile.
+///
+/// # Errors
+/// 209 `DeviceUnusable`, 11 `MemoryShort`. The device then has either the old or the new superblock.
+pub fn change_superblock(
+    device: &dyn Device,
+    pool: &'static BufferPool,
+    change: impl FnOnce(&mut Superblock),
+) -> Result<(), FormatError> {
+    let mut superblock = read_superblock(device, pool)?.map_err(io::Error::other)?;
+    change(&mut superblock);
+    superblock.generation += 1;
+    write_superblocks(device, &superblock, pool)
+}
+
+/// Makes a device blank for `Store::probe`. That also destroys the key of an encrypted device.
+///
+/// # Errors
+/// 209 `DeviceUnusable`, 11 `MemoryShort`.
+pub fn erase(device: &dyn Device, pool: &'static BufferPool) -> Result<(), FormatError> {
+    let bytes = PROBE_BYTES.min(device.size_bytes());
+    zero(device, Extent { offset: device.size_bytes() - bytes, bytes }, pool)?;
+    zero(device, Extent { offset: 0, bytes }, pool)?;
+    Ok(device.flush()?)
 }
 
 fn zero(device: &dyn Device, extent: Extent, pool: &'static BufferPool) -> Result<(), FormatError> {
@@ -241,11 +271,48 @@ impl Store {
             checkpoints: if role == Role::Capacity { layout.checkpoints } else { Extent::default() },
             records: if role == Role::Capacity { layout.records } else { Extent::default() },
             units: if role == Role::Capacity { layout.units } else { Extent::default() },
+            is_extended: parameters.is_extended,
+            wrapped_key: parameters.wrapped_keys[usize::from(role == Role::Cache)],
+            journal_slots: 0,
         };
         if let Some(cache) = cache {
             write_superblocks(cache, &superblock(cache, Role::Cache), pool)?;
         }
         write_superblocks(device, &superblock(device, Role::Capacity), pool)
+    }
+
+    /// Formats a cache device whose journal slots several stores share. All slots are blank.
+    ///
+    /// # Errors
+    /// 209 `DeviceUnusable`, 11 `MemoryShort`.
+    pub fn format_shared_cache(
+        device: &dyn Device,
+        (journal, journal_slots): (Extent, u8),
+        parameters: &FormatParameters,
+        pool: &'static BufferPool,
+    ) -> Result<Superblock, FormatError> {
+        let superblock = Superblock {
+            role: Role::SharedCache,
+            store: parameters.store,
+            cluster: parameters.cluster.clone(),
+            node: parameters.node,
+            generation: 1,
+            created_ns: parameters.created_ns,
+            device_bytes: device.size_bytes(),
+            cached: true,
+            journal,
+            checkpoints: Extent::default(),
+            records: Extent::default(),
+            units: Extent::default(),
+            is_extended: true,
+            wrapped_key: parameters.wrapped_keys[1],
+            journal_slots,
+        };
+        erase(device, pool)?;
+        for slot in superblock.journal_slots() {
+            zero(device, Extent { bytes: super::PLAIN_BYTES, ..slot }, pool)?;
+        }
+        write_superblocks(device, &superblock, pool).map(|()| superblock)
     }
 
     /// Identifies the content of the device.

@@ -15,13 +15,14 @@
 //! - `emptied` has the blocks with capacity that no read uses any more.
 //! - `Block::changed` marks the units whose state is in no record, in no change and in no running cycle.
 //! - `logged` has the blocks with changes in the change log that their whole records lack.
-//! - `replaced_units` has the capacity units that placed data replaced, until no record names them any more.
+//! - `replaced_units` has the capacity units that placed or packed data replaced, until no record names them any more.
 //!
 //! Memory: 88 bytes for each unit and about 130 bytes for each block.
 //! A journalled page takes 16 bytes, or up to 32 while its list grows.
 
 mod block;
 mod destage;
+mod packed;
 
 use crate::hash::DeterministicMap;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,12 +30,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use xsan_protocol::disk::block_record::{BlockRecord, NO_CAPACITY, UnitRecord};
 use xsan_protocol::disk::changes::{BlockChange, change_bytes};
 use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Version};
+use xsan_protocol::policy::Compression;
 use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 
 use super::reserve::SpaceNeeded;
 use block::unit_bits;
 pub use block::{Block, JournalPage, Unit, version_after};
 pub use destage::Snapshot;
+pub use packed::PackedUnit;
 
 /// Marks a block that has no slot.
 pub const NO_SLOT: u32 = u32::MAX;
@@ -56,6 +59,24 @@ pub enum Place {
         page: u64,
         checksum: u32,
     },
+    /// The whole unit is compressed into `pages` pages, from `page` on.
+    Packed {
+        page: u64,
+        pages: u8,
+        codec: Compression,
+        checksum: u32,
+    },
+}
+
+impl Place {
+    pub const fn checksum(self) -> Option<u32> {
+        match self {
+            Self::Zero => None,
+            Self::Journal { checksum, .. }
+            | Self::Capacity { checksum, .. }
+            | Self::Packed { checksum, .. } => Some(checksum),
+        }
+    }
 }
 
 /// An entry or a push to apply.
@@ -102,6 +123,8 @@ pub struct GroupUsage {
 struct NewestPositions {
     entry: u64,
     push: u64,
+    /// Number of times that units of the group were packed or unpacked.
+    packings: u64,
 }
 
 /// The block of one layer.
@@ -143,6 +166,8 @@ pub struct Index {
     replaced_units: DeterministicMap<u32, Vec<u32>>,
     /// Number of replaced units that are not free yet.
     replaced_count: u32,
+    /// Sum of `Block::saved_units`.
+    saved_units: i64,
     /// Only during replay: the units of placed data that no record on disk names yet.
     unrecorded: Option<BTreeSet<u32>>,
     /// Newest applied positions of each group.
@@ -201,9 +226,9 @@ impl Index {
         self.usage_changes
     }
 
-    /// Journal positions of the group's newest applied entry and push.
-    pub fn newest_positions(&self, group: GroupId) -> [u64; 2] {
-        self.newest.get(&group).map_or([0; 2], |newest| [newest.entry, newest.push])
+    /// Numbers that change with the content of the group, and with the space that it takes.
+    pub fn stamp(&self, group: GroupId) -> [u64; 3] {
+        self.newest.get(&group).map_or([0; 3], |newest| [newest.entry, newest.push, newest.packings])
     }
 
     fn change_usage(&mut self, group: GroupId, units: i32, blocks: i32) {
@@ -258,6 +283,19 @@ impl Index {
         }
     }
 
+    pub fn id_of(&self, group: GroupId, key: BlockKey) -> Option<u32> {
+        self.by_key.get(&(group, key)).copied()
+    }
+
+    /// All numbers of blocks are lower.
+    pub fn id_end(&self) -> usize {
+        self.blocks.len()
+    }
+
+    pub fn try_block(&self, id: u32) -> Option<&Block> {
+        self.blocks.get(id as usize)?.as_ref()
+    }
+
     pub fn block(&self, id: u32) -> &Block {
         self.blocks[id as usize].as_ref().expect("ids in the index belong to existing blocks")
     }
@@ -304,6 +342,11 @@ impl Index {
                     page: u64::from(unit.capacity) * PAGES_PER_UNIT as u64 + within as u64,
                     checksum: unit.checksums[within],
                 },
+                Some(state) if state.packed & (1 << within) != 0 => {
+                    let extent = block.extent(unit);
+                    let (pages, codec) = (extent.packing.pages, extent.packing.codec);
+                    Place::Packed { page: extent.page(), pages, codec, checksum: state.checksums[within] }
+                }
                 _ => Place::Zero,
             };
             each(page, place);
@@ -357,6 +400,7 @@ impl Index {
             let (needed, used_capacity, was_emptied) =
                 (state.needs_capacity(), state.uses_capacity(), state.is_emptied());
             let mut replaced = NO_CAPACITY;
+            (state.packed, state.tried) = (state.packed & !bits, Compression::None);
             match (change.data, change.units.get(number)) {
                 (Some((_, checksums)), Some(capacity)) => {
                     let checksums = &checksums[number * PAGES_PER_UNIT..][..PAGES_PER_UNIT];
@@ -390,11 +434,6 @@ impl Index {
             block.emptied_units += u8::from(is_emptied);
             block.emptied_units -= u8::from(was_emptied);
         }
-        if block.emptied_units > 0 || self.replaced_units.contains_key(&id) {
-            self.emptied.insert(id);
-        } else {
-            self.emptied.remove(&id);
-        }
         let range = block.pages_of(change.pages);
         self.journalled -= range.len() as u64;
         self.replaced.extend(block.pages[range.clone()].iter().map(|page| page.position));
@@ -412,8 +451,20 @@ impl Index {
             self.note_units(id);
         }
         self.change_usage(change.group, taken_units, 0);
+        self.count_packed(id);
+        self.note_emptied(id);
         self.dirty_from(id, change.position);
         self.maybe_remove(id);
+    }
+
+    /// Must follow each change of the capacity that a block no longer uses.
+    fn note_emptied(&mut self, id: u32) {
+        let block = self.block(id);
+        if block.emptied_units > 0 || block.has_dead_space() || self.replaced_units.contains_key(&id) {
+            self.emptied.insert(id);
+        } else {
+            self.emptied.remove(&id);
+        }
     }
 
     /// Keeps the journal from `position` on for the block.
@@ -437,6 +488,7 @@ impl Index {
             mask: 0,
             units: Vec::new(),
             pages: Vec::new(),
+            packed: None,
             slot: NO_SLOT,
             in_cycle: false,
             changed: 0,
@@ -473,7 +525,7 @@ impl Index {
         if block.in_cycle || block.slot != NO_SLOT || !block.units.is_empty() {
             return;
         }
-        assert!(block.pages.is_empty() && !self.replaced_units.contains_key(&id));
+        assert!(block.pages.is_empty() && block.packed.is_none() && !self.replaced_units.contains_key(&id));
         assert!(block.logged_since == CLEAN, "the slot is free only after its whole record is written");
         let (group, key, dirty_since) = (block.group, block.key, block.dirty_since);
         self.dirty.remove(&(dirty_since, id));
@@ -486,7 +538,7 @@ impl Index {
 
     /// Adds a block from its record when the store is opened.
     pub fn insert_recovered(&mut self, record: &BlockRecord) {
-        let seen = NewestPositions { entry: record.entry_position, push: record.push_position };
+        let seen = NewestPositions { entry: record.entry_position, push: record.push_position, packings: 0 };
         let id = self.create(record.group, record.key, seen);
         self.blocks_without_slot -= 1;
         let block = self.block_mut(id);
@@ -495,11 +547,7 @@ impl Index {
             if *stored == UnitRecord::EMPTY {
                 continue;
             }
-            let state = block.unit_or_new(unit as u8);
-            state.set_version(stored.version);
-            state.capacity = stored.capacity;
-            state.present = stored.present;
-            state.checksums = stored.checksums;
+            block.set_recovered(unit as u8, stored);
         }
         block.units.shrink_to_fit();
         let taken_units = block.units.iter().filter(|unit| unit.uses_capacity()).count();
@@ -524,11 +572,9 @@ impl Index {
         block.push_position = change.push_position;
         let mut taken_units = 0;
         for (unit, stored) in &change.units {
+            taken_units -= i32::from(block.unit(*unit).is_some_and(Unit::uses_capacity));
+            block.set_recovered(*unit, stored);
             let state = block.unit_or_new(*unit);
-            taken_units -= i32::from(state.uses_capacity());
-            state.set_version(stored.version);
-            (state.capacity, state.present, state.checksums) =
-                (stored.capacity, stored.present, stored.checksums);
             taken_units += i32::from(state.uses_capacity());
             if state.is_empty() {
                 block.remove_unit(*unit);
@@ -623,7 +669,9 @@ impl Index {
             self.end_small(id, NO_SLOT);
         }
         let block = self.blocks[id as usize].take().expect("the caller found the block");
-        let taken_units = block.units.iter().filter(|unit| unit.uses_capacity()).count();
+        let taken_units =
+            block.units.iter().filter(|unit| unit.uses_capacity()).count() + block.packed_space().len();
+        self.saved_units -= i64::from(block.saved_units());
         self.forget(block.group, block.key);
         self.logged.remove(&(block.logged_since, id));
         self.change_usage(block.group, -(taken_units as i32), -1);

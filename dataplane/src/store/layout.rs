@@ -27,6 +27,10 @@ const UNITS_MIN: u64 = 256;
 const UNITS_PER_SLOT: u64 = 8;
 pub const CHECKPOINTS_OFFSET: u64 = 2 * UNIT_SIZE as u64;
 const JOURNAL_OFFSET: u64 = 1 << 20;
+/// The start of a device that is never encrypted. Superblocks and checkpoints contain no data of clients.
+pub const PLAIN_BYTES: u64 = JOURNAL_OFFSET;
+/// Fewest and most journals for which a new cache device has room.
+const JOURNAL_SLOTS: std::ops::RangeInclusive<u64> = 4..=64;
 
 const _: () = assert!(superblock::OFFSETS[1] + Superblock::SIZE as u64 <= CHECKPOINTS_OFFSET);
 const _: () = assert!(CHECKPOINTS_OFFSET + 2 * checkpoint::SLOT_SIZE as u64 <= JOURNAL_OFFSET);
@@ -38,6 +42,17 @@ const fn batch_bytes_max(journal_bytes: u64) -> usize {
     let whole = (journal::HEAD_BYTES_MAX + journal::DATA_PAGES_MAX * PAGE_SIZE) as u64;
     let eighth = journal_bytes / 8;
     (if eighth < whole { eighth } else { whole }) as usize
+}
+
+/// Returns the region and the number of the journal slots of a new cache device, which `stores` stores will share.
+///
+/// Twice as many slots leave room for later devices. They take a quarter of the device, and more of a small one.
+pub fn plan_journal_slots(device_bytes: u64, stores: usize) -> (Extent, u8) {
+    let count = (2 * stores as u64).clamp(*JOURNAL_SLOTS.start(), *JOURNAL_SLOTS.end());
+    let journal = (device_bytes / 4 / count).clamp(JOURNAL_BYTES_MIN, JOURNAL_BYTES_DEFAULT_MAX);
+    let slot_bytes = JOURNAL_OFFSET + journal / JOURNAL_OFFSET * JOURNAL_OFFSET;
+    let count = count.min((device_bytes - JOURNAL_OFFSET) / slot_bytes);
+    (Extent { offset: JOURNAL_OFFSET, bytes: count * slot_bytes }, count as u8)
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

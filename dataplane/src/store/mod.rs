@@ -5,10 +5,13 @@
 //! The store knows groups, blocks, pages and versions. It knows no volume, gateway, peer or socket.
 //! docs/format/store.md describes the format on disk.
 
+mod ahead;
 mod allocator;
 mod batches;
 mod change_log;
+mod codec;
 mod destage;
+mod discard;
 mod engine;
 mod format;
 mod group;
@@ -16,13 +19,18 @@ mod grow;
 mod index;
 mod journal;
 mod layout;
+mod pack;
 mod payloads;
 mod placed;
+mod policies;
 mod read;
+mod read_cache;
 mod recover;
 mod relog;
+mod repair;
 mod reserve;
 mod room;
+mod shares;
 mod status;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -38,9 +46,13 @@ use xsan_protocol::units::{PageRange, UNITS_PER_BLOCK};
 use crate::disk::buffers::{Buffer, BufferMut};
 
 pub use engine::{Options, Store};
-pub use format::{Content, Foreign, FormatError, FormatParameters};
+pub use format::{
+    Content, Foreign, FormatError, FormatParameters, change_superblock, erase, read_superblock,
+};
 pub use grow::Growth;
 pub use index::version_after;
+pub use layout::{PLAIN_BYTES, plan_journal_slots};
+pub use policies::LineagePolicy;
 pub use recover::{OpenError, Recovered, RecoveredGroup, StoreMark};
 pub use status::{Counters, StoreSpace, StoreStatus, UnitLocation};
 pub use usage::{ContentStamp, LayerUnits};

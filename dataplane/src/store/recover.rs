@@ -166,6 +166,7 @@ impl<'a> Devices<'a> {
         match role {
             DeviceRole::Capacity => self.capacity,
             DeviceRole::Cache => self.cache.expect("a store with a cache device was opened with it"),
+            DeviceRole::ReadCache => unreachable!("a store gets its read cache when it is open"),
         }
     }
 
@@ -420,8 +421,10 @@ impl<'a> Recovery<'a> {
     fn take_units(&mut self) {
         let ids: Vec<u32> = self.index.ids().collect();
         for id in ids {
+            self.index.recover_packed_space(id);
             let block = self.index.block(id);
-            let capacities = block.units().map(|(_, unit)| unit.capacity);
+            let capacities =
+                block.units().map(|(_, unit)| unit.capacity).chain(block.packed_space().iter().copied());
             let taken: Vec<u32> = capacities.filter(|capacity| *capacity != NO_CAPACITY).collect();
             let slot = block.slot;
             if !taken.iter().all(|capacity| self.units.take(*capacity)) {
@@ -487,7 +490,8 @@ impl<'a> Recovery<'a> {
         let lost_end = self.lost_end;
         let (lost, seen_end) = (self.damaged, self.seen_end.max(self.newest_record));
         let lap = self.layout.journal.bytes;
-        let mut store = self.into_store(options, damaged);
+        let discards = options.discards;
+        let mut store = self.into_store(Options { discards: false, ..options }, damaged);
         store.write_checkpoint(&devices)?;
         if lost {
             // Abandoned batches still occupy positions after the end.
@@ -496,6 +500,8 @@ impl<'a> Recovery<'a> {
             store.restart_journal(seen_end.max(store.journal.head).next_multiple_of(lap) + lap);
             store.write_checkpoint(&devices)?;
         }
+        store.units.assume_released();
+        store.options.discards = discards;
         Ok((store, Recovered { groups: recovered, damaged, lost_end }))
     }
 
@@ -537,6 +543,8 @@ impl<'a> Recovery<'a> {
             session_start: self.end,
             damaged,
             failed: false,
+            is_extended: self.superblock.is_extended,
+            is_encrypted: self.superblock.wrapped_key.is_some(),
             now_ns: options.now_ns,
             last_append_ns: options.now_ns,
             options,
@@ -550,6 +558,13 @@ impl<'a> Recovery<'a> {
             relog_retry_ns: 0,
             flushes: Default::default(),
             reads: Default::default(),
+            ahead: Default::default(),
+            read_cache: Default::default(),
+            repairs: Default::default(),
+            policies: Default::default(),
+            shares: Default::default(),
+            packer: Default::default(),
+            discards: Default::default(),
             destage: Destage::new(self.checkpoint.number),
             operations: Default::default(),
             next_operation: 0,
@@ -662,6 +677,7 @@ fn carry_out(devices: &Devices<'_>, action: DiskAction) -> io::Result<DiskComple
             devices.of(device).flush()?;
             (id, DiskOk::Flushed)
         }
+        DiskAction::Discard { .. } => unreachable!("a store discards only when it is open"),
     };
     Ok(DiskCompletion { id, result: Ok(done) })
 }

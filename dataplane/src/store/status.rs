@@ -1,7 +1,8 @@
 //! Status of a store: sizes, counters, and the location of a block.
 
+use xsan_protocol::disk::block_record::Packing;
 use xsan_protocol::ids::{BlockKey, GroupId, Version};
-use xsan_protocol::units::UNIT_SIZE;
+use xsan_protocol::units::{PAGE_SIZE, UNIT_SIZE};
 
 use super::engine::Store;
 use super::room::Reserve;
@@ -15,7 +16,17 @@ pub struct Counters {
     pub written_capacity_bytes: u64,
     pub written_record_bytes: u64,
     pub written_checkpoint_bytes: u64,
+    pub written_cache_bytes: u64,
     pub read_bytes: u64,
+    /// Clients' reads that the read cache served, and reads that waited for the capacity device despite it.
+    pub cache_hits: u64,
+    pub cache_misses: u64,
+    /// Reads and writes of the read cache that failed, or returned other data.
+    pub cache_errors: u64,
+    /// Clients' reads whose units were in memory already.
+    pub memory_hits: u64,
+    pub packed_units: u64,
+    pub discarded_bytes: u64,
     /// Pages that destage took from memory, and pages that it read back from the journal.
     pub destaged_from_memory: u64,
     pub destaged_from_journal: u64,
@@ -35,6 +46,7 @@ impl Counters {
             + self.written_capacity_bytes
             + self.written_record_bytes
             + self.written_checkpoint_bytes
+            + self.written_cache_bytes
     }
 }
 
@@ -43,6 +55,11 @@ pub struct StoreStatus {
     pub capacity_bytes: u64,
     /// Capacity in use, and capacity that the pages in the journal will need.
     pub used_bytes: u64,
+    /// Capacity that packing saves.
+    pub saved_bytes: u64,
+    pub read_cache_bytes: u64,
+    pub read_cache_used_bytes: u64,
+    pub is_encrypted: bool,
     pub journal_bytes: u64,
     pub journal_used_bytes: u64,
     pub journalled_pages: u64,
@@ -71,6 +88,8 @@ pub struct UnitLocation {
     pub device_offset: Option<u64>,
     pub present_pages: u8,
     pub journalled_pages: u8,
+    /// Of a unit with packed pages. `device_offset` is then that of the first one.
+    pub packing: Option<Packing>,
 }
 
 impl Store {
@@ -79,6 +98,10 @@ impl Store {
         StoreStatus {
             capacity_bytes: u64::from(self.units.count()) * unit,
             used_bytes: u64::from(self.index.used_units()) * unit,
+            saved_bytes: self.index.saved_units() * unit,
+            read_cache_bytes: self.read_cache.bytes().0,
+            read_cache_used_bytes: self.read_cache.bytes().1,
+            is_encrypted: self.is_encrypted,
             journal_bytes: self.journal.ring_bytes(),
             journal_used_bytes: self.journal.used_bytes().min(self.journal.ring_bytes()),
             journalled_pages: self.index.journalled_pages(),
@@ -125,14 +148,20 @@ impl Store {
 
     /// Returns the locations of a block's units, for diagnosis. The list is empty when nothing is stored.
     pub fn locate(&self, group: GroupId, key: BlockKey) -> Vec<UnitLocation> {
-        let block = self.index.get(group, key);
-        let units = block.into_iter().flat_map(|block| block.units());
-        let places = units.map(|(unit, state)| UnitLocation {
-            unit,
-            version: state.version(),
-            device_offset: (state.present != 0).then(|| self.layout.unit_offset(state.capacity)),
-            present_pages: state.present.count_ones() as u8,
-            journalled_pages: state.journalled.count_ones() as u8,
+        let Some(block) = self.index.get(group, key) else { return Vec::new() };
+        let places = block.units().map(|(unit, state)| {
+            let extent = (state.packed != 0).then(|| block.extent(unit));
+            let packed_offset =
+                extent.map(|extent| self.layout.units.offset + extent.page() * PAGE_SIZE as u64);
+            UnitLocation {
+                unit,
+                version: state.version(),
+                device_offset: packed_offset
+                    .or((state.present != 0).then(|| self.layout.unit_offset(state.capacity))),
+                present_pages: (state.present | state.packed).count_ones() as u8,
+                journalled_pages: state.journalled.count_ones() as u8,
+                packing: extent.map(|extent| extent.packing),
+            }
         });
         places.collect()
     }

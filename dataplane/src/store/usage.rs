@@ -14,15 +14,17 @@ pub struct LayerUnits {
     pub held: u64,
     /// The subset of the units that have data, in the journal or in capacity.
     pub data: u64,
+    /// Capacity units that packing saves.
+    pub saved: i32,
 }
 
-/// Changes with every entry and push that a store applies to a group.
+/// Changes with every entry and push that a store applies to a group, and when it packs units of the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ContentStamp(StoreId, [u64; 2]);
+pub struct ContentStamp(StoreId, [u64; 3]);
 
 impl Store {
     pub fn content_stamp(&self, group: GroupId) -> ContentStamp {
-        ContentStamp(self.id(), self.index.newest_positions(group))
+        ContentStamp(self.id(), self.index.stamp(group))
     }
 
     /// The first block of the group after `after`.
@@ -39,7 +41,7 @@ impl Store {
         let is_lowest = blocks.peek().is_some_and(|block| block.key == key);
         is_lowest.then_some(blocks).into_iter().flatten().map(|block| {
             let (held, data) = block.held_and_data();
-            LayerUnits { layer: block.key.layer, held, data }
+            LayerUnits { layer: block.key.layer, held, data, saved: block.saved_units() }
         })
     }
 }

@@ -2,6 +2,7 @@
 
 use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Version};
 use xsan_protocol::map::bytes_for_moves;
+use xsan_protocol::policy::Compression;
 use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 use xsan_protocol::wire::replication::block_digest;
 
@@ -64,11 +65,18 @@ impl StoreView for Store {
             return Err(StoreError::Failed);
         }
         self.check_journal(usize::from(pages.count), 8)?;
+        if self.exceeds_share(key) {
+            return Err(StoreError::JournalFull);
+        }
         self.check_capacity(self.index.space_needed(group, key, pages).counts(), Reserve::ENTRIES)
     }
 
     fn wants_room(&self, group: GroupId, key: BlockKey, pages: PageRange) -> bool {
-        !self.index.space_needed(group, key, pages).is_none()
+        // Each store packs by itself. So a unit that is plain here may need fresh capacity at another member.
+        let may_be_packed = self.policies.compression(key.lineage) != Compression::None
+            || self.index.saved_units() > 0
+                && self.index.get(group, key).is_some_and(|block| !block.packed_space().is_empty());
+        may_be_packed || !self.index.space_needed(group, key, pages).is_none()
     }
 
     fn has_room(&self, group: GroupId, key: BlockKey, pages: PageRange) -> bool {
@@ -87,6 +95,9 @@ impl StoreView for Store {
 
     fn has_room_for_copy(&self, group: GroupId, key: BlockKey, unit: u8, reserve: CopyReserve) -> bool {
         let space = self.index.space_needed(group, key, PageRange::of_unit(unit));
+        // A replica that returns must be able to catch up with the units that it has.
+        let own = self.index.get(group, key).and_then(|block| block.unit(unit));
+        let reserve = if own.is_some_and(|unit| unit.packed != 0) { CopyReserve::Least } else { reserve };
         self.check_capacity(space.counts(), Reserve::for_resync(reserve)).is_ok()
     }
 }

@@ -10,7 +10,9 @@ use xsan_protocol::units::PAGE_SIZE;
 
 use super::random::Random;
 use crate::disk::buffers::Buffer;
+use crate::disk::cipher::Cipher;
 use crate::io::{Device, DiskAction, DiskCompletion, DiskError, DiskOk};
+use crate::store::PLAIN_BYTES;
 
 type Page = Arc<[u8]>;
 
@@ -86,17 +88,37 @@ impl Inner {
 #[derive(Clone)]
 pub struct SimDevice {
     bytes: u64,
+    cipher: Option<Rc<Cipher>>,
     inner: Rc<RefCell<Inner>>,
 }
 
 impl SimDevice {
     pub fn new(bytes: u64) -> Self {
-        Self { bytes, inner: Rc::default() }
+        Self { bytes, cipher: None, inner: Rc::default() }
+    }
+
+    /// Encrypts like the region of a store. Faults then hit the encrypted pages.
+    #[must_use]
+    pub fn encrypted_if(self, is_encrypted: bool) -> Self {
+        let cipher = is_encrypted.then(|| Rc::new(Cipher::new(std::array::from_fn(|index| index as u8))));
+        Self { cipher, ..self }
+    }
+
+    fn cipher_at(&self, page: u64) -> Option<&Cipher> {
+        self.cipher.as_deref().filter(|_| page * PAGE_SIZE as u64 >= PLAIN_BYTES)
+    }
+
+    /// The form that a page has on the device.
+    fn stored(&self, page: u64, bytes: &[u8]) -> Page {
+        let Some(cipher) = self.cipher_at(page) else { return bytes.into() };
+        let mut encrypted = [0; PAGE_SIZE];
+        cipher.encrypt(page, bytes, &mut encrypted);
+        encrypted.into()
     }
 
     /// Returns an independent device with the same content.
     pub fn fork(&self) -> Self {
-        Self { bytes: self.bytes, inner: Rc::new(RefCell::new(self.inner.borrow().clone())) }
+        Self { inner: Rc::new(RefCell::new(self.inner.borrow().clone())), ..self.clone() }
     }
 
     /// Like `fork`, with more space at the end.
@@ -106,6 +128,10 @@ impl SimDevice {
     }
 
     pub fn write_page(&self, page: u64, bytes: &[u8]) {
+        self.write_stored(page, self.stored(page, bytes));
+    }
+
+    fn write_stored(&self, page: u64, bytes: Page) {
         let mut inner = self.inner.borrow_mut();
         if inner.to_lose > 0 {
             inner.to_lose -= 1;
@@ -118,7 +144,6 @@ impl SimDevice {
             inner.wrong.1 += 1;
             page = (page + inner.misdirected_by) % (self.bytes / PAGE_SIZE as u64);
         }
-        let bytes: Page = bytes.into();
         inner.unreadable.remove(&page);
         inner.current.insert(page, Arc::clone(&bytes));
         let number = inner.written;
@@ -268,6 +293,15 @@ impl SimDevice {
                 }
                 (id, Ok(DiskOk::Written))
             }
+            DiskAction::Discard { id, offset, bytes, .. } => {
+                // A device may return anything for a discarded page.
+                let (first, pages) = (offset / PAGE_SIZE as u64, bytes / PAGE_SIZE as u64);
+                let held = Vec::from_iter(
+                    self.inner.borrow().current.range(first..first + pages).map(|(page, _)| *page),
+                );
+                held.into_iter().for_each(|page| self.write_page(page, &[0xdd; PAGE_SIZE]));
+                (id, Ok(DiskOk::Discarded))
+            }
             DiskAction::Flush { id, .. } if self.inner.borrow().flush_fails => {
                 self.lose_at_flush();
                 (id, refused)
@@ -292,7 +326,7 @@ impl SimDevice {
             let landed = keep();
             if landed != NOTHING {
                 let old = self.inner.borrow().current.get(&page).cloned();
-                self.write_page(page, &torn(old.as_ref(), bytes, landed));
+                self.write_stored(page, torn(old.as_ref(), &self.stored(page, bytes), landed));
             }
         }
     }
@@ -332,6 +366,9 @@ impl Device for SimDevice {
             match inner.current.get(&page) {
                 Some(bytes) => to.copy_from_slice(bytes),
                 None => to.fill(0),
+            }
+            if let Some(cipher) = self.cipher_at(page) {
+                cipher.decrypt(page, to);
             }
         }
         Ok(())

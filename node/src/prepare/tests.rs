@@ -70,7 +70,7 @@ const SMALL: &str = r#"{"dataplane": {"file_size": "256MiB"}}"#;
 fn conflicting_and_incomplete_options_are_refused() {
     for words in [
         "--init-cluster --join-cluster --join-address 127.0.0.1:1",
-        "--join-cluster",
+        "--recover --join-cluster",
         "--join-address 127.0.0.1:1",
         "--bind-port 0",
         "--bind-ip host",

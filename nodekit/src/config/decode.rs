@@ -96,10 +96,18 @@ fn storage(mut fields: Fields, storage: &mut Storage) -> Result<(), FieldError> 
         storage.block_size = bytes;
     }
     fields.limited("default_replica_count", 1..=REPLICAS_MAX as u8, &mut storage.default_replica_count)?;
+    storage.key_command = fields.text("key_command")?;
+    if storage.key_command.as_ref().is_some_and(String::is_empty) {
+        return Err(
+            fields.wrong("key_command", "is empty; leave the field out for stores without encryption")
+        );
+    }
+    fields.boolean("discard", &mut storage.discard)?;
+    fields.milliseconds("compress_after", 1_000..=30 * 86_400_000, &mut storage.compress_after)?;
     fields.end()
 }
 
-fn device(mut fields: Fields) -> Result<Device, FieldError> {
+pub(super) fn device(mut fields: Fields) -> Result<Device, FieldError> {
     let Some(path) = fields.text("path")? else {
         return Err(fields.wrong("path", "is missing"));
     };
@@ -131,6 +139,7 @@ fn network(mut fields: Fields, network: &mut Network) -> Result<(), FieldError> 
     network.election_timeout = network.election_timeout.max(3 * *interval);
     fields.milliseconds("election_timeout", least..=10_000, &mut network.election_timeout)?;
     fields.limited("max_connections", 1..=65_536, &mut network.max_connections)?;
+    fields.boolean("discovery", &mut network.discovery)?;
     fields.end()
 }
 

@@ -3,21 +3,11 @@
 use serde_json::{Value, json};
 
 use super::decode::NODE_FILE_FORMAT;
-use super::{Level, Media, Metadata, NodeConfig, Numa, Role, Startup, Web, WriteCache};
+use super::{Device, Level, Media, Metadata, NodeConfig, Numa, Role, Startup, Web, WriteCache};
 
 pub(super) fn node_file(config: &NodeConfig) -> Value {
     let NodeConfig { cluster, storage, network, dataplane, metadata, logging, .. } = config;
-    let devices: Vec<_> = storage
-        .devices
-        .iter()
-        .map(|device| {
-            json!({
-                "path": device.path,
-                "type": match device.media { Media::Ssd => "ssd", Media::Hdd => "hdd" },
-                "role": match device.role { Role::Cache => "cache", Role::Capacity => "capacity" },
-            })
-        })
-        .collect();
+    let devices = Vec::from_iter(storage.devices.iter().map(device));
     let mut file = json!({
         "format": NODE_FILE_FORMAT,
         "numeric_id": config.numeric_id.0,
@@ -70,11 +60,18 @@ pub(super) fn node_file(config: &NodeConfig) -> Value {
     if storage.write_cache == WriteCache::None {
         file["storage"]["write_cache"] = "none".into();
     }
-    for (index, device) in storage.devices.iter().enumerate() {
-        if let Some(cache) = device.write_cache {
-            let word = if cache == WriteCache::None { "none" } else { "auto" };
-            file["storage"]["devices"][index]["write_cache"] = word.into();
-        }
+    let defaults = NodeConfig::default().storage;
+    if let Some(command) = &storage.key_command {
+        file["storage"]["key_command"] = json!(command);
+    }
+    if storage.discard != defaults.discard {
+        file["storage"]["discard"] = storage.discard.into();
+    }
+    if storage.compress_after != defaults.compress_after {
+        file["storage"]["compress_after"] = (storage.compress_after.as_millis() as u64).into();
+    }
+    if !network.discovery {
+        file["network"]["discovery"] = false.into();
     }
     if *metadata != Metadata::default() {
         file["metadata"] =
@@ -94,6 +91,28 @@ pub(super) fn node_file(config: &NodeConfig) -> Value {
         file["founding_of_stores"] = format!("{founding:016x}").into();
     }
     file
+}
+
+pub(super) fn device(device: &Device) -> Value {
+    let mut fields = json!({
+        "path": device.path,
+        "type": device.media.word(),
+        "role": match device.role { Role::Cache => "cache", Role::Capacity => "capacity" },
+    });
+    // Release 0.2.0 refuses this field.
+    if let Some(cache) = device.write_cache {
+        fields["write_cache"] = if cache == WriteCache::None { "none" } else { "auto" }.into();
+    }
+    fields
+}
+
+impl Media {
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Ssd => "ssd",
+            Self::Hdd => "hdd",
+        }
+    }
 }
 
 impl Level {

@@ -306,10 +306,9 @@ pub(super) fn whole_number(value: &Value) -> Option<u64> {
 fn milliseconds_of(value: &Value) -> Option<u64> {
     let Value::String(text) = value else { return whole_number(value) };
     let text = text.trim().to_ascii_lowercase();
-    let (number, milliseconds) = match text.strip_suffix("ms") {
-        Some(number) => (number, 1.0),
-        None => text.strip_suffix('s').map_or((text.as_str(), 1.0), |number| (number, 1000.0)),
-    };
+    let units = [("ms", 1.0), ("s", 1e3), ("min", 6e4), ("m", 6e4), ("h", 3.6e6), ("d", 8.64e7), ("", 1.0)];
+    let (number, milliseconds) =
+        units.into_iter().find_map(|(unit, ms)| Some((text.strip_suffix(unit)?, ms)))?;
     // Floating-point results are inexact: 1.001 s becomes 1000.9999999999999 ms.
     let exact = number.trim().parse::<f64>().ok()? * milliseconds;
     whole(exact.round()).filter(|_| (exact - exact.round()).abs() < 1e-6)

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use serde_json::Value;
 use xsan_protocol::limits::{REPLICAS_MAX, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP};
 use xsan_protocol::map::Durability;
-use xsan_protocol::policy::{Locality, Media, Spread};
+use xsan_protocol::policy::{Compression, Locality, Media, Priority, Spread};
 use xsan_protocol::proto::{LimitsChange, PolicyChange, SnapshotRule, SnapshotRules};
 
 use super::FieldError;
@@ -14,11 +14,14 @@ use super::fields::{Fields, Reading};
 /// Decodes the file of the policy `name`.
 pub(super) fn policy_file(value: Value, name: &str, reading: &Reading) -> Result<PolicyChange, FieldError> {
     let has_snapshots = value.get("snapshots").is_some_and(|rules| !rules.is_null());
+    let has_encrypted = value.get("encrypted").is_some_and(|value| !value.is_null());
     let mut root = Fields::of(reading, String::new(), value)?;
     if let Some(other) = root.text("name")?.filter(|other| other != name) {
         root.warn("name", format!("{other:?} is ignored; the policy is called {name}"));
     }
     let rules = root.sections("snapshots")?.into_iter().map(snapshot_rule).collect::<Result<_, _>>()?;
+    let mut encrypted = false;
+    root.boolean("encrypted", &mut encrypted)?;
     let replicas = 1..=REPLICAS_MAX as u64;
     let policy = PolicyChange {
         name: name.to_owned(),
@@ -46,6 +49,11 @@ pub(super) fn policy_file(value: Value, name: &str, reading: &Reading) -> Result
         )?,
         limits: Some(limits(root.section("limits")?)?),
         snapshots: has_snapshots.then_some(SnapshotRules { rules }),
+        compression: root
+            .choice("compression", &Compression::ALL.map(|codec| (codec.name(), codec.to_message())))?,
+        encrypted: has_encrypted.then_some(encrypted),
+        priority: root
+            .choice("priority", &Priority::ALL.map(|priority| (priority.name(), priority.to_message())))?,
     };
     // The output of `policy info` has these too.
     for told in ["built_in", "volumes"] {

@@ -130,8 +130,8 @@ fn every_wrong_field_is_reported_with_its_path() {
             "network.election_timeout: 1.5 is not a whole number from 750 to 10000 milliseconds",
         ),
         (
-            r#"{"network": {"election_timeout": "1h"}}"#,
-            "network.election_timeout: \"1h\" is not a whole number from 750 to 10000 milliseconds",
+            r#"{"network": {"election_timeout": "1w"}}"#,
+            "network.election_timeout: \"1w\" is not a whole number from 750 to 10000 milliseconds",
         ),
         (r#"{"network": {"max_connections": -1}}"#, "network.max_connections: -1 is not a whole number"),
         (r#"{"dataplane": {"cores": "0-"}}"#, "dataplane.cores: \"0-\" is neither \"auto\" nor a list"),

@@ -131,7 +131,11 @@ fn storage(config: &NodeConfig) -> Result<(), FieldError> {
     let files = if storage.devices.is_empty() { config.store_files() } else { Vec::new() };
     for (index, path) in config.force_format.iter().enumerate() {
         absolute(&format!("force_format[{index}]"), path)?;
-        if !paths.contains(path) && !files.contains(path) {
+        let is_added = || {
+            super::DeviceChanges::load(config)
+                .is_ok_and(|(changes, _)| changes.added.iter().any(|added| added.path == *path))
+        };
+        if !paths.contains(path) && !files.contains(path) && !is_added() {
             let own = if files.is_empty() { "storage.devices" } else { "the files in data_dir/data" };
             let problem = format!("{} is not one of {own}", path.display());
             return Err(FieldError::new(format!("force_format[{index}]"), problem));

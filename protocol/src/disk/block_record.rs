@@ -14,6 +14,7 @@ use super::{
     DiskFormatError, FORMAT_VERSION, RawKey, check, check_counters, check_seal, check_version, seal,
 };
 use crate::ids::{BlockKey, GroupId, StoreId, Version};
+use crate::policy::Compression;
 use crate::units::{PAGE_SIZE, PAGES_PER_BLOCK, PAGES_PER_UNIT, UNITS_PER_BLOCK};
 use crate::wire::replication::RawVersion;
 
@@ -25,6 +26,38 @@ pub const SLOT_SIZE: usize = 2 * RECORD_SIZE;
 /// Marks a unit without capacity: none of its pages was ever written to the capacity region.
 pub const NO_CAPACITY: u32 = u32::MAX;
 
+/// Most pages of a packed unit. A unit that saves fewer than two pages stays plain.
+pub const PACKED_PAGES_MAX: u8 = PAGES_PER_UNIT as u8 - 2;
+
+/// How a unit is compressed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Packing {
+    /// With `pages` 0, the unit is plain, because this codec could not shrink it.
+    pub codec: Compression,
+    /// The page of the capacity unit at which the data begins. The data may continue in the next capacity unit.
+    pub first: u8,
+    pub pages: u8,
+}
+
+impl Packing {
+    pub const NONE: Self = Self { codec: Compression::None, first: 0, pages: 0 };
+
+    /// Bits 0 to 3 are the codec, 4 to 7 the first page, and 8 to 11 the pages.
+    const fn encode(self) -> u16 {
+        self.codec as u16 | (self.first as u16) << 4 | (self.pages as u16) << 8
+    }
+
+    fn decode(bits: u16) -> Result<Self, DiskFormatError> {
+        let codec = *Compression::ALL
+            .get(usize::from(bits & 0xf))
+            .ok_or(DiskFormatError::Field { field: "codec" })?;
+        let (first, pages) = (bits as u8 >> 4, (bits >> 8) as u8);
+        let is_valid =
+            if pages == 0 { first == 0 } else { pages <= PACKED_PAGES_MAX && codec != Compression::None };
+        check(is_valid, "packing").map(|()| Self { codec, first, pages })
+    }
+}
+
 /// One unit of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnitRecord {
@@ -33,12 +66,19 @@ pub struct UnitRecord {
     pub capacity: u32,
     /// Bit n is set if page n is in the capacity unit. All other pages read as zeros.
     pub present: u16,
+    /// Of the plain pages, also if the unit is packed.
     pub checksums: [u32; PAGES_PER_UNIT],
+    pub packing: Packing,
 }
 
 impl UnitRecord {
-    pub const EMPTY: Self =
-        Self { version: Version::ZERO, capacity: NO_CAPACITY, present: 0, checksums: [0; PAGES_PER_UNIT] };
+    pub const EMPTY: Self = Self {
+        version: Version::ZERO,
+        capacity: NO_CAPACITY,
+        present: 0,
+        checksums: [0; PAGES_PER_UNIT],
+        packing: Packing::NONE,
+    };
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,6 +95,7 @@ pub struct BlockRecord {
     pub push_position: u64,
     /// The newest entry that the group had applied when the record was created.
     pub acked: Version,
+    pub is_encrypted: bool,
     /// The units of the block. If all units are empty, the slot is free.
     pub units: Box<[UnitRecord; UNITS_PER_BLOCK]>,
 }
@@ -68,8 +109,8 @@ struct RawHeader {
     magic: [u8; 8],      // 0
     checksum: U32,       // 8
     version: U16,        // 12
-    compression: u8,     // 14, 0: not compressed
-    encryption: u8,      // 15, 0: not encrypted
+    compression: u8,     // 14, bit 0: LZ4 units, bit 1: zstd units
+    encryption: u8,      // 15, 1: the store is encrypted
     store: U64,          // 16
     generation: U64,     // 24
     key: RawKey,         // 32
@@ -90,7 +131,7 @@ pub(super) struct RawUnit {
     version: RawVersion, // 0
     capacity: U32,       // 12
     present: U16,        // 16
-    reserved: U16,       // 18
+    packing: U16,        // 18
 }
 
 impl From<UnitRecord> for RawUnit {
@@ -99,7 +140,7 @@ impl From<UnitRecord> for RawUnit {
             version: unit.version.into(),
             capacity: unit.capacity.into(),
             present: unit.present.into(),
-            reserved: 0.into(),
+            packing: unit.packing.encode().into(),
         }
     }
 }
@@ -107,12 +148,14 @@ impl From<UnitRecord> for RawUnit {
 impl RawUnit {
     /// Decodes the unit, without its checksums.
     pub(super) fn decode(&self) -> Result<UnitRecord, DiskFormatError> {
-        check(self.reserved.get() == 0, "unit reserved")?;
+        let packing = Packing::decode(self.packing.get())?;
+        check(packing.pages == 0 || self.present.get() != 0, "packing")?;
         check(self.present.get() == 0 || self.capacity.get() != NO_CAPACITY, "present")?;
         Ok(UnitRecord {
             version: self.version.into(),
             capacity: self.capacity.get(),
             present: self.present.get(),
+            packing,
             ..UnitRecord::EMPTY
         })
     }
@@ -144,8 +187,8 @@ impl BlockRecord {
             magic: MAGIC,
             checksum: 0.into(),
             version: FORMAT_VERSION.into(),
-            compression: 0,
-            encryption: 0,
+            compression: codecs_of(&self.units[..]),
+            encryption: self.is_encrypted.into(),
             store: self.store.0.into(),
             generation: self.generation.into(),
             key: self.key.into(),
@@ -174,8 +217,7 @@ impl BlockRecord {
         check_seal(MAGIC, bytes)?;
         let header = &raw.header;
         check_version(header.version.get())?;
-        check(header.compression == 0, "compression")?;
-        check(header.encryption == 0, "encryption")?;
+        check(header.encryption <= 1, "encryption")?;
         check(header.reserved == [0; 24], "reserved")?;
         let RawHeader { generation, cycle, entry_position, push_position, .. } = *header;
         check_counters(&[generation, cycle, entry_position, push_position], "counters")?;
@@ -187,6 +229,7 @@ impl BlockRecord {
             size += units[index].present.count_ones() * PAGE_SIZE as u32;
         }
         check(size == header.size_bytes.get(), "size_bytes")?;
+        check(header.compression == codecs_of(&units[..]), "compression")?;
         Ok(Self {
             store: StoreId(header.store.get()),
             slot: header.slot.get(),
@@ -198,6 +241,7 @@ impl BlockRecord {
             entry_position: header.entry_position.get(),
             push_position: header.push_position.get(),
             acked: header.acked.into(),
+            is_encrypted: header.encryption == 1,
             units,
         })
     }
@@ -213,6 +257,12 @@ impl BlockRecord {
     pub fn is_free(&self) -> bool {
         self.unit_mask() == 0
     }
+}
+
+/// The codecs of the packed units, with a bit for each.
+fn codecs_of(units: &[UnitRecord]) -> u8 {
+    let packed = units.iter().filter(|unit| unit.packing.pages != 0);
+    packed.fold(0, |codecs, unit| codecs | 1 << unit.packing.codec as u8 >> 1)
 }
 
 #[cfg(test)]

@@ -253,7 +253,9 @@ fn check_length(is_right: bool, found: usize, expected: usize) -> Result<(), Dis
 mod tests {
     use super::super::assert_damage_is_refused;
     use super::*;
+    use crate::disk::block_record::Packing;
     use crate::ids::{BlockIndex, Epoch, Layer, Lineage, Seq};
+    use crate::policy::Compression;
 
     fn record(slot: u32) -> BlockRecord {
         let unit = |index: usize| UnitRecord {
@@ -261,6 +263,11 @@ mod tests {
             capacity: 1000 + index as u32,
             present: 0x8421,
             checksums: std::array::from_fn(|page| (index * 16 + page) as u32),
+            packing: Packing {
+                codec: Compression::Zstd,
+                first: index as u8 % 16,
+                pages: 1 + index as u8 % 14,
+            },
         };
         BlockRecord {
             store: StoreId(7),
@@ -273,6 +280,7 @@ mod tests {
             entry_position: 4096,
             push_position: 8192,
             acked: Version::new(Epoch(3), Seq(99)),
+            is_encrypted: false,
             units: Box::new(std::array::from_fn(unit)),
         }
     }

@@ -20,8 +20,10 @@ pub mod checkpoint;
 pub mod journal;
 pub mod superblock;
 
-/// Version of all on-disk formats of a store. A reader rejects every other version.
+/// Version in the records of a store. A reader rejects every version that it does not know.
 pub const FORMAT_VERSION: u16 = 1;
+/// Version in the superblock of a store that is encrypted, shares its cache device, or may have packed units.
+pub const FORMAT_VERSION_EXTENDED: u16 = 3;
 
 /// Upper limit of positions, generations and other counters that grow while a store exists.
 ///
@@ -41,7 +43,7 @@ pub enum DiskFormatError {
     Magic,
     #[error("the checksum is {found:08x}, expected {expected:08x}")]
     Checksum { found: u32, expected: u32 },
-    #[error("the format version is {found}, but this release reads only {FORMAT_VERSION}")]
+    #[error("the format version is {found}, but this release reads versions up to {FORMAT_VERSION_EXTENDED}")]
     Version { found: u16 },
     #[error("field {field} is out of range")]
     Field { field: &'static str },

@@ -5,7 +5,10 @@
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::{DiskFormatError, FORMAT_VERSION, check, check_counters, check_seal, check_version, seal};
+use super::{
+    DiskFormatError, FORMAT_VERSION, FORMAT_VERSION_EXTENDED, check, check_counters, check_seal,
+    check_version, seal,
+};
 use crate::ids::{ClusterId, NodeId, StoreId};
 use crate::limits::NAME_BYTES_MAX;
 use crate::units::{PAGE_SIZE, UNIT_SIZE};
@@ -13,6 +16,9 @@ use crate::units::{PAGE_SIZE, UNIT_SIZE};
 pub const MAGIC: [u8; 8] = *b"XSANSUPR";
 /// Device offsets of the two copies. The distance protects against one overwritten region.
 pub const OFFSETS: [u64; 2] = [0, UNIT_SIZE as u64];
+
+/// Bytes of a wrapped key: a salt of 32, the key of 64, and a tag of 16.
+pub const WRAPPED_KEY_BYTES: usize = 112;
 
 /// The role of a device in its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +28,8 @@ pub enum Role {
     Capacity = 1,
     /// Holds only the journal.
     Cache = 2,
+    /// Its `journal` has `journal_slots` equal parts. Each is blank, or laid out like a device of role `Cache`.
+    SharedCache = 3,
 }
 
 /// A contiguous region of a device, in bytes. Offset and length are page-aligned.
@@ -58,6 +66,12 @@ pub struct Superblock {
     pub records: Extent,
     /// Capacity units.
     pub units: Extent,
+    /// The store has format 3, which releases before 0.3.0 refuse. The next fields need it.
+    pub is_extended: bool,
+    /// The key of the device, wrapped with the key of the node. `None`: the device is not encrypted.
+    pub wrapped_key: Option<[u8; WRAPPED_KEY_BYTES]>,
+    /// 0 unless the role is `SharedCache`.
+    pub journal_slots: u8,
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
@@ -70,27 +84,29 @@ struct RawExtent {
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 struct RawSuperblock {
-    magic: [u8; 8],                 // 0
-    checksum: U32,                  // 8
-    version: U16,                   // 12
-    role: u8,                       // 14
-    cached: u8,                     // 15
-    store: U64,                     // 16
-    generation: U64,                // 24
-    created_ns: U64,                // 32
-    device_bytes: U64,              // 40
-    journal: RawExtent,             // 48
-    checkpoints: RawExtent,         // 64
-    records: RawExtent,             // 80
-    units: RawExtent,               // 96
-    page_bytes: U32,                // 112
-    unit_bytes: U32,                // 116
-    name_length: U16,               // 120
-    reserved: [u8; 2],              // 122
-    node: U32,                      // 124
-    name: [u8; NAME_BYTES_MAX],     // 128, name of the cluster
-    founding: U64,                  // 256
-    padding: [u8; PAGE_SIZE - 264], // 264
+    magic: [u8; 8],                       // 0
+    checksum: U32,                        // 8
+    version: U16,                         // 12
+    role: u8,                             // 14
+    cached: u8,                           // 15
+    store: U64,                           // 16
+    generation: U64,                      // 24
+    created_ns: U64,                      // 32
+    device_bytes: U64,                    // 40
+    journal: RawExtent,                   // 48
+    checkpoints: RawExtent,               // 64
+    records: RawExtent,                   // 80
+    units: RawExtent,                     // 96
+    page_bytes: U32,                      // 112
+    unit_bytes: U32,                      // 116
+    name_length: U16,                     // 120
+    encryption: u8,                       // 122, 1: AES-256-XTS
+    journal_slots: u8,                    // 123
+    node: U32,                            // 124
+    name: [u8; NAME_BYTES_MAX],           // 128, name of the cluster
+    founding: U64,                        // 256
+    wrapped_key: [u8; WRAPPED_KEY_BYTES], // 264
+    padding: [u8; PAGE_SIZE - 376],       // 376
 }
 
 const _: () = assert!(size_of::<RawSuperblock>() == Superblock::SIZE);
@@ -125,7 +141,7 @@ impl Superblock {
         let raw = RawSuperblock {
             magic: MAGIC,
             checksum: 0.into(),
-            version: FORMAT_VERSION.into(),
+            version: if self.is_extended { FORMAT_VERSION_EXTENDED } else { FORMAT_VERSION }.into(),
             role: self.role as u8,
             cached: self.cached.into(),
             store: self.store.0.into(),
@@ -139,11 +155,13 @@ impl Superblock {
             page_bytes: (PAGE_SIZE as u32).into(),
             unit_bytes: (UNIT_SIZE as u32).into(),
             name_length: (length as u16).into(),
-            reserved: [0; 2],
+            encryption: self.wrapped_key.is_some().into(),
+            journal_slots: self.journal_slots,
             node: self.node.0.into(),
             name,
             founding: self.cluster.founding.into(),
-            padding: [0; PAGE_SIZE - 264],
+            wrapped_key: self.wrapped_key.unwrap_or([0; WRAPPED_KEY_BYTES]),
+            padding: [0; PAGE_SIZE - 376],
         };
         let mut bytes = raw.as_bytes().to_vec();
         seal(MAGIC, &mut bytes);
@@ -156,16 +174,22 @@ impl Superblock {
         let length = DiskFormatError::Length { found: bytes.len(), expected: Self::SIZE };
         let raw = RawSuperblock::ref_from_bytes(bytes).map_err(|_| length)?;
         check_seal(MAGIC, bytes)?;
-        check_version(raw.version.get())?;
+        let is_extended = raw.version.get() == FORMAT_VERSION_EXTENDED;
+        if !is_extended {
+            check_version(raw.version.get())?;
+        }
         let role = match raw.role {
             1 => Role::Capacity,
             2 => Role::Cache,
+            3 if is_extended => Role::SharedCache,
             _ => return Err(DiskFormatError::Field { field: "role" }),
         };
         check(raw.cached <= 1, "cached")?;
         check(raw.page_bytes.get() as usize == PAGE_SIZE, "page_bytes")?;
         check(raw.unit_bytes.get() as usize == UNIT_SIZE, "unit_bytes")?;
-        check(raw.reserved == [0; 2], "reserved")?;
+        check(raw.encryption <= u8::from(is_extended), "encryption")?;
+        check(raw.encryption == 1 || raw.wrapped_key == [0; WRAPPED_KEY_BYTES], "wrapped_key")?;
+        check((raw.journal_slots != 0) == (role == Role::SharedCache), "journal_slots")?;
         check(raw.padding.iter().all(|byte| *byte == 0), "padding")?;
         let length = usize::from(raw.name_length.get());
         check(length <= NAME_BYTES_MAX, "name_length")?;
@@ -187,9 +211,21 @@ impl Superblock {
             checkpoints: raw.checkpoints.decode(device_bytes, "checkpoints")?,
             records: raw.records.decode(device_bytes, "records")?,
             units: raw.units.decode(device_bytes, "units")?,
+            is_extended,
+            wrapped_key: (raw.encryption == 1).then_some(raw.wrapped_key),
+            journal_slots: raw.journal_slots,
         };
         check(superblock.regions_are_disjoint(), "extents")?;
+        let slot_pages = u64::from(raw.journal_slots.max(1)) * PAGE_SIZE as u64;
+        check(superblock.journal.bytes.is_multiple_of(slot_pages), "journal_slots")?;
         Ok(superblock)
+    }
+
+    /// The parts of a shared cache device that hold one journal each.
+    pub fn journal_slots(&self) -> impl Iterator<Item = Extent> + use<> {
+        let (first, count) = (self.journal.offset, u64::from(self.journal_slots));
+        let bytes = self.journal.bytes / count.max(1);
+        (0..count).map(move |slot| Extent { offset: first + slot * bytes, bytes })
     }
 
     /// Whether the regions overlap neither each other nor a copy of the superblock.

@@ -10,7 +10,7 @@ use crate::ids::{
     BootId, Epoch, FencingToken, GroupId, Incarnation, Layer, Lineage, MapVersion, NodeId, PoolId,
     ShardIndex, StoreId, VolumeHandle, VolumeId,
 };
-use crate::policy::{Media, Spread};
+use crate::policy::{Compression, Media, Priority, Spread};
 use crate::proto;
 
 /// Reports an inconsistent field in a map message.
@@ -229,6 +229,8 @@ impl DataProcess {
                 media: store.media,
                 failed: store.failed,
                 failed_before: store.failed_before,
+                encrypted: store.encrypted,
+                leaving: store.leaving,
             });
         }
         Ok(Self {
@@ -252,6 +254,8 @@ impl From<&DataProcess> for proto::DataProcess {
             media: store.media.clone(),
             failed: store.failed,
             failed_before: store.failed_before,
+            encrypted: store.encrypted,
+            leaving: store.leaving,
         };
         Self {
             incarnation: data.incarnation.0,
@@ -277,6 +281,7 @@ impl TryFrom<proto::Pool> for Pool {
             media: Media::from_message(pool.media).ok_or(MapError { field: "pools.media", entry })?,
             spread: Spread::from_message(pool.spread).ok_or(MapError { field: "pools.spread", entry })?,
             home: (pool.home != 0).then_some(NodeId(pool.home)),
+            encrypted: pool.encrypted,
             usual_min_replicas: Some(narrow(pool.usual_min_replicas, "pools.usual_min_replicas", entry)?)
                 .filter(|usual| *usual != 0),
         };
@@ -302,6 +307,7 @@ impl From<&Pool> for proto::Pool {
             media: pool.media.to_message(),
             spread: pool.spread.to_message(),
             home: pool.home.map_or(0, |node| node.0),
+            encrypted: pool.encrypted,
             usual_min_replicas: pool.usual_min_replicas.map_or(0, u32::from),
         }
     }
@@ -440,6 +446,10 @@ impl TryFrom<proto::Volume> for Volume {
             has_id_serial: volume.has_id_serial,
             erasing_since: (volume.erasing_since != 0).then_some(MapVersion(volume.erasing_since)),
             is_claimed: volume.is_claimed,
+            compression: Compression::from_message(volume.compression)
+                .ok_or(MapError { field: "volumes.compression", entry })?,
+            priority: Priority::from_message(volume.priority)
+                .ok_or(MapError { field: "volumes.priority", entry })?,
         })
     }
 }
@@ -473,6 +483,8 @@ impl From<&Volume> for proto::Volume {
             has_id_serial: volume.has_id_serial,
             erasing_since: volume.erasing_since.map_or(0, |since| since.0),
             is_claimed: volume.is_claimed,
+            compression: volume.compression.to_message(),
+            priority: volume.priority.to_message(),
         }
     }
 }

@@ -439,7 +439,7 @@ fn read_block(store: &mut Store, host: &Host, group: GroupId, key: BlockKey) -> 
     for unit in (0..UNITS_PER_BLOCK as u8).filter(|unit| versions[usize::from(*unit)] != Version::ZERO) {
         let range = PageRange::of_unit(unit);
         let buffer = host.pool.alloc(range.bytes()).expect("the pool is large");
-        store.read(1, group, key, range, buffer);
+        store.read(1, None, group, key, range, buffer);
         let read = loop {
             let (mut actions, mut events) = (Vec::new(), Vec::new());
             store.end_turn(&mut actions);

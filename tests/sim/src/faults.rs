@@ -76,7 +76,12 @@ pub const FAULTS: [&str; 52] = [
     "flush left out clean groups",
 ];
 /// Faults that may be missing in a run of 1,000 seeds.
-pub const FAULTS_RARE: [&str; 2] = ["store found damaged at the end", "store replaced"];
+pub const FAULTS_RARE: [&str; 4] = [
+    "copy in the read cache damaged",
+    "store with packed units stopped",
+    "store found damaged at the end",
+    "store replaced",
+];
 
 /// Injects a fault on the first host. Some faults also involve the second host.
 type Kind = fn(&mut World, usize, usize);

@@ -11,7 +11,8 @@ use xsan_dataplane::io::{Device, DeviceRole, DiskAction};
 use xsan_dataplane::replication::{Driver, Replication};
 use xsan_dataplane::store::{FormatParameters, Options, Store};
 use xsan_dataplane::testing::{Random, SimDevice};
-use xsan_protocol::ids::{BootId, ClusterId, Incarnation, NodeId, ShardIndex, StoreId};
+use xsan_protocol::disk::superblock::Extent;
+use xsan_protocol::ids::{BootId, Incarnation, NodeId, ShardIndex, StoreId};
 use xsan_protocol::map::{self, DamagedStore, DataProcess};
 
 use crate::memory::Memory;
@@ -20,6 +21,7 @@ use crate::process::{Input, Process};
 use crate::world::{Event, TICK, World};
 
 const JOURNAL_BYTES: u64 = 16 << 20;
+const READ_CACHE_BYTES: u64 = 1 << 20;
 /// A slow device takes this many times longer for each operation.
 pub const SLOW_FACTOR: u64 = 100;
 /// A device hangs if it works on one operation for longer than this.
@@ -57,6 +59,7 @@ pub struct Host {
     pub damaged_stores: Vec<DamagedStore>,
     pub capacity: SimDevice,
     pub cache: Option<SimDevice>,
+    read_cache: SimDevice,
     /// Device operations in flight, by number.
     pub in_flight: BTreeMap<u64, InFlight>,
     /// Until this time the capacity device is slower by `SLOW_FACTOR`.
@@ -72,6 +75,7 @@ pub struct Host {
     /// Buffer pool of the data process.
     pub pool: &'static BufferPool,
     pub payloads: &'static BufferPool,
+    loads: &'static BufferPool,
     /// The data process; `None` while it is down.
     pub process: Option<Process>,
     /// Grows with each start and each end of the data process. Events of an older generation have no effect.
@@ -104,8 +108,17 @@ pub struct Control {
     pub known: Arc<ClusterState>,
 }
 
+/// The capacity device of a host, and its cache device.
+fn new_devices(index: usize, plan: &Plan) -> (SimDevice, Option<SimDevice>) {
+    let device = |bytes| {
+        SimDevice::new(bytes).encrypted_if(plan.packs() && (plan.seed / 7 + index as u64).is_multiple_of(2))
+    };
+    (device(plan.device_bytes), plan.cached.then(|| device(JOURNAL_BYTES + (1 << 20))))
+}
+
 impl Host {
     pub fn new(index: usize, plan: &Plan, memory: &Memory, random: &mut Random) -> Self {
+        let (capacity, cache) = new_devices(index, plan);
         let drift = random.below(2 * plan.drift_ppm + 1) as i64 - plan.drift_ppm as i64;
         Self {
             node: NodeId(index as u32 + 1),
@@ -124,8 +137,9 @@ impl Host {
             failure_allowed: false,
             flush_failed_in: None,
             checksum_errors: 0,
-            capacity: SimDevice::new(plan.device_bytes),
-            cache: plan.cached.then(|| SimDevice::new(JOURNAL_BYTES + (1 << 20))),
+            capacity,
+            cache,
+            read_cache: SimDevice::new(READ_CACHE_BYTES),
             in_flight: BTreeMap::new(),
             slow_until: 0,
             flush_to_fail: None,
@@ -135,6 +149,7 @@ impl Host {
             control: Control { alive: false, generation: 0, link: Default::default(), known: Arc::default() },
             pool: memory.pools[index],
             payloads: memory.payloads[index],
+            loads: memory.loads[index],
             process: None,
             generation: 0,
             data_paused_until: 0,
@@ -153,6 +168,7 @@ impl Host {
         match role {
             DeviceRole::Capacity => &self.capacity,
             DeviceRole::Cache => self.cache.as_ref().expect("the store was opened with it"),
+            DeviceRole::ReadCache => &self.read_cache,
         }
     }
 
@@ -171,6 +187,7 @@ impl Host {
             media: "ssd".to_owned(),
             failed: store.status().failed,
             failed_before: self.failed_before,
+            ..map::Store::default()
         };
         let data = DataProcess {
             incarnation: process.incarnation,
@@ -211,7 +228,7 @@ impl World {
         }
         let mark = match &action {
             DiskAction::Flush { device, .. } => this.device(*device).mark(),
-            DiskAction::Read { .. } | DiskAction::Write { .. } => 0,
+            DiskAction::Read { .. } | DiskAction::Write { .. } | DiskAction::Discard { .. } => 0,
         };
         this.in_flight.insert(number, InFlight { action, mark, since: self.now });
         let generation = this.generation;
@@ -234,6 +251,12 @@ impl World {
             self.hosts[host].device(role).fail_next_flush();
         }
         let device = self.hosts[host].device(role).clone();
+        if let DiskAction::Read { device: DeviceRole::ReadCache, offset, .. } = action
+            && self.random.one_in(8)
+        {
+            self.count("copy in the read cache damaged");
+            device.flip_bit(offset, self.random.next());
+        }
         let completion = device.carry_out(action, mark);
         let (lost, misdirected) = device.take_wrong_writes();
         (0..lost).for_each(|_| self.count("write lost by a device"));
@@ -249,11 +272,11 @@ impl World {
             this.cache.as_ref().unwrap_or(&this.capacity).remove_cache();
         }
         let parameters = FormatParameters {
-            cluster: ClusterId::default(),
             node: this.node,
             store,
-            created_ns: 1,
             journal_bytes: Some(JOURNAL_BYTES),
+            is_extended: self.plan.packs(),
+            ..FormatParameters::default()
         };
         let cache = this.cache.as_ref().map(|device| device as &dyn Device);
         Store::format(&this.capacity, cache, &parameters, this.pool).expect("the devices are large enough");
@@ -265,10 +288,18 @@ impl World {
         let incarnation = Incarnation(self.next_incarnation);
         let this = &mut self.hosts[host];
         assert!(this.process.is_none() && this.powered);
-        let options =
-            Options { now_ns: this.clock(self.now).0, payloads: Some(this.payloads), ..Options::default() };
+        let packs = self.plan.packs();
+        let options = Options {
+            now_ns: this.clock(self.now).0,
+            payloads: Some(this.payloads),
+            is_rotational: packs && host.is_multiple_of(2),
+            discards: packs && host % 2 == 1,
+            loads: packs.then_some(this.loads),
+            pack_after_ns: self.plan.pack_after_ns(),
+            ..Options::default()
+        };
         let cache = this.cache.as_ref().map(|device| device as &dyn Device);
-        let (store, recovered) = match Store::open(&this.capacity, cache, this.pool, options) {
+        let (mut store, recovered) = match Store::open(&this.capacity, cache, this.pool, options) {
             Ok(opened) => opened,
             Err(error) if this.damage_allowed => {
                 // The operator replaces the devices.
@@ -279,6 +310,7 @@ impl World {
             }
             Err(error) => panic!("host {host}: an undamaged store does not open: {error}"),
         };
+        store.set_read_cache(Extent { offset: 0, bytes: if packs { READ_CACHE_BYTES } else { 0 } });
         let (is_damaged, lost_end) = (recovered.damaged, recovered.lost_end);
         if is_damaged {
             self.count("store found damaged");
@@ -319,9 +351,8 @@ impl World {
 
     pub fn replace_devices(&mut self, host: usize) {
         let this = &mut self.hosts[host];
-        this.capacity = SimDevice::new(self.plan.device_bytes);
+        (this.capacity, this.cache) = new_devices(host, &self.plan);
         (this.failed, this.failed_before) = (false, false);
-        this.cache = this.cache.is_some().then(|| SimDevice::new(JOURNAL_BYTES + (1 << 20)));
         self.format(host);
     }
 
@@ -331,6 +362,9 @@ impl World {
         let incarnation = process.incarnation;
         self.log(|| format!("host {host}: data process {incarnation} is killed"));
         self.hosts[host].checksum_errors += process.checksum_errors();
+        if process.driver.stores().any(|store| store.status().saved_bytes > 0) {
+            self.count("store with packed units stopped");
+        }
         drop(process);
         let in_flight = std::mem::take(&mut self.hosts[host].in_flight);
         for InFlight { action, .. } in in_flight.into_values() {

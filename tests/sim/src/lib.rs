@@ -31,7 +31,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 pub use faults::{FAULTS, FAULTS_RARE};
-pub use plan::Plan;
+pub use plan::{PACKING_SEEDS, Plan};
 
 /// Counts of one run, or the sum of several.
 #[derive(Clone, Debug, Default)]

@@ -17,6 +17,8 @@ pub struct Memory {
     pub pools: [&'static BufferPool; HOSTS_MAX],
     /// Payloads of each host that wait for destage.
     pub payloads: [&'static BufferPool; HOSTS_MAX],
+    /// Units of each host that were read ahead, or wait for the read cache.
+    pub loads: [&'static BufferPool; HOSTS_MAX],
     /// Memory outside the pools, shared by all hosts.
     overflow: &'static BufferPool,
 }
@@ -28,6 +30,7 @@ impl Memory {
         Self {
             pools: std::array::from_fn(pool),
             payloads: std::array::from_fn(payloads),
+            loads: std::array::from_fn(|_| BufferPool::mapped(16 << 20).expect("memory is free")),
             overflow: BufferPool::anonymous(512 << 20),
         }
     }
@@ -61,7 +64,7 @@ impl Memory {
 
     /// Number of buffers that are allocated in all pools.
     pub fn buffers_in_use(&self) -> usize {
-        let pools = self.pools.iter().chain(&self.payloads).chain([&self.overflow]);
+        let pools = self.pools.iter().chain(&self.payloads).chain(&self.loads).chain([&self.overflow]);
         pools.flat_map(|pool| pool.occupancy()).map(|(free, all)| all - free).sum()
     }
 }

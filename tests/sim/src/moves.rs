@@ -16,7 +16,7 @@ use xsan_dataplane::volume::pending::Answer;
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::ids::{BlockKey, GroupId, VolumeId};
 use xsan_protocol::map::{ClusterMap, Durability, MoveStage, Room, Volume};
-use xsan_protocol::policy::{Locality, Spread};
+use xsan_protocol::policy::{Locality, Priority, Spread};
 use xsan_protocol::proto::PolicyChange;
 use xsan_protocol::proto::command::CancelMove;
 
@@ -76,6 +76,12 @@ impl World {
             let spread = Some(spread.to_message());
             let change = PolicyChange { name: name.into(), replica_count, spread, ..PolicyChange::default() };
             self.control.apply(&Command::CreatePolicy(change));
+        }
+        for name in ["default", POLICIES[0].0].into_iter().filter(|_| self.plan.packs()) {
+            let compression = Some(self.plan.compression().to_message());
+            let priority = Some(Priority::Low.to_message());
+            let change = PolicyChange { name: name.into(), compression, priority, ..PolicyChange::default() };
+            self.control.apply(&Command::ChangePolicy(change));
         }
         if self.plan.has_home {
             for name in ["default", POLICIES[0].0] {

@@ -6,10 +6,14 @@
 use xsan_control_core::timing::DOWN_OUT_MIN;
 use xsan_dataplane::testing::Random;
 use xsan_protocol::map::Durability;
+use xsan_protocol::policy::Compression;
 
 pub const US: u64 = 1_000;
 pub const MS: u64 = 1_000_000;
 pub const SECOND: u64 = 1_000_000_000;
+
+/// Only these seeds pack, so that the runs of all others stay the same.
+pub const PACKING_SEEDS: std::ops::Range<u64> = 2_000_000..3_000_000;
 
 /// The shortest down-out interval that an operator may set.
 pub const OUT_MIN: u64 = DOWN_OUT_MIN.as_nanos() as u64;
@@ -150,6 +154,19 @@ impl Plan {
     /// Whether a second gateway often writes beside the one that had the volume alone.
     pub const fn hops_often(&self) -> bool {
         self.one_gateway && self.seed.is_multiple_of(2)
+    }
+
+    /// Whether the stores pack units and have a read cache. Every other host then encrypts, and discards or reads ahead.
+    pub const fn packs(&self) -> bool {
+        self.seed >= PACKING_SEEDS.start && self.seed < PACKING_SEEDS.end
+    }
+
+    pub const fn compression(&self) -> Compression {
+        [Compression::Lz4, Compression::Zstd][self.seed as usize / 3 % 2]
+    }
+
+    pub const fn pack_after_ns(&self) -> u64 {
+        [MS, 20 * MS, 400 * MS][self.seed as usize / 7 % 3]
     }
 
     pub const fn durability(&self) -> Durability {

@@ -389,7 +389,7 @@ impl World {
         }
         process.wanted = wanted;
         if !process.opens_store {
-            process.driver.use_features(map.feature_level);
+            process.driver.use_map(&map);
             process.driver.call(now, out, |replication, stores, now, out| {
                 replication.on_map(&map, stores, now, out);
             });

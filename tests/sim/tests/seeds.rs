@@ -3,7 +3,7 @@
 use std::num::NonZero;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use xsan_sim::{FAULTS, Plan, Summary};
+use xsan_sim::{FAULTS, PACKING_SEEDS, Plan, Summary};
 
 /// Seeds that found a defect of XSAN, now fixed.
 /// The plans of these seeds may have changed since.
@@ -58,6 +58,15 @@ fn seeds_run_without_a_violation() {
         assert!(total.faults.contains_key(fault), "no seed had this fault: {fault}");
     }
     assert!(total.answered > 20 * total.failed, "too many operations failed: {total:?}");
+}
+
+#[test]
+fn seeds_that_pack_encrypt_and_cache_run_without_a_violation() {
+    let mut total = Summary::default();
+    PACKING_SEEDS.take(8).for_each(|seed| total.add(&run(seed)));
+    for fault in ["copy in the read cache damaged", "store with packed units stopped"] {
+        assert!(total.faults.contains_key(fault), "no seed had this fault: {fault}");
+    }
 }
 
 #[test]

@@ -50,6 +50,8 @@ pub struct NodeOptions {
     pub security: Security,
     /// Whether the node with an index must not use io_uring. With `XSAN_NO_IO_URING` set, none may by default.
     pub forbids_io_uring: fn(usize) -> bool,
+    /// Changes the configuration of a node. It gets the path of the node's data directory, which does not exist yet.
+    pub configure: fn(&mut Value, &Path),
 }
 
 /// The options with which the first node founds its cluster.
@@ -79,6 +81,7 @@ impl Default for NodeOptions {
             is_write_through: false,
             security: Security::Open,
             forbids_io_uring: |_| std::env::var_os("XSAN_NO_IO_URING").is_some(),
+            configure: |_, _| {},
         }
     }
 }
@@ -144,8 +147,8 @@ pub enum Part {
 pub enum FirstStart {
     Init,
     Join(SocketAddr),
-    /// The test adds `--peers`.
-    JoinPeers,
+    /// Without an address. The node listens for its cluster, unless the test adds `--peers`.
+    Discover,
 }
 
 impl Node {
@@ -175,6 +178,7 @@ impl Node {
         if let Some(domain) = &options.s3_domain {
             config["metadata"]["s3_domains"] = json!([domain]);
         }
+        (options.configure)(&mut config, &directory.join(&name));
         let path = directory.join(format!("{name}.conf"));
         fs::write(&path, serde_json::to_string_pretty(&config)?)?;
         Ok(Self {
@@ -209,7 +213,7 @@ impl Node {
         let mut command = self.command();
         match how {
             FirstStart::Init => command.arg("--init-cluster"),
-            FirstStart::JoinPeers => command.arg("--join-cluster"),
+            FirstStart::Discover => command.arg("--join-cluster"),
             FirstStart::Join(address) => {
                 command.args(["--join-cluster", "--join-address"]).arg(address.to_string())
             }

@@ -121,8 +121,8 @@ fn one_node_moves_under_load_and_a_copy_of_it_is_refused() {
 
 /// Starts a node with the one command of its container.
 fn start_container(node: &mut Node, peers: &str) {
-    let mut command = node
-        .first_command(CLUSTER_ID, if node.index == 0 { FirstStart::Init } else { FirstStart::JoinPeers });
+    let mut command =
+        node.first_command(CLUSTER_ID, if node.index == 0 { FirstStart::Init } else { FirstStart::Discover });
     command.args([
         "--peers",
         peers,

@@ -13,7 +13,9 @@ mod audit;
 mod backup;
 mod bucket;
 mod cluster;
+mod device;
 mod diff;
+mod discover;
 mod dry_run;
 mod file;
 mod fs;
@@ -106,6 +108,11 @@ pub enum Command {
         after_help = "Examples:\n  xsan-cli doctor\n  xsan-cli doctor --devices /dev/nvme1n1\n\nIt changes no data. Exit codes: 0 all is well, 1 warnings, 2 errors."
     )]
     Doctor(setup::HostOptions),
+    /// List the nodes that announce themselves on the networks of this host
+    #[command(
+        after_help = "Example:\n  xsan-cli discover\n\nAnyone on the network can announce a node, so the list proves nothing."
+    )]
+    Discover(discover::DiscoverOptions),
     /// Show and configure the whole cluster
     Cluster {
         #[command(subcommand)]
@@ -178,6 +185,11 @@ pub enum Command {
     Task {
         #[command(subcommand)]
         command: task::TaskCommand,
+    },
+    /// List, add, remove and rekey the devices of running nodes
+    Device {
+        #[command(subcommand)]
+        command: device::DeviceCommand,
     },
     /// Compare all replicas in the background, to find damaged data
     Scrub {
@@ -262,6 +274,8 @@ async fn run(args: Args) -> Result<Shown, Failure> {
         Command::Shell(options) => return shell::run(client, options, as_json).await,
         Command::Policy { command } => policy::run(client, command, as_json).await?,
         Command::Task { command } => task::run(client, command, as_json).await?,
+        Command::Discover(options) => discover::run(options, as_json).await?,
+        Command::Device { command } => return device::run(client, command, as_json).await,
         Command::Scrub { command } => scrub::run(client, command, as_json).await?,
         Command::Libvirt { command } => libvirt::run(client, command, as_json).await?,
         Command::Vm { command } => vm::run(client, command, as_json).await?,

@@ -6,7 +6,9 @@ use clap::{Subcommand, ValueEnum};
 use serde_json::json;
 use xsan_client::ControlClient;
 use xsan_client::view::json;
-use xsan_client::view::policy::{PlanView, PolicyView, failure_domain, locality, media};
+use xsan_client::view::policy::{
+    PlanView, PolicyView, compression, failure_domain, locality, media, priority,
+};
 use xsan_client::view::volume::durability;
 use xsan_nodekit::config;
 use xsan_nodekit::output::note;
@@ -44,7 +46,7 @@ pub enum PolicyCommand {
     #[command(
         after_help = "Example:\n  xsan-cli policy set gold --iops-max 10000 --durability every-write\n\n\
         Values that a volume was given by itself stay, for example with volume qos.\n\
-        If the policy then asks for other replicas, devices or locality, the data of its volumes moves there."
+        If the policy then asks for other replicas, devices, locality or encryption, the data of its volumes moves there."
     )]
     Set {
         #[command(flatten)]
@@ -104,6 +106,15 @@ pub struct PolicyOptions {
     /// Nodes that order the writes of a volume
     #[arg(long, value_enum, ignore_case = true)]
     pub locality: Option<Locality>,
+    /// Codec for data that was not written for ten minutes
+    #[arg(long, value_enum, ignore_case = true)]
+    pub compression: Option<Compression>,
+    /// Keep the data only on encrypted stores; --encrypted=false ends that
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
+    pub encrypted: Option<bool>,
+    /// Share of each volume while a device is the limit
+    #[arg(long, value_enum, ignore_case = true)]
+    pub priority: Option<Priority>,
     /// Snapshots of each volume: periods with the number to keep, such as 1h:24,1d:7, or off
     #[arg(long, value_name = "PERIOD:COUNT,…", value_parser = snapshot_rules)]
     pub snapshots: Option<SnapshotRules>,
@@ -143,6 +154,48 @@ impl FailureDomain {
         match self {
             Self::Configured => policy::Spread::Domains,
             Self::Node => policy::Spread::Nodes,
+        }
+        .to_message()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Compression {
+    /// Data that is compressed already stays so until it is written
+    #[value(alias = "off")]
+    None,
+    /// Fast to read
+    Lz4,
+    /// Smaller, and slower to read
+    Zstd,
+}
+
+impl Compression {
+    const fn number(self) -> i32 {
+        match self {
+            Self::None => policy::Compression::None,
+            Self::Lz4 => policy::Compression::Lz4,
+            Self::Zstd => policy::Compression::Zstd,
+        }
+        .to_message()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Priority {
+    /// A quarter of the normal share
+    Low,
+    Normal,
+    /// Four times the normal share
+    High,
+}
+
+impl Priority {
+    const fn number(self) -> i32 {
+        match self {
+            Self::Low => policy::Priority::Low,
+            Self::Normal => policy::Priority::Normal,
+            Self::High => policy::Priority::High,
         }
         .to_message()
     }
@@ -221,6 +274,9 @@ fn change(options: &PolicyOptions) -> Result<PolicyChange, Failure> {
     change.media = media.map(|media| media.number()).or(change.media);
     change.spread = options.failure_domain.map(|domain| domain.number()).or(change.spread);
     change.locality = options.locality.map(|locality| locality.number()).or(change.locality);
+    change.compression = options.compression.map(Compression::number).or(change.compression);
+    change.encrypted = options.encrypted.or(change.encrypted);
+    change.priority = options.priority.map(Priority::number).or(change.priority);
     change.snapshots = options.snapshots.clone().or(change.snapshots);
     let (own, from_file) = (limits_change(options.limits), change.limits.unwrap_or_default());
     change.limits = Some(LimitsChange {
@@ -300,6 +356,9 @@ fn status_facts(status: &PolicyStatus) -> Vec<(&'static str, String)> {
         ("Devices", media(policy.media).into()),
         ("Failure domain", failure_domain(policy.spread).into()),
         ("Locality", locality(policy.locality).into()),
+        ("Compression", compression(policy.compression).into()),
+        ("Encrypted", if policy.encrypted { "required" } else { "not required" }.into()),
+        ("Priority", priority(policy.priority).into()),
         ("Limits", show::limits(&policy.limits.unwrap_or_default())),
         (
             "Snapshots",

@@ -222,7 +222,7 @@ fn facts(config: &NodeConfig, is_running: bool) -> serde_json::Value {
     })
 }
 
-fn host_failure(code: Code, object: &str, message: impl Into<String>, remedy: &str) -> Failure {
+pub(super) fn host_failure(code: Code, object: &str, message: impl Into<String>, remedy: &str) -> Failure {
     Failure::Host { code, object: object.to_owned(), message: message.into(), remedy: remedy.to_owned() }
 }
 

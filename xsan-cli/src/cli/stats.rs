@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde_json::json;
 use xsan_client::view::service::{CallView, ServiceView};
-use xsan_client::view::stats::{FlowView, StatsView, UseView, measure, silent};
+use xsan_client::view::stats::{CacheView, FlowView, StatsView, UseView, measure, silent};
 use xsan_client::view::{json, value};
 use xsan_client::{ControlClient, ObjectClient};
 use xsan_nodekit::size::Amount;
@@ -23,7 +23,8 @@ pub enum StatsCommand {
         LIMITED is the mean wait of an operation because of these limits, after the gateway has read it.\n\
         A client with a deep queue waits longer, because its other requests are not read meanwhile.\n\n\
         For buckets and services, MEAN is the time at the service during the measurement, without the transfer of data.\n\
-        BUSY is the share of the time in which the one thread of a service has worked.")]
+        BUSY is the share of the time in which the one thread of a service has worked.\n\n\
+        The read caches count the reads of all volumes. SINCE START is the share that waited for no capacity device.")]
     Show {
         /// Show only this volume, bucket or file system
         name: Option<String>,
@@ -76,6 +77,7 @@ pub async fn run(client: &ControlClient, command: StatsCommand, as_json: bool) -
             buckets,
             services: &services,
             silent_gateways: &silent_gateways,
+            caches: CacheView::measure(&before.nodes, &after.nodes, after.seconds_since(&before)),
         };
         let text = match (as_json, watch) {
             // A reader of a stream takes one line for each document.
@@ -156,6 +158,7 @@ fn to_text(view: &StatsView) -> String {
         )
     };
     text += &stores(view);
+    text += &caches(&view.caches);
     if !view.silent_nodes.is_empty() {
         text += &format!("\nno answer from {}\n", join(view.silent_nodes));
     }
@@ -192,6 +195,22 @@ fn stores(view: &StatsView) -> String {
         text += &format!("\n{}", table(&columns, rows));
     }
     text
+}
+
+fn caches(caches: &[CacheView]) -> String {
+    let row = |row: &CacheView| {
+        let rates = [row.hits_per_second, row.memory_hits_per_second, row.misses_per_second]
+            .map(|rate| format!("{rate:.0}"));
+        [&[row.node.clone()][..], &rates, &[format!("{:.0} %", row.hit_share_since_start * 100.0)]].concat()
+    };
+    let columns = [
+        Text("READ CACHE OF"),
+        Number("HITS/S"),
+        Number("READAHEAD/S"),
+        Number("MISSES/S"),
+        Number("SINCE START"),
+    ];
+    if caches.is_empty() { String::new() } else { format!("\n{}", table(&columns, caches.iter().map(row))) }
 }
 
 /// Returns a table of the stages of one volume's operations.
@@ -232,7 +251,8 @@ mod tests {
             times: Vec::new(),
         };
         let volumes = vec![volume];
-        NodePerf { node: 1, name: name.into(), reachable: true, volumes, ..NodePerf::default() }
+        let counters = vec![counter("cache_hits", reads), counter("cache_misses", reads / 4)];
+        NodePerf { node: 1, name: name.into(), reachable: true, volumes, counters, ..NodePerf::default() }
     }
 
     #[test]
@@ -244,8 +264,15 @@ mod tests {
         assert_eq!((rows[0].reads.per_second, rows[0].writes.per_second), (1000.0, 250.0));
         assert_eq!((rows[0].writes.bytes_per_second, rows[0].limited_us_mean), (2_048_000.0, 2000.0));
         let silent_nodes = &silent(&after);
-        let view =
-            StatsView { volumes: &rows, silent_nodes, buckets: vec![], services: &[], silent_gateways: &[] };
+        let caches = CacheView::measure(&[node("node-001", 1000, 1000, 0)], &after, 2.0);
+        let view = StatsView {
+            volumes: &rows,
+            silent_nodes,
+            buckets: vec![],
+            services: &[],
+            silent_gateways: &[],
+            caches,
+        };
         let text = to_text(&view);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(
@@ -253,6 +280,9 @@ mod tests {
             [
                 "VOLUME  NODE      READ/S    DATA/S    P50      P99  WRITE/S    DATA/S    P50      P99  LIMITED",
                 "vm-1    node-001    1000  3.91 MiB  90 µs  1.20 ms      250  1.95 MiB  90 µs  1.20 ms  2.00 ms",
+                "",
+                "READ CACHE OF  HITS/S  READAHEAD/S  MISSES/S  SINCE START",
+                "node-001         1000            0       250         80 %",
                 "",
                 "no answer from node-002",
             ]
@@ -270,8 +300,14 @@ mod tests {
         let (rows, services) = select(Some(&subject), &before, &after);
         let (buckets, silent_gateways) =
             (services[0].buckets.iter().collect(), &after.silent_gateways(&before));
-        let view =
-            StatsView { volumes: &rows, silent_nodes: &[], buckets, services: &services, silent_gateways };
+        let view = StatsView {
+            volumes: &rows,
+            silent_nodes: &[],
+            buckets,
+            services: &services,
+            silent_gateways,
+            caches: vec![],
+        };
         let text = to_text(&view);
         let lines: Vec<&str> = text.lines().collect();
         assert!(lines[1].starts_with("object store default (data)  node-001"), "{text}");

@@ -474,7 +474,7 @@ fn a_dry_run_shows_moves_time_risk_and_result() {
     let shown = node::show::plan(&lost);
     assert_eq!(
         lines(&shown)[3],
-        "Risk     LOST: the only copy of 2 groups; parts of vm-1 will read as zeros"
+        "Risk     LOST: the only copy of 2 groups; parts of vm-1 will read as zeros or as older data"
     );
     assert_eq!(view::value(PlanView::of(&lost, true))["groups_lost"][1], 8);
     // A script may power off a node after a successful dry run, so a refusal must change the exit code.

@@ -122,6 +122,8 @@ pub fn location(block: &Block, reply: &LocateBlockReply) -> Value {
                 "layer": unit.layer,
                 "version": version(unit),
                 "device_offset": unit.device_offset,
+                "compression": xsan_client::view::policy::compression(unit.compression),
+                "packed_pages": unit.packed_pages,
                 "journalled_pages": unit.journalled_pages,
             })
         });
@@ -131,6 +133,7 @@ pub fn location(block: &Block, reply: &LocateBlockReply) -> Value {
             "reachable": replica.reachable,
             "store": id(replica.store),
             "device": replica.device,
+            "encrypted": replica.encrypted,
             "units": units.collect::<Value>(),
         })
     });

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_client::view::id;
+use xsan_client::view::policy::compression;
 use xsan_client::view::volume::durability;
 use xsan_nodekit::size::{Amount, Size};
 use xsan_protocol::ids::{Epoch, GroupId, Seq, Version};
@@ -226,7 +227,7 @@ pub fn location(block: &Block, reply: &LocateBlockReply) -> String {
             replica.role.clone(),
             if replica.reachable { "yes".into() } else { "no".into() },
             id(replica.store),
-            replica.device.clone(),
+            format!("{}{}", replica.device, if replica.encrypted { " (encrypted)" } else { "" }),
             if replica.reachable { replica.units.len().to_string() } else { String::new() },
             if replica.reachable { pages.to_string() } else { String::new() },
         ]
@@ -297,6 +298,10 @@ fn unit_cell(unit: Option<&UnitLocation>, replica: &BlockReplica, top: u32) -> S
             let pages = count(unit.journalled_pages, "page");
             format!("{} at {:#x}, {pages} in the journal", version(unit), unit.device_offset)
         }
+    };
+    let place = match unit.filter(|unit| unit.packed_pages != 0) {
+        Some(unit) => format!("{place}, {} pages of {}", unit.packed_pages, compression(unit.compression)),
+        None => place,
     };
     match unit {
         Some(unit) if unit.layer != top => format!("{place}, layer {}", unit.layer),

@@ -135,7 +135,15 @@ fn layout_counts_every_block() {
 }
 
 fn unit(unit: u32, seq: u64, device_offset: u64, journalled_pages: u32) -> UnitLocation {
-    UnitLocation { unit, version_epoch: 7, version_seq: seq, device_offset, journalled_pages, layer: 1 }
+    UnitLocation {
+        unit,
+        version_epoch: 7,
+        version_seq: seq,
+        device_offset,
+        journalled_pages,
+        layer: 1,
+        ..Default::default()
+    }
 }
 
 fn location(replicas: Vec<(&str, bool, Vec<UnitLocation>)>) -> LocateBlockReply {
@@ -144,6 +152,7 @@ fn location(replicas: Vec<(&str, bool, Vec<UnitLocation>)>) -> LocateBlockReply 
         node_name: name.into(),
         role: if name == "node-001" { "primary".into() } else { "secondary".into() },
         store: 0xabc,
+        encrypted: false,
         device: "/dev/sdb".into(),
         reachable,
         units,

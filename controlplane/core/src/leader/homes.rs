@@ -72,7 +72,7 @@ fn has_room(state: &ClusterState, usage: &Usage, pool: &Pool) -> bool {
     let suits = |node: &NodeId, id| {
         let data = state.map().nodes.get(node).and_then(|node| node.data.as_ref());
         let mut stores = data.into_iter().flat_map(|data| &data.stores);
-        stores.any(|store| store.id == id && !store.failed && pool.media.includes(&store.media))
+        stores.any(|store| store.id == id && pool.may_use(store) && pool.media.includes(&store.media))
     };
     let stores = || usage.stores.iter().filter(|((node, store), _)| suits(node, *store));
     let (takes_percent, _) = home_fill_percents(limit.into());

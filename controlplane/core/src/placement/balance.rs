@@ -16,7 +16,9 @@ const PRIMARIES_PER_STEP: usize = 8;
 /// Groups that may move a replica at the same time. The limit leaves bandwidth for clients.
 pub(super) const MOVES_MAX: usize = 16;
 
-/// Returns changes for balance. There are none until every group has been healthy for `BALANCE_AFTER`.
+/// Returns changes for balance.
+///
+/// There are none until every group is healthy, and has been for `BALANCE_AFTER` unless a store is leaving.
 pub fn balance(view: &View<'_>, memory: &mut Memory) -> Vec<GroupChange> {
     let map = view.state.map();
     let groups = || map.pools.values().flat_map(|pool| pool.groups().map(move |id| (pool, &map.groups[&id])));
@@ -33,7 +35,9 @@ pub fn balance(view: &View<'_>, memory: &mut Memory) -> Vec<GroupChange> {
     }
     let since = *memory.healthy_since.get_or_insert(view.now);
     let due = view.now.since(memory.balanced_at) >= BALANCE_INTERVAL;
-    if view.now.since(since) < BALANCE_AFTER || !due {
+    // A move within a node degrades its group, so each step of a removal would wait again.
+    let mut stores = map.nodes.values().flat_map(|node| &node.data).flat_map(|data| &data.stores);
+    if !due || view.now.since(since) < BALANCE_AFTER && !stores.any(|store| store.leaving) {
         return Vec::new();
     }
     memory.balanced_at = view.now;

@@ -11,7 +11,7 @@
 //!    If the group has too few members for I/O, the replica may fill its store.
 //!    A replica that fits nowhere waits, and `health` reports `SPACE_MISSING`.
 //! 3. A copy is abandoned and freed when its store can no longer take the rest of it.
-//! 4. If nothing else is left to do, replicas move from full stores to emptier ones.
+//! 4. If nothing else is left to do, replicas move off leaving stores, and from full stores to emptier ones.
 //!
 //! A group with a home keeps one replica there, and gets it back, while the home has room (`home_fill_percents`).
 //! The other replicas make up for it in the balance.
@@ -20,6 +20,7 @@
 //! - A new replica must fit below its store's fill limit, together with all copies on their way there.
 //!   Exception: its group has too few members for I/O.
 //! - Two replicas of a group are never planned in one failure domain.
+//! - A leaving store gets no replica, and neither does a plain store from an encrypted pool.
 //! - A node without a failure domain is a domain of its own.
 //! - No store gets more than `STORE_HOME_GROUPS_MAX` groups with a home.
 //! - Nothing moves for balance while a replica is missing that a store has room for.
@@ -198,6 +199,7 @@ impl SpacePlanner {
             min_replicas: usize::from(pool.min_replicas),
             media: pool.media,
             spread: pool.spread,
+            is_encrypted: pool.encrypted,
             home: pool.home,
             bytes: bytes_of(input.usage, group.id, acting()),
             places: Vec::new(),
@@ -309,7 +311,13 @@ fn drop_surplus(layout: &mut Layout<'_>, index: usize) {
                 let is_shared = !layout.is_free(group, place.store, Some(*index));
                 let suits = layout.suits(group, place.store);
                 let is_home = layout.keeps_at_home(group, place.store);
-                (is_shared, !suits, !is_home, layout.fill(place.store, layout.load(place.store)))
+                (
+                    is_shared,
+                    layout.stores[place.store].is_leaving,
+                    !suits,
+                    !is_home,
+                    layout.fill(place.store, layout.load(place.store)),
+                )
             };
             acting.max_by_key(badness).map(|(index, _)| index)
         });
@@ -361,7 +369,7 @@ fn replace_missing(layout: &mut Layout<'_>) -> Shortage {
 /// A store that already has most of the group is preferred, then one on the wanted kind of device,
 /// then one at its home, then the one that will be the least full.
 fn choose(layout: &Layout<'_>, group: &Group) -> Choice {
-    let is_free = |store: &usize| layout.is_free(group, *store, None);
+    let is_free = |store: &usize| layout.is_free(group, *store, None) && layout.may_hold(group, *store);
     let free: Vec<usize> = (0..layout.stores.len()).filter(is_free).collect();
     let with =
         |access: Access| free.iter().copied().filter(move |store| layout.stores[*store].access == access);

@@ -183,6 +183,10 @@ pub enum StateError {
     ReplicaCountInvalid { replica_count: u8 },
     #[error("{error}; add nodes, or lower the replica count")]
     Placement { error: PlacementError },
+    #[error(
+        "{replica_count} encrypted replicas need encrypted stores in as many failure domains, and {nodes} node(s) have one"
+    )]
+    EncryptionMissing { replica_count: u8, nodes: usize },
     #[error("the cluster has no id left for another {what}")]
     IdsUsedUp { what: &'static str },
     #[error(
@@ -334,6 +338,7 @@ impl StateError {
             | Self::ShrinkAttached { .. }
             | Self::RenameAttached { .. } => Code::VolumeAttached,
             Self::ShrinkLosesData { .. } => Code::ShrinkLosesData,
+            Self::EncryptionMissing { .. } => Code::EncryptionMissing,
             Self::Placement { error } => error.code(),
             Self::GroupInvalid { .. } => Code::Internal,
             Self::ReleaseTooOld { .. } => Code::ReleaseTooOld,
@@ -432,6 +437,7 @@ impl StateError {
             | Self::ReplicaCountInvalid { .. }
             | Self::SettingInvalid { .. }
             | Self::Placement { .. }
+            | Self::EncryptionMissing { .. }
             | Self::IdsUsedUp { .. } => "cluster".to_owned(),
         }
     }

@@ -93,7 +93,7 @@ impl ClusterState {
         let data = self.map.nodes.get(&node).and_then(|node| node.data.as_ref());
         let mut stores = data.into_iter().flat_map(|data| &data.stores);
         self.departure(node) == Departure::Stays
-            && stores.any(|store| !store.failed && pool.media.includes(&store.media))
+            && stores.any(|store| pool.may_use(store) && pool.media.includes(&store.media))
     }
 
     /// Returns `wanted`, or the common pool with its rules if its home cannot have such a pool.
@@ -122,7 +122,7 @@ impl ClusterState {
                 *held.entry((member.node, member.store)).or_default() += 1;
             }
         }
-        let mut all = self.candidates(&BTreeSet::new());
+        let mut all = self.candidates_of(pool, &BTreeSet::new());
         for Candidate { node, stores, .. } in &mut all {
             let held = |store: StoreId| held.get(&(*node, store)).copied().unwrap_or(0);
             stores.retain(|(store, _)| held(*store) + usize::from(pool.group_count) <= STORE_HOME_GROUPS_MAX);

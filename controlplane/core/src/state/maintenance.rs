@@ -151,9 +151,8 @@ impl ClusterState {
             }
         }
         if departure == Departure::Leaving {
-            let candidates = self.candidates(&[id].into());
             for pool in self.map.pools.values() {
-                placement::place(pool, &candidates, self.feature_level())
+                placement::place(pool, &self.candidates_of(pool, &[id].into()), self.feature_level())
                     .map_err(|error| StateError::NodeNeeded { name: name.clone(), error })?;
             }
         }

@@ -47,7 +47,7 @@ use imbl::OrdMap;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{GroupId, Lineage, MapVersion, NodeId, PoolId, VolumeId};
 use xsan_protocol::limits::NAME_BYTES_MAX;
-use xsan_protocol::map::{ClusterMap, Node, change_where};
+use xsan_protocol::map::{ClusterMap, Node, Pool, change_where};
 use xsan_protocol::placement::Candidate;
 use xsan_protocol::policy::Policy;
 use xsan_protocol::proto::{
@@ -313,13 +313,18 @@ impl ClusterState {
     /// Nodes that can hold replicas: those with a working store.
     /// Nodes in `left_out` and nodes that are fenced or being removed are excluded.
     pub fn candidates(&self, left_out: &BTreeSet<NodeId>) -> Vec<Candidate> {
+        self.candidates_of(&Pool::default(), left_out)
+    }
+
+    /// Like `candidates`, with only the stores that a pool may use.
+    pub fn candidates_of(&self, pool: &Pool, left_out: &BTreeSet<NodeId>) -> Vec<Candidate> {
         let stays =
             |id| self.departure(id) == Departure::Stays && !self.is_fenced(id) && !left_out.contains(&id);
         let nodes = self.map.nodes.values().filter(|node| stays(node.id));
         nodes
             .filter_map(|node| {
                 let data = node.data.as_ref()?;
-                let working = data.stores.iter().filter(|store| !store.failed);
+                let working = data.stores.iter().filter(|store| pool.may_use(store));
                 let stores: Vec<_> = working.map(|store| (store.id, store.capacity_bytes)).collect();
                 let failure_domain = node.failure_domain.clone();
                 (!stores.is_empty()).then_some(Candidate { node: node.id, failure_domain, stores })

@@ -132,7 +132,10 @@ impl ClusterState {
         }
         let (volume, keeps_count) = (&self.map.volumes[&id], private.own_replica_count);
         let policy = self.policy(&volume.policy);
-        let fits = policy.is_some_and(|policy| self.other_pool(volume, &policy, keeps_count).is_none());
+        let fits =
+            policy.as_ref().is_some_and(|policy| self.other_pool(volume, policy, keeps_count).is_none());
+        let (policy, volume) = (policy.unwrap_or_default(), &mut self.map.volumes[&id]);
+        (volume.compression, volume.priority) = (policy.compression, policy.priority);
         self.volumes.entry(id).or_default().follows_policy &= fits;
         touched.volumes.insert(id);
     }

@@ -3,7 +3,7 @@
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BootId, GroupId, Incarnation, NodeId, ShardIndex, StoreId};
 use xsan_protocol::limits::NODES_MAX;
-use xsan_protocol::map::{DamagedStore, DataProcess, Group, Member, Node, Volume, change_where};
+use xsan_protocol::map::{DamagedStore, DataProcess, Group, Member, Node, Store, Volume, change_where};
 
 use super::command::{AddNode, CommandError, DataStarted, NewNode, Reply, SetAddress, StoreFailed};
 use super::error::StateError;
@@ -89,6 +89,7 @@ impl ClusterState {
     ///
     /// A process may register twice: while it opens its stores, and when they are open.
     /// The volumes that it has opened in between stay attached.
+    /// From level `HOLDS` on, it registers again whenever its devices change.
     pub(super) fn data_started(
         &mut self,
         command: &DataStarted,
@@ -96,8 +97,13 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         let id = NodeId(command.node);
         let process = command.process.clone().ok_or(CommandError::Field { field: "process" })?;
-        let process =
-            &DataProcess::from_message(process, u64::from(command.node)).map_err(CommandError::from)?;
+        let mut process =
+            DataProcess::from_message(process, u64::from(command.node)).map_err(CommandError::from)?;
+        let has_devices = self.feature_level() >= FeatureLevel::HOLDS;
+        for store in process.stores.iter_mut().filter(|_| !has_devices) {
+            (store.encrypted, store.leaving) = (false, false);
+        }
+        let process = &process;
         let damaged_stores: Vec<_> = command.damaged_stores.iter().cloned().map(DamagedStore::from).collect();
         let replaces = (command.replaces != 0).then_some(Incarnation(command.replaces));
         let node = self.map.nodes.get_mut(&id).ok_or(StateError::NodeNotFound { node: id })?;
@@ -105,7 +111,17 @@ impl ClusterState {
         let is_new = present != Some(process.incarnation);
         let was_opening = node.data.as_ref().is_some_and(|data| data.opens_stores);
         if !is_new && (process.opens_stores || !was_opening) {
-            // The link was lost and restored. Keep the repaired groups and failed stores known by now.
+            // The link was restored, or the devices have changed. Keep the repaired groups and failed stores known by now.
+            if let Some(data) =
+                node.data.as_mut().filter(|data| has_devices && has_other_devices(data, process))
+            {
+                let merged = |new: &Store| match data.stores.iter().find(|known| known.id == new.id) {
+                    Some(known) => Store { encrypted: new.encrypted, leaving: new.leaving, ..known.clone() },
+                    None => new.clone(),
+                };
+                data.stores = process.stores.iter().map(merged).collect();
+                touched.nodes.insert(id);
+            }
             return Ok(Reply::Done);
         }
         if is_new && present != replaces {
@@ -216,7 +232,11 @@ impl ClusterState {
         if process.opens_stores {
             !is_registered && self.feature_level() >= FeatureLevel::POLICIES
         } else {
-            !is_registered || self.opens_stores(node)
+            let known = self.map.nodes.get(&node).and_then(|node| node.data.as_ref());
+            let has_changed = known.is_some_and(|known| has_other_devices(known, process));
+            !is_registered
+                || self.opens_stores(node)
+                || has_changed && self.feature_level() >= FeatureLevel::HOLDS
         }
     }
 
@@ -232,6 +252,12 @@ impl ClusterState {
             touched.nodes.insert(node);
         }
     }
+}
+
+/// Whether a process with open stores has other ones than the map knows, or uses them in another way.
+fn has_other_devices(known: &DataProcess, process: &DataProcess) -> bool {
+    let usage = |store: &Store| (store.id, store.encrypted, store.leaving);
+    !process.opens_stores && !known.stores.iter().map(usage).eq(process.stores.iter().map(usage))
 }
 
 /// The map's record of a process that still opens its stores.

@@ -16,7 +16,7 @@ use xsan_protocol::limits::{
 };
 use xsan_protocol::map::{Durability, Limits, Pool, Volume, min_replicas};
 use xsan_protocol::objects::is_internal;
-use xsan_protocol::policy::{Locality, Media, Policy, Spread};
+use xsan_protocol::policy::{Compression, Locality, Media, Policy, Priority, Spread};
 use xsan_protocol::proto::{LimitsChange, PolicyChange, SnapshotRule};
 
 use super::command::{DeletePolicy, NewVolume, Reply, SetPolicy};
@@ -36,6 +36,8 @@ pub(super) struct FirstValues {
     pub policy: String,
     pub durability: Durability,
     pub limits: Limits,
+    pub compression: Compression,
+    pub priority: Priority,
     pub private: VolumePrivate,
 }
 
@@ -45,8 +47,9 @@ pub fn is_built_in(name: &str) -> bool {
 
 /// Whether two pools place their replicas by the same rules.
 pub(super) fn places_alike(a: &Pool, b: &Pool) -> bool {
-    let rules =
-        |pool: &Pool| (pool.replica_count, pool.wanted_min_replicas(), pool.media, pool.spread, pool.home);
+    let rules = |pool: &Pool| {
+        (pool.replica_count, pool.wanted_min_replicas(), pool.media, pool.spread, pool.home, pool.encrypted)
+    };
     rules(a) == rules(b)
 }
 
@@ -94,6 +97,8 @@ impl ClusterState {
             policy: name.to_owned(),
             durability: if own_durability { new.durability } else { policy.durability },
             limits: policy.limits,
+            compression: policy.compression,
+            priority: policy.priority,
             private: VolumePrivate {
                 follows_policy,
                 own_durability: own_durability && has_policies,
@@ -140,8 +145,9 @@ impl ClusterState {
             let volume = self.map.volumes.get_mut(&id).expect("a follower is a volume");
             let durability = if private.own_durability { volume.durability } else { policy.durability };
             let limits = with_own(policy.limits, private.own_limits);
-            if (durability, limits) != (volume.durability, volume.limits) {
-                (volume.durability, volume.limits) = (durability, limits);
+            let values = (durability, limits, policy.compression, policy.priority);
+            if values != (volume.durability, volume.limits, volume.compression, volume.priority) {
+                (volume.durability, volume.limits, volume.compression, volume.priority) = values;
                 touched.volumes.insert(id);
             }
         }
@@ -248,6 +254,7 @@ impl ClusterState {
         let before = (volume.clone(), self.volumes.get(&id).copied());
         volume.policy.clone_from(&policy.name);
         (volume.durability, volume.limits) = (policy.durability, policy.limits);
+        (volume.compression, volume.priority) = (policy.compression, policy.priority);
         let private = self.volumes.entry(id).or_default();
         *private = VolumePrivate {
             follows_policy: true,
@@ -269,8 +276,8 @@ fn pool_of(policy: &Policy, replica_count: u8) -> Pool {
         1.. if policy.replica_count == replica_count => policy.min_replicas,
         _ => min_replicas(replica_count),
     };
-    let (media, spread) = (policy.media, policy.spread);
-    Pool { replica_count, min_replicas: min, media, spread, ..Pool::default() }
+    let (media, spread, encrypted) = (policy.media, policy.spread, policy.encrypted);
+    Pool { replica_count, min_replicas: min, media, spread, encrypted, ..Pool::default() }
 }
 
 /// Returns the policy after a change.
@@ -320,7 +327,29 @@ fn changed(before: &Policy, change: &PolicyChange, level: FeatureLevel) -> Resul
         None => before.snapshots.clone(),
         Some(new) => checked_rules(&object, new.rules.clone())?,
     };
-    Ok(Policy { name, replica_count, min_replicas, durability, media, spread, locality, limits, snapshots })
+    let compression = match change.compression.filter(|_| level >= FeatureLevel::HOLDS) {
+        None => before.compression,
+        Some(number) => Compression::from_message(number).ok_or_else(|| unknown("compression"))?,
+    };
+    let priority = match change.priority.filter(|_| level >= FeatureLevel::HOLDS) {
+        None => before.priority,
+        Some(number) => Priority::from_message(number).ok_or_else(|| unknown("priority"))?,
+    };
+    let encrypted = change.encrypted.filter(|_| level >= FeatureLevel::HOLDS).unwrap_or(before.encrypted);
+    Ok(Policy {
+        name,
+        replica_count,
+        min_replicas,
+        durability,
+        media,
+        spread,
+        locality,
+        limits,
+        snapshots,
+        compression,
+        encrypted,
+        priority,
+    })
 }
 
 fn checked_rules(object: &str, mut rules: Vec<SnapshotRule>) -> Result<Vec<SnapshotRule>, StateError> {

@@ -346,6 +346,8 @@ impl ClusterState {
             handle: VolumeHandle::from_counter(top),
             top,
             durability: source.durability,
+            compression: source.compression,
+            priority: source.priority,
             policy: source.policy.clone(),
             created_unix_ms: new.created_unix_ms,
             attached_nodes: Vec::new(),

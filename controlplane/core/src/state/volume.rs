@@ -1,6 +1,6 @@
 //! Commands about volumes.
 //!
-//! The first volume with some placement (replica count, media, spread) also creates the common pool for it.
+//! The first volume with some placement (replica count, media, spread, encryption) also creates the common pool for it.
 //! The leader removes a pool that has been unused for a while.
 
 use std::collections::BTreeSet;
@@ -87,6 +87,8 @@ impl ClusterState {
             has_id_serial: self.has_id_serials(),
             erasing_since: None,
             is_claimed: false,
+            compression: first.compression,
+            priority: first.priority,
         };
         self.map.volumes.insert(id, volume.clone());
         self.volumes.insert(
@@ -130,7 +132,15 @@ impl ClusterState {
         let pool = Pool { id, ..wanted.clone() };
         let placed = match pool.home {
             Some(_) => self.place_home(&pool).ok_or(StateError::TooManyPools)?,
-            None => self.place(&pool).map_err(|error| StateError::Placement { error })?,
+            None => self.place(&pool).map_err(|error| {
+                match self.place(&Pool { encrypted: false, ..pool.clone() }) {
+                    Ok(_) => StateError::EncryptionMissing {
+                        replica_count,
+                        nodes: self.candidates_of(&pool, &BTreeSet::new()).len(),
+                    },
+                    Err(_) => StateError::Placement { error },
+                }
+            })?,
         };
         self.next.pool = next;
         self.map.pools.insert(id, pool);
@@ -193,7 +203,7 @@ impl ClusterState {
 
     /// Places the groups of a new pool on the devices that it wants. If there are too few, it takes all devices.
     fn place(&self, pool: &Pool) -> Result<Vec<Placement>, PlacementError> {
-        let all = self.candidates(&BTreeSet::new());
+        let all = self.candidates_of(pool, &BTreeSet::new());
         placement::place(pool, &self.on_media(&all, pool.media), self.feature_level())
             .or_else(|_| placement::place(pool, &all, self.feature_level()))
     }

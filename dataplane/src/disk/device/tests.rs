@@ -95,8 +95,7 @@ fn unusable_devices_are_refused_with_their_error_number() {
 fn a_file_without_flushes_has_no_unwritten_place_and_keeps_its_content() {
     const BYTES: u64 = 8 << 20;
     let directory = tempfile::tempdir().unwrap();
-    let mut device =
-        FileDevice::open(&DeviceOptions::new(directory.path().join("store")).create(BYTES)).unwrap();
+    let device = FileDevice::open(&DeviceOptions::new(directory.path().join("store")).create(BYTES)).unwrap();
     let mut expected = vec![0; BYTES as usize];
     // More extents than one call returns.
     for offset in (PAGE_SIZE..BYTES as usize - PAGE_SIZE).step_by(7 * PAGE_SIZE) {

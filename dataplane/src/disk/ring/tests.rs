@@ -1,9 +1,13 @@
+use std::sync::Arc;
+
 use proptest::prelude::Rng;
 use proptest::test_runner::{RngAlgorithm, TestRng};
+use xsan_protocol::disk::superblock::Extent;
 
 use super::*;
-use crate::disk::device::DeviceOptions;
-use crate::io::DeviceRole;
+use crate::disk::cipher::{self, Cipher};
+use crate::disk::device::{DeviceOptions, FileDevice};
+use crate::io::{Device, DeviceRole};
 
 const DEVICE_PAGES: usize = 512;
 /// The ring selects devices by slot number, so the role does not matter here.
@@ -35,11 +39,12 @@ with_both_drivers!(
     a_task_of_the_runtime_is_woken_for_completions,
     a_busy_device_does_not_delay_others,
     a_ring_without_devices_works,
+    a_retired_slot_is_free_when_its_operations_have_completed,
 );
 
 struct Bench {
     _directory: tempfile::TempDir,
-    devices: Vec<FileDevice>,
+    devices: Vec<Region>,
 }
 
 fn bench(count: usize) -> Bench {
@@ -47,10 +52,20 @@ fn bench(count: usize) -> Bench {
     let devices = (0..count)
         .map(|index| {
             let options = DeviceOptions::new(directory.path().join(format!("store-{index}.img")));
-            FileDevice::open(&options.create((DEVICE_PAGES * PAGE_SIZE) as u64)).unwrap()
+            Region::whole(&Arc::new(
+                FileDevice::open(&options.create((DEVICE_PAGES * PAGE_SIZE) as u64)).unwrap(),
+            ))
         })
         .collect();
     Bench { _directory: directory, devices }
+}
+
+fn ring_of(driver: Driver, regions: &[Region], pool: &'static BufferPool, depth: u32) -> DiskRing {
+    let mut ring = DiskRing::new(driver, &[pool], depth).unwrap();
+    for (slot, region) in regions.iter().enumerate() {
+        assert_eq!(ring.add(region.clone()).unwrap(), slot);
+    }
+    ring
 }
 
 fn filled(pool: &'static BufferPool, pages: usize, value: u8) -> Buffer {
@@ -77,12 +92,14 @@ fn random() -> TestRng {
 /// Random reads, writes and flushes on two devices must match arrays in memory.
 ///
 /// Each round has several turns of operations in flight. They never overlap, as in the store.
+/// The second device is encrypted behind its first pages.
 fn devices_match_a_model(driver: Driver) {
-    let bench = bench(2);
+    let mut bench = bench(2);
+    bench.devices[1] =
+        bench.devices[1].clone().encrypted(Cipher::new(cipher::random()), 5 * PAGE_SIZE as u64);
     let pool = BufferPool::anonymous(32 << 20);
     let other_pool = BufferPool::anonymous(16 << 20);
-    let devices: Vec<&FileDevice> = bench.devices.iter().collect();
-    let mut ring = DiskRing::new(driver, &devices, &[pool], 8).unwrap();
+    let mut ring = ring_of(driver, &bench.devices, pool, 8);
     let mut model = [vec![0_u8; DEVICE_PAGES], vec![0_u8; DEVICE_PAGES]];
     let mut random = random();
     let mut below = |bound: usize| random.next_u32() as usize % bound;
@@ -144,6 +161,9 @@ fn devices_match_a_model(driver: Driver) {
         device.read_at(0, &mut all).unwrap();
         let pages: Vec<u8> = all.chunks(PAGE_SIZE).map(|page| page[0]).collect();
         assert!(pages == *model);
+        device.file().read_at(0, &mut all).unwrap();
+        let is_plain = |page: &&[u8]| page[0] != 0 && page.iter().all(|byte| *byte == page[0]);
+        assert_eq!(all.chunks(PAGE_SIZE).skip(5).any(|page| is_plain(&page)), device.cipher().is_none());
     }
 }
 
@@ -151,9 +171,9 @@ fn a_write_with_more_parts_than_one_call_accepts_is_complete(driver: Driver) {
     let directory = tempfile::tempdir().unwrap();
     let pages = IOV_MAX + 100;
     let options = DeviceOptions::new(directory.path().join("store.img")).create((pages * PAGE_SIZE) as u64);
-    let device = FileDevice::open(&options).unwrap();
+    let device = Region::whole(&Arc::new(FileDevice::open(&options).unwrap()));
     let pool = BufferPool::anonymous(64 << 20);
-    let mut ring = DiskRing::new(driver, &[&device], &[pool], 8).unwrap();
+    let mut ring = ring_of(driver, std::slice::from_ref(&device), pool, 8);
     let mut parts: Vec<Buffer> = (0..pages).map(|index| filled(pool, 1, index as u8)).collect();
     // The parts go from the end of the arena to its start, so no two of them are joined.
     parts.reverse();
@@ -169,7 +189,7 @@ fn a_write_with_more_parts_than_one_call_accepts_is_complete(driver: Driver) {
 fn a_partial_transfer_continues_with_the_rest(driver: Driver) {
     let bench = bench(1);
     let pool = BufferPool::anonymous(16 << 20);
-    let mut ring = DiskRing::new(driver, &[&bench.devices[0]], &[pool], 8).unwrap();
+    let mut ring = ring_of(driver, &bench.devices, pool, 8);
     let parts = vec![filled(pool, 2, 7), filled(pool, 1, 8), filled(pool, 3, 9)];
     ring.submit(0, DiskAction::Write { id: 5, device: CAPACITY, offset: 0, parts });
     // The test plays the kernel: it takes the entry and moves three of the six pages.
@@ -190,7 +210,7 @@ fn a_partial_transfer_continues_with_the_rest(driver: Driver) {
 fn a_transfer_that_moves_nothing_or_half_a_page_fails(driver: Driver) {
     let bench = bench(1);
     let pool = BufferPool::anonymous(16 << 20);
-    let mut ring = DiskRing::new(driver, &[&bench.devices[0]], &[pool], 8).unwrap();
+    let mut ring = ring_of(driver, &bench.devices, pool, 8);
     for result in [0, 512, -libc::ENOSPC] {
         ring.submit(
             0,
@@ -207,8 +227,13 @@ fn a_transfer_that_moves_nothing_or_half_a_page_fails(driver: Driver) {
 fn a_read_past_the_end_of_a_shrunk_device_fails(driver: Driver) {
     let bench = bench(1);
     let pool = BufferPool::anonymous(16 << 20);
-    let mut ring = DiskRing::new(driver, &[&bench.devices[0]], &[pool], 8).unwrap();
-    std::fs::OpenOptions::new().write(true).open(bench.devices[0].path()).unwrap().set_len(8192).unwrap();
+    let mut ring = ring_of(driver, &bench.devices, pool, 8);
+    std::fs::OpenOptions::new()
+        .write(true)
+        .open(bench.devices[0].file().path())
+        .unwrap()
+        .set_len(8192)
+        .unwrap();
     let buffer = pool.alloc(4 * PAGE_SIZE).unwrap();
     let completion = run(&mut ring, 0, DiskAction::Read { id: 9, device: CAPACITY, offset: 0, buffer });
     assert_eq!(completion.result.unwrap_err(), DiskError { errno: libc::EIO });
@@ -219,7 +244,7 @@ fn a_task_of_the_runtime_is_woken_for_completions(driver: Driver) {
     let pool = BufferPool::anonymous(16 << 20);
     let mut runtime = driver.runtime().unwrap();
     runtime.block_on(async {
-        let mut ring = DiskRing::new(driver, &[&bench.devices[0]], &[pool], 8).unwrap();
+        let mut ring = ring_of(driver, &bench.devices, pool, 8);
         let mut waiter = ring.eventfd().waiter().unwrap();
         let mut out = Vec::new();
         for id in 0..500 {
@@ -247,8 +272,7 @@ fn a_task_of_the_runtime_is_woken_for_completions(driver: Driver) {
 fn a_busy_device_does_not_delay_others(driver: Driver) {
     let bench = bench(2);
     let pool = BufferPool::anonymous(16 << 20);
-    let devices: Vec<&FileDevice> = bench.devices.iter().collect();
-    let mut ring = DiskRing::new(driver, &devices, &[pool], 2).unwrap();
+    let mut ring = ring_of(driver, &bench.devices, pool, 2);
     for (id, device) in [0, 0, 0, 1].into_iter().enumerate() {
         let buffer = pool.alloc(PAGE_SIZE).unwrap();
         ring.submit(device, DiskAction::Read { id: id as u64, device: CAPACITY, offset: 0, buffer });
@@ -266,7 +290,25 @@ fn a_busy_device_does_not_delay_others(driver: Driver) {
 ///
 /// By default all cores share one store, so other shards have none. They once failed to start.
 fn a_ring_without_devices_works(driver: Driver) {
-    let mut ring = DiskRing::new(driver, &[], &[BufferPool::anonymous(16 << 20)], 8).unwrap();
+    let mut ring = ring_of(driver, &[], BufferPool::anonymous(16 << 20), 8);
     ring.drain(&mut Vec::new()).unwrap();
     assert_eq!(ring.in_flight(), 0);
+}
+
+fn a_retired_slot_is_free_when_its_operations_have_completed(driver: Driver) {
+    let (bench, pool) = (bench(1), BufferPool::anonymous(16 << 20));
+    let page = |number| Extent { offset: number * PAGE_SIZE as u64, bytes: PAGE_SIZE as u64 };
+    let region = |number| Region::new(bench.devices[0].file(), page(number));
+    let write =
+        |value| DiskAction::Write { id: 1, device: CAPACITY, offset: 0, parts: vec![filled(pool, 1, value)] };
+    let mut ring = ring_of(driver, &[region(1)], pool, 8);
+    ring.submit(0, write(7));
+    ring.retire(0);
+    assert_eq!(ring.add(region(2)).unwrap(), 1);
+    ring.drain(&mut Vec::new()).unwrap();
+    assert_eq!(ring.add(region(3)).unwrap(), 0);
+    run(&mut ring, 0, write(9)).result.unwrap();
+    let mut all = vec![1; 4 * PAGE_SIZE];
+    bench.devices[0].read_at(0, &mut all).unwrap();
+    assert_eq!(Vec::from_iter(all.chunks(PAGE_SIZE).map(|page| page[0])), [0, 7, 0, 9]);
 }

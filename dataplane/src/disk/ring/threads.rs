@@ -1,23 +1,22 @@
-//! Transfers by threads with blocking calls, for hosts without io_uring.
+//! Transfers by threads with blocking calls, for hosts without io_uring, and for discards.
 //!
 //! Each device has its own threads, so one that hangs delays no other. They run on the core of their shard.
 //! Linux AIO would need no threads, but it blocks its caller whenever a file system allocates or a queue is full.
 //!
 //! Invariant: a result that the shard has not taken is followed by a signal, or is behind one that is.
 
-use std::collections::VecDeque;
-use std::fs::File;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsRawFd;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use super::{Transfer, TransferKind};
 use crate::disk::device::FileDevice;
 use crate::disk::eventfd::EventFd;
 
-/// The most transfers that a device sees at once.
-const THREADS_PER_DEVICE: usize = 16;
 const STACK_BYTES: usize = 64 << 10;
+/// `_IO(0x12, 119)` of linux/fs.h.
+const BLKDISCARD: libc::Ioctl = 0x1277;
 
 struct Job(Transfer);
 
@@ -54,35 +53,54 @@ impl<T> Channel<T> {
     }
 }
 
+/// The threads of one device. They end when this is dropped.
+struct Crew {
+    /// `None` ends one thread.
+    jobs: Arc<Channel<Option<Job>>>,
+    count: usize,
+}
+
+impl Drop for Crew {
+    fn drop(&mut self) {
+        (0..self.count).for_each(|_| _ = self.jobs.push(None));
+    }
+}
+
 pub(super) struct Threads {
-    /// The jobs of each device. `None` ends one thread.
-    jobs: Vec<Arc<Channel<Option<Job>>>>,
+    crews: BTreeMap<usize, Crew>,
     results: Arc<Channel<(u32, i32)>>,
+    eventfd: EventFd,
 }
 
 impl Threads {
-    /// Starts all threads. They signal results on `eventfd`.
-    pub(super) fn start(devices: &[&FileDevice], eventfd: &EventFd) -> io::Result<Self> {
-        let threads =
-            Self { jobs: devices.iter().map(|_| Channel::new()).collect(), results: Channel::new() };
-        for (slot, (device, jobs)) in devices.iter().zip(&threads.jobs).enumerate() {
-            let file = Arc::new(File::from(device.as_fd().try_clone_to_owned()?));
-            for _ in 0..THREADS_PER_DEVICE {
-                let (file, jobs) = (file.clone(), jobs.clone());
-                let (results, eventfd) = (threads.results.clone(), eventfd.clone());
-                let builder =
-                    std::thread::Builder::new().name(format!("device-{slot}")).stack_size(STACK_BYTES);
-                builder.spawn(move || {
-                    let next = || jobs.wait().pop_front().flatten();
-                    while let Some(job) = next() {
-                        if results.push((job.0.index, carry_out(&file, &job))) {
-                            eventfd.signal();
-                        }
+    /// The threads will signal results on `eventfd`.
+    pub(super) fn new(eventfd: &EventFd) -> Self {
+        Self { crews: BTreeMap::new(), results: Channel::new(), eventfd: eventfd.clone() }
+    }
+
+    /// Starts `count` threads for the device in a slot.
+    pub(super) fn start(&mut self, slot: usize, device: &Arc<FileDevice>, count: usize) -> io::Result<()> {
+        let crew = Crew { jobs: Channel::new(), count };
+        for _ in 0..count {
+            let (device, jobs) = (device.clone(), crew.jobs.clone());
+            let (results, eventfd) = (self.results.clone(), self.eventfd.clone());
+            let builder = std::thread::Builder::new().name(format!("device-{slot}")).stack_size(STACK_BYTES);
+            builder.spawn(move || {
+                let next = || jobs.wait().pop_front().flatten();
+                while let Some(job) = next() {
+                    if results.push((job.0.index, carry_out(&device, &job))) {
+                        eventfd.signal();
                     }
-                })?;
-            }
+                }
+            })?;
         }
-        Ok(threads)
+        self.crews.insert(slot, crew);
+        Ok(())
+    }
+
+    /// Ends the threads of a slot, if it has any.
+    pub(super) fn stop(&mut self, slot: usize) {
+        self.crews.remove(&slot);
     }
 
     /// Starts a transfer.
@@ -90,7 +108,11 @@ impl Threads {
     /// # Safety
     /// The memory of the transfer stays valid and unused until `next_result` has returned its end.
     pub(super) unsafe fn push(&mut self, transfer: Transfer) {
-        self.jobs[transfer.device].push(Some(Job(transfer)));
+        match self.crews.get(&transfer.device) {
+            Some(crew) => _ = crew.jobs.push(Some(Job(transfer))),
+            None if self.results.push((transfer.index, -libc::EOPNOTSUPP)) => self.eventfd.signal(),
+            None => {}
+        }
     }
 
     /// The caller must take all results, or it gets no signal for later ones.
@@ -104,18 +126,8 @@ impl Threads {
     }
 }
 
-impl Drop for Threads {
-    fn drop(&mut self) {
-        for jobs in &self.jobs {
-            for _ in 0..THREADS_PER_DEVICE {
-                jobs.push(None);
-            }
-        }
-    }
-}
-
 /// Returns the bytes of the transfer, or a negative errno.
-fn carry_out(file: &File, Job(transfer): &Job) -> i32 {
+fn carry_out(file: &FileDevice, Job(transfer): &Job) -> i32 {
     let (descriptor, offset) = (file.as_raw_fd(), transfer.offset as libc::off_t);
     // SAFETY: the descriptor is open, and the caller of `Threads::push` guarantees the memory.
     let result = unsafe {
@@ -125,6 +137,9 @@ fn carry_out(file: &File, Job(transfer): &Job) -> i32 {
                 libc::pwritev(descriptor, iovecs.cast(), iovecs.len() as i32, offset)
             }
             TransferKind::Flush => libc::fdatasync(descriptor) as isize,
+            TransferKind::Discard { length } => {
+                libc::ioctl(descriptor, BLKDISCARD, &[transfer.offset, length as u64]) as isize
+            }
         }
     };
     // Linux transfers less than 2 GiB at once.

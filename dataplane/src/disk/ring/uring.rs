@@ -7,11 +7,11 @@
 //! DEFER_TASKRUN would need one.
 
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::AsRawFd;
 
 use io_uring::{IoUring, Probe, opcode, types};
 
-use super::{RingError, Transfer, TransferKind};
+use super::{IN_KERNEL_MAX, RingError, SLOTS_MAX, Transfer, TransferKind};
 use crate::disk::buffers::BufferPool;
 use crate::disk::device::FileDevice;
 use crate::disk::eventfd::EventFd;
@@ -19,6 +19,9 @@ use crate::disk::os;
 
 /// Largest registration that the kernel accepts. A larger arena is registered in several parts.
 const REGISTRATION_BYTES_MAX: usize = 1 << 30;
+
+/// Entries of the submission queue. A turn with more transfers enters the kernel more than once.
+const SUBMISSIONS_MAX: u32 = 512;
 
 /// One registered part of an arena.
 struct Registration {
@@ -33,34 +36,27 @@ pub(super) struct Uring {
 }
 
 impl Uring {
-    /// Creates a ring with room for `depth` transfers of each device. It signals completions on `eventfd`.
-    pub(super) fn new(
-        devices: &[&FileDevice],
-        pools: &[&'static BufferPool],
-        depth: usize,
-        eventfd: &EventFd,
-    ) -> Result<Self, RingError> {
+    /// Creates a ring without devices. It signals completions on `eventfd`.
+    pub(super) fn new(pools: &[&'static BufferPool], eventfd: &EventFd) -> Result<Self, RingError> {
         let unavailable = |source| RingError::Unavailable { source };
-        let entries = (depth * devices.len().max(1)).next_power_of_two() as u32;
+        let (entries, completions) = (SUBMISSIONS_MAX, 2 * IN_KERNEL_MAX as u32);
         let ring = IoUring::builder()
             .setup_coop_taskrun()
             .setup_taskrun_flag()
             .setup_single_issuer()
             .setup_submit_all()
-            .setup_cqsize(entries * 2)
+            .setup_cqsize(completions)
             .build(entries)
             .or_else(|error| match error.raw_os_error() {
                 // Kernels before 6.0 do not support SINGLE_ISSUER.
-                Some(libc::EINVAL) => IoUring::builder().setup_cqsize(entries * 2).build(entries),
+                Some(libc::EINVAL) => IoUring::builder().setup_cqsize(completions).build(entries),
                 _ => Err(error),
             })
             .map_err(unavailable)?;
         ring.submitter().register_eventfd(eventfd.as_raw_fd()).map_err(unavailable)?;
-        let fds: Vec<RawFd> = devices.iter().map(|device| device.as_raw_fd()).collect();
-        // A shard may have no store, but the kernel refuses an empty list.
-        if !fds.is_empty() {
-            ring.submitter().register_files(&fds).map_err(|source| RingError::Devices { source })?;
-        }
+        ring.submitter()
+            .register_files_sparse(SLOTS_MAX as u32)
+            .map_err(|source| RingError::Devices { source })?;
         let registrations = register_arenas(&ring, pools)?;
         let mut probe = Probe::new();
         let probed = ring.submitter().register_probe(&mut probe).is_ok();
@@ -71,14 +67,25 @@ impl Uring {
         })
     }
 
-    /// Queues a transfer for `submit`.
+    /// Registers the device of a slot, or removes it.
+    pub(super) fn set_device(&self, slot: usize, device: Option<&FileDevice>) -> io::Result<()> {
+        self.ring
+            .submitter()
+            .register_files_update(slot as u32, &[device.map_or(-1, FileDevice::as_raw_fd)])
+            .map(drop)
+    }
+
+    /// Queues a transfer for `submit`. Returns whether it had to submit the earlier ones.
     ///
     /// # Safety
     /// The memory of the transfer stays valid and unused until `next_result` has returned its end.
-    pub(super) unsafe fn push(&mut self, transfer: Transfer) {
+    pub(super) unsafe fn push(&mut self, transfer: Transfer) -> Result<bool, RingError> {
+        let is_full = self.ring.submission().is_full();
+        let has_entered = is_full && self.submit()?;
         let (file, offset) = (types::Fixed(transfer.device as u32), transfer.offset);
         let entry = match transfer.kind {
             TransferKind::Flush => opcode::Fsync::new(file).flags(types::FsyncFlags::DATASYNC).build(),
+            TransferKind::Discard { .. } => unreachable!("threads carry out discards"),
             TransferKind::Read { start, length } => match self.registration(start, length) {
                 Some(index) => {
                     opcode::ReadFixed::new(file, start, length as u32, index).offset(offset).build()
@@ -107,7 +114,8 @@ impl Uring {
         };
         // SAFETY: the caller guarantees it.
         let pushed = unsafe { self.ring.submission().push(&entry.user_data(transfer.index.into())) };
-        pushed.expect("the queue has `depth` entries for each device, and fewer are in the kernel");
+        pushed.expect("a full queue was submitted above");
+        Ok(has_entered)
     }
 
     /// Gives the queued transfers to the kernel. Returns whether there were any.

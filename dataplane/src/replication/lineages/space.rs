@@ -19,6 +19,8 @@ pub struct Units {
     pub alone: i64,
     /// Units with data in this layer.
     pub stored: i64,
+    /// Capacity units that packing saves in this layer.
+    pub saved: i64,
 }
 
 /// One layer's copy of a unit, and the views that read it.
@@ -59,6 +61,7 @@ impl LayerTree {
             let sum = sums.entry(layer.layer).or_default();
             sum.added += added;
             sum.stored += i64::from(units.data.count_ones());
+            sum.saved += i64::from(units.saved);
         }
         readers.sort_unstable();
         for same in readers.chunk_by(u32::eq) {

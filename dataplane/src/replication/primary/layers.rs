@@ -495,8 +495,11 @@ impl Primary {
             is_stale: false,
         });
         for (layer, pages) in reads {
-            let job =
-                self.read_job(BlockKey { layer: *layer, ..key }, pages, ReadPurpose::Part { gather: number });
+            let job = self.read_job(
+                BlockKey { layer: *layer, ..key },
+                pages,
+                ReadPurpose::Part { gather: number, handle: key.handle() },
+            );
             if !context.read(self.replica.store, job) {
                 return self.fail_gather(context, number, Code::Busy);
             }

@@ -176,7 +176,7 @@ impl Primary {
                 let data = PageData { bytes: read.buffer.freeze(), checksums: read.checksums };
                 answer_read(context, request, Reply::Data(Some(data)), started_ns);
             }
-            ReadPurpose::Part { gather } => self.finish_part(context, gather, (key, pages), &read),
+            ReadPurpose::Part { gather, .. } => self.finish_part(context, gather, (key, pages), &read),
             ReadPurpose::Copy { key: requested } => {
                 self.finish_copy(context, requested, key, pages, read);
                 self.on_progress(context);
@@ -232,7 +232,7 @@ impl Primary {
     pub(super) fn fail_read(&mut self, context: &mut Context<'_>, job: ReadJob, code: Code) {
         match job.purpose {
             ReadPurpose::Client { request, .. } => context.complete(request, Err(code)),
-            ReadPurpose::Part { gather } => self.fail_gather(context, gather, code),
+            ReadPurpose::Part { gather, .. } => self.fail_gather(context, gather, code),
             ReadPurpose::Copy { key } => self.fail_copy_of(context, key, job.pages, code),
             ReadPurpose::Merge { .. } => self.drop_merge(job.key, job.pages),
             ReadPurpose::Move { token, .. } => self.on_placed(context, token, Err(code)),

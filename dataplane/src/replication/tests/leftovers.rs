@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use xsan_protocol::ids::{
-    BlockIndex, BlockKey, BootId, ClusterId, Epoch, GroupId, Incarnation, Layer, Lineage, MapVersion, NodeId,
-    PoolId, Seq, ShardIndex, StoreId,
+    BlockIndex, BlockKey, BootId, Epoch, GroupId, Incarnation, Layer, Lineage, MapVersion, NodeId, PoolId,
+    Seq, ShardIndex, StoreId,
 };
 use xsan_protocol::map::{ClusterMap, Durability, Group, Member, Pool};
 use xsan_protocol::units::PageRange;
@@ -38,11 +38,10 @@ impl Shard {
         let devices = STORES.map(|store| {
             let device = SimDevice::new(64 << 20);
             let parameters = FormatParameters {
-                cluster: ClusterId::default(),
                 node: NodeId(1),
                 store,
-                created_ns: 1,
                 journal_bytes: Some(8 << 20),
+                ..FormatParameters::default()
             };
             Store::format(&device, None, &parameters, pool()).unwrap();
             (store, device)

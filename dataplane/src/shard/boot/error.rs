@@ -11,6 +11,7 @@ use xsan_protocol::error::Code;
 use crate::disk::device::DeviceError;
 use crate::disk::ring::RingError;
 use crate::net::listener::BindError;
+use crate::shard::devices::KeyError;
 use crate::shard::topology::TopologyError;
 use crate::store::{FormatError, OpenError};
 
@@ -30,6 +31,8 @@ pub enum BootError {
     Format { path: PathBuf, source: FormatError },
     #[error("{}: {source}", path.display())]
     Open { path: PathBuf, source: OpenError },
+    #[error("{}: {source}", path.display())]
+    Key { path: PathBuf, source: KeyError },
     #[error(transparent)]
     Ring(#[from] RingError),
     #[error(
@@ -72,6 +75,7 @@ impl BootError {
             Self::Foreign { code, .. } => *code,
             Self::Format { source, .. } => source.code(),
             Self::Open { source, .. } => source.code(),
+            Self::Key { source, .. } => source.code(),
             Self::MemlockInUse { .. } => Code::HostShort,
             Self::Ring(error) => match error {
                 RingError::Unavailable { source } | RingError::Devices { source } => {

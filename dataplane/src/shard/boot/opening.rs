@@ -15,13 +15,12 @@ use xsan_protocol::map;
 
 use super::{BootError, ShardPlan};
 use crate::disk::buffers::BufferPool;
-use crate::disk::device::FileDevice;
 use crate::disk::driver::Driver;
 use crate::disk::ring::DiskRing;
-use crate::shard::stores::{self, OpenStore, Opened, Owner, media_name};
+use crate::shard::devices::DeviceSet;
+use crate::shard::stores::{self, BrokenStore, OpenStore, Opened, StorePlan};
 use crate::shard::tasks::{self, Connections};
-use crate::shard::{Devices, Event, Message, Shard, sockets};
-use crate::stats::Recent;
+use crate::shard::{Event, Message, Shard, sockets};
 
 /// Most operations of one device in flight in the kernel.
 const RING_DEPTH: u32 = 256;
@@ -56,14 +55,13 @@ impl fmt::Debug for Handover {
 /// Starts a task that binds the shard's port for other nodes, and then starts the thread that opens its stores.
 ///
 /// Only replicas need this port. So the gateways do not wait until the kernel has freed it.
-pub(super) fn start(plan: &ShardPlan, connections: Connections) {
+pub(super) fn start(plan: &mut ShardPlan, connections: Connections) {
     let address = SocketAddr::new(plan.config.cluster.bind_ip, plan.config.dataplane.port + plan.shard.0);
     let thread = std::thread::Builder::new().name(format!("open-{}", plan.shard));
     let (open, main) = (opener(plan, connections.memory.pool), plan.ready.clone());
     let begin = async move {
         monoio::spawn(connections.serve(sockets::bind(address).await?));
-        let scratch = BufferPool::mapped(SCRATCH_BYTES)
-            .map_err(|source| BootError::System { what: "memory for opening the stores", source })?;
+        let scratch = scratch()?;
         thread
             .spawn(move || open(scratch))
             .map_err(|source| BootError::System { what: "starting a thread", source })
@@ -75,15 +73,25 @@ pub(super) fn start(plan: &ShardPlan, connections: Connections) {
     });
 }
 
+/// Returns buffers for blocking calls.
+pub(super) fn scratch() -> Result<&'static BufferPool, BootError> {
+    BufferPool::mapped(SCRATCH_BYTES)
+        .map_err(|source| BootError::System { what: "memory for opening the stores", source })
+}
+
 /// Returns the work of the thread. Its argument has the buffers for opening.
-fn opener(plan: &ShardPlan, shard_pool: &'static BufferPool) -> impl FnOnce(&'static BufferPool) + use<> {
-    let owner = Owner { cluster: plan.config.cluster_id_of_stores(), node: plan.config.numeric_id };
+fn opener(plan: &mut ShardPlan, shard_pool: &'static BufferPool) -> impl FnOnce(&'static BufferPool) + use<> {
     let memory_bytes = plan.config.dataplane.memory_bytes(usize::from(plan.shard_count));
-    let (plans, failures, failed_before) =
-        (plan.stores.clone(), plan.failures.clone(), plan.failed_before.clone());
+    let (plans, failures, failed_before) = (
+        plan.stores.take().expect("a shard has one opener"),
+        plan.failures.clone(),
+        plan.failed_before.clone(),
+    );
     let (shard, inbox, main) = (plan.shard, plan.mesh.inbox(), plan.ready.clone());
-    move |scratch| match stores::open(&plans, &owner, &failures, scratch) {
-        Ok(mut opened) => {
+    move |scratch| match plans.recv().map(|plans| stores::open(plans, &failures, scratch)) {
+        // The main thread exits, because a device cannot be used.
+        Err(_) => {}
+        Ok(Ok(mut opened)) => {
             // Otherwise the shard would wait for the allocation of the pages when it registers its buffers.
             shard_pool.populate();
             let ready = Ready {
@@ -96,17 +104,24 @@ fn opener(plan: &ShardPlan, shard_pool: &'static BufferPool) -> impl FnOnce(&'st
             scratch.release_free_memory();
         }
         // The main thread may be exiting already because of another shard.
-        Err(error) => drop(main.send(Err(error))),
+        Ok(Err(error)) => drop(main.send(Err(error))),
     }
 }
 
-/// Waits until all shards have their stores.
-pub(super) fn wait(
+/// Opens the devices, passes their plans to the shards, and waits until all shards have their stores.
+pub(super) fn open_all(
+    set: &mut DeviceSet,
+    openers: &[mpsc::Sender<Vec<Result<StorePlan, BrokenStore>>>],
     shards: &mpsc::Receiver<Result<Ready, BootError>>,
-    count: u16,
 ) -> Result<Ready, BootError> {
-    let mut all = Ready::default();
-    for _ in 0..count {
+    let survey = set.survey(true)?;
+    for (index, opener) in openers.iter().enumerate() {
+        let own = survey.plans.iter().filter(|(shard, _)| usize::from(shard.0) == index);
+        // A shard that has failed reports that below.
+        let _ = opener.send(own.map(|(_, plan)| plan.clone()).collect());
+    }
+    let mut all = Ready { lost_device: survey.lost_device, ..Ready::default() };
+    for _ in openers {
         let shard = shards.recv().expect("every shard answers before it ends")?;
         all.stores.extend(shard.stores);
         all.damaged_stores.extend(shard.damaged_stores);
@@ -144,35 +159,12 @@ impl Shard {
         let _ = main.send(taken.map(|()| ready));
     }
 
-    /// Registers the stores' devices with a ring and passes the stores to the driver.
+    /// Creates the ring, and adds the stores.
     fn take_stores(&mut self, opened: Vec<OpenStore>, memory_bytes: u64) -> Result<(), BootError> {
-        let files: Vec<&FileDevice> =
-            opened.iter().flat_map(|open| std::iter::once(&open.capacity).chain(&open.cache)).collect();
-        let ring = DiskRing::new(Driver::of_runtime(), &files, &[self.buffers], RING_DEPTH);
+        let ring = DiskRing::new(Driver::of_runtime(), &[self.buffers], RING_DEPTH);
         let ring = ring.map_err(|error| BootError::of_ring(error, memory_bytes))?;
         monoio::spawn(tasks::watch(ring.eventfd().clone(), self.handle.clone()));
         self.ring = Some(ring);
-        let mut slot = 0;
-        for OpenStore { mut store, recovered, capacity, cache, media } in opened {
-            let devices = Devices {
-                path: capacity.path().display().to_string(),
-                cache_path: cache.as_ref().map(|cache| cache.path().display().to_string()),
-                media: media_name(media).to_owned(),
-                write_caches: std::iter::once(&capacity)
-                    .chain(&cache)
-                    .map(|one| one.write_cache().clone())
-                    .collect(),
-                capacity_slot: slot,
-                cache_slot: cache.as_ref().map(|_| slot + 1),
-                writes: Recent::default(),
-            };
-            self.devices.insert(store.id(), devices);
-            slot += 1 + usize::from(cache.is_some());
-            store.use_buffers(self.buffers);
-            self.driver.add_store(store, recovered);
-            // The devices stay open and locked until the process exits.
-            std::mem::forget((capacity, cache));
-        }
-        Ok(())
+        opened.into_iter().try_for_each(|open| self.add_store(open))
     }
 }

@@ -62,7 +62,7 @@ fn the_hello_with_the_stores_follows_a_status_that_has_them() {
     let link = LinkSender::default();
     link.open();
     let mut control = Control::new(link.clone(), 1, "c".into(), Arc::default());
-    let asked = [control.ask_status(), control.on_message(SHARD, Message::AllStoresOpen(Box::default()))];
+    let asked = [control.ask_status(), control.on_message(SHARD, Message::Devices(Box::default()))];
     for outcome in asked {
         let Outcome::Ask { number, .. } = outcome else { panic!("the shards were not asked") };
         let report = Box::new(Report::Status(Box::default(), vec![]));
@@ -175,11 +175,15 @@ fn the_usage_of_all_shards_is_added_up() {
         let layers = vec![LayerUsage { lineage: Lineage(7), layer: Layer(1), used_bytes: 2, freed_bytes: 1 }];
         control.on_message(
             SHARD,
-            Message::Usage(UsagePart { number, layers, stored: vec![(Lineage(7), 4)], groups }),
+            Message::Usage(UsagePart { number, layers, stored: vec![(Lineage(7), 4, 5)], groups }),
         );
     }
     let layers = vec![proto::LayerUsage { lineage: 7, layer: 1, used_bytes: 6, freed_bytes: 3 }];
-    let body =
-        Some(Body::UsageReply(proto::UsageReply { layers, groups: 7, stored_bytes: [(7, 12)].into() }));
+    let body = Some(Body::UsageReply(proto::UsageReply {
+        layers,
+        groups: 7,
+        stored_bytes: [(7, 12)].into(),
+        saved_bytes: [(7, 15)].into(),
+    }));
     assert_eq!(link.take(), [LinkMessage { request_id: 9, body }]);
 }

@@ -1,6 +1,7 @@
 //! Chooses the blocks of a destage cycle, and the place of each one's state: the change log or a slot.
 
 use xsan_protocol::disk::changes::change_bytes;
+use xsan_protocol::units::PAGE_SIZE;
 
 use super::{CYCLE_BLOCKS_MAX, Store};
 use crate::store::change_log::SMALL_UNITS_MAX;
@@ -11,6 +12,8 @@ const CYCLE_PAGES_MAX: usize = 8192;
 /// Most pages in one cycle while clients write without a pause.
 /// Clients wait for the flushes of a cycle, and these take longer with more pages.
 const CYCLE_PAGES_STEADY: usize = 2048;
+/// Most pages in one cycle of a hard disk behind a cache device. More pages lie closer together, and need fewer seeks.
+const CYCLE_PAGES_BEHIND_CACHE: usize = 32_768;
 /// Most blocks in one cycle, when most of them need only an entry in the change log.
 const CYCLE_BLOCKS_LOGGED_MAX: usize = 4096;
 
@@ -68,7 +71,13 @@ impl Store {
         let (room, rewrite_below) =
             self.change_log.as_ref().map_or((0, 0), |log| (log.room(), log.rewrite_below()));
         let is_hurried = self.eighths_taken() >= 6 || !self.destage.is_steady;
-        let pages_max = if is_hurried { CYCLE_PAGES_MAX } else { CYCLE_PAGES_STEADY };
+        let pages_max = match is_hurried {
+            // The journal gets no room before the cycle ends, so a cycle takes at most a quarter of it.
+            _ if self.is_behind_cache() => (self.journal.ring_bytes() as usize / 4 / PAGE_SIZE)
+                .clamp(CYCLE_PAGES_STEADY, CYCLE_PAGES_BEHIND_CACHE),
+            true => CYCLE_PAGES_MAX,
+            false => CYCLE_PAGES_STEADY,
+        };
         let most = if self.change_log.is_some() { CYCLE_BLOCKS_LOGGED_MAX } else { CYCLE_BLOCKS_MAX };
         for id in dirty {
             let block = self.index.block(id);

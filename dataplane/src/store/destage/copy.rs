@@ -61,7 +61,12 @@ impl Store {
 
     pub(super) fn step_copy(&mut self) {
         let quiet = self.now_ns >= self.last_append_ns + QUIET_NS;
-        let most = COPY_PAGES[self.eighths_taken()].max(if quiet { COPY_PAGES_QUIET } else { 0 });
+        let most = COPY_PAGES[self.eighths_taken()].max(if quiet || self.is_behind_cache() {
+            COPY_PAGES_QUIET
+        } else {
+            0
+        });
+        self.step_unpack();
         while self.destage.pages_in_flight < most {
             let Some(run) = self.destage.runs.pop_front() else { break };
             if let Err(run) = self.start_copy(run) {
@@ -70,7 +75,8 @@ impl Store {
                 break;
             }
         }
-        if self.destage.runs.is_empty() && self.destage.copying.is_empty() {
+        let is_unpacked = self.destage.unpacks.is_empty() && self.destage.unpacking == 0;
+        if self.destage.runs.is_empty() && self.destage.copying.is_empty() && is_unpacked {
             self.enter_flush(Phase::FlushCapacity);
         }
     }
@@ -152,27 +158,25 @@ impl Store {
         copying.stays |= stays;
         snapshot.failed |= stays;
         if copying.left == 0 {
-            self.report_damage(number);
+            let (block, stays, mut bad) =
+                (copying.run.block, copying.stays, std::mem::take(&mut copying.bad));
+            bad.sort_unstable();
+            self.report_damage(block, &bad, stays);
             self.write_run(number);
         }
     }
 
-    /// Reports the damaged pages of a run, without the intact pages between them.
-    fn report_damage(&mut self, number: u64) {
-        let copying = self.destage.copying.get_mut(&number).expect("the run's last piece has just been read");
-        if copying.bad.is_empty() {
+    /// Reports damaged pages of a block of the cycle, without the intact pages between them.
+    pub(super) fn report_damage(&mut self, block: usize, bad: &[u16], stays: bool) {
+        if bad.is_empty() {
             return;
         }
-        copying.bad.sort_unstable();
-        self.counters.checksum_errors += copying.bad.len() as u64;
-        let snapshot = &self.destage.blocks[copying.run.block];
+        self.counters.checksum_errors += bad.len() as u64;
+        let snapshot = &self.destage.blocks[block];
         self.index.block_mut(snapshot.id).skip_until_ns = self.now_ns.saturating_add(SKIP_NS);
         let (group, key) = (snapshot.record.group, snapshot.record.key);
-        tracing::warn!(
-            store = %self.id, %group, %key, pages = ?copying.bad, stays = copying.stays,
-            "destage found damaged pages in the journal"
-        );
-        for run in copying.bad.chunk_by(|a, b| a + 1 == *b).filter(|_| !Mutation::DamageLeft.is_on()) {
+        tracing::warn!(store = %self.id, %group, %key, pages = ?bad, stays, "destage found damaged pages");
+        for run in bad.chunk_by(|a, b| a + 1 == *b).filter(|_| !Mutation::DamageLeft.is_on()) {
             let pages = PageRange::new(run[0], run.len() as u16);
             self.events.push(StoreEvent::Damaged { group, key, pages });
         }

@@ -21,7 +21,10 @@
 use xsan_protocol::disk::block_record::NO_CAPACITY;
 use xsan_protocol::ids::{BlockKey, Epoch, GroupId, Seq, Version};
 use xsan_protocol::mutation::Mutation;
+use xsan_protocol::policy::Compression;
 use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
+
+use super::packed::Packed;
 
 /// Location and checksum of a page in the journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +46,12 @@ pub struct Unit {
     /// Bit n is set when page n is in the capacity unit. `journalled` takes precedence.
     pub present: u16,
     pub journalled: u16,
+    /// Bit n is set when page n is read from the unit's packed pages. It is then in neither of the other masks.
+    pub packed: u16,
+    /// The codec that could not shrink this content.
+    pub tried: Compression,
+    /// The period of the unit's last destage, modulo 256.
+    pub written: u8,
 }
 
 const _: () = assert!(size_of::<Unit>() == 88);
@@ -55,6 +64,9 @@ impl Unit {
         capacity: NO_CAPACITY,
         present: 0,
         journalled: 0,
+        packed: 0,
+        tried: Compression::None,
+        written: 0,
     };
 
     pub fn version(&self) -> Version {
@@ -73,13 +85,20 @@ impl Unit {
     /// Uses a capacity unit that already has the data of all pages. Returns the unit before.
     pub(super) fn place(&mut self, capacity: u32, checksums: &[u32]) -> u32 {
         self.checksums.copy_from_slice(checksums);
-        (self.present, self.journalled) = (u16::MAX, 0);
+        (self.present, self.journalled, self.packed) = (u16::MAX, 0, 0);
         std::mem::replace(&mut self.capacity, capacity)
     }
 
     /// Whether a page of the unit holds data. A unit with a version but without data is a whiteout.
     pub(super) fn has_data(&self) -> bool {
-        self.present != 0 || self.journalled != 0
+        self.present | self.journalled | self.packed != 0
+    }
+
+    /// Whether both have the same version and the same pages in capacity.
+    pub fn has_content_of(&self, other: &Self) -> bool {
+        let content =
+            |unit: &Self| (unit.version(), unit.present | unit.packed, unit.journalled, unit.checksums);
+        content(self) == content(other)
     }
 
     /// Whether destage must allocate a capacity unit for this unit.
@@ -107,6 +126,7 @@ pub struct Block {
     pub(super) units: Vec<Unit>,
     /// Journalled pages, ordered by page number.
     pub(super) pages: Vec<JournalPage>,
+    pub(super) packed: Option<Box<Packed>>,
     pub slot: u32,
     pub(super) in_cycle: bool,
     /// Bit n is set when unit n has changed since the last destage of the block.
@@ -174,6 +194,23 @@ impl Block {
     /// Number of capacity units that destage must allocate for the block.
     pub fn units_needed(&self) -> u32 {
         self.units.iter().filter(|unit| unit.needs_capacity()).count() as u32
+    }
+
+    /// The first of 64 capacity units in which a unit of the block is at its own place.
+    pub fn home(&self) -> Option<u32> {
+        let is_at_home = |(number, unit): &(u8, &Unit)| {
+            unit.capacity != NO_CAPACITY && unit.capacity % 64 == u32::from(*number)
+        };
+        self.units().find(is_at_home).map(|(number, unit)| unit.capacity - u32::from(number))
+    }
+
+    /// The plain capacity of a unit has these pages now. Only pages that are still packed count.
+    pub(super) fn on_unpacked(&mut self, unit: u8, pages: u16) {
+        if self.unit(unit).is_some() {
+            let unit = self.unit_or_new(unit);
+            unit.present |= unit.packed & pages;
+            unit.packed &= !pages;
+        }
     }
 
     pub fn unit_count(&self) -> u32 {

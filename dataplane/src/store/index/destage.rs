@@ -2,12 +2,12 @@
 //!
 //! `store::destage` copies the pages and writes the records.
 
-use xsan_protocol::disk::block_record::{BlockRecord, NO_CAPACITY, UnitRecord};
+use xsan_protocol::disk::block_record::{BlockRecord, NO_CAPACITY, Packing, UnitRecord};
 use xsan_protocol::ids::{BlockKey, GroupId, StoreId, Version};
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::{PAGES_PER_UNIT, UNITS_PER_BLOCK};
 
-use super::{CLEAN, IN_LOG, Index, JournalPage, NO_SLOT};
+use super::{CLEAN, IN_LOG, Index, JournalPage, NO_SLOT, PackedUnit};
 
 /// State of a block in a destage cycle: its new record, and the journal pages to copy.
 #[derive(Debug)]
@@ -26,6 +26,10 @@ pub struct Snapshot {
     emptied: Vec<(u8, u32)>,
     /// Capacity that placed data replaced before. It is free when the new record is stable.
     pub replaced: Vec<u32>,
+    /// Packed units that become plain, each with a bit for the pages to copy.
+    pub unpacked: Vec<(PackedUnit, u16)>,
+    /// Packed space that the new record does not name. It is free when that is stable.
+    unnamed: Vec<u32>,
     /// A page could not be copied, so the block stays in the journal.
     pub failed: bool,
     /// Destage copies damaged pages as they are.
@@ -101,13 +105,14 @@ impl Index {
 
     /// Adds the block to a destage cycle, with everything that was applied to it so far.
     ///
-    /// `allocate` returns a new capacity unit. The caller has checked that there are enough.
+    /// `allocate` returns new capacity for a unit. The caller has checked that there is enough.
     pub fn begin_destage(
         &mut self,
         id: u32,
         slot: u32,
         store: StoreId,
-        mut allocate: impl FnMut() -> u32,
+        period: u8,
+        mut allocate: impl FnMut(u8) -> u32,
     ) -> Snapshot {
         let block = self.blocks[id as usize].as_mut().expect("ids in the index belong to existing blocks");
         assert!(!block.in_cycle);
@@ -130,17 +135,31 @@ impl Index {
                 continue;
             }
             if unit.needs_capacity() {
-                unit.capacity = allocate();
+                unit.capacity = allocate(index as u8);
                 self.promised_units -= 1;
+            }
+            if changed >> index & 1 == 1 {
+                unit.written = period;
             }
             units[index] = UnitRecord {
                 version: unit.version(),
                 // A unit that was trimmed page by page keeps its version but has no capacity.
                 capacity: if unit.has_data() { unit.capacity } else { NO_CAPACITY },
-                present: unit.present | unit.journalled,
+                present: unit.present | unit.journalled | unit.packed,
                 checksums: unit.checksums,
+                packing: Packing { codec: unit.tried, ..Packing::NONE },
             };
         }
+        let mut unpacked = Vec::new();
+        for (index, unit) in block.units().filter(|(_, unit)| unit.packed != 0) {
+            let (extent, record) = (block.extent(index), &mut units[usize::from(index)]);
+            if unit.capacity == NO_CAPACITY {
+                (record.capacity, record.packing) = (extent.capacity, extent.packing);
+            } else {
+                unpacked.push((extent, unit.packed));
+            }
+        }
+        let unnamed = block.space_without(|extent| units[usize::from(extent.unit)].packing.pages != 0);
         for page in &block.pages {
             let (unit, within) = (page.page as usize / PAGES_PER_UNIT, page.page as usize % PAGES_PER_UNIT);
             units[unit].checksums[within] = page.checksum;
@@ -156,6 +175,7 @@ impl Index {
             entry_position: block.entry_position,
             push_position: block.push_position,
             acked: Version::ZERO,
+            is_encrypted: false,
             units,
         };
         let pages = block.pages.clone();
@@ -178,6 +198,8 @@ impl Index {
             dirty_since,
             emptied,
             replaced: self.replaced_units.remove(&id).unwrap_or_default(),
+            unpacked,
+            unnamed,
             failed: false,
             copy_damaged: false,
         }
@@ -219,6 +241,7 @@ impl Index {
         let moved = block.retire(&snapshot.pages);
         self.journalled -= moved;
         let group = block.group;
+        snapshot.unpacked.iter().for_each(|(extent, pages)| block.on_unpacked(extent.unit, *pages));
         for (unit, capacity) in &snapshot.emptied {
             // The unit may have new content, or even new capacity that the journal still names.
             if block.unit(*unit).is_none_or(|state| state.capacity != *capacity || state.has_data()) {
@@ -232,9 +255,6 @@ impl Index {
             freed.units.push(*capacity);
             block.emptied_units -= 1;
         }
-        if block.emptied_units == 0 && !self.replaced_units.contains_key(&snapshot.id) {
-            self.emptied.remove(&snapshot.id);
-        }
         if snapshot.record.is_free() && block.units.is_empty() {
             self.blocks_without_slot += 1;
             if block.slot == IN_LOG {
@@ -245,7 +265,12 @@ impl Index {
             }
         }
         self.change_usage(group, -(freed.units.len() as i32), 0);
-        freed.units.extend(&snapshot.replaced);
+        self.drop_space(snapshot.id, &snapshot.unnamed);
+        if !snapshot.unnamed.is_empty() {
+            self.newest.entry(group).or_default().packings += 1;
+        }
+        self.note_emptied(snapshot.id);
+        freed.units.extend(snapshot.replaced.iter().chain(&snapshot.unnamed));
         self.replaced_count -= snapshot.replaced.len() as u32;
         self.maybe_remove(snapshot.id);
         freed

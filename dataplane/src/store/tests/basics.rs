@@ -576,13 +576,7 @@ fn probe_recognises_the_content_of_a_device() {
     let rig = Rig::new(11, true);
     assert!(matches!(Store::probe(&rig.capacity, pool()).unwrap(), Content::Ours { .. }));
     let small = SimDevice::new(8 << 20);
-    let parameters = crate::store::FormatParameters {
-        cluster: xsan_protocol::ids::ClusterId::default(),
-        node: xsan_protocol::ids::NodeId(1),
-        store: xsan_protocol::ids::StoreId(1),
-        created_ns: 0,
-        journal_bytes: None,
-    };
+    let parameters = crate::store::FormatParameters::default();
     assert!(Store::format(&small, None, &parameters, pool()).is_err());
 }
 

@@ -1,9 +1,10 @@
-//! Crashes after every device operation of four recorded workloads.
+//! Crashes after every device operation of five recorded workloads.
 //!
 //! - The first workload destages, trims, resets and raises the mark of the block records.
 //! - The second writes as much as the journal accepts while it is destaged.
 //! - In the third, the journal is reused while entries of other groups wait for their acknowledgement.
 //! - In the fourth, layers of snapshots are created, grow and are deleted, for more than a lap of the change log.
+//! - The fifth packs units, overwrites and trims them, and packs them again.
 //!
 //! Flushed records must survive a power loss, and durable records must survive a kill.
 //! Each crash tries every subset of the pages that it may lose, and as many random states with torn pages.
@@ -13,10 +14,11 @@
 //! Without it, a page was overwritten in place, and its newer entry returned from the journal as pending.
 
 use xsan_protocol::ids::{GroupId, Seq};
+use xsan_protocol::policy::Compression;
 use xsan_protocol::units::{PAGES_PER_UNIT, PageRange};
 
 use super::model::{Event, KEYS, Model, PAGES, key};
-use super::rig::{self, Rig, data, version};
+use super::rig::{self, Features, Rig, data, version};
 use crate::store::change_log::SMALL_UNITS_MAX;
 use crate::store::engine::WriteThrough;
 use crate::store::{Entry, Record, StoreEvent, StoreView};
@@ -40,6 +42,9 @@ const LARGE: PageRange = PageRange::new(0, (SMALL_UNITS_MAX as u16 + 1) * PAGES_
 enum Step {
     /// Starts the change log, which otherwise only some crash points have.
     UseChangeLog,
+    Use(Features),
+    /// Only as the first step.
+    Encrypt,
     /// The devices of the capacity and of the journal lose their volatile caches, or keep them.
     RemoveCaches(WriteThrough),
     Write(u32, PageRange, u64),
@@ -50,6 +55,8 @@ enum Step {
     Reset,
     Idle,
     Turn,
+    /// Like `Idle`, with a `Write` as soon as the index uses newly packed units.
+    PackAndWrite(u32, PageRange, u64),
     /// Writes this many blocks, each as soon as the journal has room.
     /// Entries are acknowledged as soon as they are durable, and one flush follows another.
     WriteContinuously(GroupId, u64),
@@ -141,6 +148,31 @@ fn layers() -> Vec<Step> {
     [Step::UseChangeLog].into_iter().chain(writes.into_iter().flat_map(destaged)).collect()
 }
 
+/// New data follows each packing at once, so that it reuses the freed capacity.
+fn packing() -> Vec<Step> {
+    let codec = |compression| Step::Use(Features { compression, discards: true, ..Features::default() });
+    let destaged =
+        |layer, pages, content| [Step::Write(layer, pages, content), Step::Acknowledge, Step::Idle];
+    let mut steps = vec![codec(Compression::Lz4)];
+    steps.extend(destaged(0, PageRange::new(0, 100), 1000));
+    steps.extend([Step::PackAndWrite(1, PageRange::new(0, 96), 2000), Step::Acknowledge, Step::Idle]);
+    steps.extend(destaged(0, PageRange::new(30, 4), 3000));
+    steps.extend(destaged(0, PageRange::new(50, 40), 0));
+    steps.extend(destaged(0, PageRange::of_unit(0), 4000));
+    steps.extend([
+        codec(Compression::Zstd),
+        Step::PackAndWrite(2, PageRange::new(0, 96), 5000),
+        Step::Acknowledge,
+    ]);
+    steps.extend(destaged(1, PageRange::new(0, PAGES), 0));
+    steps.extend([Step::Idle, Step::Idle]);
+    steps
+}
+
+fn encrypted(workload: Vec<Step>) -> Vec<Step> {
+    [Step::Encrypt].into_iter().chain(workload).collect()
+}
+
 struct Replay {
     rig: Rig,
     model: Model,
@@ -207,6 +239,11 @@ impl Replay {
                 self.rig.store.write_through = *write_through;
                 true
             }
+            Step::Encrypt => true,
+            Step::Use(features) => {
+                self.rig.take_up(*features);
+                true
+            }
             Step::UseChangeLog => {
                 self.rig.store.use_change_log();
                 true
@@ -259,6 +296,21 @@ impl Replay {
                 self.rig.now_ns += 20_000_000_000;
                 self.rig.store.tick(self.rig.now_ns);
                 self.settle()
+            }
+            Step::PackAndWrite(index, pages, content) => {
+                self.rig.now_ns += 20_000_000_000;
+                self.rig.store.tick(self.rig.now_ns);
+                let before = self.rig.store.counters.packed_units;
+                loop {
+                    self.rig.end_turn();
+                    if self.rig.store.counters.packed_units > before {
+                        return self.step(&Step::Write(*index, *pages, *content)) && self.settle();
+                    }
+                    if self.rig.operations == self.left {
+                        return false;
+                    }
+                    assert!(self.rig.complete_one(), "nothing was packed");
+                }
             }
             Step::Turn => self.settle(),
             Step::WriteContinuously(group, count) => self.write_continuously(*group, *count),
@@ -316,7 +368,8 @@ struct Point {
 /// Runs the workload up to `operation`, crashes into one possible state, and checks the reopened store.
 fn crash_at(workload: &[Step], operation: u64, power: bool, cached: bool, state: u64) -> Point {
     // Each crash point has its own seed, so the operations complete in different orders.
-    let mut replay = Replay::new(Rig::new(operation + 1, cached), operation);
+    let new = if matches!(workload[0], Step::Encrypt) { Rig::encrypted } else { Rig::new };
+    let mut replay = Replay::new(new(operation + 1, cached), operation);
     let reached = workload.iter().any(|step| !replay.step(step));
     replay.update_model();
     let Replay { mut rig, mut model, .. } = replay;
@@ -436,6 +489,28 @@ fn a_kill_while_layers_come_and_go() {
 }
 
 #[test]
+fn power_loss_while_units_are_packed_and_unpacked() {
+    crash_everywhere(&packing(), true, false);
+}
+
+#[test]
+fn power_loss_while_units_are_packed_on_encrypted_devices() {
+    crash_everywhere(&encrypted(packing()), true, true);
+}
+
+/// The unwritten sectors of a torn page do not read as zeroes there.
+#[test]
+fn a_crash_after_every_operation_of_an_encrypted_device() {
+    crash_everywhere(&encrypted(every_kind()), true, false);
+    crash_everywhere(&encrypted(every_kind()), false, false);
+}
+
+#[test]
+fn a_kill_while_units_are_packed_and_unpacked() {
+    crash_everywhere(&packing(), false, false);
+}
+
+#[test]
 fn the_layers_fill_more_than_a_lap_of_the_change_log() {
     let mut replay = Replay::new(Rig::new(1, false), u64::MAX);
     assert!(layers().iter().all(|step| replay.step(step)));
@@ -454,6 +529,7 @@ fn injected_bugs_are_found() {
         crash_everywhere(&relogged_entries(), false, false);
         crash_everywhere(&relogged_entries(), true, false);
         crash_everywhere(&layers(), true, false);
+        crash_everywhere(&packing(), true, true);
         crash_everywhere(&full_journal(4 * WRITES), true, true);
     };
     run();

@@ -5,12 +5,15 @@
 //! `STORE_SEED=m..n` runs the seeds from m up to, but not including, n.
 
 mod basics;
+mod copies;
 mod crash;
 mod damage;
 mod grow;
 mod model;
+mod packed;
 mod placed;
 mod random;
 mod relog;
 pub(crate) mod rig;
+mod shares;
 mod small;

@@ -2,11 +2,12 @@
 
 use std::ops::Range;
 
-use xsan_protocol::ids::{Epoch, GroupId, Seq, Version};
+use xsan_protocol::ids::{BlockKey, Epoch, GroupId, Seq, Version};
+use xsan_protocol::policy::Compression;
 use xsan_protocol::units::PageRange;
 
 use super::model::{Event, GROUPS, KEYS, Model, PAGES, key};
-use super::rig::{Rig, data, pool};
+use super::rig::{CLIENT, Features, Rig, data, pool};
 use crate::store::{Entry, Record, StoreError, StoreEvent};
 
 struct Run {
@@ -20,13 +21,21 @@ struct Run {
     slow_group: Option<GroupId>,
     /// Whether the run withdraws queued records, and lets resets lower the seqs of a group.
     withdraws_entries: bool,
-    /// Number of relogs so far.
+    totals: Totals,
+}
+
+/// Shows that runs have reached the work that they are to test.
+#[derive(Default)]
+struct Totals {
     relogs: u32,
+    packed_units: u64,
+    cache_hits: u64,
+    memory_hits: u64,
+    discarded_bytes: u64,
 }
 
 impl Run {
-    fn new(seed: u64, cached: bool) -> Self {
-        let rig = Rig::new(seed, cached);
+    fn new(seed: u64, rig: Rig, totals: Totals) -> Self {
         let slow_group = seed.is_multiple_of(2).then_some(GroupId(1));
         let withdraws_entries = seed.is_multiple_of(4);
         let model = Model::new();
@@ -38,7 +47,7 @@ impl Run {
             refused: 0,
             slow_group,
             withdraws_entries,
-            relogs: 0,
+            totals,
         }
     }
 
@@ -206,9 +215,29 @@ impl Run {
     fn start_read(&mut self) {
         let (group, pages) = (self.group(), self.range());
         let block = key(self.rig.random.below(u64::from(KEYS)) as u32);
+        self.read(group, block, pages);
+    }
+
+    /// The second read fills the cache, and the third one can use it.
+    fn read_again_and_again(&mut self) {
+        let (group, pages) = (self.group(), self.range());
+        for _ in 0..2 {
+            self.read(group, key(0), pages);
+            self.settle();
+        }
+        self.rig.store.ahead = Default::default();
+        self.read(group, key(0), pages);
+    }
+
+    fn read_in_sequence(&mut self) {
+        let (group, block) = (self.group(), key(self.rig.random.below(u64::from(KEYS)) as u32));
+        (0..4).for_each(|number| self.read(group, block, PageRange::new(5 * number, 5)));
+    }
+
+    fn read(&mut self, group: GroupId, block: BlockKey, pages: PageRange) {
         if let Some(buffer) = pool().alloc(pages.bytes()) {
             let token = self.rig.token();
-            self.rig.store.read(token, group, block, pages, buffer);
+            self.rig.store.read(token, Some(CLIENT), group, block, pages, buffer);
         }
     }
 
@@ -263,7 +292,7 @@ impl Run {
     fn crash(mut self) -> Self {
         let power = self.rig.random.chance(50);
         self.update_model();
-        self.count_relogs();
+        self.count();
         self.rig = self.rig.crash(power);
         self.flushes.clear();
         self.model.recover(&mut self.rig, power);
@@ -285,8 +314,13 @@ impl Run {
         self
     }
 
-    fn count_relogs(&mut self) {
-        self.relogs += self.rig.store.groups.values().map(|group| group.relogs).sum::<u32>();
+    fn count(&mut self) {
+        let (totals, counters) = (&mut self.totals, &self.rig.store.counters);
+        totals.relogs += self.rig.store.groups.values().map(|group| group.relogs).sum::<u32>();
+        totals.packed_units += counters.packed_units;
+        totals.cache_hits += counters.cache_hits;
+        totals.memory_hits += counters.memory_hits;
+        totals.discarded_bytes += counters.discarded_bytes;
     }
 
     fn step(mut self, crashes: bool) -> Self {
@@ -312,6 +346,18 @@ impl Run {
                 self.model.check_all(&mut self.rig);
             }
             810..=819 if self.withdraws_entries => self.withdraw(),
+            // Packing waits until clients are quiet, or until its pause has ended.
+            820..=899 if self.rig.features.compression != Compression::None => {
+                self.rig.now_ns += [50_000_000, 4_000_000_000][self.rig.random.below(2) as usize];
+                self.rig.store.tick(self.rig.now_ns);
+            }
+            900..=909 if self.rig.features.read_cache_bytes > 0 => {
+                if let Some(offset) = self.rig.read_cache.some_page(&mut self.rig.random) {
+                    self.rig.read_cache.flip_bit(offset, self.rig.random.next());
+                }
+            }
+            930..=949 if self.rig.features.read_cache_bytes > 0 => self.read_again_and_again(),
+            910..=929 if self.rig.features.is_rotational => self.read_in_sequence(),
             _ => {}
         }
         self.rig.end_turn();
@@ -323,8 +369,8 @@ impl Run {
     }
 }
 
-/// Runs one seed and returns the number of relogs.
-fn run(seed: u64, steps: usize, cached: bool) -> u32 {
+/// Runs one seed, and adds to `totals`.
+fn run(totals: Totals, seed: u64, cached: bool, features: Features) -> Totals {
     struct SeedPrinter(u64);
     impl Drop for SeedPrinter {
         fn drop(&mut self) {
@@ -335,14 +381,14 @@ fn run(seed: u64, steps: usize, cached: bool) -> u32 {
     }
     let _printer = SeedPrinter(seed);
     let _ = tracing_subscriber::fmt().with_test_writer().with_max_level(tracing::Level::ERROR).try_init();
-    let mut run = Run::new(seed, cached);
-    for _ in 0..steps {
+    let mut run = Run::new(seed, Rig::new(seed, cached).with(features), totals);
+    for _ in 0..1500 {
         run = run.step(true);
     }
     run.settle();
     run.model.check_all(&mut run.rig);
-    run.count_relogs();
-    run.relogs
+    run.count();
+    run.totals
 }
 
 /// The seeds that `STORE_SEED` names.
@@ -358,7 +404,8 @@ fn named_seeds() -> Option<Range<u64>> {
 #[test]
 fn random_operations_with_crashes_match_the_model() {
     let named = named_seeds();
-    let relogs: u32 = named.clone().unwrap_or(1..13).map(|seed| run(seed, 1500, false)).sum();
+    let one = |totals, seed| run(totals, seed, false, Features::default());
+    let Totals { relogs, .. } = named.clone().unwrap_or(1..13).fold(Totals::default(), one);
     // The seeds from `STORE_SEED` may all lack a group whose entries wait.
     assert!(relogs > 0 || named.is_some(), "no entry was relogged");
 }
@@ -366,8 +413,24 @@ fn random_operations_with_crashes_match_the_model() {
 #[test]
 fn random_operations_with_a_cache_device_match_the_model() {
     for seed in named_seeds().unwrap_or(101..107) {
-        run(seed, 1500, true);
+        run(Totals::default(), seed, true, Features::default());
     }
+}
+
+#[test]
+fn random_operations_with_packing_and_copies_match_the_model() {
+    let one = |totals, seed: u64| {
+        let features = Features {
+            compression: [Compression::Lz4, Compression::Zstd][seed as usize / 2 % 2],
+            read_cache_bytes: [0, 1 << 20, 8 << 20][seed as usize / 3 % 3],
+            is_rotational: seed % 5 < 2,
+            discards: seed % 5 >= 2,
+        };
+        run(totals, seed, seed % 7 < 3, features)
+    };
+    let totals = named_seeds().unwrap_or(201..209).fold(Totals::default(), one);
+    let reached = [totals.packed_units, totals.cache_hits, totals.memory_hits, totals.discarded_bytes];
+    assert!(!reached.contains(&0) || named_seeds().is_some(), "{reached:?}");
 }
 
 #[test]
@@ -402,8 +465,7 @@ fn the_ring_wraps_many_times() {
 ///   The next recovery took that old batch for the next one of the chain.
 #[test]
 fn seeds_that_found_bugs() {
-    run(4067, 1500, false);
-    run(3003, 1500, true);
-    run(353, 1500, false);
-    run(10310, 1500, false);
+    for (seed, cached) in [(4067, false), (3003, true), (353, false), (10310, false)] {
+        run(Totals::default(), seed, cached, Features::default());
+    }
 }

@@ -5,26 +5,30 @@ use std::collections::{BTreeMap, BTreeSet};
 use xsan_protocol::checksum::page_checksums;
 use xsan_protocol::disk::block_record::NO_CAPACITY;
 use xsan_protocol::disk::changes::change_bytes;
+use xsan_protocol::disk::superblock::Extent;
 use xsan_protocol::ids::{
-    BlockIndex, BlockKey, ClusterId, Epoch, GroupId, Layer, Lineage, NodeId, Seq, StoreId, Version,
+    BlockIndex, BlockKey, Epoch, GroupId, Layer, Lineage, NodeId, Seq, StoreId, Version, VolumeHandle,
 };
+use xsan_protocol::policy::Compression;
 use xsan_protocol::units::{PAGE_SIZE, PageRange};
 
 use crate::disk::buffers::BufferPool;
 use crate::io::{Device, DeviceRole, DiskAction};
 use crate::store::index::{GroupUsage, IN_LOG, Unit};
 use crate::store::{
-    Entry, FormatParameters, OpenError, Options, PageData, ReadError, ReadPages, Record, Recovered, Refused,
-    Store, StoreEvent,
+    Entry, FormatParameters, LineagePolicy, OpenError, Options, PageData, ReadError, ReadPages, Record,
+    Recovered, Refused, Store, StoreEvent, change_superblock,
 };
 use crate::testing::{Random, Sectors, SimDevice, WHOLE};
 
 pub const JOURNAL_BYTES: u64 = 16 << 20;
 pub const DEVICE_BYTES: u64 = 64 << 20;
+pub const CLIENT: VolumeHandle = VolumeHandle(1);
 
 thread_local! {
     static POOL: &'static BufferPool = BufferPool::anonymous(96 << 20);
     static PAYLOADS: &'static BufferPool = BufferPool::of_pages(2 << 20).expect("memory is free");
+    static LOADS: &'static BufferPool = BufferPool::anonymous(32 << 20);
 }
 
 pub fn pool() -> &'static BufferPool {
@@ -73,7 +77,18 @@ struct InFlight {
     mark: u64,
 }
 
+/// Optional work of a store. A rig keeps it across crashes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Features {
+    pub compression: Compression,
+    pub read_cache_bytes: u64,
+    pub is_rotational: bool,
+    pub discards: bool,
+}
+
 pub struct Rig {
+    pub features: Features,
+    pub read_cache: SimDevice,
     pub capacity: SimDevice,
     pub cache: Option<SimDevice>,
     pub store: Store,
@@ -83,6 +98,8 @@ pub struct Rig {
     pub random: Random,
     pub now_ns: u64,
     pub operations: u64,
+    /// Offset and length of each read of the capacity device.
+    pub capacity_reads: Vec<(u64, usize)>,
     pub fail_next_flush: bool,
     /// The next write stays in flight and never reaches the device.
     pub hold_next_write: bool,
@@ -95,11 +112,11 @@ pub fn format(capacity: &SimDevice, cache: Option<&SimDevice>) {
 
 fn format_with(capacity: &SimDevice, cache: Option<&SimDevice>, journal_bytes: u64) {
     let parameters = FormatParameters {
-        cluster: ClusterId::default(),
         node: NodeId(1),
         store: StoreId(0xabcd),
         created_ns: 1,
         journal_bytes: Some(journal_bytes),
+        ..FormatParameters::default()
     };
     let cache = cache.map(|device| device as &dyn Device);
     Store::format(capacity, cache, &parameters, pool()).unwrap();
@@ -130,6 +147,13 @@ impl Rig {
         Self::on(capacity, cache, seed)
     }
 
+    pub fn encrypted(seed: u64, cached: bool) -> Self {
+        let device = |bytes| SimDevice::new(bytes).encrypted_if(true);
+        let (capacity, cache) = (device(DEVICE_BYTES), cached.then(|| device(JOURNAL_BYTES + (1 << 20))));
+        format(&capacity, cache.as_ref());
+        Self::on(capacity, cache, seed)
+    }
+
     /// Creates a rig with a larger journal, as real devices have it.
     pub fn with_journal(seed: u64, journal_bytes: u64) -> Self {
         let capacity = SimDevice::new(4 * journal_bytes);
@@ -146,6 +170,9 @@ impl Rig {
             store.use_change_log();
         }
         Self {
+            features: Features::default(),
+            read_cache: SimDevice::new(0),
+            capacity_reads: Vec::new(),
             capacity,
             cache,
             store,
@@ -161,10 +188,36 @@ impl Rig {
         }
     }
 
+    #[must_use]
+    pub fn with(mut self, features: Features) -> Self {
+        self.take_up(features);
+        self
+    }
+
+    /// Units are packed by the second `idle` after their write.
+    pub fn take_up(&mut self, features: Features) {
+        let options = &mut self.store.options;
+        (options.is_rotational, options.discards) = (features.is_rotational, features.discards);
+        options.pack_after_ns = 8_000_000_000;
+        if features.is_rotational || features.read_cache_bytes > 0 {
+            options.loads = Some(LOADS.with(|pool| *pool));
+        }
+        self.read_cache = SimDevice::new(features.read_cache_bytes);
+        self.store.set_read_cache(Extent { offset: 0, bytes: features.read_cache_bytes });
+        let policy = LineagePolicy { compression: features.compression, ..LineagePolicy::default() };
+        self.store.set_policy(key(0).lineage, policy);
+        if self.store.wants_format_3() {
+            change_superblock(&self.capacity, pool(), |superblock| superblock.is_extended = true).unwrap();
+            self.store.on_format_3();
+        }
+        self.features = features;
+    }
+
     fn device(&self, role: DeviceRole) -> &SimDevice {
         match role {
             DeviceRole::Capacity => &self.capacity,
             DeviceRole::Cache => self.cache.as_ref().expect("a store with a cache uses a cache device"),
+            DeviceRole::ReadCache => &self.read_cache,
         }
     }
 
@@ -178,7 +231,11 @@ impl Rig {
             }
             let mark = match &action {
                 DiskAction::Flush { device, .. } => self.device(*device).mark(),
-                DiskAction::Read { .. } | DiskAction::Write { .. } => 0,
+                DiskAction::Read { device: DeviceRole::Capacity, offset, buffer, .. } => {
+                    self.capacity_reads.push((*offset, buffer.len()));
+                    0
+                }
+                _ => 0,
             };
             self.in_flight.push(InFlight { action, mark });
         }
@@ -218,31 +275,36 @@ impl Rig {
     fn check_usage(&self) {
         let index = &self.store.index;
         let (mut found, mut emptied, mut taken) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
-        let mut small_bytes = 0;
+        let (mut small_bytes, mut saved) = (0, 0);
         for block in index.ids().map(|id| index.block(id)) {
             let units = || block.units().map(|(_, unit)| unit);
             let uses_capacity = |unit: &&Unit| unit.capacity != NO_CAPACITY || unit.journalled != 0;
-            let is_emptied =
-                |unit: &Unit| unit.capacity != NO_CAPACITY && unit.present | unit.journalled == 0;
+            let is_emptied = |unit: &Unit| {
+                unit.capacity != NO_CAPACITY && unit.present | unit.journalled | unit.packed == 0
+            };
             let is_small = block.slot == IN_LOG;
             let usage: &mut GroupUsage = found.entry(block.group).or_default();
             usage.blocks += u32::from(!is_small);
-            usage.units += units().filter(uses_capacity).count() as u32;
+            usage.units += (units().filter(uses_capacity).count() + block.packed_space().len()) as u32;
+            let alone = units().filter(|unit| unit.packed != 0 && !uses_capacity(unit)).count();
+            saved += alone as i64 - block.packed_space().len() as i64;
             small_bytes += if is_small { change_bytes(block.small_units.into()) as u64 } else { 0 };
             let own = units().map(|unit| unit.capacity).filter(|capacity| *capacity != NO_CAPACITY);
             let replaced = index.replaced_units(block.group, block.key);
-            let frees = units().any(is_emptied) || !replaced.is_empty();
+            let frees = units().any(is_emptied) || !replaced.is_empty() || block.has_dead_space();
             emptied.extend(frees.then_some((block.group, block.key)));
-            taken.extend(own.chain(replaced.iter().copied()));
+            taken.extend(own.chain(replaced.iter().chain(block.packed_space()).copied()));
         }
         found.retain(|_, usage| *usage != GroupUsage::default());
         assert_eq!(found, *index.usage());
+        assert_eq!(saved.max(0) as u64, index.saved_units());
         assert_eq!(small_bytes, index.small_bytes());
         let kept = index.emptied_blocks().map(|id| (index.block(id).group, index.block(id).key));
         assert_eq!(kept.collect::<BTreeSet<_>>(), emptied);
         let pending = self.store.groups.values().flat_map(|group| &group.pending);
         taken.extend(pending.flat_map(|entry| &entry.units));
         taken.extend(self.store.placing.dropped_units());
+        taken.extend(self.store.packer.taken_units());
         let units = &self.store.units;
         assert_eq!(taken.len() as u32, units.count() - units.free(), "no unit is lost");
         taken.sort_unstable();
@@ -297,7 +359,7 @@ impl Rig {
     fn reopen(mut self) -> Self {
         let (capacity, cache) = (self.capacity.clone(), self.cache.clone());
         let seed = self.random.next();
-        Self { operations: self.operations, ..Self::on(capacity, cache, seed) }
+        Self { operations: self.operations, ..Self::on(capacity, cache, seed) }.with(self.features)
     }
 
     pub fn token(&mut self) -> u64 {
@@ -361,7 +423,7 @@ impl Rig {
     ) -> Result<ReadPages, ReadError> {
         let token = self.token();
         let buffer = pool().alloc(pages.bytes()).expect("the test pool has free buffers");
-        self.store.read(token, group, block, pages, buffer);
+        self.store.read(token, Some(CLIENT), group, block, pages, buffer);
         self.settle();
         let position = self
             .events

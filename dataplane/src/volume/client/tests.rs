@@ -26,8 +26,7 @@ fn map(primaries: &[NodeId]) -> ClusterMap {
             shard,
             device: "".into(),
             media: "".into(),
-            failed: false,
-            failed_before: false,
+            ..Store::default()
         };
         (*node, node_of_map(*node, incarnation, vec![store]))
     };

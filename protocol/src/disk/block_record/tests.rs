@@ -16,6 +16,7 @@ fn example() -> BlockRecord {
         entry_position: 4097,
         push_position: 0,
         acked: Version::new(Epoch(3), Seq(90)),
+        is_encrypted: true,
         units: Box::new([UnitRecord::EMPTY; UNITS_PER_BLOCK]),
     };
     record.units[7] = UnitRecord {
@@ -23,6 +24,7 @@ fn example() -> BlockRecord {
         capacity: 1234,
         present: 0x8001,
         checksums: std::array::from_fn(|page| page as u32 * 17),
+        packing: Packing { codec: Compression::Lz4, first: 15, pages: 14 },
     };
     record
 }
@@ -38,7 +40,7 @@ proptest! {
     fn records_round_trip(unit in 0..UNITS_PER_BLOCK, present in any::<u16>(), capacity in 0..NO_CAPACITY, seq in any::<u64>()) {
         let mut record = example();
         let version = Version::new(Epoch(9), Seq(seq));
-        record.units[unit] = UnitRecord { version, capacity, present, checksums: [5; PAGES_PER_UNIT] };
+        record.units[unit] = UnitRecord { version, capacity, present, checksums: [5; PAGES_PER_UNIT], packing: Packing::NONE };
         prop_assert_eq!(BlockRecord::decode(&encoded(&record)), Ok(record));
     }
 
@@ -63,4 +65,18 @@ fn an_empty_record_frees_its_slot() {
     record.units[7] = UnitRecord::EMPTY;
     assert!(record.is_free());
     assert_eq!(BlockRecord::decode(&encoded(&record)), Ok(record));
+}
+
+#[test]
+fn the_header_lists_the_codecs_and_a_packing_has_limits() {
+    let mut record = example();
+    record.units[8] =
+        UnitRecord { packing: Packing { codec: Compression::Zstd, first: 0, pages: 0 }, ..record.units[7] };
+    assert_eq!(encoded(&record)[14..16], [0b01, 1], "a plain unit has no codec");
+    record.units[8].packing.pages = 1;
+    assert_eq!(encoded(&record)[14], 0b11);
+    assert_eq!(BlockRecord::decode(&encoded(&record)), Ok(record));
+    for bits in [0x0003, 0x0100, 0x0011, 0x0f01, 0x1101] {
+        assert!(Packing::decode(bits).is_err(), "{bits:x}");
+    }
 }

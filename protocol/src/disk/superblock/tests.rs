@@ -18,6 +18,9 @@ fn example(name: &str) -> Superblock {
         checkpoints: extent(65, 1),
         records: extent(66, 10),
         units: extent(76, 180),
+        is_extended: false,
+        wrapped_key: None,
+        journal_slots: 0,
     }
 }
 
@@ -49,9 +52,22 @@ fn every_flipped_bit_is_refused() {
 #[test]
 fn a_newer_format_is_not_reported_as_damage() {
     let mut bytes = example("one").encode();
-    bytes[12] = 2;
+    bytes[12] = 4;
     seal(MAGIC, &mut bytes);
-    assert_eq!(Superblock::decode(&bytes), Err(DiskFormatError::Version { found: 2 }));
+    assert_eq!(Superblock::decode(&bytes), Err(DiskFormatError::Version { found: 4 }));
+}
+
+#[test]
+fn keys_and_slots_need_format_3() {
+    let encrypted = Superblock { wrapped_key: Some([7; WRAPPED_KEY_BYTES]), ..example("one") };
+    let shared = Superblock { role: Role::SharedCache, journal_slots: 4, ..example("one") };
+    for block in [encrypted, shared.clone()] {
+        assert!(Superblock::decode(&block.encode()).is_err());
+        let block = Superblock { is_extended: true, ..block };
+        assert_eq!(block.encode()[12], 3);
+        assert_eq!(Superblock::decode(&block.encode()), Ok(block));
+    }
+    assert_eq!(shared.journal_slots().last(), Some(Extent { offset: 49 << 20, bytes: 16 << 20 }));
 }
 
 /// A fuzzer found a superblock whose block records overlapped the superblock copies.

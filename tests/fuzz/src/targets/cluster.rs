@@ -98,8 +98,7 @@ pub fn process(node: u32) -> DataProcess {
         shard: ShardIndex(shard),
         device: "/dev/x".to_owned(),
         media: "ssd".to_owned(),
-        failed: false,
-        failed_before: false,
+        ..Store::default()
     };
     DataProcess {
         incarnation: Incarnation(u64::from(node) * 1000),

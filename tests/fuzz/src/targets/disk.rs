@@ -6,7 +6,7 @@
 use anyhow::ensure;
 use xsan_dataplane::testing::Random;
 use xsan_protocol::checksum::crc32c;
-use xsan_protocol::disk::block_record::{self, BlockRecord, RECORD_SIZE, UnitRecord};
+use xsan_protocol::disk::block_record::{self, BlockRecord, Packing, RECORD_SIZE, UnitRecord};
 use xsan_protocol::disk::changes::{self, BlockChange, ChunkHeader, ChunkWriter, change_bytes, chunk_bytes};
 use xsan_protocol::disk::checkpoint::{self, ChangeLogMark, Checkpoint, GROUPS_MAX, GroupRow};
 use xsan_protocol::disk::journal::{
@@ -14,6 +14,7 @@ use xsan_protocol::disk::journal::{
 };
 use xsan_protocol::disk::superblock::{self, Extent, Role, Superblock};
 use xsan_protocol::ids::{ClusterId, GroupId, NodeId, Seq, StoreId, Version};
+use xsan_protocol::policy::Compression;
 use xsan_protocol::units::{PAGE_SIZE, PageRange, UNITS_PER_BLOCK};
 
 use super::wire::{VERSION, key};
@@ -110,14 +111,19 @@ fn superblock_seeds() -> Vec<Vec<u8>> {
         checkpoints: Extent { offset: 128 << 10, bytes: 512 << 10 },
         records: Extent { offset: 17 * mib, bytes: 2 * mib },
         units: Extent { offset: 19 * mib, bytes: 32 * mib },
+        is_extended: false,
+        wrapped_key: None,
+        journal_slots: 0,
     };
+    let encrypted = Superblock { is_extended: true, wrapped_key: Some([0x5a; _]), ..plain.clone() };
+    let shared = Superblock { role: Role::SharedCache, is_extended: true, journal_slots: 4, ..plain.clone() };
     let cached = Superblock { cached: true, journal: Extent::default(), ..plain.clone() };
     let cache = Superblock {
         role: Role::Cache,
         cluster: ClusterId { name: "x".repeat(128), founding: 0 },
         ..plain.clone()
     };
-    [plain, cached, cache].map(|superblock| superblock.encode()).to_vec()
+    [plain, cached, cache, encrypted, shared].map(|superblock| superblock.encode()).to_vec()
 }
 
 fn check_superblock(bytes: &[u8]) -> anyhow::Result<Verdict> {
@@ -302,6 +308,7 @@ fn block_records() -> [BlockRecord; 2] {
         entry_position: 1 << 20,
         push_position: 0,
         acked: VERSION,
+        is_encrypted: false,
         units: Box::new([UnitRecord::EMPTY; UNITS_PER_BLOCK]),
     };
     let mut full = free.clone();
@@ -311,6 +318,11 @@ fn block_records() -> [BlockRecord; 2] {
             capacity: number as u32,
             present: (number as u16).wrapping_mul(0x1357),
             checksums: [0x9abc_def0; 16],
+            packing: if number % 4 == 1 {
+                Packing { codec: Compression::Lz4, first: 9, pages: 12 }
+            } else {
+                Packing::NONE
+            },
         };
     }
     [free, full]
@@ -389,6 +401,7 @@ fn changed_record(header: &ChunkHeader, change: &BlockChange) -> (BlockRecord, u
         entry_position: change.entry_position,
         push_position: change.push_position,
         acked: change.acked,
+        is_encrypted: false,
         units: Box::new([UnitRecord::EMPTY; UNITS_PER_BLOCK]),
     };
     let mut changed = 0;

@@ -28,7 +28,7 @@ use xsan_protocol::checksum::{crc32c, page_checksums};
 use xsan_protocol::disk::journal::BatchHeader;
 use xsan_protocol::disk::superblock::Superblock;
 use xsan_protocol::disk::{block_record, checkpoint, journal, superblock};
-use xsan_protocol::ids::{BlockKey, ClusterId, Epoch, GroupId, NodeId, Seq, StoreId, Version};
+use xsan_protocol::ids::{BlockKey, Epoch, GroupId, NodeId, Seq, StoreId, Version};
 use xsan_protocol::units::{PAGE_SIZE, PageRange, UNIT_SIZE};
 
 use super::disk::seal;
@@ -179,7 +179,7 @@ impl TestStore {
         pages: PageRange,
     ) -> anyhow::Result<Vec<(u16, Vec<u8>)>> {
         let buffer = pool().alloc(pages.bytes()).context("the buffer pool is empty")?;
-        self.store.read(99, group, block, pages, buffer);
+        self.store.read(99, None, group, block, pages, buffer);
         self.settle()?;
         let at = self.events.iter().position(|event| matches!(event, StoreEvent::ReadDone { token: 99, .. }));
         let StoreEvent::ReadDone { result, .. } = self.events.swap_remove(at.context("a read does not end")?)
@@ -210,6 +210,7 @@ fn extent(action: &DiskAction) -> Option<(u64, u64)> {
         DiskAction::Write { offset, parts, .. } => {
             Some((*offset, parts.iter().map(|part| part.len() as u64).sum()))
         }
+        DiskAction::Discard { offset, bytes, .. } => Some((*offset, *bytes)),
         DiskAction::Flush { .. } => None,
     }
 }
@@ -283,11 +284,11 @@ impl Image {
     fn make(stage: u32) -> Self {
         let device = SimDevice::new(DEVICE_BYTES);
         let parameters = FormatParameters {
-            cluster: ClusterId::default(),
             node: NodeId(1),
             store: StoreId(0xabcd),
             created_ns: 1,
             journal_bytes: Some(JOURNAL_BYTES),
+            ..FormatParameters::default()
         };
         Store::format(&device, None, &parameters, pool()).expect("the device is large enough");
         let (mut opened, _) = TestStore::open(&device).expect("a new store opens");

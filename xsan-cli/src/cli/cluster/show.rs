@@ -62,7 +62,17 @@ pub fn cluster_status(status: &ClusterStatusReply) -> String {
         ("Nodes", format!("{}, {}", nodes_by_state(&status.nodes), count(voters as u64, "voter"))),
         ("Leader", format!("{leader} (term {}, map version {})", status.raft_term, status.map_version)),
         ("Volumes", status.volume_count.to_string()),
-        ("Space", space(status.used_bytes, status.capacity_bytes)),
+        (
+            "Space",
+            match status.saved_bytes {
+                0 => space(status.used_bytes, status.capacity_bytes),
+                saved => format!(
+                    "{}; compression saves {}",
+                    space(status.used_bytes, status.capacity_bytes),
+                    Amount(saved)
+                ),
+            },
+        ),
     ];
     if groups.total > 0 {
         let parts = [

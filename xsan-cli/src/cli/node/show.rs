@@ -125,10 +125,11 @@ pub fn node(status: &NodeStatus, is_secure: bool) -> String {
     text
 }
 
-/// Returns one word for the state of a store, the worst first. `health` reports every state except `ok`.
-fn store_state(store: &StoreStatus) -> &'static str {
+/// Returns one word for the state of a store, the worst first. `health` reports every state except `ok` and `leaving`.
+pub fn store_state(store: &StoreStatus) -> &'static str {
     match fill_check(store.used_bytes, store.capacity_bytes) {
         _ if store.failed => "failed",
+        _ if store.leaving => "leaving",
         Some(Check::StoreFull) => "full",
         _ if store.checksum_errors > 0 => "errors",
         Some(_) => "nearly full",
@@ -193,7 +194,7 @@ pub fn losses(plan: &NodePlan) -> String {
     let mut parts = Vec::new();
     if !plan.groups_lost.is_empty() {
         parts.push(format!(
-            "LOST: the only copy of {}; parts of {} will read as zeros",
+            "LOST: the only copy of {}; parts of {} will read as zeros or as older data",
             count(plan.groups_lost.len() as u64, "group"),
             if plan.volumes_lost.is_empty() { "no volume".into() } else { join(&plan.volumes_lost) }
         ));
@@ -208,7 +209,7 @@ pub fn losses(plan: &NodePlan) -> String {
         ));
     }
     if parts.is_empty() {
-        "nothing is lost: every group has another complete copy on a live node".into()
+        "nothing is lost by the removal: every group has another complete copy on a live node".into()
     } else {
         parts.join("; ")
     }

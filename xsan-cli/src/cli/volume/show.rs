@@ -1,5 +1,6 @@
 //! Text output of `xsan-cli volume`: pure functions of the cluster's replies.
 
+use xsan_client::view::policy;
 use xsan_client::view::volume::{access_name, durability, nbd_addresses};
 use xsan_nodekit::size::Size;
 use xsan_protocol::proto::{ClusterMap, Limits, Node, Volume, VolumeStatus};
@@ -124,12 +125,28 @@ pub fn volume(status: &VolumeStatus, map: &ClusterMap) -> String {
     if !status.home.is_empty() {
         lines.insert(4, ("Home", status.home.clone()));
     }
+    if status.has_lost_data {
+        lines.push((
+            "Lost data",
+            "a node with the only copy of some parts was given up; restore a backup".into(),
+        ));
+    }
     lines.push((
         "Attached",
         if status.attached.is_empty() { "nowhere".into() } else { join(&status.attached) },
     ));
     if let Some(used) = status.used_bytes {
         lines.push(("Used", format!("{} in each replica", Size(used))));
+    }
+    let saved = status.saved_bytes.unwrap_or_default();
+    if volume.compression != 0 || saved > 0 {
+        let saves = status.saved_bytes.map_or_else(String::new, |_| {
+            format!(", saves {} in each replica, with snapshots and clones", Size(saved))
+        });
+        lines.push(("Compression", format!("{}{saves}", policy::compression(volume.compression))));
+    }
+    if volume.priority != 0 {
+        lines.push(("Priority", policy::priority(volume.priority).into()));
     }
     for (index, hold) in status.holds.iter().enumerate() {
         lines.push((if index == 0 { "Held by" } else { "" }, hold_text(hold)));

@@ -47,6 +47,9 @@ pub struct Store {
     /// The number of the failure domain.
     domain: usize,
     media: Media,
+    is_encrypted: bool,
+    /// Its device is being removed.
+    pub is_leaving: bool,
     pub access: Access,
     pub is_known: bool,
     pub capacity: u64,
@@ -84,6 +87,7 @@ pub struct Group {
     pub min_replicas: usize,
     pub media: Media,
     pub spread: Spread,
+    pub is_encrypted: bool,
     pub home: Option<NodeId>,
     /// Bytes of a complete replica; `None` if no node with one has reported.
     pub bytes: Option<u64>,
@@ -142,6 +146,8 @@ impl<'a> Layout<'a> {
                     replica: Replica { node: node.id, store: store.id },
                     domain,
                     media: if Media::Hdd.includes(&store.media) { Media::Hdd } else { Media::Ssd },
+                    is_encrypted: store.encrypted,
+                    is_leaving: store.leaving,
                     access,
                     is_known: space.is_some(),
                     capacity: capacity_bytes.max(1),
@@ -247,7 +253,12 @@ impl<'a> Layout<'a> {
         }
     }
 
-    /// Whether `store` has room for a new replica of the group.
+    /// Whether `store` may get a new replica of the group, however urgent that is.
+    pub fn may_hold(&self, group: &Group, store: usize) -> bool {
+        !self.stores[store].is_leaving && (self.stores[store].is_encrypted || !group.is_encrypted)
+    }
+
+    /// Whether `store` has room for a new replica of the group, and may hold it.
     pub fn takes(&self, group: &Group, store: usize) -> bool {
         let missing = self.missing(group, store);
         let percent = match self.urgency(group, store) {
@@ -257,7 +268,7 @@ impl<'a> Layout<'a> {
         };
         let has_space = missing == 0 || self.has_room(store, missing, percent);
         let has_row = group.home.is_none() || self.stores[store].home_replicas < STORE_HOME_GROUPS_MAX;
-        has_row && (has_space || Mutation::TargetSpaceIgnored.is_on())
+        self.may_hold(group, store) && has_row && (has_space || Mutation::TargetSpaceIgnored.is_on())
     }
 
     /// Whether `store` is on the group's home, and on a device that the group should use.

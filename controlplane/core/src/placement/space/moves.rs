@@ -5,7 +5,7 @@
 //! - A move for balance leaves its target no fuller than its source, so moves cannot go in circles.
 //! - Exception: a replica returns to its home. It leaves again only when that is too full.
 //! - At most `MOVES_MAX` groups move a replica at the same time.
-//! - At most one replica per node moves between two stores of that node.
+//! - At most one replica per node moves between two stores of that node, unless its store is leaving.
 
 use std::collections::BTreeSet;
 
@@ -46,7 +46,8 @@ pub fn balance(layout: &mut Layout<'_>, is_balancing: bool) -> bool {
     let mut planned = moving;
     let mut nodes = BTreeSet::new();
     while planned < MOVES_MAX
-        && let Some(next) = misplaced(layout, &nodes)
+        && let Some(next) = off_leaving_store(layout)
+            .or_else(|| misplaced(layout, &nodes))
             .or_else(|| homeward(layout))
             .or_else(|| next_move(layout, slack, &nodes))
     {
@@ -77,6 +78,35 @@ fn is_healthy(layout: &Layout<'_>) -> bool {
     let is_whole = |group: &Group| group.places.iter().all(acts) || is_moving(layout, group);
     layout.stores.iter().all(|store| store.is_known && store.access != Access::Down)
         && layout.groups.iter().all(is_whole)
+}
+
+/// Finds a replica on a leaving store, and a store for it.
+///
+/// Another node is preferred. Within a node, the replica is missing until it is copied, so the group must do without it.
+fn off_leaving_store(layout: &Layout<'_>) -> Option<Move> {
+    let rests = |group: &Group| group.places.iter().all(|place| place.state == ReplicaState::Acting);
+    layout.groups.iter().enumerate().filter(|(_, group)| rests(group)).find_map(|(index, group)| {
+        let place = group.places.iter().position(|place| layout.stores[place.store].is_leaving)?;
+        let is_within = |store: usize| {
+            layout.stores[store].replica.node == layout.stores[group.places[place].store].replica.node
+        };
+        let able = |store: &usize| {
+            layout.stores[*store].access == Access::Open
+                && (!is_within(*store) || group.acting > group.min_replicas)
+                && layout.is_free(group, *store, Some(place))
+                && layout.takes(group, *store)
+        };
+        let rank = |store: &usize| {
+            (
+                !layout.suits(group, *store),
+                is_within(*store),
+                layout.fill(*store, layout.load(*store)),
+                *store,
+            )
+        };
+        let to = (0..layout.stores.len()).filter(able).min_by_key(rank)?;
+        Some(Move { group: index, place, to })
+    })
 }
 
 /// Finds a replica on the wrong kind of device, and the emptiest store that suits it.

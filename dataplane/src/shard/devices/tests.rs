@@ -1,17 +1,24 @@
 //! Tests of opening and formatting stores, with files as devices.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 
-use xsan_nodekit::config::Device;
+use xsan_nodekit::config::{Device, Media, Role};
 use xsan_protocol::checksum::crc32c;
+use xsan_protocol::disk::FORMAT_VERSION_EXTENDED;
 use xsan_protocol::disk::checkpoint::Checkpoint;
 use xsan_protocol::disk::journal::{BatchHeader, Descriptor, HeadWriter, Kind};
 use xsan_protocol::disk::superblock::{OFFSETS, Superblock};
+use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockKey, GroupId, Incarnation, Seq, Version};
 use xsan_protocol::units::PageRange;
 
 use super::*;
+use crate::disk::device::DeviceOptions;
+use crate::shard::stores::{self, Opened, may_lack_writes};
+use crate::store::{FormatParameters, OpenError, Store};
 
 const BYTES: u64 = 256 << 20;
 /// Position of both checkpoint slots (see docs/format/store.md).
@@ -29,14 +36,10 @@ struct Host {
 impl Host {
     fn new(names: &[(&str, Role)]) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
-        let mut config = NodeConfig::default();
-        config.cluster.data_dir = directory.path().into();
-        for (name, role) in names {
-            let path = directory.path().join(name);
-            fs::File::create(&path).and_then(|file| file.set_len(BYTES)).expect("a file");
-            config.storage.devices.push(Device { path, media: Media::Ssd, role: *role, write_cache: None });
-        }
-        Self { directory, config }
+        let mut host = Self { directory, config: NodeConfig::default() };
+        host.config.cluster.data_dir = host.directory.path().into();
+        names.iter().for_each(|(name, role)| host.add(name, *role, Media::Ssd));
+        host
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -47,12 +50,57 @@ impl Host {
         self.config.force_format = names.iter().map(|name| self.directory.path().join(name)).collect();
     }
 
-    fn open_for(&self, name: &str, founding: u64, node: u32) -> Result<Opened, BootError> {
+    /// Plans the stores like the start of a data process with one shard.
+    fn survey(&self, name: &str, founding: u64, node: u32) -> Result<(DeviceSet, Opened), BootError> {
         thread_local! {
             static POOL: &'static BufferPool = BufferPool::anonymous(64 << 20);
         }
-        let owner = Owner { cluster: ClusterId { name: name.into(), founding }, node: NodeId(node) };
-        open(&plan(&self.config), &owner, &self.failures(), POOL.with(|pool| *pool))
+        let pool = POOL.with(|pool| *pool);
+        let mut set = DeviceSet::new(Arc::new(self.config.clone()), 1, self.failures(), pool)?;
+        set.owner = Owner { cluster: ClusterId { name: name.into(), founding }, node: NodeId(node) };
+        let survey = set.survey(true)?;
+        let opened =
+            stores::open(survey.plans.into_iter().map(|(_, plan)| plan).collect(), &self.failures(), pool)?;
+        Ok((set, Opened { lost_device: survey.lost_device.or(opened.lost_device), ..opened }))
+    }
+
+    fn open_for(&self, name: &str, founding: u64, node: u32) -> Result<Opened, BootError> {
+        self.survey(name, founding, node).map(|(_, opened)| opened)
+    }
+
+    /// Formats the first devices like release 0.2.0: a store, with a cache device of its own if there is a second one.
+    fn format_as_released(&self) {
+        let open = |device: &Device| FileDevice::open(&DeviceOptions::new(&device.path)).expect("it opens");
+        let parameters = FormatParameters {
+            cluster: ClusterId { name: "c".into(), founding: 1 },
+            node: NodeId(1),
+            store: StoreId(5),
+            ..FormatParameters::default()
+        };
+        let (devices, pool) = (&self.config.storage.devices, BufferPool::anonymous(8 << 20));
+        let journal = devices.get(1).map(open);
+        Store::format(&open(&devices[0]), journal.as_ref().map(|device| device as _), &parameters, pool)
+            .expect("it formats");
+    }
+
+    fn add(&mut self, name: &str, role: Role, media: Media) {
+        self.empty(name);
+        self.config.storage.devices.push(Device { path: self.path(name), media, role, write_cache: None });
+    }
+
+    /// The name of the journal's cache device for each store, and the bytes of its read cache.
+    fn caches(&self) -> Vec<(Option<String>, u64)> {
+        let (mut set, opened) = self.survey("c", 1, 1).expect("the stores open");
+        let parts = set.divide_read_caches();
+        let name = |region: &Region| region.file().path().file_name().unwrap().display().to_string();
+        let bytes = |id| {
+            parts
+                .iter()
+                .find(|part| part.1 == id)
+                .and_then(|part| part.2.as_ref())
+                .map_or(0, |part| part.extent().bytes)
+        };
+        opened.stores.iter().map(|open| (open.journal.as_ref().map(name), bytes(open.store.id()))).collect()
     }
 
     fn failures(&self) -> Failures {
@@ -167,7 +215,7 @@ fn a_store_of_another_format_is_refused_with_its_own_error() {
     for offset in OFFSETS {
         let mut bytes = [0; Superblock::SIZE];
         file.read_exact_at(&mut bytes, offset).expect("it reads");
-        bytes[VERSION].copy_from_slice(&(FORMAT_VERSION + 1).to_le_bytes());
+        bytes[VERSION].copy_from_slice(&(FORMAT_VERSION_EXTENDED + 1).to_le_bytes());
         let checksum = crc32c(&bytes[VERSION.start..]).to_le_bytes();
         bytes[VERSION.start - checksum.len()..VERSION.start].copy_from_slice(&checksum);
         file.write_all_at(&bytes, offset).expect("it writes");
@@ -224,7 +272,8 @@ fn a_named_store_of_this_cluster_is_formatted_as_a_new_one() {
 #[test]
 fn half_a_store_is_neither_opened_nor_formatted_until_it_is_named() {
     let mut host = Host::new(&PAIR);
-    let before = host.ids().expect("empty devices");
+    host.format_as_released();
+    let before = host.ids().expect("a released pair");
     host.force_format(&["cache"]);
     host.refused("capacity");
     host.force_format(&[]);
@@ -238,16 +287,132 @@ fn half_a_store_is_neither_opened_nor_formatted_until_it_is_named() {
 }
 
 #[test]
-fn caches_that_changed_places_are_refused() {
+fn a_store_finds_its_journal_on_any_cache_device() {
     let mut host = Host::new(&[
         ("capacity-1", Role::Capacity),
         ("cache-1", Role::Cache),
         ("capacity-2", Role::Capacity),
         ("cache-2", Role::Cache),
     ]);
-    host.ids().expect("empty devices");
+    let journals = |host: &Host| Vec::from_iter(host.caches().into_iter().map(|(name, _)| name.unwrap()));
+    assert_eq!(journals(&host), ["cache-1", "cache-2"]);
     host.config.storage.devices.swap(1, 3);
-    host.refused("capacity-1");
+    assert_eq!(journals(&host), ["cache-1", "cache-2"]);
+}
+
+#[test]
+fn hard_disks_share_a_cache_device_and_a_replaced_one_gets_a_journal_again() {
+    let mut host = Host::new(&[("ssd", Role::Capacity), ("cache", Role::Cache)]);
+    ["a", "b", "c"].into_iter().for_each(|name| host.add(name, Role::Capacity, Media::Hdd));
+    let first = host.caches();
+    let shared = (Some("cache".to_owned()), first[1].1);
+    assert!(shared.1 >= BYTES / 8, "{first:?}");
+    assert_eq!(first, [(None, 0), shared.clone(), shared.clone(), shared]);
+    for _ in 0..8 {
+        let before = host.ids().expect("its own stores");
+        host.empty("b");
+        assert_eq!(host.caches(), first);
+        let after = host.ids().expect("its own stores");
+        assert_eq!(Vec::from_iter(before.iter().zip(&after).map(|(a, b)| a == b)), [true, true, false, true]);
+    }
+}
+
+#[test]
+fn a_released_pair_keeps_its_format_and_gets_a_read_cache() {
+    let host = Host::new(&PAIR);
+    fs::File::create(host.path("cache")).and_then(|file| file.set_len(8 * BYTES)).expect("a file");
+    host.format_as_released();
+    let superblocks = || {
+        PAIR.map(|(name, _)| {
+            let mut page = [0; Superblock::SIZE];
+            fs::File::open(host.path(name))
+                .and_then(|file| file.read_exact_at(&mut page, 0))
+                .expect("it reads");
+            Superblock::decode(&page).expect("it is a store")
+        })
+    };
+    let journal = superblocks()[1].journal;
+    let unused = (8 * BYTES - journal.end()) >> 16 << 16;
+    assert_eq!(host.caches(), [(Some("cache".to_owned()), unused)]);
+    assert!(superblocks().iter().all(|superblock| !superblock.is_extended));
+}
+
+/// Both stores got the same journal.
+#[test]
+fn a_copy_of_a_listed_device_is_refused() {
+    for (name, role) in PAIR {
+        let mut host = Host::new(&PAIR);
+        host.ids().expect("empty devices");
+        host.add("copy", role, Media::Ssd);
+        fs::copy(host.path(name), host.path("copy")).expect("it copies");
+        host.refused_with(Code::ConfigInvalid, "copy");
+        host.force_format(&["copy"]);
+        host.refused_with(Code::ConfigInvalid, "copy");
+    }
+}
+
+/// The other disk would have been erased, or hidden.
+#[test]
+fn a_removal_does_not_follow_its_path_to_another_disk() {
+    let host = Host::new(&[("one", Role::Capacity), ("two", Role::Capacity)]);
+    let ids = host.ids().expect("empty devices");
+    let (paths, stores) = (vec![host.path("one")], [(host.path("one"), ids[0])].into());
+    let noted = DeviceChanges { leaving: paths.clone(), stores, ..DeviceChanges::default() };
+    let leaving = || host.survey("c", 1, 1).expect("its own stores").0.changes.leaving;
+    noted.save(host.directory.path()).expect("it writes");
+    assert_eq!(leaving(), paths);
+    for (from, to) in [("one", "other"), ("two", "one"), ("other", "two")] {
+        fs::rename(host.path(from), host.path(to)).expect("it moves");
+    }
+    assert!(leaving().is_empty());
+    DeviceChanges { leaving: Vec::new(), removed: paths, ..noted }
+        .save(host.directory.path())
+        .expect("it writes");
+    host.empty("two");
+    host.refused_with(Code::ConfigInvalid, "one");
+}
+
+#[test]
+fn a_store_without_its_key_stays_closed_and_unchanged() {
+    let key = |digit: &str| Some(format!("echo {}", digit.repeat(32)));
+    let mut host = Host::new(&[("plain", Role::Capacity)]);
+    let plain = host.ids().expect("an empty device");
+    host.config.storage.key_command = key("1");
+    host.add("disk", Role::Capacity, Media::Hdd);
+    host.add("cache", Role::Cache, Media::Ssd);
+    let ids = host.ids().expect("empty devices");
+    let content = |host: &Host| ["disk", "cache"].map(|name| fs::read(host.path(name)).expect("it reads"));
+    let before = content(&host);
+    for (command, code) in
+        [(None, Code::KeyWrong), (key("2"), Code::KeyWrong), (Some("false".into()), Code::KeyUnavailable)]
+    {
+        host.config.storage.key_command = command;
+        let opened = host.open_for("c", 1, 1).expect("the plain store opens");
+        assert_eq!(Vec::from_iter(opened.stores.iter().map(|open| open.store.id())), plain);
+        assert_eq!(opened.lost_device.map(|error| error.code()), Some(code));
+        assert!(opened.broken[0].message().problem.contains("storage.key_command"));
+    }
+    assert!(content(&host) == before);
+    host.config.storage.key_command = key("1");
+    assert_eq!(host.ids().expect("the key is back"), ids);
+}
+
+/// Plain text once stayed on a cache device, and no command showed that.
+#[test]
+fn a_cache_counts_as_encrypted_only_if_it_never_gets_plain_data() {
+    let mut host = Host::new(&[("plain", Role::Capacity), ("old", Role::Cache)]);
+    host.ids().expect("empty devices");
+    host.config.storage.key_command = Some("printf %032d 1".into());
+    host.add("new", Role::Cache, Media::Ssd);
+    host.ids().expect("an empty cache");
+    host.config.storage.key_command = None;
+    host.add("later", Role::Capacity, Media::Ssd);
+    let (mut set, opened) = host.survey("c", 1, 1).expect("its own stores");
+    assert_eq!(Vec::from_iter(set.cache_statuses().iter().map(|cache| cache.encrypted)), [false, true]);
+    assert!(
+        opened.stores.iter().all(|open| open.journal.as_ref().unwrap().file().path() == host.path("old"))
+    );
+    assert!(set.divide_read_caches().iter().all(|(.., part)| part.as_ref().unwrap().cipher().is_some()));
 }
 
 #[test]
@@ -369,19 +534,7 @@ fn an_interrupted_format_is_repeated_but_a_used_store_without_superblocks_is_kep
                 .iter()
                 .for_each(|offset| file.write_all_at(&[0; Superblock::SIZE], *offset).expect("it writes"));
         };
-        let open = |name| FileDevice::open(&DeviceOptions::new(host.path(name))).expect("it opens");
-        let parameters = FormatParameters {
-            cluster: ClusterId { name: "c".into(), founding: 1 },
-            node: NodeId(1),
-            store: StoreId(5),
-            created_ns: 0,
-            journal_bytes: None,
-        };
-        let journal = devices.get(1).map(|(name, _)| open(name));
-        let pool = BufferPool::anonymous(8 << 20);
-        Store::format(&open("disk"), journal.as_ref().map(|device| device as _), &parameters, pool)
-            .expect("it formats");
-        drop(journal);
+        host.format_as_released();
         erase_superblocks();
         assert!(host.ids().is_ok_and(|ids| ids.len() == 1 && ids != [StoreId(5)]));
         erase_superblocks();

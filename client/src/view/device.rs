@@ -1,0 +1,76 @@
+//! JSON views of devices, and of the nodes that discovery finds.
+
+use serde::Serialize;
+use xsan_protocol::proto::{Beacon, CacheStatus, NodeStatus};
+
+use super::node::StoreView;
+
+/// A device of a node.
+#[derive(Clone, Debug, Serialize)]
+pub struct DeviceView<'a> {
+    pub node: &'a str,
+    #[serde(flatten)]
+    pub role: RoleView<'a>,
+}
+
+/// The fields of a device that depend on its role.
+#[derive(Clone, Debug, Serialize)]
+#[serde(tag = "role", rename_all = "lowercase")]
+pub enum RoleView<'a> {
+    Capacity(Box<StoreView<'a>>),
+    Cache {
+        device: &'a str,
+        media: &'a str,
+        size_bytes: u64,
+        /// It has held no plain data since its format.
+        encrypted: bool,
+        journals: u32,
+        /// Journals that new stores can get.
+        free_journals: u32,
+        read_cache_bytes: u64,
+        problem: Option<&'a str>,
+    },
+}
+
+impl<'a> DeviceView<'a> {
+    /// The devices of a node. Its cache devices are unknown while it does not answer.
+    pub fn of(status: &'a NodeStatus) -> impl Iterator<Item = Self> {
+        let node = status.node.as_ref().map_or("", |node| &node.name);
+        let stores = status
+            .stores
+            .iter()
+            .map(|store| RoleView::Capacity(StoreView::of(store, status.used_bytes.is_some()).into()));
+        let cache = |cache: &'a CacheStatus| RoleView::Cache {
+            device: &cache.device,
+            media: &cache.media,
+            size_bytes: cache.size_bytes,
+            encrypted: cache.encrypted,
+            journals: cache.journals,
+            free_journals: cache.free_journals,
+            read_cache_bytes: cache.read_cache_bytes,
+            problem: Some(&*cache.problem).filter(|problem| !problem.is_empty()),
+        };
+        stores.chain(status.caches.iter().map(cache)).map(move |role| Self { node, role })
+    }
+}
+
+/// A node that announces itself.
+#[derive(Clone, Debug, Serialize)]
+pub struct BeaconView<'a> {
+    pub cluster_id: &'a str,
+    pub node: &'a str,
+    pub address: &'a str,
+    pub secure: bool,
+}
+
+impl<'a> BeaconView<'a> {
+    /// Creates the view.
+    pub fn of(beacon: &'a Beacon) -> Self {
+        Self {
+            cluster_id: &beacon.cluster_id,
+            node: &beacon.node,
+            address: &beacon.address,
+            secure: beacon.is_secure,
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Answers requests to add, remove and rekey devices. The data process of the device's node carries them out.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::error::Refusal;
+use xsan_protocol::error::Code;
+use xsan_protocol::map::{Node, Store};
+use xsan_protocol::proto::change_device_request::Change;
+use xsan_protocol::proto::link_message::Body;
+use xsan_protocol::proto::{self, ChangeDeviceReply, ChangeDeviceRequest};
+use xsan_trust::Admission;
+
+use super::error::ApiError;
+use super::{Context, find_node};
+use crate::data_process::LinkError;
+use crate::observe::devices;
+use crate::observe::survey::Survey;
+use crate::raft::peer::{addressed_to, client};
+
+/// Longest wait for the data process. A format may write a whole journal, and the key command may take 20 s.
+const CHANGE_WAIT: Duration = Duration::from_secs(120);
+/// Longest wait until this node's map shows a change.
+const MAP_WAIT: Duration = Duration::from_secs(5);
+
+/// # Errors
+/// 212 `DeviceNeeded`, 213 `DeviceNotFound`, 215 `DevicesOutOfReach`, 106 `NodeNotFound`, and the errors of a device at a start.
+pub async fn change(
+    context: &Context,
+    by: &Admission,
+    request: ChangeDeviceRequest,
+) -> Result<ChangeDeviceReply, ApiError> {
+    let node = find_node(&context.handle.state(), &request.node)?.clone();
+    let change = request
+        .change
+        .ok_or_else(|| ApiError::Invalid { field: "change", object: format!("node {}", node.name) })?;
+    let is_on_host = node.id == context.handle.node()
+        && by.peer.address.is_none_or(|from| from.is_loopback() || from == node.address);
+    let ask = async |change| at_node(context, &node, change, is_on_host).await;
+    let (reply, is_leaving) = match change {
+        Change::Remove(remove) => {
+            let listed = ask(Change::Remove(proto::RemoveDevice { dry_run: true, ..remove.clone() })).await?;
+            let survey = Survey::take(context).await;
+            let known = survey.state.map().nodes.get(&node.id);
+            let plan = known
+                .and_then(|known| Some(devices::removal(&survey, known, store_of(known, &listed.path)?)));
+            if let Some(refusal) = known
+                .filter(|_| plan.is_none())
+                .and_then(|known| devices::refuse_unknown(&survey, known, &listed.path))
+            {
+                return Err(ApiError::Refused(refusal));
+            }
+            if remove.dry_run {
+                return Ok(ChangeDeviceReply { plan, ..listed });
+            }
+            if let Some(detail) = plan.as_ref().and_then(|plan| plan.refusal.clone()) {
+                return Err(refusal(detail.code, detail.object, detail.message));
+            }
+            (ChangeDeviceReply { plan, ..ask(Change::Remove(remove)).await? }, true)
+        }
+        Change::Add(add) if !add.is_cache => (ask(Change::Add(add)).await?, false),
+        other => return ask(other).await,
+    };
+    let is_shown = |state: &ClusterState| {
+        let store = state.map().nodes.get(&node.id).and_then(|node| store_of(node, &reply.path));
+        store.map_or(is_leaving, |store| store.leaving == is_leaving)
+    };
+    // Without a quorum, the node keeps the change until it can register it.
+    drop(timeout(MAP_WAIT, context.handle.watch_state().wait_for(|state| is_shown(state))).await);
+    Ok(reply)
+}
+
+fn store_of<'a>(node: &'a Node, path: &str) -> Option<&'a Store> {
+    node.data.as_ref()?.stores.iter().find(|store| store.device == path)
+}
+
+fn refusal(number: u32, object: String, message: String) -> ApiError {
+    let code = u16::try_from(number).ok().and_then(Code::from_number).unwrap_or(Code::Internal);
+    ApiError::Refused(Refusal { code, object, message })
+}
+
+async fn at_node(
+    context: &Context,
+    node: &Node,
+    change: Change,
+    is_on_host: bool,
+) -> Result<ChangeDeviceReply, ApiError> {
+    if node.id == context.handle.node() {
+        return local(context, change, is_on_host).await;
+    }
+    let object = format!("node {}", node.name);
+    let silent = || {
+        let message =
+            format!("{object} does not answer; xsan-cli device list shows whether its devices have changed");
+        ApiError::Refused(Refusal { code: Code::DevicesOutOfReach, object: object.clone(), message })
+    };
+    let request = addressed_to(node, ChangeDeviceRequest { node: String::new(), change: Some(change) });
+    let mut client = client(&context.channels, node).ok_or_else(silent)?;
+    match timeout(CHANGE_WAIT + MAP_WAIT, client.local_change_device(request)).await.map_err(|_| silent())? {
+        Ok(reply) => Ok(reply.into_inner()),
+        Err(status) => match <proto::ErrorDetail as prost::Message>::decode(status.details()) {
+            Ok(detail) if detail.code != 0 => Err(refusal(detail.code, detail.object, detail.message)),
+            _ => Err(silent()),
+        },
+    }
+}
+
+/// Lets this node's data process make a change. `is_on_host`: the caller runs on this host.
+pub async fn local(
+    context: &Context,
+    change: Change,
+    is_on_host: bool,
+) -> Result<ChangeDeviceReply, ApiError> {
+    let state = context.handle.state();
+    let object = format!("node {}", state.node_name(context.handle.node()));
+    let refused = |code: Code, message: &str| {
+        refusal(code.number().into(), object.clone(), format!("{object}: {message}"))
+    };
+    // Anyone may call an open cluster, and could otherwise erase disks and files that are not XSAN's.
+    if matches!(&change, Change::Add(add) if add.force_format)
+        && !is_on_host
+        && !context.security.trust.view().roster.is_secure()
+    {
+        return Err(refused(
+            Code::ClusterOpen,
+            "in an open cluster, --force-format works only on the node's own host, with --address of that node",
+        ));
+    }
+    let request = ChangeDeviceRequest { node: String::new(), change: Some(change) };
+    match context.link.request(Body::ChangeDevice(request), CHANGE_WAIT).await {
+        Ok(Body::DeviceChanged(reply)) => Ok(reply),
+        Ok(Body::Error(error)) => {
+            Err(refusal(error.code, object.clone(), format!("{object}: {}", error.message)))
+        }
+        Ok(_) => Err(ApiError::Unexpected),
+        Err(LinkError::Timeout) => {
+            Err(refused(Code::DevicesOutOfReach, "the change goes on; xsan-cli device list shows its result"))
+        }
+        Err(_) => Err(refused(Code::DevicesOutOfReach, "its data process does not run")),
+    }
+}

@@ -1,0 +1,83 @@
+//! The removal of a device: its cost, and the reasons to refuse it.
+
+use xsan_control_core::state::command::{Command, DataStarted};
+use xsan_control_core::state::error::Refusal;
+use xsan_protocol::error::Code;
+use xsan_protocol::map::{Group, Node, Store};
+use xsan_protocol::proto;
+
+use super::forecast::forecast;
+use super::plans::{add_forecast, at_rate};
+use super::survey::Survey;
+
+/// Plans the removal of a store of `node`. The plan has a refusal if replicas would stay on the store.
+pub fn removal(survey: &Survey, node: &Node, store: &Store) -> proto::NodePlan {
+    let groups = || survey.state.groups().map(|(_, group)| group);
+    let is_here = |group: &&Group| group.members.iter().any(|member| member.store == store.id);
+    let mut plan = proto::NodePlan {
+        name: node.name.clone(),
+        node: node.id.0,
+        groups: groups().filter(is_here).count() as u32,
+        primary_groups: groups().filter(is_here).filter(|group| group.primary == Some(node.id)).count()
+            as u32,
+        ..at_rate(survey)
+    };
+    let mut process = node.data.clone().expect("the node has the store");
+    process.stores.iter_mut().filter(|other| other.id == store.id).for_each(|other| other.leaving = true);
+    let mut state = (*survey.state).clone();
+    state.apply(&Command::DataStarted(DataStarted {
+        node: node.id.0,
+        process: Some((&process).into()),
+        ..DataStarted::default()
+    }));
+    let after = forecast(survey, state, None);
+    add_forecast(&mut plan, survey, &after);
+    plan.groups_at_risk = after.moves_within_nodes as u32;
+
+    let only_here = groups().filter(|group| {
+        group.holders().any(|holder| holder.store == store.id) && group.holders().count() == 1
+    });
+    let stranded = if store.failed {
+        only_here.count() as u64
+    } else {
+        after.stranded.get(&store.id).copied().unwrap_or(0)
+    };
+    let down = survey
+        .state
+        .map()
+        .nodes
+        .values()
+        .find(|other| !survey.serves(other.id) && !survey.out().contains(&other.id));
+    let limit = survey.state.settings().fill_limit_percent;
+    let message = match down {
+        _ if stranded == 0 => return plan,
+        _ if store.failed => format!(
+            "has failed, and holds the only replica of {stranded} groups; repair it and restart its node"
+        ),
+        Some(down) => {
+            format!("cannot be emptied while node {} is down; start or remove that node", down.name)
+        }
+        None => format!(
+            "holds {stranded} replicas that no other store can take: each needs a failure domain of its own, room below \
+             the fill limit of {limit} %, and encryption if its policy has that. It moves within its node only if its \
+             group can serve without it. Add a device or a node first"
+        ),
+    };
+    let object = format!("device {} of node {}", store.device, node.name);
+    let refusal = Refusal { code: Code::DeviceNeeded, message: format!("{object} {message}"), object };
+    proto::NodePlan { refusal: Some((&refusal).into()), ..plan }
+}
+
+/// Refuses the removal of a device that the map lacks, while a store that it lacks has the only replica of a group.
+pub fn refuse_unknown(survey: &Survey, node: &Node, device: &str) -> Option<Refusal> {
+    let is_listed = |id| node.data.iter().flat_map(|data| &data.stores).any(|store| store.id == id);
+    let groups = survey.state.groups().filter(|(_, group)| {
+        group.holders().count() > 0
+            && group.holders().all(|holder| holder.node == node.id && !is_listed(holder.store))
+    });
+    let (count, object) = (groups.count(), format!("device {device} of node {}", node.name));
+    let message = format!(
+        "{object} may hold the only replica of {count} groups; bring it or its key back, and restart its node"
+    );
+    (count > 0).then_some(Refusal { code: Code::DeviceNeeded, message, object })
+}

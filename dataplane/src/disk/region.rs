@@ -1,0 +1,123 @@
+//! Region: the part of a device that one store uses for one purpose, with its cipher if it has one.
+//!
+//! A store sees a region as a device that begins at offset 0. Several stores may have regions of one cache device.
+//!
+//! Invariant: no operation of a region reaches another part of its device.
+
+use std::io;
+use std::sync::Arc;
+
+use xsan_protocol::disk::superblock::Extent;
+use xsan_protocol::units::PAGE_SIZE;
+
+use super::cipher::Cipher;
+use super::device::FileDevice;
+use crate::io::Device;
+
+#[derive(Clone, Debug)]
+pub struct Region {
+    file: Arc<FileDevice>,
+    extent: Extent,
+    /// The cipher, and the offset from which it applies.
+    cipher: Option<(Arc<Cipher>, u64)>,
+}
+
+impl Region {
+    pub fn whole(file: &Arc<FileDevice>) -> Self {
+        Self::new(file, Extent { offset: 0, bytes: file.size_bytes() })
+    }
+
+    /// # Panics
+    /// Panics if the device ends before the region.
+    pub fn new(file: &Arc<FileDevice>, extent: Extent) -> Self {
+        assert!(extent.end() <= file.size_bytes());
+        Self { file: file.clone(), extent, cipher: None }
+    }
+
+    /// Encrypts all but the first `plain_bytes`.
+    #[must_use]
+    pub fn encrypted(self, cipher: Cipher, plain_bytes: u64) -> Self {
+        Self { cipher: Some((Arc::new(cipher), plain_bytes)), ..self }
+    }
+
+    pub const fn file(&self) -> &Arc<FileDevice> {
+        &self.file
+    }
+
+    pub const fn extent(&self) -> Extent {
+        self.extent
+    }
+
+    pub fn cipher(&self) -> Option<&Cipher> {
+        self.cipher.as_ref().map(|(cipher, _)| &**cipher)
+    }
+
+    /// The cipher of the page at `offset`, with the number of the page on the device.
+    fn cipher_at(&self, offset: u64) -> Option<(&Cipher, u64)> {
+        let (cipher, _) = self.cipher.as_ref().filter(|(_, plain_bytes)| offset >= *plain_bytes)?;
+        Some((cipher, (self.extent.offset + offset) / PAGE_SIZE as u64))
+    }
+
+    /// Gives a page the form that it has on the device.
+    pub fn encrypt(&self, offset: u64, plain: &[u8], out: &mut [u8]) {
+        match self.cipher_at(offset) {
+            Some((cipher, number)) => cipher.encrypt(number, plain, out),
+            None => out.copy_from_slice(plain),
+        }
+    }
+
+    /// Decrypts pages that were read at `offset`.
+    pub fn decrypt(&self, offset: u64, pages: &mut [u8]) {
+        for (page, offset) in pages.chunks_exact_mut(PAGE_SIZE).zip((offset..).step_by(PAGE_SIZE)) {
+            let Some((cipher, number)) = self.cipher_at(offset) else { continue };
+            cipher.decrypt(number, page);
+        }
+    }
+
+    /// # Panics
+    /// Panics for a range past the end of the region.
+    pub fn device_offset(&self, offset: u64, length: usize) -> u64 {
+        assert!(
+            offset + length as u64 <= self.extent.bytes,
+            "{length} bytes at {offset} go past the end of the region"
+        );
+        self.extent.offset + offset
+    }
+}
+
+impl Device for Region {
+    fn size_bytes(&self) -> u64 {
+        self.extent.bytes
+    }
+
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.file.read_at(self.device_offset(offset, buffer.len()), buffer)?;
+        self.decrypt(offset, buffer);
+        Ok(())
+    }
+
+    fn write_at(&self, offset: u64, buffer: &[u8]) -> io::Result<()> {
+        let target = self.device_offset(offset, buffer.len());
+        if self.cipher.is_none() {
+            return self.file.write_at(target, buffer);
+        }
+        let mut encrypted = vec![0; buffer.len()];
+        for (index, (plain, out)) in buffer.chunks(PAGE_SIZE).zip(encrypted.chunks_mut(PAGE_SIZE)).enumerate()
+        {
+            self.encrypt(offset + (index * PAGE_SIZE) as u64, plain, out);
+        }
+        self.file.write_at(target, &encrypted)
+    }
+
+    fn flush(&self) -> io::Result<()> {
+        self.file.flush()
+    }
+
+    fn is_write_through(&self) -> bool {
+        self.file.is_write_through()
+    }
+
+    fn has_slow_first_writes(&self) -> bool {
+        self.file.has_slow_first_writes()
+    }
+}

@@ -1,0 +1,434 @@
+//! Adds, removes and rekeys devices while the node runs.
+//!
+//! A removal has these steps:
+//! 1. The store is noted as leaving, in the data directory and then in the cluster map. Its replicas move away.
+//! 2. Its shard closes it when no group of the map names it.
+//! 3. The device leaves the list in the data directory. Then it is erased, unless its store has failed.
+//!
+//! Invariant: the list in the data directory has every store that the cluster can know. So a restart finds them.
+
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::time::{Duration, Instant};
+
+use xsan_nodekit::config::{Device as Listed, DeviceChanges, Media, Role, is_same};
+use xsan_nodekit::disks;
+use xsan_protocol::error::Code;
+use xsan_protocol::ids::{ShardIndex, StoreId};
+use xsan_protocol::proto::change_device_request::Change;
+use xsan_protocol::proto::link_message::Body;
+use xsan_protocol::{map, policy, proto};
+
+use super::caches::Cache;
+use super::survey::{Found, twin_of};
+use super::{Capacity, DeviceSet};
+use crate::disk::device::DeviceError;
+use crate::disk::region::Region;
+use crate::shard::Message;
+use crate::shard::boot::{BootError, hello};
+use crate::shard::mailbox::Inbox;
+use crate::shard::stores::{self, OpenStore};
+use crate::store::{change_superblock, erase};
+
+/// The pause before a message is offered again to a shard whose inbox is full.
+const INBOX_RETRY: Duration = Duration::from_millis(10);
+
+/// A request to the thread of the devices. Shards repeat the last two with each status, until they are done.
+#[derive(Debug)]
+pub enum DeviceCommand {
+    Change {
+        request_id: u64,
+        change: Change,
+    },
+    /// The map names the store as leaving, and no group has a replica on it.
+    Drained(StoreId),
+    /// The store needs format 3 before it can pack units.
+    Extend(StoreId),
+}
+
+/// The devices of the process, for the control process.
+#[derive(Debug, Default)]
+pub struct DeviceNews {
+    pub hello: proto::DataHello,
+    pub caches: Vec<proto::CacheStatus>,
+}
+
+/// The owner of the devices of a running process.
+pub struct Keeper {
+    pub set: DeviceSet,
+    pub inboxes: Vec<Inbox<Message>>,
+    /// The process with its stores, and their damage at the start.
+    pub process: map::DataProcess,
+    pub damaged_stores: Vec<map::DamagedStore>,
+}
+
+fn refused<T>(path: &Path, code: Code, content: impl Into<String>) -> Result<T, BootError> {
+    Err(BootError::Foreign { path: path.to_owned(), content: content.into(), code })
+}
+
+impl Keeper {
+    /// Carries out commands until the process ends.
+    pub fn run(mut self, commands: &Receiver<DeviceCommand>) {
+        // A failed change of a superblock is not repeated four times a second.
+        let mut extended = Vec::new();
+        loop {
+            self.set.pool.release_free_memory();
+            let Ok(command) = commands.recv() else { return };
+            let result = match command {
+                DeviceCommand::Change { request_id, change } => {
+                    self.answer(request_id, change);
+                    Ok(())
+                }
+                DeviceCommand::Drained(store) => self.on_drained(store),
+                DeviceCommand::Extend(store) if extended.contains(&store) => Ok(()),
+                DeviceCommand::Extend(store) => {
+                    extended.push(store);
+                    self.extend(store)
+                }
+            };
+            if let Err(error) = result {
+                tracing::error!(code = error.code().number(), "{error}");
+            }
+        }
+    }
+
+    fn answer(&mut self, request_id: u64, change: Change) {
+        let result = match change {
+            Change::Add(add) => self.add(&add),
+            Change::Remove(remove) => self.remove(&remove),
+            Change::Rekey(_) => self.rekey(),
+        };
+        let failure = |error: BootError| {
+            Body::Error(proto::LinkError {
+                code: error.code().number().into(),
+                object: String::new(),
+                message: error.to_string(),
+            })
+        };
+        self.send(
+            ShardIndex(0),
+            Message::DeviceChanged {
+                request_id,
+                reply: Box::new(result.map_or_else(failure, Body::DeviceChanged)),
+            },
+        );
+    }
+
+    fn send(&self, shard: ShardIndex, mut message: Message) {
+        while let Err(back) = self.inboxes[usize::from(shard.0)].send(message) {
+            message = back;
+            std::thread::sleep(INBOX_RETRY);
+        }
+    }
+
+    /// Sends a message with a channel for its answer, and waits for that.
+    fn ask<T>(&self, shard: ShardIndex, message: impl FnOnce(Sender<T>) -> Message) -> T {
+        let (answer, answered) = mpsc::channel();
+        self.send(shard, message(answer));
+        answered.recv().expect("a shard answers, or the process ends")
+    }
+
+    /// Gives the stores their read caches, and reports the devices to the control process.
+    pub fn publish(&mut self) {
+        for (shard, store, region) in self.set.divide_read_caches() {
+            self.send(shard, Message::ReadCache(store, region));
+        }
+        for store in &mut self.process.stores {
+            store.leaving = self.set.changes.leaving.iter().any(|path| path == Path::new(&store.device));
+        }
+        let news = DeviceNews {
+            hello: hello(&self.process, &self.damaged_stores),
+            caches: self.set.cache_statuses(),
+        };
+        self.send(ShardIndex(0), Message::Devices(Box::new(news)));
+    }
+
+    /// Changes the list in the data directory. After an error, it is unchanged.
+    fn change_list(&mut self, change: impl FnOnce(&mut DeviceChanges)) -> Result<(), BootError> {
+        let mut changes = self.set.changes.clone();
+        change(&mut changes);
+        changes.save(&self.set.config.cluster.data_dir)?;
+        self.set.changes = changes;
+        Ok(())
+    }
+
+    /// The name under which the node lists a device.
+    fn listed_as(&self, path: &str) -> Option<PathBuf> {
+        let listed = self.set.changes.devices(&self.set.config).into_iter().map(|device| device.path);
+        listed.filter(|known| is_same(known, Path::new(path))).max_by_key(|known| known == Path::new(path))
+    }
+
+    fn add(&mut self, add: &proto::AddDevice) -> Result<proto::ChangeDeviceReply, BootError> {
+        let reply = |path: &Path, was_leaving| proto::ChangeDeviceReply {
+            path: path.display().to_string(),
+            was_leaving,
+            ..Default::default()
+        };
+        if let Some(path) = self.listed_as(&add.path) {
+            if !self.set.changes.leaving.contains(&path) {
+                return refused(
+                    &path,
+                    Code::InvalidArgument,
+                    "the node has this device already; to format it again, remove it first",
+                );
+            }
+            self.change_list(|changes| changes.leaving.retain(|other| *other != path))?;
+            self.publish();
+            return Ok(reply(&path, true));
+        }
+        let given = Path::new(&add.path);
+        if !given.is_absolute() {
+            return refused(given, Code::InvalidArgument, "is not an absolute path; begin it with /");
+        }
+        let (path, detected) =
+            disks::describe(given).map_err(|source| DeviceError::Open { path: given.to_owned(), source })?;
+        let media = match policy::Media::from_message(add.media) {
+            Some(policy::Media::Ssd) => Media::Ssd,
+            Some(policy::Media::Hdd) => Media::Hdd,
+            _ => detected,
+        };
+        let listed = Listed {
+            path,
+            media,
+            role: if add.is_cache { Role::Cache } else { Role::Capacity },
+            write_cache: None,
+        };
+        let found = self.set.find(&listed, add.force_format, Instant::now())?;
+        let stores = self.set.capacities.iter().map(|capacity| (capacity.id, &*capacity.listed.path));
+        let mut own = stores.chain(self.set.caches.iter().map(|cache| (cache.id, cache.path())));
+        if let Some((_, other)) = own.find(|(id, _)| id.is_some() && *id == found.id()) {
+            return Err(twin_of(&listed.path, other, Code::InvalidArgument));
+        }
+        let Found { file, superblock, ends } = found;
+        if superblock.is_some() {
+            let content = "holds data of this node; to use that, stop the node, and list the device in devices.json \
+                           of its data directory under \"added\" and not under \"removed\"";
+            return refused(&listed.path, Code::DeviceInUse, content);
+        }
+        let mut keys = None;
+        if !add.is_cache && self.set.config.storage.key_command.is_some() {
+            self.set.keys(&mut keys, &listed.path)?;
+        }
+        // A restart formats a listed device only if it is blank.
+        erase(&*file, self.set.pool)
+            .map_err(|source| BootError::Format { path: listed.path.clone(), source })?;
+        ends.into_iter()
+            .for_each(|store| self.set.caches.iter_mut().for_each(|cache| cache.free_journal(store)));
+        self.change_list(|changes| changes.added.push(listed.clone()))?;
+        let added = if add.is_cache {
+            self.set
+                .format_cache(&listed, file, self.set.caches.len() + 1)
+                .map(|cache| self.set.caches.push(cache))
+        } else {
+            let shard = self.least_used_shard();
+            self.set.capacities.push(Capacity {
+                listed: listed.clone(),
+                shard,
+                id: None,
+                regions: Vec::new(),
+                read_cache: None,
+            });
+            let plan = self.set.plan_new(self.set.capacities.len() - 1, &file, &mut keys);
+            plan.and_then(|plan| self.start_store(shard, &plan))
+                .inspect_err(|_| self.forget(self.set.capacities.len() - 1, true))
+        };
+        if let Err(error) = added {
+            self.change_list(|changes| changes.remove(&listed.path))?;
+            return Err(error);
+        }
+        tracing::info!(device = %listed.path.display(), "the device is added");
+        self.publish();
+        Ok(reply(&listed.path, false))
+    }
+
+    fn least_used_shard(&self) -> ShardIndex {
+        let count = |shard: &ShardIndex| {
+            self.set.capacities.iter().filter(|capacity| capacity.shard == *shard).count()
+        };
+        (0..self.inboxes.len() as u16).map(ShardIndex).min_by_key(count).expect("a process has a shard")
+    }
+
+    fn start_store(&mut self, shard: ShardIndex, plan: &stores::StorePlan) -> Result<(), BootError> {
+        let open: OpenStore = match stores::open_store(plan, &self.set.failures, self.set.pool, None)? {
+            Ok(open) => open,
+            Err(broken) => {
+                return refused(plan.capacity.file().path(), Code::StoreCorrupt, broken.message().problem);
+            }
+        };
+        let store = open.for_map(shard, false);
+        self.ask(shard, |answer| Message::AddStore(Box::new(open), answer))?;
+        self.process.stores.push(store);
+        Ok(())
+    }
+
+    fn remove(&mut self, remove: &proto::RemoveDevice) -> Result<proto::ChangeDeviceReply, BootError> {
+        let Some(path) = self.listed_as(&remove.path) else {
+            return refused(Path::new(&remove.path), Code::DeviceNotFound, Code::DeviceNotFound.what());
+        };
+        let reply = proto::ChangeDeviceReply { path: path.display().to_string(), ..Default::default() };
+        if let Some(index) = self.set.caches.iter().position(|cache| cache.path() == path) {
+            return self.remove_cache(index, remove.dry_run).map(|()| reply);
+        }
+        let index = self
+            .set
+            .capacities
+            .iter()
+            .position(|capacity| capacity.listed.path == path)
+            .expect("it is listed");
+        let is_in_map =
+            self.process.stores.iter().any(|store| Some(store.id) == self.set.capacities[index].id);
+        if remove.dry_run || is_in_map && self.set.changes.leaving.contains(&path) {
+            return Ok(reply);
+        }
+        if is_in_map {
+            let store = self.set.capacities[index].id;
+            self.change_list(|changes| {
+                changes.leaving.push(path.clone());
+                changes.stores.extend(store.map(|store| (path.clone(), store)));
+            })?;
+            tracing::info!(device = %path.display(), "the device is leaving");
+            self.publish();
+        } else {
+            self.close(index)?;
+        }
+        Ok(reply)
+    }
+
+    fn remove_cache(&mut self, index: usize, is_dry_run: bool) -> Result<(), BootError> {
+        let (cache, path) = (&self.set.caches[index], self.set.caches[index].path().to_owned());
+        let known = self.set.store_ids();
+        // The id of a missing capacity device is unknown, and so are the journals on a missing cache device.
+        // A store without its journal has no regions.
+        let needs_it = |capacity: &&Capacity| match cache.file {
+            Ok(_) if capacity.id.is_none() => cache.journals().any(|store| !known.contains(&store)),
+            Ok(_) => cache.journals().any(|store| Some(store) == capacity.id),
+            Err(_) => capacity.id.is_some() && capacity.regions.is_empty(),
+        };
+        let users = Vec::from_iter(
+            self.set.capacities.iter().filter(needs_it).map(|user| user.listed.path.display().to_string()),
+        );
+        if !users.is_empty() {
+            return refused(
+                &path,
+                Code::DeviceNeeded,
+                format!("holds the journals of {}; remove these devices first", users.join(", ")),
+            );
+        }
+        if is_dry_run {
+            return Ok(());
+        }
+        self.change_list(|changes| changes.remove(&path))?;
+        let cache = self.take_cache(index);
+        tracing::info!(device = %path.display(), "the device is removed");
+        cache
+            .file
+            .iter()
+            .try_for_each(|file| erase(&**file, self.set.pool))
+            .map_err(|source| BootError::Format { path, source })
+    }
+
+    /// Takes a cache device out of use, and waits until the shards have ended their read caches on it.
+    fn take_cache(&mut self, index: usize) -> Cache {
+        let cache = self.set.caches.remove(index);
+        self.publish();
+        (0..self.inboxes.len() as u16).for_each(|shard| self.ask(ShardIndex(shard), Message::Echo));
+        cache
+    }
+
+    /// Formats a cache device of an earlier release whose store has left. Its superblock still names that store.
+    fn share_idle_cache(&mut self) -> Result<(), BootError> {
+        let is_idle = |cache: &Cache| cache.is_single && cache.journals().next().is_none();
+        let Some(index) = self.set.caches.iter().position(is_idle) else { return Ok(()) };
+        let Cache { listed, file, .. } = self.take_cache(index);
+        let shared = self.set.format_cache(&listed, file.expect("it was read"), self.set.caches.len() + 1);
+        let (cache, result) = match shared {
+            Ok(cache) => (cache, Ok(())),
+            Err(error) => (Cache::unused(listed, error.to_string()), Err(error)),
+        };
+        self.set.caches.push(cache);
+        result
+    }
+
+    fn on_drained(&mut self, store: StoreId) -> Result<(), BootError> {
+        let is_it = |capacity: &Capacity| {
+            capacity.id == Some(store) && self.set.changes.leaving.contains(&capacity.listed.path)
+        };
+        self.set.capacities.iter().position(is_it).map_or(Ok(()), |index| self.close(index))
+    }
+
+    /// Ends the use of a capacity device, unless its shard still has a replica on it.
+    fn close(&mut self, index: usize) -> Result<(), BootError> {
+        let Capacity { listed, shard, id, regions, .. } = &self.set.capacities[index];
+        let (path, id, whole) =
+            (listed.path.clone(), *id, regions.first().map(|region| Region::whole(region.file())));
+        let device = path.display().to_string();
+        let Some(works) = self.ask(*shard, |answer| Message::CloseStore { device, answer }) else {
+            return Ok(());
+        };
+        self.change_list(|changes| changes.remove(&path))?;
+        self.process.stores.retain(|store| Some(store.id) != id);
+        let erased = match whole {
+            _ if works && self.set.is_own_file(&path) => std::fs::remove_file(&path).map_err(Into::into),
+            Some(whole) if works => erase(&whole, self.set.pool),
+            _ => Ok(()),
+        };
+        self.forget(index, works);
+        tracing::info!(device = %path.display(), is_erased = works && erased.is_ok(), "the device is removed");
+        let shared = self.share_idle_cache();
+        self.publish();
+        erased.map_err(|source| BootError::Format { path, source }).and(shared)
+    }
+
+    /// Drops a capacity device. Its journal slot is free if the store has no data that an operator may want to rescue.
+    fn forget(&mut self, index: usize, frees_journal: bool) {
+        let Some(store) = self.set.capacities.remove(index).id.filter(|_| frees_journal) else { return };
+        for cache in &mut self.set.caches {
+            // The superblock of a single journal also identifies its device.
+            let slot = cache.journal_of(store).filter(|_| !cache.is_single);
+            if let Some(Err(error)) = slot.map(|slot| erase(&slot, self.set.pool)) {
+                tracing::warn!(device = %cache.path().display(), "a journal cannot be erased: {error}");
+            }
+            cache.free_journal(store);
+        }
+    }
+
+    fn rekey(&self) -> Result<proto::ChangeDeviceReply, BootError> {
+        let (mut keys, mut rekeyed) = (None, Vec::new());
+        for capacity in &self.set.capacities {
+            let Some(store) = capacity.id else { continue };
+            for (region, cipher) in
+                capacity.regions.iter().filter_map(|region| Some((region, region.cipher()?)))
+            {
+                let path = region.file().path();
+                let wrapped = self.set.keys(&mut keys, path)?.wrap(store, cipher.key());
+                let changed = change_superblock(region, self.set.pool, |superblock| {
+                    superblock.wrapped_key = Some(wrapped)
+                });
+                changed.map_err(|source| BootError::Format { path: path.to_owned(), source })?;
+                rekeyed.push(path.display().to_string());
+            }
+        }
+        rekeyed.sort();
+        rekeyed.dedup();
+        tracing::info!(devices = ?rekeyed, "the keys of the devices are wrapped again");
+        let closed = self.set.capacities.iter().find(|capacity| capacity.regions.is_empty());
+        if let Some(closed) = closed.filter(|_| self.set.config.storage.key_command.is_some()) {
+            let content =
+                "is not open, so it may still need an earlier key; the other devices have the new one";
+            return refused(&closed.listed.path, Code::DeviceUnusable, content);
+        }
+        Ok(proto::ChangeDeviceReply { rekeyed, ..Default::default() })
+    }
+
+    fn extend(&self, store: StoreId) -> Result<(), BootError> {
+        let Some(capacity) = self.set.capacities.iter().find(|capacity| capacity.id == Some(store)) else {
+            return Ok(());
+        };
+        let changed = change_superblock(&capacity.regions[0], self.set.pool, |superblock| {
+            superblock.is_extended = true
+        });
+        changed.map_err(|source| BootError::Format { path: capacity.listed.path.clone(), source })?;
+        self.send(capacity.shard, Message::Extended(store));
+        Ok(())
+    }
+}

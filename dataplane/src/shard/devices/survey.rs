@@ -1,0 +1,471 @@
+//! Opens the devices of a node when its data process starts, and plans a store for each capacity device.
+//!
+//! Invariants
+//! - A device is formatted only if it is empty or named with `--force-format`. A missing key never causes a format.
+//! - All devices are checked before any of them is written to.
+//! - A store with a missing or unreadable device, or without its key, is reported as failed. The other stores serve.
+//! - A store is opened only on the node that formatted it.
+//!   Another node would treat its replicas as obsolete and delete them.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use xsan_nodekit::config::{Device as Listed, Media, Role, WriteCache};
+use xsan_protocol::disk::FORMAT_VERSION_EXTENDED;
+use xsan_protocol::disk::superblock::{self, Superblock};
+use xsan_protocol::error::Code;
+use xsan_protocol::ids::{ShardIndex, StoreId};
+
+use super::caches::{self, Cache};
+use super::keys::{KeyError, NodeKeys};
+use super::{Capacity, DeviceSet};
+use crate::disk::cipher::{self, Cipher};
+use crate::disk::device::{DeviceError, DeviceOptions, FileDevice};
+use crate::disk::region::Region;
+use crate::io::Device;
+use crate::shard::boot::BootError;
+use crate::shard::stores::{BrokenStore, STORE_BYTES_MIN, StorePlan, is_lost, wall_clock_ns};
+use crate::store::{Content, FormatParameters, PLAIN_BYTES, Store, plan_journal_slots, read_superblock};
+
+/// Longest wait for missing devices.
+const DEVICE_WAIT: Duration = Duration::from_secs(5);
+const DEVICE_RETRY: Duration = Duration::from_millis(100);
+
+/// An open device.
+pub(super) struct Found {
+    pub file: Arc<FileDevice>,
+    /// `None`: the device must be formatted.
+    pub superblock: Option<Box<Superblock>>,
+    /// The store that a format of the device ends.
+    pub ends: Option<StoreId>,
+}
+
+impl Found {
+    /// The id that the device has now.
+    pub fn id(&self) -> Option<StoreId> {
+        self.superblock.as_ref().map(|known| known.store).or(self.ends)
+    }
+}
+
+/// The error for a device with the id of `other`. Two stores would write to one place.
+pub(super) fn twin_of(path: &Path, other: &Path, code: Code) -> BootError {
+    let content = format!(
+        "is a second path to {}, or a copy of it; use only one of them, or overwrite the first and the last MiB of a copy with zeroes",
+        other.display()
+    );
+    BootError::Foreign { path: path.to_owned(), content, code }
+}
+
+fn refuse_twins(devices: &[(Listed, Result<Found, BootError>)]) -> Result<(), BootError> {
+    let mut paths = BTreeMap::new();
+    for (listed, found) in devices {
+        let id = found.as_ref().ok().and_then(Found::id);
+        if let Some(other) = id.and_then(|id| paths.insert(id, &listed.path)) {
+            return Err(twin_of(&listed.path, other, Code::ConfigInvalid));
+        }
+    }
+    Ok(())
+}
+
+/// The result of `DeviceSet::survey`.
+#[derive(Default)]
+pub struct Survey {
+    pub plans: Vec<(ShardIndex, Result<StorePlan, BrokenStore>)>,
+    /// The error of the first store that is missing or locked. The process exits with it if no store is open.
+    pub lost_device: Option<BootError>,
+}
+
+/// Runs the key command when a key is first needed.
+pub(super) type LazyKeys = Option<Result<NodeKeys, KeyError>>;
+
+impl DeviceSet {
+    /// Opens all devices. Unless it `may_create`, it leaves empty devices as they are.
+    ///
+    /// # Errors
+    /// A device exists but cannot be used, or holds data that the operator has not allowed to delete.
+    pub fn survey(&mut self, may_create: bool) -> Result<Survey, BootError> {
+        let (deadline, mut survey) = (Instant::now() + DEVICE_WAIT, Survey::default());
+        let mut listed = self.changes.devices(&self.config);
+        listed.retain(|device| may_create || !self.is_own_file(&device.path) || device.path.exists());
+        listed.sort_by_key(|device| device.role == Role::Cache);
+        let (mut capacities, mut caches) = (Vec::new(), Vec::new());
+        for device in listed {
+            let is_forced = self.config.force_format.contains(&device.path);
+            match (self.find(&device, is_forced, deadline), device.role) {
+                (found, Role::Cache) => caches.push((device, found)),
+                (Err(error), Role::Capacity) if !is_lost(&error) => return Err(error),
+                (found, Role::Capacity) => capacities.push((device, found)),
+            }
+        }
+        refuse_twins(&capacities)?;
+        refuse_twins(&caches)?;
+        for (index, (listed, found)) in capacities.iter().enumerate() {
+            let id = found.as_ref().ok().and_then(|found| found.superblock.as_ref()).map(|known| known.store);
+            let shard = ShardIndex((index % self.shard_count) as u16);
+            self.capacities.push(Capacity {
+                listed: listed.clone(),
+                shard,
+                id,
+                regions: Vec::new(),
+                read_cache: None,
+            });
+        }
+        self.check_noted_paths()?;
+        let found = Vec::from_iter(capacities.iter().filter_map(|(_, found)| found.as_ref().ok()));
+        let lost_cache = self.take_caches(caches, &found, may_create)?;
+        let mut keys = None;
+        for (index, (listed, found)) in capacities.into_iter().enumerate() {
+            let planned = found.and_then(|found| match &found.superblock {
+                Some(superblock) => self.plan_existing(index, &found.file, superblock, &mut keys),
+                None if !may_create => Ok(None),
+                None if lost_cache.is_some() && self.uses_cache(&listed) => Ok(None),
+                None => self.plan_new(index, &found.file, &mut keys).map(Some),
+            });
+            let broken = |problem| BrokenStore::without_id(&listed, problem);
+            let plan = match planned {
+                Ok(Some(plan)) => Ok(plan),
+                Ok(None) => Err(broken(
+                    lost_cache
+                        .as_ref()
+                        .map_or("is empty".to_owned(), |error| format!("cannot be opened: {error}")),
+                )),
+                Err(error) if is_lost(&error) => {
+                    let broken = BrokenStore::lost(&listed.path, listed.media, &error);
+                    survey.lost_device.get_or_insert(error);
+                    Err(broken)
+                }
+                Err(error) => return Err(error),
+            };
+            survey.plans.push((self.capacities[index].shard, plan));
+        }
+        survey.lost_device = survey.lost_device.or(lost_cache);
+        Ok(survey)
+    }
+
+    /// Checks that the paths of leaving and removed devices still name the same disks.
+    fn check_noted_paths(&mut self) -> Result<(), BootError> {
+        for (path, store) in self.changes.stores.clone() {
+            let listed = self.capacities.iter().find(|capacity| capacity.listed.path == path);
+            if let Some(listed) = listed {
+                if listed.id.is_some_and(|found| found != store) && self.changes.leaving.contains(&path) {
+                    tracing::warn!(device = %path.display(), "the path names another disk now, so its removal is cancelled");
+                    self.changes.leaving.retain(|other| *other != path);
+                    self.changes.save(&self.config.cluster.data_dir)?;
+                }
+                continue;
+            }
+            let options = DeviceOptions { lock_wait: Duration::ZERO, ..DeviceOptions::new(&path) };
+            let content =
+                FileDevice::open(&options).ok().and_then(|file| Store::probe(&file, self.pool).ok());
+            if let Some(Content::Ours { cluster, node, store: found, .. }) = content
+                && (&cluster, node) == (&self.owner.cluster, self.owner.node)
+                && found != store
+                && !self.store_ids().contains(&found)
+            {
+                let content = "was removed, but names a disk of this node now; list the disks that stay in storage.devices, by their names in /dev/disk/by-id".to_owned();
+                return Err(BootError::Foreign { path, content, code: Code::ConfigInvalid });
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the node creates this file itself.
+    pub(super) fn is_own_file(&self, path: &Path) -> bool {
+        self.config.storage.devices.is_empty() && self.config.store_files().iter().any(|file| file == path)
+    }
+
+    /// Cache devices serve the hard disks of a node, or all its devices if it has none.
+    pub(super) fn uses_cache(&self, device: &Listed) -> bool {
+        device.media == Media::Hdd || self.capacities.iter().all(|other| other.listed.media != Media::Hdd)
+    }
+
+    /// Opens a device and identifies its content. It waits for a missing one, because the system may still be starting.
+    pub(super) fn find(
+        &self,
+        device: &Listed,
+        is_forced: bool,
+        deadline: Instant,
+    ) -> Result<Found, BootError> {
+        let path = &device.path;
+        let mut options = DeviceOptions::new(path).minimum(STORE_BYTES_MIN);
+        options.create_bytes = self.is_own_file(path).then_some(self.config.dataplane.file_size);
+        let file = loop {
+            match FileDevice::open(&options) {
+                Err(DeviceError::Open { source, .. })
+                    if source.kind() == ErrorKind::NotFound && Instant::now() < deadline =>
+                {
+                    std::thread::sleep(DEVICE_RETRY);
+                }
+                opened => break Arc::new(opened?),
+            }
+        };
+        let unreadable = |source| BootError::Format { path: path.clone(), source };
+        let foreign =
+            |content| Err(BootError::Foreign { path: path.clone(), content, code: Code::DeviceInUse });
+        let owner = &self.owner;
+        let ends = match Store::probe(&*file, self.pool).map_err(unreadable)? {
+            Content::Blank => None,
+            Content::Unfinished { store } => Some(store),
+            content if is_forced => {
+                tracing::warn!(device = %path.display(), ?content, "--force-format names this device: its present content is lost");
+                match content {
+                    Content::Ours { store, .. } => Some(store),
+                    _ => None,
+                }
+            }
+            Content::Ours { cluster, .. } if cluster.name != owner.cluster.name => {
+                return foreign(format!("holds a store of cluster {}", cluster.name));
+            }
+            Content::Ours { cluster, .. } if cluster != owner.cluster => {
+                return foreign(format!(
+                    "holds a store of an earlier cluster with the same name, {}",
+                    cluster.name
+                ));
+            }
+            Content::Ours { node, .. } if node != owner.node => {
+                let (own, content) = (owner.node, "holds a store of another node of this cluster");
+                return foreign(format!("{content}: it was made on node {node}, this is node {own}"));
+            }
+            Content::Ours { role, .. }
+                if (role == superblock::Role::Capacity) != (device.role == Role::Capacity) =>
+            {
+                return foreign("was formatted for the other role, cache or capacity".to_owned());
+            }
+            Content::Ours { .. } => {
+                let superblock = read_superblock(&*file, self.pool).map_err(unreadable)?;
+                let superblock =
+                    superblock.map_err(|error| unreadable(std::io::Error::other(error).into()))?;
+                return Ok(Found { file, superblock: Some(Box::new(superblock)), ends: None });
+            }
+            Content::OtherVersion { found } => {
+                let content = format!(
+                    "holds a store of format {found}, this release reads up to {FORMAT_VERSION_EXTENDED}"
+                );
+                return Err(BootError::Foreign {
+                    path: path.clone(),
+                    content,
+                    code: Code::FormatUnsupported,
+                });
+            }
+            Content::Foreign(kind) => return foreign(format!("holds {}", kind.name())),
+        };
+        Ok(Found { file, superblock: None, ends })
+    }
+
+    /// Checks the cache devices against the capacity devices, and then formats the empty ones.
+    /// Returns the error of the first one that is missing.
+    fn take_caches(
+        &mut self,
+        caches: Vec<(Listed, Result<Found, BootError>)>,
+        capacities: &[&Found],
+        may_create: bool,
+    ) -> Result<Option<BootError>, BootError> {
+        let (mut lost, mut refused, mut blank) = (None, None, Vec::new());
+        for (listed, found) in caches {
+            let cache = found.and_then(|Found { file, superblock, .. }| match superblock {
+                Some(superblock) => self.read_cache(&listed, file, &superblock).map(Some),
+                None => {
+                    blank.push((listed.clone(), file));
+                    Ok(None)
+                }
+            });
+            match cache {
+                Ok(cache) => self.caches.extend(cache),
+                Err(error) => {
+                    tracing::error!(code = error.code().number(), "a cache device is not used: {error}");
+                    self.caches.push(Cache::unused(listed, error.to_string()));
+                    if is_lost(&error) { &mut lost } else { &mut refused }.get_or_insert(error);
+                }
+            }
+        }
+        for store in capacities.iter().filter_map(|found| found.ends) {
+            self.caches.iter_mut().for_each(|cache| cache.free_journal(store));
+        }
+        let formats = may_create && capacities.iter().any(|found| found.superblock.is_none());
+        let has_journal = |store| self.caches.iter().any(|cache| cache.journal_of(store).is_some());
+        let halved = capacities.iter().find_map(|found| {
+            let superblock =
+                found.superblock.as_ref().filter(|known| known.cached && !has_journal(known.store))?;
+            Some((found.file.path().to_owned(), superblock.store))
+        });
+        // Earlier releases did not open cache devices that no store needs.
+        if let Some(error) = refused.filter(|_| formats || halved.is_some()) {
+            return Err(error);
+        }
+        if let Some((path, store)) = halved.filter(|_| lost.is_none()) {
+            let content = format!("holds store {store}, whose journal is on none of the cache devices");
+            return Err(BootError::Foreign { path, content, code: Code::DeviceInUse });
+        }
+        let stores = self.store_ids();
+        let is_alone =
+            |cache: &&Cache| cache.is_single && cache.journals().any(|store| !stores.contains(&store));
+        if let Some(cache) =
+            self.caches.iter().find(is_alone).filter(|_| formats && capacities.len() == self.capacities.len())
+        {
+            let content = "holds the journal of a store that is on none of the capacity devices".to_owned();
+            return Err(BootError::Foreign {
+                path: cache.path().to_owned(),
+                content,
+                code: Code::DeviceInUse,
+            });
+        }
+        self.is_complete = capacities.len() == self.capacities.len();
+        let count = self.caches.len() + blank.len();
+        for (listed, file) in blank.into_iter().filter(|_| may_create) {
+            let cache = self.format_cache(&listed, file, count)?;
+            self.caches.push(cache);
+        }
+        Ok(lost)
+    }
+
+    fn read_cache(
+        &self,
+        listed: &Listed,
+        file: Arc<FileDevice>,
+        superblock: &Superblock,
+    ) -> Result<Cache, BootError> {
+        let path = || listed.path.clone();
+        let cache = Cache::read(listed.clone(), file.clone(), superblock, self.pool);
+        let cache = cache.map_err(|source| BootError::Format { path: path(), source })?.ok_or_else(|| {
+            BootError::Foreign {
+                path: path(),
+                content: "is smaller than it was at its format".to_owned(),
+                code: Code::DeviceInUse,
+            }
+        })?;
+        if self.write_cache(listed) == WriteCache::None {
+            let declared = file.declare_write_through().map_err(BootError::Device);
+            if declared.as_ref().is_err_and(is_lost) {
+                cache.journals().for_each(|store| self.failures.record_doubt(store));
+            }
+            declared?;
+        }
+        Ok(cache)
+    }
+
+    /// Formats one of `count` cache devices.
+    pub(super) fn format_cache(
+        &self,
+        listed: &Listed,
+        file: Arc<FileDevice>,
+        count: usize,
+    ) -> Result<Cache, BootError> {
+        let stores = self.capacities.iter().filter(|capacity| self.uses_cache(&capacity.listed)).count();
+        let slots = plan_journal_slots(file.size_bytes(), stores.div_ceil(count));
+        tracing::info!(device = %listed.path.display(), journals = slots.1, "formatting a cache device");
+        // Slots and read caches have keys of their own, so this one only marks the device.
+        let mark = self.config.storage.key_command.as_ref().map(|_| [0; _]);
+        let parameters = FormatParameters { wrapped_keys: [None, mark], ..self.parameters() };
+        let superblock = Store::format_shared_cache(&*file, slots, &parameters, self.pool);
+        let superblock =
+            superblock.map_err(|source| BootError::Format { path: listed.path.clone(), source })?;
+        self.read_cache(listed, file, &superblock)
+    }
+
+    fn write_cache(&self, listed: &Listed) -> WriteCache {
+        listed.write_cache.unwrap_or(self.config.storage.write_cache)
+    }
+
+    fn parameters(&self) -> FormatParameters {
+        FormatParameters {
+            cluster: self.owner.cluster.clone(),
+            node: self.owner.node,
+            store: StoreId(u64::from_le_bytes(cipher::random()).max(1)),
+            created_ns: wall_clock_ns(),
+            ..FormatParameters::default()
+        }
+    }
+
+    pub(super) fn keys<'a>(&self, keys: &'a mut LazyKeys, path: &Path) -> Result<&'a NodeKeys, BootError> {
+        let keys = keys.get_or_insert_with(|| NodeKeys::fetch(self.config.storage.key_command.as_deref()));
+        keys.as_ref().map_err(|source| BootError::Key { path: path.to_owned(), source: source.clone() })
+    }
+
+    /// Plans the store on a formatted device. `None`: its cache device is missing.
+    fn plan_existing(
+        &mut self,
+        index: usize,
+        file: &Arc<FileDevice>,
+        superblock: &Superblock,
+        keys: &mut LazyKeys,
+    ) -> Result<Option<StorePlan>, BootError> {
+        let (store, mut regions) = (superblock.store, vec![Region::whole(file)]);
+        if superblock.cached {
+            let Some(journal) = self.caches.iter().find_map(|cache| cache.journal_of(store)) else {
+                return Ok(None);
+            };
+            regions.push(journal);
+        }
+        for region in regions.iter_mut().filter(|_| superblock.wrapped_key.is_some()) {
+            let path = region.file().path().to_owned();
+            let found = read_superblock(region, self.pool)
+                .map_err(|source| BootError::Format { path: path.clone(), source })?;
+            let wrapped = found.ok().and_then(|found| found.wrapped_key).ok_or(KeyError::Wrong);
+            let keys = self.keys(keys, &path)?;
+            let key = wrapped
+                .and_then(|wrapped| keys.unwrap_key(store, &wrapped))
+                .map_err(|source| BootError::Key { path, source })?;
+            *region = region.clone().encrypted(Cipher::new(key), PLAIN_BYTES);
+        }
+        Ok(Some(self.plan(index, store, regions, None)))
+    }
+
+    /// Plans a new store. It takes a journal slot if it can, and is encrypted if the node has a key command.
+    pub(super) fn plan_new(
+        &mut self,
+        index: usize,
+        file: &Arc<FileDevice>,
+        keys: &mut LazyKeys,
+    ) -> Result<StorePlan, BootError> {
+        let keys =
+            self.config.storage.key_command.is_some().then(|| self.keys(keys, file.path())).transpose()?;
+        let (mut format, mut regions) = (self.parameters(), vec![Region::whole(file)]);
+        if self.uses_cache(&self.capacities[index].listed) && !self.caches.is_empty() {
+            let listed = self.is_complete.then(|| self.store_ids());
+            regions.extend(caches::take_slot(
+                &mut self.caches,
+                format.store,
+                keys.is_some(),
+                listed.as_deref(),
+            ));
+            if regions.len() == 1 {
+                tracing::warn!(device = %file.path().display(), "no cache device has a free journal, so the store keeps its journal on its own device");
+            }
+        }
+        format.journal_bytes = regions.get(1).map(|journal| journal.size_bytes() - PLAIN_BYTES);
+        format.is_extended = keys.is_some() || regions.len() > 1;
+        for (region, wrapped) in regions.iter_mut().zip(&mut format.wrapped_keys) {
+            let Some(keys) = keys else { break };
+            let key = cipher::random();
+            *wrapped = Some(keys.wrap(format.store, &key));
+            *region = region.clone().encrypted(Cipher::new(key), PLAIN_BYTES);
+        }
+        Ok(self.plan(index, format.store, regions, Some(format)))
+    }
+
+    fn plan(
+        &mut self,
+        index: usize,
+        id: StoreId,
+        regions: Vec<Region>,
+        format: Option<FormatParameters>,
+    ) -> StorePlan {
+        (self.capacities[index].id, self.capacities[index].regions) = (Some(id), regions.clone());
+        let listed = &self.capacities[index].listed;
+        StorePlan {
+            id,
+            capacity: regions[0].clone(),
+            journal: regions.get(1).cloned(),
+            media: listed.media,
+            write_cache: self.write_cache(listed),
+            discards: self.config.storage.discard
+                && listed.media == Media::Ssd
+                && regions[0].file().can_discard(),
+            compress_after: self.config.storage.compress_after,
+            format,
+        }
+    }
+}

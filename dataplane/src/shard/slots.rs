@@ -1,0 +1,163 @@
+//! The stores of a running shard, with the slots of their regions in the device ring.
+//!
+//! `boot` and the thread of the devices add and close stores, and give them read caches.
+
+use xsan_nodekit::config::Media;
+use xsan_protocol::disk::superblock::Extent;
+use xsan_protocol::ids::StoreId;
+
+use super::Shard;
+use super::boot::BootError;
+use super::devices::DeviceCommand;
+use super::stores::OpenStore;
+use crate::disk::buffers::BufferPool;
+use crate::disk::region::Region;
+use crate::disk::write_cache::WriteCache;
+use crate::io::{Device, DeviceRole};
+use crate::stats::Recent;
+
+/// Memory of a store for readahead and for filling its read cache. About 28 MiB of it are ever used.
+const LOAD_BYTES: usize = 48 << 20;
+
+/// The devices of one store.
+pub(super) struct Devices {
+    pub path: String,
+    pub cache_path: Option<String>,
+    pub media: Media,
+    /// Of the capacity device, and then of the cache device if there is one.
+    pub write_caches: Vec<WriteCache>,
+    capacity_slot: usize,
+    cache_slot: Option<usize>,
+    /// The path and the slot of the read cache.
+    pub read_cache: Option<(String, usize)>,
+    /// Latencies of writes to the journal's device. Every client write waits for one.
+    pub writes: Recent,
+}
+
+impl Devices {
+    pub fn slot(&self, role: DeviceRole) -> Option<usize> {
+        match role {
+            DeviceRole::Capacity => Some(self.capacity_slot),
+            DeviceRole::Cache => self.cache_slot,
+            DeviceRole::ReadCache => self.read_cache.as_ref().map(|(_, slot)| *slot),
+        }
+    }
+
+    pub fn journal_slot(&self) -> usize {
+        self.cache_slot.unwrap_or(self.capacity_slot)
+    }
+}
+
+fn path_of(region: &Region) -> String {
+    region.file().path().display().to_string()
+}
+
+/// Returns memory for the loads of a store.
+fn loads() -> Option<&'static BufferPool> {
+    BufferPool::mapped(LOAD_BYTES)
+        .inspect_err(|error| tracing::warn!(%error, "no memory is free for readahead"))
+        .ok()
+}
+
+impl Shard {
+    fn add_slot(&mut self, store: StoreId, region: Region) -> Result<usize, BootError> {
+        let slot = self.ring.as_mut().expect("stores come after the ring").add(region)?;
+        self.slot_owners.resize(self.slot_owners.len().max(slot + 1), store);
+        self.slot_owners[slot] = store;
+        Ok(slot)
+    }
+
+    fn retire_slots(&mut self, slots: impl IntoIterator<Item = usize>) {
+        slots.into_iter().for_each(|slot| self.ring.as_mut().expect("the ring has the slot").retire(slot));
+    }
+
+    pub(super) fn add_store(&mut self, open: OpenStore) -> Result<(), BootError> {
+        let OpenStore { mut store, recovered, capacity, journal, media } = open;
+        let (id, regions) = (store.id(), std::iter::once(&capacity).chain(&journal));
+        let write_caches = regions.map(|region| region.file().write_cache().clone()).collect();
+        let (path, cache_path) = (path_of(&capacity), journal.as_ref().map(path_of));
+        let capacity_slot = self.add_slot(id, capacity)?;
+        let cache_slot = journal.map(|journal| self.add_slot(id, journal)).transpose();
+        let cache_slot = cache_slot.inspect_err(|_| self.retire_slots([capacity_slot]))?;
+        let writes = Recent::default();
+        self.devices.insert(
+            id,
+            Devices {
+                path,
+                cache_path,
+                media,
+                write_caches,
+                capacity_slot,
+                cache_slot,
+                read_cache: None,
+                writes,
+            },
+        );
+        store.use_buffers(self.buffers);
+        if media == Media::Hdd {
+            store.use_loads(loads);
+        }
+        self.driver.add_store(store, recovered);
+        Ok(())
+    }
+
+    /// Replaces the read cache of a store.
+    pub(super) fn set_read_cache(&mut self, store: StoreId, region: Option<Region>) {
+        let Some(devices) = self.devices.get_mut(&store) else { return };
+        let before = devices.read_cache.take();
+        self.retire_slots(before.map(|(_, slot)| slot));
+        let mut extent = Extent::default();
+        if let Some(region) = region {
+            let (path, bytes) = (path_of(&region), region.size_bytes());
+            match self.add_slot(store, region) {
+                Ok(slot) => {
+                    self.devices.get_mut(&store).expect("it was found above").read_cache = Some((path, slot));
+                    extent.bytes = bytes;
+                    self.driver.store_mut(store).use_loads(loads);
+                }
+                Err(error) => {
+                    tracing::error!(code = error.code().number(), %store, "the store gets no read cache: {error}")
+                }
+            }
+        }
+        self.driver.store_mut(store).set_read_cache(extent);
+    }
+
+    /// Whether the map names the store as leaving, and no group has a replica on it.
+    fn is_drained(&self, store: StoreId) -> bool {
+        let own = self.map.nodes.get(&self.identity.node).and_then(|node| node.data.as_ref());
+        own.is_some_and(|data| data.stores.iter().any(|own| own.id == store && own.leaving))
+            && !self.map.groups.values().any(|group| group.replicas().any(|member| member.store == store))
+    }
+
+    /// Closes the store on a device. Returns whether it worked until now, or `None` if it still has replicas.
+    pub(super) fn close_store(&mut self, device: &str) -> Option<bool> {
+        if let Some(index) = self.broken_stores.iter().position(|broken| broken.device == device) {
+            self.broken_stores[index].id.is_none_or(|store| self.is_drained(store)).then_some(())?;
+            self.broken_stores.remove(index);
+            return Some(false);
+        }
+        let store = *self.devices.iter().find(|(_, devices)| devices.path == device)?.0;
+        self.is_drained(store).then_some(())?;
+        let works = self.driver.store(store).is_some_and(|open| !open.status().failed);
+        self.driver.close_store(store);
+        let devices = self.devices.remove(&store)?;
+        let roles = [DeviceRole::Capacity, DeviceRole::Cache, DeviceRole::ReadCache];
+        self.retire_slots(roles.into_iter().filter_map(|role| devices.slot(role)));
+        Some(works)
+    }
+
+    /// Asks the thread of the devices for the changes that this shard's stores wait for.
+    pub(super) fn ask_for_device_changes(&self) {
+        let extended = self
+            .driver
+            .stores()
+            .filter(|store| store.wants_format_3())
+            .map(|store| DeviceCommand::Extend(store.id()));
+        let stores =
+            self.devices.keys().copied().chain(self.broken_stores.iter().filter_map(|broken| broken.id));
+        let drained = stores.filter(|store| self.is_drained(*store)).map(DeviceCommand::Drained);
+        // Without the thread, the process is exiting.
+        extended.chain(drained).for_each(|command| drop(self.device_commands.send(command)));
+    }
+}

@@ -1,0 +1,100 @@
+//! Compresses a unit into whole pages, and back.
+//!
+//! The pages begin with the length of the compressed data, as a little-endian u32. Zeroes follow the data.
+//! LZ4 data is a block without a frame, and zstd data is one frame.
+
+use std::cell::RefCell;
+
+use xsan_protocol::disk::block_record::PACKED_PAGES_MAX;
+use xsan_protocol::policy::Compression;
+use xsan_protocol::units::{PAGE_SIZE, UNIT_SIZE};
+use zstd::bulk::{Compressor, Decompressor};
+
+const LENGTH_BYTES: usize = size_of::<u32>();
+/// The fastest regular level, because a shard serves no client while it packs a unit.
+const ZSTD_LEVEL: i32 = 1;
+
+thread_local! {
+    static ZSTD: RefCell<(Compressor<'static>, Decompressor<'static>)> = RefCell::new((
+        Compressor::new(ZSTD_LEVEL).expect("zstd has this level"),
+        Decompressor::new().expect("a context without a dictionary needs only memory"),
+    ));
+}
+
+/// Returns the pages of a packed unit; `None` if the unit does not shrink enough.
+///
+/// The result has been decompressed and compared. So a fault of the codec or of memory cannot reach the device.
+pub fn pack(codec: Compression, unit: &[u8]) -> Option<Vec<u8>> {
+    assert!(unit.len() == UNIT_SIZE);
+    let mut packed = vec![0; LENGTH_BYTES + lz4_flex::block::get_maximum_output_size(UNIT_SIZE)];
+    let data = &mut packed[LENGTH_BYTES..];
+    let length = match codec {
+        Compression::None => None,
+        Compression::Lz4 => lz4_flex::block::compress_into(unit, data).ok(),
+        Compression::Zstd => ZSTD.with_borrow_mut(|(zstd, _)| zstd.compress_to_buffer(unit, data).ok()),
+    }?;
+    let pages = (LENGTH_BYTES + length).div_ceil(PAGE_SIZE);
+    if pages > usize::from(PACKED_PAGES_MAX) {
+        return None;
+    }
+    packed[..LENGTH_BYTES].copy_from_slice(&(length as u32).to_le_bytes());
+    packed.truncate(LENGTH_BYTES + length);
+    packed.resize(pages * PAGE_SIZE, 0);
+    packed.shrink_to_fit();
+    let mut check = vec![0; UNIT_SIZE];
+    (unpack(codec, &packed, &mut check) && check == unit).then_some(packed)
+}
+
+/// Decompresses a packed unit. Returns false, with zeroes in `unit`, unless the data gives exactly one unit.
+pub fn unpack(codec: Compression, packed: &[u8], unit: &mut [u8]) -> bool {
+    assert!(unit.len() == UNIT_SIZE);
+    let data = packed
+        .split_first_chunk()
+        .and_then(|(length, rest)| rest.get(..u32::from_le_bytes(*length) as usize));
+    let length = data.and_then(|data| match codec {
+        Compression::None => None,
+        Compression::Lz4 => lz4_flex::block::decompress_into(data, unit).ok(),
+        Compression::Zstd => ZSTD.with_borrow_mut(|(_, zstd)| zstd.decompress_to_buffer(data, unit).ok()),
+    });
+    if length != Some(UNIT_SIZE) {
+        unit.fill(0);
+    }
+    length == Some(UNIT_SIZE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::Random;
+
+    /// A unit with this many random bytes, and zeroes behind them.
+    fn unit(random_bytes: usize) -> Vec<u8> {
+        let mut random = Random::new(1);
+        Vec::from_iter((0..UNIT_SIZE).map(|at| if at < random_bytes { random.next() as u8 } else { 0 }))
+    }
+
+    #[test]
+    fn a_unit_is_packed_only_if_it_saves_two_pages() {
+        for codec in [Compression::Lz4, Compression::Zstd] {
+            let pages =
+                |random_bytes| pack(codec, &unit(random_bytes)).map(|packed| packed.len() / PAGE_SIZE);
+            assert_eq!([0, 54 << 10, 57 << 10, UNIT_SIZE].map(pages), [Some(1), Some(14), None, None]);
+        }
+    }
+
+    #[test]
+    fn damaged_pages_never_cause_a_panic() {
+        let (mut random, mut out) = (Random::new(2), vec![0; UNIT_SIZE]);
+        let text = Vec::from_iter((0..UNIT_SIZE).map(|_| b'a' + random.below(3) as u8));
+        for codec in [Compression::Lz4, Compression::Zstd] {
+            let packed = pack(codec, &text).unwrap();
+            let refused = (0..500).filter(|round| {
+                let mut damaged = packed.clone();
+                damaged[random.below(if round % 2 == 0 { 16 } else { 8192 }) as usize] = random.next() as u8;
+                !unpack(codec, &damaged, &mut out)
+            });
+            assert!(refused.count() > 100);
+            assert!(unpack(codec, &packed, &mut out) && out == text);
+        }
+    }
+}

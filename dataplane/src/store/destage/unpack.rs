@@ -1,0 +1,79 @@
+//! Copies the pages that a written unit still has in its packed form to its new plain capacity.
+//!
+//! Damaged pages are handled like those in the journal: see `destage`.
+
+use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
+
+use super::Store;
+use crate::disk::buffers::BufferMut;
+use crate::io::{DeviceRole, DiskAction, DiskError, DiskOk};
+use crate::store::codec;
+use crate::store::engine::{DeviceOperation, mismatches, read_buffer};
+use crate::store::index::PackedUnit;
+
+/// Most device operations for unpacking in flight.
+const OPERATIONS_MAX: usize = 32;
+
+#[derive(Debug)]
+pub struct Unpack {
+    /// Index of the block in the cycle.
+    pub(super) block: usize,
+    pub(super) extent: PackedUnit,
+    /// A bit for each page to copy.
+    pub(super) pages: u16,
+}
+
+impl Store {
+    pub(super) fn step_unpack(&mut self) {
+        while self.destage.unpacking < OPERATIONS_MAX
+            && let Some(next) = self.destage.unpacks.front()
+            && let Some(buffer) = self.pool.alloc(usize::from(next.extent.packing.pages) * PAGE_SIZE)
+            && let Some(unit) = self.pool.alloc(UNIT_SIZE)
+        {
+            let unpack = self.destage.unpacks.pop_front().expect("it was found above");
+            let offset = self.layout.units.offset + unpack.extent.page() * PAGE_SIZE as u64;
+            let id = self.operation(DeviceOperation::UnpackRead(Box::new((unpack, unit))));
+            self.destage.unpacking += 1;
+            self.actions.push(DiskAction::Read { id, device: DeviceRole::Capacity, offset, buffer });
+        }
+    }
+
+    pub(in crate::store) fn on_unpack_read(
+        &mut self,
+        (unpack, mut unit): (Unpack, BufferMut),
+        result: Result<DiskOk, DiskError>,
+    ) {
+        if self.failed {
+            return;
+        }
+        self.destage.unpacking -= 1;
+        let Unpack { block, extent, pages } = unpack;
+        if !result.is_ok_and(|done| codec::unpack(extent.packing.codec, &read_buffer(done), &mut unit)) {
+            unit.fill(0);
+        }
+        let snapshot = &mut self.destage.blocks[block];
+        let record = snapshot.record.units[usize::from(extent.unit)];
+        let is_copied = |page: &u16| pages >> page & 1 == 1;
+        let bad = mismatches(&unit, &record.checksums).into_iter().filter(is_copied);
+        let bad = Vec::from_iter(bad.map(|page| PageRange::of_unit(extent.unit).first + page));
+        let stays = !bad.is_empty() && !snapshot.copy_damaged;
+        snapshot.failed |= stays;
+        self.report_damage(block, &bad, stays);
+        let (unit, copied) = (unit.freeze(), Vec::from_iter((0..PAGES_PER_UNIT as u16).filter(is_copied)));
+        for run in copied.chunk_by(|a, b| a + 1 == *b).filter(|_| !stays) {
+            let (start, bytes) = (usize::from(run[0]) * PAGE_SIZE, run.len() * PAGE_SIZE);
+            let (id, offset) = (
+                self.operation(DeviceOperation::UnpackWrite),
+                self.layout.unit_offset(record.capacity) + start as u64,
+            );
+            self.destage.unpacking += 1;
+            self.counters.written_capacity_bytes += bytes as u64;
+            let parts = vec![unit.slice(start..start + bytes)];
+            self.actions.push(DiskAction::Write { id, device: DeviceRole::Capacity, offset, parts });
+        }
+    }
+
+    pub(in crate::store) const fn on_unpack_written(&mut self) {
+        self.destage.unpacking -= 1;
+    }
+}

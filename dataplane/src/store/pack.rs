@@ -1,0 +1,379 @@
+//! Packing: compresses the units of a block that were not written for a while, and frees their plain capacity.
+//!
+//! One block is packed at a time:
+//! 1. Read its cold units one by one, verify them, and compress them into memory. A turn packs at most one unit.
+//! 2. Write the packed pages to free capacity units.
+//! 3. Between two destage cycles, switch the index to them. A unit that has changed meanwhile is left out.
+//! 4. The next cycle flushes the capacity device, writes and flushes the block's record, and frees the old units.
+//!
+//! Invariants
+//! - Packed pages are never overwritten. A write to a packed unit needs a fresh unit: see `destage::unpack`.
+//! - Nothing writes to the old units after step 3. So the old record stays true until the new one is stable.
+//! - Versions and checksums stay those of the plain data, so replication does not notice.
+//! - Nothing is packed before both superblocks have format 3.
+//!
+//! A packed unit spans two capacity units only if they are adjacent. So one read fetches it, and its record needs no
+//! second unit. In a fragmented store, some pages at the ends of capacity units stay unused.
+
+use xsan_protocol::disk::block_record::Packing;
+use xsan_protocol::ids::{BlockKey, GroupId};
+use xsan_protocol::mutation::Mutation;
+use xsan_protocol::policy::Compression;
+use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
+
+use super::engine::{DeviceOperation, Store};
+use super::index::{PackedUnit, Unit};
+use super::read::Reader;
+use super::room::Reserve;
+use super::{CopyReserve, ReadError, ReadPages, StoreEvent, codec};
+use crate::disk::buffers::Claim;
+use crate::io::{DeviceRole, DiskAction};
+
+/// Units note the period of their last destage. `Options::pack_after_ns` has this many periods.
+const PERIODS: u8 = 4;
+/// Most blocks that one turn examines.
+const VISITS_MAX: usize = 256;
+/// Clients count as busy for this long after a request.
+const BUSY_NS: u64 = 100_000_000;
+/// While clients are busy, each unit takes this long on a hard disk, and on an SSD.
+const UNIT_NS: [u64; 2] = [50_000_000, 4_000_000];
+/// The pause that may be saved up. It covers the time between two ticks.
+const BURST_NS: u64 = 20_000_000;
+/// Most capacity units being written at once.
+const WRITES_MAX: usize = 8;
+/// Packing frees more than it takes, so it goes on in a store that is full for clients.
+const RESERVE: Reserve = Reserve::for_resync(CopyReserve::Least);
+
+/// A unit as it was read, and its packed pages. Without pages, it does not shrink.
+#[derive(Debug)]
+struct Candidate {
+    unit: u8,
+    state: Unit,
+    pages: Option<Vec<u8>>,
+}
+
+#[derive(Debug)]
+struct Job {
+    group: GroupId,
+    key: BlockKey,
+    codec: Compression,
+    /// A bit for each unit that is not read yet.
+    unread: u64,
+    candidates: Vec<Candidate>,
+    phase: Phase,
+}
+
+#[derive(Debug)]
+enum Phase {
+    Read,
+    /// The read of this unit is in flight.
+    Reading(u8, Box<Unit>),
+    Write(Writing),
+}
+
+#[derive(Debug, Default)]
+struct Writing {
+    /// The new capacity units, and their content.
+    space: Vec<u32>,
+    bytes: Vec<u8>,
+    extents: Vec<PackedUnit>,
+    issued: usize,
+    in_flight: usize,
+}
+
+#[derive(Debug, Default)]
+pub struct Packer {
+    /// A bit for each block that may have units to pack, by its number in the index.
+    marks: Vec<u64>,
+    marks_all: bool,
+    /// The next block of the running sweep.
+    sweep: Option<u32>,
+    /// The period in which the last sweep began.
+    swept: u64,
+    job: Option<Job>,
+    not_before_ns: u64,
+}
+
+impl Packer {
+    /// Lets the next sweep examine all blocks.
+    pub const fn visit_all(&mut self) {
+        self.marks_all = true;
+    }
+
+    pub fn mark(&mut self, id: u32) {
+        self.marks.resize(self.marks.len().max(id as usize / 64 + 1), 0);
+        self.marks[id as usize / 64] |= 1 << (id % 64);
+    }
+
+    pub const fn needs_ticks(&self) -> bool {
+        self.sweep.is_some() || self.job.is_some()
+    }
+
+    /// Takes the mark of the next block of the sweep, or ends the sweep.
+    fn next_marked(&mut self) -> Option<u32> {
+        let first = self.sweep.take()? as usize;
+        let words = self.marks.iter_mut().enumerate().skip(first / 64);
+        words
+            .into_iter()
+            .find_map(|(word, marks)| {
+                let later = *marks & if word == first / 64 { u64::MAX << (first % 64) } else { u64::MAX };
+                (later != 0).then(|| {
+                    *marks &= !(1 << later.trailing_zeros());
+                    word as u32 * 64 + later.trailing_zeros()
+                })
+            })
+            .inspect(|id| self.sweep = Some(id + 1))
+    }
+
+    #[cfg(test)]
+    pub fn taken_units(&self) -> &[u32] {
+        match &self.job {
+            Some(Job { phase: Phase::Write(writing), .. }) => &writing.space,
+            _ => &[],
+        }
+    }
+}
+
+impl Store {
+    /// Whether a policy asks for packed units, and the superblocks do not allow them yet.
+    pub const fn wants_format_3(&self) -> bool {
+        self.policies.has_compression() && !self.is_extended && !self.failed
+    }
+
+    /// Both superblocks have format 3 on stable media now.
+    pub const fn on_format_3(&mut self) {
+        self.is_extended = true;
+    }
+
+    /// The number of whole periods since the store was opened.
+    pub(super) fn period(&self) -> u64 {
+        (self.now_ns - self.options.now_ns) / (self.options.pack_after_ns / u64::from(PERIODS)).max(1)
+    }
+
+    pub(super) fn step_packing(&mut self) {
+        if self.packer.job.is_none() {
+            self.sweep();
+        }
+        let Some(mut job) = self.packer.job.take() else { return };
+        if matches!(job.phase, Phase::Read) {
+            if job.unread != 0 {
+                return self.read_next_unit(job);
+            }
+            job.phase = Phase::Write(self.lay_out(&job));
+        }
+        if let Phase::Write(writing) = &mut job.phase {
+            self.write_packed(writing);
+            let is_written = writing.issued == writing.space.len() && writing.in_flight == 0;
+            if is_written && self.destage.is_idle() && self.repairs.are_done() {
+                self.switch(job);
+                return self.step_packing();
+            }
+        }
+        self.packer.job = Some(job);
+    }
+
+    /// Examines the marked blocks once in each period, until one has work.
+    fn sweep(&mut self) {
+        if !self.policies.has_compression() || !self.is_extended {
+            self.packer.sweep = None;
+            return;
+        }
+        if self.packer.sweep.is_none() && self.period() > self.packer.swept {
+            if std::mem::take(&mut self.packer.marks_all) {
+                self.packer.marks = vec![u64::MAX; self.index.id_end().div_ceil(64)];
+            }
+            (self.packer.sweep, self.packer.swept) = (Some(0), self.period());
+        }
+        for _ in 0..VISITS_MAX {
+            let Some(id) = self.packer.next_marked() else { return };
+            self.packer.job = self.examine(id);
+            if self.packer.job.is_some() {
+                return;
+            }
+        }
+    }
+
+    /// Returns the work for a block. Marks the block again if some of its units are not cold yet.
+    fn examine(&mut self, id: u32) -> Option<Job> {
+        let block = self.index.try_block(id)?;
+        let codec =
+            Some(self.policies.compression(block.key.lineage)).filter(|codec| *codec != Compression::None)?;
+        let (mut plain, mut packed, mut is_early) = (0u64, 0u64, false);
+        for (number, unit) in block.units() {
+            let is_cold =
+                (self.period() as u8).wrapping_sub(unit.written) > PERIODS && block.is_at_rest(number);
+            let is_wanted = unit.packed != 0 || unit.present != 0 && unit.tried != codec;
+            match unit.packed {
+                _ if !is_wanted => {}
+                0 if is_cold => plain |= 1 << number,
+                1.. if block.is_at_rest(number) => packed |= 1 << number,
+                _ => is_early = true,
+            }
+        }
+        let repacked = block.worth_repacking(codec).filter(|_| packed != 0);
+        let unread = plain | if repacked.is_some() { packed } else { 0 };
+        let freed = plain.count_ones() as usize + repacked.unwrap_or(0);
+        let (group, key) = (block.group, block.key);
+        // Two capacity units are the fewest that packing can shrink.
+        let has_room = self.check_capacity((freed as u32, 0), RESERVE).is_ok();
+        if is_early || freed > 1 && !has_room {
+            self.packer.mark(id);
+        }
+        (freed > 1 && has_room).then(|| Job {
+            group,
+            key,
+            codec,
+            unread,
+            candidates: Vec::new(),
+            phase: Phase::Read,
+        })
+    }
+
+    fn read_next_unit(&mut self, mut job: Job) {
+        let is_busy = self.now_ns < self.last_append_ns.max(self.reads.last_client_ns) + BUSY_NS;
+        let (group, key, unit) = (job.group, job.key, job.unread.trailing_zeros() as u8);
+        let may_read = !is_busy || self.now_ns >= self.packer.not_before_ns;
+        let Some(buffer) = may_read.then(|| self.pool.alloc_for(Claim::Client, UNIT_SIZE)).flatten() else {
+            self.packer.job = Some(job);
+            return;
+        };
+        job.unread &= !(1 << unit);
+        let state = self.index.get(group, key).and_then(|block| block.unit(unit)).cloned();
+        let Some(state) = state.filter(|state| state.journalled == 0 && state.present | state.packed != 0)
+        else {
+            self.packer.job = Some(job);
+            return self.step_packing();
+        };
+        let pause_ns = if is_busy { UNIT_NS[usize::from(!self.options.is_rotational)] } else { 0 };
+        self.packer.not_before_ns =
+            self.packer.not_before_ns.max(self.now_ns.saturating_sub(BURST_NS)) + pause_ns;
+        self.packer.job = Some(Job { phase: Phase::Reading(unit, Box::new(state)), ..job });
+        self.begin_read(Reader::Packer, group, key, PageRange::of_unit(unit), buffer);
+    }
+
+    pub(super) fn on_read_for_packing(&mut self, result: Result<ReadPages, ReadError>) {
+        let job = self.packer.job.as_mut().expect("the job waits for its read");
+        let Phase::Reading(unit, state) = std::mem::replace(&mut job.phase, Phase::Read) else {
+            unreachable!("the job has one read at a time")
+        };
+        match result {
+            Ok(read) => job.candidates.push(Candidate {
+                unit,
+                state: *state,
+                pages: codec::pack(job.codec, &read.buffer),
+            }),
+            Err(ReadError::Damaged { damaged, .. }) => {
+                for run in damaged.chunk_by(|a, b| a + 1 == *b) {
+                    let pages = PageRange::new(PageRange::of_unit(unit).first + run[0], run.len() as u16);
+                    self.events.push(StoreEvent::Damaged { group: job.group, key: job.key, pages });
+                }
+            }
+            Err(ReadError::Failed) => {}
+        }
+    }
+
+    /// Allocates capacity for the packed units. Allocates nothing if the block would not shrink, or finds no room.
+    fn lay_out(&mut self, job: &Job) -> Writing {
+        let packed = || job.candidates.iter().filter_map(|one| Some((one.unit, one.pages.as_ref()?)));
+        let stays = |extent: &PackedUnit| packed().all(|(unit, _)| unit != extent.unit);
+        let were_plain = job.candidates.iter().filter(|one| one.pages.is_some() && one.state.packed == 0);
+        // The capacity units that are free afterwards, if no unit changes.
+        let most = were_plain.count()
+            + self.index.get(job.group, job.key).map_or(0, |block| block.space_without(stays).len());
+        let needed = packed().map(|(_, pages)| pages.len()).sum::<usize>().div_ceil(UNIT_SIZE);
+        let mut writing = Writing::default();
+        if needed == 0 || needed >= most || self.check_capacity((most as u32, 0), RESERVE).is_err() {
+            return writing;
+        }
+        writing.space = self.units.allocate_run(needed as u32);
+        for (unit, pages) in packed() {
+            let last = (writing.bytes.len() + pages.len() - 1) / UNIT_SIZE;
+            if last >= most - 1 {
+                break;
+            }
+            if last == writing.space.len() {
+                writing.space.push(self.units.allocate().expect("there is room for `most` units"));
+            }
+            if writing.bytes.len() / UNIT_SIZE < last && writing.space[last - 1] + 1 != writing.space[last] {
+                writing.bytes.resize(last * UNIT_SIZE, 0);
+            }
+            let first = writing.bytes.len() / PAGE_SIZE;
+            let packing = Packing {
+                codec: job.codec,
+                first: (first % PAGES_PER_UNIT) as u8,
+                pages: (pages.len() / PAGE_SIZE) as u8,
+            };
+            writing.extents.push(PackedUnit {
+                unit,
+                capacity: writing.space[first / PAGES_PER_UNIT],
+                packing,
+            });
+            writing.bytes.extend(pages);
+        }
+        if writing.extents.len() < packed().count() {
+            std::mem::take(&mut writing).space.into_iter().for_each(|unit| self.units.release(unit));
+        }
+        writing
+    }
+
+    fn write_packed(&mut self, writing: &mut Writing) {
+        while writing.in_flight < WRITES_MAX
+            && let Some(bytes) = writing.bytes.chunks(UNIT_SIZE).nth(writing.issued)
+            && let Some(mut buffer) = self.pool.alloc_for(Claim::Client, bytes.len())
+        {
+            buffer.copy_from_slice(bytes);
+            let (id, offset) = (
+                self.operation(DeviceOperation::PackWrite),
+                self.layout.unit_offset(writing.space[writing.issued]),
+            );
+            self.counters.written_capacity_bytes += bytes.len() as u64;
+            self.actions.push(DiskAction::Write {
+                id,
+                device: DeviceRole::Capacity,
+                offset,
+                parts: vec![buffer.freeze()],
+            });
+            (writing.issued, writing.in_flight) = (writing.issued + 1, writing.in_flight + 1);
+        }
+    }
+
+    pub(super) fn on_packed_written(&mut self) {
+        let Some(Job { phase: Phase::Write(writing), .. }) = &mut self.packer.job else {
+            unreachable!("the job waits for its writes")
+        };
+        writing.in_flight -= 1;
+    }
+
+    /// Lets the index use the packed units whose content is still the same.
+    fn switch(&mut self, job: Job) {
+        let Job { group, key, codec, candidates, phase: Phase::Write(writing), .. } = job else {
+            unreachable!("only a written job is switched")
+        };
+        // A pending entry has reserved no capacity, because its unit had some.
+        let pending = self.groups.get(&group).into_iter().flat_map(|state| &state.pending);
+        let touched = pending.filter(|entry| entry.key == key).flat_map(|entry| entry.pages.units());
+        let touched = touched.fold(0u64, |units, unit| units | 1 << unit);
+        let block = self.index.get(group, key);
+        let is_same = |one: &&Candidate| {
+            let now = block.filter(|block| block.is_at_rest(one.unit)).and_then(|block| block.unit(one.unit));
+            touched >> one.unit & 1 == 0 && now.is_some_and(|now| now.has_content_of(&one.state))
+        };
+        let (mut extents, mut plain) = (Vec::new(), Vec::new());
+        for one in candidates.iter().filter(is_same) {
+            extents.extend(writing.extents.iter().find(|extent| extent.unit == one.unit));
+            plain.extend((one.pages.is_none() && one.state.packed == 0).then_some(one.unit));
+        }
+        let mut space = writing.space;
+        if extents.is_empty() {
+            space.drain(..).for_each(|unit| self.units.release(unit));
+        }
+        self.counters.packed_units += extents.len() as u64;
+        if !extents.is_empty() || !plain.is_empty() {
+            let id = self.index.id_of(group, key).expect("the block has these units");
+            self.index.pack(id, &extents, space, (codec, &plain), self.journal.durable);
+            if Mutation::PackedFreedEarly.is_on() {
+                self.index.take_replaced(id).into_iter().for_each(|unit| self.units.release(unit));
+            }
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! Shares of the priorities while a device is the limit: high, normal and low get 16, 4 and 1 parts.
+//!
+//! - Reads of the capacity device wait here, so that the kernel's queue stays short and cannot undo the order.
+//! - Writes are limited by destage. A priority that is ahead of its share may use only a part of the journal.
+//!
+//! Both apply only while several priorities use the store. No priority starves, and the device never idles.
+//!
+//! Source: Jin et al., "Interposed Proportional Sharing for a Storage Service Utility", SIGMETRICS '04.
+
+use std::collections::VecDeque;
+
+use xsan_protocol::ids::BlockKey;
+use xsan_protocol::policy::Priority;
+use xsan_protocol::units::PAGE_SIZE;
+
+use super::engine::Store;
+use crate::io::DiskAction;
+
+/// The cost of a page for each priority, in the order of `Priority::ALL`.
+const COSTS: [u64; 3] = [16, 4, 1];
+/// A priority competes for this long after its last operation.
+const ACTIVE_NS: u64 = 1_000_000_000;
+/// A priority that used less than its share can claim this much of it later.
+const READ_CREDIT_MAX: u64 = 16 * 256;
+const WRITE_CREDIT_MAX: u64 = 16 * 4096;
+/// Reads in the kernel for a hard disk, and for an SSD.
+const DEPTHS: [usize; 2] = [2, 32];
+/// The pages that a hard disk and an SSD could read in the time of one more operation.
+const OPERATION_PAGES: [u64; 2] = [256, 2];
+/// With this many eighths of the journal taken, writes wait for their share.
+const WRITE_EIGHTHS: usize = 5;
+
+/// The weighted work of each priority.
+#[derive(Debug, Default)]
+struct Work {
+    done: [u64; 3],
+    active_until_ns: [u64; 3],
+}
+
+impl Work {
+    fn note(&mut self, priority: Priority, now_ns: u64) {
+        self.active_until_ns[priority as usize] = now_ns + ACTIVE_NS;
+    }
+
+    fn charge(&mut self, priority: Priority, pages: u64, credit_max: u64) {
+        self.done[priority as usize] += pages * COSTS[priority as usize];
+        let least = self.done[priority as usize].saturating_sub(credit_max);
+        self.done = self.done.map(|done| done.max(least));
+    }
+
+    /// The work of the other active priorities.
+    fn rivals(&self, priority: Priority, now_ns: u64) -> impl Iterator<Item = u64> {
+        let is_rival =
+            move |other: &usize| *other != priority as usize && self.active_until_ns[*other] > now_ns;
+        (0..3).filter(is_rival).map(|other| self.done[other])
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Shares {
+    reads: Work,
+    writes: Work,
+    waiting: [VecDeque<DiskAction>; 3],
+    /// Reads that have left `waiting`.
+    in_flight: usize,
+}
+
+impl Shares {
+    pub fn discard_waiting(&mut self) {
+        self.waiting = Default::default();
+    }
+
+    pub const fn on_read(&mut self) {
+        self.in_flight -= 1;
+    }
+}
+
+impl Store {
+    /// Queues a read of the capacity device. Its completion must call `Shares::on_read`.
+    pub(super) fn queue_read(&mut self, priority: Priority, read: DiskAction) {
+        self.shares.reads.note(priority, self.now_ns);
+        self.shares.waiting[priority as usize].push_back(read);
+    }
+
+    pub(super) fn issue_queued_reads(&mut self) {
+        let (shares, media) = (&mut self.shares, usize::from(!self.options.is_rotational));
+        loop {
+            let waiting =
+                Priority::ALL.into_iter().rev().filter(|one| !shares.waiting[*one as usize].is_empty());
+            let Some(priority) = waiting.min_by_key(|one| shares.reads.done[*one as usize]) else { return };
+            if shares.in_flight >= DEPTHS[media]
+                && shares.reads.rivals(priority, self.now_ns).next().is_some()
+            {
+                return;
+            }
+            let read = shares.waiting[priority as usize].pop_front().expect("it was found above");
+            let DiskAction::Read { buffer, .. } = &read else { unreachable!("only reads wait") };
+            let pages = OPERATION_PAGES[media] + (buffer.len() / PAGE_SIZE) as u64;
+            shares.reads.note(priority, self.now_ns);
+            shares.reads.charge(priority, pages, READ_CREDIT_MAX.max(2 * COSTS[0] * pages));
+            shares.in_flight += 1;
+            self.actions.push(read);
+        }
+    }
+
+    pub(super) fn charge_write(&mut self, key: BlockKey, pages: u16) {
+        let priority = self.policies.priority_of_write(key);
+        self.shares.writes.note(priority, self.now_ns);
+        self.shares.writes.charge(priority, pages.into(), WRITE_CREDIT_MAX);
+    }
+
+    /// Whether a write must leave the rest of the journal to priorities that are behind.
+    pub(super) fn exceeds_share(&self, key: BlockKey) -> bool {
+        if !self.policies.has_priorities() || self.eighths_taken() < WRITE_EIGHTHS {
+            return false;
+        }
+        let (priority, work) = (self.policies.priority_of_write(key), &self.shares.writes);
+        work.rivals(priority, self.now_ns)
+            .any(|done| done + WRITE_CREDIT_MAX / 2 < work.done[priority as usize])
+    }
+}

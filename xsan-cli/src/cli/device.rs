@@ -1,0 +1,341 @@
+//! `xsan-cli device`: lists, adds, removes and rekeys the devices of running nodes.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+use serde_json::json;
+use xsan_client::view::device::DeviceView;
+use xsan_client::view::json;
+use xsan_client::view::node::PlanView;
+use xsan_client::{ClientError, ControlClient, Refusal};
+use xsan_nodekit::exit;
+use xsan_nodekit::output::note;
+use xsan_nodekit::size::Amount;
+use xsan_protocol::proto::change_device_request::Change;
+use xsan_protocol::proto::{
+    self, AddDevice, ChangeDeviceReply, NodePlan, NodeStatus, RekeyDevices, RemoveDevice,
+};
+
+use super::confirm;
+use super::node::show::{moves, store_state};
+use crate::failure::{About, Failure, Shown};
+use crate::text::Column::{Number, Text};
+use crate::text::{count, facts, join, percent, table, yes_or_no};
+
+/// Time between two checks of a removal.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// A format may write a whole journal.
+const CHANGE_WAIT: Duration = Duration::from_secs(130);
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum DeviceCommand {
+    /// List the devices of all nodes, or of one
+    #[command(after_help = "Examples:\n  xsan-cli device list\n  xsan-cli device list node-002")]
+    List {
+        /// Name or number of a node
+        node: Option<String>,
+    },
+    /// Format an empty device and use it, or cancel its removal
+    #[command(
+        after_help = "Examples:\n  xsan-cli device add node-002 /dev/sdc\n  xsan-cli device add node-002 /dev/nvme0n1 --role cache\n\n\
+        The node keeps the change in its data directory, so its configuration file may stay as it is."
+    )]
+    Add(AddOptions),
+    /// Move all replicas off a device, and then erase and release it
+    #[command(
+        after_help = "Examples:\n  xsan-cli device remove node-002 /dev/sdb --dry-run\n  xsan-cli device remove node-002 /dev/sdb --wait"
+    )]
+    Remove(RemoveOptions),
+    /// Protect the encrypted devices with the first key that storage.key_command prints now
+    #[command(
+        after_help = "Examples:\n  xsan-cli device rekey\n  xsan-cli device rekey node-002\n\nIt rewrites no data."
+    )]
+    Rekey {
+        /// Name or number of a node [default: all nodes]
+        node: Option<String>,
+    },
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct Place {
+    /// Name or number of the node
+    node: String,
+    /// Path of the device on that node
+    path: String,
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct AddOptions {
+    #[command(flatten)]
+    place: Place,
+    /// Kind of the device [default: as the kernel reports it]
+    #[arg(long = "type", value_enum, ignore_case = true)]
+    kind: Option<Kind>,
+    /// Use of the device
+    #[arg(long, value_enum, ignore_case = true, default_value = "capacity")]
+    role: Role,
+    /// Also if the device is not empty. All data on it is LOST
+    #[arg(long)]
+    force_format: bool,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Kind {
+    #[value(alias = "nvme")]
+    Ssd,
+    Hdd,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Role {
+    /// It holds a store
+    Capacity,
+    /// It holds read caches, and the journals of stores that are added later
+    Cache,
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct RemoveOptions {
+    #[command(flatten)]
+    place: Place,
+    /// Show the moves and the risk, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Return when the node has released the device
+    #[arg(long, conflicts_with = "dry_run")]
+    wait: bool,
+    /// Do not ask
+    #[arg(long, short)]
+    yes: bool,
+}
+
+pub async fn run(client: &ControlClient, command: DeviceCommand, as_json: bool) -> Result<Shown, Failure> {
+    Ok(match command {
+        DeviceCommand::List { node } => {
+            let nodes = nodes(client, node).await?;
+            if as_json { json(Vec::from_iter(nodes.iter().flat_map(DeviceView::of))) } else { list(&nodes) }
+        }
+        DeviceCommand::Add(options) => add(client, options, as_json).await?,
+        DeviceCommand::Remove(options) => return remove(client, options, as_json).await,
+        DeviceCommand::Rekey { node } => return rekey(client, node, as_json).await,
+    }
+    .into())
+}
+
+async fn nodes(client: &ControlClient, node: Option<String>) -> Result<Vec<NodeStatus>, Failure> {
+    match node {
+        Some(node) => Ok(vec![client.get_node(&node).await.about("node", &node)?]),
+        None => Ok(client.cluster_status().await?.nodes),
+    }
+}
+
+fn name(status: &NodeStatus) -> &str {
+    status.node.as_ref().map_or("", |node| &node.name)
+}
+
+async fn change(client: &ControlClient, node: &str, change: Change) -> Result<ChangeDeviceReply, Failure> {
+    client.with_timeout_at_least(CHANGE_WAIT).change_device(node, change).await.about("node", node)
+}
+
+fn list(nodes: &[NodeStatus]) -> String {
+    let (mut rows, mut problems) = (Vec::new(), String::new());
+    for status in nodes {
+        let if_known = |text: String| if status.used_bytes.is_some() { text } else { "?".into() };
+        for store in &status.stores {
+            let read_cache = format!(
+                "{} of {}",
+                percent(store.read_cache_used_bytes, store.read_cache_bytes),
+                Amount(store.read_cache_bytes)
+            );
+            rows.push(vec![
+                name(status).into(),
+                store.device.clone(),
+                store.media.clone(),
+                "capacity".into(),
+                if store.failed { "failed".into() } else { if_known(store_state(store).into()) },
+                Amount(store.capacity_bytes).to_string(),
+                if_known(Amount(store.used_bytes).to_string()),
+                if_known(Amount(store.saved_bytes).to_string()),
+                if store.id == 0 { "?" } else { yes_or_no(store.encrypted) }.into(),
+                if_known(if store.cache_device.is_empty() {
+                    "own".into()
+                } else {
+                    store.cache_device.clone()
+                }),
+                if_known(if store.read_cache_bytes == 0 { "-".into() } else { read_cache }),
+            ]);
+        }
+        for cache in &status.caches {
+            let state = if cache.problem.is_empty() { "ok" } else { "failed" };
+            let row = [
+                name(status),
+                &cache.device,
+                &cache.media,
+                "cache",
+                state,
+                &Amount(cache.size_bytes).to_string(),
+                "-",
+                "-",
+                yes_or_no(cache.encrypted),
+            ]
+            .map(String::from);
+            let journals = format!("{} used, {} free", cache.journals, cache.free_journals);
+            rows.push(
+                row.into_iter().chain([journals, Amount(cache.read_cache_bytes).to_string()]).collect(),
+            );
+        }
+        let stores = status.stores.iter().map(|store| (&store.device, &store.problem));
+        let all = stores.chain(status.caches.iter().map(|cache| (&cache.device, &cache.problem)));
+        for (device, problem) in all.filter(|(_, problem)| !problem.is_empty()) {
+            problems += &format!("\n{} {device}: {problem}", name(status));
+        }
+    }
+    let columns = [
+        Text("NODE"),
+        Text("DEVICE"),
+        Text("TYPE"),
+        Text("ROLE"),
+        Text("STATE"),
+        Number("SIZE"),
+        Number("USED"),
+        Number("SAVED"),
+        Text("ENCRYPTED"),
+        Text("JOURNAL"),
+        Text("READ CACHE"),
+    ];
+    table(&columns, rows) + if problems.is_empty() { "" } else { "\n" } + &problems
+}
+
+async fn add(client: &ControlClient, options: AddOptions, as_json: bool) -> Result<String, Failure> {
+    let AddOptions { place: Place { node, path }, kind, role, force_format } = options;
+    let media = match kind {
+        None => proto::Media::Any,
+        Some(Kind::Ssd) => proto::Media::Ssd,
+        Some(Kind::Hdd) => proto::Media::Hdd,
+    };
+    let add = AddDevice { path, media: media.into(), is_cache: role == Role::Cache, force_format };
+    let ChangeDeviceReply { path, was_leaving, .. } = change(client, &node, Change::Add(add)).await?;
+    Ok(match was_leaving {
+        _ if as_json => json(json!({ "node": node, "device": path, "was_leaving": was_leaving })),
+        true => format!("device {path} stays on node {node}"),
+        false => format!("device {path} is added to node {node}; xsan-cli device list shows its use"),
+    })
+}
+
+fn risk(plan: &NodePlan) -> String {
+    match plan.groups_at_risk {
+        0 => "none: each replica is copied before it is deleted".into(),
+        groups => format!(
+            "{} each lack one replica while it is copied within the node, a few at a time",
+            count(groups, "group")
+        ),
+    }
+}
+
+async fn remove(client: &ControlClient, options: RemoveOptions, as_json: bool) -> Result<Shown, Failure> {
+    let RemoveOptions { place: Place { node, path }, dry_run, wait, yes } = options;
+    let trial = change(client, &node, Change::Remove(RemoveDevice { path, dry_run: true })).await?;
+    let (path, plan) = (trial.path, trial.plan.unwrap_or_default());
+    let shown = |text: String, is_dry_run| {
+        if as_json {
+            json(PlanView::of(&NodePlan { name: node.clone(), ..plan.clone() }, is_dry_run))
+        } else {
+            text
+        }
+    };
+    if dry_run {
+        let verdict = plan.refusal.as_ref().map_or("would be accepted".into(), |refusal| {
+            format!("would be refused, error {}: {}", refusal.code, refusal.message)
+        });
+        let lines = [
+            ("Device", format!("{path} of node {node}")),
+            ("Groups", format!("replica of {}, primary of {}", plan.groups, plan.primary_groups)),
+            ("Moves", moves(&plan)),
+            ("Risk", risk(&plan)),
+            ("Result", verdict),
+            ("Changed", "nothing: dry run".into()),
+        ];
+        return Ok(Shown {
+            text: shown(facts(&lines), true),
+            exit_code: if plan.refusal.is_some() { exit::REFUSED } else { 0 },
+        });
+    }
+    if let Some(refusal) = plan.refusal.clone().and_then(Refusal::from_detail) {
+        return Err(ClientError::Refused(refusal).into());
+    }
+    if !yes
+        && !confirm(&format!(
+            "Risk: {}\nRemove and erase {path} of node {node} ({})?",
+            risk(&plan),
+            moves(&plan)
+        ))?
+    {
+        return Err(Failure::NotConfirmed);
+    }
+    let has_store =
+        change(client, &node, Change::Remove(RemoveDevice { path: path.clone(), dry_run: false }))
+            .await?
+            .plan
+            .is_some();
+    let outcome = match has_store {
+        true if !wait => format!("is leaving: {}; xsan-cli device list shows the progress", moves(&plan)),
+        true => wait_for_removal(client, &node, &path).await.map(|()| "is removed".to_owned())?,
+        false => "is removed".to_owned(),
+    };
+    Ok(shown(format!("device {path} of node {node} {outcome}"), false).into())
+}
+
+/// Waits until the map no longer has the store. The node has then erased the device.
+async fn wait_for_removal(client: &ControlClient, node: &str, path: &str) -> Result<(), Failure> {
+    let mut shown = None;
+    loop {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        let (client, object) = (client.with_timeout_at_least(CHANGE_WAIT), format!("device {path}"));
+        let status = client.get_node(node).await.about("node", node)?;
+        let mut stores = status.node.iter().flat_map(|node| &node.data).flat_map(|data| &data.stores);
+        match stores.find(|store| store.device == path) {
+            None => return Ok(()),
+            Some(store) if store.leaving || shown.is_none() => {}
+            Some(_) => {
+                return Err(ClientError::refused(
+                    xsan_protocol::error::Code::DeviceNeeded,
+                    object,
+                    "its removal was cancelled",
+                )
+                .into());
+            }
+        }
+        let left = status
+            .stores
+            .iter()
+            .find(|store| store.device == path && store.leaving && status.used_bytes.is_some())
+            .map(|store| Amount(store.used_bytes).to_string());
+        if let Some(left) = left.filter(|left| shown.as_ref() != Some(left)) {
+            note(format_args!("{left} left on {path}"));
+            shown = Some(left);
+        }
+    }
+}
+
+/// Asks each node in turn. An error of one node does not stop the others.
+async fn rekey(client: &ControlClient, node: Option<String>, as_json: bool) -> Result<Shown, Failure> {
+    let (mut done, mut first_failure) = (Vec::new(), None);
+    for status in nodes(client, node).await? {
+        match change(client, name(&status), Change::Rekey(RekeyDevices {})).await {
+            Ok(reply) => done.push((name(&status).to_owned(), reply.rekeyed)),
+            Err(failure) if first_failure.is_some() => note(format_args!("also: {failure}")),
+            Err(failure) => first_failure = Some(failure),
+        }
+    }
+    let line = |(node, devices): &(String, Vec<String>)| match &devices[..] {
+        [] => format!("node {node} has no encrypted device"),
+        devices => format!("node {node}: {} now need(s) the first key", join(devices)),
+    };
+    if let Some(failure) = first_failure {
+        done.iter().for_each(|one| note(line(one)));
+        return Err(failure);
+    }
+    let views = done.iter().map(|(node, devices)| json!({ "node": node, "rekeyed": devices }));
+    Ok(if as_json { json(Vec::from_iter(views)) } else { Vec::from_iter(done.iter().map(line)).join("\n") }
+        .into())
+}
