@@ -188,6 +188,11 @@ fn data_of_a_node_that_was_given_up_is_not_passed_off_as_whole() {
     failed.unwrap().refused_with(&[Code::StoreDataLost], &["bucket delete --lost"]).unwrap();
     let refused = cluster.cli(&Vec::from_iter(backup.split(' ').skip(1))).unwrap();
     refused.refused_with(&[Code::ContentDiffers], &["has lost data", "--full"]).unwrap();
+    assert_eq!(
+        [kept, "vm"]
+            .map(|name| cluster.cli_json(&["volume", "info", name]).unwrap()["has_lost_data"] == true),
+        [false, true]
+    );
     assert!(cluster.run(&format!("{backup} --full")).unwrap().contains(r#""base": null"#));
     let refused = cluster.cli(&["bucket", "create", "more", "--policy", "one"]).unwrap();
     refused.refused_with(&[Code::StoreDataLost], &["--store"]).unwrap();
@@ -195,6 +200,24 @@ fn data_of_a_node_that_was_given_up_is_not_passed_off_as_whole() {
     cluster.run("bucket create papers --policy one --store new").unwrap();
     cluster.run(&format!("object put papers/new {}", file.display())).unwrap();
     assert!(cluster.run("object get papers/new -").unwrap() == text);
+}
+
+/// The next scheduled backup once saved the older content, and deleted the only point with the newer one.
+#[test]
+fn a_survivor_that_was_down_does_not_replace_a_newer_backup() {
+    let mut cluster = Cluster::start_small(3).unwrap();
+    let repository = cluster.directory().join("backups");
+    fs::create_dir(&repository).unwrap();
+    let backup = format!("backup create vm --keep 1 --repository {}", repository.display());
+    cluster.create_volume("vm", "4MiB", 3).unwrap();
+    cluster.fill(1, "vm", BLOCK, 1).unwrap();
+    cluster.stop_node(0).unwrap();
+    cluster.fill(1, "vm", BLOCK, 2).unwrap();
+    cluster.run(&backup).unwrap();
+    kill(&mut cluster, &[1, 2]);
+    start(&mut cluster, 0, &["--recover", "--yes"]);
+    let refused = cluster.cli(&Vec::from_iter(backup.split(' '))).unwrap();
+    refused.refused_with(&[Code::ContentDiffers], &["may be older", "--full"]).unwrap();
 }
 
 #[test]

@@ -135,6 +135,7 @@ impl Run<'_> {
         catalog: &'a Catalog,
         snapshots: &'a [SnapshotStatus],
         volume_created_unix_ms: u64,
+        was_recovered: bool,
     ) -> Result<Option<(&'a Point, &'a SnapshotStatus)>, Failure> {
         let newest =
             catalog.points.iter().rfind(|point| point.volume_created_unix_ms == volume_created_unix_ms);
@@ -142,11 +143,22 @@ impl Run<'_> {
         let found = snapshots.iter().find(|status| id(status.content_id) == point.content_id);
         // Only a loss gives a snapshot another content id. A schedule would replace the last good point with zeroes.
         let name = self.snapshot_name(&point.volume, &point.id);
-        if found.is_none() && snapshots.iter().any(|status| entry(status).name == name) {
+        let loss = match found {
+            None if snapshots.iter().any(|status| entry(status).name == name) => {
+                Some(format!("it has lost data since point {}, because a node was given up", point.id))
+            }
+            // A survivor that was down lacks the snapshot, and the writes before it.
+            None if was_recovered => Some(format!(
+                "the recovered cluster lacks the snapshot of point {}, so the volume may be older than that point",
+                point.id
+            )),
+            _ => None,
+        };
+        if let Some(message) = loss {
             return Err(Failure::Host {
                 code: Code::ContentDiffers,
                 object: format!("volume {}", point.volume),
-                message: format!("it has lost data since point {}, because a node was given up", point.id),
+                message,
                 remedy: "restore that point; or add --full once, to save the volume as it is".to_owned(),
             });
         }
@@ -164,7 +176,10 @@ impl Run<'_> {
         })?;
         let status = self.client.get_volume(volume).await.about("volume", volume)?;
         let volume_created_unix_ms = status.volume.unwrap_or_default().created_unix_ms;
-        let base = self.base(&catalog, &snapshots, volume_created_unix_ms)?;
+        let base = self.base(&catalog, &snapshots, volume_created_unix_ms, status.was_recovered)?;
+        if status.has_lost_data && base.is_none() {
+            note(format_args!("warning: volume {volume} has lost data, because a node was given up"));
+        }
         let since = base.map(|(_, status)| entry(status).name);
         let point = Point {
             format: FORMAT,
