@@ -2,7 +2,8 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Mutex;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -39,13 +40,21 @@ impl Platter {
 
 struct HardDisk(Mutex<Platter>);
 
-/// Mounts an empty directory, which then has `FILE`.
-pub fn mount(directory: &Path) -> io::Result<BackgroundSession> {
-    fuser::spawn_mount(
-        HardDisk(Mutex::new(Platter { bytes: vec![0; BYTES], head: 0 })),
-        directory,
-        &Config::default(),
-    )
+/// A mounted directory with `FILE`.
+pub struct Mounted(PathBuf, #[expect(dead_code, reason = "it is dropped")] BackgroundSession);
+
+impl Mounted {
+    pub fn at(directory: &Path) -> io::Result<Self> {
+        let disk = HardDisk(Mutex::new(Platter { bytes: vec![0; BYTES], head: 0 }));
+        Ok(Self(directory.to_owned(), fuser::spawn_mount(disk, directory, &Config::default())?))
+    }
+}
+
+impl Drop for Mounted {
+    /// The kernel closes the files of a stopped node's rings later, so the mount may still be busy.
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
 }
 
 fn attributes(ino: INodeNo) -> FileAttr {

@@ -48,12 +48,13 @@ fn main() -> Result<()> {
 type Load = (&'static str, &'static str, u32);
 
 fn job((pattern, block_size, depth): Load, uri: &str, size: u64) -> Job<'_> {
-    let seed = xsan_nodekit::random::number();
+    let seed = u64::from(xsan_nodekit::random::number() as u32);
     Job { pattern, block_size, depth, runtime: Some(RUN), ..Job::plain(uri, size, seed) }
 }
 
 fn run(cluster: &Cluster, job: &Job<'_>) -> Result<Outcome> {
-    job.run(&cluster.directory().join("fio.json"))
+    // Otherwise fio repeats its buffers, and they shrink.
+    job.run_with(&["--refill_buffers"], &cluster.directory().join("fio.json"))
 }
 
 fn rate(cluster: &Cluster, job: &Job<'_>) -> Result<f64> {
@@ -82,7 +83,7 @@ fn cache(is_cached: bool) -> Result<()> {
     let (directory, ssd) = (cluster.directory().join("fuse"), cluster.directory().join("ssd"));
     fs::create_dir(&directory)?;
     File::create(ssd)?.set_len(256 * MIB)?;
-    let _mounted = hard_disk::mount(&directory)?;
+    let _mounted = hard_disk::Mounted::at(&directory)?;
     let file = directory.join(hard_disk::FILE);
     let streaming =
         rate(&cluster, &Job { target: Target::File(&file), ..job(("read", "1m", 2), "", ALL) })? * MIB as f64;
