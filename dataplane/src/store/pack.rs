@@ -195,13 +195,15 @@ impl Store {
 
     /// Returns the work for a block. Marks the block again if some of its units are not cold yet.
     fn examine(&mut self, id: u32) -> Option<Job> {
-        let block = self.index.try_block(id)?;
+        self.index.try_block(id)?;
+        let period = self.period() as u8;
+        self.index.block_mut(id).keep_cold(period, PERIODS + 1);
+        let block = self.index.block(id);
         let codec =
             Some(self.policies.compression(block.key.lineage)).filter(|codec| *codec != Compression::None)?;
         let (mut plain, mut packed, mut is_early) = (0u64, 0u64, false);
         for (number, unit) in block.units() {
-            let is_cold =
-                (self.period() as u8).wrapping_sub(unit.written) > PERIODS && block.is_at_rest(number);
+            let is_cold = period.wrapping_sub(unit.written) > PERIODS && block.is_at_rest(number);
             let is_wanted = unit.packed != 0 || unit.present != 0 && unit.tried != codec;
             match unit.packed {
                 _ if !is_wanted => {}

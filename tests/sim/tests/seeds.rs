@@ -7,9 +7,9 @@ use xsan_sim::{FAULTS, PACKING_SEEDS, Plan, Summary};
 
 /// Seeds that found a defect of XSAN, now fixed.
 /// The plans of these seeds may have changed since.
-const FOUND: [u64; 24] = [
+const FOUND: [u64; 25] = [
     83, 115, 125, 130, 246, 286, 323, 430, 474, 487, 516, 765, 1436, 2040, 2264, 3040, 3300, 5154, 5788,
-    6794, 10273, 102178, 601650, 700276,
+    6794, 10273, 102178, 601650, 700276, 2000321,
 ];
 /// Faults that may be missing in this short run.
 const RARE: [&str; 7] = [

@@ -74,6 +74,13 @@ impl Block {
         self.changed >> unit & 1 == 0 && self.unit(unit).is_some_and(is_of_one_kind)
     }
 
+    /// Limits the age of the units. It would wrap around while the block waits for room, and make cold units warm.
+    pub fn keep_cold(&mut self, period: u8, age_max: u8) {
+        for unit in &mut self.units {
+            unit.written = period.wrapping_sub(period.wrapping_sub(unit.written).min(age_max));
+        }
+    }
+
     fn live_extents(&self) -> impl Iterator<Item = &PackedUnit> {
         let extents = self.packed.iter().flat_map(|packed| &packed.extents);
         extents.filter(|extent| self.unit(extent.unit).is_some_and(|unit| unit.packed != 0))
