@@ -1,12 +1,13 @@
 //! The removal of a device: its cost, and the reasons to refuse it.
 
-use xsan_control_core::state::command::{Command, DataStarted};
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{Command, DataStarted, GroupChange};
 use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::Code;
-use xsan_protocol::map::{Group, Node, Store};
+use xsan_protocol::map::{Group, Member, Node, Pool, Store};
 use xsan_protocol::proto;
 
-use super::forecast::forecast;
+use super::forecast::{apply_settled, forecast};
 use super::plans::{add_forecast, at_rate};
 use super::survey::Survey;
 
@@ -30,6 +31,7 @@ pub fn removal(survey: &Survey, node: &Node, store: &Store) -> proto::NodePlan {
         process: Some((&process).into()),
         ..DataStarted::default()
     }));
+    complete_copies(survey, &mut state);
     let after = forecast(survey, state, None);
     add_forecast(&mut plan, survey, &after);
     plan.groups_at_risk = after.moves_within_nodes as u32;
@@ -66,6 +68,19 @@ pub fn removal(survey: &Survey, node: &Node, store: &Store) -> proto::NodePlan {
     let object = format!("device {} of node {}", store.device, node.name);
     let refusal = Refusal { code: Code::DeviceNeeded, message: format!("{object} {message}"), object };
     proto::NodePlan { refusal: Some((&refusal).into()), ..plan }
+}
+
+/// Lets the learners on serving nodes act. The planner moves nothing while a group waits for one.
+fn complete_copies(survey: &Survey, state: &mut ClusterState) {
+    let completed = |(pool, group): (&Pool, &Group)| {
+        let learners = group.learners().filter(|learner| survey.serves(learner.node));
+        let mut members = Vec::from_iter(learners.map(|learner| Member { learner: false, ..*learner }));
+        let primary = Some(members.first()?.node);
+        members.extend(group.acting().take(usize::from(pool.replica_count).saturating_sub(members.len())));
+        Some(GroupChange { group: group.id, expected: group.epoch, primary, members, settle: false })
+    };
+    let changes = Vec::from_iter(state.groups().filter_map(completed));
+    apply_settled(state, changes);
 }
 
 /// Refuses the removal of a device that the map lacks, while a store that it lacks has the only replica of a group.

@@ -75,13 +75,7 @@ pub fn forecast(survey: &Survey, mut state: ClusterState, joined: Option<(Replic
         for change in &changes {
             forecast.count(&state.map().groups[&change.group], change, &mut usage);
         }
-        let settled = |change: &GroupChange| {
-            let expected = Epoch(change.expected.0 + 1);
-            GroupChange { expected, settle: true, ..change.clone() }
-        };
-        let settled = changes.iter().map(settled).collect();
-        state.apply(&Command::ReconfigureGroups(changes.into_iter().collect()));
-        state.apply(&Command::ReconfigureGroups(settled));
+        apply_settled(&mut state, changes);
     }
     let stores = state.map().nodes.values().flat_map(|node| &node.data).flat_map(|data| &data.stores);
     for store in stores.filter(|store| store.leaving) {
@@ -95,6 +89,17 @@ pub fn forecast(survey: &Survey, mut state: ClusterState, joined: Option<(Replic
     forecast.fullest =
         stores.map(|((node, _), space)| (*node, percent(space))).max_by_key(|(_, percent)| *percent);
     forecast
+}
+
+/// Applies changes, and settles their epochs.
+pub fn apply_settled(state: &mut ClusterState, changes: Vec<GroupChange>) {
+    let settled = |change: &GroupChange| {
+        let expected = Epoch(change.expected.0 + 1);
+        GroupChange { expected, settle: true, ..change.clone() }
+    };
+    let settled = changes.iter().map(settled).collect();
+    state.apply(&Command::ReconfigureGroups(changes.into_iter().collect()));
+    state.apply(&Command::ReconfigureGroups(settled));
 }
 
 /// Estimates the bytes of replicas that are planned but not started yet.
