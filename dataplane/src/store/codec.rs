@@ -1,16 +1,21 @@
 //! Compresses a unit into whole pages, and back.
 //!
-//! The pages begin with the length of the compressed data, as a little-endian u32. Zeroes follow the data.
+//! Each quarter of the unit is compressed by itself, so a small read decompresses only 16 KiB.
+//! The pages begin with the compressed length of each quarter, as a little-endian u16. Zeroes follow the data.
 //! LZ4 data is a block without a frame, and zstd data is one frame.
 
 use std::cell::RefCell;
+use std::ops::Range;
 
 use xsan_protocol::disk::block_record::PACKED_PAGES_MAX;
 use xsan_protocol::policy::Compression;
-use xsan_protocol::units::{PAGE_SIZE, UNIT_SIZE};
+use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, UNIT_SIZE};
 use zstd::bulk::{Compressor, Decompressor};
 
-const LENGTH_BYTES: usize = size_of::<u32>();
+const PIECES: usize = 4;
+const PIECE_PAGES: usize = PAGES_PER_UNIT / PIECES;
+const PIECE_BYTES: usize = PIECE_PAGES * PAGE_SIZE;
+const LENGTHS_BYTES: usize = PIECES * size_of::<u16>();
 /// The fastest regular level, because a shard serves no client while it packs a unit.
 const ZSTD_LEVEL: i32 = 1;
 
@@ -26,40 +31,53 @@ thread_local! {
 /// The result has been decompressed and compared. So a fault of the codec or of memory cannot reach the device.
 pub fn pack(codec: Compression, unit: &[u8]) -> Option<Vec<u8>> {
     assert!(unit.len() == UNIT_SIZE);
-    let mut packed = vec![0; LENGTH_BYTES + lz4_flex::block::get_maximum_output_size(UNIT_SIZE)];
-    let data = &mut packed[LENGTH_BYTES..];
-    let length = match codec {
-        Compression::None => None,
-        Compression::Lz4 => lz4_flex::block::compress_into(unit, data).ok(),
-        Compression::Zstd => ZSTD.with_borrow_mut(|(zstd, _)| zstd.compress_to_buffer(unit, data).ok()),
-    }?;
-    let pages = (LENGTH_BYTES + length).div_ceil(PAGE_SIZE);
+    let mut packed = vec![0; LENGTHS_BYTES + PIECES * lz4_flex::block::get_maximum_output_size(PIECE_BYTES)];
+    let mut end = LENGTHS_BYTES;
+    for (index, piece) in unit.chunks(PIECE_BYTES).enumerate() {
+        let data = &mut packed[end..];
+        let length = match codec {
+            Compression::None => None,
+            Compression::Lz4 => lz4_flex::block::compress_into(piece, data).ok(),
+            Compression::Zstd => ZSTD.with_borrow_mut(|(zstd, _)| zstd.compress_to_buffer(piece, data).ok()),
+        }?;
+        packed.as_chunks_mut().0[index] = u16::try_from(length).ok()?.to_le_bytes();
+        end += length;
+    }
+    let pages = end.div_ceil(PAGE_SIZE);
     if pages > usize::from(PACKED_PAGES_MAX) {
         return None;
     }
-    packed[..LENGTH_BYTES].copy_from_slice(&(length as u32).to_le_bytes());
-    packed.truncate(LENGTH_BYTES + length);
+    packed.truncate(end);
     packed.resize(pages * PAGE_SIZE, 0);
     packed.shrink_to_fit();
     let mut check = vec![0; UNIT_SIZE];
-    (unpack(codec, &packed, &mut check) && check == unit).then_some(packed)
+    (unpack(codec, &packed, &mut check, 0..PAGES_PER_UNIT) && check == unit).then_some(packed)
 }
 
-/// Decompresses a packed unit. Returns false, with zeroes in `unit`, unless the data gives exactly one unit.
-pub fn unpack(codec: Compression, packed: &[u8], unit: &mut [u8]) -> bool {
-    assert!(unit.len() == UNIT_SIZE);
-    let data = packed
-        .split_first_chunk()
-        .and_then(|(length, rest)| rest.get(..u32::from_le_bytes(*length) as usize));
-    let length = data.and_then(|data| match codec {
-        Compression::None => None,
-        Compression::Lz4 => lz4_flex::block::decompress_into(data, unit).ok(),
-        Compression::Zstd => ZSTD.with_borrow_mut(|(_, zstd)| zstd.decompress_to_buffer(data, unit).ok()),
-    });
-    if length != Some(UNIT_SIZE) {
-        unit.fill(0);
+/// Decompresses at least these pages of a packed unit. Returns false if a quarter is damaged, and zeroes that one.
+pub fn unpack(codec: Compression, packed: &[u8], unit: &mut [u8], pages: Range<usize>) -> bool {
+    assert!(unit.len() == UNIT_SIZE && packed.len() >= PAGE_SIZE);
+    let wanted = pages.start / PIECE_PAGES..pages.end.div_ceil(PIECE_PAGES);
+    let (mut end, mut is_intact) = (LENGTHS_BYTES, true);
+    for (index, piece) in unit.chunks_mut(PIECE_BYTES).enumerate() {
+        let start = end;
+        end += usize::from(u16::from_le_bytes(packed.as_chunks().0[index]));
+        if !wanted.contains(&index) {
+            continue;
+        }
+        let length = packed.get(start..end).and_then(|data| match codec {
+            Compression::None => None,
+            Compression::Lz4 => lz4_flex::block::decompress_into(data, piece).ok(),
+            Compression::Zstd => {
+                ZSTD.with_borrow_mut(|(_, zstd)| zstd.decompress_to_buffer(data, piece).ok())
+            }
+        });
+        if length != Some(PIECE_BYTES) {
+            piece.fill(0);
+            is_intact = false;
+        }
     }
-    length == Some(UNIT_SIZE)
+    is_intact
 }
 
 #[cfg(test)]
@@ -91,10 +109,10 @@ mod tests {
             let refused = (0..500).filter(|round| {
                 let mut damaged = packed.clone();
                 damaged[random.below(if round % 2 == 0 { 16 } else { 8192 }) as usize] = random.next() as u8;
-                !unpack(codec, &damaged, &mut out)
+                !unpack(codec, &damaged, &mut out, 0..PAGES_PER_UNIT)
             });
             assert!(refused.count() > 100);
-            assert!(unpack(codec, &packed, &mut out) && out == text);
+            assert!(unpack(codec, &packed, &mut out, 0..PAGES_PER_UNIT) && out == text);
         }
     }
 }

@@ -419,7 +419,9 @@ impl Store {
     ) -> Vec<u16> {
         let unit = &mut self.reads.unit;
         unit.resize(UNIT_SIZE, 0);
-        let is_unpacked = part.is_some_and(|part| codec::unpack(codec, &part, unit));
+        let first = usize::from(reading.pages.first + segment.first) % PAGES_PER_UNIT;
+        let wanted = first..first + usize::from(segment.count);
+        let is_unpacked = part.is_some_and(|part| codec::unpack(codec, &part, unit, wanted));
         let buffer =
             reading.buffer.as_mut().expect("the device reads a packed unit into a buffer of its own");
         let mut bad = Vec::new();

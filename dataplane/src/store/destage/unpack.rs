@@ -48,8 +48,12 @@ impl Store {
         }
         self.destage.unpacking -= 1;
         let Unpack { block, extent, pages } = unpack;
-        if !result.is_ok_and(|done| codec::unpack(extent.packing.codec, &read_buffer(done), &mut unit)) {
-            unit.fill(0);
+        // The checksums show which pages are damaged.
+        match result {
+            Ok(done) => {
+                _ = codec::unpack(extent.packing.codec, &read_buffer(done), &mut unit, 0..PAGES_PER_UNIT)
+            }
+            Err(_) => unit.fill(0),
         }
         let snapshot = &mut self.destage.blocks[block];
         let record = snapshot.record.units[usize::from(extent.unit)];
