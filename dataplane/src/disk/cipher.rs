@@ -15,7 +15,8 @@ use xsan_protocol::units::PAGE_SIZE;
 /// The key of the data, and then the key of the tweaks.
 pub type DeviceKey = [u8; 64];
 
-const BLOCKS: usize = PAGE_SIZE / 16;
+/// The low bits of x^128 + x^7 + x^2 + x + 1.
+const POLYNOMIAL: u8 = 0x87;
 
 pub struct Cipher {
     key: DeviceKey,
@@ -46,26 +47,20 @@ impl Cipher {
         &self.key
     }
 
-    /// The tweak of each block of a page.
-    fn tweaks(&self, number: u64) -> [[u8; 16]; BLOCKS] {
+    /// The tweak of the first block of a page.
+    fn first_tweak(&self, number: u64) -> u128 {
         let mut first = Block::from(u128::from(number).to_le_bytes());
         self.tweak.encrypt_block(&mut first);
-        let mut tweak = u128::from_le_bytes(first.into());
-        std::array::from_fn(|_| {
-            let bytes = tweak.to_le_bytes();
-            tweak = tweak << 1 ^ (tweak as i128 >> 127) as u128 & 0x87;
-            bytes
-        })
+        u128::from_le_bytes(first.into())
     }
 
     pub fn encrypt(&self, number: u64, plain: &[u8], out: &mut [u8]) {
-        assert!(plain.len() == PAGE_SIZE && out.len() == PAGE_SIZE);
-        let tweaks = self.tweaks(number);
-        for ((out, plain), tweak) in out.iter_mut().zip(plain).zip(tweaks.as_flattened()) {
-            *out = plain ^ tweak;
-        }
+        assert!(plain.len() == PAGE_SIZE);
+        let first = self.first_tweak(number);
+        out.copy_from_slice(plain);
+        add_tweaks(first, out);
         self.data.encrypt_blocks(Block::slice_as_chunks_mut(out).0);
-        xor(out, tweaks.as_flattened());
+        add_tweaks(first, out);
     }
 
     pub fn decrypt(&self, number: u64, page: &mut [u8]) {
@@ -73,15 +68,57 @@ impl Cipher {
         if page == [0; PAGE_SIZE] {
             return;
         }
-        let tweaks = self.tweaks(number);
-        xor(page, tweaks.as_flattened());
+        let first = self.first_tweak(number);
+        add_tweaks(first, page);
         self.data.decrypt_blocks(Block::slice_as_chunks_mut(page).0);
-        xor(page, tweaks.as_flattened());
+        add_tweaks(first, page);
     }
 }
 
-fn xor(page: &mut [u8], tweaks: &[u8]) {
-    page.iter_mut().zip(tweaks).for_each(|(byte, tweak)| *byte ^= tweak);
+/// Returns a tweak, and multiplies it by x for the next block.
+const fn advance(tweak: &mut u128) -> u128 {
+    std::mem::replace(tweak, *tweak << 1 ^ (*tweak as i128 >> 127) as u128 & POLYNOMIAL as u128)
+}
+
+/// XORs each block of a page with its tweak.
+fn add_tweaks(first: u128, page: &mut [u8]) {
+    #[cfg(target_arch = "x86_64")]
+    if is_x86_feature_detected!("avx2") && is_x86_feature_detected!("vpclmulqdq") {
+        // SAFETY: the processor has both features, as checked above.
+        return unsafe { add_eight_at_once(first, page) };
+    }
+    add_one_by_one(first, page);
+}
+
+fn add_one_by_one(mut tweak: u128, page: &mut [u8]) {
+    for block in page.as_chunks_mut().0 {
+        *block = (u128::from_le_bytes(*block) ^ advance(&mut tweak)).to_le_bytes();
+    }
+}
+
+/// The tweak eight blocks further is shifted by one byte. So eight tweaks advance independently of each other.
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "avx2,vpclmulqdq")]
+fn add_eight_at_once(mut tweak: u128, page: &mut [u8]) {
+    use std::arch::x86_64::{
+        __m256i, _mm256_bslli_epi128, _mm256_bsrli_epi128, _mm256_clmulepi64_epi128, _mm256_set1_epi64x,
+        _mm256_xor_si256,
+    };
+    use std::mem::transmute;
+
+    // SAFETY: both types have the same size, and any bits are valid in both.
+    let mut tweaks =
+        unsafe { transmute::<[u128; 8], [__m256i; 4]>(std::array::from_fn(|_| advance(&mut tweak))) };
+    let polynomial = _mm256_set1_epi64x(POLYNOMIAL.into());
+    for eight in page.as_chunks_mut::<128>().0 {
+        for (pair, tweak) in eight.as_chunks_mut::<32>().0.iter_mut().zip(&mut tweaks) {
+            let pair = pair.as_mut_ptr().cast::<__m256i>();
+            // SAFETY: the pointer is that of 32 bytes which are borrowed exclusively.
+            unsafe { pair.write_unaligned(_mm256_xor_si256(pair.read_unaligned(), *tweak)) };
+            let carry = _mm256_clmulepi64_epi128::<0>(_mm256_bsrli_epi128::<15>(*tweak), polynomial);
+            *tweak = _mm256_xor_si256(_mm256_bslli_epi128::<1>(*tweak), carry);
+        }
+    }
 }
 
 #[cfg(test)]
@@ -104,6 +141,14 @@ mod tests {
             cipher.decrypt(number, &mut ours);
             assert!(ours == plain);
         }
+    }
+
+    #[test]
+    fn all_processors_get_the_same_tweaks() {
+        let (first, mut page) = (u128::from_le_bytes(random()), [0; PAGE_SIZE]);
+        add_tweaks(first, &mut page);
+        add_one_by_one(first, &mut page);
+        assert!(page == [0; PAGE_SIZE]);
     }
 
     #[test]
