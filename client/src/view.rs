@@ -12,6 +12,7 @@ use serde_json::Value;
 
 pub mod bucket;
 pub mod cluster;
+pub mod cold;
 pub mod device;
 pub mod file;
 pub mod file_system;

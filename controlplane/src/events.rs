@@ -200,7 +200,7 @@ impl Observer {
         self.nodes = Some(nodes);
         // Groups change only with the version of the state.
         if self.version.replace(state.version()) != Some(state.version()) {
-            self.look_at_learners(unix_ms, state, log);
+            self.look_at_learners(unix_ms, state, health, log);
             self.look_at_scrubs(unix_ms, state, log);
             self.look_at_file_systems(unix_ms, state, log);
         }
@@ -226,8 +226,17 @@ impl Observer {
         earlier.into_values().for_each(|(object, _)| add("fs-deleted", object, "was deleted"));
     }
 
-    fn look_at_learners(&mut self, unix_ms: u64, state: &ClusterState, log: &mut EventLog) {
-        let learners = state.map().groups.values().filter(|group| group.learners().count() > 0).count();
+    fn look_at_learners(
+        &mut self,
+        unix_ms: u64,
+        state: &ClusterState,
+        health: impl Fn(NodeId) -> Health,
+        log: &mut EventLog,
+    ) {
+        let is_copying = |group: &&Group| {
+            group.learners().count() > 0 || group.keepers.iter().any(|keeper| keeper.is_incoming)
+        };
+        let learners = state.map().groups.values().filter(is_copying).count();
         if learners == 0 && self.learners > 0 {
             let map = state.map();
             let is_short = |group: &&Group| {
@@ -235,13 +244,20 @@ impl Observer {
                     .get(&group.id.pool())
                     .is_some_and(|pool| group.acting().count() < pool.replica_count.into())
             };
-            let message = match map.groups.values().filter(is_short).count() {
+            let mut message = match map.groups.values().filter(is_short).count() {
                 0 => "every replica is up to date".to_owned(),
                 short => format!(
                     "no replica is being copied now, but replicas are missing in {short} of {} groups",
                     map.groups.len()
                 ),
             };
+            let lacking = state.groups().filter(|(pool, group)| {
+                let live = state.working_keepers(group).filter(|keeper| health(keeper.node) != Health::Gone);
+                pool.code.is_some_and(|code| live.count() < code.width().into())
+            });
+            if let lacking @ 1.. = lacking.count() {
+                message += &format!("; keepers are missing in {lacking} groups");
+            }
             log.add(unix_ms, "resync-finished", "groups".to_owned(), message);
         }
         self.learners = learners;

@@ -233,19 +233,28 @@ fn describe(state: &ClusterState, own: NodeId, answering: &BTreeSet<NodeId>) -> 
         ));
     }
     let lacking = state.groups_lacking_at(own);
-    let mut volumes = volumes_of(state, &lacking);
+    let volumes = volumes_of(state, &lacking);
+    let cold = volumes_of(state, &state.groups_undecodable_at(&[own]));
     if volumes.is_empty() {
-        lines.push(format!("Node {name} has a copy of all data."));
+        let data = if cold.is_empty() { "data" } else { "hot data" };
+        lines.push(format!("Node {name} has a copy of all {data}."));
     } else {
-        let more = volumes.len().saturating_sub(NAMES_MAX);
-        volumes.truncate(NAMES_MAX);
-        volumes.extend((more > 0).then(|| format!("and {more} more")));
         let (count, all) = (lacking.len(), state.map().groups.len());
         lines.push(format!(
             "Node {name} has no copy of {count} of {all} groups. These lack data: {}.",
-            volumes.join(", ")
+            shortened(volumes)
         ));
         lines.push("Reads of that data fail. xsan-cli volume missing NAME lists the ranges.".to_owned());
+    }
+    if !cold.is_empty() {
+        lines.push(format!("Node {name} has too few fragments for the cold data of: {}.", shortened(cold)));
+        let survivors = Vec::from_iter(others().filter(|node| answering.contains(node)).chain([own]));
+        lines.push(match state.groups_undecodable_at(&survivors).len() {
+            0 => "Reads of that data fail until the nodes that answer have rejoined.".to_owned(),
+            count => {
+                format!("Reads of that data fail. {count} groups need fragments of the nodes that do not answer. If these cannot rejoin and are removed, that cold data is lost.")
+            }
+        });
     }
     lines.push(format!(
         "Any volume lacks the writes that the other nodes accepted without {name}, and after a power failure those without a flush."
@@ -254,6 +263,14 @@ fn describe(state: &ClusterState, own: NodeId, answering: &BTreeSet<NodeId>) -> 
         lines.push("The recovery finishes the upgrade, so all nodes need this release.".to_owned());
     }
     lines.join("\n")
+}
+
+/// Lists the first names, and counts the others.
+fn shortened(mut names: Vec<String>) -> String {
+    let more = names.len().saturating_sub(NAMES_MAX);
+    names.truncate(NAMES_MAX);
+    names.extend((more > 0).then(|| format!("and {more} more")));
+    names.join(", ")
 }
 
 fn confirm(question: &str) -> bool {

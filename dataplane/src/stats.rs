@@ -78,6 +78,13 @@ names! {
         GroupWrites "group_writes",
         GroupReads "group_reads",
         LocalReads "local_reads",
+        /// Clients' reads that needed keepers, and units that a read had to decode.
+        ColdReads "cold_reads",
+        DecodedUnits "decoded_units",
+        CooledUnits "cooled_units",
+        WarmedUnits "warmed_units",
+        RebuiltFragments "rebuilt_fragments",
+        DroppedFragments "dropped_fragments",
         /// Clients' reads that a read cache served, and reads that waited for the capacity device despite it.
         CacheHits "cache_hits",
         CacheMisses "cache_misses",

@@ -69,7 +69,7 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: "c", severity: warning}
             exp_annotations:
-              summary: "256 groups of cluster c lack a replica."
+              summary: "256 groups of cluster c lack a replica or fragments."
               description: "Start the nodes that are down, or add a node. xsan-cli cluster status shows the resync."
   - name: information fires nothing
     interval: 1m

@@ -36,7 +36,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} groups of cluster {{ $labels.cluster }} lack a replica."
+          summary: "{{ $value }} groups of cluster {{ $labels.cluster }} lack a replica or fragments."
           description: "Start the nodes that are down, or add a node. xsan-cli cluster status shows the resync."
       - alert: XsanHealthWarning
         expr: >-

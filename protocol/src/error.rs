@@ -92,11 +92,11 @@ errors! {
     105 NotLeader           Refresh "this node is not the leader of the control plane" "send the request to the leader that the answer names";
     106 NodeNotFound        Never   "the cluster has no node with this name or number" "find the node with xsan-cli node list";
     107 ClusterExists       Never   "the data directory already contains another node" "to start that node, give only --data-dir; for a new node, choose another --data-dir";
-    108 TooFewNodes         Never   "the cluster has fewer nodes or failure domains than the volume needs replicas" "add nodes, or lower the replica count";
+    108 TooFewNodes         Never   "the cluster has fewer nodes or failure domains than the volume needs replicas or fragments" "add nodes, or lower the replica count; for fragments, choose a smaller code";
     109 LeaseEnded          Backoff "the lease of the node has ended, because the node cannot reach the leader" "check the network between the node and the leader";
     110 ClusterFull         Never   "the cluster has reached its maximum number of nodes, volumes, pools or tasks" "delete those that are no longer needed, or create a second cluster";
     111 MaintenanceStopsIo  Never   "the I/O of some groups would stop without this node" "wait until xsan-cli cluster status shows no degraded group, or repeat the command with --force";
-    112 NodeNeeded          Never   "the other nodes cannot take over the replicas of this node" "add a node or storage first; if this node is dead, remove it with --force";
+    112 NodeNeeded          Never   "the other nodes cannot take over the replicas or fragments of this node" "add a node or storage first; if this node is dead, remove it with --force";
     113 LastNode            Never   "this node is the only node of the cluster" "to end the cluster, stop the node and delete its data directory";
     114 NodeIsUp            Never   "the node is not down, and only a dead node can be removed with --force" "leave out --force, or stop the node first";
     115 NodeRemoved         Never   "the node was removed from its cluster" "to use the host again as a new node, delete the data directory and join the cluster again with --force-format PATH for each of its block devices";
@@ -136,6 +136,8 @@ errors! {
     213 DeviceNotFound      Never   "the node has no device with this path" "use a path that xsan-cli device list shows";
     214 EncryptionMissing   Never   "too few nodes have an encrypted store for the replicas of the policy" "set storage.key_command on more nodes and restart them; then remove and add their devices with xsan-cli device";
     215 DevicesOutOfReach   Never   "the node or its data process does not answer, so its devices cannot be changed" "start the node; if none of its stores opens, its log names the cause";
+    216 KeepersUnreachable  Backoff "too few stores with fragments of the cold data answer" "start the nodes that xsan-cli cluster status shows as down";
+    217 FragmentsLost       Never   "too few intact fragments of the cold data are left" "restore the data from a backup, or overwrite or trim its whole 64 KiB; xsan-cli health names the volumes";
 
     300 NotPrimary          Refresh "this node is not the primary of the group" "refresh the cluster map and send the request to the primary";
     301 StaleEpoch          Refresh "the request belongs to an older configuration of the group" "refresh the cluster map and send the request again";

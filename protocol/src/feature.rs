@@ -29,6 +29,7 @@ impl FeatureLevel {
     /// Members serve local reads, and gateways flush only dirty groups. Volumes can have a home.
     /// The cluster can be secure, and nodes can change their addresses.
     /// Policies have compression, encryption and priority. Devices are added and removed while their node runs.
+    /// Cold data is erasure-coded, or moves to other media.
     pub const HOLDS: Self = Self(5);
     /// The highest level that this release supports. New clusters start with it.
     pub const HIGHEST: Self = Self::HOLDS;

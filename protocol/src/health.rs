@@ -90,10 +90,12 @@ macro_rules! checks {
 checks! {
     NoLeader           "NO_LEADER"           Error   "the control plane has no leader, so the other findings may be outdated" "start the nodes that are down, until a majority of the voters is up; if they are lost for good, recover the cluster with xsan-node --recover";
     GroupsUnavailable  "GROUPS_UNAVAILABLE"  Error   "groups have too few live replicas, so their I/O has stopped" "start the nodes that are down; after a recovery, follow NODE_FENCED instead";
+    ColdUnavailable    "COLD_UNAVAILABLE"    Error   "groups have too few live keepers, so reads of their cold data wait or fail" "start the nodes that are down; do not remove them with --force, unless they are lost for good";
+    ColdDataLost       "COLD_DATA_LOST"      Error   "too few intact fragments of some cold data are left, so its reads fail with error 217" "restore the named volumes from a backup; the finding ends when the lost data is overwritten, trimmed or deleted, also in snapshots";
     StoreFailed        "STORE_FAILED"        Error   "a store has failed or cannot be opened; its replicas are rebuilt on other stores if copies and space exist" "if the device is missing or lacks its key, correct that and restart the node; otherwise replace it with xsan-cli device remove and device add";
     StoreFull          "STORE_FULL"          Error   "a store is more than 95 % full; it will soon refuse writes" "delete or trim data, or add devices or nodes";
     DataDirFull        "DATA_DIR_FULL"       Error   "the data directory of a node has less than 64 MiB of free space; the node stops when the space is used up" "free space on the file system of the data directory, or enlarge it";
-    ScrubErrors        "SCRUB_ERRORS"        Error   "the last scrubs of a group found replicas that differ, or damaged pages that no replica can repair" "find the blocks in the log of the group's primary and restore their data; then scrub the group again: xsan-cli scrub start --deep --group G";
+    ScrubErrors        "SCRUB_ERRORS"        Error   "the last scrubs of a group found replicas that differ, or damaged pages that no replica or fragment can repair" "find the blocks in the log of the group's primary and restore their data; then scrub the group again: xsan-cli scrub start --deep --group G";
     ServiceAbsent      "SERVICE_ABSENT"      Error   "no node runs the service of an object store or file system, so its buckets or files do not answer" "follow the other findings; any node whose xsan-meta and data process run can take the service";
     StoreDataLost      "STORE_DATA_LOST"     Error   "an object store or file system has lost data, so some of its reads and writes fail for good" "copy out the data that can still be read; then run xsan-cli bucket delete --lost for each of its buckets, or xsan-cli fs delete --force";
     GuestPaused        "GUEST_PAUSED"        Error   "libvirt has paused a guest because one of its volumes fails" "follow the other findings; the node continues the guest when the volume works again";
@@ -110,9 +112,9 @@ checks! {
     SnapshotsFailing   "SNAPSHOTS_FAILING"   Warning "scheduled snapshots cannot be taken" "remove the cause that the message names; the snapshots then follow by themselves";
     DataDown           "DATA_DOWN"           Warning "the control process of a node runs, but its data process does not serve I/O" "find the reason in the log of the node";
     NoQuorumMargin     "NO_QUORUM_MARGIN"    Warning "the control plane stops if one more voter fails" "start the voters that are down; the loss of one node is tolerated only with three nodes or more, and the third needs no disks";
-    GroupsDegraded     "GROUPS_DEGRADED"     Warning "groups have fewer live replicas than configured" "start the nodes that are down, or wait until the resync is complete";
+    GroupsDegraded     "GROUPS_DEGRADED"     Warning "groups have fewer live replicas or fragments than configured" "start the nodes that are down, or wait until the resync is complete";
     GroupsAtRisk       "GROUPS_AT_RISK"      Warning "the I/O of some groups stops if one more node or store fails" "do not stop any other node until the resync is complete";
-    SpaceMissing       "SPACE_MISSING"       Warning "some replicas are not created because no store has room for them" "add devices or nodes, or delete or trim data; the replicas are created as soon as there is room";
+    SpaceMissing       "SPACE_MISSING"       Warning "some replicas or fragments are not created because no store has room for them" "add devices or nodes, or delete or trim data; they are created as soon as there is room";
     StoreNearfull      "STORE_NEARFULL"      Warning "a store is more than 85 % full" "delete or trim data, or add devices or nodes";
     DirectoryNearfull  "DIRECTORY_NEARFULL"  Warning "the data directory or the log directory of a node has less than 512 MiB of free space" "free space on its file system, or enlarge it; a node cannot run without space in its data directory";
     ChecksumErrors     "CHECKSUM_ERRORS"     Warning "a device returned pages that do not match their checksums" "replace the device if it keeps needing repairs; if pages stay unrepaired, xsan-cli scrub start --deep reports whether all their replicas are damaged";
@@ -126,9 +128,9 @@ checks! {
     GatewayDown        "GATEWAY_DOWN"        Warning "a node does not serve objects, or not through S3" "read the log of xsan-meta on that node; if a port is taken, free it or set another in the section metadata, and restart the node";
     TaskStalled        "TASK_STALLED"        Warning "a move or an erasure makes no progress" "follow the other findings; if stores are at the fill limit, free space or reverse the move with xsan-cli task cancel";
     NodeMaintenance    "NODE_MAINTENANCE"    Info    "a node is in maintenance: it leads no group, and its replicas are not rebuilt elsewhere while it is down" "when the work is done: xsan-cli node maintenance NODE off";
-    DevicesMissing     "DEVICES_MISSING"     Info    "replicas are on other devices than a policy asks for, because the cluster has too few of these, or they are full" "add devices of this kind; the replicas then move there";
-    NodeLeaving        "NODE_LEAVING"        Info    "a node is being removed; its replicas move to other nodes" "wait, or cancel the removal: xsan-cli node remove --cancel NODE";
-    Resync             "RESYNC"              Info    "replicas are being brought up to date" "wait";
+    DevicesMissing     "DEVICES_MISSING"     Info    "replicas or fragments are on other devices than a policy asks for, because the cluster has too few of these, or they are full" "add devices of this kind; the data then moves there";
+    NodeLeaving        "NODE_LEAVING"        Info    "a node is being removed; its replicas and fragments move to other nodes" "wait, or cancel the removal: xsan-cli node remove --cancel NODE";
+    Resync             "RESYNC"              Info    "replicas or fragments are being brought up to date" "wait";
     ScrubRepaired      "SCRUB_REPAIRED"      Info    "the last scrubs of some groups found damaged pages and repaired them" "no action is needed; replace the device if the damage returns";
     WriteCacheDeclared "WRITE_CACHE_DECLARED" Info   "a store is never flushed, because the configuration declares that its devices have no volatile cache" "if a power failure can lose completed writes of these devices, remove write_cache from the node's configuration and restart the node";
     NoIoUring          "NO_IO_URING"         Info    "a node uses epoll and threads, which need more system calls than io_uring" "for more speed, remove the cause and restart the node; the data is safe either way";

@@ -12,6 +12,7 @@
 
 pub mod backup;
 pub mod checksum;
+pub mod cold;
 pub mod command;
 pub mod disk;
 pub mod error;

@@ -17,12 +17,13 @@ pub const API_MESSAGE_MAX: usize = 128 * 1024 * 1024;
 /// Number of groups in a common pool.
 pub const GROUPS_PER_POOL: u16 = 256;
 /// Maximum number of common pools. One store may hold all their groups, and for a while those of removed pools.
+/// A pool with a code counts twice, because a store may hold a replica and fragments of each group.
 pub const POOLS_MAX: usize = 24;
 /// Number of groups in a pool with a home.
 pub const GROUPS_PER_HOME: u16 = 32;
 /// Maximum number of pools with a home.
 pub const HOME_POOLS_MAX: usize = 2 * NODES_MAX;
-/// Maximum number of groups of such pools in one store.
+/// Maximum number of groups of such pools in one store. Replicas and keepers count alike.
 pub const STORE_HOME_GROUPS_MAX: usize = 1024;
 /// Maximum number of imports, restores and exports, including interrupted ones.
 pub const TASKS_MAX: usize = 1024;

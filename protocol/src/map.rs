@@ -21,6 +21,7 @@ use std::collections::BTreeSet;
 use imbl::OrdMap;
 
 use crate::checksum::crc32c;
+use crate::cold::{ErasureCode, Keeper};
 use crate::feature::FeatureLevel;
 use crate::ids::{
     BlockIndex, BootId, Epoch, FencingToken, GroupId, Incarnation, Layer, Lineage, MapVersion, NodeId,
@@ -119,6 +120,10 @@ pub struct Pool {
     pub usual_min_replicas: Option<u8>,
     /// Only encrypted stores hold the replicas, without exception.
     pub encrypted: bool,
+    /// The code of cold data. `None`: all data stays in the replicas, and the groups have no keepers.
+    pub code: Option<ErasureCode>,
+    /// The devices that should hold the fragments. `Any`: those of `media`, so the pool has no tiers.
+    pub cold_media: Media,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -139,6 +144,9 @@ pub struct Group {
     pub lost_in: MapVersion,
     /// Lineages below this one have lost their data in the group, when its last holder was given up. 0: none.
     pub emptied_below: Lineage,
+    /// In order. A position has at most one present keeper and one incoming keeper. Each change starts an epoch.
+    /// A position lacks its present keeper only if that store is lost for good.
+    pub keepers: Vec<Keeper>,
 }
 
 /// A store that lost records.
@@ -225,6 +233,10 @@ pub struct Volume {
     pub is_claimed: bool,
     pub compression: Compression,
     pub priority: Priority,
+    /// In a pool with a code, data cools after this time without a write. 0: never.
+    pub cold_after_ms: u64,
+    /// A volume of its lineage had compression, and has lost it or was deleted. Stores may still have packed units.
+    pub was_compressed: bool,
 }
 
 /// Which clients may open a volume.
@@ -370,6 +382,11 @@ impl Group {
         self.members.iter().find(|member| member.node == node)
     }
 
+    /// The keepers that are not incoming, by position.
+    pub fn present_keepers(&self) -> impl Iterator<Item = &Keeper> {
+        self.keepers.iter().filter(|keeper| !keeper.is_incoming)
+    }
+
     /// Whether all acting members have complete journals for the current epoch.
     pub fn is_settled(&self) -> bool {
         self.former.is_empty()
@@ -406,6 +423,16 @@ impl Group {
 }
 
 impl Pool {
+    /// Whether cold data lies on other devices, so that reads make it hot again.
+    pub fn is_tiered(&self) -> bool {
+        self.cold_media != Media::Any
+    }
+
+    /// The devices that should hold the fragments.
+    pub fn keeper_media(&self) -> Media {
+        if self.is_tiered() { self.cold_media } else { self.media }
+    }
+
     /// Whether a new replica of the pool may be placed on this store.
     pub const fn may_use(&self, store: &Store) -> bool {
         !store.failed && !store.leaving && (store.encrypted || !self.encrypted)

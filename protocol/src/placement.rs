@@ -323,7 +323,7 @@ fn negative_log2(hash: u64) -> u64 {
 }
 
 /// Returns a well-mixed hash. The finisher of SplitMix64 removes the linearity of the CRC-64.
-fn hash(words: &[u64]) -> u64 {
+pub fn hash(words: &[u64]) -> u64 {
     let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
     let mut mixed = crc64(&bytes).wrapping_add(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -2,6 +2,7 @@
 //!
 //! The control plane keeps them, and gives their values to volumes and pools.
 
+use crate::cold::{COLD_AFTER_MS_DEFAULT, ErasureCode};
 use crate::map::{Durability, Limits};
 use crate::proto;
 
@@ -199,9 +200,25 @@ pub struct Policy {
     /// Only encrypted stores hold the replicas.
     pub encrypted: bool,
     pub priority: Priority,
+    /// The code of cold data: one of [`ErasureCode::ALL`].
+    pub erasure: Option<ErasureCode>,
+    /// The devices for cold data. `Any`: those of `media`, so there are no tiers.
+    pub cold_media: Media,
+    /// 0: [`COLD_AFTER_MS_DEFAULT`].
+    pub cold_after_ms: u64,
 }
 
 impl Policy {
+    /// Whether cold data leaves the replicas.
+    pub fn cools(&self) -> bool {
+        self.erasure.is_some() || self.cold_media != Media::Any
+    }
+
+    /// The time without a write after which data is cold, if the policy lets it cool.
+    pub const fn effective_cold_after_ms(&self) -> u64 {
+        if self.cold_after_ms == 0 { COLD_AFTER_MS_DEFAULT } else { self.cold_after_ms }
+    }
+
     /// Decodes a policy. Returns `None` if a field has a value that only a newer release knows.
     pub fn from_message(policy: proto::Policy) -> Option<Self> {
         Some(Self {
@@ -217,6 +234,12 @@ impl Policy {
             compression: Compression::from_message(policy.compression)?,
             encrypted: policy.encrypted,
             priority: Priority::from_message(policy.priority)?,
+            erasure: match policy.erasure {
+                Some(code) => Some(ErasureCode::from_message(code)?),
+                None => None,
+            },
+            cold_media: Media::from_message(policy.cold_media)?,
+            cold_after_ms: policy.cold_after_ms,
         })
     }
 }
@@ -236,6 +259,9 @@ impl From<&Policy> for proto::Policy {
             compression: policy.compression.to_message(),
             encrypted: policy.encrypted,
             priority: policy.priority.to_message(),
+            erasure: policy.erasure.map(ErasureCode::to_message),
+            cold_media: policy.cold_media.to_message(),
+            cold_after_ms: policy.cold_after_ms,
         }
     }
 }

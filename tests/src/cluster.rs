@@ -5,6 +5,7 @@
 //! It keeps the directory and prints its path when nodes fail to start, a test panics or `XSAN_KEEP` is set.
 //! `XSAN_KEEP=caller` leaves the directory to the calling script (`tools/lib.sh`).
 
+pub mod cold;
 pub mod control;
 pub mod network;
 pub mod node;
@@ -341,6 +342,32 @@ impl Cluster {
         let node = &mut self.nodes[index];
         let starts = node.ready_count()? + 1;
         fs::remove_dir_all(&node.data_dir)?;
+        Self::start_as_new(node, FirstStart::Init, starts)
+    }
+
+    /// Removes killed nodes by force, once the cluster knows that they are down.
+    pub fn give_up(&self, indexes: &[usize]) -> Result<()> {
+        self.wait_status("the killed nodes to be down", SETTLE_DEADLINE, |status| {
+            status.nodes.iter().any(|node| node.leader && node.state == "up")
+                && status.nodes.iter().filter(|node| node.state == "down").count() == indexes.len()
+        })?;
+        for index in indexes {
+            self.run(&format!("node remove {} --force --yes", self.nodes[*index].name))?;
+        }
+        Ok(())
+    }
+
+    /// Deletes all data of a node after `give_up`, and joins it as a new node.
+    pub fn wipe_and_join(&mut self, index: usize) -> Result<()> {
+        self.wait_status("the end of the removal", RESYNC_DEADLINE, |status| {
+            status.nodes.iter().flat_map(|node| &node.node).all(|node| node.name != self.nodes[index].name)
+        })?;
+        let how = FirstStart::Join(self.usable_nodes().next().context("no node runs")?.control);
+        self.nodes[index].wipe()?;
+        Self::start_as_new(&mut self.nodes[index], how, 1)
+    }
+
+    fn start_as_new(node: &mut Node, how: FirstStart, starts: usize) -> Result<()> {
         // The kernel frees the ports of a killed node only after ending its I/O.
         // A first start does not retry a busy port.
         until("the node's addresses to be free", SETTLE_DEADLINE, || {
@@ -348,7 +375,7 @@ impl Cluster {
             let bound = addresses.try_for_each(|address| TcpListener::bind(address).map(drop));
             Ok(bound.map_or_else(|error| Look::NotYet(error.to_string()), Look::Done))
         })?;
-        node.start_first(CLUSTER_ID, FirstStart::Init)?;
+        node.start_first(CLUSTER_ID, how)?;
         node.wait_ready(starts)
     }
 

@@ -1,5 +1,6 @@
 //! Clients that load a cluster and verify its answers.
 
+pub mod churn;
 pub mod crowd;
 pub mod files;
 pub mod fio;

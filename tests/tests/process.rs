@@ -26,6 +26,8 @@ mod basics;
 mod buckets;
 #[path = "process/clients.rs"]
 mod clients;
+#[path = "process/cold.rs"]
+mod cold;
 #[path = "process/commands.rs"]
 mod commands;
 #[path = "process/configuration.rs"]

@@ -54,7 +54,8 @@ rules! {
     Cluster {
         Anyone other: GetAuthority;
         User other: ClusterStatus GetMap ListVolumes GetVolume ListPolicies ListSnapshots ListTasks ListBuckets
-            ListObjectStores ListFileSnapshots ListGateways ListKeys PerfStats ListEvents ListUsers ListMissing;
+            ListObjectStores ListFileSnapshots ListGateways ListKeys PerfStats ListEvents ListUsers ListMissing
+            MeasureStore;
         User changes: CertifyUser;
         Viewer other: GetNode PlanPolicyChange PlanJoin LocateBlock ListPool ListGuests ScrubStatus Health GetHistory;
         Tenant other: ReportTask;

@@ -70,6 +70,8 @@ pub fn cluster_status() -> ClusterStatusReply {
     ClusterStatusReply {
         security: None,
         saved_bytes: 0,
+        fragment_bytes: 0,
+        usable: Vec::new(),
         cluster_id: "xsan-cluster-001".into(),
         map_version: 42,
         leader: 1,
@@ -85,6 +87,7 @@ pub fn cluster_status() -> ClusterStatusReply {
             resync_bytes_moved: 12 << 20,
             resync_bytes_left: 100 << 20,
             resync_bytes_per_second: 10 << 20,
+            ..GroupCounts::default()
         }),
         volume_count: 1,
         object_stores: Vec::new(),
@@ -167,6 +170,7 @@ pub fn volume_status() -> VolumeStatus {
         saved_bytes: Some(0),
         has_lost_data: false,
         was_recovered: false,
+        footprint: None,
     }
 }
 
@@ -192,6 +196,7 @@ pub fn map() -> ClusterMap {
         dropped: Vec::new(),
         lost_in: 0,
         emptied_below: 0,
+        keepers: Vec::new(),
     };
     ClusterMap {
         version: 42,

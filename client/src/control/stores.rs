@@ -31,6 +31,15 @@ impl ControlClient {
         .await
     }
 
+    /// Counts the hot and cold data of a file system, or of the whole store of a bucket.
+    pub async fn measure_store(&self, kind: StoreKind, name: &str) -> Result<proto::Footprint, ClientError> {
+        let request = proto::MeasureStoreRequest { kind: kind.into(), name: name.to_owned() };
+        self.call(Effect::Read, request, |channel, request| async move {
+            cluster(channel).measure_store(request).await
+        })
+        .await
+    }
+
     /// Creates a file system. An empty `policy` means `default`.
     pub async fn create_file_system(
         &self,

@@ -2,9 +2,10 @@
 
 use serde::Serialize;
 use xsan_protocol::proto::{
-    AccessKey, BucketStatus, BucketUsage, Conflicts, MetaProcess, MovePlan, ObjectStoreStatus,
+    AccessKey, BucketStatus, BucketUsage, Conflicts, Footprint, MetaProcess, MovePlan, ObjectStoreStatus,
 };
 
+use super::cold::FootprintView;
 use super::unless_empty;
 use super::volume::MoveView;
 
@@ -95,17 +96,20 @@ pub struct BucketInfoView<'a> {
     pub size_bytes: Option<u64>,
     pub upload_count: Option<u64>,
     pub versioning: Option<&'a str>,
+    /// Of its whole store.
+    pub footprint: Option<FootprintView>,
 }
 
 impl<'a> BucketInfoView<'a> {
     /// Creates the view.
-    pub fn of(status: &BucketStatus, usage: Option<&'a BucketUsage>) -> Self {
+    pub fn of(status: &BucketStatus, usage: Option<&'a BucketUsage>, footprint: Option<&Footprint>) -> Self {
         Self {
             bucket: BucketView::of(status),
             object_count: usage.map(|usage| usage.object_count),
             size_bytes: usage.map(|usage| usage.size_bytes),
             upload_count: usage.map(|usage| usage.upload_count),
             versioning: usage.map(|usage| usage.versioning.as_str()),
+            footprint: footprint.map(FootprintView::of),
         }
     }
 }

@@ -20,6 +20,9 @@ pub struct StatusView<'a> {
     pub used_bytes: u64,
     /// Capacity that compression saves, of all replicas.
     pub saved_bytes: u64,
+    /// The part of `used_bytes` that holds fragments.
+    pub fragment_bytes: u64,
+    pub usable: Vec<UsableView<'a>>,
     pub volume_count: u32,
     pub health: &'static str,
     pub severity: &'static str,
@@ -45,6 +48,12 @@ impl<'a> StatusView<'a> {
             capacity_bytes: status.capacity_bytes,
             used_bytes: status.used_bytes,
             saved_bytes: status.saved_bytes,
+            fragment_bytes: status.fragment_bytes,
+            usable: status
+                .usable
+                .iter()
+                .map(|one| UsableView { layout: &one.layout, free_bytes: one.free_bytes })
+                .collect(),
             volume_count: status.volume_count,
             health: health(status),
             severity: severity(&status.findings).name(),
@@ -61,6 +70,13 @@ impl<'a> StatusView<'a> {
     }
 }
 
+/// The new data that fits below the fill limit, if all of it is stored in one way.
+#[derive(Clone, Debug, Serialize)]
+pub struct UsableView<'a> {
+    pub layout: &'a str,
+    pub free_bytes: u64,
+}
+
 /// The number of groups in each state.
 #[derive(Clone, Debug, Serialize)]
 pub struct GroupsView {
@@ -70,6 +86,8 @@ pub struct GroupsView {
     pub inactive: u32,
     pub resyncing: u32,
     pub at_risk: u32,
+    pub lacking_fragments: u32,
+    pub cold_unavailable: u32,
 }
 
 impl GroupsView {
@@ -82,6 +100,8 @@ impl GroupsView {
             inactive: groups.inactive,
             resyncing: groups.resyncing,
             at_risk: groups.at_risk,
+            lacking_fragments: groups.lacking_fragments,
+            cold_unavailable: groups.cold_unavailable,
         }
     }
 }

@@ -1,8 +1,11 @@
 //! Views of file systems.
 
 use serde::Serialize;
-use xsan_protocol::proto::{FileSnapshot, FileSystemClient, FileSystemUsage, Node, ObjectStoreStatus};
+use xsan_protocol::proto::{
+    FileSnapshot, FileSystemClient, FileSystemUsage, Footprint, Node, ObjectStoreStatus,
+};
 
+use super::cold::FootprintView;
 use super::unless_empty;
 
 /// A file system.
@@ -41,6 +44,7 @@ pub struct FileSystemInfoView<'a> {
     pub used_bytes: Option<u64>,
     pub lock_count: Option<u64>,
     pub clients: Option<Vec<ClientView<'a>>>,
+    pub footprint: Option<FootprintView>,
 }
 
 /// A client of a file system.
@@ -54,7 +58,12 @@ pub struct ClientView<'a> {
 
 impl<'a> FileSystemInfoView<'a> {
     /// Creates the view.
-    pub fn of(store: &'a ObjectStoreStatus, usage: Option<&'a FileSystemUsage>, nodes: &[Node]) -> Self {
+    pub fn of(
+        store: &'a ObjectStoreStatus,
+        usage: Option<&'a FileSystemUsage>,
+        footprint: Option<&Footprint>,
+        nodes: &[Node],
+    ) -> Self {
         let client = |client: &'a FileSystemClient| {
             let node = nodes.iter().find(|node| node.id == client.node);
             ClientView {
@@ -70,6 +79,7 @@ impl<'a> FileSystemInfoView<'a> {
             used_bytes: usage.map(|usage| usage.used_bytes),
             lock_count: usage.map(|usage| usage.lock_count),
             clients: usage.map(|usage| usage.clients.iter().map(client).collect()),
+            footprint: footprint.map(FootprintView::of),
         }
     }
 }

@@ -36,6 +36,7 @@ pub struct NodeView<'a> {
     pub primary_groups: u32,
     pub member_groups: u32,
     pub learner_groups: u32,
+    pub keeper_groups: u32,
     pub capacity_bytes: u64,
     pub stores: Vec<StoreView<'a>>,
 }
@@ -70,6 +71,7 @@ impl<'a> NodeView<'a> {
             primary_groups: status.primary_groups,
             member_groups: status.member_groups,
             learner_groups: status.learner_groups,
+            keeper_groups: status.keeper_groups,
             capacity_bytes: status.capacity_bytes,
             stores: status
                 .stores
@@ -154,6 +156,10 @@ pub struct PlanView<'a> {
     pub groups_stopped: u32,
     pub groups_at_risk: u32,
     pub groups_in_doubt: u32,
+    pub keeper_groups: u32,
+    pub keeper_moves: u32,
+    pub cold_groups_lost: u32,
+    pub cold_groups_in_doubt: u32,
     pub replicas_without_room: u32,
     pub fullest_percent: u32,
     pub bytes_to_move: u64,
@@ -180,6 +186,10 @@ impl<'a> PlanView<'a> {
             groups_stopped: plan.groups_stopped,
             groups_at_risk: plan.groups_at_risk,
             groups_in_doubt: plan.groups_in_doubt,
+            keeper_groups: plan.keeper_groups,
+            keeper_moves: plan.keeper_moves,
+            cold_groups_lost: plan.cold_groups_lost,
+            cold_groups_in_doubt: plan.cold_groups_in_doubt,
             replicas_without_room: plan.replicas_without_room,
             fullest_percent: plan.fullest_percent,
             bytes_to_move: plan.bytes_to_move,

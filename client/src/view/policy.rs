@@ -4,6 +4,7 @@ use serde::Serialize;
 use xsan_protocol::policy::{Compression, Locality, Media, Priority, Spread};
 use xsan_protocol::proto::{MovePlan, PolicyStatus};
 
+use super::cold::{cold_media, erasure};
 use super::volume::{LimitsView, MoveView, durability};
 
 /// A policy. `xsan-cli policy create --config` reads the same fields from a file.
@@ -19,6 +20,10 @@ pub struct PolicyView {
     pub compression: &'static str,
     pub encrypted: bool,
     pub priority: &'static str,
+    pub erasure: Option<String>,
+    pub cold_media: Option<&'static str>,
+    /// Null: the default time.
+    pub cold_after_ms: Option<u64>,
     pub limits: LimitsView,
     pub snapshots: Vec<SnapshotRuleView>,
     pub built_in: bool,
@@ -48,6 +53,9 @@ impl PolicyView {
             compression: compression(policy.compression),
             encrypted: policy.encrypted,
             priority: priority(policy.priority),
+            erasure: erasure(policy.erasure),
+            cold_media: cold_media(policy.cold_media),
+            cold_after_ms: Some(policy.cold_after_ms).filter(|ms| *ms != 0),
             limits: LimitsView::of(&policy.limits.unwrap_or_default()),
             snapshots: policy
                 .snapshots

@@ -20,6 +20,42 @@ pub struct StatsView<'a> {
     /// The nodes whose xsan-meta does not answer.
     pub silent_gateways: &'a [String],
     pub caches: Vec<CacheView>,
+    pub cold: Vec<ColdView>,
+}
+
+/// The work of one node for cold data.
+#[derive(Clone, Debug, Serialize)]
+pub struct ColdView {
+    pub node: String,
+    /// Reads of clients that needed keepers.
+    pub reads_per_second: f64,
+    pub decoded_units_per_second: f64,
+    pub cooled_units_per_second: f64,
+    pub warmed_units_per_second: f64,
+    pub rebuilt_fragments_per_second: f64,
+}
+
+impl ColdView {
+    /// Compares two answers that came `seconds` apart. Leaves out nodes that have never done such work.
+    pub fn measure(before: &[NodePerf], after: &[NodePerf], seconds: f64) -> Vec<Self> {
+        let names = ["cold_reads", "decoded_units", "cooled_units", "warmed_units", "rebuilt_fragments"];
+        let row = |node: &NodePerf| {
+            let earlier =
+                before.iter().find(|other| other.node == node.node && other.reachable).unwrap_or(node);
+            let [reads, decoded, cooled, warmed, rebuilt] = names.map(|name| {
+                grown(counter(&node.counters, name), Some(counter(&earlier.counters, name))) as f64 / seconds
+            });
+            names.iter().any(|name| counter(&node.counters, name) > 0).then(|| Self {
+                node: node.name.clone(),
+                reads_per_second: reads,
+                decoded_units_per_second: decoded,
+                cooled_units_per_second: cooled,
+                warmed_units_per_second: warmed,
+                rebuilt_fragments_per_second: rebuilt,
+            })
+        };
+        after.iter().filter_map(row).collect()
+    }
 }
 
 /// The reads of clients that one node has served from copies.

@@ -3,6 +3,7 @@
 use serde::{Serialize, Serializer};
 use xsan_protocol::proto::{Access, ClusterMap, Durability, Limits, MovePlan, Node, Volume, VolumeStatus};
 
+use super::cold::{FootprintView, failures_survived};
 use super::node::endpoint;
 use super::vm::HoldView;
 use super::{id, unless_empty};
@@ -16,6 +17,7 @@ pub struct VolumeView<'a> {
     pub compression: &'static str,
     pub created_unix_ms: u64,
     pub durability: &'static str,
+    pub footprint: Option<FootprintView>,
     /// A node with the only copy of some parts was given up.
     pub has_lost_data: bool,
     pub holds: Option<Vec<HoldView<'a>>>,
@@ -52,6 +54,7 @@ impl<'a> VolumeView<'a> {
             attached: status.map(|status| &status.attached[..]),
             created_unix_ms: volume.created_unix_ms,
             durability: durability(volume.durability),
+            footprint: status.and_then(|status| status.footprint.as_ref()).map(FootprintView::of),
             holds: status.map(|status| status.holds.iter().map(HoldView::of).collect()),
             home: status.and_then(|status| unless_empty(&status.home)),
             id: volume.id,
@@ -150,6 +153,14 @@ pub struct MoveView<'a> {
     pub bytes_per_second: u64,
     pub rate_is_measured: bool,
     pub volumes: &'a [String],
+    /// The space of all replicas and fragments, before compression.
+    pub raw_bytes_before: Option<u64>,
+    /// Once all data has cooled.
+    pub raw_bytes_after: Option<u64>,
+    /// While all moved data is still hot.
+    pub raw_bytes_peak: Option<u64>,
+    pub failures_survived_before: u32,
+    pub failures_survived_after: u32,
 }
 
 impl<'a> MoveView<'a> {
@@ -163,6 +174,11 @@ impl<'a> MoveView<'a> {
             bytes_per_second: plan.bytes_per_second,
             rate_is_measured: plan.rate_is_measured,
             volumes: &plan.volumes,
+            raw_bytes_before: plan.raw_bytes_before,
+            raw_bytes_after: plan.raw_bytes_after,
+            raw_bytes_peak: plan.raw_bytes_peak,
+            failures_survived_before: failures_survived(plan.replicas_before, plan.code_before),
+            failures_survived_after: failures_survived(plan.replicas_after, plan.code_after),
         }
     }
 }

@@ -6,6 +6,9 @@
 //! The time at a node goes to its device, to its cores and to its network, in this order:
 //! the mean time of a device operation, the mean wait for a core, and the rest.
 //! If the device is far slower than those of other nodes, the rest goes to it too: requests wait behind slow ones.
+//!
+//! For a volume that cools, a part of the rest goes to cold data: the share of the node's requests that needed keepers.
+//! Nodes count these for all volumes together, so that is an estimate.
 
 use std::collections::BTreeMap;
 
@@ -32,6 +35,8 @@ enum Reason {
     Core,
     Rebuild,
     Network,
+    Cold,
+    Decoding,
 }
 
 impl Reason {
@@ -42,6 +47,8 @@ impl Reason {
             Self::Core => "core",
             Self::Rebuild => "rebuild",
             Self::Network => "network",
+            Self::Cold => "cold",
+            Self::Decoding => "decoding",
         }
     }
 
@@ -52,6 +59,8 @@ impl Reason {
             Self::Core => "its cores are busy",
             Self::Rebuild => "replicas are being rebuilt",
             Self::Network => "its network and queues",
+            Self::Cold => "cold data is fetched from its keepers",
+            Self::Decoding => "cold data is decoded, because keepers are missing or late",
         }
     }
 
@@ -64,6 +73,8 @@ impl Reason {
             Self::Core => "stop other programs on the host, or give the node more cores with dataplane.cores",
             Self::Rebuild => "wait; xsan-cli cluster status shows the progress",
             Self::Network => "check the links and the switch of the host",
+            Self::Cold => "keep data hot for longer with xsan-cli policy set --cold-after",
+            Self::Decoding => "start the nodes that are down; xsan-cli health also names slow ones",
         }
     }
 }
@@ -78,6 +89,11 @@ struct Machine {
     core_us: f64,
     /// Whether a rebuild moved more data than clients wrote.
     rebuilds: bool,
+    /// Reads that needed keepers, and units that were rewritten hot.
+    cold_reads: f64,
+    warmed_units: f64,
+    /// Whether most of these reads were decoded.
+    decodes: bool,
 }
 
 /// The time that one reason costs each operation on average.
@@ -117,6 +133,9 @@ fn machine(before: &NodePerf, now: &NodePerf) -> Machine {
         read_us: mean("device.read"),
         core_us: count("cpu_wait_us") / count("cpu_runs").max(1.0),
         rebuilds: count("resync_bytes_moved") > count("entry_bytes").max(1e6),
+        cold_reads: count("cold_reads"),
+        warmed_units: count("warmed_units"),
+        decodes: 2.0 * (count("decoded_units") - count("rebuilt_fragments")) > count("cold_reads").max(1.0),
     }
 }
 
@@ -129,6 +148,8 @@ pub fn explain(volume: &Volume, before: &[NodePerf], after: &[NodePerf], seconds
     let machines: BTreeMap<u32, Machine> =
         after.iter().filter_map(|node| Some((node.node, machine(earlier(node)?, node)))).collect();
     let fastest_us = machines.values().map(|machine| machine.write_us).fold(f64::INFINITY, f64::min);
+    // A write is counted at its last member, which need not be the primary that has warmed its unit.
+    let warmed_units: f64 = machines.values().map(|machine| machine.warmed_units).sum();
     let rebuilds = machines.values().any(|machine| machine.rebuilds);
     let (mut operations, mut limited_us, mut served_us) = (0.0, 0.0, 0.0);
     // The number of parts and their times, by node and leg.
@@ -158,6 +179,8 @@ pub fn explain(volume: &Volume, before: &[NodePerf], after: &[NodePerf], seconds
     };
     let mut sums: BTreeMap<(Reason, String), f64> = BTreeMap::new();
     sums.insert((Reason::Limit, String::new()), limited_us);
+    let writes: f64 =
+        times.iter().filter(|((_, leg), _)| *leg == Leg::LastMember).map(|(_, sum)| sum.0).sum();
     for ((node, leg), (count, us)) in times {
         let machine = machines.get(&node).copied().unwrap_or_default();
         let device_us = match leg {
@@ -171,9 +194,19 @@ pub fn explain(volume: &Volume, before: &[NodePerf], after: &[NodePerf], seconds
         // A read needs no network after it has reached its primary: the rest is the queue of the device.
         let rest = if is_slow || leg == Leg::Primary { Reason::Device } else { Reason::Network };
         let reason_of = |reason| if rebuilds { Reason::Rebuild } else { reason };
-        for (reason, us) in
-            [(reason_of(Reason::Device), device), (reason_of(Reason::Core), core), (rest, us - device - core)]
-        {
+        let cold_share = match leg {
+            _ if volume.cold_after_ms == 0 || is_slow => 0.0,
+            Leg::Way => 0.0,
+            Leg::Primary => machine.cold_reads / count.max(1.0),
+            Leg::LastMember => warmed_units / writes.max(1.0),
+        };
+        let cold = (us - device - core) * cold_share.min(1.0);
+        for (reason, us) in [
+            (reason_of(Reason::Device), device),
+            (reason_of(Reason::Core), core),
+            (if machine.decodes { Reason::Decoding } else { Reason::Cold }, cold),
+            (rest, us - device - core - cold),
+        ] {
             *sums.entry((reason, name_of(node))).or_default() += us;
         }
     }
@@ -244,6 +277,20 @@ mod tests {
             shards: Vec::new(),
         };
         vec![node(1, vec![volume]), node(2, Vec::new())]
+    }
+
+    #[test]
+    fn only_a_volume_that_cools_waits_for_keepers() {
+        for (cold_after_ms, decoded, expected) in
+            [(0, 0, "device"), (1000, 0, "cold"), (1000, 80, "decoding")]
+        {
+            let mut after = perf(100, 1000, 20.0, 10, 0);
+            after[0].volumes[0].times[1].set_leg(Leg::Primary);
+            let counters = [("cold_reads", 90), ("decoded_units", decoded)];
+            after[1].counters.extend(counters.map(|(name, value)| Counter { name: name.into(), value }));
+            let volume = Volume { id: 7, cold_after_ms, ..Volume::default() };
+            assert_eq!(explain(&volume, &perf(0, 0, 0.0, 0, 0), &after, 1.0).reasons[0].reason, expected);
+        }
     }
 
     #[test]

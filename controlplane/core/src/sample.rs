@@ -4,7 +4,7 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BootId, Incarnation, NodeId, ShardIndex, StoreId};
 use xsan_protocol::map::{DataProcess, Durability, Store};
 use xsan_protocol::policy::Locality;
-use xsan_protocol::proto::PolicyChange;
+use xsan_protocol::proto::{ErasureCode, PolicyChange};
 
 use crate::state::ClusterState;
 use crate::state::command::{
@@ -58,6 +58,22 @@ pub fn racks(failure_domains: &[&str], replica_count: u8) -> ClusterState {
     }
     state.apply(&Command::CreateVolume(new_volume("vm", replica_count).into()));
     state
+}
+
+/// A cluster like `state`, whose volume has three replicas and the policy `bulk` with this code.
+pub fn coded(node_count: u32, data: u32, parity: u32) -> ClusterState {
+    let mut state = ClusterState::default();
+    (1..=node_count).for_each(|node| add_node(&mut state, node));
+    state.set_voters([NodeId(1), NodeId(2), NodeId(3)].into());
+    state.apply(&Command::CreatePolicy(bulk(data, parity)));
+    let new = NewVolume { policy: "bulk".into(), default_replica_count: 3, ..new_volume("vm", 0) };
+    state.apply(&Command::CreateVolume(new.into()));
+    state
+}
+
+/// Gives the policy `bulk` this code.
+pub fn bulk(data: u32, parity: u32) -> PolicyChange {
+    PolicyChange { name: "bulk".into(), erasure: Some(ErasureCode { data, parity }), ..Default::default() }
 }
 
 pub fn new_volume(name: &str, replica_count: u8) -> NewVolume {

@@ -146,6 +146,8 @@ calls! {
         => |node, r| buckets::list(node, &r.name).await;
     list_object_stores(ListObjectStoresRequest) -> ListObjectStoresReply, needs HOLDS stores::WHAT
         => |node, _| Ok(stores::list(node).await);
+    measure_store(MeasureStoreRequest) -> Footprint, needs HOLDS stores::WHAT
+        => |node, r, by| stores::measure(node, &by.caller, r).await;
     set_store_policy(SetStorePolicyRequest) -> SetStorePolicyReply, needs HOLDS stores::WHAT
         => |node, r| stores::set_policy(node, r).await;
     create_file_system(CreateFileSystemRequest) -> ObjectStoreStatus, needs HOLDS stores::WHAT

@@ -9,7 +9,6 @@ use xsan_control_core::state::policy::is_built_in;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::Lineage;
 use xsan_protocol::map::Volume;
-use xsan_protocol::objects::is_internal;
 use xsan_protocol::policy::{Locality, Policy};
 use xsan_protocol::proto;
 
@@ -65,6 +64,10 @@ fn at_level(state: &ClusterState, change: proto::PolicyChange) -> Result<proto::
     if (change.compression(), change.encrypted(), change.priority()) != Default::default() {
         check_level(state, FeatureLevel::HOLDS, "policies can have compression, encryption and a priority")?;
     }
+    if (change.erasure.unwrap_or_default(), change.cold_media(), change.cold_after_ms()) != Default::default()
+    {
+        check_level(state, FeatureLevel::HOLDS, "policies can have erasure codes and tiers")?;
+    }
     if state.feature_level() >= FeatureLevel::HOLDS {
         return Ok(change);
     }
@@ -74,6 +77,9 @@ fn at_level(state: &ClusterState, change: proto::PolicyChange) -> Result<proto::
         compression: None,
         encrypted: None,
         priority: None,
+        erasure: None,
+        cold_media: None,
+        cold_after_ms: None,
         ..change
     })
 }
@@ -150,7 +156,7 @@ pub async fn check_fit(context: &Context, command: &Command) -> Result<(), ApiEr
         let Some(after) = begins_move(&survey.state) else { return Ok(()) };
         if usage.stored_bytes(Lineage(0)).is_some() {
             let refusal =
-                refuse_too_large(&survey, &after, |lineage| usage.stored_bytes(lineage).unwrap_or_default());
+                refuse_too_large(&survey, &after, |lineage| usage.stored(lineage).unwrap_or_default());
             return refusal.map_or(Ok(()), |refusal| Err(ApiError::Refused(refusal)));
         }
         tokio::time::sleep(COUNT_AGAIN).await;
@@ -178,12 +184,9 @@ pub async fn dry_run(
             moving.entry((volume.pool, one.pool)).or_default().push(volume);
         }
     }
-    let has_store = moving.values().flatten().any(|volume| is_internal(&volume.name));
-    let usage = if has_store { Usage::count(context).await } else { Usage::default() };
+    let usage = if moving.is_empty() { Usage::default() } else { Usage::count(context).await };
     let plans = moving.iter().map(|((from, to), volumes)| {
-        plan(&survey, &after, (&map.pools[from], &map.pools[to]), volumes, |lineage| {
-            usage.stored_bytes(lineage)
-        })
+        plan(&survey, &after, (&map.pools[from], &map.pools[to]), volumes, |lineage| usage.stored(lineage))
     });
     Ok((reply, plans.collect()))
 }
@@ -194,6 +197,18 @@ mod tests {
     use xsan_protocol::error::Code;
 
     use super::*;
+
+    #[test]
+    fn a_code_is_refused_before_the_upgrade_is_finished() {
+        let old = sample::at_level(&sample::state(3, 3), FeatureLevel::POLICIES);
+        let with_code = |data, parity| {
+            let erasure = Some(proto::ErasureCode { data, parity });
+            at_level(&old, proto::PolicyChange { erasure, ..Default::default() })
+                .map_err(|error| error.code())
+        };
+        assert_eq!(with_code(2, 1), Err(Code::UpgradeUnfinished));
+        assert_eq!(with_code(0, 0), Ok(proto::PolicyChange::default()));
+    }
 
     #[test]
     fn only_the_locality_home_needs_its_feature_level() {

@@ -8,15 +8,19 @@ use xsan_control_core::state::command::{AddFileSystem, Command, SetStorePolicy};
 use xsan_control_core::timing::LEADER_WAIT;
 use xsan_nodekit::random;
 use xsan_protocol::error::Code;
+use xsan_protocol::ids::VolumeId;
 use xsan_protocol::proto::{self, ObjectStore, ObjectStoreStatus, StoreKind};
+use xsan_trust::Caller;
 
 use super::buckets::newest;
 use super::error::ApiError;
 use super::{Context, policy};
 use crate::clock::unix_ms;
 use crate::observe::fit::refuse_new_store;
+use crate::observe::footprint::Footprints;
 use crate::observe::status::object_store;
 use crate::observe::survey::Survey;
+use crate::observe::usage::Usage;
 use crate::raft::handle::ProposeError;
 
 /// The feature that needs a level, for the message that refuses it.
@@ -77,6 +81,25 @@ pub async fn list(context: &Context) -> proto::ListObjectStoresReply {
     let mut stores: Vec<_> = stores.map(|store| object_store(&state, store)).collect();
     stores.sort_by(|a, b| a.name.cmp(&b.name));
     proto::ListObjectStoresReply { stores }
+}
+
+/// A tenant gets no sizes of a store that also has the buckets of others.
+pub async fn measure(
+    context: &Context,
+    caller: &Caller,
+    request: proto::MeasureStoreRequest,
+) -> Result<proto::Footprint, ApiError> {
+    let proto::MeasureStoreRequest { kind, name } = request;
+    let kind =
+        StoreKind::try_from(kind).map_err(|_| ApiError::Invalid { field: "kind", object: name.clone() })?;
+    newest(context).await;
+    let (survey, usage) = tokio::join!(Survey::of_serving(context), Usage::count(context));
+    let store = find(&survey.state, kind, &name)?;
+    let [data, metadata] =
+        [store.data_volume, store.metadata_volume].map(|id| &survey.state.map().volumes[&VolumeId(id)]);
+    let is_own = survey.state.catalog().buckets_in(store.id).all(|bucket| caller.rights.covers(&bucket.name));
+    let usage = if is_own { usage } else { Usage::default() };
+    Ok(Footprints::new(&survey, &usage).of(data, Some(metadata)))
 }
 
 pub async fn create_file_system(

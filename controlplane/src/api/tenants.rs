@@ -128,6 +128,7 @@ requests! {
         std::iter::once(&r.volume).chain(&r.snapshots).try_for_each(|name| tenant.may_name("volume", name))
     };
     CreateBucketRequest => |r, tenant| tenant.uses("bucket", &r.name).and(tenant.may_name("object store", &r.store));
+    MeasureStoreRequest => |r, tenant| tenant.uses(if r.kind() == StoreKind::Files { "file system" } else { "bucket" }, &r.name);
     ListBucketsRequest => |r, tenant| tenant.may_name("bucket", &r.name);
     CreateFileSystemRequest FileSnapshotName => |r, tenant| tenant.uses("file system", &r.name);
     ListFileSnapshotsRequest => |r, tenant| tenant.may_name("file system", &r.file_system);
@@ -224,7 +225,7 @@ replies! {
     // These are about the objects of the request, or have no name.
     Volume VolumeStatus Task BucketStatus ObjectStoreStatus FileSnapshot AccessKey UserCertificate GetAuthorityReply
     ListGatewaysReply DeleteVolumeReply DeleteSnapshotReply DeleteFileSystemReply DeleteKeyReply ReportTaskReply
-    EndTaskReply ListMissingReply
+    EndTaskReply ListMissingReply Footprint
         => |_, _| ();
     // No request of a tenant leads to these.
     NodeStatus NodePlan Policy PolicyPlan DeletePolicyReply SetVolumePolicyReply SetStorePolicyReply ListPoolReply

@@ -495,6 +495,7 @@ pub fn decode_proposals(message: &proto::GroupProposals) -> Vec<Proposal> {
             Ok(Change::Lead) => ProposedChange::Lead,
             Ok(Change::Settle) => ProposedChange::Settle,
             Ok(Change::Renew) => ProposedChange::Renew,
+            Ok(Change::SwitchKeeper) => ProposedChange::SwitchKeeper,
             Ok(Change::Unspecified) | Err(_) => return None,
         };
         Some(Proposal {

@@ -3,15 +3,17 @@
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, DataStarted, GroupChange};
 use xsan_control_core::state::error::Refusal;
+use xsan_protocol::cold::Keeper;
 use xsan_protocol::error::Code;
 use xsan_protocol::map::{Group, Member, Node, Pool, Store};
 use xsan_protocol::proto;
 
 use super::forecast::{apply_settled, forecast};
+use super::keepers::count_groups;
 use super::plans::{add_forecast, at_rate};
 use super::survey::Survey;
 
-/// Plans the removal of a store of `node`. The plan has a refusal if replicas would stay on the store.
+/// Plans the removal of a store of `node`. The plan has a refusal if replicas or fragments would stay on the store.
 pub fn removal(survey: &Survey, node: &Node, store: &Store) -> proto::NodePlan {
     let groups = || survey.state.groups().map(|(_, group)| group);
     let is_here = |group: &&Group| group.members.iter().any(|member| member.store == store.id);
@@ -21,6 +23,7 @@ pub fn removal(survey: &Survey, node: &Node, store: &Store) -> proto::NodePlan {
         groups: groups().filter(is_here).count() as u32,
         primary_groups: groups().filter(is_here).filter(|group| group.primary == Some(node.id)).count()
             as u32,
+        keeper_groups: count_groups(&survey.state, |keeper| keeper.store == store.id),
         ..at_rate(survey)
     };
     let mut process = node.data.clone().expect("the node has the store");
@@ -51,7 +54,12 @@ pub fn removal(survey: &Survey, node: &Node, store: &Store) -> proto::NodePlan {
         .values()
         .find(|other| !survey.serves(other.id) && !survey.out().contains(&other.id));
     let limit = survey.state.settings().fill_limit_percent;
+    let undecodable = count_undecodable(survey, |keeper| keeper.store == store.id);
+    let held = if plan.keeper_groups == 0 { "replicas" } else { "replicas or sets of fragments" };
     let message = match down {
+        _ if store.failed && undecodable > 0 => format!(
+            "has failed, and the cold data of {undecodable} groups needs its fragments; repair it and restart its node"
+        ),
         _ if stranded == 0 => return plan,
         _ if store.failed => format!(
             "has failed, and holds the only replica of {stranded} groups; repair it and restart its node"
@@ -60,7 +68,7 @@ pub fn removal(survey: &Survey, node: &Node, store: &Store) -> proto::NodePlan {
             format!("cannot be emptied while node {} is down; start or remove that node", down.name)
         }
         None => format!(
-            "holds {stranded} replicas that no other store can take: each needs a failure domain of its own, room below \
+            "holds {stranded} {held} that no other store can take: each needs a failure domain of its own, room below \
              the fill limit of {limit} %, and encryption if its policy has that. It moves within its node only if its \
              group can serve without it. Add a device or a node first"
         ),
@@ -68,6 +76,15 @@ pub fn removal(survey: &Survey, node: &Node, store: &Store) -> proto::NodePlan {
     let object = format!("device {} of node {}", store.device, node.name);
     let refusal = Refusal { code: Code::DeviceNeeded, message: format!("{object} {message}"), object };
     proto::NodePlan { refusal: Some((&refusal).into()), ..plan }
+}
+
+/// Counts the groups that have such a keeper, and too few keepers with working stores to decode their cold data.
+fn count_undecodable(survey: &Survey, is_concerned: impl Fn(&Keeper) -> bool) -> usize {
+    let groups = survey.state.groups().filter(|(pool, group)| {
+        group.present_keepers().any(&is_concerned)
+            && pool.code.is_some_and(|code| survey.state.working_keepers(group).count() < code.data.into())
+    });
+    groups.count()
 }
 
 /// Lets the learners on serving nodes act. The planner moves nothing while a group waits for one.
@@ -83,7 +100,7 @@ fn complete_copies(survey: &Survey, state: &mut ClusterState) {
     apply_settled(state, changes);
 }
 
-/// Refuses the removal of a device that the map lacks, while a store that it lacks has the only replica of a group.
+/// Refuses the removal of a device that the map lacks, while a store that it lacks has data that no other can restore.
 pub fn refuse_unknown(survey: &Survey, node: &Node, device: &str) -> Option<Refusal> {
     let is_listed = |id| node.data.iter().flat_map(|data| &data.stores).any(|store| store.id == id);
     let groups = survey.state.groups().filter(|(_, group)| {
@@ -91,8 +108,13 @@ pub fn refuse_unknown(survey: &Survey, node: &Node, device: &str) -> Option<Refu
             && group.holders().all(|holder| holder.node == node.id && !is_listed(holder.store))
     });
     let (count, object) = (groups.count(), format!("device {device} of node {}", node.name));
-    let message = format!(
-        "{object} may hold the only replica of {count} groups; bring it or its key back, and restart its node"
-    );
-    (count > 0).then_some(Refusal { code: Code::DeviceNeeded, message, object })
+    let held =
+        match (count, count_undecodable(survey, |keeper| keeper.node == node.id && !is_listed(keeper.store)))
+        {
+            (0, 0) => return None,
+            (0, count) => format!("fragments that the cold data of {count} groups needs"),
+            (count, _) => format!("the only replica of {count} groups"),
+        };
+    let message = format!("{object} may hold {held}; bring it or its key back, and restart its node");
+    Some(Refusal { code: Code::DeviceNeeded, message, object })
 }

@@ -13,7 +13,8 @@ use xsan_protocol::proto;
 use xsan_protocol::proto::cluster_client::ClusterClient;
 use xsan_protocol::proto::link_message::Body;
 
-use super::Context;
+use super::survey::Survey;
+use super::{Context, keepers};
 use crate::clock::unix_ms;
 use crate::events::EVENTS_MAX;
 use crate::guests::libvirt;
@@ -322,6 +323,10 @@ pub async fn locate(
         block_index: u64::from(index.0),
     };
     let replicas = group.members.iter().map(|member| replica(context, state, group, member, query));
+    let keepers = match pool.code {
+        Some(code) => keepers::describe(&Survey::of_serving(context).await, code, group),
+        None => Vec::new(),
+    };
     Some(proto::LocateBlockReply {
         lineage: volume.lineage.0,
         layer: volume.top.0,
@@ -329,6 +334,8 @@ pub async fn locate(
         group: id.0,
         epoch: group.epoch.0,
         replicas: join_all(replicas).await,
+        code: pool.code.map(|code| code.to_message()),
+        keepers,
     })
 }
 

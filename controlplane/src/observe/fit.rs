@@ -2,8 +2,10 @@
 //!
 //! The check counts what earlier moves still bring, and assumes that placement spreads the groups by free space.
 //! It is a forecast: clients go on writing. The data processes keep the limit in any case.
+//!
+//! Data arrives hot, but cools early in full stores. So a move to a pool with a code fits if its fragments do.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::error::Refusal;
@@ -15,23 +17,24 @@ use xsan_protocol::map::{Pool, Room, bytes_for_moves};
 use xsan_protocol::objects::describe_volume;
 use xsan_protocol::placement::Domain;
 use xsan_protocol::policy::Spread;
-use xsan_protocol::proto::ObjectStore;
+use xsan_protocol::proto::{ObjectStore, UsableSpace};
 use xsan_protocol::units::BLOCK_SIZE;
 
 use super::forecast;
-use super::moves::describe;
+use super::moves::{describe, describe_fragments, describe_replicas};
 use super::survey::Survey;
+use super::usage::Stored;
 
 /// The bytes that each store can still take. Below zero if it is above the limit.
 type Rooms = BTreeMap<(NodeId, StoreId), i128>;
 
 /// Returns the refusal of the first new move in `after` that does not fit.
 ///
-/// `stored` returns the bytes of one replica of a lineage.
+/// `stored` returns the data of a lineage.
 pub fn refuse_too_large(
     survey: &Survey,
     after: &ClusterState,
-    stored: impl Fn(Lineage) -> u64,
+    stored: impl Fn(Lineage) -> Stored,
 ) -> Option<Refusal> {
     let (map, limit) = (after.map(), after.settings().fill_limit_percent);
     let mut rooms = rooms(survey, &stored);
@@ -41,9 +44,18 @@ pub fn refuse_too_large(
     for lineage in moves {
         let Some(volume) = after.volumes_of(lineage).next() else { continue };
         let (from, to) = (&map.pools[&volume.pool], &map.pools[&after.destination(volume)]);
-        let bytes = i128::from(stored(lineage));
-        spread(after, from, bytes, &mut rooms);
-        let (needed, free) = (bytes * i128::from(to.replica_count), usable(after, to, bytes, &rooms));
+        release(after, from, stored(lineage), 1, &mut rooms);
+        let bytes = i128::from(stored(lineage).bytes());
+        let (replicas, fragments) = (Layout::replicas(after, to), Layout::fragments(after, to));
+        let fits = |layout: &Layout, bytes| layout.usable(bytes, &rooms) >= layout.needed(bytes);
+        // All data passes through the replicas. It stays there if only they have the room.
+        let fragments = fragments.filter(|fragments| {
+            volume.cold_after_ms != 0
+                && fits(&replicas, 1)
+                && (fits(fragments, bytes) || !fits(&replicas, bytes))
+        });
+        let layout = fragments.unwrap_or(replicas);
+        let (needed, free) = (layout.needed(bytes), layout.usable(bytes, &rooms));
         if is_new(&lineage) && map.room_needed(lineage) == Some(Room::Free) && free < needed {
             let size = |bytes: i128| Size(u64::try_from(bytes).unwrap_or(u64::MAX));
             let object = describe_volume(&volume.name);
@@ -56,7 +68,7 @@ pub fn refuse_too_large(
             );
             return Some(Refusal { code: Code::MoveTooLarge, object, message });
         }
-        spread(after, to, -bytes, &mut rooms);
+        layout.spread(-bytes, &mut rooms);
     }
     None
 }
@@ -91,7 +103,7 @@ pub fn refuse_new_store(survey: &Survey, after: &ClusterState, new: &ObjectStore
 ///
 /// A store's report is up to a second old, and may be missing. The counted data is exact, but lacks the overhead.
 /// So the smaller of the two rooms applies.
-fn rooms(survey: &Survey, stored: impl Fn(Lineage) -> u64) -> Rooms {
+fn rooms(survey: &Survey, stored: impl Fn(Lineage) -> Stored) -> Rooms {
     let (map, limit) = (survey.state.map(), survey.state.settings().fill_limit_percent);
     let room = |capacity, used| i128::from(bytes_for_moves(capacity, limit)) - i128::from(used);
     let mut rooms = Rooms::new();
@@ -102,10 +114,12 @@ fn rooms(survey: &Survey, stored: impl Fn(Lineage) -> u64) -> Rooms {
     let lineages: BTreeMap<_, _> = map.volumes.values().map(|volume| (volume.lineage, volume.pool)).collect();
     let mut pools = BTreeMap::new();
     for (lineage, pool) in lineages {
-        *pools.entry(pool).or_insert(0) += i128::from(stored(lineage));
+        let sum: &mut Stored = pools.entry(pool).or_default();
+        sum.hot_bytes += stored(lineage).hot_bytes;
+        sum.cold_bytes += stored(lineage).cold_bytes;
     }
-    for (pool, bytes) in pools {
-        spread(&survey.state, &map.pools[&pool], -bytes, &mut rooms);
+    for (pool, data) in pools {
+        release(&survey.state, &map.pools[&pool], data, -1, &mut rooms);
     }
     for (store, space) in forecast::usage(survey).stores {
         let reported = room(space.capacity_bytes, space.used_bytes);
@@ -114,33 +128,104 @@ fn rooms(survey: &Survey, stored: impl Fn(Lineage) -> u64) -> Rooms {
     rooms
 }
 
-/// Adds the share that each store has of a lineage with these bytes to its room.
-fn spread(state: &ClusterState, pool: &Pool, bytes: i128, rooms: &mut Rooms) {
-    for member in pool.groups().flat_map(|group| state.map().groups[&group].acting()) {
-        rooms
-            .entry((member.node, member.store))
-            .and_modify(|room| *room += bytes / i128::from(pool.group_count));
+/// Adds the space of some data of a pool to the rooms. The `sign` -1 subtracts it.
+fn release(state: &ClusterState, pool: &Pool, data: Stored, sign: i128, rooms: &mut Rooms) {
+    Layout::replicas(state, pool).spread(sign * i128::from(data.hot_bytes), rooms);
+    if let Some(fragments) = Layout::fragments(state, pool) {
+        fragments.spread(sign * i128::from(data.cold_bytes), rooms);
     }
 }
 
-/// The room that replicas of this size can use in the stores of a pool. A failure domain holds at most one.
-fn usable(state: &ClusterState, pool: &Pool, bytes: i128, rooms: &Rooms) -> i128 {
-    let mut stores: Vec<_> = pool
-        .groups()
-        .flat_map(|group| &state.map().groups[&group].members)
-        .map(|member| (member.node, member.store))
-        .collect();
-    stores.sort_unstable();
-    stores.dedup();
-    let mut domains = BTreeMap::new();
-    for store in stores {
-        let node = &state.map().nodes[&store.0];
-        let name = if pool.spread == Spread::Domains { node.failure_domain.as_str() } else { "" };
-        // The room of a store without a data process is unknown.
-        *domains.entry(Domain::of(node.id, name)).or_insert(0) +=
-            rooms.get(&store).map_or(bytes, |room| (*room).max(0));
+/// The new data that fits, for each kind of replicas and fragments. Leaves out those with too few nodes that answer.
+pub fn usable_space(survey: &Survey) -> Vec<UsableSpace> {
+    let (state, mut rooms) = (&*survey.state, Rooms::new());
+    for (node, answer) in &survey.answers {
+        for store in answer.status.data.iter().flat_map(|data| &data.stores).filter(|store| !store.failed) {
+            let limit = bytes_for_moves(store.capacity_bytes, state.settings().fill_limit_percent);
+            rooms.insert((*node, StoreId(store.id)), i128::from(limit) - i128::from(store.used_bytes));
+        }
     }
-    domains.into_values().map(|room| room.min(bytes)).sum()
+    let mut all = BTreeMap::new();
+    for pool in state.map().pools.values() {
+        let fragments = describe_fragments(pool).zip(Layout::fragments(state, pool));
+        for (name, layout) in
+            [(describe_replicas(pool), Layout::replicas(state, pool))].into_iter().chain(fragments)
+        {
+            let most = all.entry(name).or_default();
+            *most = layout.largest(&rooms).max(*most);
+        }
+    }
+    all.into_iter().filter_map(|(layout, bytes)| Some(UsableSpace { layout, free_bytes: bytes? })).collect()
+}
+
+/// The replicas or the fragments of a pool: `count` parts in different failure domains.
+struct Layout<'a> {
+    state: &'a ClusterState,
+    pool: &'a Pool,
+    count: u8,
+    /// This many parts together have the size of the data.
+    data_parts: u8,
+    /// The store of each part of each group, and whether it is still being filled.
+    places: Vec<((NodeId, StoreId), bool)>,
+}
+
+impl<'a> Layout<'a> {
+    fn replicas(state: &'a ClusterState, pool: &'a Pool) -> Self {
+        let members = pool.groups().flat_map(|group| &state.map().groups[&group].members);
+        let places = members.map(|member| ((member.node, member.store), member.learner)).collect();
+        Self { state, pool, count: pool.replica_count, data_parts: 1, places }
+    }
+
+    fn fragments(state: &'a ClusterState, pool: &'a Pool) -> Option<Self> {
+        let code = pool.code?;
+        let keepers = pool.groups().flat_map(|group| &state.map().groups[&group].keepers);
+        let places = keepers.map(|keeper| ((keeper.node, keeper.store), keeper.is_incoming)).collect();
+        Some(Self { state, pool, count: code.width(), data_parts: code.data, places })
+    }
+
+    fn part(&self, bytes: i128) -> i128 {
+        bytes / i128::from(self.data_parts)
+    }
+
+    fn needed(&self, bytes: i128) -> i128 {
+        self.part(bytes) * i128::from(self.count)
+    }
+
+    /// Adds the share that each store has of this much data to its room.
+    fn spread(&self, bytes: i128, rooms: &mut Rooms) {
+        for (store, _) in self.places.iter().filter(|(_, is_new)| !is_new) {
+            rooms
+                .entry(*store)
+                .and_modify(|room| *room += self.part(bytes) / i128::from(self.pool.group_count));
+        }
+    }
+
+    /// The room of each failure domain. A store whose room is unknown counts as `unknown`, or not at all.
+    fn domains(&self, rooms: &Rooms, unknown: Option<i128>) -> Vec<i128> {
+        let mut domains = BTreeMap::new();
+        for store in BTreeSet::from_iter(self.places.iter().map(|(store, _)| store)) {
+            let Some(room) = rooms.get(store).copied().or(unknown) else { continue };
+            let node = &self.state.map().nodes[&store.0];
+            let name = if self.pool.spread == Spread::Domains { node.failure_domain.as_str() } else { "" };
+            *domains.entry(Domain::of(node.id, name)).or_insert(0) += room.max(0);
+        }
+        domains.into_values().collect()
+    }
+
+    /// The room that the parts of this much data can use. A failure domain holds at most one.
+    fn usable(&self, bytes: i128, rooms: &Rooms) -> i128 {
+        let part = self.part(bytes);
+        self.domains(rooms, Some(part)).into_iter().map(|room| room.min(part)).sum()
+    }
+
+    /// The most data that fits. If each of the largest domains takes one part, the others must take the rest.
+    fn largest(&self, rooms: &Rooms) -> Option<u64> {
+        let mut domains = self.domains(rooms, None);
+        domains.sort_unstable();
+        let surplus = domains.len().checked_sub(self.count.into())?;
+        let part = |rest: u8| domains[..surplus + usize::from(rest)].iter().sum::<i128>() / i128::from(rest);
+        u64::try_from((1..=self.count).map(part).min()? * i128::from(self.data_parts)).ok()
+    }
 }
 
 #[cfg(test)]
@@ -179,7 +264,7 @@ mod tests {
         let state = sample::state(3, 3);
         let limit = i128::from(bytes_for_moves(CAPACITY, state.settings().fill_limit_percent));
         let survey = sample::survey(&state, sample::answers(3, &[3]));
-        let rooms = |bytes: u64| rooms(&survey, |_| bytes).into_values().collect::<Vec<_>>();
+        let rooms = |bytes: u64| rooms(&survey, |_| Stored::hot(bytes)).into_values().collect::<Vec<_>>();
         assert_eq!(rooms(0), [limit - 100, limit - 100, limit]);
         assert_eq!(rooms(512), [limit - 512; 3]);
     }

@@ -27,10 +27,12 @@ const ROUNDS_MAX: usize = 1000;
 pub struct Forecast {
     /// The number of replicas that each node receives.
     pub moves: BTreeMap<NodeId, u64>,
+    pub keeper_moves: u64,
+    /// Of replicas and fragments.
     pub bytes: u64,
     /// Replicas that move to another store of their node. Their groups lack them meanwhile.
     pub moves_within_nodes: u64,
-    /// Replicas that stay on leaving stores, by store.
+    /// Replicas and keepers that stay on leaving stores, by store.
     pub stranded: BTreeMap<StoreId, u64>,
     pub shortage: Shortage,
     /// The node with the fullest store, and the fill of that store in percent.
@@ -69,19 +71,25 @@ pub fn forecast(survey: &Survey, mut state: ClusterState, joined: Option<(Replic
             move_to_targets(&state, group, &targets, count)
         };
         let changes: Vec<GroupChange> = groups.filter_map(next).collect();
-        if changes.is_empty() {
-            break;
-        }
+        let moves_replicas = !changes.is_empty();
         for change in &changes {
             forecast.count(&state.map().groups[&change.group], change, &mut usage);
         }
         apply_settled(&mut state, changes);
+        let keepers = planner.complete_keepers(&mut state, &mut usage);
+        if !moves_replicas && keepers.is_empty() {
+            break;
+        }
+        forecast.keeper_moves += keepers.len() as u64;
+        forecast.bytes += keepers.iter().map(|keeper| keeper.bytes).sum::<u64>();
     }
     let stores = state.map().nodes.values().flat_map(|node| &node.data).flat_map(|data| &data.stores);
     for store in stores.filter(|store| store.leaving) {
         let groups =
             state.groups().filter(|(_, group)| group.members.iter().any(|member| member.store == store.id));
-        forecast.stranded.insert(store.id, groups.count() as u64);
+        let keepers =
+            state.groups().flat_map(|(_, group)| &group.keepers).filter(|keeper| keeper.store == store.id);
+        forecast.stranded.insert(store.id, (groups.count() + keepers.count()) as u64);
     }
     let percent = |space: &StoreSpace| space.used_bytes.saturating_mul(100) / space.capacity_bytes.max(1);
     let stays = |node: &NodeId| state.candidates(&out).iter().any(|candidate| candidate.node == *node);
@@ -102,7 +110,7 @@ pub fn apply_settled(state: &mut ClusterState, changes: Vec<GroupChange>) {
     state.apply(&Command::ReconfigureGroups(settled));
 }
 
-/// Estimates the bytes of replicas that are planned but not started yet.
+/// Estimates the bytes of replicas that are planned but not started yet, and those that new keepers lack.
 ///
 /// The sum has the bytes that groups lack and, if replicas will move, those of `bytes_below_mean`.
 /// The estimate comes from a single plan, because every cluster status requests it.
@@ -113,7 +121,7 @@ pub fn waiting_bytes(survey: &Survey) -> u64 {
     let nodes = state.map().nodes.keys().map(|node| (*node, view(health(*node)))).collect();
     let mut planner = SpacePlanner::default();
     planner.update(&PlanInput { now: BootTime(0), state, nodes: &nodes, out: &out, usage: &usage });
-    let (mut lacking, mut moves) = (0, false);
+    let (mut lacking, mut moves) = (planner.waiting_keeper_bytes(), false);
     for (pool, group) in state.groups() {
         let is_new = |target: &&Replica| survey.serves(target.node) && group.member(target.node).is_none();
         let new = planner.targets()[&group.id].iter().filter(is_new).count();

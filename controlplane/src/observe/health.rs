@@ -8,13 +8,13 @@ use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::health::{Check, fill_check, fill_percent};
 use xsan_protocol::ids::NodeId;
-use xsan_protocol::map::{Access, Member};
-use xsan_protocol::objects::volume_label;
+use xsan_protocol::map::Access;
+use xsan_protocol::objects::{describe_volume, volume_label};
 use xsan_protocol::policy::Media;
 use xsan_protocol::proto::{self, Stage, StoreKind, TaskKind, TaskState};
 
 use super::survey::Survey;
-use super::{levels, tasks};
+use super::{keepers, levels, tasks};
 use crate::scrub::is_overdue;
 
 /// Free space of a node's directories below which they count as nearly full, or full.
@@ -33,6 +33,7 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
     check_cluster(survey, status, &mut found);
     check_roster(survey, &mut found);
     check_groups(&status.groups.unwrap_or_default(), &mut found);
+    check_cold_losses(survey, &mut found);
     check_space(survey, &mut found);
     check_devices(survey, &mut found);
     check_scrubs(survey, &mut found);
@@ -171,10 +172,22 @@ fn check_groups(groups: &proto::GroupCounts, found: &mut Findings) {
         }
     };
     add(Check::GroupsUnavailable, groups.inactive, "have too few live replicas and serve no I/O");
-    add(Check::GroupsDegraded, groups.degraded, "have fewer live replicas than wanted");
+    add(Check::ColdUnavailable, groups.cold_unavailable, "have too few live keepers to read all cold data");
+    let lacking = if groups.lacking_fragments == 0 { "replicas" } else { "replicas or fragments" };
+    add(Check::GroupsDegraded, groups.degraded, &format!("have fewer live {lacking} than wanted"));
     add(Check::GroupsAtRisk, groups.at_risk, "stop serving I/O after one more failure");
     let left = groups.resync_bytes_left;
     add(Check::Resync, groups.resyncing, &format!("bring a replica up to date, {left} bytes are left"));
+}
+
+fn check_cold_losses(survey: &Survey, found: &mut Findings) {
+    for (lineage, groups) in keepers::losses(survey) {
+        for volume in survey.state.volumes_of(lineage).filter(|volume| volume.snapshot_of.is_none()) {
+            let message =
+                format!("{} groups have lost cold data of it, its snapshots or its clones", groups.len());
+            found.add(Check::ColdDataLost, describe_volume(&volume.name), message);
+        }
+    }
 }
 
 /// Whether a scrub found damage that no replica can repair, or replicas that differ.
@@ -187,33 +200,38 @@ fn check_space(survey: &Survey, found: &mut Findings) {
     let leader = survey.answers.get(&survey.leader).map(|answer| waits(&answer.status));
     if let Some((replicas, bytes)) = leader.filter(|(replicas, _)| *replicas > 0) {
         let limit = survey.state.settings().fill_limit_percent;
+        let has_keepers = survey.state.map().pools.values().any(|pool| pool.code.is_some());
+        let noun = if has_keepers { "replicas or keepers" } else { "replicas" };
         let message = format!(
-            "{replicas} replicas wait for {bytes} bytes of space in stores that are less than {limit} % full"
+            "{replicas} {noun} wait for {bytes} bytes of space in stores that are less than {limit} % full"
         );
         found.add(Check::SpaceMissing, "groups".to_owned(), message);
     }
 }
 
-/// Reports replicas on other devices than their pool asks for, while a volume uses the pool.
+/// Reports replicas and keepers on other devices than their pool asks for, while a volume uses the pool.
 fn check_devices(survey: &Survey, found: &mut Findings) {
     let map = survey.state.map();
     for pool in map.pools.values().filter(|pool| pool.media != Media::Any) {
-        let media_of = |member: &Member| {
-            let data = map.nodes.get(&member.node)?.data.as_ref()?;
-            data.stores.iter().find(|store| store.id == member.store).map(|store| store.media.as_str())
+        let is_misplaced = |node, store, media: Media| {
+            survey.store(node, store).is_some_and(|store| !media.includes(&store.media))
         };
-        let members = pool.groups().flat_map(|group| map.groups[&group].members.iter());
-        let misplaced =
-            members.filter(|m| media_of(m).is_some_and(|media| !pool.media.includes(media))).count();
+        let groups = || pool.groups().map(|group| &map.groups[&group]);
+        let members = groups().flat_map(|group| &group.members);
+        let members = members.filter(|member| is_misplaced(member.node, member.store, pool.media));
+        let keepers = groups().flat_map(|group| &group.keepers);
+        let keepers = keepers.filter(|keeper| is_misplaced(keeper.node, keeper.store, pool.keeper_media()));
         let policies: BTreeSet<&str> = map
             .volumes
             .values()
             .filter(|volume| volume.pool == pool.id)
             .map(|volume| volume.policy.as_str())
             .collect();
-        if misplaced > 0 && !policies.is_empty() {
-            let policies = policies.into_iter().collect::<Vec<_>>().join(", ");
-            let message = format!("{misplaced} replicas are not on {}", pool.media.name());
+        let policies = Vec::from_iter(policies).join(", ");
+        let kinds =
+            [(members.count(), "replicas", pool.media), (keepers.count(), "keepers", pool.keeper_media())];
+        for (misplaced, noun, media) in kinds.into_iter().filter(|kind| kind.0 > 0 && !policies.is_empty()) {
+            let message = format!("{misplaced} {noun} are not on {}", media.name());
             found.add(Check::DevicesMissing, format!("policy {policies}"), message);
         }
     }
@@ -314,7 +332,10 @@ fn check_node(survey: &Survey, status: &proto::NodeStatus, found: &mut Findings)
             })
             .map(|volume| volume_label(&volume.name))
             .collect();
-        if replicas == 0 && !attached.is_empty() {
+        if status.keeper_groups > 0 {
+            let message = format!("{replicas} replicas and {} keepers are still on it", status.keeper_groups);
+            found.add(Check::NodeLeaving, object(), message);
+        } else if replicas == 0 && !attached.is_empty() {
             found.add(Check::RemovalWaits, object(), format!("attached: {}", attached.join(", ")));
         } else {
             found.add(Check::NodeLeaving, object(), format!("{replicas} replicas are still on it"));

@@ -1,4 +1,4 @@
-//! The ranges of a volume whose groups serve no I/O.
+//! The ranges of a volume whose groups serve no I/O, or may fail reads of its cold data.
 
 use std::collections::BTreeSet;
 
@@ -7,12 +7,13 @@ use xsan_protocol::map::Volume;
 use xsan_protocol::proto::{self, ByteRange};
 use xsan_protocol::units::BLOCK_SIZE;
 
+use super::keepers::{self, Keepers};
 use super::survey::Survey;
 
 /// Blocks of one reply: 1 TiB.
 const BLOCKS_MAX: u64 = 1 << 18;
 
-/// Returns the ranges from the block with the byte `offset` on. A block counts even if it was never written.
+/// Returns the ranges from the block with the byte `offset` on. A block counts even if it is hot, or was never written.
 pub fn ranges(survey: &Survey, volume: &Volume, offset: u64) -> proto::ListMissingReply {
     let (map, block_bytes) = (survey.state.map(), BLOCK_SIZE as u64);
     // A block that moves needs both of its groups.
@@ -21,8 +22,12 @@ pub fn ranges(survey: &Survey, volume: &Volume, offset: u64) -> proto::ListMissi
     let places = Vec::from_iter(places.filter_map(|(pool, lineage)| Some((map.pools.get(&pool)?, lineage))));
     let groups = places.iter().flat_map(|(pool, _)| pool.groups().map(move |id| (pool, id)));
     let stopped: BTreeSet<GroupId> = groups
-        .filter(|(pool, id)| survey.acting(&map.groups[id]) < usize::from(pool.min_replicas))
+        .filter(|(pool, id)| {
+            survey.acting(&map.groups[id]) < usize::from(pool.min_replicas)
+                || Keepers::of(survey, pool, &map.groups[id]).is_some_and(Keepers::are_too_few)
+        })
         .map(|(_, id)| id)
+        .chain(keepers::losses(survey).remove(&volume.lineage).unwrap_or_default())
         .collect();
     let mut reply = proto::ListMissingReply::default();
     if stopped.is_empty() {

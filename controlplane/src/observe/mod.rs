@@ -6,9 +6,11 @@
 pub mod devices;
 pub mod fan_out;
 pub mod fit;
+pub mod footprint;
 pub mod forecast;
 mod health;
 pub mod history;
+pub mod keepers;
 pub mod levels;
 pub mod logs;
 pub mod missing;

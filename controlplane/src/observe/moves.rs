@@ -1,6 +1,6 @@
 //! Describes and estimates moves of volumes between pools.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_control_core::state::ClusterState;
 use xsan_protocol::ids::{Lineage, NodeId, StoreId};
@@ -12,21 +12,37 @@ use xsan_protocol::proto;
 use super::forecast::usage;
 use super::plans::at_rate;
 use super::survey::Survey;
+use super::usage::Stored;
 
-/// Describes the replicas, devices and home of a pool, for example `3 replicas on ssd`.
+/// Describes the replicas, devices, code and home of a pool, for example `3 replicas on ssd`.
 pub fn describe(state: &ClusterState, pool: &Pool) -> String {
-    let devices = match pool.media {
-        Media::Any => "any devices",
-        media => media.name(),
-    };
+    let cold = describe_fragments(pool).map_or_else(String::new, |cold| format!(", cold data as {cold}"));
     let apart = match pool.spread {
         Spread::Domains => "",
         Spread::Nodes => ", whatever the failure domain",
     };
-    let replicas = if pool.replica_count == 1 { "replica" } else { "replicas" };
     let home = pool.home.map_or_else(String::new, |node| format!(", with home {}", state.node_name(node)));
-    let encrypted = if pool.encrypted { "encrypted " } else { "" };
-    format!("{} {encrypted}{replicas} on {devices}{apart}{home}", pool.replica_count)
+    format!("{}{cold}{apart}{home}", describe_replicas(pool))
+}
+
+pub fn describe_replicas(pool: &Pool) -> String {
+    let noun = if pool.replica_count == 1 { "replica" } else { "replicas" };
+    format!("{} {}", pool.replica_count, on_devices(pool, noun, pool.media))
+}
+
+/// Returns a text such as `4+2 fragments on hdd`.
+pub fn describe_fragments(pool: &Pool) -> Option<String> {
+    let (code, on) = (pool.code?, |noun| on_devices(pool, noun, pool.keeper_media()));
+    Some(match (code.data, code.width()) {
+        (1, 1) => format!("1 {}", on("copy")),
+        (1, copies) => format!("{copies} {}", on("copies")),
+        _ => format!("{code} {}", on("fragments")),
+    })
+}
+
+fn on_devices(pool: &Pool, noun: &str, media: Media) -> String {
+    let devices = if media == Media::Any { "any devices" } else { media.name() };
+    format!("{}{noun} on {devices}", if pool.encrypted { "encrypted " } else { "" })
 }
 
 /// Where the data of a lineage moves. Empty if it does not move.
@@ -38,13 +54,13 @@ pub fn moving_to(state: &ClusterState, lineage: Lineage) -> String {
 
 /// Estimates the move of some volumes from one pool to another.
 ///
-/// `stored` returns the counted bytes of one replica of a lineage. The size of a hidden volume says nothing.
+/// `stored` returns the counted data of a lineage. The size of a hidden volume says nothing.
 pub fn plan(
     survey: &Survey,
     after: &ClusterState,
     (from, to): (&Pool, &Pool),
     volumes: &[&Volume],
-    stored: impl Fn(Lineage) -> Option<u64>,
+    stored: impl Fn(Lineage) -> Option<Stored>,
 ) -> proto::MovePlan {
     let usage = usage(survey);
     // The pool may have the data of other volumes too.
@@ -52,9 +68,17 @@ pub fn plan(
     let of_pool = from.groups().filter_map(|group| of_group(group).filter(|((of, ..), _)| *of == group));
     let of_pool: u64 = of_pool.map(|(_, bytes)| *bytes).sum();
     let size_of = |volume: &Volume| {
-        stored(volume.lineage).filter(|_| is_internal(&volume.name)).unwrap_or(volume.size_bytes)
+        stored(volume.lineage).filter(|_| is_internal(&volume.name)).map_or(volume.size_bytes, Stored::bytes)
     };
     let size = volumes.iter().fold(0u64, |sum, volume| sum.saturating_add(size_of(volume)));
+    let cold_after_ms = |volume: &Volume| after.map().volumes[&volume.id].cold_after_ms;
+    let lineages =
+        BTreeMap::from_iter(volumes.iter().map(|volume| (volume.lineage, cold_after_ms(volume) != 0)));
+    let sum = |bytes: &dyn Fn(Stored, bool) -> u64| -> Option<u64> {
+        lineages.iter().map(|(lineage, cools)| Some(bytes(stored(*lineage)?, *cools))).sum()
+    };
+    let raw_bytes_peak = sum(&|data, _| Stored::hot(data.bytes()).raw_bytes(to));
+    let replicated = |bytes: u64| bytes.saturating_mul(u64::from(to.replica_count));
     let members: BTreeSet<(NodeId, StoreId)> = to
         .groups()
         .filter_map(|group| after.map().groups.get(&group))
@@ -65,13 +89,26 @@ pub fn plan(
     proto::MovePlan {
         from: describe(after, from),
         to: describe(after, to),
-        bytes_max: of_pool.min(size).saturating_mul(u64::from(to.replica_count)),
+        bytes_max: match from.code.or(to.code) {
+            // The reports of replicas leave out cold data.
+            Some(_) => raw_bytes_peak.unwrap_or(replicated(size)),
+            None => replicated(of_pool.min(size)),
+        },
         bytes_per_second: rate.bytes_per_second,
         rate_is_measured: rate.rate_is_measured,
         bytes_free: free.map(|(_, space)| space.capacity_bytes.saturating_sub(space.used_bytes)).sum(),
         volumes: volumes.iter().map(|volume| volume_label(&volume.name)).collect(),
         replicas_before: u32::from(from.replica_count),
         replicas_after: u32::from(to.replica_count),
+        raw_bytes_before: sum(&|data, _| data.raw_bytes(from)),
+        raw_bytes_after: sum(&|data, cools| {
+            let data = if cools { Stored::cold(data.bytes()) } else { Stored::hot(data.bytes()) };
+            data.raw_bytes(to)
+        }),
+        raw_bytes_peak,
+        code_before: from.code.map(|code| code.to_message()),
+        code_after: to.code.map(|code| code.to_message()),
+        cold_after_ms: volumes.iter().copied().map(cold_after_ms).max().unwrap_or(0),
     }
 }
 
@@ -93,7 +130,9 @@ mod tests {
         }
         let data = &state.map().volumes[&VolumeId(state.catalog().stores[0].data_volume)];
         let pool = &state.map().pools[&data.pool];
-        let plan = plan(&sample::survey(&state, answers), &state, (pool, pool), &[data], |_| Some(4096));
+        let plan = plan(&sample::survey(&state, answers), &state, (pool, pool), &[data], |_| {
+            Some(Stored::hot(4096))
+        });
         assert_eq!(
             (plan.bytes_max, plan.volumes),
             (2 * 4096, vec!["object store default (data)".to_owned()])

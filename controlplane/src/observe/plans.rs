@@ -13,11 +13,13 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BlockIndex, BootId, GroupId, Incarnation, NodeId, PoolId, StoreId};
 use xsan_protocol::map::{DataProcess, Node, Store};
 use xsan_protocol::objects::volume_label;
-use xsan_protocol::placement::{Candidate, Replica, place, place_what_fits};
+use xsan_protocol::placement::{Candidate, Domain, Replica, place, place_what_fits};
+use xsan_protocol::policy::Spread;
 use xsan_protocol::proto;
 use xsan_protocol::units::BLOCK_SIZE;
 
 use super::forecast::{self, Forecast, forecast};
+use super::keepers::{Keepers, count_groups};
 use super::survey::{Survey, is_at_risk};
 
 /// The assumed speed of resync in bytes a second, if none is in progress: a nearly full 1 Gb/s network.
@@ -42,7 +44,9 @@ pub fn maintenance(survey: &Survey, node: &Node, request: &proto::SetMaintenance
     let mut plan = plan(survey, node);
     if request.on && serves {
         let others = |other| survey.serves(other) && !survey.state.is_in_maintenance(other);
-        plan.groups_stopped = count(survey.state.stopped_without(node.id, others).len());
+        let mut stopped = BTreeSet::from_iter(survey.state.stopped_without(node.id, others));
+        stopped.extend(cold_in_doubt(survey, node.id, others));
+        plan.groups_stopped = count(stopped.len());
         plan.groups_at_risk = at_risk_without(survey, node.id);
     }
     // A node that is down already serves nothing, so its maintenance stops no group.
@@ -92,17 +96,51 @@ pub fn removal(survey: &Survey, node: &Node, request: &proto::RemoveNodeRequest)
     let lost = groups_held_alone(survey, node.id);
     let departure = if request.force { Departure::Lost } else { Departure::Leaving };
     let refusal = if request.force {
-        plan.groups_lost = lost.iter().map(|group| group.0).collect();
-        plan.volumes_lost = volumes_of(&survey.state, &lost);
-        plan.groups_in_doubt = count(groups_in_doubt(survey, node.id));
+        add_losses(&mut plan, survey, node.id, lost);
         refuse_live_node(survey, node).or_else(|| refuse_unagreed_losses(node, &plan, request.agreed))
     } else {
         refuse_too_few_others(survey, node)
+            .or_else(|| refuse_too_few_keepers(survey, node))
             .or(full)
             .or_else(|| refuse_dead_only_copy(survey, node, lost.len()))
     };
     let command = Command::LeaveNode(LeaveNode { node: node.id.0, departure: departure.to_message() });
     Planned { command, plan, refusal }
+}
+
+/// Adds the losses of a forced removal. `lost`: the groups whose only replica is on the node.
+fn add_losses(plan: &mut proto::NodePlan, survey: &Survey, node: NodeId, mut lost: Vec<GroupId>) {
+    let cold = Vec::from_iter(cold_lost(survey, node).into_iter().filter(|group| !lost.contains(group)));
+    plan.cold_groups_lost = count(cold.len());
+    lost.extend(cold);
+    plan.groups_lost = lost.iter().map(|group| group.0).collect();
+    plan.volumes_lost = volumes_of(&survey.state, &lost);
+    let in_doubt = groups_in_doubt(survey, node);
+    let cold = cold_in_doubt(survey, node, |_| true)
+        .filter(|group| !lost.contains(group) && !in_doubt.contains(group));
+    plan.cold_groups_in_doubt = count(cold.count());
+    plan.groups_in_doubt = count(in_doubt.len()) + plan.cold_groups_in_doubt;
+}
+
+/// Returns the groups whose cold data needs the fragments of `node`, even if all other nodes come back.
+fn cold_lost(survey: &Survey, node: NodeId) -> Vec<GroupId> {
+    survey.state.undecodable_without(node, |other| survey.state.departure(other) != Departure::Lost)
+}
+
+/// Returns the groups with fragments on `node` that have too few live, complete keepers on the other nodes that stay.
+fn cold_in_doubt(
+    survey: &Survey,
+    node: NodeId,
+    stays: impl Fn(NodeId) -> bool,
+) -> impl Iterator<Item = GroupId> {
+    let kept = survey
+        .state
+        .groups()
+        .filter(move |(_, group)| group.present_keepers().any(|keeper| keeper.node == node));
+    kept.filter_map(move |(pool, group)| {
+        let others = Keepers::among(survey, pool, group, |keeper| keeper.node != node && stays(keeper.node))?;
+        others.spare().is_none().then_some(group.id)
+    })
 }
 
 /// Plans the join of a node with one store of this size.
@@ -188,6 +226,7 @@ fn join(state: &mut ClusterState, capacity_bytes: u64, failure_domain: String) -
 /// Copies the results of a forecast into a plan.
 pub(super) fn add_forecast(plan: &mut proto::NodePlan, survey: &Survey, forecast: &Forecast) {
     plan.moves = count(forecast.replicas());
+    plan.keeper_moves = count(forecast.keeper_moves);
     plan.bytes_to_move = forecast.bytes;
     plan.replicas_without_room = forecast.shortage.replicas;
     plan.bytes_without_room = forecast.shortage.bytes;
@@ -247,6 +286,7 @@ fn plan(survey: &Survey, node: &Node) -> proto::NodePlan {
         node: node.id.0,
         groups: count(groups().filter(|group| group.member(node.id).is_some()).count()),
         primary_groups: count(groups().filter(|group| group.primary == Some(node.id)).count()),
+        keeper_groups: count_groups(&survey.state, |keeper| keeper.node == node.id),
         ..at_rate(survey)
     }
 }
@@ -255,7 +295,10 @@ fn plan(survey: &Survey, node: &Node) -> proto::NodePlan {
 fn at_risk_without(survey: &Survey, node: NodeId) -> u32 {
     let groups = survey.state.groups().filter(|(pool, group)| {
         let acts = group.acting().any(|member| member.node == node);
+        let keeps = group.present_keepers().any(|keeper| keeper.node == node);
+        let others = Keepers::among(survey, pool, group, |keeper| keeper.node != node);
         acts && is_at_risk(pool, survey.acting(group).saturating_sub(1))
+            || keeps && others.is_some_and(Keepers::are_at_risk)
     });
     count(groups.count())
 }
@@ -343,16 +386,16 @@ fn groups_held_alone(survey: &Survey, node: NodeId) -> Vec<GroupId> {
     alone.map(|(_, group)| group.id).collect()
 }
 
-/// Counts the groups that have other copies, none of which is both complete and on a serving node.
+/// Returns the groups that have other copies, none of which is both complete and on a serving node.
 /// The other copies are on nodes that are down, or have lost writes.
-fn groups_in_doubt(survey: &Survey, node: NodeId) -> usize {
+fn groups_in_doubt(survey: &Survey, node: NodeId) -> BTreeSet<GroupId> {
     let stays = |other: NodeId| other != node && survey.state.departure(other) != Departure::Lost;
     let groups = survey.state.groups().filter(|(_, group)| {
         let mut others = group.holders().filter(|member| stays(member.node)).peekable();
         let holds = group.holders().any(|member| member.node == node);
         holds && others.peek().is_some() && others.all(|member| !survey.has_everything(group.id, member))
     });
-    groups.count()
+    groups.map(|(_, group)| group.id).collect()
 }
 
 /// Returns the names of the volumes that have a block in one of `groups`.
@@ -419,6 +462,29 @@ fn refuse_too_few_others(survey: &Survey, node: &Node) -> Option<Refusal> {
         node,
         format!("node {} cannot leave: without it and the nodes that are down, {error}", node.name),
     ))
+}
+
+/// Refuses if the remaining nodes cannot keep all fragments of a code, or cannot restore those of a dead node.
+fn refuse_too_few_keepers(survey: &Survey, node: &Node) -> Option<Refusal> {
+    let (name, candidates) = (&node.name, others(survey, node.id));
+    let too_wide = survey.state.map().pools.values().find_map(|pool| {
+        let (code, is_by_domain) = (pool.code?, pool.spread == Spread::Domains);
+        let domains = candidates.iter().filter(|other| !other.stores.is_empty());
+        let domains = domains.map(|other| Domain::of(other.node, if is_by_domain { &other.failure_domain } else { "" }));
+        let (left, width) = (BTreeSet::from_iter(domains).len(), code.width());
+        (left < width.into()).then(|| format!(
+            "node {name} cannot leave: without it and the nodes that are down, {left} failure domains are left, \
+             and the code {code} needs {width}"
+        ))
+    });
+    let lost = if survey.serves(node.id) { 0 } else { cold_lost(survey, node.id).len() };
+    let dead = (lost > 0).then(|| {
+        format!(
+            "node {name} is down, and the cold data of {lost} groups needs its fragments; \
+             bring it back, or declare them lost with --force"
+        )
+    });
+    too_wide.or(dead).map(|message| needed(node, message))
 }
 
 /// Refuses if a node that receives replicas has too little space.

@@ -11,10 +11,12 @@ use xsan_protocol::map::{Group, Node, Pool, Volume};
 use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto;
 
+use super::footprint::Footprints;
+use super::keepers::{self, Keepers};
 use super::plans::{volumes_of, waiting_bytes};
 use super::survey::{Survey, is_at_risk};
 use super::usage::Usage;
-use super::{Context, health, levels, moves};
+use super::{Context, fit, health, levels, moves};
 
 /// Whether a group serves I/O, and with how many replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,10 +26,10 @@ enum Service {
     Inactive,
 }
 
-fn service(pool: &Pool, acting: usize) -> Service {
+fn service(pool: &Pool, acting: usize, keepers: Option<Keepers>) -> Service {
     if acting < usize::from(pool.min_replicas) {
         Service::Inactive
-    } else if acting < usize::from(pool.replica_count) {
+    } else if acting < usize::from(pool.replica_count) || keepers.is_some_and(Keepers::lack_fragments) {
         Service::Degraded
     } else {
         Service::Healthy
@@ -40,15 +42,15 @@ fn service(pool: &Pool, acting: usize) -> Service {
 enum VolumeState {
     #[default]
     Healthy,
-    /// The volume serves I/O with fewer replicas than wanted.
+    /// The volume serves I/O with fewer replicas or fragments than wanted.
     Degraded,
     /// The store of a replica is full. Writes fail now or soon.
     Full,
-    /// Scrubs found damage that no replica can repair, or replicas that differ.
+    /// Scrubs found damage that no replica can repair, or replicas that differ. Or cold data is lost.
     Damaged,
     /// There is no leader, so the serving nodes are unknown.
     Unknown,
-    /// Too few replicas are live to serve I/O.
+    /// Too few replicas are live to serve I/O, or too few keepers to read cold data.
     Inactive,
     /// An import or restore has not finished, so clients are refused.
     Incomplete,
@@ -82,9 +84,11 @@ pub async fn of_volumes(context: &Context, wanted: Wanted<'_>) -> Vec<proto::Vol
     let mut statuses = volumes(&survey, wanted);
     let map = survey.state.map();
     let has_losses = map.groups.values().any(|group| group.emptied_below.0 != 0);
+    let footprints = Footprints::new(&survey, &usage);
     for status in &mut statuses {
         let known = status.volume.as_ref().and_then(|volume| map.volumes.get(&VolumeId(volume.id)));
         status.has_lost_data = has_losses && known.is_some_and(|known| map.has_lost_data(known));
+        status.footprint = known.map(|known| footprints.of(known, None));
         status.used_bytes = known.and_then(|known| usage.used_bytes(known));
         status.saved_bytes = known.and_then(|known| usage.saved_bytes(known.lineage));
     }
@@ -111,7 +115,11 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
     let (full, mut damaged, mut inactive) = (full_stores(survey), Vec::new(), BTreeSet::new());
     for (pool, group) in survey.state.groups() {
         let is_full = group.acting().any(|member| full.contains(&member.store));
-        let state = match service(pool, survey.acting(group)) {
+        let keepers = Keepers::of(survey, pool, group);
+        if keepers.is_some_and(Keepers::are_too_few) {
+            inactive.insert(group.id);
+        }
+        let state = match service(pool, survey.acting(group), keepers) {
             Service::Inactive => {
                 inactive.insert(group.id);
                 continue;
@@ -128,6 +136,7 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
         }
     }
     let damaged: BTreeSet<String> = volumes_of(&survey.state, &damaged).into_iter().collect();
+    let losses = keepers::losses(survey);
     let known = &survey.state.map().volumes;
     let mut volumes: Vec<&Volume> = match wanted {
         Wanted::One(id) => known.get(&id).into_iter().collect(),
@@ -148,7 +157,11 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
             }
         }
         let of_pool = worst.get(&known.pool).copied().unwrap_or_default();
-        if damaged.contains(&known.name) { of_pool.max(VolumeState::Damaged) } else { of_pool }
+        if damaged.contains(&known.name) || losses.contains_key(&known.lineage) {
+            of_pool.max(VolumeState::Damaged)
+        } else {
+            of_pool
+        }
     };
     volumes.into_iter().map(|known| volume(&survey.state, known, state(known))).collect()
 }
@@ -181,6 +194,7 @@ fn volume(state: &ClusterState, volume: &Volume, of_volume: VolumeState) -> prot
         used_bytes: None,
         saved_bytes: None,
         has_lost_data: false,
+        footprint: None,
         was_recovered: state.is_recovered(),
     }
 }
@@ -235,6 +249,8 @@ pub fn cluster(survey: &Survey) -> proto::ClusterStatusReply {
         capacity_bytes: known().map(|(capacity, _)| capacity).sum(),
         used_bytes: known().map(|(_, used)| used).sum(),
         saved_bytes: statuses.iter().flat_map(|node| &node.stores).map(|store| store.saved_bytes).sum(),
+        fragment_bytes: keepers::fragment_bytes(survey),
+        usable: fit::usable_space(survey),
         nodes: statuses,
         settings: Some(settings(state)),
         findings: Vec::new(),
@@ -251,15 +267,17 @@ pub fn cluster(survey: &Survey) -> proto::ClusterStatusReply {
 fn counts(survey: &Survey) -> proto::GroupCounts {
     let mut counts = proto::GroupCounts::default();
     for (pool, group) in survey.state.groups() {
-        let acting = survey.acting(group);
+        let (acting, keepers) = (survey.acting(group), Keepers::of(survey, pool, group));
         counts.total += 1;
-        match service(pool, acting) {
+        match service(pool, acting, keepers) {
             Service::Healthy => counts.healthy += 1,
             Service::Degraded => counts.degraded += 1,
             Service::Inactive => counts.inactive += 1,
         }
-        counts.resyncing += u32::from(group.learners().count() > 0);
-        counts.at_risk += u32::from(is_at_risk(pool, acting));
+        counts.resyncing += u32::from(group.learners().count() > 0 || keepers::are_filling(survey, group));
+        counts.at_risk += u32::from(is_at_risk(pool, acting) || keepers.is_some_and(Keepers::are_at_risk));
+        counts.lacking_fragments += u32::from(keepers.is_some_and(Keepers::lack_fragments));
+        counts.cold_unavailable += u32::from(keepers.is_some_and(Keepers::are_too_few));
     }
     counts
 }
@@ -293,6 +311,7 @@ fn node(survey: &Survey, node: &Node) -> proto::NodeStatus {
         primary_groups: count(&|group| group.primary == Some(node.id)),
         member_groups: member(false),
         learner_groups: member(true),
+        keeper_groups: keepers::count_groups(state, |keeper| keeper.node == node.id),
         used_bytes: data.map(|data| data.stores.iter().map(|store| store.used_bytes).sum()),
         capacity_bytes: stores.iter().map(|store| store.capacity_bytes).sum(),
         release: answer.map(|answer| answer.release.clone()).unwrap_or_default(),

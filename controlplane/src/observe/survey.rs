@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use xsan_control_core::state::ClusterState;
-use xsan_protocol::ids::{GroupId, NodeId};
-use xsan_protocol::map::{DataProcess, Group, Member, Node, Pool};
+use xsan_protocol::ids::{GroupId, NodeId, StoreId};
+use xsan_protocol::map::{DataProcess, Group, Member, Node, Pool, Store};
 use xsan_protocol::proto;
 
 use super::{Context, fan_out};
@@ -111,10 +111,17 @@ impl Survey {
 
     /// Whether the member's node serves and the member's store works.
     pub fn serves_member(&self, member: &Member) -> bool {
-        let data = self.state.map().nodes.get(&member.node).and_then(|node| node.data.as_ref());
-        let works =
-            |data: &DataProcess| data.stores.iter().any(|store| store.id == member.store && !store.failed);
-        self.serves(member.node) && data.is_some_and(works)
+        self.serves_store(member.node, member.store)
+    }
+
+    /// Whether the node serves and its store works.
+    pub fn serves_store(&self, node: NodeId, store: StoreId) -> bool {
+        self.serves(node) && self.store(node, store).is_some_and(|store| !store.failed)
+    }
+
+    /// Returns a store as the map lists it.
+    pub fn store(&self, node: NodeId, id: StoreId) -> Option<&Store> {
+        self.state.map().nodes.get(&node)?.data.as_ref()?.stores.iter().find(|store| store.id == id)
     }
 
     /// Whether a holder of `group` certainly has every acknowledged write.
@@ -155,7 +162,7 @@ mod tests {
     use super::super::sample::{answers, process, state, survey};
     use super::*;
     use xsan_control_core::state::command::{Command, DataStarted, StoreFailed};
-    use xsan_protocol::ids::{Incarnation, StoreId};
+    use xsan_protocol::ids::Incarnation;
 
     /// The map keeps its acting members when no member is left that could replace them.
     /// Volumes were shown as healthy although their nodes were dead or their stores had failed.

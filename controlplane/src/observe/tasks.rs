@@ -16,6 +16,7 @@ use xsan_protocol::objects::describe_volume;
 use xsan_protocol::proto::{Task, TaskKind, TaskState, TaskStatus, WorkProgress};
 
 use super::Context;
+use super::keepers::count_groups;
 use super::moves::moving_to;
 use super::survey::Survey;
 use super::usage::Usage;
@@ -103,7 +104,8 @@ impl Progress {
         }
         for node in map.nodes.keys().filter(|node| state.departure(**node) != Departure::Stays) {
             let replicas = map.groups.values().filter(|group| group.member(*node).is_some()).count();
-            add(TaskKind::Removal.id(node.0), 0, Some(replicas as u64), None);
+            let kept = count_groups(state, |keeper| keeper.node == *node);
+            add(TaskKind::Removal.id(node.0), 0, Some(replicas as u64 + u64::from(kept)), None);
         }
     }
 }

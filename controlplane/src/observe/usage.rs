@@ -12,7 +12,7 @@ use xsan_control_core::state::ClusterState;
 use xsan_control_core::timing::GATHER_WAIT;
 use xsan_nodekit::size::Size;
 use xsan_protocol::ids::{Lineage, NodeId};
-use xsan_protocol::map::Volume;
+use xsan_protocol::map::{Pool, Volume};
 use xsan_protocol::objects::volume_label;
 use xsan_protocol::proto;
 
@@ -34,6 +34,35 @@ struct Counts {
     layers: HashMap<(u64, u32), (u64, u64)>,
     stored_bytes: HashMap<u64, u64>,
     saved_bytes: HashMap<u64, u64>,
+    cold_bytes: HashMap<u64, u64>,
+}
+
+/// The data of all layers of a lineage, without redundancy.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Stored {
+    pub hot_bytes: u64,
+    pub cold_bytes: u64,
+}
+
+impl Stored {
+    pub const fn hot(hot_bytes: u64) -> Self {
+        Self { hot_bytes, cold_bytes: 0 }
+    }
+
+    pub const fn cold(cold_bytes: u64) -> Self {
+        Self { hot_bytes: 0, cold_bytes }
+    }
+
+    pub const fn bytes(self) -> u64 {
+        self.hot_bytes + self.cold_bytes
+    }
+
+    /// The space of all replicas and fragments in a pool, before compression.
+    pub fn raw_bytes(self, pool: &Pool) -> u64 {
+        let fragments =
+            pool.code.map_or(0, |code| self.cold_bytes / u64::from(code.data) * u64::from(code.width()));
+        self.hot_bytes * u64::from(pool.replica_count) + fragments
+    }
 }
 
 /// The last count for the files of pools, with the time of its start.
@@ -69,17 +98,19 @@ impl Usage {
         timeout_at(started + RECENT_WAIT, count).await.unwrap_or_default()
     }
 
-    fn sum(replies: impl Iterator<Item = proto::UsageReply>, groups: usize) -> Self {
+    pub(super) fn sum(replies: impl Iterator<Item = proto::UsageReply>, groups: usize) -> Self {
         let (mut counts, mut counted) = (Counts::default(), 0);
         for reply in replies {
             counted += reply.groups as usize;
-            for (lineage, bytes) in reply.stored_bytes {
-                let sum = counts.stored_bytes.entry(lineage).or_default();
-                *sum = sum.saturating_add(bytes);
-            }
-            for (lineage, bytes) in reply.saved_bytes {
-                let sum = counts.saved_bytes.entry(lineage).or_default();
-                *sum = sum.saturating_add(bytes);
+            for (sums, more) in [
+                (&mut counts.stored_bytes, reply.stored_bytes),
+                (&mut counts.saved_bytes, reply.saved_bytes),
+                (&mut counts.cold_bytes, reply.cold_bytes),
+            ] {
+                for (lineage, bytes) in more {
+                    let sum = sums.entry(lineage).or_default();
+                    *sum = sum.saturating_add(bytes);
+                }
             }
             for layer in reply.layers {
                 let (used, freed) = counts.layers.entry((layer.lineage, layer.layer)).or_default();
@@ -97,6 +128,12 @@ impl Usage {
     /// The data of all layers that is stored under a lineage, of one replica.
     pub fn stored_bytes(&self, lineage: Lineage) -> Option<u64> {
         Some(self.0.as_ref()?.stored_bytes.get(&lineage.0).copied().unwrap_or_default())
+    }
+
+    /// The same, divided into hot and cold data.
+    pub fn stored(&self, lineage: Lineage) -> Option<Stored> {
+        let cold_bytes = self.0.as_ref()?.cold_bytes.get(&lineage.0).copied().unwrap_or_default();
+        Some(Stored { hot_bytes: self.stored_bytes(lineage)?.saturating_sub(cold_bytes), cold_bytes })
     }
 
     /// The capacity that compression saves in one replica of a lineage.

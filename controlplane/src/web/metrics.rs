@@ -264,16 +264,29 @@ fn whole_cluster(all: &mut Families, status: &ClusterStatusReply) {
     {
         all.gauge(
             "groups",
-            "Groups with all replicas, with fewer, or without I/O",
+            "Groups with all replicas and fragments, with fewer, or without I/O",
             &[("state", state)],
             count,
         );
     }
     all.gauge("groups_at_risk", "Groups whose I/O stops after one more failure", &[], groups.at_risk);
-    all.gauge("groups_resyncing", "Groups that bring a replica up to date", &[], groups.resyncing);
+    all.gauge("groups_resyncing", "Groups that bring a replica or keeper up to date", &[], groups.resyncing);
+    all.gauge(
+        "groups_lacking_fragments",
+        "Groups with a keeper that is down, lost or incomplete",
+        &[],
+        groups.lacking_fragments,
+    );
+    all.gauge(
+        "groups_cold_unavailable",
+        "Groups with too few live keepers to read all cold data",
+        &[],
+        groups.cold_unavailable,
+    );
     all.gauge("resync_left_bytes", "Data that resyncs still have to copy", &[], groups.resync_bytes_left);
     all.gauge("cluster_capacity_bytes", "The capacity of all nodes that answer", &[], status.capacity_bytes);
     all.gauge("cluster_used_bytes", "The used space of those nodes", &[], status.used_bytes);
+    all.gauge("cluster_fragment_bytes", "The part of it that holds fragments", &[], status.fragment_bytes);
     all.gauge("cluster_volumes", "The number of volumes", &[], status.volume_count);
     for member in &status.nodes {
         let (name, is_voter) = member.node.as_ref().map_or(("", false), |node| (&node.name, node.voter));

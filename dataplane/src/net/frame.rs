@@ -9,6 +9,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::limits::{FRAME_MAX, PAGES_PER_WRITE_MAX};
 use xsan_protocol::units::PAGE_SIZE;
 use xsan_protocol::wire::demand::Demand;
+use xsan_protocol::wire::fragments::FragmentPart;
 use xsan_protocol::wire::header::{HEADER_SIZE, Header, Opcode, flags};
 use xsan_protocol::wire::replication::{AppendMeta, FetchMeta, MetaError, PeerInfo, PlaceMeta, PushMeta};
 
@@ -38,6 +39,7 @@ pub enum Meta {
     Push(PushMeta),
     Place(PlaceMeta),
     Demand(Demand),
+    Fragment(FragmentPart),
 }
 
 impl Meta {
@@ -49,6 +51,7 @@ impl Meta {
             Self::Fetch(_) => FetchMeta::SIZE,
             Self::Push(_) => PushMeta::SIZE,
             Self::Demand(_) => Demand::SIZE,
+            Self::Fragment(_) => FragmentPart::SIZE,
             Self::Place(_) => PlaceMeta::SIZE,
         }
     }
@@ -56,12 +59,13 @@ impl Meta {
     /// Size of the meta part of an `opcode` frame. The receiver needs it before the payload arrives.
     pub const fn size_of(opcode: Opcode) -> usize {
         match opcode {
-            Opcode::Append | Opcode::FetchReply => AppendMeta::SIZE,
+            Opcode::Append | Opcode::FetchReply | Opcode::PushStub => AppendMeta::SIZE,
             Opcode::PeerInfo => PeerInfo::SIZE,
             Opcode::Fetch => FetchMeta::SIZE,
             Opcode::Push => PushMeta::SIZE,
             Opcode::Place => PlaceMeta::SIZE,
             Opcode::Demand => Demand::SIZE,
+            Opcode::PutFragment => FragmentPart::SIZE,
             _ => 0,
         }
     }
@@ -77,6 +81,8 @@ pub const fn carries_pages(opcode: Opcode, flag_bits: u16) -> bool {
         | Opcode::Push
         | Opcode::Place
         | Opcode::FetchPagesReply
+        | Opcode::PutFragment
+        | Opcode::FragmentsReply
         | Opcode::Repair => true,
         _ => false,
     }
@@ -108,6 +114,7 @@ impl Frame {
             Meta::Fetch(meta) => out.extend_from_slice(&meta.encode()),
             Meta::Push(meta) => out.extend_from_slice(&meta.encode()),
             Meta::Demand(meta) => out.extend_from_slice(&meta.encode()),
+            Meta::Fragment(meta) => out.extend_from_slice(&meta.encode()),
             Meta::Place(meta) => out.extend_from_slice(&meta.encode()),
         }
         if let Some(checksums) = &self.checksums {
@@ -208,11 +215,12 @@ impl Frame {
         let (meta, table) = head.split_at(shape.meta);
         let meta = match header.opcode {
             _ if meta.is_empty() => Meta::None,
-            Opcode::Append | Opcode::FetchReply => Meta::Append(AppendMeta::decode(meta)?),
+            Opcode::Append | Opcode::FetchReply | Opcode::PushStub => Meta::Append(AppendMeta::decode(meta)?),
             Opcode::PeerInfo => Meta::PeerInfo(PeerInfo::decode(meta)?),
             Opcode::Fetch => Meta::Fetch(FetchMeta::decode(meta)?),
             Opcode::Push => Meta::Push(PushMeta::decode(meta)?),
             Opcode::Demand => Meta::Demand(Demand::decode(meta)?),
+            Opcode::PutFragment => Meta::Fragment(FragmentPart::decode(meta)?),
             Opcode::Place => Meta::Place(PlaceMeta::decode(meta)?),
             _ => unreachable!("no other opcode has meta"),
         };

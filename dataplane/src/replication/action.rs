@@ -20,6 +20,11 @@ pub enum Action {
     /// Sends a frame to the shard of `to` that owns the replica of the frame's group.
     /// All frames between two shards use one connection.
     Send { to: NodeId, frame: Frame },
+    /// Sends a request to the shard that owns a keeper's store, which may be this one.
+    /// `Replication::on_keeper_request` receives it there.
+    AskKeeper { node: NodeId, store: StoreId, frame: Frame },
+    /// Returns a keeper's reply to the sender of the request. `Replication::on_keeper_reply` receives it there.
+    KeeperReply { to: Origin, frame: Frame },
     /// Drops content of the group that was not sent to `to` yet.
     /// Some of this content may still arrive.
     CancelSends { to: NodeId, group: GroupId },
@@ -71,6 +76,8 @@ pub enum Change {
     /// Every acting member now has all entries that any member had when the epoch began.
     /// The former acting set no longer counts. docs/durability.md explains settled epochs.
     Settle,
+    /// The incoming keepers on the node have all fragments, and replace the present ones.
+    SwitchKeeper,
 }
 
 /// Identifies a client request at the primary.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{
-    BlockKey, FencingToken, GroupId, Incarnation, Layer, MapVersion, NodeId, Seq, StoreId, Version,
+    BlockKey, FencingToken, GroupId, Incarnation, Layer, MapVersion, NodeId, PoolId, Seq, StoreId, Version,
     VolumeHandle,
 };
 use xsan_protocol::map::Durability;
@@ -15,7 +15,7 @@ use xsan_protocol::map::Room;
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::PageRange;
 
-use super::action::{Action, Change, Reply, RequestId, Served};
+use super::action::{Action, Change, Origin, Reply, RequestId, Served};
 use super::flush::{FlushWaiter, Flushes};
 use super::lineages::Lineages;
 use super::pace::{Pace, Work};
@@ -86,6 +86,16 @@ pub(super) enum ReadPurpose {
     Copy {
         key: BlockKey,
     },
+    /// A stub that is written hot, for a write to the volume whose handle is in `key`.
+    Warm {
+        key: BlockKey,
+        version: Version,
+    },
+    /// A batch of `cold::sweep`.
+    Sweep {
+        task: u64,
+        warms: bool,
+    },
     /// A unit that moves to the layer `into`, unless it has another version then.
     Merge {
         into: Layer,
@@ -123,6 +133,45 @@ pub(super) enum ReadPurpose {
     },
     /// The client's session was fenced, so the result is not used.
     Dropped,
+}
+
+impl ReadPurpose {
+    /// The volume or snapshot whose client reads.
+    pub const fn client(&self) -> Option<VolumeHandle> {
+        match self {
+            Self::Client { handle, .. } | Self::Local { handle, .. } | Self::Part { handle, .. } => {
+                Some(*handle)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether the read is about the content. The others are about this replica, where cold pages count as zeroes.
+    pub const fn needs_cold_pages(&self) -> bool {
+        !matches!(
+            self,
+            Self::Serve { .. }
+                | Self::Scrub { .. }
+                | Self::Check { .. }
+                | Self::Repair { .. }
+                | Self::Sweep { warms: false, .. }
+                | Self::Dropped
+        )
+    }
+}
+
+impl ReadJob {
+    /// Drops the result if the read is for a request of this fenced session.
+    pub fn on_session_fenced(&mut self, origin: Origin) {
+        let (ReadPurpose::Client { request, .. } | ReadPurpose::PartialWrite(PartialWrite { request, .. })) =
+            &self.purpose
+        else {
+            return;
+        };
+        if request.origin == origin {
+            self.purpose = ReadPurpose::Dropped;
+        }
+    }
 }
 
 /// A write of some sectors of a page. It waits until the rest of the page is read.
@@ -166,6 +215,9 @@ pub(super) struct Shared {
     pub flushes: Flushes,
     /// All stores of the shard, and whether each has failed.
     pub stores: BTreeMap<StoreId, bool>,
+    /// Stores of other members that were full at their last answer, with its time.
+    /// All groups share this, because one more write of each would exceed the reserve of a store.
+    pub full_stores: BTreeMap<(NodeId, StoreId), u64>,
     /// Groups with work for the next tick.
     pub ticking: GroupSet,
     /// Groups that continue in the next call, when the stores show the effects of the present call.
@@ -190,6 +242,14 @@ pub(super) struct Shared {
     pub moving: BTreeSet<GroupId>,
     /// When a store last had no room for a moving block of this shard.
     pub move_refused_ns: Option<u64>,
+    /// The pools with a code, in order.
+    pub coded_pools: Vec<PoolId>,
+    /// Groups whose stubs were replaced since `cold` last looked.
+    pub replaced_stubs: BTreeSet<GroupId>,
+    /// Until this time, the stubs that were made last may still free space.
+    pub frees_until_ns: u64,
+    /// Groups whose writes wait for that space, with the times of the first and the last attempt.
+    pub without_room: BTreeMap<GroupId, (u64, u64)>,
     pub scrubber: Scrubber,
     pub counters: Counters,
     pub latencies: Latencies,
@@ -207,6 +267,7 @@ impl Shared {
             tokens: DeterministicMap::default(),
             flushes: Flushes::default(),
             stores: BTreeMap::new(),
+            full_stores: BTreeMap::new(),
             ticking: GroupSet::default(),
             deferred: BTreeSet::new(),
             early: Vec::new(),
@@ -220,6 +281,10 @@ impl Shared {
             reports_stable: false,
             moving: BTreeSet::new(),
             move_refused_ns: None,
+            coded_pools: Vec::new(),
+            replaced_stubs: BTreeSet::new(),
+            frees_until_ns: 0,
+            without_room: BTreeMap::new(),
             scrubber: Scrubber::default(),
             counters: Counters::default(),
             latencies: Latencies::default(),
@@ -248,19 +313,17 @@ impl Shared {
         self.tokens.insert(number, token);
     }
 
-    /// Drops the results of reads for the selected requests, because their session was fenced.
-    pub fn drop_reads(&mut self, is_fenced: impl Fn(&RequestId) -> bool) {
-        for token in self.tokens.values_mut() {
-            let (Token::Read(job) | Token::Repair(RepairJob { read: job, .. })) = token else { continue };
-            let request = match &job.purpose {
-                ReadPurpose::Client { request, .. } => request,
-                ReadPurpose::PartialWrite(partial) => &partial.request,
-                _ => continue,
-            };
-            if is_fenced(request) {
-                job.purpose = ReadPurpose::Dropped;
-            }
-        }
+    /// The reads that wait for a store or for another replica.
+    pub fn read_jobs(&mut self) -> impl Iterator<Item = &mut ReadJob> {
+        self.tokens.values_mut().filter_map(|token| match token {
+            Token::Read(job) | Token::Repair(RepairJob { read: job, .. }) => Some(job),
+            _ => None,
+        })
+    }
+
+    /// Whether the group may have stubs.
+    pub fn has_code(&self, group: GroupId) -> bool {
+        self.coded_pools.binary_search(&group.pool()).is_ok()
     }
 
     /// Removes and returns the selected repairs that wait for a replica, oldest request first.
@@ -392,6 +455,13 @@ impl Context<'_> {
         released
     }
 
+    /// Copies a list into a buffer. `None`: no buffer is free.
+    pub fn buffer_with(&self, claim: Claim, bytes: &[u8]) -> Option<Buffer> {
+        let mut buffer = self.shared.pool.alloc_for(claim, bytes.len())?;
+        buffer.copy_from_slice(bytes);
+        Some(buffer.freeze())
+    }
+
     /// Starts a read of the store. Returns `false` when no buffer is free.
     pub fn read(&mut self, store: StoreId, job: ReadJob) -> bool {
         let Some(buffer) = self.shared.pool.alloc_for(Claim::Request, job.pages.bytes()) else {
@@ -403,12 +473,7 @@ impl Context<'_> {
 
     pub fn read_into(&mut self, store: StoreId, job: ReadJob, buffer: BufferMut) {
         let (group, key, pages) = (job.group, job.key, job.pages);
-        let client = match job.purpose {
-            ReadPurpose::Client { handle, .. }
-            | ReadPurpose::Local { handle, .. }
-            | ReadPurpose::Part { handle, .. } => Some(handle),
-            _ => None,
-        };
+        let client = job.purpose.client();
         let token = self.shared.add_token(Token::Read(job));
         self.out.push(Action::Read { store, token, client, group, key, pages, buffer });
     }

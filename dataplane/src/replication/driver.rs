@@ -21,7 +21,7 @@ use super::action::{Action, Change, GroupOperation, Reply, RequestId, Served};
 use super::context::Stores;
 use super::group::Group;
 use super::usage::{Usage, UsagePart};
-use super::{RecoveredGroup, Replication};
+use super::{Origin, RecoveredGroup, Replication};
 use crate::io::{DiskAction, DiskCompletion};
 use crate::net::frame::Frame;
 use crate::store::{LineagePolicy, Recovered, Refused, Store, StoreEvent, StoreView, Withdrawn};
@@ -34,6 +34,15 @@ const STOP_TOKEN: u64 = u64::MAX;
 pub enum Output {
     Send {
         to: NodeId,
+        frame: Frame,
+    },
+    AskKeeper {
+        node: NodeId,
+        store: StoreId,
+        frame: Frame,
+    },
+    KeeperReply {
+        to: Origin,
         frame: Frame,
     },
     CancelSends {
@@ -123,6 +132,7 @@ impl Driver {
         if self.map.feature_level >= FeatureLevel::CHANGE_LOG {
             store.use_change_log();
         }
+        store.expect_cold_data(has_codes(&self.map));
         let groups = recovered.groups.into_iter().map(|group| RecoveredGroup {
             group: group.group,
             tail: group.tail,
@@ -148,6 +158,7 @@ impl Driver {
         for (lineage, policy) in changed_policies(&self.map, map) {
             self.stores.0.values_mut().for_each(|store| store.set_policy(lineage, policy.clone()));
         }
+        self.stores.0.values_mut().for_each(|store| store.expect_cold_data(has_codes(map)));
         self.map = map.clone();
     }
 
@@ -241,6 +252,8 @@ impl Driver {
                 self.stores.get(store).repair(token, group, key, pages, data);
             }
             Action::Send { to, frame } => out.push(Output::Send { to, frame }),
+            Action::AskKeeper { node, store, frame } => out.push(Output::AskKeeper { node, store, frame }),
+            Action::KeeperReply { to, frame } => out.push(Output::KeeperReply { to, frame }),
             Action::CancelSends { to, group } => out.push(Output::CancelSends { to, group }),
             Action::Complete { request, result, served } => {
                 out.push(Output::Complete { request, result, served });
@@ -337,6 +350,10 @@ impl Driver {
             out.push(Output::StoreStopped(store));
         }
     }
+}
+
+fn has_codes(map: &ClusterMap) -> bool {
+    map.pools.values().any(|pool| pool.code.is_some())
 }
 
 /// The policies of the lineages whose volumes or moves differ between two maps.

@@ -186,7 +186,7 @@ impl Follower {
                 context.flush(self.replica.store, waiter);
             }
             Opcode::LearnStart => self.on_learn_start(context, from, &header),
-            Opcode::Compare | Opcode::Push => self.on_resync(context, from, frame),
+            Opcode::Compare | Opcode::Push | Opcode::PushStub => self.on_resync(context, from, frame),
             Opcode::FetchPages => self.replica.on_fetch_pages(context, from, &header),
             Opcode::Check => self.replica.on_check(context, from, &header),
             Opcode::Repair => self.on_repair(context, from, frame),

@@ -2,6 +2,7 @@
 //!
 //! Used by the other files of `replication`. A malformed frame of a peer is refused and causes no panic.
 
+use xsan_protocol::cold::Stub;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockIndex, BlockKey, Epoch, GroupId, Layer, Lineage, MapVersion, Seq, Version};
 use xsan_protocol::limits::PAGES_PER_WRITE_MAX;
@@ -19,7 +20,7 @@ pub(super) const KEY_MAX: BlockKey =
 /// Whether a frame carries content for a member or learner.
 /// Such a frame may be dropped before it is sent, because no request waits for its answer.
 pub const fn is_content(opcode: Opcode) -> bool {
-    matches!(opcode, Opcode::Append | Opcode::Push)
+    matches!(opcode, Opcode::Append | Opcode::Push | Opcode::PushStub)
 }
 
 pub(super) fn frame(opcode: Opcode, group: GroupId, epoch: Epoch) -> Frame {
@@ -99,7 +100,7 @@ pub(super) fn refusal(request: &Header, code: Code) -> Option<Frame> {
         Opcode::MemberFlush => Opcode::MemberFlushReply,
         Opcode::LearnStart => Opcode::LearnStartReply,
         Opcode::Compare => Opcode::CompareReply,
-        Opcode::Push => Opcode::PushReply,
+        Opcode::Push | Opcode::PushStub => Opcode::PushReply,
         Opcode::FetchPages => Opcode::FetchPagesReply,
         Opcode::Check => Opcode::CheckReply,
         _ => return None,
@@ -197,6 +198,38 @@ pub(super) fn push(
         frame.data = Some(data.bytes);
     }
     frame
+}
+
+/// A PushStub, which includes every entry up to `as_of`.
+pub(super) fn push_stub(
+    group: GroupId,
+    epoch: Epoch,
+    (key, unit): (BlockKey, u8),
+    stub: Stub,
+    as_of: Seq,
+) -> Frame {
+    let (previous_first, previous_last) = stub.to_previous();
+    let meta = AppendMeta {
+        kind: EntryKind::Zero,
+        version: stub.version,
+        acked: as_of,
+        previous_first,
+        previous_last,
+    };
+    Frame { meta: Meta::Append(meta), ..about(Opcode::PushStub, group, epoch, key, PageRange::of_unit(unit)) }
+}
+
+/// The meta part of a Push or PushStub, and the checksum of the stub. `None`: the frame is malformed.
+pub(super) fn push_of(frame: &Frame) -> Option<(PushMeta, u32)> {
+    match frame.meta {
+        Meta::Push(meta) if !meta.version.is_cold() => Some((meta, 0)),
+        Meta::Append(meta) if frame.data.is_none() => {
+            let stub =
+                Stub::from_previous(pages_of(&frame.header)?, meta.previous_first, meta.previous_last)?;
+            Some((PushMeta { version: stub.version, as_of: meta.acked, lost: 0 }, stub.checksum))
+        }
+        _ => None,
+    }
 }
 
 /// The next key in the order of keys. `None` after the largest one.

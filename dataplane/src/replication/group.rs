@@ -223,6 +223,7 @@ const fn is_command(opcode: Opcode) -> bool {
             | Opcode::LearnStart
             | Opcode::Compare
             | Opcode::Push
+            | Opcode::PushStub
             | Opcode::FetchPages
             | Opcode::Check
             | Opcode::Repair

@@ -24,7 +24,7 @@ use super::context::{Context, Token};
 use super::follower::{Fence, Follower, Role};
 use super::frames::{self, KEY_MAX};
 use super::group::refuse;
-use crate::net::frame::{Frame, Meta};
+use crate::net::frame::Frame;
 use crate::store::{Record, StoreView};
 
 /// Comparisons that may wait for the journal. A primary sends fewer at once.
@@ -180,7 +180,7 @@ impl Follower {
         let pages = frames::pages_of(&header).filter(|pages| {
             usize::from(pages.count) == PAGES_PER_UNIT && pages.covers_unit(pages.first_unit())
         });
-        let (Meta::Push(meta), Some(pages)) = (frame.meta, pages) else {
+        let (Some((meta, stub_checksum)), Some(pages)) = (frames::push_of(&frame), pages) else {
             return refuse(context, from, &header, Code::FrameInvalid);
         };
         let had_data = frame.data.is_some();
@@ -193,8 +193,8 @@ impl Follower {
         }
         let (store, unit): (StoreId, u8) = (self.replica.store, pages.first_unit());
         let (view, reserve) = (context.stores.view(store), self.copy_reserve(context));
-        // A whiteout takes no capacity, but its version needs a record.
-        if (data.is_some() || meta.version != Version::ZERO)
+        // A whiteout takes no capacity, but its version needs a record. A stub may free capacity.
+        if (data.is_some() || meta.version != Version::ZERO && !meta.version.is_cold())
             && !view.has_room_for_copy(self.id, header.key, unit, reserve)
         {
             return refuse(context, from, &header, Code::StorageFull);
@@ -211,6 +211,7 @@ impl Follower {
             as_of: meta.as_of,
             data,
             lost: meta.lost,
+            stub_checksum,
         };
         context.out.push(Action::Append { store, record });
     }
@@ -228,7 +229,7 @@ fn answer_start(context: &mut Context<'_>, to: NodeId, header: &Header) {
 
 /// Blocks from `first` to the last key of `list` whose versions differ from the list.
 /// Also returns the last key compared: an early one when many blocks differ.
-fn differing(
+pub(super) fn differing(
     view: &dyn StoreView,
     group: xsan_protocol::ids::GroupId,
     first: BlockKey,

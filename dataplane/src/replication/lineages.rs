@@ -204,6 +204,10 @@ impl Lineages {
         if self.tree_count == 0 { None } else { self.states.get(&lineage)?.tree.as_ref() }
     }
 
+    pub const fn map(&self) -> &ClusterMap {
+        &self.map
+    }
+
     pub const fn map_version(&self) -> MapVersion {
         self.map.version
     }

@@ -28,6 +28,8 @@ impl Replication {
         self.map_version = Some(map.version);
         self.shared.has_local_reads = map.feature_level >= FeatureLevel::HOLDS;
         self.shared.reports_stable = map.feature_level >= FeatureLevel::HOLDS;
+        self.shared.coded_pools =
+            map.pools.values().filter(|pool| pool.code.is_some()).map(|pool| pool.id).collect();
         // Requests that continue below already need the new layers.
         self.use_lineages(map, stores, now_ns, out);
         self.leave_removed_pools(map, stores, now_ns, out);
@@ -52,6 +54,8 @@ impl Replication {
         self.groups_to_lead = map.groups.values().filter(is_here).count();
         self.shared.plans_by_space = map.feature_level >= FeatureLevel::SPACE;
         self.find_leftovers(map, now_ns);
+        self.cold.on_map(map, &self.groups);
+        self.keepers.on_map(&Context { shared: &mut self.shared, stores, now_ns, out });
         for (from, frame) in std::mem::take(&mut self.shared.early) {
             self.take_frame(from, frame, stores, now_ns, out);
         }

@@ -3,6 +3,7 @@
 //! Takes requests, frames, store events, maps and ticks. Appends [`Action`]s, which the shard carries out in order.
 //! Reads no clock, socket or file. Knows no volume and no gateway.
 //! `group` says which part this node has in a group: see `primary` and `follower`.
+//! `cold` and `keeper` are the two sides of cold data.
 //!
 //! Contract with the shard
 //! - The shard carries out all actions of one call, in order, before the next call.
@@ -23,12 +24,14 @@ use xsan_protocol::ids::{
 use xsan_protocol::wire::header::Opcode;
 
 mod action;
+mod cold;
 mod context;
 mod driver;
 mod flush;
 mod follower;
 mod frames;
 mod group;
+mod keeper;
 mod lag;
 mod learner;
 mod lineages;
@@ -45,6 +48,7 @@ mod replica;
 mod scrubber;
 mod stack;
 mod status;
+mod store_events;
 mod usage;
 
 pub use action::{
@@ -53,17 +57,17 @@ pub use action::{
 pub use context::Stores;
 pub use driver::{Driver, Output, StoreTable};
 pub use frames::is_content;
+pub use keeper::unreachable_reply;
 pub use pace::Weights;
 pub use scrubber::{ScrubFindings, ScrubOrder, ScrubOutcome, ScrubStatus};
-pub use status::{Counters, ReplicationStatus, SlowMember, Stage};
-pub use usage::{LayerUsage, UsagePart};
+pub use status::{Counters, MissingFragments, ReplicationStatus, SlowMember, Stage};
+pub use usage::{LayerUsage, StoredUsage, UsagePart};
 
 use crate::disk::buffers::BufferPool;
 use crate::group_map::GroupMap;
 use crate::net::frame::Frame;
-use crate::store::{Entry, GroupTail, Record, StoreError, StoreEvent};
-use context::{Context, ReadPurpose, Shared, Token};
-use flush::FlushWaiter;
+use crate::store::{Entry, GroupTail};
+use context::{Context, Shared};
 use group::Group;
 use primary::Primary;
 use reclaim::{BLOCKS_EMPTIED, Leftover};
@@ -89,6 +93,8 @@ impl RecoveredGroup {
 pub struct Replication {
     shared: Shared,
     groups: GroupMap<Group>,
+    cold: cold::Cold,
+    keepers: keeper::Keepers,
     /// Recovered groups that no map has mentioned yet.
     recovered: BTreeMap<(StoreId, GroupId), RecoveredGroup>,
     /// Replicas in stores where the map no longer places their group.
@@ -103,7 +109,8 @@ impl Replication {
         tracing::debug!(%node, %incarnation, %shard, "replication starts");
         let shared = Shared::new(node, incarnation, pool);
         let (groups, recovered, leftovers) = (GroupMap::default(), BTreeMap::new(), BTreeMap::new());
-        Self { shared, groups, recovered, leftovers, map_version: None, groups_to_lead: 0 }
+        let (cold, keepers) = Default::default();
+        Self { shared, groups, cold, keepers, recovered, leftovers, map_version: None, groups_to_lead: 0 }
     }
 
     /// Adds a store of this shard, with the groups that it recovered.
@@ -149,6 +156,29 @@ impl Replication {
         self.take_frame(from, frame, stores, now_ns, out);
     }
 
+    /// A member's request to a keeper on this shard.
+    pub fn on_keeper_request(
+        &mut self,
+        from: Origin,
+        frame: Frame,
+        stores: &dyn Stores,
+        now_ns: u64,
+        out: &mut Vec<Action>,
+    ) {
+        self.begin(stores, now_ns, out);
+        self.keepers.on_request(&mut Context { shared: &mut self.shared, stores, now_ns, out }, from, frame);
+    }
+
+    /// A keeper's reply to a request of this shard.
+    pub fn on_keeper_reply(&mut self, frame: Frame, stores: &dyn Stores, now_ns: u64, out: &mut Vec<Action>) {
+        self.begin(stores, now_ns, out);
+        self.cold.on_reply(
+            &mut self.groups,
+            &mut Context { shared: &mut self.shared, stores, now_ns, out },
+            frame,
+        );
+    }
+
     fn take_frame(
         &mut self,
         from: NodeId,
@@ -158,154 +188,14 @@ impl Replication {
         out: &mut Vec<Action>,
     ) {
         let id = frame.header.group;
-        if self.groups.contains_key(&id) {
+        if frame.header.opcode == Opcode::Heat {
+            self.cold.on_heat(&frame.header);
+        } else if self.groups.contains_key(&id) {
             self.with(id, stores, now_ns, out, |group, context| group.on_frame(context, from, frame));
         } else {
             // Soon after a start, peers may know the map before this node does.
             let mut context = Context { shared: &mut self.shared, stores, now_ns, out };
             group::hold_early(&mut context, from, frame);
-        }
-    }
-
-    pub fn on_store_event(
-        &mut self,
-        store: StoreId,
-        event: StoreEvent,
-        stores: &dyn Stores,
-        now_ns: u64,
-        out: &mut Vec<Action>,
-    ) {
-        self.begin(stores, now_ns, out);
-        match event {
-            StoreEvent::Damaged { group, key, pages } => {
-                if self.is_in(group, store) {
-                    self.with(group, stores, now_ns, out, |group, context| {
-                        group.on_destage_damaged(context, key, pages);
-                    });
-                }
-            }
-            StoreEvent::Durable { group, seq } => {
-                if self.is_in(group, store) {
-                    self.with(group, stores, now_ns, out, |group, context| group.on_durable(context, seq));
-                } else {
-                    self.with_replica(store, group, stores, now_ns, out, |replica, context| {
-                        replica.on_durable(context, seq);
-                    });
-                }
-            }
-            StoreEvent::Reset { group } => {
-                if self.is_in(group, store) {
-                    self.with(group, stores, now_ns, out, |group, context| group.on_reset(context));
-                } else {
-                    self.with_replica(store, group, stores, now_ns, out, |replica, _| replica.on_reset());
-                }
-            }
-            StoreEvent::Pushed { token } => {
-                let mut context = Context { shared: &mut self.shared, stores, now_ns, out };
-                group::answer_push(&mut context, token, None);
-            }
-            StoreEvent::Flushed { token } => self.on_flushed(store, token, stores, now_ns, out),
-            StoreEvent::ReadDone { token, result } => match self.shared.take_token(token) {
-                Some(Token::Read(job)) if matches!(job.purpose, ReadPurpose::Dropped) => {}
-                Some(Token::Read(job)) => {
-                    self.with(job.group, stores, now_ns, out, |group, context| {
-                        group.on_read_done(context, job, result);
-                    });
-                }
-                Some(other) => self.shared.put_back_token(token, other),
-                None => {}
-            },
-            StoreEvent::Repaired { pages, .. } => {
-                tracing::info!(%store, ?pages, "damaged pages are repaired")
-            }
-            StoreEvent::Failed => {
-                tracing::error!(%store, "the store has failed: its groups go on without it");
-                self.stop_using(store);
-            }
-        }
-    }
-
-    /// A store has failed, or is closed.
-    pub fn stop_using(&mut self, store: StoreId) {
-        self.shared.stores.insert(store, true);
-        self.recovered.retain(|(of, _), _| *of != store);
-        self.leftovers.retain(|(of, _), _| *of != store);
-        for group in self.groups.values_mut() {
-            if let Group::Follower(follower) = group {
-                follower.drop_failed(&self.shared);
-            }
-        }
-    }
-
-    /// Whether the group's replica on this shard is in `store`.
-    fn is_in(&self, group: GroupId, store: StoreId) -> bool {
-        self.groups.get(&group).is_some_and(|group| group.replica().store == store)
-    }
-
-    fn on_flushed(
-        &mut self,
-        store: StoreId,
-        token: u64,
-        stores: &dyn Stores,
-        now_ns: u64,
-        out: &mut Vec<Action>,
-    ) {
-        match self.shared.take_token(token) {
-            Some(Token::Flush(of)) if of == store => {}
-            Some(other) => return self.shared.put_back_token(token, other),
-            None => return,
-        }
-        let released = Context { shared: &mut self.shared, stores, now_ns, out }.flushed(store, token);
-        for waiter in released {
-            match waiter {
-                FlushWaiter::Replica { group, ticket } => {
-                    self.with_replica(store, group, stores, now_ns, out, |replica, context| {
-                        replica.on_stable(context, ticket);
-                    });
-                    self.with(group, stores, now_ns, out, |group, context| group.on_confirmed(context));
-                }
-                FlushWaiter::Member { group, epoch, to, request_id } => {
-                    let frame = frames::numbered(Opcode::MemberFlushReply, group, epoch, request_id);
-                    out.push(Action::Send { to, frame });
-                }
-                FlushWaiter::Round { group, round } => {
-                    let own = self.shared.node;
-                    self.with_primary(group, stores, now_ns, out, |primary, context| {
-                        primary.on_round_flushed(context, own, round, true);
-                    });
-                }
-            }
-        }
-    }
-
-    /// The store refused a record. The next tick offers entries again; meanwhile the primary sees a slow member.
-    pub fn on_append_refused(
-        &mut self,
-        store: StoreId,
-        record: Record,
-        error: StoreError,
-        stores: &dyn Stores,
-        now_ns: u64,
-        out: &mut Vec<Action>,
-    ) {
-        self.begin(stores, now_ns, out);
-        // `health` reports full and failed stores. A journal that waits for destage is normal.
-        tracing::debug!(%store, %error, "the store refuses a record");
-        match record {
-            Record::Entry(entry) => {
-                self.with_replica(store, entry.group, stores, now_ns, out, |replica, context| {
-                    replica.on_refused(context, entry.version.seq);
-                });
-            }
-            Record::Reset { group, .. } => {
-                self.with_replica(store, group, stores, now_ns, out, |replica, context| {
-                    replica.on_reset_refused(context);
-                });
-            }
-            Record::Push { token, .. } => {
-                let mut context = Context { shared: &mut self.shared, stores, now_ns, out };
-                group::answer_push(&mut context, token, Some(error.code()));
-            }
         }
     }
 
@@ -316,6 +206,7 @@ impl Replication {
         for primary in primaries(&mut self.groups) {
             primary.on_peer_up(&mut context, node);
         }
+        self.cold.on_peer_up(node);
     }
 
     /// The connection to a shard of `node` broke: frames in flight are lost, for the groups that the shard `holds`.
@@ -333,6 +224,7 @@ impl Replication {
         for primary in primaries(&mut self.groups).filter(|primary| holds(primary.id)) {
             primary.on_peer_lost(&mut context, node);
         }
+        self.cold.on_peer_lost(&mut self.groups, &mut context, node);
         for repair in self.shared.take_repairs(|repair| repair.asked == node && holds(repair.read.group)) {
             self.with(repair.read.group, stores, now_ns, out, |group, context| {
                 group.on_unanswered_repair(context, repair);
@@ -347,7 +239,7 @@ impl Replication {
                 self.shared.deferred.insert(primary.id);
             }
         }
-        self.shared.drop_reads(|request| request.origin == origin);
+        self.shared.read_jobs().chain(self.cold.read_jobs()).for_each(|job| job.on_session_fenced(origin));
     }
 
     /// Time has passed: groups with pending work continue it. Idle groups cost nothing.
@@ -356,6 +248,9 @@ impl Replication {
         self.shared.latencies.on_tick(now_ns);
         self.bound_all_retained(stores, now_ns, out);
         self.scrub(stores, now_ns, out);
+        let context = &mut Context { shared: &mut self.shared, stores, now_ns, out };
+        self.cold.on_tick(&mut self.groups, context);
+        self.keepers.on_tick(context);
         self.tick_groups(stores, now_ns, out);
         let mut left = BLOCKS_EMPTIED;
         self.leftovers.retain(|_, leftover| {
@@ -498,13 +393,22 @@ impl Replication {
     pub fn busy_group(&self) -> Option<GroupId> {
         let emptied = self.leftovers.values().filter(|leftover| leftover.is_going());
         let emptied = emptied.map(|leftover| leftover.replica.group);
-        self.shared.ticking.iter().chain(&self.shared.deferred).copied().chain(emptied).next()
+        self.shared
+            .ticking
+            .iter()
+            .chain(&self.shared.deferred)
+            .copied()
+            .chain(emptied)
+            .next()
+            .or_else(|| self.cold.busy_group())
+            .or_else(|| self.keepers.busy_group())
     }
 
     /// Whether some work continues with the next tick.
     pub fn needs_ticks(&self) -> bool {
         !self.shared.ticking.is_empty()
             || self.busy_group().is_some()
+            || self.cold.needs_ticks()
             || !self.shared.paced.is_empty()
             || !self.shared.scrubber.is_idle()
     }
@@ -513,6 +417,7 @@ impl Replication {
         let mut status = ReplicationStatus {
             counters: self.shared.counters,
             slow_members: self.shared.latencies.slow_members(),
+            missing_fragments: self.cold.missing_fragments(),
             ..ReplicationStatus::default()
         };
         self.groups.values().for_each(|group| group.add_to(&mut status));

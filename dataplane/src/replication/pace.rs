@@ -83,6 +83,8 @@ pub(super) enum Work {
     Scrub,
     /// The merge of a deleted snapshot. Its weight is 1.
     Merge,
+    /// Cooling and warming. Their weight is 1.
+    Tier,
 }
 
 /// The shares of background work beside busy clients, as the operator has set them.
@@ -102,7 +104,7 @@ impl Weights {
         match work {
             Work::Rebuild => self.rebuild,
             Work::Scrub => self.scrub,
-            Work::Merge => 1,
+            Work::Merge | Work::Tier => 1,
         }
     }
 }

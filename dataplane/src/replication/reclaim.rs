@@ -153,6 +153,7 @@ impl Leftover {
                 as_of: replica.applied,
                 data: None,
                 lost: 0,
+                stub_checksum: 0,
             };
             context.out.push(Action::Append { store: replica.store, record });
         }

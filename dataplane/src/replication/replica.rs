@@ -488,6 +488,14 @@ fn held_bytes(entry: &Entry) -> usize {
 /// After a partial write the version is known only if primary and replica had the same version before.
 pub(super) fn version_after(entry: &Entry, unit: u8, before: Version) -> Version {
     let previous = if unit == entry.pages.first_unit() { entry.previous_first } else { entry.previous_last };
-    let covers = entry.pages.covers_unit(unit);
-    store::version_after(entry.version, entry.data.is_some(), covers, previous, before)
+    let written = || {
+        store::version_after(
+            entry.version,
+            entry.data.is_some(),
+            store::unit_bits(entry.pages, unit),
+            previous,
+            before,
+        )
+    };
+    entry.stub().map_or_else(written, |stub| stub.version)
 }

@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::ids::NodeId;
+use xsan_protocol::ids::{GroupId, Lineage, NodeId};
 
 use crate::stats::Recent;
 
@@ -46,6 +46,13 @@ pub struct Counters {
     /// Reads that failed because no replica had undamaged pages.
     pub reads_lost: u64,
     pub resync_bytes_moved: u64,
+    /// Reads of clients that needed keepers, and units that a read had to decode.
+    pub cold_reads: u64,
+    pub decoded_units: u64,
+    pub cooled_units: u64,
+    pub warmed_units: u64,
+    pub rebuilt_fragments: u64,
+    pub dropped_fragments: u64,
     /// Finished scrubs of groups that this shard leads.
     pub scrubs: u64,
     /// Bytes that scrubs read and verified at the primary.
@@ -73,6 +80,18 @@ pub struct ReplicationStatus {
     pub resync_bytes_left: u64,
     pub counters: Counters,
     pub slow_members: Vec<SlowMember>,
+    pub missing_fragments: Vec<MissingFragments>,
+}
+
+/// A group whose keepers answer, but lack fragments.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MissingFragments {
+    pub group: GroupId,
+    /// A bit for each position whose present keeper lacks some.
+    pub positions: u8,
+    /// Cold units that cannot be restored, and the first of their lineages.
+    pub lost_units: u64,
+    pub lost_lineages: Vec<Lineage>,
 }
 
 /// A node that journals this shard's entries far more slowly than its peers. It may be this node.

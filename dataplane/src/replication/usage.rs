@@ -45,13 +45,22 @@ pub struct LayerUsage {
     pub freed_bytes: u64,
 }
 
+/// The space of all layers that are stored under a lineage, in one replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoredUsage {
+    pub lineage: Lineage,
+    pub bytes: u64,
+    /// The part that packing saves, and the part that keepers hold.
+    pub saved_bytes: u64,
+    pub cold_bytes: u64,
+}
+
 /// A part of one shard's answer to request `number`. A layer may be in several parts.
 #[derive(Debug)]
 pub struct UsagePart {
     pub number: u64,
     pub layers: Vec<LayerUsage>,
-    /// The bytes of all layers, and the part of them that packing saves, by the lineage under which they are stored.
-    pub stored: Vec<(Lineage, u64, u64)>,
+    pub stored: Vec<StoredUsage>,
     /// Only the last part has the number of counted groups.
     pub groups: Option<u32>,
 }
@@ -249,6 +258,7 @@ impl Usage {
             total.alone += sign * units.alone;
             total.stored += sign * units.stored;
             total.saved += sign * units.saved;
+            total.cold += sign * units.cold;
             if *total == Units::default() {
                 self.totals.remove(&(lineage, *layer));
             }
@@ -284,13 +294,19 @@ impl Usage {
                 .map(|((_, layer), units)| (*layer, *units));
             let all: i64 = sums.clone().map(|(_, units)| units.stored).sum();
             let saved: i64 = sums.clone().map(|(_, units)| units.saved).sum();
+            let cold: i64 = sums.clone().map(|(_, units)| units.cold).sum();
             let tops = match tree {
                 Some(tree) => tree.units_of_tops(sums),
                 None => sums.take(1).map(|(layer, units)| (layer, units.added, units.alone)).collect(),
             };
             // Counts from before a change of the layers may be inconsistent.
             let bytes = |units: i64| u64::try_from(units).unwrap_or(0) * UNIT_SIZE as u64;
-            totals.push((stored, bytes(all), bytes(saved)));
+            totals.push(StoredUsage {
+                lineage: stored,
+                bytes: bytes(all),
+                saved_bytes: bytes(saved),
+                cold_bytes: bytes(cold),
+            });
             layers.extend(tops.into_iter().filter(|(_, used, _)| *used > 0).map(|(layer, used, alone)| {
                 LayerUsage { lineage, layer, used_bytes: bytes(used), freed_bytes: bytes(alone.min(used)) }
             }));
@@ -311,6 +327,7 @@ fn count_block(tree: Option<&LayerTree>, block: &[LayerUnits], sums: &mut BTreeM
             sum.added += i64::from(only.data.count_ones());
             (sum.alone, sum.stored) = (sum.added, sum.added);
             sum.saved += i64::from(only.saved);
+            sum.cold += i64::from(only.cold.count_ones());
         }
         (None, _) => {}
     }

@@ -496,6 +496,7 @@ fn add_status(all: &mut proto::DataStatus, one: proto::DataStatus) {
     all.slow_members.extend(one.slow_members);
     all.scrub_bytes += one.scrub_bytes;
     all.scrubs_running.extend(one.scrubs_running);
+    all.missing_fragments.extend(one.missing_fragments);
     all.scrubs_ended.extend(one.scrubs_ended);
     all.written_volumes.extend(one.written_volumes);
     all.vhost_volumes.extend(one.vhost_volumes);

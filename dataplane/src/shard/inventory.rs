@@ -68,9 +68,13 @@ fn of_store(OpenStore { store, recovered, .. }: &OpenStore) -> StoreInventory {
         }
     }
     let written = recovered.groups.iter().filter(|group| group.tail.last != Version::ZERO);
+    let kept = store.fragment_groups().into_iter().filter_map(|group| {
+        let blocks = store.blocks_after(group, None, usize::MAX).into_iter();
+        Some((group.0, blocks.flat_map(|(key, _)| store.unit_versions(group, key)).max()?.epoch.0))
+    });
     StoreInventory {
         store: store.id().0,
-        epochs: written.map(|group| (group.group.0, group.tail.last.epoch.0)).collect(),
+        epochs: written.map(|group| (group.group.0, group.tail.last.epoch.0)).chain(kept).collect(),
         layers: ends
             .into_iter()
             .map(|((lineage, layer), last_page)| LayerEnd { lineage, layer, last_page })

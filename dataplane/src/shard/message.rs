@@ -13,6 +13,7 @@ use super::devices::DeviceNews;
 use super::stores::OpenStore;
 use crate::disk::region::Region;
 use crate::gateway::nbd;
+use crate::net::frame::Frame;
 use crate::replication::{Reply, Request, ScrubOrder, Served, UsagePart, Weights};
 use crate::stats::Stats;
 use crate::volume::request::{Opener, Refusal};
@@ -27,6 +28,8 @@ pub enum Message {
         result: Result<Reply, Code>,
         served: Served,
     },
+    /// A request to a keeper that the receiver owns, or its reply.
+    Keeper(Box<Frame>),
     /// Flush every group of the pool of which the receiver is primary.
     Flush {
         number: u64,

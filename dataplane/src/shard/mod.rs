@@ -58,6 +58,7 @@ pub mod examine;
 mod failures;
 mod incarnation;
 pub mod inventory;
+mod keepers;
 pub mod link;
 pub mod mailbox;
 mod message;

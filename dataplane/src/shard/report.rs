@@ -91,6 +91,12 @@ impl Shard {
         stats.add(Counter::GroupWrites, status.counters.writes);
         stats.add(Counter::GroupReads, status.counters.reads + status.counters.local_reads);
         stats.add(Counter::LocalReads, status.counters.local_reads);
+        stats.add(Counter::ColdReads, status.counters.cold_reads);
+        stats.add(Counter::DecodedUnits, status.counters.decoded_units);
+        stats.add(Counter::CooledUnits, status.counters.cooled_units);
+        stats.add(Counter::WarmedUnits, status.counters.warmed_units);
+        stats.add(Counter::RebuiltFragments, status.counters.rebuilt_fragments);
+        stats.add(Counter::DroppedFragments, status.counters.dropped_fragments);
         stats.add(Counter::ResyncBytesMoved, status.counters.resync_bytes_moved);
         stats.add(Counter::ReplacedPages, status.counters.pages_replaced);
         stats.add(Counter::Scrubs, status.counters.scrubs);
@@ -123,6 +129,7 @@ impl Shard {
             resync_bytes_left: replication.resync_bytes_left,
             slow_members: replication.slow_members.iter().map(slow).collect(),
             scrub_bytes: replication.counters.scrub_bytes,
+            missing_fragments: replication.missing_fragments.iter().map(missing_message).collect(),
             scrubs_running: scrubs.running.iter().map(scrub_report).collect(),
             scrubs_ended: scrubs.outcomes.iter().map(scrub_report).collect(),
             written_volumes: written.into_iter().filter(is_open_elsewhere).map(|volume| volume.0).collect(),
@@ -160,7 +167,7 @@ impl Shard {
     fn block_now(&self, group: GroupId, key: BlockKey) -> Option<proto::BlockReplica> {
         let store = self.map.groups.get(&group)?.member(self.identity.node)?.store;
         let unit = |layer: Layer, location: crate::store::UnitLocation| {
-            let Version { epoch, seq } = location.version;
+            let Version { epoch, seq } = location.version.untagged();
             proto::UnitLocation {
                 unit: u32::from(location.unit),
                 version_epoch: epoch.0,
@@ -168,6 +175,7 @@ impl Shard {
                 device_offset: location.device_offset.unwrap_or(0),
                 journalled_pages: u32::from(location.journalled_pages),
                 layer: layer.0,
+                cold: location.version.is_cold(),
                 compression: location.packing.unwrap_or_default().codec.to_message(),
                 packed_pages: location.packing.unwrap_or_default().pages.into(),
             }
@@ -216,6 +224,15 @@ fn scrub_report(scrub: &replication::ScrubOutcome) -> proto::ScrubReport {
             rebuilt_replicas: found.rebuilt_replicas,
             skipped_units: found.skipped_units,
         }),
+    }
+}
+
+fn missing_message(missing: &replication::MissingFragments) -> proto::MissingFragments {
+    proto::MissingFragments {
+        group: missing.group.0,
+        positions: missing.positions.into(),
+        lost_units: missing.lost_units,
+        lost_lineages: missing.lost_lineages.iter().map(|lineage| lineage.0).collect(),
     }
 }
 

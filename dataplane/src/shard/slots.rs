@@ -127,7 +127,10 @@ impl Shard {
     fn is_drained(&self, store: StoreId) -> bool {
         let own = self.map.nodes.get(&self.identity.node).and_then(|node| node.data.as_ref());
         own.is_some_and(|data| data.stores.iter().any(|own| own.id == store && own.leaving))
-            && !self.map.groups.values().any(|group| group.replicas().any(|member| member.store == store))
+            && !self.map.groups.values().any(|group| {
+                group.replicas().any(|member| member.store == store)
+                    || group.keepers.iter().any(|keeper| keeper.store == store)
+            })
     }
 
     /// Closes the store on a device. Returns whether it worked until now, or `None` if it still has replicas.

@@ -111,7 +111,10 @@ impl Shard {
     }
 
     /// Calls replication and carries out the resulting actions.
-    fn replicate(&mut self, call: impl FnOnce(&mut Replication, &StoreTable, u64, &mut Vec<Action>)) {
+    pub(super) fn replicate(
+        &mut self,
+        call: impl FnOnce(&mut Replication, &StoreTable, u64, &mut Vec<Action>),
+    ) {
         let mut outputs = std::mem::take(&mut self.scratch.outputs);
         self.driver.call(self.now_ns, &mut outputs, call);
         self.carry_out(outputs);
@@ -121,6 +124,8 @@ impl Shard {
         for output in outputs.drain(..) {
             match output {
                 Output::Send { to, frame } => self.send(to, frame),
+                Output::AskKeeper { node, store, frame } => self.ask_keeper(node, store, frame),
+                Output::KeeperReply { to, frame } => self.send_keeper_frame(to, frame),
                 Output::CancelSends { to, group } => self.peers.cancel_sends(to, group),
                 Output::Complete { request, result, served } => self.complete(request, result, served),
                 Output::Place { group, token, operation } => {
@@ -138,6 +143,7 @@ impl Shard {
                         Change::Lead => proto::group_proposal::Change::Lead,
                         Change::Settle => proto::group_proposal::Change::Settle,
                         Change::Renew => proto::group_proposal::Change::Renew,
+                        Change::SwitchKeeper => proto::group_proposal::Change::SwitchKeeper,
                     };
                     self.scratch.proposals.push(proto::GroupProposal {
                         group: group.0,
@@ -323,6 +329,12 @@ impl Shard {
                     "a client sent a frame that only nodes may send; it is ignored"
                 );
             }
+            Opcode::PutFragment
+            | Opcode::GetFragments
+            | Opcode::DropFragments
+            | Opcode::FragmentsReply
+            | Opcode::CompareFragments
+            | Opcode::CompareFragmentsReply => self.on_keeper_frame(Origin::Connection(connection), frame),
             Opcode::Demand => {
                 if let Meta::Demand(demand) = frame.meta {
                     self.sharing.on_demand(peer.0, demand, os::boottime_ns());
@@ -485,6 +497,7 @@ impl Shard {
             }
             Message::Flush { number, pool } => self.start_flush(FlushOrigin::Shard(from), number, pool),
             Message::Flushed { number, groups } => self.pending.complete(number, Ok(Answer::Flushed(groups))),
+            Message::Keeper(frame) => self.on_keeper_frame(Origin::Shard(from), *frame),
             Message::Map(map) => self.on_map(map),
             Message::Thaw(since) => {
                 self.replicate(|replication, stores, now, out| replication.on_thaw(since, stores, now, out));

@@ -10,7 +10,7 @@ use xsan_protocol::proto;
 
 use super::{Event, Message, Shard};
 use crate::disk::os;
-use crate::replication::{LayerUsage, UsagePart};
+use crate::replication::{LayerUsage, StoredUsage, UsagePart};
 
 /// Most requests of the control process that are not answered yet.
 const REQUESTS_MAX: usize = 64;
@@ -51,6 +51,7 @@ struct Sum {
     layers: BTreeMap<(Lineage, Layer), proto::LayerUsage>,
     stored_bytes: HashMap<u64, u64>,
     saved_bytes: HashMap<u64, u64>,
+    cold_bytes: HashMap<u64, u64>,
 }
 
 impl UsageRequests {
@@ -73,9 +74,11 @@ impl UsageRequests {
             all.used_bytes += used_bytes;
             all.freed_bytes += freed_bytes;
         }
-        for (lineage, bytes, saved) in part.stored {
-            if saved > 0 {
-                *sum.saved_bytes.entry(lineage.0).or_default() += saved;
+        for StoredUsage { lineage, bytes, saved_bytes, cold_bytes } in part.stored {
+            for (all, part) in [(&mut sum.saved_bytes, saved_bytes), (&mut sum.cold_bytes, cold_bytes)] {
+                if part > 0 {
+                    *all.entry(lineage.0).or_default() += part;
+                }
             }
             *sum.stored_bytes.entry(lineage.0).or_default() += bytes;
         }
@@ -84,11 +87,17 @@ impl UsageRequests {
         if sum.shards_left > 0 {
             return None;
         }
-        let Sum { request_id, groups, layers, stored_bytes, saved_bytes, .. } =
+        let Sum { request_id, groups, layers, stored_bytes, saved_bytes, cold_bytes, .. } =
             self.0.remove(&part.number)?;
         Some((
             request_id,
-            proto::UsageReply { layers: layers.into_values().collect(), groups, stored_bytes, saved_bytes },
+            proto::UsageReply {
+                layers: layers.into_values().collect(),
+                groups,
+                stored_bytes,
+                saved_bytes,
+                cold_bytes,
+            },
         ))
     }
 }

@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
-use xsan_protocol::ids::{GroupId, Seq, Version};
-use xsan_protocol::units::PageRange;
+use xsan_protocol::ids::{GroupId, Seq};
 
+use super::cold::{pages_of_push, previous_of_push, reservation_of_push};
 use super::engine::{DeviceOperation, Store};
 use super::group::Group;
 use super::index::Change;
@@ -83,6 +83,7 @@ impl Store {
                 pages,
                 version,
                 as_of,
+                stub_checksum,
                 reset_count,
                 data,
                 units,
@@ -95,7 +96,10 @@ impl Store {
                     });
                 }
                 let data = data.as_ref().map(|(position, checksums)| (*position, &checksums[..]));
-                let (previous_first, previous_last) = (Version::ZERO, Version::ZERO);
+                if data.is_some() {
+                    reservations.release(group, key, reservation_of_push(group, pages.first_unit()));
+                }
+                let (previous_first, previous_last) = previous_of_push(version, stub_checksum);
                 let change = Change {
                     position,
                     push: true,
@@ -159,20 +163,21 @@ fn place(
             }
             BatchRecord::Entry { group: entry.group, seq: entry.version.seq, reset_count }
         }
-        Item::Record(Record::Push { token, group, key, unit, version, as_of, data, .. }) => {
-            BatchRecord::Push {
-                token: *token,
-                position,
-                group: *group,
-                key: *key,
-                pages: PageRange::of_unit(*unit),
-                version: *version,
-                as_of: *as_of,
-                reset_count,
-                data: data.as_ref().map(|data| (data_position, Arc::clone(&data.checksums))),
-                units: queued.units.clone(),
-            }
-        }
+        Item::Record(Record::Push {
+            token, group, key, unit, version, as_of, data, stub_checksum, ..
+        }) => BatchRecord::Push {
+            token: *token,
+            position,
+            group: *group,
+            key: *key,
+            pages: pages_of_push(*group, *unit),
+            stub_checksum: *stub_checksum,
+            version: *version,
+            as_of: *as_of,
+            reset_count,
+            data: data.as_ref().map(|data| (data_position, Arc::clone(&data.checksums))),
+            units: queued.units.clone(),
+        },
         Item::Record(Record::Reset { group, last }) => {
             BatchRecord::Reset { position, group: *group, last: *last, reset_count }
         }

@@ -216,7 +216,7 @@ impl Store {
             Err(error) => return Err(Refused { record: Box::new(record), error }),
         };
         let units = self.place_whole_units(&record);
-        if !units.is_empty() {
+        if !units.is_empty() && matches!(record, Record::Entry(_)) {
             reservation.space.units = 0;
             reservation.journal_pages = pages_to_relog(0);
         }
@@ -235,7 +235,8 @@ impl Store {
                 self.reservations.add(entry.group, entry.key, reservation);
                 (group.reset_count, Seq(0))
             }
-            Record::Push { as_of, .. } => {
+            Record::Push { group: id, key, as_of, .. } => {
+                self.reservations.add(*id, *key, reservation);
                 assert!(*as_of <= group.last.seq, "a push as of {as_of} needs all entries up to that seq");
                 (group.reset_count, Seq(0))
             }
@@ -450,10 +451,10 @@ impl Store {
             .map_or_else(GroupTail::default, |state| GroupTail { last: state.last, acked: state.applied.seq })
     }
 
-    /// Returns the device and the offset of a page; `None` for zeroes.
+    /// Returns the device and the offset of a page; `None` for zeroes and cold pages.
     pub(super) fn source(&self, place: Place) -> Option<(DeviceRole, u64)> {
         match place {
-            Place::Zero => None,
+            Place::Zero | Place::Cold => None,
             Place::Journal { position, .. } => {
                 Some((self.layout.journal_device, self.layout.journal_offset(position)))
             }

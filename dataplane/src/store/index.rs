@@ -17,11 +17,13 @@
 //! - `logged` has the blocks with changes in the change log that their whole records lack.
 //! - `replaced_units` has the capacity units that placed or packed data replaced, until no record names them any more.
 //!
-//! Memory: 88 bytes for each unit and about 130 bytes for each block.
+//! Memory: 88 bytes for each unit, 16 for each stub or fragment, and about 140 for each block.
 //! A journalled page takes 16 bytes, or up to 32 while its list grows.
 
+mod apply;
 mod block;
 mod destage;
+mod labels;
 mod packed;
 
 use crate::hash::DeterministicMap;
@@ -31,11 +33,11 @@ use xsan_protocol::disk::block_record::{BlockRecord, NO_CAPACITY, UnitRecord};
 use xsan_protocol::disk::changes::{BlockChange, change_bytes};
 use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Version};
 use xsan_protocol::policy::Compression;
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
+use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 
 use super::reserve::SpaceNeeded;
-use block::unit_bits;
-pub use block::{Block, JournalPage, Unit, version_after};
+pub use apply::Change;
+pub use block::{Block, JournalPage, Unit, unit_bits, version_after};
 pub use destage::Snapshot;
 pub use packed::PackedUnit;
 
@@ -50,6 +52,8 @@ const CLEAN: u64 = u64::MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
     Zero,
+    /// The unit is a stub, and the keepers have the page.
+    Cold,
     Journal {
         position: u64,
         checksum: u32,
@@ -71,41 +75,11 @@ pub enum Place {
 impl Place {
     pub const fn checksum(self) -> Option<u32> {
         match self {
-            Self::Zero => None,
+            Self::Zero | Self::Cold => None,
             Self::Journal { checksum, .. }
             | Self::Capacity { checksum, .. }
             | Self::Packed { checksum, .. } => Some(checksum),
         }
-    }
-}
-
-/// An entry or a push to apply.
-#[derive(Clone, Copy, Debug)]
-pub struct Change<'a> {
-    /// Journal position of the descriptor.
-    pub position: u64,
-    pub push: bool,
-    pub group: GroupId,
-    pub key: BlockKey,
-    pub pages: PageRange,
-    pub version: Version,
-    pub previous_first: Version,
-    pub previous_last: Version,
-    /// Journal position and page checksums of the data; `None` for zeroes.
-    pub data: Option<(u64, &'a [u32])>,
-    /// The capacity units with the data. Empty when the data is in the journal.
-    pub units: &'a [u32],
-}
-
-impl Change<'_> {
-    /// Returns the version of `unit` after the change; `before` is its version now.
-    fn version_of(&self, unit: u8, before: Version) -> Version {
-        if self.push {
-            return self.version;
-        }
-        let previous = if unit == self.pages.first_unit() { self.previous_first } else { self.previous_last };
-        let covers = self.pages.covers_unit(unit);
-        version_after(self.version, self.data.is_some(), covers, previous, before)
     }
 }
 
@@ -257,13 +231,13 @@ impl Index {
         index: BlockIndex,
     ) -> impl Iterator<Item = (Layer, u64)> {
         let layers = self.layers.get(&(group, lineage, index)).map_or(&[][..], Vec::as_slice);
-        debug_assert!(layers.iter().all(|block| self.block(block.id).mask & !block.units == 0));
+        debug_assert!(layers.iter().all(|block| self.block(block.id).entries() & !block.units == 0));
         layers.iter().map(|block| (block.layer, block.units))
     }
 
     /// Must follow each change that gives a block a unit for the first time.
     fn note_units(&mut self, id: u32) {
-        let &Block { group, key, mask, .. } = self.block(id);
+        let (&Block { group, key, .. }, mask) = (self.block(id), self.block(id).entries());
         if key.layer != Layer(0) {
             let layers =
                 self.layers.get_mut(&(group, key.lineage, key.index)).expect("`create` has listed it");
@@ -311,6 +285,7 @@ impl Index {
         self.ordered.range((start, Unbounded)).take_while(move |(of, _)| *of == group).map(|(_, key)| *key)
     }
 
+    /// The versions of the content in this store. `Block::named_version` also knows stubs and fragments.
     pub fn versions(&self, group: GroupId, key: BlockKey) -> [Version; UNITS_PER_BLOCK] {
         let mut versions = [Version::ZERO; UNITS_PER_BLOCK];
         for (unit, state) in self.get(group, key).into_iter().flat_map(Block::units) {
@@ -347,6 +322,7 @@ impl Index {
                     let (pages, codec) = (extent.packing.pages, extent.packing.codec);
                     Place::Packed { page: extent.page(), pages, codec, checksum: state.checksums[within] }
                 }
+                _ if block.stub(unit).is_some_and(|stub| stub.present() >> within & 1 == 1) => Place::Cold,
                 _ => Place::Zero,
             };
             each(page, place);
@@ -369,92 +345,6 @@ impl Index {
         };
         let units = pages.units().filter(|unit| !has(*unit)).fold(0, |units, unit| units | 1 << unit);
         SpaceNeeded { units, block: block.is_none() }
-    }
-
-    /// Applies an entry or a push. Its pages are then read from the journal, or are zero.
-    ///
-    /// During replay, changes that the block's record already includes are skipped.
-    pub fn apply(&mut self, change: &Change<'_>) {
-        self.replaced.clear();
-        let newest = self.newest.entry(change.group).or_default();
-        let before = *newest;
-        let of_kind = if change.push { &mut newest.push } else { &mut newest.entry };
-        *of_kind = change.position.max(*of_kind);
-        let id = match self.by_key.get(&(change.group, change.key)) {
-            Some(id) => *id,
-            None if change.data.is_none() && !leaves_versions(change) => return,
-            None => self.create(change.group, change.key, before),
-        };
-        let block = self.blocks[id as usize].as_mut().expect("ids in the index belong to existing blocks");
-        let held = if change.push { &mut block.push_position } else { &mut block.entry_position };
-        if change.position <= *held {
-            return;
-        }
-        *held = change.position;
-        let mask_before = block.mask;
-        block.changed |= change.pages.units().fold(0, |mask, unit| mask | 1 << unit);
-        let mut taken_units = 0;
-        for (number, unit) in change.pages.units().enumerate() {
-            let bits = unit_bits(change.pages, unit);
-            let state = block.unit_or_new(unit);
-            let (needed, used_capacity, was_emptied) =
-                (state.needs_capacity(), state.uses_capacity(), state.is_emptied());
-            let mut replaced = NO_CAPACITY;
-            (state.packed, state.tried) = (state.packed & !bits, Compression::None);
-            match (change.data, change.units.get(number)) {
-                (Some((_, checksums)), Some(capacity)) => {
-                    let checksums = &checksums[number * PAGES_PER_UNIT..][..PAGES_PER_UNIT];
-                    replaced = state.place(*capacity, checksums);
-                    self.unrecorded.iter_mut().for_each(|units| _ = units.insert(*capacity));
-                }
-                (Some(_), None) => state.journalled |= bits,
-                (None, _) => {
-                    state.journalled &= !bits;
-                    state.present &= !bits;
-                    if state.is_emptied()
-                        && self.unrecorded.as_ref().is_some_and(|units| units.contains(&state.capacity))
-                    {
-                        replaced = std::mem::replace(&mut state.capacity, NO_CAPACITY);
-                    }
-                }
-            }
-            let is_recorded = !self.unrecorded.as_mut().is_some_and(|units| units.remove(&replaced));
-            if replaced != NO_CAPACITY && is_recorded {
-                self.replaced_units.entry(id).or_default().push(replaced);
-                self.replaced_count += 1;
-            }
-            state.set_version(change.version_of(unit, state.version()));
-            self.promised_units += u32::from(state.needs_capacity());
-            self.promised_units -= u32::from(needed);
-            taken_units += i32::from(state.uses_capacity()) - i32::from(used_capacity);
-            let is_emptied = state.is_emptied();
-            if state.is_empty() && state.capacity == NO_CAPACITY {
-                block.remove_unit(unit);
-            }
-            block.emptied_units += u8::from(is_emptied);
-            block.emptied_units -= u8::from(was_emptied);
-        }
-        let range = block.pages_of(change.pages);
-        self.journalled -= range.len() as u64;
-        self.replaced.extend(block.pages[range.clone()].iter().map(|page| page.position));
-        if let Some((data, checksums)) = change.data.filter(|_| change.units.is_empty()) {
-            assert!(checksums.len() == usize::from(change.pages.count));
-            let pages = change.pages.pages().zip(checksums).enumerate().map(|(index, (page, checksum))| {
-                JournalPage { position: data + (index * PAGE_SIZE) as u64, checksum: *checksum, page }
-            });
-            self.journalled += u64::from(change.pages.count);
-            block.pages.splice(range, pages);
-        } else {
-            block.pages.drain(range);
-        }
-        if block.mask != mask_before {
-            self.note_units(id);
-        }
-        self.change_usage(change.group, taken_units, 0);
-        self.count_packed(id);
-        self.note_emptied(id);
-        self.dirty_from(id, change.position);
-        self.maybe_remove(id);
     }
 
     /// Must follow each change of the capacity that a block no longer uses.
@@ -489,6 +379,7 @@ impl Index {
             units: Vec::new(),
             pages: Vec::new(),
             packed: None,
+            labels: None,
             slot: NO_SLOT,
             in_cycle: false,
             changed: 0,
@@ -522,7 +413,7 @@ impl Index {
     /// Removes a block that holds no data, neither in memory nor on disk.
     fn maybe_remove(&mut self, id: u32) {
         let block = self.block(id);
-        if block.in_cycle || block.slot != NO_SLOT || !block.units.is_empty() {
+        if block.in_cycle || block.slot != NO_SLOT || block.entries() != 0 {
             return;
         }
         assert!(block.pages.is_empty() && block.packed.is_none() && !self.replaced_units.contains_key(&id));
@@ -579,6 +470,9 @@ impl Index {
             if state.is_empty() {
                 block.remove_unit(*unit);
             }
+        }
+        if block.labels.is_some() {
+            block.units.shrink_to_fit();
         }
         self.note_units(id);
         self.change_usage(group, taken_units, 0);
@@ -682,9 +576,4 @@ impl Index {
     pub fn ids(&self) -> impl Iterator<Item = u32> {
         (0..).zip(&self.blocks).filter(|(_, block)| block.is_some()).map(|(id, _)| id)
     }
-}
-
-/// Whether a change without data leaves a version in a block that was empty.
-fn leaves_versions(change: &Change<'_>) -> bool {
-    change.pages.units().any(|unit| change.version_of(unit, Version::ZERO) != Version::ZERO)
 }

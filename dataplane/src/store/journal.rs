@@ -22,6 +22,7 @@ use xsan_protocol::ids::{BlockKey, GroupId, Seq, StoreId, Version};
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::{PAGE_SIZE, PageRange, UNIT_SIZE};
 
+use super::cold::{pages_of_push, previous_of_push};
 use super::relog::RelogPlace;
 use super::{Entry, PageData, Record};
 use crate::disk::buffers::{Buffer, BufferPool};
@@ -55,6 +56,7 @@ pub enum BatchRecord {
         pages: PageRange,
         version: Version,
         as_of: Seq,
+        stub_checksum: u32,
         reset_count: u32,
         data: Option<(u64, Arc<[u32]>)>,
         units: Vec<u32>,
@@ -161,15 +163,19 @@ impl Queued {
                 let kind = if has_data { Kind::Relog } else { Kind::RelogZero };
                 Descriptor { kind, ..entry_descriptor(entry, none) }
             }
-            Item::Record(Record::Push { key, unit, version, as_of, lost, .. }) => Descriptor {
-                kind: if has_data { Kind::Push } else { Kind::PushZero },
-                version: *version,
-                acked: *as_of,
-                key: *key,
-                pages: PageRange::of_unit(*unit),
-                lost: if has_data { *lost } else { 0 },
-                ..none
-            },
+            Item::Record(Record::Push { group, key, unit, version, as_of, lost, stub_checksum, .. }) => {
+                Descriptor {
+                    kind: if has_data { Kind::Push } else { Kind::PushZero },
+                    version: *version,
+                    acked: *as_of,
+                    key: *key,
+                    pages: pages_of_push(*group, *unit),
+                    previous_first: previous_of_push(*version, *stub_checksum).0,
+                    previous_last: previous_of_push(*version, *stub_checksum).1,
+                    lost: if has_data { *lost } else { 0 },
+                    ..none
+                }
+            }
             Item::Record(Record::Reset { last, .. }) => {
                 Descriptor { kind: Kind::Reset, version: *last, acked: self.applied, ..none }
             }

@@ -10,6 +10,7 @@ mod allocator;
 mod batches;
 mod change_log;
 mod codec;
+mod cold;
 mod destage;
 mod discard;
 mod engine;
@@ -39,9 +40,10 @@ mod view;
 
 use std::sync::Arc;
 
+use xsan_protocol::cold::Stub;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Seq, Version};
-use xsan_protocol::units::{PageRange, UNITS_PER_BLOCK};
+use xsan_protocol::units::{PAGE_SIZE, PageRange, UNITS_PER_BLOCK};
 
 use crate::disk::buffers::{Buffer, BufferMut};
 
@@ -50,7 +52,7 @@ pub use format::{
     Content, Foreign, FormatError, FormatParameters, change_superblock, erase, read_superblock,
 };
 pub use grow::Growth;
-pub use index::version_after;
+pub use index::{unit_bits, version_after};
 pub use layout::{PLAIN_BYTES, plan_journal_slots};
 pub use policies::LineagePolicy;
 pub use recover::{OpenError, Recovered, RecoveredGroup, StoreMark};
@@ -65,7 +67,9 @@ pub enum Record {
     Entry(Entry),
     /// The content of one whole unit, which the primary sends to a learner.
     /// The push is applied at once, after every entry up to `as_of`. It ends with `StoreEvent::Pushed`.
-    /// `data` is `None` for a unit of zeroes.
+    /// `data` is `None` for a unit of zeroes, and for a stub.
+    ///
+    /// In a group of fragments, it stores the unit's fragment, or without `data` drops the one of this version.
     Push {
         token: u64,
         group: GroupId,
@@ -76,6 +80,8 @@ pub enum Record {
         data: Option<PageData>,
         /// Bit n is set when no replica has page n of the unit. Such a page reads as damaged.
         lost: u16,
+        /// Counts only if `version` is that of a stub.
+        stub_checksum: u32,
     },
     /// Drops every unapplied entry of the group. It ends with `StoreEvent::Reset`.
     /// The next entry of the group must follow `last`.
@@ -104,6 +110,7 @@ pub struct Entry {
     pub data: Option<PageData>,
     /// Versions of the first and the last unit of `pages` on the primary, before this entry.
     /// The versions matter only for units that the entry covers in part.
+    /// An entry that makes a stub carries it here: see [`Entry::stub`].
     pub previous_first: Version,
     pub previous_last: Version,
 }
@@ -113,6 +120,20 @@ pub struct Entry {
 pub struct PageData {
     pub bytes: Buffer,
     pub checksums: Arc<[u32]>,
+}
+
+impl PageData {
+    /// `count` of the pages, from the one with the index `first` on.
+    #[must_use]
+    pub fn slice(&self, first: usize, count: usize) -> Self {
+        if count == self.checksums.len() {
+            return self.clone();
+        }
+        Self {
+            bytes: self.bytes.slice(first * PAGE_SIZE..(first + count) * PAGE_SIZE),
+            checksums: self.checksums[first..first + count].into(),
+        }
+    }
 }
 
 /// Events that a store reports after `Store::end_turn` or `Store::on_disk`.
@@ -137,6 +158,12 @@ pub enum StoreEvent {
     ReadDone {
         token: u64,
         result: Result<ReadPages, ReadError>,
+    },
+    /// Like `ReadDone`, but the present pages of these stubs are not filled. They have the checksum of zeroes.
+    ReadCold {
+        token: u64,
+        result: Result<ReadPages, ReadError>,
+        stubs: Box<[(u8, Stub)]>,
     },
     /// `Store::repair(token)` has rewritten the pages whose data matched the expected checksums.
     Repaired {
@@ -233,7 +260,7 @@ pub enum CopyReserve {
 pub trait StoreView {
     /// Version of one unit; `Version::ZERO` where nothing is stored.
     fn unit_version(&self, group: GroupId, key: BlockKey, unit: u8) -> Version;
-    /// Versions of all units of a block.
+    /// Versions of all units of a block. In a group of fragments: of their fragments.
     fn unit_versions(&self, group: GroupId, key: BlockKey) -> [Version; UNITS_PER_BLOCK];
     /// The layers above layer 0 that may have a block with this index, in order.
     fn layers(&self, group: GroupId, lineage: Lineage, index: BlockIndex) -> Vec<Layer>;
@@ -269,6 +296,10 @@ pub trait StoreView {
     fn is_below(&self, _percent: u8) -> bool {
         !self.is_full()
     }
+    /// Whether the block is new, and its slot would raise the store above a fill level that its data does not reach.
+    fn lacks_spare_slot(&self, _group: GroupId, _key: BlockKey, _percent: u8) -> bool {
+        false
+    }
     /// Whether `has_room_for_copy` refuses a unit of a new block.
     fn is_full_for_copies(&self, _reserve: CopyReserve) -> bool {
         self.is_full()
@@ -276,6 +307,26 @@ pub trait StoreView {
     /// Whether every durable entry is on stable media without a flush.
     fn is_write_through(&self) -> bool {
         false
+    }
+    /// The stub of a cold unit.
+    fn stub(&self, _group: GroupId, _key: BlockKey, _unit: u8) -> Option<Stub> {
+        None
+    }
+    /// The version of a unit's fragment, and the pages from which the store reads it.
+    fn fragment(&self, _group: GroupId, _key: BlockKey, _unit: u8) -> Option<(Version, PageRange)> {
+        None
+    }
+    /// A number that changes with each push to the block.
+    fn last_push(&self, _group: GroupId, _key: BlockKey) -> u64 {
+        0
+    }
+    /// The numbers of all groups of fragments that take space here.
+    fn fragment_groups(&self) -> Vec<GroupId> {
+        Vec::new()
+    }
+    /// The used share of the capacity units that clients may use.
+    fn fill_percent(&self) -> u32 {
+        0
     }
     /// Whether a write of these pages needs new capacity.
     fn wants_room(&self, _group: GroupId, _key: BlockKey, _pages: PageRange) -> bool {

@@ -135,9 +135,9 @@ impl Packer {
 }
 
 impl Store {
-    /// Whether a policy asks for packed units, and the superblocks do not allow them yet.
+    /// Whether a policy asks for packed or cold units, and the superblocks do not allow them yet.
     pub const fn wants_format_3(&self) -> bool {
-        self.policies.has_compression() && !self.is_extended && !self.failed
+        (self.policies.has_compression() || self.policies.has_codes) && !self.is_extended && !self.failed
     }
 
     /// Both superblocks have format 3 on stable media now.

@@ -18,6 +18,7 @@
 //! Placing needs the change log, because its checkpoints keep older releases away from the store.
 //! With a cache device all data goes through the journal: its flush covers only that device.
 
+use xsan_protocol::cold::FragmentGroup;
 use xsan_protocol::disk::checkpoint::Checkpoint;
 use xsan_protocol::ids::GroupId;
 use xsan_protocol::units::{PAGES_PER_UNIT, PageRange};
@@ -83,7 +84,11 @@ impl Store {
     pub(super) fn place_whole_units(&mut self, record: &Record) -> Vec<u32> {
         let pages = match record {
             Record::Entry(entry) if entry.data.is_some() => entry.pages,
-            Record::Push { unit, data: Some(_), lost: 0, .. } => PageRange::of_unit(*unit),
+            Record::Push { group, unit, data: Some(_), lost: 0, .. }
+                if FragmentGroup::of(*group).is_none() =>
+            {
+                PageRange::of_unit(*unit)
+            }
             Record::Entry(_) | Record::Push { .. } | Record::Reset { .. } => return Vec::new(),
         };
         let count = u32::from(pages.count) / PAGES_PER_UNIT as u32;

@@ -12,6 +12,8 @@ use crate::hash::DeterministicMap;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LineagePolicy {
     pub compression: Compression,
+    /// Stores may still have units that were packed under an earlier policy.
+    pub was_compressed: bool,
     /// The volumes and snapshots whose priority is not normal, each with its top layer. In the order of the handles.
     pub priorities: Vec<(VolumeHandle, Layer, Priority)>,
 }
@@ -23,6 +25,7 @@ impl LineagePolicy {
         for volume in map.volumes.of_lineage(map.copied_from(lineage).unwrap_or(lineage)) {
             let origin = volume.snapshot_of.and_then(|id| map.volumes.get(&id)).unwrap_or(volume);
             policy.compression = policy.compression.max(origin.compression);
+            policy.was_compressed |= origin.was_compressed;
             if origin.priority != Priority::Normal {
                 policy.priorities.push((volume.handle, volume.top, origin.priority));
             }
@@ -38,6 +41,8 @@ pub struct Policies {
     /// Number of lineages with a codec, and of those with priorities.
     compressed: usize,
     prioritised: usize,
+    /// Some pool has a code, so the store may get stubs or fragments.
+    pub has_codes: bool,
 }
 
 impl Policies {
@@ -51,6 +56,13 @@ impl Policies {
 
     pub fn compression(&self, lineage: Lineage) -> Compression {
         self.lineages.get(&lineage).map_or(Compression::None, |policy| policy.compression)
+    }
+
+    /// Whether any store may have packed units of the lineage.
+    pub fn may_be_packed(&self, lineage: Lineage) -> bool {
+        self.lineages
+            .get(&lineage)
+            .is_some_and(|policy| policy.was_compressed || policy.compression != Compression::None)
     }
 
     pub fn priority_of_read(&self, lineage: Lineage, handle: VolumeHandle) -> Priority {

@@ -16,6 +16,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use xsan_protocol::checksum::ZERO_PAGE;
+use xsan_protocol::cold::Stub;
 use xsan_protocol::ids::{BlockKey, GroupId, VolumeHandle};
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::policy::{Compression, Priority};
@@ -96,6 +97,8 @@ struct Reading {
     /// `None` while the device fills the buffer, or after a failed read lost it.
     buffer: Option<BufferMut>,
     places: Vec<Place>,
+    /// The cold units that have data in the requested pages.
+    stubs: Vec<(u8, Stub)>,
     expected: Arc<[u32]>,
     segments: Vec<Segment>,
     /// Number of segments whose reads are in flight.
@@ -130,7 +133,7 @@ impl Reads {
 }
 
 impl Store {
-    /// Reads `pages` into `buffer`; ends with `ReadDone { token }`.
+    /// Reads `pages` into `buffer`; ends with `ReadDone { token }` or `ReadCold { token }`.
     ///
     /// `client` is the volume or snapshot whose client waits for the read.
     /// Unallocated pages are zero and need no device read. `StoreView::allocated` reports them in advance.
@@ -178,6 +181,7 @@ impl Store {
             buffer: Some(buffer),
             places: Vec::with_capacity(usize::from(pages.count)),
             expected: Arc::default(),
+            stubs: Vec::new(),
             segments: Vec::new(),
             left: 0,
             damaged: Vec::new(),
@@ -195,6 +199,7 @@ impl Store {
         reading.places.clear();
         self.index.places(reading.group, reading.key, reading.pages, |_, place| reading.places.push(place));
         reading.expected = reading.places.iter().map(|place| place.checksum().unwrap_or(ZERO_PAGE)).collect();
+        self.find_stubs(&mut reading);
         if let Err(load) = self.find_segments(&mut reading) {
             self.ahead.wait(load, number);
             reading.has_waited = true;
@@ -240,6 +245,19 @@ impl Store {
             return self.finish_read(reading);
         }
         self.reads.reads.insert(number, reading);
+    }
+
+    fn find_stubs(&self, reading: &mut Reading) {
+        reading.stubs.clear();
+        for (page, _) in
+            reading.pages.pages().zip(&reading.places).filter(|(_, place)| matches!(place, Place::Cold))
+        {
+            let unit = (usize::from(page) / PAGES_PER_UNIT) as u8;
+            if reading.stubs.last().is_none_or(|(last, _)| *last != unit) {
+                let stub = self.index.get(reading.group, reading.key).and_then(|block| block.stub(unit));
+                reading.stubs.push((unit, stub.expect("a cold page has a stub")));
+            }
+        }
     }
 
     /// Chooses the source of each page.
@@ -457,6 +475,9 @@ impl Store {
             Err(ReadError::Damaged { buffer, damaged: reading.damaged, expected: reading.expected })
         };
         match reading.reader {
+            Reader::Client { token, .. } | Reader::Other { token } if !reading.stubs.is_empty() => {
+                self.events.push(StoreEvent::ReadCold { token, result, stubs: reading.stubs.into() })
+            }
             Reader::Client { token, .. } | Reader::Other { token } => {
                 self.events.push(StoreEvent::ReadDone { token, result })
             }

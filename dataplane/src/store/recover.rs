@@ -48,6 +48,7 @@ mod replay;
 use std::collections::BTreeMap;
 use std::io;
 
+use xsan_protocol::cold::FragmentGroup;
 use xsan_protocol::disk::block_record::{BlockRecord, NO_CAPACITY, RECORD_SIZE, SLOT_SIZE};
 use xsan_protocol::disk::checkpoint::{self, Checkpoint};
 use xsan_protocol::disk::superblock::Superblock;
@@ -466,6 +467,8 @@ impl<'a> Recovery<'a> {
         self.blank_broken_halves()?;
         self.devices.flush()?;
         let mut recovered = Vec::new();
+        // Fragments are no replica. Their primary finds the missing ones.
+        self.groups.retain(|group, _| FragmentGroup::of(*group).is_none());
         if self.damaged {
             // Any data may be missing, so all pending entries are dropped and every group is relearned.
             for (id, group) in &mut self.groups {

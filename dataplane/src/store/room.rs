@@ -2,10 +2,13 @@
 //!
 //! `engine` asks before it queues a record. A primary asks through `view`, before it gives a write its seq.
 
+use xsan_protocol::cold::FragmentGroup;
 use xsan_protocol::disk::checkpoint::GROUPS_MAX;
 use xsan_protocol::ids::{GroupId, Version};
 use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
 
+use super::change_log::ChangeLog;
+use super::cold::reservation_of_push;
 use super::engine::Store;
 use super::group::Group;
 use super::relog::pages_to_relog;
@@ -23,6 +26,9 @@ pub(super) struct Reserve {
 impl Reserve {
     /// Reserve for entries of acting members, which are never refused. All other uses must leave it free.
     pub(super) const ENTRIES: Self = Self { divisor: 64, units_max: 4096, slots_max: 1024 };
+
+    /// Capacity that a fragment must leave free if its stub will free a unit of this store.
+    pub(super) const OWN_FRAGMENTS: Self = Self { divisor: 256, units_max: 1024, slots_max: 256 };
 
     /// Capacity that resync must leave free.
     pub(super) const fn for_resync(reserve: CopyReserve) -> Self {
@@ -53,6 +59,10 @@ impl Store {
             // Rows become free as the journal moves on.
             return Err(StoreError::JournalFull);
         }
+        if !self.is_extended && record.needs_format_3() {
+            // The superblocks change soon after the map with the first code.
+            return Err(StoreError::JournalFull);
+        }
         match record {
             Record::Entry(entry) => {
                 let pages = entry.data.as_ref().map_or(0, |_| usize::from(entry.pages.count));
@@ -69,13 +79,25 @@ impl Store {
                 Ok(Reservation { space, journal_pages: pages_to_relog(pages) })
             }
             Record::Push { group, key, unit, version, data, .. } => {
+                if let Some(fragments) = FragmentGroup::of(*group) {
+                    let Some(data) = data else {
+                        return self.check_journal(0, 16).map(|()| Reservation::default());
+                    };
+                    assert!(data.bytes.len() == usize::from(fragments.pages) * PAGE_SIZE);
+                    return self
+                        .check_fragment(fragments, *key, *unit)
+                        .map(|()| reservation_of_push(*group, *unit));
+                }
                 self.check_journal(data.as_ref().map_or(0, |_| PAGES_PER_UNIT), 16)?;
                 if let Some(data) = data {
                     assert!(data.checksums.len() == PAGES_PER_UNIT);
                     assert!(data.bytes.len() == UNIT_SIZE);
                 }
                 if data.is_some() || *version != Version::ZERO {
-                    let space = self.index.space_needed(*group, *key, PageRange::of_unit(*unit));
+                    let mut space = self.index.space_needed(*group, *key, PageRange::of_unit(*unit));
+                    if version.is_cold() {
+                        space.units = 0;
+                    }
                     self.check_capacity(space.counts(), Reserve::ENTRIES)?;
                 }
                 Ok(Reservation::default())
@@ -92,6 +114,7 @@ impl Store {
     fn has_row_for(&self, group: GroupId) -> bool {
         let needs_row = |group: &Group| group.needs_row(self.journal.tail);
         self.groups.len() < GROUPS_MAX
+            || FragmentGroup::of(group).is_some()
             || self.groups.get(&group).is_some_and(|group| needs_row(group))
             || self.groups.values().filter(|group| needs_row(group)).count() < GROUPS_MAX
     }
@@ -106,6 +129,13 @@ impl Store {
         if self.journal.has_room(pages + 1, reserve + relog) { Ok(()) } else { Err(StoreError::JournalFull) }
     }
 
+    /// Whether small blocks have outgrown the change log, because cold or packed blocks have taken all slots.
+    fn is_out_of_records(&self) -> bool {
+        let is_exceeded =
+            |log: &ChangeLog| self.index.small_bytes() > log.small_bytes_max(self.slots.count());
+        self.slots.free() == 0 && self.change_log.as_ref().is_some_and(is_exceeded)
+    }
+
     /// Whether new units and blocks fit without using the reserve.
     pub(super) fn check_capacity(
         &self,
@@ -116,7 +146,8 @@ impl Store {
             (reserve.units(self.units.count()), reserve.slots(self.slots.count()));
         let units_used = self.index.promised_units() + self.reservations.units();
         let slots_used = self.index.blocks_without_slot() + self.reservations.blocks();
-        let units_fit = units == 0 || units_used + units + unit_reserve <= self.units.free();
+        let units_fit =
+            units == 0 || units_used + units + unit_reserve <= self.units.free() && !self.is_out_of_records();
         let slots_fit = blocks == 0 || slots_used + blocks + slot_reserve <= self.free_blocks();
         if units_fit && slots_fit { Ok(()) } else { Err(StoreError::Full) }
     }

@@ -2,7 +2,7 @@
 
 use xsan_protocol::disk::block_record::Packing;
 use xsan_protocol::ids::{BlockKey, GroupId, Version};
-use xsan_protocol::units::{PAGE_SIZE, UNIT_SIZE};
+use xsan_protocol::units::{PAGE_SIZE, UNIT_SIZE, UNITS_PER_BLOCK};
 
 use super::engine::Store;
 use super::room::Reserve;
@@ -84,7 +84,7 @@ pub struct StoreSpace {
 pub struct UnitLocation {
     pub unit: u8,
     pub version: Version,
-    /// Offset of the unit on the capacity device; `None` when all its pages are in the journal.
+    /// Offset of the unit on the capacity device; `None` for a stub, or when all its pages are in the journal.
     pub device_offset: Option<u64>,
     pub present_pages: u8,
     pub journalled_pages: u8,
@@ -149,7 +149,7 @@ impl Store {
     /// Returns the locations of a block's units, for diagnosis. The list is empty when nothing is stored.
     pub fn locate(&self, group: GroupId, key: BlockKey) -> Vec<UnitLocation> {
         let Some(block) = self.index.get(group, key) else { return Vec::new() };
-        let places = block.units().map(|(unit, state)| {
+        let hot = block.units().filter(|(unit, _)| block.stub(*unit).is_none()).map(|(unit, state)| {
             let extent = (state.packed != 0).then(|| block.extent(unit));
             let packed_offset =
                 extent.map(|extent| self.layout.units.offset + extent.page() * PAGE_SIZE as u64);
@@ -163,6 +163,17 @@ impl Store {
                 packing: extent.map(|extent| extent.packing),
             }
         });
-        places.collect()
+        let cold = (0..UNITS_PER_BLOCK as u8).filter_map(|unit| {
+            let version = block.stub(unit)?.version;
+            Some(UnitLocation {
+                unit,
+                version,
+                device_offset: None,
+                present_pages: 0,
+                journalled_pages: 0,
+                packing: None,
+            })
+        });
+        hot.chain(cold).collect()
     }
 }

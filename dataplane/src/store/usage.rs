@@ -12,8 +12,10 @@ pub struct LayerUnits {
     pub layer: Layer,
     /// Units that hide the layers below.
     pub held: u64,
-    /// The subset of the units that have data, in the journal or in capacity.
+    /// The subset of the units that have data.
     pub data: u64,
+    /// The subset of `data` that the keepers hold.
+    pub cold: u64,
     /// Capacity units that packing saves.
     pub saved: i32,
 }
@@ -41,7 +43,13 @@ impl Store {
         let is_lowest = blocks.peek().is_some_and(|block| block.key == key);
         is_lowest.then_some(blocks).into_iter().flatten().map(|block| {
             let (held, data) = block.held_and_data();
-            LayerUnits { layer: block.key.layer, held, data, saved: block.saved_units() }
+            LayerUnits {
+                layer: block.key.layer,
+                held,
+                data,
+                cold: block.labelled(),
+                saved: block.saved_units(),
+            }
         })
     }
 }

@@ -1,24 +1,45 @@
 //! Answers the questions of `replication` about a store's content and room. Changes nothing.
 
+use xsan_protocol::cold::{FragmentGroup, Stub};
 use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Version};
 use xsan_protocol::map::bytes_for_moves;
-use xsan_protocol::policy::Compression;
+
 use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 use xsan_protocol::wire::replication::block_digest;
 
 use super::engine::Store;
-use super::index::Place;
+use super::index::{Block, Place};
 use super::room::Reserve;
 use super::{CopyReserve, StoreError, StoreView};
 
 impl StoreView for Store {
     fn unit_version(&self, group: GroupId, key: BlockKey, unit: u8) -> Version {
-        let block = self.index.get(group, key);
-        block.and_then(|block| block.unit(unit)).map_or(Version::ZERO, |unit| unit.version())
+        self.index.get(group, key).map_or(Version::ZERO, |block| block.named_version(unit))
     }
 
     fn unit_versions(&self, group: GroupId, key: BlockKey) -> [Version; UNITS_PER_BLOCK] {
-        self.index.versions(group, key)
+        let versions = |block: &Block| std::array::from_fn(|unit| block.named_version(unit as u8));
+        self.index.get(group, key).map_or([Version::ZERO; UNITS_PER_BLOCK], versions)
+    }
+
+    fn stub(&self, group: GroupId, key: BlockKey, unit: u8) -> Option<Stub> {
+        self.index.get(group, key)?.stub(unit)
+    }
+
+    fn fragment(&self, group: GroupId, key: BlockKey, unit: u8) -> Option<(Version, PageRange)> {
+        self.index.get(group, key)?.fragment(unit)
+    }
+
+    fn last_push(&self, group: GroupId, key: BlockKey) -> u64 {
+        self.index.get(group, key).map_or(0, Block::push_position)
+    }
+
+    fn fragment_groups(&self) -> Vec<GroupId> {
+        self.index.usage().keys().copied().filter(|group| FragmentGroup::of(*group).is_some()).collect()
+    }
+
+    fn fill_percent(&self) -> u32 {
+        (self.bytes_of(self.index.used_units(), 0) * 100 / self.open_bytes().max(1)) as u32
     }
 
     fn layers(&self, group: GroupId, lineage: Lineage, index: BlockIndex) -> Vec<Layer> {
@@ -33,7 +54,7 @@ impl StoreView for Store {
 
     fn blocks_after(&self, group: GroupId, after: Option<BlockKey>, max: usize) -> Vec<(BlockKey, u64)> {
         let keys = self.index.keys_after(group, after);
-        let digests = keys.map(|key| (key, block_digest(&self.index.versions(group, key))));
+        let digests = keys.map(|key| (key, block_digest(&self.unit_versions(group, key))));
         digests.filter(|(_, digest)| *digest != 0).take(max).collect()
     }
 
@@ -73,10 +94,7 @@ impl StoreView for Store {
 
     fn wants_room(&self, group: GroupId, key: BlockKey, pages: PageRange) -> bool {
         // Each store packs by itself. So a unit that is plain here may need fresh capacity at another member.
-        let may_be_packed = self.policies.compression(key.lineage) != Compression::None
-            || self.index.saved_units() > 0
-                && self.index.get(group, key).is_some_and(|block| !block.packed_space().is_empty());
-        may_be_packed || !self.index.space_needed(group, key, pages).is_none()
+        self.policies.may_be_packed(key.lineage) || !self.index.space_needed(group, key, pages).is_none()
     }
 
     fn has_room(&self, group: GroupId, key: BlockKey, pages: PageRange) -> bool {
@@ -87,6 +105,13 @@ impl StoreView for Store {
         let units = self.index.used_units() + self.reservations.units();
         let used = self.bytes_of(units, self.used_slots() + self.reservations.blocks());
         used <= bytes_for_moves(self.open_bytes(), percent)
+    }
+
+    fn lacks_spare_slot(&self, group: GroupId, key: BlockKey, percent: u8) -> bool {
+        let of_slots = self.bytes_of(0, self.used_slots() + self.reservations.blocks() + 1);
+        let of_units = self.bytes_of(self.index.used_units(), 0);
+        of_slots > bytes_for_moves(self.open_bytes(), percent).max(of_units)
+            && self.index.get(group, key).is_none()
     }
 
     fn is_full_for_copies(&self, reserve: CopyReserve) -> bool {

@@ -248,6 +248,7 @@ mod tests {
             dropped,
             lost_in: MapVersion(0),
             emptied_below: Lineage(0),
+            keepers: Vec::new(),
         };
         ClusterMap {
             nodes: [(NodeId(1), node)].into_iter().collect(),

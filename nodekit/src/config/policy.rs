@@ -3,6 +3,7 @@
 use std::ops::RangeInclusive;
 
 use serde_json::Value;
+use xsan_protocol::cold::{COLD_AFTER_MS, ErasureCode};
 use xsan_protocol::limits::{REPLICAS_MAX, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP};
 use xsan_protocol::map::Durability;
 use xsan_protocol::policy::{Compression, Locality, Media, Priority, Spread};
@@ -23,6 +24,8 @@ pub(super) fn policy_file(value: Value, name: &str, reading: &Reading) -> Result
     let mut encrypted = false;
     root.boolean("encrypted", &mut encrypted)?;
     let replicas = 1..=REPLICAS_MAX as u64;
+    let codes = ErasureCode::ALL.map(|code| (code.to_string(), code.to_message()));
+    let codes = codes.iter().map(|(name, code)| (name.as_str(), *code)).chain([("none", Default::default())]);
     let policy = PolicyChange {
         name: name.to_owned(),
         replica_count: number(&mut root, "replica_count", replicas.clone())?.map(|count| count as u32),
@@ -54,6 +57,13 @@ pub(super) fn policy_file(value: Value, name: &str, reading: &Reading) -> Result
         encrypted: has_encrypted.then_some(encrypted),
         priority: root
             .choice("priority", &Priority::ALL.map(|priority| (priority.name(), priority.to_message())))?,
+        erasure: root.choice("erasure", &Vec::from_iter(codes))?,
+        cold_media: root.choice(
+            "cold_media",
+            &[("none", Media::Any), ("ssd", Media::Ssd), ("hdd", Media::Hdd), ("nvme", Media::Ssd)]
+                .map(|(word, media)| (word, media.to_message())),
+        )?,
+        cold_after_ms: number(&mut root, "cold_after_ms", COLD_AFTER_MS)?,
     };
     // The output of `policy info` has these too.
     for told in ["built_in", "volumes"] {
@@ -164,6 +174,10 @@ mod tests {
             (
                 "{ \"limits\": { \"iops\": 5 } }",
                 "gold.json: limits.iops: unknown field; known here: iops_max, ",
+            ),
+            (
+                r#"{ "erasure": "3+1" }"#,
+                r#"gold.json: erasure: "3+1" is not one of 2+1, 4+1, 2+2, 4+2, none"#,
             ),
             ("", "gold.json: the file is empty"),
         ] {

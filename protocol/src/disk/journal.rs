@@ -18,6 +18,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use super::{
     DiskFormatError, FORMAT_VERSION, RawKey, check, check_counters, check_seal, check_version, seal,
 };
+use crate::cold::FragmentGroup;
 use crate::ids::{BlockKey, GroupId, Seq, StoreId, Version};
 use crate::limits::PAGES_PER_WRITE_MAX;
 use crate::units::{PAGE_SIZE, PAGES_PER_BLOCK, PAGES_PER_UNIT, PageRange};
@@ -42,11 +43,12 @@ const _: () = assert!(DATA_PAGES_MAX >= PAGES_PER_WRITE_MAX);
 pub enum Kind {
     /// An entry of the group's order, with data.
     Write = 1,
-    /// An entry that sets its pages to zero.
+    /// An entry that sets its pages to zero, or makes a unit a [`Stub`](crate::cold::Stub).
     Zero = 2,
     /// The content of a unit, sent by the primary. It includes every entry up to `acked`.
+    /// Under the number of a [`FragmentGroup`]: the fragment of the unit in which the pages begin.
     Push = 3,
-    /// A unit that is completely zero at the primary.
+    /// A unit that is completely zero at the primary, or a stub. Of a fragment: its drop.
     PushZero = 4,
     /// Drops all entries of the group that are not applied. The next entry follows `version`.
     Reset = 5,
@@ -396,7 +398,9 @@ impl RawDescriptor {
         check(!kind.has_data() || usize::from(count) <= PAGES_PER_WRITE_MAX, "pages")?;
         let pages = PageRange::new(first, count);
         if matches!(kind, Kind::Push | Kind::PushZero) {
-            check(usize::from(count) == PAGES_PER_UNIT && pages.covers_unit(pages.first_unit()), "pages")?;
+            let fragments = FragmentGroup::of(GroupId(self.group.get()));
+            let whole = fragments.map_or(PAGES_PER_UNIT, |fragments| fragments.pages.into());
+            check(usize::from(count) == whole && usize::from(first).is_multiple_of(PAGES_PER_UNIT), "pages")?;
         }
         let may_be_placed = kind.has_data() && pages.is_whole_units();
         check(self.placed == 0 || self.placed == 1 && may_be_placed, "placed")?;

@@ -22,7 +22,7 @@ pub mod superblock;
 
 /// Version in the records of a store. A reader rejects every version that it does not know.
 pub const FORMAT_VERSION: u16 = 1;
-/// Version in the superblock of a store that is encrypted, shares its cache device, or may have packed units.
+/// Version in the superblock of a store that is encrypted, shares its cache device, or may have packed or cold units.
 pub const FORMAT_VERSION_EXTENDED: u16 = 3;
 
 /// Upper limit of positions, generations and other counters that grow while a store exists.

@@ -4,6 +4,7 @@ use super::{
     Access, ClusterMap, DamagedStore, DataProcess, Durability, Frozen, Group, Limits, Member, Move, Node,
     Pool, Store, Volume,
 };
+use crate::cold::{ErasureCode, Keeper};
 use crate::error::Code;
 use crate::feature::FeatureLevel;
 use crate::ids::{
@@ -108,6 +109,12 @@ impl ClusterMap {
         for group in &taken.groups {
             if self.groups[group].replicas().any(|member| !self.nodes.contains_key(&member.node)) {
                 return Err(MapError { field: "groups.members.node", entry: u64::from(group.0) });
+            }
+            let width =
+                self.pools.get(&group.pool()).and_then(|pool| pool.code).map_or(0, ErasureCode::width);
+            let is_valid = |keeper: &Keeper| keeper.position < width && self.nodes.contains_key(&keeper.node);
+            if !self.groups[group].keepers.iter().all(is_valid) {
+                return Err(MapError { field: "groups.keepers", entry: u64::from(group.0) });
             }
         }
         for pool in &taken.pools {
@@ -282,6 +289,12 @@ impl TryFrom<proto::Pool> for Pool {
             spread: Spread::from_message(pool.spread).ok_or(MapError { field: "pools.spread", entry })?,
             home: (pool.home != 0).then_some(NodeId(pool.home)),
             encrypted: pool.encrypted,
+            code: pool
+                .code
+                .map(|code| ErasureCode::from_message(code).ok_or(MapError { field: "pools.code", entry }))
+                .transpose()?,
+            cold_media: Media::from_message(pool.cold_media)
+                .ok_or(MapError { field: "pools.cold_media", entry })?,
             usual_min_replicas: Some(narrow(pool.usual_min_replicas, "pools.usual_min_replicas", entry)?)
                 .filter(|usual| *usual != 0),
         };
@@ -308,6 +321,8 @@ impl From<&Pool> for proto::Pool {
             spread: pool.spread.to_message(),
             home: pool.home.map_or(0, |node| node.0),
             encrypted: pool.encrypted,
+            code: pool.code.map(ErasureCode::to_message),
+            cold_media: pool.cold_media.to_message(),
             usual_min_replicas: pool.usual_min_replicas.map_or(0, u32::from),
         }
     }
@@ -317,6 +332,9 @@ impl TryFrom<proto::Group> for Group {
     type Error = MapError;
 
     fn try_from(group: proto::Group) -> Result<Self, MapError> {
+        let keepers: Option<Vec<Keeper>> = group.keepers.into_iter().map(Keeper::from_message).collect();
+        let precedes = |a: &Keeper, b: &Keeper| (a.position, a.is_incoming) < (b.position, b.is_incoming);
+        let keepers = keepers.filter(|keepers| keepers.is_sorted_by(precedes));
         let decoded = Self {
             id: GroupId(group.id),
             epoch: Epoch(group.epoch),
@@ -326,6 +344,7 @@ impl TryFrom<proto::Group> for Group {
             dropped: group.dropped.into_iter().map(Member::from).collect(),
             lost_in: MapVersion(group.lost_in),
             emptied_below: Lineage(group.emptied_below),
+            keepers: keepers.ok_or(MapError { field: "groups.keepers", entry: u64::from(group.id) })?,
         };
         if let Some(primary) = decoded.primary
             && !decoded.acting().any(|member| member.node == primary)
@@ -347,6 +366,7 @@ impl From<&Group> for proto::Group {
             dropped: group.dropped.iter().map(proto::Member::from).collect(),
             lost_in: group.lost_in.0,
             emptied_below: group.emptied_below.0,
+            keepers: group.keepers.iter().copied().map(Keeper::to_message).collect(),
         }
     }
 }
@@ -446,6 +466,8 @@ impl TryFrom<proto::Volume> for Volume {
             has_id_serial: volume.has_id_serial,
             erasing_since: (volume.erasing_since != 0).then_some(MapVersion(volume.erasing_since)),
             is_claimed: volume.is_claimed,
+            cold_after_ms: volume.cold_after_ms,
+            was_compressed: volume.was_compressed,
             compression: Compression::from_message(volume.compression)
                 .ok_or(MapError { field: "volumes.compression", entry })?,
             priority: Priority::from_message(volume.priority)
@@ -483,6 +505,8 @@ impl From<&Volume> for proto::Volume {
             has_id_serial: volume.has_id_serial,
             erasing_since: volume.erasing_since.map_or(0, |since| since.0),
             is_claimed: volume.is_claimed,
+            cold_after_ms: volume.cold_after_ms,
+            was_compressed: volume.was_compressed,
             compression: volume.compression.to_message(),
             priority: volume.priority.to_message(),
         }

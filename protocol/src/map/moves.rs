@@ -154,15 +154,19 @@ impl ClusterMap {
     /// The least room with which a store still takes the data of a moving lineage.
     ///
     /// Only two kinds of moves may exceed the fill limit: one that frees space on the same devices,
-    /// and one that brings data back.
+    /// and one that brings data back. A code frees space only later, and needs room for fragments first.
+    /// Cold data arrives hot, so a move from a pool with a code may need more space even for fewer replicas.
     pub fn room_needed(&self, from: Lineage) -> Option<Room> {
         let one = self.moves.get(&from)?;
         let old = self.pools.get(&self.volumes.of_lineage(from).next()?.pool)?;
         let new = self.pools.get(&one.pool)?;
         let media = |pool| if self.has_both_media() { pool } else { Media::Any };
-        Some(if new.replica_count < old.replica_count && media(new.media) == media(old.media) {
+        let never_grows = old.code.is_none()
+            && new.replica_count <= old.replica_count
+            && media(new.media) == media(old.media);
+        Some(if never_grows && new.replica_count < old.replica_count {
             Room::Scarce
-        } else if one.is_returning() {
+        } else if never_grows && new.code.is_some() || one.is_returning() {
             Room::Crowded
         } else {
             Room::Free

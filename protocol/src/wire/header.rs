@@ -112,6 +112,22 @@ opcodes! {
     /// A member found damaged pages and asks its primary for them.
     /// The answer is a `Repair` or nothing. The member asks a few more times while pages stay damaged.
     52 Damaged;
+    // Opcodes 53 to 60 concern cold data, and need feature level 5. `fragments` describes 55 to 60.
+    /// Like `Push`, for a cold unit. Its meta part is `replication::AppendMeta`, whose `acked` stands for `as_of`.
+    53 PushStub;
+    /// A member has served `request_id` random reads of a block. There is no reply.
+    54 Heat;
+    /// One fragment for a keeper, which answers after a flush. Its meta part is `fragments::FragmentPart`.
+    55 PutFragment;
+    /// Asks a keeper for pages of fragments. Data: `fragments::FragmentPart` entries.
+    56 GetFragments;
+    /// The keeper drops the fragments that have exactly these versions. Data: `fragments::FragmentPart` entries.
+    57 DropFragments;
+    /// Answers one of these three for some of its units. Data: the requested pages of these units, in order.
+    58 FragmentsReply;
+    /// Like `Compare`, for the versions of fragments. With `FUA`, the compared state is stable before the reply.
+    59 CompareFragments;
+    60 CompareFragmentsReply;
     // Opcode 64 connects the two processes of a node. The payload is a `LinkMessage`.
     64 Link;
 }

@@ -9,6 +9,7 @@
 //! So the gateway computes each page checksum once, and the same checksum is stored on disk.
 
 pub mod demand;
+pub mod fragments;
 pub mod header;
 pub mod replication;
 pub mod session;

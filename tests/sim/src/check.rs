@@ -11,15 +11,19 @@ use std::collections::BTreeMap;
 use xsan_dataplane::io::{Device, DiskAction};
 use xsan_dataplane::store::{Options, Store, StoreEvent, StoreView};
 use xsan_dataplane::testing::{History, Span, value_of};
+use xsan_protocol::cold::Stub;
 use xsan_protocol::ids::{BlockKey, GroupId, NodeId, Version, VolumeHandle};
 use xsan_protocol::map::ClusterMap;
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, SECTOR_SIZE, UNITS_PER_BLOCK};
+use xsan_protocol::units::{PAGE_SIZE, PageRange, SECTOR_SIZE, UNITS_PER_BLOCK};
 
 use crate::host::Host;
 
+pub mod holdings;
 mod snapshots;
+pub mod stripes;
 
 use snapshots::Snapshots;
+use stripes::Fragments;
 
 const SECTORS_PER_PAGE: u16 = (PAGE_SIZE / SECTOR_SIZE as usize) as u16;
 
@@ -366,6 +370,8 @@ pub struct BlockContent {
     versions: [Version; UNITS_PER_BLOCK],
     /// Pages that are not zero.
     pages: BTreeMap<u16, Vec<u8>>,
+    /// The cold units. `stripes` adds their pages.
+    stubs: BTreeMap<u8, Stub>,
 }
 
 /// The content of one store, by group and block.
@@ -385,6 +391,7 @@ pub fn join_layers(
         let whole = joined.get_or_insert_with(|| BlockContent {
             versions: [Version::ZERO; UNITS_PER_BLOCK],
             pages: BTreeMap::new(),
+            stubs: BTreeMap::new(),
         });
         for (unit, version) in content.versions.iter().enumerate().filter(|(_, held)| **held != Version::ZERO)
         {
@@ -400,18 +407,25 @@ pub fn join_layers(
     Ok(joined)
 }
 
-/// Opens a host's store and reads all its blocks. Also returns the used bytes that the store reports.
-/// Returns `None` if the store reports damage and the simulator has damaged it.
+/// Opens a host's store and reads all its blocks and fragments. Also returns the used bytes that the store reports.
+/// Returns only the fragments if the store reports damage and the simulator has damaged it.
 ///
 /// # Errors
 /// The store does not open, a page is unreadable, or an undamaged store reports damage.
-pub fn read_store(host: &Host) -> Result<Option<(StoreContent, u64)>, String> {
+pub fn read_store(host: &Host) -> Result<(Option<(StoreContent, u64)>, Fragments), String> {
     let cache = host.cache.as_ref().map(|device| device as &dyn Device);
     let opened = Store::open(&host.capacity, cache, host.pool, Options::default());
     let (mut store, recovered) = opened.map_err(|error| format!("node {}: {error}", host.node))?;
+    let mut fragments = Fragments::new();
+    for group in store.fragment_groups() {
+        for name @ (key, unit, _) in Vec::from_iter(crate::cold::units_of(&store, group)) {
+            let (_, pages) = store.fragment(group, key, unit).ok_or("a listed fragment has no pages")?;
+            fragments.insert((group, name), read_pages(&mut store, host, group, key, pages)?);
+        }
+    }
     if recovered.damaged {
         let wrong_report = || format!("node {}: an undamaged store reports damage", host.node);
-        return if host.damage_allowed { Ok(None) } else { Err(wrong_report()) };
+        return if host.damage_allowed { Ok((None, fragments)) } else { Err(wrong_report()) };
     }
     for group in &recovered.groups {
         store.apply(group.group, group.tail.last.seq);
@@ -430,40 +444,55 @@ pub fn read_store(host: &Host) -> Result<Option<(StoreContent, u64)>, String> {
             }
         }
     }
-    Ok(Some((contents, used_bytes)))
+    Ok((Some((contents, used_bytes)), fragments))
 }
 
 fn read_block(store: &mut Store, host: &Host, group: GroupId, key: BlockKey) -> Result<BlockContent, String> {
     let versions = store.unit_versions(group, key);
-    let mut pages = BTreeMap::new();
+    let (mut pages, mut stubs) = (BTreeMap::new(), BTreeMap::new());
     for unit in (0..UNITS_PER_BLOCK as u8).filter(|unit| versions[usize::from(*unit)] != Version::ZERO) {
         let range = PageRange::of_unit(unit);
-        let buffer = host.pool.alloc(range.bytes()).expect("the pool is large");
-        store.read(1, None, group, key, range, buffer);
-        let read = loop {
-            let (mut actions, mut events) = (Vec::new(), Vec::new());
-            store.end_turn(&mut actions);
-            for action in actions {
-                // Only reads run, so that this check does not change the store.
-                if matches!(action, DiskAction::Read { .. }) {
-                    store.on_disk(host.device(action.device()).carry_out(action, 0));
-                }
-            }
-            store.take_events(&mut events);
-            if let Some(StoreEvent::ReadDone { result, .. }) =
-                events.into_iter().find(|event| matches!(event, StoreEvent::ReadDone { .. }))
-            {
-                break result;
-            }
-        };
-        let read = read.map_err(|error| format!("node {} block {key} unit {unit}: {error:?}", host.node))?;
-        for (index, page) in read.buffer.chunks_exact(PAGE_SIZE).enumerate().take(PAGES_PER_UNIT) {
+        if let Some(stub) = store.stub(group, key, unit) {
+            stubs.insert(unit, stub);
+            continue;
+        }
+        let bytes = read_pages(store, host, group, key, range)?;
+        for (index, page) in bytes.chunks_exact(PAGE_SIZE).enumerate() {
             if page.iter().any(|byte| *byte != 0) {
                 pages.insert(range.first + index as u16, page.to_vec());
             }
         }
     }
-    Ok(BlockContent { versions, pages })
+    Ok(BlockContent { versions, pages, stubs })
+}
+
+fn read_pages(
+    store: &mut Store,
+    host: &Host,
+    group: GroupId,
+    key: BlockKey,
+    range: PageRange,
+) -> Result<Vec<u8>, String> {
+    let buffer = host.pool.alloc(range.bytes()).expect("the pool is large");
+    store.read(1, None, group, key, range, buffer);
+    let read = loop {
+        let (mut actions, mut events) = (Vec::new(), Vec::new());
+        store.end_turn(&mut actions);
+        for action in actions {
+            // Only reads run, so that this check does not change the store.
+            if matches!(action, DiskAction::Read { .. }) {
+                store.on_disk(host.device(action.device()).carry_out(action, 0));
+            }
+        }
+        store.take_events(&mut events);
+        if let Some(StoreEvent::ReadDone { result, .. }) =
+            events.into_iter().find(|event| matches!(event, StoreEvent::ReadDone { .. }))
+        {
+            break result;
+        }
+    };
+    let read = read.map_err(|error| format!("node {} block {key} {range:?}: {error:?}", host.node))?;
+    Ok(read.buffer[..range.bytes()].to_vec())
 }
 
 /// Checks that all replicas of each group are identical.
@@ -483,7 +512,7 @@ pub fn compare_replicas(map: &ClusterMap, contents: &BTreeMap<NodeId, StoreConte
                 if content.versions != theirs.versions {
                     return Err(format!("block {key}: versions differ on nodes {first} and {other}"));
                 }
-                if content.pages != theirs.pages {
+                if content != theirs {
                     return Err(format!("block {key}: content differs on nodes {first} and {other}"));
                 }
             }

@@ -75,6 +75,11 @@ impl ControlPlane {
         }
     }
 
+    /// Whether no command waits for its commit.
+    pub fn is_idle(&self) -> bool {
+        self.uncommitted.is_empty()
+    }
+
     pub fn apply(&mut self, command: &Command) {
         let mut state = (*self.state).clone();
         state.apply(command);
@@ -140,14 +145,15 @@ impl World {
     }
 
     pub fn create_volume(&mut self) {
+        let policy = self.create_cold_policies();
         self.control.apply(&Command::CreateVolume(
             NewVolume {
                 name: "v".to_owned(),
                 size_bytes: 64 << 30,
-                replica_count: self.plan.replica_count,
-                policy: String::new(),
+                replica_count: if policy.is_some() { 0 } else { self.plan.replica_count },
+                policy: policy.unwrap_or_default().to_owned(),
                 durability: if self.plan.every_write { Durability::EveryWrite } else { Durability::OnFlush },
-                durability_is_given: false,
+                durability_is_given: policy.is_some(),
                 access: Default::default(),
                 default_replica_count: 0,
                 created_unix_ms: 0,
@@ -157,7 +163,11 @@ impl World {
             .into(),
         ));
         assert_eq!(self.control.state.map().volumes.len(), 1);
-        self.create_policies();
+        let codes = Vec::from_iter(self.control.state.map().pools.values().map(|pool| pool.code));
+        assert_eq!(codes, [self.plan.cold.and_then(|cold| cold.codes[0])]);
+        if policy.is_none() {
+            self.create_policies();
+        }
         let change = SettingsChange {
             demote_slow_nodes: Some(self.plan.demotes),
             down_out_interval: Some(Duration::from_nanos(self.plan.down_out_ns)),

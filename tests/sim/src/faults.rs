@@ -3,13 +3,14 @@
 //! Every fault ends by itself or with `end_faults`. A fault is counted when it takes effect.
 //!
 //! Invariants: faults stay within the limits that XSAN promises to tolerate.
-//! - At most the data of one node is lost for good.
+//! - At most the data of one node is lost for good. Runs with cold data also wipe stores: see `keepers`.
 //! - A single host loses power only while every group has another live member with all acknowledged writes.
 //! - `World::blackout` takes all hosts down at once.
 //! - Only one host of a run has damaged data, and never in a run with power loss.
 
 mod attach;
 mod devices;
+mod keepers;
 mod membership;
 mod snapshots;
 
@@ -75,6 +76,24 @@ pub const FAULTS: [&str; 52] = [
     "read served by a local replica",
     "flush left out clean groups",
 ];
+/// Faults and kinds of runs with cold data. A run of 1,000 such seeds must meet each of them.
+pub const FAULTS_COLD: [&str; 15] = [
+    "run with cold data",
+    "run with cold data that packs, encrypts and caches",
+    "run with cold data in nearly full stores",
+    "run with 2+1",
+    "run with 2+2",
+    "run with 4+1",
+    "run with 4+2",
+    "run with plain copies in a tier",
+    "all data read without m keepers",
+    "keeper replaced",
+    "keepers unreachable",
+    "requests to keepers late or repeated",
+    "scrub under load",
+    "store wiped",
+    "two stores wiped at once",
+];
 /// Faults that may be missing in a run of 1,000 seeds.
 pub const FAULTS_RARE: [&str; 4] = [
     "copy in the read cache damaged",
@@ -109,7 +128,7 @@ impl World {
         let host = present[place];
         let other = present[(place + 1 + self.random.index(present.len() - 1)) % present.len()];
         let weights = self.plan.weights;
-        let kinds: [(u64, Kind); 25] = [
+        let kinds: [(u64, Kind); 31] = [
             (weights.kill_data, Self::fault_kill_data),
             (weights.kill_control, Self::fault_kill_control),
             (weights.kill_host, Self::fault_kill_host),
@@ -135,6 +154,12 @@ impl World {
             (weights.reopen, Self::fault_reopen),
             (weights.move_data, Self::fault_move),
             (weights.drop_member, Self::fault_drop_member),
+            (weights.lull, Self::fault_lull),
+            (weights.mute_keepers, Self::fault_mute_keepers),
+            (weights.scrub, Self::fault_scrub),
+            (weights.replace_keeper, Self::fault_replace_keeper),
+            (weights.wipe, Self::fault_wipe),
+            (weights.read_burst, Self::fault_read_burst),
         ];
         let mut choice = self.random.below(kinds.iter().map(|(weight, _)| weight).sum());
         for (weight, kind) in kinds {
@@ -208,6 +233,10 @@ impl World {
     /// Whether no acknowledged write is lost if host `lost` loses its unflushed data.
     /// Every group must be active and have a live acting member elsewhere with all acknowledged writes.
     fn can_lose(&self, lost: usize) -> bool {
+        self.can_lose_all(&[lost])
+    }
+
+    fn can_lose_all(&self, lost: &[usize]) -> bool {
         let map = self.control.state.map();
         let safe = |group: &Group| {
             let acked = self.acknowledged(group);
@@ -218,7 +247,7 @@ impl World {
                     process.incarnation == member.incarnation
                         && journal.is_some_and(|(_, durable)| durable >= acked)
                 });
-                host != lost && holds && !self.has_failed(host)
+                !lost.contains(&host) && holds && !self.has_failed(host)
             })
         };
         let active: usize = self
@@ -227,7 +256,7 @@ impl World {
             .filter_map(|host| host.process.as_ref())
             .map(|process| process.driver.replication.status().groups_active)
             .sum();
-        active == map.groups.len() && map.groups.values().all(safe)
+        active == map.groups.len() && map.groups.values().all(safe) && !self.awaits_wiped_member()
     }
 
     /// The highest seq that any member of the group knows as acknowledged.
@@ -477,12 +506,13 @@ impl World {
     /// Hosts without power restart when their power returns.
     pub fn end_faults(&mut self) {
         self.heal_network();
+        self.last_fragments.clear();
         self.after(1, Event::EndMaintenance);
         for host in 0..self.hosts.len() {
             let this = &mut self.hosts[host];
             this.data_paused_until = this.data_paused_until.min(self.now);
             this.control_paused_until = this.control_paused_until.min(self.now);
-            (this.slow_until, this.reported_slow_until) = (0, 0);
+            (this.slow_until, this.reported_slow_until, this.keeper_muted_until) = (0, 0, 0);
             this.flush_to_fail = None;
             this.devices().for_each(SimDevice::end_failures);
             if self.has_failed(host) {

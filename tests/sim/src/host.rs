@@ -9,12 +9,13 @@ use xsan_control_core::time::BootTime;
 use xsan_dataplane::disk::buffers::BufferPool;
 use xsan_dataplane::io::{Device, DeviceRole, DiskAction};
 use xsan_dataplane::replication::{Driver, Replication};
-use xsan_dataplane::store::{FormatParameters, Options, Store};
+use xsan_dataplane::store::{FormatParameters, Options, Store, change_superblock};
 use xsan_dataplane::testing::{Random, SimDevice};
 use xsan_protocol::disk::superblock::Extent;
 use xsan_protocol::ids::{BootId, Incarnation, NodeId, ShardIndex, StoreId};
 use xsan_protocol::map::{self, DamagedStore, DataProcess};
 
+use crate::check::holdings::Holdings;
 use crate::memory::Memory;
 use crate::plan::{BlackoutAt, MS, Plan, SECOND};
 use crate::process::{Input, Process};
@@ -53,6 +54,14 @@ pub struct Host {
     pub failed_before: bool,
     /// Whether the host never runs again. It was removed from the cluster, or lost with all its data.
     pub retired: bool,
+    /// Whether the host was lost with all its data.
+    pub is_lost: bool,
+    /// The kind of device that the host reports.
+    media: &'static str,
+    /// The stubs and fragments that the store had when it was last open.
+    pub holdings: Holdings,
+    /// Until this time, requests to this host as a keeper fail at once.
+    pub keeper_muted_until: u64,
     /// Whether the leader excludes the host from placement.
     pub out: bool,
     /// The host's store, if it lost records.
@@ -131,6 +140,10 @@ impl Host {
             failed: false,
             failed_before: false,
             retired: false,
+            is_lost: false,
+            media: if plan.cold.is_some_and(|cold| cold.is_tiered) && index % 2 == 1 { "hdd" } else { "ssd" },
+            holdings: Holdings::default(),
+            keeper_muted_until: 0,
             out: false,
             damaged_stores: Vec::new(),
             damage_allowed: false,
@@ -176,6 +189,24 @@ impl Host {
         [&self.capacity].into_iter().chain(&self.cache)
     }
 
+    pub fn journal_device(&self) -> &SimDevice {
+        self.cache.as_ref().unwrap_or(&self.capacity)
+    }
+
+    /// The number of page writes to the journal's device that no power loss can take back.
+    pub fn flushed_mark(&self) -> u64 {
+        self.journal_device().mark() - self.journal_device().unflushed() as u64
+    }
+
+    /// Gives the store format 3 if it asks for that, as the thread of the devices does. The next tick retries a failure.
+    pub fn maybe_extend(&self, store: &mut Store) {
+        let extend =
+            || change_superblock(&self.capacity, self.pool, |superblock| superblock.is_extended = true);
+        if store.wants_format_3() && extend().is_ok() {
+            store.on_format_3();
+        }
+    }
+
     /// The hello of the data process, if it runs.
     pub fn hello(&self) -> Option<(DataProcess, Vec<DamagedStore>)> {
         let process = self.process.as_ref()?;
@@ -184,7 +215,7 @@ impl Host {
             capacity_bytes: store.status().capacity_bytes,
             shard: ShardIndex(0),
             device: "sim".to_owned(),
-            media: "ssd".to_owned(),
+            media: self.media.to_owned(),
             failed: store.status().failed,
             failed_before: self.failed_before,
             ..map::Store::default()
@@ -269,7 +300,7 @@ impl World {
         let this = &mut self.hosts[host];
         this.store = store;
         if self.plan.write_through >> host & 1 == 1 {
-            this.cache.as_ref().unwrap_or(&this.capacity).remove_cache();
+            this.journal_device().remove_cache();
         }
         let parameters = FormatParameters {
             node: this.node,
@@ -296,6 +327,7 @@ impl World {
             discards: packs && host % 2 == 1,
             loads: packs.then_some(this.loads),
             pack_after_ns: self.plan.pack_after_ns(),
+            idle_after_ns: self.plan.cold.map_or(Options::default().idle_after_ns, |cold| cold.idle_after_ns),
             ..Options::default()
         };
         let cache = this.cache.as_ref().map(|device| device as &dyn Device);
@@ -334,6 +366,8 @@ impl World {
             self.after(wait, Event::StoreOpen { host, generation });
         }
         self.log(|| format!("host {host}: data process {incarnation} starts (store damaged: {is_damaged})"));
+        self.hosts[host].holdings.replicas.clear();
+        self.watch_store(host, true);
         self.after(TICK, Event::Tick { host, generation });
         self.after(1, Event::LinkUp { host, generation });
     }
@@ -353,6 +387,7 @@ impl World {
         let this = &mut self.hosts[host];
         (this.capacity, this.cache) = new_devices(host, &self.plan);
         (this.failed, this.failed_before) = (false, false);
+        this.holdings = Holdings::default();
         self.format(host);
     }
 
@@ -365,6 +400,7 @@ impl World {
         if process.driver.stores().any(|store| store.status().saved_bytes > 0) {
             self.count("store with packed units stopped");
         }
+        self.count_cold_work(&process);
         drop(process);
         let in_flight = std::mem::take(&mut self.hosts[host].in_flight);
         for InFlight { action, .. } in in_flight.into_values() {
@@ -430,7 +466,9 @@ impl World {
     /// A power loss may lose unflushed writes, but no flushed ones.
     pub fn blackout(&mut self) {
         let always = self.plan.blackout_at == BlackoutAt::SoleMember;
-        let power = self.plan.weights.damage == 0 && (always || self.random.chance(60));
+        let power = self.plan.weights.damage == 0
+            && (always || self.random.chance(60))
+            && !self.awaits_wiped_member();
         self.log(|| format!("all hosts {}", if power { "lose power" } else { "are killed" }));
         self.count(if power { "power of all hosts lost" } else { "all hosts killed" });
         for host in 0..self.hosts.len() {

@@ -11,9 +11,10 @@
 //! - `world`: the event queue and the phases of a run.
 //! - `host`, `process`, `control`, `network`: the parts of the simulated cluster.
 //! - `workload`: the clients. `faults`: the injected faults.
-//! - `quiescence`, `space`, `check`: the conditions that every run must meet.
+//! - `quiescence`, `space`, `cold`, `check`: the conditions that every run must meet.
 
 mod check;
+mod cold;
 mod control;
 mod faults;
 mod host;
@@ -30,8 +31,8 @@ mod world;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-pub use faults::{FAULTS, FAULTS_RARE};
-pub use plan::{PACKING_SEEDS, Plan};
+pub use faults::{FAULTS, FAULTS_COLD, FAULTS_RARE};
+pub use plan::{COLD_SEEDS, PACKING_SEEDS, Plan};
 
 /// Counts of one run, or the sum of several.
 #[derive(Clone, Debug, Default)]
@@ -44,6 +45,8 @@ pub struct Summary {
     pub errors: BTreeMap<String, u64>,
     /// Faults that took effect, by kind.
     pub faults: BTreeMap<&'static str, u64>,
+    /// The work of the data processes on cold data, by kind.
+    pub cold_work: BTreeMap<&'static str, u64>,
     /// Events that the simulator processed.
     pub events: u64,
     pub virtual_ns: u64,
@@ -60,6 +63,9 @@ impl Summary {
         }
         for (fault, count) in &other.faults {
             *self.faults.entry(fault).or_default() += count;
+        }
+        for (work, count) in &other.cold_work {
+            *self.cold_work.entry(work).or_default() += count;
         }
         self.events += other.events;
         self.virtual_ns += other.virtual_ns;
@@ -90,5 +96,6 @@ pub fn run(plan: &Plan) -> Result<Summary, Violation> {
             format!("panic: {}", text.unwrap_or_else(|| "without a message".to_owned()))
         }
     };
+    world.log_state();
     Err(Violation { message, log: world.take_log() })
 }

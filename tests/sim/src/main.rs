@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use xsan_protocol::mutation::Mutation;
-use xsan_sim::{FAULTS, FAULTS_RARE, Plan, Summary, Violation};
+use xsan_sim::{COLD_SEEDS, FAULTS, FAULTS_COLD, FAULTS_RARE, Plan, Summary, Violation};
 
 /// A run of this many seeds must meet every kind of fault.
 const SEEDS_OF_ALL_FAULTS: u64 = 1000;
@@ -32,6 +32,9 @@ struct Options {
     /// Stops after this many minutes, even if seeds remain.
     #[arg(long)]
     minutes: Option<f64>,
+    /// Prints one line for each failing seed, and goes on with the next.
+    #[arg(long, conflicts_with = "mutations")]
+    keep_going: bool,
     /// Number of threads. Each thread runs its own seeds.
     #[arg(long, default_value_t = 2)]
     jobs: usize,
@@ -39,7 +42,7 @@ struct Options {
     #[arg(long, default_value_t = 60)]
     log_lines: usize,
     /// Injects each known bug in turn, or only the named ones.
-    /// The simulator must find each bug within --seeds seeds.
+    /// The simulator must find each bug within --seeds seeds. Bugs of cold data begin with the seeds that have it.
     #[arg(long, value_name = "NAME", value_parser = mutation, num_args = 0.., value_delimiter = ',')]
     mutations: Option<Vec<Mutation>>,
     /// Injects this bug.
@@ -75,6 +78,7 @@ struct Campaign {
     tight: bool,
     mutation: Option<Mutation>,
     progress: bool,
+    keeps_going: bool,
 }
 
 impl Campaign {
@@ -102,7 +106,14 @@ impl Campaign {
                         match result {
                             Ok(summary) => outcome.summary.add(&summary),
                             Err(failure) => {
-                                stop.store(true, Ordering::Relaxed);
+                                if self.keeps_going {
+                                    println!(
+                                        "seed {seed} fails: {}",
+                                        first_line(&failure.violation.message, 200)
+                                    );
+                                } else {
+                                    stop.store(true, Ordering::Relaxed);
+                                }
                                 if outcome.failure.as_ref().is_none_or(|(other, _)| seed < *other) {
                                     outcome.failure = Some((seed, failure));
                                 }
@@ -154,6 +165,7 @@ fn main() -> ExitCode {
         tight: options.tight,
         mutation: options.mutation,
         progress: true,
+        keeps_going: options.keep_going,
     };
     if let Some(mut mutations) = options.mutations {
         if mutations.is_empty() {
@@ -174,7 +186,7 @@ fn main() -> ExitCode {
     let outcome = campaign.run();
     print_counts(&outcome.summary);
     let Some((seed, Failure { violation, fails_without_bug })) = outcome.failure else {
-        let missing = faults_missing(&outcome);
+        let missing = faults_missing(&outcome, first);
         if !missing.is_empty() {
             println!("{} seeds ran without these faults: {}", outcome.seeds, missing.join(", "));
         }
@@ -191,12 +203,13 @@ fn main() -> ExitCode {
 }
 
 /// Faults that never occurred although enough seeds ran. Such a run proves less than it claims.
-fn faults_missing(outcome: &Outcome) -> Vec<&'static str> {
+fn faults_missing(outcome: &Outcome, first: u64) -> Vec<&'static str> {
     let met = |fault: &&str| outcome.summary.faults.contains_key(fault);
     if outcome.seeds < SEEDS_OF_ALL_FAULTS {
         Vec::new()
     } else {
-        FAULTS.into_iter().filter(|fault| !met(fault)).collect()
+        let cold = FAULTS_COLD.into_iter().filter(|_| COLD_SEEDS.contains(&first));
+        FAULTS.into_iter().chain(cold).filter(|fault| !met(fault)).collect()
     }
 }
 
@@ -207,14 +220,17 @@ fn find_mutations(campaign: &Campaign, mutations: &[Mutation]) -> ExitCode {
     println!("| --- | --- | ---: | --- |");
     let mut missed = 0;
     for &mutation in mutations {
-        let outcome = Campaign { mutation: Some(mutation), progress: false, ..*campaign }.run();
+        let cold = Mutation::CooledUnstable as usize..=Mutation::SwitchedUnstable as usize;
+        let first =
+            campaign.first.max(if cold.contains(&(mutation as usize)) { COLD_SEEDS.start } else { 0 });
+        let outcome = Campaign { first, mutation: Some(mutation), progress: false, ..*campaign }.run();
         let found = match outcome.failure {
             Some((seed, failure)) if failure.fails_without_bug => {
                 missed += 1;
-                format!("seed {seed} fails without the bug | {}", first_line(&failure.violation.message))
+                format!("seed {seed} fails without the bug | {}", first_line(&failure.violation.message, 80))
             }
             Some((seed, failure)) => {
-                format!("{} | {}", seed - campaign.first + 1, first_line(&failure.violation.message))
+                format!("{} | {}", seed - first + 1, first_line(&failure.violation.message, 80))
             }
             None => {
                 missed += 1;
@@ -227,17 +243,21 @@ fn find_mutations(campaign: &Campaign, mutations: &[Mutation]) -> ExitCode {
     if missed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// The first line of a message, cut to 80 characters and safe for a Markdown table.
-fn first_line(message: &str) -> String {
+/// The first line of a message, cut to `max` characters and safe for a Markdown table.
+fn first_line(message: &str, max: usize) -> String {
     let line = message.lines().next().unwrap_or_default().replace('|', "/");
-    if line.chars().count() > 80 { line.chars().take(80).chain(['…']).collect() } else { line }
+    if line.chars().count() > max { line.chars().take(max).chain(['…']).collect() } else { line }
 }
 
 /// Prints the faults and the failed operations of all seeds as Markdown tables.
 fn print_counts(summary: &Summary) {
     println!("\n| fault | times |\n| --- | ---: |");
-    for fault in FAULTS.iter().chain(&FAULTS_RARE) {
+    for fault in FAULTS.iter().chain(&FAULTS_RARE).chain(&FAULTS_COLD) {
         println!("| {fault} | {} |", summary.faults.get(fault).copied().unwrap_or(0));
+    }
+    if !summary.cold_work.is_empty() {
+        println!("\n| work on cold data | times |\n| --- | ---: |");
+        summary.cold_work.iter().for_each(|(work, count)| println!("| {work} | {count} |"));
     }
     println!("\n| failed operations by error | times |\n| --- | ---: |");
     summary.errors.iter().for_each(|(error, count)| println!("| {error} | {count} |"));

@@ -9,7 +9,7 @@ use xsan_dataplane::net::connection::claim_of;
 use xsan_dataplane::net::frame::Frame;
 
 /// Hosts of the largest cluster, including one that joins during the run.
-const HOSTS_MAX: usize = 7;
+const HOSTS_MAX: usize = 8;
 
 #[derive(Clone, Copy)]
 pub struct Memory {

@@ -13,10 +13,11 @@ use xsan_dataplane::replication::GroupOperation;
 use xsan_dataplane::store::StoreSpace;
 use xsan_dataplane::volume::Route;
 use xsan_dataplane::volume::pending::Answer;
+use xsan_protocol::cold::COLD_AFTER_MS;
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::ids::{BlockKey, GroupId, VolumeId};
 use xsan_protocol::map::{ClusterMap, Durability, MoveStage, Room, Volume};
-use xsan_protocol::policy::{Locality, Priority, Spread};
+use xsan_protocol::policy::{Locality, Media, Priority, Spread};
 use xsan_protocol::proto::PolicyChange;
 use xsan_protocol::proto::command::CancelMove;
 
@@ -30,6 +31,8 @@ const POLICIES: [(&str, Spread); 2] = [("here", Spread::Domains), ("there", Spre
 const PLACE_TIMEOUT: u64 = 30 * SECOND;
 /// Reports sample the fill of a store. It does not change by this many percent between two, and back.
 const SAMPLING_PERCENT: u64 = 8;
+/// The highest fill limit that an operator may set, in percent.
+const FILL_LIMIT_MAX: u8 = 95;
 const BACKOFF: u64 = 10 * MS;
 
 /// Parts of moving blocks that have no result yet.
@@ -94,6 +97,26 @@ impl World {
         }
     }
 
+    /// Creates the policies of a run with cold data. Returns the one with which the volume begins.
+    pub fn create_cold_policies(&mut self) -> Option<&'static str> {
+        let cold = self.plan.cold?;
+        self.create_policies();
+        for ((name, _), code) in POLICIES.into_iter().zip(cold.codes) {
+            let Some(code) = code else { continue };
+            self.control.apply(&Command::ChangePolicy(PolicyChange {
+                name: name.into(),
+                erasure: (code.data > 1).then(|| code.to_message()),
+                media: cold.is_tiered.then(|| Media::Ssd.to_message()),
+                cold_media: cold.is_tiered.then(|| Media::Hdd.to_message()),
+                cold_after_ms: Some(*COLD_AFTER_MS.start()),
+                compression: self.plan.packs().then(|| self.plan.compression().to_message()),
+                ..PolicyChange::default()
+            }));
+            assert!(self.control.state.policy(name).is_some_and(|policy| policy.cold_after_ms > 0));
+        }
+        Some(POLICIES[0].0)
+    }
+
     /// Keeps the volume in its pool from now on, wherever its writers are.
     pub fn keep_home(&mut self) -> Result<(), String> {
         if !self.plan.has_home {
@@ -134,7 +157,7 @@ impl World {
         self.run_for(self.now + 5 * SECOND)?;
         for _ in 0..SETTLE_MAX / SECOND {
             if is_back(self) {
-                return Ok(());
+                return if self.plan.cold.is_some() { self.make_room_for_move() } else { Ok(()) };
             }
             self.propose(
                 0,
@@ -147,6 +170,17 @@ impl World {
             self.run_for(self.now + SECOND)?;
         }
         Err("the move to three replicas cannot be reversed".to_owned())
+    }
+
+    /// Cold data arrives hot, so its move obeys the fill limit even for fewer replicas. The operator raises that meanwhile.
+    fn make_room_for_move(&mut self) -> Result<(), String> {
+        for fill_limit_percent in [Some(FILL_LIMIT_MAX), self.plan.crowded] {
+            let change = SettingsChange { fill_limit_percent, ..Default::default() };
+            self.control.apply(&Command::ChangeSettings(change.into()));
+            self.places.above_since.clear();
+            self.run_until(SETTLE_MAX, Self::is_quiet)?;
+        }
+        Ok(())
     }
 
     /// Notes the stages of moves that were committed.

@@ -3,6 +3,8 @@
 //! A plan is a pure function of the seed. New random draws go to the end of `Plan::of`:
 //! a draw in the middle would change the runs of all seeds.
 
+mod cold;
+
 use xsan_control_core::timing::DOWN_OUT_MIN;
 use xsan_dataplane::testing::Random;
 use xsan_protocol::map::Durability;
@@ -12,13 +14,17 @@ pub const US: u64 = 1_000;
 pub const MS: u64 = 1_000_000;
 pub const SECOND: u64 = 1_000_000_000;
 
-/// Only these seeds pack, so that the runs of all others stay the same.
+/// These seeds pack. No lower one does, so that their runs stay the same.
 pub const PACKING_SEEDS: std::ops::Range<u64> = 2_000_000..3_000_000;
+/// These seeds have cold data, and most of them pack.
+pub const COLD_SEEDS: std::ops::RangeFrom<u64> = 3_000_000..;
 
 /// The shortest down-out interval that an operator may set.
 pub const OUT_MIN: u64 = DOWN_OUT_MIN.as_nanos() as u64;
 /// Clock drift of one host in either direction. Two hosts then differ by 500 ppm, which leases tolerate.
 const DRIFT_PPM_MAX: u64 = 250;
+/// A bit more than two units, so that ranges cross units.
+const PAGES_USED: u16 = 36;
 const DEVICE_BYTES: u64 = 64 << 20;
 /// Size of a device that holds 32 blocks beside its journal.
 const DEVICE_BYTES_FULL: u64 = 34 << 20;
@@ -39,6 +45,8 @@ pub struct Plan {
     pub depth: usize,
     /// Blocks that clients use. A small number makes operations overlap.
     pub blocks: u32,
+    /// Pages of each block that clients use.
+    pub pages_used: u16,
     /// Whether each host has a cache device.
     pub cached: bool,
     /// A bit for each host whose journal is on a device without a volatile cache.
@@ -83,6 +91,8 @@ pub struct Plan {
     pub has_home: bool,
     /// Relative frequency of each kind of fault.
     pub weights: Weights,
+    /// `None`: all data stays in the replicas.
+    pub cold: Option<cold::Cold>,
 }
 
 /// The moment at which all hosts go down between two parts of a run.
@@ -143,6 +153,12 @@ pub struct Weights {
     pub reopen: u64,
     pub move_data: u64,
     pub drop_member: u64,
+    pub lull: u64,
+    pub mute_keepers: u64,
+    pub scrub: u64,
+    pub replace_keeper: u64,
+    pub wipe: u64,
+    pub read_burst: u64,
 }
 
 impl Plan {
@@ -158,7 +174,7 @@ impl Plan {
 
     /// Whether the stores pack units and have a read cache. Every other host then encrypts, and discards or reads ahead.
     pub const fn packs(&self) -> bool {
-        self.seed >= PACKING_SEEDS.start && self.seed < PACKING_SEEDS.end
+        self.seed >= PACKING_SEEDS.start && (self.seed < PACKING_SEEDS.end || self.seed % 11 >= 2)
     }
 
     pub const fn compression(&self) -> Compression {
@@ -176,6 +192,11 @@ impl Plan {
     /// Whether the hosts run out of space, so that clients must free some.
     pub fn is_full(&self) -> bool {
         self.device_bytes == DEVICE_BYTES_FULL && !self.tight && self.crowded.is_none()
+    }
+
+    /// Whether a store may refuse data.
+    pub const fn is_short_of_space(&self) -> bool {
+        self.device_bytes == DEVICE_BYTES_FULL
     }
 
     pub fn of(seed: u64) -> Self {
@@ -203,14 +224,7 @@ impl Plan {
             damage: rot,
             add_node: sometimes(20, 2),
             late_maps: sometimes(30, 4),
-            long_outage: 0,
-            maintenance: 0,
-            remove_node: 0,
-            lose_host: 0,
-            snapshot: 0,
-            reopen: 0,
-            move_data: 0,
-            drop_member: 0,
+            ..Weights::default()
         };
         let full = random.chance(8);
         let nodes = [3, 3, 3, 4, 5, 6][random.index(6)];
@@ -294,6 +308,8 @@ impl Plan {
             opens: false,
             one_gateway: false,
             has_home: false,
+            pages_used: PAGES_USED,
+            cold: None,
         };
         if plan.replica_count < 3 && rot > 0 {
             // With two replicas a rotten page could be the only copy, so the run gets power loss instead.
@@ -384,6 +400,9 @@ impl Plan {
             plan.drop_members();
         }
         plan.has_home = plan.opens && seed.is_multiple_of(5);
+        if COLD_SEEDS.contains(&seed) {
+            plan.cool(&mut random);
+        }
         plan
     }
 

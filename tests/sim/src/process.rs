@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use xsan_control_core::placement::{Proposal, ProposedChange};
-use xsan_dataplane::io::DiskCompletion;
+use xsan_dataplane::io::{DiskCompletion, DiskOk};
 use xsan_dataplane::net::frame::Frame;
 use xsan_dataplane::replication::{
-    Change, Driver, GroupOperation, Origin, Output, Reply, Request, RequestId, ScrubOrder,
+    Change, Driver, GroupOperation, Origin, Output, Reply, Request, RequestId, ScrubOrder, unreachable_reply,
 };
 use xsan_dataplane::store::StoreSpace;
 use xsan_dataplane::volume::dirty::DirtyGroups;
@@ -112,6 +112,11 @@ pub enum Input {
         connection: ConnectionId,
     },
     Request(Request),
+    KeeperRequest {
+        from: Origin,
+        frame: Frame,
+    },
+    KeeperReply(Frame),
     Send {
         number: u64,
         peer: usize,
@@ -173,7 +178,7 @@ impl Process {
     }
 }
 
-fn host_of(node: NodeId) -> usize {
+pub fn host_of(node: NodeId) -> usize {
     node.0 as usize - 1
 }
 
@@ -207,6 +212,9 @@ impl World {
         process.turn_due = false;
         process.driver.replication.on_lease(process.lease_until);
         let mut out = Vec::new();
+        let is_write =
+            |input: &Input| matches!(input, Input::Disk(DiskCompletion { result: Ok(DiskOk::Written), .. }));
+        let has_written = process.inbox.iter().any(is_write);
         for input in std::mem::take(&mut process.inbox) {
             self.on_input(host, &mut process, input, &mut out);
             self.carry_out(host, &mut process, &mut out);
@@ -219,6 +227,7 @@ impl World {
         let again = !process.inbox.is_empty();
         process.turn_due = again;
         self.hosts[host].process = Some(process);
+        self.watch_store(host, has_written);
         if again {
             self.after(1, Event::Turn { host, generation });
         }
@@ -255,6 +264,14 @@ impl World {
             Input::Request(request) => process.driver.call(now, out, |replication, stores, now, out| {
                 replication.on_request(request, stores, now, out);
             }),
+            Input::KeeperRequest { from, frame } => {
+                process.driver.call(now, out, |replication, stores, now, out| {
+                    replication.on_keeper_request(from, frame, stores, now, out);
+                })
+            }
+            Input::KeeperReply(frame) => process.driver.call(now, out, |replication, stores, now, out| {
+                replication.on_keeper_reply(frame, stores, now, out);
+            }),
             Input::Send { number, peer, frame } => match process.dialled.get(&peer) {
                 Some(&connection) => self.send_on(connection, host, frame),
                 None => self.complete(host, process, number, Err(Code::GroupInactive)),
@@ -275,7 +292,10 @@ impl World {
                     replication.on_placed(group, token, result, stores, now, out);
                 });
             }
-            Input::Tick => process.driver.on_tick(now, out),
+            Input::Tick => {
+                self.hosts[host].maybe_extend(process.driver.store_mut(self.hosts[host].store));
+                process.driver.on_tick(now, out);
+            }
         }
     }
 
@@ -323,6 +343,13 @@ impl World {
         match frame.header.opcode {
             Opcode::ReadReply | Opcode::WriteReply | Opcode::FlushReply | Opcode::BlockStatusReply => {
                 self.complete(host, process, number, wire::frame_answer(frame));
+            }
+            Opcode::PutFragment | Opcode::GetFragments | Opcode::DropFragments | Opcode::CompareFragments => {
+                let from = Origin::Connection(connection);
+                self.on_input(host, process, Input::KeeperRequest { from, frame }, out);
+            }
+            Opcode::FragmentsReply | Opcode::CompareFragmentsReply => {
+                self.on_input(host, process, Input::KeeperReply(frame), out)
             }
             Opcode::Flush => {
                 let pool = frame.header.group.pool();
@@ -426,6 +453,19 @@ impl World {
                         self.send_on(connection, host, frame);
                     }
                 }
+                Output::AskKeeper { node, frame, .. } => self.ask_keeper(host, process, host_of(node), frame),
+                Output::KeeperReply { to: Origin::Shard(_), frame } => {
+                    process.inbox.push_back(Input::KeeperReply(frame))
+                }
+                Output::KeeperReply { to: Origin::Connection(connection), frame } => {
+                    match self.delay_of_reply() {
+                        Some(wait) => {
+                            let frame = Box::new(self.memory.copy(frame));
+                            self.after(wait, Event::LateReply { host, connection, frame });
+                        }
+                        None => self.send_on(connection, host, frame),
+                    }
+                }
                 Output::CancelSends { to, group } => {
                     if let Some(&connection) = process.dialled.get(&host_of(to)) {
                         self.cancel_sends(connection, host, group);
@@ -459,6 +499,7 @@ impl World {
                         Change::Lead => ProposedChange::Lead,
                         Change::Settle => ProposedChange::Settle,
                         Change::Renew => ProposedChange::Renew,
+                        Change::SwitchKeeper => ProposedChange::SwitchKeeper,
                     };
                     let proposal = Proposal { group, epoch, node, change };
                     let latency = self.latency();
@@ -475,6 +516,19 @@ impl World {
                     self.after(1, Event::Status { host, generation, again: false });
                 }
                 Output::StoreStopped(_) => unreachable!("simulated processes never stop cleanly"),
+            }
+        }
+    }
+
+    fn ask_keeper(&mut self, host: usize, process: &mut Process, keeper: usize, frame: Frame) {
+        self.check_stable(process, &frame);
+        let connection = process.dialled.get(&keeper).copied();
+        if self.hosts[keeper].keeper_muted_until > self.now || connection.is_none() && keeper != host {
+            process.inbox.push_back(Input::KeeperReply(unreachable_reply(&frame.header)));
+        } else if self.disturb_keeper_request(keeper, &frame) {
+            match connection {
+                Some(connection) => self.send_on(connection, host, frame),
+                None => process.inbox.push_back(Input::KeeperRequest { from: Origin::Shard(SHARD), frame }),
             }
         }
     }

@@ -8,10 +8,10 @@ use xsan_dataplane::replication::{ScrubFindings, ScrubOrder};
 use xsan_protocol::ids::{GroupId, NodeId};
 use xsan_protocol::map::ClusterMap;
 
-use crate::check::StoreContent;
+use crate::check::{StoreContent, stripes};
 use crate::plan::SECOND;
 use crate::process::{Input, Process};
-use crate::workload::{PAGES_USED, key};
+use crate::workload::key;
 use crate::world::{SETTLE_MAX, World};
 
 /// Idle time after which stores destage.
@@ -84,6 +84,12 @@ impl World {
                 let states: String = states.collect();
                 return format!("group {} {} {:?} {members:?}{states}", group.id, group.epoch, group.primary);
             }
+        }
+        if let Some(group) = map.groups.values().find(|group| !self.has_all_keepers(group)) {
+            let primary = group.primary.and_then(|node| self.hosts[host(&node)].process.as_ref());
+            let state =
+                primary.map(|process| process.driver.replication.describe(group.id)).unwrap_or_default();
+            return format!("group {} has the keepers {:?}: {state}", group.id, group.keepers);
         }
         let mut active = 0;
         for host in self.present().map(|host| &self.hosts[host]) {
@@ -211,13 +217,15 @@ impl World {
     /// Also checks the space that each store reported as used.
     pub fn check_replicas(&mut self) -> Result<(), String> {
         let map = self.control.state.map().clone();
-        let mut contents = BTreeMap::new();
+        let (mut contents, mut fragments) = (BTreeMap::new(), BTreeMap::new());
         for host in self.present().collect::<Vec<_>>() {
             let stores = self.hosts[host].process.iter().flat_map(|process| process.driver.stores());
             let reported_bytes: u64 = stores.map(|store| store.status().used_bytes).sum();
             self.kill_data(host);
             let node = self.hosts[host].node;
-            let Some((content, used_bytes)) = crate::check::read_store(&self.hosts[host])? else {
+            let (replicas, kept) = crate::check::read_store(&self.hosts[host])?;
+            fragments.insert(node, kept);
+            let Some((content, used_bytes)) = replicas else {
                 self.count("store found damaged at the end");
                 continue;
             };
@@ -229,6 +237,8 @@ impl World {
             contents.insert(node, content);
         }
         crate::check::compare_replicas(&map, &contents)?;
+        stripes::check_orphans(&map, &contents, &fragments)?;
+        stripes::read_stubs(&map, &mut contents, &fragments)?;
         let lineage = crate::moves::volume(&map).map(|volume| volume.lineage);
         let blocks = contents.values().flat_map(|content| content.values().flat_map(|blocks| blocks.keys()));
         if let Some(left) = blocks.into_iter().find(|key| Some(key.lineage) != lineage) {
@@ -251,7 +261,7 @@ impl World {
                 Some(blocks) => crate::check::join_layers(blocks, key)?,
                 None => None,
             };
-            self.ledger.check_block(block, PAGES_USED, content.as_ref())?;
+            self.ledger.check_block(block, self.plan.pages_used, content.as_ref())?;
         }
         Ok(())
     }

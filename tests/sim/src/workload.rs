@@ -5,6 +5,8 @@
 //! - When the gateway's process dies, the result of its operations is unknown.
 //! - The clients of a dead gateway move to another host.
 
+mod cold;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_dataplane::disk::buffers::{Buffer, CLASS_BYTES, Claim};
@@ -39,12 +41,8 @@ const BACKOFF_MAX: u64 = 50 * MS;
 /// They are few, so that writes stuck at a cut-off primary rarely block these reads.
 const READ_PAGES: [u16; 4] = [1, 14, 30, 2];
 const SECTORS_PER_PAGE: u16 = (PAGE_SIZE / SECTOR_SIZE as usize) as u16;
-/// Pages of each block that clients use: a bit more than two units, so that ranges cross units.
-pub const PAGES_USED: u16 = 36;
 /// Number of blocks that the final check writes if the devices are too small for all blocks.
 const BLOCKS_WRITTEN_FULL: u32 = 4;
-/// Pages of each block to zero when space is needed. Only zeroing whole units frees space.
-const PAGES_ZEROED: u16 = PAGES_USED.next_multiple_of(PAGES_PER_UNIT as u16);
 
 pub struct Workload {
     /// Whether clients start new operations.
@@ -287,12 +285,15 @@ impl World {
     }
 
     fn random_pages(&mut self) -> PageRange {
+        if self.plan.cold.is_some() {
+            return self.random_cold_pages(None);
+        }
         let starts = [0, 1, 2, 13, 14, 15, 16, 30];
         let first = starts[self.random.index(starts.len())];
         match self.random.below(10) {
             0 => PageRange::new(0, 16),
             1 => PageRange::new(first, 4),
-            2 => PageRange::new(0, PAGES_USED),
+            2 => PageRange::new(0, self.plan.pages_used),
             _ => PageRange::new(first, 1 + self.random.below(2) as u16),
         }
     }
@@ -361,11 +362,17 @@ impl World {
         if self.workload.clone.is_some() && self.random.one_in(2) {
             block += CLONE;
         }
-        let (key, pages) = (self.workload.key(block), self.random_pages());
+        let pages = self.random_pages();
+        self.random_operation_on(host, block, pages)
+    }
+
+    fn random_operation_on(&mut self, host: usize, block: u32, pages: PageRange) -> Option<GroupOperation> {
+        let key = self.workload.key(block);
         let fua = self.random.one_in(8) && self.plan.fua;
         let operation = match self.random.below(12) {
             0..4 => GroupOperation::Read { key, pages },
             4 => GroupOperation::Zero { key, pages, fua },
+            5 if self.plan.cold.is_some_and(|cold| !cold.flushes) => GroupOperation::Zero { key, pages, fua },
             5 => self.may_flush(host).then_some(GroupOperation::Flush)?,
             6..8 => {
                 let count = 1 + self.random.below(3) as u16;
@@ -622,7 +629,7 @@ impl World {
             self.log(|| format!("operation {number} ends with {code}"));
             *self.workload.errors.entry(code.to_string()).or_default() += 1;
             let excused = match code {
-                Code::StorageFull => self.plan.is_full() || self.plan.tight || self.plan.crowded.is_some(),
+                Code::StorageFull => self.plan.is_short_of_space(),
                 Code::Fenced => ended_in.is_some(),
                 _ => late && self.now < self.faults_end.saturating_add(LATE_AFTER_FAULTS_MAX),
             };
@@ -663,11 +670,16 @@ impl World {
         }
     }
 
+    /// Pages of each block to zero when space is needed. Only zeroing whole units frees space.
+    const fn pages_zeroed(&self) -> u16 {
+        self.plan.pages_used.next_multiple_of(PAGES_PER_UNIT as u16)
+    }
+
     /// Zeroes every `nth` block to free space.
     pub fn zero_blocks(&mut self, nth: usize) {
         for block in (0..self.plan.blocks).step_by(nth) {
             let host = self.random_host();
-            let pages = PageRange::new(0, PAGES_ZEROED);
+            let pages = PageRange::new(0, self.pages_zeroed());
             self.submit_operation(None, host, GroupOperation::Zero { key: key(block), pages, fua: false });
         }
     }
@@ -714,20 +726,26 @@ impl World {
         Ok(())
     }
 
-    /// Reads every page that clients use, on an idle cluster.
-    pub fn read_everything(&mut self) -> Result<(), String> {
-        self.open_everywhere()?;
-        self.ledger.settle();
-        let answered = self.ledger.answered;
+    /// Starts to read every page that clients use. Returns the number of reads.
+    pub fn submit_reads(&mut self) -> u64 {
         let mut reads = 0;
         for block in 0..self.plan.blocks {
             let host = self.random_host();
-            for first in (0..PAGES_ZEROED).step_by(12) {
+            for first in (0..self.pages_zeroed()).step_by(12) {
                 reads += 1;
                 let pages = PageRange::new(first, 12);
                 self.submit_operation(None, host, GroupOperation::Read { key: key(block), pages });
             }
         }
+        reads
+    }
+
+    /// Reads every page that clients use, on an idle cluster.
+    pub fn read_everything(&mut self) -> Result<(), String> {
+        self.open_everywhere()?;
+        self.ledger.settle();
+        let answered = self.ledger.answered;
+        let reads = self.submit_reads();
         self.run_until(60 * SECOND, World::is_quiet)?;
         let read = self.ledger.answered - answered;
         if read < reads {

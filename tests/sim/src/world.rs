@@ -11,15 +11,16 @@ use xsan_control_core::lease::Grant;
 use xsan_control_core::placement::Proposal;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::Command;
+use xsan_dataplane::net::frame::Frame;
 use xsan_dataplane::store::StoreStatus;
 use xsan_dataplane::testing::Random;
-use xsan_protocol::ids::{BootId, GroupId, Incarnation, MapVersion, Seq};
+use xsan_protocol::ids::{BlockIndex, BlockKey, BootId, GroupId, Incarnation, MapVersion, Seq};
 use xsan_protocol::map::{ClusterMap, Group};
 
 use crate::Summary;
 use crate::check::Ledger;
 use crate::control::ControlPlane;
-use crate::faults::{FAULTS, FAULTS_RARE};
+use crate::faults::{FAULTS, FAULTS_COLD, FAULTS_RARE};
 use crate::host::{Host, SLOW_FACTOR};
 use crate::memory::Memory;
 use crate::moves::Places;
@@ -202,6 +203,22 @@ pub enum Event {
     Place {
         number: u64,
     },
+    /// A client uses data on which a keeper works.
+    Race {
+        block: BlockIndex,
+        unit: Option<u8>,
+    },
+    /// A request reaches a keeper late or again.
+    LateRequest {
+        host: usize,
+        frame: Box<Frame>,
+    },
+    /// A keeper sends a reply late.
+    LateReply {
+        host: usize,
+        connection: ConnectionId,
+        frame: Box<Frame>,
+    },
     Fault,
 }
 
@@ -245,6 +262,8 @@ pub struct World {
     pub workload: Workload,
     pub ledger: Ledger,
     pub places: Places,
+    /// The last fragment that each host was sent for a block and unit.
+    pub last_fragments: BTreeMap<(usize, BlockKey, u8), Box<Frame>>,
     /// Highest acknowledged seq of each group when a client last got an answer.
     /// A power loss of all hosts clears this map.
     pub acknowledged: BTreeMap<GroupId, Seq>,
@@ -254,6 +273,7 @@ pub struct World {
     pub faults_end: u64,
     /// Faults that took effect, by kind.
     faults: BTreeMap<&'static str, u64>,
+    pub cold_work: BTreeMap<&'static str, u64>,
     pub events: u64,
     pub next_store: u64,
     pub next_incarnation: u64,
@@ -279,10 +299,12 @@ impl World {
             workload: Workload::new(&plan),
             ledger: Ledger::default(),
             places: Places::default(),
+            last_fragments: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
             no_faults_until: u64::MAX,
             faults_end: 0,
             faults: BTreeMap::new(),
+            cold_work: BTreeMap::new(),
             events: 0,
             next_store: 1000,
             next_incarnation: 0,
@@ -330,9 +352,12 @@ impl World {
         self.log.push_back(format!("{:>14.6} ms  {line}", self.now as f64 / MS as f64));
     }
 
-    /// Counts a fault that takes effect. `fault` must be listed in `FAULTS` or `FAULTS_RARE`.
+    /// Counts a fault that takes effect. `fault` must be listed in `FAULTS`, `FAULTS_COLD` or `FAULTS_RARE`.
     pub fn count(&mut self, fault: &'static str) {
-        assert!(FAULTS.contains(&fault) || FAULTS_RARE.contains(&fault), "{fault} is not listed");
+        assert!(
+            [&FAULTS[..], &FAULTS_COLD, &FAULTS_RARE].iter().any(|list| list.contains(&fault)),
+            "{fault} is not listed"
+        );
         *self.faults.entry(fault).or_default() += 1;
     }
 
@@ -341,6 +366,25 @@ impl World {
         if !self.faults.contains_key(fault) {
             self.count(fault);
         }
+    }
+
+    /// Ends the log of a failed run with its plan, and with the space and work of each host.
+    pub fn log_state(&mut self) {
+        for (host, this) in self.hosts.iter().enumerate() {
+            let Some(process) = &this.process else { continue };
+            let replication = &process.driver.replication;
+            for store in process.driver.stores() {
+                let (space, status) = (store.space(), store.status());
+                self.log.push_back(format!(
+                    "host {host}: {} % full, with {} KiB in {} blocks; busy: {:?}",
+                    space.used_bytes * 100 / space.capacity_bytes,
+                    status.used_bytes >> 10,
+                    status.blocks,
+                    replication.busy_group().map(|group| replication.describe(group))
+                ));
+            }
+        }
+        self.log.push_back(format!("{:?}", self.plan));
     }
 
     pub fn take_log(&mut self) -> Vec<String> {
@@ -353,6 +397,7 @@ impl World {
             failed: self.ledger.failed,
             faults: self.faults.clone(),
             errors: self.workload.errors.clone(),
+            cold_work: self.cold_work.clone(),
             events: self.events,
             virtual_ns: self.now,
             longest_ns: self.ledger.longest_ns,
@@ -369,7 +414,10 @@ impl World {
         self.run_until(SETTLE_MAX, |world| world.all_registered())?;
         self.create_volume();
         self.run_until(SETTLE_MAX, Self::is_quiet)?;
-        if self.plan.crowded.is_some() {
+        if self.plan.cold.is_some() {
+            self.count_cold_plan();
+            self.fill_volume()?;
+        } else if self.plan.crowded.is_some() {
             self.write_everything()?;
         }
         self.start_clients();
@@ -400,8 +448,14 @@ impl World {
         self.check_scrubs()?;
         self.read_everything()?;
         self.read_snapshots()?;
+        if self.plan.cold.is_some() {
+            self.read_without_keepers()?;
+        }
         self.ledger.check()?;
         self.delete_snapshots()?;
+        if self.plan.cold.is_some() {
+            self.check_cooling()?;
+        }
         self.check_buffers()?;
         self.check_replicas()
     }
@@ -536,8 +590,9 @@ impl World {
         while self.now < deadline {
             let before = self.now;
             self.step()?;
-            // `done` is expensive, so it runs once per millisecond of virtual time.
-            if self.now / MS == before / MS {
+            // `done` is expensive, so it runs only at intervals.
+            let interval = if self.plan.cold.is_some() { TICK } else { MS };
+            if self.now / interval == before / interval {
                 continue;
             }
             if !done(self) {
@@ -667,6 +722,9 @@ impl World {
             Event::Client { client } => self.client(client),
             Event::Retry { operation } => self.try_operation(operation),
             Event::Place { number } => self.try_place(number),
+            Event::Race { block, unit } => self.race(block, unit),
+            Event::LateRequest { host, frame } => self.on_late_request(host, *frame),
+            Event::LateReply { host, connection, frame } => self.send_on(connection, host, *frame),
             Event::Fault => self.next_fault(),
         }
     }

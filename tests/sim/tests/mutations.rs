@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use xsan_protocol::mutation::Mutation;
-use xsan_sim::{Plan, run};
+use xsan_sim::{COLD_SEEDS, Plan, run};
 
 /// Seeds that must suffice to find each bug.
 const SEEDS_MAX: u64 = 300;
@@ -19,7 +19,8 @@ fn assert_found(mutations: &[Mutation], known: u64) {
 fn assert_found_among(mutations: &[Mutation], known: u64, suits: fn(&Plan) -> bool) {
     let find = |mutation: &Mutation| {
         Mutation::inject(Some(*mutation));
-        let others = (1..=SEEDS_MAX).filter(|seed| suits(&Plan::of(*seed)));
+        let first = if COLD_SEEDS.contains(&known) { COLD_SEEDS.start } else { 1 };
+        let others = (first..first + SEEDS_MAX).filter(|seed| suits(&Plan::of(*seed)));
         let found = [known].into_iter().chain(others).find(|seed| run(&Plan::of(*seed)).is_err());
         Mutation::inject(None);
         println!("{mutation:?}: found by seed {found:?}");
@@ -59,6 +60,13 @@ fn finds_bugs_in_local_reads() {
 #[test]
 fn finds_a_fenced_writer() {
     assert_found_among(&[Mutation::FencedWriterKept], 209, |plan| plan.weights.reopen >= 100);
+}
+
+#[test]
+fn finds_bugs_in_cold_data() {
+    assert_found(&[Mutation::StubUnanswered, Mutation::StubAfterWrite, Mutation::DroppedPresent], 3_000_000);
+    assert_found(&[Mutation::CooledUnstable, Mutation::DroppedUnstable], 3_000_001);
+    assert_found(&[Mutation::OlderFragmentTaken], 3_000_008);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::num::NonZero;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use xsan_sim::{FAULTS, PACKING_SEEDS, Plan, Summary};
+use xsan_sim::{COLD_SEEDS, FAULTS, PACKING_SEEDS, Plan, Summary};
 
 /// Seeds that found a defect of XSAN, now fixed.
 /// The plans of these seeds may have changed since.
@@ -66,6 +66,21 @@ fn seeds_that_pack_encrypt_and_cache_run_without_a_violation() {
     PACKING_SEEDS.take(8).for_each(|seed| total.add(&run(seed)));
     for fault in ["copy in the read cache damaged", "store with packed units stopped"] {
         assert!(total.faults.contains_key(fault), "no seed had this fault: {fault}");
+    }
+}
+
+/// Seed 3,000,019 found that the fragments of sparse blocks took all slots, so that writes failed and no move ended.
+#[test]
+fn seeds_with_cold_data_run_without_a_violation() {
+    let mut total = Summary::default();
+    COLD_SEEDS.skip(2).take(5).chain([3_000_019]).for_each(|seed| total.add(&run(seed)));
+    for fault in
+        ["keeper replaced", "requests to keepers late or repeated", "all data read without m keepers"]
+    {
+        assert!(total.faults.contains_key(fault), "no seed had this fault: {fault}");
+    }
+    for work in ["units cooled", "units warmed", "units decoded", "fragments rebuilt", "fragments dropped"] {
+        assert!(total.cold_work.contains_key(work), "no seed had any {work}");
     }
 }
 

@@ -1,6 +1,6 @@
 //! Runs fio as a verifying load or as a measurement, and parses its report.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -116,8 +116,18 @@ impl<'a> Job<'a> {
 
     /// Runs the job with further options of fio, such as `--fsync=1`.
     pub fn run_with(&self, options: &[&str], output: &Path) -> Result<Outcome> {
+        self.run_in(&[], options, output)
+    }
+
+    /// Like `run_with`, for an engine that finds its files through variables of the environment.
+    pub fn run_in(
+        &self,
+        environment: &[(&str, PathBuf)],
+        options: &[&str],
+        output: &Path,
+    ) -> Result<Outcome> {
         let mut command = self.command(output);
-        command.args(options);
+        command.args(options).envs(environment.iter().cloned());
         Load::start_command(command, output)?.finish(RUN_DEADLINE)
     }
 
@@ -146,7 +156,7 @@ impl<'a> Job<'a> {
 #[derive(Debug)]
 pub struct Load {
     running: Running,
-    output: std::path::PathBuf,
+    output: PathBuf,
 }
 
 impl Load {

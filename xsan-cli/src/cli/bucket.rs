@@ -9,8 +9,8 @@ use xsan_nodekit::size::Amount;
 use xsan_protocol::error::Retry;
 use xsan_protocol::proto::{self, BucketStatus, BucketUsage, CreateBucketRequest, ObjectStoreStatus};
 
-use super::NoQuestion;
 use super::store::{self, PolicyOptions};
+use super::{NoQuestion, cold};
 use crate::failure::{About, Failure};
 use crate::text::{Number, Text, facts, table, time};
 
@@ -117,7 +117,12 @@ pub async fn run(client: &ControlClient, command: BucketCommand, as_json: bool) 
             };
             // The service of a new store may have been appointed meanwhile.
             let status = client.get_bucket(&name).await.unwrap_or(status);
-            Ok(if as_json { json(BucketInfoView::of(&status, usage.as_ref())) } else { info(&status, usage) })
+            let footprint = store::footprint(client, proto::StoreKind::Objects, &name).await;
+            Ok(if as_json {
+                json(BucketInfoView::of(&status, usage.as_ref(), footprint.as_ref()))
+            } else {
+                info(&status, usage, footprint.as_ref())
+            })
         }
         BucketCommand::Set { name, options, related } => {
             let BucketStatus { bucket, store } = client.get_bucket(&name).await.about("bucket", &name)?;
@@ -159,7 +164,7 @@ fn list(buckets: Vec<BucketView>) -> String {
     table(&[Text("BUCKET"), Text("CONFLICTS"), Text("STORE"), Text("POLICY"), Text("CREATED")], rows)
 }
 
-fn info(status: &BucketStatus, usage: Option<BucketUsage>) -> String {
+fn info(status: &BucketStatus, usage: Option<BucketUsage>, footprint: Option<&proto::Footprint>) -> String {
     let bucket = BucketView::of(status);
     let creator = bucket.creator.map(|key| format!(" with key {key}")).unwrap_or_default();
     let service = bucket.node.map_or_else(|| "no service".to_owned(), |node| format!("service on {node}"));
@@ -176,6 +181,7 @@ fn info(status: &BucketStatus, usage: Option<BucketUsage>) -> String {
         lines.push(("Uploads", format!("{} unfinished", usage.upload_count)));
         lines.push(("Versioning", usage.versioning));
     }
+    lines.extend(cold::facts(footprint, "in the whole store"));
     facts(&lines)
 }
 

@@ -17,7 +17,7 @@ use xsan_protocol::proto::{
 };
 
 use super::confirm;
-use super::node::show::{moves, store_state};
+use super::node::show::{moves, roles, store_state};
 use crate::failure::{About, Failure, Shown};
 use crate::text::Column::{Number, Text};
 use crate::text::{count, facts, join, percent, table, yes_or_no};
@@ -41,7 +41,7 @@ pub enum DeviceCommand {
         The node keeps the change in its data directory, so its configuration file may stay as it is."
     )]
     Add(AddOptions),
-    /// Move all replicas off a device, and then erase and release it
+    /// Move all replicas and fragments off a device, and then erase and release it
     #[command(
         after_help = "Examples:\n  xsan-cli device remove node-002 /dev/sdb --dry-run\n  xsan-cli device remove node-002 /dev/sdb --wait"
     )]
@@ -249,7 +249,7 @@ async fn remove(client: &ControlClient, options: RemoveOptions, as_json: bool) -
         });
         let lines = [
             ("Device", format!("{path} of node {node}")),
-            ("Groups", format!("replica of {}, primary of {}", plan.groups, plan.primary_groups)),
+            ("Groups", roles(&plan)),
             ("Moves", moves(&plan)),
             ("Risk", risk(&plan)),
             ("Result", verdict),

@@ -1,9 +1,10 @@
 //! Shows what a change of a volume or policy would do.
 
+use xsan_client::view::cold::failures_survived;
 use xsan_nodekit::size::Amount;
 use xsan_protocol::proto::MovePlan;
 
-use crate::text::{age, facts};
+use crate::text::{age, count, facts, interval};
 
 /// Volumes of one move that are named.
 const NAMES_MAX: usize = 10;
@@ -28,7 +29,7 @@ fn describe_move(plan: &MovePlan) -> String {
     let how = if plan.rate_is_measured { "measured" } else { "assumed" };
     let (named, others) = plan.volumes.split_at(plan.volumes.len().min(NAMES_MAX));
     let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
-    facts(&[
+    let mut lines = vec![
         ("Moves", named.join(", ") + &more),
         ("From", plan.from.clone()),
         ("To", plan.to.clone()),
@@ -37,19 +38,63 @@ fn describe_move(plan: &MovePlan) -> String {
             format!("at most {}, and {} are free there", Amount(plan.bytes_max), Amount(plan.bytes_free)),
         ),
         ("Time", format!("at most {} at {}/s ({how})", age(millis), Amount(plan.bytes_per_second))),
-        ("Risk", risk(plan)),
-    ])
+    ];
+    lines.extend(space(plan).map(|text| ("Space", text)));
+    lines.push(("Risk", risk(plan)));
+    facts(&lines)
+}
+
+fn space(plan: &MovePlan) -> Option<String> {
+    let (before, after) = (Amount(plan.raw_bytes_before?), Amount(plan.raw_bytes_after?));
+    if plan.cold_after_ms == 0 {
+        return Some(format!("{before} now, {after} afterwards"));
+    }
+    let (peak, time) = (Amount(plan.raw_bytes_peak?), interval(plan.cold_after_ms));
+    Some(format!(
+        "{before} now, up to {peak} while the data is hot, {after} once it has cooled (after {time})"
+    ))
 }
 
 fn risk(plan: &MovePlan) -> String {
-    if plan.bytes_max > plan.bytes_free {
-        return "the new devices may get full; the rest of the data then stays where it is".into();
-    }
-    match (plan.replicas_before, plan.replicas_after) {
-        (_, 1) => "one failed device or node will lose data".into(),
-        (before, after) if after < before => {
-            format!("the data will survive the loss of {} replicas, and not of {}", after - 1, before - 1)
+    let before = failures_survived(plan.replicas_before, plan.code_before);
+    let loss = match failures_survived(plan.replicas_after, plan.code_after) {
+        // Earlier releases do not send the counts.
+        _ if plan.replicas_after == 0 => None,
+        0 => Some("one failed device or node will lose data".to_owned()),
+        after if after >= before => None,
+        after if plan.code_after.is_some() => {
+            Some(format!("the data will survive the loss of {}, and not of {before}", count(after, "node")))
         }
-        _ => "none: each part keeps its old replicas until the new ones are complete".into(),
+        after => Some(format!("the data will survive the loss of {after} replicas, and not of {before}")),
+    };
+    let full = (plan.bytes_max > plan.bytes_free).then_some(match plan.cold_after_ms {
+        0 => "the new devices may get full; the rest of the data then stays where it is",
+        _ => "the new devices may get full; the move then waits while its data cools early",
+    });
+    match Vec::from_iter(full.into_iter().chain(loss.as_deref())).join("; ") {
+        none if none.is_empty() => {
+            "none: each part keeps its old replicas until the new ones are complete".into()
+        }
+        risks => risks,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use xsan_protocol::proto::ErasureCode;
+
+    use super::*;
+
+    #[test]
+    fn a_code_with_less_parity_is_a_risk_even_with_as_many_replicas() {
+        let plan = |parity| MovePlan {
+            replicas_before: 3,
+            replicas_after: 3,
+            code_after: Some(ErasureCode { data: 4, parity }),
+            ..MovePlan::default()
+        };
+        assert_eq!(risk(&plan(1)), "the data will survive the loss of 1 node, and not of 2");
+        assert!(risk(&plan(2)).starts_with("none"));
+        assert!(risk(&MovePlan { bytes_max: 1, ..plan(1) }).ends_with("and not of 2"));
     }
 }

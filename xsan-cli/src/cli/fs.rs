@@ -10,10 +10,10 @@ use xsan_client::{ClientError, ControlClient, ObjectClient};
 use xsan_nodekit::output::note;
 use xsan_nodekit::size::Amount;
 use xsan_protocol::error::Code;
-use xsan_protocol::proto::ObjectStoreStatus;
+use xsan_protocol::proto::{Footprint, ObjectStoreStatus, StoreKind};
 
-use super::confirm;
 use super::store::{self, PolicyOptions};
+use super::{cold, confirm};
 use crate::failure::{About, Failure};
 use crate::text::{Number, Text, facts, table, time};
 
@@ -131,11 +131,17 @@ async fn describe(client: &ControlClient, name: &str, as_json: bool) -> Result<S
         .ok();
     // The service of a new file system may have been appointed meanwhile.
     let store = client.get_file_system(name).await.unwrap_or(store);
-    let view = FileSystemInfoView::of(&store, usage.as_ref(), &client.get_map_of_nodes().await?.nodes);
-    Ok(if as_json { json(view) } else { info(&store, &view) })
+    let footprint = store::footprint(client, StoreKind::Files, name).await;
+    let view = FileSystemInfoView::of(
+        &store,
+        usage.as_ref(),
+        footprint.as_ref(),
+        &client.get_map_of_nodes().await?.nodes,
+    );
+    Ok(if as_json { json(view) } else { info(&store, &view, footprint.as_ref()) })
 }
 
-fn info(store: &ObjectStoreStatus, view: &FileSystemInfoView) -> String {
+fn info(store: &ObjectStoreStatus, view: &FileSystemInfoView, footprint: Option<&Footprint>) -> String {
     let mut lines = vec![
         ("File system", store.name.clone()),
         ("Policy", store::policy(store)),
@@ -144,6 +150,7 @@ fn info(store: &ObjectStoreStatus, view: &FileSystemInfoView) -> String {
     ];
     lines.extend(view.file_count.map(|count| ("Files", count.to_string())));
     lines.extend(view.used_bytes.map(|bytes| ("Used", Amount(bytes).to_string())));
+    lines.extend(cold::facts(footprint, "with metadata and snapshots"));
     lines.extend(view.lock_count.map(|count| ("Locks", count.to_string())));
     lines.extend(view.clients.as_ref().map(|clients| ("Clients", clients.len().to_string())));
     let Some(clients) = view.clients.as_ref().filter(|clients| !clients.is_empty()) else {
@@ -194,7 +201,7 @@ mod tests {
             vec![FileSystemClient { node: 2, mount_point: "/mnt/home".into(), open_files: 4, locks: 1 }];
         let usage = FileSystemUsage { file_count: 12, used_bytes: 2048, lock_count: 1, clients };
         let nodes = [Node { id: 2, name: "node-002".into(), ..Node::default() }];
-        let text = |usage| info(&store, &FileSystemInfoView::of(&store, usage, &nodes));
+        let text = |usage| info(&store, &FileSystemInfoView::of(&store, usage, None, &nodes), None);
         let known = text(Some(&usage));
         assert!(known.contains("Files        12\n"), "{known}");
         assert!(known.ends_with("node-002  /mnt/home             4      1\n"), "{known}");

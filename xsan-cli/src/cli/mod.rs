@@ -13,6 +13,7 @@ mod audit;
 mod backup;
 mod bucket;
 mod cluster;
+mod cold;
 mod device;
 mod diff;
 mod discover;

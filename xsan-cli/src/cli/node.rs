@@ -179,8 +179,9 @@ async fn maintenance(
             0 => "it leads no group".to_owned(),
             primaries => format!("other nodes take over as primary of {}", count(primaries, "group")),
         };
+        let held = if plan.keeper_groups == 0 { "replicas" } else { "replicas and fragments" };
         format!(
-            "node {name} is in maintenance; {leads}, and its replicas are not rebuilt elsewhere while it is down"
+            "node {name} is in maintenance; {leads}, and its {held} are not rebuilt elsewhere while it is down"
         )
     } else {
         format!("node {name} is no longer in maintenance")

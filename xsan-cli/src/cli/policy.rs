@@ -14,12 +14,12 @@ use xsan_nodekit::config;
 use xsan_nodekit::output::note;
 use xsan_protocol::limits::REPLICAS_MAX;
 use xsan_protocol::policy;
-use xsan_protocol::proto::{LimitsChange, Policy, PolicyChange, PolicyStatus, SnapshotRules};
+use xsan_protocol::proto::{ErasureCode, LimitsChange, Policy, PolicyChange, PolicyStatus, SnapshotRules};
 
-use super::dry_run;
 use super::properties::{Durability, LimitOptions, limits_change};
-use super::values::snapshot_rules;
+use super::values::{cold_after, erasure, snapshot_rules};
 use super::volume::show;
+use super::{cold, dry_run};
 use crate::failure::{About, Failure};
 use crate::text::{Number, Text, count, facts, interval, join, table};
 
@@ -37,6 +37,8 @@ pub enum PolicyCommand {
     /// Create a policy
     #[command(
         after_help = "Examples:\n  xsan-cli policy create gold --replica-count 3 --media ssd --iops-max 5000\n  \
+        xsan-cli policy create bulk --replica-count 3 --erasure 4+2 --cold-after 1h\n  \
+        xsan-cli policy create tiered --media ssd --cold-media hdd\n  \
         xsan-cli policy create --name gold --config gold.json\n  \
         xsan-cli --json policy info gold > gold.json\n\n\
         The file has the fields that --json policy info prints. Options replace its values."
@@ -46,7 +48,7 @@ pub enum PolicyCommand {
     #[command(
         after_help = "Example:\n  xsan-cli policy set gold --iops-max 10000 --durability every-write\n\n\
         Values that a volume was given by itself stay, for example with volume qos.\n\
-        If the policy then asks for other replicas, devices, locality or encryption, the data of its volumes moves there."
+        If the policy then asks for other replicas, devices, codes, locality or encryption, the data of its volumes moves there."
     )]
     Set {
         #[command(flatten)]
@@ -100,6 +102,15 @@ pub struct PolicyOptions {
     /// Devices for the data. Others are used while the cluster has too few of these
     #[arg(long, value_enum, ignore_case = true)]
     pub media: Option<Media>,
+    /// Code of cold data: 2+1, 4+1, 2+2, 4+2 or none. It needs K+M failure domains, and at least M+1 replicas
+    #[arg(long, value_name = "K+M", value_parser = erasure)]
+    pub erasure: Option<ErasureCode>,
+    /// Devices for cold data, with --media ssd. Data that is read often returns to the SSDs
+    #[arg(long, value_enum, ignore_case = true)]
+    pub cold_media: Option<ColdMedia>,
+    /// Time without a write after which data is cold, from 1s to 30d [default: 1h]
+    #[arg(long, value_name = "TIME", value_parser = cold_after)]
+    pub cold_after: Option<u64>,
     /// Places that keep the copies apart
     #[arg(long, value_enum, ignore_case = true)]
     pub failure_domain: Option<FailureDomain>,
@@ -138,6 +149,23 @@ impl Media {
             Self::Hdd => policy::Media::Hdd,
         }
         .to_message()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum ColdMedia {
+    #[value(alias = "off", alias = "any")]
+    None,
+    Hdd,
+}
+
+impl ColdMedia {
+    const fn number(self) -> i32 {
+        match self {
+            Self::None => Media::Any,
+            Self::Hdd => Media::Hdd,
+        }
+        .number()
     }
 }
 
@@ -272,6 +300,9 @@ fn change(options: &PolicyOptions) -> Result<PolicyChange, Failure> {
     change.min_replicas = min_replicas.map(u32::from).or(change.min_replicas);
     change.durability = durability.map(|durability| durability.number()).or(change.durability);
     change.media = media.map(|media| media.number()).or(change.media);
+    change.erasure = options.erasure.or(change.erasure);
+    change.cold_media = options.cold_media.map(ColdMedia::number).or(change.cold_media);
+    change.cold_after_ms = options.cold_after.or(change.cold_after_ms);
     change.spread = options.failure_domain.map(|domain| domain.number()).or(change.spread);
     change.locality = options.locality.map(|locality| locality.number()).or(change.locality);
     change.compression = options.compression.map(Compression::number).or(change.compression);
@@ -328,6 +359,7 @@ fn list(policies: &[PolicyStatus]) -> String {
             locality(policy.locality).to_owned(),
             show::limits(&policy.limits.unwrap_or_default()),
             status.volumes.to_string(),
+            cold::rule_of(&policy).unwrap_or_default(),
         ]
     });
     let columns = [
@@ -338,6 +370,7 @@ fn list(policies: &[PolicyStatus]) -> String {
         Text("LOCALITY"),
         Text("LIMITS"),
         Number("VOLUMES"),
+        Text("COLD DATA"),
     ];
     table(&columns, rows)
 }
@@ -354,6 +387,7 @@ fn status_facts(status: &PolicyStatus) -> Vec<(&'static str, String)> {
         ("Replicas", format!("{}{needed}", replicas(&policy))),
         ("Durability", durability(policy.durability).into()),
         ("Devices", media(policy.media).into()),
+        ("Cold data", cold::rule_of(&policy).unwrap_or_else(|| "stays in the replicas".into())),
         ("Failure domain", failure_domain(policy.spread).into()),
         ("Locality", locality(policy.locality).into()),
         ("Compression", compression(policy.compression).into()),
@@ -387,7 +421,14 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("gold.json");
         let status = PolicyStatus {
-            policy: Some(Policy { name: "gold".into(), replica_count: 3, ..Policy::default() }),
+            policy: Some(Policy {
+                name: "gold".into(),
+                replica_count: 3,
+                erasure: erasure("4+2").ok(),
+                cold_media: ColdMedia::Hdd.number(),
+                cold_after_ms: 5000,
+                ..Policy::default()
+            }),
             ..PolicyStatus::default()
         };
         std::fs::write(&file, json(PolicyView::of(&status))).expect("a file");
@@ -400,5 +441,16 @@ mod tests {
         let change = change(&options).expect("the output of policy info is a valid file");
         assert_eq!((change.replica_count, change.media), (Some(3), Some(policy::Media::Ssd.to_message())));
         assert_eq!(change.limits, Some(LimitsChange::default()));
+        assert_eq!(change.erasure, Some(ErasureCode { data: 4, parity: 2 }));
+        assert_eq!((change.cold_media, change.cold_after_ms), (Some(Media::Hdd.number()), Some(5000)));
+    }
+
+    #[test]
+    fn unknown_codes_and_long_times_are_refused() {
+        assert_eq!(erasure("None"), Ok(ErasureCode::default()));
+        for text in ["3+1", "1+2", "0+0", "4", ""] {
+            assert_eq!(erasure(text).expect_err(text), "is not one of 2+1, 4+1, 2+2, 4+2, none");
+        }
+        assert_eq!((cold_after("1s"), cold_after("31d")), (Ok(1000), Err("is longer than 30 days".into())));
     }
 }

@@ -23,7 +23,7 @@ pub enum ScrubCommand {
         xsan-cli scrub start --group 1.17"
     )]
     Start {
-        /// Also read every page of every replica
+        /// Also read every page of every replica and fragment
         #[arg(long)]
         deep: bool,
         /// Scrub only this group, for example 1.17, which is group 17 of pool 1

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde_json::json;
 use xsan_client::view::service::{CallView, ServiceView};
-use xsan_client::view::stats::{CacheView, FlowView, StatsView, UseView, measure, silent};
+use xsan_client::view::stats::{CacheView, ColdView, FlowView, StatsView, UseView, measure, silent};
 use xsan_client::view::{json, value};
 use xsan_client::{ControlClient, ObjectClient};
 use xsan_nodekit::size::Amount;
@@ -24,7 +24,8 @@ pub enum StatsCommand {
         A client with a deep queue waits longer, because its other requests are not read meanwhile.\n\n\
         For buckets and services, MEAN is the time at the service during the measurement, without the transfer of data.\n\
         BUSY is the share of the time in which the one thread of a service has worked.\n\n\
-        The read caches count the reads of all volumes. SINCE START is the share that waited for no capacity device.")]
+        The read caches count the reads of all volumes. SINCE START is the share that waited for no capacity device.\n\
+        The work for cold data is also that of all volumes. It counts reads, units of 64 KiB, and rebuilt fragments.")]
     Show {
         /// Show only this volume, bucket or file system
         name: Option<String>,
@@ -78,6 +79,7 @@ pub async fn run(client: &ControlClient, command: StatsCommand, as_json: bool) -
             services: &services,
             silent_gateways: &silent_gateways,
             caches: CacheView::measure(&before.nodes, &after.nodes, after.seconds_since(&before)),
+            cold: ColdView::measure(&before.nodes, &after.nodes, after.seconds_since(&before)),
         };
         let text = match (as_json, watch) {
             // A reader of a stream takes one line for each document.
@@ -159,6 +161,7 @@ fn to_text(view: &StatsView) -> String {
     };
     text += &stores(view);
     text += &caches(&view.caches);
+    text += &cold(&view.cold);
     if !view.silent_nodes.is_empty() {
         text += &format!("\nno answer from {}\n", join(view.silent_nodes));
     }
@@ -211,6 +214,28 @@ fn caches(caches: &[CacheView]) -> String {
         Number("SINCE START"),
     ];
     if caches.is_empty() { String::new() } else { format!("\n{}", table(&columns, caches.iter().map(row))) }
+}
+
+fn cold(nodes: &[ColdView]) -> String {
+    let row = |row: &ColdView| {
+        let rates = [
+            row.reads_per_second,
+            row.decoded_units_per_second,
+            row.cooled_units_per_second,
+            row.warmed_units_per_second,
+            row.rebuilt_fragments_per_second,
+        ];
+        [row.node.clone()].into_iter().chain(rates.map(|rate| format!("{rate:.0}"))).collect()
+    };
+    let columns = [
+        Text("COLD DATA AT"),
+        Number("READS/S"),
+        Number("DECODED/S"),
+        Number("COOLED/S"),
+        Number("WARMED/S"),
+        Number("REBUILT/S"),
+    ];
+    if nodes.is_empty() { String::new() } else { format!("\n{}", table(&columns, nodes.iter().map(row))) }
 }
 
 /// Returns a table of the stages of one volume's operations.
@@ -272,6 +297,7 @@ mod tests {
             services: &[],
             silent_gateways: &[],
             caches,
+            cold: vec![],
         };
         let text = to_text(&view);
         let lines: Vec<&str> = text.lines().collect();
@@ -307,6 +333,7 @@ mod tests {
             services: &services,
             silent_gateways,
             caches: vec![],
+            cold: vec![],
         };
         let text = to_text(&view);
         let lines: Vec<&str> = text.lines().collect();
@@ -325,6 +352,22 @@ mod tests {
             ]
         );
         assert_eq!(select(None, &before, &after).0.len(), 2);
+    }
+
+    #[test]
+    fn cold_work_is_shown_once_a_node_has_done_some() {
+        let cooled = |value| {
+            [NodePerf {
+                counters: vec![Counter { name: "cooled_units".into(), value }],
+                ..node("n1", 0, 0, 0)
+            }]
+        };
+        assert_eq!(cold(&ColdView::measure(&cooled(0), &cooled(0), 2.0)), "");
+        let text = cold(&ColdView::measure(&cooled(10), &cooled(50), 2.0));
+        assert!(
+            Vec::from_iter(text.split_whitespace()).ends_with(&["n1", "0", "0", "20", "0", "0"]),
+            "{text}"
+        );
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! The parts that `bucket` and `fs` share: both lie in an object store, which has a policy and a service.
 
 use xsan_client::ControlClient;
-use xsan_protocol::proto::{MovePlan, ObjectStoreStatus, SetStorePolicyRequest};
+use xsan_nodekit::output::note;
+use xsan_protocol::proto::{Footprint, MovePlan, ObjectStoreStatus, SetStorePolicyRequest, StoreKind};
 
 use super::dry_run;
 use crate::failure::{About, Failure};
@@ -60,4 +61,14 @@ pub fn policy(store: &ObjectStoreStatus) -> String {
     let to =
         if store.moving_to.is_empty() { String::new() } else { format!(", moving to {}", store.moving_to) };
     format!("{} ({}{to})", store.policy, count(store.replica_count, "replica"))
+}
+
+/// Counts the data of a store. A failure is only noted, because the other facts help to find its cause.
+pub async fn footprint(client: &ControlClient, kind: StoreKind, name: &str) -> Option<Footprint> {
+    let measured = client.measure_store(kind, name).await;
+    measured
+        .inspect_err(|error| {
+            note(format_args!("note: the space is unknown: error {}: {error}", error.code().number()))
+        })
+        .ok()
 }

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use xsan_nodekit::size;
-use xsan_protocol::proto::{SnapshotRule, SnapshotRules};
+use xsan_protocol::cold::{COLD_AFTER_MS, ErasureCode};
+use xsan_protocol::proto::{self, SnapshotRule, SnapshotRules};
 
 /// Explains why a text is not a valid interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -73,4 +74,24 @@ pub fn snapshot_rules(text: &str) -> Result<SnapshotRules, String> {
     };
     let parts = text.split(',').filter(|_| !text.trim().eq_ignore_ascii_case("off"));
     Ok(SnapshotRules { rules: parts.map(rule).collect::<Result<_, String>>()? })
+}
+
+/// Parses a code such as `4+2`, or the word `none`, which is the code 0+0.
+pub fn erasure(text: &str) -> Result<proto::ErasureCode, String> {
+    let text = text.replace(' ', "").to_ascii_lowercase();
+    if matches!(text.as_str(), "none" | "off") {
+        return Ok(proto::ErasureCode::default());
+    }
+    let names = ErasureCode::ALL.map(|code| code.to_string());
+    let index = names.iter().position(|name| *name == text);
+    let index = index.ok_or_else(|| format!("is not one of {}, none", names.join(", ")))?;
+    Ok(ErasureCode::ALL[index].to_message())
+}
+
+/// Parses the time after which data is cold. Returns milliseconds.
+pub fn cold_after(text: &str) -> Result<u64, String> {
+    match interval(text).map_err(|error| error.to_string())?.as_millis() as u64 {
+        ms if COLD_AFTER_MS.contains(&ms) => Ok(ms),
+        _ => Err(format!("is longer than {}", crate::text::interval(*COLD_AFTER_MS.end()))),
+    }
 }

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use xsan_client::view::cluster::StatusView;
+use xsan_client::view::cold::{cold_media, erasure};
 use xsan_client::view::volume::InfoView;
 use xsan_client::view::{self, id};
 use xsan_protocol::proto::{
@@ -10,7 +11,7 @@ use xsan_protocol::proto::{
 
 use super::args::Block;
 use super::layout::{self, Layout, LiveStores, name_of};
-use super::show::version;
+use super::show::{keeper_role, version};
 
 pub fn cluster_status(status: &ClusterStatusReply, map: &ClusterMap) -> Value {
     let mut value = view::value(StatusView::of(status));
@@ -34,11 +35,20 @@ fn group(group: &Group, map: &ClusterMap) -> Value {
             "damaged": member.damaged,
         })
     });
+    let keepers = group.keepers.iter().map(|keeper| {
+        json!({
+            "position": keeper.position,
+            "node": name_of(map, keeper.node),
+            "store": id(keeper.store),
+            "incoming": keeper.incoming,
+        })
+    });
     json!({
         "id": group.id,
         "epoch": group.epoch,
         "primary": name_of(map, group.primary),
         "members": members.collect::<Value>(),
+        "keepers": keepers.collect::<Value>(),
     })
 }
 
@@ -82,6 +92,8 @@ pub fn topology(status: &ClusterStatusReply, map: &ClusterMap) -> Value {
             "min_replicas": pool.min_replicas,
             "group_count": pool.group_count,
             "home": (pool.home != 0).then_some(pool.home),
+            "erasure": erasure(pool.code),
+            "cold_media": cold_media(pool.cold_media),
         })).collect::<Value>(),
     })
 }
@@ -121,6 +133,7 @@ pub fn location(block: &Block, reply: &LocateBlockReply) -> Value {
                 "unit": unit.unit,
                 "layer": unit.layer,
                 "version": version(unit),
+                "cold": unit.cold,
                 "device_offset": unit.device_offset,
                 "compression": xsan_client::view::policy::compression(unit.compression),
                 "packed_pages": unit.packed_pages,
@@ -137,6 +150,19 @@ pub fn location(block: &Block, reply: &LocateBlockReply) -> Value {
             "units": units.collect::<Value>(),
         })
     });
+    let keepers = reply.keepers.iter().map(|keeper| {
+        let known = (keeper.store != 0).then_some(keeper);
+        json!({
+            "position": keeper.position,
+            "role": keeper_role(reply, keeper),
+            "state": keeper.state,
+            "node": known.map(|keeper| &keeper.node_name),
+            "store": known.map(|keeper| id(keeper.store)),
+            "device": known.map(|keeper| &keeper.device),
+            "media": known.map(|keeper| &keeper.media),
+            "encrypted": known.map(|keeper| keeper.encrypted),
+        })
+    });
     json!({
         "volume": block.volume,
         "block_index": reply.block_index,
@@ -145,6 +171,8 @@ pub fn location(block: &Block, reply: &LocateBlockReply) -> Value {
         "group": reply.group,
         "epoch": reply.epoch,
         "replicas": replicas.collect::<Value>(),
+        "erasure": erasure(reply.code),
+        "keepers": keepers.collect::<Value>(),
     })
 }
 

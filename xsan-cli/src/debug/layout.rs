@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use xsan_protocol::ids::{BlockIndex, GroupId, Lineage, PoolId};
 use xsan_protocol::map;
-use xsan_protocol::proto::{ClusterMap, Group, Member, Node, NodeStatus, Volume};
+use xsan_protocol::proto::{ClusterMap, Group, Keeper, Member, Node, NodeStatus, Pool, Volume};
 use xsan_protocol::units::BLOCK_SIZE;
 
 /// A group of the volume's pool, and the number of the volume's blocks in it.
@@ -16,8 +16,7 @@ pub struct GroupBlocks {
 
 pub struct Layout {
     pub volume: Volume,
-    pub replica_count: u32,
-    pub min_replicas: u32,
+    pub pool: Pool,
     pub blocks: u64,
     pub groups: Vec<GroupBlocks>,
     pub live_stores: LiveStores,
@@ -40,19 +39,28 @@ impl LiveStores {
     fn has(&self, member: &Member) -> bool {
         self.0.contains(&(member.node, member.incarnation, member.store))
     }
+
+    fn has_keeper(&self, keeper: &Keeper) -> bool {
+        let mut stores = self.0.range((keeper.node, 0, 0)..=(keeper.node, u64::MAX, u64::MAX));
+        stores.any(|(_, _, store)| *store == keeper.store)
+    }
 }
 
 /// Returns one word for the state of a group.
 ///
 /// The map alone is not enough. It stays unchanged if too few members are left to change it.
-pub fn state(group: &Group, live_stores: &LiveStores, replica_count: u32, min_replicas: u32) -> &'static str {
+pub fn state(group: &Group, live_stores: &LiveStores, pool: &Pool) -> &'static str {
     let acts = |member: &&Member| !member.learner && live_stores.has(member);
     let acting = group.members.iter().filter(acts).count() as u32;
-    if group.primary == 0 || acting < min_replicas {
+    let keepers = group.keepers.iter().filter(|keeper| !keeper.incoming && live_stores.has_keeper(keeper));
+    let lacks_keepers = pool.code.is_some_and(|code| (keepers.count() as u32) < code.data + code.parity);
+    if group.primary == 0 || acting < pool.min_replicas {
         "inactive"
-    } else if acting < replica_count {
+    } else if acting < pool.replica_count || lacks_keepers {
         "degraded"
-    } else if group.members.iter().any(|member| member.learner) {
+    } else if group.members.iter().any(|member| member.learner)
+        || group.keepers.iter().any(|keeper| keeper.incoming)
+    {
         "resyncing"
     } else {
         "healthy"
@@ -63,7 +71,7 @@ pub fn state(group: &Group, live_stores: &LiveStores, replica_count: u32, min_re
 pub fn state_in(map: &ClusterMap, group: &Group, live_stores: &LiveStores) -> &'static str {
     let id = u32::from(GroupId(group.id).pool().0);
     let pool = map.pools.iter().find(|pool| pool.id == id).copied().unwrap_or_default();
-    state(group, live_stores, pool.replica_count, pool.min_replicas)
+    state(group, live_stores, &pool)
 }
 
 /// Counts the blocks of `volume` in each group of its pool.
@@ -88,8 +96,7 @@ pub fn of(volume: &Volume, map: &ClusterMap, nodes: &[NodeStatus]) -> Layout {
     });
     Layout {
         volume: volume.clone(),
-        replica_count: pool.replica_count,
-        min_replicas: pool.min_replicas,
+        pool,
         blocks,
         groups: groups.collect(),
         live_stores: LiveStores::of(nodes),
@@ -98,7 +105,7 @@ pub fn of(volume: &Volume, map: &ClusterMap, nodes: &[NodeStatus]) -> Layout {
 
 impl Layout {
     pub fn state(&self, group: &Group) -> &'static str {
-        state(group, &self.live_stores, self.replica_count, self.min_replicas)
+        state(group, &self.live_stores, &self.pool)
     }
 
     /// Returns the number of groups in each state, the worst state first.

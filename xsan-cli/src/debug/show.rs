@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use xsan_client::view::cold::erasure;
 use xsan_client::view::id;
 use xsan_client::view::policy::compression;
 use xsan_client::view::volume::durability;
 use xsan_nodekit::size::{Amount, Size};
 use xsan_protocol::ids::{Epoch, GroupId, Seq, Version};
 use xsan_protocol::proto::{
-    BlockReplica, ClusterMap, ClusterStatusReply, Group, LocateBlockReply, Node, NodePerf, NodeStatus,
-    UnitLocation, VolumeStatus,
+    BlockKeeper, BlockReplica, ClusterMap, ClusterStatusReply, Group, LocateBlockReply, Node, NodePerf,
+    NodeStatus, UnitLocation, VolumeStatus,
 };
 use xsan_protocol::units::{BLOCK_SIZE, UNIT_SIZE};
 
@@ -100,7 +101,7 @@ fn unhealthy_groups(map: &ClusterMap, live_stores: &LiveStores) -> String {
     }
     let rows =
         unhealthy.iter().take(UNHEALTHY_GROUPS_SHOWN).map(|(group, state)| group_row(group, state, map));
-    let mut text = format!("\n{}", table(&GROUP_COLUMNS, rows));
+    let mut text = format!("\n{}", table(&group_columns(map), rows));
     if unhealthy.len() > UNHEALTHY_GROUPS_SHOWN {
         let more = count((unhealthy.len() - UNHEALTHY_GROUPS_SHOWN) as u64, "group");
         text += &format!("… and {more} more; --json lists them all\n");
@@ -108,18 +109,38 @@ fn unhealthy_groups(map: &ClusterMap, live_stores: &LiveStores) -> String {
     text
 }
 
-const GROUP_COLUMNS: [crate::text::Column; 6] =
-    [Text("GROUP"), Number("EPOCH"), Text("STATE"), Text("PRIMARY"), Text("ACTING"), Text("LEARNERS")];
+fn has_keepers(map: &ClusterMap) -> bool {
+    map.pools.iter().any(|pool| pool.code.is_some())
+}
+
+fn group_columns(map: &ClusterMap) -> Vec<crate::text::Column> {
+    let mut columns = vec![
+        Text("GROUP"),
+        Number("EPOCH"),
+        Text("STATE"),
+        Text("PRIMARY"),
+        Text("ACTING"),
+        Text("LEARNERS"),
+    ];
+    columns.extend(has_keepers(map).then_some(Text("KEEPERS")));
+    columns
+}
 
 fn group_row(group: &Group, state: &str, map: &ClusterMap) -> Vec<String> {
-    vec![
+    let mut row = vec![
         GroupId(group.id).to_string(),
         group.epoch.to_string(),
         state.to_owned(),
         name_of(map, group.primary),
         members(group, map, false),
         members(group, map, true),
-    ]
+    ];
+    let keepers = group.keepers.iter().map(|keeper| {
+        let incoming = if keeper.incoming { " (incoming)" } else { "" };
+        format!("{}:{}{incoming}", keeper.position, name_of(map, keeper.node))
+    });
+    row.extend(has_keepers(map).then(|| join(keepers)));
+    row
 }
 
 pub fn topology(status: &ClusterStatusReply, map: &ClusterMap) -> String {
@@ -200,7 +221,7 @@ pub fn layout(layout: &Layout, map: &ClusterMap) -> String {
         row.push(entry.blocks.to_string());
         row
     });
-    let mut columns = GROUP_COLUMNS.to_vec();
+    let mut columns = group_columns(map);
     columns.push(Number("BLOCKS"));
     text.push('\n');
     text += &table(&columns, rows);
@@ -209,7 +230,7 @@ pub fn layout(layout: &Layout, map: &ClusterMap) -> String {
 
 /// Returns the version of a unit as `EPOCH.SEQ`.
 pub fn version(unit: &UnitLocation) -> String {
-    Version::new(Epoch(unit.version_epoch), Seq(unit.version_seq)).to_string()
+    Version::new(Epoch(unit.version_epoch), Seq(unit.version_seq)).untagged().to_string()
 }
 
 pub fn location(block: &Block, reply: &LocateBlockReply) -> String {
@@ -244,8 +265,47 @@ pub fn location(block: &Block, reply: &LocateBlockReply) -> String {
     text.push('\n');
     text += &table(&columns, rows);
     text.push('\n');
+    text += &keepers(reply);
     text += &units(&reply.replicas, reply.layer);
     text
+}
+
+/// Returns the word for the content of a keeper's fragments.
+pub fn keeper_role(reply: &LocateBlockReply, keeper: &BlockKeeper) -> &'static str {
+    match reply.code.unwrap_or_default().data {
+        1 => "copy",
+        data if keeper.position < data => "data",
+        _ => "parity",
+    }
+}
+
+/// Returns the table of keepers and an empty line, or nothing if the group has no keepers.
+fn keepers(reply: &LocateBlockReply) -> String {
+    if reply.keepers.is_empty() {
+        return String::new();
+    }
+    let rows = reply.keepers.iter().map(|keeper| {
+        vec![
+            keeper.node_name.clone(),
+            keeper.position.to_string(),
+            keeper_role(reply, keeper).into(),
+            keeper.state.clone(),
+            if keeper.store == 0 { String::new() } else { id(keeper.store) },
+            keeper.media.clone(),
+            format!("{}{}", keeper.device, if keeper.encrypted { " (encrypted)" } else { "" }),
+        ]
+    });
+    let columns = [
+        Text("KEEPER"),
+        Number("FRAGMENT"),
+        Text("ROLE"),
+        Text("STATE"),
+        Text("STORE"),
+        Text("MEDIA"),
+        Text("DEVICE"),
+    ];
+    let form = erasure(reply.code).map_or_else(|| "copies".to_owned(), |code| format!("{code} fragments"));
+    format!("cold units are {form} on:\n{}\n", table(&columns, rows))
 }
 
 /// Returns a table of all units with data. Each line shows the version and the place on every replica.
@@ -271,7 +331,7 @@ fn units(replicas: &[BlockReplica], top: u32) -> String {
             .iter()
             .zip(replicas)
             .filter(|(_, replica)| replica.reachable)
-            .map(|(unit, _)| unit.map(version))
+            .map(|(unit, _)| unit.map(|unit| (unit.version_epoch, unit.version_seq, unit.cold)))
             .collect();
         let mut row = vec![
             number.to_string(),
@@ -289,6 +349,7 @@ fn unit_cell(unit: Option<&UnitLocation>, replica: &BlockReplica, top: u32) -> S
     let place = match unit {
         None if !replica.reachable => String::from("?"),
         None => String::from("zero"),
+        Some(unit) if unit.cold => format!("{} cold", version(unit)),
         Some(unit) if (unit.device_offset, unit.journalled_pages) == (0, 0) => {
             format!("{} zero", version(unit))
         }

@@ -164,7 +164,34 @@ fn location(replicas: Vec<(&str, bool, Vec<UnitLocation>)>) -> LocateBlockReply 
         group: 65_538,
         epoch: 7,
         replicas: replicas.into_iter().map(replica).collect(),
+        ..LocateBlockReply::default()
     }
+}
+
+#[test]
+fn a_block_location_shows_cold_units_and_their_keepers() {
+    use xsan_protocol::proto::{BlockKeeper, ErasureCode};
+    let block = Block { volume: "vm-1".into(), index: 17 };
+    let stub = UnitLocation { cold: true, ..unit(0, 8, 0, 0) };
+    let mut reply =
+        location(vec![("node-001", true, vec![stub]), ("node-002", true, vec![unit(0, 8, 4096, 0)])]);
+    reply.code = Some(ErasureCode { data: 2, parity: 1 });
+    reply.keepers = vec![
+        BlockKeeper {
+            position: 1,
+            state: "up".into(),
+            node_name: "n4".into(),
+            store: 1,
+            ..Default::default()
+        },
+        BlockKeeper { position: 2, state: "vacant".into(), ..Default::default() },
+    ];
+    let text = Vec::from_iter(show::location(&block, &reply).split_whitespace()).join(" ");
+    for part in ["2+1 fragments", "n4 1 data up", "- 2 parity vacant", "no 7.8 cold 7.8 at 0x1000"] {
+        assert!(text.contains(part), "{part}: {text}");
+    }
+    let value = json::location(&block, &reply);
+    assert!(value["replicas"][0]["units"][0]["cold"] == true && value["keepers"][1]["node"].is_null());
 }
 
 #[test]

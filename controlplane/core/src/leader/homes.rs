@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use xsan_protocol::ids::{Lineage, NodeId};
 use xsan_protocol::map::{Pool, bytes_for_moves};
+use xsan_protocol::policy::Media;
 
 use crate::placement::space::home_fill_percents;
 use crate::placement::usage::Usage;
@@ -69,18 +70,19 @@ impl Homes {
 /// Whether all stores on the devices of a pool take data that moves, and its home takes replicas.
 fn has_room(state: &ClusterState, usage: &Usage, pool: &Pool) -> bool {
     let limit = state.settings().fill_limit_percent;
-    let suits = |node: &NodeId, id| {
+    let suits = |node: &NodeId, id, media: Media| {
         let data = state.map().nodes.get(node).and_then(|node| node.data.as_ref());
         let mut stores = data.into_iter().flat_map(|data| &data.stores);
-        stores.any(|store| store.id == id && pool.may_use(store) && pool.media.includes(&store.media))
+        stores.any(|store| store.id == id && pool.may_use(store) && media.includes(&store.media))
     };
-    let stores = || usage.stores.iter().filter(|((node, store), _)| suits(node, *store));
+    let stores = |media| usage.stores.iter().filter(move |((node, store), _)| suits(node, *store, media));
     let (takes_percent, _) = home_fill_percents(limit.into());
     let has_home = |home: NodeId| {
-        let mut own = stores().filter(|((node, _), _)| *node == home);
+        let mut own = stores(pool.media).filter(|((node, _), _)| *node == home);
         own.any(|(_, space)| space.used_bytes <= space.capacity_bytes / 100 * takes_percent)
     };
-    stores().all(|(_, space)| space.used_bytes <= bytes_for_moves(space.capacity_bytes, limit))
+    let mut used = stores(pool.media).chain(stores(pool.keeper_media()));
+    used.all(|(_, space)| space.used_bytes <= bytes_for_moves(space.capacity_bytes, limit))
         && pool.home.is_none_or(has_home)
 }
 

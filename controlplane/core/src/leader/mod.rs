@@ -148,9 +148,13 @@ impl Term {
         let changes = self.planner.plan(now, state, &mut self.leases, &proposals, slow, usage);
         let changes =
             (!changes.is_empty()).then_some(Command::ReconfigureGroups(changes.into_iter().collect()));
+        let keepers = self.planner.keeper_changes();
+        let keepers =
+            (!keepers.is_empty()).then(|| Command::ChangeKeepers(keepers.iter().cloned().collect()));
         let move_home = self.homes.decide(now, state, usage);
         [
             changes,
+            keepers,
             self.services.decide(now, state, &self.leases),
             self.detach_from_node_marked_out(now, state),
             self.continue_work(now, state),

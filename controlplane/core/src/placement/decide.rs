@@ -301,7 +301,7 @@ fn grant(
         // `steady` handles this proposal.
         ProposedChange::Renew => {}
         ProposedChange::Lead => return able(member).then_some(proposal.node),
-        ProposedChange::Settle => {}
+        ProposedChange::Settle | ProposedChange::SwitchKeeper => {}
     }
     None
 }

@@ -6,6 +6,7 @@
 //! - `maintenance` makes changes that an operator asked for.
 //! - `balance` moves primaries and replicas while all groups are healthy.
 //! - `space` chooses where replicas belong; below feature level `SPACE`, `xsan_protocol::placement` does.
+//! - `keepers` replaces the stores that hold the fragments of cold data, as `space` has planned.
 //! - `slow` decides which nodes are far slower than their peers.
 //!
 //! Invariants
@@ -18,6 +19,7 @@
 
 pub mod balance;
 pub mod decide;
+pub mod keepers;
 pub mod maintenance;
 pub mod planner;
 pub mod reports;
@@ -67,6 +69,8 @@ pub enum ProposedChange {
     /// Every acting member's journal has all entries that any member had when the epoch began.
     /// The former acting set is dropped.
     Settle,
+    /// The incoming keeper on the node has all its fragments, and replaces the present keeper of its position.
+    SwitchKeeper,
 }
 
 /// State that the controller keeps between decisions, for one term of leadership.

@@ -18,9 +18,9 @@ use super::decide::decide;
 use super::maintenance::apply_operator_requests;
 use super::space::{PlanInput, Shortage, SpacePlanner};
 use super::usage::Usage;
-use super::{Memory, NodeView, Proposal, Targets, View};
+use super::{Memory, NodeView, Proposal, Targets, View, keepers};
 use crate::lease::{Health, LeaseTable};
-use crate::state::command::GroupChange;
+use crate::state::command::{GroupChange, KeeperChange};
 use crate::state::{ClusterState, Departure};
 use crate::time::BootTime;
 use crate::timing::SLOW_REPORT_AGE_MAX;
@@ -36,6 +36,7 @@ pub struct Planner {
     began: Option<BootTime>,
     hashed: HashedTargets,
     space: SpacePlanner,
+    keeper_changes: Vec<KeeperChange>,
     /// The input of the last plan, if that plan changed nothing and left nothing that becomes due with time.
     settled: Option<Input>,
 }
@@ -72,7 +73,7 @@ impl HashedTargets {
 }
 
 impl Planner {
-    /// Returns the changes that are due. Changes for balance are made only if safety requires no others.
+    /// Returns the changes of members that are due. Changes for balance are made only if safety requires no others.
     ///
     /// While the cluster is balanced and no input changes, the groups are not checked again.
     /// The health of the nodes is part of the input, so each call notices leases that have ended.
@@ -117,12 +118,25 @@ impl Planner {
         if changes.is_empty() {
             changes = balance(&view, &mut self.memory);
         }
+        let (plans, may_balance) = (self.space.keeper_plans(), self.memory.balanced_at == now);
+        self.keeper_changes = keepers::decide(&view, plans, proposals, &changes, may_balance);
         if !changes.is_empty() {
             // No group names a process that opens its stores, and its gateways need the lease.
             leases.hold(gone.into_iter().filter(|node| !state.opens_stores(*node)).collect());
         }
-        self.settled = (changes.is_empty() && self.memory.is_settled(now)).then_some(input);
+        let is_idle = changes.is_empty() && self.keeper_changes.is_empty();
+        self.settled = (is_idle && self.memory.is_settled(now)).then_some(input);
         changes
+    }
+
+    /// The changes of keepers that the last plan found due. They concern other groups than its changes of members.
+    pub fn keeper_changes(&self) -> &[KeeperChange] {
+        &self.keeper_changes
+    }
+
+    /// Whether the last plan wants other keepers, or has seen incoming ones.
+    pub fn has_keeper_work(&self) -> bool {
+        self.space.has_keeper_work()
     }
 
     /// Whether the next plan checks the groups only if the input has changed.
@@ -136,7 +150,7 @@ impl Planner {
         &self.out
     }
 
-    /// Replicas that no store had room for in the last plan.
+    /// Replicas and keepers that no store had room for in the last plan.
     pub const fn shortage(&self) -> Shortage {
         self.space.shortage()
     }

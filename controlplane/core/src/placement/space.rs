@@ -13,6 +13,8 @@
 //! 3. A copy is abandoned and freed when its store can no longer take the rest of it.
 //! 4. If nothing else is left to do, replicas move off leaving stores, and from full stores to emptier ones.
 //!
+//! `keepers` plans the stores of fragments in the same layout. Missing replicas get their room first.
+//!
 //! A group with a home keeps one replica there, and gets it back, while the home has room (`home_fill_percents`).
 //! The other replicas make up for it in the balance.
 //!
@@ -38,6 +40,7 @@
 //! Rejected: hashed targets with a limit for each store.
 //! Every node that joined or filled up would change targets elsewhere, and move data for no gain.
 
+mod keepers;
 mod layout;
 mod moves;
 mod primaries;
@@ -54,8 +57,10 @@ use super::{NodeView, Targets};
 use crate::lease::Health;
 use crate::state::ClusterState;
 use crate::time::BootTime;
+use keepers::KeeperPlanner;
 use layout::{Access, Group, Layout, Place, RETURN_PERCENT, ReplicaState, Urgency, bytes_of};
 
+pub use keepers::{KeeperPlan, NewKeeper};
 pub use layout::home_fill_percents;
 
 /// How long a plan waits for the space report of a node that is up.
@@ -72,7 +77,13 @@ pub struct PlanInput<'a> {
     pub usage: &'a Usage,
 }
 
-/// Replicas that wait because no store has room for them.
+impl PlanInput<'_> {
+    fn is_gone(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_none_or(|view| view.health == Health::Gone)
+    }
+}
+
+/// Replicas and keepers that wait because no store has room for them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Shortage {
     pub replicas: u32,
@@ -89,6 +100,7 @@ pub struct SpacePlanner {
     silent_since: BTreeMap<NodeId, BootTime>,
     /// Whether replicas are being moved for balance.
     is_balancing: bool,
+    keepers: KeeperPlanner,
     seen: Option<LastInput>,
 }
 
@@ -144,13 +156,29 @@ impl SpacePlanner {
         self.shortage
     }
 
+    /// The groups that should get other keepers now.
+    pub fn keeper_plans(&self) -> &[KeeperPlan] {
+        &self.keepers.plans
+    }
+
+    /// Bytes that the planned and the incoming keepers still lack.
+    pub const fn waiting_keeper_bytes(&self) -> u64 {
+        self.keepers.waiting_bytes
+    }
+
+    /// Whether the plan wants other keepers, or has seen incoming ones.
+    pub fn has_keeper_work(&self) -> bool {
+        self.keepers.has_work()
+    }
+
     /// Makes the next plan, if the input has changed. Returns whether it has.
     pub fn update(&mut self, input: &PlanInput<'_>) -> bool {
         let silent = self.silent(input);
         let health = input.nodes.iter().map(|(node, view)| (*node, view.health, view.slow)).collect();
         let (version, out) = (input.state.version(), input.out.clone());
         let mut seen = LastInput { version, health, out, silent, usage: Usage::default() };
-        if self.seen.as_ref().is_some_and(|last| last.is_same(&seen, input.usage)) {
+        let is_same = self.seen.as_ref().is_some_and(|last| last.is_same(&seen, input.usage));
+        if is_same && !self.keepers.is_due(input.now) {
             return false;
         }
         seen.usage = input.usage.clone();
@@ -163,8 +191,10 @@ impl SpacePlanner {
         for group in 0..layout.groups.len() {
             drop_surplus(&mut layout, group);
         }
+        let keepers = self.keepers.begin(&mut layout, input);
         self.shortage = replace_missing(&mut layout);
-        self.is_balancing = moves::balance(&mut layout, self.is_balancing);
+        self.keepers.finish(&mut layout, input, keepers, &mut self.shortage);
+        self.is_balancing = moves::balance(&mut layout, self.is_balancing, self.keepers.is_balancing);
         self.remember(&layout);
         self.targets = primaries::targets(&layout, input);
         self.seen = Some(seen);
@@ -201,6 +231,7 @@ impl SpacePlanner {
             spread: pool.spread,
             is_encrypted: pool.encrypted,
             home: pool.home,
+            cools: pool.code.is_some(),
             bytes: bytes_of(input.usage, group.id, acting()),
             places: Vec::new(),
             acting: group.acting().count(),

@@ -11,6 +11,7 @@ use xsan_protocol::ids::{GroupId, NodeId, StoreId};
 pub struct Usage {
     pub stores: BTreeMap<(NodeId, StoreId), StoreSpace>,
     /// Bytes that each replica of a group takes. Replicas that wait to be freed are included.
+    /// Fragments have the number of their `FragmentGroup`.
     pub replicas: BTreeMap<(GroupId, NodeId, StoreId), u64>,
 }
 

@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use prost::Message;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use xsan_protocol::cold::Keeper;
 pub use xsan_protocol::command::{Command, CommandError};
 use xsan_protocol::command::{deserialize_hex, serialize_hex};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Epoch, GroupId, NodeId, VolumeId};
 use xsan_protocol::limits::GROUPS_PER_POOL;
-use xsan_protocol::map::{Access, Durability, Member, Volume};
+use xsan_protocol::map::{Access, Durability, Group, Member, Volume};
 use xsan_protocol::policy::Policy;
 use xsan_protocol::proto;
 pub use xsan_protocol::proto::command::*;
@@ -162,6 +163,52 @@ impl From<&proto::command::GroupChange> for GroupChange {
             members: change.members.iter().copied().map(Member::from).collect(),
             settle: change.settle,
         }
+    }
+}
+
+/// The next keepers of one group. Refused unless the group is at epoch `expected`.
+#[derive(Clone, Debug, PartialEq)]
+pub struct KeeperChange {
+    pub group: GroupId,
+    pub expected: Epoch,
+    pub keepers: Vec<Keeper>,
+}
+
+impl KeeperChange {
+    /// Begins with the keepers that the group has.
+    pub fn of(group: &Group) -> Self {
+        Self { group: group.id, expected: group.epoch, keepers: group.keepers.clone() }
+    }
+
+    /// Lets the selected incoming keepers replace the present ones of their positions.
+    pub fn switch(&mut self, is_selected: impl Fn(&Keeper) -> bool) {
+        for new in self.keepers.clone().into_iter().filter(|keeper| keeper.is_incoming && is_selected(keeper))
+        {
+            self.keepers.retain(|keeper| keeper.position != new.position);
+            self.keepers.push(Keeper { is_incoming: false, ..new });
+        }
+        self.keepers.sort_unstable();
+    }
+}
+
+impl FromIterator<KeeperChange> for ChangeKeepers {
+    fn from_iter<I: IntoIterator<Item = KeeperChange>>(changes: I) -> Self {
+        let message = |change: KeeperChange| proto::command::KeeperChange {
+            group: change.group.0,
+            expected_epoch: change.expected.0,
+            keepers: change.keepers.into_iter().map(Keeper::to_message).collect(),
+        };
+        Self { changes: changes.into_iter().map(message).collect() }
+    }
+}
+
+impl TryFrom<&proto::command::KeeperChange> for KeeperChange {
+    type Error = CommandError;
+
+    fn try_from(change: &proto::command::KeeperChange) -> Result<Self, CommandError> {
+        let keepers: Option<_> = change.keepers.iter().copied().map(Keeper::from_message).collect();
+        let keepers = keepers.ok_or(CommandError::Field { field: "keepers" })?;
+        Ok(Self { group: GroupId(change.group), expected: Epoch(change.expected_epoch), keepers })
     }
 }
 

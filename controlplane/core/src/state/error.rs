@@ -3,6 +3,7 @@
 //! A `StateError` becomes a `Refusal` (number, object, sentence) when the reply is created.
 //! The `Refusal` crosses the wire and reaches the user.
 
+use xsan_protocol::cold::ErasureCode;
 use xsan_protocol::command::CommandError;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
@@ -13,6 +14,7 @@ use xsan_protocol::limits::{
 };
 use xsan_protocol::objects::describe_volume;
 use xsan_protocol::placement::PlacementError;
+use xsan_protocol::policy::Media;
 use xsan_protocol::proto;
 use xsan_protocol::units::SECTOR_SIZE;
 
@@ -137,7 +139,7 @@ pub enum StateError {
     )]
     VolumeErasing { name: String },
     #[error(
-        "volumes use {POOLS_MAX} different kinds of placement, which is the limit; choose the replicas, media and failure domain of another volume"
+        "volumes use {POOLS_MAX} different kinds of placement, which is the limit (one with cold data counts twice); choose the replicas, media, code and failure domain of another volume"
     )]
     TooManyPools,
     #[error(
@@ -187,6 +189,40 @@ pub enum StateError {
         "{replica_count} encrypted replicas need encrypted stores in as many failure domains, and {nodes} node(s) have one"
     )]
     EncryptionMissing { replica_count: u8, nodes: usize },
+    #[error(
+        "policy {name}: there is no erasure code {data}+{parity}; choose one of {}",
+        ErasureCode::ALL.map(|code| code.to_string()).join(", ")
+    )]
+    CodeUnknown { name: String, data: u32, parity: u32 },
+    #[error(
+        "policy {name}: cold-media {} is no slower tier below media {}; use --media ssd --cold-media hdd, or --cold-media none",
+        cold_media.name(), media.name()
+    )]
+    TiersInvalid { name: String, media: Media, cold_media: Media },
+    #[error(
+        "{object}: erasure code {code} needs at least {} replicas, not {replica_count}, so that hot data is as safe as cold data; raise the replica count",
+        code.parity + 1
+    )]
+    ReplicasBelowCode { object: String, code: ErasureCode, replica_count: u8 },
+    #[error(
+        "{object}: erasure code {code} needs {} failure domains with a store, and the cluster has {domains}; add nodes, or choose a code with fewer fragments",
+        code.width()
+    )]
+    CodeTooWide { object: String, code: ErasureCode, domains: usize },
+    #[error(
+        "{object}: erasure code {code} needs {} failure domains with an encrypted store, and the cluster has {domains}",
+        code.width()
+    )]
+    CodeLacksEncryption { object: String, code: ErasureCode, domains: usize },
+    #[error(
+        "node {name} cannot be removed: erasure code {code} needs {} failure domains, and only {domains} would remain; add a node first, or give its volumes another policy",
+        code.width()
+    )]
+    KeeperNeeded { name: String, code: ErasureCode, domains: usize },
+    #[error(
+        "without node {name}, {groups} groups have too few keepers to read their cold data; --force overrides this"
+    )]
+    MaintenanceStopsColdReads { name: String, groups: usize },
     #[error("the cluster has no id left for another {what}")]
     IdsUsedUp { what: &'static str },
     #[error(
@@ -263,6 +299,9 @@ impl StateError {
             Self::NameInvalid { .. }
             | Self::SizeInvalid { .. }
             | Self::ReplicaCountInvalid { .. }
+            | Self::CodeUnknown { .. }
+            | Self::TiersInvalid { .. }
+            | Self::ReplicasBelowCode { .. }
             | Self::NodeStays { .. }
             | Self::FieldAlone { .. }
             | Self::PolicyBuiltIn { .. }
@@ -290,8 +329,10 @@ impl StateError {
             Self::TooManyTasks | Self::TooManyPools => Code::ClusterFull,
             Self::TooManyLocks { .. } => Code::TooManyLocks,
             Self::PoolServerReplaced { .. } => Code::PoolServerReplaced,
-            Self::MaintenanceStopsIo { .. } => Code::MaintenanceStopsIo,
-            Self::NodeNeeded { .. } => Code::NodeNeeded,
+            Self::MaintenanceStopsIo { .. } | Self::MaintenanceStopsColdReads { .. } => {
+                Code::MaintenanceStopsIo
+            }
+            Self::NodeNeeded { .. } | Self::KeeperNeeded { .. } => Code::NodeNeeded,
             Self::LastNode { .. } => Code::LastNode,
             Self::NodeBusy { .. } => Code::NodeBusy,
             Self::AheadOfRecovery { .. } => Code::RecoveryRefused,
@@ -338,7 +379,8 @@ impl StateError {
             | Self::ShrinkAttached { .. }
             | Self::RenameAttached { .. } => Code::VolumeAttached,
             Self::ShrinkLosesData { .. } => Code::ShrinkLosesData,
-            Self::EncryptionMissing { .. } => Code::EncryptionMissing,
+            Self::EncryptionMissing { .. } | Self::CodeLacksEncryption { .. } => Code::EncryptionMissing,
+            Self::CodeTooWide { .. } => Code::TooFewNodes,
             Self::Placement { error } => error.code(),
             Self::GroupInvalid { .. } => Code::Internal,
             Self::ReleaseTooOld { .. } => Code::ReleaseTooOld,
@@ -364,7 +406,9 @@ impl StateError {
             Self::ClusterIdMismatch { found, .. } => format!("cluster {found}"),
             Self::NodeIdTaken { name }
             | Self::MaintenanceStopsIo { name, .. }
+            | Self::MaintenanceStopsColdReads { name, .. }
             | Self::NodeNeeded { name, .. }
+            | Self::KeeperNeeded { name, .. }
             | Self::LastNode { name }
             | Self::AheadOfRecovery { name }
             | Self::ReleaseTooOld { name, .. }
@@ -400,7 +444,10 @@ impl StateError {
             | Self::SnapshotExists { name }
             | Self::HasClones { name, .. }
             | Self::SnapshotReadOnly { name } => format!("snapshot {name}"),
-            Self::MinimumAboveMaximum { object, .. } => object.clone(),
+            Self::MinimumAboveMaximum { object, .. }
+            | Self::ReplicasBelowCode { object, .. }
+            | Self::CodeTooWide { object, .. }
+            | Self::CodeLacksEncryption { object, .. } => object.clone(),
             Self::VolumeMoving { name }
             | Self::DataShared { name, .. }
             | Self::MinimumsTooHigh { name, .. } => describe_volume(name),
@@ -409,6 +456,8 @@ impl StateError {
             | Self::PolicyNotFound { name }
             | Self::PolicyBuiltIn { name }
             | Self::PolicyField { name, .. }
+            | Self::CodeUnknown { name, .. }
+            | Self::TiersInvalid { name, .. }
             | Self::PolicyOfStore { name, .. }
             | Self::PolicyInUse { name, .. } => format!("policy {name}"),
             Self::StoreShared { name, .. } => format!("object store {name}"),

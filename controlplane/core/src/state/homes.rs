@@ -30,6 +30,7 @@ use xsan_protocol::policy::{Locality, Policy};
 use super::command::{MoveHome, Reply};
 use super::error::StateError;
 use super::policy::places_alike;
+use super::volume::roles_per_store;
 use super::{ClusterState, Departure, Touched};
 
 /// Ids of pools are never used again, and homes come and go with their guests.
@@ -107,6 +108,27 @@ impl ClusterState {
         }
     }
 
+    /// The stores that a new pool may use. For a pool with a home, they must stay within `STORE_HOME_GROUPS_MAX`.
+    pub(super) fn candidates_for_new(&self, pool: &Pool) -> Vec<Candidate> {
+        let mut all = self.candidates_of(pool, &BTreeSet::new());
+        if pool.home.is_none() {
+            return all;
+        }
+        let mut held: BTreeMap<(NodeId, StoreId), usize> = BTreeMap::new();
+        for (_, group) in self.groups().filter(|(of, _)| of.home.is_some()) {
+            let members = group.members.iter().map(|member| (member.node, member.store));
+            for store in members.chain(group.keepers.iter().map(|keeper| (keeper.node, keeper.store))) {
+                *held.entry(store).or_default() += 1;
+            }
+        }
+        let added = usize::from(pool.group_count) * roles_per_store(pool);
+        for Candidate { node, stores, .. } in &mut all {
+            let held = |store: StoreId| held.get(&(*node, store)).copied().unwrap_or(0);
+            stores.retain(|(store, _)| held(*store) + added <= STORE_HOME_GROUPS_MAX);
+        }
+        all
+    }
+
     /// Places the groups of a new pool with a home. Returns `None` if a limit or the failure domains forbid it.
     pub(super) fn place_home(&self, pool: &Pool) -> Option<Vec<Placement>> {
         let count = self.map.pools.values().filter(|pool| pool.home.is_some()).count();
@@ -114,19 +136,10 @@ impl ClusterState {
             return None;
         }
         let pool = &Pool { id: self.next.pool, ..pool.clone() };
-        let mut held: BTreeMap<(NodeId, StoreId), usize> = BTreeMap::new();
-        let mut acting = BTreeSet::new();
-        for (of, group) in self.groups() {
-            acting.extend(group.acting().map(|member| member.node));
-            for member in group.members.iter().filter(|_| of.home.is_some()) {
-                *held.entry((member.node, member.store)).or_default() += 1;
-            }
-        }
-        let mut all = self.candidates_of(pool, &BTreeSet::new());
-        for Candidate { node, stores, .. } in &mut all {
-            let held = |store: StoreId| held.get(&(*node, store)).copied().unwrap_or(0);
-            stores.retain(|(store, _)| held(*store) + usize::from(pool.group_count) <= STORE_HOME_GROUPS_MAX);
-        }
+        let acting = self.groups().flat_map(|(_, group)| group.acting());
+        let acting: BTreeSet<NodeId> = acting.map(|member| member.node).collect();
+        let all = self.candidates_for_new(pool);
+        self.first_keepers(pool, &all)?;
         let suited = self.on_media(&all, pool.media);
         let home = suited.iter().find(|candidate| Some(candidate.node) == pool.home)?;
         // A node that acts in no group may be down. The first writes would wait until its groups give it up.
@@ -178,7 +191,7 @@ impl ClusterState {
         }
         let wanted = self.possible_pool(at_home(&self.map.pools[&volume.pool], Some(node)));
         let mut created = Touched::default();
-        let Ok(pool) = self.pool_for(&wanted, &mut created) else { return };
+        let Ok(pool) = self.pool_for(&volume.name.clone(), &wanted, &mut created) else { return };
         self.count_scrubs_from(&created, created_unix_ms);
         touched.add(created);
         self.map.volumes[&id].pool = pool;

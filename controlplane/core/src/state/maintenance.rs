@@ -4,7 +4,7 @@
 //! `observe::plans` first checks the health of the other nodes. This file knows only the state.
 //!
 //! Invariants
-//! - A node leaves the map only when it is a member of no group and has no vote.
+//! - A node leaves the map only when it is a member or keeper of no group and has no vote.
 //! - A node that is not lost leaves the map only when no volume is attached to it.
 
 use xsan_protocol::ids::{GroupId, NodeId};
@@ -71,15 +71,26 @@ impl ClusterState {
         map.pools.values().flat_map(move |pool| pool.groups().map(move |id| (pool, &map.groups[&id])))
     }
 
-    /// Whether `node` is a member of any group, or was one since the last settled epoch of the group.
+    /// Whether `node` is a member or keeper of any group, or was a member since its last settled epoch.
     pub fn has_replicas(&self, node: NodeId) -> bool {
         let mut groups = self.map.groups.values();
-        groups.any(|group| group.replicas().any(|member| member.node == node))
+        groups.any(|group| {
+            group.replicas().any(|member| member.node == node)
+                || group.keepers.iter().any(|keeper| keeper.node == node)
+        })
     }
 
-    /// Groups that stop serving without `node`.
-    /// Such a group has an acting member there, and too few others (`min_replicas`) on nodes that `serve`.
+    /// Groups that stop serving all or their cold data without `node`, if only the nodes that `serve` remain.
     pub fn stopped_without(&self, node: NodeId, serves: impl Fn(NodeId) -> bool) -> Vec<GroupId> {
+        let mut groups = self.below_minimum_without(node, &serves);
+        groups.extend(self.undecodable_without(node, serves));
+        groups.sort_unstable();
+        groups.dedup();
+        groups
+    }
+
+    /// Groups with an acting member on `node`, and too few others (`min_replicas`) on nodes that `serve`.
+    fn below_minimum_without(&self, node: NodeId, serves: impl Fn(NodeId) -> bool) -> Vec<GroupId> {
         let stops = |(pool, group): &(&Pool, &Group)| {
             let acts = group.acting().any(|member| member.node == node);
             let others = group.acting().filter(|member| member.node != node && serves(member.node)).count();
@@ -109,9 +120,14 @@ impl ClusterState {
         }
         if on && !force {
             // Every node in maintenance may be down at any time, so all of them count as down.
-            let groups = self.stopped_without(id, |node| !self.is_in_maintenance(node)).len();
+            let serves = |node| !self.is_in_maintenance(node);
+            let groups = self.below_minimum_without(id, serves).len();
             if groups > 0 {
                 return Err(StateError::MaintenanceStopsIo { name, groups });
+            }
+            let groups = self.undecodable_without(id, serves).len();
+            if groups > 0 {
+                return Err(StateError::MaintenanceStopsColdReads { name, groups });
             }
         }
         self.private_mut(id)?.0.maintenance = on;
@@ -155,6 +171,7 @@ impl ClusterState {
                 placement::place(pool, &self.candidates_of(pool, &[id].into()), self.feature_level())
                     .map_err(|error| StateError::NodeNeeded { name: name.clone(), error })?;
             }
+            self.check_keepers_without(id)?;
         }
         self.private_mut(id)?.0.departure = departure;
         touched.nodes.insert(id);
@@ -180,7 +197,7 @@ impl ClusterState {
             return Err(StateError::NodeStays { name });
         }
         if self.has_replicas(id) {
-            return busy("it has replicas");
+            return busy("it has replicas or fragments");
         }
         if self.voters.contains(&id) {
             return busy("it votes in Raft");

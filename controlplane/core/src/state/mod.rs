@@ -7,12 +7,13 @@
 //! Invariants
 //! - The map version grows with every command that changes something, and only then.
 //! - Ids of nodes, volumes and pools are never reused.
-//! - Every member of a group is on a node of the map. The primary is an acting member. The epoch only grows.
+//! - Every member and keeper of a group is on a node of the map. The primary is an acting member. The epoch only grows.
 //!
 //! ARCHITECTURE.md explains why Raft holds only the configuration.
 
 pub mod attach;
 mod catalog;
+mod cold;
 pub mod command;
 mod erase;
 pub mod error;
@@ -22,6 +23,7 @@ mod group;
 mod holds;
 mod homes;
 pub mod image;
+mod keepers;
 mod limits;
 pub mod locks;
 mod losses;
@@ -266,7 +268,15 @@ impl ClusterState {
         let before = self.clone();
         let result = self.execute(command, &mut touched);
         match result.and_then(|reply| self.check_minimums(&before, &touched).map(|()| reply)) {
-            Ok(reply) => {
+            Ok(mut reply) => {
+                self.publish_cold_after(&mut touched);
+                self.publish_ended_compression(&before, &mut touched);
+                if let Reply::Volume(replied) = &mut reply
+                    && let Some(volume) = self.map.volumes.get(&replied.id)
+                {
+                    (replied.cold_after_ms, replied.was_compressed) =
+                        (volume.cold_after_ms, volume.was_compressed);
+                }
                 self.limit_snapshots(&before, &mut touched);
                 self.publish_settings();
                 self.publish_claims(&before, &mut touched);

@@ -57,7 +57,7 @@ impl ClusterState {
             Some(_) => Err(StateError::VolumeErasing { name: one.name.clone() }),
             None => Ok(()),
         })?;
-        let pool = self.pool_for(wanted, touched)?;
+        let pool = self.pool_for(&volume.name, wanted, touched)?;
         self.begin_move(volume.lineage, pool, touched);
         Ok(())
     }

@@ -106,6 +106,7 @@ impl ClusterState {
         let process = &process;
         let damaged_stores: Vec<_> = command.damaged_stores.iter().cloned().map(DamagedStore::from).collect();
         let replaces = (command.replaces != 0).then_some(Incarnation(command.replaces));
+        let earlier_stores = self.stores_at(id).to_vec();
         let node = self.map.nodes.get_mut(&id).ok_or(StateError::NodeNotFound { node: id })?;
         let present = node.data.as_ref().map(|data| data.incarnation);
         let is_new = present != Some(process.incarnation);
@@ -120,6 +121,7 @@ impl ClusterState {
                     None => new.clone(),
                 };
                 data.stores = process.stores.iter().map(merged).collect();
+                self.drop_lost_keepers(id, &earlier_stores, touched);
                 touched.nodes.insert(id);
             }
             return Ok(Reply::Done);
@@ -132,6 +134,7 @@ impl ClusterState {
         } else {
             node.data = Some(process.clone());
             self.note_losses(id, process, &damaged_stores, touched);
+            self.drop_lost_keepers(id, &earlier_stores, touched);
         }
         touched.nodes.insert(id);
         if is_new {
@@ -182,6 +185,7 @@ impl ClusterState {
         touched.nodes.insert(id);
         let store = store.id;
         self.mark_possible_loss(id, store, touched);
+        self.drop_lost_keepers(id, &[], touched);
         Ok(Reply::Done)
     }
 

@@ -9,6 +9,9 @@
 //! - A policy that a volume follows exists.
 //! - The built-in policies always exist. A record of one has the values that operators gave it.
 
+use std::collections::BTreeSet;
+
+use xsan_protocol::cold::ErasureCode;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::limits::{
@@ -19,6 +22,7 @@ use xsan_protocol::objects::is_internal;
 use xsan_protocol::policy::{Compression, Locality, Media, Policy, Priority, Spread};
 use xsan_protocol::proto::{LimitsChange, PolicyChange, SnapshotRule};
 
+use super::cold::{replicas_min, with_cold_fields};
 use super::command::{DeletePolicy, NewVolume, Reply, SetPolicy};
 use super::error::StateError;
 use super::limits::{changed_limits, with_own};
@@ -45,12 +49,12 @@ pub fn is_built_in(name: &str) -> bool {
     BUILT_IN.iter().any(|(built_in, _)| *built_in == name)
 }
 
-/// Whether two pools place their replicas by the same rules.
+/// Whether two pools place their replicas and fragments by the same rules.
 pub(super) fn places_alike(a: &Pool, b: &Pool) -> bool {
     let rules = |pool: &Pool| {
         (pool.replica_count, pool.wanted_min_replicas(), pool.media, pool.spread, pool.home, pool.encrypted)
     };
-    rules(a) == rules(b)
+    rules(a) == rules(b) && (a.code, a.cold_media) == (b.code, b.cold_media)
 }
 
 impl ClusterState {
@@ -89,7 +93,8 @@ impl ClusterState {
             None if has_policies => self.policy(DEFAULT).unwrap_or_default(),
             followed => followed.unwrap_or_default(),
         };
-        let counts = [new.replica_count, policy.replica_count, new.default_replica_count];
+        let default_count = new.default_replica_count.max(replicas_min(policy.erasure));
+        let counts = [new.replica_count, policy.replica_count, default_count];
         let replica_count = counts.into_iter().find(|count| *count != 0).unwrap_or_default();
         let own_durability = new.durability_is_given || new.durability != Durability::default();
         FirstValues {
@@ -119,6 +124,7 @@ impl ClusterState {
         }
         let new = Policy { name: change.name.clone(), ..Policy::default() };
         let policy = changed(&new, change, self.feature_level())?;
+        self.check_keepers_fit(&format!("policy {}", policy.name), &pool_of(&policy, policy.replica_count))?;
         self.keep_policy(policy, touched)
     }
 
@@ -137,6 +143,7 @@ impl ClusterState {
         }
         let [old, new] = [&before, &policy].map(|policy| pool_of(policy, policy.replica_count));
         if !places_alike(&old, &new) || before.locality != policy.locality {
+            self.check_keepers_fit(&format!("policy {name}"), &new)?;
             self.move_followers(&followers, &policy, touched)?;
         }
         let reply = self.keep_policy(policy.clone(), touched)?;
@@ -241,11 +248,30 @@ impl ClusterState {
         // With its earlier policy, a moving volume gets its earlier replica count.
         let is_earlier = self.earlier.get(&volume.id).is_some_and(|earlier| earlier.policy == policy.name);
         let kept = if is_earlier { &self.map.pools[&self.origin(volume)] } else { pool };
-        let keeps_count = keeps_count || policy.replica_count == 0;
-        let replica_count = if keeps_count { kept.replica_count } else { policy.replica_count };
+        let replica_count = match policy.replica_count {
+            _ if keeps_count => kept.replica_count,
+            0 => kept.replica_count.max(replicas_min(policy.erasure)),
+            count => count,
+        };
         let rules = Pool { group_count: pool.group_count, home: pool.home, ..pool_of(policy, replica_count) };
         let wanted = self.pool_under(volume, policy, &rules);
         (!places_alike(pool, &wanted)).then_some(wanted)
+    }
+
+    /// Sets `Volume::was_compressed` in each lineage where a command has ended the compression of a volume.
+    pub(super) fn publish_ended_compression(&mut self, before: &Self, touched: &mut Touched) {
+        let compresses = |volume: &Volume| volume.compression != Compression::None;
+        let ended = touched.volumes.iter().filter_map(|id| {
+            let (old, new) = (before.map.volumes.get(id)?, self.map.volumes.get(id));
+            (compresses(old) && !new.is_some_and(compresses)).then_some(new.unwrap_or(old).lineage)
+        });
+        for lineage in BTreeSet::from_iter(ended) {
+            let unmarked = self.map.volumes.of_lineage(lineage).filter(|volume| !volume.was_compressed);
+            for id in Vec::from_iter(unmarked.map(|volume| volume.id)) {
+                self.map.volumes[&id].was_compressed = true;
+                touched.volumes.insert(id);
+            }
+        }
     }
 
     /// Gives a volume the values of a policy that do not concern its place.
@@ -276,8 +302,9 @@ fn pool_of(policy: &Policy, replica_count: u8) -> Pool {
         1.. if policy.replica_count == replica_count => policy.min_replicas,
         _ => min_replicas(replica_count),
     };
-    let (media, spread, encrypted) = (policy.media, policy.spread, policy.encrypted);
-    Pool { replica_count, min_replicas: min, media, spread, encrypted, ..Pool::default() }
+    let Policy { media, spread, encrypted, cold_media, .. } = *policy;
+    let code = policy.cools().then(|| policy.erasure.unwrap_or(ErasureCode::copies(replica_count.max(1))));
+    Pool { replica_count, min_replicas: min, media, spread, encrypted, code, cold_media, ..Pool::default() }
 }
 
 /// Returns the policy after a change.
@@ -336,7 +363,7 @@ fn changed(before: &Policy, change: &PolicyChange, level: FeatureLevel) -> Resul
         Some(number) => Priority::from_message(number).ok_or_else(|| unknown("priority"))?,
     };
     let encrypted = change.encrypted.filter(|_| level >= FeatureLevel::HOLDS).unwrap_or(before.encrypted);
-    Ok(Policy {
+    let policy = Policy {
         name,
         replica_count,
         min_replicas,
@@ -349,7 +376,9 @@ fn changed(before: &Policy, change: &PolicyChange, level: FeatureLevel) -> Resul
         compression,
         encrypted,
         priority,
-    })
+        ..*before
+    };
+    if level >= FeatureLevel::HOLDS { with_cold_fields(policy, change) } else { Ok(policy) }
 }
 
 fn checked_rules(object: &str, mut rules: Vec<SnapshotRule>) -> Result<Vec<SnapshotRule>, StateError> {

@@ -3,6 +3,7 @@
 //! 1. `Recover` fences all nodes but one, and lets every pool serve with one replica.
 //! 2. `placement::maintenance` continues each group that has a whole copy on a node that is not fenced.
 //!    The other groups wait, so their blocks never read as zeroes.
+//!    Fenced keepers stay in their groups until they are replaced, so a rejoin brings their fragments back.
 //! 3. `Rejoin` admits another survivor with its stores.
 //! 4. `RestoreMinimum` ends the lower minimum of a pool, once its groups have their replicas again.
 //!
@@ -40,6 +41,12 @@ impl ClusterState {
             copies.any(|member| member.node == node && !member.damaged) && !self.is_damaged(node, group.id)
         };
         self.groups().filter(|(_, group)| !has_copy(group)).map(|(_, group)| group.id).collect()
+    }
+
+    /// The groups whose cold data cannot be read from these nodes alone.
+    pub fn groups_undecodable_at(&self, nodes: &[NodeId]) -> Vec<GroupId> {
+        let lacks = |group: &&Group| !self.can_decode(group, |node| nodes.contains(&node));
+        self.map.groups.values().filter(lacks).map(|group| group.id).collect()
     }
 
     /// Whether a recovery has lowered the pool's minimum, and no group needs that any more.

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use xsan_protocol::cold::FragmentGroup;
 use xsan_protocol::ids::{GroupId, Layer, Lineage, NodeId, StoreId};
 use xsan_protocol::map::{Group, MOVED};
 use xsan_protocol::proto::{Inventory, LayerEnd};
@@ -12,18 +13,14 @@ use xsan_protocol::proto::{Inventory, LayerEnd};
 use super::ClusterState;
 
 impl ClusterState {
-    /// The devices of `node` whose stores have replicas, and are not in the inventory.
+    /// The devices of `node` whose stores have replicas or fragments, and are not in the inventory.
     pub fn missing_devices(&self, node: NodeId, inventory: &Inventory) -> Vec<String> {
-        let used: BTreeSet<StoreId> = self
-            .map
-            .groups
-            .values()
-            .flat_map(Group::holders)
-            .filter(|one| one.node == node)
-            .map(|one| one.store)
-            .collect();
-        let stores =
-            self.map.nodes.get(&node).into_iter().flat_map(|node| &node.data).flat_map(|data| &data.stores);
+        let groups = || self.map.groups.values();
+        let holders = groups().flat_map(Group::holders).map(|one| (one.node, one.store));
+        let keepers = groups().flat_map(Group::present_keepers).map(|one| (one.node, one.store));
+        let used: BTreeSet<StoreId> =
+            holders.chain(keepers).filter(|(at, _)| *at == node).map(|(_, store)| store).collect();
+        let stores = self.stores_at(node).iter();
         let is_found = |id: StoreId| inventory.stores.iter().any(|found| found.store == id.0);
         let missing = stores.filter(|store| !store.failed && used.contains(&store.id) && !is_found(store.id));
         missing.map(|store| store.device.clone()).collect()
@@ -37,7 +34,8 @@ impl ClusterState {
         let of_groups = || {
             inventory.stores.iter().find_map(|store| {
                 store.epochs.iter().find_map(|(id, epoch)| {
-                    let group = self.map.groups.get(&GroupId(*id))?;
+                    let fragments = FragmentGroup::of(GroupId(*id));
+                    let group = self.map.groups.get(&fragments.map_or(GroupId(*id), |of| of.group))?;
                     let is_whole =
                         group.acting().count() >= self.map.pools[&group.id.pool()].replica_count.into();
                     let is_listed =
@@ -47,6 +45,12 @@ impl ClusterState {
                             "group {} was written after a later failure or restart of a node",
                             group.id
                         ))
+                    } else if let Some(FragmentGroup { position, .. }) = fragments {
+                        let keepers = || group.keepers.iter().filter(|keeper| keeper.position == position);
+                        let is_elsewhere = keepers().any(|keeper| !keeper.is_incoming)
+                            && keepers().all(|keeper| keeper.store.0 != store.store);
+                        (was_up && is_elsewhere)
+                            .then(|| format!("fragments of group {} have moved here", group.id))
                     } else {
                         (was_up && is_whole && !is_listed)
                             .then(|| format!("a replica of group {} has moved here", group.id))

@@ -1,6 +1,6 @@
 //! Commands about volumes.
 //!
-//! The first volume with some placement (replica count, media, spread, encryption) also creates the common pool for it.
+//! The first volume with some placement (replica count, media, spread, encryption, code) also creates its common pool.
 //! The leader removes a pool that has been unused for a while.
 
 use std::collections::BTreeSet;
@@ -9,15 +9,18 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{
     Epoch, Incarnation, Layer, Lineage, MapVersion, NodeId, PoolId, VolumeHandle, VolumeId,
 };
-use xsan_protocol::limits::{POOLS_MAX, REPLICAS_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX, VOLUMES_MAX_OLD};
+use xsan_protocol::limits::{
+    GROUPS_PER_POOL, POOLS_MAX, REPLICAS_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX, VOLUMES_MAX_OLD,
+};
 use xsan_protocol::map::{Group, Member, Pool, Volume};
-use xsan_protocol::objects::is_internal;
+use xsan_protocol::objects::{describe_volume, is_internal};
 use xsan_protocol::placement::{self, Candidate, Placement, PlacementError};
 use xsan_protocol::policy::Media;
 use xsan_protocol::proto::command::RemovePool;
 use xsan_protocol::units::SECTOR_SIZE;
 
-use super::command::{CreateVolume, DeleteVolume, NewVolume, RenameVolume, Reply};
+use super::cold::check_replica_count;
+use super::command::{CommandError, CreateVolume, DeleteVolume, NewVolume, RenameVolume, Reply};
 use super::error::StateError;
 use super::homes::at_home;
 use super::policy::places_alike;
@@ -57,7 +60,7 @@ impl ClusterState {
         let id = self.next.volume;
         let next = VolumeId(id.0.checked_add(1).ok_or(StateError::IdsUsedUp { what: "volume" })?);
         let first = self.first_values(new);
-        let pool = self.pool_for(&first.pool, touched)?;
+        let pool = self.pool_for(&new.name, &first.pool, touched)?;
         self.check_not_stranded(pool, &new.name)?;
         self.count_scrubs_from(touched, new.created_unix_ms);
         self.next.volume = next;
@@ -89,6 +92,9 @@ impl ClusterState {
             is_claimed: false,
             compression: first.compression,
             priority: first.priority,
+            // `publish_cold_after` sets it.
+            cold_after_ms: 0,
+            was_compressed: false,
         };
         self.map.volumes.insert(id, volume.clone());
         self.volumes.insert(
@@ -114,8 +120,13 @@ impl ClusterState {
         if self.map.feature_level < FeatureLevel::POLICIES { VOLUMES_MAX_OLD } else { VOLUMES_MAX }
     }
 
-    /// Returns the pool with the properties of `wanted`. Creates it with all its groups on first use.
-    pub(super) fn pool_for(&mut self, wanted: &Pool, touched: &mut Touched) -> Result<PoolId, StateError> {
+    /// Returns a pool like `wanted` for the named volume. Creates it with all its groups on first use.
+    pub(super) fn pool_for(
+        &mut self,
+        volume: &str,
+        wanted: &Pool,
+        touched: &mut Touched,
+    ) -> Result<PoolId, StateError> {
         let replica_count = wanted.replica_count;
         if replica_count == 0 || usize::from(replica_count) > REPLICAS_MAX {
             return Err(StateError::ReplicaCountInvalid { replica_count });
@@ -123,8 +134,15 @@ impl ClusterState {
         if let Some(pool) = self.map.pools.values().find(|pool| places_alike(pool, wanted)) {
             return Ok(pool.id);
         }
-        let common_count = self.map.pools.values().filter(|pool| pool.home.is_none()).count();
-        if self.feature_level() >= FeatureLevel::HOLDS && wanted.home.is_none() && common_count >= POOLS_MAX {
+        check_replica_count(&describe_volume(volume), wanted.code, replica_count)?;
+        self.check_keepers_fit(&describe_volume(volume), wanted)?;
+        // The numbers of fragments have no room for a higher index of a group.
+        if wanted.code.is_some() && wanted.group_count > GROUPS_PER_POOL {
+            return Err(CommandError::Field { field: "group_count" }.into());
+        }
+        let common = self.map.pools.values().chain([wanted]).filter(|pool| pool.home.is_none());
+        let common_count: usize = common.map(roles_per_store).sum();
+        if self.feature_level() >= FeatureLevel::HOLDS && wanted.home.is_none() && common_count > POOLS_MAX {
             return Err(StateError::TooManyPools);
         }
         let id = self.next.pool;
@@ -142,10 +160,12 @@ impl ClusterState {
                 }
             })?,
         };
+        let keepers = self.first_keepers(&pool, &self.candidates_for_new(&pool));
+        let keepers = keepers.expect("the failure domains were counted above");
         self.next.pool = next;
         self.map.pools.insert(id, pool);
         touched.pools.insert(id);
-        for placement in placed {
+        for (placement, keepers) in placed.into_iter().zip(keepers) {
             let members: Vec<_> =
                 placement.replicas.iter().map(|replica| self.first_member(*replica)).collect();
             let primary = members.first().map(|member| member.node);
@@ -159,6 +179,7 @@ impl ClusterState {
                     dropped: Vec::new(),
                     lost_in: MapVersion(0),
                     emptied_below: Lineage(0),
+                    keepers,
                 },
                 touched,
             );
@@ -392,6 +413,11 @@ impl ClusterState {
         let found = found.and_then(|id| self.map.volumes.get_mut(&id));
         found.ok_or_else(|| StateError::VolumeNotFound { name: name.to_owned() })
     }
+}
+
+/// How often one store can have the same group of a pool: as a member, and as a keeper.
+pub(super) fn roles_per_store(pool: &Pool) -> usize {
+    1 + usize::from(pool.code.is_some())
 }
 
 fn check_size(name: &str, size_bytes: u64) -> Result<(), StateError> {

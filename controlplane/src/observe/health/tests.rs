@@ -451,7 +451,7 @@ fn a_recovery_and_the_problems_of_own_tasks_are_reported() {
 /// A finding that no test provokes might never be reported.
 #[test]
 fn every_finding_occurs_in_some_test() {
-    let tests = include_str!("tests.rs");
+    let tests = concat!(include_str!("tests.rs"), include_str!("../keepers/tests.rs"));
     for check in Check::ALL {
         assert!(tests.contains(&format!("\"{}\"", check.code())), "{}", check.code());
     }

@@ -184,21 +184,21 @@ fn a_join_moves_the_share_of_the_new_node() {
 fn copies_on_other_dead_nodes_are_in_doubt() {
     let state = state(3, 3);
     let two_down = survey(&state, answers(3, &[1, 2]));
-    assert_eq!(groups_in_doubt(&two_down, NodeId(2)), 0, "the third node serves");
+    assert_eq!(groups_in_doubt(&two_down, NodeId(2)).len(), 0, "the third node serves");
     let all_down = survey(&state, answers(3, &[1, 2, 3]));
-    assert_eq!(groups_in_doubt(&all_down, NodeId(2)), 256);
+    assert_eq!(groups_in_doubt(&all_down, NodeId(2)).len(), 256);
     let mut failed = super::super::sample::state(3, 3);
     let third = failed.map().nodes[&NodeId(3)].data.clone().expect("a data process");
     let (incarnation, store) = (third.incarnation, third.stores[0].id);
     failed.apply(&Command::StoreFailed(StoreFailed { node: 3, incarnation: incarnation.0, store: store.0 }));
     assert_eq!(
-        groups_in_doubt(&survey(&failed, answers(3, &[1, 2])), NodeId(2)),
+        groups_in_doubt(&survey(&failed, answers(3, &[1, 2])), NodeId(2)).len(),
         256,
         "the third store has failed"
     );
     let single = super::super::sample::state(2, 1);
     assert_eq!(
-        groups_in_doubt(&survey(&single, answers(2, &[1, 2])), NodeId(2)),
+        groups_in_doubt(&survey(&single, answers(2, &[1, 2])), NodeId(2)).len(),
         0,
         "these groups count as lost instead"
     );
@@ -220,7 +220,7 @@ fn a_copy_that_came_back_with_losses_is_in_doubt() {
             damaged_stores: damaged_stores.iter().map(Into::into).collect(),
             replaces: replaces.map_or(0, |run| run.0),
         }));
-        groups_in_doubt(&survey(&state, answers(2, &[1])), NodeId(1))
+        groups_in_doubt(&survey(&state, answers(2, &[1])), NodeId(1)).len()
     };
     assert_eq!(restarted(7, false), 0, "only the data process restarted");
     assert_eq!(restarted(8, false), 256);

@@ -72,6 +72,7 @@ async function policies(chosen) {
 const speed = (plan) => `${bytes(plan.bytes_per_second)}/s (${plan.rate_is_measured ? 'measured' : 'assumed'})`;
 
 function nodePlan(plan) {
+  const keepers = plan.keeper_moves ? `, ${count(plan.keeper_moves, 'keeper')}` : '';
   const risks = [
     plan.groups_stopped && `the I/O of ${count(plan.groups_stopped, 'group')} stops while the node is down`,
     plan.groups_at_risk && `one more failure stops the I/O of ${count(plan.groups_at_risk, 'group')}`,
@@ -79,8 +80,8 @@ function nodePlan(plan) {
   ];
   return [
     facts([
-      ['Groups', `replica of ${plan.groups}, primary of ${plan.primary_groups}`],
-      ['Moves', plan.moves ? `${count(plan.moves, 'replica')}, ${bytes(plan.bytes_to_move)}, about ${duration(plan.move_ms)} at ${speed(plan)}` : 'none'],
+      ['Groups', `replica of ${plan.groups}, primary of ${plan.primary_groups}${plan.keeper_groups ? `, keeper of ${plan.keeper_groups}` : ''}`],
+      ['Moves', plan.moves || keepers ? `${count(plan.moves, 'replica')}${keepers}, ${bytes(plan.bytes_to_move)}, about ${duration(plan.move_ms)} at ${speed(plan)}` : 'none'],
       plan.fullest_node && ['Fullest store', `${plan.fullest_percent} % at ${plan.fullest_node}`],
       ['Risk', risks.filter(Boolean).join('; ') || 'none'],
       ['Result', plan.refusal ? 'would be refused' : 'would be accepted'],
@@ -91,12 +92,15 @@ function nodePlan(plan) {
 
 function policyPlan({ moves, durability }) {
   if (!moves) return facts([['Durability', durability], ['Moves', 'none: the change applies at once']]);
+  const peak = moves.raw_bytes_peak === moves.raw_bytes_after ? '' : `up to ${bytes(moves.raw_bytes_peak)} while the data is hot, `;
   return facts([
     ['Moves', moves.volumes.join(', ')],
     ['From', moves.from],
     ['To', moves.to],
     ['Data', `at most ${bytes(moves.bytes_max)}, and ${bytes(moves.bytes_free)} are free there`],
     ['Time', `at most ${duration((1000 * moves.bytes_max) / (moves.bytes_per_second || Infinity))} at ${speed(moves)}`],
+    moves.raw_bytes_before != null && ['Space', `${bytes(moves.raw_bytes_before)} now, ${peak}${bytes(moves.raw_bytes_after)} afterwards`],
+    ['Survives', `the loss of ${count(moves.failures_survived_before, 'node')} now, of ${moves.failures_survived_after} afterwards`],
     ['Durability', durability],
   ]);
 }

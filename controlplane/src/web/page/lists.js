@@ -2,7 +2,7 @@
 // A view names its sources with their queries, and makes its content from their answers. `head` is made only once.
 
 import { cancelTask, createVolume, deleteSnapshot, nodeButtons, volumeButtons } from './actions.js';
-import { badge, bytes, count, facts, h, latency, meter, note, percent, rate, reasons, section, table, time, volumeLink } from './widgets.js';
+import { badge, bytes, count, duration, facts, h, latency, meter, note, percent, rate, reasons, section, table, time, volumeLink } from './widgets.js';
 
 const title = (text, ...others) => h('div', { class: 'bar' }, h('h1', {}, text), others);
 const changed = () => dispatchEvent(new Event('changed'));
@@ -22,7 +22,7 @@ function node(one, load) {
       facts([
         ['Address', one.address],
         !['', 'default'].includes(one.failure_domain) && ['Failure domain', one.failure_domain],
-        ['Groups', `primary of ${one.primary_groups}, replica of ${one.member_groups}, learner of ${one.learner_groups}`],
+        ['Groups', `primary of ${one.primary_groups}, replica of ${one.member_groups}, learner of ${one.learner_groups}${one.keeper_groups ? `, keeper of ${one.keeper_groups}` : ''}`],
         ['Release', one.release || '?'],
         load && ['Its clients', `read ${flow(load.reads)}; write ${flow(load.writes)}`],
       ]),
@@ -98,14 +98,27 @@ const STAGES = {
   primary: 'reads at the replica', replicas: 'writes, until the last replica has them',
 };
 
+function coldFacts(footprint) {
+  const { erasure, cold_media, cold_after_ms, hot_bytes, cold_bytes, raw_bytes, failures_survived } = footprint ?? {};
+  if (!cold_after_ms && !cold_bytes) return [];
+  return [
+    cold_after_ms && ['Cold data', `${erasure ?? 'copies'}${cold_media ? ` on ${cold_media}` : ''} after ${duration(cold_after_ms)} without a write`],
+    ['Data', `${bytes(hot_bytes)} hot, ${bytes(cold_bytes)} cold, with snapshots and clones`],
+    ['Space', `${bytes(raw_bytes)} on all nodes`],
+    ['Survives', failures_survived == null ? 'some data is lost or out of reach' : `the loss of ${count(failures_survived, 'node')} now`],
+  ];
+}
+
 function volumeDetails({ volume, snapshots, uses, why }) {
+  const cold = coldFacts(volume.footprint);
   const stages = uses.flatMap((use) => Object.keys(STAGES).filter((name) => use.stages[name]).map((name) => ({ node: use.node, name, ...use.stages[name] })));
   return [
     title([volume.name, ' ', badge(volume.state)], volumeButtons(volume)),
     section(null, h('div', { class: 'columns' },
       facts([
         ['Size', bytes(volume.size_bytes)],
-        ['Used', `${bytes(volume.used_bytes)} in each replica`],
+        ['Used', `${bytes(volume.used_bytes)}${cold.length ? '' : ' in each replica'}`],
+        ...cold,
         ['Policy', volume.policy],
         ['Replicas', `${volume.replica_count} (${volume.min_replicas} needed for I/O)`],
         volume.moving_to && ['Moves to', volume.moving_to],

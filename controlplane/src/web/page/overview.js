@@ -12,13 +12,15 @@ function verdict({ groups, findings, leader, resync, isStale }) {
   const part = (number) => `${number} of ${count(groups.total, 'group')}`;
   if (isStale) return ['warning', 'Unknown: this node does not answer', 'Open the page of another node.'];
   if (has('STORE_DATA_LOST')) return ['error', 'Some data is lost', 'An object store or file system had its only copy on a node that was given up.'];
+  if (has('COLD_DATA_LOST')) return ['error', 'Some data is lost', 'Too few intact fragments of some cold data are left.'];
   if (!leader) return ['error', 'Unknown: the cluster has no leader', 'Too few voters are up, so all I/O waits. No stored data is changed.'];
   if (groups.inactive) return ['error', 'Some data cannot be reached', `${part(groups.inactive)} have too few replicas, so their I/O has stopped.`];
+  if (groups.cold_unavailable) return ['error', 'Some data cannot be reached', `${part(groups.cold_unavailable)} have too few live keepers to read all cold data.`];
   if (has('SCRUB_ERRORS')) return ['error', 'Some data is damaged', 'A scrub has found pages that no replica can repair, or replicas that differ.'];
   if (groups.degraded) {
     const risk = groups.at_risk ? ` One more failure stops ${part(groups.at_risk)}.` : '';
     const end = resync.left_ms ? ` The copies are complete in about ${duration(resync.left_ms)}.` : '';
-    return ['warning', 'Yes, but with fewer copies than wanted', `${part(groups.degraded)} lack a replica. All I/O continues.${risk}${end}`];
+    return ['warning', 'Yes, but with fewer copies than wanted', `${part(groups.degraded)} lack a replica${groups.lacking_fragments ? ' or fragments' : ''}. All I/O continues.${risk}${end}`];
   }
   return ['good', 'Yes', groups.total ? 'All data has the replicas that its policy asks for, and each is up to date.' : 'The cluster has no data yet.'];
 }
@@ -82,7 +84,8 @@ function space(status, history) {
     h('div', { class: 'columns' },
       h('div', {},
         h('p', { class: `verdict ${tone}` }, answer), h('p', {}, detail), h('p', {}, meter(share, 'Used space')),
-        note(`${bytes(status.used_bytes)} of ${bytes(status.capacity_bytes)} used (${percent(share)}), with all replicas`)),
+        note(`${bytes(status.used_bytes)} of ${bytes(status.capacity_bytes)} used (${percent(share)}), with all replicas${status.fragment_bytes ? ` and ${bytes(status.fragment_bytes)} of fragments` : ''}`),
+        status.usable.length > 0 && note(`Room for ${status.usable.map((one) => `${bytes(one.free_bytes)} as ${one.layout}`).join(', or ')}`)),
       history && chart('Used space', history, [['used', (step) => step.used_bytes]], bytes)));
 }
 

@@ -19,6 +19,8 @@ pub struct Units {
     pub alone: i64,
     /// Units with data in this layer.
     pub stored: i64,
+    /// The part of them that is cold.
+    pub cold: i64,
     /// Capacity units that packing saves in this layer.
     pub saved: i64,
 }
@@ -62,6 +64,7 @@ impl LayerTree {
             sum.added += added;
             sum.stored += i64::from(units.data.count_ones());
             sum.saved += i64::from(units.saved);
+            sum.cold += i64::from(units.cold.count_ones());
         }
         readers.sort_unstable();
         for same in readers.chunk_by(u32::eq) {

@@ -88,14 +88,15 @@ impl Primary {
             );
         }
         let due = self.flushes.iter().any(|wait| wait.through.is_some_and(|through| through <= acked));
-        let is_ready =
-            self.round.is_none() && self.is_active() && self.members.iter().all(|member| member.synced);
-        if due && is_ready {
-            self.start_round(context);
+        if due {
+            self.maybe_start_round(context);
         }
     }
 
-    fn start_round(&mut self, context: &mut Context<'_>) {
+    pub(super) fn maybe_start_round(&mut self, context: &mut Context<'_>) {
+        if self.round.is_some() || !self.is_active() || !self.members.iter().all(|member| member.synced) {
+            return;
+        }
         let number = context.shared.fresh_token();
         let mut awaiting: Vec<NodeId> = self.members.iter().map(|member| member.node).collect();
         if Mutation::FlushOfPrimaryOnly.is_on() {

@@ -83,19 +83,6 @@ pub(super) fn is_held(context: &Context<'_>, view: View) -> bool {
     view.frozen_since.is_some_and(|since| context.shared.holds.contains_key(&since))
 }
 
-/// The part of `data`, which begins at `pages`, that belongs to `part`.
-fn slice(data: &PageData, pages: PageRange, part: PageRange) -> PageData {
-    if part == pages {
-        return data.clone();
-    }
-    let first = usize::from(part.first - pages.first);
-    let end = first + usize::from(part.count);
-    PageData {
-        bytes: data.bytes.slice(first * PAGE_SIZE..end * PAGE_SIZE),
-        checksums: data.checksums[first..end].into(),
-    }
-}
-
 impl Primary {
     /// The layers that have the unit when the next entry is applied, newest first.
     pub(super) fn holders<'a>(
@@ -176,6 +163,13 @@ impl Primary {
         }
         let pages = target_of(&waiting.request.operation).expect("a write has pages").pages;
         let stack = self.replica.stack(context, tree, view, key, pages);
+        let own_block = |unit| {
+            let holder = self.holders(context, &stack, key, unit).next();
+            holder.filter(|layer| !stack.tree.is_shared(*layer)).map(|layer| BlockKey { layer, ..key })
+        };
+        if let Some(stub) = self.stub_to_warm(context, &waiting.request.operation, own_block) {
+            return self.warm_for(context, stub, waiting);
+        }
         match &waiting.request.operation {
             GroupOperation::WriteSectors { offset, bytes, fua, .. } => {
                 if let Some(unit) = self.unit_to_copy(context, &stack, key, pages) {
@@ -391,7 +385,11 @@ impl Primary {
         }
         let part = |(layer, part): Run| {
             let layer = layer.expect("each run of a write has a layer");
-            Part { layer, pages: part, data: Some(slice(data, pages, part)) }
+            Part {
+                layer,
+                pages: part,
+                data: Some(data.slice((part.first - pages.first).into(), part.count.into())),
+            }
         };
         runs.into_iter().map(part).collect()
     }

@@ -6,7 +6,7 @@
 //! Invariant: a member gets every entry, in order, from the moment it is `synced` until it is lost.
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{MapVersion, NodeId, Seq};
+use xsan_protocol::ids::{MapVersion, NodeId, Seq, StoreId};
 use xsan_protocol::map::Room;
 use xsan_protocol::wire::header::Opcode;
 use xsan_protocol::wire::replication::PeerInfo;
@@ -47,8 +47,7 @@ pub(super) struct Member {
     pub silent_since_ns: u64,
     pub progress_ns: u64,
     proposed_ns: Option<u64>,
-    /// When the member last reported a full store. `None`: its last answer reported room.
-    pub full_ns: Option<u64>,
+    pub store: StoreId,
     /// The time of the member's last answer, and the room for moving data that it reported.
     pub room: Option<(u64, Room)>,
     /// The member's last answer reported that its entries need no flush.
@@ -58,7 +57,7 @@ pub(super) struct Member {
 }
 
 impl Member {
-    pub fn new(node: NodeId, now_ns: u64) -> Self {
+    pub fn new(node: NodeId, store: StoreId, now_ns: u64) -> Self {
         Self {
             node,
             info: None,
@@ -69,7 +68,7 @@ impl Member {
             silent_since_ns: now_ns,
             progress_ns: now_ns,
             proposed_ns: None,
-            full_ns: None,
+            store,
             room: None,
             is_stable: false,
             diverged: false,
@@ -100,7 +99,9 @@ impl Primary {
     pub(super) fn admit_at_members(&mut self, context: &mut Context<'_>) -> Result<(), Code> {
         let mut admitted = Ok(());
         for member in &mut self.members {
-            let Some(full_ns) = member.full_ns else { continue };
+            let Some(&full_ns) = context.shared.full_stores.get(&(member.node, member.store)) else {
+                continue;
+            };
             if !is_due(Some(full_ns), ASK_AGAIN_NS, context.now_ns) {
                 return Err(Code::StorageFull);
             }

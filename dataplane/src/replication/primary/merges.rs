@@ -10,6 +10,7 @@
 //!   A whiteout that hides nothing leaves both.
 //! - A unit that a client has changed since it was read does not move. The search tries again.
 
+use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockKey, Layer, Version};
 use xsan_protocol::map::Durability;
 use xsan_protocol::mutation::Mutation;
@@ -25,6 +26,8 @@ use crate::store::ReadPages;
 pub(super) struct Merge {
     key: BlockKey,
     unit: u8,
+    /// Its keepers could not return it.
+    has_failed: bool,
 }
 
 impl Primary {
@@ -38,12 +41,22 @@ impl Primary {
         into: Layer,
         left: &mut usize,
     ) -> bool {
+        let of_block = || self.merges.iter().filter(|merge| merge.key == key);
+        if of_block().any(|merge| merge.has_failed) {
+            // The blocks behind this one must not wait for it.
+            let have_ended = of_block().all(|merge| merge.has_failed);
+            if have_ended {
+                self.merges.retain(|merge| merge.key != key);
+                self.search_again(key.lineage, context.now_ns);
+            }
+            return have_ended;
+        }
         let versions = context.stores.view(self.replica.store).unit_versions(self.id, key);
         let to = BlockKey { layer: into, ..key };
         let held = (0..UNITS_PER_BLOCK as u8).filter(|unit| versions[usize::from(*unit)] != Version::ZERO);
         let mut is_moving = false;
         for unit in held {
-            let (merge, pages) = (Merge { key, unit }, PageRange::of_unit(unit));
+            let (merge, pages) = (Merge { key, unit, has_failed: false }, PageRange::of_unit(unit));
             if self.merges.contains(&merge) {
                 is_moving = true;
                 continue;
@@ -51,7 +64,7 @@ impl Primary {
             let bytes = if self.is_whiteout(context, key, unit) { PAGE_SIZE } else { UNIT_SIZE };
             let can_start = *left > 0
                 && self.takes_writes_of(key, pages)
-                && self.admit_write(context, to, pages, self.is_needed(context, merge, into)).is_ok()
+                && self.admit_write(context, to, pages, self.is_needed(context, (key, unit), into)).is_ok()
                 && context.shared.pace.grant(context.now_ns, Work::Merge, bytes);
             let purpose = ReadPurpose::Merge { into, version: versions[usize::from(unit)] };
             let job = self.read_job(key, pages, purpose);
@@ -82,7 +95,7 @@ impl Primary {
         let is_wanted = tree.is_some_and(|tree| tree.merges_into(key.layer) == Some(into));
         let to = BlockKey { layer: into, ..key };
         let unit = pages.first_unit();
-        let is_needed = self.is_needed(context, Merge { key, unit }, into);
+        let is_needed = self.is_needed(context, (key, unit), into);
         // Whatever prevents the move now, the search tries again.
         let can_move = is_wanted
             && self.is_active()
@@ -104,7 +117,7 @@ impl Primary {
     }
 
     /// Whether the layer `into` needs the unit, because the unit has data or may hide data of an older layer.
-    fn is_needed(&self, context: &Context<'_>, Merge { key, unit }: Merge, into: Layer) -> bool {
+    fn is_needed(&self, context: &Context<'_>, (key, unit): (BlockKey, u8), into: Layer) -> bool {
         let has =
             |layer| self.replica.unit_version(context, BlockKey { layer, ..key }, unit) != Version::ZERO;
         !self.is_whiteout(context, key, unit)
@@ -112,7 +125,15 @@ impl Primary {
                 && !Mutation::WhiteoutDropped.is_on()
     }
 
-    pub(super) fn drop_merge(&mut self, key: BlockKey, pages: PageRange) {
-        self.merges.retain(|merge| *merge != Merge { key, unit: pages.first_unit() });
+    /// A unit could not be read.
+    pub(super) fn fail_merge(&mut self, key: BlockKey, pages: PageRange, code: Code) {
+        self.drop_merge(key, pages);
+        if matches!(code, Code::KeepersUnreachable | Code::FragmentsLost) {
+            self.merges.push(Merge { key, unit: pages.first_unit(), has_failed: true });
+        }
+    }
+
+    fn drop_merge(&mut self, key: BlockKey, pages: PageRange) {
+        self.merges.retain(|merge| (merge.key, merge.unit) != (key, pages.first_unit()));
     }
 }

@@ -6,6 +6,7 @@
 //! - `learners` and `resync` bring learners up to date.
 //! - `repair` restores damaged pages; `scrub` and `check` look for them; `deleted` frees deleted volumes.
 //! - `merges` empties the layers of deleted snapshots, and `moves` copies blocks to another pool.
+//! - `stubs` makes units cold and hot, for `replication::cold`.
 //!
 //! [`Phase`] is the state of the group: requests wait, in order, until it is `Active`.
 //!
@@ -47,6 +48,7 @@ mod repair;
 mod requests;
 mod resync;
 mod scrub;
+mod stubs;
 mod timeouts;
 mod whiteouts;
 
@@ -267,7 +269,11 @@ impl Primary {
             let is_full = header.flags & flags::STORE_FULL != 0;
             if let Some(member) = self.members.iter_mut().find(|member| member.node == from) {
                 member.is_stable = header.flags & flags::STABLE != 0;
-                member.full_ns = is_full.then_some(context.now_ns);
+                if is_full {
+                    context.shared.full_stores.insert((from, member.store), context.now_ns);
+                } else if header.status.is_none() {
+                    context.shared.full_stores.remove(&(from, member.store));
+                }
                 member.room = Some((context.now_ns, Room::from_flags(header.flags)));
             } else if header.status.is_none() {
                 self.on_learner_room(context, from, !is_full);

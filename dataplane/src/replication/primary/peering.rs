@@ -61,7 +61,8 @@ impl Primary {
         self.phase = Phase::Asking;
         self.since_ns = context.now_ns;
         self.min_replicas = usize::from(min_replicas);
-        self.members = group.acting().map(|member| Member::new(member.node, context.now_ns)).collect();
+        self.members =
+            group.acting().map(|member| Member::new(member.node, member.store, context.now_ns)).collect();
         self.learners = group.learners().map(|member| Learner::new(member.node, member.store)).collect();
         self.quorum = None;
         self.pushes.clear();

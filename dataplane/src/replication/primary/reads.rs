@@ -27,7 +27,7 @@ use crate::store::{PageData, ReadError, ReadPages};
 
 impl Primary {
     /// A read of this group's store, for the first time.
-    pub(super) fn read_job(&self, key: BlockKey, pages: PageRange, purpose: ReadPurpose) -> ReadJob {
+    pub fn read_job(&self, key: BlockKey, pages: PageRange, purpose: ReadPurpose) -> ReadJob {
         ReadJob { group: self.id, tenure: self.tenure, key, pages, purpose, attempt: 1 }
     }
 
@@ -83,7 +83,9 @@ impl Primary {
         let mut flags = context.stores.view(self.replica.store).allocated(self.id, key, pages);
         let unseen = self.replica.unseen(context.shared.turn);
         let applied = unseen.take_while(|entry| entry.version.seq <= self.replica.applied);
-        for entry in applied.filter(|entry| entry.key == key && entry.pages.overlaps(pages)) {
+        for entry in
+            applied.filter(|entry| entry.key == key && entry.pages.overlaps(pages) && entry.stub().is_none())
+        {
             for page in pages.pages().filter(|page| entry.pages.contains(*page)) {
                 flags[usize::from(page - pages.first)] = entry.data.is_some();
             }
@@ -181,6 +183,10 @@ impl Primary {
                 self.finish_copy(context, requested, key, pages, read);
                 self.on_progress(context);
             }
+            ReadPurpose::Warm { key: requested, version } => {
+                self.finish_warming(context, (requested, key), pages, version, read);
+                self.on_progress(context);
+            }
             ReadPurpose::Merge { into, version } => {
                 self.finish_merge(context, key, pages, (into, version), read);
                 self.on_progress(context);
@@ -219,6 +225,7 @@ impl Primary {
             ReadPurpose::Serve { .. }
             | ReadPurpose::Check { .. }
             | ReadPurpose::Local { .. }
+            | ReadPurpose::Sweep { .. }
             | ReadPurpose::Dropped => {}
         }
     }
@@ -229,12 +236,14 @@ impl Primary {
         self.partial_writes.len() < before
     }
 
-    pub(super) fn fail_read(&mut self, context: &mut Context<'_>, job: ReadJob, code: Code) {
+    pub fn fail_read(&mut self, context: &mut Context<'_>, job: ReadJob, code: Code) {
         match job.purpose {
             ReadPurpose::Client { request, .. } => context.complete(request, Err(code)),
             ReadPurpose::Part { gather, .. } => self.fail_gather(context, gather, code),
-            ReadPurpose::Copy { key } => self.fail_copy_of(context, key, job.pages, code),
-            ReadPurpose::Merge { .. } => self.drop_merge(job.key, job.pages),
+            ReadPurpose::Copy { key } | ReadPurpose::Warm { key, .. } => {
+                self.fail_copy_of(context, key, job.pages, code)
+            }
+            ReadPurpose::Merge { .. } => self.fail_merge(job.key, job.pages, code),
             ReadPurpose::Move { token, .. } => self.on_placed(context, token, Err(code)),
             ReadPurpose::PartialWrite(partial) => {
                 // Without its lock, the request was answered or fenced during the read.
@@ -246,7 +255,7 @@ impl Primary {
                 self.drop_push(context, (learner, attempt), (job.key, unit));
             }
             ReadPurpose::Scrub { .. } => self.check_again(context),
-            ReadPurpose::Repair { .. } | ReadPurpose::Dropped => {}
+            ReadPurpose::Repair { .. } | ReadPurpose::Sweep { .. } | ReadPurpose::Dropped => {}
             ReadPurpose::Serve { .. } | ReadPurpose::Check { .. } | ReadPurpose::Local { .. } => {
                 unreachable!("`Group::on_read_done` answers these")
             }

@@ -74,6 +74,15 @@ pub(super) struct Target {
     writes: bool,
 }
 
+impl Target {
+    /// Whether the request changes one of these pages, in any layer of the block.
+    pub fn writes_to(&self, key: BlockKey, pages: PageRange) -> bool {
+        self.writes
+            && (self.key.lineage, self.key.index) == (key.lineage, key.index)
+            && self.pages.overlaps(pages)
+    }
+}
+
 /// The pages concerned; `None` for a flush.
 pub(super) fn target_of(operation: &GroupOperation) -> Option<Target> {
     match *operation {
@@ -128,7 +137,9 @@ fn check_operation(operation: &GroupOperation) -> Result<(), Code> {
             length > 0 && start + length <= BLOCK_SIZE && start % PAGE_SIZE + length <= PAGE_SIZE
         }
         GroupOperation::Place { pages, data: Some(data), .. } => {
-            usize::from(pages.count) <= PAGES_PER_WRITE_MAX && data.bytes.len() == pages.bytes()
+            (pages.count == 1 || pages.is_whole_units())
+                && usize::from(pages.count) <= PAGES_PER_WRITE_MAX
+                && data.bytes.len() == pages.bytes()
         }
         GroupOperation::Zero { .. }
         | GroupOperation::Place { .. }
@@ -250,6 +261,9 @@ impl Primary {
             context.complete(waiting.request.id, Err(Code::StaleEpoch));
             return None;
         }
+        if let Some(stub) = self.stub_to_warm(context, &waiting.request.operation, |_| Some(target.key)) {
+            return self.warm_for(context, stub, waiting);
+        }
         let (token, Request { id, durability, operation, buffer, .. }) = (waiting.token, waiting.request);
         match operation {
             GroupOperation::Read { key, pages } => {
@@ -307,8 +321,18 @@ impl Primary {
     ) -> Result<(), Code> {
         let view = context.stores.view(self.replica.store);
         let admitted = if has_data { view.admit_write(self.id, key, pages) } else { view.admit(0) };
-        admitted.map_err(|error| error.code())?;
-        if has_data && view.wants_room(self.id, key, pages) { self.admit_at_members(context) } else { Ok(()) }
+        let admitted = admitted.map_err(|error| error.code()).and_then(|()| {
+            let may_lack_room = !context.shared.full_stores.is_empty();
+            if has_data && may_lack_room && view.wants_room(self.id, key, pages) {
+                self.admit_at_members(context)
+            } else {
+                Ok(())
+            }
+        });
+        match admitted {
+            Err(Code::StorageFull) if self.waits_for_cooling(context) => Err(Code::Busy),
+            admitted => admitted,
+        }
     }
 
     /// Gives a client's write its seq, if the stores of all members have room for it.
@@ -347,6 +371,22 @@ impl Primary {
         fua: bool,
         durability: Durability,
     ) {
+        let entry = self.next_entry(context, key, pages, data);
+        if context.shared.has_code(self.id) {
+            self.note_replaced_stubs(context, &entry);
+        }
+        context.shared.counters.writes += 1;
+        let is_stable = durability == Durability::EveryWrite || fua && !Mutation::FuaForgotten.is_on();
+        self.submit(context, request, entry, is_stable);
+    }
+
+    pub(super) fn next_entry(
+        &self,
+        context: &Context<'_>,
+        key: BlockKey,
+        pages: PageRange,
+        data: Option<PageData>,
+    ) -> Entry {
         assert!(self.is_active() && self.serves());
         let (first, last) = (pages.first_unit(), pages.last_unit());
         let previous = |unit: u8| {
@@ -356,7 +396,7 @@ impl Primary {
                 self.replica.unit_version(context, key, unit)
             }
         };
-        let entry = Entry {
+        Entry {
             group: self.id,
             version: Version::new(self.epoch, self.replica.last.seq.next()),
             acked: self.replica.acked,
@@ -365,10 +405,18 @@ impl Primary {
             data,
             previous_first: previous(first),
             previous_last: if last == first { Version::ZERO } else { previous(last) },
-        };
-        context.shared.counters.writes += 1;
-        let (seq, started_ns) = (entry.version.seq, context.now_ns);
-        let is_stable = durability == Durability::EveryWrite || fua && !Mutation::FuaForgotten.is_on();
+        }
+    }
+
+    /// Replicates the next entry. `is_stable`: members confirm it only from stable media.
+    pub(super) fn submit(
+        &mut self,
+        context: &mut Context<'_>,
+        request: Option<RequestId>,
+        entry: Entry,
+        is_stable: bool,
+    ) {
+        let (seq, pages, started_ns) = (entry.version.seq, entry.pages, context.now_ns);
         self.in_flight.push_back(InFlight { seq, request, is_stable, page_count: pages.count, started_ns });
         self.replicate(context, entry, is_stable);
     }

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockKey, NodeId, Version};
 use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::{PageRange, UNIT_SIZE, UNITS_PER_BLOCK};
+use xsan_protocol::units::{PAGE_SIZE, PageRange, UNIT_SIZE, UNITS_PER_BLOCK};
 use xsan_protocol::wire::header::{Header, Opcode};
 use xsan_protocol::wire::replication::{BlockDigest, BlockVersions, PushMeta, block_digest};
 use zerocopy::IntoBytes;
@@ -70,6 +70,8 @@ pub(super) struct Difference {
     is_new: bool,
     /// The learner has no data in the whole block.
     in_new_block: bool,
+    /// Only its stub moves.
+    is_cold: bool,
 }
 
 /// A unit that is being pushed: writes to it wait.
@@ -135,7 +137,8 @@ impl Primary {
         let learner = &mut self.learners[index];
         while learner.pushing < LEARNER_PUSHES_MAX
             && context.shared.push_window.has_room(learner.store, context.now_ns)
-            && let Some(Difference { key, unit, is_new, in_new_block }) = learner.to_push.front().copied()
+            && let Some(Difference { key, unit, is_new, in_new_block, is_cold }) =
+                learner.to_push.front().copied()
         {
             let is_refused = in_new_block || is_new && learner.refused > REFUSED_MAX;
             if is_refused && context.shared.push_window.is_full(learner.store) {
@@ -143,7 +146,11 @@ impl Primary {
                 learner.waits_for_room = true;
                 continue;
             }
-            if !context.shared.pace.grant(context.now_ns, Work::Rebuild, UNIT_SIZE) {
+            if !context.shared.pace.grant(
+                context.now_ns,
+                Work::Rebuild,
+                if is_cold { PAGE_SIZE } else { UNIT_SIZE },
+            ) {
                 context.shared.paced.insert(self.id);
                 break;
             }
@@ -253,6 +260,7 @@ impl Primary {
                 key: block.key(),
                 unit: unit as u8,
                 is_new: theirs[unit] == Version::ZERO,
+                is_cold: ours[unit].is_cold(),
                 in_new_block,
             };
             learner.to_push.extend((0..UNITS_PER_BLOCK).filter(differs).map(difference));
@@ -281,6 +289,10 @@ impl Primary {
             let (version, as_of) = (self.replica.unit_version(context, key, unit), self.replica.acked);
             let Some(learner) = self.learner(node) else { continue };
             let attempt = learner.attempt;
+            if version.is_cold() {
+                self.push_stub(context, (node, attempt), (key, unit), version);
+                continue;
+            }
             // The first release accepts no whiteout. It cannot be in a cluster that has layers.
             let has_layers = context.shared.lineages.get(key.lineage).is_some();
             if version == Version::ZERO || has_layers && self.is_whiteout(context, key, unit) {
@@ -295,6 +307,25 @@ impl Primary {
             if let Some(lock) = self.pushes.iter_mut().find(is_lock) {
                 lock.reading = reads;
             }
+        }
+    }
+
+    /// Sends a stub as soon as the store shows it, and unlocks its unit.
+    fn push_stub(
+        &mut self,
+        context: &mut Context<'_>,
+        (node, attempt): (NodeId, u32),
+        (key, unit): (BlockKey, u8),
+        version: Version,
+    ) {
+        let stub = context.stores.view(self.replica.store).stub(self.id, key, unit);
+        if let Some(stub) = stub.filter(|stub| stub.version == version)
+            && self.unlock((node, attempt), (key, unit))
+        {
+            let mut frame = frames::push_stub(self.id, self.epoch, (key, unit), stub, self.replica.acked);
+            frame.header.request_id = u64::from(attempt);
+            context.send(node, frame);
+            self.run_waiting(context);
         }
     }
 

@@ -3,6 +3,7 @@
 //! 1. Light: the versions of a batch of blocks are compared with every other acting member.
 //!    Each member answers from exactly the state that the primary compared, as learners do (`learner`).
 //! 2. Deep: then every replica reads the data of the batch, range by range (`check`).
+//! 3. In a pool with a code, an audit of the keepers follows (`cold::audit`).
 //!
 //! Only damaged pages are overwritten, with content that matches their own checksums.
 //! A replica is rebuilt only when every difference is a write that it lacks.
@@ -59,6 +60,8 @@ pub(super) enum Step {
     /// The next step checks a range of the batch.
     Check,
     Checking(Check),
+    /// The replicas are scrubbed, and the fragments follow.
+    Fragments,
 }
 
 /// A scrub of one group in progress.
@@ -117,7 +120,7 @@ impl Scrub {
         match self.step {
             Step::Comparing { .. } => self.step = Step::Compare,
             Step::Checking(_) => self.step = Step::Check,
-            Step::Compare | Step::Check => {}
+            Step::Compare | Step::Check | Step::Fragments => {}
         }
     }
 
@@ -125,7 +128,7 @@ impl Scrub {
         let since_ns = match &self.step {
             Step::Comparing { since_ns, .. } => *since_ns,
             Step::Checking(check) => check.since_ns,
-            Step::Compare | Step::Check => return false,
+            Step::Compare | Step::Check | Step::Fragments => return false,
         };
         now_ns.saturating_sub(since_ns) >= ASK_AGAIN_NS
     }
@@ -162,8 +165,10 @@ impl Scrub {
                 );
                 // Zeroes have no version, so they may be older or newer.
                 let known = ours != Version::UNKNOWN && ours != Version::ZERO && theirs != Version::ZERO;
+                // A stub follows its write, and each trim of it clears bits.
+                let order = |version: Version| (version.untagged(), version.tag().map(u16::count_zeros));
                 let of_node = self.differences.entry(node).or_default();
-                if known && (theirs == Version::UNKNOWN || theirs < ours) {
+                if known && (theirs == Version::UNKNOWN || order(theirs) < order(ours)) {
                     of_node.behind += 1;
                 } else {
                     of_node.unclear += 1;
@@ -183,7 +188,7 @@ impl Scrub {
                 continue;
             }
             for (index, units) in versions.chunks(RANGE_UNITS).enumerate() {
-                if units.iter().any(|version| *version != Version::ZERO) {
+                if units.iter().any(|version| *version != Version::ZERO && !version.is_cold()) {
                     let first = index * RANGE_UNITS * PAGES_PER_UNIT;
                     let pages = PageRange::new(first as u16, (units.len() * PAGES_PER_UNIT) as u16);
                     self.ranges.push_back((key, pages));
@@ -249,12 +254,15 @@ impl Primary {
                 scrub.step_back();
             }
             let moved = match scrub.step {
-                Step::Comparing { .. } | Step::Checking(_) => false,
+                Step::Comparing { .. } | Step::Checking(_) | Step::Fragments => false,
                 Step::Compare => self.begin_comparison(context),
                 Step::Check if !scrub.ranges.is_empty() => self.begin_check(context),
                 Step::Check => {
                     if !scrub.next_batch() {
-                        return self.finish_scrub(context);
+                        if !context.shared.has_code(self.id) {
+                            return self.finish_scrub(context);
+                        }
+                        scrub.step = Step::Fragments;
                     }
                     true
                 }
@@ -329,6 +337,31 @@ impl Primary {
             self.continue_scrub(context);
         }
         true
+    }
+
+    /// The scrub that waits for an audit of the keepers.
+    pub fn scrub_of_fragments(&self) -> Option<ScrubOrder> {
+        self.scrub.as_ref().filter(|scrub| matches!(scrub.step, Step::Fragments)).map(|scrub| scrub.order)
+    }
+
+    pub fn on_fragments_scrubbed(
+        &mut self,
+        context: &mut Context<'_>,
+        order: ScrubOrder,
+        found: ScrubFindings,
+    ) {
+        if self.scrub_of_fragments() == Some(order)
+            && let Some(scrub) = &mut self.scrub
+        {
+            let all = &mut scrub.findings;
+            all.bytes += found.bytes;
+            all.damaged_pages += found.damaged_pages;
+            all.repaired_pages += found.repaired_pages;
+            all.lost_pages += found.lost_pages;
+            all.skipped_units += found.skipped_units;
+            context.shared.counters.scrub_bytes += found.bytes;
+            self.finish_scrub(context);
+        }
     }
 
     /// Keeps the outcome, and proposes to rebuild the replicas that only lack writes.

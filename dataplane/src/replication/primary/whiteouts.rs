@@ -15,7 +15,7 @@ use crate::store::{PageData, ReadPages};
 impl Primary {
     /// Whether no page of the unit holds data, after the applied entries.
     /// Also true if the layer lacks the unit.
-    pub(super) fn is_whiteout(&self, context: &Context<'_>, key: BlockKey, unit: u8) -> bool {
+    pub fn is_whiteout(&self, context: &Context<'_>, key: BlockKey, unit: u8) -> bool {
         !self.held(context, key, PageRange::of_unit(unit)).contains(&true)
     }
 

@@ -149,6 +149,7 @@ impl Cluster {
                 dropped: Vec::new(),
                 lost_in: MapVersion(0),
                 emptied_below: Lineage(0),
+                keepers: Vec::new(),
             };
             map.groups.insert(group.id, group);
         }
@@ -270,6 +271,9 @@ impl Cluster {
                 }
                 Action::Complete { request, result, .. } => self.on_complete(id, request, result),
                 Action::Place { .. } => unreachable!("no data moves to another pool here"),
+                Action::AskKeeper { .. } | Action::KeeperReply { .. } => {
+                    unreachable!("no pool has a code here")
+                }
                 Action::Propose { group, epoch, node, change } => {
                     self.proposals.push(Proposal { group, epoch, node, change });
                 }

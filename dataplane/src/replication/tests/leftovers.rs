@@ -1,20 +1,27 @@
-//! One shard with real stores: leftovers of groups that moved away, buffers of reads, and clean stops.
+//! One shard with real stores: leftovers of groups that moved away, buffers of reads, full members, and clean stops.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use xsan_protocol::error::Code;
 use xsan_protocol::ids::{
     BlockIndex, BlockKey, BootId, Epoch, GroupId, Incarnation, Layer, Lineage, MapVersion, NodeId, PoolId,
-    Seq, ShardIndex, StoreId,
+    Seq, ShardIndex, StoreId, Version,
 };
 use xsan_protocol::map::{ClusterMap, Durability, Group, Member, Pool};
 use xsan_protocol::units::PageRange;
+use xsan_protocol::wire::header::{Opcode, flags};
+use xsan_protocol::wire::replication::PeerInfo;
 
 use super::pool;
 use crate::disk::buffers::{BufferMut, BufferPool};
 use crate::io::DiskAction;
+use crate::net::frame::Meta;
 use crate::replication::reclaim::Worth;
-use crate::replication::{Driver, GroupOperation, Origin, Output, Replication, Reply, Request, RequestId};
+use crate::replication::{
+    Driver, GroupOperation, Origin, Output, Replication, Reply, Request, RequestId, frames,
+};
+use crate::store::tests::rig::data;
 use crate::store::{FormatParameters, Options, PageData, Store};
 use crate::testing::{SimDevice, node_of_map};
 
@@ -94,18 +101,30 @@ impl Shard {
     /// Publishes a map that places the group's only replica in `store`.
     /// `incarnation`: the data process that the map knows. It may be an earlier one.
     fn publish_map(&mut self, epoch: u32, store: StoreId, incarnation: Incarnation) {
+        self.publish_groups(epoch, &[GROUP], &[(OWN, store)], incarnation);
+    }
+
+    fn publish_groups(
+        &mut self,
+        epoch: u32,
+        groups: &[GroupId],
+        replicas: &[(NodeId, StoreId)],
+        incarnation: Incarnation,
+    ) {
         self.version += 1;
         let (boot_id, node) = (BootId(1), node_of_map(OWN, incarnation, Vec::new()));
-        let member = Member { node: OWN, store, incarnation, boot_id, learner: false, damaged: false };
-        let group = Group {
-            id: GROUP,
+        let member =
+            |&(node, store)| Member { node, store, incarnation, boot_id, learner: false, damaged: false };
+        let group = |id| Group {
+            id,
             epoch: Epoch(epoch),
             primary: Some(OWN),
-            members: vec![member],
+            members: replicas.iter().map(member).collect(),
             former: Vec::new(),
             dropped: Vec::new(),
             lost_in: MapVersion(0),
             emptied_below: Lineage(0),
+            keepers: Vec::new(),
         };
         let pool =
             Pool { id: GROUP.pool(), replica_count: 1, min_replicas: 1, group_count: 1, ..Pool::default() };
@@ -114,7 +133,7 @@ impl Shard {
             lineage_end: Lineage(9),
             nodes: [(OWN, node)].into_iter().collect(),
             pools: [(pool.id, pool)].into_iter().collect(),
-            groups: [(GROUP, group)].into_iter().collect(),
+            groups: groups.iter().map(|id| (*id, group(*id))).collect(),
             ..ClusterMap::default()
         });
         let mut out = Vec::new();
@@ -188,6 +207,7 @@ fn an_incomplete_copy_is_emptied_once_the_map_drops_it() {
             dropped: Vec::new(),
             lost_in: MapVersion(0),
             emptied_below: Lineage(0),
+            keepers: Vec::new(),
         };
         let pool =
             Pool { id: GROUP.pool(), replica_count: 3, min_replicas: 2, group_count: 1, ..Pool::default() };
@@ -208,6 +228,27 @@ fn an_incomplete_copy_is_emptied_once_the_map_drops_it() {
         // Until the epoch is settled, no other node may have all acknowledged writes.
         assert_eq!(worth(members, &complete_set, true), Worth::Needed);
     }
+}
+
+/// Regression test: each group learned by a write of its own that a member was full. These writes exceeded the
+/// member's capacity and stayed in its journal, so overwrites hung there and failed with EIO.
+#[test]
+fn all_groups_respect_a_full_member_that_one_of_them_knows() {
+    let (mut shard, peer, other) = (Shard::new(), NodeId(2), GroupId::new(GROUP.pool(), 1));
+    shard.publish_groups(1, &[GROUP, other], &[(OWN, STORES[0]), (peer, StoreId(9))], shard.incarnation);
+    for (group, flags) in [(GROUP, 0), (other, flags::STORE_FULL)] {
+        let mut frame = frames::frame(Opcode::PeerInfo, group, Epoch(1));
+        frame.header.flags = flags;
+        frame.meta = Meta::PeerInfo(PeerInfo { last: Version::ZERO, durable: Seq(0), acked: Seq(0) });
+        shard.driver.call(shard.now_ns, &mut Vec::new(), |replication, stores, now_ns, out| {
+            replication.on_frame(peer, frame, stores, now_ns, out);
+        });
+    }
+    let out = shard.request(
+        GroupOperation::Write { key: key(0), pages: PAGES, data: data(1, PAGES.count), fua: false },
+        None,
+    );
+    assert!(matches!(out[..], [Output::Complete { result: Err(Code::StorageFull), .. }]), "{out:?}");
 }
 
 /// Regression test: replies to a slow client occupied buffers of the store's shard.

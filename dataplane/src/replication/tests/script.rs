@@ -168,6 +168,7 @@ impl Script {
                 }
             }
             Action::Place { .. } => unreachable!("no data moves to another pool here"),
+            Action::AskKeeper { .. } | Action::KeeperReply { .. } => unreachable!("no pool has a code here"),
             Action::Propose { epoch, node, change, .. } => {
                 format!("propose {change:?} of {node} in e{epoch}")
             }
@@ -313,6 +314,7 @@ impl Script {
             dropped: words.nodes("dropped").into_iter().map(|node| member(node, false)).collect(),
             lost_in: MapVersion(0),
             emptied_below: Lineage(0),
+            keepers: Vec::new(),
         };
         map.groups.insert(group.id, group);
         let map = Arc::new(map);

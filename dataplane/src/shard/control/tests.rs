@@ -3,6 +3,7 @@
 use xsan_protocol::ids::{PoolId, VolumeHandle};
 
 use super::*;
+use crate::replication::StoredUsage;
 
 const SHARD: ShardIndex = ShardIndex(1);
 
@@ -175,7 +176,12 @@ fn the_usage_of_all_shards_is_added_up() {
         let layers = vec![LayerUsage { lineage: Lineage(7), layer: Layer(1), used_bytes: 2, freed_bytes: 1 }];
         control.on_message(
             SHARD,
-            Message::Usage(UsagePart { number, layers, stored: vec![(Lineage(7), 4, 5)], groups }),
+            Message::Usage(UsagePart {
+                number,
+                layers,
+                stored: vec![StoredUsage { lineage: Lineage(7), bytes: 4, saved_bytes: 5, cold_bytes: 1 }],
+                groups,
+            }),
         );
     }
     let layers = vec![proto::LayerUsage { lineage: 7, layer: 1, used_bytes: 6, freed_bytes: 3 }];
@@ -184,6 +190,7 @@ fn the_usage_of_all_shards_is_added_up() {
         groups: 7,
         stored_bytes: [(7, 12)].into(),
         saved_bytes: [(7, 15)].into(),
+        cold_bytes: [(7, 3)].into(),
     }));
     assert_eq!(link.take(), [LinkMessage { request_id: 9, body }]);
 }

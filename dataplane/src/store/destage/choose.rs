@@ -44,7 +44,10 @@ impl Store {
         }
         let left = bytes_max.saturating_sub(self.index.small_bytes());
         let in_log = (left / change_bytes(SMALL_UNITS_MAX) as u64) as u32;
-        in_log + self.slots.free().saturating_sub(self.slots_for_large_blocks())
+        let spare = self.slots.free().checked_sub(self.slots_for_large_blocks());
+        // Cold and packed blocks take a slot with few units or none. So the slots can end before the units.
+        let lacks_slots = spare.is_none() && (self.policies.has_codes || self.index.saved_units() > 0);
+        if lacks_slots { in_log.min(self.slots.free()) } else { in_log + spare.unwrap_or(0) }
     }
 
     /// Chooses the place for a block's state.

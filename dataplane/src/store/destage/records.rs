@@ -55,7 +55,11 @@ impl Store {
         let chunk = chunk_bytes(bytes + change_bytes(units));
         // A whole record lets the log drop the block's older changes.
         let is_old = self.index.block(snapshot.id).logged_since() < log.rewrite_below();
-        let is_kept = !is_old && !snapshot.record.is_free() && !snapshot.was_small;
+        // A fragment's label and pages are in different entries. After the loss of a record, changes would mix them up.
+        let is_kept = !is_old
+            && !self.index.block(snapshot.id).is_of_keeper()
+            && !snapshot.record.is_free()
+            && !snapshot.was_small;
         is_kept
             && log.takes(units)
             && chunk <= log.chunk_bytes_max()

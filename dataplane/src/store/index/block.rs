@@ -24,6 +24,7 @@ use xsan_protocol::mutation::Mutation;
 use xsan_protocol::policy::Compression;
 use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 
+use super::labels::Labels;
 use super::packed::Packed;
 
 /// Location and checksum of a page in the journal.
@@ -127,6 +128,7 @@ pub struct Block {
     /// Journalled pages, ordered by page number.
     pub(super) pages: Vec<JournalPage>,
     pub(super) packed: Option<Box<Packed>>,
+    pub(super) labels: Option<Box<Labels>>,
     pub slot: u32,
     pub(super) in_cycle: bool,
     /// Bit n is set when unit n has changed since the last destage of the block.
@@ -180,7 +182,7 @@ impl Block {
 
     /// Returns a bit for each unit with a version or data, and a bit for each unit with data.
     pub fn held_and_data(&self) -> (u64, u64) {
-        self.units().fold((0, 0), |(held, data), (unit, state)| {
+        self.units().fold((self.labelled(), self.labelled()), |(held, data), (unit, state)| {
             (held | u64::from(!state.is_empty()) << unit, data | u64::from(state.has_data()) << unit)
         })
     }
@@ -213,8 +215,25 @@ impl Block {
         }
     }
 
+    /// A bit for each entry that the block's record needs.
+    pub(super) fn entries(&self) -> u64 {
+        self.mask | self.labelled()
+    }
+
     pub fn unit_count(&self) -> u32 {
-        self.units.len() as u32
+        self.entries().count_ones()
+    }
+
+    pub const fn push_position(&self) -> u64 {
+        self.push_position
+    }
+
+    /// The memory of the block, without that of journalled and packed pages.
+    #[cfg(test)]
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<Self>()
+            + self.units.capacity() * size_of::<Unit>()
+            + self.labels.as_deref().map_or(0, Labels::memory_bytes)
     }
 
     pub fn journalled_pages(&self) -> usize {
@@ -255,7 +274,7 @@ impl Block {
 }
 
 /// Bit mask of the pages of `unit` that are in `pages`.
-pub(super) fn unit_bits(pages: PageRange, unit: u8) -> u16 {
+pub fn unit_bits(pages: PageRange, unit: u8) -> u16 {
     let start = u16::from(unit) * PAGES_PER_UNIT as u16;
     let first = pages.first.max(start) - start;
     let end = pages.end().min(start + PAGES_PER_UNIT as u16) - start;
@@ -266,22 +285,29 @@ pub(super) fn unit_bits(pages: PageRange, unit: u8) -> u16 {
 ///
 /// - `version`: the version of the write.
 /// - `has_data`: false if the write only zeroes pages.
-/// - `covers`: the write covers the whole unit.
+/// - `bits`: the pages of the unit that the write covers.
 /// - `previous`: the version of the primary's unit before the write.
 /// - `before`: the version of this replica's unit before the write.
 ///
 /// A partial write gives its version only to a unit that had the same content as the primary's.
 /// An empty unit stays at `ZERO` when the write only zeroes pages.
+/// A stub loses the zeroed pages from its tag, and becomes a whiteout with the last one.
 pub fn version_after(
     version: Version,
     has_data: bool,
-    covers: bool,
+    bits: u16,
     previous: Version,
     before: Version,
 ) -> Version {
     let continues = before == previous && before != Version::UNKNOWN;
-    if covers {
+    if bits == u16::MAX {
         if has_data { version } else { Version::ZERO }
+    } else if let Some(present) = before.tag() {
+        match present & !bits {
+            _ if has_data || !continues => Version::UNKNOWN,
+            0 => version,
+            left => before.with_tag(left),
+        }
     } else if continues || Mutation::PreviousVersionIgnored.is_on() {
         if has_data || before != Version::ZERO { version } else { Version::ZERO }
     } else {

@@ -164,6 +164,7 @@ impl Index {
             let (unit, within) = (page.page as usize / PAGES_PER_UNIT, page.page as usize % PAGES_PER_UNIT);
             units[unit].checksums[within] = page.checksum;
         }
+        block.record_labels(&mut units);
         let record = BlockRecord {
             store,
             slot,
@@ -255,7 +256,10 @@ impl Index {
             freed.units.push(*capacity);
             block.emptied_units -= 1;
         }
-        if snapshot.record.is_free() && block.units.is_empty() {
+        if block.labels.is_some() {
+            block.units.shrink_to_fit();
+        }
+        if snapshot.record.is_free() && block.entries() == 0 {
             self.blocks_without_slot += 1;
             if block.slot == IN_LOG {
                 self.end_small(snapshot.id, NO_SLOT);

@@ -110,8 +110,9 @@ impl Block {
 
     /// Gives a unit the state of its record.
     pub(super) fn set_recovered(&mut self, unit: u8, stored: &UnitRecord) {
+        let version = self.recover_label(unit, stored);
         let state = self.unit_or_new(unit);
-        state.set_version(stored.version);
+        state.set_version(version);
         state.checksums = stored.checksums;
         if stored.packing.pages == 0 {
             (state.capacity, state.present, state.packed) = (stored.capacity, stored.present, 0);
@@ -120,6 +121,9 @@ impl Block {
             (state.capacity, state.present, state.packed) = (NO_CAPACITY, 0, stored.present);
             state.tried = Compression::None;
             self.set_extent(PackedUnit { unit, capacity: stored.capacity, packing: stored.packing });
+        }
+        if self.unit(unit).is_some_and(|state| state.is_empty() && state.capacity == NO_CAPACITY) {
+            self.remove_unit(unit);
         }
     }
 }

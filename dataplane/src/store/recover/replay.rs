@@ -28,7 +28,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use xsan_protocol::disk::journal::{self, BatchHead, BatchHeader, Descriptor, HEAD_BYTES_MAX, Kind};
-use xsan_protocol::ids::{GroupId, Seq, Version};
+use xsan_protocol::ids::{GroupId, Seq};
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::{PAGE_SIZE, UNIT_SIZE};
 
@@ -367,8 +367,8 @@ impl Recovery<'_> {
             key: descriptor.key,
             pages: descriptor.pages,
             version: descriptor.version,
-            previous_first: Version::ZERO,
-            previous_last: Version::ZERO,
+            previous_first: descriptor.previous_first,
+            previous_last: descriptor.previous_last,
             data: descriptor.kind.has_data().then_some((at, table)),
             units,
         });

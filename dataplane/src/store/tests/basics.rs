@@ -79,6 +79,7 @@ fn withdraw_removes_records_that_are_in_no_batch() {
         as_of: Seq(2),
         data: Some(data(300, 16)),
         lost: 0,
+        stub_checksum: 0,
     };
     rig.store.append(push).unwrap();
     assert_ne!(holds(&rig), before);
@@ -228,6 +229,7 @@ fn a_partial_write_needs_the_right_previous_version() {
         as_of: Seq(4),
         data: Some(data(5000, 16)),
         lost: 0,
+        stub_checksum: 0,
     };
     rig.store.append(push).unwrap();
     rig.settle();
@@ -271,6 +273,7 @@ fn the_journal_keeps_an_entry_that_is_applied_after_a_later_push() {
             as_of,
             data: Some(data(900, 16)),
             lost: 0,
+            stub_checksum: 0,
         };
         rig.store.append(push).unwrap();
         settle(&mut rig, &|rig| {
@@ -423,6 +426,7 @@ fn a_failed_store_releases_queued_buffers() {
         as_of: Seq(1),
         data: Some(queued),
         lost: 0,
+        stub_checksum: 0,
     };
     rig.store.flush(50);
     rig.fail_next_flush = true;

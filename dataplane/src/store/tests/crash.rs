@@ -13,6 +13,8 @@
 //! These tests showed why destage needs a checkpoint before it copies pages (`destage`).
 //! Without it, a page was overwritten in place, and its newer entry returned from the journal as pending.
 
+mod cold;
+
 use xsan_protocol::ids::{GroupId, Seq};
 use xsan_protocol::policy::Compression;
 use xsan_protocol::units::{PAGES_PER_UNIT, PageRange};

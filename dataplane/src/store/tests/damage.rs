@@ -431,6 +431,7 @@ fn missing_flushed_data_is_reported_until_the_group_is_relearned() {
             as_of: Seq(20),
             data: Some(unit),
             lost: 0,
+            stub_checksum: 0,
         };
         rig.store.append(push).unwrap();
         rig.settle();
@@ -508,6 +509,7 @@ fn push_with_losses(rig: &mut Rig, whole: &PageData) {
         as_of: Seq(7),
         data: Some(PageData { bytes: bytes.freeze(), checksums: whole.checksums.clone() }),
         lost: 1 << 3 | 1 << 15,
+        stub_checksum: 0,
     };
     rig.store.append(push).unwrap();
     rig.settle();

@@ -5,6 +5,7 @@
 //! `STORE_SEED=m..n` runs the seeds from m up to, but not including, n.
 
 mod basics;
+mod cold;
 mod copies;
 mod crash;
 mod damage;

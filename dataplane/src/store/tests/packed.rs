@@ -168,12 +168,25 @@ fn a_full_store_packs_and_its_primary_asks_the_members_before_an_overwrite() {
     assert!(!rig.store.is_full());
 }
 
+/// After `--compression none`, a primary without packed units did not ask its full members before an overwrite.
+/// A member that had packed the unit found no room to unpack it, and its journal filled up.
+#[test]
+fn overwrites_want_room_after_compression_has_ended() {
+    let mut rig = rig(5, Compression::None);
+    rig.write_through(GROUP, key(1), ALL, 1000);
+    assert!(!rig.store.wants_room(GROUP, key(1), ALL));
+    rig.store.set_policy(key(1).lineage, LineagePolicy { was_compressed: true, ..LineagePolicy::default() });
+    assert!(rig.store.wants_room(GROUP, key(1), ALL));
+}
+
 /// Release 0.2.0 would read packed pages as damaged ones.
 #[test]
 fn nothing_is_packed_in_format_2() {
     let mut rig = rig(5, Compression::None);
-    rig.store
-        .set_policy(key(1).lineage, LineagePolicy { compression: Compression::Zstd, priorities: Vec::new() });
+    rig.store.set_policy(
+        key(1).lineage,
+        LineagePolicy { compression: Compression::Zstd, ..LineagePolicy::default() },
+    );
     rig.write_through(GROUP, key(1), ALL, 1000);
     rest(&mut rig);
     assert!(rig.store.wants_format_3() && used_units(&rig) == UNITS);

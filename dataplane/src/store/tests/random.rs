@@ -148,7 +148,8 @@ impl Run {
         let version = if is_absent { Version::ZERO } else { Version::new(Epoch(9), Seq(self.content)) };
         let token = self.rig.token();
         let data = (content != 0).then(|| data(content, 16));
-        let record = Record::Push { token, group, key: block, unit, version, as_of, data, lost: 0 };
+        let record =
+            Record::Push { token, group, key: block, unit, version, as_of, data, lost: 0, stub_checksum: 0 };
         self.append(group, record, Event::Push { token, key: block, unit, version, as_of, content });
     }
 
@@ -279,6 +280,7 @@ impl Run {
                     }
                 }
                 StoreEvent::Reset { group } => self.model.groups.get_mut(&group).unwrap().reset_is_durable(),
+                StoreEvent::ReadCold { .. } => unreachable!("no unit cools here"),
                 StoreEvent::ReadDone { result, .. } => {
                     assert!(result.is_ok(), "nothing is damaged: {result:?}")
                 }
@@ -425,6 +427,7 @@ fn random_operations_with_packing_and_copies_match_the_model() {
             read_cache_bytes: [0, 1 << 20, 8 << 20][seed as usize / 3 % 3],
             is_rotational: seed % 5 < 2,
             discards: seed % 5 >= 2,
+            has_codes: false,
         };
         run(totals, seed, seed % 7 < 3, features)
     };

@@ -84,6 +84,7 @@ pub struct Features {
     pub read_cache_bytes: u64,
     pub is_rotational: bool,
     pub discards: bool,
+    pub has_codes: bool,
 }
 
 pub struct Rig {
@@ -206,6 +207,7 @@ impl Rig {
         self.store.set_read_cache(Extent { offset: 0, bytes: features.read_cache_bytes });
         let policy = LineagePolicy { compression: features.compression, ..LineagePolicy::default() };
         self.store.set_policy(key(0).lineage, policy);
+        self.store.expect_cold_data(features.has_codes);
         if self.store.wants_format_3() {
             change_superblock(&self.capacity, pool(), |superblock| superblock.is_extended = true).unwrap();
             self.store.on_format_3();

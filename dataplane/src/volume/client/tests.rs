@@ -45,6 +45,7 @@ fn map(primaries: &[NodeId]) -> ClusterMap {
                 dropped,
                 lost_in: MapVersion(0),
                 emptied_below: Lineage(0),
+                keepers: Vec::new(),
             },
         )
     };

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use prost::Message;
+use xsan_control_core::sample::{self, bulk};
 use xsan_control_core::state::command::{
-    Attach, Command, DataStarted, DeleteVolume, Detach, EndLockClaim, EndScrubs, GroupChange, LeaveNode,
-    LimitVolume, LockFile, NewNode, NewVolume, RaiseFeatureLevel, RemoveNode, RenameVolume, Reply,
+    Attach, Command, DataStarted, DeleteVolume, Detach, EndLockClaim, EndScrubs, GroupChange, KeeperChange,
+    LeaveNode, LimitVolume, LockFile, NewNode, NewVolume, RaiseFeatureLevel, RemoveNode, RenameVolume, Reply,
     ResizeVolume, SetMaintenance, SetPoolServer, SettingsChange, StoreFailed, WishScrubs,
 };
 use xsan_control_core::state::error::Refusal;
@@ -20,6 +21,7 @@ use xsan_control_core::state::{ClusterState, Departure};
 use xsan_controlplane::event_file;
 use xsan_controlplane::events::{EVENTS_MAX, EventLog};
 use xsan_protocol::checksum::crc64;
+use xsan_protocol::cold::Keeper;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{
@@ -150,7 +152,7 @@ fn damaged_stores() -> Vec<DamagedStore> {
     vec![DamagedStore { store: StoreId(300), intact_groups: vec![GroupId::new(PoolId(1), 2)] }]
 }
 
-/// A state with three nodes, two volumes in pools of four groups, and a catalog. One volume is attached.
+/// A state with three nodes, three volumes in small pools, and a catalog. One volume is attached, and one has a code.
 pub fn state() -> ClusterState {
     let mut state = ClusterState::default();
     for node in 1..=3 {
@@ -175,6 +177,9 @@ pub fn state() -> ClusterState {
     state.apply(&Command::SetPoolServer(SetPoolServer { node: 1, server: 5, replaces: 0 }));
     state.apply(&lock(LockAction::Shared));
     catalog::fill(&mut state);
+    state.apply(&Command::CreatePolicy(bulk(2, 1)));
+    let cold = NewVolume { policy: "bulk".to_owned(), group_count: 2, ..sample::new_volume("cold", 2) };
+    state.apply(&Command::CreateVolume(cold.into()));
     state
 }
 
@@ -194,6 +199,12 @@ pub fn commands() -> Vec<Command> {
         let primary = members.first().map(|member| member.node);
         GroupChange { group: group.id, expected: group.epoch, primary, members, settle: false }
     };
+    let add_keeper = |group: &&Group| {
+        let (mut change, old) = (KeeperChange::of(group), *group.keepers.last()?);
+        change.keepers.push(Keeper { is_incoming: true, store: StoreId(old.store.0 ^ 1), ..old });
+        Some(change)
+    };
+    let (media, cold_media) = (Some(proto::Media::Ssd.into()), Some(proto::Media::Hdd.into()));
     let commands = vec![
         new_node(1),
         new_node(4),
@@ -205,6 +216,13 @@ pub fn commands() -> Vec<Command> {
         }),
         Command::StoreFailed(StoreFailed { node: 1, incarnation: 1000, store: 100 }),
         Command::ReconfigureGroups(groups.iter().take(3).map(change).collect()),
+        Command::ChangeKeepers(groups.iter().filter_map(add_keeper).collect()),
+        Command::ChangePolicy(proto::PolicyChange {
+            media,
+            cold_media,
+            cold_after_ms: Some(2000),
+            ..bulk(2, 1)
+        }),
         new_volume("vm-3", 1),
         new_volume("vm-1", 3),
         Command::ResizeVolume(ResizeVolume {

@@ -22,7 +22,8 @@ use xsan_dataplane::volume::wire::{frame_answer, frame_request, request_frame};
 use xsan_protocol::checksum::{crc32c, page_checksums};
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{Epoch, GroupId, Seq, Version};
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_protocol::units::{PAGE_SIZE, PageRange};
+use xsan_protocol::wire::fragments::FragmentPart;
 use xsan_protocol::wire::header::{self, HEADER_SIZE, Header, Opcode, flags};
 use xsan_protocol::wire::replication::{AppendMeta, EntryKind, FetchMeta, PeerInfo, PlaceMeta, PushMeta};
 
@@ -101,6 +102,7 @@ fn frames() -> Vec<Frame> {
             previous_last: VERSION,
         })
     };
+    let part = FragmentPart::new(3, VERSION, PageRange::new(0, 4));
     let frames = Opcode::ALL.iter().filter(|opcode| !matches!(opcode, Opcode::Hello | Opcode::Link));
     let mut frames: Vec<Frame> = frames
         .map(|opcode| {
@@ -116,6 +118,10 @@ fn frames() -> Vec<Frame> {
                     with_pages(meta(Meta::Push(PushMeta { version: VERSION, as_of: Seq(10), lost: 4 })), 16)
                 }
                 Opcode::Demand => meta(Meta::Demand(Default::default())),
+                Opcode::PushStub => meta(append(EntryKind::Zero)),
+                Opcode::PutFragment => with_pages(meta(Meta::Fragment(part)), 4),
+                Opcode::GetFragments | Opcode::DropFragments => with_list(frame, &part.encode()),
+                Opcode::FragmentsReply => with_pages(frame, 4),
                 Opcode::Place => with_pages(meta(Meta::Place(PlaceMeta { source_epoch: Epoch(3) })), 16),
                 Opcode::Write | Opcode::ReadReply | Opcode::FetchPagesReply | Opcode::Repair => {
                     with_pages(frame, 1)
@@ -126,8 +132,8 @@ fn frames() -> Vec<Frame> {
                     frame.header.length = 8;
                     frame
                 }
-                Opcode::Compare => with_list(frame, &digests(3)),
-                Opcode::CompareReply => with_list(frame, &versions(2)),
+                Opcode::Compare | Opcode::CompareFragments => with_list(frame, &digests(3)),
+                Opcode::CompareReply | Opcode::CompareFragmentsReply => with_list(frame, &versions(2)),
                 Opcode::CheckReply => with_list(frame, &units(2)),
                 _ => frame,
             }

@@ -155,6 +155,7 @@ impl TestStore {
             as_of,
             data: Some(data(content, 16)),
             lost: 0,
+            stub_checksum: 0,
         };
         self.store.append(push).expect("a new store has room");
         self.settle().expect("a new store becomes idle");

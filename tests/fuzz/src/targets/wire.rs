@@ -8,7 +8,8 @@ use xsan_protocol::ids::{
     BlockIndex, BlockKey, ClusterId, Epoch, GroupId, Incarnation, Layer, Lineage, NodeId, Seq, ShardIndex,
     Version,
 };
-use xsan_protocol::units::{PAGES_PER_UNIT, UNITS_PER_BLOCK};
+use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
+use xsan_protocol::wire::fragments::FragmentPart;
 use xsan_protocol::wire::header::{self, HEADER_SIZE, Header, Opcode, flags};
 use xsan_protocol::wire::replication::{
     AppendMeta, BlockDigest, BlockVersions, EntryKind, FetchMeta, PeerInfo, PushMeta, UnitChecksums,
@@ -58,6 +59,12 @@ pub const TARGETS: &[Target] = &[
         seeds: || vec![PushMeta { version: VERSION, as_of: Seq(10), lost: 4 }.encode().to_vec()],
         check: check_push,
         ..fixed("push-meta", 64)
+    },
+    Target {
+        description: "meta of PutFragment, and entry of the lists for keepers",
+        seeds: || vec![FragmentPart::new(3, VERSION, PageRange::new(1, 2)).encode().to_vec()],
+        check: check_fragment,
+        ..fixed("fragment-part", 64)
     },
     Target {
         description: "the lists of Compare, CompareReply and CheckReply",
@@ -197,6 +204,7 @@ check_meta!(check_append, AppendMeta);
 check_meta!(check_peer_info, PeerInfo);
 check_meta!(check_fetch, FetchMeta);
 check_meta!(check_push, PushMeta);
+check_meta!(check_fragment, FragmentPart);
 
 pub fn digests(count: u32) -> Vec<u8> {
     let mut bytes = Vec::new();

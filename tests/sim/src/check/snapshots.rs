@@ -10,7 +10,7 @@ use xsan_dataplane::testing::Span;
 use xsan_protocol::ids::VolumeHandle;
 
 use super::{SECTORS_PER_PAGE, Sector};
-use crate::workload::PAGES_USED;
+use crate::plan::Plan;
 
 /// Content that reads of one snapshot returned.
 #[derive(Debug, Default)]
@@ -38,9 +38,9 @@ impl Snapshots {
         self.contents.insert(handle, Content { taken, values: BTreeMap::new() });
     }
 
-    /// Whether clients have read all of a snapshot of this many blocks.
-    pub fn is_read(&self, handle: VolumeHandle, blocks: u32) -> bool {
-        let sectors = blocks as usize * usize::from(PAGES_USED * SECTORS_PER_PAGE);
+    /// Whether clients have read all of a snapshot.
+    pub fn is_read(&self, handle: VolumeHandle, plan: &Plan) -> bool {
+        let sectors = plan.blocks as usize * usize::from(plan.pages_used * SECTORS_PER_PAGE);
         self.contents.get(&handle).is_some_and(|content| content.values.len() == sectors)
     }
 

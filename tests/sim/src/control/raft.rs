@@ -238,6 +238,7 @@ impl World {
         let now = self.control.state.clone();
         self.note_snapshots(&before, command);
         self.note_moves(command);
+        self.note_keepers(before.map());
         let claim = before.claims().iter().find(|claim| match command {
             Command::EndOpen(end) => {
                 (claim.volume, claim.node, &claim.owner)

@@ -3,6 +3,7 @@
 //! A run damages the data of one host at most. Such a run has no power loss and no failing device.
 
 use xsan_dataplane::io::DeviceRole;
+use xsan_dataplane::store::StoreView;
 use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT};
 
 use crate::plan::{MS, SECOND};
@@ -88,14 +89,17 @@ impl World {
         }
     }
 
-    /// Flips a bit in a destaged page of client data.
+    /// Flips a bit in a destaged page of client data, or of a fragment.
     pub fn rot_client_page(&mut self, host: usize) {
         let Some(process) = &self.hosts[host].process else { return };
         let device = &self.hosts[host].capacity;
         let mut pages = Vec::new();
         for block in 0..self.plan.blocks {
             let (group, key) = self.place_of(key(block));
-            let units = process.driver.stores().flat_map(|store| store.locate(group, key));
+            let units = process.driver.stores().flat_map(|store| {
+                let groups = store.fragment_groups().into_iter().chain([group]);
+                groups.flat_map(|group| store.locate(group, key))
+            });
             let offsets = units.filter_map(|unit| unit.device_offset);
             let in_unit =
                 |offset: u64| (0..PAGES_PER_UNIT as u64).map(move |page| offset + page * PAGE_SIZE as u64);

@@ -52,10 +52,12 @@ impl World {
 
     /// Loses a host and its data for good. Once its lease has ended, an operator removes the node by force.
     pub fn fault_lose_host(&mut self, host: usize, _: usize) {
-        if self.may_remove_another() && !self.is_leaving(host) && self.can_lose(host) {
+        let survives = if self.plan.cold.is_some() { self.can_destroy(&[host]) } else { self.can_lose(host) };
+        if self.may_remove_another() && !self.is_leaving(host) && survives {
             self.log(|| format!("host {host} is lost for good"));
             self.power_off(host);
             self.hosts[host].retired = true;
+            self.hosts[host].is_lost = true;
             self.after(OPERATOR_RETRY, Event::RemoveLostHost { host });
         }
     }

@@ -9,7 +9,7 @@ use xsan_protocol::ids::{VolumeHandle, VolumeId};
 use xsan_protocol::units::PageRange;
 
 use crate::plan::SECOND;
-use crate::workload::{PAGES_USED, key};
+use crate::workload::key;
 use crate::world::World;
 
 /// The volume that clients use.
@@ -28,7 +28,7 @@ impl World {
                 self.propose(host, Command::BeginSnapshot(new.into()));
             }
             (4, Some((volume, handle))) if self.clones().is_empty() => {
-                if self.ledger.snapshots.is_read(handle, self.plan.blocks) {
+                if self.ledger.snapshots.is_read(handle, &self.plan) {
                     let (name, request) = ("clone".to_owned(), self.random.below(u64::MAX));
                     let new = CloneSnapshot { snapshot: volume.0, name, created_unix_ms: 0, request };
                     return self.propose(host, Command::CloneSnapshot(new));
@@ -85,9 +85,14 @@ impl World {
             if self.hosts[host].process.is_none() {
                 continue;
             }
-            let (key, pages) = (key(block).with_handle(handle), PageRange::new(0, PAGES_USED));
+            let (key, pages) = (key(block).with_handle(handle), PageRange::new(0, self.plan.pages_used));
             self.submit_operation(None, host, GroupOperation::Read { key, pages });
         }
+    }
+
+    /// Starts to read all snapshots.
+    pub fn submit_snapshot_reads(&mut self) {
+        self.snapshots().into_iter().for_each(|(_, handle)| self.read_snapshot(handle));
     }
 
     /// Reads all snapshots on an idle cluster.
@@ -137,7 +142,7 @@ impl World {
                 let volumes = &self.control.state.map().volumes;
                 let (clone, snapshot) = (self.clones()[0], volumes.get(&VolumeId(new.snapshot)));
                 // A power loss of all hosts may have come between the request and its commit.
-                let read = |handle: &VolumeHandle| self.ledger.snapshots.is_read(*handle, self.plan.blocks);
+                let read = |handle: &VolumeHandle| self.ledger.snapshots.is_read(*handle, &self.plan);
                 let handle = snapshot.map(|snapshot| snapshot.handle).filter(read);
                 let content = handle.and_then(|handle| self.ledger.snapshots.contents.get(&handle));
                 let Some(values) = content.map(|content| content.values.clone()) else { return };

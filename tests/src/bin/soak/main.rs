@@ -2,6 +2,7 @@
 //!
 //! fio uses a bridge that reconnects, because its gateway's process may die.
 //! During each fault one client for each gateway reads and writes. All clients read the same pages.
+//! A further client verifies a volume with an erasure code, whose data cools and warms.
 //! After each fault the cluster must become healthy again.
 //! So two nodes are away at the same time only when one fault kills two or all of them.
 //!
@@ -12,6 +13,7 @@
 //!
 //! At the end it verifies all pages again and compares all replicas.
 
+mod cold;
 mod faults;
 
 use std::collections::BTreeMap;
@@ -28,6 +30,7 @@ use xsan_tests::load::fio::{Job, Load, Outcome};
 use xsan_tests::load::writer::{self, PageState, PageStates};
 use xsan_tests::support::tools::Export;
 
+use crate::cold::ColdLoad;
 use crate::faults::{ALL, Fault, Faults, KILLS};
 
 const MIB: u64 = 1 << 20;
@@ -147,6 +150,7 @@ fn run_faults(
     faults: &mut Faults<'_>,
     tallies: &mut Tallies,
 ) -> Result<Outcome> {
+    let mut cold = ColdLoad::start(cluster, seed)?;
     let bridge = Export::bridge(cluster.directory(), cluster.node(0).nbd, VOLUME, RECONNECT)?;
     let uri = bridge.uri();
     let runtime = Duration::from_secs_f64(arguments.minutes * 60.0);
@@ -161,6 +165,7 @@ fn run_faults(
             continue;
         }
         let at = started.elapsed().as_secs_f64();
+        cold.sample(cluster)?;
         let (fault, what, summary) = faults.inject_next(cluster)?;
         tallies.entry(fault).or_default().add(&summary);
         println!(
@@ -169,6 +174,7 @@ fn run_faults(
             summary.stall.as_millis(),
             elsewhere(fault, summary.stall_elsewhere)
         );
+        cold.on_fault_ended(cluster)?;
         next = (next + interval).max(Instant::now());
     }
     let outcome = load.finish(Duration::from_secs(1))?;
@@ -180,6 +186,7 @@ fn run_faults(
         "no fault was injected; run for longer, or with a shorter --interval"
     );
     ensure!(runtime < ALL_KINDS_WITHIN || missing.is_empty(), "never injected: {}", missing.join(", "));
+    cold.finish(cluster)?;
     Ok(outcome)
 }
 

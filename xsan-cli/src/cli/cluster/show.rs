@@ -32,16 +32,17 @@ fn health_sentence(status: &ClusterStatusReply) -> String {
     // The word `inactive` already describes this error.
     let mut errors = codes(&status.findings, Severity::Error);
     errors.retain(|code| *code != Check::GroupsUnavailable.code());
+    let lack = if groups.lacking_fragments == 0 { "lack replicas" } else { "lack replicas or fragments" };
     let what = match word {
         "inactive" => format!("{} without enough replicas, so their I/O has stopped", part(groups.inactive)),
         "degraded" if groups.at_risk > 0 => {
             let at_risk = groups.at_risk;
-            format!("{} lack replicas; one more failure stops the I/O of {at_risk}", part(groups.degraded))
+            format!("{} {lack}; one more failure stops the I/O of {at_risk}", part(groups.degraded))
         }
         "degraded" if errors.is_empty() => {
-            format!("{} lack replicas, but all I/O continues", part(groups.degraded))
+            format!("{} {lack}, but all I/O continues", part(groups.degraded))
         }
-        "degraded" => format!("{} lack replicas", part(groups.degraded)),
+        "degraded" => format!("{} {lack}", part(groups.degraded)),
         "error" => return format!("error: {}", join(errors)),
         "warning" => join(codes(&status.findings, Severity::Warning)),
         "resyncing" => format!("{} bring a replica up to date", part(groups.resyncing)),
@@ -74,6 +75,13 @@ pub fn cluster_status(status: &ClusterStatusReply) -> String {
             },
         ),
     ];
+    if status.fragment_bytes > 0 {
+        lines.push(("Fragments", format!("{} of the used space", Amount(status.fragment_bytes))));
+    }
+    for (index, usable) in status.usable.iter().enumerate() {
+        let (name, or) = if index == 0 { ("Room for", "") } else { ("", "or ") };
+        lines.push((name, format!("{or}{} as {}", Amount(usable.free_bytes), usable.layout)));
+    }
     if groups.total > 0 {
         let parts = [
             (groups.healthy, "complete"),
@@ -81,6 +89,8 @@ pub fn cluster_status(status: &ClusterStatusReply) -> String {
             (groups.inactive, "inactive"),
             (groups.resyncing, "resyncing"),
             (groups.at_risk, "at risk"),
+            (groups.lacking_fragments, "short of fragments"),
+            (groups.cold_unavailable, "with unreadable cold data"),
         ];
         let parts = parts
             .into_iter()

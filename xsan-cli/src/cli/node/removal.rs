@@ -230,6 +230,21 @@ mod tests {
     }
 
     #[test]
+    fn lost_fragments_are_not_described_as_zeros() {
+        let plan = NodePlan {
+            name: "n3".into(),
+            groups_lost: vec![7],
+            cold_groups_lost: 1,
+            volumes_lost: vec!["vm".into()],
+            keeper_moves: 2,
+            ..NodePlan::default()
+        };
+        let text = question(&plan, true);
+        assert!(text.starts_with("LOST: the cold data of 1 group"), "{text}");
+        assert!(text.contains("parts of vm will fail\nRemove node n3 (2 keepers and"), "{text}");
+    }
+
+    #[test]
     fn only_other_live_nodes_are_asked_about_a_removal() {
         let shown = |id| {
             other_addresses(&sample::cluster_status().nodes, id).iter().map(Address::to_string).collect()

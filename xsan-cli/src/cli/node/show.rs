@@ -36,9 +36,10 @@ fn configured_domain(stored: String) -> Option<String> {
 }
 
 pub fn nodes(nodes: &[NodeStatus]) -> String {
+    let has_keepers = nodes.iter().any(|status| status.keeper_groups > 0);
     let rows = nodes.iter().map(|status| {
         let node = status.node.clone().unwrap_or_default();
-        vec![
+        let mut row = vec![
             node.name,
             node.id.to_string(),
             state(status),
@@ -49,9 +50,11 @@ pub fn nodes(nodes: &[NodeStatus]) -> String {
             status.learner_groups.to_string(),
             status.used_bytes.map_or_else(|| "?".into(), |used| Amount(used).to_string()),
             Amount(status.capacity_bytes).to_string(),
-        ]
+        ];
+        row.extend(has_keepers.then(|| status.keeper_groups.to_string()));
+        row
     });
-    let columns = [
+    let mut columns = vec![
         Text("NODE"),
         Number("ID"),
         Text("STATE"),
@@ -63,6 +66,7 @@ pub fn nodes(nodes: &[NodeStatus]) -> String {
         Number("USED"),
         Number("CAPACITY"),
     ];
+    columns.extend(has_keepers.then_some(Number("KEEPERS")));
     table(&columns, rows)
 }
 
@@ -99,8 +103,11 @@ pub fn node(status: &NodeStatus, is_secure: bool) -> String {
     lines.push((
         "Groups",
         format!(
-            "primary of {}, replica of {}, learner of {}",
-            status.primary_groups, status.member_groups, status.learner_groups
+            "primary of {}, replica of {}, learner of {}{}",
+            status.primary_groups,
+            status.member_groups,
+            status.learner_groups,
+            keeper_of(status.keeper_groups)
         ),
     ));
     let space = match status.used_bytes {
@@ -174,15 +181,30 @@ fn stores(status: &NodeStatus) -> String {
     table(&columns, rows)
 }
 
+fn keeper_of(groups: u32) -> String {
+    if groups == 0 { String::new() } else { format!(", keeper of {groups}") }
+}
+
+/// Describes the roles of the node or device of a plan.
+pub fn roles(plan: &NodePlan) -> String {
+    format!("replica of {}, primary of {}{}", plan.groups, plan.primary_groups, keeper_of(plan.keeper_groups))
+}
+
+/// Returns a text such as `12 replicas, 3 keepers`.
+fn replicas_and_keepers(replicas: u32, keepers: u32) -> String {
+    let parts = [(replicas, "replica"), (keepers, "keeper")];
+    join(parts.into_iter().filter(|(number, _)| *number > 0).map(|(number, noun)| count(number, noun)))
+}
+
 /// Returns a text such as `12 replicas and 1.20 GiB to move, 12.0 s at 100 MiB/s (assumed)`.
 pub fn moves(plan: &NodePlan) -> String {
-    if plan.moves == 0 {
+    if plan.moves == 0 && plan.keeper_moves == 0 {
         return "no replica to move".into();
     }
     let how = if plan.rate_is_measured { "measured" } else { "assumed" };
     format!(
         "{} and {} to move, {} at {}/s ({how})",
-        count(plan.moves, "replica"),
+        replicas_and_keepers(plan.moves, plan.keeper_moves),
         Amount(plan.bytes_to_move),
         age(move_ms(plan)),
         Amount(plan.bytes_per_second)
@@ -192,18 +214,31 @@ pub fn moves(plan: &NodePlan) -> String {
 /// Describes the data that is lost when a node is removed with `--force`.
 pub fn losses(plan: &NodePlan) -> String {
     let mut parts = Vec::new();
-    if !plan.groups_lost.is_empty() {
+    let volumes = if plan.volumes_lost.is_empty() { "no volume".into() } else { join(&plan.volumes_lost) };
+    let without_replica = (plan.groups_lost.len() as u32).saturating_sub(plan.cold_groups_lost);
+    if without_replica > 0 {
+        let groups = count(without_replica, "group");
         parts.push(format!(
-            "LOST: the only copy of {}; parts of {} will read as zeros or as older data",
-            count(plan.groups_lost.len() as u64, "group"),
-            if plan.volumes_lost.is_empty() { "no volume".into() } else { join(&plan.volumes_lost) }
+            "LOST: the only copy of {groups}; parts of {volumes} will read as zeros or as older data"
         ));
     }
-    if plan.volumes_lost.iter().any(|label| label.ends_with(" (data)")) {
+    if without_replica > 0 && plan.volumes_lost.iter().any(|label| label.ends_with(" (data)")) {
         parts.push("object stores and file systems return errors instead, and have to be deleted".to_owned());
     }
-    if plan.groups_in_doubt > 0 {
-        let groups = count(plan.groups_in_doubt, "group");
+    if plan.cold_groups_lost > 0 {
+        let groups = count(plan.cold_groups_lost, "group");
+        parts.push(format!(
+            "LOST: the cold data of {groups}, because too few fragments are left; reads of parts of {volumes} will fail"
+        ));
+    }
+    if plan.cold_groups_in_doubt > 0 {
+        let groups = count(plan.cold_groups_in_doubt, "group");
+        parts.push(format!(
+            "AT RISK: the cold data of {groups} needs other keepers that are down or incomplete"
+        ));
+    }
+    if plan.groups_in_doubt > plan.cold_groups_in_doubt {
+        let groups = count(plan.groups_in_doubt - plan.cold_groups_in_doubt, "group");
         parts.push(format!(
             "AT RISK: {groups} may lose writes, because no other live node surely has a complete copy"
         ));
@@ -244,7 +279,7 @@ pub fn plan(plan: &NodePlan) -> String {
     };
     facts(&[
         ("Node", plan.name.clone()),
-        ("Groups", format!("replica of {}, primary of {}", plan.groups, plan.primary_groups)),
+        ("Groups", roles(plan)),
         ("Moves", moves(plan)),
         ("Risk", risk),
         ("Result", verdict),
@@ -254,9 +289,12 @@ pub fn plan(plan: &NodePlan) -> String {
 
 /// Describes the progress of a node's removal.
 pub fn progress(node: &NodeStatus, groups: &GroupCounts) -> String {
-    let left = node.member_groups + node.learner_groups;
-    match left {
-        0 => "no replica left; the node leaves when it is no voter and no volume is attached there".into(),
-        left => format!("{} left; resync: {}", count(left, "replica"), resync(groups)),
+    match (node.member_groups + node.learner_groups, node.keeper_groups) {
+        (0, 0) => {
+            "no replica left; the node leaves when it is no voter and no volume is attached there".into()
+        }
+        (replicas, keepers) => {
+            format!("{} left; resync: {}", replicas_and_keepers(replicas, keepers), resync(groups))
+        }
     }
 }

@@ -5,6 +5,7 @@ use xsan_client::view::volume::{access_name, durability, nbd_addresses};
 use xsan_nodekit::size::Size;
 use xsan_protocol::proto::{ClusterMap, Limits, Node, Volume, VolumeStatus};
 
+use crate::cli::cold;
 use crate::cli::vm::hold_text;
 use crate::text::{Number, Text, facts, join, size_if_known, table, time};
 
@@ -135,9 +136,14 @@ pub fn volume(status: &VolumeStatus, map: &ClusterMap) -> String {
         "Attached",
         if status.attached.is_empty() { "nowhere".into() } else { join(&status.attached) },
     ));
+    let cold = cold::facts(status.footprint.as_ref(), "with snapshots and clones");
     if let Some(used) = status.used_bytes {
-        lines.push(("Used", format!("{} in each replica", Size(used))));
+        lines.push((
+            "Used",
+            format!("{}{}", Size(used), if cold.is_empty() { " in each replica" } else { "" }),
+        ));
     }
+    lines.extend(cold);
     let saved = status.saved_bytes.unwrap_or_default();
     if volume.compression != 0 || saved > 0 {
         let saves = status.saved_bytes.map_or_else(String::new, |_| {

@@ -4,9 +4,11 @@
 //!
 //! Invariants
 //! - Only `put` and `take` change places of groups. They keep the stores' byte counts consistent.
+//! - Room counts replicas and fragments together. The balance counts each kind by itself: see `keepers::moves`.
 
 use std::collections::BTreeMap;
 
+use xsan_protocol::cold::FragmentGroup;
 use xsan_protocol::ids::{GroupId, NodeId, StoreId};
 use xsan_protocol::limits::STORE_HOME_GROUPS_MAX;
 use xsan_protocol::mutation::Mutation;
@@ -23,6 +25,11 @@ use crate::state::Departure;
 /// Every store counts with the median capacity here.
 /// Without this, a few large stores would make the others look full.
 const BASE_PART: u64 = 64;
+/// A replica of a group with keepers counts this many base amounts.
+/// Its hot data comes and goes, and must not move the replica each time.
+const COOLING_BASES: u64 = 8;
+/// Like `BASE_PART`, for keepers.
+const KEEPER_BASE_PART: u64 = 16;
 /// The fill of a full store. Fill levels are fractions of this.
 pub const FULL: u64 = 1_000_000_000_000;
 
@@ -46,8 +53,8 @@ pub struct Store {
     pub replica: Replica,
     /// The number of the failure domain.
     domain: usize,
-    media: Media,
-    is_encrypted: bool,
+    pub media: Media,
+    pub is_encrypted: bool,
     /// Its device is being removed.
     pub is_leaving: bool,
     pub access: Access,
@@ -58,9 +65,39 @@ pub struct Store {
     arriving: u64,
     /// Bytes of replicas that are placed elsewhere.
     leaving: u64,
-    replicas: u64,
-    /// The `replicas` of groups that have a home, on any node.
+    /// The reported bytes of all replicas.
+    replica_bytes: u64,
+    /// The number of base amounts of the replicas that are placed here.
+    bases: u64,
+    /// Replicas of groups that have a home, on any node.
     home_replicas: usize,
+    pub fragments: Fragments,
+}
+
+/// The sums of the keepers that are placed on a store.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Fragments {
+    /// The reported bytes of all fragments, also of keepers that are placed elsewhere.
+    held: u64,
+    /// Bytes of the keepers when they are complete.
+    pub planned: u64,
+    /// The part of `planned` that is missing.
+    pub arriving: u64,
+    pub keepers: u64,
+    /// The `keepers` of groups that have a home.
+    pub home_keepers: u64,
+}
+
+impl Store {
+    /// The number that `STORE_HOME_GROUPS_MAX` limits.
+    pub const fn home_groups(&self) -> usize {
+        self.home_replicas + self.fragments.home_keepers as usize
+    }
+
+    /// The used bytes, including all replicas and fragments on their way here.
+    const fn filled(&self) -> u64 {
+        self.used + self.arriving + self.fragments.arriving
+    }
 }
 
 /// The state of a replica at one place of its group.
@@ -89,6 +126,8 @@ pub struct Group {
     pub spread: Spread,
     pub is_encrypted: bool,
     pub home: Option<NodeId>,
+    /// Whether cold data leaves the replicas.
+    pub cools: bool,
     /// Bytes of a complete replica; `None` if no node with one has reported.
     pub bytes: Option<u64>,
     pub places: Vec<Place>,
@@ -96,6 +135,12 @@ pub struct Group {
     pub acting: usize,
     /// Whether a replica may exist on a node that was down when this leader was elected.
     pub may_have_down_replica: bool,
+}
+
+impl Group {
+    const fn bases(&self) -> u64 {
+        if self.cools { COOLING_BASES } else { 1 }
+    }
 }
 
 /// How much a copy of a group to one store matters. It decides how far the copy may fill the store.
@@ -115,6 +160,8 @@ pub struct Layout<'a> {
     pub fill_limit_percent: u64,
     /// The bytes that each replica counts in addition to its data.
     base_bytes: u64,
+    /// The same for each keeper.
+    pub keeper_base_bytes: u64,
 }
 
 impl<'a> Layout<'a> {
@@ -154,8 +201,10 @@ impl<'a> Layout<'a> {
                     used: used_bytes,
                     arriving: 0,
                     leaving: 0,
-                    replicas: 0,
+                    replica_bytes: 0,
+                    bases: 0,
                     home_replicas: 0,
+                    fragments: Fragments::default(),
                 });
             }
         }
@@ -164,9 +213,11 @@ impl<'a> Layout<'a> {
         capacities.sort_unstable();
         let middle = capacities.get(capacities.len() / 2).copied().unwrap_or(0);
         let base_bytes = middle / BASE_PART * capacities.len() as u64 / replicas;
+        let keepers: u64 = state.groups().filter_map(|(pool, _)| Some(u64::from(pool.code?.width()))).sum();
+        let keeper_base_bytes = (middle / KEEPER_BASE_PART * capacities.len() as u64 / keepers.max(1)).max(1);
         let fill_limit_percent = u64::from(state.settings().fill_limit_percent);
         stores.sort_by_key(|store| (store.replica.node, store.replica.store));
-        Self { usage, stores, groups: Vec::new(), fill_limit_percent, base_bytes }
+        Self { usage, stores, groups: Vec::new(), fill_limit_percent, base_bytes, keeper_base_bytes }
     }
 
     pub fn store_of(&self, replica: Replica) -> Option<usize> {
@@ -176,8 +227,13 @@ impl<'a> Layout<'a> {
 
     /// Bytes of the group that `store` has.
     pub fn held(&self, group: &Group, store: usize) -> u64 {
+        self.reported(group.id, store)
+    }
+
+    /// Bytes that `store` has under the number of a group or of its fragments.
+    pub fn reported(&self, id: GroupId, store: usize) -> u64 {
         let Replica { node, store } = self.stores[store].replica;
-        self.usage.replicas.get(&(group.id, node, store)).copied().unwrap_or(0)
+        self.usage.replicas.get(&(id, node, store)).copied().unwrap_or(0)
     }
 
     /// Bytes of the group that `store` lacks.
@@ -190,13 +246,18 @@ impl<'a> Layout<'a> {
         group.bytes.is_some_and(|bytes| 2 * self.held(group, store) >= bytes)
     }
 
-    /// Counts the bytes of existing replicas. Call it before any group is placed.
+    /// Counts the bytes of existing replicas and fragments. Call it before any group is placed.
     ///
     /// All replicas count as leaving until `put` places them.
     pub fn count_replicas(&mut self) {
-        for ((_, node, store), bytes) in &self.usage.replicas {
-            if let Some(index) = self.store_of(Replica { node: *node, store: *store }) {
-                self.stores[index].leaving += bytes;
+        for ((id, node, store), bytes) in &self.usage.replicas {
+            let Some(index) = self.store_of(Replica { node: *node, store: *store }) else { continue };
+            let store = &mut self.stores[index];
+            if FragmentGroup::of(*id).is_some() {
+                store.fragments.held += bytes;
+            } else {
+                store.leaving += bytes;
+                store.replica_bytes += bytes;
             }
         }
     }
@@ -207,7 +268,7 @@ impl<'a> Layout<'a> {
         let store = &mut self.stores[place.store];
         store.leaving = store.leaving.saturating_sub(held);
         store.arriving += missing;
-        store.replicas += 1;
+        store.bases += self.groups[group].bases();
         store.home_replicas += usize::from(self.groups[group].home.is_some());
         self.groups[group].places.push(place);
     }
@@ -219,7 +280,7 @@ impl<'a> Layout<'a> {
         let store = &mut self.stores[place.store];
         store.leaving += held;
         store.arriving = store.arriving.saturating_sub(missing);
-        store.replicas -= 1;
+        store.bases -= self.groups[group].bases();
         store.home_replicas -= usize::from(self.groups[group].home.is_some());
         place
     }
@@ -236,13 +297,19 @@ impl<'a> Layout<'a> {
         let store = &self.stores[store];
         let limit = u128::from(store.capacity) * u128::from(percent) / 100;
         let limit = u64::try_from(limit).expect("a percentage of the capacity");
-        (store.used + store.arriving).saturating_sub(limit)
+        store.filled().saturating_sub(limit)
     }
 
-    fn has_room(&self, store: usize, bytes: u64, percent: u64) -> bool {
+    /// Whether `store` exceeds the percentage even without the replicas and fragments that are placed elsewhere.
+    pub fn stays_above(&self, store: usize, percent: u64) -> bool {
+        let Store { leaving, fragments, .. } = self.stores[store];
+        self.excess(store, percent)
+            > leaving + (fragments.held + fragments.arriving).saturating_sub(fragments.planned)
+    }
+
+    pub fn has_room(&self, store: usize, bytes: u64, percent: u64) -> bool {
         let limit = u128::from(self.stores[store].capacity) * u128::from(percent) / 100;
-        let filled = self.stores[store].used + self.stores[store].arriving;
-        u128::from(filled) + u128::from(bytes) <= limit
+        u128::from(self.stores[store].filled()) + u128::from(bytes) <= limit
     }
 
     pub fn urgency(&self, group: &Group, store: usize) -> Urgency {
@@ -267,7 +334,7 @@ impl<'a> Layout<'a> {
             Urgency::Stopped => 100,
         };
         let has_space = missing == 0 || self.has_room(store, missing, percent);
-        let has_row = group.home.is_none() || self.stores[store].home_replicas < STORE_HOME_GROUPS_MAX;
+        let has_row = group.home.is_none() || self.stores[store].home_groups() < STORE_HOME_GROUPS_MAX;
         self.may_hold(group, store) && has_row && (has_space || Mutation::TargetSpaceIgnored.is_on())
     }
 
@@ -285,24 +352,46 @@ impl<'a> Layout<'a> {
     /// Whether `store` is at the group's home, and has room for the replicas that are placed there.
     pub fn keeps_at_home(&self, group: &Group, store: usize) -> bool {
         let (_, percent) = home_fill_percents(self.fill_limit_percent);
-        self.is_home(group, store) && self.excess(store, percent) <= self.stores[store].leaving
+        self.is_home(group, store) && !self.stays_above(store, percent)
     }
 
-    /// Bytes that `store` will hold, including the base amount of each replica.
+    /// Bytes of replicas that `store` will hold, including their base amounts.
     pub fn load(&self, store: usize) -> u64 {
         let store = &self.stores[store];
-        (store.used + store.arriving + store.replicas * self.base_bytes).saturating_sub(store.leaving)
+        // Stubs take slots and fragments take units. `used` has only the scarcer of the two, so it is not their sum.
+        let used = if store.fragments.held == 0 { store.used } else { store.replica_bytes };
+        (used + store.arriving + store.bases * self.base_bytes).saturating_sub(store.leaving)
     }
 
     /// Bytes that a replica of the group adds to the load of its store.
     pub fn weight(&self, group: &Group) -> u64 {
-        group.bytes.unwrap_or(0) + self.base_bytes
+        group.bytes.unwrap_or(0) + group.bases() * self.base_bytes
     }
 
-    /// The fill of `store` with the given load, as a fraction of `FULL`.
+    /// The capacity that the fragments of `store` leave for replicas.
+    pub fn replica_capacity(&self, store: usize) -> u64 {
+        self.stores[store].capacity.saturating_sub(self.stores[store].fragments.planned).max(1)
+    }
+
+    /// The fill of that capacity with the given load, as a fraction of `FULL`.
     pub fn fill(&self, store: usize, load: u64) -> u64 {
-        let fill = u128::from(load) * u128::from(FULL) / u128::from(self.stores[store].capacity);
-        u64::try_from(fill).unwrap_or(u64::MAX)
+        fraction(load, self.replica_capacity(store))
+    }
+
+    /// Bytes of fragments that `store` will hold, including the base amount of each keeper.
+    pub fn keeper_load(&self, store: usize) -> u64 {
+        let fragments = self.stores[store].fragments;
+        fragments.planned + fragments.keepers * self.keeper_base_bytes
+    }
+
+    /// The fill of the whole `store` with the given load, as a fraction of `FULL`.
+    pub fn keeper_fill(&self, store: usize, load: u64) -> u64 {
+        fraction(load, self.stores[store].capacity)
+    }
+
+    /// Whether `store` has keepers, and no group wants a replica on it.
+    pub fn is_cold_tier(&self, store: usize) -> bool {
+        self.stores[store].fragments.keepers > 0 && !self.groups.iter().any(|group| self.suits(group, store))
     }
 
     /// Whether no place of the group would fail together with `store`. The place number `except` is ignored.
@@ -321,6 +410,10 @@ impl<'a> Layout<'a> {
     pub fn suits(&self, group: &Group, store: usize) -> bool {
         group.media == Media::Any || group.media == self.stores[store].media
     }
+}
+
+fn fraction(load: u64, capacity: u64) -> u64 {
+    u64::try_from(u128::from(load) * u128::from(FULL) / u128::from(capacity)).unwrap_or(u64::MAX)
 }
 
 /// A store that has most of a group may take the rest of it up to this fill.

@@ -37,7 +37,9 @@ struct Move {
 }
 
 /// Plans moves as long as one improves the balance. Returns whether any replica is moving.
-pub fn balance(layout: &mut Layout<'_>, is_balancing: bool) -> bool {
+///
+/// `keepers_move`: the capacity that is left for replicas still changes, so they do not move by fill yet.
+pub fn balance(layout: &mut Layout<'_>, is_balancing: bool, keepers_move: bool) -> bool {
     let moving = layout.groups.iter().filter(|group| is_moving(layout, group)).count();
     if !is_healthy(layout) {
         return is_balancing && moving > 0;
@@ -49,7 +51,7 @@ pub fn balance(layout: &mut Layout<'_>, is_balancing: bool) -> bool {
         && let Some(next) = off_leaving_store(layout)
             .or_else(|| misplaced(layout, &nodes))
             .or_else(|| homeward(layout))
-            .or_else(|| next_move(layout, slack, &nodes))
+            .or_else(|| if keepers_move { None } else { next_move(layout, slack, &nodes) })
     {
         let from = layout.take(next.group, next.place).store;
         layout.put(next.group, Place { store: next.to, state: ReplicaState::Planned });
@@ -71,7 +73,7 @@ fn is_moving(layout: &Layout<'_>, group: &Group) -> bool {
 }
 
 /// Whether the space of every store is known, and no replica is missing that could be placed.
-fn is_healthy(layout: &Layout<'_>) -> bool {
+pub fn is_healthy(layout: &Layout<'_>) -> bool {
     let acts = |place: &Place| {
         place.state == ReplicaState::Acting || layout.stores[place.store].access == Access::Closed
     };
@@ -170,8 +172,9 @@ fn may_move_within_node(group: &Group) -> bool {
 /// `busy`: nodes on which a replica already changes its store.
 fn next_move(layout: &Layout<'_>, slack: Slack, busy: &BTreeSet<NodeId>) -> Option<Move> {
     let fill = |store: usize| layout.fill(store, layout.load(store));
-    let capacity: u128 = layout.stores.iter().map(|store| u128::from(store.capacity)).sum();
-    let load: u128 = (0..layout.stores.len()).map(|store| u128::from(layout.load(store))).sum();
+    let counted: Vec<usize> = (0..layout.stores.len()).filter(|store| !layout.is_cold_tier(*store)).collect();
+    let capacity: u128 = counted.iter().map(|store| u128::from(layout.replica_capacity(*store))).sum();
+    let load: u128 = counted.into_iter().map(|store| u128::from(layout.load(store))).sum();
     let mean = u64::try_from(load * u128::from(FULL) / capacity.max(1)).unwrap_or(u64::MAX);
     let (high, low) = (mean / 100 * (100 + slack.above), mean / 100 * (100 - slack.below));
     let mut order: Vec<(u64, usize)> = (0..layout.stores.len()).map(|store| (fill(store), store)).collect();

@@ -7,6 +7,7 @@ use crate::state::Departure;
 
 mod fleet;
 mod homes;
+mod keepers;
 
 use fleet::{CAPACITY, Fleet, MIB};
 

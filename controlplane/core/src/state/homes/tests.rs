@@ -229,7 +229,7 @@ fn beyond_the_limits_volumes_use_the_common_pool() {
     let mut state = cluster(3);
     let create = |min_replicas: &u8| {
         let rules = Pool { min_replicas: *min_replicas, ..pool(&state, "vm").clone() };
-        state.pool_for(&at_home(&rules, Some(NodeId(1))), &mut Touched::default()).is_ok()
+        state.pool_for("vm", &at_home(&rules, Some(NodeId(1))), &mut Touched::default()).is_ok()
     };
     let count = (10..100).filter(create).count();
     assert_eq!(count * usize::from(GROUPS_PER_HOME), STORE_HOME_GROUPS_MAX);

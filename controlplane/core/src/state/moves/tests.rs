@@ -169,7 +169,7 @@ fn no_store_can_get_more_groups_than_its_checkpoint_lists() {
     let mut state = at_level_holds();
     let mut create = |min_replicas: u8| {
         let pool = Pool { replica_count: 1, min_replicas, group_count: 1, ..Pool::default() };
-        state.pool_for(&pool, &mut Touched::default()).map(drop)
+        state.pool_for("vm", &pool, &mut Touched::default()).map(drop)
     };
     assert!((1..xsan_protocol::limits::POOLS_MAX as u8).all(|kind| create(kind).is_ok()));
     assert_eq!(create(u8::MAX), Err(StateError::TooManyPools));

@@ -78,6 +78,14 @@ fn commands_and_replies_survive_their_encoding() {
             log_end: Some(Default::default()),
             founding: 7,
         }),
+        Command::CreatePolicy(crate::sample::bulk(4, 2)),
+        Command::ChangeKeepers(proto::command::ChangeKeepers {
+            changes: vec![proto::command::KeeperChange {
+                group: 1,
+                expected_epoch: 2,
+                keepers: vec![proto::Keeper { node: 3, store: 4, position: 5, incoming: true }],
+            }],
+        }),
         Command::RestoreMinimum(proto::command::RestoreMinimum { pool: 1 }),
         Command::SetAddress(proto::command::SetAddress {
             node: 1,

@@ -1,5 +1,7 @@
 //! A cluster with the real planner, leases and state. Its data processes only copy and count bytes.
 
+mod fragments;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -31,7 +33,8 @@ type Place = (GroupId, NodeId, StoreId);
 
 pub struct Fleet {
     pub planner: Planner,
-    state: ClusterState,
+    pub state: ClusterState,
+    pub fragments: fragments::Fragments,
     leases: LeaseTable,
     now: BootTime,
     stopped: BTreeSet<NodeId>,
@@ -63,8 +66,13 @@ impl Fleet {
     }
 
     pub fn with_policy(level: FeatureLevel, nodes: u32, replica_count: u8, policy: &str) -> Self {
+        Self::without_volume(level, nodes).with_volume(replica_count, policy)
+    }
+
+    fn without_volume(level: FeatureLevel, nodes: u32) -> Self {
         let now = BootTime(1);
         let mut fleet = Self {
+            fragments: fragments::Fragments::default(),
             planner: Planner::default(),
             state: ClusterState::default(),
             leases: LeaseTable::new(now, GRACE),
@@ -84,7 +92,11 @@ impl Fleet {
             next_incarnation: 0,
         };
         (0..nodes).for_each(|_| fleet.add_node(level, CAPACITY, ""));
-        fleet.state.apply(&Command::CreateVolume(
+        fleet
+    }
+
+    fn with_volume(mut self, replica_count: u8, policy: &str) -> Self {
+        self.state.apply(&Command::CreateVolume(
             NewVolume {
                 name: "vm".into(),
                 size_bytes: 1 << 30,
@@ -100,10 +112,10 @@ impl Fleet {
             }
             .into(),
         ));
-        assert_eq!(fleet.groups(), usize::from(GROUP_COUNT));
+        assert_eq!(self.groups(), usize::from(GROUP_COUNT));
         let change = SettingsChange { down_out_interval: Some(DOWN_OUT), ..Default::default() };
-        fleet.state.apply(&Command::ChangeSettings(change.into()));
-        fleet
+        self.state.apply(&Command::ChangeSettings(change.into()));
+        self
     }
 
     fn add_node(&mut self, level: FeatureLevel, capacity: u64, failure_domain: &str) {
@@ -145,6 +157,7 @@ impl Fleet {
         let process = sample::process(StoreId(0), incarnation);
         let store = |((_, id), capacity): (&(NodeId, StoreId), &u64)| Store {
             id: *id,
+            device: format!("/dev/{}", id.0 % 10),
             capacity_bytes: *capacity,
             media: if self.hard_disks.contains(&node) { "hdd" } else { "ssd" }.to_owned(),
             ..process.stores[0].clone()
@@ -245,7 +258,7 @@ impl Fleet {
 
     fn used(&self, store: (NodeId, StoreId)) -> u64 {
         let here = self.state.groups().filter_map(|(_, group)| self.held.get(&(group.id, store.0, store.1)));
-        here.sum()
+        here.sum::<u64>() + self.fragments.used(store)
     }
 
     pub fn pass(&mut self, time: Duration) {
@@ -270,7 +283,7 @@ impl Fleet {
             };
             self.leases.on_beat(self.now, &beat, incarnation, true);
         }
-        let proposals = self.copy();
+        let proposals = [self.copy(), self.fill_keepers()].concat();
         let usage = self.usage();
         let changes =
             self.planner.plan(self.now, &self.state, &mut self.leases, &proposals, &self.slow, &usage);
@@ -284,6 +297,7 @@ impl Fleet {
         });
         begun.collect::<Vec<Place>>().into_iter().for_each(|place| self.start_copy(place));
         self.state.apply(&Command::ReconfigureGroups(changes.into_iter().collect()));
+        self.change_keepers();
         self.leases.release();
         self.write();
         self.free();
@@ -348,12 +362,12 @@ impl Fleet {
         });
     }
 
-    fn usage(&self) -> Usage {
+    pub fn usage(&self) -> Usage {
         let space =
             |(store, capacity_bytes)| (store, StoreSpace { capacity_bytes, used_bytes: self.used(store) });
         let reports = |node: &NodeId| !self.stopped.contains(node) && !self.silent.contains(node);
         let stores = self.up_stores().filter(|((node, _), _)| reports(node)).map(space).collect();
-        let up = self.held.iter().filter(|((_, node, _), _)| reports(node));
+        let up = self.held.iter().chain(&self.fragments.held).filter(|((_, node, _), _)| reports(node));
         Usage { stores, replicas: up.map(|(place, bytes)| (*place, *bytes)).collect() }
     }
 

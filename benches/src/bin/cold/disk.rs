@@ -1,0 +1,49 @@
+//! A volume of XSAN or an image of Ceph, as fio uses it.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Result;
+use xsan_tests::cluster::Cluster;
+use xsan_tests::load::fio::{Job, Outcome, Target};
+
+/// Pattern, size of a request, and depth.
+pub type Load = (&'static str, &'static str, u32);
+
+pub struct Disk {
+    pub name: &'static str,
+    pub size: u64,
+    /// Options that choose fio's engine and its storage.
+    pub engine: Vec<String>,
+    pub environment: Vec<(&'static str, PathBuf)>,
+    pub report: PathBuf,
+}
+
+impl Disk {
+    /// Creates a volume with three replicas, and a policy of the same name with further options.
+    pub fn create(cluster: &Cluster, name: &'static str, size: u64, options: &str) -> Result<Self> {
+        cluster.run(format!("policy create {name} --replica-count 3 {options}").trim_end())?;
+        cluster.run(&format!("volume create --name {name} --size {size} --policy {name}"))?;
+        cluster.connect(0, name)?;
+        let engine = vec!["--ioengine=nbd".to_owned(), format!("--uri={}", cluster.uri(0, name))];
+        Ok(Self { name, size, engine, environment: Vec::new(), report: cluster.directory().join("fio.json") })
+    }
+
+    /// Without `seconds`, the load passes over the disk once. `options` override all others.
+    pub fn run(
+        &self,
+        (pattern, block_size, depth): Load,
+        seconds: Option<u64>,
+        options: &[&str],
+    ) -> Result<Outcome> {
+        let seed = u64::from(xsan_nodekit::random::number() as u32);
+        let (target, runtime) = (Target::Engine(&self.engine), seconds.map(Duration::from_secs));
+        let job = Job { target, pattern, block_size, depth, runtime, ..Job::plain("", self.size, seed) };
+        job.run_in(&self.environment, &[&["--lat_percentiles=1"], options].concat(), &self.report)
+    }
+
+    pub fn fill(&self, offset: u64, size: u64) -> Result<()> {
+        let options = ["--refill_buffers", &format!("--offset={offset}"), &format!("--size={size}")];
+        self.run(("write", "1m", 4), None, &options).map(drop)
+    }
+}

@@ -1,0 +1,51 @@
+//! Measures erasure codes and tiers: see `benches/cold`.
+
+mod ceph;
+mod codes;
+mod disk;
+mod tiers;
+mod writes;
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+use clap::{Parser, ValueEnum};
+use xsan_protocol::cold::ErasureCode;
+
+const MIB: u64 = 1 << 20;
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Case {
+    Writes,
+    #[value(name = "2+1")]
+    ThreeNodes,
+    #[value(name = "4+2")]
+    SixNodes,
+    Tiers,
+}
+
+#[derive(Parser)]
+struct Arguments {
+    #[arg(long, value_delimiter = ',', default_value = "writes,2+1,4+2,tiers")]
+    cases: Vec<Case>,
+    /// The directory of Ceph's programs.
+    #[arg(long)]
+    ceph: Option<PathBuf>,
+    /// The size of the volumes of the cases `2+1` and `4+2`.
+    #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u64).range(64..=1 << 20))]
+    mib: u64,
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..))]
+    rounds: u8,
+}
+
+fn main() -> Result<()> {
+    let Arguments { cases, ceph, mib, rounds } = Arguments::parse();
+    cases.iter().try_for_each(|case| match case {
+        Case::Writes => writes::measure(rounds),
+        Case::ThreeNodes => {
+            codes::measure(ErasureCode { data: 2, parity: 1 }, mib * MIB, rounds, ceph.as_deref())
+        }
+        Case::SixNodes => codes::measure(ErasureCode { data: 4, parity: 2 }, mib * MIB, rounds, None),
+        Case::Tiers => tiers::measure(),
+    })
+}

@@ -1,0 +1,144 @@
+//! The state of the keepers of a group, from the map, the health of their nodes, and the report of the primary.
+//!
+//! As with replicas, a group counts whether or not it has data.
+
+use std::collections::BTreeMap;
+
+use xsan_control_core::state::ClusterState;
+use xsan_protocol::cold::{ErasureCode, FragmentGroup, Keeper};
+use xsan_protocol::ids::{GroupId, Lineage};
+use xsan_protocol::map::{Group, Pool};
+use xsan_protocol::proto;
+
+use super::survey::Survey;
+
+/// The present keepers of a group.
+#[derive(Clone, Copy, Debug)]
+pub struct Keepers {
+    code: ErasureCode,
+    /// Their node serves, and their store works.
+    live: u8,
+    /// They are live, and the primary knows of no fragment that they lack.
+    complete: u8,
+}
+
+impl Keepers {
+    /// Returns `None` if the pool has no code.
+    pub fn of(survey: &Survey, pool: &Pool, group: &Group) -> Option<Self> {
+        Self::among(survey, pool, group, |_| true)
+    }
+
+    /// Like `of`, if only the chosen keepers were left.
+    pub fn among(
+        survey: &Survey,
+        pool: &Pool,
+        group: &Group,
+        is_chosen: impl Fn(&Keeper) -> bool,
+    ) -> Option<Self> {
+        let mut keepers = Self { code: pool.code?, live: 0, complete: 0 };
+        let incomplete = incomplete_positions(survey, group);
+        for keeper in group.present_keepers() {
+            if is_chosen(keeper) && survey.serves_store(keeper.node, keeper.store) {
+                keepers.live += 1;
+                keepers.complete += u8::from(incomplete >> keeper.position & 1 == 0);
+            }
+        }
+        Some(keepers)
+    }
+
+    pub const fn lack_fragments(self) -> bool {
+        self.complete < self.code.width()
+    }
+
+    /// Whether too few keepers are live to decode any unit.
+    pub const fn are_too_few(self) -> bool {
+        self.live < self.code.data
+    }
+
+    /// The number of further keepers that may fail. `None`: some units may have too few fragments already.
+    pub const fn spare(self) -> Option<u8> {
+        self.complete.checked_sub(self.code.data)
+    }
+
+    /// Whether one more failure stops reads of cold data.
+    pub const fn are_at_risk(self) -> bool {
+        self.code.parity > 0 && !self.are_too_few() && self.complete <= self.code.data
+    }
+}
+
+/// Only the present primary's report counts.
+fn report<'a>(survey: &'a Survey, group: &Group) -> Option<&'a proto::MissingFragments> {
+    let data = survey.answers.get(&group.primary?)?.status.data.as_ref()?;
+    data.missing_fragments.iter().find(|missing| missing.group == group.id.0)
+}
+
+fn incomplete_positions(survey: &Survey, group: &Group) -> u32 {
+    report(survey, group).map_or(0, |missing| missing.positions)
+}
+
+/// Whether the primary fills an incoming keeper, or rebuilds fragments of a present one.
+pub fn are_filling(survey: &Survey, group: &Group) -> bool {
+    group.keepers.iter().any(|keeper| keeper.is_incoming)
+        || report(survey, group).is_some_and(|missing| missing.positions != 0 && missing.lost_units == 0)
+}
+
+/// The groups with lost units, by the lineage of the volumes that have these units.
+pub fn losses(survey: &Survey) -> BTreeMap<Lineage, Vec<GroupId>> {
+    let mut losses = BTreeMap::<_, Vec<_>>::new();
+    for (_, group) in survey.state.groups().filter(|(pool, _)| pool.code.is_some()) {
+        for lost in report(survey, group).iter().flat_map(|missing| &missing.lost_lineages) {
+            let moved = survey.state.map().moves.iter().find(|(_, one)| one.to.0 == *lost);
+            losses.entry(moved.map_or(Lineage(*lost), |(from, _)| *from)).or_default().push(group.id);
+        }
+    }
+    losses
+}
+
+/// Counts the groups with such a keeper, present or incoming.
+pub fn count_groups(state: &ClusterState, is_counted: impl Fn(&Keeper) -> bool) -> u32 {
+    state.groups().filter(|(_, group)| group.keepers.iter().any(&is_counted)).count() as u32
+}
+
+/// The space of all fragments on the nodes that answer.
+pub fn fragment_bytes(survey: &Survey) -> u64 {
+    let reports = survey.answers.values().filter_map(|answer| answer.status.data.as_ref()?.space.as_ref());
+    let held = reports.flat_map(|report| &report.stores).flat_map(|store| &store.replicas);
+    held.filter(|one| FragmentGroup::of(GroupId(one.group)).is_some()).map(|one| one.bytes).sum()
+}
+
+/// Lists the keepers of a group and its vacant positions, in order.
+pub fn describe(survey: &Survey, code: ErasureCode, group: &Group) -> Vec<proto::BlockKeeper> {
+    let is_vacant = |position: &u8| group.present_keepers().all(|keeper| keeper.position != *position);
+    let vacant = (0..code.width()).filter(is_vacant).map(|position| proto::BlockKeeper {
+        position: position.into(),
+        state: "vacant".to_owned(),
+        ..proto::BlockKeeper::default()
+    });
+    let listed = group.keepers.iter().map(|keeper| {
+        let state = if keeper.is_incoming {
+            "incoming"
+        } else if !survey.serves_store(keeper.node, keeper.store) {
+            "down"
+        } else if incomplete_positions(survey, group) >> keeper.position & 1 != 0 {
+            "incomplete"
+        } else {
+            "up"
+        };
+        let store = survey.store(keeper.node, keeper.store).cloned().unwrap_or_default();
+        proto::BlockKeeper {
+            position: keeper.position.into(),
+            state: state.to_owned(),
+            node_name: survey.state.node_name(keeper.node),
+            store: keeper.store.0,
+            device: store.device,
+            media: store.media,
+            encrypted: store.encrypted,
+        }
+    });
+    let mut all = Vec::from_iter(vacant.chain(listed));
+    all.sort_by_key(|keeper| keeper.position);
+    all
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,201 @@
+//! Tests that status, health and plans count fragments.
+
+use xsan_control_core::state::Departure;
+use xsan_control_core::state::command::{Command, LeaveNode, Reply, SetPolicy};
+use xsan_protocol::error::Code;
+use xsan_protocol::ids::NodeId;
+use xsan_protocol::map::{Volume, bytes_for_moves};
+
+use super::super::footprint::Footprints;
+use super::super::status::{self, Wanted};
+use super::super::usage::{Stored, Usage};
+use super::super::{devices, fit, missing, moves, plans, sample};
+use super::*;
+
+const GIB: u64 = 1 << 30;
+
+/// Each store has 100 GiB, and is empty.
+fn survey(state: &ClusterState, down: &[u32]) -> Survey {
+    let mut survey = sample::survey(state, sample::answers(state.map().nodes.len() as u32, down));
+    for data in survey.answers.values_mut().flat_map(|answer| &mut answer.status.data) {
+        (data.stores[0].capacity_bytes, data.stores[0].used_bytes) = (100 * GIB, 0);
+    }
+    survey
+}
+
+fn coded(nodes: u32, data: u32, parity: u32) -> ClusterState {
+    let mut image = sample::coded(nodes, data, parity).image();
+    for process in image.nodes.iter_mut().flat_map(|record| &mut record.node).flat_map(|node| &mut node.data)
+    {
+        process.stores[0].capacity_bytes = 100 * GIB;
+    }
+    ClusterState::from_image(image).expect("only the capacities are new")
+}
+
+fn vm(state: &ClusterState) -> &Volume {
+    state.map().volume_named("vm").expect("the sample has it")
+}
+
+fn first_group(state: &ClusterState) -> &Group {
+    &state.map().groups[&GroupId::new(vm(state).pool, 0)]
+}
+
+/// Lets the primary of the first group report these positions as incomplete.
+fn with_missing(state: &ClusterState, positions: u32, lost_lineages: Vec<u64>) -> Survey {
+    let (mut survey, group) = (survey(state, &[]), first_group(state));
+    let answer = survey.answers.get_mut(&group.primary.expect("a primary")).expect("it answers");
+    let (group, lost_units) = (group.id.0, lost_lineages.len() as u64);
+    answer.status.data.as_mut().expect("it serves").missing_fragments =
+        vec![proto::MissingFragments { group, positions, lost_units, lost_lineages }];
+    survey
+}
+
+fn verdict(survey: &Survey) -> (String, Option<u32>) {
+    let footprint = Footprints::new(survey, &Usage::default()).of(vm(&survey.state), None);
+    (status::volumes(survey, Wanted::Prefix("vm")).remove(0).state, footprint.failures_survived)
+}
+
+/// Starts the move of `vm` to three replicas with this code.
+fn moved(state: &ClusterState, data: u32, parity: u32) -> ClusterState {
+    let (mut after, erasure) = (state.clone(), Some(proto::ErasureCode { data, parity }));
+    let policy =
+        proto::PolicyChange { name: "new".into(), replica_count: Some(3), erasure, ..Default::default() };
+    after.apply(&Command::CreatePolicy(policy));
+    let set = SetPolicy { volume: vm(state).id.0, policy: "new".into(), related: false };
+    let reply = after.apply(&Command::SetPolicy(set)).0;
+    assert!(matches!(reply, Reply::Volume(_)), "{reply:?}");
+    after
+}
+
+#[test]
+fn keepers_that_are_down_count_in_groups_without_a_replica_there() {
+    let state = coded(6, 4, 2);
+    let counts = |down: &[u32]| {
+        let status = status::cluster(&survey(&state, down));
+        let is_reported = status.findings.iter().any(|finding| finding.code == "COLD_UNAVAILABLE");
+        let groups = status.groups.expect("counts");
+        (groups.healthy, groups.at_risk == 256, groups.cold_unavailable, is_reported)
+    };
+    assert_eq!(counts(&[]), (256, false, 0, false));
+    assert_eq!(counts(&[6]), (0, false, 0, false));
+    assert_eq!(counts(&[5, 6]), (0, true, 0, false));
+    assert_eq!(counts(&[4, 5, 6]), (0, false, 256, true));
+    let ranges = missing::ranges(&survey(&state, &[4, 5, 6]), vm(&state), 0).ranges;
+    assert_eq!(ranges, [proto::ByteRange { offset: 0, length: vm(&state).size_bytes }]);
+}
+
+#[test]
+fn the_report_of_the_primary_decides_the_state_of_a_volume() {
+    let state = coded(6, 4, 2);
+    assert_eq!(verdict(&survey(&state, &[])), ("healthy".into(), Some(2)));
+    let one = with_missing(&state, 0b10, vec![]);
+    assert_eq!(verdict(&one), ("degraded".into(), Some(1)));
+    let listed = describe(&one, ErasureCode { data: 4, parity: 2 }, first_group(&state));
+    assert_eq!([&listed[0].state, &listed[1].state], ["up", "incomplete"]);
+    // Three keepers may lack different units.
+    assert_eq!(verdict(&with_missing(&state, 0b111, vec![])), ("degraded".into(), Some(0)));
+    let lost = with_missing(&state, 0b111, vec![vm(&state).lineage.0]);
+    assert_eq!(verdict(&lost), ("damaged".into(), None));
+    let worst = status::cluster(&lost).findings.remove(0);
+    assert_eq!([worst.code, worst.object], ["COLD_DATA_LOST", "volume vm"]);
+}
+
+#[test]
+fn maintenance_waits_for_incomplete_keepers() {
+    let state = coded(6, 4, 2);
+    let node = &state.map().nodes[&first_group(&state).keepers[5].node];
+    let request = proto::SetMaintenanceRequest { on: true, ..Default::default() };
+    let refusal =
+        |positions| plans::maintenance(&with_missing(&state, positions, vec![]), node, &request).refusal;
+    assert_eq!(refusal(0b10_0001), None);
+    assert_eq!(refusal(0b11).map(|refusal| refusal.code), Some(Code::MaintenanceStopsIo));
+}
+
+#[test]
+fn a_removal_moves_the_keepers_or_is_refused() {
+    for (nodes, down, is_refused) in [(7, &[][..], false), (6, &[], true), (7, &[7], true)] {
+        let state = coded(nodes, 4, 2);
+        let (survey, node) = (survey(&state, down), &state.map().nodes[&NodeId(6)]);
+        let planned = plans::removal(&survey, node, &proto::RemoveNodeRequest::default());
+        let device = devices::removal(&survey, node, &node.data.as_ref().expect("it has started").stores[0]);
+        assert_eq!(
+            [planned.refusal.is_some(), device.refusal.is_some()],
+            [is_refused; 2],
+            "{planned:?} {device:?}"
+        );
+        for plan in [planned.plan, device] {
+            assert!(
+                plan.keeper_groups > 0 && (is_refused || plan.keeper_moves >= plan.keeper_groups),
+                "{plan:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_forced_removal_names_the_cold_data_that_it_loses() {
+    let mut state = coded(6, 4, 2);
+    let remove = |state: &ClusterState, down: &[u32]| {
+        let request =
+            proto::RemoveNodeRequest { force: true, agreed: Some(Default::default()), ..Default::default() };
+        plans::removal(&survey(state, down), &state.map().nodes[&NodeId(6)], &request)
+    };
+    assert_eq!(remove(&state, &[5, 6]).refusal, None);
+    let plan = remove(&state, &[4, 5, 6]).plan;
+    assert_eq!((plan.groups_lost.len(), plan.groups_in_doubt), (0, 256));
+    for node in [4, 5] {
+        state.apply(&Command::LeaveNode(LeaveNode { node, departure: Departure::Lost.to_message() }));
+    }
+    let plans::Planned { plan, refusal, .. } = remove(&state, &[4, 5, 6]);
+    assert_eq!((plan.groups_lost.len(), plan.volumes_lost), (256, vec!["vm".to_owned()]));
+    assert!(plan.cold_groups_lost > 0 && refusal.is_some());
+}
+
+#[test]
+fn cold_data_must_fit_as_replicas_only_if_it_never_cools_again() {
+    let state = coded(6, 4, 2);
+    let fits = |after: &ClusterState, gib: u64| {
+        fit::refuse_too_large(&survey(&state, &[]), after, |_| Stored::cold(gib * GIB)).is_none()
+    };
+    let (plain, wider) = (moved(&state, 0, 0), moved(&state, 2, 2));
+    assert_eq!([fits(&plain, 160), fits(&plain, 200)], [true, false]);
+    assert_eq!([fits(&wider, 240), fits(&wider, 300)], [true, false]);
+}
+
+#[test]
+fn a_dry_run_has_the_space_before_and_after_and_the_peak() {
+    let state = coded(6, 4, 2);
+    for (after, raw_bytes_after) in [(moved(&state, 0, 0), 1500), (moved(&state, 2, 2), 1000)] {
+        let pools = [vm(&state).pool, after.destination(vm(&after))].map(|pool| &after.map().pools[&pool]);
+        let stored = |_| Some(Stored { hot_bytes: 100, cold_bytes: 400 });
+        let plan = moves::plan(&survey(&state, &[]), &after, pools.into(), &[vm(&state)], stored);
+        assert_eq!(plan.from, "3 replicas on any devices, cold data as 4+2 fragments on any devices");
+        assert_eq!(
+            [plan.raw_bytes_before(), plan.raw_bytes_peak(), plan.raw_bytes_after(), plan.bytes_max],
+            [900, 1500, raw_bytes_after, 1500]
+        );
+    }
+}
+
+#[test]
+fn the_footprint_of_a_moving_volume_has_both_pools() {
+    let state = moved(&coded(6, 4, 2), 2, 1);
+    let (from, to) = (vm(&state).lineage.0, state.map().moves[&vm(&state).lineage].to.0);
+    let (stored_bytes, cold_bytes) = ([(from, 400), (to, 300)].into(), [(from, 400), (to, 200)].into());
+    let usage =
+        Usage::sum([proto::UsageReply { stored_bytes, cold_bytes, ..Default::default() }].into_iter(), 0);
+    let footprint = Footprints::new(&survey(&state, &[]), &usage).of(vm(&state), None);
+    assert_eq!([footprint.hot_bytes(), footprint.cold_bytes(), footprint.raw_bytes()], [100, 600, 1200]);
+    assert_eq!(footprint.failures_survived_max, 1);
+}
+
+#[test]
+fn the_fullest_node_limits_a_code_that_needs_every_node() {
+    let state = coded(6, 4, 2);
+    let (mut survey, room) =
+        (survey(&state, &[]), bytes_for_moves(100 * GIB, state.settings().fill_limit_percent));
+    let answer = survey.answers.get_mut(&NodeId(2)).expect("it answers");
+    answer.status.data.as_mut().expect("it serves").stores[0].used_bytes = room - GIB;
+    let free = Vec::from_iter(fit::usable_space(&survey).iter().map(|usable| usable.free_bytes));
+    assert_eq!(free, [(5 * room + GIB) / 3, 4 * GIB]);
+}

@@ -1,0 +1,249 @@
+//! Calls: the requests of this shard that keepers have not answered yet, and the keepers that are silent or full.
+//!
+//! Invariant: each unit of a call gets exactly one final answer, at the latest after `TIMEOUT_NS`.
+
+use std::collections::BTreeMap;
+
+use xsan_protocol::cold::{FragmentGroup, Keeper};
+use xsan_protocol::error::Code;
+use xsan_protocol::ids::{BlockKey, GroupId, NodeId, StoreId, Version};
+use xsan_protocol::map::Room;
+use xsan_protocol::units::PageRange;
+use xsan_protocol::wire::fragments::FragmentPart;
+use xsan_protocol::wire::header::Opcode;
+use zerocopy::IntoBytes;
+
+use super::Layout;
+use crate::disk::buffers::Claim;
+use crate::net::frame::{Frame, Meta};
+use crate::replication::context::Context;
+use crate::replication::{Action, frames};
+use crate::store::PageData;
+
+/// After this time, a read decodes instead of waiting. A busy hard disk answers sooner.
+const LATE_NS: u64 = 200_000_000;
+const TIMEOUT_NS: u64 = 5_000_000_000;
+/// Reads avoid a late or silent keeper for this long, unless it answers.
+const AVOIDED_NS: u64 = 5_000_000_000;
+/// A full keeper gets no further fragments for this long.
+const FULL_NS: u64 = 500_000_000;
+/// A keeper without a spare slot gets no further blocks for this long.
+const CROWDED_NS: u64 = 10_000_000_000;
+
+/// The receiver of a call's answers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Caller {
+    Read(u64),
+    /// An audit or a sweep. Each has a number of its own.
+    Task(GroupId, u64),
+}
+
+#[derive(Debug)]
+struct Call {
+    caller: Caller,
+    keeper: Keeper,
+    index: usize,
+    /// The keeper's store also has a replica of the group.
+    is_member: bool,
+    /// The list in the request.
+    parts: Vec<FragmentPart>,
+    /// A bit for each unit without an answer.
+    awaited: u64,
+    sent_ns: u64,
+    is_late: bool,
+}
+
+/// An answer for some units of a call.
+#[derive(Debug)]
+pub(super) struct Answer {
+    pub caller: Caller,
+    pub number: u64,
+    /// The index of the keeper in the caller's layout.
+    pub keeper: usize,
+    pub units: u64,
+    /// The entries of these units in the list of the request.
+    pub parts: Vec<FragmentPart>,
+    /// `None`: the keeper is late, and another answer follows.
+    pub result: Option<Result<Frame, Code>>,
+}
+
+impl Call {
+    fn answer(&self, number: u64, units: u64, result: Option<Result<Frame, Code>>) -> Answer {
+        let parts = self.parts.iter().copied().filter(|part| units >> part.unit() & 1 == 1).collect();
+        Answer { caller: self.caller, number, keeper: self.index, units, parts, result }
+    }
+}
+
+/// The sender, keeper and block of a call.
+#[derive(Clone, Copy)]
+pub(super) struct Address<'a> {
+    pub caller: Caller,
+    pub layout: &'a Layout,
+    pub keeper: usize,
+    pub key: BlockKey,
+}
+
+impl Address<'_> {
+    pub fn frame(&self, opcode: Opcode) -> Frame {
+        let (layout, keeper) = (self.layout, self.layout.keepers[self.keeper]);
+        let fragments = FragmentGroup::new(layout.group, layout.code, keeper.position);
+        let mut frame = frames::frame(opcode, fragments.id(), layout.epoch);
+        frame.header.key = self.key;
+        frame.header.set_wide(keeper.store.0);
+        frame
+    }
+}
+
+/// The recent trouble of a keeper's store.
+#[derive(Clone, Copy, Debug)]
+struct Trouble {
+    at_ns: u64,
+    /// A call has failed, and was not only late.
+    is_silent: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Calls {
+    open: BTreeMap<u64, Call>,
+    troubles: BTreeMap<StoreId, Trouble>,
+    /// The time at which each store last refused a fragment for lack of room.
+    /// A store has more room for groups of which it is a member, so these count separately.
+    full_ns: BTreeMap<(StoreId, bool), u64>,
+    /// The time at which each store last refused a new block, for lack of a spare slot.
+    crowded_ns: BTreeMap<StoreId, u64>,
+}
+
+impl Calls {
+    pub fn is_idle(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    /// Whether the last call to the store has ended without an answer.
+    pub fn is_silent(&self, store: StoreId) -> bool {
+        self.troubles.get(&store).is_some_and(|trouble| trouble.is_silent)
+    }
+
+    pub fn is_avoided(&self, store: StoreId, now_ns: u64) -> bool {
+        self.troubles.get(&store).is_some_and(|trouble| now_ns < trouble.at_ns + AVOIDED_NS)
+    }
+
+    pub fn is_full(&self, layout: &Layout, keeper: &Keeper, now_ns: u64) -> bool {
+        self.full_ns
+            .get(&(keeper.store, layout.members.contains(&keeper.store)))
+            .is_some_and(|at_ns| now_ns < at_ns + FULL_NS)
+    }
+
+    pub fn is_crowded(&self, store: StoreId, now_ns: u64) -> bool {
+        self.crowded_ns.get(&store).is_some_and(|at_ns| now_ns < at_ns + CROWDED_NS)
+    }
+
+    /// Sends a request about these parts, or without any about the whole group. Returns its number.
+    pub fn send(
+        &mut self,
+        context: &mut Context<'_>,
+        to: Address<'_>,
+        mut frame: Frame,
+        parts: Vec<FragmentPart>,
+    ) -> u64 {
+        let (number, keeper) = (context.shared.fresh_token(), to.layout.keepers[to.keeper]);
+        let awaited =
+            parts.iter().map(|part| 1 << part.unit()).reduce(|all, unit| all | unit).unwrap_or(u64::MAX);
+        let (caller, index, sent_ns) = (to.caller, to.keeper, context.now_ns);
+        let is_member = to.layout.members.contains(&keeper.store);
+        self.open.insert(
+            number,
+            Call { caller, keeper, index, is_member, parts, awaited, sent_ns, is_late: false },
+        );
+        frame.header.request_id = number;
+        context.out.push(Action::AskKeeper { node: keeper.node, store: keeper.store, frame });
+        number
+    }
+
+    /// Like `send`, with the parts as the data of the frame. `None`: no buffer is free.
+    pub fn send_list(
+        &mut self,
+        context: &mut Context<'_>,
+        to: Address<'_>,
+        mut frame: Frame,
+        parts: Vec<FragmentPart>,
+    ) -> Option<u64> {
+        frame.data = Some(context.buffer_with(Claim::Replication, parts.as_bytes())?);
+        Some(self.send(context, to, frame, parts))
+    }
+
+    pub fn put(
+        &mut self,
+        context: &mut Context<'_>,
+        to: Address<'_>,
+        (unit, version): (u8, Version),
+        data: PageData,
+        flags: u16,
+    ) -> u64 {
+        let part = FragmentPart::new(unit, version, PageRange::new(0, data.checksums.len() as u16));
+        let (meta, checksums, data) = (Meta::Fragment(part), Some(data.checksums), Some(data.bytes));
+        let mut frame = Frame { meta, checksums, data, ..to.frame(Opcode::PutFragment) };
+        frame.header.flags = flags;
+        self.send(context, to, frame, vec![part])
+    }
+
+    /// Returns `None` for a reply that is repeated, or that came after the timeout.
+    pub fn on_reply(&mut self, frame: Frame, now_ns: u64) -> Option<Answer> {
+        let header = frame.header;
+        let call = self.open.get(&header.request_id)?;
+        // The data of a reply belongs to all its units, so none of them may be left out.
+        if header.wide() & !call.awaited != 0 && frame.checksums.is_some() {
+            return None;
+        }
+        if header.status == Some(Code::StorageFull) && Room::from_flags(header.flags) == Room::Crowded {
+            self.crowded_ns.insert(call.keeper.store, now_ns);
+        }
+        self.end(header.request_id, header.wide(), header.status.map_or(Ok(frame), Err), now_ns)
+    }
+
+    fn end(&mut self, number: u64, units: u64, result: Result<Frame, Code>, now_ns: u64) -> Option<Answer> {
+        let call = self.open.get_mut(&number).filter(|call| call.awaited & units != 0)?;
+        let store = call.keeper.store;
+        match result {
+            Err(Code::KeepersUnreachable | Code::StoreFailed) => {
+                self.troubles.insert(store, Trouble { at_ns: now_ns, is_silent: true });
+            }
+            Err(Code::StorageFull) => _ = self.full_ns.insert((store, call.is_member), now_ns),
+            _ => _ = self.troubles.remove(&store),
+        }
+        let answer = call.answer(number, call.awaited & units, Some(result));
+        call.awaited &= !units;
+        if call.awaited == 0 {
+            self.open.remove(&number);
+        }
+        Some(answer)
+    }
+
+    fn fail_where(&mut self, now_ns: u64, has_failed: impl Fn(&Call) -> bool) -> Vec<Answer> {
+        let failed = self.open.iter().filter(|(_, call)| has_failed(call));
+        let numbers = Vec::from_iter(failed.map(|(number, _)| *number));
+        numbers
+            .into_iter()
+            .filter_map(|number| self.end(number, u64::MAX, Err(Code::KeepersUnreachable), now_ns))
+            .collect()
+    }
+
+    pub fn on_peer_lost(&mut self, node: NodeId, now_ns: u64) -> Vec<Answer> {
+        self.fail_where(now_ns, |call| call.keeper.node == node)
+    }
+
+    /// Returns the calls that have timed out, and those that have become late.
+    pub fn on_tick(&mut self, now_ns: u64) -> Vec<Answer> {
+        let mut answers = self.fail_where(now_ns, |call| now_ns >= call.sent_ns + TIMEOUT_NS);
+        for (number, call) in self.open.iter_mut().take_while(|(_, call)| now_ns >= call.sent_ns + LATE_NS) {
+            if std::mem::replace(&mut call.is_late, true) {
+                continue;
+            }
+            if matches!(call.caller, Caller::Read(_)) {
+                let late = Trouble { at_ns: now_ns, is_silent: false };
+                self.troubles.entry(call.keeper.store).or_insert(late).at_ns = now_ns;
+            }
+            answers.push(call.answer(*number, call.awaited, None));
+        }
+        answers
+    }
+}

@@ -1,0 +1,232 @@
+//! Cold data: erasure codes, the keepers of fragments, and the stubs that replicas hold in place of cold units.
+//!
+//! Each unit is its own stripe, and no stripe is ever updated. `dataplane/src/replication/cold` has the rules.
+//!
+//! Invariant: a fragment's name is its block, unit, version and position. Equal names mean equal bytes.
+
+use std::fmt;
+
+use crate::ids::{Epoch, GroupId, NodeId, Seq, StoreId, Version};
+use crate::limits::{GROUPS_PER_POOL, REPLICAS_MAX};
+use crate::proto;
+use crate::units::{PAGES_PER_UNIT, PageRange};
+
+/// Most fragments of one unit.
+pub const WIDTH_MAX: usize = 6;
+/// Data is cold after this time without a write, unless its policy names another one.
+pub const COLD_AFTER_MS_DEFAULT: u64 = 3_600_000;
+/// The times that a policy may name: from a second to 30 days.
+pub const COLD_AFTER_MS: std::ops::RangeInclusive<u64> = 1000..=30 * 86_400_000;
+
+const _: () = assert!(REPLICAS_MAX <= WIDTH_MAX);
+
+/// A unit becomes `data + parity` fragments. Any `data` of them restore it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ErasureCode {
+    /// 1: each fragment is a plain copy.
+    pub data: u8,
+    pub parity: u8,
+}
+
+impl ErasureCode {
+    /// The codes that a policy may name.
+    pub const ALL: [Self; 4] = [
+        Self { data: 2, parity: 1 },
+        Self { data: 4, parity: 1 },
+        Self { data: 2, parity: 2 },
+        Self { data: 4, parity: 2 },
+    ];
+
+    /// Plain copies, for a tier without a code. `count` is at least 1.
+    pub const fn copies(count: u8) -> Self {
+        Self { data: 1, parity: count - 1 }
+    }
+
+    /// Number of fragments of a unit, and of keepers of a group.
+    pub const fn width(self) -> u8 {
+        self.data + self.parity
+    }
+
+    /// Pages of one fragment.
+    pub const fn fragment_pages(self) -> u8 {
+        PAGES_PER_UNIT as u8 / self.data
+    }
+
+    /// Capacity units that all keepers together need for this many cold units of one block.
+    pub const fn units_for(self, cold_units: u32) -> u32 {
+        cold_units.div_ceil(self.data as u32) * self.width() as u32
+    }
+
+    /// Returns `None` unless it is one of [`Self::ALL`], or a valid number of copies.
+    pub fn from_message(code: proto::ErasureCode) -> Option<Self> {
+        let code = Self { data: code.data.try_into().ok()?, parity: code.parity.try_into().ok()? };
+        let are_copies = code.data == 1 && usize::from(code.parity) < REPLICAS_MAX;
+        (are_copies || Self::ALL.contains(&code)).then_some(code)
+    }
+
+    pub fn to_message(self) -> proto::ErasureCode {
+        proto::ErasureCode { data: self.data.into(), parity: self.parity.into() }
+    }
+}
+
+impl fmt::Display for ErasureCode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}+{}", self.data, self.parity)
+    }
+}
+
+/// A store that holds one fragment of each cold unit of a group. It is no member, and acknowledges no write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Keeper {
+    /// Below [`ErasureCode::width`]. The data fragments come first.
+    pub position: u8,
+    /// The primary still fills it. It then replaces the present keeper of its position.
+    pub is_incoming: bool,
+    pub node: NodeId,
+    pub store: StoreId,
+}
+
+impl Keeper {
+    /// Returns `None` if no code has the position.
+    pub fn from_message(keeper: proto::Keeper) -> Option<Self> {
+        ((keeper.position as usize) < WIDTH_MAX).then_some(Self {
+            position: keeper.position as u8,
+            is_incoming: keeper.incoming,
+            node: NodeId(keeper.node),
+            store: StoreId(keeper.store),
+        })
+    }
+
+    pub fn to_message(self) -> proto::Keeper {
+        let Self { position, is_incoming, node, store } = self;
+        proto::Keeper { node: node.0, store: store.0, position: position.into(), incoming: is_incoming }
+    }
+}
+
+/// The fragments of a group at one position. A store keeps them under a group number of their own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FragmentGroup {
+    pub group: GroupId,
+    pub position: u8,
+    /// Pages of one fragment.
+    pub pages: u8,
+}
+
+// Bits 0 to 7 of the number are the group's index, 8 to 10 the position, and 11 to 15 the pages.
+const _: () = assert!(GROUPS_PER_POOL <= 1 << 8 && WIDTH_MAX <= 1 << 3);
+
+impl FragmentGroup {
+    pub const fn new(group: GroupId, code: ErasureCode, position: u8) -> Self {
+        Self { group, position, pages: code.fragment_pages() }
+    }
+
+    /// The number in stores, frames and reports of space.
+    pub const fn id(self) -> GroupId {
+        GroupId(self.group.0 | (self.position as u32) << 8 | (self.pages as u32) << 11)
+    }
+
+    /// Returns `None` for the number of an ordinary group.
+    pub const fn of(id: GroupId) -> Option<Self> {
+        match id.index() >> 11 {
+            pages @ (4 | 8 | 16) => Some(Self {
+                group: GroupId(id.0 & !0xff00),
+                position: (id.index() >> 8 & 7) as u8,
+                pages: pages as u8,
+            }),
+            _ => None,
+        }
+    }
+}
+
+/// The seq of a tagged version has this bit, then 16 bits of the tag, and then the seq of the write.
+const TAGGED: u64 = 1 << 63;
+const TAG_SHIFT: u32 = 47;
+
+impl Version {
+    /// Whether the seq leaves room for a tag. At 100,000 writes a second to one group, that holds for 44 years.
+    pub const fn can_be_tagged(self) -> bool {
+        self.seq.0 >> TAG_SHIFT == 0
+    }
+
+    /// The version of a stub, whose tag has a bit for each page with data. So a trim changes the version, too.
+    /// In the records of a keeper, the tag is the place of a fragment.
+    #[must_use]
+    pub fn with_tag(self, tag: u16) -> Self {
+        Self::new(self.epoch, Seq(TAGGED | u64::from(tag) << TAG_SHIFT | self.untagged().seq.0))
+    }
+
+    /// `None`: it is the version of a write.
+    pub fn tag(self) -> Option<u16> {
+        (self.seq.0 & TAGGED != 0 && self != Self::UNKNOWN).then_some((self.seq.0 >> TAG_SHIFT) as u16)
+    }
+
+    /// Whether a replica's unit with this version is a stub.
+    pub fn is_cold(self) -> bool {
+        self.tag().is_some()
+    }
+
+    /// The version of the write, which also names the fragments.
+    #[must_use]
+    pub fn untagged(self) -> Self {
+        if self.is_cold() { Self::new(self.epoch, Seq(self.seq.0 & ((1 << TAG_SHIFT) - 1))) } else { self }
+    }
+}
+
+/// The state of a cold unit in a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Stub {
+    /// Tagged with the pages that have data.
+    pub version: Version,
+    /// See [`Stub::checksum_of`]. It covers the unit as it was encoded, with the pages that were trimmed since.
+    pub checksum: u32,
+}
+
+impl Stub {
+    /// The CRC32C of the page checksums of a unit.
+    pub fn checksum_of(pages: &[u32]) -> u32 {
+        crate::checksum::crc32c(&Vec::from_iter(pages.iter().flat_map(|page| page.to_le_bytes())))
+    }
+
+    /// A bit for each page with data. All other pages read as zeroes.
+    pub fn present(self) -> u16 {
+        self.version.tag().unwrap_or(0)
+    }
+
+    /// A record without data that covers a whole unit needs no previous versions. These two fields carry its stub.
+    pub const fn to_previous(self) -> (Version, Version) {
+        (self.version, Version::new(Epoch(0), Seq(self.checksum as u64)))
+    }
+
+    /// The reverse of [`Self::to_previous`], for a record without data. `None`: the record zeroes its pages.
+    pub fn from_previous(pages: PageRange, first: Version, last: Version) -> Option<Self> {
+        (first.is_cold() && pages == PageRange::of_unit(pages.first_unit()))
+            .then_some(Self { version: first, checksum: last.seq.0 as u32 })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::PoolId;
+
+    #[test]
+    fn fragments_never_share_the_number_of_a_group() {
+        for group in (0..GROUPS_PER_POOL).map(|index| GroupId::new(PoolId(u16::MAX), index)) {
+            assert_eq!(FragmentGroup::of(group), None);
+            for code in ErasureCode::ALL.into_iter().chain([ErasureCode::copies(5)]) {
+                for fragments in (0..code.width()).map(|position| FragmentGroup::new(group, code, position)) {
+                    assert_eq!(FragmentGroup::of(fragments.id()), Some(fragments));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_tag_keeps_the_version_of_the_write() {
+        let write = Version::new(Epoch(7), Seq((1 << TAG_SHIFT) - 1));
+        let stub = write.with_tag(u16::MAX).with_tag(0x8001);
+        assert_eq!((stub.tag(), stub.untagged()), (Some(0x8001), write));
+        assert!(write.can_be_tagged() && !Version::new(Epoch(7), write.seq.next()).can_be_tagged());
+        assert!([write, Version::ZERO, Version::UNKNOWN].iter().all(|version| !version.is_cold()));
+    }
+}
