@@ -15,7 +15,7 @@ const SIZE: u64 = 800 * MIB;
 const STEP: u64 = 100 * MIB;
 const OPERATIONS_PER_SECOND: u32 = 4000;
 const WINDOW_SECONDS: u64 = 2;
-const WINDOWS: usize = 7;
+const WINDOWS: usize = 10;
 
 pub fn measure() -> Result<()> {
     let cluster = Cluster::start_with(
