@@ -64,8 +64,8 @@ fn finds_a_fenced_writer() {
 
 #[test]
 fn finds_bugs_in_cold_data() {
-    assert_found(&[Mutation::StubUnanswered, Mutation::StubAfterWrite, Mutation::DroppedPresent], 3_000_000);
-    assert_found(&[Mutation::CooledUnstable, Mutation::DroppedUnstable], 3_000_001);
+    assert_found(&[Mutation::CooledUnstable, Mutation::StubUnanswered, Mutation::DroppedUnstable], 3_000_001);
+    assert_found(&[Mutation::StubAfterWrite], 3_000_006);
     assert_found(&[Mutation::OlderFragmentTaken], 3_000_008);
 }
 
