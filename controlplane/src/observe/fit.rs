@@ -44,18 +44,19 @@ pub fn refuse_too_large(
     for lineage in moves {
         let Some(volume) = after.volumes_of(lineage).next() else { continue };
         let (from, to) = (&map.pools[&volume.pool], &map.pools[&after.destination(volume)]);
-        release(after, from, stored(lineage), 1, &mut rooms);
         let bytes = i128::from(stored(lineage).bytes());
         let (replicas, fragments) = (Layout::replicas(after, to), Layout::fragments(after, to));
-        let fits = |layout: &Layout, bytes| layout.usable(bytes, &rooms) >= layout.needed(bytes);
+        let mut cold_rooms = rooms_for_fragments(&replicas, &rooms);
+        release(after, from, stored(lineage), 1, &mut cold_rooms);
+        release(after, from, stored(lineage), 1, &mut rooms);
         // All data passes through the replicas. It stays there if only they have the room.
         let fragments = fragments.filter(|fragments| {
             volume.cold_after_ms != 0
-                && fits(&replicas, 1)
-                && (fits(fragments, bytes) || !fits(&replicas, bytes))
+                && replicas.fits(1, &rooms)
+                && (fragments.fits(bytes, &cold_rooms) || !replicas.fits(bytes, &rooms))
         });
-        let layout = fragments.unwrap_or(replicas);
-        let (needed, free) = (layout.needed(bytes), layout.usable(bytes, &rooms));
+        let (layout, its_rooms) = fragments.map_or((replicas, &rooms), |fragments| (fragments, &cold_rooms));
+        let (needed, free) = (layout.needed(bytes), layout.usable(bytes, its_rooms));
         if is_new(&lineage) && map.room_needed(lineage) == Some(Room::Free) && free < needed {
             let size = |bytes: i128| Size(u64::try_from(bytes).unwrap_or(u64::MAX));
             let object = describe_volume(&volume.name);
@@ -128,6 +129,16 @@ fn rooms(survey: &Survey, stored: impl Fn(Lineage) -> Stored) -> Rooms {
     rooms
 }
 
+/// The fill limit stops moving data, but not cooling. So a store that gets only fragments can reuse the space that the
+/// move frees there, if the new replicas have room to begin it.
+fn rooms_for_fragments(replicas: &Layout, rooms: &Rooms) -> Rooms {
+    let can_begin = replicas.fits(1, rooms);
+    let members = BTreeSet::from_iter(replicas.places.iter().map(|(store, _)| *store));
+    let of_store =
+        |store, room: i128| if can_begin && !members.contains(&store) { room.max(0) } else { room };
+    rooms.iter().map(|(store, room)| (*store, of_store(*store, *room))).collect()
+}
+
 /// Adds the space of some data of a pool to the rooms. The `sign` -1 subtracts it.
 fn release(state: &ClusterState, pool: &Pool, data: Stored, sign: i128, rooms: &mut Rooms) {
     Layout::replicas(state, pool).spread(sign * i128::from(data.hot_bytes), rooms);
@@ -148,6 +159,12 @@ pub fn usable_space(survey: &Survey) -> Vec<UsableSpace> {
     let mut all = BTreeMap::new();
     for pool in state.map().pools.values() {
         let fragments = describe_fragments(pool).zip(Layout::fragments(state, pool));
+        let fragments = fragments.map(|(name, layout)| {
+            let mut stores =
+                layout.places.iter().filter_map(|((node, store), _)| survey.store(*node, *store));
+            let is_as_named = stores.all(|store| pool.keeper_media().includes(&store.media));
+            (if is_as_named { name } else { format!("{name} or other devices") }, layout)
+        });
         for (name, layout) in
             [(describe_replicas(pool), Layout::replicas(state, pool))].into_iter().chain(fragments)
         {
@@ -216,6 +233,10 @@ impl<'a> Layout<'a> {
     fn usable(&self, bytes: i128, rooms: &Rooms) -> i128 {
         let part = self.part(bytes);
         self.domains(rooms, Some(part)).into_iter().map(|room| room.min(part)).sum()
+    }
+
+    fn fits(&self, bytes: i128, rooms: &Rooms) -> bool {
+        self.usable(bytes, rooms) >= self.needed(bytes)
     }
 
     /// The most data that fits. If each of the largest domains takes one part, the others must take the rest.

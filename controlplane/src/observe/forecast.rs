@@ -52,7 +52,7 @@ pub fn forecast(survey: &Survey, mut state: ClusterState, joined: Option<(Replic
         nodes.insert(node, view(Health::Up));
         usage.stores.insert((node, store), StoreSpace { capacity_bytes, used_bytes: 0 });
     }
-    let out = survey.out();
+    let (out, shares) = (survey.out(), shares(&state, &usage));
     let mut planner = SpacePlanner::default();
     let mut forecast = Forecast::default();
     for _ in 0..ROUNDS_MAX {
@@ -73,7 +73,8 @@ pub fn forecast(survey: &Survey, mut state: ClusterState, joined: Option<(Replic
         let changes: Vec<GroupChange> = groups.filter_map(next).collect();
         let moves_replicas = !changes.is_empty();
         for change in &changes {
-            forecast.count(&state.map().groups[&change.group], change, &mut usage);
+            let share = shares.get(&change.group).copied().unwrap_or(u64::MAX);
+            forecast.count(&state.map().groups[&change.group], change, share, &mut usage);
         }
         apply_settled(&mut state, changes);
         let keepers = planner.complete_keepers(&mut state, &mut usage);
@@ -97,6 +98,30 @@ pub fn forecast(survey: &Survey, mut state: ClusterState, joined: Option<(Replic
     forecast.fullest =
         stores.map(|((node, _), space)| (*node, percent(space))).max_by_key(|(_, percent)| *percent);
     forecast
+}
+
+/// For each group with keepers, the most that one of its replicas adds to the used space of a store.
+///
+/// Stubs take slots and fragments take units. A store counts only the scarcer of the two, so its groups report more
+/// than it uses. The leader sees that in the reports after each move, but a forecast gets none.
+fn shares(state: &ClusterState, usage: &Usage) -> BTreeMap<GroupId, u64> {
+    let coded = BTreeSet::from_iter(state.groups().filter_map(|(pool, group)| pool.code.and(Some(group.id))));
+    let mut sums = BTreeMap::<_, (u64, u64)>::new();
+    for ((group, node, store), bytes) in &usage.replicas {
+        let (with_stubs, others) = sums.entry((*node, *store)).or_default();
+        let sum = if coded.contains(group) { with_stubs } else { others };
+        *sum += bytes;
+    }
+    let mut shares = BTreeMap::new();
+    for ((group, node, store), bytes) in usage.replicas.iter().filter(|(key, _)| coded.contains(&key.0)) {
+        let Some(space) = usage.stores.get(&(*node, *store)) else { continue };
+        let (with_stubs, others) = sums[&(*node, *store)];
+        let counted = space.used_bytes.saturating_sub(others).min(with_stubs);
+        let share = u128::from(*bytes) * u128::from(counted) / u128::from(with_stubs.max(1));
+        let most: &mut u64 = shares.entry(*group).or_default();
+        *most = u64::try_from(share).expect("a part of the bytes").max(*most);
+    }
+    shares
 }
 
 /// Applies changes, and settles their epochs.
@@ -179,15 +204,15 @@ fn move_to_targets(
 }
 
 impl Forecast {
-    /// Counts the moves of a change, and updates the space that its replicas take.
-    fn count(&mut self, group: &Group, change: &GroupChange, usage: &mut Usage) {
+    /// Counts the moves of a change, and updates the space that its replicas take: at most `share` each.
+    fn count(&mut self, group: &Group, change: &GroupChange, share: u64, usage: &mut Usage) {
         let place = |member: &Member| (member.node, member.store);
         let bytes = bytes_of(usage, group);
         let before: BTreeSet<_> = group.members.iter().map(place).collect();
         let after: BTreeSet<_> = change.members.iter().map(place).collect();
         for (node, store) in after.difference(&before) {
             let held = usage.replicas.insert((group.id, *node, *store), bytes).unwrap_or(0);
-            let missing = bytes.saturating_sub(held);
+            let missing = bytes.saturating_sub(held).min(share);
             *self.moves.entry(*node).or_default() += 1;
             self.bytes += missing;
             self.moves_within_nodes += u64::from(group.member(*node).is_some());
@@ -198,7 +223,7 @@ impl Forecast {
         for (node, store) in before.difference(&after) {
             let freed = usage.replicas.remove(&(group.id, *node, *store)).unwrap_or(0);
             if let Some(space) = usage.stores.get_mut(&(*node, *store)) {
-                space.used_bytes = space.used_bytes.saturating_sub(freed);
+                space.used_bytes = space.used_bytes.saturating_sub(freed.min(share));
             }
         }
     }

@@ -32,7 +32,7 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
     let mut found = Findings::default();
     check_cluster(survey, status, &mut found);
     check_roster(survey, &mut found);
-    check_groups(&status.groups.unwrap_or_default(), &mut found);
+    check_groups(survey, &status.groups.unwrap_or_default(), &mut found);
     check_cold_losses(survey, &mut found);
     check_space(survey, &mut found);
     check_devices(survey, &mut found);
@@ -165,10 +165,32 @@ fn check_services(status: &proto::ClusterStatusReply, found: &mut Findings) {
     }
 }
 
-fn check_groups(groups: &proto::GroupCounts, found: &mut Findings) {
+/// The usual remedy, unless the groups may wait for a device or for space.
+fn remedy_for_groups(survey: &Survey, check: Check) -> &'static str {
+    let mut keepers = survey.state.groups().flat_map(|(_, group)| group.present_keepers());
+    let mut stores =
+        survey.answers.values().flat_map(|answer| &answer.status.data).flat_map(|data| &data.stores);
+    let limit = u64::from(survey.state.settings().fill_limit_percent);
+    let lacks_device =
+        keepers.any(|one| survey.serves(one.node) && !survey.serves_store(one.node, one.store));
+    let lacks_space =
+        stores.any(|one| one.used_bytes.saturating_mul(100) > one.capacity_bytes.saturating_mul(limit));
+    match check {
+        Check::ColdUnavailable if lacks_device => {
+            "bring back the missing or failed devices and restart their nodes; follow the other findings too"
+        }
+        Check::Resync if lacks_space => {
+            "it may wait for space in a store above the fill limit; add devices or nodes, or delete or trim data"
+        }
+        _ => check.remedy(),
+    }
+}
+
+fn check_groups(survey: &Survey, groups: &proto::GroupCounts, found: &mut Findings) {
     let mut add = |check, count: u32, what: &str| {
         if count > 0 {
-            found.add(check, "groups".to_owned(), format!("{count} of {} groups {what}", groups.total));
+            let message = format!("{count} of {} groups {what}", groups.total);
+            found.add_with_remedy(check, "groups".to_owned(), message, remedy_for_groups(survey, check));
         }
     };
     add(Check::GroupsUnavailable, groups.inactive, "have too few live replicas and serve no I/O");
@@ -176,8 +198,12 @@ fn check_groups(groups: &proto::GroupCounts, found: &mut Findings) {
     let lacking = if groups.lacking_fragments == 0 { "replicas" } else { "replicas or fragments" };
     add(Check::GroupsDegraded, groups.degraded, &format!("have fewer live {lacking} than wanted"));
     add(Check::GroupsAtRisk, groups.at_risk, "stop serving I/O after one more failure");
-    let left = groups.resync_bytes_left;
-    add(Check::Resync, groups.resyncing, &format!("bring a replica up to date, {left} bytes are left"));
+    let left = match groups.resync_bytes_left {
+        0 => String::new(),
+        bytes => format!(", {bytes} bytes are left"),
+    };
+    let what = if groups.lacking_fragments == 0 { "a replica" } else { "a replica or fragments" };
+    add(Check::Resync, groups.resyncing, &format!("bring {what} up to date{left}"));
 }
 
 fn check_cold_losses(survey: &Survey, found: &mut Findings) {

@@ -101,9 +101,13 @@ pub fn count_groups(state: &ClusterState, is_counted: impl Fn(&Keeper) -> bool) 
 
 /// The space of all fragments on the nodes that answer.
 pub fn fragment_bytes(survey: &Survey) -> u64 {
-    let reports = survey.answers.values().filter_map(|answer| answer.status.data.as_ref()?.space.as_ref());
-    let held = reports.flat_map(|report| &report.stores).flat_map(|store| &store.replicas);
-    held.filter(|one| FragmentGroup::of(GroupId(one.group)).is_some()).map(|one| one.bytes).sum()
+    let of_node = |data: &proto::DataStatus| {
+        let held = data.space.iter().flat_map(|report| &report.stores).flat_map(|store| &store.replicas);
+        let fragments = held.filter(|one| FragmentGroup::of(GroupId(one.group)).is_some());
+        // Sparse blocks are reported by their slots, which the used space leaves out.
+        u64::min(fragments.map(|one| one.bytes).sum(), data.stores.iter().map(|store| store.used_bytes).sum())
+    };
+    survey.answers.values().filter_map(|answer| answer.status.data.as_ref()).map(of_node).sum()
 }
 
 /// Lists the keepers of a group and its vacant positions, in order.

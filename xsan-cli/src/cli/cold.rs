@@ -21,7 +21,7 @@ pub fn rule_of(policy: &Policy) -> Option<String> {
     rule(policy.erasure, policy.cold_media, policy.cold_after_ms)
 }
 
-/// Describes the space and the redundancy of data that cools, or has cooled. `scope` names all that is counted.
+/// Describes the space and the redundancy of data that cools, or has cooled. `scope` names the counted data.
 pub fn facts(footprint: Option<&Footprint>, scope: &str) -> Vec<(&'static str, String)> {
     let Some(footprint) = footprint.filter(|one| one.code.is_some() || one.cold_bytes() > 0) else {
         return Vec::new();

@@ -150,7 +150,7 @@ fn info(store: &ObjectStoreStatus, view: &FileSystemInfoView, footprint: Option<
     ];
     lines.extend(view.file_count.map(|count| ("Files", count.to_string())));
     lines.extend(view.used_bytes.map(|bytes| ("Used", Amount(bytes).to_string())));
-    lines.extend(cold::facts(footprint, "with metadata and snapshots"));
+    lines.extend(cold::facts(footprint, "with snapshots; metadata and its reserved space are always hot"));
     lines.extend(view.lock_count.map(|count| ("Locks", count.to_string())));
     lines.extend(view.clients.as_ref().map(|clients| ("Clients", clients.len().to_string())));
     let Some(clients) = view.clients.as_ref().filter(|clients| !clients.is_empty()) else {

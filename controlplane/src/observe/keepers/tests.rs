@@ -199,3 +199,133 @@ fn the_fullest_node_limits_a_code_that_needs_every_node() {
     let free = Vec::from_iter(fit::usable_space(&survey).iter().map(|usable| usable.free_bytes));
     assert_eq!(free, [(5 * room + GIB) / 3, 4 * GIB]);
 }
+
+fn with_stores(state: &ClusterState, change: impl Fn(u32, &mut Vec<proto::Store>)) -> ClusterState {
+    let mut image = state.image();
+    for node in image.nodes.iter_mut().flat_map(|record| &mut record.node) {
+        change(node.id, &mut node.data.as_mut().expect("it has started").stores);
+    }
+    ClusterState::from_image(image).expect("only the stores are new")
+}
+
+fn with_second_stores(state: &ClusterState, nodes: &[u32], media: &str) -> ClusterState {
+    with_stores(state, |node, stores| {
+        stores[0].media = "ssd".into();
+        let (id, device, media) = (9000 + u64::from(node), "second".into(), media.into());
+        let second = proto::Store { id, device, media, ..stores[0].clone() };
+        stores.extend(nodes.contains(&node).then_some(second));
+    })
+}
+
+/// Regression: the slots of stubs were added to the units of fragments.
+#[test]
+fn cold_data_fits_on_an_equal_device() {
+    const FRAGMENTS: u64 = 84 * GIB / 256;
+    let state = with_second_stores(&coded(3, 2, 1), &[3], "ssd");
+    let plan = |used_bytes: u64| {
+        let mut survey = survey(&state, &[]);
+        for (node, answer) in &mut survey.answers {
+            let mut replicas = Vec::new();
+            for (pool, group) in state.groups() {
+                let keeper = group.keepers.iter().find(|keeper| keeper.node == *node).expect("all keep");
+                let id = FragmentGroup::new(group.id, pool.code.expect("a code"), keeper.position).id();
+                replicas.push(proto::ReplicaSpace { group: id.0, bytes: FRAGMENTS });
+                replicas.push(proto::ReplicaSpace { group: group.id.0, bytes: FRAGMENTS / 4 });
+            }
+            let data = answer.status.data.as_mut().expect("it serves");
+            data.stores[0].used_bytes = 83 * GIB;
+            data.space.get_or_insert_default().stores = vec![proto::StoreSpace {
+                store: data.stores[0].id,
+                capacity_bytes: 100 * GIB,
+                used_bytes,
+                replicas,
+            }];
+        }
+        assert_eq!(fragment_bytes(&survey), 3 * 83 * GIB);
+        let node = &state.map().nodes[&NodeId(3)];
+        devices::removal(&survey, node, &node.data.as_ref().expect("it has started").stores[0])
+    };
+    let cold = plan(84 * GIB);
+    assert_eq!((cold.refusal, cold.bytes_to_move), (None, 84 * GIB));
+    assert!(plan(95 * GIB).refusal.is_some(), "hot data counts");
+}
+
+/// Adds a policy with cold data on hard disks.
+fn add_tier(state: &mut ClusterState, name: &str, erasure: Option<proto::ErasureCode>) {
+    state.apply(&Command::CreatePolicy(proto::PolicyChange {
+        name: name.into(),
+        replica_count: Some(2),
+        media: Some(proto::Media::Ssd.into()),
+        cold_media: Some(proto::Media::Hdd.into()),
+        erasure,
+        ..Default::default()
+    }));
+}
+
+/// Moves a new volume from two copies on hard disks to 2+1 there. Returns the states before and after, and its lineage.
+fn tiered_move(nodes_with_disks: &[u32]) -> (ClusterState, ClusterState, Lineage) {
+    let mut state = with_second_stores(&coded(3, 2, 1), nodes_with_disks, "hdd");
+    add_tier(&mut state, "copies", None);
+    add_tier(&mut state, "code", Some(proto::ErasureCode { data: 2, parity: 1 }));
+    let mut new = xsan_control_core::sample::new_volume("old", 0);
+    (new.policy, new.request) = ("copies".into(), 2);
+    state.apply(&Command::CreateVolume(new.into()));
+    let (mut after, volume) =
+        (state.clone(), state.map().volume_named("old").expect("it is created").clone());
+    after.apply(&Command::SetPolicy(SetPolicy {
+        volume: volume.id.0,
+        policy: "code".into(),
+        related: false,
+    }));
+    (state, after, volume.lineage)
+}
+
+#[test]
+fn fragments_may_use_what_their_move_frees_on_full_disks() {
+    let (state, after, moving) = tiered_move(&[1, 2, 3]);
+    let fits = |hot_gib: u64, ssd_gib: u64| {
+        let mut survey = survey(&state, &[]);
+        for (node, answer) in &mut survey.answers {
+            let stores = &mut answer.status.data.as_mut().expect("it serves").stores;
+            stores[0].used_bytes = ssd_gib * GIB;
+            stores.push(proto::StoreStatus {
+                id: 9000 + u64::from(node.0),
+                used_bytes: 99 * GIB,
+                ..stores[0].clone()
+            });
+        }
+        let data = Stored { hot_bytes: hot_gib * GIB, cold_bytes: 30 * GIB };
+        let stored = |lineage| if lineage == moving { data } else { Stored::default() };
+        fit::refuse_too_large(&survey, &after, stored).is_none()
+    };
+    assert_eq!([fits(3, 80), fits(20, 80), fits(3, 90)], [true, false, false]);
+}
+
+#[test]
+fn free_space_is_not_offered_on_hard_disks_that_are_missing() {
+    let (_, state, _) = tiered_move(&[]);
+    let usable = fit::usable_space(&survey(&state, &[]));
+    assert!(usable.iter().any(|one| one.layout == "2+1 fragments on hdd or other devices"), "{usable:?}");
+}
+
+#[test]
+fn remedies_name_missing_devices_and_full_stores() {
+    let remedy = |survey: &Survey, code: &str| {
+        status::cluster(survey)
+            .findings
+            .into_iter()
+            .find(|one| one.code == code)
+            .expect("it is reported")
+            .remedy
+    };
+    let state = coded(3, 2, 1);
+    assert!(remedy(&survey(&state, &[2, 3]), "COLD_UNAVAILABLE").starts_with("start the nodes"));
+    let failed = with_stores(&state, |node, stores| stores[0].failed = node > 1);
+    assert!(remedy(&survey(&failed, &[]), "COLD_UNAVAILABLE").starts_with("bring back"));
+    let mut filling = with_missing(&state, 1, vec![]);
+    assert_eq!(remedy(&filling, "RESYNC"), "wait");
+    for data in filling.answers.values_mut().flat_map(|answer| &mut answer.status.data) {
+        data.stores[0].used_bytes = 99 * GIB;
+    }
+    assert!(remedy(&filling, "RESYNC").contains("wait for space"));
+}

@@ -28,7 +28,11 @@ pub async fn remove(client: &ControlClient, options: RemoveOptions, as_json: boo
     let mut request = RemoveNodeRequest { node: id.clone(), force, cancel, dry_run, agreed: None };
     if dry_run {
         let plan = client.remove_node(request).await.about("node", &id)?;
-        return Ok(super::dry_run(&plan, as_json));
+        let mut shown = super::dry_run(&plan, as_json);
+        if force && !as_json {
+            shown.text = show::plan_with_warning(&plan, show::unreplaced_keepers(&plan));
+        }
+        return Ok(shown);
     }
     if !cancel && !yes {
         let trial = RemoveNodeRequest { dry_run: true, ..request.clone() };
@@ -65,13 +69,19 @@ pub async fn remove(client: &ControlClient, options: RemoveOptions, as_json: boo
         }
     };
     if force {
-        text = format!("{}\n{text}", show::losses(&plan));
+        text = format!("{}\n{text}", consequences(&plan));
     }
     Ok(text.into())
 }
 
+/// Describes the data and the redundancy that a forced removal gives up.
+fn consequences(plan: &NodePlan) -> String {
+    let warning = show::unreplaced_keepers(plan).map_or_else(String::new, |warning| format!("\n{warning}"));
+    show::losses(plan) + &warning
+}
+
 fn question(plan: &NodePlan, force: bool) -> String {
-    let losses = if force { format!("{}\n", show::losses(plan)) } else { String::new() };
+    let losses = if force { format!("{}\n", consequences(plan)) } else { String::new() };
     format!("{losses}Remove node {} ({})?", plan.name, show::moves(plan))
 }
 
@@ -242,6 +252,18 @@ mod tests {
         let text = question(&plan, true);
         assert!(text.starts_with("LOST: the cold data of 1 group"), "{text}");
         assert!(text.contains("parts of vm will fail\nRemove node n3 (2 keepers and"), "{text}");
+    }
+
+    #[test]
+    fn a_forced_removal_names_the_keepers_that_nothing_replaces() {
+        let plan = NodePlan { node: 2, keeper_groups: 256, moves: 41, ..NodePlan::default() };
+        let text = question(&plan, true);
+        assert!(
+            text.contains("256 groups lack another failure domain") && text.contains("balancing"),
+            "{text}"
+        );
+        let text = question(&NodePlan { keeper_moves: 256, groups: 41, ..plan }, true);
+        assert!(!text.contains("AT RISK") && !text.contains("balancing"), "{text}");
     }
 
     #[test]

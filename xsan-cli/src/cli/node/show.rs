@@ -202,8 +202,10 @@ pub fn moves(plan: &NodePlan) -> String {
         return "no replica to move".into();
     }
     let how = if plan.rate_is_measured { "measured" } else { "assumed" };
+    let moves_others = plan.node != 0 && (plan.moves > plan.groups || plan.keeper_moves > plan.keeper_groups);
+    let others = if moves_others { ", including balancing and other rebuilds" } else { "" };
     format!(
-        "{} and {} to move, {} at {}/s ({how})",
+        "{} and {} to move, {} at {}/s ({how}){others}",
         replicas_and_keepers(plan.moves, plan.keeper_moves),
         Amount(plan.bytes_to_move),
         age(move_ms(plan)),
@@ -250,6 +252,18 @@ pub fn losses(plan: &NodePlan) -> String {
     }
 }
 
+/// Describes the keepers that nothing replaces after a removal. Moves for balance may hide some of them.
+pub fn unreplaced_keepers(plan: &NodePlan) -> Option<String> {
+    let groups = plan.keeper_groups.saturating_sub(plan.keeper_moves);
+    (groups > 0 && plan.refusal.is_none()).then(|| {
+        format!(
+            "AT RISK: the fragments of {} lack another failure domain with room; until you add one, their cold data \
+             survives one failure less, and has no redundancy with one parity fragment",
+            count(groups, "group")
+        )
+    })
+}
+
 /// A store that is fuller than this is reported as nearly full, in percent.
 const NEARFULL_PERCENT: u32 = 85;
 
@@ -267,11 +281,21 @@ fn space_risk(plan: &NodePlan) -> String {
 
 /// Describes the expected effect of a change.
 pub fn plan(plan: &NodePlan) -> String {
+    plan_with_warning(plan, None)
+}
+
+/// Like `plan`, with one more risk.
+pub fn plan_with_warning(plan: &NodePlan, warning: Option<String>) -> String {
     let risk = match (plan.groups_stopped, plan.groups_at_risk) {
         _ if !plan.groups_lost.is_empty() || plan.groups_in_doubt > 0 => losses(plan),
         (0, 0) => space_risk(plan),
         (0, at_risk) => format!("one more failure stops the I/O of {}", count(at_risk, "group")),
         (stopped, _) => format!("the I/O of {} stops while the node is down", count(stopped, "group")),
+    };
+    let risk = match warning {
+        Some(warning) if risk == "none" => warning,
+        Some(warning) => format!("{risk}; {warning}"),
+        None => risk,
     };
     let verdict = match &plan.refusal {
         None => "would be accepted".into(),
