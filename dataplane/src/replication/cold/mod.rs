@@ -1,4 +1,4 @@
-//! Cold data at the members of groups: units that nobody writes leave the replicas, and become fragments at keepers.
+//! Cold data at the members of groups: units without recent writes leave the replicas, and become fragments at keepers.
 //!
 //! Clients always write to replicas. Each unit is its own stripe, and no stripe is ever updated. So there is no write
 //! hole, and the order of a group knows only one more kind of entry: the stub (`primary::stubs`).

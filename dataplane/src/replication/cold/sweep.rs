@@ -180,9 +180,10 @@ impl Sweep {
             return Vec::new();
         }
         let takes = |keeper: &Keeper| {
+            let lacks_slot = cold.is_empty() && work.calls.is_crowded(keeper.store, context.now_ns);
             !work.calls.is_silent(keeper.store)
                 && !work.calls.is_full(layout, keeper, context.now_ns)
-                && !(cold.is_empty() && work.calls.is_crowded(keeper.store, context.now_ns))
+                && !lacks_slot
         };
         if !layout.is_complete() || !layout.keepers.iter().all(takes) {
             self.has_more |= !hot.is_empty();

@@ -50,7 +50,7 @@ impl Primary {
         is_stable
     }
 
-    /// Whether an entry may replace the unit now, because it has this version and nobody else works on it.
+    /// Whether an entry may replace the unit now, because it has this version and no push or move reads it.
     fn may_replace(&self, context: &Context<'_>, (key, unit): (BlockKey, u8), version: Version) -> bool {
         let is_unchanged = self.replica.unit_version(context, key, unit) == version
             || Mutation::StubAfterWrite.is_on() && !version.is_cold();
