@@ -208,6 +208,15 @@ impl World {
         }
     }
 
+    /// A store can fall below the limit between two reports, when several blocks leave it at once.
+    pub fn watch_fill(&mut self, host: usize) {
+        if self.places.above_since.contains_key(&host)
+            && let Some(space) = self.space_of(self.hosts[host].node)
+        {
+            self.note_fill(host, &space);
+        }
+    }
+
     /// The route to a block, as a host knows it. `key` names the block by its first lineage.
     pub fn locate(&self, host: usize, key: BlockKey) -> Option<Route> {
         let process = self.hosts[host].process.as_ref()?;

@@ -228,6 +228,7 @@ impl World {
         process.turn_due = again;
         self.hosts[host].process = Some(process);
         self.watch_store(host, has_written);
+        self.watch_fill(host);
         if again {
             self.after(1, Event::Turn { host, generation });
         }

@@ -33,7 +33,7 @@ pub struct SpaceReport {
 }
 
 impl World {
-    fn space_of(&self, node: NodeId) -> Option<StoreSpace> {
+    pub fn space_of(&self, node: NodeId) -> Option<StoreSpace> {
         let process = self.hosts[node.0 as usize - 1].process.as_ref()?;
         process.driver.stores().next().map(|store| store.space())
     }

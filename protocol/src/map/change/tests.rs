@@ -26,6 +26,7 @@ fn map(version: u64, volumes: u32) -> ClusterMap {
         dropped: Vec::new(),
         lost_in: MapVersion(0),
         emptied_below: Lineage(0),
+        keepers: Vec::new(),
     }];
     let volume = |id| Volume {
         id: VolumeId(id),
