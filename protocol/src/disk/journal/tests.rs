@@ -19,14 +19,16 @@ fn any_descriptor() -> impl Strategy<Value = Descriptor> {
     (range, any::<(u32, u64)>(), key, any_version(), any_version(), any_version()).prop_map(
         |((kind, first, count, is_placed), (group, acked), key, version, previous_first, previous_last)| {
             let unit = PageRange::of_unit((first / 16) as u8);
-            let is_placed = is_placed && matches!(kind, 0 | 2 | 5);
+            let pushed = FragmentGroup::of(GroupId(group))
+                .map_or(unit, |of| PageRange::new(unit.first, of.pages.into()));
+            let is_placed = is_placed && (matches!(kind, 0 | 5) || kind == 2 && pushed == unit);
             let (kind, pages) = match kind {
                 0 if is_placed => (Kind::Write, PageRange::new(unit.first, 16 * (1 + count % 3))),
                 5 if is_placed => (Kind::Relog, unit),
                 0 => (Kind::Write, PageRange::new(first, count)),
                 1 => (Kind::Zero, PageRange::new(first, count)),
-                2 => (Kind::Push, unit),
-                3 => (Kind::PushZero, unit),
+                2 => (Kind::Push, pushed),
+                3 => (Kind::PushZero, pushed),
                 4 => (Kind::Reset, unit),
                 5 => (Kind::Relog, PageRange::new(first, count)),
                 6 => (Kind::RelogZero, PageRange::new(first, count)),
