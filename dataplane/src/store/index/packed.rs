@@ -88,6 +88,10 @@ impl Block {
 
     /// Returns the size of the packed space if a quarter of it can be freed, or if it has a weaker codec.
     pub fn worth_repacking(&self, codec: Compression) -> Option<usize> {
+        // The next destage frees that space anyway. A repacking would leave new dead space, and so never end.
+        if self.has_dead_space() {
+            return None;
+        }
         let pages: usize = self.live_extents().map(|extent| usize::from(extent.packing.pages)).sum();
         let space = self.packed_space().len();
         let is_weaker = self.live_extents().any(|extent| extent.packing.codec < codec);
