@@ -69,11 +69,11 @@ fn seeds_that_pack_encrypt_and_cache_run_without_a_violation() {
     }
 }
 
-/// Seed 3,000,019 found that the fragments of sparse blocks took all slots, so that writes failed and no move ended.
+/// The last two seeds found that the fragments of sparse blocks took all slots, so writes failed and no move ended.
 #[test]
 fn seeds_with_cold_data_run_without_a_violation() {
     let mut total = Summary::default();
-    COLD_SEEDS.skip(2).take(5).chain([3_000_019]).for_each(|seed| total.add(&run(seed)));
+    COLD_SEEDS.skip(2).take(5).chain([3_000_019, 3_000_953]).for_each(|seed| total.add(&run(seed)));
     for fault in
         ["keeper replaced", "requests to keepers late or repeated", "all data read without m keepers"]
     {

@@ -280,9 +280,9 @@ const fn token_of(event: &StoreEvent) -> Option<u64> {
 /// A fragment that is rebuilt is `URGENT`, and may take any slot.
 fn would_crowd(context: &Context<'_>, request: &Request) -> bool {
     let Place { store, group, key } = request.place();
-    let limit =
-        context.shared.lineages.fill_limit_percent().filter(|_| request.header.flags & flags::URGENT == 0);
-    limit.is_some_and(|percent| context.stores.view(store).lacks_spare_slot(group, key, percent))
+    let percent = context.shared.lineages.map().fill_limit_percent;
+    request.header.flags & flags::URGENT == 0
+        && context.stores.view(store).lacks_spare_slot(group, key, percent)
 }
 
 /// Whether this shard's map has the epoch of the request, and lists the store as its keeper.
