@@ -164,14 +164,15 @@ impl Queued {
                 Descriptor { kind, ..entry_descriptor(entry, none) }
             }
             Item::Record(Record::Push { group, key, unit, version, as_of, lost, stub_checksum, .. }) => {
+                let (previous_first, previous_last) = previous_of_push(*version, *stub_checksum);
                 Descriptor {
                     kind: if has_data { Kind::Push } else { Kind::PushZero },
                     version: *version,
                     acked: *as_of,
                     key: *key,
                     pages: pages_of_push(*group, *unit),
-                    previous_first: previous_of_push(*version, *stub_checksum).0,
-                    previous_last: previous_of_push(*version, *stub_checksum).1,
+                    previous_first,
+                    previous_last,
                     lost: if has_data { *lost } else { 0 },
                     ..none
                 }

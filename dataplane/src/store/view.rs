@@ -3,7 +3,6 @@
 use xsan_protocol::cold::{FragmentGroup, Stub};
 use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Version};
 use xsan_protocol::map::bytes_for_moves;
-
 use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 use xsan_protocol::wire::replication::block_digest;
 

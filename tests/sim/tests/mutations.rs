@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use xsan_protocol::mutation::Mutation;
 use xsan_sim::{COLD_SEEDS, Plan, run};
 
-/// Seeds that must suffice to find each bug.
+/// Seeds that are tried if the known one misses its bug. A rare bug may need a longer search.
 const SEEDS_MAX: u64 = 300;
 
 /// Tries the seed `known` first, which saves minutes. If a change makes it miss a bug, enter the printed one.
