@@ -150,12 +150,12 @@ fn layers() -> Vec<Step> {
     [Step::UseChangeLog].into_iter().chain(writes.into_iter().flat_map(destaged)).collect()
 }
 
-/// New data follows each packing at once, so that it reuses the freed capacity.
+/// New data follows each packing at once. Without a cache device it is placed, so it takes any unit that is free early.
 fn packing() -> Vec<Step> {
     let codec = |compression| Step::Use(Features { compression, discards: true, ..Features::default() });
     let destaged =
         |layer, pages, content| [Step::Write(layer, pages, content), Step::Acknowledge, Step::Idle];
-    let mut steps = vec![codec(Compression::Lz4)];
+    let mut steps = vec![Step::UseChangeLog, codec(Compression::Lz4)];
     steps.extend(destaged(0, PageRange::new(0, 100), 1000));
     steps.extend([Step::PackAndWrite(1, PageRange::new(0, 96), 2000), Step::Acknowledge, Step::Idle]);
     steps.extend(destaged(0, PageRange::new(30, 4), 3000));
@@ -531,7 +531,7 @@ fn injected_bugs_are_found() {
         crash_everywhere(&relogged_entries(), false, false);
         crash_everywhere(&relogged_entries(), true, false);
         crash_everywhere(&layers(), true, false);
-        crash_everywhere(&packing(), true, true);
+        crash_everywhere(&packing(), true, false);
         crash_everywhere(&full_journal(4 * WRITES), true, true);
     };
     run();
