@@ -224,15 +224,26 @@ impl Store {
             && self.index.emptied_blocks().next().is_some()
     }
 
+    /// Chooses from the blocks with old entries in the change log, and then from the changed ones.
+    fn choose_due_blocks(&self) -> Vec<(Home, u32)> {
+        let below = self.change_log.as_ref().map_or(0, ChangeLog::rewrite_below);
+        // A store that only serves reads comes here in each turn.
+        if self.index.oldest_dirty().is_none()
+            && (below == 0 || self.index.logged_below(below).next().is_none())
+        {
+            return Vec::new();
+        }
+        let old: Vec<u32> = self.index.logged_below(below).take(REWRITTEN_BLOCKS_MAX).collect();
+        let is_old = |id: &u32| self.index.block(*id).logged_since() < below;
+        self.choose_blocks(old.into_iter().chain(self.index.dirty_blocks().filter(|id| !is_old(id))))
+    }
+
     fn maybe_start_cycle(&mut self) {
         if !self.repairs.are_done() {
             return;
         }
         let chosen = if self.destage_is_due() {
-            let below = self.change_log.as_ref().map_or(0, ChangeLog::rewrite_below);
-            let old: Vec<u32> = self.index.logged_below(below).take(REWRITTEN_BLOCKS_MAX).collect();
-            let is_old = |id: &u32| self.index.block(*id).logged_since() < below;
-            self.choose_blocks(old.into_iter().chain(self.index.dirty_blocks().filter(|id| !is_old(id))))
+            self.choose_due_blocks()
         } else if self.freeing_is_due() {
             self.choose_blocks(self.index.emptied_blocks())
         } else {

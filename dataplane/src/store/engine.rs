@@ -319,10 +319,15 @@ impl Store {
             self.issue_flush();
             self.retry_stalled_reads();
             self.issue_repairs();
-            self.step_packing();
+            // Each turn of a plain volume would pay for needless calls with misses of the processor's caches.
+            if self.policies.has_compression() || self.packer.needs_ticks() {
+                self.step_packing();
+            }
             self.step_destage();
             self.step_discards();
-            self.expire_loads();
+            if self.options.loads.is_some() {
+                self.expire_loads();
+            }
             self.issue_queued_reads();
         }
         out.append(&mut self.actions);

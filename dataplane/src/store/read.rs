@@ -115,7 +115,7 @@ struct Reading {
 
 #[derive(Debug, Default)]
 pub struct Reads {
-    reads: DeterministicMap<u64, Reading>,
+    reads: DeterministicMap<u64, Box<Reading>>,
     next_read: u64,
     /// Reads that wait for a free buffer.
     stalled: VecDeque<u64>,
@@ -191,11 +191,11 @@ impl Store {
             uses_copies: matches!(reader, Reader::Client { .. }),
             has_waited: false,
         };
-        self.start_read(number, reading);
+        self.start_read(number, Box::new(reading));
     }
 
     /// Looks up the pages and issues the reads. Without free buffers, the request waits.
-    fn start_read(&mut self, number: u64, mut reading: Reading) {
+    fn start_read(&mut self, number: u64, mut reading: Box<Reading>) {
         reading.places.clear();
         self.index.places(reading.group, reading.key, reading.pages, |_, place| reading.places.push(place));
         reading.expected = reading.places.iter().map(|place| place.checksum().unwrap_or(ZERO_PAGE)).collect();
@@ -242,7 +242,7 @@ impl Store {
         reading.left = parts.len();
         parts.into_iter().for_each(|(index, part)| self.issue_read(number, &reading, index, part));
         if reading.left == 0 {
-            return self.finish_read(reading);
+            return self.finish_read(&mut reading);
         }
         self.reads.reads.insert(number, reading);
     }
@@ -354,7 +354,7 @@ impl Store {
         }
     }
 
-    fn stall(&mut self, number: u64, reading: Reading) {
+    fn stall(&mut self, number: u64, reading: Box<Reading>) {
         self.reads.reads.insert(number, reading);
         self.reads.stalled.push_back(number);
     }
@@ -406,7 +406,7 @@ impl Store {
             reading.attempts += 1;
             self.start_read(number, reading);
         } else {
-            self.finish_read(reading);
+            self.finish_read(&mut reading);
         }
     }
 
@@ -460,23 +460,24 @@ impl Store {
         reading.buffer.is_none()
     }
 
-    fn finish_read(&mut self, mut reading: Reading) {
+    fn finish_read(&mut self, reading: &mut Reading) {
         let buffer = reading.buffer.take().expect("a finished read has its buffer");
         if self.options.loads.is_some() && matches!(reading.reader, Reader::Client { .. }) {
-            self.count_sources(&reading);
+            self.count_sources(reading);
         }
+        let expected = Arc::clone(&reading.expected);
         let result = if reading.damaged.is_empty() {
-            Ok(ReadPages { buffer, checksums: reading.expected })
+            Ok(ReadPages { buffer, checksums: expected })
         } else {
             reading.damaged.sort_unstable();
             if !matches!(reading.reader, Reader::Load { .. }) {
                 self.counters.checksum_errors += reading.damaged.len() as u64;
             }
-            Err(ReadError::Damaged { buffer, damaged: reading.damaged, expected: reading.expected })
+            Err(ReadError::Damaged { buffer, damaged: std::mem::take(&mut reading.damaged), expected })
         };
         match reading.reader {
             Reader::Client { token, .. } | Reader::Other { token } if !reading.stubs.is_empty() => {
-                self.events.push(StoreEvent::ReadCold { token, result, stubs: reading.stubs.into() })
+                self.events.push(StoreEvent::ReadCold { token, result, stubs: reading.stubs[..].into() })
             }
             Reader::Client { token, .. } | Reader::Other { token } => {
                 self.events.push(StoreEvent::ReadDone { token, result })
@@ -501,7 +502,7 @@ impl Store {
 
     /// Answers every read with an error after the store has failed, in the order of the requests.
     pub(super) fn fail_reads(&mut self) {
-        let mut reads: Vec<(u64, Reading)> = std::mem::take(&mut self.reads.reads).into_iter().collect();
+        let mut reads: Vec<_> = std::mem::take(&mut self.reads.reads).into_iter().collect();
         reads.sort_unstable_by_key(|(number, _)| *number);
         for (_, reading) in reads {
             if let Reader::Client { token, .. } | Reader::Other { token } = reading.reader {

@@ -85,7 +85,9 @@ impl Index {
         if self.block(id).entries() != entries_before {
             self.note_units(id);
         }
-        self.count_packed(id);
+        if self.block(id).packed.is_some() {
+            self.count_packed(id);
+        }
         self.note_emptied(id);
         self.dirty_from(id, change.position);
         self.maybe_remove(id);

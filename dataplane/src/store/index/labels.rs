@@ -100,6 +100,7 @@ impl Block {
     }
 
     /// The version that other nodes know: that of the unit, of its stub, or of its fragment.
+    #[inline]
     pub fn named_version(&self, unit: u8) -> Version {
         match (self.label(unit), self.is_of_keeper()) {
             (Some(label), true) => label.version.untagged(),
