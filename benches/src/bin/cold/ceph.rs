@@ -11,13 +11,13 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
 use serde_json::Value;
+use xsan_benches::disk::Disk;
 use xsan_tests::cluster::network::Network;
 use xsan_tests::cluster::{Answer, SETTLE_DEADLINE};
 use xsan_tests::support::process::Running;
 use xsan_tests::support::wait::{Look, until};
 
 use crate::MIB;
-use crate::disk::Disk;
 
 const LAST_OSD: usize = 2;
 /// Like XSAN here, it has no authentication, caches no data in memory, and treats the files as SSDs.

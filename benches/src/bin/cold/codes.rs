@@ -5,6 +5,7 @@ use std::thread;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
+use xsan_benches::disk::Disk;
 use xsan_benches::rounds::{Figure, in_turns};
 use xsan_protocol::cold::ErasureCode;
 use xsan_protocol::units::UNIT_SIZE;
@@ -15,7 +16,6 @@ use xsan_tests::support::wait::{Look, until};
 
 use crate::MIB;
 use crate::ceph::Ceph;
-use crate::disk::Disk;
 
 pub fn measure(code: ErasureCode, size: u64, rounds: u8, ceph: Option<&Path>) -> Result<()> {
     let node_count = usize::from(code.width());
@@ -61,6 +61,7 @@ pub fn measure(code: ErasureCode, size: u64, rounds: u8, ceph: Option<&Path>) ->
 fn cool(cluster: &Cluster, disk: &Disk) -> Result<()> {
     disk.fill(0, disk.size)?;
     cluster.wait_destaged()?;
+    let before = cluster.control().counter("written_bytes")?;
     cluster.run("policy set cold --cold-after 1s")?;
     print_rate("cooling", disk.size, || Ok(cluster.control().counter("cooled_units")? * UNIT_SIZE as u64))?;
     cluster.wait_cold(disk.name)?;
@@ -70,6 +71,8 @@ fn cool(cluster: &Cluster, disk: &Disk) -> Result<()> {
     let [data, all] =
         [status.used_bytes, bytes_with_records(&status)].map(|bytes| bytes as f64 / disk.size as f64);
     println!("space: {data:.3} ×, and {all:.3} × with records");
+    let written = cluster.control().counter("written_bytes")? - before;
+    println!("device writes of cooling: {:.1} × the data", written as f64 / disk.size as f64);
     Ok(())
 }
 

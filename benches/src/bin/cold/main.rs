@@ -2,9 +2,7 @@
 
 mod ceph;
 mod codes;
-mod disk;
 mod tiers;
-mod writes;
 
 use std::path::PathBuf;
 
@@ -41,7 +39,7 @@ struct Arguments {
 fn main() -> Result<()> {
     let Arguments { cases, ceph, mib, rounds } = Arguments::parse();
     cases.iter().try_for_each(|case| match case {
-        Case::Writes => writes::measure(rounds),
+        Case::Writes => xsan_benches::writes::compare("--erasure 2+1", rounds),
         Case::ThreeNodes => {
             codes::measure(ErasureCode { data: 2, parity: 1 }, mib * MIB, rounds, ceph.as_deref())
         }

@@ -3,12 +3,12 @@
 //! It counts reads and does not time them, so both tiers may be files on one disk.
 
 use anyhow::Result;
+use xsan_benches::disk::Disk;
 use xsan_tests::cluster::Cluster;
 use xsan_tests::cluster::cold::{tier_bytes, two_tiers};
 use xsan_tests::cluster::node::NodeOptions;
 
 use crate::MIB;
-use crate::disk::Disk;
 
 const SIZE: u64 = 800 * MIB;
 /// The volume is filled in steps that fit on the SSDs.

@@ -169,11 +169,8 @@ fn compression(image: Option<&Path>, rounds: u8) -> Result<()> {
         "\nMiB for 256 MiB of random data: {:?}",
         Vec::from_iter(used.windows(2).map(|pair| (pair[1] - pair[0]) / MIB))
     );
-    let loads = [("randwrite", "4k", 32), ("write", "1m", 4)];
-    let figures = in_turns(rounds, &uris, |uri| measure(&cluster, uri, SIZE, loads))?;
-    println!("its writes/s of 4 KiB, and of 1 MiB");
-    Figure::print(CODECS, &figures);
-    Ok(())
+    drop(cluster);
+    xsan_benches::writes::compare("--compression zstd", rounds)
 }
 
 /// Waits until packing has ended, and returns the used space.

@@ -1,25 +1,27 @@
-//! Writes to hot data, with and without a code. Both clusters work at the same time, so the host disturbs them alike.
+//! Writes of random data, with and without some options of a policy.
+//!
+//! Both clusters work at the same time, so the host disturbs them alike.
 
 use std::thread;
 
 use anyhow::{Result, ensure};
-use xsan_benches::rounds::Figure;
 use xsan_tests::cluster::Cluster;
 use xsan_tests::cluster::control::Control;
 use xsan_tests::cluster::node::NodeOptions;
 
-use crate::MIB;
 use crate::disk::{Disk, Load};
+use crate::rounds::Figure;
 
-const SIZE: u64 = 256 * MIB;
+const SIZE: u64 = 256 << 20;
 const COUNTERS: [&str; 3] = ["cpu_us", "frames_sent", "written_bytes"];
 
-pub fn measure(rounds: u8) -> Result<()> {
+/// Prints the cost of `options` of `xsan-cli policy create`.
+pub fn compare(options: &str, rounds: u8) -> Result<()> {
     let plain = Cluster::start_with(3, NodeOptions::one_shard())?;
-    let coded = plain.start_beside(3, NodeOptions::one_shard())?;
+    let other = plain.start_beside(3, NodeOptions::one_shard())?;
     let subjects = [
         (&plain, Disk::create(&plain, "plain", SIZE, "")?),
-        (&coded, Disk::create(&coded, "coded", SIZE, "--erasure 2+1")?),
+        (&other, Disk::create(&other, "other", SIZE, options)?),
     ];
     subjects.iter().try_for_each(|(_, disk)| disk.fill(0, SIZE))?;
     for load @ (_, size, depth) in [("randwrite", "4k", 1), ("randwrite", "4k", 32), ("write", "1m", 4)] {
@@ -41,17 +43,18 @@ pub fn measure(rounds: u8) -> Result<()> {
             std::array::from_fn(|index| Figure::of(values[1..].iter().map(|round| round[index]).collect()))
         });
         println!(
-            "\nhot writes of {size} at depth {depth}: writes/s; for each, µs of CPU, frames, and bytes to devices"
+            "\nwrites of {size} at depth {depth}: writes/s; for each, µs of CPU, frames, and bytes to devices"
         );
-        Figure::print(["without a code", "with 2+1"], &figures);
+        Figure::print(["plain", options], &figures);
     }
-    ensure!(coded.control().counter("cooled_units")? == 0, "the data did not stay hot");
+    ensure!(other.control().counter("cooled_units")? == 0, "the data did not stay hot");
     Ok(())
 }
 
 fn round(control: &Control, disk: &Disk, load: Load) -> Result<[f64; 4]> {
     let counters = || COUNTERS.iter().map(|name| control.counter(name)).collect::<Result<Vec<_>>>();
-    let (before, writes, after) = (counters()?, disk.run(load, Some(2), &[])?.write, counters()?);
+    let (before, writes, after) =
+        (counters()?, disk.run(load, Some(2), &["--refill_buffers"])?.write, counters()?);
     let each = |index: usize| (after[index] - before[index]) as f64 / writes.operations as f64;
     Ok([writes.operations_per_second, each(0), each(1), each(2)])
 }

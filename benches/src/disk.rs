@@ -10,6 +10,7 @@ use xsan_tests::load::fio::{Job, Outcome, Target};
 /// Pattern, size of a request, and depth.
 pub type Load = (&'static str, &'static str, u32);
 
+/// The target of loads.
 pub struct Disk {
     pub name: &'static str,
     pub size: u64,
@@ -42,6 +43,7 @@ impl Disk {
         job.run_in(&self.environment, &[&["--lat_percentiles=1"], options].concat(), &self.report)
     }
 
+    /// Writes data that does not shrink.
     pub fn fill(&self, offset: u64, size: u64) -> Result<()> {
         let options = ["--refill_buffers", &format!("--offset={offset}"), &format!("--size={size}")];
         self.run(("write", "1m", 4), None, &options).map(drop)
