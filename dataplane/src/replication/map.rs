@@ -54,6 +54,9 @@ impl Replication {
         self.groups_to_lead = map.groups.values().filter(is_here).count();
         self.shared.plans_by_space = map.feature_level >= FeatureLevel::SPACE;
         self.find_leftovers(map, now_ns);
+        self.shared.full_stores.retain(|(node, store), _| {
+            map.nodes.get(node).is_some_and(|node| node.shard_of(*store).is_some())
+        });
         self.cold.on_map(map, &self.groups);
         self.keepers.on_map(&Context { shared: &mut self.shared, stores, now_ns, out });
         for (from, frame) in std::mem::take(&mut self.shared.early) {

@@ -154,6 +154,10 @@ pub(super) struct Pace {
     refilled_ns: u64,
     /// Until this window, a volume counts as behind its minimum.
     urgent_until: u64,
+    /// Whether the last granted push was `Work::Tier`.
+    was_tier: bool,
+    /// Until this window, other work counts as waiting. `Work::Tier` asks first in each tick, and would starve it.
+    others_wait_until: u64,
 }
 
 impl Default for Pace {
@@ -172,6 +176,8 @@ impl Default for Pace {
             allowance: (RATE_FIRST / BURSTS_A_SECOND) as i64,
             refilled_ns: 0,
             urgent_until: 0,
+            was_tier: false,
+            others_wait_until: 0,
         }
     }
 }
@@ -212,8 +218,14 @@ impl Pace {
 
     /// Whether a push of `bytes` may start now. A granted push counts at once.
     pub fn grant(&mut self, now_ns: u64, work: Work, bytes: usize) -> bool {
-        let granted = self.has_room(now_ns);
+        let is_tier = work == Work::Tier;
+        let granted =
+            self.has_room(now_ns) && !(is_tier && self.was_tier && self.window < self.others_wait_until);
+        if !granted && !is_tier {
+            self.others_wait_until = self.window + 2;
+        }
         if granted {
+            self.was_tier = is_tier;
             let weight = if self.window < self.urgent_until { 1 } else { self.weights.of(work) };
             self.allowance -= bytes.div_ceil(weight as usize) as i64;
             self.granted += bytes as u64;
@@ -282,6 +294,21 @@ mod tests {
             total += granted;
         }
         total
+    }
+
+    /// Regression: cooling took the whole rate, and moves and merges stood still.
+    #[test]
+    fn cooling_takes_turns_with_other_work() {
+        let (mut pace, mut pushes) = (Pace::default(), [0, 0]);
+        for now_ns in (0..100).map(|tick| tick * 20 * MS) {
+            pace.on_operation(now_ns, SMALL_WRITE, 100_000);
+            for (work, count) in [Work::Tier, Work::Merge].into_iter().zip(&mut pushes) {
+                while pace.grant(now_ns, work, 16 * UNIT) {
+                    *count += 1;
+                }
+            }
+        }
+        assert!(pushes.iter().all(|count| *count > 20), "{pushes:?}");
     }
 
     #[test]

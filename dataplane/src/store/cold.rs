@@ -60,14 +60,14 @@ impl Store {
         self.policies.has_codes = is_expected;
     }
 
-    /// Checks whether there is room for a fragment. Clients' writes keep a quarter of the journal.
+    /// Checks whether there is room for a fragment. It may take as much of the journal as a unit of a resync.
     pub(super) fn check_fragment(
         &self,
         fragments: FragmentGroup,
         key: BlockKey,
         unit: u8,
     ) -> Result<(), StoreError> {
-        self.check_journal(fragments.pages.into(), 4)?;
+        self.check_journal(fragments.pages.into(), 16)?;
         let block = self.index.get(fragments.id(), key);
         if block.is_some_and(|block| block.fragment(unit).is_some() && block.packed_space().is_empty()) {
             return Ok(());

@@ -296,6 +296,10 @@ pub trait StoreView {
     fn is_below(&self, _percent: u8) -> bool {
         !self.is_full()
     }
+    /// Whether these pages would take from the last quarter of the journal, which optional work leaves to clients.
+    fn lacks_spare_journal(&self, _pages: usize) -> bool {
+        false
+    }
     /// Whether the block is new, and its slot would raise the store above a fill level that its data does not reach.
     fn lacks_spare_slot(&self, _group: GroupId, _key: BlockKey, _percent: u8) -> bool {
         false

@@ -106,6 +106,10 @@ impl StoreView for Store {
         used <= bytes_for_moves(self.open_bytes(), percent)
     }
 
+    fn lacks_spare_journal(&self, pages: usize) -> bool {
+        self.check_journal(pages, 4).is_err()
+    }
+
     fn lacks_spare_slot(&self, group: GroupId, key: BlockKey, percent: u8) -> bool {
         let of_slots = self.bytes_of(0, self.used_slots() + self.reservations.blocks() + 1);
         let of_units = self.bytes_of(self.index.used_units(), 0);

@@ -67,6 +67,7 @@ fn finds_bugs_in_cold_data() {
     assert_found(&[Mutation::CooledUnstable, Mutation::StubUnanswered, Mutation::DroppedUnstable], 3_000_001);
     assert_found(&[Mutation::StubAfterWrite], 3_000_006);
     assert_found(&[Mutation::OlderFragmentTaken], 3_000_008);
+    assert_found(&[Mutation::StubAcrossKeepers], 3_000_009);
 }
 
 #[test]

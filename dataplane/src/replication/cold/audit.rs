@@ -4,7 +4,7 @@
 //! It also fills an incoming keeper, and is the scrub of cold data. It costs one digest for each equal block.
 //!
 //! Invariants
-//! - No stub is made during an audit, and all earlier ones are applied before it compares.
+//! - No stub is made during a step of an audit, and all earlier ones are applied before its next step.
 //! - A fragment is dropped only by its exact version, when the entry that replaced this version is stable.
 //! - An incoming keeper is proposed only when it has the fragment of every stub that a power loss could bring back.
 //!   Units that no keeper can help to restore are the exception.
@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, Version};
+use xsan_protocol::ids::{BlockKey, Seq, Version};
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::{UNIT_SIZE, UNITS_PER_BLOCK};
 use xsan_protocol::wire::fragments::FragmentPart;
@@ -72,6 +72,8 @@ pub(super) struct Audit {
     step: Step,
     /// The newest entry when the audit began.
     pub begun_at: Version,
+    /// No later entry is a new stub.
+    pub stubs_end: Seq,
     /// The first block of the next comparison. `None`: all are compared.
     next: Option<BlockKey>,
     /// The state in which stubs were last found to be replaced.
@@ -91,6 +93,7 @@ impl Audit {
         Self {
             step: Step::Next,
             begun_at,
+            stubs_end: begun_at.seq,
             next: Some(BlockKey::default()),
             compared_at: Version::ZERO,
             orphans: Vec::new(),
@@ -110,7 +113,7 @@ impl Audit {
 
     pub fn advance(&mut self, work: &mut Work<'_, '_>) -> Progress {
         let replica = &work.primary.replica;
-        if replica.applied < self.begun_at.seq
+        if replica.applied < self.stubs_end
             || !replica.is_view_fresh(work.context.shared.turn)
             || work.context.now_ns < self.resume_ns
         {

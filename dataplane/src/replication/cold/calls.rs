@@ -1,6 +1,9 @@
 //! Calls: the requests of this shard that keepers have not answered yet, and the keepers that are silent or full.
 //!
-//! Invariant: each unit of a call gets exactly one final answer, at the latest after `TIMEOUT_NS`.
+//! A fragment that a full journal refuses is sent again from here. So its batch keeps its turn, which slows cooling
+//! down to the slowest keeper. Repeating whole batches would fill the other journals too, and hardly any would end.
+//!
+//! Invariant: each unit of a call gets exactly one final answer, at the latest `TIMEOUT_NS` after its last sending.
 
 use std::collections::BTreeMap;
 
@@ -20,9 +23,15 @@ use crate::replication::context::Context;
 use crate::replication::{Action, frames};
 use crate::store::PageData;
 
-/// After this time, a read decodes instead of waiting. A busy hard disk answers sooner.
-const LATE_NS: u64 = 200_000_000;
+/// A read decodes instead of waiting after `LATE_FACTOR` times the mean time of reads, within these bounds.
+/// With a fixed time, keepers that are all overloaded would get k times the reads.
+const LATE_NS: (u64, u64) = (200_000_000, 2_000_000_000);
+const LATE_FACTOR: u64 = 3;
+/// Each answer has this part in the mean.
+const MEAN_PART: u64 = 16;
 const TIMEOUT_NS: u64 = 5_000_000_000;
+/// For this long, a full journal makes a fragment wait instead of fail.
+const RESEND_NS: u64 = 5_000_000_000;
 /// Reads avoid a late or silent keeper for this long, unless it answers.
 const AVOIDED_NS: u64 = 5_000_000_000;
 /// A full keeper gets no further fragments for this long.
@@ -50,7 +59,11 @@ struct Call {
     /// A bit for each unit without an answer.
     awaited: u64,
     sent_ns: u64,
+    deadline_ns: u64,
     is_late: bool,
+    /// The request, if it stores a fragment.
+    put: Option<Box<Frame>>,
+    resend_ns: Option<u64>,
 }
 
 /// An answer for some units of a call.
@@ -111,6 +124,9 @@ pub(super) struct Calls {
     full_ns: BTreeMap<(StoreId, bool), u64>,
     /// The time at which each store last refused a new block, for lack of a spare slot.
     crowded_ns: BTreeMap<StoreId, u64>,
+    /// Stores with a full journal. They get no new batch until this time, or until they take a fragment.
+    jammed_until_ns: BTreeMap<StoreId, u64>,
+    mean_read_ns: u64,
 }
 
 impl Calls {
@@ -133,6 +149,15 @@ impl Calls {
             .is_some_and(|at_ns| now_ns < at_ns + FULL_NS)
     }
 
+    /// Whether the keeper has taken no fragment since it was last full.
+    pub fn was_full(&self, layout: &Layout, keeper: &Keeper) -> bool {
+        self.full_ns.contains_key(&(keeper.store, layout.members.contains(&keeper.store)))
+    }
+
+    pub fn is_jammed(&self, store: StoreId, now_ns: u64) -> bool {
+        self.jammed_until_ns.get(&store).is_some_and(|until_ns| now_ns < *until_ns)
+    }
+
     pub fn is_crowded(&self, store: StoreId, now_ns: u64) -> bool {
         self.crowded_ns.get(&store).is_some_and(|at_ns| now_ns < at_ns + CROWDED_NS)
     }
@@ -150,11 +175,25 @@ impl Calls {
             parts.iter().map(|part| 1 << part.unit()).reduce(|all, unit| all | unit).unwrap_or(u64::MAX);
         let (caller, index, sent_ns) = (to.caller, to.keeper, context.now_ns);
         let is_member = to.layout.members.contains(&keeper.store);
+        frame.header.request_id = number;
+        let put = (frame.header.opcode == Opcode::PutFragment).then(|| Box::new(frame.clone()));
         self.open.insert(
             number,
-            Call { caller, keeper, index, is_member, parts, awaited, sent_ns, is_late: false },
+            Call {
+                caller,
+                keeper,
+                index,
+                is_member,
+                parts,
+                awaited,
+                sent_ns,
+                deadline_ns: sent_ns + TIMEOUT_NS,
+                is_late: false,
+                put,
+                resend_ns: None,
+            },
         );
-        frame.header.request_id = number;
+
         context.out.push(Action::AskKeeper { node: keeper.node, store: keeper.store, frame });
         number
     }
@@ -186,10 +225,31 @@ impl Calls {
         self.send(context, to, frame, vec![part])
     }
 
-    /// Returns `None` for a reply that is repeated, or that came after the timeout.
+    /// Returns `None` for a reply that is repeated or came after the timeout, and if the request is sent again.
     pub fn on_reply(&mut self, frame: Frame, now_ns: u64) -> Option<Answer> {
         let header = frame.header;
-        let call = self.open.get(&header.request_id)?;
+        let call = self.open.get_mut(&header.request_id)?;
+        let waited_ns = now_ns.saturating_sub(call.sent_ns);
+        let store = call.keeper.store;
+        match (header.status, call.caller) {
+            (None, Caller::Read(_)) => {
+                self.mean_read_ns = (self.mean_read_ns * (MEAN_PART - 1) + waited_ns) / MEAN_PART
+            }
+            _ if call.put.is_none() => {}
+            (None, _) => {
+                self.jammed_until_ns.remove(&store);
+                self.full_ns.retain(|of, at_ns| *of != (store, call.is_member) || *at_ns >= call.sent_ns);
+            }
+            (Some(Code::JournalFull), _) => {
+                self.jammed_until_ns.insert(store, now_ns + LATE_NS.0 + waited_ns);
+                if waited_ns < RESEND_NS {
+                    let resend_ns = now_ns + waited_ns / 4;
+                    (call.resend_ns, call.deadline_ns) = (Some(resend_ns), resend_ns + TIMEOUT_NS);
+                    return None;
+                }
+            }
+            (Some(_), _) => {}
+        }
         // The data of a reply belongs to all its units, so none of them may be left out.
         if header.wide() & !call.awaited != 0 && frame.checksums.is_some() {
             return None;
@@ -231,10 +291,29 @@ impl Calls {
         self.fail_where(now_ns, |call| call.keeper.node == node)
     }
 
+    /// Frees the fragments of tasks that have ended, because clients need the buffers.
+    pub fn forget_puts(&mut self, is_waiting: impl Fn(Caller) -> bool) {
+        self.open.retain(|_, call| call.put.is_none() || is_waiting(call.caller));
+    }
+
+    /// Sends the refused fragments again whose pause is over.
+    pub fn resend(&mut self, now_ns: u64, out: &mut Vec<Action>) {
+        for Call { keeper, put, resend_ns, .. } in self.open.values_mut() {
+            if let (Some(frame), Some(_)) = (put, resend_ns.take_if(|at_ns| now_ns >= *at_ns)) {
+                out.push(Action::AskKeeper {
+                    node: keeper.node,
+                    store: keeper.store,
+                    frame: Frame::clone(frame),
+                });
+            }
+        }
+    }
+
     /// Returns the calls that have timed out, and those that have become late.
     pub fn on_tick(&mut self, now_ns: u64) -> Vec<Answer> {
-        let mut answers = self.fail_where(now_ns, |call| now_ns >= call.sent_ns + TIMEOUT_NS);
-        for (number, call) in self.open.iter_mut().take_while(|(_, call)| now_ns >= call.sent_ns + LATE_NS) {
+        let mut answers = self.fail_where(now_ns, |call| now_ns >= call.deadline_ns);
+        let late_ns = (LATE_FACTOR * self.mean_read_ns).clamp(LATE_NS.0, LATE_NS.1);
+        for (number, call) in self.open.iter_mut().take_while(|(_, call)| now_ns >= call.sent_ns + late_ns) {
             if std::mem::replace(&mut call.is_late, true) {
                 continue;
             }
@@ -247,3 +326,6 @@ impl Calls {
         answers
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,6 +1,6 @@
 //! Cooling: the cold data of one group at one of its members. At the primary, it decides when to audit and to sweep.
 //!
-//! Invariant: an audit and a batch of a sweep never run at the same time.
+//! Invariant: a step of an audit and a batch of a sweep never run at the same time.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use super::ages::{Notes, shortened};
 use super::audit::Audit;
 use super::calls::Answer;
 use super::rebuild::Findings;
-use super::sweep::Sweep;
+use super::sweep::{Sweep, URGENT_PERCENT};
 use super::{Layout, Progress, SUSPECTS_MAX, Work};
 use crate::replication::Change;
 use crate::replication::status::MissingFragments;
@@ -33,8 +33,10 @@ const LINEAGES_MAX: usize = 16;
 #[derive(Debug, Default)]
 struct Duty {
     audit: Option<Box<Audit>>,
-    /// It rests during an audit.
+    /// It rests during an audit, unless the store is nearly full. An audit that fills a keeper may take hours.
     sweep: Option<Sweep>,
+    /// The audit waits for the end of a batch.
+    is_interrupted: bool,
     /// The last audit is still valid.
     is_audited: bool,
     audit_ns: u64,
@@ -109,6 +111,10 @@ impl Cooling {
         self.duty.audit.is_some() || self.duty.sweep.is_some()
     }
 
+    pub const fn has_audit(&self) -> bool {
+        self.duty.audit.is_some()
+    }
+
     /// Whether the task waits for a device or a keeper.
     pub fn is_running(&self) -> bool {
         self.duty.audit.as_deref().is_some_and(Audit::is_running)
@@ -169,7 +175,13 @@ impl Cooling {
             duty.is_audited = false;
         }
         let is_due = scrub.is_some() || !duty.is_audited && work.context.now_ns >= duty.audit_ns;
-        if is_due && duty.audit.is_none() && duty.sweep.as_ref().is_none_or(Sweep::is_between_batches) {
+        let may_rest = |sweep: &Sweep| {
+            sweep.is_between_batches()
+                || Mutation::StubAcrossKeepers.is_on()
+                    && !sweep.is_running()
+                    && sweep.asked < work.layout.keepers.len()
+        };
+        if is_due && duty.audit.is_none() && duty.sweep.as_ref().is_none_or(may_rest) {
             let last = work.primary.replica.last;
             (duty.is_audited, duty.spares_at) = (true, None);
             duty.audit = Some(Box::new(Audit::new(last, scrub, self.suspects.clone())));
@@ -182,6 +194,20 @@ impl Cooling {
         // Late answers of an earlier step must not reach this one.
         self.task = work.context.shared.fresh_token();
         work.task = self.task;
+        if self.duty.audit.is_some()
+            && (self.duty.is_interrupted || work.view().fill_percent() >= URGENT_PERCENT)
+        {
+            let progress = self.advance_sweep(work);
+            let has_batch = self.has_stored();
+            if std::mem::replace(&mut self.duty.is_interrupted, has_batch)
+                && let Some(audit) = &mut self.duty.audit
+            {
+                audit.stubs_end = work.primary.replica.last.seq;
+            }
+            if has_batch || progress == Progress::Continues {
+                return progress;
+            }
+        }
         let duty = &mut self.duty;
         if let Some(audit) = &mut duty.audit {
             let progress = audit.advance(work);
@@ -189,6 +215,12 @@ impl Cooling {
             self.on_audited(work, *audit);
             return Progress::Continues;
         }
+        self.duty.is_interrupted = false;
+        self.advance_sweep(work)
+    }
+
+    fn advance_sweep(&mut self, work: &mut Work<'_, '_>) -> Progress {
+        let duty = &mut self.duty;
         let Some(sweep) = &mut duty.sweep else { return Progress::Ends };
         let progress = sweep.advance(work, &self.notes);
         duty.is_audited &= !std::mem::take(&mut sweep.has_spares);
@@ -232,9 +264,9 @@ impl Cooling {
 
     pub fn on_answer(&mut self, work: &mut Work<'_, '_>, answer: Answer) {
         match (&mut self.duty.audit, &mut self.duty.sweep) {
-            (Some(audit), _) => audit.on_answer(work, answer),
-            (None, Some(sweep)) => sweep.on_answer(&answer),
-            (None, None) => {}
+            (Some(audit), _) if audit.is_running() => audit.on_answer(work, answer),
+            (_, Some(sweep)) => sweep.on_answer(work, &answer),
+            (_, None) => {}
         }
     }
 

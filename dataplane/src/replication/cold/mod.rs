@@ -141,9 +141,11 @@ impl Cold {
         self.ready.retain(has_task);
         self.waiting.retain(has_task);
         self.running.retain(has_task);
+        self.calls.forget_puts(|caller| matches!(caller, Caller::Task(id, task) if self.groups.get(&id).is_some_and(|one| one.task == task)));
     }
 
     pub fn on_tick(&mut self, groups: &mut Groups, context: &mut Context<'_>) {
+        self.calls.resend(context.now_ns, context.out);
         for answer in self.calls.on_tick(context.now_ns) {
             self.on_answer(groups, context, answer);
         }
@@ -183,7 +185,7 @@ impl Cold {
         let [.., (_, large_buffers)] = context.shared.pool.occupancy();
         let running_max = (large_buffers / 8).clamp(1, RUNNING_MAX);
         for _ in 0..STEPS_MAX {
-            let Some(id) = self.ready.pop_front_if(|_| self.running.len() < running_max) else { return };
+            let Some(id) = self.take_ready(running_max) else { return };
             // A group that cannot work now is queued again by a later visit.
             let progress = self.with(groups, context, id, |cooling, work| {
                 work.primary.may_cool(work.context).then(|| cooling.advance(work))
@@ -195,6 +197,19 @@ impl Cold {
                 Some(Progress::Ends) | None => {}
             }
         }
+    }
+
+    /// One audit may run above the limit, so that sweeps that wait for slow keepers delay no rebuild.
+    fn take_ready(&mut self, running_max: usize) -> Option<GroupId> {
+        let has_audit = |id: &GroupId| self.groups[id].has_audit();
+        if self.running.len() < running_max {
+            return self.ready.pop_front();
+        }
+        if self.running.len() > running_max || self.running.iter().any(has_audit) {
+            return None;
+        }
+        let index = self.ready.iter().position(has_audit)?;
+        self.ready.remove(index)
     }
 
     /// Calls `act` if this shard leads the group.

@@ -148,7 +148,7 @@ impl Cold {
     }
 
     /// Passes on the result of any read of a replica, with all the pages that it needs.
-    #[inline]
+    #[inline(always)]
     pub fn on_read_done(
         &mut self,
         groups: &mut Groups,

@@ -2,7 +2,8 @@
 //!
 //! A batch of up to 16 units of one block cools in three steps:
 //! 1. Its versions become stable, and it is read.
-//! 2. Each keeper gets its fragments, and answers after a flush.
+//! 2. Each keeper gets its fragments, and answers after a flush. Keepers that were full come first, because the
+//!    others would keep useless fragments.
 //! 3. Each unit that all keepers have, and that has not changed, becomes a stub.
 //!
 //! No client waits for any of this. A new epoch ends the sweep, and its batch is forgotten.
@@ -24,9 +25,9 @@ use crate::replication::context::ReadPurpose;
 use crate::replication::{frames, pace};
 use crate::store::{PageData, ReadError, ReadPages};
 
-/// Above this fill level, cooling ignores the pace: a full store would harm clients more than a delay.
-const URGENT_PERCENT: u32 = 85;
-/// The pause after a keeper's journal had no room.
+/// Above this fill level, cooling ignores the pace and interrupts audits: a full store would harm clients more.
+pub(super) const URGENT_PERCENT: u32 = 85;
+/// The pause after a keeper had another map, or no room in its journal for seconds.
 const PAUSE_NS: u64 = 100_000_000;
 /// After this many such pauses in a row, the sweep fails.
 const PAUSES_MAX: u32 = 50;
@@ -60,6 +61,10 @@ pub(super) struct Sweep {
     key: BlockKey,
     next_unit: u8,
     batch: Vec<Candidate>,
+    /// Number of keepers that got the fragments of the batch.
+    pub asked: usize,
+    /// The fragments of the batch from this unit on, and the keepers that get them when the first ones have answered.
+    later: Option<(Encoded, u8, Vec<usize>)>,
     is_repeated: bool,
     pauses: u32,
     resume_ns: u64,
@@ -116,7 +121,11 @@ impl Sweep {
         self.batch.retain(|one| usize::from(one.unit - first) < BATCH_UNITS);
         let (warms, pages) = (verdict == Verdict::Warms, self.pages());
         let newest = self.batch.iter().map(|one| one.version.untagged()).max().unwrap_or_default();
-        let is_ready = work.primary.replica.newest_unacked(key, pages).is_none() || !warms;
+        let is_ready = if warms {
+            work.primary.replica.newest_unacked(key, pages).is_none()
+        } else {
+            !work.layout.keepers.iter().any(|keeper| work.calls.is_jammed(keeper.store, now_ns))
+        };
         if !is_ready
             || !warms && !Mutation::CooledUnstable.is_on() && !work.primary.make_stable(work.context, newest)
         {
@@ -223,18 +232,46 @@ impl Sweep {
         let Some(encoded) = Encoded::new(work.layout.code, data, work.context.shared.pool) else {
             return self.has_more = true;
         };
-        for one in &mut self.batch {
-            one.checksum = encoded.checksum(index_of(one));
-            for (index, keeper) in work.layout.keepers.iter().enumerate() {
-                let (to, fragment) =
-                    (work.address(index, key), encoded.fragment(index_of(one), keeper.position));
-                work.calls.put(work.context, to, (one.unit, one.version), fragment, 0);
-            }
-        }
-        self.step = Step::Storing(self.batch.len() * work.layout.keepers.len());
+        self.batch.iter_mut().for_each(|one| one.checksum = encoded.checksum(index_of(one)));
+        self.asked = work.layout.keepers.len();
+        let (first, later): (Vec<_>, Vec<_>) =
+            (0..self.asked).partition(|index| work.calls.was_full(work.layout, &work.layout.keepers[*index]));
+        self.put(work, (&encoded, pages.first_unit()), &first, 0);
+        self.later = Some((encoded, pages.first_unit(), later));
+        self.maybe_put_later(work);
     }
 
-    pub fn on_answer(&mut self, answer: &Answer) {
+    /// Sends these keepers the fragments of the units that `stored` keepers have so far.
+    fn put(
+        &mut self,
+        work: &mut Work<'_, '_>,
+        (encoded, first_unit): (&Encoded, u8),
+        keepers: &[usize],
+        stored: usize,
+    ) {
+        let mut count = 0;
+        for one in self.batch.iter().filter(|one| one.stored == stored) {
+            for (index, keeper) in
+                work.layout.keepers.iter().enumerate().filter(|(index, _)| keepers.contains(index))
+            {
+                let fragment = encoded.fragment(usize::from(one.unit - first_unit), keeper.position);
+                let to = work.address(index, self.key);
+                work.calls.put(work.context, to, (one.unit, one.version), fragment, 0);
+                count += 1;
+            }
+        }
+        self.step = Step::Storing(count);
+    }
+
+    fn maybe_put_later(&mut self, work: &mut Work<'_, '_>) {
+        if !self.is_running()
+            && let Some((encoded, first_unit, keepers)) = self.later.take()
+        {
+            self.put(work, (&encoded, first_unit), &keepers, self.asked - keepers.len());
+        }
+    }
+
+    pub fn on_answer(&mut self, work: &mut Work<'_, '_>, answer: &Answer) {
         let (Step::Storing(left), Some(result)) = (&mut self.step, &answer.result) else { return };
         *left -= 1;
         match result {
@@ -247,15 +284,11 @@ impl Sweep {
             Err(Code::StorageFull) => {}
             Err(_) => self.has_failed = true,
         }
+        self.maybe_put_later(work);
     }
 
     fn make_stubs(&mut self, work: &mut Work<'_, '_>) {
-        let all = if Mutation::StubAcrossKeepers.is_on() {
-            work.layout.code.width().into()
-        } else {
-            work.layout.keepers.len()
-        };
-        let needed = all - usize::from(Mutation::StubUnanswered.is_on());
+        let needed = self.asked - usize::from(Mutation::StubUnanswered.is_on());
         let is_repeated = std::mem::take(&mut self.is_repeated);
         for one in self.batch.drain(..) {
             if one.stored >= needed

@@ -143,6 +143,12 @@ impl Keepers {
                 context.out.push(Action::KeeperReply { to: request.from, frame });
             }
             (Opcode::PutFragment, Meta::Fragment(part)) => {
+                // Busy clients may delay cooling without end, but not a rebuild.
+                if header.flags & flags::URGENT == 0
+                    && context.stores.view(place.store).lacks_spare_journal(fragments.pages.into())
+                {
+                    return Err(Code::JournalFull);
+                }
                 let data = frames::page_data(&mut frame, PageRange::new(0, fragments.pages.into()))
                     .ok_or(Code::FrameInvalid)?;
                 self.push(context, place, (part.unit(), part.version()), Some(data), Some(request));
