@@ -138,6 +138,7 @@ errors! {
     215 DevicesOutOfReach   Never   "the node or its data process does not answer, so its devices cannot be changed" "start the node; if none of its stores opens, its log names the cause";
     216 KeepersUnreachable  Backoff "too few stores with fragments of the cold data answer" "start the nodes that xsan-cli cluster status shows as down";
     217 FragmentsLost       Never   "too few intact fragments of the cold data are left" "restore the data from a backup, or overwrite or trim its whole 64 KiB; xsan-cli health names the volumes";
+    218 BlocksLost          Never   "the volume has lost whole blocks, because all their replicas were on nodes that were given up" "restore a backup to a new volume, or copy out the ranges that xsan-cli volume missing does not list; then delete the volume";
 
     300 NotPrimary          Refresh "this node is not the primary of the group" "refresh the cluster map and send the request to the primary";
     301 StaleEpoch          Refresh "the request belongs to an older configuration of the group" "refresh the cluster map and send the request again";

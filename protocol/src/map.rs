@@ -237,6 +237,8 @@ pub struct Volume {
     pub cold_after_ms: u64,
     /// A volume of its lineage had compression, and has lost it or was deleted. Stores may still have packed units.
     pub was_compressed: bool,
+    /// Its lineage has a code, and had blocks in a group that was emptied. It neither grows nor moves.
+    pub has_lost_blocks: bool,
 }
 
 /// Which clients may open a volume.
@@ -523,14 +525,18 @@ impl ClusterMap {
     }
 
     /// Whether a block of a volume was in a group that has continued without its data.
-    pub fn was_emptied(&self, volume: &Volume, index: BlockIndex) -> bool {
-        let destination = self.moves.get(&volume.lineage).filter(|one| one.stage != MoveStage::Announced);
-        let destination = destination.map(|one| (one.pool, one.to));
-        [(volume.pool, volume.lineage)].into_iter().chain(destination).any(|(pool, lineage)| {
-            let group =
-                self.pools.get(&pool).and_then(|pool| self.groups.get(&pool.group_of(lineage, index)));
-            group.is_some_and(|group| lineage < group.emptied_below)
+    pub fn was_emptied(&self, volume: &Volume, index: BlockIndex, may_have_moved: bool) -> bool {
+        self.pools_with_data(volume).take(1 + usize::from(may_have_moved)).any(|(pool, lineage)| {
+            self.groups.get(&pool.group_of(lineage, index)).is_some_and(|group| lineage < group.emptied_below)
         })
+    }
+
+    /// The pools that may have data of a volume, each with the lineage of that data. Its own comes first.
+    pub fn pools_with_data(&self, volume: &Volume) -> impl Iterator<Item = (&Pool, Lineage)> {
+        let destination = self.moves.get(&volume.lineage).filter(|one| one.stage != MoveStage::Announced);
+        let all =
+            [(volume.pool, volume.lineage)].into_iter().chain(destination.map(|one| (one.pool, one.to)));
+        all.filter_map(|(pool, lineage)| Some((self.pools.get(&pool)?, lineage)))
     }
 
     /// Returns the node and shard that serve client requests for `group`, or `None` without a primary.

@@ -159,6 +159,8 @@ pub struct PlanView<'a> {
     pub keeper_groups: u32,
     pub keeper_moves: u32,
     pub cold_groups_lost: u32,
+    /// Those of `groups_lost` that have a code, and keep no replica.
+    pub coded_groups_lost: u32,
     pub cold_groups_in_doubt: u32,
     pub replicas_without_room: u32,
     pub fullest_percent: u32,
@@ -189,6 +191,7 @@ impl<'a> PlanView<'a> {
             keeper_groups: plan.keeper_groups,
             keeper_moves: plan.keeper_moves,
             cold_groups_lost: plan.cold_groups_lost,
+            coded_groups_lost: plan.coded_groups_lost,
             cold_groups_in_doubt: plan.cold_groups_in_doubt,
             replicas_without_room: plan.replicas_without_room,
             fullest_percent: plan.fullest_percent,

@@ -15,7 +15,7 @@ use xsan_protocol::proto;
 use super::Context;
 use super::error::ApiError;
 use super::upgrade::check_level;
-use crate::observe::fit::refuse_too_large;
+use crate::observe::fit::{refuse_stopped_pool, refuse_too_large};
 use crate::observe::moves::{moving_to, plan};
 use crate::observe::survey::Survey;
 use crate::observe::usage::Usage;
@@ -139,7 +139,7 @@ pub async fn plan_change(
     Ok(proto::PolicyPlan { before, after: Some(proto::Policy::from(&*after)), moves })
 }
 
-/// Refuses a command that begins a move whose data does not fit.
+/// Refuses a command that begins a move whose data does not fit, or whose new pool cannot serve.
 ///
 /// While the data cannot be counted, a move begins anyway. It then stops at the fill limit, and can be reversed.
 pub async fn check_fit(context: &Context, command: &Command) -> Result<(), ApiError> {
@@ -154,6 +154,9 @@ pub async fn check_fit(context: &Context, command: &Command) -> Result<(), ApiEr
     for _ in 0..COUNT_ATTEMPTS {
         let (survey, usage) = tokio::join!(Survey::of_serving(context), Usage::count(context));
         let Some(after) = begins_move(&survey.state) else { return Ok(()) };
+        if let Some(refusal) = refuse_stopped_pool(&survey, &after) {
+            return Err(ApiError::Refused(refusal));
+        }
         if usage.stored_bytes(Lineage(0)).is_some() {
             let refusal =
                 refuse_too_large(&survey, &after, |lineage| usage.stored(lineage).unwrap_or_default());

@@ -112,6 +112,8 @@ pub fn removal(survey: &Survey, node: &Node, request: &proto::RemoveNodeRequest)
 fn add_losses(plan: &mut proto::NodePlan, survey: &Survey, node: NodeId, mut lost: Vec<GroupId>) {
     let cold = Vec::from_iter(cold_lost(survey, node).into_iter().filter(|group| !lost.contains(group)));
     plan.cold_groups_lost = count(cold.len());
+    let has_code = |group: &&GroupId| survey.state.map().pools[&group.pool()].code.is_some();
+    plan.coded_groups_lost = count(lost.iter().filter(has_code).count());
     lost.extend(cold);
     plan.groups_lost = lost.iter().map(|group| group.0).collect();
     plan.volumes_lost = volumes_of(&survey.state, &lost);

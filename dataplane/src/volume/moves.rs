@@ -41,14 +41,15 @@ fn direction(map: &ClusterMap, from: Lineage) -> Option<Direction> {
 impl MovedBlocks {
     /// Returns the route to a volume's block.
     pub fn locate(&self, map: &ClusterMap, volume: &Volume, index: BlockIndex) -> Route {
-        let direction = direction(map, volume.lineage);
+        let moving = map.moves.get(&volume.lineage);
+        let direction = moving.and_then(|_| direction(map, volume.lineage));
         let has_moved = || {
             let lineages = self.0.borrow();
             lineages
                 .get(&volume.lineage)
                 .is_some_and(|(of, moved)| Some(*of) == direction && moved.contains(&index))
         };
-        let (lineage, pool) = match map.moves.get(&volume.lineage).filter(|_| has_moved()) {
+        let (lineage, pool) = match moving.filter(|_| has_moved()) {
             Some(one) => (one.to, one.pool),
             None => (volume.lineage, volume.pool),
         };
@@ -72,18 +73,20 @@ impl VolumeClient {
     /// # Errors
     /// - 304 `VolumeNotFound`: the volume was deleted.
     /// - 365 `StoreDataLost`: it is that of an object store or file system, and the block would read as zeroes.
+    /// - 218 `BlocksLost`: the same for a volume with a code.
     pub(super) fn locate(&self, context: &Context, operation: &mut GroupOperation) -> Result<Route, Code> {
         let key = operation.key().expect("a flush has no block");
         let map = self.transport.map();
         let volume = map.volumes.get(&context.volume).ok_or(Code::VolumeNotFound)?;
-        // Freeing stays possible, so that objects and files can be deleted.
-        if is_internal(&volume.name)
-            && !matches!(operation, GroupOperation::Zero { .. })
-            && map.was_emptied(volume, key.index)
-        {
-            return Err(Code::StoreDataLost);
-        }
         let route = self.moved.locate(&map, volume, key.index);
+        let is_of_store = is_internal(&volume.name);
+        // Freeing stays possible, so that objects and files can be deleted.
+        if (is_of_store || volume.has_lost_blocks)
+            && !matches!(operation, GroupOperation::Zero { .. })
+            && map.was_emptied(volume, key.index, is_of_store || route.lineage != volume.lineage)
+        {
+            return Err(if is_of_store { Code::StoreDataLost } else { Code::BlocksLost });
+        }
         operation.set_lineage(route.lineage);
         Ok(route)
     }

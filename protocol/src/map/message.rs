@@ -468,6 +468,7 @@ impl TryFrom<proto::Volume> for Volume {
             is_claimed: volume.is_claimed,
             cold_after_ms: volume.cold_after_ms,
             was_compressed: volume.was_compressed,
+            has_lost_blocks: volume.has_lost_blocks,
             compression: Compression::from_message(volume.compression)
                 .ok_or(MapError { field: "volumes.compression", entry })?,
             priority: Priority::from_message(volume.priority)
@@ -507,6 +508,7 @@ impl From<&Volume> for proto::Volume {
             is_claimed: volume.is_claimed,
             cold_after_ms: volume.cold_after_ms,
             was_compressed: volume.was_compressed,
+            has_lost_blocks: volume.has_lost_blocks,
             compression: volume.compression.to_message(),
             priority: volume.priority.to_message(),
         }

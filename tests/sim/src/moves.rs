@@ -140,6 +140,8 @@ impl World {
             Some(lineage) if self.random.one_in(3) => {
                 self.propose(host, Command::CancelMove(CancelMove { lineage }))
             }
+            // A new group might get only wiped stores, and wait for a forced removal. The API refuses such a move.
+            None if self.listed_wiped_stores() >= usize::from(self.plan.replica_count) => {}
             _ => {
                 self.propose(host, Command::SetPolicy(SetPolicy { volume: VOLUME.0, policy, related: true }))
             }

@@ -2,6 +2,8 @@
 //!
 //! Regression: a block stayed hot for good if a sweep ran while the store had not yet applied any of its writes.
 //! Regression: `health` reported no lost data while the positions of the lost keepers were vacant.
+//! Regression: when one journal was full, all keepers got their fragments again. 4+2 wrote 100 times its data.
+//! Regression: cold data read as zeroes once all replicas of its group were given up.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -108,8 +110,15 @@ fn a_volume_with_a_snapshot_and_a_clone_gets_a_code_and_loses_it_while_a_client_
 fn fragments_hold_more_than_replicas_could_are_repaired_and_free_their_space() -> Result<()> {
     const STEP: usize = 48 * MIB;
     let cluster = Cluster::start_small(3)?;
-    cluster.run("policy create bulk --replica-count 3 --erasure 2+1 --cold-after 1s")?;
+    cluster.run("policy create bulk --replica-count 3 --erasure 2+1 --cold-after 1h")?;
     let (mut volume, mut random) = (filled(&cluster, "v", "bulk", 2 * STEP)?, Random::new(2));
+    cluster.wait_destaged()?;
+    let before = cluster.control().counter("written_bytes")?;
+    cluster.run("policy set bulk --cold-after 1s")?;
+    cluster.wait_cold("v")?;
+    // Fragments pass the journal, so they are written twice: three times the data, and their records.
+    let written = cluster.control().counter("written_bytes")? - before;
+    ensure!(written <= 4 * volume.bytes.len() as u64, "cooling wrote {written} bytes");
     for offset in [2 * STEP, 3 * STEP] {
         cluster.wait_cold("v")?;
         let mut bytes = vec![0; STEP];
@@ -283,28 +292,23 @@ fn six_nodes_keep_every_byte_without_two_and_fail_reads_without_three() -> Resul
     cluster.stop()
 }
 
-/// Three nodes whose loss leaves a majority of the voters, and a replica of each block.
-/// A group without any replica would continue empty after a forced removal, with or without a code.
-fn three_victims(cluster: &Cluster, volume: &Expected) -> Result<[usize; 3]> {
+/// Three nodes whose loss leaves a majority of the voters, and a block of the volume that has no other replica.
+fn three_victims(cluster: &Cluster, volume: &Expected) -> Result<(Vec<usize>, usize)> {
     let status = cluster.wait_status("five voters", SETTLE_DEADLINE, control::has_all_voters)?;
     let spare =
         status.nodes.iter().flat_map(|node| &node.node).find(|node| !node.voter).context("all vote")?;
-    let blocks =
-        (0..volume.bytes.len() / BLOCK).map(|block| cluster.control().locate(&volume.name, block as u64));
-    let blocks = blocks.collect::<Result<Vec<_>>>()?;
-    let mut triples = (0..6).flat_map(|a| (0..a).flat_map(move |b| (0..b).map(move |c| [a, b, c])));
-    let found = triples.find(|triple| {
-        let has = |name: &str| triple.iter().any(|index| cluster.node(*index).name == name);
-        has(&spare.name)
-            && blocks
-                .iter()
-                .all(|block| block.replicas.iter().any(|one| one.role != "learner" && !has(&one.node_name)))
-    });
-    found.context("each choice of three nodes has all replicas of a block")
+    for block in 0..256 {
+        let replicas = cluster.control().locate(&volume.name, block as u64)?.replicas;
+        let has = |name: &str| replicas.iter().any(|one| one.node_name == name);
+        if replicas.len() == 3 && has(&spare.name) {
+            return Ok(((0..6).filter(|index| has(&cluster.node(*index).name)).collect(), block));
+        }
+    }
+    bail!("node {} has no replica", spare.name)
 }
 
 fn lose_three(cluster: &mut Cluster, volume: &Expected) -> Result<()> {
-    let victims = three_victims(cluster, volume)?;
+    let (victims, block) = three_victims(cluster, volume)?;
     let survivor = (0..6).find(|index| !victims.contains(index)).context("no node is left")?;
     let offsets = (0..volume.bytes.len()).step_by(BLOCK);
     let clients = offsets.map(|offset| Ok((offset, cluster.connect(survivor, &volume.name)?)));
@@ -321,6 +325,15 @@ fn lose_three(cluster: &mut Cluster, volume: &Expected) -> Result<()> {
     cluster.wait_finding("COLD_DATA_LOST", &volume.name, true)?;
     let info = shown(cluster, &format!("volume info {}", volume.name))?;
     ensure!(info["footprint"].get("failures_survived") == Some(&Value::Null), "{info}");
+    let offset = block * BLOCK;
+    let result = cluster.connect(survivor, &volume.name)?.read(offset as u64, &mut vec![0; UNIT_SIZE]);
+    ensure!(
+        matches!(result, Err(NbdError::Request(errno)) if errno == libc::EIO as u32),
+        "block {block}: {result:?}"
+    );
+    cluster
+        .cli(&["volume", "set", &volume.name, "--policy", "default"])?
+        .refused_with(&[Code::BlocksLost], &[&volume.name])?;
     Ok(())
 }
 

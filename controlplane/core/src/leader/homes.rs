@@ -37,7 +37,9 @@ impl Homes {
         }
         self.checked = now;
         self.follow(now, state);
-        if state.map().moves.len() >= MOVES_MAX {
+        if state.map().moves.keys().filter(|lineage| !state.refuses_lost_blocks(**lineage)).count()
+            >= MOVES_MAX
+        {
             return None;
         }
         let is_due = |since: &BootTime| now.since(*since) >= state.settings().home_delay;

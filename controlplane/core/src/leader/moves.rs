@@ -6,7 +6,7 @@
 
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Lineage, MapVersion, NodeId};
-use xsan_protocol::map::{Move, MoveStage};
+use xsan_protocol::map::MoveStage;
 use xsan_protocol::mutation::Mutation;
 
 use super::merges::is_searched;
@@ -28,9 +28,9 @@ pub fn decide(
     searched: impl Fn(NodeId, Lineage) -> Option<MapVersion>,
 ) -> Option<Command> {
     let moves = &state.map().moves;
-    let is_copying = |one: &&Move| one.stage.is_split();
-    let can_copy = moves.values().filter(is_copying).count() < COPYING_MAX;
-    moves.iter().filter(|(lineage, _)| !state.is_of_lost_store(**lineage)).find_map(|(lineage, one)| {
+    let advancing = || moves.iter().filter(|(lineage, _)| !state.refuses_lost_blocks(**lineage));
+    let can_copy = advancing().filter(|(_, one)| one.stage.is_split()).count() < COPYING_MAX;
+    advancing().find_map(|(lineage, one)| {
         let is_over = match one.stage {
             MoveStage::Announced if !can_copy => false,
             MoveStage::Announced | MoveStage::Done => {

@@ -50,6 +50,8 @@ pub enum StateError {
         "{store} has lost data, so it takes no new bucket and no other policy; a new bucket can name another --store"
     )]
     StoreDataLost { store: String },
+    #[error("volume {name} has lost blocks, so it cannot move or grow; {}", Code::BlocksLost.remedy())]
+    BlocksLost { name: String },
     #[error("the cluster is being founded; try again in a moment")]
     NotFounded,
     #[error("node id {name} belongs to another node of the cluster already; choose another")]
@@ -338,6 +340,7 @@ impl StateError {
             Self::AheadOfRecovery { .. } => Code::RecoveryRefused,
             Self::PoolStranded { .. } => Code::RecoveryUnfinished,
             Self::StoreDataLost { .. } => Code::StoreDataLost,
+            Self::BlocksLost { .. } => Code::BlocksLost,
             Self::ClusterIdMismatch { .. } => Code::ClusterIdMismatch,
             // Retry: the founder is the only voter and has not registered itself yet.
             Self::NotFounded => Code::NoQuorum,
@@ -395,7 +398,7 @@ impl StateError {
             | Self::CatalogInvalid { what, name, .. }
             | Self::CatalogExists { what, name } => format!("{what} {name}"),
             Self::NotInvited { name } => format!("node {name}"),
-            Self::PoolStranded { name } => format!("volume {name}"),
+            Self::PoolStranded { name } | Self::BlocksLost { name } => format!("volume {name}"),
             Self::StoreDataLost { store } => store.clone(),
             Self::UserNotFound { name } => format!("user {name}"),
             Self::FileNameInvalid { name } => format!("file {name}"),

@@ -73,7 +73,9 @@ impl ClusterState {
     /// The home of that pool may be impossible: see `possible_pool`.
     pub fn writers_pool(&self, lineage: Lineage) -> Option<Pool> {
         let pool = &self.map.pools[&self.volumes_of(lineage).next()?.pool];
-        let may_move = |volume: &Volume| self.wants_home(volume) && volume.erasing_since.is_none();
+        let may_move = |volume: &Volume| {
+            self.wants_home(volume) && volume.erasing_since.is_none() && !volume.has_lost_blocks
+        };
         if self.is_in_move(lineage) || !self.volumes_of(lineage).all(may_move) {
             return None;
         }

@@ -53,6 +53,9 @@ impl ClusterState {
             self.reverse(volume.lineage, one, touched);
             return Ok(());
         }
+        if volume.has_lost_blocks {
+            return Err(StateError::BlocksLost { name: name() });
+        }
         self.volumes_of(volume.lineage).try_for_each(|one| match one.erasing_since {
             Some(_) => Err(StateError::VolumeErasing { name: one.name.clone() }),
             None => Ok(()),

@@ -95,6 +95,7 @@ impl ClusterState {
             // `publish_cold_after` sets it.
             cold_after_ms: 0,
             was_compressed: false,
+            has_lost_blocks: false,
         };
         self.map.volumes.insert(id, volume.clone());
         self.volumes.insert(
@@ -279,6 +280,9 @@ impl ClusterState {
             self.check_no_task(volume)?;
             if size_bytes > volume.size_bytes && volume.erasing_since.is_some() {
                 return Err(StateError::VolumeErasing { name: name.to_owned() });
+            }
+            if size_bytes > volume.size_bytes && volume.has_lost_blocks {
+                return Err(StateError::BlocksLost { name: name.to_owned() });
             }
             self.check_pool_size(name, size_bytes, Some(volume.id))?;
             self.check_parent_size(volume, size_bytes)?;

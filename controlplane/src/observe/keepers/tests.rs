@@ -1,10 +1,10 @@
 //! Tests that status, health and plans count fragments.
 
 use xsan_control_core::state::Departure;
-use xsan_control_core::state::command::{Command, LeaveNode, Reply, SetPolicy};
+use xsan_control_core::state::command::{Command, GroupChange, LeaveNode, Reply, SetPolicy};
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::NodeId;
-use xsan_protocol::map::{Volume, bytes_for_moves};
+use xsan_protocol::ids::{BlockIndex, NodeId};
+use xsan_protocol::map::{Member, Volume, bytes_for_moves};
 
 use super::super::footprint::Footprints;
 use super::super::status::{self, Wanted};
@@ -328,4 +328,35 @@ fn remedies_name_missing_devices_and_full_stores() {
         data.stores[0].used_bytes = 99 * GIB;
     }
     assert!(remedy(&filling, "RESYNC").contains("wait for space"));
+}
+
+/// Regression: the new pool got groups with replicas only on nodes that were down, and the move stopped the volume.
+#[test]
+fn no_move_begins_to_groups_that_cannot_serve() {
+    let state = coded(6, 4, 2);
+    let refusal = |down: &[u32]| fit::refuse_stopped_pool(&survey(&state, down), &moved(&state, 0, 0));
+    assert_eq!(refusal(&[6]), None);
+    assert_eq!(refusal(&[5, 6]).map(|refusal| refusal.code), Some(Code::TooFewNodes));
+}
+
+/// Regression: the blocks read as zeroes, and no check reported them.
+#[test]
+fn the_blocks_of_an_emptied_group_with_a_code_stay_lost() {
+    let mut state = coded(12, 2, 1);
+    let id = state.map().pools[&vm(&state).pool].group_of(vm(&state).lineage, BlockIndex(0));
+    let group = state.map().groups[&id].clone();
+    for node in group.members.iter().map(|member| member.node.0) {
+        state.apply(&Command::LeaveNode(LeaveNode { node, departure: Departure::Lost.to_message() }));
+    }
+    let members = Vec::from_iter(state.map().groups.values().flat_map(|other| other.members.clone()));
+    let heir: Member =
+        members.into_iter().find(|one| group.member(one.node).is_none()).expect("nine nodes stay");
+    let (expected, primary) = (state.map().groups[&id].epoch, Some(heir.node));
+    let change = GroupChange { group: id, expected, primary, members: vec![heir], settle: false };
+    let (reply, _) = state.apply(&Command::ReconfigureGroups([change].into_iter().collect()));
+    assert!(vm(&state).has_lost_blocks && state.refuses_lost_blocks(vm(&state).lineage), "{reply:?}");
+    assert_eq!(losses(&survey(&state, &[]))[&vm(&state).lineage], [id]);
+    let back = SetPolicy { volume: vm(&state).id.0, policy: "default".into(), related: true };
+    let (reply, _) = state.apply(&Command::SetPolicy(back));
+    assert!(matches!(&reply, Reply::Refused(refusal) if refusal.code == Code::BlocksLost), "{reply:?}");
 }

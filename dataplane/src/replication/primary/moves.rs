@@ -45,6 +45,8 @@ const PART_UNITS: u16 = 4;
 const PARTS_MAX: usize = 4;
 /// Wait after a failed attempt.
 const RETRY_NS: u64 = 1_000_000_000;
+/// Wait after an attempt has met lost cold data. Only a write or trim of a client changes that.
+const RETRY_LOST_NS: u64 = 60_000_000_000;
 /// After a store had no room, the shard moves one block at a time for this long.
 const CAREFUL_NS: u64 = 10_000_000_000;
 /// After this time, the search does not wait for a block any more. It may free the space that the copy needs.
@@ -193,7 +195,16 @@ impl Primary {
                 .all(|layer| self.zero_unread(context, BlockKey { layer, ..key }, BLOCK, left));
         }
         let is_cleared = self.cleared == Some(block_of(key)) || Mutation::MoveTurnedUncleared.is_on();
-        if held.is_empty() || is_turning && is_cleared && self.moving.is_none() {
+        // Such a move never ends, and the new group may be one whose blocks are refused.
+        let is_stopped = context
+            .shared
+            .lineages
+            .map()
+            .volumes
+            .of_lineage(key.lineage)
+            .next()
+            .is_some_and(|volume| volume.has_lost_blocks);
+        if held.is_empty() || is_stopped || is_turning && is_cleared && self.moving.is_none() {
             return true;
         }
         let now_ns = context.now_ns;
@@ -420,7 +431,7 @@ impl Primary {
             context.shared.deferred.insert(self.id);
             return self.place(context, (Layer(0), BLOCK), None);
         }
-        let mut wait_ns = RETRY_NS;
+        let mut wait_ns = if code == Code::FragmentsLost { RETRY_LOST_NS } else { RETRY_NS };
         if code == Code::StorageFull {
             // Attempts that took each other's room must not begin together again.
             wait_ns += moving.token % 16 * RETRY_NS / 4;

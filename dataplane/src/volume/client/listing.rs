@@ -2,7 +2,8 @@
 //!
 //! Block status needs requests for each block. Backups use it only for the blocks that are listed here.
 //!
-//! Groups cannot list blocks below feature level 5, or while the volume moves. Then every block is `Unknown`.
+//! Groups cannot list blocks below feature level 5, while the volume moves, or after it has lost blocks.
+//! Then every block is `Unknown`.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -52,7 +53,10 @@ impl VolumeClient {
         }
         let unlisted = BlockReply::Blocks(vec![((end - first).min(UNLISTED_MAX), BlockContent::Unknown)]);
         // Block status for a few blocks is cheaper than a request to each group.
-        if map.feature_level < FeatureLevel::HOLDS || end - first <= u32::from(pool.group_count) {
+        if map.feature_level < FeatureLevel::HOLDS
+            || volume.has_lost_blocks
+            || end - first <= u32::from(pool.group_count)
+        {
             return Ok(unlisted);
         }
         let Address { lineage, token } = context.address;
@@ -77,6 +81,10 @@ impl VolumeClient {
                 }
                 blocks.extend(list.into_iter().map(|index| index.0));
             }
+        }
+        // A group may have answered only because it was emptied meanwhile.
+        if self.transport.map().volumes.get(&context.volume).is_some_and(|now| now.has_lost_blocks) {
+            return Ok(unlisted);
         }
         let others = if compared.is_some() { BlockContent::Same } else { BlockContent::Zero };
         Ok(BlockReply::Blocks(runs(&blocks, first, end, others)))

@@ -9,7 +9,7 @@ use xsan_dataplane::net::frame::{Frame, Meta};
 use xsan_dataplane::replication::{Origin, ScrubOrder};
 use xsan_protocol::cold::Keeper;
 use xsan_protocol::ids::BlockIndex;
-use xsan_protocol::map::Group;
+use xsan_protocol::map::{Group, Node};
 use xsan_protocol::wire::header::Opcode;
 
 use crate::plan::{MS, SECOND};
@@ -91,6 +91,15 @@ impl World {
         let mut members = self.control.state.map().groups.values().flat_map(Group::replicas);
         self.plan.weights.wipe > 0
             && members.any(|member| self.hosts[host_of(member.node)].store != member.store)
+    }
+
+    /// The number of wiped stores that the map still lists as working.
+    pub fn listed_wiped_stores(&self) -> usize {
+        let is_wiped = |node: &&Node| {
+            let mut stores = node.data.iter().flat_map(|data| &data.stores);
+            stores.any(|store| !store.failed && store.id != self.hosts[host_of(node.id)].store)
+        };
+        self.control.state.map().nodes.values().filter(is_wiped).count()
     }
 
     /// Whether all data survives if these hosts lose their stores.

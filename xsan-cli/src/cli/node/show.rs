@@ -218,8 +218,12 @@ pub fn losses(plan: &NodePlan) -> String {
     let mut parts = Vec::new();
     let volumes = if plan.volumes_lost.is_empty() { "no volume".into() } else { join(&plan.volumes_lost) };
     let without_replica = (plan.groups_lost.len() as u32).saturating_sub(plan.cold_groups_lost);
-    if without_replica > 0 {
-        let groups = count(without_replica, "group");
+    if plan.coded_groups_lost > 0 {
+        let groups = count(plan.coded_groups_lost, "group");
+        parts.push(format!("LOST: the only replica of {groups} with a code or tier; reads and writes of parts of {volumes} will fail for good"));
+    }
+    if without_replica > plan.coded_groups_lost {
+        let groups = count(without_replica - plan.coded_groups_lost, "group");
         parts.push(format!(
             "LOST: the only copy of {groups}; parts of {volumes} will read as zeros or as older data"
         ));
