@@ -34,6 +34,7 @@ fn reply(request_id: u64, status: Option<Code>) -> Frame {
     Frame::new(header)
 }
 
+/// Regression: when one journal was full, all keepers got their fragments again. 4+2 wrote 100 times its data.
 #[test]
 fn a_full_journal_gets_its_fragment_again_ever_more_rarely_and_then_fails_it() {
     let (mut calls, mut now_ns, mut sent) = (Calls::default(), 0, Vec::new());
