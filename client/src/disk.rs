@@ -71,7 +71,7 @@ const REQUEST_WAIT: Duration = Duration::from_secs(60);
 pub enum DiskError {
     #[error("the connection failed: {0}")]
     Connection(#[from] io::Error),
-    /// The server does not allow it now. The text comes from the server.
+    /// The server does not allow it now, or has lost the data: see `Code::is_loss`. The text comes from the server.
     #[error("{}", numbered(.0).map_or(&.0[..], |(_, text)| text))]
     Refused(String),
     #[error("{0}")]
@@ -83,6 +83,11 @@ pub enum DiskError {
 }
 
 impl DiskError {
+    /// Whether the server has answered a request with this error, so that the connection still works.
+    pub fn is_answer(&self) -> bool {
+        matches!(self, Self::Request(_)) || self.code().is_loss()
+    }
+
     /// The number of the error table.
     pub fn code(&self) -> Code {
         match self {
@@ -99,6 +104,13 @@ impl DiskError {
 fn numbered(text: &str) -> Option<(Code, &str)> {
     let (head, rest) = text.strip_prefix("error ")?.split_once(": ")?;
     Some((Code::from_number(head.split(' ').next()?.parse().ok()?)?, rest))
+}
+
+/// The message of an error chunk, which follows its length, if it reports lost data.
+fn loss_of(bytes: &[u8]) -> Option<String> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    let text = str::from_utf8(rest.get(..usize::from(u16::from_be_bytes(*length)))?).ok()?;
+    numbered(text)?.0.is_loss().then(|| text.to_owned())
 }
 
 const fn code_of(errno: u32) -> Code {
@@ -173,6 +185,8 @@ struct Answer {
     /// For each context, the length and the state of its extents.
     extents: HashMap<u32, Vec<(u32, u32)>>,
     errno: u32,
+    /// The message of an error that reports lost data.
+    loss: Option<String>,
 }
 
 fn lock(pending: &Mutex<Pending>) -> MutexGuard<'_, Pending> {
@@ -474,7 +488,10 @@ async fn receive_one(reader: &mut Reader, pending: &Mutex<Pending>) -> Result<()
                 let extents = payload[4..].chunks_exact(8).map(|one| (number(&one[..4]), number(&one[4..])));
                 answer.extents.insert(number(&payload[..4]), extents.collect());
             }
-            _ if kind & CHUNK_ERROR != 0 && payload.len() >= 4 => answer.errno = number(&payload[..4]),
+            _ if kind & CHUNK_ERROR != 0 && payload.len() >= 4 => {
+                answer.errno = number(&payload[..4]);
+                answer.loss = loss_of(&payload[4..]).or(answer.loss.take());
+            }
             _ => {}
         }
     }
@@ -487,7 +504,11 @@ async fn receive_one(reader: &mut Reader, pending: &Mutex<Pending>) -> Result<()
 }
 
 fn end(request: Request) {
-    let errno = request.answer.errno;
+    let result = match request.answer {
+        Answer { errno: 0, .. } => Ok(request.answer),
+        Answer { loss: Some(text), .. } => Err(DiskError::Refused(text)),
+        Answer { errno, .. } => Err(DiskError::Request(errno)),
+    };
     // The program may have dropped the request.
-    let _ = request.done.send(if errno == 0 { Ok(request.answer) } else { Err(DiskError::Request(errno)) });
+    let _ = request.done.send(result);
 }

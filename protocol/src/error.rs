@@ -180,6 +180,7 @@ errors! {
     341 VolumeErasing       Never   "the data behind the end of the volume is still being erased" "wait until xsan-cli task list no longer shows the erasure, then repeat the command";
     342 MoveTooLarge        Never   "the data would not fit into its new stores below the fill limit" "add devices, delete or trim data, or raise the limit with xsan-cli cluster set fill-limit";
     343 TaskEnded           Never   "the task was cancelled, or its command did not report for too long" "see the state of the volume with xsan-cli task list, then repeat the command";
+    344 MoveStopsIo         Never   "too many nodes are down for the new groups of a move, so it would stop the volume" "first start or remove the nodes that xsan-cli cluster status shows as down";
     350 BucketNotFound      Never   "no bucket has this name" "find the bucket with xsan-cli bucket list, or create it with xsan-cli bucket create";
     351 ObjectNotFound      Never   "the bucket has no object with this key" "find the key with xsan-cli object list";
     352 BucketNotEmpty      Never   "the bucket still has objects, or earlier versions of objects" "delete them first; earlier versions are deleted through S3";
@@ -240,6 +241,13 @@ impl fmt::Debug for Code {
 impl fmt::Display for Code {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "error {} {}: {}", self.number(), self.name(), self.what())
+    }
+}
+
+impl Code {
+    /// Whether a volume has lost the data of a request for good.
+    pub const fn is_loss(self) -> bool {
+        matches!(self, Self::FragmentsLost | Self::BlocksLost)
     }
 }
 

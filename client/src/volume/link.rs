@@ -90,7 +90,7 @@ impl Link {
             () = async { drop(lost.wait_for(|is_lost| *is_lost).await) } => Err(abandoned()),
             () = self.until_node_is_down(control) => Err(abandoned()),
         };
-        if matches!(answer, Ok(_) | Err(DiskError::Request(_))) {
+        if answer.as_ref().err().is_none_or(DiskError::is_answer) {
             *self.unanswered() -= u64::from(is_change);
         }
         if answer.as_ref().is_err_and(|error| self.is_ended_by(error)) {

@@ -335,6 +335,7 @@ pub async fn locate(
         epoch: group.epoch.0,
         replicas: join_all(replicas).await,
         code: pool.code.map(|code| code.to_message()),
+        was_emptied: state.map().was_emptied(volume, index, false),
         keepers,
     })
 }

@@ -89,10 +89,9 @@ pub fn refuse_stopped_pool(survey: &Survey, after: &ClusterState) -> Option<Refu
         let stopped = Some(pool.groups().filter(is_stopped).count()).filter(|count| *count > 0)?;
         let object = describe_volume(&volume.name);
         let message = format!(
-            "{object} would stop, because {stopped} of its new groups have too few replicas on live nodes; \
-             first start or remove the nodes that xsan-cli cluster status shows as down"
+            "{object} would stop, because {stopped} of its new groups have too few replicas on live nodes"
         );
-        Some(Refusal { code: Code::TooFewNodes, object, message })
+        Some(Refusal { code: Code::MoveStopsIo, object, message })
     })
 }
 

@@ -207,10 +207,11 @@ fn check_groups(survey: &Survey, groups: &proto::GroupCounts, found: &mut Findin
 }
 
 fn check_cold_losses(survey: &Survey, found: &mut Findings) {
-    for (lineage, groups) in keepers::losses(survey) {
+    for lineage in keepers::losses(survey).into_keys() {
         for volume in survey.state.volumes_of(lineage).filter(|volume| volume.snapshot_of.is_none()) {
             let message =
-                format!("{} groups have lost cold data of it, its snapshots or its clones", groups.len());
+                "it, its snapshots or its clones have lost data; xsan-cli volume missing lists the ranges"
+                    .to_owned();
             found.add(Check::ColdDataLost, describe_volume(&volume.name), message);
         }
     }

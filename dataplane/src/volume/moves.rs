@@ -80,9 +80,8 @@ impl VolumeClient {
         let volume = map.volumes.get(&context.volume).ok_or(Code::VolumeNotFound)?;
         let route = self.moved.locate(&map, volume, key.index);
         let is_of_store = is_internal(&volume.name);
-        // Freeing stays possible, so that objects and files can be deleted.
-        if (is_of_store || volume.has_lost_blocks)
-            && !matches!(operation, GroupOperation::Zero { .. })
+        // A store can still free space, so that objects and files can be deleted.
+        if (volume.has_lost_blocks || is_of_store && !matches!(operation, GroupOperation::Zero { .. }))
             && map.was_emptied(volume, key.index, is_of_store || route.lineage != volume.lineage)
         {
             return Err(if is_of_store { Code::StoreDataLost } else { Code::BlocksLost });

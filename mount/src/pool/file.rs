@@ -192,6 +192,7 @@ impl File {
             let (errno, since, wait) = match &error {
                 // The volume exists, so a gateway that does not know it has just started, or has no quorum.
                 DiskError::Connection(_) | DiskError::NotFound(_) => (libc::EIO, started, WAIT_MAX),
+                DiskError::Refused(_) if error.code().is_loss() => (libc::EIO, started, Duration::ZERO),
                 DiskError::Refused(_) => (libc::EBUSY, *refused.get_or_insert_with(Instant::now), OWNER_WAIT),
                 // The gateway found too few replicas. NBD has no error number for that, but damage is reported sooner.
                 DiskError::Request(_) if attempt.elapsed() >= IO_TIMEOUT => (libc::EIO, started, WAIT_MAX),
@@ -205,7 +206,7 @@ impl File {
             }
             let mut disk = self.volume.disk.lock().await;
             // A connection that works stays. With it, the gateway would forget the writes that need a flush.
-            if disk.0 == number && !matches!(error, DiskError::Request(_)) {
+            if disk.0 == number && !error.is_answer() {
                 disk.1 = None;
             }
             drop(disk);
@@ -246,6 +247,7 @@ impl File {
                 }
                 match disk.extents(last, SECTOR_SIZE).await {
                     Err(DiskError::Request(_)) => Ok(false),
+                    Err(error) if error.code().is_loss() => Ok(true),
                     answer => answer.map(|_| true),
                 }
             })

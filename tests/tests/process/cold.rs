@@ -3,9 +3,11 @@
 //! Regression: a block stayed hot for good if a sweep ran while the store had not yet applied any of its writes.
 //! Regression: `health` reported no lost data while the positions of the lost keepers were vacant.
 //! Regression: cold data read as zeroes once all replicas of its group were given up.
+//! Regression: exports and backups reported lost data as a timeout.
 
 use std::fs::{self, File};
 use std::path::Path;
+use std::process::Command;
 use std::thread;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -326,6 +328,16 @@ fn lose_three(cluster: &mut Cluster, volume: &Expected) -> Result<()> {
     cluster
         .cli(&["volume", "set", &volume.name, "--policy", "default"])?
         .refused_with(&[Code::BlocksLost], &[&volume.name])?;
+    let file = cluster.directory().join("lost.raw").display().to_string();
+    cluster
+        .cli(&["volume", "export", &volume.name, &file])?
+        .refused_with(&[Code::FragmentsLost, Code::BlocksLost], &["backup"])?;
+    // QEMU has to understand the message in the error.
+    let read = format!("read {offset} 64k");
+    let output = Command::new("qemu-io")
+        .args(["-r", "-f", "raw", "-c", &read, "-c", &read, &cluster.uri(survivor, &volume.name)])
+        .output()?;
+    ensure!(output.stdout == "read failed: Input/output error\n".repeat(2).as_bytes(), "{output:?}");
     Ok(())
 }
 

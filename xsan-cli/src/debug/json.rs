@@ -170,6 +170,7 @@ pub fn location(block: &Block, reply: &LocateBlockReply) -> Value {
         "layer": reply.layer,
         "group": reply.group,
         "epoch": reply.epoch,
+        "was_emptied": reply.was_emptied,
         "replicas": replicas.collect::<Value>(),
         "erasure": erasure(reply.code),
         "keepers": keepers.collect::<Value>(),

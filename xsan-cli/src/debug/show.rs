@@ -266,7 +266,12 @@ pub fn location(block: &Block, reply: &LocateBlockReply) -> String {
     text += &table(&columns, rows);
     text.push('\n');
     text += &keepers(reply);
-    text += &units(&reply.replicas, reply.layer);
+    if reply.was_emptied {
+        text += "all replicas of this group were given up, so the earlier data of this block is lost\n";
+    }
+    if !reply.was_emptied || reply.replicas.iter().any(|replica| !replica.units.is_empty()) {
+        text += &units(&reply.replicas, reply.layer);
+    }
     text
 }
 

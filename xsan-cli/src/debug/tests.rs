@@ -221,6 +221,7 @@ fn a_block_location_compares_the_units_of_all_replicas() {
     );
     let empty = location(vec![("node-001", true, vec![])]);
     assert!(show::location(&block, &empty).ends_with("this block was never written: it reads as zeros\n"));
+    assert!(show::location(&block, &LocateBlockReply { was_emptied: true, ..empty }).ends_with("is lost\n"));
     assert_eq!(json::location(&block, &reply)["replicas"][0]["units"][1]["version"], "7.9");
 }
 

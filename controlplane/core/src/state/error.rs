@@ -50,7 +50,7 @@ pub enum StateError {
         "{store} has lost data, so it takes no new bucket and no other policy; a new bucket can name another --store"
     )]
     StoreDataLost { store: String },
-    #[error("volume {name} has lost blocks, so it cannot move or grow; {}", Code::BlocksLost.remedy())]
+    #[error("volume {name} has lost blocks, so it cannot move or grow")]
     BlocksLost { name: String },
     #[error("the cluster is being founded; try again in a moment")]
     NotFounded,

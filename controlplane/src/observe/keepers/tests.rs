@@ -336,7 +336,7 @@ fn no_move_begins_to_groups_that_cannot_serve() {
     let state = coded(6, 4, 2);
     let refusal = |down: &[u32]| fit::refuse_stopped_pool(&survey(&state, down), &moved(&state, 0, 0));
     assert_eq!(refusal(&[6]), None);
-    assert_eq!(refusal(&[5, 6]).map(|refusal| refusal.code), Some(Code::TooFewNodes));
+    assert_eq!(refusal(&[5, 6]).map(|refusal| refusal.code), Some(Code::MoveStopsIo));
 }
 
 /// Regression: the blocks read as zeroes, and no check reported them.

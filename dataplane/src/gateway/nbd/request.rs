@@ -16,7 +16,7 @@ use super::Closed;
 use super::outbox::{push_chunks, push_plain};
 use super::rules;
 use super::session::{Context, End};
-use super::wire::{self, Errno, Request, command};
+use super::wire::{self, Failure, Request, command};
 use crate::gateway::budget::{Permit, Slots};
 use crate::gateway::pieces::{self, Piece};
 use crate::volume::request::{BlockOperation, BlockReply, BlockRequest, Segment, Volumes};
@@ -34,7 +34,7 @@ const _: () = assert!(EXTENTS_MAX * 8 < BLOCK_STATUS_HELD_BYTES);
 pub(super) struct Progress {
     left: Cell<usize>,
     /// The first failure.
-    error: Cell<Option<Errno>>,
+    error: Cell<Option<Failure>>,
 }
 
 impl Progress {
@@ -44,7 +44,7 @@ impl Progress {
     }
 
     /// Records the end of one piece. Returns whether it was the last one.
-    fn finish_piece(&self, error: Option<Errno>) -> bool {
+    fn finish_piece(&self, error: Option<Failure>) -> bool {
         self.error.set(self.error.get().or(error));
         self.left.set(self.left.get() - 1);
         self.left.get() == 0
@@ -80,14 +80,14 @@ pub(super) fn slots(piece: Piece) -> Slots {
 
 impl<V: Volumes> Context<V> {
     /// Replies with an error. Reads and block status use structured replies if the client negotiated them.
-    pub fn refuse(&self, request: &Request, error: Errno, permit: Permit) {
+    pub fn refuse(&self, request: &Request, error: Failure, permit: Permit) {
         self.counters.failed_requests.fetch_add(1, Ordering::Relaxed);
         let chunk = matches!(request.command, command::READ | command::BLOCK_STATUS);
         self.outbox.push([permit], |out| {
             if chunk && self.agreed.structured {
-                out.push_head(&wire::chunk_error(request.cookie, error));
+                out.push_head(&wire::chunk_error(request.cookie, error, None, true));
             } else {
-                out.push_head(&wire::simple_reply(request.cookie, Some(error)));
+                out.push_head(&wire::simple_reply(request.cookie, Some(error.errno)));
             }
         });
     }
@@ -113,7 +113,7 @@ impl<V: Volumes> Context<V> {
                     self.refuse(request, error, permit);
                     break;
                 }
-                Err(error) => return Err(Closed::ReadFailed(error)),
+                Err(error) => return Err(Closed::ReadFailed(error.errno)),
             }
         }
         Ok(())
@@ -124,7 +124,7 @@ impl<V: Volumes> Context<V> {
         (offset, length): (u64, u64),
         operation: BlockOperation,
         writes: bool,
-    ) -> Result<BlockReply, Errno> {
+    ) -> Result<BlockReply, Failure> {
         let volume = self.attachment.export.volume;
         let request = BlockRequest { volume, offset, length, operation, client: self.client.clone() };
         self.attachment.volumes.submit(request).await.map_err(|code| {
@@ -137,7 +137,7 @@ impl<V: Volumes> Context<V> {
                 let export = &self.attachment.export.name;
                 tracing::warn!(%export, offset, length, %code, "first failed request of an NBD connection");
             }
-            rules::errno(code, writes)
+            Failure { errno: rules::errno(code, writes), loss: code.is_loss().then_some(code) }
         })
     }
 
@@ -157,13 +157,13 @@ impl<V: Volumes> Context<V> {
         };
         permit.release_slots();
         if progress.finish_piece(error) {
-            let error = progress.error.get();
+            let error = progress.error.get().map(|failure| failure.errno);
             self.counters.failed_requests.fetch_add(u64::from(error.is_some()), Ordering::Relaxed);
             self.outbox.push([permit], |out| out.push_head(&wire::simple_reply(cookie, error)));
         }
     }
 
-    async fn read(&self, piece: Piece) -> Result<Vec<Segment>, Errno> {
+    async fn read(&self, piece: Piece) -> Result<Vec<Segment>, Failure> {
         let range = (piece.offset, piece.length as u64);
         match self.submit(range, BlockOperation::Read, false).await? {
             BlockReply::Data(mut segments) => {
@@ -191,7 +191,7 @@ impl<V: Volumes> Context<V> {
         }
         self.outbox.push([permit], |out| match result {
             Ok(segments) => push_chunks(out, cookie, piece.offset, segments, done),
-            Err(error) => out.push_head(&wire::chunk_error_offset(cookie, error, piece.offset, done)),
+            Err(error) => out.push_head(&wire::chunk_error(cookie, error, Some(piece.offset), done)),
         });
     }
 

@@ -302,7 +302,7 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
                     self.receiver.skip(request.length).await?;
                 }
                 let permit = context.budget.admit(Slots::NONE).await;
-                context.refuse(&request, error, permit);
+                context.refuse(&request, error.into(), permit);
                 Ok(())
             }
             Ok(Command::Write { fua }) => self.on_write(&request, fua).await,

@@ -8,6 +8,7 @@
 //!
 //! Source: <https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>, all integers big-endian.
 
+use xsan_protocol::error::Code;
 use zerocopy::big_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -142,6 +143,20 @@ pub enum Errno {
     Shutdown = 108,
 }
 
+/// The error of a request.
+#[derive(Clone, Copy, Debug)]
+pub struct Failure {
+    pub errno: Errno,
+    /// Lost data has the number of a timeout in NBD. So the message of a structured reply names it.
+    pub loss: Option<Code>,
+}
+
+impl From<Errno> for Failure {
+    fn from(errno: Errno) -> Self {
+        Self { errno, loss: None }
+    }
+}
+
 /// Invalid bytes from a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
@@ -238,20 +253,9 @@ struct ChunkErrorBytes {
     message_length: U16, // 24
 }
 
-#[derive(IntoBytes, Immutable, Unaligned)]
-#[repr(C)]
-struct ChunkErrorOffsetBytes {
-    head: ChunkBytes,    // 0
-    error: U32,          // 20
-    message_length: U16, // 24
-    offset: U64,         // 26
-}
-
 pub const SIMPLE_REPLY_SIZE: usize = 16;
 pub const CHUNK_DATA_SIZE: usize = 28;
 pub const CHUNK_HOLE_SIZE: usize = 32;
-pub const CHUNK_ERROR_SIZE: usize = 26;
-pub const CHUNK_ERROR_OFFSET_SIZE: usize = 34;
 
 /// The first bytes that the server sends.
 pub fn greeting() -> Vec<u8> {
@@ -491,27 +495,14 @@ pub fn chunk_hole(cookie: u64, offset: u64, length: u32, done: bool) -> [u8; CHU
     zerocopy::transmute!(ChunkHoleBytes { head, offset: offset.into(), length: length.into() })
 }
 
-/// An error chunk for the whole request; it is always the last chunk.
-pub fn chunk_error(cookie: u64, error: Errno) -> [u8; CHUNK_ERROR_SIZE] {
-    let head = chunk_head(cookie, chunk::ERROR, true, 6);
-    zerocopy::transmute!(ChunkErrorBytes { head, error: (error as u32).into(), message_length: 0.into() })
-}
-
-/// An error chunk for the part of the request that begins at `offset`.
-pub fn chunk_error_offset(
-    cookie: u64,
-    error: Errno,
-    offset: u64,
-    done: bool,
-) -> [u8; CHUNK_ERROR_OFFSET_SIZE] {
-    let head = chunk_head(cookie, chunk::ERROR_OFFSET, done, 14);
-    let error = (error as u32).into();
-    zerocopy::transmute!(ChunkErrorOffsetBytes {
-        head,
-        error,
-        message_length: 0.into(),
-        offset: offset.into()
-    })
+/// An error chunk for the part of the request that begins at `offset`, or without one for all of it.
+pub fn chunk_error(cookie: u64, failure: Failure, offset: Option<u64>, done: bool) -> Vec<u8> {
+    let message = failure.loss.map_or_else(String::new, |code| format!("error {code:?}: {}", code.what()));
+    let kind = if offset.is_some() { chunk::ERROR_OFFSET } else { chunk::ERROR };
+    let rest = Vec::from_iter(message.bytes().chain(offset.into_iter().flat_map(u64::to_be_bytes)));
+    let head = chunk_head(cookie, kind, done, 6 + rest.len());
+    let (error, message_length) = ((failure.errno as u32).into(), (message.len() as u16).into());
+    [ChunkErrorBytes { head, error, message_length }.as_bytes(), &rest].concat()
 }
 
 /// Appends a chunk of the reply to a block status request.

@@ -71,7 +71,7 @@ impl Session {
                 }
                 Err(error) => {
                     let loss = self.router.loss(self.store, "this part of its data is lost");
-                    let loss = loss.filter(|_| matches!(error, DiskError::Request(_)));
+                    let loss = loss.filter(|_| error.is_answer());
                     break loss.unwrap_or_else(|| {
                         failed(error.code(), &format!("its data volume failed: {error}"))
                     });

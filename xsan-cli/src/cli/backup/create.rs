@@ -175,6 +175,9 @@ impl Run<'_> {
             failure(Code::NotFound, format!("snapshot {name}"), "another command has deleted it")
         })?;
         let status = self.client.get_volume(volume).await.about("volume", volume)?;
+        if status.volume.as_ref().is_some_and(|entry| entry.has_lost_blocks) {
+            return Err(failure(Code::BlocksLost, format!("volume {volume}"), Code::BlocksLost.what()));
+        }
         let volume_created_unix_ms = status.volume.unwrap_or_default().created_unix_ms;
         let base = self.base(&catalog, &snapshots, volume_created_unix_ms, status.was_recovered)?;
         if status.has_lost_data && base.is_none() {

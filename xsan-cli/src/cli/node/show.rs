@@ -216,17 +216,19 @@ pub fn moves(plan: &NodePlan) -> String {
 /// Describes the data that is lost when a node is removed with `--force`.
 pub fn losses(plan: &NodePlan) -> String {
     let mut parts = Vec::new();
-    let volumes = if plan.volumes_lost.is_empty() { "no volume".into() } else { join(&plan.volumes_lost) };
+    let volumes = if plan.volumes_lost.is_empty() {
+        "no volume".into()
+    } else {
+        format!("parts of {}", join(&plan.volumes_lost))
+    };
     let without_replica = (plan.groups_lost.len() as u32).saturating_sub(plan.cold_groups_lost);
     if plan.coded_groups_lost > 0 {
         let groups = count(plan.coded_groups_lost, "group");
-        parts.push(format!("LOST: the only replica of {groups} with a code or tier; reads and writes of parts of {volumes} will fail for good"));
+        parts.push(format!("LOST: the only replica of {groups} with a code or tier; reads and writes of {volumes} will fail for good"));
     }
     if without_replica > plan.coded_groups_lost {
         let groups = count(without_replica - plan.coded_groups_lost, "group");
-        parts.push(format!(
-            "LOST: the only copy of {groups}; parts of {volumes} will read as zeros or as older data"
-        ));
+        parts.push(format!("LOST: the only copy of {groups}; {volumes} will read as zeros or as older data"));
     }
     if without_replica > 0 && plan.volumes_lost.iter().any(|label| label.ends_with(" (data)")) {
         parts.push("object stores and file systems return errors instead, and have to be deleted".to_owned());
@@ -234,7 +236,7 @@ pub fn losses(plan: &NodePlan) -> String {
     if plan.cold_groups_lost > 0 {
         let groups = count(plan.cold_groups_lost, "group");
         parts.push(format!(
-            "LOST: the cold data of {groups}, because too few fragments are left; reads of parts of {volumes} will fail"
+            "LOST: the cold data of {groups}, because too few fragments are left; reads of {volumes} will fail"
         ));
     }
     if plan.cold_groups_in_doubt > 0 {

@@ -143,11 +143,12 @@ pub fn volume(status: &VolumeStatus, map: &ClusterMap) -> String {
             format!("{}{}", Size(used), if cold.is_empty() { " in each replica" } else { "" }),
         ));
     }
+    let scope = if cold.is_empty() { "" } else { " of the hot data" };
     lines.extend(cold);
     let saved = status.saved_bytes.unwrap_or_default();
     if volume.compression != 0 || saved > 0 {
         let saves = status.saved_bytes.map_or_else(String::new, |_| {
-            format!(", saves {} in each replica, with snapshots and clones", Size(saved))
+            format!(", saves {} in each replica{scope}, with snapshots and clones", Size(saved))
         });
         lines.push(("Compression", format!("{}{saves}", policy::compression(volume.compression))));
     }

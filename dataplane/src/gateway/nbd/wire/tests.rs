@@ -28,9 +28,9 @@ fn headers_have_the_bytes_that_the_protocol_defines() {
     let hole = chunk_hole(7, 0x1000, 512, true);
     assert_eq!(hole[..20], *b"\x66\x8e\x33\xef\0\x01\0\x02\0\0\0\0\0\0\0\x07\0\0\0\x0c");
     assert_eq!(hole[20..], *b"\0\0\0\0\0\0\x10\0\0\0\x02\0");
-    let error = chunk_error(7, Errno::Io);
+    let error = chunk_error(7, Errno::Io.into(), None, true);
     assert_eq!(error, *b"\x66\x8e\x33\xef\0\x01\x80\x01\0\0\0\0\0\0\0\x07\0\0\0\x06\0\0\0\x05\0\0");
-    let error = chunk_error_offset(7, Errno::Io, 512, false);
+    let error = chunk_error(7, Errno::Io.into(), Some(512), false);
     assert_eq!(error[..20], *b"\x66\x8e\x33\xef\0\0\x80\x02\0\0\0\0\0\0\0\x07\0\0\0\x0e");
     assert_eq!(error[20..], *b"\0\0\0\x05\0\0\0\0\0\0\0\0\x02\0");
 }
