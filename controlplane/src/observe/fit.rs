@@ -11,7 +11,7 @@ use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::error::Refusal;
 use xsan_nodekit::size::{Amount, Size};
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockIndex, GroupId, Lineage, NodeId, StoreId, VolumeId};
+use xsan_protocol::ids::{BlockIndex, Lineage, NodeId, StoreId, VolumeId};
 use xsan_protocol::limits::NEW_STORE_BYTES;
 use xsan_protocol::map::{Pool, Room, bytes_for_moves};
 use xsan_protocol::objects::describe_volume;
@@ -75,18 +75,11 @@ pub fn refuse_too_large(
 }
 
 /// Returns the refusal of the first new move in `after` to a pool in which some group has too few live replicas.
-///
-/// A new pool also gets replicas on nodes that are down. The move would stop the I/O of a volume that works.
 pub fn refuse_stopped_pool(survey: &Survey, after: &ClusterState) -> Option<Refusal> {
-    let map = after.map();
-    let mut new = map.moves.iter().filter(|(lineage, _)| !survey.state.map().moves.contains_key(*lineage));
-    new.find_map(|(lineage, one)| {
-        let (pool, volume) = (&map.pools[&one.pool], after.volumes_of(*lineage).next()?);
-        let is_stopped = |id: &GroupId| {
-            let live = map.groups[id].members.iter().filter(|member| survey.serves_member(member));
-            live.count() < usize::from(pool.min_replicas)
-        };
-        let stopped = Some(pool.groups().filter(is_stopped).count()).filter(|count| *count > 0)?;
+    let mut new = after.map().moves.keys().filter(|lineage| !survey.state.map().moves.contains_key(*lineage));
+    new.find_map(|lineage| {
+        let stopped = after.stopped_groups_of_move(*lineage, |member| survey.serves_member(member));
+        let volume = after.volumes_of(*lineage).next().filter(|_| stopped > 0)?;
         let object = describe_volume(&volume.name);
         let message = format!(
             "{object} would stop, because {stopped} of its new groups have too few replicas on live nodes"

@@ -1,7 +1,7 @@
 //! Decides when a lineage follows its writers to another home, or to the common pool (see `state::homes`).
 //!
 //! - The same writers' pool must have been due for `home_delay` without a break. A new leader counts from zero.
-//! - No operator has asked for such a move. So it waits while it would stall, or while many others run.
+//! - No operator has asked for such a move. So it waits while it would stall or stop I/O, or while many others run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -50,8 +50,8 @@ impl Homes {
         // If the move does not begin, the next attempt follows after another delay.
         self.away.remove(&lineage);
         let present = state.map().pools[&state.volumes_of(lineage).next()?.pool].home;
-        let command = MoveHome { lineage: lineage.0, home: home.map_or(0, |node| node.0) };
-        (home != present).then_some(Command::MoveHome(command))
+        let command = Command::MoveHome(MoveHome { lineage: lineage.0, home: home.map_or(0, |node| node.0) });
+        (home != present && !stops_io(state, usage, lineage, &command)).then_some(command)
     }
 
     fn follow(&mut self, now: BootTime, state: &ClusterState) {
@@ -67,6 +67,14 @@ impl Homes {
         });
         self.away = away.collect();
     }
+}
+
+/// Whether a command moves a lineage to groups that cannot serve.
+fn stops_io(state: &ClusterState, usage: &Usage, lineage: Lineage, command: &Command) -> bool {
+    let mut after = state.clone();
+    let _ = after.apply(command);
+    after.stopped_groups_of_move(lineage, |member| usage.stores.contains_key(&(member.node, member.store)))
+        > 0
 }
 
 /// Whether all stores on the devices of a pool take data that moves, and its home takes replicas.

@@ -3,8 +3,8 @@
 //! The leader decides when the next stage begins (`crate::leader::moves`).
 
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Layer, Lineage, PoolId, VolumeId};
-use xsan_protocol::map::{Durability, Move, MoveStage, Pool, Volume};
+use xsan_protocol::ids::{GroupId, Layer, Lineage, PoolId, VolumeId};
+use xsan_protocol::map::{Durability, Member, Move, MoveStage, Pool, Volume};
 use xsan_protocol::proto::command::CancelMove;
 use xsan_protocol::proto::{EarlierPolicy, TaskOutcome};
 
@@ -18,6 +18,16 @@ impl ClusterState {
     pub fn destination(&self, volume: &Volume) -> PoolId {
         let one = self.map.moves.get(&volume.lineage).filter(|one| one.stage != MoveStage::Turning);
         one.map_or(volume.pool, |one| one.pool)
+    }
+
+    /// The number of groups in which too few members serve, in the pool to which a lineage moves.
+    ///
+    /// A new pool also gets replicas on nodes that are down. A move into such groups stops a volume that works.
+    pub fn stopped_groups_of_move(&self, lineage: Lineage, serves: impl Fn(&Member) -> bool) -> usize {
+        let Some(pool) = self.map.moves.get(&lineage).map(|one| &self.map.pools[&one.pool]) else { return 0 };
+        let serving =
+            |id: GroupId| self.map.groups[&id].members.iter().filter(|member| serves(member)).count();
+        pool.groups().filter(|id| serving(*id) < usize::from(pool.min_replicas)).count()
     }
 
     /// The pool in which the data of a volume was before its move began.

@@ -82,3 +82,12 @@ fn a_move_waits_for_room_and_for_other_moves() {
     rig.fill(3, 85);
     assert_eq!(rig.pass(HOME_DELAY / 4), [2; MOVES_MAX]);
 }
+
+#[test]
+fn no_move_begins_into_groups_that_cannot_serve() {
+    let mut rig = Rig::new(&["a"]);
+    rig.usage.stores.retain(|(node, _), _| *node == NodeId(2));
+    assert_eq!(rig.pass(HOME_DELAY * 2), NONE);
+    rig.fill(3, 0);
+    assert_eq!(rig.pass(HOME_DELAY * 2), [2]);
+}
