@@ -117,6 +117,25 @@ fn another_cluster_restores_every_point_from_a_directory_or_a_bucket() {
     }
     let snapshots = source.cli_json(&["snapshot", "list", "vm"]).unwrap();
     assert_eq!(snapshots.as_array().unwrap().len(), 3, "each repository keeps one: {snapshots}");
+    a_restore_keeps_the_policy(&repositories[0], &source, &other);
+}
+
+/// Regression: the volume got the policy `default`, and so lost its code and its encryption.
+fn a_restore_keeps_the_policy(repository: &Repository, source: &Cluster, other: &Cluster) {
+    let create_policy = "policy create packed --replica-count 1 --compression lz4";
+    source.run(create_policy).unwrap();
+    source.run("volume create --name db --size 4MiB --policy packed").unwrap();
+    repository.run(source, "create db");
+    for (line, object) in [("restore db", "policy packed"), ("restore db --policy pakced", "policy pakced")] {
+        let refusal = repository.run_under(&[], other, line).succeeded().unwrap_err().to_string();
+        assert!(refusal.contains(object), "{refusal}");
+    }
+    repository.run(other, "restore db --name plain --policy default");
+    other.run(create_policy).unwrap();
+    repository.run(other, "restore db");
+    for (volume, policy) in [("plain", "default"), ("db", "packed")] {
+        assert_eq!(other.cli_json(&["volume", "info", volume]).unwrap()["policy"], policy);
+    }
 }
 
 fn files(directory: &Path) -> BTreeSet<PathBuf> {

@@ -68,6 +68,7 @@ pub struct Selection {
 }
 
 #[derive(Clone, Debug, clap::Args)]
+#[command(mut_arg("policy", |arg| arg.help("Policy of the new volume [default: that of the saved volume]")))]
 pub struct RestoreOptions {
     /// The volume in the repository, for its newest point, or VOLUME@POINT
     #[arg(value_name = "VOLUME[@POINT]")]

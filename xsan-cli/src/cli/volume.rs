@@ -463,12 +463,17 @@ pub fn new_volume(name: &str, size_bytes: u64, properties: PropertyOptions) -> C
     }
 }
 
+/// Whether the cluster has a policy with this name.
+pub async fn has_policy(client: &ControlClient, name: &str) -> Result<bool, Failure> {
+    let policies = client.list_policies().await.about("policy", name)?;
+    Ok(policies.iter().any(|status| status.policy.as_ref().is_some_and(|known| known.name == name)))
+}
+
 /// Tells the user that a new volume has a policy that does not exist.
 pub async fn note_unknown_policy(client: &ControlClient, volume: &Volume) {
-    // Before the upgrade of the cluster is finished, there are no policies, and this call fails.
-    let Ok(policies) = client.list_policies().await else { return };
     let (name, policy) = (&volume.name, &volume.policy);
-    if !policies.iter().any(|status| status.policy.as_ref().is_some_and(|known| known.name == *policy)) {
+    // Before the upgrade of the cluster is finished, there are no policies, and this call fails.
+    if matches!(has_policy(client, policy).await, Ok(false)) {
         note(format_args!(
             "note: policy {policy} does not exist; volume {name} has the values of policy default"
         ));

@@ -25,6 +25,7 @@ use super::{Place, failure, view};
 use crate::cli::diff::write_changes;
 use crate::cli::job::{self, Job, unblocked};
 use crate::cli::open::{Progress, open};
+use crate::cli::volume::has_policy;
 use crate::failure::{About, Failure};
 use crate::text::{compact_time, count, now_unix_ms};
 
@@ -178,7 +179,9 @@ impl Run<'_> {
         if status.volume.as_ref().is_some_and(|entry| entry.has_lost_blocks) {
             return Err(failure(Code::BlocksLost, format!("volume {volume}"), Code::BlocksLost.what()));
         }
-        let volume_created_unix_ms = status.volume.unwrap_or_default().created_unix_ms;
+        let Volume { created_unix_ms: volume_created_unix_ms, policy, .. } =
+            status.volume.unwrap_or_default();
+        let has_own_policy = policy != "default" && has_policy(self.client, &policy).await?;
         let base = self.base(&catalog, &snapshots, volume_created_unix_ms, status.was_recovered)?;
         if status.has_lost_data && base.is_none() {
             note(format_args!("warning: volume {volume} has lost data, because a node was given up"));
@@ -196,6 +199,7 @@ impl Run<'_> {
                 .max(catalog.points.last().map_or(0, |last| last.created_unix_ms + 1)),
             size_bytes: entry(own).size_bytes,
             content_id: id(own.content_id),
+            policy: has_own_policy.then_some(policy),
             parts: Vec::new(),
         };
         let head = ChangesHead {

@@ -43,6 +43,8 @@ pub struct Point {
     pub size_bytes: u64,
     /// That of the snapshot that was copied.
     pub content_id: String,
+    /// The policy of the volume, unless it was `default` or did not exist.
+    pub policy: Option<String>,
     pub parts: Vec<Part>,
 }
 
@@ -344,6 +346,7 @@ mod tests {
             created_unix_ms: 1,
             size_bytes: 512,
             content_id: String::new(),
+            policy: None,
             parts: Vec::new(),
         };
         let parts = PartWriter::new(point, repository.clone());

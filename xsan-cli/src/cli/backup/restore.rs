@@ -14,7 +14,8 @@ use super::repository::Repository;
 use super::{RestoreOptions, failure, no_points};
 use crate::cli::job::{self, Job, unblocked};
 use crate::cli::open::{Progress, Writer};
-use crate::cli::volume::new_volume;
+use crate::cli::properties::PropertyOptions;
+use crate::cli::volume::{has_policy, new_volume};
 use crate::failure::Failure;
 use crate::text::time;
 
@@ -27,7 +28,9 @@ pub async fn run(client: &ControlClient, options: RestoreOptions, as_json: bool)
     let point = chain.last().expect("a chain has its point");
     let (name, progress) = (options.name.as_ref().unwrap_or(&point.volume), &mut Progress::new("restored"));
     let mut request = job::request(TaskKind::Import, name, "backup restore", Some(&options.place.repository));
-    request.create = Some(new_volume(name, point.size_bytes, options.properties.clone()));
+    let policy = choose_policy(client, point, options.properties.policy.as_ref()).await?;
+    request.create =
+        Some(new_volume(name, point.size_bytes, PropertyOptions { policy, ..options.properties }));
     let job = Job::begin(client, request, progress).await.map_err(|cause| match cause.code() {
         code @ Code::VolumeExists => Failure::Host {
             code,
@@ -61,6 +64,30 @@ pub async fn run(client: &ControlClient, options: RestoreOptions, as_json: bool)
             Size(point.size_bytes),
             time(point.created_unix_ms)
         ),
+    })
+}
+
+/// Returns the given policy, or else that of the saved volume.
+///
+/// It must exist. Otherwise the volume would get the values of `default`, and might lose its encryption.
+async fn choose_policy(
+    client: &ControlClient,
+    point: &Point,
+    given: Option<&String>,
+) -> Result<Option<String>, Failure> {
+    let Some(policy) = given.or(point.policy.as_ref()) else { return Ok(None) };
+    if has_policy(client, policy).await? {
+        return Ok(Some(policy.clone()));
+    }
+    Err(Failure::Host {
+        code: Code::NotFound,
+        object: format!("policy {policy}"),
+        message: match given {
+            Some(_) => "it does not exist".to_owned(),
+            None => format!("volume {} had it, and this cluster lacks it", point.volume),
+        },
+        remedy: "make it with xsan-cli policy create, or name another one, such as --policy default"
+            .to_owned(),
     })
 }
 
