@@ -75,8 +75,11 @@ check_machine() {
 
 # A build that is not incremental is faster and smaller. But a change between the two kinds builds all crates
 # of XSAN again, so a directory with an incremental build keeps that kind.
+# One code unit for each crate takes less processor time. With many cores, it would leave most of them idle.
 prefer_whole_builds() {
-    compgen -G "$root/target/debug/incremental/*" >/dev/null || export CARGO_INCREMENTAL=0
+    if compgen -G "$root/target/debug/incremental/*" >/dev/null; then return; fi
+    export CARGO_INCREMENTAL=0
+    if [ "$(nproc)" -le 2 ]; then export CARGO_PROFILE_DEV_CODEGEN_UNITS=1; fi
 }
 
 # Builds XSAN's programs and one that drives them. The arguments: MiB of the nodes' buffers, and that program.
