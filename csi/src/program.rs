@@ -136,7 +136,8 @@ fn run(command: Command) -> Result<(), Failure> {
     });
     crate::node::finish_growing();
     // A call may wait in the kernel for a node that is away.
-    runtime.shutdown_background();
+    // Its thread would panic if the timers of the runtime ended.
+    std::mem::forget(runtime);
     result
 }
 

@@ -70,8 +70,9 @@ fn main() -> ExitCode {
     open_files::raise_limit();
     let result = tokio::runtime::Runtime::new().and_then(|runtime| {
         let result = runtime.block_on(run(config));
-        // A checkpoint may wait for its volume. The next service does not need it.
-        runtime.shutdown_background();
+        // A checkpoint may wait for its volume, and the next service does not need it.
+        // Its thread would panic if the timers of the runtime ended.
+        std::mem::forget(runtime);
         result
     });
     match result {
