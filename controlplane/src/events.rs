@@ -285,7 +285,13 @@ impl Observer {
             seen.sum.lost_pages += found.lost_pages;
             seen.sum.differences += found.differences;
             let kind = match found {
-                found if found.lost_pages > 0 || found.differences > 0 => "scrub-errors",
+                found
+                    if found.lost_pages > 0
+                        || found.differences > 0
+                        || found.mended_pages < found.damaged_pages =>
+                {
+                    "scrub-errors"
+                }
                 found if found.damaged_pages > 0 => "scrub-repaired",
                 _ => continue,
             };

@@ -32,7 +32,7 @@ use std::time::Duration;
 use xsan_control_core::state::command::{Command, EndScrubs, milliseconds};
 use xsan_control_core::state::scrub::{GroupScrubs, ScrubEnd};
 use xsan_control_core::state::{ClusterState, Settings};
-use xsan_control_core::timing::{SCRUB_AHEAD_MAX, SCRUB_TICK};
+use xsan_control_core::timing::{SCRUB_AHEAD_MAX, SCRUB_REPEAT, SCRUB_TICK};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{GroupId, NodeId};
 use xsan_protocol::map::Pool;
@@ -103,7 +103,7 @@ fn is_unrecorded(state: &ClusterState, end: &ScrubEnd) -> bool {
 }
 
 /// Returns the scrubs that are due on `node`: requested ones first, then those that have waited longest.
-fn orders(state: &ClusterState, node: NodeId, now_unix_ms: u64) -> ScrubOrders {
+pub(crate) fn orders(state: &ClusterState, node: NodeId, now_unix_ms: u64) -> ScrubOrders {
     let settings = state.settings();
     let led = state.groups().filter(|(_, group)| group.primary == Some(node));
     let mut due: Vec<(u64, ScrubOrder)> = led
@@ -144,8 +144,11 @@ fn due(
         let begun = last.saturating_add(interval - moment) / interval;
         begun.saturating_mul(interval).saturating_add(moment)
     };
+    // A primary retries repairs by itself, but forgets them in a restart.
+    let repeat =
+        if pool.code.is_some() && scrubs.unrepaired_pages() > 0 { SCRUB_REPEAT } else { Duration::MAX };
     let kinds = [
-        (true, scrubs.deep_unix_ms, settings.deep_scrub_interval),
+        (true, scrubs.deep_unix_ms, settings.deep_scrub_interval.min(repeat)),
         (false, scrubs.light_unix_ms, settings.scrub_interval),
     ];
     kinds

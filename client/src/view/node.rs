@@ -158,6 +158,8 @@ pub struct PlanView<'a> {
     pub groups_in_doubt: u32,
     pub keeper_groups: u32,
     pub keeper_moves: u32,
+    /// Further replicas and keepers on other media than their policy names.
+    pub misplaced: u32,
     pub cold_groups_lost: u32,
     /// Those of `groups_lost` that have a code, and keep no replica.
     pub coded_groups_lost: u32,
@@ -190,6 +192,7 @@ impl<'a> PlanView<'a> {
             groups_in_doubt: plan.groups_in_doubt,
             keeper_groups: plan.keeper_groups,
             keeper_moves: plan.keeper_moves,
+            misplaced: plan.misplaced,
             cold_groups_lost: plan.cold_groups_lost,
             coded_groups_lost: plan.coded_groups_lost,
             cold_groups_in_doubt: plan.cold_groups_in_doubt,

@@ -150,6 +150,8 @@ pub struct MoveView<'a> {
     pub to: &'a str,
     pub bytes_max: u64,
     pub bytes_free: u64,
+    /// The free space of the new cold tier, if there is one.
+    pub cold_bytes_free: Option<u64>,
     pub bytes_per_second: u64,
     pub rate_is_measured: bool,
     pub volumes: &'a [String],
@@ -171,6 +173,7 @@ impl<'a> MoveView<'a> {
             to: &plan.to,
             bytes_max: plan.bytes_max,
             bytes_free: plan.bytes_free,
+            cold_bytes_free: plan.cold_bytes_free,
             bytes_per_second: plan.bytes_per_second,
             rate_is_measured: plan.rate_is_measured,
             volumes: &plan.volumes,

@@ -90,6 +90,8 @@ pub const SLOW_HOLD: Duration = Duration::from_secs(30);
 pub const SHORT_FOR: Duration = Duration::from_secs(10);
 /// Interval at which due scrubs are ordered and ended scrubs are committed.
 pub const SCRUB_TICK: Duration = Duration::from_secs(1);
+/// The interval of deep scrubs for a group with fragments that the last one could not replace.
+pub const SCRUB_REPEAT: Duration = Duration::from_secs(6 * 3600);
 /// Default intervals of light and deep scrubs of a group.
 pub const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 pub const DEEP_SCRUB_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);

@@ -14,8 +14,9 @@ use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, GroupChange};
 use xsan_control_core::time::BootTime;
 use xsan_protocol::ids::{Epoch, GroupId, NodeId, StoreId};
-use xsan_protocol::map::{Group, Member};
+use xsan_protocol::map::{Group, Member, Pool};
 use xsan_protocol::placement::Replica;
+use xsan_protocol::policy::Media;
 
 use super::survey::Survey;
 
@@ -28,6 +29,8 @@ pub struct Forecast {
     /// The number of replicas that each node receives.
     pub moves: BTreeMap<NodeId, u64>,
     pub keeper_moves: u64,
+    /// Further replicas and keepers on other media than their pool wants.
+    pub misplaced: usize,
     /// Of replicas and fragments.
     pub bytes: u64,
     /// Replicas that move to another store of their node. Their groups lack them meanwhile.
@@ -92,12 +95,32 @@ pub fn forecast(survey: &Survey, mut state: ClusterState, joined: Option<(Replic
             state.groups().flat_map(|(_, group)| &group.keepers).filter(|keeper| keeper.store == store.id);
         forecast.stranded.insert(store.id, (groups.count() + keepers.count()) as u64);
     }
+    forecast.misplaced =
+        count_misplaced(survey, &state).saturating_sub(count_misplaced(survey, &survey.state));
     let percent = |space: &StoreSpace| space.used_bytes.saturating_mul(100) / space.capacity_bytes.max(1);
     let stays = |node: &NodeId| state.candidates(&out).iter().any(|candidate| candidate.node == *node);
     let stores = usage.stores.iter().filter(|((node, _), _)| stays(node));
     forecast.fullest =
         stores.map(|((node, _), space)| (*node, percent(space))).max_by_key(|(_, percent)| *percent);
     forecast
+}
+
+fn count_misplaced(survey: &Survey, state: &ClusterState) -> usize {
+    state.map().pools.values().flat_map(|pool| misplaced(survey, state, pool)).sum()
+}
+
+/// Counts the replicas and the keepers of a pool that `state` has on other media than the pool wants.
+pub fn misplaced(survey: &Survey, state: &ClusterState, pool: &Pool) -> [usize; 2] {
+    let is_misplaced = |node, store, media: Media| {
+        survey.store(node, store).is_some_and(|store| !media.includes(&store.media))
+    };
+    let groups = || pool.groups().map(|group| &state.map().groups[&group]);
+    let (members, keepers) =
+        (groups().flat_map(|group| &group.members), groups().flat_map(|group| &group.keepers));
+    [
+        members.filter(|member| is_misplaced(member.node, member.store, pool.media)).count(),
+        keepers.filter(|keeper| is_misplaced(keeper.node, keeper.store, pool.keeper_media())).count(),
+    ]
 }
 
 /// For each group with keepers, the most that one of its replicas adds to the used space of a store.

@@ -9,10 +9,11 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::health::{Check, fill_check, fill_percent};
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::map::Access;
-use xsan_protocol::objects::{describe_volume, volume_label};
+use xsan_protocol::objects::{describe_volume, is_internal, volume_label};
 use xsan_protocol::policy::Media;
 use xsan_protocol::proto::{self, Stage, StoreKind, TaskKind, TaskState};
 
+use super::forecast::misplaced;
 use super::survey::Survey;
 use super::{keepers, levels, tasks};
 use crate::scrub::is_overdue;
@@ -209,17 +210,14 @@ fn check_groups(survey: &Survey, groups: &proto::GroupCounts, found: &mut Findin
 fn check_cold_losses(survey: &Survey, found: &mut Findings) {
     for lineage in keepers::losses(survey).into_keys() {
         for volume in survey.state.volumes_of(lineage).filter(|volume| volume.snapshot_of.is_none()) {
-            let message =
+            let message = if is_internal(&volume.name) {
+                "it has lost data; read all its objects or files to find those that fail"
+            } else {
                 "it, its snapshots or its clones have lost data; xsan-cli volume missing lists the ranges"
-                    .to_owned();
-            found.add(Check::ColdDataLost, describe_volume(&volume.name), message);
+            };
+            found.add(Check::ColdDataLost, describe_volume(&volume.name), message.to_owned());
         }
     }
-}
-
-/// Whether a scrub found damage that no replica can repair, or replicas that differ.
-pub fn has_scrub_errors(findings: &proto::ScrubFindings) -> bool {
-    findings.lost_pages > 0 || findings.differences > 0
 }
 
 fn check_space(survey: &Survey, found: &mut Findings) {
@@ -240,14 +238,7 @@ fn check_space(survey: &Survey, found: &mut Findings) {
 fn check_devices(survey: &Survey, found: &mut Findings) {
     let map = survey.state.map();
     for pool in map.pools.values().filter(|pool| pool.media != Media::Any) {
-        let is_misplaced = |node, store, media: Media| {
-            survey.store(node, store).is_some_and(|store| !media.includes(&store.media))
-        };
-        let groups = || pool.groups().map(|group| &map.groups[&group]);
-        let members = groups().flat_map(|group| &group.members);
-        let members = members.filter(|member| is_misplaced(member.node, member.store, pool.media));
-        let keepers = groups().flat_map(|group| &group.keepers);
-        let keepers = keepers.filter(|keeper| is_misplaced(keeper.node, keeper.store, pool.keeper_media()));
+        let [members, keepers] = misplaced(survey, &survey.state, pool);
         let policies: BTreeSet<&str> = map
             .volumes
             .values()
@@ -255,8 +246,7 @@ fn check_devices(survey: &Survey, found: &mut Findings) {
             .map(|volume| volume.policy.as_str())
             .collect();
         let policies = Vec::from_iter(policies).join(", ");
-        let kinds =
-            [(members.count(), "replicas", pool.media), (keepers.count(), "keepers", pool.keeper_media())];
+        let kinds = [(members, "replicas", pool.media), (keepers, "keepers", pool.keeper_media())];
         for (misplaced, noun, media) in kinds.into_iter().filter(|kind| kind.0 > 0 && !policies.is_empty()) {
             let message = format!("{misplaced} {noun} are not on {}", media.name());
             found.add(Check::DevicesMissing, format!("policy {policies}"), message);
@@ -303,15 +293,17 @@ fn check_tasks(survey: &Survey, found: &mut Findings) {
 
 fn check_scrubs(survey: &Survey, found: &mut Findings) {
     let (settings, state) = (survey.state.settings(), &survey.state);
-    let (mut total, mut overdue, mut repaired) = (0, 0, 0);
-    for (_, group) in state.groups() {
+    let (mut total, mut overdue, mut repaired, mut unrepaired) = (0, 0, 0, 0);
+    for (pool, group) in state.groups() {
         let scrubs = state.scrubs(group.id);
         total += 1;
         overdue += u64::from(is_overdue(&settings, &scrubs, survey.unix_ms));
         let findings = scrubs.found();
-        repaired += u64::from(findings.mended_pages > 0);
+        let is_unrepaired = pool.code.is_some() && scrubs.unrepaired_pages() > 0;
+        unrepaired += u64::from(is_unrepaired);
+        repaired += u64::from(findings.mended_pages > 0 && !is_unrepaired);
         let (lost, different) = (findings.lost_pages, findings.differences);
-        if has_scrub_errors(&findings) {
+        if lost > 0 || different > 0 {
             let message =
                 format!("{lost} pages cannot be repaired, {different} units differ between replicas");
             found.add(Check::ScrubErrors, format!("group {}", group.id), message);
@@ -323,6 +315,7 @@ fn check_scrubs(survey: &Survey, found: &mut Findings) {
         }
     };
     add(Check::ScrubOverdue, overdue, "are overdue for a scrub");
+    add(Check::ScrubUnrepaired, unrepaired, "had damaged fragments that could not be replaced");
     add(Check::ScrubRepaired, repaired, "had damaged pages, which were repaired");
 }
 

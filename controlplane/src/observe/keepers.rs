@@ -55,6 +55,11 @@ impl Keepers {
         self.live < self.code.data
     }
 
+    /// Whether some units may be readable only with a keeper that is down.
+    pub const fn may_fail_reads(self) -> bool {
+        self.live < self.code.width() && self.complete < self.code.data
+    }
+
     /// The number of further keepers that may fail. `None`: some units may have too few fragments already.
     pub const fn spare(self) -> Option<u8> {
         self.complete.checked_sub(self.code.data)

@@ -1,4 +1,4 @@
-//! The ranges of a volume whose groups serve no I/O, or may fail reads of its cold data.
+//! The ranges of a volume whose groups serve no I/O, or may fail reads of its data.
 
 use std::collections::BTreeSet;
 
@@ -20,13 +20,14 @@ pub fn ranges(survey: &Survey, volume: &Volume, offset: u64) -> proto::ListMissi
     let destination = map.moves.get(&volume.lineage).map(|one| (one.pool, one.to));
     let places = [(volume.pool, volume.lineage)].into_iter().chain(destination);
     let places = Vec::from_iter(places.filter_map(|(pool, lineage)| Some((map.pools.get(&pool)?, lineage))));
-    let groups = places.iter().flat_map(|(pool, _)| pool.groups().map(move |id| (pool, id)));
+    let groups = places.iter().flat_map(|(pool, lineage)| pool.groups().map(move |id| (pool, *lineage, id)));
     let stopped: BTreeSet<GroupId> = groups
-        .filter(|(pool, id)| {
+        .filter(|(pool, lineage, id)| {
             survey.acting(&map.groups[id]) < usize::from(pool.min_replicas)
-                || Keepers::of(survey, pool, &map.groups[id]).is_some_and(Keepers::are_too_few)
+                || Keepers::of(survey, pool, &map.groups[id]).is_some_and(Keepers::may_fail_reads)
+                || survey.state.scrubs(*id).may_have_lost(*lineage)
         })
-        .map(|(_, id)| id)
+        .map(|(.., id)| id)
         .chain(keepers::losses(survey).remove(&volume.lineage).unwrap_or_default())
         .collect();
     let mut reply = proto::ListMissingReply::default();

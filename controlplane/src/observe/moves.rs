@@ -84,7 +84,13 @@ pub fn plan(
         .filter_map(|group| after.map().groups.get(&group))
         .flat_map(|group| group.members.iter().map(|member| (member.node, member.store)))
         .collect();
-    let free = usage.stores.iter().filter(|(store, _)| members.contains(store));
+    let keepers =
+        to.groups().filter_map(|group| after.map().groups.get(&group)).flat_map(|group| &group.keepers);
+    let keepers = BTreeSet::from_iter(keepers.map(|keeper| (keeper.node, keeper.store)));
+    let free = |stores: &BTreeSet<_>| {
+        let spaces = stores.iter().filter_map(|store| usage.stores.get(store));
+        spaces.map(|space| space.capacity_bytes.saturating_sub(space.used_bytes)).sum()
+    };
     let rate = at_rate(survey);
     proto::MovePlan {
         from: describe(after, from),
@@ -96,7 +102,8 @@ pub fn plan(
         },
         bytes_per_second: rate.bytes_per_second,
         rate_is_measured: rate.rate_is_measured,
-        bytes_free: free.map(|(_, space)| space.capacity_bytes.saturating_sub(space.used_bytes)).sum(),
+        bytes_free: free(&members),
+        cold_bytes_free: to.is_tiered().then(|| free(&keepers)),
         volumes: volumes.iter().map(|volume| volume_label(&volume.name)).collect(),
         replicas_before: u32::from(from.replica_count),
         replicas_after: u32::from(to.replica_count),

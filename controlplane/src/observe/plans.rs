@@ -229,6 +229,7 @@ fn join(state: &mut ClusterState, capacity_bytes: u64, failure_domain: String) -
 pub(super) fn add_forecast(plan: &mut proto::NodePlan, survey: &Survey, forecast: &Forecast) {
     plan.moves = count(forecast.replicas());
     plan.keeper_moves = count(forecast.keeper_moves);
+    plan.misplaced = count(forecast.misplaced);
     plan.bytes_to_move = forecast.bytes;
     plan.replicas_without_room = forecast.shortage.replicas;
     plan.bytes_without_room = forecast.shortage.bytes;

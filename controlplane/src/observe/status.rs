@@ -13,7 +13,7 @@ use xsan_protocol::proto;
 
 use super::footprint::Footprints;
 use super::keepers::{self, Keepers};
-use super::plans::{volumes_of, waiting_bytes};
+use super::plans::waiting_bytes;
 use super::survey::{Survey, is_at_risk};
 use super::usage::Usage;
 use super::{Context, fit, health, levels, moves};
@@ -131,11 +131,20 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
         };
         let worst = worst.entry(pool.id).or_default();
         *worst = state.max(*worst);
-        if health::has_scrub_errors(&survey.state.scrubs(group.id).found()) {
-            damaged.push(group.id);
+        let scrubs = survey.state.scrubs(group.id);
+        if scrubs.found().lost_pages > 0 || scrubs.found().differences > 0 {
+            damaged.push((group.id, scrubs));
         }
     }
-    let damaged: BTreeSet<String> = volumes_of(&survey.state, &damaged).into_iter().collect();
+    let is_damaged = |known: &Volume| {
+        let concerned = damaged.iter().filter(|(group, scrubs)| {
+            group.pool() == known.pool
+                && (scrubs.found().differences > 0 || scrubs.may_have_lost(known.lineage))
+        });
+        let groups = BTreeSet::from_iter(concerned.map(|(group, _)| *group));
+        !groups.is_empty()
+            && survey.state.map().groups_with_blocks(known).is_none_or(|own| !own.is_disjoint(&groups))
+    };
     let losses = keepers::losses(survey);
     let known = &survey.state.map().volumes;
     let mut volumes: Vec<&Volume> = match wanted {
@@ -157,7 +166,7 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
             }
         }
         let of_pool = worst.get(&known.pool).copied().unwrap_or_default();
-        if damaged.contains(&known.name) || losses.contains_key(&known.lineage) {
+        if is_damaged(known) || losses.contains_key(&known.lineage) {
             of_pool.max(VolumeState::Damaged)
         } else {
             of_pool
@@ -277,7 +286,7 @@ fn counts(survey: &Survey) -> proto::GroupCounts {
         counts.resyncing += u32::from(group.learners().count() > 0 || keepers::are_filling(survey, group));
         counts.at_risk += u32::from(is_at_risk(pool, acting) || keepers.is_some_and(Keepers::are_at_risk));
         counts.lacking_fragments += u32::from(keepers.is_some_and(Keepers::lack_fragments));
-        counts.cold_unavailable += u32::from(keepers.is_some_and(Keepers::are_too_few));
+        counts.cold_unavailable += u32::from(keepers.is_some_and(Keepers::may_fail_reads));
     }
     counts
 }

@@ -418,6 +418,7 @@ impl Replication {
             counters: self.shared.counters,
             slow_members: self.shared.latencies.slow_members(),
             missing_fragments: self.cold.missing_fragments(),
+            repaired_fragment_pages: self.keepers.repaired_pages.clone(),
             ..ReplicationStatus::default()
         };
         self.groups.values().for_each(|group| group.add_to(&mut status));

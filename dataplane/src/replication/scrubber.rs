@@ -3,7 +3,7 @@
 //! The control plane orders scrubs; the shard carries out one at a time (`primary::scrub`).
 //! A scrub reads at the ordered rate, less beside busy clients (`pace`), and not at all beside a resync.
 
-use xsan_protocol::ids::GroupId;
+use xsan_protocol::ids::{GroupId, Lineage};
 
 /// Unused rate is kept for this long.
 const BURST_NS: u64 = 40_000_000;
@@ -31,6 +31,8 @@ pub struct ScrubFindings {
     pub repaired_pages: u64,
     /// Damaged pages without a good copy on any replica.
     pub lost_pages: u64,
+    /// The lowest and the highest lineage with lost pages, if all these are cold.
+    pub lost_lineages: Option<(Lineage, Lineage)>,
     /// Units whose version or content differs between replicas, although their state must be the same.
     pub differences: u64,
     /// Replicas that are proposed to be rebuilt.

@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::ids::{GroupId, Lineage, NodeId};
+use xsan_protocol::ids::{GroupId, Lineage, NodeId, StoreId};
 
 use crate::stats::Recent;
 
@@ -81,6 +81,7 @@ pub struct ReplicationStatus {
     pub counters: Counters,
     pub slow_members: Vec<SlowMember>,
     pub missing_fragments: Vec<MissingFragments>,
+    pub repaired_fragment_pages: BTreeMap<StoreId, u64>,
 }
 
 /// A group whose keepers answer, but lack fragments.

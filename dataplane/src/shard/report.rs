@@ -88,6 +88,7 @@ impl Shard {
             stats.add(Counter::RepairedPages, counters.repaired_pages);
         }
         let status = self.driver.replication.status();
+        stats.add(Counter::RepairedPages, status.repaired_fragment_pages.values().sum());
         stats.add(Counter::GroupWrites, status.counters.writes);
         stats.add(Counter::GroupReads, status.counters.reads + status.counters.local_reads);
         stats.add(Counter::LocalReads, status.counters.local_reads);
@@ -120,7 +121,11 @@ impl Shard {
             self.map.feature_level >= FeatureLevel::POLICIES
                 && self.map.volumes.get(volume).is_some_and(|volume| volume.attached_nodes.len() > 1)
         };
-        let open = self.driver.stores().map(|store| self.devices[&store.id()].message(store));
+        let open = self.driver.stores().map(|store| {
+            let mut message = self.devices[&store.id()].message(store);
+            message.repaired_pages += replication.repaired_fragment_pages.get(&store.id()).unwrap_or(&0);
+            message
+        });
         let (searched, unfinished) = self.driver.replication.searched().unwrap_or_default();
         proto::DataStatus {
             map_version: self.map.version.0,
@@ -223,6 +228,9 @@ fn scrub_report(scrub: &replication::ScrubOutcome) -> proto::ScrubReport {
             differences: found.differences,
             rebuilt_replicas: found.rebuilt_replicas,
             skipped_units: found.skipped_units,
+            lost_lineages: found
+                .lost_lineages
+                .map(|(first, last)| proto::LineageRange { first: first.0, last: last.0 }),
         }),
     }
 }

@@ -69,14 +69,15 @@ impl Store {
     ) -> Result<(), StoreError> {
         self.check_journal(fragments.pages.into(), 16)?;
         let block = self.index.get(fragments.id(), key);
-        if block.is_some_and(|block| block.fragment(unit).is_some() && block.packed_space().is_empty()) {
+        let replaced = block.filter(|block| block.fragment(unit).is_some());
+        if replaced.is_some_and(|block| block.packed_space().is_empty()) {
             return Ok(());
         }
         // The fragments of other stores' replicas must not take the last room that cooling needs to free this one.
         let is_own = self.index.get(fragments.group, key).is_some_and(|replica| replica.unit(unit).is_some());
         self.check_capacity(
             (1, block.is_none().into()),
-            if is_own { Reserve::OWN_FRAGMENTS } else { RESERVE },
+            if is_own || replaced.is_some() { Reserve::OWN_FRAGMENTS } else { RESERVE },
         )
     }
 }

@@ -27,7 +27,7 @@ impl Reserve {
     /// Reserve for entries of acting members, which are never refused. All other uses must leave it free.
     pub(super) const ENTRIES: Self = Self { divisor: 64, units_max: 4096, slots_max: 1024 };
 
-    /// Capacity that a fragment must leave free if its stub will free a unit of this store.
+    /// Capacity that a fragment must leave free if its stub will free a unit of this store, or if it replaces one.
     pub(super) const OWN_FRAGMENTS: Self = Self { divisor: 256, units_max: 1024, slots_max: 256 };
 
     /// Capacity that resync must leave free.

@@ -4,7 +4,9 @@
 //! Regression: `health` reported no lost data while the positions of the lost keepers were vacant.
 //! Regression: cold data read as zeroes once all replicas of its group were given up.
 //! Regression: exports and backups reported lost data as a timeout.
+//! Regression: a full cold tier had no room to repair packed fragments, and their damage was forgotten.
 
+use std::collections::HashSet;
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
@@ -222,6 +224,10 @@ fn cold_data_goes_to_hard_disks_and_the_busy_part_returns_to_the_ssds() -> Resul
     cluster.wait_status("all data on hard disks", RESYNC_DEADLINE, |status| {
         tier_bytes(status, "ssd").0 == 0 && tier_bytes(status, "hdd").0 == 3 * SIZE as u64
     })?;
+    let (node, keepers) = (&cluster.node(0).name, cluster.control().locate("v", 0)?.keepers);
+    let disk = &keepers.iter().find(|keeper| keeper.node_name == *node).context("no keeper")?.device;
+    let plan = cluster.cli(&["device", "remove", node, disk, "--dry-run"])?.stdout;
+    ensure!(plan.contains("move to other media"), "{plan}");
     let is_cold = |block| -> Result<bool> {
         let replicas = cluster.control().locate("v", block)?.replicas;
         Ok(replicas.iter().flat_map(|replica| &replica.units).filter(|unit| unit.cold).count() == 3 * 64)
@@ -247,6 +253,54 @@ fn cold_data_goes_to_hard_disks_and_the_busy_part_returns_to_the_ssds() -> Resul
     }
     volume.verify(&cluster, 1)?;
     cluster.stop()
+}
+
+#[test]
+fn a_full_cold_tier_repairs_its_packed_fragments() -> Result<()> {
+    let configure = |config: &mut Value, directory: &Path| {
+        two_tiers::<256, 128>(config, directory);
+        config["storage"]["compress_after"] = json!("1s");
+    };
+    let cluster = Cluster::start_with(2, NodeOptions { configure, ..small() })?;
+    cluster.run("policy create tiered --replica-count 2 --media ssd --cold-media hdd --cold-after 1s --compression lz4")?;
+    let (mut text, mut random) = (filled(&cluster, "text", "tiered", 0)?, Random::new(4));
+    let mut bytes = vec![0; 4 * BLOCK];
+    for page in bytes.chunks_mut(PAGE_SIZE) {
+        page.fill(b' ');
+        random.fill(&mut page[..PAGE_SIZE / 4]);
+    }
+    write(&cluster, &mut text, 0, &bytes)?;
+    cluster.wait_cold("text")?;
+    let status = cluster.wait_status("packed fragments", RESYNC_DEADLINE, |status| {
+        (1..bytes.len() as u64).contains(&tier_bytes(status, "hdd").0)
+    })?;
+    let victim = cluster.control().locate("text", 0)?.keepers.remove(0).device;
+    let packed = packed_pages(&victim, &bytes)?;
+    filled(&cluster, "filler", "tiered", (tier_bytes(&status, "hdd").1 as usize / 2).next_multiple_of(MIB))?;
+    cluster.wait_finding("STORE_FULL", "", true)?;
+    ensure!(rot::overwrite(Path::new(&victim), |page| packed.contains(page), &mut random)? > 100);
+
+    // The repairs need more room than there is. They must go on without another scrub.
+    cluster.scrub_deeply()?;
+    cluster.wait_finding("SCRUB_UNREPAIRED", "", true)?;
+    cluster.run("volume delete filler --yes")?;
+    cluster.wait_status("the repair of all pages", RESYNC_DEADLINE, |status| {
+        let errors: u64 =
+            status.nodes.iter().flat_map(|node| &node.stores).map(|store| store.checksum_errors).sum();
+        errors > 0 && control::repaired_pages(status) == errors
+    })?;
+    cluster.scrub_deeply()?;
+    let found = &shown(&cluster, "scrub status")?["found"];
+    ensure!(found["damaged_pages"] == 0, "{found}");
+    text.verify(&cluster, 1)?;
+    cluster.stop()
+}
+
+/// The pages of a device that contain the start of a unit of `bytes`, but not at their own start.
+fn packed_pages(device: &str, bytes: &[u8]) -> Result<HashSet<Vec<u8>>> {
+    let starts = HashSet::<&[u8]>::from_iter(bytes.chunks(UNIT_SIZE).map(|unit| &unit[..16]));
+    let has_start = |page: &&[u8]| page[1..128].windows(16).any(|part| starts.contains(part));
+    Ok(fs::read(device)?.chunks(PAGE_SIZE).filter(has_start).map(Vec::from).collect())
 }
 
 #[test]

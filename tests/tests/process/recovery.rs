@@ -241,7 +241,7 @@ fn a_second_survivor_rejoins_with_its_data() {
     others.iter().for_each(|other| start(&mut cluster, *other, &["--recover", "--join-address", &address]));
     cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
     assert!(cluster.content(others[0], "vm", 16 * BLOCK).unwrap() == content);
-    assert_eq!(cluster.run("volume missing vm").unwrap(), "every part of vm can be read\n");
+    assert_eq!(cluster.run("volume missing vm").unwrap(), "no part of vm is known to be unreadable\n");
 }
 
 /// The former voter once elected itself, and replaced the log of the recovered cluster with its own.

@@ -1,6 +1,5 @@
 //! `xsan-cli device`: lists, adds, removes and rekeys the devices of running nodes.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
@@ -18,13 +17,11 @@ use xsan_protocol::proto::{
 };
 
 use super::confirm;
-use super::node::show::{moves, roles, store_state};
+use super::node::show::{moves, roles, space_risk, store_state};
 use crate::failure::{About, Failure, Shown};
 use crate::text::Column::{Number, Text};
 use crate::text::{count, facts, join, percent, table, yes_or_no};
 
-/// For a policy that leaves the replica count to the nodes.
-const REPLICAS_ASSUMED: u32 = 3;
 /// Time between two checks of a removal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// A format may write a whole journal.
@@ -226,12 +223,15 @@ async fn add(client: &ControlClient, options: AddOptions, as_json: bool) -> Resu
 }
 
 fn risk(plan: &NodePlan) -> String {
-    match plan.groups_at_risk {
-        0 => "none: each replica is copied before it is deleted".into(),
-        groups => format!(
-            "{} each lack one replica while it is copied within the node, a few at a time",
-            count(groups, "group")
-        ),
+    let within = (plan.groups_at_risk > 0).then(|| {
+        let groups = count(plan.groups_at_risk, "group");
+        format!("{groups} each lack one replica while it is copied within the node, a few at a time")
+    });
+    let risks = Vec::from_iter(within.into_iter().chain(space_risk(plan)));
+    if risks.is_empty() {
+        "none: each replica is copied before it is deleted".into()
+    } else {
+        risks.join("; ")
     }
 }
 
@@ -239,16 +239,7 @@ async fn remove(client: &ControlClient, options: RemoveOptions, as_json: bool) -
     let RemoveOptions { place: Place { node, path }, dry_run, wait, yes } = options;
     let trial = change(client, &node, Change::Remove(RemoveDevice { path, dry_run: true })).await?;
     let (path, plan) = (trial.path, trial.plan.unwrap_or_default());
-    let mut warning = None;
-    if plan.keeper_groups > 0 {
-        let all = Vec::from_iter(nodes(client, None).await?.into_iter().filter_map(|status| status.node));
-        warning = too_few_disks(&all, (plan.node, &path), &client.list_policies().await?);
-    }
-    let risk = match warning {
-        Some(warning) if plan.groups_at_risk == 0 => warning,
-        Some(warning) => format!("{}; {warning}", risk(&plan)),
-        None => risk(&plan),
-    };
+    let risk = risk(&plan);
     let shown = |text: String, is_dry_run| {
         if as_json {
             json(PlanView::of(&NodePlan { name: node.clone(), ..plan.clone() }, is_dry_run))
@@ -291,37 +282,6 @@ async fn remove(client: &ControlClient, options: RemoveOptions, as_json: bool) -
         false => "is removed".to_owned(),
     };
     Ok(shown(format!("device {path} of node {node} {outcome}"), false).into())
-}
-
-/// Warns if the removal of a hard disk leaves too few of them for the cold data of a policy.
-fn too_few_disks(
-    nodes: &[proto::Node],
-    removed: (u32, &str),
-    policies: &[proto::PolicyStatus],
-) -> Option<String> {
-    let domains = |policy: &proto::Policy, without: Option<(u32, &str)>| {
-        let with_disks = nodes.iter().filter(|node| {
-            let mut disks =
-                node.data.iter().flat_map(|data| &data.stores).filter(|store| store.media == "hdd");
-            disks
-                .any(|disk| !disk.failed && !disk.leaving && Some((node.id, disk.device.as_str())) != without)
-        });
-        let names = with_disks.map(|node| {
-            let is_alone = node.failure_domain.is_empty() || policy.spread() == proto::Spread::Nodes;
-            (is_alone.then_some(node.id), &node.failure_domain)
-        });
-        BTreeSet::from_iter(names).len() as u32
-    };
-    let used = policies.iter().filter(|status| status.volumes > 0).flat_map(|status| &status.policy);
-    let short = used.filter(|policy| {
-        let copies = if policy.replica_count == 0 { REPLICAS_ASSUMED } else { policy.replica_count };
-        let needed = policy.erasure.map_or(copies, |code| code.data + code.parity);
-        [policy.media(), policy.cold_media()].contains(&proto::Media::Hdd)
-            && domains(policy, Some(removed)) < needed.min(domains(policy, None))
-    });
-    let names = Vec::from_iter(short.map(|policy| policy.name.as_str())).join(", ");
-    (!names.is_empty())
-        .then(|| format!("too few hard disks are left for policy {names}: cold data moves to SSDs"))
 }
 
 /// Waits until the map no longer has the store. The node has then erased the device.
@@ -377,33 +337,4 @@ async fn rekey(client: &ControlClient, node: Option<String>, as_json: bool) -> R
     let views = done.iter().map(|(node, devices)| json!({ "node": node, "rekeyed": devices }));
     Ok(if as_json { json(Vec::from_iter(views)) } else { Vec::from_iter(done.iter().map(line)).join("\n") }
         .into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_removal_of_a_needed_hard_disk_is_a_risk() {
-        let nodes = [1, 2, 3, 4].map(|id| {
-            let mut node = proto::Node { id, ..Default::default() };
-            let store = |media: &str| proto::Store {
-                device: media.into(),
-                media: media.into(),
-                ..Default::default()
-            };
-            node.data.get_or_insert_default().stores = vec![store("ssd"), store("hdd")];
-            node
-        });
-        let erasure = Some(proto::ErasureCode { data: 2, parity: 1 });
-        let policy = proto::Policy {
-            name: "bulk".into(),
-            erasure,
-            cold_media: proto::Media::Hdd.into(),
-            ..Default::default()
-        };
-        let policies = [proto::PolicyStatus { policy: Some(policy), built_in: false, volumes: 1 }];
-        let warns = |count: usize, device| too_few_disks(&nodes[..count], (1, device), &policies).is_some();
-        assert_eq!([warns(3, "hdd"), warns(4, "hdd"), warns(2, "ssd")], [true, false, false]);
-    }
 }

@@ -71,7 +71,9 @@ fn risk(plan: &MovePlan) -> String {
         0 => "the new devices may get full; the rest of the data then stays where it is",
         _ => "the new devices may get full; the move then waits while its data cools early",
     });
-    match Vec::from_iter(full.into_iter().chain(loss.as_deref())).join("; ") {
+    let cold = plan.cold_bytes_free.filter(|free| *free < plan.raw_bytes_after.unwrap_or(plan.bytes_max));
+    let cold = cold.map(|free| format!("the cold tier has only {} free, so data may stay hot", Amount(free)));
+    match Vec::from_iter(full.into_iter().chain(cold.as_deref()).chain(loss.as_deref())).join("; ") {
         none if none.is_empty() => {
             "none: each part keeps its old replicas until the new ones are complete".into()
         }
@@ -84,6 +86,14 @@ mod tests {
     use xsan_protocol::proto::ErasureCode;
 
     use super::*;
+
+    #[test]
+    fn a_cold_tier_without_room_is_a_risk() {
+        let plan =
+            |free| MovePlan { raw_bytes_after: Some(9), cold_bytes_free: Some(free), ..MovePlan::default() };
+        assert!(risk(&plan(8)).starts_with("the cold tier has only 8 "));
+        assert!(risk(&plan(9)).starts_with("none"));
+    }
 
     #[test]
     fn a_code_with_less_parity_is_a_risk_even_with_as_many_replicas() {

@@ -43,12 +43,15 @@ pub fn findings(findings: &[Finding]) -> String {
     if findings.is_empty() {
         return String::from("healthy: no findings\n");
     }
+    let mut previous = None;
     let rows = findings.iter().map(|finding| {
+        let advice = (&finding.code, &finding.remedy);
+        let is_repeated = previous.replace(advice) == Some(advice);
         vec![
             finding.severity.clone(),
             finding.code.clone(),
             finding.object.clone(),
-            format!("{}; {}", finding.message, finding.remedy),
+            format!("{}; {}", finding.message, if is_repeated { "as above" } else { &finding.remedy }),
         ]
     });
     table(&[Text("SEVERITY"), Text("CODE"), Text("OBJECT"), Text("MESSAGE")], rows)

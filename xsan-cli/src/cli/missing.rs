@@ -24,9 +24,9 @@ pub async fn run(client: &ControlClient, name: &str, as_json: bool) -> Result<St
         let ranges = ranges.iter().map(|range| json!({ "offset": range.offset, "length": range.length }));
         return Ok(format!("{:#}", ranges.collect::<serde_json::Value>()));
     } else if ranges.is_empty() {
-        return Ok(format!("every part of {name} can be read"));
+        return Ok(format!("no part of {name} is known to be unreadable"));
     }
     let rows = ranges.iter().map(|range| vec![range.offset.to_string(), range.length.to_string()]);
     let total = Size(ranges.iter().map(|range| range.length).sum());
-    Ok(format!("{}\n{total} of {name} cannot be read", table(&[Number("OFFSET"), Number("LENGTH")], rows)))
+    Ok(format!("{}\n{total} of {name} may be unreadable", table(&[Number("OFFSET"), Number("LENGTH")], rows)))
 }

@@ -514,6 +514,7 @@ fn findings_are_listed_and_the_highest_severity_is_the_exit_code() {
             "info      NODE_LEAVING  node node-003  no beat for 42 s; start it",
         ]
     );
+    assert_eq!(health::findings(&vec![found[0].clone(); 3]).matches("start it").count(), 1);
     assert_eq!(health::findings(&[]), "healthy: no findings\n");
     assert_eq!(severity(&[]) as u8, 0);
     assert_eq!(severity(&found[1..]) as u8, 0);

@@ -148,9 +148,9 @@ pub enum VolumeCommand {
         #[command(flatten)]
         name: VolumeName,
     },
-    /// Show which parts of a volume or snapshot cannot be read, because too few of their replicas are up
+    /// Show which parts of a volume or snapshot may be unreadable, because replicas or fragments are down or damaged
     #[command(after_help = "Example:\n  xsan-cli volume missing vm-1\n\n\
-        Parts are shown in steps of 4 MiB, also if they were never written.")]
+        Parts are shown in steps of 4 MiB, also if they were never written. Only a deep scrub finds all damage.")]
     Missing {
         #[command(flatten)]
         name: VolumeName,

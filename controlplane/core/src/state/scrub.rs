@@ -6,7 +6,7 @@
 //! Invariants
 //! - The end of a scrub counts once, even if it is reported again: the next order has another number.
 
-use xsan_protocol::ids::GroupId;
+use xsan_protocol::ids::{GroupId, Lineage};
 use xsan_protocol::proto;
 use xsan_protocol::proto::{ScrubFindings, ScrubResult, ScrubWish};
 
@@ -60,6 +60,19 @@ impl GroupScrubs {
         let deep = of(self.last_deep).unwrap_or_default();
         let light = of(self.last_light).unwrap_or_default();
         ScrubFindings { differences: deep.differences.max(light.differences), ..deep }
+    }
+
+    /// The pages of damaged fragments that the last deep scrub could restore, but not store.
+    pub fn unrepaired_pages(&self) -> u64 {
+        let found = self.found();
+        found.damaged_pages.saturating_sub(found.mended_pages).saturating_sub(found.lost_pages)
+    }
+
+    /// Whether the last deep scrub found lost pages that may belong to this lineage.
+    pub fn may_have_lost(&self, lineage: Lineage) -> bool {
+        let found = self.found();
+        found.lost_pages > 0
+            && found.lost_lineages.is_none_or(|range| (range.first..=range.last).contains(&lineage.0))
     }
 
     /// Records the end of a scrub. Returns `false` if it is not the ordered one.

@@ -1,7 +1,10 @@
 //! Tests that status, health and plans count fragments.
 
+use xsan_control_core::sample::NOW_UNIX_MS;
 use xsan_control_core::state::Departure;
-use xsan_control_core::state::command::{Command, GroupChange, LeaveNode, Reply, SetPolicy};
+use xsan_control_core::state::command::{Command, EndScrubs, GroupChange, LeaveNode, Reply, SetPolicy};
+use xsan_control_core::state::scrub::ScrubEnd;
+use xsan_control_core::timing::SCRUB_REPEAT;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockIndex, NodeId};
 use xsan_protocol::map::{Member, Volume, bytes_for_moves};
@@ -98,6 +101,60 @@ fn the_report_of_the_primary_decides_the_state_of_a_volume() {
     assert_eq!(verdict(&lost), ("damaged".into(), None));
     let worst = status::cluster(&lost).findings.remove(0);
     assert_eq!([worst.code, worst.object], ["COLD_DATA_LOST", "volume vm"]);
+}
+
+/// The state after a deep scrub of all groups, of which no primary remembers anything.
+fn scrubbed(findings: proto::ScrubFindings) -> ClusterState {
+    let mut state = coded(3, 2, 1);
+    let end =
+        |group| ScrubEnd { group, deep: true, number: state.scrubs(group).order_number(true), findings };
+    let scrubs = state.groups().map(|(_, group)| (&end(group.id)).into()).collect();
+    state.apply(&Command::EndScrubs(EndScrubs { unix_ms: NOW_UNIX_MS + 1, scrubs }));
+    state
+}
+
+#[test]
+fn losses_that_a_scrub_found_outlast_the_primary_and_spare_other_volumes() {
+    let own = vm(&coded(3, 2, 1)).lineage.0;
+    for (lineage, expected) in
+        [(Some(own), ("damaged", 1)), (Some(own + 1), ("healthy", 0)), (None, ("damaged", 1))]
+    {
+        let lost_lineages = lineage.map(|first| proto::LineageRange { first, last: first });
+        let state = scrubbed(proto::ScrubFindings {
+            damaged_pages: 16,
+            lost_pages: 16,
+            lost_lineages,
+            ..Default::default()
+        });
+        let survey = survey(&state, &[]);
+        assert_eq!(
+            (verdict(&survey).0.as_str(), missing::ranges(&survey, vm(&state), 0).ranges.len()),
+            expected
+        );
+    }
+}
+
+#[test]
+fn a_scrub_that_could_not_repair_is_reported_and_repeated() {
+    for (mended_pages, code, repeats) in [(8, "SCRUB_UNREPAIRED", true), (16, "SCRUB_REPAIRED", false)] {
+        let state = scrubbed(proto::ScrubFindings { damaged_pages: 16, mended_pages, ..Default::default() });
+        let findings = status::cluster(&survey(&state, &[])).findings;
+        assert_eq!(
+            findings.iter().find(|finding| finding.code.starts_with("SCRUB")).expect("a finding").code,
+            code
+        );
+        let later = NOW_UNIX_MS + 1 + SCRUB_REPEAT.as_millis() as u64;
+        let orders = (1..=3).flat_map(|node| crate::scrub::orders(&state, NodeId(node), later).orders);
+        assert_eq!(orders.filter(|order| order.deep).count() >= 256, repeats);
+    }
+}
+
+#[test]
+fn reads_may_fail_if_one_keeper_is_down_and_another_is_incomplete() {
+    let may_fail = |live, complete| {
+        Keepers { code: ErasureCode { data: 2, parity: 1 }, live, complete }.may_fail_reads()
+    };
+    assert_eq!([may_fail(2, 1), may_fail(2, 2), may_fail(3, 1)], [true, false, false]);
 }
 
 #[test]

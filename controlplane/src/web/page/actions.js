@@ -77,6 +77,7 @@ function nodePlan(plan) {
     plan.groups_stopped && `the I/O of ${count(plan.groups_stopped, 'group')} stops while the node is down`,
     plan.groups_at_risk && `one more failure stops the I/O of ${count(plan.groups_at_risk, 'group')}`,
     plan.replicas_without_room && `${count(plan.replicas_without_room, 'replica')} (${bytes(plan.bytes_without_room)}) find no room`,
+    plan.misplaced && `${plan.misplaced} replicas or keepers move to other media than their policy names`,
   ];
   return [
     facts([
@@ -98,6 +99,7 @@ function policyPlan({ moves, durability }) {
     ['From', moves.from],
     ['To', moves.to],
     ['Data', `at most ${bytes(moves.bytes_max)}, and ${bytes(moves.bytes_free)} are free there`],
+    moves.cold_bytes_free != null && ['Cold tier', `${bytes(moves.cold_bytes_free)} are free`],
     ['Time', `at most ${duration((1000 * moves.bytes_max) / (moves.bytes_per_second || Infinity))} at ${speed(moves)}`],
     moves.raw_bytes_before != null && ['Space', `${bytes(moves.raw_bytes_before)} now, ${peak}${bytes(moves.raw_bytes_after)} afterwards`],
     ['Survives', `the loss of ${count(moves.failures_survived_before, 'node')} now, of ${moves.failures_survived_after} afterwards`],

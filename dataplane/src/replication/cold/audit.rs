@@ -21,7 +21,7 @@ use xsan_protocol::wire::replication::{BlockDigest, BlockVersions, block_digest}
 use zerocopy::IntoBytes;
 
 use super::calls::Answer;
-use super::rebuild::{Batch, Findings, Rebuild};
+use super::rebuild::{Batch, Findings, Rebuild, Unrepaired};
 use super::{BATCH_UNITS, Progress, SUSPECTS_MAX, Work};
 use crate::disk::buffers::Claim;
 use crate::replication::frames::{self, KEY_MAX};
@@ -82,6 +82,8 @@ pub(super) struct Audit {
     batches: VecDeque<Batch>,
     /// Blocks whose fragments are all read, as in a deep scrub.
     pub suspects: BTreeSet<BlockKey>,
+    /// Those that earlier audits have left. They are read again until their keepers refuse a fragment.
+    retried: Unrepaired,
     pauses: u32,
     resume_ns: u64,
     pub scrub: Option<ScrubOrder>,
@@ -89,7 +91,13 @@ pub(super) struct Audit {
 }
 
 impl Audit {
-    pub fn new(begun_at: Version, scrub: Option<ScrubOrder>, suspects: BTreeSet<BlockKey>) -> Self {
+    pub fn new(
+        begun_at: Version,
+        scrub: Option<ScrubOrder>,
+        suspects: BTreeSet<BlockKey>,
+        mut retried: Unrepaired,
+    ) -> Self {
+        retried.retain(|key, _| !suspects.contains(key) && !scrub.is_some_and(|order| order.deep));
         Self {
             step: Step::Next,
             begun_at,
@@ -99,6 +107,7 @@ impl Audit {
             orphans: Vec::new(),
             batches: VecDeque::new(),
             suspects,
+            retried,
             pauses: 0,
             resume_ns: 0,
             scrub,
@@ -217,12 +226,12 @@ impl Audit {
                     self.batches.push_front(rest);
                     true
                 }
-                rest => {
-                    let busy =
-                        rest.iter().flat_map(|rest| &rest.units).fold(0, |all, (_, keepers)| all | keepers);
-                    self.findings.scrub.skipped_units += rest.map_or(0, |rest| rest.units.len() as u64);
+                None => false,
+                Some(rest) => {
+                    let busy = rest.units.iter().fold(0, |all, (_, keepers)| all | keepers);
+                    self.findings.scrub.skipped_units += rest.units.len() as u64;
                     self.findings.refusing |= busy;
-                    self.findings.unfinished |= busy;
+                    self.findings.leave(&rest, busy);
                     false
                 }
             },
@@ -257,7 +266,9 @@ impl Audit {
             self.orphans.extend((!parts.is_empty()).then_some(Orphans { keeper: *keeper, key, parts }));
         }
         for (key, wanted) in comparison.wanted.range(..=comparison.end) {
-            let is_deep = self.scrub.is_some_and(|order| order.deep) || self.suspects.contains(key);
+            let is_deep = self.scrub.is_some_and(|order| order.deep)
+                || self.suspects.contains(key)
+                || self.retried.contains_key(key);
             let units = (0_u8..).zip(lacking.get(key).copied().unwrap_or([0; UNITS_PER_BLOCK]));
             let cold = Vec::from_iter(units.filter(|(unit, _)| wanted[usize::from(*unit)] != Version::ZERO));
             // No comparison reports the fragments of vacant positions.
@@ -304,6 +315,14 @@ impl Audit {
     fn rebuild(&mut self, work: &mut Work<'_, '_>) -> Progress {
         let (shared, now_ns) = (&mut *work.context.shared, work.context.now_ns);
         let batch = &self.batches[0];
+        if let Some(damaged) = self.retried.get(&batch.key) {
+            let keepers = batch.units.iter().fold(*damaged, |all, (_, keepers)| all | keepers);
+            if keepers & !(self.findings.refusing | self.findings.silent) == 0 {
+                self.findings.leave(batch, keepers);
+                self.batches.pop_front();
+                return Progress::Continues;
+            }
+        }
         let bytes = batch.units.len() * UNIT_SIZE;
         let is_scrub = self.scrub.is_some() && batch.units.iter().all(|(_, keepers)| *keepers == 0);
         let is_granted = if is_scrub {

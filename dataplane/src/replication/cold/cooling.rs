@@ -11,7 +11,7 @@ use xsan_protocol::mutation::Mutation;
 use super::ages::{Notes, shortened};
 use super::audit::Audit;
 use super::calls::Answer;
-use super::rebuild::Findings;
+use super::rebuild::{Findings, Unrepaired};
 use super::sweep::{Sweep, URGENT_PERCENT};
 use super::{Layout, Progress, SUSPECTS_MAX, Work};
 use crate::replication::Change;
@@ -60,14 +60,15 @@ pub(super) struct Cooling {
     duty: Duty,
     /// Blocks in which a fragment was damaged or missing, until an audit finds them intact.
     suspects: BTreeSet<BlockKey>,
+    unrepaired: Unrepaired,
     /// The result of the last audit.
     missing: MissingFragments,
 }
 
 impl Cooling {
     pub fn new(layout: Layout) -> Self {
-        let (notes, duty, suspects, missing) = Default::default();
-        Self { layout: Arc::new(layout), task: 0, notes, duty, suspects, missing }
+        let (notes, duty, suspects, unrepaired, missing) = Default::default();
+        Self { layout: Arc::new(layout), task: 0, notes, duty, suspects, unrepaired, missing }
     }
 
     /// A new epoch begins, or a keeper has restarted. All attempts are forgotten.
@@ -80,7 +81,9 @@ impl Cooling {
             self.task = 0;
         }
         if !is_led_alike {
-            (self.suspects, self.missing) = Default::default();
+            (self.suspects, self.unrepaired, self.missing) = Default::default();
+        } else if layout.keepers != self.layout.keepers {
+            self.unrepaired.values_mut().for_each(|keepers| *keepers = u16::MAX);
         }
         self.layout = Arc::new(layout);
     }
@@ -184,7 +187,8 @@ impl Cooling {
         if is_due && duty.audit.is_none() && duty.sweep.as_ref().is_none_or(may_rest) {
             let last = work.primary.replica.last;
             (duty.is_audited, duty.spares_at) = (true, None);
-            duty.audit = Some(Box::new(Audit::new(last, scrub, self.suspects.clone())));
+            duty.audit =
+                Some(Box::new(Audit::new(last, scrub, self.suspects.clone(), self.unrepaired.clone())));
         }
     }
 
@@ -253,7 +257,10 @@ impl Cooling {
             let lineages: BTreeSet<Lineage> = lost.iter().map(|key| key.lineage).collect();
             self.missing.lost_lineages = lineages.into_iter().take(LINEAGES_MAX).collect();
             self.missing.lost_units = lost_units;
+            self.unrepaired.clear();
         }
+        let room = SUSPECTS_MAX - self.unrepaired.len();
+        self.unrepaired.extend(audit.findings.unrepaired.into_iter().take(room));
         self.suspects.retain(|key| open != 0 || !audit.suspects.contains(key));
         self.suspects.extend(lost.into_iter().take(SUSPECTS_MAX - self.suspects.len()));
         if let Some(order) = audit.scrub {

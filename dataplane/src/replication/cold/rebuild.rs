@@ -4,7 +4,7 @@
 //!
 //! Invariant: only a unit that matches its stub is encoded.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use xsan_protocol::error::Code;
@@ -37,7 +37,21 @@ pub(super) struct Findings {
     pub lost_units: u64,
     /// The first blocks with lost units.
     pub lost: BTreeSet<BlockKey>,
+    pub unrepaired: Unrepaired,
     pub scrub: ScrubFindings,
+}
+
+/// Blocks with damaged fragments, which no comparison finds. Each has a bit for each keeper that may have one.
+pub(super) type Unrepaired = BTreeMap<BlockKey, u16>;
+
+impl Findings {
+    /// These keepers do not get their fragments of a block in this audit.
+    pub fn leave(&mut self, batch: &Batch, keepers: u16) {
+        self.unfinished |= keepers;
+        if batch.is_deep && keepers != 0 && self.unrepaired.len() < SUSPECTS_MAX {
+            *self.unrepaired.entry(batch.key).or_default() |= keepers;
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -128,9 +142,13 @@ impl Rebuild {
                 findings.scrub.repaired_pages += work.layout.present_pages(keeper);
             }
             Err(Code::JournalFull | Code::Busy | Code::StaleEpoch) => return self.try_again(unit, keeper),
-            Err(_) => {
-                (findings.refusing, findings.unfinished) =
-                    (findings.refusing | keeper, findings.unfinished | keeper)
+            Err(cause) => {
+                if self.rest.is_deep && findings.refusing & keeper == 0 {
+                    let (group, store) = (work.layout.group, work.layout.keepers[answer.keeper].store);
+                    tracing::warn!(%group, block = %self.rest.key, %store, %cause, "a fragment cannot be replaced");
+                }
+                findings.refusing |= keeper;
+                findings.leave(&self.rest, keeper);
             }
         }
         findings.scrub.damaged_pages += work.layout.present_pages(keeper);
@@ -158,7 +176,7 @@ impl Rebuild {
                 Some(Ok(Some(unit))) => restored.push((stripe, unit)),
                 Some(Err(Code::FragmentsLost)) => on_lost(work, key, stripe, findings),
                 _ if findings.silent == 0 => self.try_again(stripe.unit, lacking(stripe)),
-                _ => findings.unfinished |= lacking(stripe),
+                _ => findings.leave(&self.rest, lacking(stripe)),
             }
         }
         let Some(encoded) = encode(work, &restored) else {
@@ -181,7 +199,8 @@ impl Rebuild {
                     _ => continue,
                 }
                 if (findings.refusing | findings.silent) >> keeper & 1 == 1 {
-                    findings.unfinished |= 1 << keeper;
+                    findings.leave(&self.rest, 1 << keeper);
+                    findings.scrub.damaged_pages += work.layout.present_pages(1 << keeper);
                     continue;
                 }
                 let (to, name) = (work.address(keeper, key), (stripe.unit, stripe.stub.version.untagged()));
@@ -202,6 +221,8 @@ fn on_lost(work: &Work<'_, '_>, key: BlockKey, stripe: &Stripe, findings: &mut F
     findings.lost_units += 1;
     findings.scrub.damaged_pages += pages;
     findings.scrub.lost_pages += pages;
+    let (first, last) = findings.scrub.lost_lineages.unwrap_or((key.lineage, key.lineage));
+    findings.scrub.lost_lineages = Some((first.min(key.lineage), last.max(key.lineage)));
 }
 
 /// Returns `None` without units, or without free buffers.

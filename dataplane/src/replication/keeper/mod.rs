@@ -29,7 +29,7 @@ use super::{Action, Origin, frames};
 use crate::disk::buffers::Claim;
 use crate::hash::DeterministicMap;
 use crate::net::frame::{Frame, Meta};
-use crate::store::{PageData, Record, StoreEvent};
+use crate::store::{CopyReserve, PageData, Record, StoreEvent};
 
 /// The reply to a request that concerns these units.
 fn reply(request: &Header, units: u64, status: Option<Code>) -> Frame {
@@ -107,6 +107,10 @@ pub(super) struct Keepers {
     thinned: BTreeSet<Place>,
     /// The job that moves a fragment into a gap.
     shifting: Option<u64>,
+    /// The number of pages that reads have found damaged, for the unit of each fragment that is not yet replaced.
+    damaged: BTreeMap<(Place, u8), u64>,
+    /// The sum of those that are replaced.
+    pub repaired_pages: BTreeMap<StoreId, u64>,
 }
 
 impl Keepers {
@@ -141,6 +145,9 @@ impl Keepers {
                 let mut frame = reply(&header, u64::MAX, Some(Code::StorageFull));
                 frame.header.flags = Room::Crowded.to_flags();
                 context.out.push(Action::KeeperReply { to: request.from, frame });
+            }
+            (Opcode::PutFragment, _) if is_tier_full(context, &request, fragments.group) => {
+                return Err(Code::StorageFull);
             }
             (Opcode::PutFragment, Meta::Fragment(part)) => {
                 // Busy clients may delay cooling without end, but not a rebuild.
@@ -253,6 +260,11 @@ impl Keepers {
             self.pushes.remove(&(place.store, place.group));
             self.on_settled(context, place, refusal.is_none());
         }
+        if refusal.is_none()
+            && let Some(pages) = self.damaged.remove(&(place, unit))
+        {
+            *self.repaired_pages.entry(place.store).or_default() += pages;
+        }
         let Some(request) = request else { return };
         if refusal.is_some() || request.header.opcode == Opcode::DropFragments {
             request.answer(context, u64::MAX, refusal);
@@ -269,6 +281,7 @@ impl Keepers {
         self.pushes.retain(|(of, _), _| *of != store);
         self.surplus.retain(|(of, _)| *of != store);
         self.thinned.retain(|place| place.store != store);
+        self.damaged.retain(|(place, _), _| place.store != store);
         self.shifting.take_if(|token| !self.jobs.contains_key(token));
     }
 }
@@ -289,6 +302,15 @@ fn would_crowd(context: &Context<'_>, request: &Request) -> bool {
     let percent = context.shared.lineages.map().fill_limit_percent;
     request.header.flags & flags::URGENT == 0
         && context.stores.view(store).lacks_spare_slot(group, key, percent)
+}
+
+/// Cooling frees nothing in a cold tier. So it leaves room there for rebuilds, and for repairs of packed fragments.
+fn is_tier_full(context: &Context<'_>, request: &Request, group: GroupId) -> bool {
+    let (map, store) = (context.shared.lineages.map(), request.place().store);
+    request.header.flags & flags::URGENT == 0
+        && context.stores.view(store).is_full_for_copies(CopyReserve::Small)
+        && map.pools[&group.pool()].is_tiered()
+        && map.groups[&group].members.iter().all(|member| member.store != store)
 }
 
 /// Whether this shard's map has the epoch of the request, and lists the store as its keeper.

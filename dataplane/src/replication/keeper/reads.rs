@@ -17,6 +17,9 @@ use crate::replication::Action;
 use crate::replication::context::Context;
 use crate::store::{PageData, ReadError, ReadPages};
 
+/// Most damaged fragments whose repair is counted.
+const DAMAGED_MAX: usize = 16_384;
+
 fn units_of(parts: &[FragmentPart]) -> u64 {
     parts.iter().fold(0, |units, part| units | 1 << part.unit())
 }
@@ -114,7 +117,11 @@ impl Keepers {
                 for part in parts {
                     let pages = PageRange::new(end, part.pages().count);
                     end = pages.end();
-                    if damaged.iter().any(|page| pages.contains(*page)) {
+                    let count = damaged.iter().filter(|page| pages.contains(**page)).count() as u64;
+                    if count > 0 {
+                        if self.damaged.len() < DAMAGED_MAX {
+                            *self.damaged.entry((request.place(), part.unit())).or_default() += count;
+                        }
                         request.deny(context, 1 << part.unit());
                     } else {
                         request.send_pages(

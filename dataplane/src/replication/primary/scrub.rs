@@ -357,6 +357,7 @@ impl Primary {
             all.bytes += found.bytes;
             all.damaged_pages += found.damaged_pages;
             all.repaired_pages += found.repaired_pages;
+            all.lost_lineages = found.lost_lineages.filter(|_| all.lost_pages == 0);
             all.lost_pages += found.lost_pages;
             all.skipped_units += found.skipped_units;
             context.shared.counters.scrub_bytes += found.bytes;

@@ -273,16 +273,26 @@ pub fn unreplaced_keepers(plan: &NodePlan) -> Option<String> {
 /// A store that is fuller than this is reported as nearly full, in percent.
 const NEARFULL_PERCENT: u32 = 85;
 
-/// Describes the risk of full stores after all moves.
-fn space_risk(plan: &NodePlan) -> String {
+/// Describes the risks of full stores and of wrong media after all moves.
+pub fn space_risk(plan: &NodePlan) -> Option<String> {
     let (replicas, bytes) = (plan.replicas_without_room, Amount(plan.bytes_without_room));
+    let mut risks = Vec::new();
     if replicas > 0 {
-        format!("no store has room for {}: {bytes} of space are missing", count(replicas, "replica"))
+        risks.push(format!(
+            "no store has room for {}: {bytes} of space are missing",
+            count(replicas, "replica")
+        ));
     } else if plan.fullest_percent > NEARFULL_PERCENT {
-        format!("{} will have a store that is {} % full", plan.fullest_node, plan.fullest_percent)
-    } else {
-        "none".into()
+        risks
+            .push(format!("{} will have a store that is {} % full", plan.fullest_node, plan.fullest_percent));
     }
+    if plan.misplaced > 0 {
+        risks.push(format!(
+            "{} replicas or keepers move to other media than their policy names",
+            plan.misplaced
+        ));
+    }
+    (!risks.is_empty()).then(|| risks.join("; "))
 }
 
 /// Describes the expected effect of a change.
@@ -294,7 +304,7 @@ pub fn plan(plan: &NodePlan) -> String {
 pub fn plan_with_warning(plan: &NodePlan, warning: Option<String>) -> String {
     let risk = match (plan.groups_stopped, plan.groups_at_risk) {
         _ if !plan.groups_lost.is_empty() || plan.groups_in_doubt > 0 => losses(plan),
-        (0, 0) => space_risk(plan),
+        (0, 0) => space_risk(plan).unwrap_or_else(|| "none".into()),
         (0, at_risk) => format!("one more failure stops the I/O of {}", count(at_risk, "group")),
         (stopped, _) => format!("the I/O of {} stops while the node is down", count(stopped, "group")),
     };
