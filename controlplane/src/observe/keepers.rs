@@ -43,6 +43,10 @@ impl Keepers {
                 keepers.complete += u8::from(incomplete >> keeper.position & 1 == 0);
             }
         }
+        // A primary remembers only some damaged blocks, and none after a restart.
+        if incomplete == 0 && survey.state.scrubs(group.id).unrepaired_pages() > 0 {
+            keepers.complete = keepers.complete.saturating_sub(1);
+        }
         Some(keepers)
     }
 

@@ -39,6 +39,8 @@ pub struct ScrubFindings {
     pub rebuilt_replicas: u64,
     /// Units that clients wrote during every check: their checksums were verified, but not compared.
     pub skipped_units: u64,
+    /// Some fragments were not checked, because their keepers did not answer.
+    pub is_partial: bool,
 }
 
 /// A scrub that has ended.

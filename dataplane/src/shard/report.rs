@@ -228,6 +228,7 @@ fn scrub_report(scrub: &replication::ScrubOutcome) -> proto::ScrubReport {
             differences: found.differences,
             rebuilt_replicas: found.rebuilt_replicas,
             skipped_units: found.skipped_units,
+            is_partial: found.is_partial,
             lost_lineages: found
                 .lost_lineages
                 .map(|(first, last)| proto::LineageRange { first: first.0, last: last.0 }),

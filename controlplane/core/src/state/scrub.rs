@@ -8,7 +8,7 @@
 
 use xsan_protocol::ids::{GroupId, Lineage};
 use xsan_protocol::proto;
-use xsan_protocol::proto::{ScrubFindings, ScrubResult, ScrubWish};
+use xsan_protocol::proto::{LineageRange, ScrubFindings, ScrubResult, ScrubWish};
 
 use super::command::{CommandError, EndScrubs, Reply, WishScrubs};
 use super::error::StateError;
@@ -39,6 +39,21 @@ pub struct ScrubEnd {
     pub findings: ScrubFindings,
 }
 
+const fn unrepaired_pages(found: &ScrubFindings) -> u64 {
+    found.damaged_pages.saturating_sub(found.mended_pages).saturating_sub(found.lost_pages)
+}
+
+/// Adds the damage that an earlier scrub has left to the findings of one that could not check all fragments.
+fn with_earlier(new: ScrubFindings, old: ScrubFindings) -> ScrubFindings {
+    let lost_pages = new.lost_pages.max(old.lost_pages);
+    let unrepaired = unrepaired_pages(&new).max(unrepaired_pages(&old));
+    let ranges = [new, old].into_iter().filter(|found| found.lost_pages > 0).map(|found| found.lost_lineages);
+    let union = ranges
+        .reduce(|a, b| Some(LineageRange { first: a?.first.min(b?.first), last: a?.last.max(b?.last) }));
+    let damaged_pages = new.mended_pages.saturating_add(lost_pages).saturating_add(unrepaired);
+    ScrubFindings { damaged_pages, lost_pages, lost_lineages: union.flatten(), ..new }
+}
+
 impl GroupScrubs {
     /// Number of the next order: for the requested scrub, else for the periodic one of this kind.
     pub fn order_number(&self, deep: bool) -> u64 {
@@ -64,8 +79,7 @@ impl GroupScrubs {
 
     /// The pages of damaged fragments that the last deep scrub could restore, but not store.
     pub fn unrepaired_pages(&self) -> u64 {
-        let found = self.found();
-        found.damaged_pages.saturating_sub(found.mended_pages).saturating_sub(found.lost_pages)
+        unrepaired_pages(&self.found())
     }
 
     /// Whether the last deep scrub found lost pages that may belong to this lineage.
@@ -92,7 +106,12 @@ impl GroupScrubs {
         if end.deep {
             self.deep_unix_ms = unix_ms;
         }
-        let result = Some(ScrubResult { deep: end.deep, unix_ms, findings: Some(end.findings) });
+        let findings = if end.deep && end.findings.is_partial {
+            with_earlier(end.findings, self.found())
+        } else {
+            end.findings
+        };
+        let result = Some(ScrubResult { deep: end.deep, unix_ms, findings: Some(findings) });
         (self.last_light, self.last_deep) = if end.deep { (None, result) } else { (result, self.last_deep) };
         self.request = self.request.filter(|_| !is_requested);
         true

@@ -103,13 +103,15 @@ fn the_report_of_the_primary_decides_the_state_of_a_volume() {
     assert_eq!([worst.code, worst.object], ["COLD_DATA_LOST", "volume vm"]);
 }
 
-/// The state after a deep scrub of all groups, of which no primary remembers anything.
+/// The state after a deep scrub of all groups, and a partial one that finds nothing. No primary remembers them.
 fn scrubbed(findings: proto::ScrubFindings) -> ClusterState {
     let mut state = coded(3, 2, 1);
-    let end =
-        |group| ScrubEnd { group, deep: true, number: state.scrubs(group).order_number(true), findings };
-    let scrubs = state.groups().map(|(_, group)| (&end(group.id)).into()).collect();
-    state.apply(&Command::EndScrubs(EndScrubs { unix_ms: NOW_UNIX_MS + 1, scrubs }));
+    for findings in [findings, proto::ScrubFindings { is_partial: true, ..Default::default() }] {
+        let end =
+            |group| ScrubEnd { group, deep: true, number: state.scrubs(group).order_number(true), findings };
+        let scrubs = state.groups().map(|(_, group)| (&end(group.id)).into()).collect();
+        state.apply(&Command::EndScrubs(EndScrubs { unix_ms: NOW_UNIX_MS + 1, scrubs }));
+    }
     state
 }
 
@@ -136,14 +138,12 @@ fn losses_that_a_scrub_found_outlast_the_primary_and_spare_other_volumes() {
 
 #[test]
 fn a_scrub_that_could_not_repair_is_reported_and_repeated() {
-    for (mended_pages, code, repeats) in [(8, "SCRUB_UNREPAIRED", true), (16, "SCRUB_REPAIRED", false)] {
+    for (mended_pages, expected, repeats) in [(8, ("degraded", 0), true), (16, ("healthy", 1), false)] {
         let state = scrubbed(proto::ScrubFindings { damaged_pages: 16, mended_pages, ..Default::default() });
         let findings = status::cluster(&survey(&state, &[])).findings;
-        assert_eq!(
-            findings.iter().find(|finding| finding.code.starts_with("SCRUB")).expect("a finding").code,
-            code
-        );
-        let later = NOW_UNIX_MS + 1 + SCRUB_REPEAT.as_millis() as u64;
+        assert_eq!(findings.iter().any(|finding| finding.code == "SCRUB_UNREPAIRED"), repeats);
+        assert_eq!(verdict(&survey(&state, &[])), (expected.0.into(), Some(expected.1)));
+        let later = NOW_UNIX_MS + 2 + SCRUB_REPEAT.as_millis() as u64;
         let orders = (1..=3).flat_map(|node| crate::scrub::orders(&state, NodeId(node), later).orders);
         assert_eq!(orders.filter(|order| order.deep).count() >= 256, repeats);
     }

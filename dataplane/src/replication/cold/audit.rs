@@ -232,6 +232,8 @@ impl Audit {
                     self.findings.scrub.skipped_units += rest.units.len() as u64;
                     self.findings.refusing |= busy;
                     self.findings.leave(&rest, busy);
+                    let pages = rest.units.iter().map(|(_, keepers)| work.layout.present_pages(*keepers));
+                    self.findings.scrub.damaged_pages += pages.sum::<u64>();
                     false
                 }
             },

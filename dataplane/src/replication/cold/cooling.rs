@@ -14,8 +14,8 @@ use super::calls::Answer;
 use super::rebuild::{Findings, Unrepaired};
 use super::sweep::{Sweep, URGENT_PERCENT};
 use super::{Layout, Progress, SUSPECTS_MAX, Work};
-use crate::replication::Change;
 use crate::replication::status::MissingFragments;
+use crate::replication::{Change, ScrubFindings};
 use crate::store::{ReadError, ReadPages};
 
 /// The least time between two audits. It doubles with each one that fails, up to `FAILURES_MAX` times.
@@ -257,14 +257,17 @@ impl Cooling {
             let lineages: BTreeSet<Lineage> = lost.iter().map(|key| key.lineage).collect();
             self.missing.lost_lineages = lineages.into_iter().take(LINEAGES_MAX).collect();
             self.missing.lost_units = lost_units;
-            self.unrepaired.clear();
         }
-        let room = SUSPECTS_MAX - self.unrepaired.len();
-        self.unrepaired.extend(audit.findings.unrepaired.into_iter().take(room));
+        for (key, keepers) in std::mem::replace(&mut self.unrepaired, audit.findings.unrepaired) {
+            if keepers & silent != 0 && self.unrepaired.len() < SUSPECTS_MAX {
+                *self.unrepaired.entry(key).or_default() |= keepers & silent;
+            }
+        }
         self.suspects.retain(|key| open != 0 || !audit.suspects.contains(key));
         self.suspects.extend(lost.into_iter().take(SUSPECTS_MAX - self.suspects.len()));
         if let Some(order) = audit.scrub {
-            work.primary.on_fragments_scrubbed(work.context, order, scrub);
+            let is_partial = silent != 0 || scrub.skipped_units > 0;
+            work.primary.on_fragments_scrubbed(work.context, order, ScrubFindings { is_partial, ..scrub });
         }
         self.maybe_propose(work);
     }

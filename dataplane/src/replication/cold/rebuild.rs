@@ -28,6 +28,8 @@ pub(super) struct Findings {
     pub silent: u16,
     /// Keepers that have not taken a fragment. They get no further one.
     pub refusing: u16,
+    /// The present ones of these that lack room. Deep batches still try, because most replacements need none.
+    full: u16,
     /// Keepers that lacked fragments, and those that still lack one that may be restored.
     pub lacking: u16,
     pub unfinished: u16,
@@ -148,6 +150,9 @@ impl Rebuild {
                     tracing::warn!(%group, block = %self.rest.key, %store, %cause, "a fragment cannot be replaced");
                 }
                 findings.refusing |= keeper;
+                if cause == Code::StorageFull && !work.layout.keepers[answer.keeper].is_incoming {
+                    findings.full |= keeper;
+                }
                 findings.leave(&self.rest, keeper);
             }
         }
@@ -176,7 +181,10 @@ impl Rebuild {
                 Some(Ok(Some(unit))) => restored.push((stripe, unit)),
                 Some(Err(Code::FragmentsLost)) => on_lost(work, key, stripe, findings),
                 _ if findings.silent == 0 => self.try_again(stripe.unit, lacking(stripe)),
-                _ => findings.leave(&self.rest, lacking(stripe)),
+                _ => {
+                    findings.leave(&self.rest, lacking(stripe));
+                    findings.scrub.damaged_pages += work.layout.present_pages(lacking(stripe));
+                }
             }
         }
         let Some(encoded) = encode(work, &restored) else {
@@ -198,7 +206,8 @@ impl Rebuild {
                     }
                     _ => continue,
                 }
-                if (findings.refusing | findings.silent) >> keeper & 1 == 1 {
+                let hopeful = if self.rest.is_deep { findings.full } else { 0 };
+                if (findings.refusing & !hopeful | findings.silent) >> keeper & 1 == 1 {
                     findings.leave(&self.rest, 1 << keeper);
                     findings.scrub.damaged_pages += work.layout.present_pages(1 << keeper);
                     continue;

@@ -262,6 +262,7 @@ impl Keepers {
         }
         if refusal.is_none()
             && let Some(pages) = self.damaged.remove(&(place, unit))
+            && request.is_some_and(|request| request.header.opcode == Opcode::PutFragment)
         {
             *self.repaired_pages.entry(place.store).or_default() += pages;
         }

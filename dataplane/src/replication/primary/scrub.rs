@@ -360,6 +360,7 @@ impl Primary {
             all.lost_lineages = found.lost_lineages.filter(|_| all.lost_pages == 0);
             all.lost_pages += found.lost_pages;
             all.skipped_units += found.skipped_units;
+            all.is_partial = found.is_partial;
             context.shared.counters.scrub_bytes += found.bytes;
             self.finish_scrub(context);
         }
