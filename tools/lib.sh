@@ -75,7 +75,7 @@ check_machine() {
 
 # A build that is not incremental is faster and smaller. But a change between the two kinds builds all crates
 # of XSAN again, so a directory with an incremental build keeps that kind.
-# One code unit for each crate takes less processor time. With many cores, it would leave most of them idle.
+# One codegen unit for each crate takes less processor time. With many cores, it would leave most of them idle.
 prefer_whole_builds() {
     if compgen -G "$root/target/debug/incremental/*" >/dev/null; then return; fi
     export CARGO_INCREMENTAL=0

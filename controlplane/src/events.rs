@@ -284,14 +284,9 @@ impl Observer {
             seen.sum.mended_pages += found.mended_pages;
             seen.sum.lost_pages += found.lost_pages;
             seen.sum.differences += found.differences;
+            let is_unrepaired = found.lost_pages > 0 || found.mended_pages < found.damaged_pages;
             let kind = match found {
-                found
-                    if found.lost_pages > 0
-                        || found.differences > 0
-                        || found.mended_pages < found.damaged_pages =>
-                {
-                    "scrub-errors"
-                }
+                found if is_unrepaired || found.differences > 0 => "scrub-errors",
                 found if found.damaged_pages > 0 => "scrub-repaired",
                 _ => continue,
             };

@@ -175,6 +175,7 @@ fn a_removal_moves_the_keepers_or_is_refused() {
         let (survey, node) = (survey(&state, down), &state.map().nodes[&NodeId(6)]);
         let planned = plans::removal(&survey, node, &proto::RemoveNodeRequest::default());
         let device = devices::removal(&survey, node, &node.data.as_ref().expect("it has started").stores[0]);
+        assert_eq!([planned.plan.misplaced, device.misplaced], [0, 0]);
         assert_eq!(
             [planned.refusal.is_some(), device.refusal.is_some()],
             [is_refused; 2],
