@@ -289,7 +289,9 @@ fn a_full_cold_tier_repairs_its_packed_fragments() -> Result<()> {
             status.nodes.iter().flat_map(|node| &node.stores).map(|store| store.checksum_errors).sum();
         errors > 0 && control::repaired_pages(status) == errors
     })?;
-    cluster.scrub_deeply()?;
+    // The groups count as degraded until a scrub confirms the repairs.
+    cluster.run("scrub start --deep")?;
+    cluster.wait_healthy(RESYNC_DEADLINE)?;
     let found = &shown(&cluster, "scrub status")?["found"];
     ensure!(found["damaged_pages"] == 0, "{found}");
     text.verify(&cluster, 1)?;
