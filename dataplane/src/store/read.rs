@@ -439,7 +439,8 @@ impl Store {
         unit.resize(UNIT_SIZE, 0);
         let first = usize::from(reading.pages.first + segment.first) % PAGES_PER_UNIT;
         let wanted = first..first + usize::from(segment.count);
-        let is_unpacked = part.is_some_and(|part| codec::unpack(codec, &part, unit, wanted));
+        // The checksums show which pages are damaged. The other quarters of the unit stay readable.
+        let is_read = part.map(|part| codec::unpack(codec, &part, unit, wanted)).is_some();
         let buffer =
             reading.buffer.as_mut().expect("the device reads a packed unit into a buffer of its own");
         let mut bad = Vec::new();
@@ -447,7 +448,7 @@ impl Store {
             let within = (usize::from(reading.pages.first) + index) % PAGES_PER_UNIT;
             let page = &mut buffer[index * PAGE_SIZE..][..PAGE_SIZE];
             page.copy_from_slice(&unit[within * PAGE_SIZE..][..PAGE_SIZE]);
-            if !is_unpacked || !mismatches(page, &reading.expected[index..=index]).is_empty() {
+            if !is_read || !mismatches(page, &reading.expected[index..=index]).is_empty() {
                 bad.push(index as u16 - segment.first);
             }
         }

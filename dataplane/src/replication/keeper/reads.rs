@@ -17,7 +17,7 @@ use crate::replication::Action;
 use crate::replication::context::Context;
 use crate::store::{PageData, ReadError, ReadPages};
 
-/// Most damaged fragments whose repair is counted.
+/// Most damaged fragments that are logged, and whose repair is counted.
 const DAMAGED_MAX: usize = 16_384;
 
 fn units_of(parts: &[FragmentPart]) -> u64 {
@@ -112,7 +112,7 @@ impl Keepers {
                 request.send_pages(context, units_of(parts), PageData { bytes: buffer.freeze(), checksums });
             }
             Err(ReadError::Damaged { buffer, damaged, expected }) => {
-                tracing::warn!(%store, block = %key, pages = damaged.len(), "pages of fragments do not match their checksums");
+                let known = self.damaged.len();
                 let (data, mut end) = (PageData { bytes: buffer.freeze(), checksums: expected }, 0);
                 for part in parts {
                     let pages = PageRange::new(end, part.pages().count);
@@ -130,6 +130,9 @@ impl Keepers {
                             data.slice(pages.first.into(), pages.count.into()),
                         );
                     }
+                }
+                if self.damaged.len() > known {
+                    tracing::warn!(%store, block = %key, pages = damaged.len(), "pages of fragments do not match their checksums");
                 }
             }
         }

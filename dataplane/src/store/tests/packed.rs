@@ -214,6 +214,18 @@ fn a_damaged_packed_unit_is_never_returned_and_is_repaired_as_a_plain_one() {
     }
 }
 
+/// Regression: a damaged fragment made its neighbour in the unit count as lost, if one read had both.
+#[test]
+fn a_damaged_quarter_leaves_the_rest_of_its_unit_readable() {
+    let mut rig = packed(7, Compression::Zstd);
+    // The magic number of the first frame follows the four lengths.
+    rig.capacity.flip_bit(rig.store.locate(GROUP, key(1))[2].device_offset.unwrap(), 8 * 8);
+    let Err(ReadError::Damaged { damaged, .. }) = rig.read(GROUP, key(1), PageRange::of_unit(2)) else {
+        panic!("it is intact")
+    };
+    assert_eq!(damaged, [0, 1, 2, 3]);
+}
+
 #[test]
 fn a_write_beside_damaged_packed_pages_reports_them_and_is_kept() {
     let mut rig = packed(8, Compression::Zstd);
