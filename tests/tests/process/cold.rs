@@ -271,11 +271,16 @@ fn a_full_cold_tier_repairs_its_packed_fragments() -> Result<()> {
     }
     write(&cluster, &mut text, 0, &bytes)?;
     cluster.wait_cold("text")?;
-    let status = cluster.wait_status("packed fragments", RESYNC_DEADLINE, |status| {
-        (1..bytes.len() as u64).contains(&tier_bytes(status, "hdd").0)
-    })?;
+    let status = cluster.status()?;
     let victim = cluster.control().locate("text", 0)?.keepers.remove(0).device;
-    let packed = packed_pages(&victim, &bytes)?;
+    let packed = until("packed fragments", RESYNC_DEADLINE, || {
+        let pages = packed_pages(&victim, &bytes)?;
+        Ok(if pages.len() > 200 {
+            Look::Done(pages)
+        } else {
+            Look::NotYet(format!("{} of 256", pages.len()))
+        })
+    })?;
     filled(&cluster, "filler", "tiered", (tier_bytes(&status, "hdd").1 as usize / 2).next_multiple_of(MIB))?;
     cluster.wait_finding("STORE_FULL", "", true)?;
     ensure!(rot::overwrite(Path::new(&victim), |page| packed.contains(page), &mut random)? > 100);
