@@ -31,8 +31,10 @@ impl FeatureLevel {
     /// Policies have compression, encryption and priority. Devices are added and removed while their node runs.
     /// Cold data is erasure-coded, or moves to other media.
     pub const HOLDS: Self = Self(5);
+    /// Losses of data are records, which end when the operator accepts them. More commands check what they would destroy.
+    pub const GUARDS: Self = Self(6);
     /// The highest level that this release supports. New clusters start with it.
-    pub const HIGHEST: Self = Self::HOLDS;
+    pub const HIGHEST: Self = Self::GUARDS;
 
     /// Decodes the level from a message field.
     pub const fn from_message(number: u32) -> Self {
