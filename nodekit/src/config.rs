@@ -117,6 +117,8 @@ pub struct Storage {
     pub default_replica_count: u8,
     /// A shell command that prints the node's keys. With it, new stores are encrypted.
     pub key_command: Option<String>,
+    /// The SHA-256 of the first key, in lower case. It confirms a key that does not look like one.
+    pub key_fingerprint: Option<String>,
     /// Whether free capacity is discarded on SSDs.
     pub discard: bool,
     /// Data is compressed when it was not written for this long.
@@ -264,6 +266,7 @@ impl Default for NodeConfig {
                 block_size: BLOCK_SIZE as u64,
                 default_replica_count: 2,
                 key_command: None,
+                key_fingerprint: None,
                 discard: true,
                 compress_after: Duration::from_secs(600),
             },

@@ -131,7 +131,7 @@ errors! {
     208 FormatUnsupported   Never   "this release cannot read the format of the stored data" "start the release that wrote the data; to give up the data of a store, start the node with --force-format PATH for each of its devices";
     209 DeviceUnusable      Never   "the node cannot open, lock or measure the device" "check that the path exists and that no other process uses the device";
     210 KeyWrong            Never   "a store is encrypted, and the node has no key that opens it" "let storage.key_command print the key of the store, and start the node again; the store is unchanged";
-    211 KeyUnavailable      Never   "storage.key_command fails, or prints no usable key" "run the command as the user of the node, and correct it; each key needs at least 32 random characters or bytes";
+    211 KeyUnavailable      Never   "storage.key_command fails, or prints no usable key" "run the command as the user of the node, and correct it; a key has at least 32 random characters, in hex or base64";
     212 DeviceNeeded        Never   "the device holds data that has no other place" "follow the message; xsan-cli device list shows the devices of all nodes";
     213 DeviceNotFound      Never   "the node has no device with this path" "use a path that xsan-cli device list shows";
     214 EncryptionMissing   Never   "too few nodes have an encrypted store for the replicas of the policy" "set storage.key_command on more nodes and restart them; then remove and add their devices with xsan-cli device";

@@ -39,7 +39,7 @@ pub use credentials::{Credentials, CredentialsError};
 pub use dial::{Dialer, TlsFailure, tls_failure};
 pub use directory::{Directory, write_private};
 pub use guard::{Admission, Guard, read_short};
-pub use keys::{Key, PublicKey, is_fingerprint};
+pub use keys::{Key, PublicKey, is_fingerprint, sha256, unhex};
 pub use node::{Trust, View};
 pub use sockets::{Keeper, Watch};
 pub use stream::Stream;

@@ -7,6 +7,7 @@
 mod caches;
 mod changes;
 mod keys;
+mod rekey;
 mod survey;
 
 use std::sync::Arc;

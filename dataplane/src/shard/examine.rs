@@ -7,7 +7,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use xsan_nodekit::config::{NodeConfig, Role};
+use xsan_nodekit::config::{NodeConfig, Role, Storage};
 use xsan_nodekit::findings::{Examination, Finding};
 use xsan_nodekit::host;
 use xsan_nodekit::size::Amount;
@@ -56,7 +56,7 @@ pub fn host(config: &NodeConfig, is_running: bool) -> Examination {
             bytes += if planned.role == Role::Capacity { size } else { 0 };
         }
     }
-    findings.extend(config.storage.key_command.as_deref().map(key));
+    findings.extend(config.storage.key_command.is_some().then(|| key(&config.storage)));
     let proposal = propose_cores(config);
     match topology::cores(
         proposal.as_deref().filter(|_| config.config_file.is_none()).unwrap_or(&config.dataplane.cores),
@@ -76,9 +76,13 @@ pub fn host(config: &NodeConfig, is_running: bool) -> Examination {
     Examination { findings, cores: proposal }
 }
 
-fn key(command: &str) -> Finding {
-    match NodeKeys::fetch(Some(command)) {
-        Ok(_) => Finding::ok("storage.key_command", "prints a key, so new stores are encrypted"),
+fn key(storage: &Storage) -> Finding {
+    match NodeKeys::fetch(storage.key_command.as_deref()).map(|keys| keys.wrapping_key(storage).err()) {
+        Ok(None) => Finding::ok("storage.key_command", "prints a key, so new stores are encrypted"),
+        Ok(Some(doubt)) => {
+            let remedy = "stores that have this key still open, but no new store gets it";
+            Finding::warning("storage.key_command", doubt.to_string(), remedy)
+        }
         Err(error) => {
             Finding::error(error.code(), "storage.key_command", error.to_string(), error.code().remedy())
         }

@@ -102,6 +102,13 @@ fn storage(mut fields: Fields, storage: &mut Storage) -> Result<(), FieldError> 
             fields.wrong("key_command", "is empty; leave the field out for stores without encryption")
         );
     }
+    storage.key_fingerprint = fields.text("key_fingerprint")?.map(|text| text.trim().to_ascii_lowercase());
+    let is_digest = |text: &String| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if !storage.key_fingerprint.as_ref().is_none_or(is_digest) {
+        return Err(
+            fields.wrong("key_fingerprint", "must be the 64 digits that sha256sum prints for the key")
+        );
+    }
     fields.boolean("discard", &mut storage.discard)?;
     fields.milliseconds("compress_after", 1_000..=30 * 86_400_000, &mut storage.compress_after)?;
     fields.end()

@@ -64,6 +64,9 @@ pub(super) fn node_file(config: &NodeConfig) -> Value {
     if let Some(command) = &storage.key_command {
         file["storage"]["key_command"] = json!(command);
     }
+    if let Some(fingerprint) = &storage.key_fingerprint {
+        file["storage"]["key_fingerprint"] = json!(fingerprint);
+    }
     if storage.discard != defaults.discard {
         file["storage"]["discard"] = storage.discard.into();
     }

@@ -95,6 +95,22 @@ fn hard_disks_behind_one_ssd_compress_cache_and_show_no_plain_text() -> Result<(
     let devices = cluster.cli_json(&["device", "list", "node-001"])?;
     ensure!(devices[0]["encrypted"] == true && devices[2]["journals"] == 2, "{devices}");
 
+    // A key command that printed an error page once made all stores unreadable.
+    let (data_dir, page) =
+        (cluster.node(0).data_dir.clone(), "<h1>503 Service Temporarily Unavailable</h1>\n");
+    let spare = empty_device(data_dir.with_extension("spare")).display().to_string();
+    for (answer, code) in
+        [(page.to_owned(), Code::KeyWrong), (format!("{page}{}\n", "1".repeat(32)), Code::KeyUnavailable)]
+    {
+        fs::write(data_dir.with_extension("key"), answer)?;
+        cluster.cli(&["device", "rekey", "node-001"])?.refused_with(&[code], &["storage.key_command"])?;
+        cluster
+            .cli(&["device", "add", "node-001", &spare])?
+            .refused_with(&[Code::KeyUnavailable], &[&spare])?;
+    }
+    write_keys(&data_dir, "2");
+    cluster.cli(&["device", "rekey", "node-001"])?.refused_with(&[Code::KeyWrong], &["node-001"])?;
+
     // The old key is no longer needed after a rotation.
     cluster.nodes().iter().for_each(|node| write_keys(&node.data_dir, "21"));
     cluster.run("device rekey")?;

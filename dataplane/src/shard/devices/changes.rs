@@ -96,7 +96,9 @@ impl Keeper {
         let result = match change {
             Change::Add(add) => self.add(&add),
             Change::Remove(remove) => self.remove(&remove),
-            Change::Rekey(_) => self.rekey(),
+            Change::Rekey(_) => {
+                self.set.rekey().map(|rekeyed| proto::ChangeDeviceReply { rekeyed, ..Default::default() })
+            }
         };
         let failure = |error: BootError| {
             Body::Error(proto::LinkError {
@@ -206,8 +208,8 @@ impl Keeper {
             return refused(&listed.path, Code::DeviceInUse, content);
         }
         let mut keys = None;
-        if !add.is_cache && self.set.config.storage.key_command.is_some() {
-            self.set.keys(&mut keys, &listed.path)?;
+        if !add.is_cache {
+            self.set.key_for_format(&mut keys, &listed.path)?;
         }
         // A restart formats a listed device only if it is blank.
         erase(&*file, self.set.pool)
@@ -390,34 +392,6 @@ impl Keeper {
             }
             cache.free_journal(store);
         }
-    }
-
-    fn rekey(&self) -> Result<proto::ChangeDeviceReply, BootError> {
-        let (mut keys, mut rekeyed) = (None, Vec::new());
-        for capacity in &self.set.capacities {
-            let Some(store) = capacity.id else { continue };
-            for (region, cipher) in
-                capacity.regions.iter().filter_map(|region| Some((region, region.cipher()?)))
-            {
-                let path = region.file().path();
-                let wrapped = self.set.keys(&mut keys, path)?.wrap(store, cipher.key());
-                let changed = change_superblock(region, self.set.pool, |superblock| {
-                    superblock.wrapped_key = Some(wrapped)
-                });
-                changed.map_err(|source| BootError::Format { path: path.to_owned(), source })?;
-                rekeyed.push(path.display().to_string());
-            }
-        }
-        rekeyed.sort();
-        rekeyed.dedup();
-        tracing::info!(devices = ?rekeyed, "the keys of the devices are wrapped again");
-        let closed = self.set.capacities.iter().find(|capacity| capacity.regions.is_empty());
-        if let Some(closed) = closed.filter(|_| self.set.config.storage.key_command.is_some()) {
-            let content =
-                "is not open, so it may still need an earlier key; the other devices have the new one";
-            return refused(&closed.listed.path, Code::DeviceUnusable, content);
-        }
-        Ok(proto::ChangeDeviceReply { rekeyed, ..Default::default() })
     }
 
     fn extend(&self, store: StoreId) -> Result<(), BootError> {

@@ -2,7 +2,10 @@
 //!
 //! Text has one key on each line. The first one wraps, and all of them unwrap. So a rotation may be interrupted.
 //! Other output is a single key. Each wrapping derives its own AES-256-GCM key with HKDF-SHA256 and a random salt.
+//!
+//! Invariant: a key wraps only once it is proven. A command may print an error text and still exit with 0, as `curl` does.
 
+use std::cell::Cell;
 use std::io::{self, Read};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
@@ -10,6 +13,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use ring::{aead, hkdf};
+use xsan_nodekit::config::Storage;
 use xsan_protocol::disk::superblock::WRAPPED_KEY_BYTES;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::StoreId;
@@ -37,19 +41,45 @@ pub enum KeyError {
     Short { bytes: usize },
     #[error("storage.key_command prints more than {OUTPUT_BYTES_MAX} bytes")]
     Long,
+    #[error(
+        "the first key that storage.key_command prints is neither hex nor base64, so it may be an error text; \
+         if it is the key, set storage.key_fingerprint to its SHA-256 and restart the node"
+    )]
+    Doubtful,
+    #[error(
+        "the SHA-256 of the first key that storage.key_command prints differs from storage.key_fingerprint"
+    )]
+    OtherFingerprint,
+    #[error("storage.key_command prints another first key at each run")]
+    Unsteady,
 }
 
 impl KeyError {
     pub const fn code(&self) -> Code {
         match self {
             Self::NoCommand | Self::Wrong => Code::KeyWrong,
-            Self::Failed { .. } | Self::Late | Self::Short { .. } | Self::Long => Code::KeyUnavailable,
+            Self::Failed { .. }
+            | Self::Late
+            | Self::Short { .. }
+            | Self::Long
+            | Self::Doubtful
+            | Self::OtherFingerprint
+            | Self::Unsteady => Code::KeyUnavailable,
         }
     }
 }
 
-/// At least one key.
-pub struct NodeKeys(Vec<Vec<u8>>);
+/// One answer of the command.
+pub struct NodeKeys {
+    /// At least one.
+    keys: Vec<Vec<u8>>,
+    /// The first key has opened a store, or has passed the checks of `wrapping_key`.
+    is_proven: Cell<bool>,
+}
+
+/// A key that the node can expect to get again at its next start.
+#[derive(Clone, Copy)]
+pub struct WrappingKey<'a>(&'a [u8]);
 
 impl NodeKeys {
     /// Runs the command.
@@ -101,19 +131,30 @@ impl NodeKeys {
         };
         match keys.iter().map(Vec::len).min().unwrap_or(0) {
             bytes if bytes < KEY_BYTES_MIN => Err(KeyError::Short { bytes }),
-            _ => Ok(Self(keys)),
+            _ => Ok(Self { keys, is_proven: Cell::new(false) }),
         }
     }
 
-    pub fn wrap(&self, store: StoreId, key: &DeviceKey) -> WrappedKey {
-        let (salt, mut sealed) = (random::<SALT_BYTES>(), key.to_vec());
-        let (wrapping, nonce) = derive(&self.0[0], &salt);
-        wrapping
-            .seal_in_place_append_tag(nonce, aead::Aad::from(store.0.to_le_bytes()), &mut sealed)
-            .expect("a key is short");
-        [&salt[..], &sealed].concat().try_into().expect("salt, key and tag fill it")
+    /// Returns the first key, if it may protect a store. It runs the command again for a key that no store has.
+    pub fn wrapping_key(&self, storage: &Storage) -> Result<WrappingKey<'_>, KeyError> {
+        let first = &self.keys[0];
+        if !self.is_proven.get() {
+            match &storage.key_fingerprint {
+                Some(confirmed) if *confirmed == xsan_trust::sha256(first) => {}
+                Some(_) => return Err(KeyError::OtherFingerprint),
+                None if !looks_like_key(first) => return Err(KeyError::Doubtful),
+                // An error page may begin with the id of its request.
+                None if Self::fetch(storage.key_command.as_deref())?.keys[0] != *first => {
+                    return Err(KeyError::Unsteady);
+                }
+                None => {}
+            }
+            self.is_proven.set(true);
+        }
+        Ok(WrappingKey(first))
     }
 
+    /// Tries all keys. A line of hex digits also stands for its bytes, so that a binary key can be rotated.
     pub fn unwrap_key(&self, store: StoreId, wrapped: &WrappedKey) -> Result<DeviceKey, KeyError> {
         let (salt, sealed) = wrapped.split_at(SALT_BYTES);
         let open = |key: &Vec<u8>| {
@@ -122,8 +163,40 @@ impl NodeKeys {
                 wrapping.open_in_place(nonce, aead::Aad::from(store.0.to_le_bytes()), &mut sealed).ok()?;
             DeviceKey::try_from(&*opened).ok()
         };
-        self.0.iter().find_map(open).ok_or(KeyError::Wrong)
+        if let Some(key) = open(&self.keys[0]) {
+            self.is_proven.set(true);
+            return Ok(key);
+        }
+        let mut decoded = self.keys.iter().filter_map(|key| xsan_trust::unhex(str::from_utf8(key).ok()?));
+        self.keys[1..]
+            .iter()
+            .find_map(open)
+            .or_else(|| decoded.find_map(|key| open(&key)))
+            .ok_or(KeyError::Wrong)
     }
+}
+
+impl WrappingKey<'_> {
+    pub fn wrap(self, store: StoreId, key: &DeviceKey) -> WrappedKey {
+        let (salt, mut sealed) = (random::<SALT_BYTES>(), key.to_vec());
+        let (wrapping, nonce) = derive(self.0, &salt);
+        wrapping
+            .seal_in_place_append_tag(nonce, aead::Aad::from(store.0.to_le_bytes()), &mut sealed)
+            .expect("a key is short");
+        [&salt[..], &sealed].concat().try_into().expect("salt, key and tag fill it")
+    }
+}
+
+/// Whether the bytes are hex, base64 of random bytes, or a binary key of a usual length.
+fn looks_like_key(key: &[u8]) -> bool {
+    let Ok(text) = str::from_utf8(key) else { return matches!(key.len(), 32 | 48 | 64) };
+    let digits = text.trim_end_matches('=');
+    let has = |kind: fn(&u8) -> bool| digits.as_bytes().iter().any(kind);
+    let has_only =
+        |signs: &[u8]| digits.bytes().all(|byte| byte.is_ascii_alphanumeric() || signs.contains(&byte));
+    // Words without blanks are base64 too, but they rarely mix both cases with digits.
+    let is_mixed = has(u8::is_ascii_uppercase) && has(u8::is_ascii_lowercase) && has(u8::is_ascii_digit);
+    text.bytes().all(|byte| byte.is_ascii_hexdigit()) || is_mixed && (has_only(b"+/") || has_only(b"-_"))
 }
 
 /// The derived key seals only once, so its nonce can be constant.
@@ -143,7 +216,7 @@ mod tests {
     #[test]
     fn a_key_is_found_as_people_save_it() {
         let (key, store) = (random(), StoreId(1));
-        let wrapped = NodeKeys::parse(OLD.as_bytes()).unwrap().wrap(store, &key);
+        let wrapped = WrappingKey(OLD.as_bytes()).wrap(store, &key);
         let unwrap = |text: String, store| NodeKeys::parse(text.as_bytes())?.unwrap_key(store, &wrapped);
         for text in
             [format!("{OLD}\n"), format!("\u{feff} {OLD}\r\n\r\n"), format!("# since May\n{NEW}\n{OLD}")]
@@ -154,7 +227,51 @@ mod tests {
         assert_eq!(unwrap(OLD.into(), StoreId(2)), Err(KeyError::Wrong));
         assert_eq!(unwrap("secret\n".into(), store), Err(KeyError::Short { bytes: 6 }));
         let binary = [&[b'\n', 0xff][..], &[b' '; 30]].concat();
-        assert_eq!(NodeKeys::parse(&binary).unwrap().0, [binary]);
+        assert_eq!(NodeKeys::parse(&binary).unwrap().keys, [binary]);
+        let wrapped = WrappingKey(&[0xff; 32]).wrap(store, &key);
+        let rotation = NodeKeys::parse(format!("{NEW}\n{}", "ff".repeat(32)).as_bytes()).unwrap();
+        assert_eq!(rotation.unwrap_key(store, &wrapped), Ok(key));
+    }
+
+    fn refusal(command: &str, key_fingerprint: Option<String>) -> Option<KeyError> {
+        let defaults = xsan_nodekit::config::NodeConfig::default().storage;
+        let storage = Storage { key_command: Some(command.to_owned()), key_fingerprint, ..defaults };
+        NodeKeys::fetch(Some(command)).unwrap().wrapping_key(&storage).err()
+    }
+
+    /// One line of an error page became the key of all stores, and none of them opened again.
+    #[test]
+    fn an_error_text_never_becomes_a_key() {
+        for text in [
+            "<html><body><h1>503 Service Unavailable</h1></body></html>",
+            r#"{"errors":["Vault is sealed, try again later"]}"#,
+            "ServiceTemporarilyUnavailablePleaseTryAgain",
+            "7b0e6a52-91c4-4d3f-8a57-0c2f1d9e6b44",
+            r"\033[31mError: permission denied by the policy\033[0m",
+            r"Zugriff f\374r diesen Benutzer verweigert",
+        ] {
+            assert_eq!(refusal(&format!("printf '{text}'"), None), Some(KeyError::Doubtful), "{text}");
+        }
+        assert_eq!(refusal("tr -d - </proc/sys/kernel/random/uuid", None), Some(KeyError::Unsteady));
+        let binary = r"\377".repeat(32);
+        for key in
+            [OLD, "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjR+e/A=", "q83vEjRWeJCrze8SNFZ4kKvN7xI0Vn-_", &binary]
+        {
+            assert_eq!(refusal(&format!("printf '{key}'"), None), None, "{key}");
+        }
+    }
+
+    #[test]
+    fn another_key_needs_its_fingerprint_or_a_store_that_it_opens() {
+        let phrase = "a long phrase that someone has chosen";
+        let fingerprint = || Some(xsan_trust::sha256(phrase.as_bytes()));
+        assert_eq!(refusal(&format!("echo {phrase}"), fingerprint()), None);
+        assert_eq!(refusal(&format!("echo {OLD}"), fingerprint()), Some(KeyError::OtherFingerprint));
+        let (keys, store) = (NodeKeys::parse(phrase.as_bytes()).unwrap(), StoreId(1));
+        let storage = xsan_nodekit::config::NodeConfig::default().storage;
+        assert_eq!(keys.wrapping_key(&storage).err(), Some(KeyError::Doubtful));
+        keys.unwrap_key(store, &WrappingKey(phrase.as_bytes()).wrap(store, &random())).unwrap();
+        assert!(keys.wrapping_key(&storage).is_ok());
     }
 
     #[test]

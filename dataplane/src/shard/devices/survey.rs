@@ -420,8 +420,7 @@ impl DeviceSet {
         file: &Arc<FileDevice>,
         keys: &mut LazyKeys,
     ) -> Result<StorePlan, BootError> {
-        let keys =
-            self.config.storage.key_command.is_some().then(|| self.keys(keys, file.path())).transpose()?;
+        let keys = self.key_for_format(keys, file.path())?;
         let (mut format, mut regions) = (self.parameters(), vec![Region::whole(file)]);
         if self.uses_cache(&self.capacities[index].listed) && !self.caches.is_empty() {
             let listed = self.is_complete.then(|| self.store_ids());

@@ -1,0 +1,92 @@
+//! Chooses the key for new stores, and wraps the keys of open stores again.
+//!
+//! Invariant: a key is replaced only after the same answer of the key command has opened every open store of the node.
+
+use std::path::Path;
+
+use xsan_protocol::error::Code;
+use xsan_protocol::ids::StoreId;
+
+use super::DeviceSet;
+use super::keys::{KeyError, NodeKeys, WrappingKey};
+use super::survey::LazyKeys;
+use crate::disk::cipher::DeviceKey;
+use crate::disk::region::Region;
+use crate::shard::boot::BootError;
+use crate::store::{change_superblock, read_superblock};
+
+impl DeviceSet {
+    /// The capacities and journals of the open, encrypted stores.
+    fn encrypted_regions(&self) -> impl Iterator<Item = (StoreId, &Region, &DeviceKey)> {
+        self.capacities.iter().flat_map(|capacity| {
+            capacity.regions.iter().filter_map(|region| Some((capacity.id?, region, region.cipher()?.key())))
+        })
+    }
+
+    /// Checks that these keys would open the region at the next start.
+    fn check_opens(
+        &self,
+        keys: &NodeKeys,
+        (store, region, key): (StoreId, &Region, &DeviceKey),
+    ) -> Result<(), BootError> {
+        let path = || region.file().path().to_owned();
+        let found = read_superblock(region, self.pool)
+            .map_err(|source| BootError::Format { path: path(), source })?;
+        let opened = found.ok().and_then(|found| keys.unwrap_key(store, &found.wrapped_key?).ok());
+        if opened.as_ref() == Some(key) {
+            Ok(())
+        } else {
+            Err(BootError::Key { path: path(), source: KeyError::Wrong })
+        }
+    }
+
+    /// Returns the key for a new store on `path`. `None`: the node does not encrypt.
+    pub(super) fn key_for_format<'a>(
+        &self,
+        keys: &'a mut LazyKeys,
+        path: &Path,
+    ) -> Result<Option<WrappingKey<'a>>, BootError> {
+        if self.config.storage.key_command.is_none() {
+            return Ok(None);
+        }
+        let keys = self.keys(keys, path)?;
+        // An open store may prove the key. One whose key is lost must not prevent its own replacement.
+        self.encrypted_regions().for_each(|region| drop(self.check_opens(keys, region)));
+        let key = keys.wrapping_key(&self.config.storage);
+        key.map(Some).map_err(|source| BootError::Key { path: path.to_owned(), source })
+    }
+
+    /// Protects all open stores with the first key. Returns their devices.
+    pub(super) fn rekey(&self) -> Result<Vec<String>, BootError> {
+        let mut rekeyed = Vec::new();
+        if let Some((_, first, _)) = self.encrypted_regions().next() {
+            let (path, mut keys) = (first.file().path(), None);
+            let keys = self.keys(&mut keys, path)?;
+            self.encrypted_regions().try_for_each(|region| self.check_opens(keys, region))?;
+            let wrapping = keys.wrapping_key(&self.config.storage);
+            let wrapping = wrapping.map_err(|source| BootError::Key { path: path.to_owned(), source })?;
+            for (store, region, key) in self.encrypted_regions() {
+                let (path, wrapped) = (region.file().path(), wrapping.wrap(store, key));
+                change_superblock(region, self.pool, |superblock| superblock.wrapped_key = Some(wrapped))
+                    .map_err(|source| BootError::Format { path: path.to_owned(), source })?;
+                self.check_opens(keys, (store, region, key))?;
+                rekeyed.push(path.display().to_string());
+            }
+        }
+        rekeyed.sort();
+        rekeyed.dedup();
+        tracing::info!(devices = ?rekeyed, "the keys of the devices are wrapped again");
+        let closed = self.capacities.iter().find(|capacity| capacity.regions.is_empty());
+        if let Some(closed) = closed.filter(|_| self.config.storage.key_command.is_some()) {
+            let content =
+                "is not open, so it may still need an earlier key; the other devices have the new one"
+                    .to_owned();
+            return Err(BootError::Foreign {
+                path: closed.listed.path.clone(),
+                content,
+                code: Code::DeviceUnusable,
+            });
+        }
+        Ok(rekeyed)
+    }
+}
