@@ -276,6 +276,12 @@ impl Link {
         Some(proto::DataStatus { space, ..linked.status.clone()? })
     }
 
+    /// The incarnation of the data process, unless its last status is too old.
+    pub fn answering(&self, now: BootTime) -> Option<Incarnation> {
+        let inner = self.lock();
+        inner.linked.as_ref().filter(|_| inner.holder.is_answering(now)).map(|linked| linked.incarnation)
+    }
+
     /// Nodes that the data process reports as slow. Empty if its last status is too old.
     pub fn slow_nodes(&self, now: BootTime) -> BTreeSet<NodeId> {
         let inner = self.lock();

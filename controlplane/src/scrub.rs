@@ -9,6 +9,7 @@
 //! The cluster state keeps, for each group:
 //! - when the last light scrub and the last deep scrub ended;
 //! - the findings of the last scrubs;
+//! - the pages that scrubs, reads and copies could not repair;
 //! - the request for a scrub, if there is one.
 //!
 //! The data process repeats a result until its order is withdrawn.
@@ -26,18 +27,19 @@
 //!
 //! Rejected: times in the store's checkpoint. They would be lost with a device and when a group moves.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use xsan_control_core::state::command::{Command, EndScrubs, milliseconds};
+use xsan_control_core::state::command::{Command, EndScrubs, RecordDamage, milliseconds};
 use xsan_control_core::state::scrub::{GroupScrubs, ScrubEnd};
 use xsan_control_core::state::{ClusterState, Settings};
 use xsan_control_core::timing::{SCRUB_AHEAD_MAX, SCRUB_REPEAT, SCRUB_TICK};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{GroupId, NodeId};
-use xsan_protocol::map::Pool;
+use xsan_protocol::map::{Pool, add_lost_pages};
 use xsan_protocol::proto::link_message::Body;
-use xsan_protocol::proto::{ScrubOrder, ScrubOrders};
+use xsan_protocol::proto::{GroupDamage, ScrubOrder, ScrubOrders};
 
 use crate::clock::unix_ms;
 use crate::data_process::Link;
@@ -75,9 +77,16 @@ impl Scrubs {
         {
             self.sent = Some((connection, orders));
         }
-        let reports = self.link.status().unwrap_or_default().scrubs_ended;
-        let ends = reports.into_iter().filter_map(|report| ScrubEnd::try_from(report).ok());
+        let status = self.link.status().unwrap_or_default();
+        let ends = status.scrubs_ended.into_iter().filter_map(|report| ScrubEnd::try_from(report).ok());
         let ends: Vec<ScrubEnd> = ends.filter(|end| is_unrecorded(&state, end)).collect();
+        let groups = changed_damage(&state, &status.damage, &ends);
+        if !groups.is_empty()
+            && let Err(error) = self.handle.propose(Command::RecordDamage(RecordDamage { groups })).await
+        {
+            // The data process repeats the ends of the scrubs too.
+            return tracing::warn!(code = error.code().number(), "cannot record damaged pages yet: {error}");
+        }
         if !ends.is_empty() {
             let count = ends.len();
             let command = Command::EndScrubs(EndScrubs {
@@ -95,6 +104,21 @@ impl Scrubs {
     }
 }
 
+/// Returns the new records of damage. Findings add to a record. Only a deep scrub of all data replaces it.
+fn changed_damage(state: &ClusterState, found: &[GroupDamage], ends: &[ScrubEnd]) -> Vec<GroupDamage> {
+    if state.feature_level() < FeatureLevel::GUARDS {
+        return Vec::new();
+    }
+    let scrubbed = ends.iter().filter(|end| end.deep && !end.findings.is_partial);
+    let mut records = BTreeMap::from_iter(scrubbed.map(|end| (end.group, Vec::new())));
+    for GroupDamage { group, blocks } in found {
+        let record = records.entry(GroupId(*group)).or_insert_with(|| state.damage(GroupId(*group)).to_vec());
+        blocks.iter().for_each(|pages| add_lost_pages(record, *pages));
+    }
+    records.retain(|group, blocks| state.map().groups.contains_key(group) && state.damage(*group) != *blocks);
+    records.into_iter().map(|(group, blocks)| GroupDamage { group: group.0, blocks }).collect()
+}
+
 /// Whether the cluster state does not contain this result yet.
 fn is_unrecorded(state: &ClusterState, end: &ScrubEnd) -> bool {
     let scrubs = state.scrubs(end.group);
@@ -107,7 +131,13 @@ pub(crate) fn orders(state: &ClusterState, node: NodeId, now_unix_ms: u64) -> Sc
     let settings = state.settings();
     let led = state.groups().filter(|(_, group)| group.primary == Some(node));
     let mut due: Vec<(u64, ScrubOrder)> = led
-        .filter_map(|(pool, group)| due(&settings, pool, group.id, &state.scrubs(group.id), now_unix_ms))
+        .filter_map(|(pool, group)| {
+            // The record of damage ends by itself, after the pages were overwritten or a replica has brought them back.
+            let repeat = if state.damage(group.id).is_empty() { Duration::MAX } else { SCRUB_REPEAT };
+            let settings =
+                Settings { deep_scrub_interval: settings.deep_scrub_interval.min(repeat), ..settings };
+            due(&settings, pool, group.id, &state.scrubs(group.id), now_unix_ms)
+        })
         .collect();
     due.sort_unstable_by_key(|(since, order)| (*since, order.group));
     due.truncate(ORDERS_MAX);

@@ -137,8 +137,9 @@ errors! {
     214 EncryptionMissing   Never   "too few nodes have an encrypted store for the replicas of the policy" "set storage.key_command on more nodes and restart them; then remove and add their devices with xsan-cli device";
     215 DevicesOutOfReach   Never   "the node or its data process does not answer, so its devices cannot be changed" "start the node; if none of its stores opens, its log names the cause";
     216 KeepersUnreachable  Backoff "too few stores with fragments of the cold data answer" "start the nodes that xsan-cli cluster status shows as down";
-    217 FragmentsLost       Never   "too few intact fragments of the cold data are left" "restore the data from a backup, or overwrite or trim its whole 64 KiB; xsan-cli health names the volumes";
-    218 BlocksLost          Never   "the volume has lost whole blocks, because all their replicas were on nodes that were given up" "restore a backup to a new volume, or copy out the ranges that xsan-cli volume missing does not list; then delete the volume";
+    217 FragmentsLost       Never   "too few intact fragments of the cold data are left" "restore the data from a backup, or give it up with xsan-cli volume accept-loss; xsan-cli health names the volumes";
+    218 BlocksLost          Never   "the volume has lost blocks, because all their replicas were given up or damaged" "restore a backup to a new volume; or list the ranges with xsan-cli volume missing, and go on without them with xsan-cli volume accept-loss";
+    219 PagesLost           Never   "pages of the volume are damaged on all replicas that are up" "start the nodes that are down; else restore a backup, or give the pages up with xsan-cli volume accept-loss";
 
     300 NotPrimary          Refresh "this node is not the primary of the group" "refresh the cluster map and send the request to the primary";
     301 StaleEpoch          Refresh "the request belongs to an older configuration of the group" "refresh the cluster map and send the request again";
@@ -247,7 +248,7 @@ impl fmt::Display for Code {
 impl Code {
     /// Whether a volume has lost the data of a request for good.
     pub const fn is_loss(self) -> bool {
-        matches!(self, Self::FragmentsLost | Self::BlocksLost)
+        matches!(self, Self::FragmentsLost | Self::BlocksLost | Self::PagesLost)
     }
 }
 

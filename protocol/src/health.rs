@@ -89,9 +89,11 @@ macro_rules! checks {
 
 checks! {
     NoLeader           "NO_LEADER"           Error   "the control plane has no leader, so the other findings may be outdated" "start the nodes that are down, until a majority of the voters is up; if they are lost for good, recover the cluster with xsan-node --recover";
+    StateUnknown       "STATE_UNKNOWN"       Error   "a node counts as up, but its report is missing or outdated, so other findings may be missing" "stop no node now; wait with xsan-cli health --wait; if the finding stays, check that the nodes reach each other's control port";
+    DataLost           "DATA_LOST"           Error   "a volume, object store or file system has lost data, so reads of these parts fail" "restore a backup under a new name, or go on without that data: xsan-cli volume accept-loss NAME, or the same with bucket or fs; after an overwrite, xsan-cli scrub start --deep ends the finding";
     GroupsUnavailable  "GROUPS_UNAVAILABLE"  Error   "groups have too few live replicas, so their I/O has stopped" "start the nodes that are down; after a recovery, follow NODE_FENCED instead";
     ColdUnavailable    "COLD_UNAVAILABLE"    Error   "groups have too few live keepers, so reads of their cold data wait or fail" "start the nodes that are down; do not remove them with --force, unless they are lost for good";
-    ColdDataLost       "COLD_DATA_LOST"      Error   "some cold data has too few intact fragments or no replica left, so its reads fail with error 217 or 218" "restore the data from a backup under a new name; the finding ends when the lost data is deleted, also in snapshots; after 217, a trim of its whole units of 64 KiB suffices";
+    ColdDataLost       "COLD_DATA_LOST"      Error   "some cold data has too few intact fragments or no replica left, so its reads fail with error 217 or 218" "restore a backup under a new name, or go on without that data: xsan-cli volume accept-loss NAME; after an overwrite, xsan-cli scrub start --deep ends the finding";
     StoreFailed        "STORE_FAILED"        Error   "a store has failed or cannot be opened; its replicas are rebuilt on other stores if copies and space exist" "if the device is missing or lacks its key, correct that and restart the node; otherwise replace it with xsan-cli device remove and device add";
     StoreFull          "STORE_FULL"          Error   "a store is more than 95 % full; it will soon refuse writes" "delete or trim data, or add devices or nodes";
     DataDirFull        "DATA_DIR_FULL"       Error   "the data directory of a node has less than 64 MiB of free space; the node stops when the space is used up" "free space on the file system of the data directory, or enlarge it";
@@ -102,6 +104,7 @@ checks! {
     DiskDisconnected   "DISK_DISCONNECTED"   Error   "a disk of a running guest does not come back by itself" "stop the guest and start it again; a vhost-user disk needs reconnect enabled, and must not be hot-plugged";
     PoolServerDown     "POOL_SERVER_DOWN"    Error   "xsan-pool does not run on a host that has libvirt pools; files that were open are broken" "the node starts it again; if the finding stays, read the log of xsan-pool on that host";
     AuthorityExpired   "AUTHORITY_EXPIRED"   Error   "the authority has expired, so clients with credentials refuse the nodes" "run xsan-cli cluster rotate as root on a node, then xsan-cli user export for each user";
+    KeyUnusable        "KEY_UNUSABLE"        Warning "storage.key_command no longer prints the key of an open store, so the store would stay closed after a restart" "do not restart the node; correct the command, which the node tries again each minute";
     AuthorityExpiring  "AUTHORITY_EXPIRING"  Warning "the authority expires within a year, and with it all credentials of users" "run xsan-cli cluster rotate, then xsan-cli user export for each user";
     SecuringUnfinished "SECURING_UNFINISHED" Warning "xsan-cli cluster secure was interrupted: the cluster is still open, and no node can join" "repeat xsan-cli cluster secure";
     GuestReplaced      "GUEST_REPLACED"      Warning "a guest has lost a volume to another client, and never gets it back" "end the guest on that host with virsh destroy; a new start is no problem";
@@ -133,6 +136,8 @@ checks! {
     NodeLeaving        "NODE_LEAVING"        Info    "a node is being removed; its replicas and fragments move to other nodes" "wait, or cancel the removal: xsan-cli node remove --cancel NODE";
     Resync             "RESYNC"              Info    "replicas or fragments are being brought up to date" "wait";
     ScrubRepaired      "SCRUB_REPAIRED"      Info    "the last scrubs of some groups found damaged pages and repaired them" "no action is needed; replace the device if the damage returns";
+    ScrubsOff          "SCRUBS_OFF"          Info    "regular deep scrubs are switched off, so damage stays unknown until a client reads it" "switch them on with xsan-cli cluster set deep-scrub-interval 7d, or run xsan-cli scrub start --deep yourself";
+    KeyOutdated        "KEY_OUTDATED"        Info    "a device still needs an earlier key than the first one of storage.key_command" "run xsan-cli device rekey before you delete that key";
     WriteCacheDeclared "WRITE_CACHE_DECLARED" Info   "a store is never flushed, because the configuration declares that its devices have no volatile cache" "if a power failure can lose completed writes of these devices, remove write_cache from the node's configuration and restart the node";
     NoIoUring          "NO_IO_URING"         Info    "a node uses epoll and threads, which need more system calls than io_uring" "for more speed, remove the cause and restart the node; the data is safe either way";
     PageDown           "PAGE_DOWN"           Info    "a node serves neither its web page nor its metrics" "free the port, or correct the section web of the node's configuration and restart the node";

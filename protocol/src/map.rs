@@ -11,6 +11,7 @@
 //! - A pool has all its groups, from index 0 to its group count.
 
 mod change;
+mod losses;
 mod merges;
 mod message;
 mod moves;
@@ -32,6 +33,7 @@ use crate::policy::{Compression, Media, Priority, Spread};
 use crate::proto;
 use crate::units::BLOCK_SIZE;
 
+pub use losses::{DAMAGED_BLOCKS_MAX, add_lost_pages};
 pub use merges::Merge;
 use message::narrow;
 pub use message::{MapError, layer_message};
@@ -237,8 +239,11 @@ pub struct Volume {
     pub cold_after_ms: u64,
     /// A volume of its lineage had compression, and has lost it or was deleted. Stores may still have packed units.
     pub was_compressed: bool,
-    /// Its lineage has a code, and had blocks in a group that was emptied. It neither grows nor moves.
+    /// Gateways refuse its lost blocks: see `ClusterMap::refuses_block`. It neither grows nor moves.
     pub has_lost_blocks: bool,
+    /// The groups that have lost data of its lineage, in order, until an operator accepts that.
+    /// Empty below feature level `GUARDS`.
+    pub lost_groups: Vec<GroupId>,
 }
 
 /// Which clients may open a volume.
@@ -513,22 +518,6 @@ impl ClusterMap {
         let blocks = u32::try_from(volume.size_bytes.div_ceil(BLOCK_SIZE as u64)).ok();
         let blocks = 0..blocks.filter(|blocks| *blocks <= BLOCKS_MAX)?;
         Some(blocks.map(|block| pool.group_of(volume.lineage, BlockIndex(block))).collect())
-    }
-
-    /// Whether `was_emptied` holds for a block of the volume, or may hold.
-    pub fn has_lost_data(&self, volume: &Volume) -> bool {
-        let pool = self.pools.get(&volume.pool).into_iter().flat_map(Pool::groups);
-        let is_emptied =
-            |id: &GroupId| self.groups.get(id).is_some_and(|group| volume.lineage < group.emptied_below);
-        let emptied = BTreeSet::from_iter(pool.filter(is_emptied));
-        !emptied.is_empty() && self.groups_with_blocks(volume).is_none_or(|own| !own.is_disjoint(&emptied))
-    }
-
-    /// Whether a block of a volume was in a group that has continued without its data.
-    pub fn was_emptied(&self, volume: &Volume, index: BlockIndex, may_have_moved: bool) -> bool {
-        self.pools_with_data(volume).take(1 + usize::from(may_have_moved)).any(|(pool, lineage)| {
-            self.groups.get(&pool.group_of(lineage, index)).is_some_and(|group| lineage < group.emptied_below)
-        })
     }
 
     /// The pools that may have data of a volume, each with the lineage of that data. Its own comes first.

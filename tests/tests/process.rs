@@ -70,6 +70,8 @@ mod limits;
 mod lineages;
 #[path = "process/locks.rs"]
 mod locks;
+#[path = "process/losses.rs"]
+mod losses;
 #[path = "process/maintenance.rs"]
 mod maintenance;
 #[path = "process/metrics.rs"]

@@ -57,10 +57,11 @@ rules! {
             ListObjectStores ListFileSnapshots ListGateways ListKeys PerfStats ListEvents ListUsers ListMissing
             MeasureStore;
         User changes: CertifyUser;
-        Viewer other: GetNode PlanPolicyChange PlanJoin LocateBlock ListPool ListGuests ScrubStatus Health GetHistory;
+        Viewer other: GetNode PlanPolicyChange PlanJoin LocateBlock ListPool ListGuests ScrubStatus Health GetHistory
+            PlanStop;
         Tenant other: ReportTask;
         Tenant changes: CreateVolume ResizeVolume DeleteVolume RenameVolume SetVolumeAccess TakeOverVolume
-            CreateSnapshots DeleteSnapshot RollBackVolume CloneSnapshot FlattenVolume
+            CreateSnapshots DeleteSnapshot RollBackVolume CloneSnapshot FlattenVolume AcceptLoss
             BeginTask ChangeInTask EndTask CancelTask CreateBucket CreateKey DeleteKey
             CreateFileSystem DeleteFileSystem CreateFileSnapshot DeleteFileSnapshot RollBackFileSystem;
         Operator other: ListAudit ListApplicants GetPass UseFile LockFile ResizeFile SetPoolServer ReadLogs;

@@ -54,6 +54,15 @@ impl ControlClient {
         .await
     }
 
+    /// Returns the effects of stopping a node. The plan has a refusal unless the cluster surely goes on.
+    pub async fn plan_stop(&self, node: &str) -> Result<proto::NodePlan, ClientError> {
+        let request = proto::PlanStopRequest { node: node.to_owned() };
+        self.call(Effect::Read, request, |channel, request| async move {
+            cluster(channel).plan_stop(request).await
+        })
+        .await
+    }
+
     /// Starts or ends the maintenance of a node.
     pub async fn set_maintenance(
         &self,

@@ -237,6 +237,17 @@ impl ControlClient {
         .await
     }
 
+    /// Lets a volume, bucket or file system go on without the blocks that it has lost. Needs feature level 6.
+    pub async fn accept_loss(
+        &self,
+        request: proto::AcceptLossRequest,
+    ) -> Result<proto::AcceptLossReply, ClientError> {
+        self.call(Effect::Repeatable, request, |channel, request| async move {
+            cluster(channel).accept_loss(request).await
+        })
+        .await
+    }
+
     /// Returns the ranges of a volume or snapshot that cannot be read now, from `offset` on.
     pub async fn list_missing(
         &self,

@@ -171,6 +171,11 @@ pub struct PlanView<'a> {
     pub bytes_without_room: u64,
     pub rate_is_measured: bool,
     pub volumes_lost: &'a [String],
+    /// Groups that no live node can serve, and that wait for `nodes_awaited`.
+    pub groups_waiting: u32,
+    pub nodes_awaited: &'a [String],
+    pub volumes_in_doubt: &'a [String],
+    pub volumes_open: &'a [String],
     pub fullest_node: &'a str,
     pub refusal: Option<RefusalView<'a>>,
 }
@@ -203,6 +208,10 @@ impl<'a> PlanView<'a> {
             bytes_without_room: plan.bytes_without_room,
             rate_is_measured: plan.rate_is_measured,
             volumes_lost: &plan.volumes_lost,
+            groups_waiting: plan.groups_waiting,
+            nodes_awaited: &plan.nodes_awaited,
+            volumes_in_doubt: &plan.volumes_in_doubt,
+            volumes_open: &plan.volumes_open,
             fullest_node: &plan.fullest_node,
             refusal: plan.refusal.as_ref().map(RefusalView::of),
         }

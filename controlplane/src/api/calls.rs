@@ -10,8 +10,8 @@ use xsan_trust::Admission;
 use super::admitted::Call;
 use super::error::ApiError;
 use super::{
-    access, backup, buckets, cluster, devices, file_snapshots, guests, joins, locks, nodes, policy, pools,
-    scrub, security, snapshot, stores, tasks, upgrade, users, vhost, volumes,
+    access, backup, buckets, cluster, devices, file_snapshots, guests, joins, locks, losses, nodes, policy,
+    pools, scrub, security, snapshot, stores, tasks, upgrade, users, vhost, volumes,
 };
 use crate::observe::survey::Survey;
 use crate::observe::{Context, fan_out, history, status};
@@ -185,13 +185,17 @@ calls! {
     read_logs(ReadLogsRequest) -> ReadLogsReply
         => |node, r| cluster::read_logs(node, r).await;
     list_missing(ListMissingRequest) -> ListMissingReply
-        => |node, r| volumes::list_missing(node, r).await;
+        => |node, r| losses::list_missing(node, r).await;
+    accept_loss(AcceptLossRequest) -> AcceptLossReply, needs GUARDS "losses can be accepted"
+        => |node, r| losses::accept(node, r).await;
     back_up_state(BackUpStateRequest) -> BackUpStateReply, needs HOLDS "the state can be saved"
         => |node, _| backup::make(node).await;
     set_voting(SetVotingRequest) -> SetVotingReply, needs HOLDS "voters can be chosen"
         => |node, r| nodes::set_voting(node, r).await;
     set_maintenance(SetMaintenanceRequest) -> NodePlan
         => |node, r| nodes::set_maintenance(node, r).await;
+    plan_stop(PlanStopRequest) -> NodePlan
+        => |node, r| nodes::plan_stop(node, &r.node).await;
     remove_node(RemoveNodeRequest) -> NodePlan
         => |node, r| nodes::remove(node, r).await;
     plan_join(PlanJoinRequest) -> NodePlan
@@ -209,7 +213,7 @@ calls! {
     scrub_status(ScrubStatusRequest) -> ScrubStatusReply
         => |node, _| Ok(scrub::show(&Survey::take(node).await));
     health(HealthRequest) -> HealthReply
-        => |node, _| Ok(proto::HealthReply { findings: status::of_cluster(node).await.findings });
+        => |node, _| Ok(proto::HealthReply { findings: status::findings(node).await });
     list_events(ListEventsRequest) -> ListEventsReply
         => |node, _| Ok(fan_out::events(node).await);
     list_audit(ListAuditRequest) -> ListAuditReply

@@ -41,7 +41,7 @@ pub async fn change(
     let (reply, is_leaving) = match change {
         Change::Remove(remove) => {
             let listed = ask(Change::Remove(proto::RemoveDevice { dry_run: true, ..remove.clone() })).await?;
-            let survey = Survey::take(context).await;
+            let survey = Survey::current(context).await;
             let known = survey.state.map().nodes.get(&node.id);
             let plan = known
                 .and_then(|known| Some(devices::removal(&survey, known, store_of(known, &listed.path)?)));

@@ -20,6 +20,7 @@ pub mod internal;
 mod joins;
 pub mod local;
 mod locks;
+mod losses;
 pub mod meta;
 mod nodes;
 mod policy;

@@ -12,8 +12,8 @@ use xsan_protocol::proto;
 use super::error::ApiError;
 use super::{Context, find_node};
 use crate::observe::plans::{self, Planned};
-use crate::observe::status;
 use crate::observe::survey::Survey;
+use crate::observe::{status, stops};
 
 /// How long to wait until another node has the vote of a node in maintenance.
 const HAND_OVER_WAIT: Duration = Duration::from_secs(8);
@@ -31,15 +31,15 @@ pub async fn set_maintenance(
     context: &Context,
     request: proto::SetMaintenanceRequest,
 ) -> Result<proto::NodePlan, ApiError> {
-    let survey = Survey::take(context).await;
+    let survey = Survey::current(context).await;
     let node = find_node(&survey.state, &request.node)?;
-    let planned = plans::maintenance(&survey, node, &request);
+    let planned = stops::maintenance(&survey, node, &request);
     let plan = carry_out(context, &survey, planned, request.dry_run).await?;
-    if !request.on || request.dry_run || !survey.serves(node.id) || plans::has_majority(&survey, node, false)
+    if !request.on || request.dry_run || !survey.serves(node.id) || stops::has_majority(&survey, node, false)
     {
         return Ok(plan);
     }
-    if request.force && !plans::has_majority(&survey, node, true) {
+    if request.force && !stops::has_majority(&survey, node, true) {
         return Ok(plan);
     }
     // The operator stops the node next, so its vote must have moved by then.
@@ -47,7 +47,7 @@ pub async fn set_maintenance(
     while Instant::now() < deadline {
         sleep(HAND_OVER_WAIT / 40).await;
         let now = Survey::take(context).await;
-        let is_free = |node| now.leader != NodeId(0) && plans::has_majority(&now, node, false);
+        let is_free = |node| now.leader != NodeId(0) && stops::has_majority(&now, node, false);
         if now.state.map().nodes.get(&node.id).is_none_or(is_free) {
             return Ok(plan);
         }
@@ -60,7 +60,14 @@ pub async fn set_maintenance(
             .propose(Command::SetMaintenance(SetMaintenance { node: node.id.0, on: false, force: false }))
             .await?;
     }
-    Err(ApiError::Refused(plans::vote_needed(node)))
+    Err(ApiError::Refused(stops::vote_needed(node)))
+}
+
+/// # Errors
+/// 106 `NodeNotFound`.
+pub async fn plan_stop(context: &Context, node: &str) -> Result<proto::NodePlan, ApiError> {
+    let survey = Survey::current(context).await;
+    Ok(stops::stop(&survey, find_node(&survey.state, node)?))
 }
 
 pub async fn set_voting(
@@ -104,7 +111,7 @@ pub async fn remove(
     context: &Context,
     request: proto::RemoveNodeRequest,
 ) -> Result<proto::NodePlan, ApiError> {
-    let survey = Survey::take(context).await;
+    let survey = Survey::current(context).await;
     let planned = plans::removal(&survey, find_node(&survey.state, &request.node)?, &request);
     carry_out(context, &survey, planned, request.dry_run).await
 }

@@ -27,7 +27,11 @@ use crate::raft::handle::ProposeError;
 pub const WHAT: &str = "the cluster can store objects and files";
 
 /// Finds the store of a bucket or file system.
-fn find<'a>(state: &'a ClusterState, kind: StoreKind, name: &str) -> Result<&'a ObjectStore, ApiError> {
+pub(super) fn find<'a>(
+    state: &'a ClusterState,
+    kind: StoreKind,
+    name: &str,
+) -> Result<&'a ObjectStore, ApiError> {
     let catalog = state.catalog();
     let (found, code, noun) = match kind {
         StoreKind::Objects => (

@@ -118,6 +118,12 @@ requests! {
     CreateVolumeRequest GetVolumeRequest ResizeVolumeRequest DeleteVolumeRequest SetVolumeAccessRequest
     TakeOverVolumeRequest DeleteSnapshotRequest FlattenVolumeRequest ListMissingRequest
         => |r, tenant| tenant.uses_volume(&r.name);
+    // The loss of an object store concerns the buckets of others too.
+    AcceptLossRequest => |r, tenant| match r.kind.map(StoreKind::try_from) {
+        None => tenant.uses_volume(&r.name),
+        Some(Ok(StoreKind::Files)) => tenant.uses("file system", &r.name),
+        Some(_) => Err("accept the loss of an object store".to_owned()),
+    };
     RenameVolumeRequest => |r, tenant| tenant.uses_volume(&r.name).and(tenant.uses_volume(&r.new_name));
     CloneSnapshotRequest => |r, tenant| tenant.uses_volume(&r.snapshot).and(tenant.uses_volume(&r.name));
     RollBackVolumeRequest => |r, tenant| tenant.uses_volume(&r.snapshot);
@@ -146,7 +152,7 @@ requests! {
     PlanJoinRequest ChangeSettingsRequest FinishUpgradeRequest StartScrubRequest StopScrubRequest ScrubStatusRequest
     HealthRequest ListAuditRequest SecureClusterRequest GetPassRequest RotateAuthorityRequest CreateTokenRequest
     ListApplicantsRequest ApproveNodeRequest CreateUserRequest DeleteUserRequest HistoryRequest ReadLogsRequest
-    SetVotingRequest BackUpStateRequest ChangeDeviceRequest
+    PlanStopRequest SetVotingRequest BackUpStateRequest ChangeDeviceRequest
         => |_, _| Err("make this call".to_owned());
 }
 
@@ -225,7 +231,7 @@ replies! {
     // These are about the objects of the request, or have no name.
     Volume VolumeStatus Task BucketStatus ObjectStoreStatus FileSnapshot AccessKey UserCertificate GetAuthorityReply
     ListGatewaysReply DeleteVolumeReply DeleteSnapshotReply DeleteFileSystemReply DeleteKeyReply ReportTaskReply
-    EndTaskReply ListMissingReply Footprint
+    EndTaskReply ListMissingReply AcceptLossReply Footprint
         => |_, _| ();
     // No request of a tenant leads to these.
     NodeStatus NodePlan Policy PolicyPlan DeletePolicyReply SetVolumePolicyReply SetStorePolicyReply ListPoolReply

@@ -158,18 +158,3 @@ pub async fn locate_block(
     let index = u32::try_from(request.block_index).expect("limits keep block indexes in 32 bits");
     fan_out::locate(context, &state, volume, BlockIndex(index)).await.ok_or(ApiError::Unexpected)
 }
-
-pub async fn list_missing(
-    context: &Context,
-    request: proto::ListMissingRequest,
-) -> Result<proto::ListMissingReply, ApiError> {
-    let survey = crate::observe::survey::Survey::of_serving(context).await;
-    if survey.health.is_empty() {
-        return Err(ApiError::Raft(crate::raft::handle::ProposeError::NoQuorum));
-    }
-    Ok(crate::observe::missing::ranges(
-        &survey,
-        super::find_volume(&survey.state, &request.name)?,
-        request.offset,
-    ))
-}

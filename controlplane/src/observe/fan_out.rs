@@ -29,6 +29,8 @@ pub fn local_status(context: &Context) -> proto::LocalStatusReply {
     let shortage = if health.is_empty() { Shortage::default() } else { context.leader.shortage() };
     proto::LocalStatusReply {
         data: context.link.status(),
+        map_version: context.handle.state().version().0,
+        incarnation: context.link.answering(crate::clock::now()).map_or(0, |incarnation| incarnation.0),
         release: RELEASE.to_owned(),
         health,
         work: context.progress.report(),

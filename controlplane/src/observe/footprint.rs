@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::ids::{GroupId, Lineage, PoolId};
+use xsan_protocol::ids::PoolId;
 use xsan_protocol::map::{Group, Pool, Volume};
 use xsan_protocol::proto;
 
-use super::keepers::{self, Keepers};
+use super::keepers::Keepers;
+use super::losses::Losses;
 use super::survey::Survey;
 use super::usage::Usage;
 
@@ -16,7 +17,7 @@ pub struct Footprints<'a> {
     usage: &'a Usage,
     /// The least `spare` of the groups of each pool.
     spares: BTreeMap<PoolId, Option<u8>>,
-    losses: BTreeMap<Lineage, Vec<GroupId>>,
+    losses: Losses<'a>,
 }
 
 /// The number of further stores that a group can lose, and keep its data. `None`: some data is out of reach.
@@ -37,7 +38,7 @@ impl<'a> Footprints<'a> {
             let least = spares.entry(pool.id).or_insert(Some(u8::MAX));
             *least = spare(survey, pool, group).min(*least);
         }
-        Self { survey, usage, spares, losses: keepers::losses(survey) }
+        Self { survey, usage, spares, losses: Losses::new(survey) }
     }
 
     /// Adds up the lineages of a volume and its `partner`. The rule for cold data is that of the volume.
@@ -63,7 +64,7 @@ impl<'a> Footprints<'a> {
             hot_bytes: bytes.map(|(hot, _, _)| hot),
             cold_bytes: bytes.map(|(_, cold, _)| cold),
             raw_bytes: bytes.map(|(_, _, raw)| raw),
-            failures_survived: least.filter(|_| !self.losses.contains_key(&volume.lineage)).map(u32::from),
+            failures_survived: least.filter(|_| self.losses.of(volume).is_empty()).map(u32::from),
             failures_survived_max: most.into(),
         }
     }

@@ -14,8 +14,9 @@ use xsan_protocol::policy::Media;
 use xsan_protocol::proto::{self, Stage, StoreKind, TaskKind, TaskState};
 
 use super::forecast::misplaced;
+use super::losses::Losses;
 use super::survey::Survey;
-use super::{keepers, levels, tasks};
+use super::{levels, tasks};
 use crate::scrub::is_overdue;
 
 /// Free space of a node's directories below which they count as nearly full, or full.
@@ -34,7 +35,8 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
     check_cluster(survey, status, &mut found);
     check_roster(survey, &mut found);
     check_groups(survey, &status.groups.unwrap_or_default(), &mut found);
-    check_cold_losses(survey, &mut found);
+    check_reports(survey, &mut found);
+    check_losses(survey, &mut found);
     check_space(survey, &mut found);
     check_devices(survey, &mut found);
     check_scrubs(survey, &mut found);
@@ -176,12 +178,21 @@ fn remedy_for_groups(survey: &Survey, check: Check) -> &'static str {
         keepers.any(|one| survey.serves(one.node) && !survey.serves_store(one.node, one.store));
     let lacks_space =
         stores.any(|one| one.used_bytes.saturating_mul(100) > one.capacity_bytes.saturating_mul(limit));
+    let rests = survey
+        .state
+        .map()
+        .nodes
+        .keys()
+        .any(|node| survey.state.is_in_maintenance(*node) && !survey.serves(*node));
     match check {
         Check::ColdUnavailable if lacks_device => {
             "bring back the missing or failed devices and restart their nodes; follow the other findings too"
         }
         Check::Resync if lacks_space => {
             "it may wait for space in a store above the fill limit; add devices or nodes, or delete or trim data"
+        }
+        Check::GroupsDegraded if rests => {
+            "start the nodes that are down; the replicas of a node are not rebuilt elsewhere until its maintenance ends"
         }
         _ => check.remedy(),
     }
@@ -207,16 +218,47 @@ fn check_groups(survey: &Survey, groups: &proto::GroupCounts, found: &mut Findin
     add(Check::Resync, groups.resyncing, &format!("bring {what} up to date{left}"));
 }
 
-fn check_cold_losses(survey: &Survey, found: &mut Findings) {
-    for lineage in keepers::losses(survey).into_keys() {
-        for volume in survey.state.volumes_of(lineage).filter(|volume| volume.snapshot_of.is_none()) {
-            let message = if is_internal(&volume.name) {
-                "it has lost data; read all its objects or files to find those that fail"
-            } else {
-                "it, its snapshots or its clones have lost data; xsan-cli volume missing lists the ranges"
-            };
-            found.add(Check::ColdDataLost, describe_volume(&volume.name), message.to_owned());
-        }
+/// Reports what the survey cannot vouch for.
+fn check_reports(survey: &Survey, found: &mut Findings) {
+    for (node, doubt) in survey.doubts() {
+        let object = format!("node {}", survey.state.node_name(node));
+        found.add(Check::StateUnknown, object, format!("it still has a lease, but {doubt}"));
+    }
+    if survey.lags() {
+        let object = format!("cluster {}", survey.state.map().cluster_id);
+        found.add(Check::StateUnknown, object, "the node that answers has an old map".to_owned());
+    }
+    // This takes milliseconds, so only a survey that has waited reports it.
+    let has_finding = found.0.iter().any(|(check, _)| *check == Check::GroupsDegraded);
+    if survey.awaited.0 != 0
+        && !has_finding
+        && let groups @ 1.. = survey.groups_settling()
+    {
+        let message = format!("{groups} groups have a new replica that may still lack the last writes");
+        found.add(Check::GroupsDegraded, "groups".to_owned(), message);
+    }
+}
+
+fn check_losses(survey: &Survey, found: &mut Findings) {
+    let (map, losses) = (survey.state.map(), Losses::new(survey));
+    for volume in map.volumes.values().filter(|volume| volume.snapshot_of.is_none()) {
+        let loss = losses.of(volume);
+        let what = match (loss.lost_groups.len(), volume.has_lost_blocks) {
+            _ if loss.is_empty() => continue,
+            (0, _) if is_internal(&volume.name) => "it has data that nothing can repair".to_owned(),
+            (0, _) => "it, its snapshots or its clones have data that nothing can repair".to_owned(),
+            (groups, true) => format!("all replicas of {groups} of its groups were given up or damaged"),
+            (groups, false) => {
+                format!("{groups} of its groups were given up before feature level 6, and read as zeroes")
+            }
+        };
+        let next = match is_internal(&volume.name) {
+            true => "read all its objects or files to find those that fail",
+            false => "xsan-cli volume missing lists the ranges",
+        };
+        let has_code = map.pools_with_data(volume).any(|(pool, _)| pool.code.is_some());
+        let check = if has_code { Check::ColdDataLost } else { Check::DataLost };
+        found.add(check, describe_volume(&volume.name), format!("{what}; {next}"));
     }
 }
 
@@ -309,6 +351,9 @@ fn check_scrubs(survey: &Survey, found: &mut Findings) {
             found.add(Check::ScrubErrors, format!("group {}", group.id), message);
         }
     }
+    if total > 0 && settings.deep_scrub_interval.is_zero() {
+        found.add(Check::ScrubsOff, "groups".to_owned(), "deep-scrub-interval is off".to_owned());
+    }
     let mut add = |check, count: u64, what: &str| {
         if count > 0 {
             found.add(check, "groups".to_owned(), format!("{count} of {total} groups {what}"));
@@ -376,6 +421,17 @@ fn check_node(survey: &Survey, status: &proto::NodeStatus, found: &mut Findings)
             object(),
             format!("it uses epoll and threads instead of io_uring: {why}"),
         );
+    }
+    if let Some(keys) = answer.status.data.as_ref().and_then(|data| data.keys.as_ref()) {
+        if !keys.problem.is_empty() {
+            found.add(Check::KeyUnusable, object(), keys.problem.clone());
+        } else if !keys.outdated.is_empty() {
+            found.add(
+                Check::KeyOutdated,
+                object(),
+                format!("the first key does not open {}", keys.outdated.join(", ")),
+            );
+        }
     }
     check_directories(&answer.status.directories, object, found);
     for slow in answer.status.data.iter().flat_map(|data| &data.slow_members) {

@@ -2,8 +2,6 @@
 //!
 //! As with replicas, a group counts whether or not it has data.
 
-use std::collections::BTreeMap;
-
 use xsan_control_core::state::ClusterState;
 use xsan_protocol::cold::{ErasureCode, FragmentGroup, Keeper};
 use xsan_protocol::ids::{GroupId, Lineage};
@@ -91,26 +89,9 @@ pub fn are_filling(survey: &Survey, group: &Group) -> bool {
         || report(survey, group).is_some_and(|missing| missing.positions != 0 && missing.lost_units == 0)
 }
 
-/// The groups with lost units or refused blocks, by the lineage of the volumes that have them.
-pub fn losses(survey: &Survey) -> BTreeMap<Lineage, Vec<GroupId>> {
-    let mut losses = BTreeMap::<_, Vec<_>>::new();
-    for (_, group) in survey.state.groups().filter(|(pool, _)| pool.code.is_some()) {
-        for lost in report(survey, group).iter().flat_map(|missing| &missing.lost_lineages) {
-            let moved = survey.state.map().moves.iter().find(|(_, one)| one.to.0 == *lost);
-            losses.entry(moved.map_or(Lineage(*lost), |(from, _)| *from)).or_default().push(group.id);
-        }
-    }
-    let map = survey.state.map();
-    for volume in map.volumes.values().filter(|volume| volume.has_lost_blocks && volume.snapshot_of.is_none())
-    {
-        let groups = losses.entry(volume.lineage).or_default();
-        for (pool, lineage) in map.pools_with_data(volume) {
-            groups.extend(pool.groups().filter(|id| lineage < map.groups[id].emptied_below));
-        }
-        groups.sort_unstable();
-        groups.dedup();
-    }
-    losses
+/// The lineages with lost units in a group, according to its present primary.
+pub fn lost_lineages(survey: &Survey, group: &Group) -> impl Iterator<Item = Lineage> {
+    report(survey, group).into_iter().flat_map(|missing| &missing.lost_lineages).copied().map(Lineage)
 }
 
 /// Counts the groups with such a keeper, present or incoming.

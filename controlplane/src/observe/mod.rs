@@ -3,6 +3,7 @@
 //! The API, the web port and the recovery use it. Nothing here changes the cluster state.
 //! A node that does not answer within a deadline is marked in the result.
 
+pub mod current;
 pub mod devices;
 pub mod fan_out;
 pub mod fit;
@@ -13,12 +14,14 @@ pub mod history;
 pub mod keepers;
 pub mod levels;
 pub mod logs;
+pub mod losses;
 pub mod missing;
 pub mod moves;
 pub mod plans;
 #[cfg(test)]
 pub mod sample;
 pub mod status;
+pub mod stops;
 pub mod survey;
 pub mod tasks;
 pub mod usage;

@@ -1,17 +1,17 @@
-//! Maintenance, removal and joins of nodes: their costs, and the reasons to refuse them.
+//! Removal and joins of nodes: their costs, and the reasons to refuse them.
 //!
 //! The cluster state refuses commands by its own data alone (`state::maintenance`).
 //! This module adds the checks that depend on the health of the nodes and on used space.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_control_core::state::command::{Command, DataStarted, LeaveNode, NewNode, Reply, SetMaintenance};
-use xsan_control_core::state::error::{Refusal, StateError};
+use xsan_control_core::state::command::{Command, DataStarted, LeaveNode, NewNode, Reply};
+use xsan_control_core::state::error::Refusal;
 use xsan_control_core::state::{ClusterState, Departure};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BlockIndex, BootId, GroupId, Incarnation, NodeId, PoolId, StoreId};
-use xsan_protocol::map::{DataProcess, Node, Store};
+use xsan_protocol::map::{DataProcess, Member, Node, Store};
 use xsan_protocol::objects::volume_label;
 use xsan_protocol::placement::{Candidate, Domain, Replica, place, place_what_fits};
 use xsan_protocol::policy::Spread;
@@ -20,7 +20,7 @@ use xsan_protocol::units::BLOCK_SIZE;
 
 use super::forecast::{self, Forecast, forecast};
 use super::keepers::{Keepers, count_groups};
-use super::survey::{Survey, is_at_risk};
+use super::survey::Survey;
 
 /// The assumed speed of resync in bytes a second, if none is in progress: a nearly full 1 Gb/s network.
 const RATE_ASSUMED: u64 = 100 << 20;
@@ -36,52 +36,6 @@ pub struct Planned {
     pub plan: proto::NodePlan,
     /// Why the health or the space of the nodes forbids the change.
     pub refusal: Option<Refusal>,
-}
-
-/// Plans the start or the end of a node's maintenance.
-pub fn maintenance(survey: &Survey, node: &Node, request: &proto::SetMaintenanceRequest) -> Planned {
-    let serves = survey.serves(node.id);
-    let mut plan = plan(survey, node);
-    if request.on && serves {
-        let others = |other| survey.serves(other) && !survey.state.is_in_maintenance(other);
-        let mut stopped = BTreeSet::from_iter(survey.state.stopped_without(node.id, others));
-        stopped.extend(cold_in_doubt(survey, node.id, others));
-        plan.groups_stopped = count(stopped.len());
-        plan.groups_at_risk = at_risk_without(survey, node.id);
-    }
-    // A node that is down already serves nothing, so its maintenance stops no group.
-    let force = request.force || !serves;
-    let refusal = (plan.groups_stopped > 0 && !force).then(|| {
-        let (name, groups) = (node.name.clone(), plan.groups_stopped as usize);
-        Refusal::from(StateError::MaintenanceStopsIo { name, groups })
-    });
-    let refusal = refusal
-        .or_else(|| (request.on && !force && !has_majority(survey, node, true)).then(|| vote_needed(node)));
-    let command = Command::SetMaintenance(SetMaintenance { node: node.id.0, on: request.on, force });
-    Planned { command, plan, refusal }
-}
-
-/// Whether a majority of the voters works without `node` and the other nodes in maintenance.
-///
-/// `may_hand_over`: nodes without a vote count in place of these.
-pub fn has_majority(survey: &Survey, node: &Node, may_hand_over: bool) -> bool {
-    let nodes = || survey.state.map().nodes.values();
-    let rests = |other: &Node| other.id == node.id || survey.state.is_in_maintenance(other.id);
-    let works = |other: &Node| !rests(other) && survey.answers.contains_key(&other.id);
-    let count = |is_counted: &dyn Fn(&Node) -> bool| nodes().filter(|other| is_counted(other)).count();
-    let spare = count(&|other| !other.voter && works(other) && !survey.state.avoids(other.id));
-    let handed = if may_hand_over { spare.min(count(&|other| other.voter && rests(other))) } else { 0 };
-    !node.voter || 2 * (count(&|other| other.voter && works(other)) + handed) > count(&|other| other.voter)
-}
-
-/// The refusal of a maintenance that would end the majority of the voters.
-pub fn vote_needed(node: &Node) -> Refusal {
-    let message = format!(
-        "without node {}, the voters have no majority and all I/O stops, and no other node can take its vote; \
-         start the nodes that are down, or end their maintenance; --force overrides this",
-        node.name
-    );
-    Refusal { code: Code::MaintenanceStopsIo, object: format!("node {}", node.name), message }
 }
 
 /// Plans the removal of a node, or its cancellation.
@@ -122,6 +76,18 @@ fn add_losses(plan: &mut proto::NodePlan, survey: &Survey, node: NodeId, mut los
         .filter(|group| !lost.contains(group) && !in_doubt.contains(group));
     plan.cold_groups_in_doubt = count(cold.count());
     plan.groups_in_doubt = count(in_doubt.len()) + plan.cold_groups_in_doubt;
+    // The node may have left a group before the last holder died. It then has the only other copy, an older one.
+    let waiting = Vec::from_iter(survey.state.groups().map(|(_, group)| group).filter(|group| {
+        let serves = |holder: &Member| survey.serves_member(holder) && survey.doubt(holder.node).is_none();
+        !group.holders().any(|holder| holder.node == node || serves(holder))
+    }));
+    let awaited =
+        BTreeSet::from_iter(waiting.iter().flat_map(|group| group.holders()).map(|holder| holder.node));
+    plan.groups_waiting = count(waiting.len());
+    plan.nodes_awaited = awaited.into_iter().map(|other| survey.state.node_name(other)).collect();
+    let concerned = Vec::from_iter(waiting.iter().map(|group| group.id).chain(in_doubt));
+    plan.volumes_in_doubt = volumes_of(&survey.state, &concerned);
+    plan.refuses_lost_blocks = survey.state.feature_level() >= FeatureLevel::GUARDS;
 }
 
 /// Returns the groups whose cold data needs the fragments of `node`, even if all other nodes come back.
@@ -130,7 +96,7 @@ fn cold_lost(survey: &Survey, node: NodeId) -> Vec<GroupId> {
 }
 
 /// Returns the groups with fragments on `node` that have too few live, complete keepers on the other nodes that stay.
-fn cold_in_doubt(
+pub(super) fn cold_in_doubt(
     survey: &Survey,
     node: NodeId,
     stays: impl Fn(NodeId) -> bool,
@@ -270,7 +236,7 @@ fn plan_moves(survey: &Survey, node: &Node, is_lost: bool, plan: &mut proto::Nod
     })
 }
 
-fn count(number: impl TryInto<u32>) -> u32 {
+pub(super) fn count(number: impl TryInto<u32>) -> u32 {
     number.try_into().unwrap_or(u32::MAX)
 }
 
@@ -282,7 +248,7 @@ pub fn at_rate(survey: &Survey) -> proto::NodePlan {
 }
 
 /// Returns a plan with the node's replicas and the speed of resync.
-fn plan(survey: &Survey, node: &Node) -> proto::NodePlan {
+pub(super) fn plan(survey: &Survey, node: &Node) -> proto::NodePlan {
     let groups = || survey.state.groups().map(|(_, group)| group);
     proto::NodePlan {
         name: node.name.clone(),
@@ -292,18 +258,6 @@ fn plan(survey: &Survey, node: &Node) -> proto::NodePlan {
         keeper_groups: count_groups(&survey.state, |keeper| keeper.node == node.id),
         ..at_rate(survey)
     }
-}
-
-/// Counts the groups that one more failure would stop while `node` is down.
-fn at_risk_without(survey: &Survey, node: NodeId) -> u32 {
-    let groups = survey.state.groups().filter(|(pool, group)| {
-        let acts = group.acting().any(|member| member.node == node);
-        let keeps = group.present_keepers().any(|keeper| keeper.node == node);
-        let others = Keepers::among(survey, pool, group, |keeper| keeper.node != node);
-        acts && is_at_risk(pool, survey.acting(group).saturating_sub(1))
-            || keeps && others.is_some_and(Keepers::are_at_risk)
-    });
-    count(groups.count())
 }
 
 /// Returns the nodes that can take over replicas of `node`.

@@ -13,6 +13,7 @@ use xsan_protocol::proto;
 
 use super::footprint::Footprints;
 use super::keepers::{self, Keepers};
+use super::losses::Losses;
 use super::plans::waiting_bytes;
 use super::survey::{Survey, is_at_risk};
 use super::usage::Usage;
@@ -46,7 +47,7 @@ enum VolumeState {
     Degraded,
     /// The store of a replica is full. Writes fail now or soon.
     Full,
-    /// Scrubs found damage that no replica can repair, or replicas that differ. Or cold data is lost.
+    /// Data is lost, or scrubs found replicas that differ.
     Damaged,
     /// There is no leader, so the serving nodes are unknown.
     Unknown,
@@ -83,11 +84,10 @@ pub async fn of_volumes(context: &Context, wanted: Wanted<'_>) -> Vec<proto::Vol
     let (survey, usage) = tokio::join!(Survey::of_serving(context), Usage::count(context));
     let mut statuses = volumes(&survey, wanted);
     let map = survey.state.map();
-    let has_losses = map.groups.values().any(|group| group.emptied_below.0 != 0);
-    let footprints = Footprints::new(&survey, &usage);
+    let (losses, footprints) = (Losses::new(&survey), Footprints::new(&survey, &usage));
     for status in &mut statuses {
         let known = status.volume.as_ref().and_then(|volume| map.volumes.get(&VolumeId(volume.id)));
-        status.has_lost_data = has_losses && known.is_some_and(|known| map.has_lost_data(known));
+        status.has_lost_data = known.is_some_and(|known| !losses.of(known).lost_groups.is_empty());
         status.footprint = known.map(|known| footprints.of(known, None));
         status.used_bytes = known.and_then(|known| usage.used_bytes(known));
         status.saved_bytes = known.and_then(|known| usage.saved_bytes(known.lineage));
@@ -97,8 +97,16 @@ pub async fn of_volumes(context: &Context, wanted: Wanted<'_>) -> Vec<proto::Vol
 
 /// Asks the nodes for the status of the cluster. Findings about full stores name the volumes that use the space.
 pub async fn of_cluster(context: &Context) -> proto::ClusterStatusReply {
-    let survey = Survey::take(context).await;
-    let mut status = cluster(&survey);
+    with_largest(context, &Survey::take(context).await).await
+}
+
+/// Returns the findings, after a wait for current reports.
+pub async fn findings(context: &Context) -> Vec<proto::Finding> {
+    with_largest(context, &Survey::current(context).await).await.findings
+}
+
+async fn with_largest(context: &Context, survey: &Survey) -> proto::ClusterStatusReply {
+    let mut status = cluster(survey);
     let is_full = |finding: &proto::Finding| finding.code == Check::StoreFull.code();
     if status.findings.iter().any(is_full) {
         let largest = Usage::count(context).await.largest(&survey.state);
@@ -136,16 +144,16 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
             damaged.push((group.id, scrubs));
         }
     }
+    let losses = Losses::new(survey);
     let is_damaged = |known: &Volume| {
         let concerned = damaged.iter().filter(|(group, scrubs)| {
             group.pool() == known.pool
-                && (scrubs.found().differences > 0 || scrubs.may_have_lost(known.lineage))
+                && (scrubs.found().differences > 0 || losses.may_have_lost(*group, known.lineage))
         });
         let groups = BTreeSet::from_iter(concerned.map(|(group, _)| *group));
         !groups.is_empty()
             && survey.state.map().groups_with_blocks(known).is_none_or(|own| !own.is_disjoint(&groups))
     };
-    let losses = keepers::losses(survey);
     let known = &survey.state.map().volumes;
     let mut volumes: Vec<&Volume> = match wanted {
         Wanted::One(id) => known.get(&id).into_iter().collect(),
@@ -166,7 +174,7 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
             }
         }
         let of_pool = worst.get(&known.pool).copied().unwrap_or_default();
-        if is_damaged(known) || losses.contains_key(&known.lineage) {
+        if is_damaged(known) || !losses.of(known).is_empty() {
             of_pool.max(VolumeState::Damaged)
         } else {
             of_pool

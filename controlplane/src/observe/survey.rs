@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use xsan_control_core::state::ClusterState;
-use xsan_protocol::ids::{GroupId, NodeId, StoreId};
+use xsan_protocol::ids::{GroupId, MapVersion, NodeId, StoreId};
 use xsan_protocol::map::{DataProcess, Group, Member, Node, Pool, Store};
 use xsan_protocol::proto;
 
@@ -36,6 +36,8 @@ pub struct Survey {
     pub term: u64,
     /// The time of the survey, by this node's wall clock.
     pub unix_ms: u64,
+    /// Reports of data processes with an older map than this one are outdated. 0: the survey takes any.
+    pub awaited: MapVersion,
 }
 
 impl Survey {
@@ -86,7 +88,7 @@ impl Survey {
         let health = answers.values().flat_map(|answer| &answer.status.health);
         let health: HashMap<_, _> = health.map(|health| (NodeId(health.node), *health)).collect();
         let leader = if health.is_empty() { NodeId(0) } else { leader };
-        Self { state, answers, health, leader, term, unix_ms }
+        Self { state, answers, health, leader, term, unix_ms, awaited: MapVersion(0) }
     }
 
     /// Whether `node` serves according to the leader. Without a leader: whether its stores are open.
@@ -134,7 +136,7 @@ impl Survey {
         let kept = |data: &DataProcess| {
             data.incarnation == holder.incarnation || data.boot_id == holder.boot_id && is_whole
         };
-        self.serves_member(holder) && data.is_some_and(kept)
+        self.serves_member(holder) && self.doubt(holder.node).is_none() && data.is_some_and(kept)
     }
 
     /// Bytes a second that resync moves on all nodes together.

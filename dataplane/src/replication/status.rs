@@ -81,6 +81,7 @@ pub struct ReplicationStatus {
     pub counters: Counters,
     pub slow_members: Vec<SlowMember>,
     pub missing_fragments: Vec<MissingFragments>,
+    pub damage: Vec<xsan_protocol::proto::GroupDamage>,
     pub repaired_fragment_pages: BTreeMap<StoreId, u64>,
 }
 

@@ -105,6 +105,7 @@ pub struct Control {
     /// Otherwise the node would be up with a status that has no stores.
     hello: Option<(u64, Box<proto::DataHello>)>,
     caches: Vec<proto::CacheStatus>,
+    keys: Option<proto::KeyStatus>,
 }
 
 impl Control {
@@ -134,6 +135,7 @@ impl Control {
             map_parts: None,
             hello: None,
             caches: Vec::new(),
+            keys: None,
         }
     }
 
@@ -198,6 +200,7 @@ impl Control {
                 (self.hello, self.caches) = (Some((self.next_number, Box::new(hello))), caches);
                 return asked;
             }
+            Message::Keys(keys) => self.keys = Some(*keys),
             Message::DeviceChanged { request_id, reply } => _ = self.send(request_id, *reply),
             Message::VolumeFlushed { request_id, result } => {
                 self.send(
@@ -412,6 +415,7 @@ impl Control {
             if let Body::Status(status) = &mut body {
                 self.add_sessions(status);
                 status.caches.clone_from(&self.caches);
+                status.keys.clone_from(&self.keys);
             }
             self.send(asked.request_id.unwrap_or(0), body);
         }
@@ -497,6 +501,7 @@ fn add_status(all: &mut proto::DataStatus, one: proto::DataStatus) {
     all.scrub_bytes += one.scrub_bytes;
     all.scrubs_running.extend(one.scrubs_running);
     all.missing_fragments.extend(one.missing_fragments);
+    all.damage.extend(one.damage);
     all.scrubs_ended.extend(one.scrubs_ended);
     all.written_volumes.extend(one.written_volumes);
     all.vhost_volumes.extend(one.vhost_volumes);

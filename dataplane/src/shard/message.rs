@@ -109,6 +109,8 @@ pub enum Message {
     StoresOpen(Box<Handover>),
     /// To shard 0: every shard has its stores, or the devices have changed since.
     Devices(Box<DeviceNews>),
+    /// To shard 0: whether the key command would open the stores again.
+    Keys(Box<proto::KeyStatus>),
     /// To shard 0, from the thread of the devices, like the next messages to any shard.
     DeviceChanged {
         request_id: u64,

@@ -135,6 +135,7 @@ impl Shard {
             slow_members: replication.slow_members.iter().map(slow).collect(),
             scrub_bytes: replication.counters.scrub_bytes,
             missing_fragments: replication.missing_fragments.iter().map(missing_message).collect(),
+            damage: replication.damage.clone(),
             scrubs_running: scrubs.running.iter().map(scrub_report).collect(),
             scrubs_ended: scrubs.outcomes.iter().map(scrub_report).collect(),
             written_volumes: written.into_iter().filter(is_open_elsewhere).map(|volume| volume.0).collect(),

@@ -291,7 +291,7 @@ fn grow(capacity: &Region, pool: &'static BufferPool) {
 /// Opening a store makes its last writes stable. If that fails, they may be missing at the next start.
 pub(super) fn may_lack_writes(opened: &Result<(Store, Recovered), OpenError>) -> bool {
     match opened {
-        Ok((_, recovered)) => recovered.lost_end,
+        Ok((_, recovered)) => recovered.lost_end || recovered.is_damage_new,
         Err(error) => matches!(error, OpenError::Device(FormatError::Device(_))),
     }
 }

@@ -552,6 +552,7 @@ impl Shard {
             Message::Extended(store) => self.driver.store_mut(store).on_format_3(),
             Message::StatusDue
             | Message::Devices(_)
+            | Message::Keys(_)
             | Message::DeviceChanged { .. }
             | Message::VolumeFlushed { .. }
             | Message::Open { .. }

@@ -93,6 +93,8 @@ pub struct Recovered {
     /// Records are missing that were written but never flushed.
     /// Lost records are normal after a power loss. Without a power loss, the device has lost them.
     pub lost_end: bool,
+    /// This start has found the damage, and not an earlier one.
+    pub is_damage_new: bool,
 }
 
 impl Recovered {
@@ -505,7 +507,7 @@ impl<'a> Recovery<'a> {
         }
         store.units.assume_released();
         store.options.discards = discards;
-        Ok((store, Recovered { groups: recovered, damaged, lost_end }))
+        Ok((store, Recovered { groups: recovered, damaged, lost_end, is_damage_new: lost }))
     }
 
     /// Zeroes invalid and contradicting halves, so that no later recovery uses them.

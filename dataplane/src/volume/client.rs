@@ -30,7 +30,7 @@ use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Epoch, FencingToken, GroupId, NodeId, PoolId, ShardIndex, VolumeHandle, VolumeId};
 use xsan_protocol::limits::{FRAME_DATA_MAX, IO_TIMEOUT};
-use xsan_protocol::map::{Access, ClusterMap, Durability, Volume};
+use xsan_protocol::map::{Access, ClusterMap, Durability, Node, Volume};
 use xsan_protocol::objects::is_internal;
 use xsan_protocol::units::BLOCK_SIZE;
 
@@ -343,7 +343,18 @@ impl VolumeClient {
             }
         }
         tracing::warn!(cause = %code, seconds = IO_TIMEOUT.as_secs(), "a request timed out");
-        Err(Code::Timeout)
+        let is_lost = code == Code::ChecksumMismatch && self.has_all_replicas(context);
+        Err(if is_lost { Code::PagesLost } else { Code::Timeout })
+    }
+
+    /// Whether no replica of the volume is away. Otherwise that one may have intact pages, and guests should wait for it.
+    fn has_all_replicas(&self, context: &Context) -> bool {
+        let map = self.transport.map();
+        let has_stores = |node: &&Node| node.data.as_ref().is_some_and(|data| !data.stores.is_empty());
+        let nodes = map.nodes.values().filter(has_stores).count();
+        self.pools(context).iter().filter_map(|pool| map.pools.get(pool)).all(|pool| {
+            pool.groups().all(|id| map.groups[&id].acting().count() >= nodes.min(pool.replica_count.into()))
+        })
     }
 
     /// Carries out all `operations`, at most `parts_max` at once.

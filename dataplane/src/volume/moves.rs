@@ -73,7 +73,7 @@ impl VolumeClient {
     /// # Errors
     /// - 304 `VolumeNotFound`: the volume was deleted.
     /// - 365 `StoreDataLost`: it is that of an object store or file system, and the block would read as zeroes.
-    /// - 218 `BlocksLost`: the same for a volume with a code.
+    /// - 218 `BlocksLost`: the block is lost, and no operator has accepted that.
     pub(super) fn locate(&self, context: &Context, operation: &mut GroupOperation) -> Result<Route, Code> {
         let key = operation.key().expect("a flush has no block");
         let map = self.transport.map();
@@ -81,10 +81,13 @@ impl VolumeClient {
         let route = self.moved.locate(&map, volume, key.index);
         let is_of_store = is_internal(&volume.name);
         // A store can still free space, so that objects and files can be deleted.
-        if (volume.has_lost_blocks || is_of_store && !matches!(operation, GroupOperation::Zero { .. }))
-            && map.was_emptied(volume, key.index, is_of_store || route.lineage != volume.lineage)
-        {
-            return Err(if is_of_store { Code::StoreDataLost } else { Code::BlocksLost });
+        let is_checked = !is_of_store || !matches!(operation, GroupOperation::Zero { .. });
+        let may_have_moved = is_of_store || route.lineage != volume.lineage;
+        if is_checked && is_of_store && map.was_emptied(volume, key.index, may_have_moved) {
+            return Err(Code::StoreDataLost);
+        }
+        if is_checked && map.refuses_block(volume, key.index, may_have_moved) {
+            return Err(Code::BlocksLost);
         }
         operation.set_lineage(route.lineage);
         Ok(route)

@@ -469,6 +469,7 @@ impl TryFrom<proto::Volume> for Volume {
             cold_after_ms: volume.cold_after_ms,
             was_compressed: volume.was_compressed,
             has_lost_blocks: volume.has_lost_blocks,
+            lost_groups: volume.lost_groups.into_iter().map(GroupId).collect(),
             compression: Compression::from_message(volume.compression)
                 .ok_or(MapError { field: "volumes.compression", entry })?,
             priority: Priority::from_message(volume.priority)
@@ -509,6 +510,7 @@ impl From<&Volume> for proto::Volume {
             cold_after_ms: volume.cold_after_ms,
             was_compressed: volume.was_compressed,
             has_lost_blocks: volume.has_lost_blocks,
+            lost_groups: volume.lost_groups.iter().map(|group| group.0).collect(),
             compression: volume.compression.to_message(),
             priority: volume.priority.to_message(),
         }

@@ -110,10 +110,13 @@ fn hard_disks_behind_one_ssd_compress_cache_and_show_no_plain_text() -> Result<(
     }
     write_keys(&data_dir, "2");
     cluster.cli(&["device", "rekey", "node-001"])?.refused_with(&[Code::KeyWrong], &["node-001"])?;
+    cluster.wait_finding("KEY_UNUSABLE", "node-001", true)?;
+    ensure!(cluster.cli(&["node", "safe-to-stop", "node-001"])?.exit_code == Some(1));
 
     // The old key is no longer needed after a rotation.
     cluster.nodes().iter().for_each(|node| write_keys(&node.data_dir, "21"));
     cluster.run("device rekey")?;
+    cluster.wait_finding("KEY_UNUSABLE", "", false)?;
     cluster.nodes().iter().for_each(|node| write_keys(&node.data_dir, "2"));
     cluster.kill_all()?;
     for (node, name) in cluster.nodes().iter().flat_map(|node| DEVICES.map(|name| (node, name))) {

@@ -187,12 +187,15 @@ fn data_of_a_node_that_was_given_up_is_not_passed_off_as_whole() {
     let failed = objects.iter().map(get).find(|answer| answer.exit_code != Some(0) || answer.stdout != text);
     failed.unwrap().refused_with(&[Code::StoreDataLost], &["bucket delete --lost"]).unwrap();
     let refused = cluster.cli(&Vec::from_iter(backup.split(' ').skip(1))).unwrap();
-    refused.refused_with(&[Code::ContentDiffers], &["has lost data", "--full"]).unwrap();
+    refused.refused_with(&[Code::BlocksLost], &["accept-loss"]).unwrap();
     assert_eq!(
         [kept, "vm"]
             .map(|name| cluster.cli_json(&["volume", "info", name]).unwrap()["has_lost_data"] == true),
         [false, true]
     );
+    cluster.run("volume accept-loss vm --yes").unwrap();
+    let refused = cluster.cli(&Vec::from_iter(backup.split(' ').skip(1))).unwrap();
+    refused.refused_with(&[Code::ContentDiffers], &["has lost data", "--full"]).unwrap();
     assert!(cluster.run(&format!("{backup} --full")).unwrap().contains(r#""base": null"#));
     let refused = cluster.cli(&["bucket", "create", "more", "--policy", "one"]).unwrap();
     refused.refused_with(&[Code::StoreDataLost], &["--store"]).unwrap();

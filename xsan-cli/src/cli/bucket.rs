@@ -7,7 +7,9 @@ use xsan_client::{ControlClient, ObjectClient};
 use xsan_nodekit::output::note;
 use xsan_nodekit::size::Amount;
 use xsan_protocol::error::Retry;
-use xsan_protocol::proto::{self, BucketStatus, BucketUsage, CreateBucketRequest, ObjectStoreStatus};
+use xsan_protocol::proto::{
+    self, BucketStatus, BucketUsage, CreateBucketRequest, ObjectStoreStatus, StoreKind,
+};
 
 use super::store::{self, PolicyOptions};
 use super::{NoQuestion, cold};
@@ -41,6 +43,16 @@ pub enum BucketCommand {
     Info {
         /// Name of the bucket
         name: String,
+    },
+    /// Let the object store of a bucket go on after all replicas of some of its groups were damaged
+    #[command(
+        after_help = "Example:\n  xsan-cli bucket accept-loss photos\n\nSome content may then be missing, older, or zeroes."
+    )]
+    AcceptLoss {
+        /// Name of the bucket
+        name: String,
+        #[command(flatten)]
+        options: super::loss::AcceptOptions,
     },
     /// Give the object store of a bucket another policy
     #[command(after_help = "Examples:\n  xsan-cli bucket set photos --policy gold --dry-run\n  \
@@ -101,6 +113,9 @@ pub async fn run(client: &ControlClient, command: BucketCommand, as_json: bool) 
         BucketCommand::List => {
             let buckets: Vec<_> = client.list_buckets().await?.iter().map(BucketView::of).collect();
             Ok(if as_json { json(buckets) } else { list(buckets) })
+        }
+        BucketCommand::AcceptLoss { name, options } => {
+            super::loss::accept(client, Some(StoreKind::Objects), &name, &options, as_json).await
         }
         BucketCommand::Info { name } => {
             let status = client.get_bucket(&name).await.about("bucket", &name)?;

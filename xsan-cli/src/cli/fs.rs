@@ -41,6 +41,16 @@ pub enum FsCommand {
         /// Name of the file system
         name: String,
     },
+    /// Let a file system go on after all replicas of some of its groups were damaged
+    #[command(
+        after_help = "Example:\n  xsan-cli fs accept-loss home\n\nSome content may then be missing, older, or zeroes."
+    )]
+    AcceptLoss {
+        /// Name of the file system
+        name: String,
+        #[command(flatten)]
+        options: super::loss::AcceptOptions,
+    },
     /// Give a file system another policy
     #[command(after_help = "Examples:\n  xsan-cli fs set home --policy gold --dry-run\n  \
         xsan-cli fs set home --policy gold\n\n\
@@ -83,6 +93,9 @@ pub async fn run(client: &ControlClient, command: FsCommand, as_json: bool) -> R
                 false if stores.is_empty() => String::from("no file systems"),
                 false => list(&stores),
             })
+        }
+        FsCommand::AcceptLoss { name, options } => {
+            super::loss::accept(client, Some(StoreKind::Files), &name, &options, as_json).await
         }
         FsCommand::Info { name } => describe(client, &name, as_json).await,
         FsCommand::Set { name, options } => {

@@ -7,15 +7,19 @@ use xsan_protocol::error::Code;
 use xsan_protocol::health::Check;
 use xsan_protocol::proto::{Event, Finding, ListEventsReply};
 
+use super::wait::WaitOption;
 use crate::failure::{Failure, Shown};
 use crate::text::{Text, table, time};
 
 /// Runs `health`. The exit code is the highest severity.
-pub async fn run_health(client: &ControlClient, as_json: bool) -> Result<Shown, Failure> {
-    let found = client.health().await?;
-    let text =
-        if as_json { json(Vec::from_iter(found.iter().map(FindingView::of))) } else { findings(&found) };
-    Ok(Shown { text, exit_code: severity(&found) as u8 })
+pub async fn run_health(client: &ControlClient, wait: &WaitOption, as_json: bool) -> Result<Shown, Failure> {
+    wait.until_done(async || {
+        let found = client.health().await?;
+        let text =
+            if as_json { json(Vec::from_iter(found.iter().map(FindingView::of))) } else { findings(&found) };
+        Ok(Shown { text, exit_code: severity(&found) as u8 })
+    })
+    .await
 }
 
 /// Runs `events`.

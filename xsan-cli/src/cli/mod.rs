@@ -25,6 +25,7 @@ pub(crate) mod image;
 mod job;
 mod key;
 mod libvirt;
+mod loss;
 mod missing;
 mod node;
 mod object;
@@ -47,6 +48,7 @@ mod user;
 mod values;
 mod vm;
 mod volume;
+mod wait;
 
 use crate::connection::{Connection, completion, parse};
 use crate::failure::{Failure, Shown, block_on, finish};
@@ -220,9 +222,9 @@ pub enum Command {
     Page(page::PageOptions),
     /// List problems and notices, the highest severity first. The exit code is the highest severity
     #[command(
-        after_help = "Examples:\n  xsan-cli health\n  xsan-cli --json health\n\nExit codes: 0 no finding or info, 1 warning, 2 error.\nAll findings: docs/health.md"
+        after_help = "Examples:\n  xsan-cli health\n  xsan-cli --json health\n  xsan-cli health --wait=30min\n\nExit codes: 0 no finding or info, 1 warning, 2 error.\nAll findings: docs/health.md"
     )]
-    Health,
+    Health(wait::WaitOption),
     /// List recent events, for example nodes that went down
     #[command(after_help = "Example:\n  xsan-cli events")]
     Events,
@@ -284,7 +286,7 @@ async fn run(args: Args) -> Result<Shown, Failure> {
         Command::Backup { command } => return backup::run(client, command, as_json).await,
         Command::Top(options) => top::run(client, options, as_json).await?,
         Command::Page(options) => page::run(client, options, as_json).await?,
-        Command::Health => return health::run_health(client, as_json).await,
+        Command::Health(wait) => return health::run_health(client, &wait, as_json).await,
         Command::Events => health::run_events(client, as_json).await?,
         Command::Completion { .. } => unreachable!("`main` handles completion"),
     };

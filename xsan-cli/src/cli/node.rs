@@ -8,6 +8,7 @@ use xsan_nodekit::{exit, size};
 use xsan_protocol::placement::DEFAULT_FAILURE_DOMAIN;
 use xsan_protocol::proto::{NodePlan, PlanJoinRequest, SetMaintenanceRequest, Voting};
 
+use super::wait::WaitOption;
 use crate::failure::{About, Failure, Shown};
 use crate::text::count;
 
@@ -41,6 +42,17 @@ pub enum NodeCommand {
         /// Change nothing. Only show the expected effect
         #[arg(long)]
         dry_run: bool,
+    },
+    /// Check that the cluster would serve all its data without a node. The exit code is 0 only if that is sure
+    #[command(
+        after_help = "Examples:\n  xsan-cli node safe-to-stop node-003\n  xsan-cli node safe-to-stop node-003 --wait 1h\n\n\
+        The answer holds for one node. Before the next one, ask again."
+    )]
+    SafeToStop {
+        /// Name of the node, or its number
+        id: String,
+        #[command(flatten)]
+        wait: WaitOption,
     },
     /// Choose whether a node should be one of the voters, whose majority the cluster needs
     #[command(
@@ -137,6 +149,14 @@ pub async fn run(client: &ControlClient, command: NodeCommand, as_json: bool) ->
         NodeCommand::Maintenance { id, state, force, dry_run } => {
             return maintenance(client, id, state, force, dry_run, as_json).await;
         }
+        NodeCommand::SafeToStop { id, wait } => {
+            let ask = async || {
+                let plan = client.plan_stop(&id).await.about("node", &id)?;
+                let shown = dry_run(&plan, as_json);
+                Ok(if as_json { shown } else { Shown { text: show::stop(&plan), ..shown } })
+            };
+            return wait.until_done(ask).await;
+        }
         NodeCommand::Join { capacity: capacity_bytes, failure_domain, dry_run: _ } => {
             let plan = client.plan_join(PlanJoinRequest { capacity_bytes, failure_domain }).await?;
             return Ok(dry_run(&plan, as_json));
@@ -181,7 +201,8 @@ async fn maintenance(
         };
         let held = if plan.keeper_groups == 0 { "replicas" } else { "replicas and fragments" };
         format!(
-            "node {name} is in maintenance; {leads}, and its {held} are not rebuilt elsewhere while it is down"
+            "node {name} is in maintenance; {leads}, and its {held} are not rebuilt elsewhere while it is down{}",
+            show::open_volumes(&plan)
         )
     } else {
         format!("node {name} is no longer in maintenance")

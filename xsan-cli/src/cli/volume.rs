@@ -150,10 +150,21 @@ pub enum VolumeCommand {
     },
     /// Show which parts of a volume or snapshot may be unreadable, because replicas or fragments are down or damaged
     #[command(after_help = "Example:\n  xsan-cli volume missing vm-1\n\n\
-        Parts are shown in steps of 4 MiB, also if they were never written. Only a deep scrub finds all damage.")]
+        Groups count with all their blocks of 4 MiB, also those that were never written. Only a deep scrub finds all damage.")]
     Missing {
         #[command(flatten)]
         name: VolumeName,
+    },
+    /// Go on without the data that a volume has lost. Its ranges then read as zeroes, or as older data
+    #[command(
+        after_help = "Examples:\n  xsan-cli volume accept-loss vm-1 --dry-run\n  xsan-cli volume accept-loss vm-1\n\n\
+        It also holds for the snapshots of the volume, but not for its clones. Check the file systems in it afterwards."
+    )]
+    AcceptLoss {
+        #[command(flatten)]
+        name: VolumeName,
+        #[command(flatten)]
+        options: super::loss::AcceptOptions,
     },
     /// Show which parts of a volume have changed since a snapshot
     #[command(after_help = "Examples:\n  xsan-cli volume diff vm-1 --from monday --to tuesday\n  \
@@ -409,6 +420,9 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
         VolumeCommand::Flatten { name } => {
             let volume = client.flatten_volume(name.get()).await.about("volume", name.get())?;
             Ok(describe_changed(client, &volume, as_json, "detached from its snapshot").await)
+        }
+        VolumeCommand::AcceptLoss { name, options } => {
+            super::loss::accept(client, None, name.get(), &options, as_json).await
         }
         VolumeCommand::Missing { name } => super::missing::run(client, name.get(), as_json).await,
         VolumeCommand::Diff { name, from, to } => {

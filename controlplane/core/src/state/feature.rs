@@ -27,6 +27,9 @@ impl ClusterState {
         if !self.map.nodes.keys().map(|node| &node.0).eq(&command.nodes) {
             return Err(StateError::NodesChanged);
         }
+        if self.feature_level() < FeatureLevel::GUARDS && level >= FeatureLevel::GUARDS {
+            self.record_earlier_losses(touched);
+        }
         self.map.feature_level = level;
         touched.settings = true;
         Ok(Reply::Done)

@@ -25,13 +25,14 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         let mut changed = 0;
         let mut refused = 0;
-        let mut emptied = BTreeSet::new();
+        let (mut emptied, mut damaged) = (BTreeSet::new(), BTreeSet::new());
         for change in command.changes.iter().map(GroupChange::from) {
-            let empties = self.empties(&change);
+            let (empties, leaves_damaged) = (self.empties(&change), self.leaves_only_damaged(&change));
             match self.reconfigure_one(&change, touched) {
                 Ok(true) => {
                     changed += 1;
                     emptied.extend(empties.then_some(change.group));
+                    damaged.extend((leaves_damaged && !empties).then_some(change.group));
                 }
                 Ok(false) => refused += 1,
                 Err(error) => {
@@ -42,6 +43,7 @@ impl ClusterState {
             }
         }
         self.on_emptied(&emptied, touched);
+        self.on_incomplete(&damaged, touched);
         Ok(Reply::Groups { changed, refused })
     }
 

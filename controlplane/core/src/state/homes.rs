@@ -74,7 +74,10 @@ impl ClusterState {
     pub fn writers_pool(&self, lineage: Lineage) -> Option<Pool> {
         let pool = &self.map.pools[&self.volumes_of(lineage).next()?.pool];
         let may_move = |volume: &Volume| {
-            self.wants_home(volume) && volume.erasing_since.is_none() && !volume.has_lost_blocks
+            self.wants_home(volume)
+                && volume.erasing_since.is_none()
+                && !volume.has_lost_blocks
+                && volume.lost_groups.is_empty()
         };
         if self.is_in_move(lineage) || !self.volumes_of(lineage).all(may_move) {
             return None;

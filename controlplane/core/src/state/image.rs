@@ -261,6 +261,7 @@ impl ClusterState {
             last_light_scrub: scrubs.last_light,
             last_deep_scrub: scrubs.last_deep,
             scrub_wish: scrubs.request,
+            damage: self.damage(id).to_vec(),
         })
     }
 
@@ -382,6 +383,7 @@ impl ClusterState {
             request: record.scrub_wish,
         };
         self.set_scrubs(group.id, scrubs);
+        self.set_damage(group.id, &record.damage);
         self.primary_since.insert(group.id, MapVersion(record.primary_since));
         self.map.groups.insert(group.id, group);
         Ok(())

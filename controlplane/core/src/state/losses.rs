@@ -1,21 +1,27 @@
-//! The consequences of a group that continues without its data, because the operator has given up its last holder.
+//! The records of lost data.
 //!
-//! - A volume reads zeroes there. Its snapshots get new content ids, so that no backup builds on their old content.
-//! - An object store or file system must not return such zeroes. Its gateways refuse these blocks for good.
-//! - The same holds for a volume with a code. Its lost fragments give errors, so its lost stubs must too.
+//! A group is *emptied* when the operator gives up its last holder. It also loses data if all its replicas are damaged.
+//! - Gateways refuse the blocks that volumes have in such a group, until an operator accepts the loss for a volume.
+//!   Below feature level `GUARDS` they do so only for volumes with a code, and for good.
+//! - An object store or file system refuses the blocks of an emptied group for good.
+//! - Snapshots get new content ids, so that no backup builds on their old content.
 //!
-//! Invariant: no move of a lineage with refused blocks advances. Its new groups would not know which blocks are lost.
+//! Primaries find single pages that nothing can repair. Their reads fail anyway, so the record only names them.
+//!
+//! Invariants
+//! - The commit that lets a group go on also refuses its blocks. So no gateway can read them in between.
+//! - No move of a lineage with refused blocks advances. Its new groups would not know which blocks are lost.
+//! - A volume and its snapshots have the same lost groups, so a rollback changes nothing.
 
 use std::collections::BTreeSet;
 
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{BlockIndex, GroupId, Lineage, PoolId, VolumeId};
-use xsan_protocol::map::{Member, Pool, Volume};
+use xsan_protocol::ids::{BootId, GroupId, Lineage, PoolId, VolumeId};
+use xsan_protocol::map::{Member, Volume, add_lost_pages};
 use xsan_protocol::objects::{is_internal, volume_label};
-use xsan_protocol::proto::ObjectStore;
-use xsan_protocol::units::BLOCK_SIZE;
+use xsan_protocol::proto::{LostPages, ObjectStore};
 
-use super::command::GroupChange;
+use super::command::{AcceptLoss, GroupChange, RecordDamage, Reply};
 use super::error::StateError;
 use super::{ClusterState, Departure, Touched};
 
@@ -32,28 +38,30 @@ impl ClusterState {
             && !group.holders().chain(group.newcomers()).any(acts)
     }
 
+    /// Whether a change lets the group go on with stores that have all lost records, or are older copies.
+    pub(super) fn leaves_only_damaged(&self, change: &GroupChange) -> bool {
+        let Some(group) = self.map.groups.get(&change.group) else { return false };
+        self.feature_level() >= FeatureLevel::GUARDS
+            && !change.settle
+            && change.members.iter().all(|member| member.learner || member.damaged)
+            // A store without other replicas stays damaged for good. Only new damage marks its members with boot id 0.
+            && group.holders().any(|holder| holder.boot_id == BootId(0))
+    }
+
     pub(super) fn on_emptied(&mut self, groups: &BTreeSet<GroupId>, touched: &mut Touched) {
-        if groups.is_empty() {
-            return;
-        }
         let lineage_end = self.map.lineage_end;
         groups.iter().for_each(|id| self.map.groups[id].emptied_below = lineage_end);
-        let pools = BTreeSet::from_iter(groups.iter().map(|group| group.pool()));
-        let is_hit = |volume: &&Volume| {
-            self.map.pools_with_data(volume).any(|(pool, _)| pools.contains(&pool.id))
-                && self.map.groups_with_blocks(volume).is_none_or(|own| !own.is_disjoint(groups))
+        let hit = self.renew_content_ids(groups, touched);
+        let refuses = |volume: &&Volume| {
+            let has_code = self.map.pools_with_data(volume).any(|(pool, _)| pool.code.is_some());
+            !is_internal(&volume.name) && (has_code || self.feature_level() >= FeatureLevel::GUARDS)
         };
-        let hit = self.map.volumes.values().filter(is_hit);
-        let hit = Vec::from_iter(hit.map(|volume| (volume.id, volume.snapshot_of.is_some())));
-        let salt = self.next_version().0.rotate_left(32);
-        for (id, _) in hit.iter().filter(|(_, is_snapshot)| *is_snapshot) {
-            let private = self.volumes.entry(*id).or_default();
-            *if private.content_id == 0 { &mut private.request } else { &mut private.content_id } ^= salt;
-            touched.volumes.insert(*id);
+        let refusing = hit.iter().map(|id| &self.map.volumes[id]).filter(refuses);
+        for lineage in BTreeSet::from_iter(refusing.map(|volume| volume.lineage)) {
+            self.refuse_blocks(lineage, groups, touched);
         }
-        hit.iter().for_each(|(id, _)| self.maybe_refuse_blocks(*id, groups, touched));
         let has_lost = |store: &ObjectStore| {
-            hit.iter().any(|(id, _)| [store.metadata_volume, store.data_volume].contains(&id.0))
+            hit.iter().any(|id| [store.metadata_volume, store.data_volume].contains(&id.0))
         };
         if self.catalog.stores.iter().any(has_lost) {
             let stores = &mut self.change_catalog(touched).stores;
@@ -61,29 +69,131 @@ impl ClusterState {
         }
     }
 
-    /// Marks the lineage of a volume with a code, if one of these groups has a block of it.
-    fn maybe_refuse_blocks(&mut self, id: VolumeId, groups: &BTreeSet<GroupId>, touched: &mut Touched) {
-        let volume = &self.map.volumes[&id];
-        let blocks = u32::try_from(volume.size_bytes.div_ceil(BLOCK_SIZE as u64)).unwrap_or(u32::MAX);
-        // Blocks are spread evenly, so the search ends soon in a pool that has such a group.
-        let has_lost = |(pool, lineage): (&Pool, Lineage)| {
-            groups.iter().any(|group| group.pool() == pool.id)
-                && (0..blocks).any(|block| groups.contains(&pool.group_of(lineage, BlockIndex(block))))
-        };
-        if is_internal(&volume.name)
-            || volume.has_lost_blocks
-            || self.map.pools_with_data(volume).all(|(pool, _)| pool.code.is_none())
-            || !self.map.pools_with_data(volume).any(has_lost)
-        {
-            return;
+    /// Refuses the blocks of groups that go on with a part of their data, also those of object stores and file systems.
+    pub(super) fn on_incomplete(&mut self, groups: &BTreeSet<GroupId>, touched: &mut Touched) {
+        let hit = self.renew_content_ids(groups, touched);
+        for lineage in BTreeSet::from_iter(hit.iter().map(|id| self.map.volumes[id].lineage)) {
+            self.refuse_blocks(lineage, groups, touched);
         }
-        for id in Vec::from_iter(self.map.volumes.of_lineage(volume.lineage).map(|volume| volume.id)) {
-            self.map.volumes[&id].has_lost_blocks = true;
+    }
+
+    /// Returns the volumes and snapshots that may have blocks in these groups, and changes the content ids of the latter.
+    fn renew_content_ids(&mut self, groups: &BTreeSet<GroupId>, touched: &mut Touched) -> Vec<VolumeId> {
+        if groups.is_empty() {
+            return Vec::new();
+        }
+        let pools = BTreeSet::from_iter(groups.iter().map(|group| group.pool()));
+        let is_hit = |volume: &&Volume| {
+            self.map.pools_with_data(volume).any(|(pool, _)| pools.contains(&pool.id))
+                && self.map.groups_with_blocks(volume).is_none_or(|own| !own.is_disjoint(groups))
+        };
+        let hit = Vec::from_iter(self.map.volumes.values().filter(is_hit).map(|volume| volume.id));
+        let salt = self.next_version().0.rotate_left(32);
+        for id in hit.iter().filter(|id| self.map.volumes[id].snapshot_of.is_some()) {
+            let private = self.volumes.entry(*id).or_default();
+            *if private.content_id == 0 { &mut private.request } else { &mut private.content_id } ^= salt;
+            touched.volumes.insert(*id);
+        }
+        hit
+    }
+
+    /// Returns those of `groups` that have blocks of a lineage. At level `GUARDS`, one that no client has opened has none.
+    fn groups_of_lineage(&self, lineage: Lineage, groups: &BTreeSet<GroupId>) -> BTreeSet<GroupId> {
+        let largest = self.map.volumes.of_lineage(lineage).max_by_key(|volume| volume.size_bytes);
+        let is_unopened = |volume: &Volume| self.volumes.get(&volume.id).is_some_and(|own| own.is_unopened);
+        let is_empty =
+            self.feature_level() >= FeatureLevel::GUARDS && self.volumes_of(lineage).all(is_unopened);
+        let largest = largest.filter(|_| !is_empty);
+        largest.map(|volume| self.map.groups_among(volume, volume.size_bytes, groups)).unwrap_or_default()
+    }
+
+    fn refuse_blocks(&mut self, lineage: Lineage, groups: &BTreeSet<GroupId>, touched: &mut Touched) {
+        let lost = self.groups_of_lineage(lineage, groups);
+        let has_record = self.feature_level() >= FeatureLevel::GUARDS;
+        let ids = self.map.volumes.of_lineage(lineage).map(|volume| volume.id).filter(|_| !lost.is_empty());
+        for id in Vec::from_iter(ids) {
+            let volume = &mut self.map.volumes[&id];
+            if has_record {
+                volume.lost_groups = Vec::from_iter(&lost | &volume.lost_groups.iter().copied().collect());
+            } else if volume.has_lost_blocks {
+                continue;
+            }
+            volume.has_lost_blocks = true;
             touched.volumes.insert(id);
         }
     }
 
-    /// Whether gateways refuse the blocks that the lineage had in emptied groups.
+    /// Records the losses from before level `GUARDS`. Blocks that have served since then keep serving.
+    pub(super) fn record_earlier_losses(&mut self, touched: &mut Touched) {
+        if self.map.groups.values().all(|group| group.emptied_below.0 == 0) {
+            return;
+        }
+        let volumes = self.map.volumes.values().filter(|volume| !is_internal(&volume.name));
+        for lineage in BTreeSet::from_iter(volumes.map(|volume| volume.lineage)) {
+            let ids = Vec::from_iter(self.map.volumes.of_lineage(lineage).map(|volume| volume.id));
+            let lost = self.groups_of_lineage(lineage, &self.map.emptied_groups(&self.map.volumes[&ids[0]]));
+            for id in ids {
+                let volume = &mut self.map.volumes[&id];
+                if volume.has_lost_blocks || !lost.is_empty() {
+                    volume.lost_groups = lost.iter().copied().collect();
+                    volume.has_lost_blocks &= !lost.is_empty();
+                    touched.volumes.insert(id);
+                }
+            }
+        }
+    }
+
+    /// Lets volumes and their snapshots use the blocks of these groups again.
+    pub(super) fn accept_loss(
+        &mut self,
+        accept: &AcceptLoss,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        for id in accept.volumes.iter().copied().map(VolumeId) {
+            self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
+            for id in Vec::from_iter(self.snapshots_of(id).map(|snapshot| snapshot.id).chain([id])) {
+                if self.map.volumes[&id].lost_groups.iter().any(|group| accept.groups.contains(&group.0)) {
+                    let volume = &mut self.map.volumes[&id];
+                    volume.lost_groups.retain(|group| !accept.groups.contains(&group.0));
+                    volume.has_lost_blocks &= !volume.lost_groups.is_empty();
+                    touched.volumes.insert(id);
+                }
+            }
+        }
+        Ok(Reply::Done)
+    }
+
+    /// The pages of a group that nothing can repair, as its primaries have reported them.
+    pub fn damage(&self, group: GroupId) -> &[LostPages] {
+        self.damage.get(&group).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn set_damage(&mut self, group: GroupId, blocks: &[LostPages]) {
+        let mut list = Vec::new();
+        blocks.iter().for_each(|pages| add_lost_pages(&mut list, *pages));
+        if list.is_empty() {
+            self.damage.remove(&group);
+        } else {
+            self.damage.insert(group, list);
+        }
+    }
+
+    pub(super) fn record_damage(
+        &mut self,
+        record: &RecordDamage,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        for one in &record.groups {
+            let group = GroupId(one.group);
+            if self.map.groups.contains_key(&group) && self.damage(group) != one.blocks {
+                self.set_damage(group, &one.blocks);
+                touched.groups.insert(group);
+            }
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Whether gateways refuse the blocks that the lineage has lost.
     pub fn refuses_lost_blocks(&self, lineage: Lineage) -> bool {
         let lost = self.catalog.stores.iter().filter(|store| store.has_lost_data);
         let mut volumes = lost.flat_map(|store| [store.metadata_volume, store.data_volume]);
@@ -102,3 +212,6 @@ impl ClusterState {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests;

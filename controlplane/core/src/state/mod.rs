@@ -53,7 +53,7 @@ use xsan_protocol::map::{ClusterMap, Node, Pool, change_where};
 use xsan_protocol::placement::Candidate;
 use xsan_protocol::policy::Policy;
 use xsan_protocol::proto::{
-    Catalog, EarlierPolicy, FileOwner, Hold, LimitsChange, LogPosition, Roster, Voting,
+    Catalog, EarlierPolicy, FileOwner, Hold, LimitsChange, LogPosition, LostPages, Roster, Voting,
 };
 
 pub use settings::Settings;
@@ -79,6 +79,8 @@ pub struct ClusterState {
     /// Policies that operators created or changed, by the number of their record.
     policies: BTreeMap<u32, Policy>,
     scrubs: OrdMap<GroupId, GroupScrubs>,
+    /// Pages that nothing can repair. A group without such pages has no entry.
+    damage: OrdMap<GroupId, Vec<LostPages>>,
     /// Requests for snapshots that have not ended, oldest first.
     freezes: Vec<Freeze>,
     /// Opens of volumes that have to wait, oldest first.
@@ -111,6 +113,7 @@ impl Default for ClusterState {
             volumes: OrdMap::new(),
             policies: BTreeMap::new(),
             scrubs: OrdMap::new(),
+            damage: OrdMap::new(),
             freezes: Vec::new(),
             claims: Vec::new(),
             locks: OrdMap::new(),

@@ -63,8 +63,10 @@ impl ClusterState {
             self.reverse(volume.lineage, one, touched);
             return Ok(());
         }
-        if volume.has_lost_blocks {
-            return Err(StateError::BlocksLost { name: name() });
+        if let Some(lost) =
+            self.volumes_of(volume.lineage).find(|one| one.has_lost_blocks || !one.lost_groups.is_empty())
+        {
+            return Err(StateError::BlocksLost { name: lost.name.clone() });
         }
         self.volumes_of(volume.lineage).try_for_each(|one| match one.erasing_since {
             Some(_) => Err(StateError::VolumeErasing { name: one.name.clone() }),

@@ -96,6 +96,7 @@ impl ClusterState {
             cold_after_ms: 0,
             was_compressed: false,
             has_lost_blocks: false,
+            lost_groups: Vec::new(),
         };
         self.map.volumes.insert(id, volume.clone());
         self.volumes.insert(
@@ -215,6 +216,7 @@ impl ClusterState {
         for group in self.map.remove_pool(pool) {
             self.primary_since.remove(&group);
             self.scrubs.remove(&group);
+            self.damage.remove(&group);
             touched.groups.insert(group);
             let damaged =
                 self.nodes.iter_mut().filter_map(|(id, node)| node.damaged.remove(&group).then_some(*id));

@@ -12,7 +12,7 @@ use xsan_protocol::map::{Member, Volume, bytes_for_moves};
 use super::super::footprint::Footprints;
 use super::super::status::{self, Wanted};
 use super::super::usage::{Stored, Usage};
-use super::super::{devices, fit, missing, moves, plans, sample};
+use super::super::{devices, fit, missing, moves, plans, sample, stops};
 use super::*;
 
 const GIB: u64 = 1 << 30;
@@ -163,7 +163,7 @@ fn maintenance_waits_for_incomplete_keepers() {
     let node = &state.map().nodes[&first_group(&state).keepers[5].node];
     let request = proto::SetMaintenanceRequest { on: true, ..Default::default() };
     let refusal =
-        |positions| plans::maintenance(&with_missing(&state, positions, vec![]), node, &request).refusal;
+        |positions| stops::maintenance(&with_missing(&state, positions, vec![]), node, &request).refusal;
     assert_eq!(refusal(0b10_0001), None);
     assert_eq!(refusal(0b11).map(|refusal| refusal.code), Some(Code::MaintenanceStopsIo));
 }
@@ -413,7 +413,7 @@ fn the_blocks_of_an_emptied_group_with_a_code_stay_lost() {
     let change = GroupChange { group: id, expected, primary, members: vec![heir], settle: false };
     let (reply, _) = state.apply(&Command::ReconfigureGroups([change].into_iter().collect()));
     assert!(vm(&state).has_lost_blocks && state.refuses_lost_blocks(vm(&state).lineage), "{reply:?}");
-    assert_eq!(losses(&survey(&state, &[]))[&vm(&state).lineage], [id]);
+    assert_eq!(vm(&state).lost_groups, [id]);
     let back = SetPolicy { volume: vm(&state).id.0, policy: "default".into(), related: true };
     let (reply, _) = state.apply(&Command::SetPolicy(back));
     assert!(matches!(&reply, Reply::Refused(refusal) if refusal.code == Code::BlocksLost), "{reply:?}");

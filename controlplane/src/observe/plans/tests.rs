@@ -88,6 +88,16 @@ fn only_copies_on_a_dead_node_are_reported_and_a_live_node_cannot_be_lost() {
     assert!(groups_held_alone(&copied, NodeId(2)).is_empty());
 }
 
+/// Node 3 had left the groups before node 2 died. Its removal promised a live copy of every group.
+#[test]
+fn a_forced_removal_names_the_groups_that_wait_for_another_dead_node() {
+    let survey = survey(&state(3, 1), answers(3, &[2, 3]));
+    let request = proto::RemoveNodeRequest { force: true, ..Default::default() };
+    let plan = removal(&survey, node(&survey, 3), &request).plan;
+    assert_eq!(plan.groups_waiting as usize, groups_held_alone(&survey, NodeId(2)).len());
+    assert_eq!((plan.nodes_awaited, plan.volumes_in_doubt), (vec!["n2".to_owned()], vec!["vm".to_owned()]));
+}
+
 /// Node 2 has just joined a group of node 1 and may not be complete yet.
 /// The plan looked only at acting members and reported that nothing would be lost.
 #[test]

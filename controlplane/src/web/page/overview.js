@@ -12,11 +12,13 @@ function verdict({ groups, findings, leader, resync, isStale }) {
   const part = (number) => `${number} of ${count(groups.total, 'group')}`;
   if (isStale) return ['warning', 'Unknown: this node does not answer', 'Open the page of another node.'];
   if (has('STORE_DATA_LOST')) return ['error', 'Some data is lost', 'An object store or file system had its only copy on a node that was given up.'];
+  if (has('DATA_LOST')) return ['error', 'Some data is lost', 'All replicas of some data were given up or are damaged.'];
   if (has('COLD_DATA_LOST')) return ['error', 'Some data is lost', 'Too few intact fragments of some cold data are left.'];
   if (!leader) return ['error', 'Unknown: the cluster has no leader', 'Too few voters are up, so all I/O waits. No stored data is changed.'];
   if (groups.inactive) return ['error', 'Some data cannot be reached', `${part(groups.inactive)} have too few replicas, so their I/O has stopped.`];
   if (groups.cold_unavailable) return ['error', 'Some data cannot be reached', `${part(groups.cold_unavailable)} have too few live keepers to read all cold data.`];
   if (has('SCRUB_ERRORS')) return ['error', 'Some data is damaged', 'A scrub has found pages that no replica can repair, or replicas that differ.'];
+  if (has('STATE_UNKNOWN')) return ['error', 'Unknown: a node does not report', 'It counts as up, but may have stopped. Stop no other node now.'];
   if (groups.degraded) {
     const risk = groups.at_risk ? ` One more failure stops ${part(groups.at_risk)}.` : '';
     const end = resync.left_ms ? ` The copies are complete in about ${duration(resync.left_ms)}.` : '';

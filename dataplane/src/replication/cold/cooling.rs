@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use xsan_protocol::ids::{BlockKey, Lineage, NodeId, Version};
 use xsan_protocol::mutation::Mutation;
+use xsan_protocol::units::PAGES_PER_BLOCK;
 
 use super::ages::{Notes, shortened};
 use super::audit::Audit;
@@ -258,6 +259,7 @@ impl Cooling {
             self.missing.lost_lineages = lineages.into_iter().take(LINEAGES_MAX).collect();
             self.missing.lost_units = lost_units;
         }
+        lost.iter().for_each(|key| work.primary.note_lost(*key, [0, PAGES_PER_BLOCK as u16 - 1]));
         for (key, keepers) in std::mem::replace(&mut self.unrepaired, audit.findings.unrepaired) {
             if keepers & silent != 0 && self.unrepaired.len() < SUSPECTS_MAX {
                 *self.unrepaired.entry(key).or_default() |= keepers & silent;

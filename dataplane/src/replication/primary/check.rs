@@ -151,7 +151,10 @@ impl Primary {
         let own = context.node();
         let Some(scrub) = &mut self.scrub else { return };
         if scrub.judge(&check, &now, own) {
+            let lost = if let Own::Read { lost, .. } = &check.own { &lost[..] } else { &[] };
             scrub.next_range();
+            let lost = lost.iter().filter(|page| !check.has_at_member(**page));
+            self.note_lost(check.key, lost.map(|page| check.pages.first + page));
         } else {
             scrub.resume_ns = context.now_ns + CHECK_AGAIN_NS;
         }

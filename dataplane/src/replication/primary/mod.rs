@@ -22,6 +22,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockKey, Epoch, GroupId, Lineage, NodeId, Seq};
 use xsan_protocol::map::Room;
 use xsan_protocol::mutation::Mutation;
+use xsan_protocol::proto::{GroupDamage, LostPages};
 use xsan_protocol::wire::header::{Opcode, flags};
 
 use super::action::{Action, Served};
@@ -140,6 +141,8 @@ pub(super) struct Primary {
     /// For each moving lineage, an entry of this epoch that follows the lineage's last trim.
     barriers: BTreeMap<Lineage, Seq>,
     scrub: Option<Box<Scrub>>,
+    /// The pages that nothing could repair since the last deep scrub began. The control plane records them.
+    damage: Vec<LostPages>,
 }
 
 /// A write or flush that succeeded.
@@ -206,6 +209,7 @@ impl Primary {
             erased: BTreeMap::new(),
             barriers: BTreeMap::new(),
             scrub: None,
+            damage: Vec::new(),
         }
     }
 
@@ -253,6 +257,9 @@ impl Primary {
         status.writes_in_flight += self.in_flight.len();
         status.requests_waiting += self.waiting.len();
         status.resync_bytes_left += self.learners.iter().map(Learner::bytes_left).sum::<u64>();
+        if !self.damage.is_empty() {
+            status.damage.push(GroupDamage { group: self.id.0, blocks: self.damage.clone() });
+        }
     }
 
     pub fn scrub_findings(&self) -> Option<ScrubFindings> {

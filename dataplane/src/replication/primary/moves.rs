@@ -202,8 +202,7 @@ impl Primary {
             .map()
             .volumes
             .of_lineage(key.lineage)
-            .next()
-            .is_some_and(|volume| volume.has_lost_blocks);
+            .any(|volume| volume.has_lost_blocks);
         if held.is_empty() || is_stopped || is_turning && is_cleared && self.moving.is_none() {
             return true;
         }

@@ -15,6 +15,8 @@ use std::sync::Arc;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockKey, NodeId, Seq, Version};
 use xsan_protocol::limits::FRAME_DATA_MAX;
+use xsan_protocol::map::add_lost_pages;
+use xsan_protocol::proto::LostPages;
 use xsan_protocol::units::{PAGE_SIZE, PageRange};
 use xsan_protocol::wire::header::{Header, Opcode};
 use xsan_protocol::wire::replication::PushMeta;
@@ -35,6 +37,14 @@ const READ_ATTEMPTS_MAX: u8 = 3;
 const REPAIRS_MAX: usize = 32;
 
 impl Primary {
+    /// Notes pages of a block that nothing can repair.
+    pub fn note_lost(&mut self, key: BlockKey, pages: impl IntoIterator<Item = u16>) {
+        for page in pages.into_iter().map(u32::from) {
+            let new = LostPages { lineage: key.lineage.0, block: key.index.0, first: page, last: page };
+            add_lost_pages(&mut self.damage, new);
+        }
+    }
+
     /// A member or learner reports damaged pages that its destage met.
     pub(super) fn on_damaged(&mut self, context: &mut Context<'_>, from: NodeId, header: &Header) {
         let is_member = self.members.iter().any(|member| member.node == from)
@@ -135,6 +145,13 @@ impl Primary {
         }
         tracing::error!(group = %self.id, block = %read.key, pages = ?damaged, "no replica has undamaged pages");
         context.shared.counters.reads_lost += u64::from(!matches!(read.purpose, ReadPurpose::Repair { .. }));
+        // A scrub tries longer, and notes its own result.
+        if all_asked
+            && !is_unsure
+            && !matches!(read.purpose, ReadPurpose::Dropped | ReadPurpose::Scrub { .. })
+        {
+            self.note_lost(read.key, damaged.iter().copied());
+        }
         let lost: Vec<u16> = damaged.iter().map(|page| page - read.pages.first).collect();
         match read.purpose {
             ReadPurpose::Push { learner, attempt, unit, version, as_of } => {

@@ -225,6 +225,9 @@ impl Primary {
     }
 
     pub fn start_scrub(&mut self, context: &mut Context<'_>, order: ScrubOrder) {
+        if order.deep {
+            self.damage.clear();
+        }
         self.scrub = Some(Box::new(Scrub::new(order)));
         context.shared.scrubber.running = Some(order);
         context.shared.ticking.insert(self.id);

@@ -8,7 +8,7 @@
 //! Invariant: the list in the data directory has every store that the cluster can know. So a restart finds them.
 
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
 use xsan_nodekit::config::{Device as Listed, DeviceChanges, Media, Role, is_same};
@@ -71,12 +71,21 @@ impl Keeper {
     pub fn run(mut self, commands: &Receiver<DeviceCommand>) {
         // A failed change of a superblock is not repeated four times a second.
         let mut extended = Vec::new();
+        let mut keys_due = Instant::now();
         loop {
+            if Instant::now() >= keys_due {
+                keys_due = Instant::now() + self.report_keys();
+            }
             self.set.pool.release_free_memory();
-            let Ok(command) = commands.recv() else { return };
+            let command = match commands.recv_timeout(keys_due.saturating_duration_since(Instant::now())) {
+                Ok(command) => command,
+                Err(RecvTimeoutError::Timeout) => continue,
+                Err(RecvTimeoutError::Disconnected) => return,
+            };
             let result = match command {
                 DeviceCommand::Change { request_id, change } => {
                     self.answer(request_id, change);
+                    keys_due = Instant::now();
                     Ok(())
                 }
                 DeviceCommand::Drained(store) => self.on_drained(store),
@@ -90,6 +99,13 @@ impl Keeper {
                 tracing::error!(code = error.code().number(), "{error}");
             }
         }
+    }
+
+    /// Tells the control process whether the stores would open again. Returns the time until the next check.
+    fn report_keys(&self) -> Duration {
+        let (status, pause) = self.set.check_keys();
+        self.send(ShardIndex(0), Message::Keys(Box::new(status)));
+        pause
     }
 
     fn answer(&mut self, request_id: u64, change: Change) {

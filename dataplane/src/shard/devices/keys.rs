@@ -154,6 +154,11 @@ impl NodeKeys {
         Ok(WrappingKey(first))
     }
 
+    /// The answer as it is at the end of a rotation.
+    pub fn only_first(&self) -> Self {
+        Self { keys: self.keys[..1].to_vec(), is_proven: Cell::new(false) }
+    }
+
     /// Tries all keys. A line of hex digits also stands for its bytes, so that a binary key can be rotated.
     pub fn unwrap_key(&self, store: StoreId, wrapped: &WrappedKey) -> Result<DeviceKey, KeyError> {
         let (salt, sealed) = wrapped.split_at(SALT_BYTES);

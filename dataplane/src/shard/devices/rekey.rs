@@ -1,11 +1,14 @@
-//! Chooses the key for new stores, and wraps the keys of open stores again.
+//! Chooses the key for new stores, wraps the keys of open stores again, and checks that they would open again.
 //!
 //! Invariant: a key is replaced only after the same answer of the key command has opened every open store of the node.
 
+use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::StoreId;
+use xsan_protocol::proto::KeyStatus;
 
 use super::DeviceSet;
 use super::keys::{KeyError, NodeKeys, WrappingKey};
@@ -14,6 +17,10 @@ use crate::disk::cipher::DeviceKey;
 use crate::disk::region::Region;
 use crate::shard::boot::BootError;
 use crate::store::{change_superblock, read_superblock};
+
+/// Time between two checks of the key command, without and with a finding. Each one may be a call to a vault.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 impl DeviceSet {
     /// The capacities and journals of the open, encrypted stores.
@@ -30,13 +37,11 @@ impl DeviceSet {
         (store, region, key): (StoreId, &Region, &DeviceKey),
     ) -> Result<(), BootError> {
         let path = || region.file().path().to_owned();
-        let found = read_superblock(region, self.pool)
-            .map_err(|source| BootError::Format { path: path(), source })?;
-        let opened = found.ok().and_then(|found| keys.unwrap_key(store, &found.wrapped_key?).ok());
-        if opened.as_ref() == Some(key) {
-            Ok(())
-        } else {
-            Err(BootError::Key { path: path(), source: KeyError::Wrong })
+        let found = read_superblock(region, self.pool).and_then(|found| Ok(found.map_err(io::Error::other)?));
+        let found = found.map_err(|source| BootError::Format { path: path(), source })?;
+        match found.wrapped_key.map(|wrapped| keys.unwrap_key(store, &wrapped)) {
+            Some(Ok(opened)) if opened == *key => Ok(()),
+            _ => Err(BootError::Key { path: path(), source: KeyError::Wrong }),
         }
     }
 
@@ -54,6 +59,29 @@ impl DeviceSet {
         self.encrypted_regions().for_each(|region| drop(self.check_opens(keys, region)));
         let key = keys.wrapping_key(&self.config.storage);
         key.map(Some).map_err(|source| BootError::Key { path: path.to_owned(), source })
+    }
+
+    /// Tries the present answer of the key command on the open stores. Also returns the time until the next check.
+    pub(super) fn check_keys(&self) -> (KeyStatus, Duration) {
+        let (mut status, mut keys) = (KeyStatus::default(), None);
+        for region in self.encrypted_regions() {
+            let path = region.1.file().path();
+            let opened = self.keys(&mut keys, path).and_then(|keys| {
+                self.check_opens(keys, region)?;
+                Ok(self.check_opens(&keys.only_first(), region).is_ok())
+            });
+            match opened {
+                Ok(true) => {}
+                Ok(false) => status.outdated.push(path.display().to_string()),
+                Err(error @ BootError::Key { .. }) => status.problem = error.to_string(),
+                // A dead device has a finding of its own.
+                Err(_) => {}
+            }
+        }
+        status.outdated.sort();
+        status.outdated.dedup();
+        let pause = if status.problem.is_empty() { CHECK_INTERVAL } else { RECHECK_INTERVAL };
+        (status, pause)
     }
 
     /// Protects all open stores with the first key. Returns their devices.

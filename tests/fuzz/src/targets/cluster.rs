@@ -283,6 +283,10 @@ pub fn commands() -> Vec<Command> {
             }
             .into(),
         ),
+        Command::AcceptLoss(proto::command::AcceptLoss { volumes: vec![1], groups: vec![7] }),
+        Command::RecordDamage(proto::command::RecordDamage {
+            groups: vec![proto::GroupDamage { group: 1 << 16, blocks: vec![proto::LostPages::default()] }],
+        }),
         Command::WishScrubs(WishScrubs {
             groups: groups.iter().take(2).map(|group| group.id.0).collect(),
             wish: Some(proto::ScrubWish { deep: true, unix_ms: 9 }),

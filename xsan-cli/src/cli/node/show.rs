@@ -222,13 +222,22 @@ pub fn losses(plan: &NodePlan) -> String {
         format!("parts of {}", join(&plan.volumes_lost))
     };
     let without_replica = (plan.groups_lost.len() as u32).saturating_sub(plan.cold_groups_lost);
-    if plan.coded_groups_lost > 0 {
-        let groups = count(plan.coded_groups_lost, "group");
-        parts.push(format!("LOST: the only replica of {groups} with a code or tier; reads and writes of {volumes} will fail for good"));
+    let coded = if plan.refuses_lost_blocks { 0 } else { plan.coded_groups_lost };
+    if coded > 0 {
+        let groups = count(coded, "group");
+        parts.push(format!(
+            "LOST: the only replica of {groups} with a code or tier; reads and writes of {volumes} will fail"
+        ));
     }
-    if without_replica > plan.coded_groups_lost {
-        let groups = count(without_replica - plan.coded_groups_lost, "group");
-        parts.push(format!("LOST: the only copy of {groups}; {volumes} will read as zeros or as older data"));
+    if without_replica > coded {
+        let effect = match plan.refuses_lost_blocks {
+            true => "will fail until you accept the loss with xsan-cli volume accept-loss",
+            false => "will read as zeros or as older data",
+        };
+        parts.push(format!(
+            "LOST: the only copy of {}; {volumes} {effect}",
+            count(without_replica - coded, "group")
+        ));
     }
     if without_replica > 0 && plan.volumes_lost.iter().any(|label| label.ends_with(" (data)")) {
         parts.push("object stores and file systems return errors instead, and have to be deleted".to_owned());
@@ -250,6 +259,17 @@ pub fn losses(plan: &NodePlan) -> String {
         parts.push(format!(
             "AT RISK: {groups} may lose writes, because no other live node surely has a complete copy"
         ));
+    }
+    if plan.groups_waiting > 0 {
+        parts.push(format!(
+            "AT RISK: no live node has a complete copy of {}; they are lost unless one of {} comes back, \
+             and this node may have an older copy",
+            count(plan.groups_waiting, "group"),
+            join(&plan.nodes_awaited)
+        ));
+    }
+    if !plan.volumes_in_doubt.is_empty() {
+        parts.push(format!("parts of {} are at risk", join(&plan.volumes_in_doubt)));
     }
     if parts.is_empty() {
         "nothing is lost by the removal: every group has another complete copy on a live node".into()
@@ -295,6 +315,29 @@ pub fn space_risk(plan: &NodePlan) -> Option<String> {
     (!risks.is_empty()).then(|| risks.join("; "))
 }
 
+/// A further line about the clients of a node that will stop. Empty if it has none.
+pub fn open_volumes(plan: &NodePlan) -> String {
+    if plan.volumes_open.is_empty() {
+        return String::new();
+    }
+    format!(
+        "\nclients of {} use this node, and lose their connection while it is down",
+        join(&plan.volumes_open)
+    )
+}
+
+/// Answers whether a node is safe to stop.
+pub fn stop(plan: &NodePlan) -> String {
+    let verdict = match (&plan.refusal, plan.groups_at_risk) {
+        (Some(detail), _) => {
+            return format!("error {}: {}; xsan-cli health says what to do", detail.code, detail.message);
+        }
+        (None, 0) => String::new(),
+        (None, groups) => format!("; while it is down, one more failure stops {}", count(groups, "group")),
+    };
+    format!("node {} is safe to stop{verdict}{}", plan.name, open_volumes(plan))
+}
+
 /// Describes the expected effect of a change.
 pub fn plan(plan: &NodePlan) -> String {
     plan_with_warning(plan, None)
@@ -303,7 +346,7 @@ pub fn plan(plan: &NodePlan) -> String {
 /// Like `plan`, with one more risk.
 pub fn plan_with_warning(plan: &NodePlan, warning: Option<String>) -> String {
     let risk = match (plan.groups_stopped, plan.groups_at_risk) {
-        _ if !plan.groups_lost.is_empty() || plan.groups_in_doubt > 0 => losses(plan),
+        _ if !plan.groups_lost.is_empty() || plan.groups_in_doubt + plan.groups_waiting > 0 => losses(plan),
         (0, 0) => space_risk(plan).unwrap_or_else(|| "none".into()),
         (0, at_risk) => format!("one more failure stops the I/O of {}", count(at_risk, "group")),
         (stopped, _) => format!("the I/O of {} stops while the node is down", count(stopped, "group")),

@@ -129,7 +129,7 @@ pub fn volume(status: &VolumeStatus, map: &ClusterMap) -> String {
     if status.has_lost_data {
         lines.push((
             "Lost data",
-            "a node with the only copy of some parts was given up; restore a backup".into(),
+            "all replicas of some parts were given up or damaged; restore a backup, or run volume accept-loss".into(),
         ));
     }
     lines.push((

@@ -142,6 +142,10 @@ fn commands_and_replies_survive_their_encoding() {
         }),
         Command::RollBack(RollBack { snapshot: 2 }),
         Command::Flatten(Flatten { volume: 3 }),
+        Command::AcceptLoss(proto::command::AcceptLoss { volumes: vec![3], groups: vec![7] }),
+        Command::RecordDamage(proto::command::RecordDamage {
+            groups: vec![proto::GroupDamage { group: 7, blocks: vec![proto::LostPages::default()] }],
+        }),
         Command::MoveHome(proto::command::MoveHome { lineage: 1, home: 2 }),
         attach("v", 1, 1000),
         detach(1, 1000),

@@ -1,0 +1,139 @@
+//! Whether a node may stop: the plans of `node maintenance` and `node safe-to-stop`.
+//!
+//! Nodes in maintenance, and nodes whose report is in doubt, count as down.
+
+use std::collections::BTreeSet;
+
+use xsan_control_core::state::command::{Command, SetMaintenance};
+use xsan_control_core::state::error::{Refusal, StateError};
+use xsan_protocol::error::Code;
+use xsan_protocol::ids::NodeId;
+use xsan_protocol::map::{Member, Node};
+use xsan_protocol::objects::is_internal;
+use xsan_protocol::proto;
+
+use super::keepers::Keepers;
+use super::plans::{Planned, cold_in_doubt, count, plan};
+use super::survey::{Survey, is_at_risk};
+
+/// Returns a plan with the groups that would stop without the node, or lack a complete replica.
+fn effects(survey: &Survey, node: &Node) -> proto::NodePlan {
+    let (state, id) = (&survey.state, node.id);
+    let stays = |other| {
+        other != id
+            && survey.serves(other)
+            && survey.doubt(other).is_none()
+            && !state.is_in_maintenance(other)
+    };
+    let mut stopped = BTreeSet::from_iter(state.stopped_without(id, stays));
+    stopped.extend(cold_in_doubt(survey, id, stays));
+    for (pool, group) in state.groups() {
+        let is_left = |member: &&Member| {
+            stays(member.node)
+                && survey.serves_member(member)
+                && state.is_registered(member.node, member.incarnation)
+        };
+        let is_complete = |holder: &Member| stays(holder.node) && survey.has_everything(group.id, holder);
+        // The acting set of a settled epoch is complete by definition, even after a loss.
+        let has_copy = group.is_settled() || group.holders().any(is_complete);
+        let is_short = group.acting().filter(is_left).count() < usize::from(pool.min_replicas);
+        if group.acting().chain(group.holders()).any(|member| member.node == id) && (is_short || !has_copy) {
+            stopped.insert(group.id);
+        }
+    }
+    let open = state.map().volumes.values().filter(|volume| {
+        let is_held = || state.valid_holds(volume.id).any(|hold| hold.node == id.0);
+        !is_internal(&volume.name) && (volume.attached_nodes.contains(&id) || is_held())
+    });
+    proto::NodePlan {
+        groups_stopped: count(stopped.len()),
+        groups_at_risk: at_risk_without(survey, id),
+        volumes_open: open.map(|volume| volume.name.clone()).collect(),
+        ..plan(survey, node)
+    }
+}
+
+/// Plans a stop without a maintenance. The plan has a refusal unless the cluster surely goes on.
+pub fn stop(survey: &Survey, node: &Node) -> proto::NodePlan {
+    let (plan, name) = (effects(survey, node), &node.name);
+    let answer = survey.answers.get(&node.id).and_then(|answer| answer.status.data.as_ref());
+    let key_problem = answer.and_then(|data| data.keys.as_ref()).filter(|keys| !keys.problem.is_empty());
+    let (code, reason) = if survey.health.is_empty() {
+        (Code::NoQuorum, "the cluster has no leader".to_owned())
+    } else if let Some((other, doubt)) = survey.doubts().find(|(other, _)| *other != node.id) {
+        (
+            Code::MaintenanceStopsIo,
+            format!("the state of node {} is unknown: {doubt}", survey.state.node_name(other)),
+        )
+    } else if survey.lags() {
+        (Code::MaintenanceStopsIo, "the node that answers has an old map".to_owned())
+    } else if plan.groups_stopped > 0 {
+        (
+            Code::MaintenanceStopsIo,
+            format!("{} groups have too few complete copies without it", plan.groups_stopped),
+        )
+    } else if !has_majority(survey, node, false) {
+        let remedy = "xsan-cli node maintenance hands its vote over, if another node can take it";
+        (Code::MaintenanceStopsIo, format!("the voters have no majority without it; {remedy}"))
+    } else if let Some(keys) = key_problem {
+        (Code::KeyWrong, format!("a store would not open again: {}", keys.problem))
+    } else {
+        return plan;
+    };
+    let message = format!("node {name} is not safe to stop: {reason}");
+    proto::NodePlan {
+        refusal: Some((&Refusal { code, object: format!("node {name}"), message }).into()),
+        ..plan
+    }
+}
+
+/// Plans the start or the end of a node's maintenance.
+pub fn maintenance(survey: &Survey, node: &Node, request: &proto::SetMaintenanceRequest) -> Planned {
+    let serves = survey.serves(node.id);
+    let plan = if request.on && serves { effects(survey, node) } else { plan(survey, node) };
+    // A node that is down already serves nothing, so its maintenance stops no group.
+    let force = request.force || !serves;
+    let refusal = (plan.groups_stopped > 0 && !force).then(|| {
+        let (name, groups) = (node.name.clone(), plan.groups_stopped as usize);
+        Refusal::from(StateError::MaintenanceStopsIo { name, groups })
+    });
+    let refusal = refusal
+        .or_else(|| (request.on && !force && !has_majority(survey, node, true)).then(|| vote_needed(node)));
+    let command = Command::SetMaintenance(SetMaintenance { node: node.id.0, on: request.on, force });
+    Planned { command, plan, refusal }
+}
+
+/// Whether a majority of the voters works without `node` and the other nodes in maintenance.
+///
+/// `may_hand_over`: nodes without a vote count in place of these.
+pub fn has_majority(survey: &Survey, node: &Node, may_hand_over: bool) -> bool {
+    let nodes = || survey.state.map().nodes.values();
+    let rests = |other: &Node| other.id == node.id || survey.state.is_in_maintenance(other.id);
+    let works = |other: &Node| !rests(other) && survey.answers.contains_key(&other.id);
+    let count = |is_counted: &dyn Fn(&Node) -> bool| nodes().filter(|other| is_counted(other)).count();
+    let spare = count(&|other| !other.voter && works(other) && !survey.state.avoids(other.id));
+    let handed = if may_hand_over { spare.min(count(&|other| other.voter && rests(other))) } else { 0 };
+    !node.voter || 2 * (count(&|other| other.voter && works(other)) + handed) > count(&|other| other.voter)
+}
+
+/// The refusal of a maintenance that would end the majority of the voters.
+pub fn vote_needed(node: &Node) -> Refusal {
+    let message = format!(
+        "without node {}, the voters have no majority and all I/O stops, and no other node can take its vote; \
+         start the nodes that are down, or end their maintenance; --force overrides this",
+        node.name
+    );
+    Refusal { code: Code::MaintenanceStopsIo, object: format!("node {}", node.name), message }
+}
+
+/// Counts the groups that one more failure would stop while `node` is down.
+fn at_risk_without(survey: &Survey, node: NodeId) -> u32 {
+    let groups = survey.state.groups().filter(|(pool, group)| {
+        let acts = group.acting().any(|member| member.node == node);
+        let keeps = group.present_keepers().any(|keeper| keeper.node == node);
+        let others = Keepers::among(survey, pool, group, |keeper| keeper.node != node);
+        acts && is_at_risk(pool, survey.acting(group).saturating_sub(1))
+            || keeps && others.is_some_and(Keepers::are_at_risk)
+    });
+    count(groups.count())
+}
