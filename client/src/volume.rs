@@ -21,7 +21,7 @@ use xsan_protocol::proto::Node;
 use xsan_protocol::units::SECTOR_SIZE;
 
 use crate::control::ControlClient;
-use crate::disk::{DISK_REQUEST_MAX, Disk, DiskError};
+use crate::disk::{DISK_REQUEST_MAX, Disk, DiskError, Extent};
 use connect::{Connector, RECONNECT_WAIT};
 pub use error::VolumeError;
 use link::Link;
@@ -77,7 +77,16 @@ impl fmt::Debug for OpenVolume {
 impl OpenVolume {
     /// Opens `VOLUME`, `VOLUME@SNAPSHOT` or `VOLUME~OWNER` through the first node that answers.
     pub async fn open(control: &ControlClient, export: &str) -> Result<Self, VolumeError> {
-        let (connector, size_bytes) = Connector::open(control, export).await?;
+        Self::open_since(control, export, None).await
+    }
+
+    /// Like [`OpenVolume::open`]. With `since`, the full name of a snapshot, extents also show the changes since then.
+    pub async fn open_since(
+        control: &ControlClient,
+        export: &str,
+        since: Option<&str>,
+    ) -> Result<Self, VolumeError> {
+        let (connector, size_bytes) = Connector::open(control, export, since).await?;
         let shared = Shared {
             name: connector.name.clone(),
             size_bytes,
@@ -110,6 +119,16 @@ impl OpenVolume {
             if data.is_empty() { data = part } else { data.extend_from_slice(&part) }
         }
         Ok(data)
+    }
+
+    /// See [`Disk::extents`].
+    pub async fn extents(&self, offset: u64, length: u32) -> Result<Vec<Extent>, VolumeError> {
+        Ok(self.request(Effect::None, |disk| async move { disk.extents(offset, length).await }).await?.0)
+    }
+
+    /// See [`Disk::outline`].
+    pub async fn outline(&self, offset: u64) -> Result<Vec<Extent>, VolumeError> {
+        Ok(self.request(Effect::None, |disk| async move { disk.outline(offset).await }).await?.0)
     }
 
     /// Writes data. It is on stable media after the next [`OpenVolume::flush`].
@@ -153,7 +172,7 @@ impl OpenVolume {
     /// # Errors
     /// [`VolumeError::Unflushed`]: changes since the last flush may be lost, so write them again.
     /// It is reported once, to the flushes that are in progress.
-    /// If the gateway has seen the loss, every flush fails with [`VolumeError::Disk`] until the volume is opened again.
+    /// If the gateway has seen the loss, every flush fails with [`VolumeError::Disk`] until [`OpenVolume::reopen`].
     pub async fn flush(&self) -> Result<(), VolumeError> {
         let (count, written) = {
             let unflushed = self.unflushed();
@@ -169,6 +188,16 @@ impl OpenVolume {
         }
         self.unflushed().connections.retain(|written| written.count > count);
         booted.map_or(Ok(()), |node| Err(VolumeError::Unflushed { volume: self.shared.name.clone(), node }))
+    }
+
+    /// Prepares the repetition of all changes since the last flush, after a flush has failed.
+    ///
+    /// The next request opens another connection, and the next flush reports only the loss of later changes.
+    pub async fn reopen(&self) {
+        if let Some(link) = self.shared.connector.lock().await.present() {
+            link.abandon();
+        }
+        self.unflushed().connections.clear();
     }
 
     /// Closes the connection, if no clone uses it. It does not flush.
@@ -235,8 +264,8 @@ impl Unflushed {
     }
 }
 
-/// Returns a node whose host may have booted between the two lists.
-fn booted_node(before: &[Node], now: &[Node]) -> Option<String> {
+/// Returns a node whose host may have booted between the two lists. It may have lost unflushed changes.
+pub fn booted_node(before: &[Node], now: &[Node]) -> Option<String> {
     let boot = |node: &Node| node.data.as_ref().map(|data| (node.id, data.boot_id));
     let has_booted = |node: &&Node| boot(node).is_some() && !before.iter().any(|old| boot(old) == boot(node));
     now.iter().find(has_booted).map(|node| node.name.clone())

@@ -83,6 +83,10 @@ errors! {
     23  SeveralDisks        Never   "the archive contains several disks" "import each into a volume of its own, with --member NAME";
     24  RepositoryUnusable  Never   "the repository of backups cannot be read or written" "check its address, its permissions and its free space; S3 needs AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and --endpoint or AWS_ENDPOINT_URL";
     25  BackupDamaged       Never   "a file of a backup is damaged or missing" "xsan-cli backup verify lists the points that can be restored; make a new one with xsan-cli backup create --full";
+    26  RepositoryMissing   Never   "the place of a repository is empty, but earlier backups went to a repository" "mount the backup disk, or correct --repository; to begin a new repository there, add --new-repository once";
+    27  RepositoryUnknown   Never   "the repository is none of those that have the earlier backups" "mount the right disk, or correct --repository; to use this one too, add --new-repository once";
+    28  VersionsKept        Never   "the bucket keeps the versions of deleted files, so they still use space" "allow the key s3:ListBucketVersions and s3:DeleteObjectVersion, or wait until Object Lock ends; the next backup that deletes a point tries again";
+    29  PointPartial        Never   "a backup has saved only some of its volumes" "remove the cause that xsan-cli backup create has reported, and repeat that command; xsan-cli backup list shows the points that have all volumes";
 
     100 ClusterIdMismatch   Never   "the node belongs to another cluster" "correct --cluster-id or --join-address";
     101 NodeIdTaken         Never   "another node of the cluster already has this name" "give this node another name with --node-id; if it has lost its data directory, first run xsan-cli node remove --force NODE";

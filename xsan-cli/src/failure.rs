@@ -211,10 +211,7 @@ impl fmt::Display for Failure {
             Self::Unfinished { volume, left, cause } => match left {
                 Left::Deleted => write!(f, "{cause}; the new volume {volume} was deleted again"),
                 Left::RolledBack => {
-                    write!(
-                        f,
-                        "{cause}; volume {volume} was rolled back to the snapshot that the changes build on"
-                    )
+                    write!(f, "{cause}; volume {volume} was rolled back to its last complete content")
                 }
                 Left::Incomplete => write!(f, "{cause}; volume {volume} is incomplete, and refuses clients"),
                 Left::Unprotected => write!(f, "{cause}; volume {volume} has only a part of its new content"),
@@ -323,6 +320,9 @@ impl Failure {
                 "check whether the change was made before you try again; without a quorum, it may still be made later"
             }
             Self::Unfinished { left: Left::Deleted | Left::RolledBack, cause, .. } => cause.remedy(),
+            Self::Unfinished { left: Left::Incomplete, cause, .. } if cause.code() == Code::BackupDamaged => {
+                "restore another point, which replaces the volume; or accept the restored part with xsan-cli task cancel --keep"
+            }
             Self::Unfinished { left: Left::Incomplete | Left::Unknown, .. } => {
                 "remove the cause, then repeat the command; xsan-cli task list shows the state of the volume"
             }

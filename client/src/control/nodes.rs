@@ -45,6 +45,21 @@ impl ControlClient {
         Ok(nodes.into_iter().filter_map(|status| gateway(status.node?)).collect())
     }
 
+    /// From now on also tries the other nodes of the cluster, so that long work outlasts the nodes that were named.
+    pub async fn learn_addresses(&self) -> Result<(), ClientError> {
+        let control = |node: &proto::Node| {
+            Some(SocketAddr::new(node.address.parse().ok()?, u16::try_from(node.control_port).ok()?).into())
+        };
+        let learned = Vec::from_iter(self.get_map_of_nodes().await?.nodes.iter().filter_map(control));
+        let known = &mut self.state().addresses;
+        for address in learned {
+            if !known.contains(&address) {
+                known.push(address);
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the status of the node with this name or numeric id.
     pub async fn get_node(&self, name: &str) -> Result<proto::NodeStatus, ClientError> {
         let request = proto::GetNodeRequest { name: name.to_owned() };

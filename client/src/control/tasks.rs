@@ -64,7 +64,15 @@ impl ControlClient {
 
     /// Ends the caller's own task. Returns the state in which it leaves its volume.
     pub async fn end_task(&self, task: u64, succeeded: bool) -> Result<TaskOutcome, ClientError> {
-        let request = proto::EndTaskRequest { task, succeeded };
+        self.end(proto::EndTaskRequest { task, succeeded, keep_incomplete: false }).await
+    }
+
+    /// Ends the caller's own task after a failure, without undoing its work. A node of release 0.3.0 undoes it.
+    pub async fn interrupt_task(&self, task: u64) -> Result<TaskOutcome, ClientError> {
+        self.end(proto::EndTaskRequest { task, succeeded: false, keep_incomplete: true }).await
+    }
+
+    async fn end(&self, request: proto::EndTaskRequest) -> Result<TaskOutcome, ClientError> {
         let reply = self.call(Effect::Repeatable, request, |channel, request| async move {
             cluster(channel).end_task(request).await
         });

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout_at};
 use xsan_protocol::error::Code;
-use xsan_protocol::proto::{Access, Node, Volume};
+use xsan_protocol::proto::{Access, Node, Task, Volume};
 
 use super::VolumeError;
 use super::link::{Attachment, Link};
@@ -27,6 +27,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub struct Connector {
     pub name: String,
     export: String,
+    /// The snapshot that extents are compared with.
+    since: Option<String>,
     /// Knows the addresses of all nodes, also if the program has named only one.
     pub control: ControlClient,
     /// The first connection's id and handle of the volume, and its size. A snapshot has no id here.
@@ -40,11 +42,23 @@ pub struct Connector {
 
 impl Connector {
     /// Opens the first connection. Also returns the size of the volume.
-    pub async fn open(control: &ControlClient, export: &str) -> Result<(Self, u64), VolumeError> {
+    pub async fn open(
+        control: &ControlClient,
+        export: &str,
+        since: Option<&str>,
+    ) -> Result<(Self, u64), VolumeError> {
         let name = export.split('~').next().unwrap_or_default().to_owned();
-        let (export, control) = (export.to_owned(), control.separate());
-        let mut connector =
-            Self { name, export, control, identity: None, link: None, lost_node: None, unsettled: None };
+        let (export, since, control) = (export.to_owned(), since.map(str::to_owned), control.separate());
+        let mut connector = Self {
+            name,
+            export,
+            since,
+            control,
+            identity: None,
+            link: None,
+            lost_node: None,
+            unsettled: None,
+        };
         let size_bytes = connector.connect().await?.disk.size_bytes;
         Ok((connector, size_bytes))
     }
@@ -106,9 +120,14 @@ impl Connector {
         } else {
             self.unsettled = None;
         }
-        let disk = Disk::open_any_with(&self.control.dialer().await, &addresses, &self.export, None)
-            .await
-            .map_err(|source| self.disk_error(source))?;
+        let disk = Disk::open_any_with(
+            &self.control.dialer().await,
+            &addresses,
+            &self.export,
+            self.since.as_deref(),
+        )
+        .await
+        .map_err(|source| self.disk_error(source))?;
         let (nodes, volume) = self.look().await?;
         if let Some(old) = self.unsettled.as_ref().filter(|old| !has_ended(old, &nodes, volume.as_ref())) {
             return Err(self.unsettled_error(old));
@@ -126,7 +145,10 @@ impl Connector {
         self.control.ask_first(others.filter_map(control_address).collect());
         let attachment =
             Attachment { token: volume.as_ref().and_then(|volume| token(volume, node.id)), node };
-        let is_exclusive = volume.is_some_and(|volume| volume.access() == Access::Exclusive);
+        // The volume of a task cannot be taken over, and the cluster refuses its opens once the task has ended.
+        let is_of_task =
+            self.export.split_once('~').is_some_and(|(_, owner)| Task::number_of_owner(owner).is_some());
+        let is_exclusive = !is_of_task && volume.is_some_and(|volume| volume.access() == Access::Exclusive);
         self.unsettled = None;
         Ok(Arc::clone(self.link.insert(Arc::new(Link::new(disk, attachment, nodes, is_exclusive)))))
     }

@@ -50,6 +50,10 @@ impl Link {
         *self.lost.borrow()
     }
 
+    pub fn abandon(&self) {
+        self.lost.send_replace(true);
+    }
+
     /// Whether the node may still carry out a change. After the loss, no change is added.
     pub fn has_unanswered(&self) -> bool {
         *self.unanswered() > 0
@@ -94,7 +98,7 @@ impl Link {
             *self.unanswered() -= u64::from(is_change);
         }
         if answer.as_ref().is_err_and(|error| self.is_ended_by(error)) {
-            self.lost.send_replace(true);
+            self.abandon();
         }
         answer
     }

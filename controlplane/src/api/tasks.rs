@@ -104,8 +104,26 @@ pub async fn change(
 }
 
 pub async fn end(context: &Context, request: proto::EndTaskRequest) -> Result<proto::EndTaskReply, ApiError> {
-    end_as(context, request.task, if request.succeeded { TaskEnding::Succeeded } else { TaskEnding::Failed })
-        .await
+    match (request.succeeded, request.keep_incomplete) {
+        (true, _) => end_as(context, request.task, TaskEnding::Succeeded).await,
+        (false, true) => interrupt(context, request.task).await,
+        (false, false) => end_as(context, request.task, TaskEnding::Failed).await,
+    }
+}
+
+/// Ends a task as if its command had been killed. That needs the number of its reports, and one may be in flight.
+async fn interrupt(context: &Context, number: u64) -> Result<proto::EndTaskReply, ApiError> {
+    let find = || context.handle.state().tasks().iter().find(|task| task.number == number).cloned();
+    loop {
+        let reports = find().map_or(0, |task| task.reports);
+        let end = EndTask { task: number, ending: TaskEnding::Silent.into(), reports };
+        let outcome = match context.handle.propose_and_apply(Command::EndTask(end)).await? {
+            Reply::TaskEnded(outcome) => outcome,
+            _ if find().is_some_and(|task| task.is_interrupted) => TaskOutcome::Incomplete,
+            _ => continue,
+        };
+        return Ok(proto::EndTaskReply { outcome: outcome.into() });
+    }
 }
 
 async fn end_as(context: &Context, task: u64, ending: TaskEnding) -> Result<proto::EndTaskReply, ApiError> {

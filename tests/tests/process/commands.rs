@@ -12,8 +12,8 @@ use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::support::wait::{Look, until};
 
 use crate::{
-    backups, basics, clients, errors, images, limits, policies, sizes, snapshots, status, tasks, usage,
-    writers,
+    backups, basics, clients, errors, images, limits, policies, repositories, sizes, snapshots, status,
+    tasks, usage, writers,
 };
 
 /// A case and its name.
@@ -34,6 +34,10 @@ fn on_one_node() {
         images::data_is_replaced_only_on_request,
         images::images_that_cannot_be_imported_leave_no_volume,
         images::an_interrupted_import_deletes_its_volume,
+        images::a_failed_overwrite_brings_the_old_data_back,
+        repositories::guards::a_backup_that_fails_for_one_volume_deletes_no_point,
+        repositories::guards::disks_take_turns_and_a_missing_one_is_refused,
+        repositories::guards::a_saved_cluster_state_follows_a_link,
     ];
     run(1, cases);
 }

@@ -294,3 +294,32 @@ fn the_snapshot_of_an_overlay_is_not_exported_with_a_live_backing_file() {
     assert!(fs::read(&out).unwrap() == expected, "the export of three files differs");
     assert_eq!(cluster.cli_json(&["snapshot", "list"]).unwrap().as_array().unwrap().len(), 2);
 }
+
+/// `--overwrite` erased the volume first, so a failure left neither the old data nor the new.
+pub fn a_failed_overwrite_brings_the_old_data_back(cluster: &Cluster) {
+    let image = cluster.directory().join("disk.img");
+    fs::write(&image, vec![7; 16 * MIB]).unwrap();
+    cluster.create_volume("vm", "16MiB", 1).unwrap();
+    let old = cluster.fill(0, "vm", MIB, 1).unwrap();
+    cluster.run("volume qos vm --rate-max 1MiB").unwrap();
+    let mut command = Command::new(program("xsan-cli"));
+    command.env("XSAN_ADDRESS", cluster.node(0).control.to_string()).args([
+        "volume",
+        "import",
+        "vm",
+        "--overwrite",
+    ]);
+    let import = command.arg(&image).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    until("new data in the volume", SETTLE_DEADLINE, || {
+        let used = cluster.control().volume("vm")?.used_bytes;
+        Ok(if used > Some(MIB as u64) { Look::Done(()) } else { Look::NotYet(format!("{used:?}")) })
+    })
+    .unwrap();
+    run_tool("kill", ["-INT", &import.id().to_string()]).unwrap();
+    let errors = String::from_utf8(import.wait_with_output().unwrap().stderr).unwrap();
+    assert!(errors.contains("volume vm was rolled back"), "{errors}");
+    cluster.run("volume qos vm --rate-max off").unwrap();
+    assert!(read(cluster, "vm", 2 * MIB) == [old, vec![0; MIB]].concat(), "the old data is lost");
+    cluster.run(&format!("volume import vm --overwrite {}", image.display())).unwrap();
+    assert_eq!(cluster.cli_json(&["snapshot", "list"]).unwrap(), serde_json::json!([]));
+}

@@ -218,6 +218,13 @@ fn a_survivor_that_was_down_does_not_replace_a_newer_backup() {
     start(&mut cluster, 0, &["--recover", "--yes"]);
     let refused = cluster.cli(&Vec::from_iter(backup.split(' '))).unwrap();
     refused.refused_with(&[Code::ContentDiffers], &["may be older", "--full"]).unwrap();
+    // A schedule may always give `--full`.
+    let point_count = |options: &str| {
+        cluster.run(&format!("{backup} {options}")).unwrap();
+        let list = ["backup", "list", "--repository", repository.to_str().unwrap()];
+        cluster.cli_json(&list).unwrap()["points"].as_array().unwrap().len()
+    };
+    assert_eq!(["--full", "--full", "--full --adopt"].map(point_count), [2, 2, 1]);
 }
 
 #[test]

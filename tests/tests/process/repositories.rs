@@ -12,6 +12,11 @@ use xsan_tests::cluster::node::{NodeOptions, program};
 use xsan_tests::cluster::{Answer, Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::support::wait::{Look, until};
 
+#[path = "repositories/failover.rs"]
+mod failover;
+#[path = "repositories/guards.rs"]
+pub mod guards;
+
 const MIB: usize = 1 << 20;
 
 /// A repository, as the environment of `xsan-cli` names it.
@@ -19,7 +24,7 @@ struct Repository(Vec<(&'static str, String)>);
 
 impl Repository {
     fn directory(cluster: &Cluster) -> (Self, PathBuf) {
-        let path = cluster.directory().join("my backups");
+        let path = tempfile::tempdir_in(cluster.directory()).unwrap().keep().join("my backups");
         fs::create_dir(&path).unwrap();
         (Self(vec![("XSAN_REPOSITORY", path.display().to_string())]), path)
     }
@@ -83,11 +88,13 @@ fn another_cluster_restores_every_point_from_a_directory_or_a_bucket() {
         ("AWS_ACCESS_KEY_ID", key["access_key"].as_str().unwrap().to_owned()),
         ("AWS_SECRET_ACCESS_KEY", key["secret_key"].as_str().unwrap().to_owned()),
     ]);
+    guards::enable_versions(&bucket);
     let repositories = [Repository::directory(&source).0, bucket];
     let mut saved = Vec::new();
     let mut save = |size| {
+        let options = if saved.is_empty() { " --new-repository" } else { "" };
         saved.push((
-            repositories.each_ref().map(|one| one.create(&source, "")),
+            repositories.each_ref().map(|one| one.create(&source, options)),
             source.content(0, "vm", size).unwrap(),
         ))
     };
@@ -117,6 +124,8 @@ fn another_cluster_restores_every_point_from_a_directory_or_a_bucket() {
     }
     let snapshots = source.cli_json(&["snapshot", "list", "vm"]).unwrap();
     assert_eq!(snapshots.as_array().unwrap().len(), 3, "each repository keeps one: {snapshots}");
+    guards::deleted_points_leave_no_versions(&repositories[1]);
+    guards::a_proxy_is_used_only_for_its_scheme_and_hosts(&repositories[1], &other);
     a_restore_keeps_the_policy(&repositories[0], &source, &other);
 }
 
@@ -124,7 +133,11 @@ fn another_cluster_restores_every_point_from_a_directory_or_a_bucket() {
 fn a_restore_keeps_the_policy(repository: &Repository, source: &Cluster, other: &Cluster) {
     let create_policy = "policy create packed --replica-count 1 --compression lz4";
     source.run(create_policy).unwrap();
-    source.run("volume create --name db --size 4MiB --policy packed").unwrap();
+    source
+        .run(
+            "volume create --name db --size 4MiB --policy packed --durability every-write --access exclusive",
+        )
+        .unwrap();
     repository.run(source, "create db");
     for (line, object) in [("restore db", "policy packed"), ("restore db --policy pakced", "policy pakced")] {
         let refusal = repository.run_under(&[], other, line).succeeded().unwrap_err().to_string();
@@ -135,6 +148,11 @@ fn a_restore_keeps_the_policy(repository: &Repository, source: &Cluster, other: 
     repository.run(other, "restore db");
     for (volume, policy) in [("plain", "default"), ("db", "packed")] {
         assert_eq!(other.cli_json(&["volume", "info", volume]).unwrap()["policy"], policy);
+    }
+    let [saved, restored] =
+        [source, other].map(|cluster| cluster.cli_json(&["volume", "info", "db"]).unwrap());
+    for field in ["durability", "access"] {
+        assert!(saved[field].is_string() && saved[field] == restored[field], "{field}: {restored}");
     }
 }
 
@@ -188,11 +206,12 @@ fn a_backup_that_is_killed_at_any_step_damages_no_earlier_one() {
 fn a_flipped_bit_fails_verify_and_restore() {
     let cluster = start_with_volume("4MiB");
     let (repository, directory) = Repository::directory(&cluster);
-    cluster.fill(0, "vm", 4 * MIB, 1).unwrap();
+    let first_content = cluster.fill(0, "vm", 4 * MIB, 1).unwrap();
     repository.create(&cluster, "");
     cluster.fill(0, "vm", MIB, 2).unwrap();
     repository.create(&cluster, "");
     assert_eq!(files(&directory).len(), 4);
+    let mut kept_count = 0;
     for file in files(&directory) {
         let (whole, name) = (fs::read(&file).unwrap(), file.file_name().unwrap().to_str().unwrap());
         let mut flipped = whole.clone();
@@ -205,17 +224,32 @@ fn a_flipped_bit_fails_verify_and_restore() {
             restored.exit_code == Some(1) && format!("{restored:?}").contains(Code::BackupDamaged.name()),
             "{restored:?}"
         );
+        if restored.stderr.contains("is incomplete") {
+            // The first point was applied, and may be the only data that is left.
+            let task = cluster.cli_json(&["task", "list"]).unwrap()[0].take();
+            assert_eq!(task["state"], "interrupted");
+            cluster.run(&format!("task cancel {} --keep", task["id"].as_str().unwrap())).unwrap();
+            assert!(cluster.content(0, "copy", 4 * MIB).unwrap() == first_content);
+            once_closed(&cluster, "volume delete --yes copy");
+            kept_count += 1;
+        }
         cluster.cli(&["volume", "info", "copy"]).unwrap().refused_with(&[Code::VolumeNotFound], &[]).unwrap();
         fs::write(&file, whole).unwrap();
     }
+    assert_eq!(kept_count, 1);
     assert_eq!(repository.verify(&cluster).len(), 2);
     assert!(repository.run(&cluster, "create vm")[0]["base"].is_string(), "the files are whole again");
 
     let first =
         files(&directory).into_iter().find(|file| file.extension().is_some_and(|end| end == "000000"));
-    fs::write(first.unwrap(), "damaged").unwrap();
+    let mut content = fs::read(first.as_ref().unwrap()).unwrap();
+    content[0] ^= 1;
+    fs::write(first.unwrap(), content).unwrap();
     assert_eq!(repository.run_under(&[], &cluster, "verify").exit_code, Some(1));
     assert!(repository.run(&cluster, "create vm")[0]["base"].is_null(), "it builds on a damaged point");
+    let newest = repository.create(&cluster, "");
+    fs::write(directory.join(format!("vm/{newest}.000000")), "cut").unwrap();
+    assert!(repository.run(&cluster, "create vm")[0]["base"].is_null(), "it builds on a cut part");
 }
 
 #[test]
@@ -226,7 +260,13 @@ fn the_points_of_another_volume_with_the_same_name_stay() {
     let (repository, _) = Repository::directory(&cluster);
     let first = repository.create(&cluster, "");
     let second = repository.create(&other, " --keep 1");
-    assert_eq!(repository.verify(&cluster), [first, second]);
+    assert_eq!(repository.verify(&cluster), [&*first, &*second]);
+    let third = repository.create(&cluster, "");
+    let guess = repository.run_under(&[], &other, "restore vm --name copy --replica-count 1");
+    assert!(
+        guess.exit_code == Some(1) && [second, third].iter().all(|id| guess.stderr.contains(id)),
+        "{guess:?}"
+    );
     let last = repository.create(&other, " --keep 1 --full --adopt");
     assert_eq!(repository.verify(&cluster), [last]);
 }

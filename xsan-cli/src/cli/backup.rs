@@ -2,30 +2,30 @@
 //!
 //! - `repository` stores files, and `s3` does that in a bucket. Both block, so they run on other threads.
 //! - `point` is the format: one state of a volume, as the changes since an earlier point.
+//! - `identity` decides whether a place has the right repository, and `prune` which points expire.
 //! - `create` and `restore` move the data.
 
 mod create;
+mod identity;
+mod list;
 mod point;
+mod proxy;
+mod prune;
 mod repository;
 mod restore;
 mod s3;
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Subcommand;
 use serde_json::{Value, json};
 use xsan_client::ControlClient;
-use xsan_nodekit::exit;
-use xsan_nodekit::output::note;
-use xsan_nodekit::size::Amount;
 use xsan_protocol::error::Code;
 
 use super::job::unblocked;
 use super::properties::PropertyOptions;
 use crate::failure::{Failure, Shown};
-use crate::text::{Number, Text, count, table, time};
-use point::{Catalog, Point};
+use point::Point;
 use repository::Repository;
 
 #[derive(Clone, Debug, Subcommand)]
@@ -34,7 +34,8 @@ pub enum BackupCommand {
     #[command(
         after_help = "Examples:\n  xsan-cli backup create vm-1 --repository /mnt/backups --keep 30\n  \
         xsan-cli backup create db-data db-log --repository s3://backups/lab --endpoint https://10.0.1.1:9000\n\n\
-        All named volumes are saved at one point in time. Each keeps one snapshot, for its next backup."
+        All named volumes are saved at one point in time. Each keeps one snapshot, for its next backup.\n\
+        No point is deleted before all volumes are saved."
     )]
     Create(create::CreateOptions),
     /// List the points of a repository. It needs no cluster
@@ -44,7 +45,8 @@ pub enum BackupCommand {
     #[command(after_help = "Examples:\n  xsan-cli backup restore vm-1 --repository /mnt/backups\n  \
         xsan-cli backup restore vm-1@20261121-043000-7c1e --name vm-1-old --repository /mnt/backups")]
     Restore(RestoreOptions),
-    /// Read all data of the points, and check it. It needs no cluster, and exits with 1 if a point cannot be restored
+    /// Read all data of the points, and check it. It needs no cluster.
+    /// It exits with 1 if a point cannot be restored, or if the newest one lacks a volume
     #[command(after_help = "Example:\n  xsan-cli backup verify --repository /mnt/backups")]
     Verify(Selection),
 }
@@ -87,8 +89,8 @@ pub async fn run(client: &ControlClient, command: BackupCommand, as_json: bool) 
     match command {
         BackupCommand::Create(options) => create::run(client, options, as_json).await.map(Shown::from),
         BackupCommand::Restore(options) => restore::run(client, options, as_json).await.map(Shown::from),
-        BackupCommand::List(selection) => unblocked(move || list(&selection, false, as_json)).await,
-        BackupCommand::Verify(selection) => unblocked(move || list(&selection, true, as_json)).await,
+        BackupCommand::List(selection) => unblocked(move || list::run(&selection, false, as_json)).await,
+        BackupCommand::Verify(selection) => unblocked(move || list::run(&selection, true, as_json)).await,
     }
 }
 
@@ -104,78 +106,7 @@ fn no_points(repository: &Repository, message: String) -> Failure {
 fn view(point: &Point) -> Value {
     json!({
         "volume": point.volume, "point": point.id, "base": point.base, "created_unix_ms": point.created_unix_ms,
-        "size_bytes": point.size_bytes, "stored_bytes": point.stored_bytes(),
+        "size_bytes": point.size_bytes, "stored_bytes": point.stored_bytes(), "cluster": point.cluster,
+        "volume_created_unix_ms": point.volume_created_unix_ms,
     })
-}
-
-/// Lists the points with their state. With `reads_all`, that depends on every byte.
-fn list(selection: &Selection, reads_all: bool, as_json: bool) -> Result<Shown, Failure> {
-    let repository = Repository::open(&selection.place)?;
-    let catalog = Catalog::read(&repository, selection.volume.as_deref())?;
-    if reads_all && catalog.points.is_empty() && catalog.damaged.is_empty() {
-        return Err(no_points(&repository, "it has no point to verify".to_owned()));
-    }
-    let mut problems =
-        Vec::from_iter(catalog.damaged.iter().map(|file| format!("{repository}: {file} is damaged")));
-    let mut broken = BTreeSet::new();
-    for point in catalog.points.iter().filter(|_| reads_all) {
-        match point.changes(&repository).try_for_each(|change| change.map(drop)) {
-            Err(failure) if failure.code() == Code::BackupDamaged => {
-                problems.push(failure.to_string());
-                broken.insert((&point.volume, &point.id));
-            }
-            result => result?,
-        }
-        if let Err(cause) = catalog.mark(&repository, point, broken.contains(&(&point.volume, &point.id))) {
-            note(format_args!("warning: the next backup will not know this result: {cause}"));
-        }
-    }
-    let is_whole = |point: &Point| {
-        let chain = if reads_all { catalog.chain(point).ok() } else { catalog.whole_chain(point) };
-        chain.is_some_and(|chain| chain.iter().all(|one| !broken.contains(&(&one.volume, &one.id))))
-    };
-    let states = Vec::from_iter(catalog.points.iter().map(|point| (point, is_whole(point))));
-    let lost = states.iter().filter(|(_, is_whole)| !is_whole).count() + catalog.damaged.len();
-    let exit_code = if reads_all && lost > 0 { exit::REFUSED } else { exit::DONE };
-    if as_json {
-        let points = states.iter().map(|(point, is_whole)| {
-            let mut view = view(point);
-            view["restorable"] = (*is_whole).into();
-            view
-        });
-        let text = format!("{:#}", json!({ "points": points.collect::<Value>(), "problems": problems }));
-        return Ok(Shown { text, exit_code });
-    }
-    let code = Code::BackupDamaged;
-    problems
-        .iter()
-        .for_each(|problem| note(format_args!("error {} {}: {problem}", code.number(), code.name())));
-    let rows = states.iter().map(|(point, is_whole)| {
-        let kind = if point.base.is_some() { "changes" } else { "full" };
-        let sizes = [point.size_bytes, point.stored_bytes()].map(|bytes| Amount(bytes).to_string());
-        let state = if !is_whole {
-            "broken"
-        } else if reads_all {
-            "verified"
-        } else {
-            "complete"
-        };
-        [
-            vec![format!("{}@{}", point.volume, point.id), time(point.created_unix_ms), kind.into()],
-            sizes.into(),
-            vec![state.into()],
-        ]
-        .concat()
-    });
-    let columns =
-        [Text("POINT"), Text("TIME"), Text("KIND"), Number("SIZE"), Number("STORED"), Text("STATE")];
-    let mut text =
-        if states.is_empty() { format!("{repository} has no points\n") } else { table(&columns, rows) };
-    if lost > 0 {
-        text += &format!(
-            "\n{} cannot be restored; xsan-cli backup create --full makes one that needs no other",
-            count(lost as u64, "point")
-        );
-    }
-    Ok(Shown { text, exit_code })
 }

@@ -9,13 +9,16 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use xsan_client::view::{self, volume::ExtentView};
-use xsan_client::{Change, ChangesError, ChangesHead, ChangesWriter, ControlClient, Disk, DiskError, Extent};
+use xsan_client::{
+    Change, ChangesError, ChangesHead, ChangesWriter, ControlClient, DiskError, Extent, OpenVolume,
+    VolumeError,
+};
 use xsan_nodekit::output::note;
 use xsan_nodekit::size::Size;
 use xsan_protocol::proto::{SnapshotStatus, TaskKind};
 
 use super::job::{self, Job, unblocked};
-use super::open::{Progress, for_each_change, open, open_as};
+use super::open::{Progress, for_each_change};
 use super::partial::{Partial, is_standard_output};
 use super::stdout;
 use crate::failure::{About, Failure};
@@ -62,8 +65,8 @@ pub async fn show(
         } else {
             job.take_own_snapshots(std::slice::from_ref(&name)).await?
         };
-        let disk = open_as(client, &name, &format!("{name}{ending}"), Some(&since)).await?;
-        for_each_change(&disk, collect, &name).await?;
+        let disk = OpenVolume::open_since(client, &format!("{name}{ending}"), Some(&since)).await?;
+        for_each_change(&disk, collect).await?;
         disk.close().await;
         Ok(())
     };
@@ -115,7 +118,7 @@ pub async fn export(
     request.snapshots = since.iter().chain([&name]).cloned().collect();
     let job = Job::begin(client, request, progress).await?;
     let work = async {
-        let disk = open(client, &name, since.as_deref()).await?;
+        let disk = OpenVolume::open_since(client, &name, since.as_deref()).await?;
         let snapshots = client.list_snapshots(Some(volume)).await.about("volume", volume)?;
         let id_of = |name: &str| {
             let missing = || Failure::Disk {
@@ -128,7 +131,7 @@ pub async fn export(
             volume: volume.to_owned(),
             from: from.unwrap_or_default().to_owned(),
             to: to.to_owned(),
-            size_bytes: disk.size_bytes,
+            size_bytes: disk.size_bytes(),
             content_ids: [since.as_deref().map_or(Ok(0), id_of)?, id_of(&name)?],
         };
         let partial = if is_piped { None } else { Some(of_file(path, Partial::new(path))?) };
@@ -166,7 +169,7 @@ fn check_absent(path: &Path) -> Result<(), Failure> {
 
 /// Returns the bytes of data among the changes.
 pub async fn write_changes(
-    disk: &Disk,
+    disk: &OpenVolume,
     head: &ChangesHead,
     output: Output,
     path: &Path,
@@ -194,19 +197,17 @@ pub async fn write_changes(
 
 /// Sends all changes in order. Returns the bytes of data among them.
 async fn read_changes(
-    disk: &Disk,
+    disk: &OpenVolume,
     head: &ChangesHead,
     sender: &mpsc::Sender<Option<Change>>,
     progress: &mut Progress,
 ) -> Result<u64, Failure> {
-    let name = format!("{}@{}", head.volume, head.to);
     let mut written = 0;
-    let mut reads: VecDeque<JoinHandle<Result<Change, DiskError>>> = VecDeque::new();
-    let mut finish_one = async |read: JoinHandle<Result<Change, DiskError>>| {
-        let change = read.await.map_err(|error| Failure::System(error.into()))?;
-        let change = change.map_err(|source| Failure::Disk { volume: name.clone(), source })?;
+    let mut reads: VecDeque<JoinHandle<Result<Change, VolumeError>>> = VecDeque::new();
+    let mut finish_one = async |read: JoinHandle<Result<Change, VolumeError>>| {
+        let change = read.await.map_err(|error| Failure::System(error.into()))??;
         let (Change::Data { offset, .. } | Change::Zero { offset, .. }) = &change;
-        progress.at(*offset, Some(disk.size_bytes));
+        progress.at(*offset, Some(disk.size_bytes()));
         if let Change::Data { data, .. } = &change {
             written += data.len() as u64;
         }
@@ -224,7 +225,7 @@ async fn read_changes(
             let (disk, offset) = (disk.clone(), at);
             reads.push_back(tokio::spawn(async move {
                 Ok(if extent.is_data {
-                    Change::Data { offset, data: disk.read(offset, length as u32).await? }
+                    Change::Data { offset, data: disk.read(offset, length as usize).await? }
                 } else {
                     Change::Zero { offset, length }
                 })
@@ -236,7 +237,7 @@ async fn read_changes(
         }
         Ok(())
     };
-    for_each_change(disk, add, &name).await?;
+    for_each_change(disk, add).await?;
     while let Some(read) = reads.pop_front() {
         finish_one(read).await?;
     }

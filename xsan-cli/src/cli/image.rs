@@ -6,18 +6,20 @@
 //! - An import writes only to a volume that reads as zeroes. So holes and zeroes of the image use no space.
 //! - A new volume exists after the command only if it has the whole image, or is marked as incomplete.
 //! - An existing volume changes only after the whole image was read and checked.
+//! - A snapshot keeps its old data until the new data is on stable media.
 
 use std::path::Path;
 
-use xsan_client::{Change, ClientError, ControlClient};
+use xsan_client::{Change, ClientError, ControlClient, VolumeError, booted_node, once_closed};
+use xsan_nodekit::output::note;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{BeginTaskRequest, HoldMode, TaskKind, Volume};
 use xsan_protocol::units::SECTOR_SIZE;
 
 use super::job::{self, Job};
-use super::open::{Progress, Writer, erase, for_each_change, is_incomplete, when_closed};
+use super::open::{Progress, REWRITES_MAX, Writer, erase, for_each_change, is_incomplete, when_closed};
 use super::volume::{ImageFormat, ImportOptions, describe_changed, new_volume, note_unknown_policy};
-use crate::failure::{About, Failure};
+use crate::failure::{About, Failure, Left};
 
 mod backing;
 pub(super) mod compressed;
@@ -42,6 +44,8 @@ use unpack::{Piece, Pieces};
 
 /// Data of a stream that is written between two enlargements of its volume.
 const BATCH_BYTES: usize = 64 << 20;
+/// The start of the name of the snapshot with the data that an import replaces.
+const BEFORE: &str = "@before-";
 
 /// Copies a disk image into a volume, which is created if it does not exist.
 pub async fn import(
@@ -67,6 +71,7 @@ pub async fn import(
         Source::Stream(_) => SECTOR_SIZE.into(),
     };
     let job = begin(client, &options, size_bytes, progress).await?;
+    let mut saved = None;
     let work = async {
         let mut volume = client.get_volume(name).await.about("volume", name)?.volume.unwrap_or_default();
         if options.properties.policy.is_some() {
@@ -81,17 +86,45 @@ pub async fn import(
         match source {
             Source::Checked(image, info) => {
                 check_target(&job, &volume, &image, &info, options.overwrite).await?;
+                if options.overwrite && !job.is_incomplete() {
+                    saved = job.save_content(&format!("{name}{BEFORE}")).await?;
+                }
                 fill(&job, &image, &info, progress).await?;
             }
             Source::Stream(pieces) => volume.size_bytes = fill_from_stream(&job, pieces, progress).await?,
         }
         Ok(volume)
     };
-    let volume = job.run(work).await?;
+    let result = job.run(work).await;
     progress.clear();
+    if !job.is_new {
+        let is_settled = !job.is_incomplete()
+            || matches!(result, Ok(_) | Err(Failure::Unfinished { left: Left::RolledBack, .. }));
+        delete_old_content(client, name, saved.filter(|_| is_settled)).await;
+    }
+    let volume = result?;
     // Without a task, the description would show this command's own connection. It may also do so after an error.
     let _ = when_closed(client, name).await;
     Ok(found.add_to(&describe_changed(client, &volume, as_json, "imported").await, as_json))
+}
+
+/// Deletes the snapshot `unneeded`, and names those that imports have left.
+async fn delete_old_content(client: &ControlClient, volume: &str, unneeded: Option<String>) {
+    if let Some(name) = unneeded
+        && let Err(error) = once_closed(|| client.delete_snapshot(&name)).await
+    {
+        note(format_args!("note: snapshot {name} cannot be deleted: {error}"));
+    }
+    let start = format!("{volume}{BEFORE}import-");
+    // The result of the import says more than an error of this list.
+    let snapshots = client.list_snapshots(Some(volume)).await.into_iter().flatten();
+    for name in snapshots.filter_map(|status| Some(status.snapshot?.name)) {
+        if name.strip_prefix(&start).is_some_and(|number| number.parse::<u64>().is_ok()) {
+            note(format_args!(
+                "note: snapshot {name} has the data from before an import; roll back to it, or delete it"
+            ));
+        }
+    }
 }
 
 /// Begins the task. It creates the volume if that is missing, or if an earlier import has created it and failed.
@@ -170,10 +203,10 @@ async fn check_target(
             true => Err(ImageError::VolumeHasData { volume: name.to_owned() }.into()),
             false => Ok(()),
         };
-        for_each_change(&disk, refuse_data, name).await?;
+        for_each_change(&disk, refuse_data).await?;
     }
     if is_pool_file(name) && format_by_name(name).is_none() {
-        check_format(image, info, name, content::format_of(&disk, name).await?).await?;
+        check_format(image, info, name, content::format_of(&disk).await?).await?;
     }
     disk.close().await;
     Ok(())
@@ -201,20 +234,33 @@ async fn check_closed(client: &ControlClient, name: &str, is_export: bool) -> Re
 /// Replaces the content of a volume by that of the image.
 async fn fill(job: &Job<'_>, image: &Image, info: &Info, progress: &mut Progress) -> Result<(), Failure> {
     let name = job.volume.as_str();
-    let failed = |source| Failure::Disk { volume: name.to_owned(), source };
+    let nodes = async || job.client.get_map_of_nodes().await.about("volume", name).map(|map| map.nodes);
     let disk = job.open(None).await?;
     job.begin_writing().await?;
     if !job.is_new {
-        erase(&disk, 0..disk.size_bytes, name).await?;
+        erase(&disk).await?;
     }
-    let address = disk.address.expect("`open` uses TCP");
+    let server = server::Server::at(job.client, disk.address().await).await?;
     disk.close().await;
-    image.copy_to(info, &server::Server::at(job.client, address).await?, &job.export(), progress).await?;
-    // qemu-img ignores errors of its last flush. A flush covers the writes of all connections.
-    let disk = job.open(None).await?;
-    disk.flush().await.map_err(failed)?;
-    disk.close().await;
-    Ok(())
+    let mut rewrites = 0;
+    loop {
+        let before = nodes().await?;
+        image.copy_to(info, &server, &job.export(), progress).await?;
+        // qemu-img ignores errors of its last flush. A flush covers the writes of all connections.
+        let disk = job.open(None).await?;
+        let flushed = disk.flush().await;
+        disk.close().await;
+        // But it cannot bring back those that a power failure has taken. A second copy writes the same places.
+        let Some(node) = booted_node(&before, &nodes().await?) else { return Ok(flushed?) };
+        if rewrites == REWRITES_MAX {
+            return Err(VolumeError::Unflushed { volume: name.to_owned(), node }.into());
+        }
+        rewrites += 1;
+        progress.clear();
+        note(format_args!(
+            "note: the host of node {node} has booted and may have lost writes, so the copy is repeated"
+        ));
+    }
 }
 
 /// Writes a raw disk to a new volume, and returns its size.
@@ -243,7 +289,7 @@ async fn fill_from_stream(
         }
         job.resize(end, false).await?;
         let disk = job.open(None).await?;
-        let mut writer = Writer::new(&disk, &job.volume);
+        let mut writer = Writer::new(&disk);
         for change in batch {
             writer.add(change).await?;
         }

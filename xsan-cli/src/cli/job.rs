@@ -4,6 +4,7 @@
 //!
 //! Invariants
 //! - A job succeeds only after the cluster has confirmed that its task lasted until the end.
+//! - A job knows the addresses of all nodes, so it outlasts the one that the user has named.
 //! - The work never blocks its thread on a pipe. Otherwise, it could not stop at a signal or a cancellation.
 
 use std::cell::Cell;
@@ -15,7 +16,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use xsan_client::{ClientError, ControlClient, Disk, once_closed};
+use xsan_client::{ClientError, ControlClient, OpenVolume, once_closed};
 use xsan_nodekit::output::note;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::change_in_task_request::Change;
@@ -24,7 +25,7 @@ use xsan_protocol::proto::{
     TaskOutcome,
 };
 
-use super::open::{Progress, open_as};
+use super::open::Progress;
 use super::partial::Signals;
 use crate::failure::{About, Failure, Left};
 
@@ -62,6 +63,8 @@ pub struct Job<'a> {
     pub is_new: bool,
     /// Whether the volume has neither its old content nor its new one.
     is_incomplete: Cell<bool>,
+    /// See [`Job::keep_work`].
+    keeps_work: Cell<bool>,
     percent: Arc<AtomicU32>,
     signals: Mutex<Signals>,
 }
@@ -75,6 +78,7 @@ impl<'a> Job<'a> {
     ) -> Result<Self, Failure> {
         let signals = Mutex::new(Signals::new().map_err(Failure::System)?);
         let (volume, is_new) = (request.volume.clone(), request.create.is_some());
+        client.learn_addresses().await.about("volume", &volume)?;
         let task = match once_closed(|| client.begin_task(request.clone())).await {
             Err(error) if matches!(error.code(), Code::UpgradeUnfinished | Code::Unsupported) => {
                 if let Some(create) = request.create {
@@ -89,7 +93,8 @@ impl<'a> Job<'a> {
             begun => Some(begun.about("volume", &volume)?),
         };
         let is_incomplete = Cell::new(task.as_ref().map_or(is_new, |task| task.is_incomplete));
-        Ok(Self { client, volume, task, is_new, is_incomplete, percent: progress.percent(), signals })
+        let (keeps_work, percent) = (Cell::new(false), progress.percent());
+        Ok(Self { client, volume, task, is_new, is_incomplete, keeps_work, percent, signals })
     }
 
     /// Runs the work, and ends the task. Drops the work at a signal, or when the task is cancelled.
@@ -122,7 +127,14 @@ impl<'a> Job<'a> {
         {
             cause = ended.into();
         }
-        let end = async { Ok(self.client.end_task(task.number, false).await?) };
+        // A volume that has filled the cluster would stop the writes of all others.
+        let is_undone = matches!(cause.code(), Code::TaskEnded | Code::Interrupted | Code::StorageFull);
+        let end = async {
+            Ok(match self.keeps_work.get() && !is_undone {
+                true => self.client.interrupt_task(task.number).await?,
+                false => self.client.end_task(task.number, false).await?,
+            })
+        };
         let left = match signals.unless_interrupted(end).await {
             Ok(TaskOutcome::Kept | TaskOutcome::Reversing) => return Err(cause),
             Ok(TaskOutcome::Deleted) => Left::Deleted,
@@ -164,6 +176,11 @@ impl<'a> Job<'a> {
         self.is_incomplete.get()
     }
 
+    /// From now on, a failure leaves the volume incomplete with the data so far. A signal still undoes the work.
+    pub fn keep_work(&self) {
+        self.keeps_work.set(true);
+    }
+
     /// The name of the NBD export at which an import or restore opens its volume.
     pub fn export(&self) -> String {
         self.task
@@ -172,8 +189,8 @@ impl<'a> Job<'a> {
     }
 
     /// Opens the volume of an import or restore.
-    pub async fn open(&self, since: Option<&str>) -> Result<Disk, Failure> {
-        open_as(self.client, &self.volume, &self.export(), since).await
+    pub async fn open(&self, since: Option<&str>) -> Result<OpenVolume, Failure> {
+        Ok(OpenVolume::open_since(self.client, &self.export(), since).await?)
     }
 
     /// Marks the volume as incomplete. This must precede its first change.
@@ -234,6 +251,13 @@ impl<'a> Job<'a> {
             ));
         }
         taken.about("snapshot", name).map(drop)
+    }
+
+    /// Takes a snapshot that a failure rolls back to. Its name is `start` and the id of the task, if there is one.
+    pub async fn save_content(&self, start: &str) -> Result<Option<String>, Failure> {
+        let Some(task) = &self.task else { return Ok(None) };
+        let name = format!("{start}{}", task.id());
+        self.take_snapshot(&name, 0).await.map(|()| Some(name))
     }
 
     /// Takes snapshots of `volumes` at one point in time, which end with an export. Each call needs another number of volumes.

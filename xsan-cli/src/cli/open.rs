@@ -1,4 +1,8 @@
-//! Opens volumes for the commands that read or write their data, and shows the progress.
+//! Reads and writes the data of volumes for long commands, and shows the progress.
+//!
+//! An `OpenVolume` goes on at another node when its own fails.
+//!
+//! Invariant: a [`Writer`] keeps each change until a flush has succeeded, so a power failure loses none.
 
 use std::io::{self, IsTerminal};
 use std::ops::Range;
@@ -7,10 +11,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
-use xsan_client::{Change, ControlClient, Disk, DiskError, Extent};
-use xsan_nodekit::output::replace_line;
+use xsan_client::{Change, ControlClient, DiskError, Extent, OpenVolume, VolumeError};
+use xsan_nodekit::output::{note, replace_line};
 use xsan_nodekit::size::Size;
+use xsan_protocol::error::Code;
 use xsan_protocol::proto::VolumeStatus;
+use xsan_protocol::units::PAGE_SIZE;
 
 use crate::failure::{About, Failure};
 
@@ -18,51 +24,35 @@ use crate::failure::{About, Failure};
 const RANGE_MAX: u64 = 1 << 30;
 /// Writes in flight.
 const WRITES_MAX: usize = 8;
+/// Data between two flushes. It stays in memory.
+const UNFLUSHED_BYTES_MAX: usize = 128 << 20;
+/// How often the same data is written again, because a power failure may have taken it.
+pub const REWRITES_MAX: usize = 2;
 /// How long to wait until a volume is closed.
 const CLOSE_WAIT: Duration = Duration::from_secs(5);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Opens a volume or snapshot through the first node that answers.
-pub async fn open(client: &ControlClient, name: &str, since: Option<&str>) -> Result<Disk, Failure> {
-    open_as(client, name, name, since).await
-}
-
-/// Like `open`. `export` is the name of the volume, which may be followed by that of an owner.
-pub async fn open_as(
-    client: &ControlClient,
-    name: &str,
-    export: &str,
-    since: Option<&str>,
-) -> Result<Disk, Failure> {
-    let addresses = client.gateways().await?;
-    let opened = Disk::open_any_with(&client.dialer().await, &addresses, export, since).await;
-    opened.map_err(|source| Failure::Disk { volume: name.to_owned(), source })
-}
-
 /// Calls `act` with each changed extent, in order. The effort depends on the changes, not on the size of the disk.
 pub async fn for_each_change(
-    disk: &Disk,
+    disk: &OpenVolume,
     act: impl AsyncFnMut(Extent) -> Result<(), Failure>,
-    volume: &str,
 ) -> Result<(), Failure> {
-    for_each_change_in(disk, 0..disk.size_bytes, act, volume).await
+    for_each_change_in(disk, 0..disk.size_bytes(), act).await
 }
 
 async fn for_each_change_in(
-    disk: &Disk,
+    disk: &OpenVolume,
     range: Range<u64>,
     mut act: impl AsyncFnMut(Extent) -> Result<(), Failure>,
-    volume: &str,
 ) -> Result<(), Failure> {
-    let failed = |source| Failure::Disk { volume: volume.to_owned(), source };
     let mut at = range.start;
     while at < range.end {
-        let outline = disk.outline(at).await.map_err(failed)?;
+        let outline = disk.outline(at).await?;
         for rough in outline.into_iter().take_while(|rough| rough.offset < range.end) {
             let end = range.end.min(rough.offset + rough.length);
             while at < end {
                 let extents = match rough.is_changed && rough.is_data {
-                    true => disk.extents(at, (end - at).min(RANGE_MAX) as u32).await.map_err(failed)?,
+                    true => disk.extents(at, (end - at).min(RANGE_MAX) as u32).await?,
                     false => vec![Extent { length: end - at, ..rough }],
                 };
                 for extent in extents {
@@ -77,70 +67,118 @@ async fn for_each_change_in(
     Ok(())
 }
 
-/// Zeroes the parts of a range that have data. The disk must have been opened without a snapshot to compare with.
-pub async fn erase(disk: &Disk, range: Range<u64>, volume: &str) -> Result<(), Failure> {
-    let failed = |source| Failure::Disk { volume: volume.to_owned(), source };
-    let zero_data = async |extent: Extent| match extent.is_data {
-        true => zero(disk, extent.offset, extent.length).await.map_err(failed),
-        false => Ok(()),
-    };
-    for_each_change_in(disk, range, zero_data, volume).await
+/// Zeroes all data, and flushes. The disk must have been opened without a snapshot to compare with.
+pub async fn erase(disk: &OpenVolume) -> Result<(), Failure> {
+    let mut writer = Writer::new(disk);
+    writer.add_step(Step::Erase(0..disk.size_bytes())).await?;
+    writer.finish().await
 }
 
-/// Writes to a disk with several requests in flight.
+#[derive(Clone)]
+enum Step {
+    Change(Arc<Change>),
+    /// Zeroes only the parts of the range that have data.
+    Erase(Range<u64>),
+}
+
+/// Writes to a disk with several requests in flight. The disk must have no other unflushed changes.
 pub struct Writer<'a> {
-    disk: &'a Disk,
-    volume: &'a str,
-    writes: JoinSet<Result<(), DiskError>>,
+    disk: &'a OpenVolume,
+    writes: JoinSet<Result<(), VolumeError>>,
+    unflushed: Vec<Step>,
+    unflushed_bytes: usize,
 }
 
 impl<'a> Writer<'a> {
-    pub fn new(disk: &'a Disk, volume: &'a str) -> Self {
-        Self { disk, volume, writes: JoinSet::new() }
+    pub fn new(disk: &'a OpenVolume) -> Self {
+        Self { disk, writes: JoinSet::new(), unflushed: Vec::new(), unflushed_bytes: 0 }
     }
 
     /// Starts a change. It must not overlap an earlier one.
     pub async fn add(&mut self, change: Change) -> Result<(), Failure> {
-        // A volume that has grown by terabytes has few blocks with data there.
-        if let Change::Zero { offset, length } = change
-            && length > RANGE_MAX
-        {
-            return erase(self.disk, offset..offset + length, self.volume).await;
-        }
-        self.wait(WRITES_MAX - 1).await?;
-        let disk = self.disk.clone();
-        self.writes.spawn(async move {
-            match change {
-                Change::Data { offset, data } => disk.write(offset, &data).await,
-                Change::Zero { offset, length } => zero(&disk, offset, length).await,
-            }
-        });
-        Ok(())
+        self.unflushed_bytes += match &change {
+            Change::Data { data, .. } => data.len().max(PAGE_SIZE),
+            Change::Zero { .. } => PAGE_SIZE,
+        };
+        let step = match change {
+            // A volume that has grown by terabytes has few blocks with data there.
+            Change::Zero { offset, length } if length > RANGE_MAX => Step::Erase(offset..offset + length),
+            change => Step::Change(change.into()),
+        };
+        self.add_step(step).await
     }
 
     /// Puts all changes on stable media.
     pub async fn finish(mut self) -> Result<(), Failure> {
-        self.wait(0).await?;
-        self.disk.flush().await.map_err(|source| Failure::Disk { volume: self.volume.to_owned(), source })
+        self.flush().await
+    }
+
+    async fn add_step(&mut self, step: Step) -> Result<(), Failure> {
+        self.unflushed.push(step.clone());
+        self.start(step).await?;
+        if self.unflushed_bytes >= UNFLUSHED_BYTES_MAX { self.flush().await } else { Ok(()) }
+    }
+
+    async fn start(&mut self, step: Step) -> Result<(), Failure> {
+        let disk = self.disk.clone();
+        match step {
+            Step::Erase(range) => {
+                let zero_data = async |extent: Extent| match extent.is_data {
+                    true => Ok(disk.zero(extent.offset, extent.length).await?),
+                    false => Ok(()),
+                };
+                for_each_change_in(&disk, range, zero_data).await
+            }
+            Step::Change(change) => {
+                self.wait(WRITES_MAX - 1).await?;
+                self.writes.spawn(async move {
+                    match &*change {
+                        Change::Data { offset, data } => disk.write(*offset, data).await,
+                        Change::Zero { offset, length } => disk.zero(*offset, *length).await,
+                    }
+                });
+                Ok(())
+            }
+        }
+    }
+
+    async fn flush(&mut self) -> Result<(), Failure> {
+        let (steps, mut rewrites) = (std::mem::take(&mut self.unflushed), 0);
+        self.unflushed_bytes = 0;
+        loop {
+            self.wait(0).await?;
+            match self.disk.flush().await {
+                Err(error) if may_have_lost_writes(&error) && rewrites < REWRITES_MAX => {
+                    let volume = error.volume();
+                    note(format_args!(
+                        "note: volume {volume} may lack its last writes, so they are repeated"
+                    ));
+                }
+                flushed => return Ok(flushed?),
+            }
+            rewrites += 1;
+            self.disk.reopen().await;
+            for step in &steps {
+                self.start(step.clone()).await?;
+            }
+        }
     }
 
     async fn wait(&mut self, left: usize) -> Result<(), Failure> {
         while self.writes.len() > left
             && let Some(write) = self.writes.join_next().await
         {
-            let write = write.map_err(|error| Failure::System(error.into()))?;
-            write.map_err(|source| Failure::Disk { volume: self.volume.to_owned(), source })?;
+            write.map_err(|error| Failure::System(error.into()))??;
         }
         Ok(())
     }
 }
 
-/// Makes a range of any length read as zeroes, and frees its space.
-async fn zero(disk: &Disk, offset: u64, length: u64) -> Result<(), DiskError> {
-    for start in (offset..offset + length).step_by(RANGE_MAX as usize) {
-        disk.zero(start, (offset + length - start).min(RANGE_MAX) as u32).await?;
-    }
-    Ok(())
+/// Whether the error of a flush may stand for lost writes. A gateway may report them as EIO.
+fn may_have_lost_writes(error: &VolumeError) -> bool {
+    let is_eio = |errno: &u32| *errno == libc::EIO.cast_unsigned();
+    error.code() == Code::WritesUnflushed
+        || matches!(error, VolumeError::Disk { source: DiskError::Request(errno), .. } if is_eio(errno))
 }
 
 /// Returns the state of a volume once no client has it open, or its state after a short wait.

@@ -17,7 +17,8 @@ pub enum TaskCommand {
     /// End a task, and undo its work as far as possible
     #[command(after_help = "Examples:\n  xsan-cli task cancel move-12\n  \
         xsan-cli task cancel import-17 --keep\n\n\
-        An import deletes the volume that it has created, and a restore rolls back to its last snapshot.\n\
+        An import deletes the volume that it has created, or brings back the data that it overwrites.\n\
+        A restore rolls back to its last snapshot.\n\
         Other volumes that they have changed stay incomplete. A move brings its data back.")]
     Cancel {
         /// Id of the task, as task list shows it
@@ -58,7 +59,7 @@ fn cancelled(id: &str, outcome: TaskOutcome, keep: bool) -> String {
         TaskOutcome::Kept if keep => "; its volume stays as it is, and accepts clients",
         TaskOutcome::Kept => "",
         TaskOutcome::Deleted => "; its new volume was deleted",
-        TaskOutcome::RolledBack => "; its volume was rolled back to the snapshot that the changes build on",
+        TaskOutcome::RolledBack => "; its volume was rolled back to its last complete content",
         TaskOutcome::Incomplete => "; its volume stays incomplete, and refuses clients",
         TaskOutcome::Reversing => "; its data moves back",
     };

@@ -254,7 +254,7 @@ pub struct ImportOptions {
     /// An image from others could name any file of this host
     #[arg(long)]
     pub allow_external_files: bool,
-    /// Import into a volume that has data. All its data is LOST
+    /// Import into a volume that has data. All its data is LOST once the import has succeeded
     #[arg(long)]
     pub overwrite: bool,
     #[command(flatten)]

@@ -1,33 +1,37 @@
 //! `backup create`: takes snapshots, copies their changes, and deletes what is no longer needed.
 //!
-//! The snapshot of a point is `backup-REPOSITORY-POINT`. It stays until a later point of that repository exists.
+//! The snapshot of a point stays until a later point of that repository has all its volumes.
 //!
 //! Invariants
-//! - Nothing is deleted before the new point exists.
+//! - No point is deleted before the new point exists for all volumes.
 //! - A point is deleted before the one that it builds on. So each listed point can be restored, also after a kill.
-//! - The parts of an unfinished point are deleted only after its snapshot, which a running command holds.
 
-use std::collections::BTreeSet;
+mod clean;
+
 use std::path::Path;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use xsan_client::view::id;
-use xsan_client::{ChangesHead, ControlClient, once_closed};
+use xsan_client::{ChangesHead, ControlClient, OpenVolume};
 use xsan_nodekit::output::note;
 use xsan_nodekit::random;
 use xsan_nodekit::size::Amount;
 use xsan_protocol::error::Code;
-use xsan_protocol::proto::{SnapshotStatus, TaskKind, Volume};
+use xsan_protocol::proto::{Durability, SnapshotStatus, TaskKind, Volume, VolumeStatus};
 
-use super::point::{Catalog, FORMAT, PartWriter, Point, sha256};
+use super::identity::{Identity, SnapshotName};
+use super::point::{Catalog, FORMAT, OwnValues, PartWriter, Point};
 use super::repository::Repository;
 use super::{Place, failure, view};
 use crate::cli::diff::write_changes;
 use crate::cli::job::{self, Job, unblocked};
-use crate::cli::open::{Progress, open};
+use crate::cli::open::Progress;
 use crate::cli::volume::has_policy;
 use crate::failure::{About, Failure};
 use crate::text::{compact_time, count, now_unix_ms};
+
+/// The replicas of a new volume, unless its policy or the configuration names their number.
+const REPLICAS_USUAL: u32 = 2;
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct CreateOptions {
@@ -45,71 +49,64 @@ pub struct CreateOptions {
     /// Afterwards, delete the points of each volume that the newest COUNT points do not need [default: keep all]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
-    /// Let --keep also delete the points of other volumes with the same name, such as one that this volume replaces
+    /// Let --keep also delete the points of other volumes with the same name, such as one that this volume replaces,
+    /// and the last point from before a loss of data
     #[arg(long, requires = "keep")]
     adopt: bool,
+    /// Begin a further repository, or use one that this cluster does not know. Give it once, and not in a schedule
+    #[arg(long)]
+    new_repository: bool,
+    /// Change nothing. Only show what would be copied, and which points and snapshots would be deleted
+    #[arg(long)]
+    dry_run: bool,
 }
 
 /// One command.
 struct Run<'a> {
     client: &'a ControlClient,
+    cluster: String,
     repository: Repository,
+    identity: Identity,
     options: &'a CreateOptions,
-    /// The start of the names of this repository's snapshots.
-    prefix: String,
+    /// That of the new point.
     id: String,
 }
 
 pub async fn run(client: &ControlClient, options: CreateOptions, as_json: bool) -> Result<String, Failure> {
-    let repository = Repository::open(&options.place)?;
-    let prefix = format!("backup-{:.6}-", sha256(repository.identity().as_bytes()));
-    let id = format!("{}-{:04x}", compact_time(now_unix_ms()), random::number() as u16);
-    let run = Run { client, repository, options: &options, prefix, id };
-    for volume in &options.volumes {
-        // These name a snapshot, a missing volume or an unusable repository before anything changes.
-        client.list_snapshots(Some(volume)).await.about("volume", volume)?;
-        run.catalog(volume).await?;
+    let run = Run::prepare(client, &options).await?;
+    if options.dry_run {
+        return run.describe(as_json).await;
     }
-    let names = Vec::from_iter(options.volumes.iter().map(|volume| run.snapshot_name(volume, &run.id)));
+    let (repository, identity) = (run.repository.clone(), run.identity.clone());
+    unblocked(move || identity.write(&repository)).await?;
+    let names = Vec::from_iter(options.volumes.iter().map(|volume| run.snapshot_name(volume)));
     if let Err(cause) = client.create_snapshots(&names).await.about("volume", &options.volumes.join(", ")) {
         for volume in options.volumes.iter().filter(|_| cause.code() == Code::SnapshotUnflushed) {
             run.abandon(volume).await;
         }
         return Err(cause);
     }
-    let (mut lines, mut views) = (Vec::new(), Vec::new());
-    for (index, volume) in options.volumes.iter().enumerate() {
-        let point = match run.copy(volume).await {
-            Ok(point) => point,
+    let mut saved = Vec::new();
+    for volume in &options.volumes {
+        match run.copy(volume).await {
+            Ok(point) => saved.push(point),
             Err(cause) => {
-                lines.iter().for_each(note);
-                for volume in &options.volumes[index..] {
-                    run.abandon(volume).await;
-                }
-                if index + 1 < options.volumes.len() {
-                    note(format_args!("no backup was made of {}", options.volumes[index..].join(", ")));
-                }
+                run.give_up(&saved).await;
                 return Err(cause);
             }
-        };
-        let deleted = run.clean_up(&point).await.unwrap_or_else(|cause| {
-            note(format_args!(
-                "warning: the backup of {volume} is complete, but older points may be left: {cause}"
-            ));
-            Vec::new()
+        }
+    }
+    let (mut lines, mut views) = (Vec::new(), Vec::new());
+    for (point, deleted) in saved.iter().zip(run.clean_up(&saved).await) {
+        lines.push(match deleted.surplus.points.len() {
+            0 => summary(point),
+            number => format!("{}; {} deleted", summary(point), count(number as u64, "older point")),
         });
-        let kind = point
-            .base
-            .as_ref()
-            .map_or_else(|| "all data".to_owned(), |base| format!("the changes since {base}"));
-        let older = if deleted.is_empty() {
-            String::new()
-        } else {
-            format!("; {} deleted", count(deleted.len() as u64, "older point"))
-        };
-        lines.push(format!("{volume}@{} has {kind}, {}{older}", point.id, Amount(point.stored_bytes())));
-        views.push(view(&point));
-        views[index]["deleted"] = deleted.into();
+        let mut view = view(point);
+        (view["deleted"], view["deleted_snapshots"]) =
+            (deleted.surplus.points.into(), deleted.snapshots.into());
+        view["warning"] = deleted.problem.map(|problem| problem.to_string()).into();
+        views.push(view);
     }
     Ok(if as_json { format!("{:#}", Value::from(views)) } else { lines.join("\n") })
 }
@@ -118,14 +115,133 @@ fn entry(status: &SnapshotStatus) -> Volume {
     status.snapshot.clone().unwrap_or_default()
 }
 
+fn snapshot_of<'a>(point: &Point, snapshots: &'a [SnapshotStatus]) -> Option<&'a SnapshotStatus> {
+    snapshots.iter().find(|status| id(status.content_id) == point.content_id)
+}
+
+/// Describes why a volume may lack data that its newest point has. A schedule would replace that point with zeroes.
+fn loss_since(point: &Point, snapshots: &[SnapshotStatus], was_recovered: bool) -> Option<String> {
+    let is_of_point = |status: &SnapshotStatus| {
+        SnapshotName::parse(&entry(status).name).is_some_and(|name| name.point == point.id)
+    };
+    match snapshot_of(point, snapshots) {
+        // Only a loss gives a snapshot another content id.
+        None if snapshots.iter().any(is_of_point) => {
+            Some(format!("it has lost data since point {}, because a node was given up", point.id))
+        }
+        // A survivor that was down lacks the snapshot, and the writes before it.
+        None if was_recovered => Some(format!(
+            "the recovered cluster lacks the snapshot of point {}, so the volume may be older than that point",
+            point.id
+        )),
+        _ => None,
+    }
+}
+
+async fn own_values(client: &ControlClient, status: &VolumeStatus) -> Result<OwnValues, Failure> {
+    let volume = status.volume.clone().unwrap_or_default();
+    let policies = client.list_policies().await.about("policy", &volume.policy)?;
+    let policy = policies.into_iter().filter_map(|one| one.policy).find(|one| one.name == volume.policy);
+    let policy = policy.unwrap_or_default();
+    let usual_count = if policy.replica_count == 0 { REPLICAS_USUAL } else { policy.replica_count };
+    Ok(OwnValues {
+        replica_count: u8::try_from(status.replica_count)
+            .ok()
+            .filter(|count| u32::from(*count) > usual_count),
+        is_every_write: volume.durability() == Durability::EveryWrite
+            && policy.durability() != Durability::EveryWrite,
+        access: volume.access,
+    })
+}
+
+fn kind(point: &Point) -> String {
+    point.base.as_ref().map_or_else(|| "all data".to_owned(), |base| format!("the changes since {base}"))
+}
+
+fn summary(point: &Point) -> String {
+    format!("{}@{} has {}, {}", point.volume, point.id, kind(point), Amount(point.stored_bytes()))
+}
+
+impl<'a> Run<'a> {
+    /// Names a snapshot, a missing volume, or an unusable or wrong repository before anything changes.
+    async fn prepare(client: &'a ControlClient, options: &'a CreateOptions) -> Result<Self, Failure> {
+        let (repository, mut volumes) = (Repository::open(&options.place)?, Vec::new());
+        for volume in &options.volumes {
+            client.list_snapshots(Some(volume)).await.about("volume", volume)?;
+            volumes.extend(client.get_volume(volume).await.about("volume", volume)?.volume);
+        }
+        client.learn_addresses().await?;
+        let cluster = client.cluster_status().await?.cluster_id;
+        let snapshots = Vec::from_iter(client.list_snapshots(None).await?.iter().map(|one| entry(one).name));
+        let (reader, is_new) = (repository.clone(), options.new_repository);
+        let identity = unblocked(move || Identity::admit(&reader, &volumes, &snapshots, is_new)).await?;
+        let id = format!("{}-{:04x}", compact_time(now_unix_ms()), random::number() as u16);
+        Ok(Self { client, cluster, repository, identity, options, id })
+    }
+}
+
 impl Run<'_> {
-    fn snapshot_name(&self, volume: &str, id: &str) -> String {
-        format!("{volume}@{}{id}", self.prefix)
+    fn snapshot_name(&self, volume: &str) -> String {
+        self.identity.snapshot_name(volume, &self.id)
     }
 
+    /// Checks that the repository is still there, and reads the points of a volume.
     async fn catalog(&self, volume: &str) -> Result<Catalog, Failure> {
-        let (repository, volume) = (self.repository.clone(), volume.to_owned());
-        unblocked(move || Catalog::read(&repository, Some(&volume))).await
+        let (repository, identity, volume) =
+            (self.repository.clone(), self.identity.clone(), volume.to_owned());
+        unblocked(move || {
+            identity.check(&repository).and_then(|()| Catalog::read(&repository, Some(&volume)))
+        })
+        .await
+    }
+
+    async fn catalog_of_all(&self) -> Result<Catalog, Failure> {
+        let (repository, volumes) = (self.repository.clone(), self.options.volumes.clone());
+        unblocked(move || Catalog::read_volumes(&repository, &volumes)).await
+    }
+
+    /// The dry run.
+    async fn describe(&self, as_json: bool) -> Result<String, Failure> {
+        let (mut catalog, mut points) = (self.catalog_of_all().await?, Vec::new());
+        for volume in &self.options.volumes {
+            let snapshots = self.client.list_snapshots(Some(volume)).await.about("volume", volume)?;
+            points.push(self.next_point(volume, &catalog, &snapshots).await?.0);
+        }
+        points.iter().for_each(|point| catalog.assume(point.clone()));
+        let (mut lines, mut views) = (Vec::new(), Vec::new());
+        if !self.identity.is_written {
+            lines.push(format!("{} would get its identity", self.repository));
+        }
+        for point in &points {
+            let volume = &point.volume;
+            let plan = self.plan(&catalog, volume, Some(point)).await?;
+            lines.push(format!("the new point of {volume} would have {}", kind(point)));
+            lines.extend(plan.surplus.points.iter().map(|id| format!("  would delete point {volume}@{id}")));
+            lines.extend(
+                plan.unfinished.iter().map(|id| format!("  would delete unfinished point {volume}@{id}")),
+            );
+            lines.extend(plan.snapshots.iter().map(|name| format!("  would delete snapshot {name}")));
+            views.push(json!({
+                "volume": volume, "base": point.base, "dry_run": true,
+                "deleted": plan.surplus.points, "deleted_snapshots": plan.snapshots,
+            }));
+        }
+        Ok(if as_json { format!("{:#}", Value::from(views)) } else { lines.join("\n") })
+    }
+
+    /// Ends a command that has saved only its first volumes. Their new points stay, and show that they lack the others.
+    async fn give_up(&self, saved: &[Point]) {
+        let unsaved = &self.options.volumes[saved.len()..];
+        saved.iter().map(summary).for_each(note);
+        for volume in unsaved {
+            self.abandon(volume).await;
+        }
+        if !saved.is_empty() {
+            self.clean_up(saved).await;
+        }
+        if self.options.volumes.len() > 1 {
+            note(format_args!("no backup was made of {}, so no point was deleted", unsaved.join(", ")));
+        }
     }
 
     /// Returns the volume's newest point with its snapshot, if the next one can build on them.
@@ -134,80 +250,97 @@ impl Run<'_> {
     fn base<'a>(
         &self,
         catalog: &'a Catalog,
+        newest: &'a Point,
         snapshots: &'a [SnapshotStatus],
-        volume_created_unix_ms: u64,
-        was_recovered: bool,
-    ) -> Result<Option<(&'a Point, &'a SnapshotStatus)>, Failure> {
-        let newest =
-            catalog.points.iter().rfind(|point| point.volume_created_unix_ms == volume_created_unix_ms);
-        let Some(point) = newest.filter(|_| !self.options.full) else { return Ok(None) };
-        let found = snapshots.iter().find(|status| id(status.content_id) == point.content_id);
-        // Only a loss gives a snapshot another content id. A schedule would replace the last good point with zeroes.
-        let name = self.snapshot_name(&point.volume, &point.id);
-        let loss = match found {
-            None if snapshots.iter().any(|status| entry(status).name == name) => {
-                Some(format!("it has lost data since point {}, because a node was given up", point.id))
-            }
-            // A survivor that was down lacks the snapshot, and the writes before it.
-            None if was_recovered => Some(format!(
-                "the recovered cluster lacks the snapshot of point {}, so the volume may be older than that point",
-                point.id
-            )),
-            _ => None,
-        };
-        if let Some(message) = loss {
-            return Err(Failure::Host {
-                code: Code::ContentDiffers,
-                object: format!("volume {}", point.volume),
-                message,
-                remedy: "restore that point; or add --full once, to save the volume as it is".to_owned(),
-            });
+    ) -> Option<(&'a Point, &'a SnapshotStatus)> {
+        let is_short = catalog.whole_chain(newest)?.len() < usize::from(self.options.chain_max);
+        Some((newest, snapshot_of(newest, snapshots).filter(|_| is_short && !self.options.full)?))
+    }
+
+    /// Describes the next point of a volume without its content. Also returns the snapshot that it builds on.
+    async fn next_point<'a>(
+        &self,
+        volume: &'a str,
+        catalog: &'a Catalog,
+        snapshots: &'a [SnapshotStatus],
+    ) -> Result<(Point, Option<&'a SnapshotStatus>), Failure> {
+        let status = self.client.get_volume(volume).await.about("volume", volume)?;
+        if status.volume.as_ref().is_some_and(|entry| entry.has_lost_blocks) {
+            return Err(failure(Code::BlocksLost, format!("volume {volume}"), Code::BlocksLost.what()));
         }
-        let is_short = |chain: Vec<&Point>| chain.len() < usize::from(self.options.chain_max);
-        Ok(found.filter(|_| catalog.whole_chain(point).is_some_and(is_short)).map(|status| (point, status)))
+        let own_values = own_values(self.client, &status).await?;
+        let Volume { created_unix_ms: volume_created_unix_ms, policy, .. } =
+            status.volume.unwrap_or_default();
+        let has_own_policy = policy != "default" && has_policy(self.client, &policy).await?;
+        let newest = catalog.of(volume).rfind(|point| point.volume_created_unix_ms == volume_created_unix_ms);
+        let mut before_losses = newest
+            .filter(|_| !self.options.adopt)
+            .map(|point| point.before_losses.clone())
+            .unwrap_or_default();
+        if let Some(point) = newest
+            && let Some(message) = loss_since(point, snapshots, status.was_recovered)
+        {
+            if !self.options.full {
+                return Err(Failure::Host {
+                    code: Code::ContentDiffers,
+                    object: format!("volume {volume}"),
+                    message,
+                    remedy: "restore that point; or add --full once, to save the volume as it is".to_owned(),
+                });
+            }
+            // The newest point may be partial or broken, and then an earlier one is the way back.
+            let own = catalog.of(volume).filter(|own| own.volume_created_unix_ms == volume_created_unix_ms);
+            let good =
+                own.rev().find(|own| catalog.whole_chain(own).is_some() && catalog.lacks(own).is_empty());
+            before_losses.extend(good.filter(|good| good.id != point.id).map(|good| good.id.clone()));
+            before_losses.push(point.id.clone());
+        }
+        let base = newest.and_then(|newest| self.base(catalog, newest, snapshots));
+        if status.has_lost_data && base.is_none() {
+            note(format_args!("warning: volume {volume} has lost data, because a node was given up"));
+        }
+        let point = Point {
+            format: FORMAT,
+            volume: volume.to_owned(),
+            volume_created_unix_ms,
+            cluster: Some(self.cluster.clone()),
+            volumes: self.options.volumes.clone(),
+            id: self.id.clone(),
+            base: base.map(|(point, _)| point.id.clone()),
+            // The order of the points decides which are kept, so a clock that went back must not change it.
+            created_unix_ms: catalog.of(volume).next_back().map_or(0, |last| last.created_unix_ms + 1),
+            size_bytes: 0,
+            content_id: String::new(),
+            policy: has_own_policy.then_some(policy),
+            own_values,
+            before_losses,
+            parts: Vec::new(),
+        };
+        Ok((point, base.map(|(_, status)| status)))
     }
 
     /// Copies the new snapshot of a volume.
     async fn copy(&self, volume: &str) -> Result<Point, Failure> {
-        let (name, catalog) = (self.snapshot_name(volume, &self.id), self.catalog(volume).await?);
+        let (name, catalog) = (self.snapshot_name(volume), self.catalog(volume).await?);
         let snapshots = self.client.list_snapshots(Some(volume)).await.about("volume", volume)?;
         let own = snapshots.iter().find(|status| entry(status).name == name);
         let own = own.ok_or_else(|| {
             failure(Code::NotFound, format!("snapshot {name}"), "another command has deleted it")
         })?;
-        let status = self.client.get_volume(volume).await.about("volume", volume)?;
-        if status.volume.as_ref().is_some_and(|entry| entry.has_lost_blocks) {
-            return Err(failure(Code::BlocksLost, format!("volume {volume}"), Code::BlocksLost.what()));
-        }
-        let Volume { created_unix_ms: volume_created_unix_ms, policy, .. } =
-            status.volume.unwrap_or_default();
-        let has_own_policy = policy != "default" && has_policy(self.client, &policy).await?;
-        let base = self.base(&catalog, &snapshots, volume_created_unix_ms, status.was_recovered)?;
-        if status.has_lost_data && base.is_none() {
-            note(format_args!("warning: volume {volume} has lost data, because a node was given up"));
-        }
-        let since = base.map(|(_, status)| entry(status).name);
+        let (point, base) = self.next_point(volume, &catalog, &snapshots).await?;
+        let since = base.map(|status| entry(status).name);
         let point = Point {
-            format: FORMAT,
-            volume: volume.to_owned(),
-            volume_created_unix_ms,
-            id: self.id.clone(),
-            base: base.map(|(point, _)| point.id.clone()),
-            // The order of the points decides which are kept, so a clock that went back must not change it.
-            created_unix_ms: entry(own)
-                .created_unix_ms
-                .max(catalog.points.last().map_or(0, |last| last.created_unix_ms + 1)),
+            created_unix_ms: entry(own).created_unix_ms.max(point.created_unix_ms),
             size_bytes: entry(own).size_bytes,
             content_id: id(own.content_id),
-            policy: has_own_policy.then_some(policy),
-            parts: Vec::new(),
+            ..point
         };
         let head = ChangesHead {
             volume: volume.to_owned(),
             from: point.base.clone().unwrap_or_default(),
             to: point.id.clone(),
             size_bytes: point.size_bytes,
-            content_ids: [base.map_or(0, |(_, status)| status.content_id), own.content_id],
+            content_ids: [base.map_or(0, |status| status.content_id), own.content_id],
         };
         let (progress, parts) =
             (&mut Progress::new("copied"), PartWriter::new(point, self.repository.clone()));
@@ -216,15 +349,17 @@ impl Run<'_> {
         request.snapshots = since.iter().chain([&name]).cloned().collect();
         let job = Job::begin(self.client, request, progress).await?;
         let work = async {
-            let disk = open(self.client, &name, since.as_deref()).await?;
+            let disk = OpenVolume::open_since(self.client, &name, since.as_deref()).await?;
             write_changes(&disk, &head, Box::new(parts.clone()), Path::new(&name), progress).await?;
             disk.close().await;
             Ok(())
         };
-        let (copied, repository) = (job.run(work).await, self.repository.clone());
+        let (copied, repository, identity) =
+            (job.run(work).await, self.repository.clone(), self.identity.clone());
         unblocked(move || {
             let point = parts.end()?.expect("it ends once");
             copied?;
+            identity.check(&repository)?;
             // Another command may have deleted the base, or the parts of a command that it took for dead.
             if let Err(file) = Catalog::read(&repository, Some(&point.volume))?.chain(&point) {
                 return Err(failure(
@@ -237,71 +372,4 @@ impl Run<'_> {
         })
         .await
     }
-
-    /// Deletes the new snapshot and parts after a failure. If that fails too, the next backup does it.
-    async fn abandon(&self, volume: &str) {
-        let name = self.snapshot_name(volume, &self.id);
-        let (repository, volume, id) = (self.repository.clone(), volume.to_owned(), self.id.clone());
-        let _ =
-            unblocked(move || Catalog::read(&repository, Some(&volume))?.delete(&repository, &volume, &id))
-                .await;
-        if let Err(error) = once_closed(|| self.client.delete_snapshot(&name)).await {
-            note(format_args!("note: snapshot {name} stays until the next backup: {error}"));
-        }
-    }
-
-    /// Deletes earlier snapshots, unfinished points, and points beyond `--keep`. Returns the ids of the last.
-    async fn clean_up(&self, new: &Point) -> Result<Vec<String>, Failure> {
-        let volume = new.volume.clone();
-        // The order matters: a command has its snapshot before its first part, and until its point exists.
-        let mut ended = self.catalog(&volume).await?.unfinished(&volume);
-        let start = self.snapshot_name(&volume, "");
-        let snapshots = self.client.list_snapshots(Some(&volume)).await.about("volume", &volume)?;
-        let mut is_earlier = true;
-        for status in &snapshots {
-            is_earlier &= id(status.content_id) != new.content_id;
-            let name = entry(status).name;
-            let Some(id) = name.strip_prefix(&start) else { continue };
-            if !is_earlier {
-                ended.remove(id);
-            } else if let Err(error) = once_closed(|| self.client.delete_snapshot(&name)).await {
-                note(format_args!("note: snapshot {name} stays until the next backup: {error}"));
-                ended.remove(id);
-            }
-        }
-        let (repository, keep) = (self.repository.clone(), self.options.keep);
-        let origin = (!self.options.adopt).then_some(new.volume_created_unix_ms);
-        unblocked(move || {
-            let catalog = Catalog::read(&repository, Some(&volume))?;
-            let unfinished = ended.into_iter().filter(|id| !catalog.has(&volume, id));
-            let is_own = |point: &&Point| origin.is_none_or(|origin| point.volume_created_unix_ms == origin);
-            let (own, foreign): (Vec<_>, Vec<_>) = catalog.points.iter().partition(is_own);
-            if keep.is_some() && !foreign.is_empty() {
-                let points = count(foreign.len() as u64, "point");
-                note(format_args!(
-                    "note: without --adopt, --keep spares {points} of another volume named {volume}"
-                ));
-            }
-            let surplus = keep.map_or_else(Vec::new, |keep| surplus(&catalog, &own, keep as usize));
-            unfinished.chain(surplus.clone()).try_for_each(|id| catalog.delete(&repository, &volume, &id))?;
-            Ok(surplus)
-        })
-        .await
-    }
-}
-
-/// Those of `points` that the newest whole ones do not need, the newest first.
-fn surplus(catalog: &Catalog, points: &[&Point], keep: usize) -> Vec<String> {
-    let chains =
-        Vec::from_iter(points.iter().rev().filter_map(|point| catalog.whole_chain(point)).take(keep));
-    // A broken point that is younger than all kept ones may still be repaired from a copy.
-    let oldest_ms =
-        chains.iter().flatten().map(|point| point.created_unix_ms).min().filter(|_| chains.len() == keep);
-    let younger =
-        points.iter().copied().filter(|point| oldest_ms.is_none_or(|oldest| point.created_unix_ms >= oldest));
-    let needed: BTreeSet<&String> = younger
-        .flat_map(|point| catalog.chain(point).unwrap_or_else(|_| vec![point]))
-        .map(|point| &point.id)
-        .collect();
-    points.iter().rev().filter(|point| !needed.contains(&point.id)).map(|point| point.id.clone()).collect()
 }

@@ -4,6 +4,7 @@
 //! VOLUME/POINT.000000, VOLUME/POINT.000001, …   the parts: together one file of `client/src/changes.rs`
 //! VOLUME/POINT.point                            a line of JSON, and a line with its SHA-256
 //! VOLUME/POINT.broken                           empty; `verify` has found a damaged part
+//! .xsan/ID                                      names the repository; see `identity`
 //! ```
 //!
 //! In the name of the folder, `=XX` stands for each byte that is no letter, digit, `.`, `_` or `-`.
@@ -22,7 +23,8 @@ use xsan_client::{Change, ChangesError, ChangesReader};
 use xsan_protocol::error::Code;
 
 use super::failure;
-use super::repository::Repository;
+use super::identity::is_point_id;
+use super::repository::{Listed, Repository};
 use crate::failure::Failure;
 
 pub const FORMAT: u32 = 1;
@@ -36,6 +38,12 @@ pub struct Point {
     pub volume: String,
     /// Tells apart volumes of the same name, such as those of two clusters.
     pub volume_created_unix_ms: u64,
+    /// The id of the volume's cluster. Release 0.3.0 did not write it.
+    #[serde(default)]
+    pub cluster: Option<String>,
+    /// All volumes of the command, whose points have the same id. Release 0.3.0 did not write them.
+    #[serde(default)]
+    pub volumes: Vec<String>,
     pub id: String,
     /// The point that the changes build on. `None`: they build on an empty volume.
     pub base: Option<String>,
@@ -45,7 +53,22 @@ pub struct Point {
     pub content_id: String,
     /// The policy of the volume, unless it was `default` or did not exist.
     pub policy: Option<String>,
+    #[serde(default)]
+    pub own_values: OwnValues,
+    /// The last point from before each time that the volume has lost data. `--keep` spares these.
+    #[serde(default)]
+    pub before_losses: Vec<String>,
     pub parts: Vec<Part>,
+}
+
+/// The values that protect a volume more than its policy does.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct OwnValues {
+    pub replica_count: Option<u8>,
+    pub is_every_write: bool,
+    /// The number of `Access` in the API.
+    pub access: i32,
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -70,6 +93,33 @@ fn folder(volume: &str) -> String {
 /// The start of the names of all files of a point.
 fn stem(volume: &str, id: &str) -> String {
     format!("{}/{id}.", folder(volume))
+}
+
+/// Whether a file is the last one of a point. A bucket may have further repositories below this one.
+fn is_point(name: &str) -> bool {
+    name.matches('/').count() == 1 && name.rsplit_once('.').is_some_and(|(_, ending)| ending == ENDING)
+}
+
+/// The point that a file belongs to, finished or not.
+fn id_of(name: &str) -> Option<&str> {
+    let (id, rest) = name.split_once('/')?.1.split_once('.')?;
+    let is_own = [ENDING, BROKEN_ENDING].iter().any(|ending| rest.starts_with(ending))
+        || rest.starts_with(|first: char| first.is_ascii_digit());
+    (is_own && is_point_id(id)).then_some(id)
+}
+
+/// Whether any volume has a point.
+pub fn has_points(repository: &Repository) -> Result<bool, Failure> {
+    Ok(repository.list(None)?.iter().any(|(name, _)| is_point(name)))
+}
+
+/// Frees the space of those deleted points of a volume whose id `is_meant`.
+pub fn delete_versions(
+    repository: &Repository,
+    volume: &str,
+    is_meant: impl Fn(&str) -> bool,
+) -> Result<(), Failure> {
+    repository.delete_versions(&folder(volume), |name| id_of(name).is_some_and(&is_meant))
 }
 
 fn damaged(repository: &Repository, message: impl std::fmt::Display) -> Failure {
@@ -225,26 +275,38 @@ impl Write for PartWriter {
     }
 }
 
-/// The points of one volume, or of all.
+/// The points of some volumes, or of all.
 pub struct Catalog {
     /// By volume, and the oldest first.
     pub points: Vec<Point>,
     /// The files of points that cannot be read.
     pub damaged: Vec<String>,
-    files: BTreeSet<String>,
+    /// With their sizes.
+    files: BTreeMap<String, Option<u64>>,
     by_file: BTreeMap<String, usize>,
 }
 
 impl Catalog {
     pub fn read(repository: &Repository, volume: Option<&str>) -> Result<Self, Failure> {
-        let files = BTreeSet::from_iter(repository.list(volume.map(folder).as_deref())?);
-        let (mut points, mut damaged) = (Vec::new(), Vec::new());
-        // A bucket may have further repositories below this one.
-        let is_point = |name: &&String| {
-            name.matches('/').count() == 1
-                && name.rsplit_once('.').is_some_and(|(_, ending)| ending == ENDING)
+        Self::of_files(repository, repository.list(volume.map(folder).as_deref())?)
+    }
+
+    /// Reads the points of `volumes`, and the names of the files of all volumes that were saved with them.
+    pub fn read_volumes(repository: &Repository, volumes: &[String]) -> Result<Self, Failure> {
+        let list = |volumes: BTreeSet<&String>| {
+            let lists = volumes.into_iter().map(|volume| repository.list(Some(&folder(volume))));
+            lists.collect::<Result<Vec<_>, _>>().map(|lists| lists.concat())
         };
-        for name in files.iter().filter(is_point) {
+        let mut catalog = Self::of_files(repository, list(volumes.iter().collect())?)?;
+        let companions = catalog.points.iter().flat_map(|point| &point.volumes);
+        catalog.files.extend(list(companions.filter(|other| !volumes.contains(other)).collect())?);
+        Ok(catalog)
+    }
+
+    fn of_files(repository: &Repository, files: Vec<Listed>) -> Result<Self, Failure> {
+        let files = BTreeMap::from_iter(files);
+        let (mut points, mut damaged) = (Vec::new(), Vec::new());
+        for name in files.keys().filter(|name| is_point(name)) {
             // Another command may have deleted it.
             let Some(content) = repository.get(name)? else { continue };
             match Point::decode(repository, name, &content)? {
@@ -257,12 +319,47 @@ impl Catalog {
         Ok(Self { points, damaged, files, by_file })
     }
 
+    /// Adds a point without parts, for a dry run. It must be the newest of its volume.
+    pub fn assume(&mut self, point: Point) {
+        self.files.insert(point.file(), None);
+        self.by_file.insert(point.file(), self.points.len());
+        self.points.push(point);
+    }
+
+    /// The points of a volume, the oldest first.
+    pub fn of<'a>(&'a self, volume: &'a str) -> impl DoubleEndedIterator<Item = &'a Point> {
+        self.points.iter().filter(move |point| point.volume == volume)
+    }
+
+    pub fn find(&self, volume: &str, id: &str) -> Option<&Point> {
+        self.by_file.get(&(stem(volume, id) + ENDING)).map(|index| &self.points[*index])
+    }
+
+    fn files_in(&self, start: String) -> impl Iterator<Item = &String> {
+        self.files
+            .range(start.clone()..)
+            .map(|(name, _)| name)
+            .take_while(move |name| name.starts_with(&start))
+    }
+
+    /// The id of a volume's newest point. If its points were not read, the names of the files decide.
+    pub fn newest_id<'a>(&'a self, volume: &'a str) -> Option<&'a str> {
+        let files = self.files_in(folder(volume) + "/").filter(|name| is_point(name));
+        let by_name = || Some(files.last()?.split_once('/')?.1.rsplit_once('.')?.0);
+        self.of(volume).next_back().map(|point| point.id.as_str()).or_else(by_name)
+    }
+
+    /// The volumes that the command of a point has named, but that do not have this point.
+    pub fn lacks<'a>(&self, point: &'a Point) -> Vec<&'a str> {
+        point.volumes.iter().map(String::as_str).filter(|volume| !self.has(volume, &point.id)).collect()
+    }
+
     /// Returns the points that a restore applies, the full one first. The error names a file that they lack.
     pub fn chain<'a>(&'a self, point: &'a Point) -> Result<Vec<&'a Point>, String> {
         let (mut chain, mut next) = (Vec::new(), Some(point));
         while let Some(point) = next {
             let mut parts = (0..point.parts.len()).map(|index| point.part_file(index));
-            if let Some(missing) = parts.find(|name| !self.files.contains(name)) {
+            if let Some(missing) = parts.find(|name| !self.files.contains_key(name)) {
                 return Err(missing);
             }
             chain.push(point);
@@ -277,17 +374,21 @@ impl Catalog {
         Ok(chain)
     }
 
-    /// Like `chain`, but only if the last `verify` has found none of the points damaged.
+    /// Like `chain`, but only if each part has its size, and the last `verify` has found none damaged.
     pub fn whole_chain<'a>(&'a self, point: &'a Point) -> Option<Vec<&'a Point>> {
-        self.chain(point)
-            .ok()
-            .filter(|chain| chain.iter().all(|one| !self.files.contains(&one.broken_file())))
+        let is_whole = |point: &&Point| {
+            let has_size = |(index, part): (usize, &Part)| {
+                self.files[&point.part_file(index)].is_none_or(|bytes| bytes == part.bytes)
+            };
+            !self.files.contains_key(&point.broken_file()) && point.parts.iter().enumerate().all(has_size)
+        };
+        self.chain(point).ok().filter(|chain| chain.iter().all(is_whole))
     }
 
     /// Records the result of reading a point, so that no later point builds on a damaged one.
     pub fn mark(&self, repository: &Repository, point: &Point, is_broken: bool) -> Result<(), Failure> {
         let file = point.broken_file();
-        match (self.files.contains(&file), is_broken) {
+        match (self.files.contains_key(&file), is_broken) {
             (false, true) => repository.put(&file, &[]),
             (true, false) => repository.delete(&file),
             _ => Ok(()),
@@ -296,82 +397,21 @@ impl Catalog {
 
     /// Whether a point has its `.point`, even a damaged one.
     pub fn has(&self, volume: &str, id: &str) -> bool {
-        self.files.contains(&(stem(volume, id) + ENDING))
+        self.files.contains_key(&(stem(volume, id) + ENDING))
     }
 
-    /// The points that have files, but no `.point`. The catalog must be that of one volume.
+    /// The points that have files, but no `.point`.
     pub fn unfinished(&self, volume: &str) -> BTreeSet<String> {
-        let id = |name: &String| {
-            let (id, rest) = name.split_once('/')?.1.split_once('.')?;
-            let is_own = rest.starts_with(ENDING) || rest.starts_with(|first: char| first.is_ascii_digit());
-            let has_form =
-                id.chars().all(|one| one == '-' || one.is_ascii_hexdigit()) && id.matches('-').count() == 2;
-            (is_own && has_form && !self.has(volume, id)).then(|| id.to_owned())
-        };
-        self.files.iter().filter_map(id).collect()
+        let ids = self.files_in(folder(volume) + "/").filter_map(|name| id_of(name));
+        ids.filter(|id| !self.has(volume, id)).map(str::to_owned).collect()
     }
 
     /// Deletes all files of a point, finished or not. It stops existing before it loses a part.
     pub fn delete(&self, repository: &Repository, volume: &str, id: &str) -> Result<(), Failure> {
-        let stem = stem(volume, id);
-        let own = Vec::from_iter(self.files.range(stem.clone()..).take_while(|name| name.starts_with(&stem)));
+        let own = Vec::from_iter(self.files_in(stem(volume, id)));
         own.into_iter().rev().try_for_each(|name| repository.delete(name))
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use xsan_client::{ChangesHead, ChangesWriter};
-
-    use super::*;
-
-    #[test]
-    fn every_flipped_bit_is_found() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let repository = Repository::Directory(directory.path().into());
-        let (volume, id) = ("pool/../a b".to_owned(), "p".to_owned());
-        let head = ChangesHead {
-            volume: volume.clone(),
-            from: String::new(),
-            to: id.clone(),
-            size_bytes: 512,
-            content_ids: [0; 2],
-        };
-        let point = Point {
-            format: FORMAT,
-            volume_created_unix_ms: 0,
-            volume,
-            id,
-            base: None,
-            created_unix_ms: 1,
-            size_bytes: 512,
-            content_id: String::new(),
-            policy: None,
-            parts: Vec::new(),
-        };
-        let parts = PartWriter::new(point, repository.clone());
-        let mut changes = ChangesWriter::new(parts.clone(), &head).expect("writable");
-        changes
-            .add(&Change::Data { offset: 0, data: vec![7; 8] })
-            .and_then(|()| changes.finish())
-            .expect("writable");
-        parts.end().expect("written").expect("a point").commit(&repository).expect("writable");
-        let is_whole = || {
-            let catalog = Catalog::read(&repository, None).expect("readable");
-            matches!(&catalog.points[..], [point] if point.changes(&repository).all(|change| change.is_ok()))
-        };
-        let names = BTreeSet::from_iter(repository.list(None).expect("readable"));
-        assert!(names.iter().eq(["pool=2F..=2Fa=20b/p.000000", "pool=2F..=2Fa=20b/p.point"]), "{names:?}");
-        for path in names.iter().map(|name| directory.path().join(name)) {
-            let content = std::fs::read(&path).expect("readable");
-            for bit in 0..8 * content.len() {
-                let mut changed = content.clone();
-                changed[bit / 8] ^= 1 << (bit % 8);
-                std::fs::write(&path, changed).expect("writable");
-                assert!(!is_whole(), "bit {bit} of {}", path.display());
-            }
-            std::fs::write(&path, content).expect("writable");
-            assert!(is_whole());
-        }
-    }
-}
+pub mod tests;

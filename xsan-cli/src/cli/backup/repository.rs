@@ -18,6 +18,9 @@ use crate::failure::Failure;
 /// A file is read into memory. One that is longer is cut, and so fails its check.
 pub const FILE_BYTES_MAX: u64 = 1 << 30;
 
+/// The name of a file, and its size if that is known.
+pub type Listed = (String, Option<u64>);
+
 /// Clones share the connections.
 #[derive(Clone)]
 pub enum Repository {
@@ -56,8 +59,8 @@ impl Repository {
         opened.map_err(|error| failure(Code::RepositoryUnusable, format!("repository {text}"), error))
     }
 
-    /// A text that differs between repositories.
-    pub fn identity(&self) -> String {
+    /// A text that differs between places. Several repositories may take turns at one place.
+    pub fn address(&self) -> String {
         match self {
             Self::Directory(_) => self.to_string(),
             Self::Bucket(bucket) => format!("{self} {}", bucket.server()),
@@ -68,8 +71,8 @@ impl Repository {
         move |error| failure(Code::RepositoryUnusable, self.to_string(), format_args!("{name}: {error}"))
     }
 
-    /// Returns the names of the files in one folder, or in all.
-    pub fn list(&self, folder: Option<&str>) -> Result<Vec<String>, Failure> {
+    /// Returns the files in one folder, or in all.
+    pub fn list(&self, folder: Option<&str>) -> Result<Vec<Listed>, Failure> {
         let listed = match self {
             Self::Bucket(bucket) => {
                 bucket.list(&folder.map_or_else(String::new, |folder| format!("{folder}/")))
@@ -115,6 +118,15 @@ impl Repository {
         };
         unless_missing(deleted).map(drop).map_err(self.failed(name))
     }
+
+    /// Frees the space that deleted files of a folder still use in a bucket with versioning.
+    pub fn delete_versions(&self, folder: &str, is_meant: impl Fn(&str) -> bool) -> Result<(), Failure> {
+        let Self::Bucket(bucket) = self else { return Ok(()) };
+        bucket.delete_versions(&format!("{folder}/"), is_meant).map_err(|error| {
+            let message = format!("it keeps versions of the deleted files in {folder}: {error}");
+            failure(Code::VersionsKept, self.to_string(), message)
+        })
+    }
 }
 
 fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
@@ -124,7 +136,7 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-fn list_directory(path: &Path, folder: Option<&str>) -> io::Result<Vec<String>> {
+fn list_directory(path: &Path, folder: Option<&str>) -> io::Result<Vec<Listed>> {
     let names = |path: &Path| -> io::Result<Vec<String>> {
         fs::read_dir(path)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     };
@@ -134,7 +146,10 @@ fn list_directory(path: &Path, folder: Option<&str>) -> io::Result<Vec<String>> 
         names(path)?.iter().filter(|name| folder.map_or(*name != "lost+found", |folder| folder == *name))
     {
         if unless_missing(fs::metadata(path.join(name)))?.is_some_and(|found| found.is_dir()) {
-            files.extend(names(&path.join(name))?.iter().map(|file| format!("{name}/{file}")));
+            for file in names(&path.join(name))?.iter().map(|file| format!("{name}/{file}")) {
+                let bytes = fs::metadata(path.join(&file)).ok().map(|found| found.len());
+                files.push((file, bytes));
+            }
         }
     }
     Ok(files)

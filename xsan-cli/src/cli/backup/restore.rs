@@ -1,20 +1,21 @@
 //! `backup restore`: applies a point, with those that it builds on, to a new volume.
 //!
-//! Invariant: the volume refuses clients until it has all data. After a failure it is deleted.
+//! Invariant: the volume refuses clients until it has all data. A failure leaves it incomplete, if it has any.
 
 use serde_json::json;
 use tokio::sync::mpsc;
-use xsan_client::{Change, ControlClient, Disk};
+use xsan_client::{Change, ControlClient, OpenVolume};
+use xsan_nodekit::output::note;
 use xsan_nodekit::size::Size;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::TaskKind;
 
-use super::point::{Catalog, Point};
+use super::point::{Catalog, OwnValues, Point};
 use super::repository::Repository;
 use super::{RestoreOptions, failure, no_points};
 use crate::cli::job::{self, Job, unblocked};
 use crate::cli::open::{Progress, Writer};
-use crate::cli::properties::PropertyOptions;
+use crate::cli::properties::{Access, Durability, PropertyOptions};
 use crate::cli::volume::{has_policy, new_volume};
 use crate::failure::Failure;
 use crate::text::time;
@@ -24,14 +25,37 @@ const CHANGES_QUEUED: usize = 8;
 pub async fn run(client: &ControlClient, options: RestoreOptions, as_json: bool) -> Result<String, Failure> {
     let repository = Repository::open(&options.place)?;
     let (source, reader) = (options.source.clone(), repository.clone());
-    let chain = unblocked(move || find_chain(&reader, &source)).await?;
+    let cluster = client.cluster_status().await?.cluster_id;
+    let (chain, lacks) = unblocked(move || find_chain(&reader, &source, &cluster)).await?;
     let point = chain.last().expect("a chain has its point");
     let (name, progress) = (options.name.as_ref().unwrap_or(&point.volume), &mut Progress::new("restored"));
     let mut request = job::request(TaskKind::Import, name, "backup restore", Some(&options.place.repository));
     let policy = choose_policy(client, point, options.properties.policy.as_ref()).await?;
-    request.create =
-        Some(new_volume(name, point.size_bytes, PropertyOptions { policy, ..options.properties }));
-    let job = Job::begin(client, request, progress).await.map_err(|cause| match cause.code() {
+    // A policy that the user names decides about everything but the access.
+    let own = match options.properties.policy {
+        Some(_) => OwnValues { access: point.own_values.access, ..OwnValues::default() },
+        None => point.own_values,
+    };
+    let given = PropertyOptions { policy, ..options.properties.clone() };
+    let durability = given.durability.or(own.is_every_write.then_some(Durability::EveryWrite));
+    let mut begin = async |replica_count| {
+        let mut create = new_volume(
+            name,
+            point.size_bytes,
+            PropertyOptions { replica_count, durability, ..given.clone() },
+        );
+        create.access = given.access.map_or(own.access, Access::number);
+        request.create = Some(create);
+        Job::begin(client, request.clone(), progress).await
+    };
+    let mut begun = begin(given.replica_count.or(own.replica_count)).await;
+    if let (Err(cause), None, Some(count)) = (&begun, given.replica_count, own.replica_count)
+        && cause.code() == Code::TooFewNodes
+    {
+        note(format_args!("warning: this cluster is too small for the {count} replicas of the saved volume"));
+        begun = begin(None).await;
+    }
+    let job = begun.map_err(|cause| match cause.code() {
         code @ Code::VolumeExists => Failure::Host {
             code,
             object: format!("volume {name}"),
@@ -45,10 +69,11 @@ pub async fn run(client: &ControlClient, options: RestoreOptions, as_json: bool)
         let (disk, total, mut done) = (job.open(None).await?, chain.iter().map(Point::stored_bytes).sum(), 0);
         for one in &chain {
             let report = |bytes| {
+                job.keep_work();
                 done += bytes;
                 progress.at(done, Some(total));
             };
-            apply(&repository, one, &disk, name, report).await?;
+            apply(&repository, one, &disk, report).await?;
         }
         disk.close().await;
         Ok(())
@@ -57,7 +82,10 @@ pub async fn run(client: &ControlClient, options: RestoreOptions, as_json: bool)
     let origin = format!("{}@{}", point.volume, point.id);
     Ok(match as_json {
         true => {
-            format!("{:#}", json!({ "volume": name, "restored": origin, "size_bytes": point.size_bytes }))
+            format!(
+                "{:#}",
+                json!({ "volume": name, "restored": origin, "size_bytes": point.size_bytes, "lacks": lacks })
+            )
         }
         false => format!(
             "volume {name} ({}) has the content of {origin}, from {}",
@@ -91,9 +119,14 @@ async fn choose_policy(
     })
 }
 
-fn find_chain(repository: &Repository, source: &str) -> Result<Vec<Point>, Failure> {
+/// Returns the points to apply, and the volumes that the last one lacks.
+fn find_chain(
+    repository: &Repository,
+    source: &str,
+    cluster: &str,
+) -> Result<(Vec<Point>, Vec<String>), Failure> {
     let (volume, id) = source.split_once('@').map_or((source, None), |(volume, id)| (volume, Some(id)));
-    let catalog = Catalog::read(repository, Some(volume))?;
+    let catalog = Catalog::read_volumes(repository, &[volume.to_owned()])?;
     let damaged = |message| failure(Code::BackupDamaged, repository.to_string(), message);
     let found = catalog.points.iter().rev().find(|point| id.is_none_or(|id| id == point.id));
     match (found, id, catalog.damaged.last()) {
@@ -102,7 +135,12 @@ fn find_chain(repository: &Repository, source: &str) -> Result<Vec<Point>, Failu
             "{file} is damaged, and may be the newest point; name one as {volume}@POINT"
         ))),
         (Some(point), ..) => match catalog.chain(point) {
-            Ok(chain) => Ok(chain.into_iter().cloned().collect()),
+            Ok(chain) => {
+                if id.is_none() {
+                    check_origin(repository, &catalog, point, cluster)?;
+                }
+                Ok((chain.into_iter().cloned().collect(), note_lacking(&catalog, point)))
+            }
             Err(file) => {
                 Err(damaged(format!("{volume}@{} needs {file}, which is missing or damaged", point.id)))
             }
@@ -114,14 +152,58 @@ fn find_chain(repository: &Repository, source: &str) -> Result<Vec<Point>, Failu
     }
 }
 
+/// Refuses to guess among volumes of the same name that were saved side by side, or in several other clusters.
+fn check_origin(
+    repository: &Repository,
+    catalog: &Catalog,
+    newest: &Point,
+    cluster: &str,
+) -> Result<(), Failure> {
+    let volume = &newest.volume;
+    let (own, others): (Vec<_>, Vec<_>) =
+        catalog.of(volume).partition(|point| point.volume_created_unix_ms == newest.volume_created_unix_ms);
+    let is_rival = |other: &&&Point| match (&newest.cluster, &other.cluster) {
+        (Some(origin), Some(its_origin)) if origin != its_origin => origin != cluster,
+        _ => other.created_unix_ms > own[0].created_unix_ms,
+    };
+    let describe = |point: &Point| match &point.cluster {
+        Some(cluster) => format!("{volume}@{} of cluster {cluster}", point.id),
+        None => format!("{volume}@{}", point.id),
+    };
+    if let Some(other) = others.iter().rfind(is_rival) {
+        return Err(Failure::Host {
+            code: Code::InvalidArgument,
+            object: repository.to_string(),
+            message: format!("{} and {} are points of different volumes", describe(newest), describe(other)),
+            remedy: format!("name the point as {volume}@POINT"),
+        });
+    }
+    if let Some(other) = others.last() {
+        note(format_args!("note: {} is the newest point of another volume with this name", describe(other)));
+    }
+    Ok(())
+}
+
+/// Warns that the other volumes cannot be restored to the same moment. Returns them.
+fn note_lacking(catalog: &Catalog, point: &Point) -> Vec<String> {
+    let lacks = catalog.lacks(point);
+    if !lacks.is_empty() {
+        let has_all = |other: &&Point| point.volumes.iter().all(|volume| catalog.has(volume, &other.id));
+        let complete = catalog.of(&point.volume).rfind(has_all);
+        let complete =
+            complete.map_or("no point has all".to_owned(), |other| format!("point {} has all", other.id));
+        note(format_args!("warning: point {} lacks {}; {complete} its volumes", point.id, lacks.join(", ")));
+    }
+    lacks.into_iter().map(str::to_owned).collect()
+}
+
 /// Writes the changes of one point, and flushes them. `report` gets the bytes of each change.
 ///
 /// An earlier point may be larger than the disk. Where a volume has grown, its changes cover the whole new range.
 async fn apply(
     repository: &Repository,
     point: &Point,
-    disk: &Disk,
-    name: &str,
+    disk: &OpenVolume,
     mut report: impl FnMut(u64),
 ) -> Result<(), Failure> {
     let ((sender, mut changes), repository, point) =
@@ -129,9 +211,9 @@ async fn apply(
     let read =
         unblocked(move || point.changes(&repository).all(|change| sender.blocking_send(change).is_ok()));
     let write = async {
-        let mut writer = Writer::new(disk, name);
+        let mut writer = Writer::new(disk);
         while let Some(change) = changes.recv().await {
-            let room = |offset| disk.size_bytes.saturating_sub(offset);
+            let room = |offset| disk.size_bytes().saturating_sub(offset);
             match change? {
                 Change::Data { offset, mut data } => {
                     report(data.len() as u64);

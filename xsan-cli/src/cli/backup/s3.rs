@@ -2,7 +2,10 @@
 //!
 //! The keys come only from the environment. No message has a signed URL.
 
+mod versions;
+
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{env, io, thread};
 
@@ -13,7 +16,8 @@ use ureq::http::Response;
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 use ureq::{Agent, Body};
 
-use super::repository::FILE_BYTES_MAX;
+use super::proxy;
+use super::repository::{FILE_BYTES_MAX, Listed};
 
 const SIGNED_FOR: Duration = Duration::from_secs(900);
 const CONNECT_WAIT: Duration = Duration::from_secs(10);
@@ -30,6 +34,10 @@ pub struct Bucket {
     prefix: String,
     credentials: Credentials,
     agent: Agent,
+    /// The variable that names the proxy, if one is used.
+    proxy_variable: Option<String>,
+    /// Whether a deletion has left a marker.
+    has_versions: AtomicBool,
 }
 
 fn variable(name: &str) -> Option<String> {
@@ -72,6 +80,10 @@ impl Bucket {
             name.to_owned(),
             region,
         );
+        let bucket = bucket.ok().filter(|_| !name.is_empty()).ok_or_else(wrong)?;
+        let url = bucket.base_url();
+        let (host, port) = url.host_str().zip(url.port_or_known_default()).ok_or_else(wrong)?;
+        let (proxy, proxy_variable) = proxy::choose(url.scheme(), host, port, variable).unzip();
         let credentials = Credentials::from_env();
         let tls = TlsConfig::builder()
             .unversioned_rustls_crypto_provider(Arc::new(xsan_trust::tls::ring_provider()))
@@ -79,17 +91,20 @@ impl Bucket {
         let config = Agent::config_builder()
             .tls_config(tls.build())
             .http_status_as_error(false)
+            .proxy(proxy)
             .max_redirects(0)
             .timeout_connect(Some(CONNECT_WAIT))
             .timeout_per_read(Some(SILENCE_MAX))
             .timeout_per_write(Some(SILENCE_MAX));
         Ok(Self {
             name: format!("s3://{path}"),
-            bucket: bucket.ok().filter(|_| !name.is_empty()).ok_or_else(wrong)?,
+            bucket,
             prefix,
             credentials: credentials
                 .ok_or_else(|| io::Error::other("AWS_ACCESS_KEY_ID or AWS_SECRET_ACCESS_KEY is not set"))?,
             agent: config.build().into(),
+            proxy_variable,
+            has_versions: AtomicBool::new(false),
         })
     }
 
@@ -102,6 +117,9 @@ impl Bucket {
     fn send(&self, request: impl Fn() -> Result<Response<Body>, ureq::Error>) -> io::Result<Vec<u8>> {
         let attempt = || {
             let mut response = request()?;
+            if response.headers().get("x-amz-delete-marker").is_some_and(|value| value == "true") {
+                self.has_versions.store(true, Ordering::Relaxed);
+            }
             Ok((response.status(), response.body_mut().with_config().limit(FILE_BYTES_MAX).read_to_vec()?))
         };
         let mut pauses = PAUSES_SECONDS.into_iter();
@@ -115,8 +133,12 @@ impl Bucket {
                     };
                     let (code, message) =
                         (field("Code").unwrap_or_default(), field("Message").unwrap_or_default());
-                    let kind =
-                        if code == "NoSuchKey" { io::ErrorKind::NotFound } else { io::ErrorKind::Other };
+                    let kind = match status.as_u16() {
+                        _ if code == "NoSuchKey" => io::ErrorKind::NotFound,
+                        // Servers differ in their status for a locked version.
+                        400 | 403 | 409 => io::ErrorKind::PermissionDenied,
+                        _ => io::ErrorKind::Other,
+                    };
                     let error = io::Error::new(
                         kind,
                         format!("{} answers {status}: {code} {message:.200}", self.server()),
@@ -129,7 +151,12 @@ impl Bucket {
                         ureq::Error::Io(error) => error.kind() != io::ErrorKind::InvalidData,
                         error => matches!(error, ureq::Error::Timeout(_) | ureq::Error::ConnectionFailed),
                     };
-                    (may_pass, io::Error::other(format!("{}: {error}", self.server())))
+                    let way =
+                        self.proxy_variable.as_ref().map(|name| format!(", through the proxy in {name}"));
+                    (
+                        may_pass,
+                        io::Error::other(format!("{}{}: {error}", self.server(), way.unwrap_or_default())),
+                    )
                 }
             };
             match pauses.next().filter(|_| may_pass) {
@@ -158,12 +185,21 @@ impl Bucket {
     }
 
     pub fn delete(&self, name: &str) -> io::Result<()> {
-        let url = self.bucket.delete_object(Some(&self.credentials), &self.key(name)).sign(SIGNED_FOR);
+        self.delete_version(name, None)
+    }
+
+    fn delete_version(&self, name: &str, version: Option<&str>) -> io::Result<()> {
+        let key = self.key(name);
+        let mut action = self.bucket.delete_object(Some(&self.credentials), &key);
+        if let Some(version) = version {
+            action.query_mut().insert("versionId", version);
+        }
+        let url = action.sign(SIGNED_FOR);
         self.send(|| self.agent.delete(url.as_str()).call()).map(drop)
     }
 
-    /// Returns all names that begin with `start`.
-    pub fn list(&self, start: &str) -> io::Result<Vec<String>> {
+    /// Returns all names that begin with `start`, with their sizes.
+    pub fn list(&self, start: &str) -> io::Result<Vec<Listed>> {
         let (mut names, mut action) = (Vec::new(), self.bucket.list_objects_v2(Some(&self.credentials)));
         action.with_prefix(self.key(start));
         loop {
@@ -174,9 +210,9 @@ impl Bucket {
                 io::Error::other(format!("{} does not answer as a server of S3", self.server()))
             })?;
             names.extend(
-                page.contents
-                    .iter()
-                    .filter_map(|object| Some(object.key.strip_prefix(&self.prefix)?.to_owned())),
+                page.contents.iter().filter_map(|object| {
+                    Some((object.key.strip_prefix(&self.prefix)?.to_owned(), object.size))
+                }),
             );
             match page.next_continuation_token {
                 Some(token) => action.with_continuation_token(token),

@@ -14,6 +14,7 @@ use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto::StateBackup;
 use xsan_trust::write_private;
 
+use crate::cli::partial::follow_links;
 use crate::failure::Failure;
 
 pub const HELP: &str = "Examples:\n  xsan-cli cluster backup /mnt/backups/cluster.backup\n  \
@@ -49,6 +50,7 @@ pub async fn run(client: &ControlClient, options: &BackupOptions, as_json: bool)
     }
     let version = save(client, path).await?;
     if options.follow {
+        client.learn_addresses().await?;
         note(format_args!("{} has the state of the cluster, and gets each change", path.display()));
         return Err(follow(client, path, version).await);
     }
@@ -66,7 +68,9 @@ pub async fn run(client: &ControlClient, options: &BackupOptions, as_json: bool)
 async fn save(client: &ControlClient, path: &Path) -> Result<u64, Failure> {
     let failed = |source| Failure::Secret { path: path.display().to_string(), source };
     let reply = client.back_up_state().await?;
-    check_earlier(path, &reply.file).and_then(|()| write_private(path, &reply.file)).map_err(failed)?;
+    // Otherwise the new file would replace a link, and its target would keep an old state.
+    let place = follow_links(path).map_err(failed)?;
+    check_earlier(&place, &reply.file).and_then(|()| write_private(&place, &reply.file)).map_err(failed)?;
     Ok(reply.map_version)
 }
 
@@ -96,7 +100,14 @@ async fn follow(client: &ControlClient, path: &Path, mut version: u64) -> Failur
         sleep(if is_failing { RETRY_INTERVAL } else { POLL_INTERVAL }).await;
         let step = async {
             if is_failing || saved.elapsed() > AGE_MAX || client.get_map_of_nodes().await?.version > version {
+                let is_missing = !path.exists();
                 (version, saved) = (save(client, path).await?, Instant::now());
+                if is_missing {
+                    note(format_args!(
+                        "warning: {} was missing, and is new; check that its disk is mounted",
+                        path.display()
+                    ));
+                }
             }
             Ok::<_, Failure>(())
         };

@@ -8,7 +8,7 @@
 use std::path::Path;
 
 use serde_json::json;
-use xsan_client::{Change, ChangesHead, ControlClient, Disk, Extent};
+use xsan_client::{Change, ChangesHead, ControlClient, Extent, OpenVolume};
 use xsan_nodekit::output::note;
 use xsan_nodekit::size::Size;
 use xsan_protocol::proto::{SnapshotStatus, TaskKind};
@@ -18,7 +18,7 @@ use super::chain::Chain;
 use super::snapshot_named;
 use crate::cli::image::ImageError;
 use crate::cli::job::{self, Job};
-use crate::cli::open::{Progress, Writer, erase, for_each_change, is_incomplete, open, when_closed};
+use crate::cli::open::{Progress, Writer, erase, for_each_change, is_incomplete, when_closed};
 use crate::failure::{About, Failure};
 
 const ROLL_BACK: &str = "roll it back to that snapshot with xsan-cli snapshot rollback; else import a complete backup into a new volume";
@@ -96,13 +96,13 @@ async fn difference(client: &ControlClient, volume: &str, snapshot: &str) -> Res
     }
     let snapshots = client.list_snapshots(Some(volume)).await.about("volume", volume)?;
     let base = snapshot_named(&snapshots, snapshot).and_then(|status| status.snapshot.as_ref());
-    let disk = open(client, volume, Some(snapshot)).await?;
-    let mut has_changed = base.is_none_or(|base| base.size_bytes != disk.size_bytes);
+    let disk = OpenVolume::open_since(client, volume, Some(snapshot)).await?;
+    let mut has_changed = base.is_none_or(|base| base.size_bytes != disk.size_bytes());
     let record = async |_: Extent| {
         has_changed = true;
         Ok(())
     };
-    for_each_change(&disk, record, volume).await?;
+    for_each_change(&disk, record).await?;
     disk.close().await;
     Ok(has_changed.then(|| format!("has changed since {snapshot}")))
 }
@@ -217,9 +217,9 @@ async fn import_one(
     let disk = job.open(None).await?;
     if head.from.is_empty() {
         // A complete backup lists no zeroes. A volume that is incomplete or was shrunk may have old data.
-        erase(&disk, 0..head.size_bytes, volume).await?;
+        erase(&disk).await?;
     }
-    let written = apply(&disk, volume, chain, progress).await?;
+    let written = apply(&disk, chain, progress).await?;
     disk.close().await;
     progress.clear();
     job.take_snapshot(&format!("{volume}@{}", head.to), head.content_ids[1]).await?;
@@ -227,17 +227,12 @@ async fn import_one(
 }
 
 /// Writes all changes of the present file to the volume. Returns the bytes of data among them.
-async fn apply(
-    disk: &Disk,
-    volume: &str,
-    chain: &mut Chain,
-    progress: &mut Progress,
-) -> Result<u64, Failure> {
-    let (mut writer, mut written) = (Writer::new(disk, volume), 0);
+async fn apply(disk: &OpenVolume, chain: &mut Chain, progress: &mut Progress) -> Result<u64, Failure> {
+    let (mut writer, mut written) = (Writer::new(disk), 0);
     while let Some(change) = chain.next_change().await? {
         if let Change::Data { offset, data } = &change {
             written += data.len() as u64;
-            progress.at(*offset, Some(disk.size_bytes));
+            progress.at(*offset, Some(disk.size_bytes()));
         }
         writer.add(change).await?;
     }
@@ -279,7 +274,7 @@ fn base_of(
 async fn check_copy(job: &Job<'_>, head: &ChangesHead, base: Option<(String, u64)>) -> Result<u64, Failure> {
     let volume = job.volume.as_str();
     let disk = job.open(base.as_ref().map(|(since, _)| since.as_str())).await?;
-    let size_bytes = disk.size_bytes;
+    let size_bytes = disk.size_bytes();
     match base {
         Some((since, base_bytes)) if size_bytes < base_bytes.min(head.size_bytes) => {
             let why =
@@ -297,7 +292,7 @@ async fn check_copy(job: &Job<'_>, head: &ChangesHead, base: Option<(String, u64
                 }
                 false => Ok(()),
             };
-            for_each_change(&disk, refuse_data, volume).await?;
+            for_each_change(&disk, refuse_data).await?;
         }
     }
     disk.close().await;
@@ -307,28 +302,27 @@ async fn check_copy(job: &Job<'_>, head: &ChangesHead, base: Option<(String, u64
 /// Checks that a volume reads as its snapshot `since` of `base_bytes`, followed by zeroes.
 async fn check_unchanged(
     client: &ControlClient,
-    disk: &Disk,
+    disk: &OpenVolume,
     volume: &str,
     since: &str,
     base_bytes: u64,
 ) -> Result<(), Failure> {
     let changed = || differs(volume, format!("has changed since its snapshot {since}"), ROLL_BACK);
-    let failed = |source| Failure::Disk { volume: volume.to_owned(), source };
     // In a larger volume, everything from the page with the end of the snapshot on counts as changed.
     let page = PAGE_SIZE as u64;
-    let (start, end) = (base_bytes / page * page, base_bytes.next_multiple_of(page).min(disk.size_bytes));
-    let has_grown = disk.size_bytes > base_bytes;
+    let (start, end) = (base_bytes / page * page, base_bytes.next_multiple_of(page).min(disk.size_bytes()));
+    let has_grown = disk.size_bytes() > base_bytes;
     let check = async |extent: Extent| {
         let has_new_data = extent.is_data && extent.offset + extent.length > end;
         if !has_grown || extent.offset < start || has_new_data { Err(changed()) } else { Ok(()) }
     };
-    for_each_change(disk, check, volume).await?;
+    for_each_change(disk, check).await?;
     if has_grown && start < base_bytes {
-        let snapshot = open(client, since, None).await?;
-        let mut before = snapshot.read(start, (base_bytes - start) as u32).await.map_err(failed)?;
+        let snapshot = OpenVolume::open(client, since).await?;
+        let mut before = snapshot.read(start, (base_bytes - start) as usize).await?;
         snapshot.close().await;
         before.resize((end - start) as usize, 0);
-        if disk.read(start, (end - start) as u32).await.map_err(failed)? != before {
+        if disk.read(start, (end - start) as usize).await? != before {
             return Err(changed());
         }
     }

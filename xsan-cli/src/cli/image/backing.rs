@@ -6,14 +6,13 @@
 use std::fs;
 use std::path::Path;
 
-use xsan_client::{ClientError, ControlClient};
+use xsan_client::{ClientError, ControlClient, OpenVolume};
 use xsan_protocol::error::Code;
 
 use super::content;
 use super::error::ImageError;
 use super::qemu::{Image, Info};
 use super::server::Server;
-use crate::cli::open::open;
 use crate::failure::{About, Failure};
 
 /// `path`: the other file that the header of the snapshot `name` names.
@@ -50,15 +49,11 @@ pub async fn chain(
             return Ok(Chain::Lacks(volume));
         }
         let snapshot = format!("{volume}{ending}");
-        let disk = open(client, &snapshot, None).await?;
-        let seen = content::format_of(&disk, &volume).await?;
+        let disk = OpenVolume::open(client, &snapshot).await?;
+        let seen = content::format_of(&disk).await?;
         // The header's text must not add options of qemu-img.
         let format = format.as_deref().or(seen).unwrap_or("raw").replace(',', ",,");
-        let image = Image::volume(
-            &format,
-            &Server::at(client, disk.address.expect("`open` uses TCP")).await?,
-            &snapshot,
-        );
+        let image = Image::volume(&format, &Server::at(client, disk.address().await).await?, &snapshot);
         disk.close().await;
         next = image.info(None).await?.backing;
         names.push(volume);

@@ -2,7 +2,7 @@
 //!
 //! The probe of qemu-img is not used, because it opens the files that a forged header names.
 
-use xsan_client::Disk;
+use xsan_client::OpenVolume;
 use xsan_protocol::units::SECTOR_SIZE;
 
 use crate::failure::Failure;
@@ -21,13 +21,11 @@ const SIGNATURES: &[(&str, usize, &[u8])] = &[
 ];
 
 /// Returns the format whose signature is in the first sector.
-pub async fn format_of(disk: &Disk, volume: &str) -> Result<Option<&'static str>, Failure> {
-    if disk.size_bytes == 0 {
+pub async fn format_of(disk: &OpenVolume) -> Result<Option<&'static str>, Failure> {
+    if disk.size_bytes() == 0 {
         return Ok(None);
     }
-    let sector = disk.read(0, SECTOR_SIZE).await;
-    let sector = sector.map_err(|source| Failure::Disk { volume: volume.to_owned(), source })?;
-    Ok(signature(&sector))
+    Ok(signature(&disk.read(0, SECTOR_SIZE as usize).await?))
 }
 
 /// Returns the format whose signature is in these first bytes.

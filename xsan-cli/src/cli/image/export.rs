@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use serde_json::json;
-use xsan_client::{ControlClient, Extent};
+use xsan_client::{ControlClient, Extent, OpenVolume};
 use xsan_nodekit::output::note;
 use xsan_nodekit::size::Size;
 use xsan_protocol::proto::TaskKind;
@@ -23,7 +23,7 @@ use super::server::Server;
 use super::source::temporary_file;
 use super::{check_closed, content, is_pool_file};
 use crate::cli::job::{self, Job, unblocked};
-use crate::cli::open::{Progress, for_each_change, open};
+use crate::cli::open::{Progress, for_each_change};
 use crate::cli::partial::{Partial, is_standard_output};
 use crate::cli::stdout;
 use crate::cli::volume::{ExportOptions, ImageFormat};
@@ -93,22 +93,21 @@ fn of_output(source: io::Error) -> Failure {
 
 /// Writes all bytes of a volume to standard output.
 async fn pipe_bytes(client: &ControlClient, name: &str, progress: &mut Progress) -> Result<(), Failure> {
-    let disk = open(client, name, None).await?;
-    let failed = |source| Failure::Disk { volume: name.to_owned(), source };
+    let disk = OpenVolume::open(client, name).await?;
     let write = async |extent: Extent| {
         let end = extent.offset + extent.length;
         for offset in (extent.offset..end).step_by(READ_BYTES as usize) {
             let length = (end - offset).min(READ_BYTES);
             let bytes = match extent.is_data {
-                true => disk.read(offset, length as u32).await.map_err(failed)?,
+                true => disk.read(offset, length as usize).await?,
                 false => vec![0; length as usize],
             };
             unblocked(move || io::stdout().write_all(&bytes)).await.map_err(of_output)?;
-            progress.at(offset, Some(disk.size_bytes));
+            progress.at(offset, Some(disk.size_bytes()));
         }
         Ok(())
     };
-    for_each_change(&disk, write, name).await?;
+    for_each_change(&disk, write).await?;
     disk.close().await;
     unblocked(|| io::stdout().flush()).await.map_err(of_output)
 }
@@ -178,9 +177,9 @@ async fn top(
     read: String,
     format: Option<ImageFormat>,
 ) -> Result<Source, Failure> {
-    let disk = open(client, &read, None).await?;
-    let (address, size_bytes) = (disk.address.expect("`open` uses TCP"), disk.size_bytes);
-    let seen = if format.is_none() { content::format_of(&disk, name).await? } else { None };
+    let disk = OpenVolume::open(client, &read).await?;
+    let (address, size_bytes) = (disk.address().await, disk.size_bytes());
+    let seen = if format.is_none() { content::format_of(&disk).await? } else { None };
     disk.close().await;
     match seen {
         Some(format) if is_pool_file(name) => {

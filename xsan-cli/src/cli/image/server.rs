@@ -20,9 +20,9 @@ impl Server {
     /// Returns a way that prefers the node at `address`. It lasts until the command ends.
     ///
     /// qemu-img notices the end of a connection, and connects again.
-    pub async fn at(client: &ControlClient, address: SocketAddr) -> Result<Self, Failure> {
+    pub async fn at(client: &ControlClient, address: Option<SocketAddr>) -> Result<Self, Failure> {
         let mut addresses = client.gateways().await?;
-        addresses.sort_by_key(|other| *other != address);
+        addresses.sort_by_key(|other| Some(*other) != address);
         let (addresses, client) = (Arc::new(addresses), client.clone());
         if !client.dialer().await.uses_tls() {
             // Every user of this host reaches the nodes anyway, and QEMU before 5.1 has no abstract sockets.

@@ -90,6 +90,12 @@ pub async fn open(options: &ImportOptions) -> Result<(Found, Source), ImageError
             "note: {image} looks compressed or like an archive; --format raw copies its bytes"
         ));
     }
+    if found.packing.contains(&"lzma") {
+        let image = options.source.display();
+        note(format_args!(
+            "note: {image} is packed with lzma, which has no checksum; compare that of the file"
+        ));
+    }
     Ok((found, source))
 }
 

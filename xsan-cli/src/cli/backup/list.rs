@@ -1,0 +1,112 @@
+//! `backup list` and `backup verify`: the points of a repository, each with its state.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+use xsan_nodekit::exit;
+use xsan_nodekit::output::note;
+use xsan_nodekit::size::Amount;
+use xsan_protocol::error::Code;
+
+use super::point::{Catalog, Point};
+use super::repository::Repository;
+use super::{Selection, no_points, view};
+use crate::failure::{Failure, Shown};
+use crate::text::{Number, Text, count, table, time};
+
+struct State<'a> {
+    point: &'a Point,
+    is_whole: bool,
+    /// The volumes of its command that do not have this point.
+    lacks: Vec<&'a str>,
+}
+
+/// Lists the points with their state. With `reads_all`, that depends on every byte.
+pub fn run(selection: &Selection, reads_all: bool, as_json: bool) -> Result<Shown, Failure> {
+    let repository = Repository::open(&selection.place)?;
+    let catalog = match &selection.volume {
+        Some(volume) => Catalog::read_volumes(&repository, std::slice::from_ref(volume))?,
+        None => Catalog::read(&repository, None)?,
+    };
+    if reads_all && catalog.points.is_empty() && catalog.damaged.is_empty() {
+        return Err(no_points(&repository, "it has no point to verify".to_owned()));
+    }
+    let damaged = |file| (Code::BackupDamaged, format!("{repository}: {file} is damaged"));
+    let mut problems = Vec::from_iter(catalog.damaged.iter().map(damaged));
+    let mut broken = BTreeSet::new();
+    for point in catalog.points.iter().filter(|_| reads_all) {
+        match point.changes(&repository).try_for_each(|change| change.map(drop)) {
+            Err(failure) if failure.code() == Code::BackupDamaged => {
+                problems.push((Code::BackupDamaged, failure.to_string()));
+                broken.insert((&point.volume, &point.id));
+            }
+            result => result?,
+        }
+        if let Err(cause) = catalog.mark(&repository, point, broken.contains(&(&point.volume, &point.id))) {
+            note(format_args!("warning: the next backup will not know this result: {cause}"));
+        }
+    }
+    let state = |point| {
+        let chain = if reads_all { catalog.chain(point).ok() } else { catalog.whole_chain(point) };
+        let is_whole =
+            chain.is_some_and(|chain| chain.iter().all(|one| !broken.contains(&(&one.volume, &one.id))));
+        State { point, is_whole, lacks: catalog.lacks(point) }
+    };
+    let states = Vec::from_iter(catalog.points.iter().map(state));
+    // An older one is no problem: a later backup has made up for it, or its other volumes have expired.
+    let newest = states.chunk_by(|a, b| a.point.volume == b.point.volume).filter_map(<[State]>::last);
+    for State { point, lacks, .. } in newest.filter(|state| !state.lacks.is_empty()) {
+        let (Point { volume, id, .. }, lacks) = (point, lacks.join(", "));
+        problems.push((
+            Code::PointPartial,
+            format!("{repository}: the newest point {volume}@{id} lacks {lacks}"),
+        ));
+    }
+    let lost = states.iter().filter(|state| !state.is_whole).count() + catalog.damaged.len();
+    let exit_code = if reads_all && lost + problems.len() > 0 { exit::REFUSED } else { exit::DONE };
+    if as_json {
+        let points = states.iter().map(|state| {
+            let mut view = view(state.point);
+            (view["restorable"], view["lacks"]) = (state.is_whole.into(), json!(state.lacks));
+            view
+        });
+        let problems = Vec::from_iter(problems.iter().map(|(_, problem)| problem));
+        let text = format!("{:#}", json!({ "points": points.collect::<Value>(), "problems": problems }));
+        return Ok(Shown { text, exit_code });
+    }
+    for (code, problem) in &problems {
+        note(format_args!("error {} {}: {problem}", code.number(), code.name()));
+    }
+    let mut text =
+        if states.is_empty() { format!("{repository} has no points\n") } else { show(&states, reads_all) };
+    if lost > 0 {
+        text += &format!(
+            "\n{} cannot be restored; xsan-cli backup create --full makes one that needs no other",
+            count(lost as u64, "point")
+        );
+    }
+    if problems.iter().any(|(code, _)| *code == Code::PointPartial) {
+        text += &format!("\nunless that backup is still running, {}", Code::PointPartial.remedy());
+    }
+    Ok(Shown { text, exit_code })
+}
+
+fn show(states: &[State], is_verified: bool) -> String {
+    let rows = states.iter().map(|State { point, is_whole, lacks }| {
+        let state = match (is_whole, is_verified) {
+            (false, _) => "broken".to_owned(),
+            _ if !lacks.is_empty() => format!("lacks {}", lacks.join(", ")),
+            (true, true) => "verified".to_owned(),
+            (true, false) => "complete".to_owned(),
+        };
+        vec![
+            format!("{}@{}", point.volume, point.id),
+            time(point.created_unix_ms),
+            if point.base.is_some() { "changes" } else { "full" }.to_owned(),
+            Amount(point.size_bytes).to_string(),
+            Amount(point.stored_bytes()).to_string(),
+            state,
+        ]
+    });
+    table(&[Text("POINT"), Text("TIME"), Text("KIND"), Number("SIZE"), Number("STORED"), Text("STATE")], rows)
+}
