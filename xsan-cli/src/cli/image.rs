@@ -6,7 +6,7 @@
 //! - An import writes only to a volume that reads as zeroes. So holes and zeroes of the image use no space.
 //! - A new volume exists after the command only if it has the whole image, or is marked as incomplete.
 //! - An existing volume changes only after the whole image was read and checked.
-//! - A snapshot keeps its old data until the new data is on stable media.
+//! - A snapshot keeps its old data until the new data is on stable media, unless the user declines that.
 
 use std::path::Path;
 
@@ -86,7 +86,7 @@ pub async fn import(
         match source {
             Source::Checked(image, info) => {
                 check_target(&job, &volume, &image, &info, options.overwrite).await?;
-                if options.overwrite && !job.is_incomplete() {
+                if options.overwrite && !options.erase_first && !job.is_incomplete() {
                     saved = job.save_content(&format!("{name}{BEFORE}")).await?;
                 }
                 fill(&job, &image, &info, progress).await?;

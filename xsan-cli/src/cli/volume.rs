@@ -257,6 +257,9 @@ pub struct ImportOptions {
     /// Import into a volume that has data. All its data is LOST once the import has succeeded
     #[arg(long)]
     pub overwrite: bool,
+    /// Erase the old data first, so that it needs no space. A failure then leaves neither the old data nor the new
+    #[arg(long, requires = "overwrite")]
+    pub erase_first: bool,
     #[command(flatten)]
     pub properties: PropertyOptions,
 }

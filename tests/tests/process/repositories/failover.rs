@@ -8,7 +8,7 @@ use std::process::Command;
 
 use xsan_tests::cluster::node::program;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
-use xsan_tests::support::process::Running;
+use xsan_tests::support::process::{Running, child_named};
 use xsan_tests::support::tools;
 use xsan_tests::support::wait::{Look, until};
 
@@ -17,7 +17,7 @@ use crate::images::shell;
 
 /// More than one part of a point.
 const LARGE: usize = 34 * MIB;
-const SMALL: usize = 8 * MIB;
+const SMALL: usize = 16 * MIB;
 
 /// Starts an `xsan-cli` that knows only the first node.
 fn start(cluster: &Cluster, name: &'static str, line: &str) -> (&'static str, Running) {
@@ -57,46 +57,44 @@ fn long_commands_go_on_when_their_node_is_killed() {
     let directory = cluster.directory().to_owned();
     cluster.create_volume("large", "34MiB", 2).unwrap();
     let large = cluster.fill(1, "large", LARGE, 1).unwrap();
-    for policy in ["slow", "slower"] {
-        cluster.run(&format!("policy create {policy} --replica-count 3")).unwrap();
-    }
-    cluster.run("volume create --name vm --size 8MiB --policy slow").unwrap();
+    cluster.run("policy create slow --replica-count 3").unwrap();
+    cluster.run("volume create --name vm --size 16MiB --policy slow").unwrap();
     let small = cluster.fill(1, "vm", SMALL, 2).unwrap();
     fs::write(directory.join("vm.raw"), &small).unwrap();
     let prepare = "mkdir repository; xsan-cli backup create large -r repository; xsan-cli snapshot create vm@a
-        xsan-cli volume export-diff vm --to a a.diff; xsan-cli volume create --name copy --size 8MiB --replica-count 3
-        for policy in slow slower; do xsan-cli policy set $policy --rate-max 256KiB; done
+        xsan-cli volume export-diff vm --to a a.diff; xsan-cli volume create --name copy --size 16MiB --replica-count 3
+        xsan-cli policy set slow --rate-max 1MB
         part=$(ls repository/large/*.000001); mv $part last-part; mkfifo $part diff.pipe; echo $part";
     let output = shell(&cluster, prepare).succeeded().unwrap().stdout;
     let part_pipe = directory.join(output.lines().last().unwrap());
 
-    // Limits or pipes hold each command in its middle.
-    let until_down = [
-        start(&cluster, "backup", "backup create vm -r repository"),
-        start(&cluster, "export-diff", "volume export-diff vm --to a again.diff"),
-        start(&cluster, "import-diff", "volume import-diff copy diff.pipe"),
-    ];
-    let until_boot = [
-        start(&cluster, "restore", "backup restore large --name restored -r repository --access exclusive"),
-        start(&cluster, "import", "volume import imported vm.raw --policy slower"),
-    ];
+    // Pipes, a signal or the limit hold each command in its middle.
+    let import_diff = start(&cluster, "import-diff", "volume import-diff copy diff.pipe");
+    let restore =
+        start(&cluster, "restore", "backup restore large --name restored -r repository --access exclusive");
+    let import = start(&cluster, "import", "volume import imported vm.raw --policy slow");
+    wait_in_progress(&cluster, &[], &["imported"]);
+    let qemu = child_named(import.1.pid(), "qemu-img").unwrap().unwrap().pid.to_string();
+    tools::run("kill", ["-STOP", &qemu]).unwrap();
     let diff = fs::read(directory.join("a.diff")).unwrap();
     let mut diff_pipe = File::create(directory.join("diff.pipe")).unwrap();
     diff_pipe.write_all(&diff[..SMALL / 2]).unwrap();
-    wait_in_progress(&cluster, &["vm@backup-", "vm@a"], &["copy", "restored", "imported"]);
+    wait_in_progress(&cluster, &[], &["copy", "restored"]);
+    let backup = start(&cluster, "backup", "backup create vm -r repository");
+    let export_diff = start(&cluster, "export-diff", "volume export-diff vm --to a again.diff");
+    wait_in_progress(&cluster, &["vm@backup-", "vm@a"], &[]);
     cluster.kill_node(0).unwrap();
     // If the command has failed, its end shows the reason.
     let _ = diff_pipe.write_all(&diff[SMALL / 2..]);
     drop(diff_pipe);
-    let lift_limit = |cluster: &Cluster, policy: &str| {
-        until("a leader", SETTLE_DEADLINE, || {
-            let answer = cluster.cli_at(1, &["policy", "set", policy, "--rate-max", "off"])?;
-            Ok(answer.succeeded().map_or_else(|error| Look::NotYet(error.to_string()), Look::Done))
-        })
-        .unwrap();
-    };
-    lift_limit(&cluster, "slow");
-    until_down.into_iter().for_each(|command| drop(finish(&cluster, command)));
+    until("a leader", SETTLE_DEADLINE, || {
+        let answer = cluster.cli_at(1, &["policy", "set", "slow", "--rate-max", "off"])?;
+        Ok(answer.succeeded().map_or_else(|error| Look::NotYet(error.to_string()), Look::Done))
+    })
+    .unwrap();
+    for command in [import_diff, backup, export_diff] {
+        finish(&cluster, command);
+    }
     assert!(fs::read(directory.join("again.diff")).unwrap() == diff, "the exported changes differ");
     assert!(cluster.content(1, "copy@a", SMALL).unwrap() == small, "the imported changes differ");
 
@@ -107,13 +105,13 @@ fn long_commands_go_on_when_their_node_is_killed() {
             status.nodes.iter().all(|node| node.state == "up")
         })
         .unwrap();
-    lift_limit(&cluster, "slower");
+    tools::run("kill", ["-CONT", &qemu]).unwrap();
     tools::run(
         "timeout",
         ["30", "cp", directory.join("last-part").to_str().unwrap(), part_pipe.to_str().unwrap()],
     )
     .unwrap();
-    for command in until_boot {
+    for command in [restore, import] {
         let notes = finish(&cluster, command);
         assert!(notes.contains("repeated"), "{notes}");
     }

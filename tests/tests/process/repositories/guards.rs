@@ -124,7 +124,7 @@ fn boto3(bucket: &Repository, script: &str) -> String {
     answer.unwrap().succeeded().unwrap().stdout
 }
 
-pub fn enable_versions(bucket: &Repository) {
+pub(super) fn enable_versions(bucket: &Repository) {
     boto3(
         bucket,
         "s3.put_bucket_versioning(Bucket='backups', VersioningConfiguration={'Status': 'Enabled'})",
@@ -132,14 +132,14 @@ pub fn enable_versions(bucket: &Repository) {
 }
 
 /// `--keep` only added markers, and freed nothing.
-pub fn deleted_points_leave_no_versions(bucket: &Repository) {
+pub(super) fn deleted_points_leave_no_versions(bucket: &Repository) {
     let script = "all = s3.list_object_versions(Bucket='backups')\n\
         print([one['Key'] for one in all['Versions'] if not one['IsLatest']], all.get('DeleteMarkers', []))";
     assert_eq!(boto3(bucket, script), "[] []\n");
 }
 
 /// `https_proxy` was used for `http://`, and `no_proxy` with a range or a blank was ignored.
-pub fn a_proxy_is_used_only_for_its_scheme_and_hosts(bucket: &Repository, cluster: &Cluster) {
+pub(super) fn a_proxy_is_used_only_for_its_scheme_and_hosts(bucket: &Repository, cluster: &Cluster) {
     let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
     proxy.set_nonblocking(true).unwrap();
     let (address, server) = (proxy.local_addr().unwrap(), cluster.node(0).control.ip());

@@ -173,8 +173,9 @@ impl<'a> Run<'a> {
         client.learn_addresses().await?;
         let cluster = client.cluster_status().await?.cluster_id;
         let snapshots = Vec::from_iter(client.list_snapshots(None).await?.iter().map(|one| entry(one).name));
-        let (reader, is_new) = (repository.clone(), options.new_repository);
-        let identity = unblocked(move || Identity::admit(&reader, &volumes, &snapshots, is_new)).await?;
+        let (reader, own, is_new) = (repository.clone(), cluster.clone(), options.new_repository);
+        let identity =
+            unblocked(move || Identity::admit(&reader, &own, &volumes, &snapshots, is_new)).await?;
         let id = format!("{}-{:04x}", compact_time(now_unix_ms()), random::number() as u16);
         Ok(Self { client, cluster, repository, identity, options, id })
     }

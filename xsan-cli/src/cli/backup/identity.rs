@@ -80,6 +80,7 @@ impl Identity {
     /// `is_new`: the operator has said so.
     pub fn admit(
         repository: &Repository,
+        cluster: &str,
         volumes: &[Volume],
         snapshots: &[String],
         is_new: bool,
@@ -90,7 +91,11 @@ impl Identity {
         let catalog = Catalog::read_volumes(repository, &names)?;
         let taken = || snapshots.iter().filter_map(|name| SnapshotName::parse(name));
         let is_saved = |volume: &Volume| {
-            catalog.of(&volume.name).any(|point| point.volume_created_unix_ms == volume.created_unix_ms)
+            // A volume that was replaced has taken the snapshots with it.
+            catalog.of(&volume.name).any(|point| {
+                point.volume_created_unix_ms == volume.created_unix_ms
+                    || point.cluster.as_deref() == Some(cluster)
+            })
         };
         let is_known = volumes.iter().any(is_saved)
             || taken().any(|name| ids.iter().any(|id| name.repository == Some(id.as_str())));
@@ -159,7 +164,7 @@ mod tests {
 
     fn admit(repository: &Repository, volume: &str, snapshots: &[String]) -> Result<Identity, Code> {
         let volume = Volume { name: volume.to_owned(), created_unix_ms: 7, ..Volume::default() };
-        Identity::admit(repository, &[volume], snapshots, false).map_err(|failure| failure.code())
+        Identity::admit(repository, "lab", &[volume], snapshots, false).map_err(|failure| failure.code())
     }
 
     #[test]

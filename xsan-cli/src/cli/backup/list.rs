@@ -12,7 +12,10 @@ use super::point::{Catalog, Point};
 use super::repository::Repository;
 use super::{Selection, no_points, view};
 use crate::failure::{Failure, Shown};
-use crate::text::{Number, Text, count, table, time};
+use crate::text::{Number, Text, count, now_unix_ms, table, time};
+
+/// Parts without a point count as a running backup for this long.
+const RUNNING_MS_MAX: u64 = 24 * 3600 * 1000;
 
 struct State<'a> {
     point: &'a Point,
@@ -56,7 +59,13 @@ pub fn run(selection: &Selection, reads_all: bool, as_json: bool) -> Result<Show
     // An older one is no problem: a later backup has made up for it, or its other volumes have expired.
     let newest = states.chunk_by(|a, b| a.point.volume == b.point.volume).filter_map(<[State]>::last);
     for State { point, lacks, .. } in newest.filter(|state| !state.lacks.is_empty()) {
+        let may_run = now_unix_ms().saturating_sub(point.created_unix_ms) < RUNNING_MS_MAX
+            && lacks.iter().any(|volume| catalog.unfinished(volume).contains(&point.id));
         let (Point { volume, id, .. }, lacks) = (point, lacks.join(", "));
+        if may_run {
+            note(format_args!("note: {volume}@{id} lacks {lacks}; its backup is running, or was killed"));
+            continue;
+        }
         problems.push((
             Code::PointPartial,
             format!("{repository}: the newest point {volume}@{id} lacks {lacks}"),
@@ -86,7 +95,7 @@ pub fn run(selection: &Selection, reads_all: bool, as_json: bool) -> Result<Show
         );
     }
     if problems.iter().any(|(code, _)| *code == Code::PointPartial) {
-        text += &format!("\nunless that backup is still running, {}", Code::PointPartial.remedy());
+        text += &format!("\n{}", Code::PointPartial.remedy());
     }
     Ok(Shown { text, exit_code })
 }
