@@ -203,9 +203,14 @@ impl Leader {
         self.lock().term.as_ref().map(|(_, term)| term.planner().shortage()).unwrap_or_default()
     }
 
-    /// Events that this node recorded while it led, oldest first.
+    /// Events that this node recorded, oldest first.
     pub fn events(&self) -> Vec<proto::Event> {
         self.lock().events.list()
+    }
+
+    /// Records an event that only this node sees.
+    pub fn add_event(&self, kind: &str, object: String, message: String) {
+        self.lock().events.add(unix_ms(), kind, object, message);
     }
 
     /// See `EventLog::take_unsaved`.

@@ -577,6 +577,17 @@ impl Cluster {
         Ok(bytes)
     }
 
+    /// Repeats a write until it stays unflushed. A gateway flushes the writes of a client until it has recorded it.
+    pub fn write_until_cached(&self, mut write: impl FnMut()) -> Result<()> {
+        const WRITES: u64 = 16;
+        until("writes without flushes", SETTLE_DEADLINE, || {
+            let before = self.control().counter("device_flushes")?;
+            (0..WRITES).for_each(|_| write());
+            let flushes = self.control().counter("device_flushes")?.saturating_sub(before);
+            Ok(if flushes < WRITES { Look::Done(()) } else { Look::NotYet(format!("{flushes} flushes")) })
+        })
+    }
+
     /// Reads the start of a volume.
     pub fn content(&self, index: usize, volume: &str, length: usize) -> Result<Vec<u8>> {
         let (mut client, mut bytes) = (self.connect(index, volume)?, vec![0; length]);

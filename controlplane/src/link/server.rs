@@ -140,6 +140,7 @@ impl LinkServer {
             return Err(ConnectionError::Pid { said: hello.pid, found: pid });
         }
         let highest = FeatureLevel::from_message(hello.feature_level);
+        let flushed = Incarnation(hello.flushed_incarnation);
         let (process, damaged) = self.decode_hello(hello)?;
         let incarnation = process.incarnation;
         let watch = ProcessWatch::open(pid)?;
@@ -153,7 +154,7 @@ impl LinkServer {
             result = self.read(reader, outbound, incarnation, &attachments) => result,
             result = self.write(writer, queued, highest) => result.map_err(ConnectionError::from),
             error = self.wait_until_outdated(highest) => Err(error.into()),
-            never = self.register(incarnation) => match never {},
+            never = self.register(incarnation, flushed) => match never {},
             never = self.keep_attached(incarnation, &attachments) => match never {},
         };
         self.link.on_unlinked(connection);
@@ -193,7 +194,8 @@ impl LinkServer {
     }
 
     /// Keeps this incarnation of the data process registered in the cluster state.
-    async fn register(&self, incarnation: Incarnation) -> std::convert::Infallible {
+    /// Before that, it reports the clean stop of the incarnation `flushed`.
+    async fn register(&self, incarnation: Incarnation, flushed: Incarnation) -> std::convert::Infallible {
         let node = self.handle.node();
         let mut state = self.handle.watch_state();
         loop {
@@ -233,7 +235,14 @@ impl LinkServer {
                 damaged_stores: damaged_stores.iter().map(Into::into).collect(),
                 replaces: replaces.map_or(0, |run| run.0),
             });
-            if let Err(error) = self.handle.propose(command).await {
+            let registered = async {
+                if replaces == Some(flushed) && known.feature_level() >= FeatureLevel::GUARDS {
+                    let stop = proto::command::DataFlushed { node: node.0, incarnation: flushed.0 };
+                    self.handle.propose(Command::DataFlushed(stop)).await?;
+                }
+                self.handle.propose(command).await
+            };
+            if let Err(error) = registered.await {
                 tracing::warn!(
                     code = error.code().number(),
                     "the data process is not registered yet: {error}"
@@ -312,6 +321,7 @@ impl LinkServer {
         opens: mpsc::Sender<WaitingOpen>,
         attachments: &Attachments,
     ) -> Result<(), ConnectionError> {
+        let mut failing = Vec::new();
         loop {
             let message = frame::read(&mut reader).await?;
             let Some(LinkMessage { request_id, body: Some(body) }) = message else { return Ok(()) };
@@ -322,6 +332,11 @@ impl LinkServer {
                 }
                 Body::Status(status) => {
                     attachments.on_status(&status);
+                    let known = std::mem::replace(&mut failing, status.failing_volumes.clone());
+                    failing
+                        .iter()
+                        .filter(|id| !known.contains(id))
+                        .for_each(|id| self.on_writes_lost(VolumeId(*id)));
                     self.on_status(status);
                 }
                 Body::Proposals(proposals) => {
@@ -357,6 +372,15 @@ impl LinkServer {
                 }
                 _ => tracing::warn!("the data process sent a message that only the control process may send"),
             }
+        }
+    }
+
+    fn on_writes_lost(&self, volume: VolumeId) {
+        if let Some(volume) = self.handle.state().map().volumes.get(&volume) {
+            let object = format!("volume {}", volume.name);
+            let message =
+                format!("{object} may have lost unflushed writes of a client, whose flushes now fail");
+            self.leader.add_event("writes-lost", object, message);
         }
     }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::health::{Check, fill_check, fill_percent};
-use xsan_protocol::ids::NodeId;
+use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::map::Access;
 use xsan_protocol::objects::{describe_volume, is_internal, volume_label};
 use xsan_protocol::policy::Media;
@@ -39,6 +39,7 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
     check_devices(survey, &mut found);
     check_scrubs(survey, &mut found);
     check_writers(survey, &mut found);
+    check_lost_writes(survey, &mut found);
     check_tasks(survey, &mut found);
     for node in &status.nodes {
         check_node(survey, node, &mut found);
@@ -267,6 +268,19 @@ fn check_writers(survey: &Survey, found: &mut Findings) {
         if writers.len() > 1 {
             let message = format!("clients on {} write to it", writers.join(", "));
             found.add(Check::SeveralWriters, format!("volume {}", volume.name), message);
+        }
+    }
+}
+
+fn check_lost_writes(survey: &Survey, found: &mut Findings) {
+    let map = survey.state.map();
+    for node in map.nodes.values() {
+        let data = survey.answers.get(&node.id).and_then(|answer| answer.status.data.as_ref());
+        let failing = data.into_iter().flat_map(|data| &data.failing_volumes);
+        for volume in failing.filter_map(|id| map.volumes.get(&VolumeId(*id))) {
+            let message =
+                format!("a client of {} may have lost unflushed writes, and its flushes fail", node.name);
+            found.add(Check::WritesLost, format!("volume {}", volume.name), message);
         }
     }
 }

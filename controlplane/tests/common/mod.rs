@@ -149,6 +149,7 @@ impl FakeData {
             process: Some(process),
             damaged_stores: vec![],
             feature_level: FeatureLevel::HIGHEST.to_message(),
+            flushed_incarnation: 0,
         };
         let task = tokio::spawn(run(path, hello, Arc::clone(&received)));
         Self { received, task }

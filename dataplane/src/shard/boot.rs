@@ -53,8 +53,9 @@ use crate::net::connection::Memory;
 use crate::replication::{Driver, Replication};
 use crate::stats::Stats;
 use crate::volume::VolumeClient;
-use crate::volume::dirty::SharedDirty;
+use crate::volume::ledger::Ledger;
 use crate::volume::pending::PendingRequests;
+use crate::volume::recorder;
 pub use error::BootError;
 pub use opening::Handover;
 use opening::Ready;
@@ -89,7 +90,7 @@ struct ShardPlan {
     failures: Failures,
     failed_before: Arc<BTreeSet<StoreId>>,
     lease_until_ns: Arc<AtomicU64>,
-    dirty: SharedDirty,
+    ledger: Arc<Ledger>,
     guard: Guard,
     nbd: Arc<nbd::Counters>,
     mesh: MeshEnd<Message>,
@@ -106,6 +107,7 @@ pub(super) fn hello(process: &map::DataProcess, damaged_stores: &[map::DamagedSt
         process: Some(process.into()),
         damaged_stores: damaged_stores.iter().map(proto::DamagedStore::from).collect(),
         feature_level: FeatureLevel::HIGHEST.to_message(),
+        flushed_incarnation: 0,
     }
 }
 
@@ -114,6 +116,8 @@ pub struct Process {
     inboxes: Vec<Inbox<Message>>,
     nbd: Arc<nbd::Counters>,
     stopped: mpsc::Receiver<ShardIndex>,
+    ledger: Arc<Ledger>,
+    failures: Failures,
 }
 
 impl Process {
@@ -135,7 +139,7 @@ impl Process {
             tracing::warn!("the node uses epoll and threads instead of io_uring: {cause}; {remedy}");
         }
         let shard_count = cores.len() as u16;
-        let (lease_until_ns, dirty) = (Arc::new(AtomicU64::new(0)), SharedDirty::default());
+        let lease_until_ns = Arc::new(AtomicU64::new(0));
         let counters = Arc::new(nbd::Counters::default());
         let (ready, from_shards) = mpsc::channel();
         let (stopped, all_stopped) = mpsc::channel();
@@ -147,6 +151,7 @@ impl Process {
             .map_err(|source| BootError::Path { path: directory.join(incarnation::FILE), source })?;
         let failures = Failures::new(directory.clone(), incarnation);
         let failed_before = Arc::new(failures.failed_before().map_err(path_error)?);
+        let ledger = recorder::start(&directory).map_err(path_error)?;
         let guard = open_trust(&config)?;
         let scratch = opening::scratch()?;
         let mut set = DeviceSet::new(config.clone(), cores.len(), failures.clone(), scratch)?;
@@ -180,7 +185,7 @@ impl Process {
                 failures: failures.clone(),
                 failed_before: failed_before.clone(),
                 lease_until_ns: lease_until_ns.clone(),
-                dirty: dirty.clone(),
+                ledger: ledger.clone(),
                 guard: guard.clone(),
                 nbd: counters.clone(),
                 mesh,
@@ -200,13 +205,14 @@ impl Process {
         let spawned =
             std::thread::Builder::new().name("devices".to_owned()).spawn(move || keeper.run(&commands));
         spawned.map_err(|source| BootError::System { what: "starting a thread", source })?;
-        Ok(Self { inboxes, nbd: counters, stopped: all_stopped })
+        Ok(Self { inboxes, nbd: counters, stopped: all_stopped, ledger, failures })
     }
 
     /// Stops cleanly: finishes the clients' requests, then flushes the stores.
     ///
     /// Both steps have a time limit, because a crash would lose no data either.
     pub fn stop(self) {
+        self.ledger.stop();
         self.nbd.stop();
         self.send_to_all(|| Message::CloseGateways);
         let deadline = Instant::now() + CLOSE_TIMEOUT;
@@ -225,9 +231,12 @@ impl Process {
                 Ok(shard) => late.remove(&shard.0),
                 Err(_) => {
                     tracing::warn!(shards = ?late, "shards did not flush their stores in time");
-                    break;
+                    return;
                 }
             };
+        }
+        if let Err(error) = self.failures.record_flushed() {
+            tracing::warn!(%error, "the clean stop cannot be recorded, so a boot counts as a power failure");
         }
     }
 
@@ -307,7 +316,7 @@ fn assemble(mut plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<
         slow: Default::default(),
         lease_until_ns: plan.lease_until_ns.clone(),
     };
-    let client = VolumeClient::new(Rc::new(transport), pending.clone(), pool, plan.dirty.clone());
+    let client = VolumeClient::new(Rc::new(transport), pending.clone(), pool, plan.ledger.clone());
     let connections = Connections {
         identity: identity.clone(),
         handle: handle.clone(),
@@ -384,7 +393,8 @@ fn assemble(mut plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<
 /// Starts the link to the control process. Only shard 0 has one.
 fn start_link(plan: &ShardPlan, handle: &Handle) -> Control {
     let config = &plan.config;
-    let sender = LinkSender::new(hello(&plan.process, &[]));
+    let flushed_incarnation = plan.failures.last_flushed().map_or(0, |earlier| earlier.0);
+    let sender = LinkSender::new(proto::DataHello { flushed_incarnation, ..hello(&plan.process, &[]) });
     let events = handle.clone();
     let on_event = move |event| events.push(Event::Link(event));
     monoio::spawn(link::run(config.cluster.link_socket(), sender.clone(), on_event));

@@ -499,6 +499,7 @@ fn add_status(all: &mut proto::DataStatus, one: proto::DataStatus) {
     all.missing_fragments.extend(one.missing_fragments);
     all.scrubs_ended.extend(one.scrubs_ended);
     all.written_volumes.extend(one.written_volumes);
+    all.failing_volumes.extend(one.failing_volumes);
     all.vhost_volumes.extend(one.vhost_volumes);
     all.plain_clients.extend(one.plain_clients);
     all.no_io_uring = one.no_io_uring;

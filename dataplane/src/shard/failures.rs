@@ -12,6 +12,7 @@
 //!   So recording a new failure never conflicts with removing the records of earlier ones.
 //! - A second file for each store records its progress, the mark.
 //!   A store behind its mark was restored from an older copy, and must not count as a complete replica.
+//! - One more file names the last incarnation that flushed all stores when it stopped.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -26,6 +27,7 @@ use crate::store::StoreMark;
 const PREFIX: &str = "failed-";
 /// Prefix of the files that record the progress of a store. The store follows it.
 const MARK_PREFIX: &str = "mark-";
+const FLUSHED_FILE: &str = "flushed";
 /// Stands for any earlier incarnation. Real numbers start at 1.
 const EARLIER: Incarnation = Incarnation(0);
 
@@ -82,6 +84,16 @@ impl Failures {
     pub fn record_mark(&self, store: StoreId, mark: StoreMark) -> io::Result<()> {
         let text = format!("{} {}\n", mark.session, mark.checkpoint);
         config::replace(&self.mark_file(store), text.as_bytes())
+    }
+
+    /// Records that this incarnation has flushed all stores, and acknowledges nothing more.
+    pub fn record_flushed(&self) -> io::Result<()> {
+        config::replace(&self.directory.join(FLUSHED_FILE), self.incarnation.0.to_string().as_bytes())
+    }
+
+    /// The last incarnation that is known to have done that.
+    pub fn last_flushed(&self) -> Option<Incarnation> {
+        std::fs::read_to_string(self.directory.join(FLUSHED_FILE)).ok()?.parse().ok().map(Incarnation)
     }
 
     fn mark_file(&self, store: StoreId) -> PathBuf {

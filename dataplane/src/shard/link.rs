@@ -48,7 +48,10 @@ impl LinkSender {
     }
 
     /// Sends the hello that lists the stores: now, and on every later connection.
-    pub fn on_stores_open(&self, hello: DataHello) {
+    pub fn on_stores_open(&self, mut hello: DataHello) {
+        if let Some(Body::Hello(first) | Body::EarlyHello(first)) = &self.0.hello.borrow().body {
+            hello.flushed_incarnation = first.flushed_incarnation;
+        }
         let hello = LinkMessage { request_id: 0, body: Some(Body::Hello(hello)) };
         self.0.hello.replace(hello.clone());
         if !self.send(hello) {

@@ -143,6 +143,10 @@ impl Shard {
             } else {
                 Vec::new()
             },
+            failing_volumes: match self.control {
+                Some(_) => self.client.take_failing_volumes().into_iter().map(|volume| volume.0).collect(),
+                None => Vec::new(),
+            },
             searched: searched.0,
             unfinished: unfinished.into_iter().map(|lineage| lineage.0).collect(),
             vhost_volumes: self.vhost.connected().into_iter().map(|volume| volume.0).collect(),

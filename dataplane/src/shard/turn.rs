@@ -123,6 +123,8 @@ impl Shard {
     fn carry_out(&mut self, mut outputs: Vec<Output>) {
         for output in outputs.drain(..) {
             match output {
+                // The last flush of a stop must cover every write that this process has confirmed.
+                Output::Send { .. } | Output::Complete { .. } if self.stopping.is_some() => {}
                 Output::Send { to, frame } => self.send(to, frame),
                 Output::AskKeeper { node, store, frame } => self.ask_keeper(node, store, frame),
                 Output::KeeperReply { to, frame } => self.send_keeper_frame(to, frame),
@@ -509,6 +511,7 @@ impl Shard {
                     self.check_write_caches();
                     self.ask_for_device_changes();
                     self.client.end_slow_local_reads();
+                    self.client.flush_idle();
                 }
                 let report = Box::new(self.answer(question));
                 self.send_message(from, Message::Report { number, report });

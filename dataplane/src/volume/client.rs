@@ -32,9 +32,9 @@ use xsan_protocol::ids::{Epoch, FencingToken, GroupId, NodeId, PoolId, ShardInde
 use xsan_protocol::limits::{FRAME_DATA_MAX, IO_TIMEOUT};
 use xsan_protocol::map::{Access, ClusterMap, Durability, Volume};
 use xsan_protocol::objects::is_internal;
-use xsan_protocol::units::BLOCK_SIZE;
+use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE};
 
-use super::dirty::{DirtyVolumes, SharedDirty};
+use super::ledger::{Connection, DirtyVolumes, Ledger};
 use super::minimum::Minimums;
 use super::moves::MovedBlocks;
 use super::pending::{Answer, Destination, PendingRequest, PendingRequests};
@@ -44,6 +44,7 @@ use super::request::{
 };
 use super::routes::Routes;
 use super::split::{self, Address, ZeroPart};
+use super::writers::Writer;
 use crate::disk::buffers::{Buffer, BufferPool};
 use crate::replication::{GroupOperation, Reply};
 use crate::stats::Stage;
@@ -150,13 +151,13 @@ impl VolumeClient {
         transport: Rc<dyn Transport>,
         pending: PendingRequests,
         pool: &'static BufferPool,
-        dirty: SharedDirty,
+        ledger: Arc<Ledger>,
     ) -> Self {
         let mut zeroes = pool.alloc(ZEROES_BYTES).expect("the pool of a starting shard has free buffers");
         zeroes.fill(0);
         let checksums = page_checksums(&zeroes);
         let zeroes = PageData { bytes: zeroes.freeze(), checksums };
-        let dirty = Rc::new(DirtyVolumes::new(dirty));
+        let dirty = Rc::new(DirtyVolumes::new(ledger));
         Self {
             transport,
             pending,
@@ -223,9 +224,15 @@ impl VolumeClient {
         if end > volume.size_bytes {
             return Err(Code::OutOfRange);
         }
-        let known = &request.client.losses_known;
-        if known.get().is_none() {
-            known.set(Some(self.dirty.with(volume.id, |dirty| dirty.losses_reported())));
+        let connection = request.client.connection.get_or_init(|| {
+            let client = || Writer::of(request.client.peer, &map, self.transport.node());
+            self.dirty.connect(volume.id, if is_internal(&volume.name) { Writer::Service } else { client() })
+        });
+        match request.operation {
+            BlockOperation::Read if request.offset < PAGE_SIZE as u64 => connection.on_start_read(),
+            BlockOperation::Read | BlockOperation::BlockStatus { .. } | BlockOperation::ListBlocks { .. } => {
+            }
+            _ => connection.on_change(),
         }
         Ok(self.context(volume, request.client.clone()))
     }
@@ -289,6 +296,7 @@ impl VolumeClient {
     ) -> Result<Reply, Code> {
         let key = operation.key().expect("flushes, which have no key, are not carried out here");
         context.check_client()?;
+        context.flush_unless_recorded(&mut operation);
         let mut backoff = Backoff::new();
         // The start of the first attempt that failed, and the error of the last one.
         let mut retried: Option<(u64, Code)> = None;
@@ -314,6 +322,10 @@ impl VolumeClient {
                 Ok(Answer::Reply(reply, served)) => {
                     if operation.needs_flush(context.durability) && !served.is_stable {
                         self.dirty.with(context.volume, |dirty| dirty.on_written(route.group, sent_in));
+                        // The writer may have left the record while this write waited.
+                        if context.flush_unless_recorded(&mut operation) {
+                            continue;
+                        }
                     }
                     let ns = self.transport.now_ns().saturating_sub(sent_ns);
                     let retried = retried.map(|(first_ns, code)| (sent_ns - first_ns, code));
@@ -462,6 +474,17 @@ impl VolumeClient {
 }
 
 impl Context {
+    /// Gives a write FUA if the next data process would not know of it. Returns whether it did.
+    fn flush_unless_recorded(&self, operation: &mut GroupOperation) -> bool {
+        use GroupOperation::{Write, WriteSectors, Zero};
+        let is_due = operation.needs_flush(self.durability)
+            && !self.client.connection.get().is_none_or(Connection::may_leave_unflushed);
+        if let Write { fua, .. } | WriteSectors { fua, .. } | Zero { fua, .. } = operation {
+            *fua |= is_due;
+        }
+        is_due
+    }
+
     /// # Errors
     /// 312 `ClientGone`: the client is cancelled, so nothing more may be sent.
     fn check_client(&self) -> Result<(), Code> {

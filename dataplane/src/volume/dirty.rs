@@ -5,23 +5,21 @@
 //! It is complete only while no other node can write, and only after a flush of all groups under the same map.
 //! Earlier maps may have had other writers, and an earlier process has not passed its knowledge on.
 //!
-//! A group whose members all lose power may lose such writes. The flushes of the present connections then fail.
+//! A group whose members all lose power may lose such writes. `writers` knows whose flushes must then fail.
 //!
 //! Invariant: a write is noted before its client gets the answer.
 
-use std::cell::{Cell, RefCell};
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{GroupId, MapVersion, NodeId, VolumeId};
+use xsan_protocol::ids::{GroupId, MapVersion, NodeId};
 use xsan_protocol::limits::GROUPS_PER_POOL;
 use xsan_protocol::map::{ClusterMap, Group, Volume};
 use xsan_protocol::mutation::Mutation;
 
-use crate::hash::DeterministicMap;
+use super::writers::{Risk, Writer, Writers};
 
 /// Groups of a larger pool share these places.
 const PLACES: usize = GROUPS_PER_POOL as usize;
@@ -42,9 +40,11 @@ pub struct DirtyGroups {
     streak: AtomicU64,
     /// The newest `Group::lost_in` of each group since the volume is used here.
     lost_in: [AtomicU64; PLACES],
-    /// The number of times that unflushed writes may have been lost, and how many of them a flush has reported.
-    losses: AtomicU64,
-    losses_reported: AtomicU64,
+    /// `written` when the last connection ended.
+    earlier: [AtomicU64; PLACES],
+    /// An earlier process may have left unflushed writes in any group.
+    is_restored: AtomicBool,
+    writers: Mutex<Writers>,
 }
 
 /// A flush that has begun.
@@ -86,8 +86,9 @@ impl Default for DirtyGroups {
             writes: zero(),
             streak: zero(),
             lost_in: zeroes(),
-            losses: zero(),
-            losses_reported: zero(),
+            earlier: zeroes(),
+            is_restored: AtomicBool::new(false),
+            writers: Mutex::default(),
         }
     }
 }
@@ -107,29 +108,73 @@ impl DirtyGroups {
         self.written[place(group)].fetch_add(1, SeqCst);
         // The answer was on its way while another shard learned of the loss.
         if self.lost_in[place(group)].load(SeqCst) > sent_in.0 {
-            self.losses.fetch_add(1, SeqCst);
+            self.writers().on_loss(false);
         }
     }
 
-    /// A group has lost its unflushed writes. Returns whether this is news, and this volume had some there.
-    fn on_loss(&self, group: &Group) -> bool {
-        let place = place(group.id);
-        let is_new = self.lost_in[place].fetch_max(group.lost_in.0, SeqCst) < group.lost_in.0;
-        let is_hit = is_new && self.written[place].load(SeqCst) > self.flushed[place].load(SeqCst);
-        self.losses.fetch_add(is_hit.into(), SeqCst);
-        is_hit
+    pub(super) fn writers(&self) -> MutexGuard<'_, Writers> {
+        self.writers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The losses that a new connection need not learn of, because a flush has reported them.
-    pub fn losses_reported(&self) -> u64 {
-        self.losses_reported.load(SeqCst)
+    /// Adds a writer of the earlier data process.
+    pub(super) fn restore(&self, writer: Writer, risk: Risk) {
+        self.is_restored.fetch_or(risk == Risk::Unflushed, SeqCst);
+        self.writers().restore(writer, risk);
     }
 
-    /// Returns the number of losses, which a flush now reports unless its connection began after their first report.
-    pub fn report_losses(&self) -> u64 {
-        let losses = self.losses.load(SeqCst);
-        self.losses_reported.fetch_max(losses, SeqCst);
-        losses
+    /// Ends a connection. After the last one, the unflushed writes do not concern new clients. Returns whether it was that one.
+    pub(super) fn disconnect(&self, number: u64) -> bool {
+        let mut writers = self.writers();
+        let is_last = writers.disconnect(number);
+        for (earlier, written) in self.earlier.iter().zip(&self.written).filter(|_| is_last) {
+            earlier.store(written.load(SeqCst), SeqCst);
+        }
+        is_last
+    }
+
+    /// These groups have lost their unflushed writes. The earlier process knew the losses up to `restored_in`.
+    pub(super) fn on_losses(
+        &self,
+        map: &ClusterMap,
+        volume: &Volume,
+        lost: &[&Group],
+        restored_in: MapVersion,
+    ) {
+        if lost.is_empty() {
+            return;
+        }
+        let pools = [Some(volume.pool), map.moves.get(&volume.lineage).map(|one| one.pool)];
+        let restored = self.is_restored.load(SeqCst).then(|| map.groups_with_blocks(volume));
+        for group in lost.iter().filter(|group| pools.contains(&Some(group.id.pool()))) {
+            let place = place(group.id);
+            self.lost_in[place].fetch_max(group.lost_in.0, SeqCst);
+            let [written, flushed, earlier] =
+                [&self.written, &self.flushed, &self.earlier].map(|counts| counts[place].load(SeqCst));
+            let was_written = group.lost_in > restored_in
+                && restored
+                    .as_ref()
+                    .is_some_and(|own| own.as_ref().is_none_or(|own| own.contains(&group.id)));
+            if written > flushed || was_written {
+                self.writers().on_loss(written <= flushed.max(earlier));
+            }
+        }
+    }
+
+    /// The places that are dirty, in order, with their writes.
+    fn dirty_places(&self) -> impl Iterator<Item = (usize, u64)> {
+        let written = self.written.iter().map(|written| written.load(SeqCst)).enumerate();
+        written.filter(|(place, count)| *count > self.flushed[*place].load(SeqCst))
+    }
+
+    /// Whether all writes through this node are on stable media.
+    pub(super) fn is_flushed(&self) -> bool {
+        !self.is_restored.load(SeqCst) && self.dirty_places().next().is_none()
+    }
+
+    /// Begins a flush of only the writes through this node. It proves nothing about other writers.
+    pub(super) fn begin_own_flush(&self) -> Cover {
+        let all = self.is_restored.load(SeqCst).then_some(MapVersion(0));
+        Cover { places: self.dirty_places().collect(), all }
     }
 
     /// Begins a flush under the map `version`.
@@ -141,9 +186,8 @@ impl DirtyGroups {
         }
         let complete_in = self.complete_in.load(SeqCst);
         let is_complete = complete_in == version.0 || complete_in == 0 && Mutation::DirtyForgotten.is_on();
-        let written = self.written.iter().map(|written| written.load(SeqCst)).enumerate();
         Cover {
-            places: written.filter(|(place, count)| *count > self.flushed[*place].load(SeqCst)).collect(),
+            places: self.dirty_places().collect(),
             all: (!is_complete || !is_sole_writer).then_some(version),
         }
     }
@@ -153,7 +197,10 @@ impl DirtyGroups {
         for (place, count) in &cover.places {
             self.flushed[*place].fetch_max(*count, SeqCst);
         }
-        self.complete_in.fetch_max(cover.all.map_or(0, |version| version.0), SeqCst);
+        if let Some(version) = cover.all {
+            self.is_restored.store(false, SeqCst);
+            self.complete_in.fetch_max(version.0, SeqCst);
+        }
     }
 }
 
@@ -170,69 +217,6 @@ impl Cover {
     /// Whether this node has written to the group since its last flush.
     pub fn is_dirty(&self, group: GroupId) -> bool {
         self.places.binary_search_by_key(&place(group), |(place, _)| *place).is_ok()
-    }
-}
-
-/// The dirty groups of all volumes of a process. A shard locks it only at its first use of a volume.
-pub type SharedDirty = Arc<Mutex<DeterministicMap<VolumeId, Weak<DirtyGroups>>>>;
-
-/// The volumes that one shard has used.
-pub struct DirtyVolumes {
-    shared: SharedDirty,
-    own: RefCell<DeterministicMap<VolumeId, Arc<DirtyGroups>>>,
-    version: Cell<MapVersion>,
-}
-
-impl DirtyVolumes {
-    pub fn new(shared: SharedDirty) -> Self {
-        Self { shared, own: RefCell::default(), version: Cell::default() }
-    }
-
-    /// The version of the shard's map.
-    pub fn version(&self) -> MapVersion {
-        self.version.get()
-    }
-
-    /// Calls `act` with the dirty groups of a volume.
-    pub fn with<T>(&self, volume: VolumeId, act: impl FnOnce(&Arc<DirtyGroups>) -> T) -> T {
-        act(self.own.borrow_mut().entry(volume).or_insert_with(|| {
-            let mut shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
-            shared.retain(|_, groups| groups.strong_count() > 0);
-            let groups = shared.get(&volume).and_then(Weak::upgrade).unwrap_or_default();
-            shared.insert(volume, Arc::downgrade(&groups));
-            groups
-        }))
-    }
-
-    /// Notes the losses of groups, and forgets the volumes that are not attached here any more.
-    pub fn on_map(&self, map: &ClusterMap, node: NodeId) {
-        let is_here =
-            |id: &VolumeId| map.volumes.get(id).is_some_and(|volume| volume.attached_nodes.contains(&node));
-        self.own.borrow_mut().retain(|id, _| is_here(id));
-        let before = self.version.replace(map.version);
-        let lost = Vec::from_iter(map.groups.values().filter(|group| group.lost_in > before));
-        if !lost.is_empty() {
-            self.on_losses(map, &lost);
-        }
-    }
-
-    /// The lock lets no shard use the map before the volumes of all shards know these losses.
-    fn on_losses(&self, map: &ClusterMap, lost: &[&Group]) {
-        let shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
-        for (id, dirty) in shared.iter() {
-            let Some((volume, dirty)) = map.volumes.get(id).zip(dirty.upgrade()) else { continue };
-            let pools = [Some(volume.pool), map.moves.get(&volume.lineage).map(|one| one.pool)];
-            let own = lost.iter().filter(|group| pools.contains(&Some(group.id.pool())));
-            let groups = own.filter(|group| dirty.on_loss(group)).count();
-            if groups > 0 {
-                tracing::error!(
-                    code = Code::WritesUnflushed.number(),
-                    volume = volume.name,
-                    groups,
-                    "unflushed writes may be lost, so flushes fail; stop the guest, start it again, and check its file systems"
-                );
-            }
-        }
     }
 }
 

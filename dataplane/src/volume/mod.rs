@@ -13,11 +13,14 @@
 //! - A request ends only when all parts that were sent have ended, also after an error.
 
 pub mod dirty;
+pub mod ledger;
 pub mod pending;
+pub mod recorder;
 pub mod request;
 pub mod routes;
 pub mod split;
 pub mod wire;
+pub mod writers;
 
 mod client;
 mod minimum;

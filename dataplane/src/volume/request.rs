@@ -1,13 +1,15 @@
 //! The requests that gateways make of volumes, their replies, and the trait [`Volumes`] between the two.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::future::Future;
+use std::net::IpAddr;
 use std::rc::Rc;
 
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{FencingToken, VolumeHandle, VolumeId};
 use xsan_protocol::map::Limits;
 
+use super::ledger::Connection;
 use crate::disk::buffers::Buffer;
 
 /// Bytes of one part of a write-zeroes that allocates space.
@@ -32,20 +34,35 @@ pub struct BlockRequest {
 #[derive(Clone, Debug, Default)]
 pub struct Client {
     is_cancelled: Rc<Cell<bool>>,
-    /// The losses of unflushed writes that no flush has to report to it. `None` before its first request.
-    pub(super) losses_known: Rc<Cell<Option<u64>>>,
+    /// Empty before its first request.
+    pub(super) connection: Rc<OnceCell<Connection>>,
+    pub(super) peer: Peer,
     /// The token in the client's requests.
     pub token: FencingToken,
 }
 
+/// The other end of a connection.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Peer {
+    /// The address of a client on TCP.
+    pub address: Option<IpAddr>,
+    /// The process of a client on a Unix socket. 0: unknown.
+    pub pid: u32,
+}
+
 impl Client {
-    pub fn new(token: FencingToken) -> Self {
-        Self { token, ..Self::default() }
+    pub fn new(token: FencingToken, peer: Peer) -> Self {
+        Self { token, peer, ..Self::default() }
     }
 
     /// The same client with another token. Both are cancelled together.
     pub fn with_token(&self, token: FencingToken) -> Self {
         Self { token, ..self.clone() }
+    }
+
+    /// The same client, for requests that are cancelled separately.
+    pub fn for_queue(&self) -> Self {
+        Self { is_cancelled: Rc::default(), ..self.clone() }
     }
 
     /// Cancels all requests of the client: they send nothing more, and end when their sent parts have ended.

@@ -290,6 +290,7 @@ fn a_gateway_reads_its_own_replicas_and_flushes_in_one_round() {
         })
     })
     .unwrap();
+    cluster.write_until_cached(|| second.write(0, &[1; 4096]).unwrap()).unwrap();
     let flushes = counted("device_flushes", &mut || first.flush().unwrap());
     assert!(flushes >= 3, "the writes of another gateway got {flushes} flushes");
     drop((first, second));

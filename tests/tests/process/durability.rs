@@ -89,6 +89,7 @@ fn a_flush_fails_after_all_replicas_of_an_unflushed_write_have_booted() {
     });
     for has_booted in [false, true] {
         cluster.wait_healthy(SETTLE_DEADLINE).unwrap();
+        cluster.write_until_cached(|| clients[0].write(0, &[1; PAGE_SIZE]).unwrap()).unwrap();
         for (client, round) in (0..ROUNDS).flat_map(|round| [0, 1, 2].map(|client| (client, round))) {
             clients[client].write(round * PAGES_APART * PAGE_SIZE as u64, &[1; PAGE_SIZE]).unwrap();
         }

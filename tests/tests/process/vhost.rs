@@ -370,6 +370,7 @@ fn a_driver_without_flush_gets_write_through() {
         (0..WRITES).for_each(|page| guest.write(page * 4096, &[1; 4096]).unwrap());
         cluster.control().counter("device_flushes").unwrap() - before
     };
+    cluster.write_until_cached(|| guest.write(0, &[1; 4096]).unwrap()).unwrap();
     assert!(flushes(&mut guest) < WRITES);
     guest.refuse_flush().unwrap();
     assert!(flushes(&mut guest) >= WRITES);

@@ -7,12 +7,12 @@
 use std::collections::BTreeSet;
 
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::BootId;
+use xsan_protocol::ids::{BootId, Incarnation, NodeId};
 use xsan_protocol::limits::REPLICAS_MAX;
 use xsan_protocol::map::{Group, Member};
 use xsan_protocol::mutation::Mutation;
 
-use super::command::{GroupChange, ReconfigureGroups, Reply};
+use super::command::{DataFlushed, GroupChange, ReconfigureGroups, Reply};
 use super::error::StateError;
 use super::{ClusterState, Departure, Touched};
 
@@ -109,11 +109,39 @@ impl ClusterState {
             let data = self.map.nodes.get(&holder.node).and_then(|node| node.data.as_ref());
             let is_damaged = holder.damaged || self.is_damaged(holder.node, change.group);
             let stays = change.members.iter().any(|member| member.node == holder.node);
+            let acts = change.members.iter().any(|member| member.store == holder.store && !member.learner);
+            let is_flushed =
+                acts && holder.boot_id != BootId(0) && self.has_flushed(holder.node, holder.incarnation);
             self.departure(holder.node) == Departure::Lost && !stays
                 || data.is_some_and(|data| {
-                    data.incarnation != holder.incarnation && (data.boot_id != holder.boot_id || is_damaged)
+                    data.incarnation != holder.incarnation
+                        && (data.boot_id != holder.boot_id && !is_flushed || is_damaged)
                 })
         })
+    }
+
+    /// Records a clean stop, after which a boot of the host loses no write.
+    pub(super) fn data_flushed(
+        &mut self,
+        command: &DataFlushed,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let node = NodeId(command.node);
+        // Groups that did not serve between two clean stops still need the record of the first.
+        let is_stopped = |holder: &Member| holder.node == node && holder.incarnation.0 == command.incarnation;
+        let is_due = self.feature_level() >= FeatureLevel::GUARDS
+            && self.map.groups.values().any(|group| group.holders().any(is_stopped));
+        let private = self.nodes.get_mut(&node).ok_or(StateError::NodeNotFound { node })?;
+        if is_due {
+            private.flushed = command.incarnation;
+            touched.nodes.insert(node);
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Whether this data process is known to have flushed all stores when it stopped.
+    fn has_flushed(&self, node: NodeId, incarnation: Incarnation) -> bool {
+        self.nodes.get(&node).is_some_and(|private| private.flushed != 0 && private.flushed == incarnation.0)
     }
 
     fn check_change(&self, change: &GroupChange) -> Result<(), StateError> {

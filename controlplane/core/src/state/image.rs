@@ -247,6 +247,7 @@ impl ClusterState {
             voting: private.voting.into(),
             fenced_at: private.fenced_at,
             rejoined_at: private.rejoined_at,
+            flushed: private.flushed,
         })
     }
 
@@ -360,6 +361,7 @@ impl ClusterState {
             voting: record.voting.try_into().map_err(|_| ImageError::Field { field: "voting" })?,
             fenced_at: record.fenced_at,
             rejoined_at: record.rejoined_at,
+            flushed: record.flushed,
         };
         self.nodes.insert(node.id, private);
         self.map.nodes.insert(node.id, node);

@@ -147,6 +147,8 @@ struct NodePrivate {
     fenced_at: Option<LogPosition>,
     /// `fenced_at` before the node rejoined. A node that was interrupted asks again.
     rejoined_at: Option<LogPosition>,
+    /// The last incarnation that flushed all stores when it stopped. 0: none.
+    flushed: u64,
 }
 
 /// State of a volume that is not part of the map.

@@ -46,7 +46,7 @@ pub use crate::gateway::Counters;
 use crate::gateway::budget::{Budget, Share};
 use crate::net::receive::{ReceiveError, Receiver};
 use crate::net::stream::{self, Socket};
-use crate::volume::request::{Opener, Refusal, Volumes};
+use crate::volume::request::{Opener, Peer, Refusal, Volumes};
 pub use accept::Client;
 use accept::Listening;
 use access::Access;
@@ -271,7 +271,10 @@ impl<V: Volumes> Gateway<V> {
         match handshake::negotiate(&mut receiver, &mut writer, &self.volumes, (opener, access), timeout)
             .await?
         {
-            Some(negotiated) => session::run(receiver, writer, socket, negotiated, self).await,
+            Some(negotiated) => {
+                let peer = Peer { address, pid: opener.pid };
+                session::run(receiver, writer, (socket, peer), negotiated, self).await
+            }
             None => {
                 outbox::say_goodbye(&mut writer).await;
                 Ok(())

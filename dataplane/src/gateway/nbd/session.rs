@@ -41,7 +41,7 @@ use crate::gateway::limits::Throttle;
 use crate::gateway::pieces::{self, Piece};
 use crate::gateway::{Attachment, Counters};
 use crate::net::receive::Receiver;
-use crate::volume::request::{BlockOperation, Client, Volumes, ZEROES_BYTES, ZEROES_PARTS_MAX};
+use crate::volume::request::{BlockOperation, Client, Peer, Volumes, ZEROES_BYTES, ZEROES_PARTS_MAX};
 
 /// Number of times that a client's progress is checked within the stall timeout.
 const STALL_CHECKS: u32 = 4;
@@ -146,7 +146,7 @@ struct Session<R, V: Volumes> {
 pub(super) async fn run<R, W, V>(
     mut receiver: Receiver<R>,
     writer: W,
-    socket: RawFd,
+    (socket, peer): (RawFd, Peer),
     negotiated: Negotiated<V>,
     gateway: &Gateway<V>,
 ) -> Result<(), Closed>
@@ -159,7 +159,7 @@ where
     receiver.grow(options.receive_bytes);
     let context = Rc::new(Context {
         throttle: gateway.counters.throttles.of(negotiated.attachment.export.volume),
-        client: Client::new(negotiated.attachment.export.token),
+        client: Client::new(negotiated.attachment.export.token, peer),
         attachment: negotiated.attachment,
         socket: Cell::new(Some(socket)),
         ended: Cell::new(None),

@@ -27,7 +27,7 @@ use std::time::Duration;
 use monoio::task::JoinHandle;
 use monoio::time::{Instant, timeout_at};
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::VolumeId;
+use xsan_protocol::ids::{FencingToken, VolumeId};
 
 use super::channel;
 use super::memory::Memory;
@@ -37,7 +37,7 @@ use crate::disk::os;
 use crate::gateway::budget::Budget;
 use crate::gateway::limits::Throttle;
 use crate::gateway::{Attachment, Counters};
-use crate::volume::request::{Client, Export, Opener, Refusal, Volumes};
+use crate::volume::request::{Client, Export, Opener, Peer, Refusal, Volumes};
 
 /// Wait before the next attempt to open the volume. Another host may still have the guest.
 const OPEN_RETRY: Duration = Duration::from_millis(200);
@@ -87,6 +87,8 @@ pub struct Device<V: Volumes> {
     pub throttle: Arc<Throttle>,
     /// The process of the front end.
     pub pid: u32,
+    /// All queues are one client, also across their restarts. So a loss fails the flushes of each.
+    pub client: Client,
     socket: UnixStream,
     openers: Openers,
     opening: RefCell<Opening<V>>,
@@ -117,13 +119,15 @@ impl<V: Volumes> Device<V> {
         openers: Openers,
     ) -> Rc<Self> {
         let throttle = counters.throttles.of(volume);
+        let pid = os::peer_pid(&socket);
         Rc::new(Self {
             volumes,
             volume,
             counters,
             budget,
             throttle,
-            pid: os::peer_pid(&socket),
+            pid,
+            client: Client::new(FencingToken::default(), Peer { address: None, pid }),
             socket,
             openers,
             opening: RefCell::new(Opening::Closed),

@@ -119,6 +119,7 @@ impl<V: Volumes> Queue<V> {
         }
         ring.set_next_used(used.0);
         ring.set_next_avail(next);
+        let client = device.client.for_queue();
         let queue = Self {
             device,
             ring: RefCell::new(ring),
@@ -126,7 +127,7 @@ impl<V: Volumes> Queue<V> {
             inflight,
             unanswered: RefCell::new(unanswered),
             is_write_through: setup.is_write_through,
-            client: Client::default(),
+            client,
             call: RefCell::default(),
             stop: Stop::default(),
             unfinished: Cell::new(0),

@@ -10,6 +10,7 @@ use xsan_protocol::map::{ClusterMap, Durability, Pool};
 use super::{Backoff, Context, VolumeClient};
 use crate::replication::GroupOperation;
 use crate::volume::dirty::{is_sole_writer, knows_pools};
+use crate::volume::ledger::Connection;
 use crate::volume::pending::{Answer, Destination};
 use crate::volume::request::{BlockReply, Client};
 
@@ -24,7 +25,6 @@ impl VolumeClient {
     /// # Errors
     /// 364 `WritesUnflushed`: a group may have lost writes. The error lasts for the connection, because QEMU repeats a failed flush.
     pub(super) async fn flush(&self, context: &Context) -> Result<BlockReply, Code> {
-        let known = context.client.losses_known.get().unwrap_or_default();
         let (version, is_sole) = self.wait_for_pools(context).await?;
         let dirty = self.dirty.with(context.volume, Arc::clone);
         let cover = dirty.begin_flush(version, is_sole);
@@ -34,7 +34,42 @@ impl VolumeClient {
             self.flush_groups(context, &|group| cover.needs(group), &may_skip).await?;
             dirty.on_flushed(&cover);
         }
-        if dirty.report_losses() > known { Err(Code::WritesUnflushed) } else { Ok(BlockReply::Done) }
+        let Some(is_first) = context.client.connection.get().and_then(Connection::on_flush) else {
+            return Ok(BlockReply::Done);
+        };
+        if let Some(volume) = self.transport.map().volumes.get(&context.volume).filter(|_| is_first) {
+            tracing::error!(
+                code = Code::WritesUnflushed.number(),
+                volume = volume.name,
+                "unflushed writes may be lost, so flushes fail; stop the guest, start it again, and check its file systems"
+            );
+        }
+        Err(Code::WritesUnflushed)
+    }
+
+    /// Flushes the volumes that got no write for some seconds, so that a later loss does not concern their clients.
+    ///
+    /// The shard calls this regularly. A flush that fails is due again.
+    pub fn flush_idle(&self) {
+        for (volume, dirty) in self.dirty.ledger.take_due() {
+            let this = self.clone();
+            monoio::spawn(async move {
+                let map = this.transport.map();
+                let volume = map.volumes.get(&volume).ok_or(Code::VolumeNotFound)?;
+                let (context, cover) = (this.context(volume, Client::default()), dirty.begin_own_flush());
+                drop(map);
+                this.wait_for_pools(&context).await?;
+                this.flush_groups(&context, &|group| cover.needs(group), &|group| !cover.is_dirty(group))
+                    .await?;
+                dirty.on_flushed(&cover);
+                Ok::<(), Code>(())
+            });
+        }
+    }
+
+    /// The volumes whose flushes fail for a client, or have failed since the last call.
+    pub fn take_failing_volumes(&self) -> Vec<VolumeId> {
+        self.dirty.ledger.take_failing()
     }
 
     /// Waits for a map that has all pools with writes. Returns its version, and whether only this node writes.

@@ -157,7 +157,7 @@ impl Rig {
             now_ns: Cell::new(1),
         });
         let (pending, pool) = (PendingRequests::default(), BufferPool::anonymous(16 << 20));
-        let client = VolumeClient::new(transport.clone(), pending.clone(), pool, SharedDirty::default());
+        let client = VolumeClient::new(transport.clone(), pending.clone(), pool, Arc::default());
         Self { transport, pending, client, connection: Client::default(), pool }
     }
 

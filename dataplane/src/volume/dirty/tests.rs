@@ -1,6 +1,9 @@
-use xsan_protocol::ids::PoolId;
+use std::sync::Arc;
+
+use xsan_protocol::ids::{PoolId, VolumeId};
 
 use super::*;
+use crate::volume::ledger::{DirtyVolumes, Ledger};
 
 const MAP: MapVersion = MapVersion(7);
 
@@ -41,7 +44,7 @@ fn a_write_includes_its_flush_only_for_a_client_that_flushes_each() {
 
 #[test]
 fn the_shards_of_a_process_share_the_groups_of_a_volume() {
-    let (shared, volume) = (SharedDirty::default(), VolumeId(1));
+    let (shared, volume) = (Arc::<Ledger>::default(), VolumeId(1));
     let [one, other] = [(), ()].map(|()| DirtyVolumes::new(shared.clone()));
     one.with(volume, |dirty| dirty.on_flushed(&dirty.begin_flush(MAP, true)));
     other.with(volume, |dirty| dirty.on_written(group(3), MAP));

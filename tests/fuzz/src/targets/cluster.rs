@@ -214,6 +214,7 @@ pub fn commands() -> Vec<Command> {
             damaged_stores: damaged_stores().iter().map(Into::into).collect(),
             replaces: process(2).incarnation.0,
         }),
+        Command::DataFlushed(proto::command::DataFlushed { node: 1, incarnation: 1000 }),
         Command::StoreFailed(StoreFailed { node: 1, incarnation: 1000, store: 100 }),
         Command::ReconfigureGroups(groups.iter().take(3).map(change).collect()),
         Command::ChangeKeepers(groups.iter().filter_map(add_keeper).collect()),

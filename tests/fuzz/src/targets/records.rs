@@ -127,6 +127,7 @@ fn messages() -> Vec<proto::LinkMessage> {
         process: Some((&process(2)).into()),
         damaged_stores: vec![proto::DamagedStore { store: 200, intact_groups: vec![5] }],
         feature_level: 2,
+        flushed_incarnation: 0,
     };
     let order = proto::ScrubOrder { group: 5, deep: true, number: 9 };
     let findings = Some(proto::ScrubFindings { bytes: 77, lost_pages: 1, ..proto::ScrubFindings::default() });

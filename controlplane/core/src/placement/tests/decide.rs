@@ -119,6 +119,24 @@ fn the_map_records_only_a_restart_in_which_every_member_may_have_lost_writes() {
     }
 }
 
+#[test]
+fn a_boot_after_a_clean_stop_of_one_member_is_no_loss() {
+    use crate::state::command::DataFlushed;
+    let cases = [
+        (FeatureLevel::GUARDS, false, false),
+        (FeatureLevel::GUARDS, true, true),
+        (FeatureLevel::HOLDS, false, true),
+    ];
+    for (level, is_damaged, has_lost) in cases {
+        let mut cluster = Cluster::new(3, 3);
+        cluster.state = crate::sample::at_level(&cluster.state, level);
+        cluster.state.apply(&Command::DataFlushed(DataFlushed { node: 2, incarnation: 2001 }));
+        (1..=3).for_each(|node| cluster.start(node, 2, 8, node == 2 && is_damaged));
+        assert!(cluster.step());
+        assert_eq!(cluster.group().lost_in.0 > 0, has_lost, "{level:?}, {is_damaged}");
+    }
+}
+
 /// All hosts lose their power while a replica is moving.
 /// Three members act, and the surplus one has the longest journal.
 fn led_by_surplus_member() -> (Cluster, NodeId) {

@@ -66,6 +66,7 @@ fn commands_and_replies_survive_their_encoding() {
         started(1, 2, true),
         new_volume("v", 3),
         Command::StoreFailed(StoreFailed { node: 1, incarnation: 2, store: 3 }),
+        Command::DataFlushed(proto::command::DataFlushed { node: 1, incarnation: 2 }),
         Command::SetVoting(proto::command::SetVoting { node: 1, voting: 2 }),
         Command::Recover(proto::command::Recover {
             node: 1,
