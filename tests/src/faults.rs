@@ -4,6 +4,7 @@ pub mod device;
 pub mod flushes;
 pub mod garbage;
 pub mod namespace;
+pub mod power;
 pub mod rot;
 pub mod seccomp;
 pub mod switch;

@@ -9,5 +9,6 @@ pub mod history;
 pub mod image;
 pub mod nbd;
 pub mod objects;
+pub mod promises;
 pub mod stamp;
 pub mod writer;

@@ -86,6 +86,8 @@ mod page;
 mod policies;
 #[path = "process/pools.rs"]
 mod pools;
+#[path = "process/power.rs"]
+mod power;
 #[path = "process/proxmox.rs"]
 mod proxmox;
 #[path = "process/quick_start.rs"]

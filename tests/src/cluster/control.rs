@@ -15,7 +15,7 @@ use xsan_protocol::proto::cluster_client::ClusterClient;
 use xsan_protocol::proto::{
     ClusterMap, ClusterStatusReply, ClusterStatusRequest, CreateSnapshotsRequest, CreateVolumeRequest,
     GetMapRequest, GetVolumeRequest, Latency, LocateBlockReply, LocateBlockRequest, PerfStatsReply,
-    PerfStatsRequest, ScrubStatusReply, ScrubStatusRequest, VolumeStatus,
+    PerfStatsRequest, ResizeVolumeRequest, ScrubStatusReply, ScrubStatusRequest, VolumeStatus,
 };
 use xsan_trust::Dialer;
 
@@ -100,6 +100,11 @@ impl Control {
             }
             Ok(())
         })
+    }
+
+    pub fn resize(&self, name: &str, size_bytes: u64) -> Result<()> {
+        let request = ResizeVolumeRequest { name: name.to_owned(), size_bytes, allow_shrink: false };
+        self.call(async |mut client| client.resize_volume(request.clone()).await).map(drop)
     }
 
     pub fn take_snapshot(&self, name: &str) -> Result<()> {

@@ -254,6 +254,7 @@ impl Node {
         let (node, mut command) = (self.later_command(&[]), Command::new("unshare"));
         command.args([
             "--mount",
+            "--propagation=slave",
             "sh",
             "-c",
             r#"mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@""#,
@@ -363,6 +364,13 @@ impl Node {
                 None => Look::NotYet("it does not run yet".to_owned()),
             })
         })
+    }
+
+    /// The supervisor, and then its children.
+    pub fn processes(&self) -> Result<Vec<Handle>> {
+        let parent = self.running()?.pid();
+        let all = [parent].into_iter().chain(process::children(parent)?);
+        Ok(all.filter_map(|pid| Handle::open(pid).ok()).collect())
     }
 
     /// Pauses processes with SIGSTOP, the supervisor first.

@@ -18,6 +18,7 @@ const LOOP_CTL_GET_FREE: libc::Ioctl = 0x4C82;
 const LOOP_CONFIGURE: libc::Ioctl = 0x4C0A;
 const LO_FLAGS_AUTOCLEAR: u32 = 4;
 const BLKROSET: libc::Ioctl = 0x125D;
+const BLKFLSBUF: libc::Ioctl = 0x1261;
 const FSCONFIG_SET_STRING: u32 = 1;
 const FSCONFIG_CMD_CREATE: u32 = 6;
 const FSCONFIG_CMD_RECONFIGURE: u32 = 7;
@@ -68,7 +69,7 @@ impl LoopDevice {
         Self::over(&backing, Some(mount))
     }
 
-    fn over(backing: &File, memory: Option<OwnedFd>) -> Result<Self> {
+    pub(crate) fn over(backing: &File, memory: Option<OwnedFd>) -> Result<Self> {
         let control = File::options().read(true).write(true).open("/dev/loop-control");
         let control = control.context("/dev/loop-control: loop devices need root")?;
         for _ in 0..TRIES_MAX {
@@ -132,6 +133,14 @@ impl LoopDevice {
             }
         }
         anyhow::bail!("{} was written to all the time", self.path.display())
+    }
+
+    /// Writes and drops the kernel's cache of the device.
+    pub fn drop_cache(&self) -> Result<()> {
+        // SAFETY: the request takes no argument.
+        let result = unsafe { libc::ioctl(self.device.as_raw_fd(), BLKFLSBUF) };
+        ensure!(result == 0, "{}: {}", self.path.display(), io::Error::last_os_error());
+        Ok(())
     }
 
     /// Makes the device read-only: writes fail and reads work, as with worn-out flash.

@@ -50,12 +50,59 @@ pub fn service_node(cluster: &Cluster) -> Result<usize> {
     })
 }
 
-fn content(key: u64, generation: u64) -> Vec<u8> {
+/// A value that names its generation, of one of the sizes.
+pub(super) fn content(key: u64, generation: u64) -> Vec<u8> {
     let mut random = Random::new(key << 32 | generation);
     let mut bytes = vec![0; SIZES[random.index(SIZES.len())]];
     random.fill(&mut bytes);
     bytes[..8].copy_from_slice(&generation.to_le_bytes());
     bytes
+}
+
+/// The generation of a value of `content`. `Err` describes any other value.
+pub(super) fn generation_of(key: u64, value: &[u8]) -> Result<u64, String> {
+    let generation = value.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
+    let is_right = value == content(key, generation);
+    if is_right {
+        Ok(generation)
+    } else {
+        Err(format!("key {key} has {} bytes that were never put", value.len()))
+    }
+}
+
+/// A blocking client of one bucket at one node.
+pub(super) struct Bucket {
+    client: Client,
+    runtime: Runtime,
+}
+
+impl Bucket {
+    pub fn at(cluster: &Cluster, node: usize, name: &str) -> Result<Self> {
+        let (bucket, addresses) = (name.to_owned(), vec![address(cluster, node)]);
+        let client =
+            Client { bucket, addresses, dialer: cluster.dialer(), home: 0, node: 0, connection: None };
+        Ok(Self { client, runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()? })
+    }
+
+    /// Makes one attempt.
+    pub fn put(&mut self, key: u64, value: Vec<u8>) -> Result<()> {
+        let head = PutHead { bucket: self.client.bucket.clone(), key: key.to_string(), ..PutHead::default() };
+        let put = Operation::Put(head, value);
+        self.runtime.block_on(async {
+            tokio::time::timeout(OPERATION_DEADLINE, self.client.attempt(&put)).await
+        })??;
+        Ok(())
+    }
+
+    /// Waits until the node answers. `None`: the key does not exist.
+    pub fn get(&mut self, key: u64) -> Result<Option<Vec<u8>>> {
+        let get = GetObjectRequest {
+            bucket: self.client.bucket.clone(),
+            key: key.to_string(),
+            ..GetObjectRequest::default()
+        };
+        Ok(self.runtime.block_on(self.client.repeat(&Operation::Get(get)))?.map(|(_, value)| value))
+    }
 }
 
 #[derive(Debug, Default)]
@@ -205,8 +252,7 @@ impl Client {
         };
         let (began, mut generation) = (origin.elapsed(), 0);
         if let Some((_, data)) = self.repeat(&Operation::Get(get)).await? {
-            generation = data.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
-            ensure!(data == content(key, generation), "key {key} has bytes that were never put");
+            generation = generation_of(key, &data).map_err(anyhow::Error::msg)?;
         }
         history.record(key, PageOperation::Read { generation, began, ended: origin.elapsed() });
         Ok(())

@@ -15,6 +15,7 @@
 
 mod cold;
 mod faults;
+mod power;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -68,6 +69,12 @@ struct Arguments {
     /// Inject only this kind of fault (may be given more than once)
     #[arg(long, value_enum, requires = "all")]
     only: Vec<Fault>,
+    /// Instead of these faults, inject this many real power failures (needs root)
+    #[arg(long, value_name = "COUNT", conflicts_with_all = ["minutes", "interval", "all"])]
+    power: Option<usize>,
+    /// The control run of --power: its disks ignore flushes, so it must fail
+    #[arg(long, requires = "power")]
+    ignore_flushes: bool,
 }
 
 /// Results of all faults of one kind.
@@ -94,10 +101,19 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let seed = arguments.seed.unwrap_or_else(|| u64::from(std::process::id()));
     println!("seed {seed}");
-    match soak(&arguments, seed) {
+    let result = match arguments.power {
+        Some(count) => power::soak(count, arguments.ignore_flushes, seed),
+        None => soak(&arguments, seed),
+    };
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("the soak failed: {error:#}");
+            if let Some(count) = arguments.power {
+                let control = if arguments.ignore_flushes { " --ignore-flushes" } else { "" };
+                eprintln!("again: tools/soak --power {count} --seed {seed}{control}");
+                return ExitCode::FAILURE;
+            }
             let all = if arguments.all { " --all" } else { "" };
             let only: String =
                 arguments.only.iter().map(|fault| format!(" --only {}", fault.name())).collect();
