@@ -32,6 +32,8 @@ mod cold;
 mod commands;
 #[path = "process/configuration.rs"]
 mod configuration;
+#[path = "process/copies.rs"]
+mod copies;
 #[path = "process/corruption.rs"]
 mod corruption;
 #[path = "process/csi.rs"]

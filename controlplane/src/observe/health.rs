@@ -15,7 +15,7 @@ use xsan_protocol::proto::{self, Stage, StoreKind, TaskKind, TaskState};
 
 use super::forecast::misplaced;
 use super::survey::Survey;
-use super::{keepers, levels, tasks};
+use super::{keepers, levels, room, tasks};
 use crate::scrub::is_overdue;
 
 /// Free space of a node's directories below which they count as nearly full, or full.
@@ -231,6 +231,9 @@ fn check_space(survey: &Survey, found: &mut Findings) {
             "{replicas} {noun} wait for {bytes} bytes of space in stores that are less than {limit} % full"
         );
         found.add(Check::SpaceMissing, "groups".to_owned(), message);
+    }
+    for (check, object, message) in room::findings(survey) {
+        found.add(check, object, message);
     }
 }
 

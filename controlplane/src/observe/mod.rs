@@ -16,6 +16,7 @@ pub mod logs;
 pub mod missing;
 pub mod moves;
 pub mod plans;
+mod room;
 #[cfg(test)]
 pub mod sample;
 pub mod status;

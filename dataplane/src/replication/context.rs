@@ -20,6 +20,7 @@ use super::flush::{FlushWaiter, Flushes};
 use super::lineages::Lineages;
 use super::pace::{Pace, Work};
 use super::push_window::PushWindow;
+use super::room::Waits;
 use super::scrubber::Scrubber;
 use super::status::{Counters, Latencies, Stage};
 use crate::disk::buffers::{Buffer, BufferMut, BufferPool, Claim};
@@ -250,6 +251,7 @@ pub(super) struct Shared {
     pub frees_until_ns: u64,
     /// Groups whose writes wait for that space, with the times of the first and the last attempt.
     pub without_room: BTreeMap<GroupId, (u64, u64)>,
+    pub waits: Waits,
     pub scrubber: Scrubber,
     pub counters: Counters,
     pub latencies: Latencies,
@@ -285,6 +287,7 @@ impl Shared {
             replaced_stubs: BTreeSet::new(),
             frees_until_ns: 0,
             without_room: BTreeMap::new(),
+            waits: Waits::default(),
             scrubber: Scrubber::default(),
             counters: Counters::default(),
             latencies: Latencies::default(),
@@ -357,7 +360,7 @@ impl Shared {
             && self.pace.grant(now_ns, Work::Scrub, bytes)
     }
 
-    /// Capacity that copies of groups with enough members leave free.
+    /// Capacity that copies of groups with enough members leave free, if the fill limit does not apply.
     pub const fn copy_reserve(&self) -> CopyReserve {
         if self.plans_by_space { CopyReserve::Small } else { CopyReserve::Large }
     }
@@ -376,7 +379,7 @@ pub(super) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// The room of a store of this shard for data that moves between pools.
+    /// The room of a store of this shard for data that moves between pools or layers.
     pub fn room(&self, store: StoreId) -> Room {
         let Some(percent) = self.shared.lineages.fill_limit_percent() else { return Room::Free };
         let view = self.stores.view(store);

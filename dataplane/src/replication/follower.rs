@@ -8,6 +8,7 @@
 //! Peer or LearnStart. The answer to that is the fence: it includes everything that was confirmed before.
 
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BlockKey, Epoch, GroupId, MapVersion, NodeId, Seq, Version};
 use xsan_protocol::map;
 use xsan_protocol::mutation::Mutation;
@@ -55,6 +56,8 @@ pub(super) struct Follower {
     broken: bool,
     /// The group has too few acting members for I/O, and may be waiting for this learner.
     is_awaited: bool,
+    /// The group has fewer acting members than its pool asks for.
+    is_degraded: bool,
     /// The map marks this replica as one that may lack data.
     pub is_damaged: bool,
     /// The map under which the primary allows local reads. This replica has all entries that were sent before.
@@ -74,6 +77,7 @@ impl Follower {
             reported: Seq(0),
             broken: false,
             is_awaited: false,
+            is_degraded: false,
             is_damaged: false,
             read_grant: None,
             replica,
@@ -99,6 +103,8 @@ impl Follower {
     ) {
         self.epoch = group.epoch;
         self.is_awaited = group.acting().count() < usize::from(min_replicas);
+        let pool = context.shared.lineages.map().pools.get(&group.id.pool());
+        self.is_degraded = pool.is_some_and(|pool| group.acting().count() < usize::from(pool.replica_count));
         self.leader = group.primary;
         (self.is_damaged, self.read_grant) = (member.is_some_and(|member| member.damaged), None);
         self.role = match member {
@@ -247,7 +253,10 @@ impl Follower {
         if resumes && self.replica.is_late(context.now_ns) {
             return refuse(context, from, header, Code::Busy);
         }
-        if !resumes {
+        if resumes {
+            // The primary asks a learner again and again while it has units that did not fit.
+            context.note_waiting_copy(self.replica.store, self.id, self.copy_reserve(context));
+        } else {
             self.stop_learning(context);
         }
         self.fence = Some(Fence { epoch: header.epoch, primary: from });
@@ -320,11 +329,12 @@ impl Follower {
         entry.data.is_none() || view.has_room(self.id, entry.key, entry.pages)
     }
 
-    /// Capacity that this learner's copy must leave free.
+    /// Capacity that this learner's copy must leave free. `room` gives the reasons.
     pub(super) fn copy_reserve(&self, context: &Context<'_>) -> CopyReserve {
         match context.shared.copy_reserve() {
             CopyReserve::Small if self.is_awaited => CopyReserve::Least,
-            reserve => reserve,
+            reserve if self.is_degraded && !self.replica.is_unfinished => reserve,
+            reserve => context.shared.fill_limit().unwrap_or(reserve),
         }
     }
 
@@ -337,7 +347,15 @@ impl Follower {
             _ => view.is_full(),
         };
         let stable = if context.is_stable(self.replica.store) { flags::STABLE } else { 0 };
-        stable | context.room(self.replica.store).to_flags() | if is_full { flags::STORE_FULL } else { 0 }
+        let lineages = &context.shared.lineages;
+        let is_packing = lineages.fill_limit_percent().is_some()
+            && lineages.map().feature_level >= FeatureLevel::GUARDS
+            && view.is_packing_behind();
+        let packing = if is_packing { flags::PACKING } else { 0 };
+        stable
+            | packing
+            | context.room(self.replica.store).to_flags()
+            | if is_full { flags::STORE_FULL } else { 0 }
     }
 
     /// Memory that a learner's entries hold, and whether its journal is late with them.

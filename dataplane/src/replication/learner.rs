@@ -8,7 +8,7 @@
 //! - A comparison is answered from exactly the state that the primary compared.
 //!   Every entry up to its `as_of` is applied then, and no later one, so writes cause no false difference.
 //! - A unit is stored after every entry up to its `as_of`, and before every later entry of its pages.
-//! - Pushed units never take the room that clients' writes need: the store refuses units much earlier.
+//! - Pushed units never take the room that clients' writes need: `room` says where they stop.
 
 use std::collections::VecDeque;
 
@@ -25,7 +25,7 @@ use super::follower::{Fence, Follower, Role};
 use super::frames::{self, KEY_MAX};
 use super::group::refuse;
 use crate::net::frame::Frame;
-use crate::store::{Record, StoreView};
+use crate::store::{CopyReserve, Record, StoreView};
 
 /// Comparisons that may wait for the journal. A primary sends fewer at once.
 const COMPARES_MAX: usize = 4;
@@ -192,12 +192,8 @@ impl Follower {
             return refuse(context, from, &header, Code::ReplicaBehind);
         }
         let (store, unit): (StoreId, u8) = (self.replica.store, pages.first_unit());
-        let (view, reserve) = (context.stores.view(store), self.copy_reserve(context));
-        // A whiteout takes no capacity, but its version needs a record. A stub may free capacity.
-        if (data.is_some() || meta.version != Version::ZERO && !meta.version.is_cold())
-            && !view.has_room_for_copy(self.id, header.key, unit, reserve)
-        {
-            return refuse(context, from, &header, Code::StorageFull);
+        if let Err(code) = self.admit_push(context, (header.key, unit), meta.version, data.is_some()) {
+            return refuse(context, from, &header, code);
         }
         self.replica.on_acked(context, meta.as_of);
         let token = context.shared.add_token(Token::Pushed { group: self.id, to: from, header });
@@ -214,6 +210,33 @@ impl Follower {
             stub_checksum,
         };
         context.out.push(Action::Append { store, record });
+    }
+
+    /// Checks whether the store has room for a pushed unit, and has packed enough of the earlier ones.
+    fn admit_push(
+        &self,
+        context: &mut Context<'_>,
+        (key, unit): (BlockKey, u8),
+        version: Version,
+        has_data: bool,
+    ) -> Result<(), Code> {
+        let (store, reserve) = (self.replica.store, self.copy_reserve(context));
+        // A whiteout takes no capacity, but its version needs a record. A stub takes room only in a new block.
+        let takes_room = if version.is_cold() {
+            matches!(reserve, CopyReserve::Limit(_))
+                && context
+                    .stores
+                    .view(store)
+                    .unit_versions(self.id, key)
+                    .iter()
+                    .all(|own| *own == Version::ZERO)
+        } else {
+            has_data || version != Version::ZERO
+        };
+        if takes_room {
+            context.admit_copy((store, self.id), (key, unit), reserve)?;
+        }
+        if has_data && context.waits_for_packing(store, key.lineage) { Err(Code::Busy) } else { Ok(()) }
     }
 }
 

@@ -252,9 +252,10 @@ impl Lineages {
             && (self.moves_to(lineage).is_some() || self.map.moves.to(lineage).is_some())
     }
 
-    /// The fill limit of moves. `None`: no data moves, or the cluster's feature level has no such limit.
+    /// The fill limit of moves and merges. `None`: no data moves, or the cluster's feature level has no such limit.
     pub fn fill_limit_percent(&self) -> Option<u8> {
-        Some(self.map.fill_limit_percent).filter(|percent| *percent != 0 && !self.map.moves.is_empty())
+        let is_copying = !self.map.moves.is_empty() || self.is_emptying();
+        Some(self.map.fill_limit_percent).filter(|percent| *percent != 0 && is_copying)
     }
 
     /// The least room with which a store takes data that gets the lineage `to`.

@@ -45,6 +45,7 @@ mod push_window;
 mod quorum;
 mod reclaim;
 mod replica;
+mod room;
 mod scrubber;
 mod stack;
 mod status;
@@ -251,6 +252,7 @@ impl Replication {
         let context = &mut Context { shared: &mut self.shared, stores, now_ns, out };
         self.cold.on_tick(&mut self.groups, context);
         self.keepers.on_tick(context);
+        context.check_waits();
         self.tick_groups(stores, now_ns, out);
         let mut left = BLOCKS_EMPTIED;
         self.leftovers.retain(|_, leftover| {

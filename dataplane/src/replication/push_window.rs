@@ -4,6 +4,7 @@
 //! - After a refusal the store gets no units for a short time. Then its window is half as large.
 //! - Each accepted unit makes the window larger by one.
 //! - A store without room for a new block gets no new blocks, until it reports room again.
+//!   Its learners may have different limits. So each one's own report counts first.
 //! - One store never delays the others.
 //!
 //! A shard has one push window. It knows no group and no frame.
@@ -16,7 +17,7 @@ use xsan_protocol::ids::StoreId;
 const PUSHES_MAX: usize = 16;
 /// A store that refused a unit gets no others for this long.
 const REFUSED_PAUSE_NS: u64 = 100_000_000;
-/// A store without room is asked again after this time.
+/// A learner without room is asked again after this time.
 const ROOM_ASKED_NS: u64 = 1_000_000_000;
 
 #[derive(Debug)]
@@ -25,13 +26,35 @@ struct Target {
     /// Maximum number of units in flight to this store.
     window: usize,
     paused_until_ns: u64,
-    /// When to ask this store for room again. `None`: it is not known to be full.
-    full_until_ns: Option<u64>,
+    /// The last learner that answered had no room.
+    is_full: bool,
+    /// Number of units that the store has refused for lack of room.
+    refusals: u64,
+}
+
+/// The room that a store has for one learner.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct LearnerRoom {
+    /// The learner's last answer, and `Target::refusals` at that time.
+    reported: Option<(bool, u64)>,
+    /// When to ask the learner again.
+    ask_ns: u64,
+}
+
+impl LearnerRoom {
+    /// Whether to ask the learner for room now.
+    pub const fn asks(&mut self, now_ns: u64) -> bool {
+        let is_due = now_ns >= self.ask_ns;
+        if is_due {
+            self.ask_ns = now_ns.saturating_add(ROOM_ASKED_NS);
+        }
+        is_due
+    }
 }
 
 impl Default for Target {
     fn default() -> Self {
-        Self { pushing: 0, window: PUSHES_MAX, paused_until_ns: 0, full_until_ns: None }
+        Self { pushing: 0, window: PUSHES_MAX, paused_until_ns: 0, is_full: false, refusals: 0 }
     }
 }
 
@@ -52,26 +75,27 @@ impl PushWindow {
         self.pushing < PUSHES_MAX && self.stores.get(&store).is_none_or(open)
     }
 
-    /// Whether the store has no room for a new block.
-    pub fn is_full(&self, store: StoreId) -> bool {
-        self.stores.get(&store).is_some_and(|target| target.full_until_ns.is_some())
+    /// Whether the store has no room for a new block of this learner.
+    pub fn is_full(&self, store: StoreId, room: &LearnerRoom) -> bool {
+        self.stores.get(&store).is_some_and(|target| match room.reported {
+            Some((false, _)) => true,
+            Some((true, refusals)) => target.is_full && refusals < target.refusals,
+            None => target.is_full,
+        })
     }
 
-    /// The store refused a unit for lack of room, or a learner reported whether its store has room.
-    pub fn on_room(&mut self, store: StoreId, has_room: bool, now_ns: u64) {
-        if has_room && !self.is_full(store) {
-            return;
-        }
-        self.stores.entry(store).or_default().full_until_ns =
-            (!has_room).then(|| now_ns.saturating_add(ROOM_ASKED_NS));
+    /// A learner reported whether its store has room.
+    pub fn on_room(&mut self, store: StoreId, room: &mut LearnerRoom, has_room: bool, now_ns: u64) {
+        let target = self.stores.entry(store).or_default();
+        target.is_full = !has_room;
+        room.reported = Some((has_room, target.refusals));
+        room.ask_ns = if has_room { 0 } else { now_ns.saturating_add(ROOM_ASKED_NS) };
     }
 
-    /// Whether to ask a learner of this store for room now. Only one learner is asked at a time.
-    pub fn asks_for_room(&mut self, store: StoreId, now_ns: u64) -> bool {
-        let full_until = self.stores.get_mut(&store).and_then(|target| target.full_until_ns.as_mut());
-        let Some(until_ns) = full_until.filter(|until_ns| now_ns >= **until_ns) else { return false };
-        *until_ns = now_ns.saturating_add(ROOM_ASKED_NS);
-        true
+    /// A learner refused a unit for lack of room.
+    pub fn on_full(&mut self, store: StoreId, room: &mut LearnerRoom, now_ns: u64) {
+        self.stores.entry(store).or_default().refusals += 1;
+        self.on_room(store, room, false, now_ns);
     }
 
     /// A push to the store starts.
@@ -142,16 +166,28 @@ mod tests {
 
     #[test]
     fn a_full_store_is_asked_for_room_once_a_second() {
-        let mut push_window = PushWindow::default();
-        assert!(!push_window.is_full(FULL) && !push_window.asks_for_room(FULL, 5));
-        push_window.on_room(FULL, false, 5);
-        assert!(push_window.is_full(FULL) && !push_window.is_full(OTHER));
-        assert!(!push_window.asks_for_room(FULL, 4 + ROOM_ASKED_NS));
-        assert!(push_window.asks_for_room(FULL, 5 + ROOM_ASKED_NS));
-        assert!(!push_window.asks_for_room(FULL, 6 + ROOM_ASKED_NS), "the store was just asked");
+        let (mut push_window, mut room) = (PushWindow::default(), LearnerRoom::default());
+        assert!(!push_window.is_full(FULL, &room));
+        push_window.on_full(FULL, &mut room, 5);
+        assert!(push_window.is_full(FULL, &room) && !push_window.is_full(OTHER, &LearnerRoom::default()));
+        assert!(!room.asks(4 + ROOM_ASKED_NS));
+        assert!(room.asks(5 + ROOM_ASKED_NS));
+        assert!(!room.asks(6 + ROOM_ASKED_NS), "the learner was just asked");
         assert!(push_window.has_room(FULL, 6), "units of blocks that the store already has continue");
-        push_window.on_room(FULL, true, 6 + ROOM_ASKED_NS);
-        assert!(!push_window.is_full(FULL));
+        push_window.on_room(FULL, &mut room, true, 6 + ROOM_ASKED_NS);
+        assert!(!push_window.is_full(FULL, &room));
+    }
+
+    #[test]
+    fn a_new_replica_at_the_fill_limit_does_not_stop_a_returning_one() {
+        let (mut push_window, [mut new, mut returning]) =
+            (PushWindow::default(), [LearnerRoom::default(); 2]);
+        push_window.on_full(FULL, &mut new, 5);
+        assert!(push_window.is_full(FULL, &returning) && returning.asks(5));
+        push_window.on_room(FULL, &mut returning, true, 6);
+        assert!(push_window.is_full(FULL, &new) && !push_window.is_full(FULL, &returning));
+        push_window.on_room(FULL, &mut new, false, 7);
+        assert!(!push_window.is_full(FULL, &returning));
     }
 
     #[test]

@@ -497,6 +497,7 @@ fn add_status(all: &mut proto::DataStatus, one: proto::DataStatus) {
     all.scrub_bytes += one.scrub_bytes;
     all.scrubs_running.extend(one.scrubs_running);
     all.missing_fragments.extend(one.missing_fragments);
+    all.waiting_merges.extend(one.waiting_merges);
     all.scrubs_ended.extend(one.scrubs_ended);
     all.written_volumes.extend(one.written_volumes);
     all.vhost_volumes.extend(one.vhost_volumes);

@@ -218,8 +218,8 @@ pub struct Shard {
 struct ReportedSpace {
     /// The interval in which the last report was sent.
     period: u64,
-    /// `Store::space_changes` of each store at that time.
-    changes: HashMap<StoreId, u64>,
+    /// `Store::space_changes` of each store at that time, and the part of its report that this does not cover.
+    changes: HashMap<StoreId, (u64, proto::StoreSpace)>,
 }
 
 /// Pending requests to attach volumes.

@@ -135,6 +135,7 @@ impl Shard {
             slow_members: replication.slow_members.iter().map(slow).collect(),
             scrub_bytes: replication.counters.scrub_bytes,
             missing_fragments: replication.missing_fragments.iter().map(missing_message).collect(),
+            waiting_merges: self.driver.replication.waiting_merges().map(|lineage| lineage.0).collect(),
             scrubs_running: scrubs.running.iter().map(scrub_report).collect(),
             scrubs_ended: scrubs.outcomes.iter().map(scrub_report).collect(),
             written_volumes: written.into_iter().filter(is_open_elsewhere).map(|volume| volume.0).collect(),
@@ -161,11 +162,19 @@ impl Shard {
         }
         self.reported_space.period = period;
         let reported = &mut self.reported_space.changes;
-        let changed = |store: &&Store| {
-            let changes = Some(store.space_changes());
-            reported.insert(store.id(), store.space_changes()) != changes
+        let changed = |store: &Store| {
+            let replication = &self.driver.replication;
+            let room = proto::StoreSpace {
+                waiting_groups: replication.waiting_copies(store.id()).iter().map(|group| group.0).collect(),
+                stops_cooling: replication.stops_cooling(store.id()),
+                slots_percent: store.slots_percent(),
+                ..proto::StoreSpace::default()
+            };
+            let now = (store.space_changes(), room);
+            (reported.insert(store.id(), now.clone()).as_ref() != Some(&now))
+                .then(|| space_message(store, now.1))
         };
-        self.driver.stores().filter(changed).map(space_message).collect()
+        self.driver.stores().filter_map(changed).collect()
     }
 
     /// The location of a block in this shard's store, or `None` if its group has no replica on this shard.
@@ -245,7 +254,7 @@ fn missing_message(missing: &replication::MissingFragments) -> proto::MissingFra
     }
 }
 
-fn space_message(store: &Store) -> proto::StoreSpace {
+fn space_message(store: &Store, room: proto::StoreSpace) -> proto::StoreSpace {
     let StoreSpace { capacity_bytes, used_bytes, replicas } = store.space();
     let replica = |(group, bytes): (GroupId, u64)| proto::ReplicaSpace { group: group.0, bytes };
     proto::StoreSpace {
@@ -253,6 +262,7 @@ fn space_message(store: &Store) -> proto::StoreSpace {
         capacity_bytes,
         used_bytes,
         replicas: replicas.into_iter().map(replica).collect(),
+        ..room
     }
 }
 

@@ -47,6 +47,7 @@ impl Store {
         let payloads = &mut self.payloads;
         let (mut relogged, mut ended) = (Vec::new(), false);
         let placing = &mut self.placing;
+        let (arrivals, policies, now_ns) = (&mut self.packer.arrivals, &self.policies, self.now_ns);
         self.journal.on_written(position, |record| match record {
             BatchRecord::Entry { group, seq, reset_count } => {
                 let state = groups.get_mut(&group).expect("a group with entries in flight is kept");
@@ -56,6 +57,7 @@ impl Store {
                 state.entry_mut(seq).expect("an entry is not applied before it is durable").durable = true;
                 if seq <= state.acknowledged {
                     state.apply_ready(group, index, reservations, |change, bytes, replaced| {
+                        arrivals.on_entry(policies, change, now_ns);
                         payloads.keep(change, bytes, replaced);
                     });
                 }
@@ -92,6 +94,7 @@ impl Store {
                 if state.reset_count == reset_count {
                     state.acknowledged = state.acknowledged.max(as_of);
                     state.apply_ready(group, index, reservations, |change, bytes, replaced| {
+                        arrivals.on_entry(policies, change, now_ns);
                         payloads.keep(change, bytes, replaced);
                     });
                 }
@@ -114,6 +117,10 @@ impl Store {
                 };
                 index.apply(&change);
                 payloads.keep(&change, None, &index.replaced);
+                if data.is_some() && policies.has_compression() {
+                    let fragment = index.get(group, key).and_then(|block| block.fragment(pages.first_unit()));
+                    arrivals.note(policies, group, key, fragment.map_or(pages, |(_, cell)| cell), now_ns);
+                }
                 events.push(StoreEvent::Pushed { token });
             }
             BatchRecord::Reset { position, group, last, reset_count } => {

@@ -58,7 +58,7 @@ mod copy;
 mod records;
 mod unpack;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use xsan_protocol::disk::block_record::SLOT_SIZE;
 use xsan_protocol::disk::checkpoint::{ChangeLogMark, Checkpoint, GroupRow};
@@ -137,6 +137,8 @@ pub struct Destage {
     ended_ns: u64,
     /// Clients have filled half of the journal, and have not paused since.
     is_steady: bool,
+    /// The last cycle was for the packer. The journal gets the next one, if it needs one.
+    was_for_arrivals: bool,
 }
 
 impl Destage {
@@ -158,6 +160,7 @@ impl Destage {
             drain: false,
             ended_ns: 0,
             is_steady: false,
+            was_for_arrivals: false,
         }
     }
 
@@ -242,7 +245,17 @@ impl Store {
         if !self.repairs.are_done() {
             return;
         }
-        let chosen = if self.destage_is_due() {
+        let is_due = self.destage_is_due();
+        let is_for_arrivals = !(is_due && self.destage.was_for_arrivals) && self.awaits_destage();
+        let arrivals =
+            if is_for_arrivals { self.choose_blocks(self.unrecorded_arrivals()) } else { Vec::new() };
+        self.destage.was_for_arrivals = !arrivals.is_empty();
+        if is_for_arrivals && arrivals.is_empty() {
+            self.on_arrivals_chosen(&BTreeSet::new());
+        }
+        let chosen = if !arrivals.is_empty() {
+            arrivals
+        } else if is_due {
             self.choose_due_blocks()
         } else if self.freeing_is_due() {
             self.choose_blocks(self.index.emptied_blocks())
@@ -264,6 +277,9 @@ impl Store {
         }
         self.take_snapshots(&chosen);
         self.counters.destage_cycles += 1;
+        if self.destage.was_for_arrivals {
+            self.on_arrivals_chosen(&chosen.iter().map(|(_, id)| *id).collect());
+        }
         self.destage.before_copy = true;
         self.destage.checkpoint = Some(self.next_checkpoint(self.journal.tail));
         if self.journal.flushed < self.journal.durable {

@@ -273,6 +273,7 @@ impl Store {
         state.acknowledged = state.acknowledged.max(through);
         let payloads = &mut self.payloads;
         state.apply_ready(group, &mut self.index, &mut self.reservations, |change, bytes, replaced| {
+            self.packer.arrivals.on_entry(&self.policies, change, self.now_ns);
             payloads.keep(change, bytes, replaced);
         });
     }

@@ -7,6 +7,7 @@
 
 mod ahead;
 mod allocator;
+mod arrivals;
 mod batches;
 mod change_log;
 mod codec;
@@ -245,12 +246,14 @@ impl StoreError {
     }
 }
 
-/// Capacity that resync leaves free for new writes of clients.
+/// Capacity that a copy leaves free for new writes of clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyReserve {
     /// A tenth: the control plane places replicas without regard to space.
     Large,
-    /// A fortieth: the control plane places replicas by free space. Its reports may be outdated.
+    /// All capacity above the cluster's fill limit, which is given in percent.
+    Limit(u8),
+    /// A fortieth: the copy restores data of this store, and its group lacks redundancy without it.
     Small,
     /// Less than clients leave free: the group has too few members for I/O, and waits for the copy.
     Least,
@@ -288,9 +291,35 @@ pub trait StoreView {
     fn has_room(&self, _group: GroupId, _key: BlockKey, pages: PageRange) -> bool {
         self.admit(usize::from(pages.count)) != Err(StoreError::Full)
     }
-    /// Whether a learner may copy a unit by resync, and leave the reserve free.
-    fn has_room_for_copy(&self, group: GroupId, key: BlockKey, unit: u8, _reserve: CopyReserve) -> bool {
-        self.has_room(group, key, PageRange::of_unit(unit))
+    /// Whether a copied unit or fragment leaves the reserve free. `JournalFull`: it may do so after some packing.
+    fn admit_copy(
+        &self,
+        group: GroupId,
+        key: BlockKey,
+        unit: u8,
+        _reserve: CopyReserve,
+    ) -> Result<(), StoreError> {
+        if self.has_room(group, key, PageRange::of_unit(unit)) { Ok(()) } else { Err(StoreError::Full) }
+    }
+    /// Like `admit_copy`, for a unit of a new block.
+    fn admit_copies(&self, _reserve: CopyReserve) -> Result<(), StoreError> {
+        if self.is_full() { Err(StoreError::Full) } else { Ok(()) }
+    }
+    /// Whether the store packs copied data of the lineage.
+    fn packs(&self, _lineage: Lineage) -> bool {
+        false
+    }
+    /// Whether any store may have packed units of the lineage.
+    fn may_be_packed(&self, _lineage: Lineage) -> bool {
+        false
+    }
+    /// Whether the block has packed units here.
+    fn is_packed(&self, _group: GroupId, _key: BlockKey) -> bool {
+        false
+    }
+    /// Whether copies of the lineages that it packs must wait until it has packed earlier ones.
+    fn is_packing_behind(&self) -> bool {
+        false
     }
     /// Whether the store stays below a fill level, including the parts of moving blocks that are in flight.
     fn is_below(&self, _percent: u8) -> bool {
@@ -304,9 +333,9 @@ pub trait StoreView {
     fn lacks_spare_slot(&self, _group: GroupId, _key: BlockKey, _percent: u8) -> bool {
         false
     }
-    /// Whether `has_room_for_copy` refuses a unit of a new block.
-    fn is_full_for_copies(&self, _reserve: CopyReserve) -> bool {
-        self.is_full()
+    /// Whether `admit_copies` refuses now.
+    fn is_full_for_copies(&self, reserve: CopyReserve) -> bool {
+        self.admit_copies(reserve).is_err()
     }
     /// Whether every durable entry is on stable media without a flush.
     fn is_write_through(&self) -> bool {

@@ -1,6 +1,6 @@
 //! Packing: compresses the units of a block that were not written for a while, and frees their plain capacity.
 //!
-//! One block is packed at a time:
+//! Copied units count as cold at once, and come first: see `arrivals`. One block is packed at a time:
 //! 1. Read its cold units one by one, verify them, and compress them into memory. A turn packs at most one unit.
 //! 2. Write the packed pages to free capacity units.
 //! 3. Between two destage cycles, switch the index to them. A unit that has changed meanwhile is left out.
@@ -21,11 +21,12 @@ use xsan_protocol::mutation::Mutation;
 use xsan_protocol::policy::Compression;
 use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
 
+use super::arrivals::{Arrival, Arrivals};
 use super::engine::{DeviceOperation, Store};
 use super::index::{PackedUnit, Unit};
 use super::read::Reader;
 use super::room::Reserve;
-use super::{CopyReserve, ReadError, ReadPages, StoreEvent, codec};
+use super::{CopyReserve, ReadError, ReadPages, StoreEvent, StoreView, codec};
 use crate::disk::buffers::Claim;
 use crate::io::{DeviceRole, DiskAction};
 
@@ -41,7 +42,9 @@ const UNIT_NS: [u64; 2] = [50_000_000, 4_000_000];
 const BURST_NS: u64 = 20_000_000;
 /// Most capacity units being written at once.
 const WRITES_MAX: usize = 8;
-/// Packing frees more than it takes, so it goes on in a store that is full for clients.
+/// Most blocks that wait for the end of a destage cycle. With one, long cycles would set the rate of copies.
+const WRITTEN_MAX: usize = 64;
+/// Packing frees more than it takes, so it goes on in a store that is full for clients. It may borrow half of this.
 const RESERVE: Reserve = Reserve::for_resync(CopyReserve::Least);
 
 /// A unit as it was read, and its packed pages. Without pages, it does not shrink.
@@ -59,6 +62,8 @@ struct Job {
     codec: Compression,
     /// A bit for each unit that is not read yet.
     unread: u64,
+    /// Number of its units that belong to the backlog of `arrivals`.
+    copied: u32,
     candidates: Vec<Candidate>,
     phase: Phase,
 }
@@ -91,6 +96,9 @@ pub struct Packer {
     /// The period in which the last sweep began.
     swept: u64,
     job: Option<Job>,
+    /// Jobs that wait for step 3.
+    written: Vec<Job>,
+    pub(super) arrivals: Arrivals,
     not_before_ns: u64,
 }
 
@@ -106,7 +114,20 @@ impl Packer {
     }
 
     pub const fn needs_ticks(&self) -> bool {
-        self.sweep.is_some() || self.job.is_some()
+        self.sweep.is_some()
+            || self.job.is_some()
+            || !self.written.is_empty()
+            || self.arrivals.unit_count() > 0
+    }
+
+    /// Number of copied units that are not packed yet.
+    pub fn backlog(&self) -> u32 {
+        self.arrivals.unit_count() + self.job.iter().chain(&self.written).map(|job| job.copied).sum::<u32>()
+    }
+
+    /// Whether the block has packed units that the index does not use yet.
+    pub fn has_written(&self, group: GroupId, key: BlockKey) -> bool {
+        self.written.iter().any(|job| (job.group, job.key) == (group, key))
     }
 
     /// Takes the mark of the next block of the sweep, or ends the sweep.
@@ -126,11 +147,11 @@ impl Packer {
     }
 
     #[cfg(test)]
-    pub fn taken_units(&self) -> &[u32] {
-        match &self.job {
-            Some(Job { phase: Phase::Write(writing), .. }) => &writing.space,
+    pub fn taken_units(&self) -> impl Iterator<Item = &u32> {
+        self.job.iter().chain(&self.written).flat_map(|job| match &job.phase {
+            Phase::Write(writing) => writing.space.as_slice(),
             _ => &[],
-        }
+        })
     }
 }
 
@@ -151,7 +172,13 @@ impl Store {
     }
 
     pub(super) fn step_packing(&mut self) {
+        if !self.packer.written.is_empty() && self.destage.is_idle() && self.repairs.are_done() {
+            std::mem::take(&mut self.packer.written).into_iter().for_each(|job| self.switch(job));
+        }
         if self.packer.job.is_none() {
+            self.packer.job = self.examine_arrivals();
+        }
+        if self.packer.job.is_none() && self.packer.written.is_empty() {
             self.sweep();
         }
         let Some(mut job) = self.packer.job.take() else { return };
@@ -163,13 +190,42 @@ impl Store {
         }
         if let Phase::Write(writing) = &mut job.phase {
             self.write_packed(writing);
-            let is_written = writing.issued == writing.space.len() && writing.in_flight == 0;
-            if is_written && self.destage.is_idle() && self.repairs.are_done() {
-                self.switch(job);
+            if writing.issued == writing.space.len() && writing.in_flight == 0 {
+                writing.bytes = Vec::new();
+                job.candidates
+                    .iter_mut()
+                    .flat_map(|one| &mut one.pages)
+                    .for_each(|pages| *pages = Vec::new());
+                self.packer.written.push(job);
                 return self.step_packing();
             }
         }
         self.packer.job = Some(job);
+    }
+
+    /// Examines the blocks with copied units that are ready, until one has work.
+    fn examine_arrivals(&mut self) -> Option<Job> {
+        if !self.is_extended || self.packer.written.len() >= WRITTEN_MAX {
+            return None;
+        }
+        for _ in 0..VISITS_MAX {
+            let mut arrival = self.take_arrival()?;
+            let Arrival { group, key, units, .. } = arrival;
+            let (Some(id), period) = (self.index.id_of(group, key), self.period() as u8) else { continue };
+            self.index.block_mut(id).set_age(units, period, PERIODS + 1);
+            let Some(job) = self.examine(id) else { continue };
+            // A job takes the first units if it lacks the room for all.
+            arrival.units &= u64::MAX.unbounded_shl(u64::BITS - job.unread.leading_zeros());
+            self.packer.arrivals.put_back(arrival);
+            return Some(Job { copied: (job.unread & units).count_ones(), ..job });
+        }
+        None
+    }
+
+    /// Number of capacity units that one job may borrow.
+    fn room_for_packing(&self) -> usize {
+        let spare = if self.is_out_of_records() { 0 } else { self.spare_units() };
+        (spare - RESERVE.units(self.units.count()).min(spare / 2)) as usize
     }
 
     /// Examines the marked blocks once in each period, until one has work.
@@ -213,26 +269,34 @@ impl Store {
             }
         }
         let repacked = block.worth_repacking(codec).filter(|_| packed != 0);
+        let (wanted, room) = (plain.count_ones() as usize + repacked.unwrap_or(0), self.room_for_packing());
+        let repacked = repacked.filter(|_| wanted <= room);
+        while plain.count_ones() as usize > room {
+            plain ^= 1 << plain.ilog2();
+        }
         let unread = plain | if repacked.is_some() { packed } else { 0 };
         let freed = plain.count_ones() as usize + repacked.unwrap_or(0);
         let (group, key) = (block.group, block.key);
         // Two capacity units are the fewest that packing can shrink.
-        let has_room = self.check_capacity((freed as u32, 0), RESERVE).is_ok();
-        if is_early || freed > 1 && !has_room {
+        if is_early || wanted > room.max(1) {
             self.packer.mark(id);
         }
-        (freed > 1 && has_room).then(|| Job {
+        (freed > 1).then(|| Job {
             group,
             key,
             codec,
             unread,
+            copied: 0,
             candidates: Vec::new(),
             phase: Phase::Read,
         })
     }
 
     fn read_next_unit(&mut self, mut job: Job) {
-        let is_busy = self.now_ns < self.last_append_ns.max(self.reads.last_client_ns) + BUSY_NS;
+        // Copies have a pace of their own, and wait for this work.
+        let is_busy = self.now_ns < self.last_append_ns.max(self.reads.last_client_ns) + BUSY_NS
+            && job.copied == 0
+            && !self.is_packing_behind();
         let (group, key, unit) = (job.group, job.key, job.unread.trailing_zeros() as u8);
         let may_read = !is_busy || self.now_ns >= self.packer.not_before_ns;
         let Some(buffer) = may_read.then(|| self.pool.alloc_for(Claim::Client, UNIT_SIZE)).flatten() else {
@@ -284,7 +348,7 @@ impl Store {
             + self.index.get(job.group, job.key).map_or(0, |block| block.space_without(stays).len());
         let needed = packed().map(|(_, pages)| pages.len()).sum::<usize>().div_ceil(UNIT_SIZE);
         let mut writing = Writing::default();
-        if needed == 0 || needed >= most || self.check_capacity((most as u32, 0), RESERVE).is_err() {
+        if needed == 0 || needed >= most || most > self.room_for_packing() {
             return writing;
         }
         writing.space = self.units.allocate_run(needed as u32);

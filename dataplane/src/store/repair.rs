@@ -1,6 +1,7 @@
 //! Rewrites damaged pages with data from another replica.
 //!
 //! A page of a packed unit cannot be rewritten in place. It goes to a plain unit, and destage unpacks the rest.
+//! `arrivals` then has the unit packed again.
 //!
 //! Invariant: repairs and destage cycles never run at the same time.
 //! So repair and destage never write the same pages, and neither the journal nor a unit is freed during a repair.
@@ -118,6 +119,9 @@ impl Store {
             let Repair { token, group, key, pages, unpacked, .. } =
                 self.repairs.running.remove(&number).expect("it was found");
             self.index.on_pages_unpacked(group, key, &unpacked);
+            if !unpacked.is_empty() {
+                self.packer.arrivals.note(&self.policies, group, key, pages, self.now_ns);
+            }
             self.index.resume_destage(group, key);
             self.events.push(StoreEvent::Repaired { token, pages });
         }

@@ -34,7 +34,7 @@ impl Reserve {
     pub(super) const fn for_resync(reserve: CopyReserve) -> Self {
         let divisor = match reserve {
             CopyReserve::Large => 10,
-            CopyReserve::Small => 40,
+            CopyReserve::Limit(_) | CopyReserve::Small => 40,
             CopyReserve::Least => return Self { divisor: 128, units_max: 2048, slots_max: 512 },
         };
         Self { divisor, units_max: u32::MAX, slots_max: u32::MAX }
@@ -130,10 +130,41 @@ impl Store {
     }
 
     /// Whether small blocks have outgrown the change log, because cold or packed blocks have taken all slots.
-    fn is_out_of_records(&self) -> bool {
+    pub(super) fn is_out_of_records(&self) -> bool {
         let is_exceeded =
             |log: &ChangeLog| self.index.small_bytes() > log.small_bytes_max(self.slots.count());
         self.slots.free() == 0 && self.change_log.as_ref().is_some_and(is_exceeded)
+    }
+
+    /// Free units that no page and no pending entry will need.
+    pub(super) fn spare_units(&self) -> u32 {
+        self.units.free().saturating_sub(self.index.promised_units() + self.reservations.units())
+    }
+
+    /// Whether the new units and blocks of a copy fit. `JournalFull`: they may fit once earlier copies are packed.
+    pub(super) fn check_copy(
+        &self,
+        (units, blocks): (u32, u32),
+        reserve: CopyReserve,
+    ) -> Result<(), StoreError> {
+        let is_within_limit = |freed: u32| {
+            let CopyReserve::Limit(percent) = reserve else { return true };
+            let used_units =
+                (self.index.used_units() + self.reservations.units() + units).saturating_sub(freed);
+            let used = self.bytes_of(used_units, self.used_slots() + self.reservations.blocks() + blocks);
+            units + blocks == 0 || used <= self.open_bytes() / 100 * u64::from(percent)
+        };
+        let reserve = Reserve::for_resync(reserve);
+        if self.check_capacity((units, blocks), reserve).is_ok() && is_within_limit(0) {
+            return Ok(());
+        }
+        let backlog = self.packer.backlog();
+        let freed = backlog + if self.policies.has_compression() { self.index.replaced_count() } else { 0 };
+        let may_fit = freed > 0
+            && self.check_capacity((0, blocks), reserve).is_ok()
+            && self.spare_units() + freed >= units + reserve.units(self.units.count())
+            && is_within_limit(backlog);
+        Err(if may_fit { StoreError::JournalFull } else { StoreError::Full })
     }
 
     /// Whether new units and blocks fit without using the reserve.

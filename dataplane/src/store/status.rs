@@ -134,6 +134,11 @@ impl Store {
         self.slots.count() - self.slots.free() + self.index.blocks_without_slot()
     }
 
+    /// The share of the slots that blocks have, in percent. Cold and packed blocks take a slot with little capacity.
+    pub fn slots_percent(&self) -> u32 {
+        (u64::from(self.slots.count() - self.slots.free()) * 100 / u64::from(self.slots.count())) as u32
+    }
+
     /// The capacity that clients may use.
     pub(super) fn open_bytes(&self) -> u64 {
         let (units, slots) = (self.units.count(), self.slots.count());

@@ -3,6 +3,7 @@
 use xsan_protocol::cold::{FragmentGroup, Stub};
 use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Version};
 use xsan_protocol::map::bytes_for_moves;
+use xsan_protocol::policy::Compression;
 use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 use xsan_protocol::wire::replication::block_digest;
 
@@ -117,15 +118,41 @@ impl StoreView for Store {
             && self.index.get(group, key).is_none()
     }
 
-    fn is_full_for_copies(&self, reserve: CopyReserve) -> bool {
-        !self.failed && self.check_capacity((1, 1), Reserve::for_resync(reserve)).is_err()
+    fn admit_copies(&self, reserve: CopyReserve) -> Result<(), StoreError> {
+        if self.failed { Ok(()) } else { self.check_copy((1, 1), reserve) }
     }
 
-    fn has_room_for_copy(&self, group: GroupId, key: BlockKey, unit: u8, reserve: CopyReserve) -> bool {
-        let space = self.index.space_needed(group, key, PageRange::of_unit(unit));
+    fn admit_copy(
+        &self,
+        group: GroupId,
+        key: BlockKey,
+        unit: u8,
+        reserve: CopyReserve,
+    ) -> Result<(), StoreError> {
+        let block = self.index.get(group, key);
+        if FragmentGroup::of(group).is_some() {
+            return self.check_copy((1, block.is_none().into()), reserve);
+        }
         // A replica that returns must be able to catch up with the units that it has.
-        let own = self.index.get(group, key).and_then(|block| block.unit(unit));
-        let reserve = if own.is_some_and(|unit| unit.packed != 0) { CopyReserve::Least } else { reserve };
-        self.check_capacity(space.counts(), Reserve::for_resync(reserve)).is_ok()
+        let is_packed = block.and_then(|block| block.unit(unit)).is_some_and(|unit| unit.packed != 0);
+        let reserve =
+            if is_packed && !matches!(reserve, CopyReserve::Limit(_)) { CopyReserve::Least } else { reserve };
+        self.check_copy(self.index.space_needed(group, key, PageRange::of_unit(unit)).counts(), reserve)
+    }
+
+    fn packs(&self, lineage: Lineage) -> bool {
+        self.policies.compression(lineage) != Compression::None
+    }
+
+    fn may_be_packed(&self, lineage: Lineage) -> bool {
+        self.policies.may_be_packed(lineage)
+    }
+
+    fn is_packed(&self, group: GroupId, key: BlockKey) -> bool {
+        self.index.get(group, key).is_some_and(|block| !block.packed_space().is_empty())
+    }
+
+    fn is_packing_behind(&self) -> bool {
+        self.packer.backlog() >= self.backlog_max()
     }
 }

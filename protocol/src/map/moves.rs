@@ -16,7 +16,7 @@ use imbl::OrdMap;
 
 use super::{ClusterMap, MapError, narrow};
 use crate::ids::{Layer, Lineage, MapVersion, PoolId};
-use crate::policy::Media;
+use crate::policy::{Compression, Media};
 use crate::proto;
 use crate::wire::header::flags;
 
@@ -156,12 +156,17 @@ impl ClusterMap {
     /// Only two kinds of moves may exceed the fill limit: one that frees space on the same devices,
     /// and one that brings data back. A code frees space only later, and needs room for fragments first.
     /// Cold data arrives hot, so a move from a pool with a code may need more space even for fewer replicas.
+    /// So may a move of packed data whose compression has ended, because it arrives plain and stays so.
     pub fn room_needed(&self, from: Lineage) -> Option<Room> {
         let one = self.moves.get(&from)?;
         let old = self.pools.get(&self.volumes.of_lineage(from).next()?.pool)?;
         let new = self.pools.get(&one.pool)?;
         let media = |pool| if self.has_both_media() { pool } else { Media::Any };
+        let volumes = || self.volumes.of_lineage(from).filter(|volume| volume.snapshot_of.is_none());
+        let unpacks = volumes().any(|volume| volume.was_compressed)
+            && volumes().all(|volume| volume.compression == Compression::None);
         let never_grows = old.code.is_none()
+            && !unpacks
             && new.replica_count <= old.replica_count
             && media(new.media) == media(old.media);
         Some(if never_grows && new.replica_count < old.replica_count {

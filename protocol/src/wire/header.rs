@@ -156,8 +156,19 @@ pub mod flags {
     /// The entries need no flush, because the devices have no volatile cache. Needs feature level 5.
     /// In `AppendOk` and `PeerInfo` this holds for the sender, and in `WriteReply` for all members.
     pub const STABLE: u16 = 1024;
-    pub const ALL: u16 =
-        STABLE | ROOM | FUA | NO_HOLE | SUB_PAGE | EVERY_WRITE | STORE_FULL | HOLDERS | URGENT | BLOCKS;
+    /// The sender's store must pack copied data before it gets more. In `AppendOk` and `PeerInfo`. Needs feature level 6.
+    pub const PACKING: u16 = 2048;
+    pub const ALL: u16 = PACKING
+        | STABLE
+        | ROOM
+        | FUA
+        | NO_HOLE
+        | SUB_PAGE
+        | EVERY_WRITE
+        | STORE_FULL
+        | HOLDERS
+        | URGENT
+        | BLOCKS;
 }
 
 /// The encoded header. The comments are offsets in bytes. All fields are little-endian.

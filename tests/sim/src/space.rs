@@ -69,7 +69,16 @@ impl World {
         let replicas =
             replicas.iter().map(|(group, bytes)| proto::ReplicaSpace { group: group.0, bytes: *bytes });
         let replicas = replicas.collect();
-        let stores = vec![proto::StoreSpace { store, capacity_bytes, used_bytes, replicas }];
+        let waiting = process.driver.replication.waiting_copies(this.store);
+        let waiting_groups = waiting.iter().map(|group| group.0).collect();
+        let stores = vec![proto::StoreSpace {
+            store,
+            capacity_bytes,
+            used_bytes,
+            replicas,
+            waiting_groups,
+            ..Default::default()
+        }];
         let (searched, unfinished) = process.driver.replication.searched().unwrap_or_default();
         let report =
             proto::SpaceReport::new(stores, searched.0, unfinished.iter().map(|lineage| lineage.0).collect());

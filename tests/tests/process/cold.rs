@@ -283,17 +283,28 @@ fn a_full_cold_tier_repairs_its_packed_fragments() -> Result<()> {
     })?;
     filled(&cluster, "filler", "tiered", (tier_bytes(&status, "hdd").1 as usize / 2).next_multiple_of(MIB))?;
     cluster.wait_finding("STORE_FULL", "", true)?;
-    ensure!(rot::overwrite(Path::new(&victim), |page| packed.contains(page), &mut random)? > 100);
+    let mut damage = || -> Result<()> {
+        ensure!(rot::overwrite(Path::new(&victim), |page| packed.contains(page), &mut random)? > 100);
+        cluster.scrub_deeply().map(drop)
+    };
+    let wait_repaired = || {
+        cluster.wait_status("the repair of all pages", RESYNC_DEADLINE, |status| {
+            let errors: u64 =
+                status.nodes.iter().flat_map(|node| &node.stores).map(|store| store.checksum_errors).sum();
+            errors > 0 && control::repaired_pages(status) == errors
+        })
+    };
+    // The plain repairs are larger than the free space, so they fit only because they are packed as they arrive.
+    damage()?;
+    wait_repaired()?;
+    cluster.wait_finding("SPACE_MISSING", "cold data stays", true)?;
 
-    // The repairs need more room than there is. They must go on without another scrub.
-    cluster.scrub_deeply()?;
+    // Without a codec, the repairs need more room than there is. They must go on without another scrub.
+    cluster.run("policy set tiered --compression none")?;
+    damage()?;
     cluster.wait_finding("SCRUB_UNREPAIRED", "", true)?;
     cluster.run("volume delete filler --yes")?;
-    cluster.wait_status("the repair of all pages", RESYNC_DEADLINE, |status| {
-        let errors: u64 =
-            status.nodes.iter().flat_map(|node| &node.stores).map(|store| store.checksum_errors).sum();
-        errors > 0 && control::repaired_pages(status) == errors
-    })?;
+    wait_repaired()?;
     // The groups count as degraded until a scrub confirms the repairs.
     cluster.run("scrub start --deep")?;
     cluster.wait_healthy(RESYNC_DEADLINE)?;

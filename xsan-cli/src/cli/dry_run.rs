@@ -67,7 +67,11 @@ fn risk(plan: &MovePlan) -> String {
         }
         after => Some(format!("the data will survive the loss of {after} replicas, and not of {before}")),
     };
-    let full = (plan.bytes_max > plan.bytes_free).then_some(match plan.cold_after_ms {
+    let is_unchecked = plan.replicas_after > 0 && plan.raw_bytes_after.is_none();
+    let full = (is_unchecked || plan.bytes_max > plan.bytes_free).then_some(match plan.cold_after_ms {
+        _ if is_unchecked => {
+            "the data cannot be counted now, so it may not fit; the move then stops at the fill limit"
+        }
         0 => "the new devices may get full; the rest of the data then stays where it is",
         _ => "the new devices may get full; the move then waits while its data cools early",
     });
@@ -100,11 +104,13 @@ mod tests {
         let plan = |parity| MovePlan {
             replicas_before: 3,
             replicas_after: 3,
+            raw_bytes_after: Some(0),
             code_after: Some(ErasureCode { data: 4, parity }),
             ..MovePlan::default()
         };
         assert_eq!(risk(&plan(1)), "the data will survive the loss of 1 node, and not of 2");
         assert!(risk(&plan(2)).starts_with("none"));
         assert!(risk(&MovePlan { bytes_max: 1, ..plan(1) }).ends_with("and not of 2"));
+        assert!(risk(&MovePlan { raw_bytes_after: None, ..plan(2) }).contains("cannot be counted"));
     }
 }

@@ -64,6 +64,7 @@ pub fn add(usage: &mut Usage, node: NodeId, report: &proto::SpaceReport) {
         usage.stores.insert((node, id), StoreSpace { capacity_bytes, used_bytes });
         let replicas = store.replicas.iter();
         usage.replicas.extend(replicas.map(|replica| ((GroupId(replica.group), node, id), replica.bytes)));
+        usage.waiting.extend(store.waiting_groups.iter().map(|group| (GroupId(*group), node, id)));
     }
 }
 
@@ -76,7 +77,13 @@ mod tests {
 
     fn report(store: u64, bytes: u64) -> proto::SpaceReport {
         let replicas = vec![proto::ReplicaSpace { group: GROUP.0, bytes }];
-        let store = proto::StoreSpace { store, capacity_bytes: 1000, used_bytes: bytes + 1, replicas };
+        let store = proto::StoreSpace {
+            store,
+            capacity_bytes: 1000,
+            used_bytes: bytes + 1,
+            replicas,
+            ..Default::default()
+        };
         proto::SpaceReport::new(vec![store], 0, Vec::new())
     }
 

@@ -11,6 +11,7 @@
 //!    If the group has too few members for I/O, the replica may fill its store.
 //!    A replica that fits nowhere waits, and `health` reports `SPACE_MISSING`.
 //! 3. A copy is abandoned and freed when its store can no longer take the rest of it.
+//!    A copy that its store has stopped for lack of room goes to another store, or waits until one has room.
 //! 4. If nothing else is left to do, replicas move off leaving stores, and from full stores to emptier ones.
 //!
 //! `keepers` plans the stores of fragments in the same layout. Missing replicas get their room first.
@@ -20,7 +21,7 @@
 //!
 //! Invariants
 //! - A new replica must fit below its store's fill limit, together with all copies on their way there.
-//!   Exception: its group has too few members for I/O.
+//!   Exceptions: its group has too few members for I/O, or lacks a replica of which the store has most.
 //! - Two replicas of a group are never planned in one failure domain.
 //! - A leaving store gets no replica, and neither does a plain store from an encrypted pool.
 //! - A node without a failure domain is a domain of its own.
@@ -111,6 +112,8 @@ struct LastPlaces {
     /// The `replicas` that did not exist yet. Their places are chosen again unless they have become members.
     planned: Vec<Replica>,
     may_have_down_replica: bool,
+    /// The most bytes that a stopped copy had. Copies of packed data may be larger than their source.
+    stopped_bytes: u64,
 }
 
 /// The input of the last plan. The same input leads to the same plan.
@@ -193,6 +196,7 @@ impl SpacePlanner {
         }
         let keepers = self.keepers.begin(&mut layout, input);
         self.shortage = replace_missing(&mut layout);
+        move_waiting_copies(&mut layout);
         self.keepers.finish(&mut layout, input, keepers, &mut self.shortage);
         self.is_balancing = moves::balance(&mut layout, self.is_balancing, self.keepers.is_balancing);
         self.remember(&layout);
@@ -223,6 +227,12 @@ impl SpacePlanner {
         let acting = || group.acting().map(|member| (member.node, member.store));
         let replica_count = usize::from(pool.replica_count);
         let index = layout.groups.len();
+        let stopped = |learner: &map::Member| {
+            let place = (group.id, learner.node, learner.store);
+            let held = input.usage.replicas.get(&place).filter(|_| input.usage.waiting.contains(&place));
+            held.map_or(0, |held| held + 1).max(last.map_or(0, |last| last.stopped_bytes))
+        };
+        let stopped_bytes = group.learners().map(stopped).max().unwrap_or(0);
         layout.groups.push(Group {
             id: group.id,
             replica_count,
@@ -232,7 +242,8 @@ impl SpacePlanner {
             is_encrypted: pool.encrypted,
             home: pool.home,
             cools: pool.code.is_some(),
-            bytes: bytes_of(input.usage, group.id, acting()),
+            bytes: bytes_of(input.usage, group.id, acting()).map(|bytes| bytes.max(stopped_bytes)),
+            stopped_bytes,
             places: Vec::new(),
             acting: group.acting().count(),
             may_have_down_replica: last.is_none_or(|last| last.may_have_down_replica),
@@ -274,7 +285,8 @@ impl SpacePlanner {
             };
             let planned = &mut group.places.iter().filter(|place| place.state == ReplicaState::Planned);
             let (replicas, planned) = (replicas(&mut group.places.iter()), replicas(planned));
-            (group.id, LastPlaces { replicas, planned, may_have_down_replica: group.may_have_down_replica })
+            let Group { may_have_down_replica, stopped_bytes, .. } = *group;
+            (group.id, LastPlaces { replicas, planned, may_have_down_replica, stopped_bytes })
         };
         self.last_places = layout.groups.iter().map(places_of).collect();
     }
@@ -303,6 +315,21 @@ fn abandon_copies(layout: &mut Layout<'_>) {
                 freed += layout.held(&layout.groups[group], store);
                 layout.take(group, place);
             }
+        }
+    }
+}
+
+/// Gives each copy that waits for room another store, if one can take it. The others keep their data, and wait.
+fn move_waiting_copies(layout: &mut Layout<'_>) {
+    for index in 0..layout.groups.len() {
+        let group = &layout.groups[index];
+        let Some(place) = group.places.iter().position(|place| layout.waits(group, place)) else { continue };
+        let waiting = layout.take(index, place);
+        match choose(layout, &layout.groups[index]) {
+            Choice::Store(store) if store != waiting.store => {
+                layout.put(index, Place { store, state: ReplicaState::Planned });
+            }
+            _ => layout.put(index, waiting),
         }
     }
 }

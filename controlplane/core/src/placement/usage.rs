@@ -3,7 +3,7 @@
 //! Collected by `reports` on the Raft leader, read by `planner`.
 //! Empty just after an election. Nodes that have not reported yet are missing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_protocol::ids::{GroupId, NodeId, StoreId};
 
@@ -13,6 +13,8 @@ pub struct Usage {
     /// Bytes that each replica of a group takes. Replicas that wait to be freed are included.
     /// Fragments have the number of their `FragmentGroup`.
     pub replicas: BTreeMap<(GroupId, NodeId, StoreId), u64>,
+    /// Copies that their stores have stopped for lack of room.
+    pub waiting: BTreeSet<(GroupId, NodeId, StoreId)>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

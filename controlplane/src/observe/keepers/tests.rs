@@ -297,6 +297,7 @@ fn cold_data_fits_on_an_equal_device() {
                 capacity_bytes: 100 * GIB,
                 used_bytes,
                 replicas,
+                ..Default::default()
             }];
         }
         assert_eq!(fragment_bytes(&survey), 3 * 83 * GIB);

@@ -13,7 +13,7 @@ mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_protocol::cold::FragmentGroup;
+use xsan_protocol::cold::{FragmentGroup, Keeper};
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockKey, GroupId, Seq, StoreId, Version};
 use xsan_protocol::map::Room;
@@ -29,7 +29,7 @@ use super::{Action, Origin, frames};
 use crate::disk::buffers::Claim;
 use crate::hash::DeterministicMap;
 use crate::net::frame::{Frame, Meta};
-use crate::store::{CopyReserve, PageData, Record, StoreEvent};
+use crate::store::{CopyReserve, PageData, Record, StoreError, StoreEvent};
 
 /// The reply to a request that concerns these units.
 fn reply(request: &Header, units: u64, status: Option<Code>) -> Frame {
@@ -142,11 +142,13 @@ impl Keepers {
             }
             _ if !is_current(context, &request) => return Err(Code::StaleEpoch),
             (Opcode::PutFragment, _) if would_crowd(context, &request) => {
+                context.note_stopped_cooling(place.store);
                 let mut frame = reply(&header, u64::MAX, Some(Code::StorageFull));
                 frame.header.flags = Room::Crowded.to_flags();
                 context.out.push(Action::KeeperReply { to: request.from, frame });
             }
             (Opcode::PutFragment, _) if is_tier_full(context, &request, fragments.group) => {
+                context.note_stopped_cooling(place.store);
                 return Err(Code::StorageFull);
             }
             (Opcode::PutFragment, Meta::Fragment(part)) => {
@@ -156,6 +158,7 @@ impl Keepers {
                 {
                     return Err(Code::JournalFull);
                 }
+                admit(context, &request, fragments, part.unit())?;
                 let data = frames::page_data(&mut frame, PageRange::new(0, fragments.pages.into()))
                     .ok_or(Code::FrameInvalid)?;
                 self.push(context, place, (part.unit(), part.version()), Some(data), Some(request));
@@ -267,6 +270,13 @@ impl Keepers {
             *self.repaired_pages.entry(place.store).or_default() += pages;
         }
         let Some(request) = request else { return };
+        match (refusal, request.header.flags & flags::URGENT) {
+            (Some(Code::StorageFull), 0) => context.note_stopped_cooling(place.store),
+            (Some(Code::StorageFull), _) => {
+                context.note_waiting_copy(place.store, place.group, CopyReserve::Least)
+            }
+            _ => {}
+        }
         if refusal.is_some() || request.header.opcode == Opcode::DropFragments {
             request.answer(context, u64::MAX, refusal);
         } else if context.stores.view(place.store).unit_version(place.group, place.key, unit) == version {
@@ -297,7 +307,7 @@ const fn token_of(event: &StoreEvent) -> Option<u64> {
 }
 
 /// Cooling frees units, but takes slots. With sparse blocks it would fill a store, so it stops at the fill limit.
-/// A fragment that is rebuilt is `URGENT`, and may take any slot.
+/// A fragment that is rebuilt is `URGENT`: see `admit`.
 fn would_crowd(context: &Context<'_>, request: &Request) -> bool {
     let Place { store, group, key } = request.place();
     let percent = context.shared.lineages.map().fill_limit_percent;
@@ -312,6 +322,42 @@ fn is_tier_full(context: &Context<'_>, request: &Request, group: GroupId) -> boo
         && context.stores.view(store).is_full_for_copies(CopyReserve::Small)
         && map.pools[&group.pool()].is_tiered()
         && map.groups[&group].members.iter().all(|member| member.store != store)
+}
+
+/// Checks whether the store has packed enough of the earlier fragments, and has room for one that is rebuilt.
+///
+/// `replication::room` gives the reasons. The sender repeats a fragment after `JournalFull`.
+fn admit(
+    context: &mut Context<'_>,
+    request: &Request,
+    fragments: FragmentGroup,
+    unit: u8,
+) -> Result<(), Code> {
+    let Place { store, group, key } = request.place();
+    if context.waits_for_packing(store, key.lineage) {
+        return Err(Code::JournalFull);
+    }
+    let Some(limit) = context.shared.fill_limit().filter(|_| request.header.flags & flags::URGENT != 0)
+    else {
+        return Ok(());
+    };
+    let (view, map) = (context.stores.view(store), context.shared.lineages.map());
+    let replaces = view.fragment(group, key, unit).is_some();
+    if replaces && !view.is_packed(group, key) {
+        return Ok(());
+    }
+    let is_own = |keeper: &&Keeper| (keeper.store, keeper.position) == (store, fragments.position);
+    let is_incoming = map.groups[&fragments.group].keepers.iter().filter(is_own).any(|one| one.is_incoming);
+    let reserve = if is_incoming || replaces { limit } else { CopyReserve::Small };
+    let has_replicas = || map.groups.values().flat_map(|group| &group.members).any(|one| one.store == store);
+    let is_borrowed = replaces && view.packs(key.lineage);
+    if is_borrowed || !is_incoming && view.is_full_for_copies(reserve) && !has_replicas() {
+        // The store itself knows its last reserve.
+        let waits = view.admit_copy(group, key, unit, CopyReserve::Least) == Err(StoreError::JournalFull);
+        return if waits { Err(Code::JournalFull) } else { Ok(()) };
+    }
+    let admitted = context.admit_copy((store, group), (key, unit), reserve);
+    admitted.map_err(|code| if code == Code::Busy { Code::JournalFull } else { code })
 }
 
 /// Whether this shard's map has the epoch of the request, and lists the store as its keeper.

@@ -23,6 +23,7 @@ use crate::replication::action::Change;
 use crate::replication::context::Context;
 use crate::replication::frames;
 use crate::replication::lag::Lag;
+use crate::replication::push_window::LearnerRoom;
 
 /// A learner whose store is full or too slow rests for this long before it starts again.
 /// Meanwhile clients do not wait for memory that it would hold.
@@ -63,6 +64,7 @@ pub(in crate::replication) struct Learner {
     pub(super) to_push: VecDeque<Difference>,
     /// The learner's store has no room for some missing units. The next pass waits until the store has room.
     pub(super) waits_for_room: bool,
+    pub(super) room: LearnerRoom,
     /// Number of units that the learner's store refused in this pass, because it is full.
     pub(super) refused: usize,
     /// Pushed units without an answer.
@@ -93,6 +95,7 @@ impl Learner {
             compare: None,
             to_push: VecDeque::new(),
             waits_for_room: false,
+            room: LearnerRoom::default(),
             refused: 0,
             pushing: 0,
             flush: None,
@@ -283,7 +286,7 @@ impl Primary {
     /// A learner reports whether its store has room for new units.
     pub(super) fn on_learner_room(&mut self, context: &mut Context<'_>, from: NodeId, has_room: bool) {
         if let Some(learner) = self.learner(from).filter(|learner| learner.is_running()) {
-            context.shared.push_window.on_room(learner.store, has_room, context.now_ns);
+            context.shared.push_window.on_room(learner.store, &mut learner.room, has_room, context.now_ns);
         }
     }
 

@@ -6,7 +6,7 @@
 //! Invariant: a member gets every entry, in order, from the moment it is `synced` until it is lost.
 
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{MapVersion, NodeId, Seq, StoreId};
+use xsan_protocol::ids::{Lineage, MapVersion, NodeId, Seq, StoreId};
 use xsan_protocol::map::Room;
 use xsan_protocol::wire::header::Opcode;
 use xsan_protocol::wire::replication::PeerInfo;
@@ -50,6 +50,8 @@ pub(super) struct Member {
     pub store: StoreId,
     /// The time of the member's last answer, and the room for moving data that it reported.
     pub room: Option<(u64, Room)>,
+    /// That answer reported that the member must pack copied data before it gets more.
+    pub is_packing: bool,
     /// The member's last answer reported that its entries need no flush.
     pub is_stable: bool,
     /// The member's journal contradicts the group's, or lacks entries that no node keeps any more.
@@ -70,6 +72,7 @@ impl Member {
             proposed_ns: None,
             store,
             room: None,
+            is_packing: false,
             is_stable: false,
             diverged: false,
         }
@@ -128,6 +131,13 @@ impl Primary {
             }
         }
         least
+    }
+
+    /// Whether copies of the lineage wait until some member has packed earlier ones. Valid after `least_room`.
+    pub(super) fn waits_for_packing(&self, context: &Context<'_>, lineage: Lineage) -> bool {
+        let view = context.stores.view(self.replica.store);
+        view.packs(lineage)
+            && (view.is_packing_behind() || self.members.iter().any(|member| member.is_packing))
     }
 
     /// A member or learner has entries up to `durable` in its journal, or refused one.

@@ -12,7 +12,7 @@
 
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockKey, Layer, Version};
-use xsan_protocol::map::Durability;
+use xsan_protocol::map::{Durability, Room};
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::{PAGE_SIZE, PageRange, UNIT_SIZE, UNITS_PER_BLOCK};
 
@@ -61,8 +61,16 @@ impl Primary {
                 is_moving = true;
                 continue;
             }
-            let bytes = if self.is_whiteout(context, key, unit) { PAGE_SIZE } else { UNIT_SIZE };
+            let is_whiteout = self.is_whiteout(context, key, unit);
+            let is_cold = versions[usize::from(unit)].is_cold();
+            let admitted =
+                if is_whiteout && !is_cold { Ok(()) } else { self.admit_merge(context, key, is_cold) };
+            if admitted == Err(Code::Busy) {
+                return false;
+            }
+            let bytes = if is_whiteout { PAGE_SIZE } else { UNIT_SIZE };
             let can_start = *left > 0
+                && admitted.is_ok()
                 && self.takes_writes_of(key, pages)
                 && self.admit_write(context, to, pages, self.is_needed(context, (key, unit), into)).is_ok()
                 && context.shared.pace.grant(context.now_ns, Work::Merge, bytes);
@@ -79,6 +87,25 @@ impl Primary {
             is_moving = true;
         }
         !is_moving
+    }
+
+    /// Checks the room of all members for a unit that may grow, because it arrives plain and hot. See `room`.
+    ///
+    /// # Errors
+    /// - `Busy`: a member has not reported recently, or must pack first.
+    /// - `StorageFull`: a member has too little room.
+    fn admit_merge(&mut self, context: &mut Context<'_>, key: BlockKey, is_cold: bool) -> Result<(), Code> {
+        let view = context.stores.view(self.replica.store);
+        if !is_cold && !view.may_be_packed(key.lineage) {
+            return Ok(());
+        }
+        let needed = if view.packs(key.lineage) && !is_cold { Room::Crowded } else { Room::Free };
+        let least = self.least_room(context).filter(|_| !self.waits_for_packing(context, key.lineage));
+        if least.ok_or(Code::Busy)? > needed {
+            context.note_waiting_merge(key.lineage);
+            return Err(Code::StorageFull);
+        }
+        Ok(())
     }
 
     /// A unit was read, to be moved to the layer `into`.

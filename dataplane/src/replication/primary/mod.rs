@@ -274,6 +274,7 @@ impl Primary {
                 } else if header.status.is_none() {
                     context.shared.full_stores.remove(&(from, member.store));
                 }
+                member.is_packing = header.flags & flags::PACKING != 0;
                 member.room = Some((context.now_ns, Room::from_flags(header.flags)));
             } else if header.status.is_none() {
                 self.on_learner_room(context, from, !is_full);

@@ -17,6 +17,7 @@
 //! - Only one of the two groups carries out requests for a block.
 //! - The new group accepts copies only from the present primary of this group.
 //! - The new group accepts a part only if all its members have recently reported enough room.
+//!   It accepts a new block only if they have packed enough of the earlier ones.
 //! - While a lineage moves, clients' zeroes leave the versions of units, so a block with data stays one.
 
 use std::collections::BTreeMap;
@@ -406,7 +407,7 @@ impl Primary {
         };
         // A full store needs the mark to get free space. So it may use the reserve: a group has few marks at once.
         let view = context.stores.view(self.replica.store);
-        if has_data && !view.has_room_for_copy(self.id, key, 0, CopyReserve::Least) {
+        if has_data && view.admit_copy(self.id, key, 0, CopyReserve::Least).is_err() {
             return self.fail_move(context, Code::StorageFull);
         }
         if !self.is_active() || !self.serves() || view.admit(0).is_err() {
@@ -496,6 +497,12 @@ impl Primary {
         if least.ok_or(Code::Busy)? > needed {
             return Err(Code::StorageFull);
         }
+        // Only the first part waits. So a block arrives whole, and clients do not wait behind its last changes.
+        if self.waits_for_packing(context, key.lineage)
+            && self.units_after(context, key, self.replica.last.seq) == 0
+        {
+            return Err(Code::Busy);
+        }
         match view.admit_write(self.id, key, pages) {
             // A full store gets free space only by such a move, so the move may use a part of the reserve.
             Err(StoreError::Full) if needed == Room::Scarce => Ok(()),
@@ -523,7 +530,7 @@ impl Primary {
                     durability,
                 );
             }
-            Some(_) => return self.sequence(context, Some(id), key, pages, data, false, durability),
+            Some(data) => return self.sequence_moved(context, Some(id), (key, pages), data, durability),
             None => {}
         }
         for layer in self.layers_of(context, key) {

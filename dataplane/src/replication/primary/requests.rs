@@ -372,11 +372,36 @@ impl Primary {
         durability: Durability,
     ) {
         let entry = self.next_entry(context, key, pages, data);
+        let is_stable = durability == Durability::EveryWrite || fua && !Mutation::FuaForgotten.is_on();
+        self.submit_write(context, request, entry, is_stable);
+    }
+
+    /// Like `sequence`, for whole units that a move or a merge brings. Stores pack them at once.
+    pub(super) fn sequence_moved(
+        &mut self,
+        context: &mut Context<'_>,
+        request: Option<RequestId>,
+        (key, pages): (BlockKey, PageRange),
+        data: PageData,
+        durability: Durability,
+    ) {
+        let is_packed = context.stores.view(self.replica.store).packs(key.lineage) && pages.is_whole_units();
+        let entry = self.next_entry(context, key, pages, Some(data));
+        let entry = if is_packed { entry.into_copy() } else { entry };
+        self.submit_write(context, request, entry, durability == Durability::EveryWrite);
+    }
+
+    fn submit_write(
+        &mut self,
+        context: &mut Context<'_>,
+        request: Option<RequestId>,
+        entry: Entry,
+        is_stable: bool,
+    ) {
         if context.shared.has_code(self.id) {
             self.note_replaced_stubs(context, &entry);
         }
         context.shared.counters.writes += 1;
-        let is_stable = durability == Durability::EveryWrite || fua && !Mutation::FuaForgotten.is_on();
         self.submit(context, request, entry, is_stable);
     }
 

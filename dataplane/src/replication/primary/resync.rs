@@ -141,7 +141,7 @@ impl Primary {
                 learner.to_push.front().copied()
         {
             let is_refused = in_new_block || is_new && learner.refused > REFUSED_MAX;
-            if is_refused && context.shared.push_window.is_full(learner.store) {
+            if is_refused && context.shared.push_window.is_full(learner.store, &learner.room) {
                 learner.to_push.pop_front();
                 learner.waits_for_room = true;
                 continue;
@@ -171,8 +171,8 @@ impl Primary {
         if context.now_ns < learner.resume_ns {
             return;
         }
-        if learner.waits_for_room && context.shared.push_window.is_full(learner.store) {
-            if context.shared.push_window.asks_for_room(learner.store, context.now_ns) {
+        if learner.waits_for_room && context.shared.push_window.is_full(learner.store, &learner.room) {
+            if learner.room.asks(context.now_ns) {
                 context.send(learner.node, frames::frame(Opcode::Peer, self.id, self.epoch));
             }
             return;
@@ -397,7 +397,24 @@ impl Primary {
             Some(Code::StorageFull) => {
                 learner.waits_for_room = true;
                 learner.refused += 1;
-                context.shared.push_window.on_room(learner.store, false, context.now_ns);
+                context.shared.push_window.on_full(learner.store, &mut learner.room, context.now_ns);
+            }
+            Some(Code::Busy) => {
+                // The learner packs each block once it has arrived, so the unit must not wait for the next pass.
+                if let Some(unit) = u8::try_from(header.offset as usize / UNIT_SIZE)
+                    .ok()
+                    .filter(|unit| usize::from(*unit) < UNITS_PER_BLOCK)
+                {
+                    let (key, is_new) = (header.key, true);
+                    learner.to_push.push_front(Difference {
+                        key,
+                        unit,
+                        is_new,
+                        in_new_block: false,
+                        is_cold: false,
+                    });
+                }
+                context.shared.push_window.on_refused(learner.store, context.now_ns);
             }
             Some(_) => context.shared.push_window.on_refused(learner.store, context.now_ns),
             None => context.shared.push_window.on_taken(learner.store),

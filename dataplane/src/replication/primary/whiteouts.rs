@@ -19,7 +19,7 @@ impl Primary {
         !self.held(context, key, PageRange::of_unit(unit)).contains(&true)
     }
 
-    /// Writes a unit that was read in one layer to another layer.
+    /// Writes a unit that was read in one layer to another layer. A copy upwards is for a client's write, and stays plain.
     pub(super) fn sequence_copy(
         &mut self,
         context: &mut Context<'_>,
@@ -32,8 +32,12 @@ impl Primary {
             let page = PageData { bytes: bytes.slice(0..PAGE_SIZE), checksums: checksums[..1].into() };
             return self.sequence_whiteout(context, None, (to, unit), page, Durability::OnFlush);
         }
-        let data = Some(PageData { bytes, checksums });
-        self.sequence(context, None, to, PageRange::of_unit(unit), data, false, Durability::OnFlush);
+        let (pages, data) = (PageRange::of_unit(unit), PageData { bytes, checksums });
+        if to.layer < from.layer {
+            self.sequence_moved(context, None, (to, pages), data, Durability::OnFlush);
+        } else {
+            self.sequence(context, None, to, pages, Some(data), false, Durability::OnFlush);
+        }
     }
 
     /// Makes a unit a whiteout. Only data gives a unit a version, so `page` is written and zeroed again.

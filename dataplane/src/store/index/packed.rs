@@ -81,6 +81,17 @@ impl Block {
         }
     }
 
+    /// Gives these units an age, unless they have changed since their last destage.
+    pub fn set_age(&mut self, units: u64, period: u8, age: u8) {
+        let (mut mask, chosen) = (self.mask, units & !self.changed);
+        for unit in &mut self.units {
+            if chosen >> mask.trailing_zeros() & 1 == 1 {
+                unit.written = period.wrapping_sub(age);
+            }
+            mask &= mask - 1;
+        }
+    }
+
     fn live_extents(&self) -> impl Iterator<Item = &PackedUnit> {
         let extents = self.packed.iter().flat_map(|packed| &packed.extents);
         extents.filter(|extent| self.unit(extent.unit).is_some_and(|unit| unit.packed != 0))

@@ -454,7 +454,7 @@ fn resync_can_use_all_capacity_that_placement_counts() {
         if (space.used_bytes + slot_bytes) * 100 > space.capacity_bytes * 97 {
             break;
         }
-        assert!(rig.store.has_room_for_copy(GROUP, key(count), 0, CopyReserve::Small), "{space:?}");
+        assert!(rig.store.admit_copy(GROUP, key(count), 0, CopyReserve::Small).is_ok(), "{space:?}");
         rig.write_through(GROUP, key(count), PageRange::new(0, 1), 7);
         count += 1;
     }

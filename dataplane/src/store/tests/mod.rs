@@ -4,6 +4,7 @@
 //! `STORE_SEED=n cargo test -p xsan-dataplane --lib store` runs only seed n.
 //! `STORE_SEED=m..n` runs the seeds from m up to, but not including, n.
 
+mod arrivals;
 mod basics;
 mod cold;
 mod copies;

@@ -102,7 +102,8 @@ impl KeeperPlanner {
                 let is_stuck = has_stalled || input.is_gone(keeper.node);
                 let is_needless =
                     now.since(fill.began) >= NEEDLESS_AFTER && moves::is_needless(layout, group, position);
-                let is_too_large = overflows(layout, group, position, store);
+                let is_too_large = overflows(layout, group, position, store)
+                    || fits_elsewhere(layout, group, position, store);
                 let one = &mut group.all[position];
                 let is_only_copy = !one.answers && 2 * fill.bytes.unwrap_or(one.bytes) > one.bytes;
                 one.is_parked = is_only_copy && is_stuck;
@@ -163,9 +164,9 @@ impl KeeperPlanner {
             let able = || (0..layout.stores.len()).filter(is_able);
             let has_most = |store| group.has_most(layout, position, store);
             let has_room = |store: &usize| {
-                let percent = if has_most(*store) { RETURN_PERCENT } else { layout.fill_limit_percent };
                 let missing = group.missing(layout, position, *store);
-                missing == 0 || layout.has_room(*store, missing, percent)
+                !group.is_stopped(layout, position, *store)
+                    && (missing == 0 || layout.has_room(*store, missing, layout.fill_limit_percent))
             };
             let best = able().filter(has_room).min_by_key(|&store| {
                 (
@@ -194,6 +195,19 @@ fn overflows(layout: &Layout<'_>, group: &Positions<'_>, position: usize, store:
     layout.stores[store].is_known
         && group.missing(layout, position, store) > 0
         && layout.excess(store, percent) > 0
+}
+
+/// Whether the store has stopped a fill for lack of room, and another one can take all of it.
+fn fits_elsewhere(layout: &Layout<'_>, group: &Positions<'_>, position: usize, store: usize) -> bool {
+    // Copies of packed fragments may be larger than their source.
+    let bytes = group.all[position].bytes.max(group.held(layout, position, store) + 1);
+    let takes = |other: usize| {
+        layout.stores[other].access == Access::Open
+            && group.may_keep(layout, position, other)
+            && layout.has_room(other, bytes, layout.fill_limit_percent)
+    };
+    group.is_stopped(layout, position, store)
+        && (0..layout.stores.len()).filter(|other| *other != store).any(takes)
 }
 
 /// Returns the changes that can begin now. The first groups get the fills that their stores have left.

@@ -130,6 +130,8 @@ pub struct Group {
     pub cools: bool,
     /// Bytes of a complete replica; `None` if no node with one has reported.
     pub bytes: Option<u64>,
+    /// A copy that its store stopped had almost this many bytes, so `bytes` is not less.
+    pub stopped_bytes: u64,
     pub places: Vec<Place>,
     /// The number of acting members, at any place.
     pub acting: usize,
@@ -147,7 +149,7 @@ impl Group {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Urgency {
     New,
-    /// The store has most of the group already.
+    /// The group lacks a replica, and the store has most of it already.
     Return,
     /// The group has too few members for I/O. Clients cannot even trim, so the copy may use all space.
     Stopped,
@@ -236,6 +238,17 @@ impl<'a> Layout<'a> {
         self.usage.replicas.get(&(id, node, store)).copied().unwrap_or(0)
     }
 
+    /// Whether `store` has stopped the copy of a group or of its fragments, for lack of room.
+    pub fn has_stopped(&self, id: GroupId, store: usize) -> bool {
+        let Replica { node, store } = self.stores[store].replica;
+        self.usage.waiting.contains(&(id, node, store))
+    }
+
+    /// Whether the replica at this place is a copy that waits for room.
+    pub fn waits(&self, group: &Group, place: &Place) -> bool {
+        place.state == ReplicaState::Learner && self.has_stopped(group.id, place.store)
+    }
+
     /// Bytes of the group that `store` lacks.
     pub fn missing(&self, group: &Group, store: usize) -> u64 {
         group.bytes.unwrap_or(0).saturating_sub(self.held(group, store))
@@ -315,8 +328,8 @@ impl<'a> Layout<'a> {
     pub fn urgency(&self, group: &Group, store: usize) -> Urgency {
         match self.has_most(group, store) {
             _ if group.acting < group.min_replicas => Urgency::Stopped,
-            true => Urgency::Return,
-            false => Urgency::New,
+            true if group.acting < group.replica_count => Urgency::Return,
+            _ => Urgency::New,
         }
     }
 
@@ -333,7 +346,8 @@ impl<'a> Layout<'a> {
             Urgency::Return => RETURN_PERCENT,
             Urgency::Stopped => 100,
         };
-        let has_space = missing == 0 || self.has_room(store, missing, percent);
+        let has_space =
+            !self.has_stopped(group.id, store) && (missing == 0 || self.has_room(store, missing, percent));
         let has_row = group.home.is_none() || self.stores[store].home_groups() < STORE_HOME_GROUPS_MAX;
         self.may_hold(group, store) && has_row && (has_space || Mutation::TargetSpaceIgnored.is_on())
     }
@@ -418,7 +432,7 @@ fn fraction(load: u64, capacity: u64) -> u64 {
 
 /// A store that has most of a group may take the rest of it up to this fill.
 /// Only recent writes are missing there, and a new replica elsewhere would take more space.
-/// At 97.5 % the data process stops taking copies.
+/// At 97.5 % the data process stops taking such copies.
 pub const RETURN_PERCENT: u64 = 97;
 
 /// Returns the fill up to which a store takes replicas because it is their home, and up to which it keeps them.

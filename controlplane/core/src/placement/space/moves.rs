@@ -67,17 +67,22 @@ pub fn balance(layout: &mut Layout<'_>, is_balancing: bool, keepers_move: bool) 
 /// Whether the group has all its replicas, and a learner that replaces one of them.
 fn is_moving(layout: &Layout<'_>, group: &Group) -> bool {
     let learns = |place: &Place| {
-        place.state == ReplicaState::Learner && layout.stores[place.store].access != Access::Closed
+        place.state == ReplicaState::Learner
+            && layout.stores[place.store].access != Access::Closed
+            && !layout.waits(group, place)
     };
     group.acting >= group.replica_count && group.places.iter().any(learns)
 }
 
 /// Whether the space of every store is known, and no replica is missing that could be placed.
 pub fn is_healthy(layout: &Layout<'_>) -> bool {
-    let acts = |place: &Place| {
-        place.state == ReplicaState::Acting || layout.stores[place.store].access == Access::Closed
+    let rests = |group: &Group, place: &Place| {
+        place.state == ReplicaState::Acting
+            || layout.stores[place.store].access == Access::Closed
+            || layout.waits(group, place)
     };
-    let is_whole = |group: &Group| group.places.iter().all(acts) || is_moving(layout, group);
+    let is_whole =
+        |group: &Group| group.places.iter().all(|place| rests(group, place)) || is_moving(layout, group);
     layout.stores.iter().all(|store| store.is_known && store.access != Access::Down)
         && layout.groups.iter().all(is_whole)
 }

@@ -228,6 +228,24 @@ fn a_copy_that_cannot_finish_is_abandoned_and_freed() {
     assert_eq!(fleet.copies(), copies, "no copy starts again while nothing changes");
 }
 
+/// By the reports, the copies fit. Only their store knows that they do not.
+#[test]
+fn copies_that_wait_for_room_stay_until_another_store_has_some() {
+    let mut fleet = Fleet::new(FeatureLevel::GUARDS, 3, 3);
+    fleet.fill(40);
+    fleet.pass(SOON);
+    fleet.copies_stop_at.insert(NodeId(3), CAPACITY / 5);
+    fleet.wipe(NodeId(3));
+    fleet.pass(MINUTE);
+    let (waiting, copies) = (fleet.learners(), fleet.copies());
+    assert!(waiting > 0 && waiting == fleet.degraded());
+    fleet.pass(MINUTE);
+    assert_eq!((fleet.learners(), fleet.copies()), (waiting, copies), "no copy starts again");
+    fleet.join(CAPACITY, "");
+    fleet.pass(MINUTE);
+    assert_eq!(fleet.degraded(), 0);
+}
+
 #[test]
 fn a_removal_waits_for_room_and_then_continues() {
     let mut fleet = Fleet::new(FeatureLevel::SPACE, 4, 3);

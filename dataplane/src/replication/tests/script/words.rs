@@ -129,7 +129,12 @@ impl<'a> Words<'a> {
                 let data = self.named("fill").map(|letter| pages_of(letter, PageRange::of_unit(unit)));
                 frames::push(group_id(), epoch, self.key(), unit, meta, data)
             }
-            "pushed" => numbered(Opcode::PushReply, answered(Opcode::Push).request_id),
+            "pushed" => {
+                let push = answered(Opcode::Push);
+                let mut frame = numbered(Opcode::PushReply, push.request_id);
+                (frame.header.key, frame.header.offset) = (push.key, push.offset);
+                frame
+            }
             "fetch-pages" => {
                 let mut frame = numbered(Opcode::FetchPages, 1);
                 let pages = self.pages();

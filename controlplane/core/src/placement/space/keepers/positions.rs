@@ -133,6 +133,11 @@ impl<'a> Positions<'a> {
         self.all[position].bytes.saturating_sub(self.held(layout, position, store))
     }
 
+    /// Whether `store` has stopped the fill of the position, for lack of room.
+    pub fn is_stopped(&self, layout: &Layout<'_>, position: usize, store: usize) -> bool {
+        layout.has_stopped(self.all[position].id, store)
+    }
+
     /// Bytes that the incoming keepers lack.
     pub fn waiting_bytes(&self, layout: &Layout<'_>) -> u64 {
         let missing = |position: usize| Some(self.missing(layout, position, self.all[position].incoming?));

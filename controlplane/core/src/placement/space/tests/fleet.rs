@@ -51,6 +51,10 @@ pub struct Fleet {
     copied_bytes: u64,
     /// Bytes that each copy advances in a step.
     pub copy_bytes: u64,
+    /// Stores that stop copies at this many bytes, as if these were larger than their source.
+    pub copies_stop_at: BTreeMap<NodeId, u64>,
+    /// The copies that were stopped in the last step.
+    waiting: BTreeSet<Place>,
     /// Nodes that send no reports of their space.
     pub silent: BTreeSet<NodeId>,
     /// Nodes that are far slower than their peers.
@@ -86,6 +90,8 @@ impl Fleet {
             copied: BTreeMap::new(),
             copied_bytes: 0,
             copy_bytes: MIB,
+            copies_stop_at: BTreeMap::new(),
+            waiting: BTreeSet::new(),
             silent: BTreeSet::new(),
             slow: BTreeSet::new(),
             acting_min: usize::MAX,
@@ -319,6 +325,7 @@ impl Fleet {
     /// Advances copies to learners while their stores have room. Returns the proposals of the primaries.
     fn copy(&mut self) -> Vec<Proposal> {
         let mut proposals = Vec::new();
+        self.waiting.clear();
         let groups: Vec<Group> = self.state.groups().map(|(_, group)| group.clone()).collect();
         for group in groups {
             let propose = |node, change| Proposal { group: group.id, epoch: group.epoch, node, change };
@@ -329,7 +336,10 @@ impl Fleet {
             let bytes = self.bytes.get(&group.id).copied().unwrap_or(0);
             for learner in group.learners().filter(|learner| !self.stopped.contains(&learner.node)) {
                 let store = (learner.node, learner.store);
-                let room = (self.stores[&store] / 1000 * COPY_PERMILLE).saturating_sub(self.used(store));
+                let stop = self.copies_stop_at.get(&learner.node).copied();
+                let room = stop
+                    .unwrap_or(self.stores[&store] / 1000 * COPY_PERMILLE)
+                    .saturating_sub(self.used(store));
                 let held = self
                     .held
                     .get_mut(&(group.id, learner.node, learner.store))
@@ -339,6 +349,8 @@ impl Fleet {
                 self.copied_bytes += more;
                 if *held >= bytes {
                     proposals.push(propose(learner.node, ProposedChange::Promote));
+                } else if stop.is_some() && room == 0 {
+                    self.waiting.insert((group.id, learner.node, learner.store));
                 }
             }
         }
@@ -368,7 +380,11 @@ impl Fleet {
         let reports = |node: &NodeId| !self.stopped.contains(node) && !self.silent.contains(node);
         let stores = self.up_stores().filter(|((node, _), _)| reports(node)).map(space).collect();
         let up = self.held.iter().chain(&self.fragments.held).filter(|((_, node, _), _)| reports(node));
-        Usage { stores, replicas: up.map(|(place, bytes)| (*place, *bytes)).collect() }
+        Usage {
+            stores,
+            replicas: up.map(|(place, bytes)| (*place, *bytes)).collect(),
+            waiting: self.waiting.union(&self.fragments.waiting).copied().collect(),
+        }
     }
 
     /// The fill of each store whose node is up, in percent, rounded up.

@@ -164,6 +164,20 @@ fn fills_are_cancelled_when_their_stores_become_too_full() {
 }
 
 #[test]
+fn fills_that_wait_for_room_stay_until_another_store_has_some() {
+    let mut fleet = stuck_fleet();
+    fleet.stop_fills();
+    fleet.pass(SOON);
+    assert_eq!((fleet.fragments.fills, fleet.incoming()), (48, 48));
+    fleet.join(CAPACITY, "");
+    fleet.pass(SOON);
+    assert!(fleet.keepers().filter(|keeper| keeper.is_incoming).all(|keeper| keeper.node == NodeId(5)));
+    fleet.fragments.are_stuck = false;
+    fleet.pass(SOON);
+    assert_eq!(fleet.keepers_on(4), 0);
+}
+
+#[test]
 fn fills_are_cancelled_when_the_old_keeper_returns() {
     let mut fleet = stuck_fleet();
     fleet.start(NodeId(4));

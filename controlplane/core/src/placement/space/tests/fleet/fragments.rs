@@ -1,6 +1,6 @@
 //! The keepers of a fleet. Primaries fill them with bytes, and propose the switch.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_protocol::cold::{FragmentGroup, Keeper};
 use xsan_protocol::feature::FeatureLevel;
@@ -21,6 +21,8 @@ pub struct Fragments {
     pub fills: usize,
     /// Whether fills make no progress.
     pub are_stuck: bool,
+    /// The fills that their stores have stopped for lack of room.
+    pub(super) waiting: BTreeSet<Place>,
 }
 
 impl Fragments {
@@ -96,6 +98,14 @@ impl Fleet {
                 || keepers().any(|one| one.store == *store)
                 || keepers().all(|one| one.is_incoming)
         });
+    }
+
+    /// The stores report that all present fills wait for room.
+    pub fn stop_fills(&mut self) {
+        for (pool, group) in self.state.groups() {
+            let incoming = group.keepers.iter().filter(|keeper| keeper.is_incoming);
+            self.fragments.waiting.extend(incoming.map(|keeper| place(pool, group, keeper)));
+        }
     }
 
     pub fn keepers(&self) -> impl Iterator<Item = &Keeper> {
