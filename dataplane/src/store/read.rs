@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use xsan_protocol::checksum::ZERO_PAGE;
-use xsan_protocol::cold::Stub;
+use xsan_protocol::cold::{FragmentGroup, Stub};
 use xsan_protocol::ids::{BlockKey, GroupId, VolumeHandle};
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::policy::{Compression, Priority};
@@ -471,7 +471,10 @@ impl Store {
             Ok(ReadPages { buffer, checksums: expected })
         } else {
             reading.damaged.sort_unstable();
-            if !matches!(reading.reader, Reader::Load { .. }) {
+            // The audit that repairs a fragment reads it again, and that read counts.
+            let is_counted_later =
+                matches!(reading.reader, Reader::Packer) && FragmentGroup::of(reading.group).is_some();
+            if !matches!(reading.reader, Reader::Load { .. }) && !is_counted_later {
                 self.counters.checksum_errors += reading.damaged.len() as u64;
             }
             Err(ReadError::Damaged { buffer, damaged: std::mem::take(&mut reading.damaged), expected })

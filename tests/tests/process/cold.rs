@@ -283,8 +283,9 @@ fn a_full_cold_tier_repairs_its_packed_fragments() -> Result<()> {
     })?;
     filled(&cluster, "filler", "tiered", (tier_bytes(&status, "hdd").1 as usize / 2).next_multiple_of(MIB))?;
     cluster.wait_finding("STORE_FULL", "", true)?;
-    let mut damage = || -> Result<()> {
-        ensure!(rot::overwrite(Path::new(&victim), |page| packed.contains(page), &mut random)? > 100);
+    let mut damage = |pages: &HashSet<Vec<u8>>| -> Result<()> {
+        let count = rot::overwrite(Path::new(&victim), |page| pages.contains(page), &mut random)?;
+        ensure!(count > pages.len() / 2, "{count} of {} pages are damaged", pages.len());
         cluster.scrub_deeply().map(drop)
     };
     let wait_repaired = || {
@@ -295,13 +296,13 @@ fn a_full_cold_tier_repairs_its_packed_fragments() -> Result<()> {
         })
     };
     // The plain repairs are larger than the free space, so they fit only because they are packed as they arrive.
-    damage()?;
+    damage(&packed_pages(&victim, &bytes[..BLOCK])?)?;
     wait_repaired()?;
     cluster.wait_finding("SPACE_MISSING", "cold data stays", true)?;
 
     // Without a codec, the repairs need more room than there is. They must go on without another scrub.
     cluster.run("policy set tiered --compression none")?;
-    damage()?;
+    damage(&packed)?;
     cluster.wait_finding("SCRUB_UNREPAIRED", "", true)?;
     cluster.run("volume delete filler --yes")?;
     wait_repaired()?;
