@@ -105,6 +105,7 @@ impl Follower {
         self.is_awaited = group.acting().count() < usize::from(min_replicas);
         let pool = context.shared.lineages.map().pools.get(&group.id.pool());
         self.is_degraded = pool.is_some_and(|pool| group.acting().count() < usize::from(pool.replica_count));
+        context.forget_waiting_copy(self.replica.store, self.id);
         self.leader = group.primary;
         (self.is_damaged, self.read_grant) = (member.is_some_and(|member| member.damaged), None);
         self.role = match member {

@@ -88,9 +88,15 @@ impl Context<'_> {
 
     /// Notes that a copy waits, if its store lacks the room for longer than a moment.
     pub fn note_waiting_copy(&mut self, store: StoreId, group: GroupId, reserve: CopyReserve) {
-        if self.stores.view(store).admit_copies(reserve) == Err(StoreError::Full) {
+        let has_limit = self.shared.fill_limit().is_some();
+        if has_limit && self.stores.view(store).admit_copies(reserve) == Err(StoreError::Full) {
             self.shared.waits.copies.insert((store, group), (reserve, self.now_ns + COPY_WAITS_NS));
         }
+    }
+
+    /// The copy may have another reserve now. Its next refusal notes it again.
+    pub fn forget_waiting_copy(&mut self, store: StoreId, group: GroupId) {
+        self.shared.waits.copies.remove(&(store, group));
     }
 
     pub fn note_waiting_merge(&mut self, lineage: Lineage) {

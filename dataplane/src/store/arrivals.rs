@@ -94,6 +94,13 @@ impl Arrivals {
         self.blocks.push_back(Arrival { group, key, units, at_ns: now_ns, cycle: None });
     }
 
+    /// Gives up the blocks that have waited long for format 3.
+    pub fn forget_old(&mut self, now_ns: u64) {
+        while let Some(old) = self.blocks.pop_front_if(|first| now_ns >= first.at_ns + WAIT_NS_MAX) {
+            self.unit_count -= old.units.count_ones();
+        }
+    }
+
     /// The packer had no room for these units of the block that it has just taken. They are next.
     pub fn put_back(&mut self, arrival: Arrival) {
         if arrival.units != 0 {

@@ -205,7 +205,11 @@ impl Store {
 
     /// Examines the blocks with copied units that are ready, until one has work.
     fn examine_arrivals(&mut self) -> Option<Job> {
-        if !self.is_extended || self.packer.written.len() >= WRITTEN_MAX {
+        if !self.is_extended {
+            self.packer.arrivals.forget_old(self.now_ns);
+            return None;
+        }
+        if self.packer.written.len() >= WRITTEN_MAX {
             return None;
         }
         for _ in 0..VISITS_MAX {
@@ -214,9 +218,11 @@ impl Store {
             let (Some(id), period) = (self.index.id_of(group, key), self.period() as u8) else { continue };
             self.index.block_mut(id).set_age(units, period, PERIODS + 1);
             let Some(job) = self.examine(id) else { continue };
-            // A job takes the first units if it lacks the room for all.
+            // A job takes the first units if it lacks the room for all. The rest returns only if it has shrunk.
             arrival.units &= u64::MAX.unbounded_shl(u64::BITS - job.unread.leading_zeros());
-            self.packer.arrivals.put_back(arrival);
+            if job.unread & units != 0 {
+                self.packer.arrivals.put_back(arrival);
+            }
             return Some(Job { copied: (job.unread & units).count_ones(), ..job });
         }
         None

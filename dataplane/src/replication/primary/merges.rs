@@ -96,7 +96,7 @@ impl Primary {
     /// - `StorageFull`: a member has too little room.
     fn admit_merge(&mut self, context: &mut Context<'_>, key: BlockKey, is_cold: bool) -> Result<(), Code> {
         let view = context.stores.view(self.replica.store);
-        if !is_cold && !view.may_be_packed(key.lineage) {
+        if context.shared.fill_limit().is_none() || !is_cold && !view.may_be_packed(key.lineage) {
             return Ok(());
         }
         let needed = if view.packs(key.lineage) && !is_cold { Room::Crowded } else { Room::Free };

@@ -8,6 +8,7 @@
 //! - A read returns only acknowledged content. A client reads the same content again after a failover.
 
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BlockKey, FencingToken, NodeId, Seq, Version, VolumeHandle};
 use xsan_protocol::limits::{GROUP_WRITES_MAX, PAGES_PER_WRITE_MAX};
 use xsan_protocol::map::Durability;
@@ -385,7 +386,9 @@ impl Primary {
         data: PageData,
         durability: Durability,
     ) {
-        let is_packed = context.stores.view(self.replica.store).packs(key.lineage) && pages.is_whole_units();
+        let is_packed = context.shared.lineages.map().feature_level >= FeatureLevel::GUARDS
+            && context.stores.view(self.replica.store).packs(key.lineage)
+            && pages.is_whole_units();
         let entry = self.next_entry(context, key, pages, Some(data));
         let entry = if is_packed { entry.into_copy() } else { entry };
         self.submit_write(context, request, entry, durability == Durability::EveryWrite);

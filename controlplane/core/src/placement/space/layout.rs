@@ -244,9 +244,14 @@ impl<'a> Layout<'a> {
         self.usage.waiting.contains(&(id, node, store))
     }
 
+    /// Like `has_stopped`. The report does not count for a group without I/O, whose copy may use all space.
+    fn refuses(&self, group: &Group, store: usize) -> bool {
+        group.acting >= group.min_replicas && self.has_stopped(group.id, store)
+    }
+
     /// Whether the replica at this place is a copy that waits for room.
     pub fn waits(&self, group: &Group, place: &Place) -> bool {
-        place.state == ReplicaState::Learner && self.has_stopped(group.id, place.store)
+        place.state == ReplicaState::Learner && self.refuses(group, place.store)
     }
 
     /// Bytes of the group that `store` lacks.
@@ -347,7 +352,7 @@ impl<'a> Layout<'a> {
             Urgency::Stopped => 100,
         };
         let has_space =
-            !self.has_stopped(group.id, store) && (missing == 0 || self.has_room(store, missing, percent));
+            !self.refuses(group, store) && (missing == 0 || self.has_room(store, missing, percent));
         let has_row = group.home.is_none() || self.stores[store].home_groups() < STORE_HOME_GROUPS_MAX;
         self.may_hold(group, store) && has_row && (has_space || Mutation::TargetSpaceIgnored.is_on())
     }
