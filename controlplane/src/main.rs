@@ -78,9 +78,12 @@ fn main() -> ExitCode {
     let result =
         runtime.map_err(Failure::from).and_then(|runtime| match (&arguments.restore, arguments.recover) {
             (Some(file), _) => Ok(recovery::restore::run(config, file, arguments.yes)?),
-            (_, true) => {
-                Ok(runtime.block_on(recovery::run(config, arguments.join_address, arguments.yes))?)
-            }
+            (_, true) => Ok(runtime.block_on(recovery::run(
+                config,
+                arguments.join_address,
+                arguments.peers,
+                arguments.yes,
+            ))?),
             (_, false) => run(&runtime, Settings { peers: arguments.peers, ..Settings::new(config) }),
         });
     match result {

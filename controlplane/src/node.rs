@@ -49,6 +49,7 @@ use crate::heartbeat::Heartbeats;
 use crate::link;
 use crate::link::server::{LinkServer, bind};
 use crate::membership::address::{AddressError, OwnAddress};
+use crate::membership::split::Split;
 use crate::observe::Context;
 use crate::observe::history::History;
 use crate::observe::tasks::Progress;
@@ -57,6 +58,7 @@ use crate::raft::channels::{Channels, ClusterCheck, MESSAGE_BYTES_MAX};
 use crate::raft::encoding::RecordError;
 use crate::raft::handle::{ProposeError, RaftHandle, StartError};
 use crate::raft::log_store::{LogStore, RaftIdentity};
+use crate::raft::offline;
 use crate::raft::rollback::{Evidence, OwnRecord};
 use crate::raft::service::Receiver;
 use crate::raft::state_machine::StateMachine;
@@ -130,6 +132,17 @@ impl Settings {
 
     fn own_address(&self, channels: &Channels) -> OwnAddress {
         OwnAddress { node: NodeId(self.identity.node), address: self.address(), channels: channels.clone() }
+    }
+
+    fn split(&self, context: &Context) -> Split {
+        Split {
+            cluster: self.cluster.clone(),
+            name: self.name.clone(),
+            address: self.address(),
+            handle: context.handle.clone(),
+            problems: context.problems.clone(),
+            met_at: Arc::default(),
+        }
     }
 
     /// The directory with the state of the control process.
@@ -277,6 +290,10 @@ impl ControlNode {
         let sockets = bind_sockets(settings, raft_runtime).await?;
         let identity = identify(settings, &store)?;
         let node = NodeId(identity.node);
+        let left_behind = offline::former_addresses(&store).map_err(|source| NodeError::Storage {
+            path: settings.control_dir().join("raft.redb"),
+            source,
+        })?;
         if settings.established {
             check_directory(settings, record, &machine, &guard.trust).await?;
         }
@@ -314,8 +331,10 @@ impl ControlNode {
             runtime: Handle::current(),
         };
         let (stop, stopped) = oneshot::channel();
-        serve(settings, raft_runtime, sockets.tcp, &context, stopped);
+        let split = settings.split(&context);
+        serve(settings, raft_runtime, sockets.tcp, &context, split.clone(), stopped);
         let mut tasks = JoinSet::new();
+        tasks.spawn(split.watch([left_behind, settings.peers.clone()].concat()));
         let heartbeats = Heartbeats {
             socket: Arc::new(sockets.udp),
             cluster: settings.cluster.digest(),
@@ -481,11 +500,12 @@ fn serve(
     raft_runtime: &Handle,
     listener: TcpListener,
     context: &Context,
+    split: Split,
     stopped: oneshot::Receiver<()>,
 ) {
     let receiver = Receiver { handle: context.handle.clone() };
     let (address, founding) = (settings.own_address(&context.channels), settings.cluster.founding);
-    let internal = RaftServer::new(Internal { context: context.clone(), receiver, address, founding })
+    let internal = RaftServer::new(Internal { context: context.clone(), receiver, address, split, founding })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let server = Server::builder()

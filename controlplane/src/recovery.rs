@@ -30,6 +30,7 @@ use xsan_protocol::ids::NodeId;
 use xsan_protocol::proto::RejoinRequest;
 use xsan_protocol::proto::raft_client::RaftClient;
 
+use crate::membership::split;
 use crate::node::{NodeError, Settings, identify, open_stores, open_trust};
 use crate::observe::plans::volumes_of;
 use crate::raft::channels::{Channels, is_from_other_cluster};
@@ -71,7 +72,7 @@ pub enum RecoveryError {
     #[error("file {path}: {problem}")]
     Backup { path: PathBuf, problem: String },
     #[error(
-        "node {name} lacks its stores on {devices}; name those devices in its configuration file, with --config"
+        "node {name} lacks its stores on {devices}; name those devices in its configuration file, with --config, also one that has failed"
     )]
     DevicesMissing { name: String, devices: String },
     #[error("file {path}: is older than the devices: {change}; restore all nodes from a newer backup")]
@@ -105,9 +106,10 @@ impl RecoveryError {
 pub async fn run(
     mut config: NodeConfig,
     join_address: Option<SocketAddr>,
+    peers: Vec<String>,
     yes: bool,
 ) -> Result<(), RecoveryError> {
-    let mut settings = Settings::new(config.clone());
+    let mut settings = Settings { peers, ..Settings::new(config.clone()) };
     if !settings.established {
         return Err(RecoveryError::NoState { name: settings.name });
     }
@@ -138,7 +140,7 @@ pub async fn run(
         }
         let founding = ask(settings.cluster.founding).await?;
         if founding != settings.cluster.founding {
-            offline::leave(&store, &settings.cluster).map_err(failed)?;
+            offline::leave(&store, &settings.cluster, &replayed.state).map_err(failed)?;
             renumber(founding)?;
         }
         return Ok(());
@@ -150,7 +152,7 @@ pub async fn run(
     let Replayed { state, end, .. } = &replayed;
     let address = settings.address();
     rivals::announce(address).map_err(|source| NodeError::Address { address, source })?;
-    let answering = check_others(own, &replayed, &channels).await;
+    let answering = check_others(&settings, &replayed, &channels).await;
     if is_repeated && matches!(answering, Err(RecoveryError::HasMajority { .. })) {
         renumber(settings.cluster.founding)?;
     }
@@ -160,8 +162,8 @@ pub async fn run(
         return Err(RecoveryError::NotConfirmed);
     }
     tokio::time::sleep(rivals::LOOK_AGAIN_AFTER).await;
-    check_others(own, &replayed, &channels).await?;
-    offline::leave(&store, &settings.cluster).map_err(failed)?;
+    check_others(&settings, &replayed, &channels).await?;
+    offline::leave(&store, &settings.cluster, state).map_err(failed)?;
     let clusters = vec![settings.cluster.digest(), renumber(random::number())?];
     let nodes = state.map().nodes.keys().map(|node| node.0).collect();
     let commands = vec![
@@ -176,15 +178,23 @@ pub async fn run(
 
 /// Refuses a recovery that is not needed, or that another node should make. Returns the nodes that answer.
 async fn check_others(
-    own: NodeId,
+    settings: &Settings,
     replayed: &Replayed,
     channels: &Channels,
 ) -> Result<BTreeSet<NodeId>, RecoveryError> {
-    let state = &replayed.state;
+    let (own, state) = (NodeId(settings.identity.node), &replayed.state);
     if let Some(rival) = rivals::find(state.map().nodes.values().filter(|node| node.id != own)).await {
         return Err(RecoveryError::Rival { name: rival.name.clone() });
     }
-    let answers = ask_members(own, state, channels, ASK_WAIT).await;
+    // This also finds a recovered node that has removed the key of this one, or that is at an address of `--peers`.
+    let ancestry = split::ancestry(&settings.cluster, state, &settings.name, settings.address());
+    let others = state.map().nodes.values().filter(|node| node.id != own);
+    let addresses = others.map(|node| node.control_address().to_string()).chain(settings.peers.clone());
+    let (split, answers) =
+        tokio::join!(split::find(&ancestry, addresses), ask_members(own, state, channels, ASK_WAIT));
+    if let Some(recovered) = split.into_iter().find(|other| other.former.contains(&ancestry.cluster)) {
+        return Err(RecoveryError::Recovered { name: recovered.node });
+    }
     if let Some((node, _)) = answers.iter().find(|(_, answer)| answer.as_ref().is_err_and(is_fenced)) {
         return Err(RecoveryError::Recovered { name: state.node_name(*node) });
     }

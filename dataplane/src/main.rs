@@ -34,8 +34,8 @@ struct Arguments {
     #[arg(long, requires = "examine")]
     running: bool,
     /// For xsan-node --restore: only list the content of the stores, in a file of the data directory.
-    #[arg(long)]
-    inventory: bool,
+    #[arg(long, value_name = "BACKUP")]
+    inventory: Option<PathBuf>,
 }
 
 fn examine(arguments: &Arguments) -> ExitCode {
@@ -70,8 +70,8 @@ fn main() -> ExitCode {
         Err(error) => return exit::daemon_fails(error.code(), &error),
     };
     open_files::raise_limit();
-    if arguments.inventory {
-        return inventory::write(&config)
+    if let Some(backup) = &arguments.inventory {
+        return inventory::write(&config, backup)
             .map_or_else(|error| exit::daemon_fails(error.code(), &error), |()| ExitCode::SUCCESS);
     }
     // A broken invariant ends the process in every build profile. The other replicas continue.

@@ -62,7 +62,7 @@ pub struct Args {
     pub recover: bool,
     /// Make a new data directory from a file of xsan-cli cluster backup, because all nodes have lost theirs.
     ///
-    /// It needs --node-id, and the node's devices in the configuration file. It asks first.
+    /// It needs --node-id, and the node's devices in the configuration file, also failed ones. It asks first.
     /// The cluster serves when all its nodes are restored from the same file.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["init_cluster", "join_cluster", "force_format"])]
     pub restore: Option<PathBuf>,
@@ -121,9 +121,14 @@ pub struct Args {
     pub config: Option<PathBuf>,
     /// Format this device at this start. All data on it is LOST, even a store of this cluster.
     ///
-    /// Without this option, the node formats only empty devices.
+    /// Without this option, the node formats only empty devices that are new in its configuration.
+    /// It acts once: later starts that repeat it format nothing.
     /// For a store with a cache device, name both devices, except one that is empty.
     /// The option may be repeated.
     #[arg(long, value_name = "PATH")]
     pub force_format: Vec<PathBuf>,
+    /// With --force-format: also format this store, although that option has named its device before.
+    /// xsan-cli node info shows the id. The option may be repeated
+    #[arg(long, value_name = "ID", requires = "force_format", value_parser = |id: &str| u64::from_str_radix(id, 16))]
+    pub give_up_store: Vec<u64>,
 }

@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use xsan_nodekit::config::NodeConfig;
+use xsan_nodekit::config::{Identities, NodeConfig};
 use xsan_nodekit::size::Amount;
 use xsan_nodekit::space;
 
@@ -58,9 +58,10 @@ impl DataDir {
     fn space_needed(&self, config: &NodeConfig) -> u64 {
         let mut needed = if config.established { 0 } else { STATE_BYTES_MIN };
         if config.storage.devices.is_empty() {
-            let missing = (0..config.dataplane.stores)
-                .filter(|store| !self.path.join(format!("data/store-{store}.img")).exists())
-                .count() as u64;
+            // A missing file that had a store is not created again.
+            let identities = Identities::load(&self.path).ok().flatten().unwrap_or_default();
+            let is_new = |file: &&PathBuf| !file.exists() && identities.at(file).is_none();
+            let missing = config.store_files().iter().filter(is_new).count() as u64;
             needed += missing * config.dataplane.file_size;
         }
         needed

@@ -5,6 +5,7 @@
 //! - `peers` lets new nodes start in any order, and keeps a founder from founding twice.
 //! - `discovery` announces the node, and finds a member for a join without an address.
 //! - `recover` lets xsan-control prepare the data directory after the loss of the majority, or of all data directories.
+//! - `identities` prepares the file by which the data process recognises its disks.
 //! - `supervise` runs xsan-control and xsan-data, and xsan-meta once the cluster has objects.
 //! - `sockets` keeps the NBD sockets open while the data process restarts.
 //! - `ready` detects when the node serves, and `notify` reports that to systemd. `probes` answers over HTTP.
@@ -30,6 +31,7 @@ mod data_dir;
 mod discovery;
 mod entry;
 mod error;
+mod identities;
 mod peers;
 mod ports;
 mod prepare;
@@ -107,16 +109,22 @@ async fn run(args: &Args) -> Result<(), NodeError> {
     let mut config = prepared.config;
     if args.recover {
         config = tokio::select! {
-            recovered = recover::run(&control.path, &config, args) => recovered?,
+            recovered = recover::run(&control.path, &config, args, &peers) => recovered?,
             () = signals.stop() => return Ok(()),
         };
     }
-    if let Some(file) = args.restore.as_ref().filter(|_| !recover::has_log(&config.cluster.data_dir)) {
-        tokio::select! {
-            restored = recover::restore([&control.path, &data.path], &config, file, args.yes) => restored?,
-            () = signals.stop() => return Ok(()),
+    let backup = args.restore.as_ref().filter(|_| !recover::has_log(&config.cluster.data_dir));
+    if let Some(file) = backup {
+        let restored = tokio::select! {
+            restored = recover::restore([&control.path, &data.path], &config, file, args.yes) => Some(restored),
+            () = signals.stop() => None,
+        };
+        if !matches!(restored, Some(Ok(()))) {
+            recover::undo_restore(&config, before.as_ref());
+            return restored.unwrap_or(Ok(()));
         }
     }
+    identities::prepare(&config, before.as_ref(), args, backup.is_some())?;
     let cluster = &config.cluster;
     tracing::info!(
         node = %cluster.node_id, id = config.numeric_id.0, cluster = %cluster.cluster_id,

@@ -14,11 +14,16 @@ use crate::args::Args;
 use crate::error::NodeError;
 
 /// Returns the configuration after the recovery. xsan-control uses the terminal of this process.
-pub async fn run(control: &Path, config: &NodeConfig, args: &Args) -> Result<NodeConfig, NodeError> {
+pub async fn run(
+    control: &Path,
+    config: &NodeConfig,
+    args: &Args,
+    peers: &[OsString],
+) -> Result<NodeConfig, NodeError> {
     let join = args.join_address.map(|address| format!("--join-address={address}"));
     let options =
         ["--recover".to_owned()].into_iter().chain(args.yes.then(|| "--yes".to_owned())).chain(join);
-    step(control, config, "the recovery", options.map(OsString::from)).await?;
+    step(control, config, "the recovery", options.map(OsString::from).chain(peers.to_vec())).await?;
     Ok(NodeConfig::load(&config.cluster.data_dir)?)
 }
 
@@ -35,21 +40,22 @@ pub async fn restore(
     yes: bool,
 ) -> Result<(), NodeError> {
     let [control, data] = programs;
-    let steps = async {
-        step(data, config, "the restore", ["--inventory".into()]).await.inspect_err(|_| {
-            output::note(
-                "note: check that --node-id names the node that had these devices, and format none of them",
-            );
-        })?;
-        let options = ["--restore".into(), file.into()].into_iter().chain(yes.then(|| "--yes".into()));
-        step(control, config, "the restore", options).await
-    };
-    let result = steps.await;
-    if result.is_err() && !has_log(&config.cluster.data_dir) {
-        // The first error says more, and another restore replaces the file.
-        let _ = config.remove();
+    step(data, config, "the restore", ["--inventory".into(), file.into()]).await.inspect_err(|_| {
+        output::note(
+            "note: check that --node-id names the node that had these devices, and format none of them",
+        );
+    })?;
+    let options = ["--restore".into(), file.into()].into_iter().chain(yes.then(|| "--yes".into()));
+    step(control, config, "the restore", options).await
+}
+
+/// After a restore that has made no log, gives the directory the node back that it had `before`.
+pub fn undo_restore(config: &NodeConfig, before: Option<&NodeConfig>) {
+    if !has_log(&config.cluster.data_dir)
+        && let Err(error) = before.map_or_else(|| config.remove(), NodeConfig::save)
+    {
+        tracing::warn!(code = error.code().number(), "{error}");
     }
-    result
 }
 
 pub fn read_backup(file: &Path) -> Result<StateBackup, NodeError> {

@@ -29,11 +29,13 @@ mod document;
 mod encode;
 mod error;
 mod fields;
+mod identities;
 mod policy;
 mod validate;
 
 pub use device_changes::{DeviceChanges, is_same};
 pub use error::{ConfigError, FieldError};
+pub use identities::{Identities, KnownDevice};
 
 use document::Document;
 use fields::Reading;

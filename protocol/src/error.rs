@@ -139,6 +139,7 @@ errors! {
     216 KeepersUnreachable  Backoff "too few stores with fragments of the cold data answer" "start the nodes that xsan-cli cluster status shows as down";
     217 FragmentsLost       Never   "too few intact fragments of the cold data are left" "restore the data from a backup, or overwrite or trim its whole 64 KiB; xsan-cli health names the volumes";
     218 BlocksLost          Never   "the volume has lost whole blocks, because all their replicas were on nodes that were given up" "restore a backup to a new volume, or copy out the ranges that xsan-cli volume missing does not list; then delete the volume";
+    222 StoreMissing        Never   "a device is missing, or does not hold the store that the node expects there" "connect the disk of that store and restart the node, or correct storage.devices; if the store is lost, run xsan-cli device remove for the path, and device add for its replacement";
 
     300 NotPrimary          Refresh "this node is not the primary of the group" "refresh the cluster map and send the request to the primary";
     301 StaleEpoch          Refresh "the request belongs to an older configuration of the group" "refresh the cluster map and send the request again";

@@ -62,6 +62,8 @@ mod holds;
 mod homes;
 #[path = "process/hostile.rs"]
 mod hostile;
+#[path = "process/identities.rs"]
+mod identities;
 #[path = "process/images.rs"]
 mod images;
 #[path = "process/limits.rs"]

@@ -13,6 +13,7 @@ use super::error::ApiError;
 use super::{joins, nodes};
 use crate::link::server::decode_proposals;
 use crate::membership::address::OwnAddress;
+use crate::membership::split::Split;
 use crate::observe::{Context, fan_out, logs};
 use crate::raft::handle::ProposeError;
 use crate::raft::service::Receiver;
@@ -22,6 +23,7 @@ pub struct Internal {
     pub context: Context,
     pub receiver: Receiver,
     pub address: OwnAddress,
+    pub split: Split,
     /// Identifies the cluster's founding. It tells clusters with the same name apart when a node joins.
     pub founding: u64,
 }
@@ -70,6 +72,14 @@ impl Raft for Internal {
                 nodes::rejoin(&context, request.into_inner(), reply.founding).await.map(|()| reply)
             })
             .await
+    }
+
+    async fn compare_ancestry(
+        &self,
+        request: Request<proto::Ancestry>,
+    ) -> Result<Response<proto::Ancestry>, Status> {
+        let answer = self.split.answer(request.get_ref()).map(Response::new);
+        answer.ok_or_else(|| Status::permission_denied("the two clusters have not split"))
     }
 
     async fn look_up_member(

@@ -2,4 +2,5 @@
 
 pub mod address;
 pub mod join;
+pub mod split;
 pub mod voters;

@@ -38,6 +38,7 @@ pub fn local_status(context: &Context) -> proto::LocalStatusReply {
         unix_ms: unix_ms(),
         scrub_bytes_per_second: context.link.scrub_rate(),
         feature_level: context.link.feature_level().to_message(),
+        awaits_all_nodes: context.handle.awaits_all_nodes(),
         directories: context.directories.space(),
         findings: [
             context.guests.findings(),

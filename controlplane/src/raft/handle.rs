@@ -249,6 +249,13 @@ impl RaftHandle {
             .map_or_else(|| self.contact.is_within(BEAT_AGE_MAX), |leadership| leadership.may_grant)
     }
 
+    /// Whether the node was restored, and a leader still needs the votes of all nodes.
+    pub fn awaits_all_nodes(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let config = &metrics.borrow_watched().membership_config;
+        super::offline::is_seeded(config.membership().get_joint_config(), config.nodes().count())
+    }
+
     pub fn members(&self) -> Members {
         let metrics = self.metrics();
         let last = metrics.last_log_index.unwrap_or_default();

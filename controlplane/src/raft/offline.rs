@@ -20,6 +20,9 @@ use super::log_store::{COMMITTED, FORMER_CLUSTER, LogStore, PURGED, RaftIdentity
 use super::rollback::ANNOUNCED;
 use super::{Entry, LogId};
 
+/// A copy of `FORMER_CLUSTER` that stays when the recovery is complete.
+const LEFT_CLUSTER: &str = "left-cluster";
+
 /// The result of a node's whole log.
 pub struct Replayed {
     pub state: ClusterState,
@@ -52,9 +55,19 @@ pub fn replay(store: &LogStore) -> io::Result<Replayed> {
     Ok(replayed)
 }
 
-/// Records the cluster's number before the node gets another one.
-pub fn leave(store: &LogStore, cluster: &ClusterId) -> io::Result<()> {
-    store.write_meta(FORMER_CLUSTER, &proto::FormerClusterRecord { founding: cluster.founding })
+/// Records the cluster's number before the node gets another one, and the addresses of its nodes.
+pub fn leave(store: &LogStore, cluster: &ClusterId, state: &ClusterState) -> io::Result<()> {
+    let present = state.map().nodes.values().map(|node| node.control_address().to_string());
+    let addresses = Vec::from_iter(BTreeSet::from_iter(present.chain(former_addresses(store)?)));
+    let record = proto::FormerClusterRecord { founding: cluster.founding, addresses };
+    store.write_meta(LEFT_CLUSTER, &record)?;
+    store.write_meta(FORMER_CLUSTER, &record)
+}
+
+/// Returns the addresses that `leave` has recorded.
+pub fn former_addresses(store: &LogStore) -> io::Result<Vec<String>> {
+    let record: Option<proto::FormerClusterRecord> = store.read_meta(LEFT_CLUSTER)?;
+    Ok(record.unwrap_or_default().addresses)
 }
 
 /// Returns the id that the node had before it got the id `present`, if it had another.
@@ -81,6 +94,11 @@ pub fn take_over(
     let entry = |(index, payload)| Entry::new(LogId::new_term_index(term, index), payload);
     let entries: Vec<Entry> = (end.index + 1..).zip(payloads).map(entry).collect();
     store.append_offline(&entries, &proto::VoteRecord { term, node, committed: true })
+}
+
+/// Whether these sets of voters are those of `seed`, for at least two nodes.
+pub fn is_seeded(sets: &[BTreeSet<u64>], node_count: usize) -> bool {
+    node_count > 1 && sets.iter().filter(|set| set.len() == 1).count() == node_count
 }
 
 /// Gives an empty log a saved state. All `nodes` get the same log.

@@ -23,7 +23,7 @@ use xsan_protocol::ids::NodeId;
 use xsan_protocol::proto::{Inventory, StateBackup};
 use xsan_trust::{Directory, Key};
 
-use super::{RecoveryError, confirm, names};
+use super::{RecoveryError, confirm, names, shortened};
 use crate::node::{NodeError, Settings};
 use crate::observe::plans::volumes_of;
 use crate::raft::encoding::check_level;
@@ -47,7 +47,7 @@ pub fn run(config: NodeConfig, path: &Path, yes: bool) -> Result<(), RecoveryErr
     check_level(state.feature_level()).map_err(|error| unusable(&error))?;
     let failed = |source| NodeError::Storage { path: settings.data_dir.clone(), source };
     let inventory = take_inventory(&settings.data_dir.join(INVENTORY_FILE)).map_err(failed)?;
-    let missing = state.missing_devices(own, &inventory);
+    let missing = state.unlisted_devices(own, &inventory);
     if !missing.is_empty() {
         return Err(RecoveryError::DevicesMissing { name: settings.name, devices: missing.join(", ") });
     } else if let Some(change) = state.first_later_change(own, &inventory) {
@@ -55,14 +55,15 @@ pub fn run(config: NodeConfig, path: &Path, yes: bool) -> Result<(), RecoveryErr
     }
     let nodes =
         BTreeSet::from_iter(backup.nodes().filter_map(|record| Some(NodeId(record.node.as_ref()?.id))));
-    output::notes(describe(&backup, &state, &nodes));
+    let key = backup.node_keys.get(&own.0);
+    let key = key.map(|key| Key::from_pem(key).ok_or_else(|| unusable(&"has a damaged key"))).transpose()?;
+    output::notes(describe(&backup, &state, &nodes) + &describe_dead(&state, own, &inventory));
     if !yes && !confirm("Restore this node? [y/N] ") {
         return Err(RecoveryError::NotConfirmed);
     }
     let keys = Directory::of(&settings.data_dir);
     keys.remove().map_err(failed)?;
-    if let Some(key) = backup.node_keys.get(&own.0) {
-        let key = Key::from_pem(key).ok_or_else(|| unusable(&"has a damaged key"))?;
+    if let Some(key) = key {
         keys.create(&key, state.roster(), Key::from_pem(&backup.authority_key).as_ref()).map_err(failed)?;
     }
     let write_log = || {
@@ -89,12 +90,33 @@ fn take_inventory(file: &Path) -> io::Result<Inventory> {
     Ok(Inventory::decode(&*content)?)
 }
 
+/// Names the devices without which the node is restored, each on a further line.
+fn describe_dead(state: &ClusterState, own: NodeId, inventory: &Inventory) -> String {
+    let dead = inventory.dead_devices.iter().map(|(device, problem)| format!("\nDevice {device} {problem}."));
+    let mut text = String::from_iter(BTreeSet::from_iter(dead));
+    if text.is_empty() {
+        return text;
+    }
+    let saved =
+        state.map().nodes.get(&own).into_iter().flat_map(|node| &node.data).flat_map(|data| &data.stores);
+    for store in saved.filter(|store| inventory.stores.iter().all(|found| found.store != store.id.0)) {
+        text += &format!("\nStore {} is missing; it was on {}.", store.id, store.device);
+    }
+    text += "\nThe node is restored without these devices, which cannot be compared with the backup. Their replicas are rebuilt from other nodes.";
+    let volumes = volumes_of(state, &state.groups_only_on_missing(own, inventory));
+    if !volumes.is_empty() {
+        text += &format!("\nThey have the only copy of some data, whose reads fail: {}.", shortened(volumes));
+    }
+    text
+}
+
 fn describe(backup: &StateBackup, state: &ClusterState, nodes: &BTreeSet<NodeId>) -> String {
     let age = (UNIX_EPOCH + Duration::from_millis(backup.created_unix_ms)).elapsed().unwrap_or_default();
     let mut lines = vec![
         format!("The devices agree with this backup of cluster {}, which is {} minutes old.", state.map().cluster_id, age.as_secs() / 60),
         format!("The cluster serves when all these nodes run, each restored from this very file: {}.", names(state, nodes.iter().copied())),
         "Volumes and snapshots that were deleted after the backup return without their data.".to_owned(),
+        "Users and keys that were deleted after it work again, and later buckets, users and keys are missing.".to_owned(),
         "If a node has joined after the backup, the data that has moved to it is missing, and may read as zeroes.".to_owned(),
     ];
     let copied = state.map().groups.values().filter(|group| group.learners().next().is_some());

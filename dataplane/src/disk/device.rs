@@ -5,7 +5,7 @@
 //!
 //! Invariants
 //! - All I/O is O_DIRECT, so a write reports the result of the device.
-//! - The device is locked while any descriptor of this opening exists.
+//! - A writable device is locked while any descriptor of this opening exists.
 //! - After a process was killed, its lock remains until the kernel has finished its last operation.
 //!   So the next process never meets a late write of the previous one.
 //! - A file gets its final name only when it has its full size.
@@ -115,13 +115,31 @@ impl FileDevice {
         let deadline = Instant::now() + options.lock_wait;
         let exists = path.try_exists().map_err(|source| DeviceError::Open { path: path.clone(), source })?;
         let minimum = options.minimum_bytes.max(PAGE_SIZE as u64);
-        let (mut file, created) = match options.create_bytes {
+        let (file, created) = match options.create_bytes {
             Some(bytes) if !exists && bytes < minimum => {
                 return Err(DeviceError::TooSmall { path, bytes, minimum });
             }
             Some(bytes) if !exists => (create(&path, bytes, deadline, options.lock_wait)?, true),
             _ => (open_locked(&path, false, deadline, options.lock_wait)?, false),
         };
+        Self::measure(file, path, created, minimum)
+    }
+
+    /// Opens a device that another program may use, without a lock. Writes to it fail.
+    ///
+    /// # Errors
+    /// 209 `DeviceUnusable`, 207 `DeviceTooSmall`.
+    pub fn open_read_only(path: &Path, minimum_bytes: u64) -> Result<Self, DeviceError> {
+        let failed = |source| DeviceError::Open { path: path.to_owned(), source };
+        let kind = std::fs::metadata(path).map_err(failed)?.file_type();
+        if !kind.is_block_device() && !kind.is_file() {
+            return Err(DeviceError::NotADevice { path: path.to_owned() });
+        }
+        let file = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path).map_err(failed)?;
+        Self::measure(file, path.to_owned(), false, minimum_bytes)
+    }
+
+    fn measure(mut file: File, path: PathBuf, created: bool, minimum: u64) -> Result<Self, DeviceError> {
         if let Some((memory, offset)) = os::direct_alignment(&file) {
             let needed = memory.max(offset);
             if needed == 0 {

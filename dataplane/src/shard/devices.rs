@@ -1,17 +1,21 @@
 //! The devices of a node: which stores they hold, how cache devices are shared, and their keys.
 //!
-//! `survey` opens them at the start. A thread of its own then carries out `changes`, because all calls block.
+//! At the start, `identify` recognises them and `survey` opens them.
+//! A thread of its own then carries out `changes`, because all calls block.
 //!
 //! Invariant: only this module rewrites the superblocks of an open store, so no change undoes another.
 
 mod caches;
 mod changes;
+mod identify;
 mod keys;
+mod look;
 mod survey;
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use xsan_nodekit::config::{Device as Listed, DeviceChanges, NodeConfig};
+use xsan_nodekit::config::{Device as Listed, DeviceChanges, Identities, KnownDevice, NodeConfig};
 use xsan_protocol::disk::superblock::Extent;
 use xsan_protocol::ids::{ClusterId, NodeId, ShardIndex, StoreId};
 use xsan_protocol::proto;
@@ -25,6 +29,7 @@ use crate::disk::region::Region;
 use caches::Cache;
 pub use changes::{DeviceCommand, DeviceNews, Keeper};
 pub use keys::{KeyError, NodeKeys};
+use look::HostDisks;
 
 /// The cluster and the node to which the stores must belong.
 #[derive(Clone, Debug)]
@@ -52,6 +57,10 @@ pub struct DeviceSet {
     /// Buffers for blocking calls.
     pool: &'static BufferPool,
     changes: DeviceChanges,
+    identities: Identities,
+    host: HostDisks,
+    /// The entries whose disks are left alone.
+    unused: Vec<PathBuf>,
     capacities: Vec<Capacity>,
     caches: Vec<Cache>,
     /// No capacity device is missing, so the node knows all its stores.
@@ -62,7 +71,7 @@ impl DeviceSet {
     /// Reads the list of the node's devices, and opens none.
     ///
     /// # Errors
-    /// The file of added and removed devices is unusable.
+    /// The file of added and removed devices is unusable, or that of their identities.
     pub fn new(
         config: Arc<NodeConfig>,
         shard_count: usize,
@@ -78,6 +87,9 @@ impl DeviceSet {
         }
         let owner = Owner { cluster: config.cluster_id_of_stores(), node: config.numeric_id };
         Ok(Self {
+            identities: Identities::load(&config.cluster.data_dir)?.unwrap_or_default(),
+            host: HostDisks::default(),
+            unused: Vec::new(),
             config,
             owner,
             shard_count,
@@ -88,6 +100,57 @@ impl DeviceSet {
             caches: Vec::new(),
             is_complete: false,
         })
+    }
+
+    /// Changes the identities in the data directory. After an error, they are unchanged.
+    fn change_identities(&mut self, change: impl FnOnce(&mut Identities)) -> Result<(), BootError> {
+        let mut identities = self.identities.clone();
+        change(&mut identities);
+        identities.entries = self.changes.entries(&self.config);
+        for known in &mut identities.known {
+            known.is_spared |= identities.spent.contains(&known.device.path);
+        }
+        if identities != self.identities {
+            identities.save(&self.config.cluster.data_dir)?;
+            self.identities = identities;
+        }
+        Ok(())
+    }
+
+    /// Records the identities of new cache devices, and of the new stores among `opened`, before the cluster uses them.
+    ///
+    /// # Errors
+    /// The data directory is not writable.
+    pub fn record_new(&mut self, opened: &[StoreId]) -> Result<(), BootError> {
+        let stores = self.capacities.iter().map(|one| (one.id.filter(|id| opened.contains(id)), &one.listed));
+        let all = stores.chain(self.caches.iter().map(|cache| (cache.device_id(), &cache.listed)));
+        let new = all.filter(|(id, _)| id.is_some_and(|id| self.identities.with_id(id).is_none()));
+        let new = Vec::from_iter(new.map(|(id, device)| KnownDevice {
+            id,
+            device: device.clone(),
+            is_spared: false,
+        }));
+        self.change_identities(|identities| {
+            for known in new {
+                identities.retire(&known.device.path);
+                identities.known.push(known);
+            }
+        })
+    }
+
+    /// Gives up the device at this path, which has left the list.
+    /// The next start does the same, so an error is only logged.
+    fn retire(&mut self, path: &Path) {
+        self.unused.retain(|other| other != path);
+        if let Err(error) = self.change_identities(|identities| identities.retire(path)) {
+            tracing::error!(code = error.code().number(), "{error}");
+        }
+    }
+
+    /// Whether a device of the node has appeared at an entry that is not used.
+    fn is_device_back(&self) -> bool {
+        let mut found = self.unused.iter().filter_map(|path| self.look(path).ok()?.id());
+        found.any(|id| !self.identities.retired.contains(&id) && !self.store_ids().contains(&id))
     }
 
     fn store_ids(&self) -> Vec<StoreId> {

@@ -168,7 +168,7 @@ fn device(path: &Path, config: &NodeConfig) -> Result<(Finding, u64), Finding> {
     }
     let remedy = match config.established {
         true => {
-            "correct storage.devices; to destroy the content of this device, start the node once with xsan-node --force-format PATH"
+            "the path may name another disk than before; start the node, which leaves this disk alone, and follow xsan-cli health"
         }
         false if is_store => {
             "if this host has lost its data directory, do not run init: remove the node from its cluster, then join with --force-format and this path; else name another device"

@@ -1,13 +1,14 @@
 //! Lists what the stores of a stopped node contain, for `xsan-node --restore`. It formats no device.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
 use prost::Message;
 use xsan_nodekit::config::{self, NodeConfig};
 use xsan_protocol::backup::INVENTORY_FILE;
 use xsan_protocol::ids::{BlockKey, Incarnation, Version};
-use xsan_protocol::proto::{Inventory, LayerEnd, StoreInventory};
+use xsan_protocol::proto::{Inventory, LayerEnd, StateBackup, StoreInventory};
 use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PAGES_PER_BLOCK, PageRange};
 
 use super::boot::BootError;
@@ -21,24 +22,44 @@ use crate::store::StoreView;
 /// Buffers for opening a store, and for its entries that are not acknowledged.
 const BUFFER_BYTES: usize = 256 << 20;
 
-/// Writes the inventory into the data directory.
+/// Writes the inventory into the data directory. `backup` names devices that the configuration may lack.
 ///
 /// # Errors
 /// A device cannot be used, or belongs to another node.
-pub fn write(config: &NodeConfig) -> Result<(), BootError> {
+pub fn write(config: &NodeConfig, backup: &Path) -> Result<(), BootError> {
     let directory = config.cluster.data_dir.join("data");
     let failed = |source| BootError::Path { path: directory.clone(), source };
     incarnation::lock(&directory).map_err(failed)?;
     let pool = BufferPool::mapped(BUFFER_BYTES)
         .map_err(|source| BootError::System { what: "memory for opening the stores", source })?;
     let (failures, mut inventory) = (Failures::new(directory.clone(), Incarnation(0)), Inventory::default());
-    let survey = DeviceSet::new(Arc::new(config.clone()), 1, failures.clone(), pool)?.survey(false)?;
+    let mut set = DeviceSet::new(Arc::new(config.clone()), 1, failures.clone(), pool)?;
+    let saved = std::fs::read(backup)
+        .and_then(|content| StateBackup::from_file(&content).map_err(std::io::Error::other));
+    let saved = saved.map_err(|source| BootError::Path { path: backup.to_owned(), source })?;
+    let own =
+        saved.nodes().filter_map(|record| record.node.as_ref()).filter(|node| node.id == config.numeric_id.0);
+    let saved = Vec::from_iter(own.flat_map(|node| &node.data).flat_map(|data| &data.stores));
+    set.add_saved(saved.iter().copied())?;
+    let survey = set.survey(false)?;
     // A store that only lacks its key must not count as lost.
     if let Some(error @ BootError::Key { .. }) = survey.lost_device {
         return Err(error);
     }
     for (_, plan) in survey.plans {
-        inventory.stores.extend(stores::open(vec![plan], &failures, pool)?.stores.iter().map(of_store));
+        let opened = stores::open(vec![plan], &failures, pool)?;
+        inventory.stores.extend(opened.stores.iter().map(of_store));
+        inventory
+            .dead_devices
+            .extend(opened.broken.into_iter().map(|broken| (broken.device, broken.problem)));
+    }
+    // An empty disk at another path was probably removed before. It must not explain a store that is not listed.
+    inventory
+        .dead_devices
+        .retain(|path, _| saved.iter().any(|store| store.device == *path) || !set.is_blank(Path::new(path)));
+    // Without any file, the configuration with the devices was probably left out.
+    if config.storage.devices.is_empty() && !config.store_files().iter().any(|file| file.exists()) {
+        inventory.dead_devices.clear();
     }
     config::replace(&config.cluster.data_dir.join(INVENTORY_FILE), &inventory.encode_to_vec()).map_err(failed)
 }

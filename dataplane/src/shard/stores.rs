@@ -77,7 +77,7 @@ pub struct BrokenStore {
     pub id: Option<StoreId>,
     pub device: String,
     media: Media,
-    problem: String,
+    pub problem: String,
 }
 
 /// The result of opening the stores of a shard.
@@ -130,7 +130,11 @@ impl BrokenStore {
     pub fn lost(path: &Path, media: Media, error: &BootError) -> Self {
         let (device, code) = (path.display().to_string(), error.code());
         tracing::error!(code = code.number(), %device, "the store cannot be opened: {error}; {}", code.remedy());
-        Self { id: None, device, media, problem: format!("cannot be opened: {error}") }
+        let problem = match error {
+            BootError::Foreign { content, .. } => content.clone(),
+            _ => format!("cannot be opened: {error}"),
+        };
+        Self { id: None, device, media, problem }
     }
 
     pub fn message(&self) -> proto::StoreStatus {
@@ -189,7 +193,7 @@ pub fn is_lost(error: &BootError) -> bool {
         BootError::Device(DeviceError::Open { source, .. } | DeviceError::NeedsFlushes { source, .. })
         | BootError::Format { source: FormatError::Device(source), .. }
         | BootError::Open { source: OpenError::Device(FormatError::Device(source)), .. } => source,
-        _ => return matches!(error, BootError::Key { .. }),
+        _ => return matches!(error, BootError::Key { .. }) || error.code() == Code::StoreMissing,
     };
     matches!(source.raw_os_error(), Some(libc::ENOENT | libc::ENXIO | libc::ENODEV | libc::EIO))
 }

@@ -98,6 +98,21 @@ impl DeviceChanges {
         configured(config).into_iter().filter(is_kept).chain(self.added.iter().cloned()).collect()
     }
 
+    /// The configured devices, also the removed ones, and the added ones.
+    pub fn entries(&self, config: &NodeConfig) -> Vec<Device> {
+        [configured(config), self.added.clone()].concat()
+    }
+
+    /// Notes that a device of the node is at a path that was removed, or never listed.
+    pub fn bring_back(&mut self, config: &NodeConfig, device: Device) {
+        let names = configured(config).iter().filter(|other| is_same(&other.path, &device.path)).count();
+        // Otherwise the list would have the disk twice.
+        match self.removed.iter().position(|path| *path == device.path).filter(|_| names == 1) {
+            Some(index) => drop(self.removed.remove(index)),
+            None => self.added.push(device),
+        }
+    }
+
     /// Notes that the node no longer uses a device.
     pub fn remove(&mut self, path: &Path) {
         self.leaving.retain(|other| other != path);

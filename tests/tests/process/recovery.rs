@@ -289,6 +289,45 @@ fn of_two_recoveries_at_the_same_time_at_most_one_succeeds() {
     .unwrap();
 }
 
+/// Both served, and only their logs showed it. Each has removed the other's key by the time that they meet.
+#[test]
+fn two_survivors_that_were_recovered_separately_report_each_other() {
+    let mut cluster = secure_cluster();
+    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+    kill(&mut cluster, &[0, 1, 2]);
+    for (index, other) in [(0, "node-002"), (1, "node-001")] {
+        start(&mut cluster, index, &["--recover", "--yes"]);
+        for lost in ["node-003", other] {
+            let remove = ["node", "remove", "--force", "--yes", "--wait", lost];
+            until("the removal", SETTLE_DEADLINE, || {
+                Ok(cluster
+                    .cli_at(index, &remove)
+                    .map_or_else(|error| Look::NotYet(error.to_string()), Look::Done))
+            })
+            .unwrap();
+        }
+        if index == 0 {
+            try_start(&cluster, 1, &["--recover"]).refused_with(&[Code::NodeFenced], &["node-001"]).unwrap();
+            kill(&mut cluster, &[0]);
+        }
+    }
+    start(&mut cluster, 0, &[]);
+    for (index, other) in [(0, 1), (1, 0)] {
+        let named = format!("node {} at {}", cluster.node(other).name, cluster.node(other).control);
+        until("health to name the other side", SETTLE_DEADLINE, || {
+            // The error has the output of a command that does not exit with 0.
+            let health =
+                cluster.cli_at(index, &["health"]).map_or_else(|error| error.to_string(), |_| String::new());
+            Ok(if health.contains("CLUSTER_SPLIT") && health.contains(&named) {
+                Look::Done(())
+            } else {
+                Look::NotYet(health)
+            })
+        })
+        .unwrap();
+    }
+}
+
 /// Deletes all of the data directories but the devices, which these nodes keep there.
 fn lose_directories(cluster: &mut Cluster) {
     kill(cluster, &[0, 1, 2]);

@@ -1,5 +1,6 @@
 //! `xsan-cli device`: lists, adds, removes and rekeys the devices of running nodes.
 
+use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
@@ -11,6 +12,7 @@ use xsan_client::{ClientError, ControlClient, Refusal};
 use xsan_nodekit::exit;
 use xsan_nodekit::output::note;
 use xsan_nodekit::size::Amount;
+use xsan_protocol::error::Code;
 use xsan_protocol::proto::change_device_request::Change;
 use xsan_protocol::proto::{
     self, AddDevice, ChangeDeviceReply, NodePlan, NodeStatus, RekeyDevices, RemoveDevice,
@@ -74,9 +76,12 @@ pub struct AddOptions {
     /// Use of the device
     #[arg(long, value_enum, ignore_case = true, default_value = "capacity")]
     role: Role,
-    /// Also if the device is not empty. All data on it is LOST
+    /// Also if the device is not empty. All data on it is LOST. A terminal shows the content, and asks
     #[arg(long)]
     force_format: bool,
+    /// Do not ask
+    #[arg(long, short)]
+    yes: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -207,14 +212,26 @@ fn list(nodes: &[NodeStatus]) -> String {
 }
 
 async fn add(client: &ControlClient, options: AddOptions, as_json: bool) -> Result<String, Failure> {
-    let AddOptions { place: Place { node, path }, kind, role, force_format } = options;
+    let AddOptions { place: Place { node, path }, kind, role, force_format, yes } = options;
     let media = match kind {
         None => proto::Media::Any,
         Some(Kind::Ssd) => proto::Media::Ssd,
         Some(Kind::Hdd) => proto::Media::Hdd,
     };
     let add = AddDevice { path, media: media.into(), is_cache: role == Role::Cache, force_format };
-    let ChangeDeviceReply { path, was_leaving, .. } = change(client, &node, Change::Add(add)).await?;
+    // Without force, the node names the content of a device that is not empty, and leaves it alone.
+    let asks = force_format && !yes && io::stdin().is_terminal();
+    let first = AddDevice { force_format: force_format && !asks, ..add.clone() };
+    let reply = match change(client, &node, Change::Add(first)).await {
+        Err(content) if asks && matches!(content.code(), Code::DeviceInUse | Code::FormatUnsupported) => {
+            if !confirm(&format!("{content}\nErase it?"))? {
+                return Err(Failure::NotConfirmed);
+            }
+            change(client, &node, Change::Add(add)).await?
+        }
+        reply => reply?,
+    };
+    let ChangeDeviceReply { path, was_leaving, .. } = reply;
     Ok(match was_leaving {
         _ if as_json => json(json!({ "node": node, "device": path, "was_leaving": was_leaving })),
         true => format!("device {path} stays on node {node}"),
@@ -286,28 +303,32 @@ async fn remove(client: &ControlClient, options: RemoveOptions, as_json: bool) -
 
 /// Waits until the map no longer has the store. The node has then erased the device.
 async fn wait_for_removal(client: &ControlClient, node: &str, path: &str) -> Result<(), Failure> {
-    let mut shown = None;
+    let (mut shown, mut id) = (None, None);
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         let (client, object) = (client.with_timeout_at_least(CHANGE_WAIT), format!("device {path}"));
         let status = client.get_node(node).await.about("node", node)?;
         let mut stores = status.node.iter().flat_map(|node| &node.data).flat_map(|data| &data.stores);
-        match stores.find(|store| store.device == path) {
+        // The disk may get another name if its host boots meanwhile.
+        let store = stores.find(|store| id.map_or(store.device == path, |id| store.id == id));
+        id = store.map(|store| store.id);
+        match store {
+            None if status.stores.iter().any(|store| store.device == path && store.id == 0) => {
+                let message = "it is missing, so it was not erased; repeat the command to give it up";
+                return Err(ClientError::refused(Code::StoreMissing, object, message).into());
+            }
             None => return Ok(()),
             Some(store) if store.leaving || shown.is_none() => {}
             Some(_) => {
-                return Err(ClientError::refused(
-                    xsan_protocol::error::Code::DeviceNeeded,
-                    object,
-                    "its removal was cancelled",
-                )
-                .into());
+                return Err(
+                    ClientError::refused(Code::DeviceNeeded, object, "its removal was cancelled").into()
+                );
             }
         }
         let left = status
             .stores
             .iter()
-            .find(|store| store.device == path && store.leaving && status.used_bytes.is_some())
+            .find(|store| Some(store.id) == id && store.leaving && status.used_bytes.is_some())
             .map(|store| Amount(store.used_bytes).to_string());
         if let Some(left) = left.filter(|left| shown.as_ref() != Some(left)) {
             note(format_args!("{left} left on {path}"));

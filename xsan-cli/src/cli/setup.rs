@@ -12,8 +12,9 @@ mod doctor;
 mod plan;
 mod service;
 
+use std::io::{self, IsTerminal};
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
@@ -26,6 +27,7 @@ use xsan_protocol::error::Code;
 use xsan_trust::Trust;
 use xsan_trust::token::Token;
 
+use super::confirm;
 use super::token::{Ticket, join_command};
 use crate::failure::{Failure, Shown};
 use crate::text::time;
@@ -53,6 +55,9 @@ pub struct HostOptions {
     /// Rack, row or room of this host. Copies of the same data are stored in different failure domains
     #[arg(long, value_name = "NAME")]
     failure_domain: Option<String>,
+    /// With --force-format: do not ask at a terminal
+    #[arg(long, short)]
+    yes: bool,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -100,7 +105,7 @@ pub async fn run_init(options: InitOptions, as_json: bool) -> Result<String, Fai
     let plan = Plan::new(&options.host, options.cluster_id.as_deref(), None)?;
     let mut arguments = vec!["--init-cluster".to_owned(), "--secure".to_owned()];
     arguments.extend(options.trusted_network.then(|| "--trusted-network".to_owned()));
-    let (config, node) = start(plan, arguments, "", as_json).await?;
+    let (config, node) = start(plan, arguments, "", options.host.yes, as_json).await?;
     let tokens = create_tokens(&config).await;
     let service = service::take_over(&config, node).await?;
     let (commands, expires_unix_ms) = tokens?;
@@ -123,7 +128,8 @@ pub async fn run_join(options: JoinOptions, as_json: bool) -> Result<String, Fai
     let plan = Plan::new(&options.host, Some(&cluster_id), Some(address))?;
     check_same_cluster(&plan.config, &token)?;
     let arguments = ["--join-cluster", "--join-address", &address.to_string(), "--token-file", "-"];
-    let (config, node) = start(plan, arguments.map(str::to_owned).into(), &token.to_text(), as_json).await?;
+    let (config, node) =
+        start(plan, arguments.map(str::to_owned).into(), &token.to_text(), options.host.yes, as_json).await?;
     let service = service::take_over(&config, node).await?;
     Ok(if as_json { json(facts(&config, service)) } else { summary(&config, service) })
 }
@@ -150,6 +156,7 @@ async fn start(
     plan: Plan,
     mut arguments: Vec<String>,
     token: &str,
+    yes: bool,
     as_json: bool,
 ) -> Result<(NodeConfig, Option<service::FirstRun>), Failure> {
     let found = doctor::examine(&plan).await?;
@@ -164,6 +171,13 @@ async fn start(
     }
     if plan.is_running {
         return Ok((plan.config, None));
+    }
+    let is_erased =
+        |finding: &&Finding| plan.config.force_format.iter().any(|path| *path == Path::new(&finding.subject));
+    let erased = found.findings.iter().filter(is_erased);
+    let erased = String::from_iter(erased.map(|one| format!("{}: {}\n", one.subject, one.message)));
+    if !erased.is_empty() && !yes && io::stdin().is_terminal() && !confirm(&format!("{erased}Erase?"))? {
+        return Err(Failure::NotConfirmed);
     }
     let written = plan.write_file(found.cores.as_deref())?;
     arguments.extend(plan.arguments());
@@ -227,8 +241,8 @@ pub(super) fn host_failure(code: Code, object: &str, message: impl Into<String>,
 }
 
 /// The failure for a file of the node that this user cannot read or write.
-fn unusable(path: &std::path::Path, error: &std::io::Error) -> Failure {
-    let is_denied = error.kind() == std::io::ErrorKind::PermissionDenied;
+fn unusable(path: &Path, error: &io::Error) -> Failure {
+    let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
     let remedy = if is_denied { "run the command as root" } else { Code::FileUnusable.remedy() };
     host_failure(Code::FileUnusable, &path.display().to_string(), error.to_string(), remedy)
 }

@@ -34,6 +34,11 @@ impl ClusterState {
         self.fenced_clusters.contains(&digest)
     }
 
+    /// The digests for which `was_cluster` holds.
+    pub fn former_clusters(&self) -> &[u64] {
+        &self.fenced_clusters
+    }
+
     /// The groups that cannot continue with `node` alone.
     pub fn groups_lacking_at(&self, node: NodeId) -> Vec<GroupId> {
         let has_copy = |group: &Group| {

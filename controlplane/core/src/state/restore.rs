@@ -7,14 +7,39 @@ use std::collections::BTreeSet;
 
 use xsan_protocol::cold::FragmentGroup;
 use xsan_protocol::ids::{GroupId, Layer, Lineage, NodeId, StoreId};
-use xsan_protocol::map::{Group, MOVED};
+use xsan_protocol::map::{Group, MOVED, Store};
 use xsan_protocol::proto::{Inventory, LayerEnd};
 
 use super::ClusterState;
 
 impl ClusterState {
-    /// The devices of `node` whose stores have replicas or fragments, and are not in the inventory.
-    pub fn missing_devices(&self, node: NodeId, inventory: &Inventory) -> Vec<String> {
+    /// The devices of the missing stores, unless dead devices explain them. Then the configuration is incomplete.
+    ///
+    /// Paths may have changed, so the dead devices are counted. Without any store, only the saved paths count:
+    /// all paths may be wrong.
+    pub fn unlisted_devices(&self, node: NodeId, inventory: &Inventory) -> Vec<String> {
+        let (missing, dead) = (self.missing_stores(node, inventory), &inventory.dead_devices);
+        if !inventory.stores.is_empty() && missing.len() <= dead.len() {
+            return Vec::new();
+        }
+        missing
+            .into_iter()
+            .map(|store| store.device.clone())
+            .filter(|path| !dead.contains_key(path))
+            .collect()
+    }
+
+    /// The groups that have no other complete copy than on the missing stores of `node`.
+    pub fn groups_only_on_missing(&self, node: NodeId, inventory: &Inventory) -> Vec<GroupId> {
+        let missing = BTreeSet::from_iter(self.missing_stores(node, inventory).iter().map(|store| store.id));
+        let is_lost = |group: &&Group| {
+            group.holders().count() > 0 && group.holders().all(|holder| missing.contains(&holder.store))
+        };
+        self.map.groups.values().filter(is_lost).map(|group| group.id).collect()
+    }
+
+    /// The stores of `node` that have replicas or fragments, and are not in the inventory.
+    fn missing_stores(&self, node: NodeId, inventory: &Inventory) -> Vec<&Store> {
         let groups = || self.map.groups.values();
         let holders = groups().flat_map(Group::holders).map(|one| (one.node, one.store));
         let keepers = groups().flat_map(Group::present_keepers).map(|one| (one.node, one.store));
@@ -22,8 +47,7 @@ impl ClusterState {
             holders.chain(keepers).filter(|(at, _)| *at == node).map(|(_, store)| store).collect();
         let stores = self.stores_at(node).iter();
         let is_found = |id: StoreId| inventory.stores.iter().any(|found| found.store == id.0);
-        let missing = stores.filter(|store| !store.failed && used.contains(&store.id) && !is_found(store.id));
-        missing.map(|store| store.device.clone()).collect()
+        stores.filter(|store| !store.failed && used.contains(&store.id) && !is_found(store.id)).collect()
     }
 
     /// Names a change that the devices of `node` have seen, and that this state lacks.
@@ -88,6 +112,24 @@ mod tests {
     use crate::sample;
 
     #[test]
+    fn a_missing_store_needs_a_dead_device_in_its_place() {
+        let (state, node) = (sample::state(3, 1), NodeId(1));
+        let saved = state.stores_at(node)[0].device.clone();
+        let inventory = |stores: usize, dead: &[&str]| Inventory {
+            stores: vec![StoreInventory::default(); stores],
+            dead_devices: dead.iter().map(|path| ((*path).to_owned(), String::new())).collect(),
+        };
+        for accepted in [inventory(1, &["/dev/other"]), inventory(0, &[&saved])] {
+            assert!(state.unlisted_devices(node, &accepted).is_empty());
+            assert!(!state.groups_only_on_missing(node, &accepted).is_empty());
+        }
+        for refused in [inventory(1, &[]), inventory(0, &["/dev/other"])] {
+            assert_eq!(state.unlisted_devices(node, &refused), [saved.as_str()]);
+        }
+        assert!(sample::state(3, 3).groups_only_on_missing(node, &inventory(0, &[&saved])).is_empty());
+    }
+
+    #[test]
     fn devices_that_are_newer_than_the_state_are_found() {
         let (state, node) = (sample::state(4, 3), NodeId(1));
         let volume = state.map().volumes.values().next().expect("the sample has one");
@@ -99,14 +141,17 @@ mod tests {
             let store =
                 state.map().groups.values().find_map(|group| group.member(node)).expect("a replica").store.0;
             let epochs = [(group.id.0, group.epoch.0 + later)].into();
-            Inventory { stores: vec![StoreInventory { store, epochs, layers: vec![layer] }] }
+            Inventory {
+                stores: vec![StoreInventory { store, epochs, layers: vec![layer] }],
+                ..Inventory::default()
+            }
         };
         let same = inventory(last, group, 0);
         assert_eq!(
-            (state.first_later_change(node, &same), state.missing_devices(node, &same)),
+            (state.first_later_change(node, &same), state.unlisted_devices(node, &same)),
             (None, vec![])
         );
-        assert_eq!(state.missing_devices(node, &Inventory::default()).len(), 1);
+        assert_eq!(state.unlisted_devices(node, &Inventory::default()).len(), 1);
         for (newer, expected) in [
             (inventory(last, group, 1), "later failure"),
             (inventory(last, foreign, 0), "moved here"),

@@ -71,6 +71,19 @@ fn a_missing_leader_is_reported_first() {
     assert_eq!(found(&state(3, 3), answers)[0].0, "NO_LEADER");
 }
 
+/// Restored nodes reported "2 of 3 voters are up, 2 are needed" while they waited for the third.
+#[test]
+fn a_majority_without_a_leader_is_not_reported_as_too_small() {
+    let message = |awaits_all_nodes| {
+        let mut answers = answers(3, &[]);
+        answers.remove(&NodeId(1));
+        answers.values_mut().for_each(|answer| answer.status.awaits_all_nodes = awaits_all_nodes);
+        status::cluster(&survey(&state(3, 3), answers)).findings.remove(0).message
+    };
+    assert_eq!(message(true), "a restored cluster needs all its nodes, and waits for n1");
+    assert_eq!(message(false), "2 of 3 voters answer, but have elected no leader");
+}
+
 #[test]
 fn a_data_process_that_does_not_serve_differs_from_a_dead_node() {
     let mut answers = answers(3, &[]);
@@ -435,7 +448,7 @@ fn a_recovery_and_the_problems_of_own_tasks_are_reported() {
 
     let (mut state, mut answers) = (state(3, 3), answers(3, &[2, 3]));
     state.apply(&Command::Recover(Recover { node: 1, log_end: Some(Default::default()), clusters: vec![7] }));
-    let own = [("SNAPSHOTS_FAILING", "schedule"), ("PAGE_DOWN", "web.port")];
+    let own = [("SNAPSHOTS_FAILING", "schedule"), ("PAGE_DOWN", "web.port"), ("CLUSTER_SPLIT", "recovery")];
     let finding = |(code, object): (&str, &str)| proto::HostFinding {
         code: code.into(),
         object: object.into(),
@@ -443,7 +456,9 @@ fn a_recovery_and_the_problems_of_own_tasks_are_reported() {
     };
     answers.get_mut(&NodeId(1)).expect("it answers").status.findings.extend(own.map(finding));
     let all = found(&state, answers);
-    for expected in pairs(&[("NODE_FENCED", "node n2"), ("MINIMUM_LOWERED", "groups"), own[0], own[1]]) {
+    for expected in
+        pairs(&[("NODE_FENCED", "node n2"), ("MINIMUM_LOWERED", "groups"), own[0], own[1], own[2]])
+    {
         assert!(all.contains(&expected), "{expected:?} is not in {all:?}");
     }
 }

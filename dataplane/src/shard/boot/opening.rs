@@ -127,7 +127,8 @@ pub(super) fn open_all(
         all.damaged_stores.extend(shard.damaged_stores);
         all.lost_device = all.lost_device.or(shard.lost_device);
     }
-    // If all devices are missing, the supervisor restarts the process. A device may have returned by then.
+    set.record_new(&Vec::from_iter(all.stores.iter().map(|store| store.id)))?;
+    // The supervisor restarts the process. A device or a key may have returned by then.
     match all.lost_device.take() {
         Some(error) if all.stores.is_empty() => Err(error),
         _ => Ok(all),

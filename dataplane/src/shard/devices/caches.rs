@@ -15,6 +15,7 @@ use xsan_protocol::ids::StoreId;
 use xsan_protocol::proto;
 use xsan_protocol::units::UNIT_SIZE;
 
+use super::look::device_id;
 use crate::disk::buffers::BufferPool;
 use crate::disk::device::FileDevice;
 use crate::disk::region::Region;
@@ -101,6 +102,11 @@ impl Cache {
 
     pub fn path(&self) -> &Path {
         &self.listed.path
+    }
+
+    /// The id by which the node recognises the device.
+    pub fn device_id(&self) -> Option<StoreId> {
+        self.id.map(|id| device_id(id, if self.is_single { Role::Cache } else { Role::SharedCache }))
     }
 
     pub fn journals(&self) -> impl Iterator<Item = StoreId> {

@@ -8,11 +8,11 @@
 //! Invariant: the list in the data directory has every store that the cluster can know. So a restart finds them.
 
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, Receiver, Sender};
-use std::time::{Duration, Instant};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::time::Duration;
 
 use xsan_nodekit::config::{Device as Listed, DeviceChanges, Media, Role, is_same};
-use xsan_nodekit::disks;
+use xsan_nodekit::{disks, exit, logging};
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{ShardIndex, StoreId};
 use xsan_protocol::proto::change_device_request::Change;
@@ -32,6 +32,8 @@ use crate::store::{change_superblock, erase};
 
 /// The pause before a message is offered again to a shard whose inbox is full.
 const INBOX_RETRY: Duration = Duration::from_millis(10);
+/// The time between two looks for missing devices, while the node has no store.
+const RETURN_POLL: Duration = Duration::from_secs(2);
 
 /// A request to the thread of the devices. Shards repeat the last two with each status, until they are done.
 #[derive(Debug)]
@@ -73,7 +75,7 @@ impl Keeper {
         let mut extended = Vec::new();
         loop {
             self.set.pool.release_free_memory();
-            let Ok(command) = commands.recv() else { return };
+            let Some(command) = self.next_command(commands) else { return };
             let result = match command {
                 DeviceCommand::Change { request_id, change } => {
                     self.answer(request_id, change);
@@ -90,6 +92,22 @@ impl Keeper {
                 tracing::error!(code = error.code().number(), "{error}");
             }
         }
+    }
+
+    /// Waits for a command. A process without stores ends when a device is back, and the next one opens it.
+    fn next_command(&self, commands: &Receiver<DeviceCommand>) -> Option<DeviceCommand> {
+        while self.process.stores.is_empty() && !self.set.unused.is_empty() {
+            match commands.recv_timeout(RETURN_POLL) {
+                Err(RecvTimeoutError::Timeout) if self.set.is_device_back() => {
+                    tracing::info!("a missing device is back, so the data process starts again");
+                    logging::flush();
+                    std::process::exit(exit::REFUSED.into());
+                }
+                Err(RecvTimeoutError::Timeout) => {}
+                received => return received.ok(),
+            }
+        }
+        commands.recv().ok()
     }
 
     fn answer(&mut self, request_id: u64, change: Change) {
@@ -180,8 +198,11 @@ impl Keeper {
         if !given.is_absolute() {
             return refused(given, Code::InvalidArgument, "is not an absolute path; begin it with /");
         }
-        let (path, detected) =
-            disks::describe(given).map_err(|source| DeviceError::Open { path: given.to_owned(), source })?;
+        let (path, detected) = match disks::describe(given) {
+            // The node creates this file.
+            Err(_) if self.set.is_own_file(given) => (given.to_owned(), Media::Ssd),
+            described => described.map_err(|source| DeviceError::Open { path: given.to_owned(), source })?,
+        };
         let media = match policy::Media::from_message(add.media) {
             Some(policy::Media::Ssd) => Media::Ssd,
             Some(policy::Media::Hdd) => Media::Hdd,
@@ -193,7 +214,17 @@ impl Keeper {
             role: if add.is_cache { Role::Cache } else { Role::Capacity },
             write_cache: None,
         };
-        let found = self.set.find(&listed, add.force_format, Instant::now())?;
+        let found = self.set.find(&listed, add.force_format)?;
+        if let Some(missing) =
+            self.set.look(&listed.path)?.id().and_then(|id| self.set.identities.with_id(id))
+            && self.set.unused.contains(&missing.device.path)
+        {
+            let content = format!(
+                "holds the store that the node misses at {}; put this path into storage.devices in its place, and restart the node",
+                missing.device.path.display()
+            );
+            return refused(&listed.path, Code::DeviceNeeded, content);
+        }
         let stores = self.set.capacities.iter().map(|capacity| (capacity.id, &*capacity.listed.path));
         let mut own = stores.chain(self.set.caches.iter().map(|cache| (cache.id, cache.path())));
         if let Some((_, other)) = own.find(|(id, _)| id.is_some() && *id == found.id()) {
@@ -237,8 +268,17 @@ impl Keeper {
             return Err(error);
         }
         tracing::info!(device = %listed.path.display(), "the device is added");
+        self.record_new();
         self.publish();
         Ok(reply(&listed.path, false))
+    }
+
+    /// The next start learns an identity that is not recorded, so an error is only logged.
+    fn record_new(&mut self) {
+        let opened = Vec::from_iter(self.process.stores.iter().map(|store| store.id));
+        if let Err(error) = self.set.record_new(&opened) {
+            tracing::error!(code = error.code().number(), "{error}");
+        }
     }
 
     fn least_used_shard(&self) -> ShardIndex {
@@ -318,6 +358,7 @@ impl Keeper {
             return Ok(());
         }
         self.change_list(|changes| changes.remove(&path))?;
+        self.set.retire(&path);
         let cache = self.take_cache(index);
         tracing::info!(device = %path.display(), "the device is removed");
         cache
@@ -346,6 +387,7 @@ impl Keeper {
             Err(error) => (Cache::unused(listed, error.to_string()), Err(error)),
         };
         self.set.caches.push(cache);
+        self.record_new();
         result
     }
 
@@ -366,6 +408,7 @@ impl Keeper {
             return Ok(());
         };
         self.change_list(|changes| changes.remove(&path))?;
+        self.set.retire(&path);
         self.process.stores.retain(|store| Some(store.id) != id);
         let erased = match whole {
             _ if works && self.set.is_own_file(&path) => std::fs::remove_file(&path).map_err(Into::into),

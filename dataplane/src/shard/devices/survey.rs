@@ -1,38 +1,35 @@
 //! Opens the devices of a node when its data process starts, and plans a store for each capacity device.
 //!
 //! Invariants
-//! - A device is formatted only if it is empty or named with `--force-format`. A missing key never causes a format.
+//! - A device is formatted only if `identify` allows it. A missing key never causes a format.
 //! - All devices are checked before any of them is written to.
 //! - A store with a missing or unreadable device, or without its key, is reported as failed. The other stores serve.
 //! - A store is opened only on the node that formatted it.
 //!   Another node would treat its replicas as obsolete and delete them.
 
-use std::collections::BTreeMap;
-use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use xsan_nodekit::config::{Device as Listed, Media, Role, WriteCache};
 use xsan_protocol::disk::FORMAT_VERSION_EXTENDED;
 use xsan_protocol::disk::superblock::{self, Superblock};
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{ShardIndex, StoreId};
+use xsan_protocol::ids::{ClusterId, NodeId, ShardIndex, StoreId};
 
 use super::caches::{self, Cache};
+use super::identify::{Identified, Use};
 use super::keys::{KeyError, NodeKeys};
-use super::{Capacity, DeviceSet};
+use super::look::device_id;
+use super::{Capacity, DeviceSet, Owner};
 use crate::disk::cipher::{self, Cipher};
-use crate::disk::device::{DeviceError, DeviceOptions, FileDevice};
+use crate::disk::device::{DeviceOptions, FileDevice};
 use crate::disk::region::Region;
 use crate::io::Device;
 use crate::shard::boot::BootError;
 use crate::shard::stores::{BrokenStore, STORE_BYTES_MIN, StorePlan, is_lost, wall_clock_ns};
-use crate::store::{Content, FormatParameters, PLAIN_BYTES, Store, plan_journal_slots, read_superblock};
-
-/// Longest wait for missing devices.
-const DEVICE_WAIT: Duration = Duration::from_secs(5);
-const DEVICE_RETRY: Duration = Duration::from_millis(100);
+use crate::store::{
+    Content, FormatParameters, PLAIN_BYTES, Store, erase, plan_journal_slots, read_superblock,
+};
 
 /// An open device.
 pub(super) struct Found {
@@ -59,22 +56,28 @@ pub(super) fn twin_of(path: &Path, other: &Path, code: Code) -> BootError {
     BootError::Foreign { path: path.to_owned(), content, code }
 }
 
-fn refuse_twins(devices: &[(Listed, Result<Found, BootError>)]) -> Result<(), BootError> {
-    let mut paths = BTreeMap::new();
-    for (listed, found) in devices {
-        let id = found.as_ref().ok().and_then(Found::id);
-        if let Some(other) = id.and_then(|id| paths.insert(id, &listed.path)) {
-            return Err(twin_of(&listed.path, other, Code::ConfigInvalid));
-        }
+/// Describes a store of `cluster` and `node`, unless it belongs to `owner`.
+pub(super) fn stranger(owner: &Owner, cluster: &ClusterId, node: NodeId) -> Option<String> {
+    if cluster.name != owner.cluster.name {
+        Some(format!("holds a store of cluster {}", cluster.name))
+    } else if *cluster != owner.cluster {
+        Some(format!("holds a store of an earlier cluster with the same name, {}", cluster.name))
+    } else {
+        let (own, content) = (owner.node, "holds a store of another node of this cluster");
+        (node != own).then(|| format!("{content}: it was made on node {node}, this is node {own}"))
     }
-    Ok(())
+}
+
+fn ends_process(lost: &BootError) -> bool {
+    lost.code() != Code::StoreMissing
 }
 
 /// The result of `DeviceSet::survey`.
 #[derive(Default)]
 pub struct Survey {
     pub plans: Vec<(ShardIndex, Result<StorePlan, BrokenStore>)>,
-    /// The error of the first store that is missing or locked. The process exits with it if no store is open.
+    /// The error of the first store that lacks its key, or whose device fails while it is opened.
+    /// The process exits with it if no store is open. After 222 it runs, so that the device can be replaced.
     pub lost_device: Option<BootError>,
 }
 
@@ -87,21 +90,17 @@ impl DeviceSet {
     /// # Errors
     /// A device exists but cannot be used, or holds data that the operator has not allowed to delete.
     pub fn survey(&mut self, may_create: bool) -> Result<Survey, BootError> {
-        let (deadline, mut survey) = (Instant::now() + DEVICE_WAIT, Survey::default());
-        let mut listed = self.changes.devices(&self.config);
-        listed.retain(|device| may_create || !self.is_own_file(&device.path) || device.path.exists());
-        listed.sort_by_key(|device| device.role == Role::Cache);
-        let (mut capacities, mut caches) = (Vec::new(), Vec::new());
-        for device in listed {
-            let is_forced = self.config.force_format.contains(&device.path);
-            match (self.find(&device, is_forced, deadline), device.role) {
+        let Identified { devices, changes, identities } = self.identify(may_create)?;
+        let (mut survey, mut capacities, mut caches, mut forced) =
+            (Survey::default(), Vec::new(), Vec::new(), Vec::new());
+        for (device, usage) in devices {
+            forced.extend(matches!(usage, Use::Format).then(|| device.path.clone()));
+            match (self.open_for(&device, usage), device.role) {
                 (found, Role::Cache) => caches.push((device, found)),
                 (Err(error), Role::Capacity) if !is_lost(&error) => return Err(error),
                 (found, Role::Capacity) => capacities.push((device, found)),
             }
         }
-        refuse_twins(&capacities)?;
-        refuse_twins(&caches)?;
         for (index, (listed, found)) in capacities.iter().enumerate() {
             let id = found.as_ref().ok().and_then(|found| found.superblock.as_ref()).map(|known| known.store);
             let shard = ShardIndex((index % self.shard_count) as u16);
@@ -113,9 +112,22 @@ impl DeviceSet {
                 read_cache: None,
             });
         }
-        self.check_noted_paths()?;
         let found = Vec::from_iter(capacities.iter().filter_map(|(_, found)| found.as_ref().ok()));
         let lost_cache = self.take_caches(caches, &found, may_create)?;
+        if may_create {
+            // An interrupted start then finds an empty device at a new entry, and needs no option to format it.
+            for Found { file, .. } in
+                found.iter().filter(|found| forced.iter().any(|path| path == found.file.path()))
+            {
+                let failed = |source| BootError::Format { path: file.path().to_owned(), source };
+                erase(&**file, self.pool).map_err(failed)?;
+            }
+            if changes != self.changes {
+                changes.save(&self.config.cluster.data_dir)?;
+                self.changes = changes;
+            }
+            self.change_identities(|stored| *stored = identities)?;
+        }
         let mut keys = None;
         for (index, (listed, found)) in capacities.into_iter().enumerate() {
             let planned = found.and_then(|found| match &found.superblock {
@@ -134,42 +146,38 @@ impl DeviceSet {
                 )),
                 Err(error) if is_lost(&error) => {
                     let broken = BrokenStore::lost(&listed.path, listed.media, &error);
-                    survey.lost_device.get_or_insert(error);
+                    survey.lost_device = survey.lost_device.or(Some(error).filter(ends_process));
                     Err(broken)
                 }
                 Err(error) => return Err(error),
             };
             survey.plans.push((self.capacities[index].shard, plan));
         }
-        survey.lost_device = survey.lost_device.or(lost_cache);
+        survey.lost_device = survey.lost_device.or(lost_cache.filter(ends_process));
         Ok(survey)
     }
 
-    /// Checks that the paths of leaving and removed devices still name the same disks.
-    fn check_noted_paths(&mut self) -> Result<(), BootError> {
-        for (path, store) in self.changes.stores.clone() {
-            let listed = self.capacities.iter().find(|capacity| capacity.listed.path == path);
-            if let Some(listed) = listed {
-                if listed.id.is_some_and(|found| found != store) && self.changes.leaving.contains(&path) {
-                    tracing::warn!(device = %path.display(), "the path names another disk now, so its removal is cancelled");
-                    self.changes.leaving.retain(|other| *other != path);
-                    self.changes.save(&self.config.cluster.data_dir)?;
+    fn open_for(&mut self, device: &Listed, usage: Use) -> Result<Found, BootError> {
+        let refused = |content, code| Err(BootError::Foreign { path: device.path.clone(), content, code });
+        match usage {
+            Use::New => self.find(device, false),
+            Use::Format => self.find(device, true),
+            Use::Open(id) => match self.find(device, false)? {
+                found
+                    if found
+                        .superblock
+                        .as_ref()
+                        .is_some_and(|known| device_id(known.store, known.role) == id) =>
+                {
+                    Ok(found)
                 }
-                continue;
-            }
-            let options = DeviceOptions { lock_wait: Duration::ZERO, ..DeviceOptions::new(&path) };
-            let content =
-                FileDevice::open(&options).ok().and_then(|file| Store::probe(&file, self.pool).ok());
-            if let Some(Content::Ours { cluster, node, store: found, .. }) = content
-                && (&cluster, node) == (&self.owner.cluster, self.owner.node)
-                && found != store
-                && !self.store_ids().contains(&found)
-            {
-                let content = "was removed, but names a disk of this node now; list the disks that stay in storage.devices, by their names in /dev/disk/by-id".to_owned();
-                return Err(BootError::Foreign { path, content, code: Code::ConfigInvalid });
+                _ => refused("has changed while the node started".to_owned(), Code::DeviceUnusable),
+            },
+            Use::Unused(problem) => {
+                self.unused.push(device.path.clone());
+                refused(problem, Code::StoreMissing)
             }
         }
-        Ok(())
     }
 
     /// Whether the node creates this file itself.
@@ -182,30 +190,15 @@ impl DeviceSet {
         device.media == Media::Hdd || self.capacities.iter().all(|other| other.listed.media != Media::Hdd)
     }
 
-    /// Opens a device and identifies its content. It waits for a missing one, because the system may still be starting.
-    pub(super) fn find(
-        &self,
-        device: &Listed,
-        is_forced: bool,
-        deadline: Instant,
-    ) -> Result<Found, BootError> {
+    /// Opens and locks a device, and identifies its content.
+    pub(super) fn find(&self, device: &Listed, is_forced: bool) -> Result<Found, BootError> {
         let path = &device.path;
         let mut options = DeviceOptions::new(path).minimum(STORE_BYTES_MIN);
         options.create_bytes = self.is_own_file(path).then_some(self.config.dataplane.file_size);
-        let file = loop {
-            match FileDevice::open(&options) {
-                Err(DeviceError::Open { source, .. })
-                    if source.kind() == ErrorKind::NotFound && Instant::now() < deadline =>
-                {
-                    std::thread::sleep(DEVICE_RETRY);
-                }
-                opened => break Arc::new(opened?),
-            }
-        };
+        let file = Arc::new(FileDevice::open(&options)?);
         let unreadable = |source| BootError::Format { path: path.clone(), source };
         let foreign =
             |content| Err(BootError::Foreign { path: path.clone(), content, code: Code::DeviceInUse });
-        let owner = &self.owner;
         let ends = match Store::probe(&*file, self.pool).map_err(unreadable)? {
             Content::Blank => None,
             Content::Unfinished { store } => Some(store),
@@ -216,25 +209,12 @@ impl DeviceSet {
                     _ => None,
                 }
             }
-            Content::Ours { cluster, .. } if cluster.name != owner.cluster.name => {
-                return foreign(format!("holds a store of cluster {}", cluster.name));
-            }
-            Content::Ours { cluster, .. } if cluster != owner.cluster => {
-                return foreign(format!(
-                    "holds a store of an earlier cluster with the same name, {}",
-                    cluster.name
-                ));
-            }
-            Content::Ours { node, .. } if node != owner.node => {
-                let (own, content) = (owner.node, "holds a store of another node of this cluster");
-                return foreign(format!("{content}: it was made on node {node}, this is node {own}"));
-            }
-            Content::Ours { role, .. }
-                if (role == superblock::Role::Capacity) != (device.role == Role::Capacity) =>
-            {
-                return foreign("was formatted for the other role, cache or capacity".to_owned());
-            }
-            Content::Ours { .. } => {
+            Content::Ours { cluster, node, role, .. } => {
+                if let Some(content) = stranger(&self.owner, &cluster, node) {
+                    return foreign(content);
+                } else if (role == superblock::Role::Capacity) != (device.role == Role::Capacity) {
+                    return foreign("was formatted for the other role, cache or capacity".to_owned());
+                }
                 let superblock = read_superblock(&*file, self.pool).map_err(unreadable)?;
                 let superblock =
                     superblock.map_err(|error| unreadable(std::io::Error::other(error).into()))?;

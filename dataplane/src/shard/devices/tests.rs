@@ -20,6 +20,8 @@ use crate::disk::device::DeviceOptions;
 use crate::shard::stores::{self, Opened, may_lack_writes};
 use crate::store::{FormatParameters, OpenError, Store};
 
+mod identities;
+
 const BYTES: u64 = 256 << 20;
 /// Position of both checkpoint slots (see docs/format/store.md).
 const CHECKPOINTS: std::ops::Range<u64> = 128 << 10..640 << 10;
@@ -46,6 +48,18 @@ impl Host {
         self.directory.path().join(name)
     }
 
+    /// Deletes the identities, as for the devices of a new node.
+    fn forget(&self) {
+        Identities::default().save(self.directory.path()).expect("it writes");
+    }
+
+    /// Forgets one device, like its removal and addition.
+    fn remove(&self, name: &str) {
+        let mut identities = Identities::load(self.directory.path()).expect("it reads").expect("it exists");
+        identities.retire(&self.path(name));
+        identities.save(self.directory.path()).expect("it writes");
+    }
+
     fn force_format(&mut self, names: &[&str]) {
         self.config.force_format = names.iter().map(|name| self.directory.path().join(name)).collect();
     }
@@ -58,9 +72,11 @@ impl Host {
         let pool = POOL.with(|pool| *pool);
         let mut set = DeviceSet::new(Arc::new(self.config.clone()), 1, self.failures(), pool)?;
         set.owner = Owner { cluster: ClusterId { name: name.into(), founding }, node: NodeId(node) };
+        set.host = HostDisks { sysfs: self.path("sysfs"), nodes: self.directory.path().into() };
         let survey = set.survey(true)?;
         let opened =
             stores::open(survey.plans.into_iter().map(|(_, plan)| plan).collect(), &self.failures(), pool)?;
+        set.record_new(&Vec::from_iter(opened.stores.iter().map(|open| open.store.id())))?;
         Ok((set, Opened { lost_device: survey.lost_device.or(opened.lost_device), ..opened }))
     }
 
@@ -147,6 +163,7 @@ fn an_empty_device_is_formatted_and_a_store_is_kept() {
     let host = Host::new(&PAIR);
     let ids = host.ids().expect("empty devices");
     assert_eq!(host.ids().expect("its own store"), ids);
+    host.forget();
     assert_eq!(
         host.open_for("other", 1, 1).err().expect("another cluster's store").code(),
         Code::DeviceInUse
@@ -158,6 +175,7 @@ fn an_empty_device_is_formatted_and_a_store_is_kept() {
 fn a_store_of_an_earlier_cluster_of_the_same_name_is_refused() {
     let host = Host::new(&PAIR);
     let ids = host.ids().expect("empty devices");
+    host.forget();
     let error = host.open_for("c", 2, 1).err().expect("the store belongs to the first cluster");
     assert_eq!(error.code(), Code::DeviceInUse);
     assert!(error.to_string().contains("an earlier cluster with the same name"), "{error}");
@@ -200,6 +218,7 @@ fn an_enlarged_device_is_used_to_its_end() {
 fn a_store_of_another_node_is_refused() {
     let host = Host::new(&PAIR);
     let ids = host.ids().expect("empty devices");
+    host.forget();
     let error = host.open_for("c", 1, 2).err().expect("the store was made on node 1");
     assert_eq!(error.code(), Code::DeviceInUse);
     assert!(error.to_string().contains("it was made on node 1, this is node 2"), "{error}");
@@ -237,8 +256,8 @@ fn a_missing_device_is_reported_and_the_others_serve() {
     assert_eq!(reported, ids[1..]);
     let status = opened.broken[0].message();
     assert!(status.failed && status.id == 0 && status.device.ends_with("one"), "{status:?}");
-    assert!(status.problem.contains("No such file or directory"), "{status:?}");
-    assert_eq!(opened.lost_device.as_ref().map(BootError::code), Some(Code::DeviceUnusable));
+    assert_eq!(status.problem, format!("does not exist, and store {} is missing", ids[0]));
+    assert!(opened.lost_device.is_none(), "the process must run, so that the device can be replaced");
     drop(opened);
     fs::rename(host.path("elsewhere"), host.path("one")).expect("it moves");
     assert_eq!(host.ids().expect("the device is back"), ids);
@@ -278,11 +297,13 @@ fn half_a_store_is_neither_opened_nor_formatted_until_it_is_named() {
     host.refused("capacity");
     host.force_format(&[]);
     host.empty("capacity");
+    host.forget();
     host.refused("cache");
     host.force_format(&["cache"]);
     assert_ne!(host.ids().expect("empty, and named"), before);
     host.force_format(&[]);
     host.empty("cache");
+    host.forget();
     host.refused("capacity");
 }
 
@@ -311,6 +332,7 @@ fn hard_disks_share_a_cache_device_and_a_replaced_one_gets_a_journal_again() {
     for _ in 0..8 {
         let before = host.ids().expect("its own stores");
         host.empty("b");
+        host.remove("b");
         assert_eq!(host.caches(), first);
         let after = host.ids().expect("its own stores");
         assert_eq!(Vec::from_iter(before.iter().zip(&after).map(|(a, b)| a == b)), [true, true, false, true]);
@@ -349,27 +371,6 @@ fn a_copy_of_a_listed_device_is_refused() {
         host.force_format(&["copy"]);
         host.refused_with(Code::ConfigInvalid, "copy");
     }
-}
-
-/// The other disk would have been erased, or hidden.
-#[test]
-fn a_removal_does_not_follow_its_path_to_another_disk() {
-    let host = Host::new(&[("one", Role::Capacity), ("two", Role::Capacity)]);
-    let ids = host.ids().expect("empty devices");
-    let (paths, stores) = (vec![host.path("one")], [(host.path("one"), ids[0])].into());
-    let noted = DeviceChanges { leaving: paths.clone(), stores, ..DeviceChanges::default() };
-    let leaving = || host.survey("c", 1, 1).expect("its own stores").0.changes.leaving;
-    noted.save(host.directory.path()).expect("it writes");
-    assert_eq!(leaving(), paths);
-    for (from, to) in [("one", "other"), ("two", "one"), ("other", "two")] {
-        fs::rename(host.path(from), host.path(to)).expect("it moves");
-    }
-    assert!(leaving().is_empty());
-    DeviceChanges { leaving: Vec::new(), removed: paths, ..noted }
-        .save(host.directory.path())
-        .expect("it writes");
-    host.empty("two");
-    host.refused_with(Code::ConfigInvalid, "one");
 }
 
 #[test]
@@ -538,6 +539,7 @@ fn an_interrupted_format_is_repeated_but_a_used_store_without_superblocks_is_kep
         erase_superblocks();
         assert!(host.ids().is_ok_and(|ids| ids.len() == 1 && ids != [StoreId(5)]));
         erase_superblocks();
+        host.forget();
         host.refused("disk");
     }
 }

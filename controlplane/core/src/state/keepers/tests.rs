@@ -144,7 +144,7 @@ fn recovery_and_restore_count_keepers() {
     let is_later = |position, epoch| {
         let epochs = [(FragmentGroup::new(group.id, ErasureCode::ALL[0], position).id().0, epoch)].into();
         let stores = vec![StoreInventory { store: store.0, epochs, layers: vec![] }];
-        state.first_later_change(node, &Inventory { stores }).is_some()
+        state.first_later_change(node, &Inventory { stores, ..Inventory::default() }).is_some()
     };
     assert_eq!([is_later(0, 1), is_later(0, 2), is_later(1, 1)], [false, true, true]);
 }

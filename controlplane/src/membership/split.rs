@@ -1,0 +1,158 @@
+//! Detects that two clusters have come from one, because a recovery was made while other nodes were only cut off.
+//!
+//! A recovered cluster keeps asking at the addresses of the nodes that it has left behind, also after their removal.
+//! If both sides have a leader, both report `CLUSTER_SPLIT`. A recovery asks in the same way before it begins.
+//!
+//! The call uses no TLS, because each side may have removed the keys of the other.
+//! It changes nothing but the finding, and only a caller that knows a number of this cluster gets an answer.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use xsan_control_core::state::ClusterState;
+use xsan_protocol::health::Check;
+use xsan_protocol::ids::ClusterId;
+use xsan_protocol::limits::NAME_BYTES_MAX;
+use xsan_protocol::proto::Ancestry;
+use xsan_protocol::proto::raft_client::RaftClient;
+
+use crate::problems::Problems;
+use crate::raft::channels::Channels;
+use crate::raft::handle::RaftHandle;
+
+const INTERVAL: Duration = Duration::from_secs(3);
+const ASK_WAIT: Duration = Duration::from_secs(2);
+/// The finding ends when the other side has been silent for this long.
+const SILENCE: Duration = Duration::from_secs(15);
+const OBJECT: &str = "recovery";
+
+/// Describes the node `name` of `cluster`, without a leader.
+pub fn ancestry(cluster: &ClusterId, state: &ClusterState, name: &str, address: SocketAddr) -> Ancestry {
+    Ancestry {
+        cluster: cluster.digest(),
+        former: state.former_clusters().to_vec(),
+        node: name.to_owned(),
+        address: address.to_string(),
+        has_leader: false,
+    }
+}
+
+/// Whether the two are different clusters that were once the same.
+fn are_split(own: &Ancestry, other: &Ancestry) -> bool {
+    let is_own = |digest: &u64| *digest == own.cluster || own.former.contains(digest);
+    own.cluster != other.cluster && other.former.iter().chain([&other.cluster]).any(is_own)
+}
+
+/// Whether the texts of a stranger are fit for a message.
+fn is_plausible(other: &Ancestry) -> bool {
+    let is_name =
+        other.node.len() <= NAME_BYTES_MAX && other.node.bytes().all(|byte| byte.is_ascii_graphic());
+    is_name && other.address.parse::<SocketAddr>().is_ok()
+}
+
+/// Returns the nodes at `addresses` whose cluster has split from that of `own`.
+pub async fn find(own: &Ancestry, addresses: impl IntoIterator<Item = String>) -> Vec<Ancestry> {
+    // The connections end with this call. They carry no cluster, so the other side does not refuse them.
+    let channels = Channels::new(&ClusterId::default());
+    let ask = async |address: String| {
+        let mut client = RaftClient::new(channels.to(&address).ok()?);
+        Some(
+            tokio::time::timeout(ASK_WAIT, client.compare_ancestry(own.clone()))
+                .await
+                .ok()?
+                .ok()?
+                .into_inner(),
+        )
+    };
+    let answers = join_all(addresses.into_iter().map(ask)).await.into_iter().flatten();
+    answers.filter(|other| are_split(own, other) && is_plausible(other)).collect()
+}
+
+/// This node's side of the comparison. Clones share their knowledge.
+#[derive(Clone)]
+pub struct Split {
+    pub cluster: ClusterId,
+    pub name: String,
+    pub address: SocketAddr,
+    pub handle: RaftHandle,
+    pub problems: Problems,
+    /// The last contact with another side that has a leader.
+    pub met_at: Arc<Mutex<Option<Instant>>>,
+}
+
+impl Split {
+    fn own(&self) -> Ancestry {
+        let own = ancestry(&self.cluster, &self.handle.state(), &self.name, self.address);
+        Ancestry { has_leader: self.handle.is_in_touch(), ..own }
+    }
+
+    /// Takes the description of another node. Returns that of this one if their clusters have split.
+    pub fn answer(&self, other: &Ancestry) -> Option<Ancestry> {
+        let own = self.own();
+        if !are_split(&own, other) || !is_plausible(other) {
+            return None;
+        }
+        self.on_meeting(&own, other);
+        Some(own)
+    }
+
+    /// A side without a leader serves no client. It is a fenced survivor, and may rejoin.
+    fn on_meeting(&self, own: &Ancestry, other: &Ancestry) {
+        if own.has_leader && other.has_leader {
+            let mut met_at = self.met_at.lock().unwrap_or_else(PoisonError::into_inner);
+            *met_at = Some(Instant::now());
+            let Ancestry { node, address, .. } = other;
+            let message = format!(
+                "node {node} at {address} serves the same volumes in a separate cluster, so their data differs more with each write"
+            );
+            self.problems.set(Check::ClusterSplit, OBJECT, Some(message));
+        }
+    }
+
+    /// Asks at the `known` addresses, and at those of fenced nodes. Never returns.
+    pub async fn watch(self, known: Vec<String>) {
+        loop {
+            let state = self.handle.state();
+            if state.is_recovered() {
+                let mut addresses = BTreeSet::from_iter(known.iter().cloned());
+                let nodes = || state.map().nodes.values();
+                addresses.extend(nodes().map(|node| node.control_address().to_string()));
+                for member in nodes().filter(|node| !state.is_fenced(node.id)) {
+                    addresses.remove(&member.control_address().to_string());
+                }
+                let own = self.own();
+                find(&own, addresses).await.iter().for_each(|other| self.on_meeting(&own, other));
+            }
+            self.maybe_end_finding();
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    fn maybe_end_finding(&self) {
+        let mut met_at = self.met_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if met_at.take_if(|at| at.elapsed() > SILENCE).is_some() {
+            self.problems.set(Check::ClusterSplit, OBJECT, None);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_different_clusters_with_a_common_number_have_split() {
+        let of =
+            |cluster, former: &[u64]| Ancestry { cluster, former: former.to_vec(), ..Ancestry::default() };
+        let (original, recovered, rival) = (of(1, &[]), of(2, &[1, 2]), of(3, &[1, 3]));
+        for (one, other) in [(&original, &recovered), (&recovered, &rival)] {
+            assert!(are_split(one, other) && are_split(other, one));
+        }
+        for other in [recovered.clone(), of(4, &[5, 4]), Ancestry::default()] {
+            assert!(!are_split(&recovered, &other), "{other:?}");
+        }
+    }
+}
