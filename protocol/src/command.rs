@@ -56,9 +56,16 @@ impl Command {
     fn is_known(&self) -> bool {
         match self {
             Self::InTask(in_task) => in_task.inner().is_some_and(Self::is_known),
+            Self::Reschedule(outer) => body(outer.command.as_deref()).is_some_and(Self::is_known),
+            Self::OnLiveNodes(outer) => body(outer.command.as_deref()).is_some_and(Self::is_known),
             _ => true,
         }
     }
+}
+
+/// The command inside another one. `None` if it is missing, or this release does not know it.
+pub fn body(command: Option<&proto::Command>) -> Option<&Command> {
+    command?.body.as_ref()
 }
 
 impl proto::LogPosition {
@@ -71,7 +78,7 @@ impl proto::LogPosition {
 impl proto::command::InTask {
     /// The command to apply. `None` if it is missing, or this release does not know it.
     pub fn inner(&self) -> Option<&Command> {
-        self.command.as_ref()?.body.as_ref()
+        body(self.command.as_deref())
     }
 }
 

@@ -146,7 +146,7 @@ errors! {
     303 OutOfRange          Never   "the request reaches beyond the end of the volume" "use only offsets within the size of the volume";
     304 VolumeNotFound      Never   "no volume has this name" "find the volume with xsan-cli volume list";
     305 VolumeExists        Never   "a volume with this name already exists" "choose another name";
-    306 VolumeAttached      Never   "a client has the volume open" "close the volume at the nodes that the message names; if a node is down, run xsan-cli volume takeover, or wait for down-out-interval";
+    306 VolumeAttached      Never   "a client has the volume open" "close the volume at the nodes that the message names; if a node is down, or a client has ended without closing the volume, run xsan-cli volume takeover";
     307 Fenced              Never   "another client has taken over the volume, or a newer session of the same client has replaced this session" "connect again, after a check that no other client still needs the volume";
     308 FrameInvalid        Never   "a message between two programs is malformed" "upgrade the older program; if the releases are equal, check the network";
     // Number 309 was `AuthFailed`. It stays unused.
@@ -181,6 +181,8 @@ errors! {
     342 MoveTooLarge        Never   "the data would not fit into its new stores below the fill limit" "add devices, delete or trim data, or raise the limit with xsan-cli cluster set fill-limit";
     343 TaskEnded           Never   "the task was cancelled, or its command did not report for too long" "see the state of the volume with xsan-cli task list, then repeat the command";
     344 MoveStopsIo         Never   "too many nodes are down for the new groups of a move, so it would stop the volume" "first start or remove the nodes that xsan-cli cluster status shows as down";
+    345 ClientOutdated      Never   "the volume got another content while a client of this host was not connected" "stop that client, because its caches do not fit the volume; then run xsan-cli volume takeover, and open the volume again";
+    346 GroupsDown          Never   "too many nodes are down for the groups of a new volume, bucket or file system, so parts of it would serve no I/O" "start or remove the nodes that the message names, or choose more replicas";
     350 BucketNotFound      Never   "no bucket has this name" "find the bucket with xsan-cli bucket list, or create it with xsan-cli bucket create";
     351 ObjectNotFound      Never   "the bucket has no object with this key" "find the key with xsan-cli object list";
     352 BucketNotEmpty      Never   "the bucket still has objects, or earlier versions of objects" "delete them first; earlier versions are deleted through S3";

@@ -231,6 +231,19 @@ impl Catalog {
     }
 }
 
+impl crate::proto::FileSystemUsage {
+    /// Describes the first mounts, for example `/mnt/home on node-002`. `None`: it is not mounted.
+    pub fn describe_mounts(&self, node_name: impl Fn(u32) -> String) -> Option<String> {
+        const NAMED_MAX: usize = 10;
+        let mut mounts = self.clients.iter().filter(|client| !client.mount_point.is_empty());
+        let named = mounts.by_ref().take(NAMED_MAX);
+        let places =
+            Vec::from_iter(named.map(|mount| format!("{} on {}", mount.mount_point, node_name(mount.node))));
+        let more = if mounts.next().is_some() { ", and more" } else { "" };
+        (!places.is_empty()).then(|| places.join(", ") + more)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -54,6 +54,8 @@ mod file_commands;
 mod files;
 #[path = "process/gateways.rs"]
 mod gateways;
+#[path = "process/guards.rs"]
+mod guards;
 #[path = "process/guests.rs"]
 mod guests;
 #[path = "process/holds.rs"]

@@ -169,6 +169,8 @@ pub fn volume_status() -> VolumeStatus {
         used_bytes: Some(3 << 30),
         saved_bytes: Some(0),
         has_lost_data: false,
+        policy_is_label: false,
+        absent_clients: Vec::new(),
         was_recovered: false,
         footprint: None,
     }

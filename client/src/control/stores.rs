@@ -6,8 +6,8 @@ use xsan_protocol::proto::{self, ObjectStoreStatus, StoreKind};
 use super::{ControlClient, Effect, cluster};
 use crate::error::ClientError;
 
-fn snapshot_name(name: &str) -> proto::FileSnapshotName {
-    proto::FileSnapshotName { name: name.to_owned() }
+fn snapshot_name(name: &str, force: bool) -> proto::FileSnapshotName {
+    proto::FileSnapshotName { name: name.to_owned(), force }
 }
 
 impl ControlClient {
@@ -72,7 +72,7 @@ impl ControlClient {
 
     /// Takes a snapshot of a file system, such as `home@monday`.
     pub async fn create_file_snapshot(&self, name: &str) -> Result<proto::FileSnapshot, ClientError> {
-        self.call(Effect::Once, snapshot_name(name), |channel, request| async move {
+        self.call(Effect::Once, snapshot_name(name, false), |channel, request| async move {
             cluster(channel).create_file_snapshot(request).await
         })
         .await
@@ -91,25 +91,29 @@ impl ControlClient {
         Ok(reply.await?.snapshots)
     }
 
-    /// Deletes a snapshot, mounted or not. `FileSystem::delete` checks that first.
-    pub(crate) async fn delete_file_snapshot(&self, name: &str) -> Result<(), ClientError> {
-        let reply = self.call(Effect::Once, snapshot_name(name), |channel, request| async move {
+    /// Deletes a snapshot. With `force`, also if it is mounted.
+    pub(crate) async fn delete_file_snapshot(&self, name: &str, force: bool) -> Result<(), ClientError> {
+        let reply = self.call(Effect::Once, snapshot_name(name, force), |channel, request| async move {
             cluster(channel).delete_file_snapshot(request).await
         });
         reply.await.map(drop)
     }
 
-    /// Rolls a file system back, mounted or not. `FileSystem::roll_back` checks that first.
-    pub(crate) async fn roll_back_file_system(&self, name: &str) -> Result<ObjectStoreStatus, ClientError> {
-        self.call(Effect::Once, snapshot_name(name), |channel, request| async move {
+    /// Rolls a file system back. With `force`, also if it is mounted.
+    pub(crate) async fn roll_back_file_system(
+        &self,
+        name: &str,
+        force: bool,
+    ) -> Result<ObjectStoreStatus, ClientError> {
+        self.call(Effect::Once, snapshot_name(name, force), |channel, request| async move {
             cluster(channel).roll_back_file_system(request).await
         })
         .await
     }
 
-    /// Deletes the file system with this id, mounted or not. `FileSystem::delete` checks that first.
-    pub(crate) async fn delete_file_system(&self, store: u64) -> Result<(), ClientError> {
-        let request = proto::DeleteFileSystemRequest { store };
+    /// Deletes the file system with this id. With `force`, also if it is mounted.
+    pub(crate) async fn delete_file_system(&self, store: u64, force: bool) -> Result<(), ClientError> {
+        let request = proto::DeleteFileSystemRequest { store, force };
         let reply = self.call(Effect::Repeatable, request, |channel, request| async move {
             cluster(channel).delete_file_system(request).await
         });

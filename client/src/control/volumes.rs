@@ -54,11 +54,16 @@ impl ControlClient {
     }
 
     pub async fn delete_volume(&self, name: &str) -> Result<(), ClientError> {
+        self.delete_volume_and_list(name).await.map(drop)
+    }
+
+    /// Like `delete_volume`. Returns the names of the scheduled snapshots that were deleted with it.
+    pub async fn delete_volume_and_list(&self, name: &str) -> Result<Vec<String>, ClientError> {
         let request = proto::DeleteVolumeRequest { name: name.to_owned() };
         let reply = self.call(Effect::Once, request, |channel, request| async move {
             cluster(channel).delete_volume(request).await
         });
-        reply.await.map(|proto::DeleteVolumeReply {}| ())
+        Ok(reply.await?.snapshots)
     }
 
     /// Renames a volume. No client may have it open.
@@ -102,6 +107,19 @@ impl ControlClient {
     pub async fn change_policy(&self, change: proto::PolicyChange) -> Result<proto::Policy, ClientError> {
         self.call(Effect::Repeatable, change, |channel, change| async move {
             cluster(channel).change_policy(change).await
+        })
+        .await
+    }
+
+    /// Like `change_policy`, but the new schedule may delete these snapshots, which `plan_policy_change` has listed.
+    pub async fn apply_policy_change(
+        &self,
+        change: proto::PolicyChange,
+        delete_snapshots: Vec<u32>,
+    ) -> Result<proto::PolicyPlan, ClientError> {
+        let request = proto::ApplyPolicyChangeRequest { change: Some(change), delete_snapshots };
+        self.call(Effect::Repeatable, request, |channel, request| async move {
+            cluster(channel).apply_policy_change(request).await
         })
         .await
     }

@@ -7,17 +7,15 @@ use std::sync::Arc;
 
 use tokio::sync::OnceCell;
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::objects::is_file_snapshot;
 use xsan_protocol::proto::ObjectStoreStatus;
-use xsan_protocol::proto::{DescribeFileSystemRequest, FileSystemClient, FileSystemUsage};
+use xsan_protocol::proto::{DescribeFileSystemRequest, FileSystemUsage, Node};
 
 use super::ObjectClient;
 use super::gateways::Target;
 use crate::closing::once_closed;
 use crate::error::ClientError;
-
-/// Number of mounts that an error names.
-const MOUNTS_NAMED: usize = 10;
 
 /// The handle of a file system. Any number of calls may run at a time.
 ///
@@ -55,26 +53,21 @@ impl FileSystem {
     }
 
     /// Deletes the file system with all its files, or the snapshot if this handle is that of one.
-    /// With `force`, it does not ask the service for mounts first.
+    /// With `force`, the cluster does not ask the service for mounts first.
     ///
     /// # Errors
     /// 384 `FileSystemMounted`: a client has mounted it. The errors of `usage`: its mounts are unknown.
     pub async fn delete(&self, force: bool) -> Result<(), ClientError> {
         let control = &self.client.gateways.control;
-        if !is_file_snapshot(&self.name) {
-            let store = control.get_file_system(&self.name).await?;
-            self.check_unmounted(force).await?;
-            return control.delete_file_system(store.id()).await;
+        if is_file_snapshot(&self.name) {
+            return self.once_unmounted(force, || control.delete_file_snapshot(&self.name, force)).await;
         }
-        // The question for its mounts would open a snapshot, which needs space.
-        let snapshots = control.list_file_snapshots(Some(&self.name)).await?;
-        let is_open = snapshots.iter().any(|snapshot| snapshot.name == self.name && snapshot.is_open);
-        self.check_unmounted(force || !is_open).await?;
-        control.delete_file_snapshot(&self.name).await
+        let store = control.get_file_system(&self.name).await?.id();
+        self.once_unmounted(force, || control.delete_file_system(store, force)).await
     }
 
     /// Gives the file system the content of its snapshot `NAME@snapshot`. All later changes are lost.
-    /// With `force`, it does not ask the service for mounts first, and these end.
+    /// With `force`, the cluster does not ask the service for mounts first, and these end.
     ///
     /// # Errors
     /// As for [`FileSystem::delete`].
@@ -90,31 +83,42 @@ impl FileSystem {
                 &format!("no snapshot is named {name}"),
             ));
         }
-        self.check_unmounted(force).await?;
-        control.roll_back_file_system(&name).await
+        self.once_unmounted(force, || control.roll_back_file_system(&name, force)).await
     }
 
-    /// `umount` returns before the session of its mount has ended, so this waits a moment.
-    async fn check_unmounted(&self, is_skipped: bool) -> Result<(), ClientError> {
-        if is_skipped { Ok(()) } else { once_closed(|| self.refuse_mounts()).await }
-    }
-
-    async fn refuse_mounts(&self) -> Result<(), ClientError> {
-        let mut mounts = self.usage().await?.clients;
-        mounts.retain(|client| !client.mount_point.is_empty());
-        if mounts.is_empty() {
-            return Ok(());
+    /// Makes a change that mounts refuse. `umount` returns before the session of its mount has ended, so this waits a moment.
+    async fn once_unmounted<T, F: Future<Output = Result<T, ClientError>>>(
+        &self,
+        force: bool,
+        change: impl Fn() -> F,
+    ) -> Result<T, ClientError> {
+        if !force {
+            let map = self.client.gateways.control.get_map_of_nodes().await.unwrap_or_default();
+            // Below this level, the node that answers may run a release that does not check for mounts.
+            if FeatureLevel::from_message(map.feature_level) < FeatureLevel::GUARDS {
+                once_closed(|| self.refuse_mounts(&map.nodes)).await?;
+            }
         }
-        let (control, object) = (&self.client.gateways.control, format!("file system {}", self.name));
-        let nodes = control.get_map_of_nodes().await.map(|map| map.nodes).unwrap_or_default();
-        let place = |mount: &FileSystemClient| {
-            let node = nodes.iter().find(|node| node.id == mount.node);
-            let node = node.map_or_else(|| format!("node {}", mount.node), |node| node.name.clone());
-            format!("{} on {node}", mount.mount_point)
+        once_closed(change).await
+    }
+
+    async fn refuse_mounts(&self, nodes: &[Node]) -> Result<(), ClientError> {
+        if is_file_snapshot(&self.name) {
+            // The question for its mounts would open a snapshot, which needs space.
+            let snapshots = self.client.gateways.control.list_file_snapshots(Some(&self.name)).await?;
+            if !snapshots.iter().any(|snapshot| snapshot.name == self.name && snapshot.is_open) {
+                return Ok(());
+            }
+        }
+        let name = |id: u32| {
+            nodes
+                .iter()
+                .find(|node| node.id == id)
+                .map_or_else(|| format!("node {id}"), |node| node.name.clone())
         };
-        let places = mounts.iter().take(MOUNTS_NAMED).map(place).collect::<Vec<_>>().join(", ");
-        let more = if mounts.len() > MOUNTS_NAMED { ", and more" } else { "" };
-        let message = format!("{object} is mounted at {places}{more}");
+        let Some(places) = self.usage().await?.describe_mounts(name) else { return Ok(()) };
+        let object = format!("file system {}", self.name);
+        let message = format!("{object} is mounted at {places}");
         Err(ClientError::refused(Code::FileSystemMounted, object, &message))
     }
 }

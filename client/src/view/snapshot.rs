@@ -1,7 +1,7 @@
-//! The view of a snapshot.
+//! Views of snapshots.
 
 use serde::Serialize;
-use xsan_protocol::proto::SnapshotStatus;
+use xsan_protocol::proto::{ExpiringSnapshot, SnapshotStatus};
 
 use super::id;
 use super::vm::HoldView;
@@ -19,6 +19,8 @@ pub struct SnapshotView<'a> {
     pub attached: &'a [String],
     pub used_bytes: Option<u64>,
     pub freed_bytes: Option<u64>,
+    /// The schedule of its volume deletes it.
+    pub is_scheduled: bool,
 }
 
 impl<'a> SnapshotView<'a> {
@@ -36,6 +38,39 @@ impl<'a> SnapshotView<'a> {
             attached: &status.attached,
             used_bytes: status.used_bytes,
             freed_bytes: status.freed_bytes,
+            is_scheduled: status.is_scheduled,
         }
+    }
+}
+
+/// A volume or policy after a change, and the snapshots that its new schedule ends earlier than the old one.
+#[derive(Clone, Debug, Serialize)]
+pub struct RescheduledView<'a, T> {
+    #[serde(flatten)]
+    pub changed: T,
+    pub expiring_snapshots: Vec<ExpiringView<'a>>,
+}
+
+/// A snapshot that a new schedule ends earlier than the old one.
+#[derive(Clone, Debug, Serialize)]
+pub struct ExpiringView<'a> {
+    pub name: &'a str,
+    pub new_end_unix_ms: u64,
+    /// Null: the old schedule never deletes it.
+    pub old_end_unix_ms: Option<u64>,
+    /// It stays until the old end, because its deletion was not confirmed.
+    pub is_spared: bool,
+}
+
+impl<'a, T> RescheduledView<'a, T> {
+    /// Creates the view.
+    pub fn of(changed: T, snapshots: &'a [ExpiringSnapshot]) -> Self {
+        let view = |one: &'a ExpiringSnapshot| ExpiringView {
+            name: &one.name,
+            new_end_unix_ms: one.new_end_unix_ms,
+            old_end_unix_ms: one.old_end_unix_ms,
+            is_spared: one.is_spared,
+        };
+        Self { changed, expiring_snapshots: snapshots.iter().map(view).collect() }
     }
 }

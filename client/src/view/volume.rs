@@ -12,6 +12,8 @@ use crate::Extent;
 /// A volume. The fields are sorted by name, because `list_json` does not sort them.
 #[derive(Clone, Debug, Serialize)]
 pub struct VolumeView<'a> {
+    /// They lost their connection with their node, and may come back.
+    pub absent_clients: Option<&'a [String]>,
     pub access: &'static str,
     pub attached: Option<&'a [String]>,
     pub compression: &'static str,
@@ -32,6 +34,8 @@ pub struct VolumeView<'a> {
     pub name: String,
     pub owner: Option<String>,
     pub policy: String,
+    /// The volume follows no policy, whatever its name is.
+    pub policy_is_label: Option<bool>,
     pub pool: u32,
     pub priority: &'static str,
     pub replica_count: Option<u32>,
@@ -50,6 +54,8 @@ impl<'a> VolumeView<'a> {
 
     fn new(volume: Volume, status: Option<&'a VolumeStatus>) -> Self {
         Self {
+            absent_clients: status.map(|status| &status.absent_clients[..]),
+            policy_is_label: status.map(|status| status.policy_is_label),
             access: access_name(&volume),
             attached: status.map(|status| &status.attached[..]),
             created_unix_ms: volume.created_unix_ms,

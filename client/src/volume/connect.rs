@@ -67,6 +67,9 @@ impl Connector {
         while let Ok(result) = timeout_at(deadline, self.connect()).await {
             match result {
                 Ok(link) => return Ok(link),
+                Err(error) if error.code() == Code::ClientOutdated => {
+                    return Err(VolumeError::Replaced { volume: self.name.clone() });
+                }
                 Err(error)
                     if matches!(
                         error.code(),

@@ -5,9 +5,9 @@
 //!
 //! Invariants
 //! - Only a newer snapshot displaces an older one. So neither an outage nor a wrong clock deletes all.
-//! - A snapshot that a rule has just asked for is kept.
+//! - A snapshot that a rule has just asked for is kept. So is one that a change of the schedule has spared.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use time::UtcDateTime;
 use xsan_protocol::ids::VolumeId;
@@ -28,6 +28,17 @@ pub struct Due {
     pub expired: Vec<VolumeId>,
 }
 
+/// The end of a snapshot that no schedule deletes.
+pub const NEVER: u64 = u64::MAX;
+
+/// A snapshot that a new schedule deletes earlier than the old one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shortened {
+    pub snapshot: VolumeId,
+    pub old_end_unix_ms: u64,
+    pub new_end_unix_ms: u64,
+}
+
 /// Returns the name behind the `@` of a snapshot at this time.
 pub fn name(unix_ms: u64) -> String {
     let time = UtcDateTime::from_unix_timestamp((unix_ms / 1000) as i64).unwrap_or(UtcDateTime::MAX);
@@ -41,34 +52,83 @@ pub fn is_scheduled_name(name: &str) -> bool {
     name.split_once('@').is_some_and(|(_, own)| own.chars().map(form).eq(FORM.chars()))
 }
 
+/// The volumes that have a schedule, with its rules.
+fn scheduled(state: &ClusterState) -> impl Iterator<Item = (&Volume, &[SnapshotRule])> {
+    let all = state.map().volumes.values().map(|volume| (volume, state.schedule_of(volume)));
+    all.filter(|(_, rules)| !rules.is_empty())
+}
+
 /// Returns the work that is due.
 pub fn due(state: &ClusterState, unix_ms: u64) -> Due {
     let mut due = Due::default();
-    for policy in state.policies().iter().filter(|policy| !policy.snapshots.is_empty()) {
-        for volume in state.followers(&policy.name).filter(|volume| volume.snapshot_of.is_none()) {
-            let snapshots: Vec<&Volume> = state.scheduled_snapshots(volume.id).collect();
-            let (mut kept, mut is_due) = (BTreeSet::new(), false);
-            for rule in &policy.snapshots {
-                is_due |= apply(rule, &snapshots, unix_ms, &mut kept);
-            }
-            due.volumes.extend((is_due && state.is_worth_a_snapshot(volume)).then_some(volume.id));
-            due.expired.extend(snapshots.iter().map(|snapshot| snapshot.id).filter(|id| !kept.contains(id)));
+    for (volume, rules) in scheduled(state) {
+        let snapshots: Vec<&Volume> = state.scheduled_snapshots(volume.id).collect();
+        let (mut kept, mut is_due) = (BTreeMap::new(), false);
+        for rule in rules {
+            is_due |= apply(rule, &snapshots, unix_ms, &mut kept);
         }
+        due.volumes.extend((is_due && state.is_worth_a_snapshot(volume)).then_some(volume.id));
+        let is_expired = |id: &VolumeId| !kept.contains_key(id) && state.spared_until_unix_ms(*id) <= unix_ms;
+        due.expired.extend(snapshots.iter().map(|snapshot| snapshot.id).filter(is_expired));
     }
     due
 }
 
-/// Adds the snapshots that a rule keeps. Returns whether the present period lacks one.
-fn apply(rule: &SnapshotRule, snapshots: &[&Volume], unix_ms: u64, kept: &mut BTreeSet<VolumeId>) -> bool {
-    let period = |unix_ms: u64| unix_ms / rule.every_ms.max(1);
-    let mut firsts = BTreeMap::new();
+/// Returns the snapshots that the schedules of `after` delete earlier than those of `before`, if no snapshot fails.
+pub fn shortened(before: &ClusterState, after: &ClusterState, unix_ms: u64) -> Vec<Shortened> {
+    let mut all = Vec::new();
+    for (volume, new) in scheduled(after) {
+        let Some(old) = before.map().volumes.get(&volume.id).map(|volume| before.schedule_of(volume)) else {
+            continue;
+        };
+        if old == new {
+            continue;
+        }
+        let snapshots: Vec<&Volume> = after.scheduled_snapshots(volume.id).collect();
+        let [old_ends, new_ends] = [old, new].map(|rules| {
+            let mut ends = BTreeMap::new();
+            for rule in rules {
+                apply(rule, &snapshots, unix_ms, &mut ends);
+            }
+            ends
+        });
+        for snapshot in snapshots.iter().map(|snapshot| snapshot.id) {
+            let [old_end, new_end_unix_ms] =
+                [&old_ends, &new_ends].map(|ends| unix_ms.max(ends.get(&snapshot).copied().unwrap_or(0)));
+            let old_end_unix_ms =
+                if old.is_empty() { NEVER } else { old_end.max(before.spared_until_unix_ms(snapshot)) };
+            if new_end_unix_ms < old_end_unix_ms {
+                all.push(Shortened { snapshot, old_end_unix_ms, new_end_unix_ms });
+            }
+        }
+    }
+    all
+}
+
+/// Adds the snapshots that a rule keeps, each with the time at which later ones displace it.
+/// Returns whether the present period lacks one.
+fn apply(
+    rule: &SnapshotRule,
+    snapshots: &[&Volume],
+    unix_ms: u64,
+    kept: &mut BTreeMap<VolumeId, u64>,
+) -> bool {
+    let (every_ms, keep) = (rule.every_ms.max(1), u64::from(rule.keep));
+    let (present, mut firsts) = (unix_ms / every_ms, BTreeMap::new());
     for snapshot in snapshots {
-        firsts.entry(period(snapshot.created_unix_ms)).or_insert(snapshot.id);
+        firsts.entry(snapshot.created_unix_ms / every_ms).or_insert(snapshot.id);
     }
     // A leader with another clock has taken these. They count once their time has come.
-    let future = firsts.split_off(&(period(unix_ms) + 1));
-    kept.extend(firsts.values().rev().take(rule.keep as usize).chain(future.values()));
-    !firsts.contains_key(&period(unix_ms))
+    let future = firsts.split_off(&present.saturating_add(1));
+    let is_due = !firsts.contains_key(&present);
+    let next = present.saturating_add(u64::from(!is_due));
+    let past = firsts.values().rev().zip((0..keep).rev()).map(|(id, left)| (*id, next.saturating_add(left)));
+    for (id, last_period) in past.chain(future.iter().map(|(period, id)| (*id, period.saturating_add(keep))))
+    {
+        let end = kept.entry(id).or_default();
+        *end = last_period.saturating_mul(every_ms).max(*end);
+    }
+    is_due
 }
 
 #[cfg(test)]

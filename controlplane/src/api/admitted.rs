@@ -21,7 +21,7 @@ use crate::raft::handle::ProposeError;
 const CURRENT_WAIT: Duration = Duration::from_secs(5);
 
 /// Errors whose messages name only the objects of the request. Other messages may name those of other tenants.
-const SAFE_ERRORS: [Code; 11] = [
+const SAFE_ERRORS: [Code; 12] = [
     Code::InvalidArgument,
     Code::NotFound,
     Code::AlreadyExists,
@@ -33,6 +33,7 @@ const SAFE_ERRORS: [Code; 11] = [
     Code::ShrinkLosesData,
     Code::BucketNotFound,
     Code::FileSystemNotFound,
+    Code::FileSystemMounted,
 ];
 
 /// A call whose handler may run.

@@ -10,7 +10,7 @@ use xsan_protocol::proto::{self, AccessKey, Bucket, BucketStatus};
 use xsan_trust::Caller;
 
 use super::error::ApiError;
-use super::{Context, stores};
+use super::{Context, placing, stores};
 use crate::clock::unix_ms;
 use crate::observe::fan_out;
 use crate::observe::status::object_store;
@@ -57,7 +57,7 @@ pub async fn create(
         request: random::number(),
         default_replica_count: context.default_replica_count.into(),
     };
-    stores::propose_if_room(context, Command::AddBucket(add)).await?;
+    stores::propose_if_room(context, placing::on_live_nodes(context, Command::AddBucket(add)).await?).await?;
     status(&context.handle.state(), &name)
 }
 

@@ -61,6 +61,7 @@ calls! {
     rename_volume(RenameVolumeRequest) -> Volume, needs POLICIES "volumes can be renamed"
         => |node, r| {
             let volume = node.volume_id(&r.name).await?;
+            volumes::check_not_locked(node, volume).await?;
             let rename = RenameVolume { volume: volume.0, name: r.new_name };
             node.propose_volume(Command::RenameVolume(rename)).await
         };
@@ -75,7 +76,9 @@ calls! {
     create_policy(PolicyChange) -> Policy, needs POLICIES "volumes can have policies"
         => |node, r| policy::create(node, r).await;
     change_policy(PolicyChange) -> Policy, needs POLICIES "volumes can have policies"
-        => |node, r| policy::change(node, r).await;
+        => |node, r| Ok(policy::change(node, r, Vec::new()).await?.after.unwrap_or_default());
+    apply_policy_change(ApplyPolicyChangeRequest) -> PolicyPlan, needs POLICIES "volumes can have policies"
+        => |node, r| policy::change(node, r.change.unwrap_or_default(), r.delete_snapshots).await;
     plan_policy_change(PolicyChange) -> PolicyPlan, needs POLICIES "volumes can have policies"
         => |node, r| policy::plan_change(node, r).await;
     delete_policy(DeletePolicyRequest) -> DeletePolicyReply, needs POLICIES "volumes can have policies"
@@ -156,18 +159,15 @@ calls! {
             stores::create_file_system(node, proto::CreateFileSystemRequest { root_uid, root_gid, ..r }).await
         };
     delete_file_system(DeleteFileSystemRequest) -> DeleteFileSystemReply, needs HOLDS stores::WHAT
-        => |node, r| {
-            node.handle.propose_and_apply(Command::RemoveFileSystem(r)).await?;
-            Ok(proto::DeleteFileSystemReply {})
-        };
+        => |node, r| stores::delete_file_system(node, r).await;
     create_file_snapshot(FileSnapshotName) -> FileSnapshot, needs HOLDS stores::WHAT
         => |node, r| file_snapshots::create(node, r.name).await;
     list_file_snapshots(ListFileSnapshotsRequest) -> ListFileSnapshotsReply, needs HOLDS stores::WHAT
         => |node, r| file_snapshots::list(node, &r.file_system).await;
     delete_file_snapshot(FileSnapshotName) -> DeleteSnapshotReply, needs HOLDS stores::WHAT
-        => |node, r| file_snapshots::delete(node, &r.name).await;
+        => |node, r| file_snapshots::delete(node, &r.name, r.force).await;
     roll_back_file_system(FileSnapshotName) -> ObjectStoreStatus, needs HOLDS stores::WHAT
-        => |node, r| file_snapshots::roll_back(node, &r.name).await;
+        => |node, r| file_snapshots::roll_back(node, &r.name, r.force).await;
     list_gateways(ListGatewaysRequest) -> ListGatewaysReply, needs HOLDS buckets::WHAT
         => |node, _| buckets::list_gateways(node).await;
     create_key(CreateKeyRequest) -> AccessKey, needs HOLDS buckets::WHAT

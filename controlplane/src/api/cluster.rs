@@ -21,6 +21,7 @@ pub fn map(state: &ClusterState, request: proto::GetMapRequest) -> proto::Cluste
     proto::ClusterMap {
         nodes,
         version: state.version().0,
+        feature_level: state.feature_level().to_message(),
         is_secure: state.roster().is_secure(),
         ..proto::ClusterMap::default()
     }

@@ -7,11 +7,12 @@ use xsan_control_core::state::error::StateError;
 use xsan_control_core::state::file_snapshots::FileSnapshot;
 use xsan_nodekit::random;
 use xsan_protocol::ids::VolumeId;
+use xsan_protocol::objects::file_system_of;
 use xsan_protocol::proto::{self, ObjectStore, ObjectStoreStatus};
 
 use super::buckets::newest;
 use super::error::ApiError;
-use super::{Context, snapshot, stores};
+use super::{Context, mounts, snapshot, stores};
 use crate::clock::unix_ms;
 use crate::observe::fan_out;
 use crate::observe::fit::refuse_new_store;
@@ -85,8 +86,15 @@ pub async fn open(context: &Context, name: &str) -> Result<(), ApiError> {
     stores::propose_if_room(context, Command::OpenFileSnapshot(new(name))).await
 }
 
-pub async fn delete(context: &Context, name: &str) -> Result<proto::DeleteSnapshotReply, ApiError> {
+pub async fn delete(
+    context: &Context,
+    name: &str,
+    force: bool,
+) -> Result<proto::DeleteSnapshotReply, ApiError> {
     let mut known = find(context, name).await?;
+    if !force {
+        mounts::check_unmounted(context, name).await?;
+    }
     loop {
         context.handle.propose_and_apply(Command::RemoveFileSnapshot(known)).await?;
         // A rollback in between has given the store another id.
@@ -97,8 +105,11 @@ pub async fn delete(context: &Context, name: &str) -> Result<proto::DeleteSnapsh
     }
 }
 
-pub async fn roll_back(context: &Context, name: &str) -> Result<ObjectStoreStatus, ApiError> {
+pub async fn roll_back(context: &Context, name: &str, force: bool) -> Result<ObjectStoreStatus, ApiError> {
     let known = find(context, name).await?;
+    if !force {
+        mounts::check_unmounted(context, file_system_of(name)).await?;
+    }
     context.handle.propose_and_apply(Command::RollBackFileSystem(known)).await?;
     let state = context.handle.state();
     // The command has done nothing if another one has deleted the snapshot, or has rolled back to another one.

@@ -1,10 +1,11 @@
 //! Answers requests about policies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use xsan_control_core::schedule;
 use xsan_control_core::state::ClusterState;
-use xsan_control_core::state::command::{Command, DeletePolicy, Reply, SetPolicy};
+use xsan_control_core::state::command::{Command, DeletePolicy, Reply, Reschedule, SetPolicy};
 use xsan_control_core::state::policy::is_built_in;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::Lineage;
@@ -15,6 +16,7 @@ use xsan_protocol::proto;
 use super::Context;
 use super::error::ApiError;
 use super::upgrade::check_level;
+use crate::clock::unix_ms;
 use crate::observe::fit::{refuse_stopped_pool, refuse_too_large};
 use crate::observe::moves::{moving_to, plan};
 use crate::observe::survey::Survey;
@@ -45,10 +47,48 @@ pub async fn create(context: &Context, change: proto::PolicyChange) -> Result<pr
     propose(context, Command::CreatePolicy(at_level(&context.handle.state(), change)?)).await
 }
 
-pub async fn change(context: &Context, change: proto::PolicyChange) -> Result<proto::Policy, ApiError> {
+/// `delete_snapshots`: the snapshots that the new schedule may delete earlier than the old one.
+pub async fn change(
+    context: &Context,
+    change: proto::PolicyChange,
+    delete_snapshots: Vec<u32>,
+) -> Result<proto::PolicyPlan, ApiError> {
+    let name = change.name.clone();
     let command = Command::ChangePolicy(at_level(&context.handle.state(), change)?);
     check_fit(context, &command).await?;
-    propose(context, command).await
+    let state = context.handle.state();
+    let before = state.policy(&name).map(|policy| status(&state, &policy));
+    let snapshots = expiring(&state, &command, &delete_snapshots);
+    let after = propose(context, sparing(&state, command, delete_snapshots)).await?;
+    Ok(proto::PolicyPlan { before, after: Some(after), moves: Vec::new(), snapshots })
+}
+
+/// Lists the snapshots that a command would end earlier than their present schedules.
+fn expiring(
+    before: &ClusterState,
+    command: &Command,
+    delete_snapshots: &[u32],
+) -> Vec<proto::ExpiringSnapshot> {
+    let mut after = before.clone();
+    after.apply(command);
+    let named = BTreeSet::from_iter(delete_snapshots);
+    let describe = |one: schedule::Shortened| proto::ExpiringSnapshot {
+        id: one.snapshot.0,
+        name: after.map().volumes[&one.snapshot].name.clone(),
+        new_end_unix_ms: one.new_end_unix_ms,
+        old_end_unix_ms: Some(one.old_end_unix_ms).filter(|end| *end != schedule::NEVER),
+        is_spared: before.feature_level() >= FeatureLevel::GUARDS && !named.contains(&one.snapshot.0),
+    };
+    schedule::shortened(before, &after, unix_ms()).into_iter().map(describe).collect()
+}
+
+/// Lets a command that may change schedules spare all other snapshots than the named ones, if the cluster can.
+pub fn sparing(state: &ClusterState, command: Command, delete_snapshots: Vec<u32>) -> Command {
+    if state.feature_level() < FeatureLevel::GUARDS {
+        return command;
+    }
+    let command = Some(Box::new(command.into()));
+    Command::Reschedule(Box::new(Reschedule { command, unix_ms: unix_ms(), delete_snapshots }))
 }
 
 /// Returns the change with only the fields of the cluster's feature level.
@@ -110,19 +150,26 @@ pub async fn set(
         Command::SetPolicy(SetPolicy { volume: volume.0, policy: request.policy, related: request.related });
     if !request.dry_run {
         check_fit(context, &command).await?;
-        let volume = context.propose_volume(command).await?;
+        let state = context.handle.state();
+        let snapshots = expiring(&state, &command, &request.delete_snapshots);
+        let volume = context.propose_volume(sparing(&state, command, request.delete_snapshots)).await?;
         let state = context.handle.state();
         let moves = state.map().moves.contains_key(&Lineage(volume.lineage));
         let moves = moves.then(|| proto::MovePlan {
             to: moving_to(&state, Lineage(volume.lineage)),
             ..Default::default()
         });
-        return Ok(proto::SetVolumePolicyReply { volume: Some(volume), moves });
+        return Ok(proto::SetVolumePolicyReply { volume: Some(volume), moves, snapshots });
     }
     let (Reply::Volume(volume), mut moves) = dry_run(context, &state, &command).await? else {
         return Err(ApiError::Unexpected);
     };
-    Ok(proto::SetVolumePolicyReply { volume: Some(proto::Volume::from(&*volume)), moves: moves.pop() })
+    let snapshots = expiring(&state, &command, &request.delete_snapshots);
+    Ok(proto::SetVolumePolicyReply {
+        volume: Some(proto::Volume::from(&*volume)),
+        moves: moves.pop(),
+        snapshots,
+    })
 }
 
 /// Returns the effects of a change of a policy, without making it.
@@ -136,7 +183,8 @@ pub async fn plan_change(
         return Err(ApiError::Unexpected);
     };
     let before = state.policy(&after.name).map(|policy| status(&state, &policy));
-    Ok(proto::PolicyPlan { before, after: Some(proto::Policy::from(&*after)), moves })
+    let snapshots = expiring(&state, &command, &[]);
+    Ok(proto::PolicyPlan { before, after: Some(proto::Policy::from(&*after)), moves, snapshots })
 }
 
 /// Refuses a command that begins a move whose data does not fit, or whose new pool cannot serve.

@@ -21,6 +21,8 @@ use crate::observe::fan_out;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a failure. Each attempt is an entry of Raft's log.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// A spared snapshot is deleted at most this long after its end.
+const SPARED_CHECK_MS: u64 = 60_000;
 /// Volumes of one request. Their writes wait together, and each needs a flush afterwards.
 const BATCH: usize = 16;
 
@@ -43,10 +45,10 @@ pub async fn run(context: Context) {
             }
             continue;
         }
-        // The work depends only on the state and on the present periods.
+        // The work depends only on the state, on the present periods, and on the ends of spared snapshots.
         let now = unix_ms();
-        let input =
-            Some((state.version(), Vec::from_iter(rules.iter().map(|rule| now / rule.every_ms.max(1)))));
+        let periods = rules.iter().map(|rule| rule.every_ms.max(1)).chain([SPARED_CHECK_MS]);
+        let input = Some((state.version(), Vec::from_iter(periods.map(|every_ms| now / every_ms))));
         let mut pause = INTERVAL;
         if seen != input && context.handle.leadership().is_some_and(|leadership| leadership.may_grant) {
             let (mut problem, earlier) = (None, Vec::from_iter(std::mem::take(&mut unflushed)));
@@ -86,7 +88,8 @@ async fn take(context: &Context, volumes: &[VolumeId]) -> Result<Vec<VolumeId>, 
     if names.is_empty() {
         return Ok(Vec::new());
     }
-    let taken = snapshot::take(context, proto::CreateSnapshotsRequest { names, content_id: 0 }, None).await?;
+    let taken =
+        snapshot::take_any(context, proto::CreateSnapshotsRequest { names, content_id: 0 }, None).await?;
     Ok(taken.iter().filter_map(|status| Some(VolumeId(status.snapshot.as_ref()?.snapshot_of))).collect())
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use xsan_control_core::schedule::is_scheduled_name;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{
     CloneSnapshot, Command, DeleteVolume, Flatten, NewSnapshots, RollBack,
@@ -15,7 +16,7 @@ use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto;
 
 use super::error::ApiError;
-use super::{Context, in_task};
+use super::{Context, in_task, placing};
 use crate::clock::unix_ms;
 use crate::observe::fan_out;
 use crate::observe::usage::Usage;
@@ -48,8 +49,26 @@ pub async fn flush(context: &Context, taken: &[proto::SnapshotStatus]) -> Result
     Ok(())
 }
 
-/// Takes snapshots of all named volumes at one point in time. `flush` must follow.
+/// Takes snapshots of all named volumes at one point in time, for a user. `flush` must follow.
 pub async fn take(
+    context: &Context,
+    request: proto::CreateSnapshotsRequest,
+    task: Option<u64>,
+) -> Result<Vec<proto::SnapshotStatus>, ApiError> {
+    let state = context.handle.state();
+    let is_reserved = |name: &&String| {
+        let volume = name.split_once('@').and_then(|(volume, _)| state.map().volume_named(volume));
+        is_scheduled_name(name) && volume.is_some_and(|volume| !state.schedule_of(volume).is_empty())
+    };
+    // No schedule deletes a copy of another volume's snapshot.
+    match request.names.iter().find(is_reserved).filter(|_| request.content_id == 0 && task.is_none()) {
+        Some(name) => Err(ApiError::Refused(StateError::SnapshotNameReserved { name: name.clone() }.into())),
+        None => take_any(context, request, task).await,
+    }
+}
+
+/// Like `take`, also with the names of the schedule.
+pub async fn take_any(
     context: &Context,
     request: proto::CreateSnapshotsRequest,
     task: Option<u64>,
@@ -97,6 +116,7 @@ fn status(state: &ClusterState, snapshot: &Volume, usage: &Usage) -> proto::Snap
         used_bytes: usage.used_bytes(snapshot),
         freed_bytes: usage.freed_bytes(snapshot),
         holds: state.hold_statuses(snapshot.id),
+        is_scheduled: state.is_scheduled(snapshot),
     }
 }
 
@@ -145,7 +165,7 @@ pub async fn clone(
     let snapshot = find(context, &request.snapshot).await?;
     let (name, request) = (request.name, xsan_nodekit::random::number());
     let new = CloneSnapshot { snapshot: snapshot.0, name, created_unix_ms: unix_ms(), request };
-    context.propose_volume(Command::CloneSnapshot(new)).await
+    context.propose_volume(placing::on_live_nodes(context, Command::CloneSnapshot(new)).await?).await
 }
 
 pub async fn flatten(context: &Context, name: &str) -> Result<proto::Volume, ApiError> {

@@ -14,7 +14,7 @@ use xsan_trust::Caller;
 
 use super::buckets::newest;
 use super::error::ApiError;
-use super::{Context, policy};
+use super::{Context, mounts, placing, policy};
 use crate::clock::unix_ms;
 use crate::observe::fit::refuse_new_store;
 use crate::observe::footprint::Footprints;
@@ -113,8 +113,33 @@ pub async fn create_file_system(
         request: random::number(),
         default_replica_count: context.default_replica_count.into(),
     };
-    propose_if_room(context, Command::AddFileSystem(add)).await?;
+    propose_if_room(context, placing::on_live_nodes(context, Command::AddFileSystem(add)).await?).await?;
     status(&context.handle.state(), StoreKind::Files, &name)
+}
+
+pub async fn delete_file_system(
+    context: &Context,
+    proto::DeleteFileSystemRequest { store, force }: proto::DeleteFileSystemRequest,
+) -> Result<proto::DeleteFileSystemReply, ApiError> {
+    if !force {
+        let state = newest(context).await;
+        match state.catalog().store(store) {
+            Some(known) if known.kind() == StoreKind::Files => {
+                mounts::check_unmounted(context, &known.name).await?
+            }
+            // Ids are map versions. This node may not have seen the store yet, so it cannot ask for its mounts.
+            None if store > state.version().0 => {
+                return Err(ApiError::Catalog {
+                    code: Code::FileSystemNotFound,
+                    object: format!("file system {store}"),
+                });
+            }
+            _ => {}
+        }
+    }
+    let remove = proto::DeleteFileSystemRequest { store, force: false };
+    context.handle.propose_and_apply(Command::RemoveFileSystem(remove)).await?;
+    Ok(proto::DeleteFileSystemReply {})
 }
 
 pub async fn set_policy(

@@ -12,7 +12,7 @@ use xsan_protocol::proto::command::{BeginTask, CancelMove, EndTask, ReportTask};
 use xsan_protocol::proto::{self, TaskEnding, TaskKind, TaskOutcome};
 
 use super::error::ApiError;
-use super::{Context, snapshot, volumes};
+use super::{Context, placing, policy, snapshot, volumes};
 use crate::clock::unix_ms;
 use crate::observe::survey::Survey;
 use crate::observe::tasks;
@@ -66,7 +66,11 @@ pub async fn begin(context: &Context, request: proto::BeginTaskRequest) -> Resul
         ..proto::Task::default()
     };
     let begin = BeginTask { task: Some(task), create: create.map(Into::into), replaces, replaces_reports };
-    match context.handle.propose_and_apply(Command::BeginTask(begin)).await? {
+    let command = match begin.create {
+        Some(_) => placing::on_live_nodes(context, Command::BeginTask(begin)).await?,
+        None => Command::BeginTask(begin),
+    };
+    match context.handle.propose_and_apply(command).await? {
         Reply::Task(task) => Ok(*task),
         _ => Err(ApiError::Unexpected),
     }
@@ -142,7 +146,11 @@ pub async fn cancel(
         TaskKind::Import | TaskKind::Restore | TaskKind::Export => {
             end_as(context, number, TaskEnding::Failed).await
         }
-        TaskKind::Move => outcome_of(context, Command::CancelMove(CancelMove { lineage: number })).await,
+        TaskKind::Move => {
+            // The volumes get their earlier policies back, with their schedules.
+            let cancel = Command::CancelMove(CancelMove { lineage: number });
+            outcome_of(context, policy::sparing(&context.handle.state(), cancel, Vec::new())).await
+        }
         TaskKind::Removal => {
             let node = NodeId(u32::try_from(number).expect("the list has the node"));
             outcome_of(

@@ -147,6 +147,7 @@ requests! {
     HealthRequest ListAuditRequest SecureClusterRequest GetPassRequest RotateAuthorityRequest CreateTokenRequest
     ListApplicantsRequest ApproveNodeRequest CreateUserRequest DeleteUserRequest HistoryRequest ReadLogsRequest
     SetVotingRequest BackUpStateRequest ChangeDeviceRequest
+    ApplyPolicyChangeRequest
         => |_, _| Err("make this call".to_owned());
 }
 

@@ -13,7 +13,7 @@ use xsan_protocol::proto;
 use xsan_protocol::units::BLOCK_SIZE;
 
 use super::error::ApiError;
-use super::{Context, access, find_volume, in_task, upgrade};
+use super::{Context, access, find_volume, in_task, placing, upgrade};
 use crate::clock::unix_ms;
 use crate::observe::fan_out;
 use crate::observe::status::{self, Wanted};
@@ -25,7 +25,8 @@ pub async fn create(
     context: &Context,
     request: proto::CreateVolumeRequest,
 ) -> Result<proto::Volume, ApiError> {
-    context.propose_volume(Command::CreateVolume(new_volume(context, request)?.into())).await
+    let command = Command::CreateVolume(new_volume(context, request)?.into());
+    context.propose_volume(placing::on_live_nodes(context, command).await?).await
 }
 
 /// Checks a request for a new volume, and adds the values that this node chooses.
@@ -80,6 +81,12 @@ pub async fn resize(
         // There, only this check refuses the change.
         state.check_shrink(&name, size_bytes).map_err(|error| ApiError::Refused(error.into()))?;
     }
+    // Below this level, xsan-pool shrinks files with this call, for the programs that have the locks.
+    if state.feature_level() >= FeatureLevel::HOLDS
+        && let Some(volume) = state.map().volume_named(&name).filter(|volume| size_bytes < volume.size_bytes)
+    {
+        check_not_locked(context, volume.id).await?;
+    }
     let command =
         in_task(task, Command::ResizeVolume(ResizeVolume { name: name.clone(), size_bytes, allow_shrink }));
     match context.propose_volume(command.clone()).await {
@@ -105,7 +112,7 @@ pub async fn erase(context: &Context, id: VolumeId) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Refuses to destroy the content of a pool's file while a host that answers has locks on it.
+/// Refuses to destroy or rename a pool's file while a host that answers has locks on it.
 ///
 /// A restart of that host's node ends the attachment of an idle guest, but not its locks.
 pub async fn check_not_locked(context: &Context, volume: VolumeId) -> Result<(), ApiError> {
@@ -131,6 +138,10 @@ pub async fn delete(context: &Context, name: String) -> Result<proto::DeleteVolu
     let mut volume = context.volume_id(&name).await?;
     loop {
         check_not_locked(context, volume).await?;
+        let state = context.handle.state();
+        let scheduled =
+            state.map().volumes.get(&volume).into_iter().flat_map(|known| state.deleted_with(known));
+        let snapshots = scheduled.map(|snapshot| snapshot.name.clone()).collect();
         match context.propose(Command::DeleteVolume(DeleteVolume { volume: volume.0 })).await {
             // This node may have found the id of an earlier volume with the same name.
             Err(ApiError::Refused(refusal)) if refusal.code == Code::VolumeNotFound => {
@@ -139,7 +150,7 @@ pub async fn delete(context: &Context, name: String) -> Result<proto::DeleteVolu
                     return Err(ApiError::VolumeNotFound { name });
                 }
             }
-            result => return result.map(|_| proto::DeleteVolumeReply {}),
+            result => return result.map(|_| proto::DeleteVolumeReply { snapshots }),
         }
     }
 }

@@ -44,6 +44,11 @@ impl Opener {
     pub fn new(pid: u32, owner: String) -> Self {
         Self { program: Program::of(pid), owner, writes: false }
     }
+
+    /// Whether it is neither a guest of this host nor xsan-pool.
+    pub fn is_other_program(&self) -> bool {
+        self.program == Program::Other
+    }
 }
 
 fn refused(error: StateError) -> ProposeError {

@@ -16,6 +16,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, watch};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::attach::{Claim, is_owned_by_other};
+use xsan_control_core::state::command::ClientOfVolume;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{FencingToken, NodeId, VolumeId};
 use xsan_protocol::map::{Volume, Volumes};
@@ -40,6 +41,10 @@ struct Inner {
     /// Names of volumes that are being opened. Each status replaces this list.
     opening: BTreeSet<String>,
     detaching: Option<VolumeId>,
+    /// Volumes whose sessions the data process has ended because it stops.
+    cut_off: BTreeSet<VolumeId>,
+    /// Clients that have connected before the cluster could record them.
+    unrecorded: Vec<ClientOfVolume>,
 }
 
 /// A change that the cluster state needs.
@@ -84,7 +89,12 @@ impl Attachments {
     pub fn on_status(&self, status: &proto::DataStatus) {
         let mut inner = self.lock();
         inner.has_status = true;
-        inner.open = status.open_volumes.iter().copied().map(VolumeId).collect();
+        let open: BTreeSet<VolumeId> = status.open_volumes.iter().copied().map(VolumeId).collect();
+        if status.is_stopping {
+            let closed = &inner.open - &open;
+            inner.cut_off.extend(closed);
+        }
+        inner.open = open;
         inner.opening = status.opening_volumes.iter().cloned().collect();
         self.changed.notify_one();
     }
@@ -93,9 +103,22 @@ impl Attachments {
         self.lock().opening.insert(name.to_owned());
     }
 
-    pub fn on_closed(&self, volume: VolumeId) {
-        self.lock().open.remove(&volume);
+    /// `is_stopping`: the data process has ended the sessions itself.
+    pub fn on_closed(&self, volume: VolumeId, is_stopping: bool) {
+        let mut inner = self.lock();
+        inner.open.remove(&volume);
+        inner.cut_off.extend(is_stopping.then_some(volume));
         self.changed.notify_one();
+    }
+
+    /// Whether the clients of a volume have lost it without closing it.
+    pub fn is_cut_off(&self, volume: VolumeId) -> bool {
+        self.lock().cut_off.contains(&volume)
+    }
+
+    /// Changes or reads the list of clients that wait for the feature level of their records.
+    pub fn with_unrecorded<T>(&self, with: impl FnOnce(&mut Vec<ClientOfVolume>) -> T) -> T {
+        with(&mut self.lock().unrecorded)
     }
 
     /// Waits until an attach or detach may be due.
@@ -196,12 +219,22 @@ mod tests {
         let attachments = Attachments::default();
         let attached = cluster(true);
         assert_eq!(attachments.due(&attached, NODE), None, "no status has arrived yet");
-        attachments.on_closed(VolumeId(9));
+        attachments.on_closed(VolumeId(9), false);
         attachments.on_status(&status(&[1], &[]));
         assert_eq!(attachments.due(&attached, NODE), None);
         attachments.on_status(&status(&[], &[]));
         assert_eq!(attachments.due(&attached, NODE), Some(Due::Detach { volume: VM, token: TOKEN }));
         assert_eq!(attachments.due(&cluster(false), NODE), None);
+    }
+
+    #[test]
+    fn only_volumes_that_close_during_a_stop_are_cut_off() {
+        let attachments = Attachments::default();
+        attachments.on_status(&status(&[1, 2, 3, 4], &[]));
+        attachments.on_closed(VolumeId(1), false);
+        attachments.on_closed(VolumeId(2), true);
+        attachments.on_status(&proto::DataStatus { is_stopping: true, ..status(&[4], &[]) });
+        assert_eq!([1, 2, 3, 4].map(|id| attachments.is_cut_off(VolumeId(id))), [false, true, true, false]);
     }
 
     #[test]
@@ -211,7 +244,7 @@ mod tests {
         let old = xsan_control_core::sample::at_level(&cluster(false), FeatureLevel::SPACE);
         assert_eq!(attachments.due(&old, NODE), Some(Due::Attach { name: "vm".into() }));
         assert_eq!(attachments.due(&cluster(false), NODE), None, "its sessions were fenced, and end");
-        attachments.on_closed(VM);
+        attachments.on_closed(VM, false);
         assert_eq!(attachments.due(&cluster(false), NODE), None);
         assert_eq!(attachments.due(&cluster(true), NODE), Some(Due::Detach { volume: VM, token: TOKEN }));
     }

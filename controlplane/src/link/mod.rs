@@ -2,10 +2,13 @@
 //!
 //! - `server` accepts the connection and moves messages.
 //! - `sessions` opens volumes for the data process.
+//! - `clients` records their clients, and `peers` finds the process of a client on TCP.
 //! - `pidfd` reports the death of the process.
 
 pub mod attachments;
+mod clients;
 pub mod frame;
+mod peers;
 pub mod pidfd;
 pub mod server;
 mod sessions;

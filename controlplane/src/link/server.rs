@@ -154,6 +154,7 @@ impl LinkServer {
             result = self.write(writer, queued, highest) => result.map_err(ConnectionError::from),
             error = self.wait_until_outdated(highest) => Err(error.into()),
             never = self.register(incarnation) => match never {},
+            never = self.keep_clients(&attachments) => match never {},
             never = self.keep_attached(incarnation, &attachments) => match never {},
         };
         self.link.on_unlinked(connection);
@@ -345,7 +346,7 @@ impl LinkServer {
                     });
                 }
                 Body::Space(report) => self.link.on_space(report),
-                Body::CloseVolume(close) => attachments.on_closed(VolumeId(close.volume)),
+                Body::CloseVolume(close) => attachments.on_closed(VolumeId(close.volume), close.is_stopping),
                 Body::PerfStats(_)
                 | Body::FlushReply(_)
                 | Body::UsageReply(_)

@@ -22,7 +22,7 @@ use xsan_control_core::state::error::StateError;
 use xsan_control_core::timing::LEADER_WAIT;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{FencingToken, Incarnation, VolumeId};
+use xsan_protocol::ids::{FencingToken, Incarnation, NodeId, VolumeId};
 use xsan_protocol::map::Volume;
 use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto;
@@ -45,14 +45,15 @@ pub struct WaitingOpen {
     request_id: u64,
     pub name: String,
     owner: String,
-    pid: u32,
+    pub pid: u32,
+    pub tcp_ends: Vec<String>,
     deadline: Instant,
 }
 
 impl WaitingOpen {
     pub fn new(request_id: u64, open: proto::OpenVolume) -> Self {
-        let proto::OpenVolume { name, owner, pid } = open;
-        Self { request_id, name, owner, pid, deadline: Instant::now() + OPEN_WAIT }
+        let proto::OpenVolume { name, owner, pid, tcp_ends } = open;
+        Self { request_id, name, owner, pid, tcp_ends, deadline: Instant::now() + OPEN_WAIT }
     }
 }
 
@@ -69,7 +70,14 @@ async fn answer_by(
             // The data process explains the refusals that its map shows. It knows no holds and no tasks.
             let is_of_task =
                 [Code::TaskRunning, Code::VolumeIncomplete, Code::TaskEnded].contains(&refusal.code);
-            let message = if is_of_task || has_holds() { refusal.message } else { String::new() };
+            let message = match refusal.code {
+                // The SDK reads the number, and then gives up.
+                code @ Code::ClientOutdated => {
+                    format!("error {} {}: {}", code.number(), code.name(), refusal.message)
+                }
+                _ if is_of_task || has_holds() => refusal.message,
+                _ => String::new(),
+            };
             Body::Error(proto::LinkError {
                 code: refusal.code.number().into(),
                 object: refusal.object,
@@ -79,6 +87,11 @@ async fn answer_by(
         Ok(Err(error)) => link_error(error.code(), format!("volume {volume}")),
         Err(_) => link_error(Code::Timeout, format!("volume {volume}")),
     }
+}
+
+/// Ends an attachment whose clients and owner may come back.
+fn cut_off(volume: VolumeId, node: NodeId, token: FencingToken) -> Command {
+    Command::Fence(Fence { volume: volume.0, nodes: vec![node.0], names: vec![token.0] })
 }
 
 impl LinkServer {
@@ -123,11 +136,15 @@ impl LinkServer {
             if let Some(id) = known {
                 self.guests.admit(id, &opener).await?;
             }
-            let volume = self.attach(&open, incarnation, attachments).await?;
+            let client = self.client_of(&open, &opener, self.owner(&open.owner)).await;
+            let volume = self.attach(&open, client.as_ref(), incarnation, attachments).await?;
             // This node's state may have been too old before.
             self.guests.admit(volume.id, &opener).await?;
             if is_unknown {
                 self.guests.refuse_second_start(&volume, &open.owner).await?;
+            }
+            if let Some(client) = client {
+                self.record_client(&volume, client, attachments).await?;
             }
             Ok(Body::OpenVolumeReply(proto::OpenVolumeReply {
                 volume: Some((&volume).into()),
@@ -155,6 +172,7 @@ impl LinkServer {
     async fn attach(
         &self,
         open: &WaitingOpen,
+        client: Option<&proto::VolumeClient>,
         incarnation: Incarnation,
         attachments: &Attachments,
     ) -> Result<Volume, ProposeError> {
@@ -166,6 +184,9 @@ impl LinkServer {
             registered.await.map_err(|_| ProposeError::Stopped)?.feature_level() < FeatureLevel::POLICIES;
         let known = || self.handle.state().map().volume_named(name).cloned();
         if let Some(volume) = known() {
+            let checked =
+                client.map_or(Ok(()), |client| self.handle.state().check_not_outdated(name, client));
+            checked.map_err(|error| ProposeError::Refused(error.into()))?;
             attachments.wait_for_detach(volume.id).await;
         }
         let owner = self.owner(&open.owner);
@@ -246,7 +267,11 @@ impl LinkServer {
                 }
                 let result = match attachments.due(&state, node) {
                     Some(Due::Detach { volume, token }) => {
-                        let result = self.detach(volume, token, incarnation).await;
+                        let has_clients = state.clients(volume).iter().any(|client| client.token == token.0);
+                        let result = match has_clients && attachments.is_cut_off(volume) {
+                            true => self.end_attachment(cut_off(volume, node, token)).await,
+                            false => self.detach(volume, token, incarnation).await,
+                        };
                         attachments.end_detach();
                         result
                     }
@@ -321,8 +346,7 @@ impl LinkServer {
                     is_forced: false,
                 })
             } else {
-                // The owner may come back.
-                Command::Fence(Fence { volume: volume.0, nodes: vec![node.0], names: vec![token.0] })
+                cut_off(volume, node, token)
             };
             if let Err(error) = self.end_attachment(command).await {
                 let code = error.code().number();

@@ -39,6 +39,7 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
     check_devices(survey, &mut found);
     check_scrubs(survey, &mut found);
     check_writers(survey, &mut found);
+    super::labels::check(&survey.state, |check, object, message| found.add(check, object, message));
     check_tasks(survey, &mut found);
     for node in &status.nodes {
         check_node(survey, node, &mut found);

@@ -3,6 +3,7 @@
 //! The API, the web port and the recovery use it. Nothing here changes the cluster state.
 //! A node that does not answer within a deadline is marked in the result.
 
+pub mod availability;
 pub mod devices;
 pub mod fan_out;
 pub mod fit;
@@ -11,6 +12,7 @@ pub mod forecast;
 mod health;
 pub mod history;
 pub mod keepers;
+mod labels;
 pub mod levels;
 pub mod logs;
 pub mod missing;

@@ -199,6 +199,8 @@ fn volume(state: &ClusterState, volume: &Volume, of_volume: VolumeState) -> prot
         locked_by: state.locking_nodes(volume.id).into_iter().map(|node| state.node_name(node)).collect(),
         moving_to: moves::moving_to(state, volume.lineage),
         holds: state.hold_statuses(volume.id),
+        absent_clients: state.absent_clients(volume).map(|client| state.describe_client(client)).collect(),
+        policy_is_label: state.has_label(volume),
         home: pool.home.and_then(|node| Some(state.map().nodes.get(&node)?.name.clone())).unwrap_or_default(),
         used_bytes: None,
         saved_bytes: None,

@@ -56,6 +56,12 @@ impl Survey {
         survey
     }
 
+    /// Asks only the leader. That shows which nodes serve.
+    pub async fn of_leader(context: &Context) -> Self {
+        let leader = context.handle.leader().map(|(leader, _)| leader);
+        Self::ask(context, |node| Some(node) == leader).await
+    }
+
     async fn ask(context: &Context, whom: impl Fn(NodeId) -> bool) -> Self {
         let state = context.handle.state();
         let ask = async |node: &Node| {

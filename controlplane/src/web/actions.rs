@@ -4,6 +4,7 @@ use axum::Json;
 use axum::extract::rejection::JsonRejection;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use xsan_client::view::snapshot::RescheduledView;
 use xsan_client::view::task::CancelledView;
 use xsan_client::view::volume::InfoView;
 use xsan_client::view::{node, value, volume};
@@ -60,13 +61,15 @@ pub async fn run(
             value(InfoView::of_changed(&call!(caller, ResizeVolume, resize_volume, request)))
         }
         Action::SetPolicy { name, policy, dry_run } => {
-            let request = proto::SetVolumePolicyRequest { name, policy, dry_run, related: false };
+            let request = proto::SetVolumePolicyRequest { name, policy, dry_run, ..Default::default() };
             let reply = call!(caller, SetVolumePolicy, set_volume_policy, request);
-            value(volume::PlanView::of(&reply.volume.unwrap_or_default(), reply.moves.as_ref()))
+            let plan = volume::PlanView::of(&reply.volume.unwrap_or_default(), reply.moves.as_ref());
+            value(RescheduledView::of(plan, &reply.snapshots))
         }
         Action::DeleteVolume { name } => {
-            call!(caller, DeleteVolume, delete_volume, proto::DeleteVolumeRequest { name: name.clone() });
-            json!({ "deleted": name })
+            let request = proto::DeleteVolumeRequest { name: name.clone() };
+            let reply = call!(caller, DeleteVolume, delete_volume, request);
+            json!({ "deleted": name, "snapshots": reply.snapshots })
         }
         Action::CreateSnapshot { name } => {
             let request = proto::CreateSnapshotsRequest { names: vec![name.clone()], content_id: 0 };

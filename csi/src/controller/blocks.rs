@@ -166,7 +166,7 @@ impl Controller {
     async fn release(&self, name: &str) -> Result<bool> {
         let started = Instant::now();
         while let Some(status) = if_found(self.client.get_volume(name).await)? {
-            // The cluster deletes a file that is locked but not attached, as an idle one is after a restart of its node.
+            // The cluster refuses a locked file too. This check keeps the takeover below from a volume that is in use.
             let mut live = Vec::new();
             for node in status.locked_by {
                 if self.client.get_node(&node).await?.state != "down" {

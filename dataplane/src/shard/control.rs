@@ -88,6 +88,8 @@ pub struct Control {
     /// Number of open sessions of each volume, on all shards. Every status reports the volumes.
     /// The control process may have restarted since the last one.
     sessions: BTreeMap<VolumeId, u32>,
+    /// The process stops. It then ends the sessions itself, and their clients may come back.
+    pub is_stopping: bool,
     questions: HashMap<u64, PendingQuestion>,
     sweeps: HashMap<u64, Sweep>,
     usage: UsageRequests,
@@ -124,6 +126,7 @@ impl Control {
             opens,
             admissions: HashMap::new(),
             sessions,
+            is_stopping: false,
             questions,
             sweeps: HashMap::new(),
             usage: UsageRequests::default(),
@@ -171,10 +174,12 @@ impl Control {
     /// Handles a message that only shard 0 accepts.
     pub fn on_message(&mut self, from: ShardIndex, message: Message) -> Outcome {
         match message {
-            Message::Open { number, name, opener: Opener { owner, pid } } => {
+            Message::Open { number, name, opener: Opener { owner, pid, tcp_ends } } => {
                 let request_id = self.number();
                 self.opens.insert(request_id, Open { shard: from, number, name: name.clone() });
-                return self.request(request_id, Body::OpenVolume(proto::OpenVolume { name, owner, pid }));
+                let tcp_ends = tcp_ends.iter().map(ToString::to_string).collect();
+                return self
+                    .request(request_id, Body::OpenVolume(proto::OpenVolume { name, owner, pid, tcp_ends }));
             }
             Message::Admit { number, volume, pid } => {
                 let request_id = self.number();
@@ -389,11 +394,15 @@ impl Control {
         *count -= 1;
         if *count == 0 {
             self.sessions.remove(&volume);
-            self.send(0, Body::CloseVolume(proto::CloseVolume { volume: volume.0 }));
+            self.send(
+                0,
+                Body::CloseVolume(proto::CloseVolume { volume: volume.0, is_stopping: self.is_stopping }),
+            );
         }
     }
 
     fn add_sessions(&self, status: &mut proto::DataStatus) {
+        status.is_stopping = self.is_stopping;
         status.open_volumes = self.sessions.keys().map(|volume| volume.0).collect();
         status.opening_volumes = self.opens.values().map(|open| open.name.clone()).collect();
     }

@@ -565,6 +565,7 @@ impl Shard {
                     self.maybe_accept_clients();
                 }
                 let control = self.control.as_mut().expect("these messages are sent only to shard 0");
+                control.is_stopping = self.gateway.is_stopping();
                 let outcome = control.on_message(from, message);
                 self.on_outcome(Some(outcome));
             }

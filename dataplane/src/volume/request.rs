@@ -143,6 +143,8 @@ pub struct Opener {
     pub owner: String,
     /// The process of a client on a Unix socket. 0: unknown.
     pub pid: u32,
+    /// The addresses of a client on TCP: its own, then that of the gateway.
+    pub tcp_ends: Vec<std::net::SocketAddr>,
 }
 
 /// Why a client may not use a volume.

@@ -126,7 +126,7 @@ impl Link {
 
     /// Gives a snapshot of a file system a store, and waits for the catalog with it.
     pub(crate) async fn open_snapshot(&self, name: &str) -> Result<()> {
-        let request = proto::FileSnapshotName { name: name.to_owned() };
+        let request = proto::FileSnapshotName { name: name.to_owned(), force: false };
         self.client.clone().open_file_snapshot(request).await.map_err(refusal)?;
         self.refresh().await.map(drop)
     }

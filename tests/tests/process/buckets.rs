@@ -19,7 +19,7 @@ use xsan_tests::support::wait::{Look, until};
 #[path = "buckets/repeats.rs"]
 mod repeats;
 #[path = "buckets/shell.rs"]
-mod shell;
+pub mod shell;
 #[path = "buckets/stores.rs"]
 mod stores;
 #[path = "buckets/volumes.rs"]

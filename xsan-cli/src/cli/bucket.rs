@@ -10,9 +10,9 @@ use xsan_protocol::error::Retry;
 use xsan_protocol::proto::{self, BucketStatus, BucketUsage, CreateBucketRequest, ObjectStoreStatus};
 
 use super::store::{self, PolicyOptions};
-use super::{NoQuestion, cold};
+use super::{cold, has_user, require};
 use crate::failure::{About, Failure};
-use crate::text::{Number, Text, facts, table, time};
+use crate::text::{Number, Text, count, facts, table, time};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum BucketCommand {
@@ -63,8 +63,9 @@ pub enum BucketCommand {
         /// Delete it with its objects. Only for a bucket whose store has lost data. It asks, unless you give --yes
         #[arg(long)]
         lost: bool,
-        #[command(flatten)]
-        no_question: NoQuestion,
+        /// Do not ask for confirmation. A terminal also asks if the bucket has unfinished uploads
+        #[arg(long, short)]
+        yes: bool,
     },
 }
 
@@ -136,19 +137,30 @@ pub async fn run(client: &ControlClient, command: BucketCommand, as_json: bool) 
                 (false, _) => change.text(),
             })
         }
-        BucketCommand::Delete { name, lost, no_question } => {
-            if lost
-                && !no_question.yes
-                && !super::confirm(&format!("Delete bucket {name} and all its objects?"))?
-            {
-                return Err(Failure::NotConfirmed);
-            }
-            let bucket = ObjectClient::new(client).bucket(&name);
-            if lost { bucket.delete_lost_bucket().await } else { bucket.delete_bucket().await }?;
-            Ok(if as_json {
-                json(serde_json::json!({ "deleted": name }))
+        BucketCommand::Delete { name, lost, yes } => {
+            let (bucket, mut uploads) = (ObjectClient::new(client).bucket(&name), 0);
+            if lost {
+                if !yes {
+                    require(&format!("Delete bucket {name} and all its objects?"))?;
+                }
+                bucket.delete_lost_bucket().await?;
             } else {
-                format!("bucket {name} deleted")
+                let usage = match bucket.usage().await {
+                    // The deletion gives the reason, or completes an earlier one that has closed the bucket.
+                    Err(error) if error.code().retry() == Retry::Never => BucketUsage::default(),
+                    usage => usage?,
+                };
+                uploads = usage.upload_count;
+                // A bucket with objects is refused.
+                if uploads > 0 && usage.object_count == 0 && has_user(yes) {
+                    require(&format!("Delete bucket {name} and {}?", count(uploads, "unfinished upload")))?;
+                }
+                bucket.delete_bucket().await?;
+            }
+            Ok(match uploads {
+                _ if as_json => json(serde_json::json!({ "deleted": name, "upload_count": uploads })),
+                0 => format!("bucket {name} deleted"),
+                _ => format!("bucket {name} deleted, with {}", count(uploads, "unfinished upload")),
             })
         }
     }

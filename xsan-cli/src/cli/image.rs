@@ -16,7 +16,7 @@ use xsan_protocol::units::SECTOR_SIZE;
 
 use super::job::{self, Job};
 use super::open::{Progress, Writer, erase, for_each_change, is_incomplete, when_closed};
-use super::volume::{ImageFormat, ImportOptions, describe_changed, new_volume, note_unknown_policy};
+use super::volume::{ImageFormat, ImportOptions, describe_changed, new_volume};
 use crate::failure::{About, Failure};
 
 mod backing;
@@ -51,6 +51,7 @@ pub async fn import(
 ) -> Result<String, Failure> {
     let progress = &mut Progress::new("imported");
     let name = options.name.as_str();
+    super::label::check(client, name, options.properties.policy.as_deref(), options.yes).await?;
     let (found, source) = source::open(&options).await?;
     let source = match source {
         // The format of a pool's file is checked with qemu-img.
@@ -69,9 +70,6 @@ pub async fn import(
     let job = begin(client, &options, size_bytes, progress).await?;
     let work = async {
         let mut volume = client.get_volume(name).await.about("volume", name)?.volume.unwrap_or_default();
-        if options.properties.policy.is_some() {
-            note_unknown_policy(client, &volume).await;
-        }
         let source = match source {
             Source::Stream(pieces) if !job.is_new => {
                 source::spool(pieces, found.format, options.source.display().to_string(), progress).await?

@@ -24,6 +24,7 @@ mod health;
 pub(crate) mod image;
 mod job;
 mod key;
+mod label;
 mod libvirt;
 mod missing;
 mod node;
@@ -33,6 +34,7 @@ mod page;
 mod partial;
 mod policy;
 mod properties;
+mod schedule;
 mod scrub;
 mod setup;
 mod shell;
@@ -289,6 +291,16 @@ async fn run(args: Args) -> Result<Shown, Failure> {
         Command::Completion { .. } => unreachable!("`main` handles completion"),
     };
     Ok(text.into())
+}
+
+/// Whether to ask before a change that scripts of earlier releases make without --yes.
+fn has_user(yes: bool) -> bool {
+    !yes && io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+/// Fails unless the user confirms the question.
+fn require(question: &str) -> Result<(), Failure> {
+    if confirm(question)? { Ok(()) } else { Err(Failure::NotConfirmed) }
 }
 
 /// Asks the user for confirmation. Without a terminal, the user must give --yes instead.

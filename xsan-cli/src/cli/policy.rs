@@ -9,14 +9,18 @@ use xsan_client::view::json;
 use xsan_client::view::policy::{
     PlanView, PolicyView, compression, failure_domain, locality, media, priority,
 };
+use xsan_client::view::snapshot::RescheduledView;
 use xsan_client::view::volume::durability;
 use xsan_nodekit::config;
 use xsan_nodekit::output::note;
 use xsan_protocol::limits::REPLICAS_MAX;
 use xsan_protocol::policy;
-use xsan_protocol::proto::{ErasureCode, LimitsChange, Policy, PolicyChange, PolicyStatus, SnapshotRules};
+use xsan_protocol::proto::{
+    ErasureCode, ExpiringSnapshot, LimitsChange, Policy, PolicyChange, PolicyStatus, SnapshotRules,
+};
 
 use super::properties::{Durability, LimitOptions, limits_change};
+use super::schedule::{ScheduleOptions, with_snapshots};
 use super::values::{cold_after, erasure, snapshot_rules};
 use super::volume::show;
 use super::{cold, dry_run};
@@ -53,9 +57,11 @@ pub enum PolicyCommand {
     Set {
         #[command(flatten)]
         options: PolicyOptions,
-        /// Change nothing. Only show the changes, and the data that would move
+        /// Change nothing. Only show the changes, the data that would move, and the snapshots that would end early
         #[arg(long)]
         dry_run: bool,
+        #[command(flatten)]
+        schedule: ScheduleOptions,
     },
     /// Delete a policy that no volume follows
     #[command(after_help = "Example:\n  xsan-cli policy delete gold")]
@@ -255,25 +261,37 @@ pub async fn run(client: &ControlClient, command: PolicyCommand, as_json: bool) 
             let views = policies.iter().map(PolicyView::of);
             Ok(if as_json { json(Vec::from_iter(views)) } else { list(&policies) })
         }
-        PolicyCommand::Info { name } => describe(client, name.get(), as_json).await,
+        PolicyCommand::Info { name } => {
+            let status = find(client, name.get()).await?;
+            Ok(if as_json { json(PolicyView::of(&status)) } else { facts(&status_facts(&status)) })
+        }
         PolicyCommand::Create(options) => {
             let policy = client.create_policy(change(&options)?).await.about("policy", options.name.get())?;
-            changed(client, &policy, as_json, "created").await
+            let status = status_after(client, policy, "created").await;
+            Ok(if as_json { json(PolicyView::of(&status)) } else { changed(&status, "created") })
         }
-        PolicyCommand::Set { options, dry_run: true } => {
+        PolicyCommand::Set { options, dry_run: true, schedule } => {
             let name = options.name.get();
             let plan = client.plan_policy_change(change(&options)?).await.about("policy", name)?;
             let before = plan.before.unwrap_or_default();
             let after = PolicyStatus { policy: plan.after, ..before };
+            let snapshots = schedule.planned(plan.snapshots);
             if as_json {
-                return Ok(json(PlanView::of(&after, &plan.moves)));
+                return Ok(json(RescheduledView::of(PlanView::of(&after, &plan.moves), &snapshots)));
             }
             let object = format!("policy {name} with {}", count(before.volumes, "volume"));
-            Ok(dry_run::describe(&object, [&before, &after].map(status_facts), &plan.moves))
+            Ok(with_snapshots(
+                dry_run::describe(&object, [&before, &after].map(status_facts), &plan.moves),
+                &snapshots,
+            ))
         }
-        PolicyCommand::Set { options, dry_run: false } => {
-            let policy = client.change_policy(change(&options)?).await.about("policy", options.name.get())?;
-            changed(client, &policy, as_json, "changed").await
+        PolicyCommand::Set { options, dry_run: false, schedule } => {
+            let (policy, snapshots) = set(client, change(&options)?, schedule).await?;
+            let status = status_after(client, policy, "changed").await;
+            Ok(match as_json {
+                true => json(RescheduledView::of(PolicyView::of(&status), &snapshots)),
+                false => with_snapshots(changed(&status, "changed"), &snapshots),
+            })
         }
         PolicyCommand::Delete { name } => {
             let name = name.get();
@@ -320,28 +338,44 @@ fn change(options: &PolicyOptions) -> Result<PolicyChange, Failure> {
     Ok(change)
 }
 
-async fn describe(client: &ControlClient, name: &str, as_json: bool) -> Result<String, Failure> {
-    let policies = client.list_policies().await.about("policy", name)?;
-    let is_it = |status: &&PolicyStatus| status.policy.as_ref().is_some_and(|policy| policy.name == name);
-    let status = policies.iter().find(is_it);
-    let status = status.ok_or_else(|| Failure::PolicyNotFound { name: name.to_owned() })?;
-    Ok(if as_json { json(PolicyView::of(status)) } else { facts(&status_facts(status)) })
+/// Changes a policy. Also returns the snapshots that its new schedule ends earlier than the old one.
+async fn set(
+    client: &ControlClient,
+    change: PolicyChange,
+    schedule: ScheduleOptions,
+) -> Result<(Policy, Vec<ExpiringSnapshot>), Failure> {
+    let name = &change.name.clone();
+    if change.snapshots.as_ref().is_some_and(|snapshots| !snapshots.rules.is_empty()) {
+        let plan = client.plan_policy_change(change.clone()).await.about("policy", name)?;
+        // Nodes of earlier releases list none, and do not know the next call.
+        if !plan.snapshots.is_empty() {
+            let reply = client.apply_policy_change(change, schedule.decide(&plan.snapshots)?).await;
+            return reply
+                .about("policy", name)
+                .map(|reply| (reply.after.unwrap_or_default(), reply.snapshots));
+        }
+    }
+    Ok((client.change_policy(change).await.about("policy", name)?, Vec::new()))
 }
 
-/// Describes a policy after a change. It succeeds even if the cluster does not answer any more.
-async fn changed(
-    client: &ControlClient,
-    policy: &Policy,
-    as_json: bool,
-    done: &str,
-) -> Result<String, Failure> {
-    let name = &policy.name;
-    let shown = describe(client, name, as_json).await.unwrap_or_else(|failure| {
+async fn find(client: &ControlClient, name: &str) -> Result<PolicyStatus, Failure> {
+    let policies = client.list_policies().await.about("policy", name)?;
+    let is_it = |status: &PolicyStatus| status.policy.as_ref().is_some_and(|policy| policy.name == name);
+    policies.into_iter().find(is_it).ok_or_else(|| Failure::PolicyNotFound { name: name.to_owned() })
+}
+
+/// Returns the status of a policy after a change, even if the cluster does not answer any more.
+async fn status_after(client: &ControlClient, policy: Policy, done: &str) -> PolicyStatus {
+    let name = policy.name.clone();
+    find(client, &name).await.unwrap_or_else(|failure| {
         note(format_args!("note: policy {name} is {done}, but its volumes cannot be shown: {failure}"));
-        let status = PolicyStatus { policy: Some(policy.clone()), ..PolicyStatus::default() };
-        if as_json { json(PolicyView::of(&status)) } else { facts(&status_facts(&status)) }
-    });
-    Ok(if as_json { shown } else { format!("policy {name} {done}\n\n{shown}") })
+        PolicyStatus { policy: Some(policy), ..PolicyStatus::default() }
+    })
+}
+
+fn changed(status: &PolicyStatus, done: &str) -> String {
+    let name = status.policy.as_ref().map_or("", |policy| &policy.name);
+    format!("policy {name} {done}\n\n{}", facts(&status_facts(status)))
 }
 
 fn replicas(policy: &Policy) -> String {

@@ -4,8 +4,9 @@ use clap::Subcommand;
 use xsan_client::ControlClient;
 use xsan_client::view::json;
 use xsan_client::view::task::{CancelledView, TaskView};
-use xsan_protocol::proto::{TaskOutcome, TaskStatus};
+use xsan_protocol::proto::{TaskKind, TaskOutcome, TaskStatus};
 
+use super::{has_user, require};
 use crate::failure::{About, Failure};
 use crate::text::{Number, Text, table};
 
@@ -25,6 +26,9 @@ pub enum TaskCommand {
         /// Accept the volume of an import or restore as it is, with only a part of its content
         #[arg(long)]
         keep: bool,
+        /// Do not ask for confirmation on a terminal
+        #[arg(long, short)]
+        yes: bool,
     },
 }
 
@@ -35,11 +39,25 @@ pub async fn run(client: &ControlClient, command: TaskCommand, as_json: bool) ->
             let tasks = client.list_tasks().await?;
             Ok(if as_json { json(Vec::from_iter(tasks.iter().map(TaskView::of))) } else { list(&tasks) })
         }
-        TaskCommand::Cancel { id, keep } => {
+        TaskCommand::Cancel { id, keep, yes } => {
+            if !keep && has_user(yes) {
+                ask_before_undoing(client, &id).await?;
+            }
             let outcome = client.cancel_task(&id, keep).await.about("task", &id)?;
             Ok(if as_json { json(CancelledView::of(&id, outcome)) } else { cancelled(&id, outcome, keep) })
         }
     }
+}
+
+/// Only the end of an import or restore deletes data.
+async fn ask_before_undoing(client: &ControlClient, id: &str) -> Result<(), Failure> {
+    let tasks = client.list_tasks().await.about("task", id)?;
+    let writes =
+        |task: &&TaskStatus| task.id == id && matches!(task.kind(), TaskKind::Import | TaskKind::Restore);
+    let Some(TaskStatus { object, detail, .. }) = tasks.iter().find(writes) else { return Ok(()) };
+    require(&format!(
+        "Cancel {detail}? That deletes {object} if the task has created it, or else may roll it back."
+    ))
 }
 
 fn list(tasks: &[TaskStatus]) -> String {

@@ -13,7 +13,7 @@ use xsan_protocol::proto::{self, Rights, Role};
 use xsan_protocol::roster::UID_DEFAULT;
 use xsan_trust::write_private;
 
-use super::NoQuestion;
+use super::{has_user, require};
 use crate::failure::{About, Failure};
 use crate::text::{Text, join, table, time};
 
@@ -67,8 +67,9 @@ pub enum UserCommand {
     Delete {
         /// Name of the user
         name: String,
-        #[command(flatten)]
-        no_question: NoQuestion,
+        /// Do not ask on a terminal if the user has keys for S3, which are deleted too
+        #[arg(long, short)]
+        yes: bool,
     },
 }
 
@@ -131,7 +132,14 @@ pub async fn run(client: &ControlClient, command: UserCommand, as_json: bool) ->
             let text = format!("user {name} has new credentials in {}{earlier}", places.join(" and "));
             show(serde_json::json!({ "exported": name, "files": places }), text)
         }
-        UserCommand::Delete { name, .. } => {
+        UserCommand::Delete { name, yes } => {
+            if has_user(yes) {
+                let keys = client.list_keys().await.about("user", &name)?;
+                let keys = join(keys.iter().filter(|key| key.user == name).map(|key| &key.name));
+                if !keys.is_empty() {
+                    require(&format!("Delete user {name} and its keys for S3: {keys}?"))?;
+                }
+            }
             let proto::DeleteUserReply { access_keys, silent_nodes } =
                 client.delete_user(&name).await.about("user", &name)?;
             let mut text = format!("user {name} deleted");

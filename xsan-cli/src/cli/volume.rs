@@ -5,16 +5,20 @@ use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Subcommand, ValueEnum};
 use xsan_client::view::json;
-use xsan_client::view::volume::{InfoView, PlanView, list_json};
+use xsan_client::view::volume::{InfoView, list_json};
 use xsan_client::{ControlClient, once_closed};
 use xsan_nodekit::output::note;
 use xsan_nodekit::size::Size;
 use xsan_protocol::proto::{CreateVolumeRequest, ResizeVolumeRequest, SetVolumePolicyRequest, Volume};
 
 use super::properties::{Access, Durability, LimitOptions, PropertyOptions, limits_change, volume_size};
-use super::{confirm, diff, dry_run, health, image};
+use super::schedule::ScheduleOptions;
+use super::{diff, health, image, label};
 use crate::failure::{About, Failure};
+use crate::text::join;
 
+mod questions;
+mod set;
 pub mod show;
 
 /// The name of a volume, given as an argument or with --name.
@@ -69,6 +73,9 @@ pub enum VolumeCommand {
         /// Its space is freed, and it reads as zeroes if the volume grows again
         #[arg(long)]
         allow_shrink: bool,
+        /// Do not ask for confirmation on a terminal
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Give a volume another name, while no client has it open
     #[command(after_help = "Example:\n  xsan-cli volume rename vm-1 db-1")]
@@ -98,9 +105,11 @@ pub enum VolumeCommand {
         /// Also give the policy to all volumes that share data with the volume, such as clones
         #[arg(long, requires = "policy")]
         related: bool,
-        /// Change nothing. Only show the volume as it would be, and what would move
+        /// Change nothing. Only show the volume as it would be, what would move, and the snapshots that would end early
         #[arg(long, conflicts_with = "access")]
         dry_run: bool,
+        #[command(flatten)]
+        schedule: ScheduleOptions,
     },
     /// End the right of all clients to use an exclusive volume, or close a volume at nodes that are down
     #[command(after_help = "Examples:\n  xsan-cli volume takeover vm-1\n  \
@@ -108,13 +117,18 @@ pub enum VolumeCommand {
         When the command returns, no write of the earlier clients is carried out any more,\n\
         even if their host was paused or cut off.\n\n\
         Snapshots, and volumes that are not exclusive, are closed only at nodes that are down.\n\
-        Do this to delete or roll back one whose host has died.")]
+        Do this to delete or roll back one whose host has died.\n\n\
+        Clients that have lost their connection with their node no longer protect the volume afterwards.\n\
+        If it then gets another content, they are refused until the next takeover.")]
     Takeover {
         #[command(flatten)]
         name: VolumeName,
         /// Only this owner may open the volume next
         #[arg(long, default_value = "")]
         owner: String,
+        /// Do not ask for confirmation on a terminal
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Limit the I/O of a volume. The limits apply at once, and to all clients of the volume together
     #[command(
@@ -234,6 +248,9 @@ pub struct CreateOptions {
     pub size: Size,
     #[command(flatten)]
     pub properties: PropertyOptions,
+    /// Do not ask on a terminal if the policy does not exist
+    #[arg(long, short)]
+    pub yes: bool,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -259,6 +276,9 @@ pub struct ImportOptions {
     pub overwrite: bool,
     #[command(flatten)]
     pub properties: PropertyOptions,
+    /// Do not ask on a terminal if the policy does not exist
+    #[arg(long, short)]
+    pub yes: bool,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -324,7 +344,10 @@ pub async fn run(client: &ControlClient, command: VolumeCommand, as_json: bool) 
 async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) -> Result<String, Failure> {
     match command {
         VolumeCommand::Create(options) => {
-            let volume = create(client, options.name.get(), options.size.0, options.properties).await?;
+            let (name, properties) = (options.name.get(), options.properties);
+            label::check(client, name, properties.policy.as_deref(), options.yes).await?;
+            let request = new_volume(name, options.size.0, properties);
+            let volume = client.create_volume(request).await.about("volume", name)?;
             Ok(describe_changed(client, &volume, as_json, "created").await)
         }
         VolumeCommand::List { prefix } => {
@@ -339,7 +362,10 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
             })
         }
         VolumeCommand::Info { name } => describe(client, name.get(), as_json).await,
-        VolumeCommand::Resize { name, size, allow_shrink } => {
+        VolumeCommand::Resize { name, size, allow_shrink, yes } => {
+            if allow_shrink {
+                questions::before_shrink(client, name.get(), size, yes).await?;
+            }
             let request =
                 ResizeVolumeRequest { name: name.get().to_owned(), size_bytes: size.0, allow_shrink };
             let volume =
@@ -364,8 +390,9 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
                 .about("volume", name.get())?;
             Ok(describe_changed(client, &volume, as_json, "changed").await)
         }
-        VolumeCommand::Takeover { name, owner } => {
+        VolumeCommand::Takeover { name, owner, yes } => {
             let name = name.get();
+            questions::before_takeover(client, name, &owner, yes).await?;
             let volume = once_closed(|| client.take_over_volume(name, &owner)).await.about("volume", name)?;
             if volume.snapshot_of != 0 {
                 let closed = serde_json::json!({ "closed": name });
@@ -377,25 +404,13 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
             }
             Ok(describe_changed(client, &volume, as_json, "taken over").await)
         }
-        VolumeCommand::Set { name, policy: Some(policy), access, related, dry_run } => {
-            if let Some(access) = access {
-                let access = access.number();
-                once_closed(|| client.set_volume_access(name.get(), access))
-                    .await
-                    .about("volume", name.get())?;
+        VolumeCommand::Set { name, policy: Some(policy), access, related, dry_run, schedule } => {
+            let name = name.get().to_owned();
+            let request = SetVolumePolicyRequest { name, policy, dry_run, related, ..Default::default() };
+            match dry_run {
+                true => set::plan(client, request, schedule, as_json).await,
+                false => set::change(client, request, access, schedule, as_json).await,
             }
-            let before = client.get_volume(name.get()).await.about("volume", name.get())?;
-            let request = SetVolumePolicyRequest { name: name.get().to_owned(), policy, dry_run, related };
-            let reply = client.set_volume_policy(request).await.about("volume", name.get())?;
-            let volume = reply.volume.unwrap_or_default();
-            if !dry_run {
-                return Ok(describe_changed(client, &volume, as_json, "changed").await);
-            }
-            if as_json {
-                return Ok(json(PlanView::of(&volume, reply.moves.as_ref())));
-            }
-            let facts = [&before.volume.unwrap_or_default(), &volume].map(show::volume_facts);
-            Ok(dry_run::describe(&format!("volume {}", volume.name), facts, reply.moves.as_slice()))
         }
         VolumeCommand::Qos { name, limits } => {
             let volume =
@@ -424,30 +439,18 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
         VolumeCommand::Export(options) => image::export(client, options, as_json).await,
         VolumeCommand::Delete { name, yes } => {
             let name = name.get();
-            if !yes && !confirm(&format!("Delete volume {name} and all its data?"))? {
-                return Err(Failure::NotConfirmed);
-            }
-            once_closed(|| client.delete_volume(name)).await.about("volume", name)?;
-            let deleted = serde_json::json!({ "deleted": name });
-            Ok(if as_json { format!("{deleted:#}") } else { format!("volume {name} deleted") })
+            questions::before_delete(client, name, yes).await?;
+            let snapshots =
+                once_closed(|| client.delete_volume_and_list(name)).await.about("volume", name)?;
+            Ok(match (as_json, snapshots.is_empty()) {
+                (true, _) => json(serde_json::json!({ "deleted": name, "snapshots": snapshots })),
+                (false, true) => format!("volume {name} deleted"),
+                (false, false) => {
+                    format!("volume {name} deleted, with its scheduled snapshots: {}", join(snapshots))
+                }
+            })
         }
     }
-}
-
-/// Creates a volume.
-async fn create(
-    client: &ControlClient,
-    name: &str,
-    size_bytes: u64,
-    properties: PropertyOptions,
-) -> Result<Volume, Failure> {
-    let names_policy = properties.policy.is_some();
-    let volume =
-        client.create_volume(new_volume(name, size_bytes, properties)).await.about("volume", name)?;
-    if names_policy {
-        note_unknown_policy(client, &volume).await;
-    }
-    Ok(volume)
 }
 
 /// Describes a new volume to the cluster.
@@ -467,17 +470,6 @@ pub fn new_volume(name: &str, size_bytes: u64, properties: PropertyOptions) -> C
 pub async fn has_policy(client: &ControlClient, name: &str) -> Result<bool, Failure> {
     let policies = client.list_policies().await.about("policy", name)?;
     Ok(policies.iter().any(|status| status.policy.as_ref().is_some_and(|known| known.name == name)))
-}
-
-/// Tells the user that a new volume has a policy that does not exist.
-pub async fn note_unknown_policy(client: &ControlClient, volume: &Volume) {
-    let (name, policy) = (&volume.name, &volume.policy);
-    // Before the upgrade of the cluster is finished, there are no policies, and this call fails.
-    if matches!(has_policy(client, policy).await, Ok(false)) {
-        note(format_args!(
-            "note: policy {policy} does not exist; volume {name} has the values of policy default"
-        ));
-    }
 }
 
 /// Describes the current state of a volume.

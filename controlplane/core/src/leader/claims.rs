@@ -5,6 +5,7 @@
 //!   After that, no request of a fenced client is carried out, however late it arrives.
 //! - An exclusive volume that another owner has open is refused after `CLAIM_MAX`.
 //!   An owner whose data process has died may come back within this time.
+//!   Its absent clients keep the volume for as long as their node is up (see `state::clients`).
 
 use std::collections::BTreeMap;
 
@@ -78,7 +79,9 @@ fn decide(
     }
     if is_owned_by_other(volume, &claim.owner) {
         // An owner without attachments had a data process that died, and has not come back.
-        let is_free = volume.attached_nodes.is_empty() && !state.is_reserved(claim.volume);
+        // An idle client comes back later, unless its node is dead.
+        let is_expected = state.absent_clients(volume).any(|client| !is_gone(NodeId(client.node)));
+        let is_free = volume.attached_nodes.is_empty() && !state.is_reserved(claim.volume) && !is_expected;
         return if is_late { end(is_free) } else { None };
     }
     if is_known(now, state, leases, claim.since) { end(true) } else { None }

@@ -2,7 +2,7 @@ use xsan_protocol::proto::{PolicyChange, SnapshotRules};
 
 use super::*;
 use crate::sample;
-use crate::state::command::{Command, DeleteVolume, EndSnapshot, NewSnapshots, Reply};
+use crate::state::command::{Command, DeleteVolume, EndSnapshot, NewSnapshots, Reply, Reschedule};
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
@@ -90,4 +90,80 @@ fn a_clock_that_jumps_neither_deletes_all_nor_stops_the_schedule() {
         names(&state, volume),
         ["auto-20280208-000000", "auto-20270104-020000", "auto-20270104-030000"]
     );
+}
+
+/// Gives the volume's policy other rules. Returns the snapshots that these shorten.
+fn reschedule(state: &mut ClusterState, rules: &[(u64, u32)], unix_ms: u64, agrees: bool) -> Vec<Shortened> {
+    let rules = rules.iter().map(|&(every_ms, keep)| SnapshotRule { every_ms, keep }).collect();
+    let snapshots = Some(SnapshotRules { rules });
+    let change =
+        Command::ChangePolicy(PolicyChange { name: "default".into(), snapshots, ..Default::default() });
+    let mut after = state.clone();
+    after.apply(&change);
+    let listed = shortened(state, &after, unix_ms);
+    let delete_snapshots = listed.iter().filter(|_| agrees).map(|one| one.snapshot.0).collect();
+    let command = Some(Box::new(change.into()));
+    state.apply(&Command::Reschedule(Box::new(Reschedule { command, unix_ms, delete_snapshots })));
+    assert_eq!(ClusterState::from_image(state.image()).as_ref(), Ok(&*state));
+    listed
+}
+
+/// Regression: a policy with another schedule deleted most snapshots within seconds, and its dry run named none.
+#[test]
+fn each_snapshot_ends_when_the_change_of_its_schedule_has_said() {
+    const NOW: u64 = MONDAY + 5 * HOUR;
+    let new_rules: [(&[(u64, u32)], usize); 4] =
+        [(&[(DAY, 1)], 3), (&[(10 * MINUTE, 8)], 4), (&[(HOUR, 3)], 4), (&[(HOUR, 4), (DAY, 2)], 0)];
+    for ((rules, count), agrees) in new_rules.into_iter().flat_map(|rules| [(rules, false), (rules, true)]) {
+        let (mut state, _) = scheduled(&[(HOUR, 4)]);
+        run(&mut state, MONDAY..NOW + 1);
+        let listed = reschedule(&mut state, rules, NOW, agrees);
+        assert_eq!(listed.len(), count, "{rules:?}");
+        for now in (NOW..NOW + 5 * HOUR).step_by(10 * MINUTE as usize) {
+            run(&mut state, now..now + 1);
+            for one in &listed {
+                let end = if agrees { one.new_end_unix_ms } else { one.old_end_unix_ms };
+                assert_eq!(
+                    state.map().volumes.get(&one.snapshot).is_some(),
+                    now < end,
+                    "{rules:?}: {one:?} at {now}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn a_new_schedule_spares_the_snapshots_of_an_ended_one_for_good() {
+    let (mut state, volume) = scheduled(&[(HOUR, 4)]);
+    run(&mut state, MONDAY..MONDAY + 2 * HOUR);
+    assert_eq!(reschedule(&mut state, &[], MONDAY + 2 * HOUR, false), []);
+    let listed = reschedule(&mut state, &[(DAY, 1)], MONDAY + 3 * HOUR, false);
+    assert_eq!(Vec::from_iter(listed.iter().map(|one| one.old_end_unix_ms)), [NEVER, NEVER]);
+    run(&mut state, MONDAY + 9 * DAY..MONDAY + 9 * DAY + 1);
+    assert_eq!(
+        names(&state, volume),
+        ["auto-20270104-000000", "auto-20270104-010000", "auto-20270113-000000"]
+    );
+}
+
+#[test]
+fn no_schedule_concerns_a_file_system_or_a_label() {
+    let (mut state, _) = scheduled(&[(HOUR, 1)]);
+    state.apply(&sample::add_file_system("home", "default"));
+    let new = crate::state::command::NewVolume { policy: "later".into(), ..sample::new_volume("db", 3) };
+    state.apply(&Command::CreateVolume(new.into()));
+    let snapshots = Some(SnapshotRules { rules: vec![SnapshotRule { every_ms: HOUR, keep: 1 }] });
+    state.apply(&Command::CreatePolicy(PolicyChange {
+        name: "later".into(),
+        snapshots,
+        ..Default::default()
+    }));
+    assert_eq!(Vec::from_iter(super::scheduled(&state).map(|(volume, _)| volume.name.as_str())), ["vm"]);
+    let db = state.map().volume_named("db").expect("it was created").id;
+    take(&mut state, db, name(MONDAY), MONDAY);
+    assert!(matches!(
+        state.apply(&Command::DeleteVolume(DeleteVolume { volume: db.0 })).0,
+        Reply::Refused(_)
+    ));
 }

@@ -184,6 +184,10 @@ impl ClusterState {
             self.reserve(id, false);
             touched.volumes.insert(id);
         }
+        let known = &self.map.volumes[&id];
+        if known.access == Access::Exclusive && known.owner != owner {
+            self.on_new_owner(id, owner, touched);
+        }
         let volume = self.map.volumes.get_mut(&id).expect("found above");
         if let Some(token) = token {
             volume.attached_nodes.push(node);
@@ -237,8 +241,10 @@ impl ClusterState {
         let id = VolumeId(command.volume);
         let since = self.next_version();
         let Some(volume) = self.map.volumes.get_mut(&id) else { return Ok(Reply::Done) };
+        let mut ended = Vec::new();
         for (node, token) in command.nodes.iter().zip(&command.names) {
             if volume.token_for(NodeId(*node)) == Some(FencingToken(*token)) && volume.detach(NodeId(*node)) {
+                ended.push((NodeId(*node), FencingToken(*token)));
                 touched.volumes.insert(id);
             }
         }
@@ -250,6 +256,7 @@ impl ClusterState {
             let is_forced = self.claims.iter().any(|claim| claim.volume == id)
                 || self.lock_claims.iter().any(|claim| claim.volume == id);
             if is_forced {
+                ended.into_iter().for_each(|one| self.on_attachment_ended(id, one, true, touched));
                 self.await_fence(id);
             }
         }
@@ -274,10 +281,11 @@ impl ClusterState {
             return Err(StateError::NotExclusive { name: known.name.clone() });
         }
         self.map.layer_end.0.checked_add(2).ok_or(StateError::IdsUsedUp { what: "layer" })?;
+        let is_taken = is_exclusive && (known.owner != owner || owner.is_empty());
         self.list_old_tokens(id);
+        self.dismiss_clients(id, is_taken, touched);
         let volume = &mut self.map.volumes[&id];
         (volume.last_home, volume.last_opener) = (None, None);
-        let is_taken = is_exclusive && (volume.owner != owner || owner.is_empty());
         if is_taken {
             volume.attached_nodes.clear();
             volume.tokens.clear();
@@ -334,6 +342,9 @@ impl ClusterState {
             let nodes = self.attached(volume);
             return Err(StateError::VolumeAttached { name: volume.name.clone(), nodes });
         }
+        if access == Access::Exclusive && volume.access != access {
+            self.check_no_absent_client(volume)?;
+        }
         let volume = self.map.volumes.get_mut(&id).expect("`changeable` has found it");
         if volume.access != access {
             (volume.access, volume.owner) = (access, String::new());
@@ -370,8 +381,10 @@ impl ClusterState {
         let is_present = self.is_registered(node, Incarnation(command.incarnation));
         let volume = self.map.volumes.get_mut(&id).ok_or(StateError::VolumeIdNotFound { id })?;
         if is_present && volume.token_for(node) == Some(token) && volume.detach(node) {
-            if volume.attached_nodes.is_empty() {
-                volume.owner.clear();
+            let is_closed = volume.attached_nodes.is_empty();
+            self.on_attachment_ended(id, (node, token), command.is_forced, touched);
+            if is_closed && !self.has_absent_clients(id) {
+                self.map.volumes[&id].owner.clear();
             }
             touched.volumes.insert(id);
             if command.is_forced {
@@ -383,7 +396,7 @@ impl ClusterState {
 }
 
 /// Names of owners come from clients. An address is a name, too.
-fn check_owner(owner: &str) -> Result<(), StateError> {
+pub(super) fn check_owner(owner: &str) -> Result<(), StateError> {
     let is_valid = owner.len() <= NAME_BYTES_MAX && owner.chars().all(|c| c.is_ascii_graphic());
     if is_valid { Ok(()) } else { Err(StateError::OwnerInvalid { name: owner.to_owned() }) }
 }

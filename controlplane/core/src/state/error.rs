@@ -79,6 +79,21 @@ pub enum StateError {
         guests.join(", ")
     )]
     VolumeHeld { name: String, guests: Vec<String> },
+    #[error(
+        "volume {name} is still in use by {}, which lost its connection when its node stopped, and may come back; \
+         stop that client; if this error stays, run xsan-cli volume takeover {name}",
+        clients.join(" and ")
+    )]
+    ClientsAbsent { name: String, clients: Vec<String> },
+    #[error(
+        "volume {name} got another content while {client} was not connected; \
+         stop that client, then run xsan-cli volume takeover {name}"
+    )]
+    ClientOutdated { name: String, client: String },
+    #[error(
+        "snapshot {name} has the name of a scheduled one, so the schedule would delete it; choose another name"
+    )]
+    SnapshotNameReserved { name: String },
     #[error("guest {guest} has lost volume {name} to another client; end the guest with virsh destroy")]
     HoldLost { name: String, guest: String },
     #[error("{HOLDS_MAX} guests use volume {name}, which is the limit; give further guests a clone")]
@@ -309,6 +324,7 @@ impl StateError {
             | Self::PolicyBuiltIn { .. }
             | Self::PolicyField { .. }
             | Self::SnapshotNameInvalid { .. }
+            | Self::SnapshotNameReserved { .. }
             | Self::NotASnapshot { .. }
             | Self::VolumeTwice { .. }
             | Self::FieldInvalid { .. }
@@ -378,9 +394,11 @@ impl StateError {
             | Self::VolumeOwned { .. }
             | Self::VolumeHeld { .. }
             | Self::HoldLost { .. }
+            | Self::ClientsAbsent { .. }
             | Self::LiveClients { .. }
             | Self::ShrinkAttached { .. }
             | Self::RenameAttached { .. } => Code::VolumeAttached,
+            Self::ClientOutdated { .. } => Code::ClientOutdated,
             Self::ShrinkLosesData { .. } => Code::ShrinkLosesData,
             Self::EncryptionMissing { .. } | Self::CodeLacksEncryption { .. } => Code::EncryptionMissing,
             Self::CodeTooWide { .. } => Code::TooFewNodes,
@@ -426,6 +444,8 @@ impl StateError {
             | Self::VolumeOwned { name, .. }
             | Self::VolumeHeld { name, .. }
             | Self::HoldLost { name, .. }
+            | Self::ClientsAbsent { name, .. }
+            | Self::ClientOutdated { name, .. }
             | Self::TooManyHolds { name }
             | Self::NotExclusive { name }
             | Self::LiveClients { name, .. }
@@ -443,6 +463,7 @@ impl StateError {
             | Self::FileSystemFrozen { name }
             | Self::FileSnapshotsLeft { name, .. } => format!("file system {name}"),
             Self::SnapshotNameInvalid { name }
+            | Self::SnapshotNameReserved { name }
             | Self::FileSnapshotNotFound { name }
             | Self::SnapshotExists { name }
             | Self::HasClones { name, .. }

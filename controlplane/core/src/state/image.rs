@@ -230,6 +230,7 @@ impl ClusterState {
             lock_claims: self.lock_claims.iter().map(proto::LockClaim::from).collect(),
             tasks: self.tasks.all.clone(),
             succeeded_tasks: self.tasks.succeeded.clone(),
+            outdated_clients: self.outdated_clients.to_vec(),
             fenced_clusters: self.fenced_clusters.clone(),
         }
     }
@@ -278,6 +279,8 @@ impl ClusterState {
             own_limits: (private.own_limits != LimitsChange::default()).then_some(private.own_limits),
             locks: self.locks(id).iter().map(proto::FileLock::from).collect(),
             holds: self.holds(id).to_vec(),
+            clients: self.clients(id).to_vec(),
+            spared_until_unix_ms: private.spared_until_unix_ms,
             owner: private.owner,
             overcommit_percent: private.overcommit_percent,
             has_grown: private.has_grown,
@@ -338,6 +341,7 @@ impl ClusterState {
         let freeze =
             |(new, since): (_, u64)| Freeze { new: NewSnapshots::from(new), since: MapVersion(since) };
         self.freezes = freezes.map(freeze).collect();
+        self.outdated_clients = head.outdated_clients.into();
         self.claims = head.claims.into_iter().map(Claim::from).collect();
         self.lock_claims = head.lock_claims.into_iter().map(LockClaim::from).collect();
         (self.tasks.all, self.tasks.succeeded) = (head.tasks, head.succeeded_tasks);
@@ -397,6 +401,7 @@ impl ClusterState {
             own_limits: record.own_limits.unwrap_or_default(),
             is_reserved: record.is_reserved,
             content_id: record.content_id,
+            spared_until_unix_ms: record.spared_until_unix_ms,
             owner: record.owner,
             overcommit_percent: record.overcommit_percent,
             has_grown: record.has_grown,
@@ -404,6 +409,9 @@ impl ClusterState {
             is_unopened: record.is_unopened,
         };
         self.earlier.extend(record.earlier.map(|earlier| (volume.id, earlier)));
+        if !record.clients.is_empty() {
+            self.clients.insert(volume.id, record.clients);
+        }
         if !record.holds.is_empty() {
             self.holds.insert(volume.id, record.holds);
         }

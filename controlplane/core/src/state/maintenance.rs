@@ -212,6 +212,7 @@ impl ClusterState {
         let held: Vec<_> = self.holds_at(id).map(|(volume, _)| volume).collect();
         held.into_iter().for_each(|volume| self.end_holds(volume, id, None, touched));
         self.detach_all(id, touched);
+        self.forget_clients_at(id, touched);
         self.end_locks(id, touched);
         self.dismiss(id, touched);
         self.map.nodes.remove(&id);

@@ -13,6 +13,7 @@
 
 pub mod attach;
 mod catalog;
+pub mod clients;
 mod cold;
 pub mod command;
 mod erase;
@@ -24,6 +25,7 @@ mod holds;
 mod homes;
 pub mod image;
 mod keepers;
+pub mod labels;
 mod limits;
 pub mod locks;
 mod losses;
@@ -35,6 +37,7 @@ mod pools;
 mod recovery;
 mod restore;
 mod roster;
+mod schedules;
 pub mod scrub;
 mod settings;
 pub mod snapshots;
@@ -53,7 +56,8 @@ use xsan_protocol::map::{ClusterMap, Node, Pool, change_where};
 use xsan_protocol::placement::Candidate;
 use xsan_protocol::policy::Policy;
 use xsan_protocol::proto::{
-    Catalog, EarlierPolicy, FileOwner, Hold, LimitsChange, LogPosition, Roster, Voting,
+    Catalog, EarlierPolicy, FileOwner, Hold, LimitsChange, LogPosition, OutdatedClient, Roster, VolumeClient,
+    Voting,
 };
 
 pub use settings::Settings;
@@ -89,6 +93,12 @@ pub struct ClusterState {
     lock_claims: Vec<LockClaim>,
     /// Holds of running guests. A volume without holds has no entry.
     holds: OrdMap<VolumeId, Vec<Hold>>,
+    /// Clients that have not closed their volumes. A volume without any has no entry.
+    clients: OrdMap<VolumeId, Vec<VolumeClient>>,
+    /// Oldest first.
+    outdated_clients: Arc<Vec<OutdatedClient>>,
+    /// The nodes that new pools avoid while `OnLiveNodes` is applied. Empty between commands.
+    avoided: BTreeSet<NodeId>,
     /// The values of moving volumes before their move.
     earlier: OrdMap<VolumeId, EarlierPolicy>,
     tasks: Tasks,
@@ -116,6 +126,9 @@ impl Default for ClusterState {
             locks: OrdMap::new(),
             lock_claims: Vec::new(),
             holds: OrdMap::new(),
+            clients: OrdMap::new(),
+            outdated_clients: Arc::default(),
+            avoided: BTreeSet::new(),
             earlier: OrdMap::new(),
             tasks: Tasks::default(),
             catalog: Arc::default(),
@@ -176,6 +189,8 @@ struct VolumePrivate {
     ends_clean: bool,
     /// No client has ever opened the volume, and it is no clone. So it has no data.
     is_unopened: bool,
+    /// No schedule deletes this snapshot before this time.
+    spared_until_unix_ms: u64,
 }
 
 /// Whether a node is being removed from the cluster, and how.

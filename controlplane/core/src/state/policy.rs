@@ -296,7 +296,7 @@ impl ClusterState {
 }
 
 /// Returns the placement that a policy asks for, as a common pool without an id.
-fn pool_of(policy: &Policy, replica_count: u8) -> Pool {
+pub(super) fn pool_of(policy: &Policy, replica_count: u8) -> Pool {
     // The minimum of a policy counts only for the replica count that it was made for.
     let min = match policy.min_replicas {
         1.. if policy.replica_count == replica_count => policy.min_replicas,

@@ -70,11 +70,13 @@ impl ClusterState {
 
     /// Returns the snapshots of a volume that belong to the schedule of its policy, oldest first.
     pub fn scheduled_snapshots(&self, volume: VolumeId) -> impl Iterator<Item = &Volume> {
+        self.snapshots_of(volume).filter(|snapshot| self.is_of_schedule(snapshot))
+    }
+
+    pub(super) fn is_of_schedule(&self, snapshot: &Volume) -> bool {
         // A snapshot that was imported from another volume has that volume's names.
-        let is_own =
-            |snapshot: &Volume| self.volumes.get(&snapshot.id).is_some_and(|private| private.content_id == 0);
-        self.snapshots_of(volume)
-            .filter(move |snapshot| is_scheduled_name(&snapshot.name) && is_own(snapshot))
+        is_scheduled_name(&snapshot.name)
+            && self.volumes.get(&snapshot.id).is_some_and(|private| private.content_id == 0)
     }
 
     /// Whether a snapshot of the volume can begin now, and may have data.
@@ -394,9 +396,11 @@ impl ClusterState {
             let nodes = self.attached(present);
             return Err(StateError::VolumeAttached { name: present.name.clone(), nodes });
         }
+        self.check_no_absent_client(present)?;
         if !self.is_reserved(volume) {
             self.check_not_owned(present)?;
         }
+        self.outdate_clients(volume, touched);
         self.return_to(id, touched)
     }
 

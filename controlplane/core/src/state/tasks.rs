@@ -155,6 +155,7 @@ impl ClusterState {
         if !nodes.is_empty() {
             return Err(StateError::VolumeAttached { name: volume.name.clone(), nodes });
         }
+        self.check_no_absent_client(volume)?;
         self.check_not_owned(volume).map(|()| None)
     }
 
@@ -173,6 +174,10 @@ impl ClusterState {
         (task.reports, task.reported_unix_ms) = (task.reports.wrapping_add(1), command.unix_ms);
         task.percent = report.percent.min(100);
         task.is_incomplete |= report.writes && task.writes();
+        if task.is_incomplete {
+            let volume = VolumeId(task.volume);
+            self.outdate_clients(volume, touched);
+        }
         touched.settings = true;
         Ok(Reply::Done)
     }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use xsan_protocol::command::body;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{
     Epoch, Incarnation, Layer, Lineage, MapVersion, NodeId, PoolId, VolumeHandle, VolumeId,
@@ -20,7 +21,7 @@ use xsan_protocol::proto::command::RemovePool;
 use xsan_protocol::units::SECTOR_SIZE;
 
 use super::cold::check_replica_count;
-use super::command::{CommandError, CreateVolume, DeleteVolume, NewVolume, RenameVolume, Reply};
+use super::command::{CommandError, CreateVolume, DeleteVolume, NewVolume, OnLiveNodes, RenameVolume, Reply};
 use super::error::StateError;
 use super::homes::at_home;
 use super::policy::places_alike;
@@ -161,7 +162,9 @@ impl ClusterState {
                 }
             })?,
         };
-        let keepers = self.first_keepers(&pool, &self.candidates_for_new(&pool));
+        let all = self.candidates_for_new(&pool);
+        let keepers =
+            self.first_keepers(&pool, &self.not_avoided(&all)).or_else(|| self.first_keepers(&pool, &all));
         let keepers = keepers.expect("the failure domains were counted above");
         self.next.pool = next;
         self.map.pools.insert(id, pool);
@@ -226,8 +229,28 @@ impl ClusterState {
     /// Places the groups of a new pool on the devices that it wants. If there are too few, it takes all devices.
     fn place(&self, pool: &Pool) -> Result<Vec<Placement>, PlacementError> {
         let all = self.candidates_of(pool, &BTreeSet::new());
-        placement::place(pool, &self.on_media(&all, pool.media), self.feature_level())
-            .or_else(|_| placement::place(pool, &all, self.feature_level()))
+        let place = |candidates: &[Candidate]| {
+            placement::place(pool, &self.on_media(candidates, pool.media), self.feature_level())
+                .or_else(|_| placement::place(pool, candidates, self.feature_level()))
+        };
+        place(&self.not_avoided(&all)).or_else(|_| place(&all))
+    }
+
+    fn not_avoided(&self, candidates: &[Candidate]) -> Vec<Candidate> {
+        candidates.iter().filter(|candidate| !self.avoided.contains(&candidate.node)).cloned().collect()
+    }
+
+    /// Applies a command that creates volumes. The state knows no health, so the command names the nodes that are down.
+    pub(super) fn on_live_nodes(
+        &mut self,
+        outer: &OnLiveNodes,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let command = body(outer.command.as_deref()).ok_or(CommandError::Field { field: "command.body" })?;
+        self.avoided = outer.down.iter().copied().map(NodeId).collect();
+        let reply = self.execute(command, touched);
+        self.avoided.clear();
+        reply
     }
 
     /// Returns the candidates with only their stores on these devices.
@@ -270,6 +293,8 @@ impl ClusterState {
         check_size(name, size_bytes)?;
         if let Some(volume) = self.map.volume_named(name).filter(|volume| size_bytes < volume.size_bytes) {
             self.check_not_held(volume, shrinker.unwrap_or_default())?;
+            self.check_no_absent_client(volume)?;
+            self.outdate_clients(volume.id, touched);
         }
         // The first release shrinks attached volumes. Nodes of both releases must reach the same state.
         if self.feature_level() >= FeatureLevel::SPACE {
@@ -337,10 +362,8 @@ impl ClusterState {
             let nodes = self.attached(volume);
             return Err(StateError::VolumeAttached { name: volume.name.clone(), nodes });
         }
-        // The schedule would replace them faster than a user deletes them.
-        let has_schedule = self.policy(&volume.policy).is_some_and(|policy| !policy.snapshots.is_empty());
-        let scheduled = self.scheduled_snapshots(id).filter(|_| has_schedule);
-        for snapshot in Vec::from_iter(scheduled.map(|snapshot| snapshot.id.0)) {
+        self.check_no_absent_client(volume)?;
+        for snapshot in Vec::from_iter(self.deleted_with(volume).map(|snapshot| snapshot.id.0)) {
             self.delete_volume(&DeleteVolume { volume: snapshot }, touched)?;
         }
         let volume = &self.map.volumes[&id];
@@ -352,6 +375,7 @@ impl ClusterState {
 
     /// Deletes a volume without any check. Requests of its clients are refused from then on.
     pub(super) fn remove_volume(&mut self, id: VolumeId, touched: &mut Touched) {
+        self.outdate_clients(id, touched);
         let Some(Volume { lineage, top, .. }) = self.map.volumes.remove(&id) else { return };
         self.volumes.remove(&id);
         self.locks.remove(&id);
@@ -391,6 +415,8 @@ impl ClusterState {
             let nodes = self.attached(open);
             return Err(StateError::RenameAttached { name: open.name.clone(), nodes });
         }
+        self.check_no_absent_client(volume)?;
+        self.outdate_clients(id, touched);
         Ok(Reply::Volume(Box::new(self.set_name(id, name, touched))))
     }
 

@@ -81,7 +81,7 @@ fn message(request_id: u64, body: Body) -> LinkMessage {
 }
 
 fn opens(name: &str) -> Body {
-    Body::OpenVolume(proto::OpenVolume { name: name.into(), owner: String::new(), pid: 0 })
+    Body::OpenVolume(proto::OpenVolume { name: name.into(), ..Default::default() })
 }
 
 fn status(open_volumes: &[u32]) -> Body {
@@ -170,7 +170,7 @@ async fn attachments_follow_the_open_volumes_of_each_status() {
         assert!(matches!(answer.body, Some(Body::OpenVolumeReply(_))), "{answer:?}");
         say(0, status(&[VM.0])).await;
         wait_until_attached(&server, true).await;
-        say(0, Body::CloseVolume(proto::CloseVolume { volume: VM.0 })).await;
+        say(0, Body::CloseVolume(proto::CloseVolume { volume: VM.0, is_stopping: false })).await;
         wait_until_attached(&server, false).await;
     };
     tokio::select! {

@@ -91,8 +91,16 @@ function nodePlan(plan) {
   ];
 }
 
-function policyPlan({ moves, durability }) {
-  if (!moves) return facts([['Durability', durability], ['Moves', 'none: the change applies at once']]);
+function expiring(snapshots) {
+  if (!snapshots.length) return null;
+  const fate = snapshots[0].is_spared ? 'stay as long as the present schedule would keep them' : 'are DELETED by the new schedule';
+  const names = snapshots.slice(0, 10).map(({ name }) => name).join(', ');
+  return ['Snapshots', `${snapshots.length} ${fate}: ${names}${snapshots.length > 10 ? ', …' : ''}`];
+}
+
+function policyPlan({ moves, durability, expiring_snapshots }) {
+  const snapshots = expiring(expiring_snapshots);
+  if (!moves) return facts([['Durability', durability], ['Moves', 'none: the change applies at once'], snapshots]);
   const peak = moves.raw_bytes_peak === moves.raw_bytes_after ? '' : `up to ${bytes(moves.raw_bytes_peak)} while the data is hot, `;
   return facts([
     ['Moves', moves.volumes.join(', ')],
@@ -104,6 +112,7 @@ function policyPlan({ moves, durability }) {
     moves.raw_bytes_before != null && ['Space', `${bytes(moves.raw_bytes_before)} now, ${peak}${bytes(moves.raw_bytes_after)} afterwards`],
     ['Survives', `the loss of ${count(moves.failures_survived_before, 'node')} now, of ${moves.failures_survived_after} afterwards`],
     ['Durability', durability],
+    snapshots,
   ]);
 }
 

@@ -4,6 +4,8 @@
 import { cancelTask, createVolume, deleteSnapshot, nodeButtons, volumeButtons } from './actions.js';
 import { badge, bytes, count, duration, facts, h, latency, meter, note, percent, rate, reasons, section, table, time, volumeLink } from './widgets.js';
 
+const policyName = ({ policy, policy_is_label }) => (policy_is_label ? `${policy} (label)` : policy);
+
 const title = (text, ...others) => h('div', { class: 'bar' }, h('h1', {}, text), others);
 const changed = () => dispatchEvent(new Event('changed'));
 const list = (names) => names?.join(', ') || null;
@@ -80,7 +82,7 @@ export function volumes() {
         ['Size', (row) => bytes(row.size_bytes), 'number'],
         ['Used', (row) => bytes(row.used_bytes), 'number'],
         ['Replicas', (row) => row.replica_count, 'number'],
-        ['Policy', (row) => row.policy],
+        ['Policy', (row) => policyName(row)],
         ['Guests', (row) => list(row.holds.map((hold) => hold.vm)), 'long'],
         ['Open at', (row) => list(row.attached), 'long'],
       ], query.search ? 'No volume has this text in its name.' : 'The cluster has no volumes.'),
@@ -119,7 +121,8 @@ function volumeDetails({ volume, snapshots, uses, why }) {
         ['Size', bytes(volume.size_bytes)],
         ['Used', `${bytes(volume.used_bytes)}${cold.length ? '' : ' in each replica'}`],
         ...cold,
-        ['Policy', volume.policy],
+        ['Policy', policyName(volume)],
+        volume.absent_clients.length > 0 && ['Absent clients', list(volume.absent_clients)],
         ['Replicas', `${volume.replica_count} (${volume.min_replicas} needed for I/O)`],
         volume.moving_to && ['Moves to', volume.moving_to],
         ['Limits', limits(volume.limits)],

@@ -133,10 +133,11 @@ impl<V: Volumes> Gateway<V> {
         if let Err(error) = set {
             xsan_nodekit::warn_limited!(%peer, %error, "socket options of an NBD connection were not set");
         }
+        let tcp_ends = stream.local_addr().map(|own| vec![peer, own]).unwrap_or_default();
         let serving = self.clone().serve(
             stream,
             peer,
-            Opener { owner: peer.ip().to_string(), pid: 0 },
+            Opener { owner: peer.ip().to_string(), pid: 0, tcp_ends },
             Some(peer.ip()),
         );
         monoio::spawn(async move {
@@ -149,7 +150,7 @@ impl<V: Volumes> Gateway<V> {
     pub async fn serve_unix(self, listener: UnixListener) {
         let stop = self.listening.enter();
         while let Some((stream, _)) = next(async || listener.accept().await, &stop).await {
-            let opener = Opener { owner: String::new(), pid: os::peer_pid(&stream) };
+            let opener = Opener { pid: os::peer_pid(&stream), ..Opener::default() };
             monoio::spawn(self.clone().serve(stream, "unix", opener, None));
         }
     }

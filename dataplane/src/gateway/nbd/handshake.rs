@@ -323,7 +323,7 @@ impl<'a, V: Volumes> Handshake<'a, V> {
 
     async fn attach(&self, name: &str) -> Result<Attachment<V>, Refusal> {
         let (name, owner) = split_owner(name);
-        let opener = Opener { owner: owner.unwrap_or(&self.opener.owner).to_owned(), pid: self.opener.pid };
+        let opener = Opener { owner: owner.unwrap_or(&self.opener.owner).to_owned(), ..self.opener.clone() };
         let export = self.volumes.open(name, opener).await?;
         Ok(Attachment { volumes: self.volumes.clone(), export })
     }
@@ -344,6 +344,7 @@ fn open_refusal(code: Code) -> u32 {
     match code {
         Code::VolumeAttached
         | Code::Fenced
+        | Code::ClientOutdated
         | Code::TaskRunning
         | Code::VolumeIncomplete
         | Code::TaskEnded => reply::ERR_POLICY,

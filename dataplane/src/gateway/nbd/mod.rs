@@ -180,6 +180,11 @@ impl<V: Volumes> Gateway<V> {
         self.sessions.borrow().iter().filter_map(Weak::upgrade).for_each(|session| session.wake());
     }
 
+    /// Whether the gateways of this process stop. It is true before any of them ends a session for that reason.
+    pub fn is_stopping(&self) -> bool {
+        self.counters.is_stopping()
+    }
+
     /// Ends the sessions of `volume` whose clients have closed their connections, also with unread requests.
     ///
     /// Returns once none of their operations is in flight.

@@ -228,7 +228,7 @@ impl<V: Volumes> Device<V> {
             return Err(None);
         }
         let entry = self.openers.enter();
-        let opener = Opener { owner: String::new(), pid: self.pid };
+        let opener = Opener { pid: self.pid, ..Opener::default() };
         let export = self.volumes.open(&export.name, opener).await.map_err(Some)?;
         Ok(Opened { attachment: Attachment { volumes: self.volumes.clone(), export }, _entry: entry })
     }

@@ -127,7 +127,7 @@ fn requests_carry_the_pid_and_refusals_their_message() {
     let link = LinkSender::default();
     link.open();
     let mut control = Control::new(link.clone(), 2, "c".into(), Arc::default());
-    let opener = Opener { owner: String::new(), pid: 77 };
+    let opener = Opener { pid: 77, ..Opener::default() };
     control.on_message(SHARD, Message::Open { number: 5, name: "vm".into(), opener });
     for number in [6, 7] {
         control.on_message(SHARD, Message::Admit { number, volume: VolumeId(7), pid: 78 });

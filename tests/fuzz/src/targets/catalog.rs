@@ -46,6 +46,10 @@ pub fn fill(state: &mut ClusterState) {
 pub fn commands(state: &ClusterState) -> Vec<Command> {
     let (bucket, store) = (state.catalog().buckets[0].id, state.catalog().buckets[0].store);
     let home = state.catalog().file_system("home").expect("`fill` has added it").id;
+    let client = proto::VolumeClient { node: 1, token: 1, owner: "web".into(), pid: 7, run: 8, standing: 0 };
+    let snapshots =
+        Some(proto::SnapshotRules { rules: vec![proto::SnapshotRule { every_ms: 3_600_000, keep: 2 }] });
+    let hourly = proto::PolicyChange { name: "default".into(), snapshots, ..Default::default() };
     vec![
         add_bucket("logs", "logs"),
         add_file_system("work"),
@@ -69,13 +73,24 @@ pub fn commands(state: &ClusterState) -> Vec<Command> {
         }),
         Command::Appoint(Appoint { store, replaces: store, node: 2 }),
         Command::FenceGateway(proto::FenceGatewayRequest { store, node: 1 }),
-        Command::RemoveFileSystem(proto::DeleteFileSystemRequest { store: home }),
+        Command::RemoveFileSystem(proto::DeleteFileSystemRequest { store: home, force: false }),
         Command::BeginFileSnapshot(NewFileSnapshot { name: "home@a".into(), created_unix_ms: 5, request: 6 }),
         Command::OpenFileSnapshot(NewFileSnapshot { name: "home@a".into(), created_unix_ms: 5, request: 7 }),
         Command::CloseFileSnapshot(proto::ResignRequest { store: home, appointment: 9 }),
         Command::RemoveFileSnapshot(KnownFileSnapshot { store: home, data_snapshot: 7 }),
         Command::RollBackFileSystem(KnownFileSnapshot { store: home, data_snapshot: 7 }),
         Command::SetStorePolicy(SetStorePolicy { store, policy: "capacity".into(), related: true }),
+        Command::AddClient(proto::command::ClientOfVolume { volume: 1, client: Some(client.clone()) }),
+        Command::ForgetClient(proto::command::ClientOfVolume { volume: 1, client: Some(client) }),
+        Command::Reschedule(Box::new(proto::command::Reschedule {
+            command: Some(Box::new(Command::ChangePolicy(hourly).into())),
+            unix_ms: 5,
+            delete_snapshots: vec![2],
+        })),
+        Command::OnLiveNodes(Box::new(proto::command::OnLiveNodes {
+            command: Some(Box::new(add_file_system("near").into())),
+            down: vec![3],
+        })),
         roster(Change::Begin(proto::SecureClusterRequest {
             networks: vec![proto::AllowedNetwork {
                 network: "10.0.0.0/24".into(),

@@ -145,9 +145,13 @@ fn messages() -> Vec<proto::LinkMessage> {
         Body::Map(state.map().into()),
         Body::Lease(proto::Lease { until_boottime_ns: 5 }),
         Body::Welcome(proto::DataWelcome { node_id: 2, cluster_id: "c1".to_owned() }),
-        Body::OpenVolume(proto::OpenVolume { name: "vm-1".to_owned(), owner: "web".to_owned(), pid: 0 }),
+        Body::OpenVolume(proto::OpenVolume {
+            name: "vm-1".to_owned(),
+            owner: "web".to_owned(),
+            ..Default::default()
+        }),
         Body::OpenVolumeReply(proto::OpenVolumeReply { volume, map_version: 8 }),
-        Body::CloseVolume(proto::CloseVolume { volume: 1 }),
+        Body::CloseVolume(proto::CloseVolume { volume: 1, is_stopping: false }),
         Body::RenewSessions(proto::RenewSessions { volume: 1 }),
         Body::VhostSocketRequest(proto::VhostSocketRequest { volume: 1, close: true }),
         Body::VhostSocketReply(proto::VhostSocketReply { path: "/var/lib/xsan/vhost/1.sock".to_owned() }),

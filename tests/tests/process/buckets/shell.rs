@@ -83,7 +83,7 @@ pub fn a_write_replaces_only_values_that_the_shell_has_seen(cluster: &Cluster) {
 }
 
 /// Returns the two ends of a new pseudo-terminal: that of the user, and that of the program.
-fn terminal() -> (File, File) {
+pub fn terminal() -> (File, File) {
     let (mut user, mut program) = (0, 0);
     // SAFETY: the two pointers are valid for the call, and the others may be null.
     assert_eq!(unsafe { libc::openpty(&raw mut user, &raw mut program, null_mut(), null(), null()) }, 0);

@@ -16,7 +16,7 @@ pub fn volumes(volumes: &[VolumeStatus]) -> String {
         );
     }
     let rows = volumes.iter().map(|status| {
-        let volume = status.volume.clone().unwrap_or_default();
+        let volume = with_marked_label(status);
         vec![
             volume.name,
             Size(volume.size_bytes).to_string(),
@@ -44,6 +44,16 @@ pub fn volumes(volumes: &[VolumeStatus]) -> String {
         Text("GUESTS"),
     ];
     table(&columns, rows)
+}
+
+/// Returns the volume, with a mark on the name of a policy that it does not follow. The name stays one word.
+pub fn with_marked_label(status: &VolumeStatus) -> Volume {
+    let volume = status.volume.clone().unwrap_or_default();
+    if status.policy_is_label {
+        Volume { policy: format!("{}(label)", volume.policy), ..volume }
+    } else {
+        volume
+    }
 }
 
 pub fn volume_facts(volume: &Volume) -> Vec<(&'static str, String)> {
@@ -116,7 +126,7 @@ pub fn changed_volume(volume: &Volume) -> String {
 }
 
 pub fn volume(status: &VolumeStatus, map: &ClusterMap) -> String {
-    let volume = status.volume.clone().unwrap_or_default();
+    let volume = with_marked_label(status);
     let mut lines = volume_facts(&volume);
     lines.insert(1, ("State", status.state.clone()));
     lines.insert(3, ("Replicas", format!("{}, I/O needs {}", status.replica_count, status.min_replicas)));
@@ -157,6 +167,9 @@ pub fn volume(status: &VolumeStatus, map: &ClusterMap) -> String {
     }
     for (index, hold) in status.holds.iter().enumerate() {
         lines.push((if index == 0 { "Held by" } else { "" }, hold_text(hold)));
+    }
+    if !status.absent_clients.is_empty() {
+        lines.push(("Absent", join(&status.absent_clients)));
     }
     if !status.locked_by.is_empty() {
         lines.push(("Locked by", join(&status.locked_by)));

@@ -36,7 +36,7 @@ fn a_snapshot_needs_a_free_name_and_keeps_its_file_system() {
     assert_eq!(code(&mut state, Command::RollBackFileSystem(known)), Some(Code::Busy));
     state.apply(&Command::EndSnapshot(EndSnapshot { request: 8, taken: false }));
 
-    let delete = || Command::RemoveFileSystem(DeleteFileSystemRequest { store: known.store });
+    let delete = || Command::RemoveFileSystem(DeleteFileSystemRequest { store: known.store, force: false });
     assert_eq!(code(&mut state, delete()), Some(Code::FileSnapshotsLeft));
     assert!(code(&mut state, Command::DeleteVolume(DeleteVolume { volume: known.data_snapshot })).is_some());
     state.apply(&Command::OpenFileSnapshot(new("home@monday", 10)));

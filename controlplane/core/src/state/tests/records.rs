@@ -61,6 +61,10 @@ fn commands_and_replies_survive_their_encoding() {
     };
     let group = any_group(&state);
     let scrub = proto::ScrubWish { deep: true, unix_ms: 6 };
+    let client = proto::VolumeClient { node: 1, token: 1, owner: "web".into(), pid: 7, run: 8, standing: 0 };
+    let snapshots =
+        Some(proto::SnapshotRules { rules: vec![proto::SnapshotRule { every_ms: 3_600_000, keep: 2 }] });
+    let hourly = proto::PolicyChange { name: "default".into(), snapshots, ..Default::default() };
     let commands = [
         new_node("a", 1),
         started(1, 2, true),
@@ -142,6 +146,17 @@ fn commands_and_replies_survive_their_encoding() {
         }),
         Command::RollBack(RollBack { snapshot: 2 }),
         Command::Flatten(Flatten { volume: 3 }),
+        Command::AddClient(proto::command::ClientOfVolume { volume: 1, client: Some(client.clone()) }),
+        Command::ForgetClient(proto::command::ClientOfVolume { volume: 1, client: Some(client) }),
+        Command::Reschedule(Box::new(proto::command::Reschedule {
+            command: Some(Box::new(Command::ChangePolicy(hourly).into())),
+            unix_ms: 5,
+            delete_snapshots: vec![2],
+        })),
+        Command::OnLiveNodes(Box::new(proto::command::OnLiveNodes {
+            command: Some(Box::new(new_volume("v", 3).into())),
+            down: vec![3],
+        })),
         Command::MoveHome(proto::command::MoveHome { lineage: 1, home: 2 }),
         attach("v", 1, 1000),
         detach(1, 1000),
@@ -192,7 +207,7 @@ fn commands_and_replies_survive_their_encoding() {
         }),
         Command::Appoint(Appoint { store: 8, replaces: 8, node: 2 }),
         Command::FenceGateway(proto::FenceGatewayRequest { store: 8, node: 1 }),
-        Command::RemoveFileSystem(proto::DeleteFileSystemRequest { store: 9 }),
+        Command::RemoveFileSystem(proto::DeleteFileSystemRequest { store: 9, force: false }),
         Command::BeginFileSnapshot(NewFileSnapshot { name: "home@a".into(), created_unix_ms: 5, request: 6 }),
         Command::OpenFileSnapshot(NewFileSnapshot { name: "home@a".into(), created_unix_ms: 5, request: 7 }),
         Command::CloseFileSnapshot(proto::ResignRequest { store: 9, appointment: 9 }),

@@ -1,0 +1,66 @@
+//! The schedule of each volume, and changes of it. `crate::schedule` decides which snapshots it keeps.
+//!
+//! Invariant, from feature level `GUARDS` on: a new schedule deletes no snapshot earlier than the old one would have,
+//! unless the command has named that snapshot.
+
+use std::collections::BTreeSet;
+
+use xsan_protocol::command::body;
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::VolumeId;
+use xsan_protocol::map::Volume;
+use xsan_protocol::objects::is_internal;
+use xsan_protocol::proto::SnapshotRule;
+
+use super::command::{CommandError, Reply, Reschedule};
+use super::error::StateError;
+use super::{ClusterState, Touched};
+use crate::schedule;
+
+impl ClusterState {
+    /// The rules by which a volume gets and loses snapshots. Object stores and file systems have none.
+    pub fn schedule_of(&self, volume: &Volume) -> &[SnapshotRule] {
+        let follows = self.volumes.get(&volume.id).is_some_and(|private| private.follows_policy);
+        let policy = self.policies.values().find(|policy| policy.name == volume.policy);
+        policy.filter(|_| follows && !is_internal(&volume.name)).map_or(&[], |policy| &policy.snapshots)
+    }
+
+    /// Whether the schedule of its volume will delete a snapshot.
+    pub fn is_scheduled(&self, snapshot: &Volume) -> bool {
+        let volume = snapshot.snapshot_of.and_then(|id| self.map.volumes.get(&id));
+        volume.is_some_and(|volume| !self.schedule_of(volume).is_empty()) && self.is_of_schedule(snapshot)
+    }
+
+    /// The time before which no schedule deletes a snapshot.
+    pub fn spared_until_unix_ms(&self, snapshot: VolumeId) -> u64 {
+        self.volumes.get(&snapshot).map_or(0, |private| private.spared_until_unix_ms)
+    }
+
+    /// The snapshots that are deleted with a volume. Its schedule would replace them faster than a user deletes them.
+    pub fn deleted_with(&self, volume: &Volume) -> impl Iterator<Item = &Volume> {
+        let has_schedule = match self.feature_level() >= FeatureLevel::GUARDS {
+            true => !self.schedule_of(volume).is_empty(),
+            // Earlier releases take a label for the policy.
+            false => self.policy(&volume.policy).is_some_and(|policy| !policy.snapshots.is_empty()),
+        };
+        self.scheduled_snapshots(volume.id).filter(move |_| has_schedule)
+    }
+
+    /// Applies a command, and spares the snapshots that it would shorten without naming them.
+    pub(super) fn reschedule(
+        &mut self,
+        outer: &Reschedule,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let command = body(outer.command.as_deref()).ok_or(CommandError::Field { field: "command.body" })?;
+        let before = self.clone();
+        let reply = self.execute(command, touched)?;
+        let named = BTreeSet::from_iter(&outer.delete_snapshots);
+        for one in schedule::shortened(&before, self, outer.unix_ms) {
+            let until = if named.contains(&one.snapshot.0) { 0 } else { one.old_end_unix_ms };
+            self.volumes.entry(one.snapshot).or_default().spared_until_unix_ms = until;
+            touched.volumes.insert(one.snapshot);
+        }
+        Ok(reply)
+    }
+}

@@ -1,0 +1,60 @@
+//! Refuses to delete or roll back a file system that is mounted. Only its service knows the mounts.
+
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+use xsan_control_core::state::error::Refusal;
+use xsan_protocol::error::{Code, Retry};
+use xsan_protocol::ids::NodeId;
+use xsan_protocol::proto::objects_client::ObjectsClient;
+use xsan_protocol::proto::{DescribeFileSystemRequest, FileSystemUsage};
+
+use super::Context;
+use super::error::ApiError;
+
+/// Longest wait for the service. Clients wait longer for their answer, and then ask again.
+const SERVICE_WAIT: Duration = Duration::from_millis(2500);
+const ASK_AGAIN: Duration = Duration::from_millis(100);
+
+/// Checks a file system or a snapshot of one.
+///
+/// # Errors
+/// 384 `FileSystemMounted`. 357 `ServiceAbsent`, or an error of the service: the mounts are unknown.
+pub async fn check_unmounted(context: &Context, name: &str) -> Result<(), ApiError> {
+    let object = format!("file system {name}");
+    let (code, message) = match timeout(SERVICE_WAIT, usage(context, name)).await {
+        Ok(Ok(usage)) => {
+            let state = context.handle.state();
+            let Some(places) = usage.describe_mounts(|node| state.node_name(NodeId(node))) else {
+                return Ok(());
+            };
+            (Code::FileSystemMounted, format!("{object} is mounted at {places}"))
+        }
+        Ok(Err(refusal)) => (refusal.code().unwrap_or(Code::Internal), refusal.to_string()),
+        Err(_) => (Code::ServiceAbsent, format!("{object} may be mounted: its service does not answer")),
+    };
+    Err(ApiError::Refused(Refusal { code, object, message }))
+}
+
+/// Asks the appointed node until it answers, or refuses for good.
+async fn usage(context: &Context, name: &str) -> Result<FileSystemUsage, xsan_client::Refusal> {
+    loop {
+        let state = context.handle.state();
+        // A snapshot without a store has no client. The question would open it.
+        let Some(store) = state.catalog().file_system(name) else { return Ok(FileSystemUsage::default()) };
+        let process = state.catalog().processes.iter().find(|process| process.node == store.node);
+        if let Some(channel) = process.and_then(|process| context.channels.to(&process.address).ok()) {
+            let request = DescribeFileSystemRequest { name: name.to_owned() };
+            match ObjectsClient::new(channel).describe_file_system(request).await {
+                Ok(reply) => return Ok(reply.into_inner()),
+                Err(status) => {
+                    let is_final = |refusal: &xsan_client::Refusal| {
+                        refusal.code().is_none_or(|code| code.retry() == Retry::Never)
+                    };
+                    xsan_client::Refusal::from_status(&status).filter(is_final).map_or(Ok(()), Err)?;
+                }
+            }
+        }
+        sleep(ASK_AGAIN).await;
+    }
+}

@@ -1,0 +1,76 @@
+//! `xsan-cli volume set --policy`: its dry run, its question about snapshots, and the change.
+
+use xsan_client::view::json;
+use xsan_client::view::snapshot::RescheduledView;
+use xsan_client::view::volume::{InfoView, PlanView};
+use xsan_client::{ControlClient, once_closed};
+use xsan_nodekit::output::note;
+use xsan_protocol::proto::SetVolumePolicyRequest;
+
+use super::{describe_changed, show};
+use crate::cli::dry_run;
+use crate::cli::properties::Access;
+use crate::cli::schedule::{ScheduleOptions, with_snapshots};
+use crate::failure::{About, Failure};
+
+/// Shows what the change would do.
+pub async fn plan(
+    client: &ControlClient,
+    request: SetVolumePolicyRequest,
+    schedule: ScheduleOptions,
+    as_json: bool,
+) -> Result<String, Failure> {
+    let name = &request.name.clone();
+    let before = client.get_volume(name).await.about("volume", name)?;
+    let reply = client.set_volume_policy(request).await.about("volume", name)?;
+    let (volume, snapshots) = (reply.volume.unwrap_or_default(), schedule.planned(reply.snapshots));
+    if as_json {
+        return Ok(json(RescheduledView::of(PlanView::of(&volume, reply.moves.as_ref()), &snapshots)));
+    }
+    let facts = [&show::with_marked_label(&before), &volume].map(show::volume_facts);
+    Ok(with_snapshots(
+        dry_run::describe(&format!("volume {name}"), facts, reply.moves.as_slice()),
+        &snapshots,
+    ))
+}
+
+/// Gives a volume a policy, and `access` if that is given.
+pub async fn change(
+    client: &ControlClient,
+    mut request: SetVolumePolicyRequest,
+    access: Option<Access>,
+    schedule: ScheduleOptions,
+    as_json: bool,
+) -> Result<String, Failure> {
+    let name = &request.name.clone();
+    let policies = client.list_policies().await.about("volume", name)?;
+    let mut policies = policies.iter().filter_map(|status| status.policy.as_ref());
+    let has_schedule = policies.any(|policy| policy.name == request.policy && !policy.snapshots.is_empty());
+    // A policy that is refused must not leave a changed access behind.
+    if has_schedule || access.is_some() {
+        let trial = SetVolumePolicyRequest { dry_run: true, ..request.clone() };
+        let plan = client.set_volume_policy(trial).await.about("volume", name)?;
+        request.delete_snapshots = schedule.decide(&plan.snapshots)?;
+    }
+    if let Some(access) = access {
+        once_closed(|| client.set_volume_access(name, access.number())).await.about("volume", name)?;
+    }
+    let reply = client.set_volume_policy(request).await.about("volume", name)?;
+    let volume = reply.volume.unwrap_or_default();
+    if !as_json {
+        return Ok(with_snapshots(
+            describe_changed(client, &volume, false, "changed").await,
+            &reply.snapshots,
+        ));
+    }
+    let state =
+        async { Ok::<_, Failure>((client.get_volume(name).await?, client.get_map_of_nodes().await?)) }.await;
+    let view = match &state {
+        Ok((status, map)) => InfoView::of(status, map),
+        Err(failure) => {
+            note(format_args!("note: volume {name} is changed, but its state cannot be shown: {failure}"));
+            InfoView::of_changed(&volume)
+        }
+    };
+    Ok(json(RescheduledView::of(view, &reply.snapshots)))
+}
