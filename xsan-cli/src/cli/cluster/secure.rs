@@ -51,9 +51,10 @@ pub async fn secure(
 ) -> Result<String, Failure> {
     let SecureOptions { trusted_network: trusts_network, allow: networks, dry_run, yes } = options;
     let mut request = SecureClusterRequest { dry_run: true, trusts_network, networks, nodes: Vec::new() };
+    let before = client.cluster_status().await?.security.unwrap_or_default();
     if !yes {
         let plan = client.secure_cluster(request.clone()).await?;
-        let text = describe(&plan, &request);
+        let text = describe(&plan, &request, &before);
         if dry_run {
             return Ok(if as_json {
                 json(SecuringView::of(&plan, true))
@@ -69,12 +70,12 @@ pub async fn secure(
     }
     request.dry_run = false;
     let reply = client.secure_cluster(request.clone()).await?;
-    let plan = if yes { describe(&reply, &request) + "\n" } else { String::new() };
+    let plan = if yes { describe(&reply, &request, &before) + "\n" } else { String::new() };
     let done = "The cluster is secure. Root on a node needs no credentials; give others theirs with xsan-cli user create.";
     Ok(if as_json { json(SecuringView::of(&reply, false)) } else { plan + done })
 }
 
-fn describe(reply: &SecureClusterReply, request: &SecureClusterRequest) -> String {
+fn describe(reply: &SecureClusterReply, request: &SecureClusterRequest, before: &SecurityStatus) -> String {
     let or_none = |text: String| if text.is_empty() { "none".to_owned() } else { text };
     let options = SecurityStatus { networks: request.networks.clone(), ..SecurityStatus::default() };
     let mut lines = vec![
@@ -86,6 +87,13 @@ fn describe(reply: &SecureClusterReply, request: &SecureClusterRequest) -> Strin
             or_none(join(reply.cut_off.iter().map(|one| format!("{} ({})", one.address, one.service)))),
         ),
     ];
+    // The command replaces all options, so a network that it does not repeat is cut off.
+    let networks =
+        Vec::from_iter(before.networks.iter().filter(|one| !request.networks.contains(one)).cloned());
+    if !networks.is_empty() {
+        let ending = SecurityStatus { networks, ..SecurityStatus::default() };
+        lines.push(("NO LONGER allowed", join(SecurityView::of(Some(&ending)).allow)));
+    }
     if !reply.silent_nodes.is_empty() {
         lines.push(("Nodes that do not answer", join(&reply.silent_nodes)));
     }
@@ -135,4 +143,20 @@ pub fn summary(status: Option<&SecurityStatus>) -> String {
     }];
     parts.extend((!view.allow.is_empty()).then(|| format!("without credentials: {}", join(view.allow))));
     parts.join("; ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_network_that_is_not_repeated_is_named() {
+        let networks =
+            Vec::from(["10.0.0.0/24=operator", "10.0.1.0/24=viewer"].map(|text| allowed(text).expect(text)));
+        let request = SecureClusterRequest { networks: networks[..1].to_vec(), ..Default::default() };
+        let before = SecurityStatus { networks, ..Default::default() };
+        let text = describe(&SecureClusterReply::default(), &request, &before);
+        let line = text.lines().find(|line| line.starts_with("NO LONGER")).expect(&text);
+        assert!(line.contains("10.0.1.0/24") && !line.contains("10.0.0.0"), "{text}");
+    }
 }
