@@ -13,7 +13,9 @@ use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 use tonic::codegen::BoxStream;
 use xsan_meta_core::files::{ACCESS_ACL, KIND, REGULAR, SYMLINK, attribute_flag};
-use xsan_meta_core::proto::{GetAttribute, GetInode, Inode, Refusal, Rename, SetAttribute, SetInode, Unlink};
+use xsan_meta_core::proto::{
+    GetAttribute, GetInode, Inode, ListAttributes, Refusal, Rename, SetAttribute, SetInode, Unlink,
+};
 use xsan_meta_gateway::{FileSystem, Gateway};
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::proto::put_file_request::Body;
@@ -177,6 +179,11 @@ impl Put {
         let mut set = SetInode { inode: inode.id, ..times };
         if let Some(model) = model {
             copy_acl(&files, &model, &inode).await?;
+            match copy_user_attributes(&files, &model, &inode).await {
+                // Another client has replaced the old file meanwhile, or removed an attribute.
+                Err(refusal) if [Code::FileStale, Code::AttributeNotFound].contains(&refusal.reason()) => {}
+                copied => copied?,
+            }
             // New content does not inherit setuid and setgid.
             (set.permissions, set.uid, set.gid) =
                 (Some(model.mode & 0o777), Some(model.uid), Some(model.gid));
@@ -198,6 +205,16 @@ async fn copy_acl(files: &FileSystem, from: &Inode, to: &Inode) -> Result<()> {
         false => return Ok(()),
     };
     files.set_attribute(SetAttribute { inode: to.id, name, value, ..SetAttribute::default() }).await.map(drop)
+}
+
+/// Other attributes stay behind: new content must not inherit capabilities.
+async fn copy_user_attributes(files: &FileSystem, from: &Inode, to: &Inode) -> Result<()> {
+    let names = files.call(ListAttributes { inode: from.id }).await?.names;
+    for name in names.into_iter().filter(|name| name.starts_with(b"user.")) {
+        let value = Some(files.call(GetAttribute { inode: from.id, name: name.clone() }).await?.bytes);
+        files.set_attribute(SetAttribute { inode: to.id, name, value, ..SetAttribute::default() }).await?;
+    }
+    Ok(())
 }
 
 /// The client chooses the temporary name, which may be that of another user's put.
