@@ -88,7 +88,7 @@ fn of_cluster(code: Code, is_uncertain: bool) -> Grpc {
         Code::CredentialsNeeded => Grpc::Unauthenticated,
         Code::Denied => Grpc::PermissionDenied,
         Code::Internal => Grpc::Internal,
-        Code::Unreachable => Grpc::Unavailable,
+        Code::Unreachable | Code::GroupsDown => Grpc::Unavailable,
         _ if code.retry() != Retry::Never => Grpc::Unavailable,
         _ => Grpc::FailedPrecondition,
     }

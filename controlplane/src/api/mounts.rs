@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::{Code, Retry};
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::proto::objects_client::ObjectsClient;
 use xsan_protocol::proto::{DescribeFileSystemRequest, FileSystemUsage};
@@ -21,6 +22,10 @@ const ASK_AGAIN: Duration = Duration::from_millis(100);
 /// # Errors
 /// 384 `FileSystemMounted`. 357 `ServiceAbsent`, or an error of the service: the mounts are unknown.
 pub async fn check_unmounted(context: &Context, name: &str) -> Result<(), ApiError> {
+    // The SDK checks below this level. That of release 0.3.0 cannot say that the user has given `force`.
+    if context.handle.state().feature_level() < FeatureLevel::GUARDS {
+        return Ok(());
+    }
     let object = format!("file system {name}");
     let (code, message) = match timeout(SERVICE_WAIT, usage(context, name)).await {
         Ok(Ok(usage)) => {

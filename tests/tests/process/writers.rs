@@ -140,7 +140,8 @@ pub fn an_exclusive_volume_has_one_owner(cluster: &Cluster) {
     assert_eq!(read_all(&mut db), [2; BLOCKS as usize]);
     assert!(open(0, "vm~web-7").is_err(), "the earlier owner connects again");
     run(&["volume", "set", "vm", "--access", "any"]).succeeded().unwrap();
-    let mut web = open(0, "vm~web-7").unwrap();
+    assert!(open(0, "vm~web-7").is_err(), "the earlier owner's process has not seen the other owner");
+    let mut web = open(0, "vm~web-8").unwrap();
     write_all(&mut web, 4);
     write_all(&mut db, 5);
     until("a warning about two writers", SETTLE_DEADLINE, || {

@@ -184,9 +184,8 @@ impl ClusterState {
             self.reserve(id, false);
             touched.volumes.insert(id);
         }
-        let known = &self.map.volumes[&id];
-        if known.access == Access::Exclusive && known.owner != owner {
-            self.on_new_owner(id, owner, touched);
+        if self.map.volumes[&id].access == Access::Exclusive {
+            self.outdate_other_owners(id, owner, touched);
         }
         let volume = self.map.volumes.get_mut(&id).expect("found above");
         if let Some(token) = token {

@@ -115,7 +115,10 @@ impl ClusterState {
             return Ok(Reply::Done);
         }
         let mut clients = self.clients(id).to_vec();
-        clients.retain(|old| is_connected(volume, old) || !may_be_same(old, new));
+        // A known process has returned only if this is surely the same one.
+        let has_returned =
+            |old: &VolumeClient| if old.run == 0 { old.owner == new.owner } else { old.run == new.run };
+        clients.retain(|old| is_connected(volume, old) || !has_returned(old));
         if !clients.contains(new) {
             clients.push(new.clone());
         }
@@ -204,13 +207,13 @@ impl ClusterState {
         self.set_clients(id, Vec::new(), touched);
     }
 
-    /// Called when an exclusive volume gets another owner.
+    /// Called when an owner opens an exclusive volume.
     ///
-    /// A fenced owner may open it again later: its host takes the volume back after a failover.
-    pub(super) fn on_new_owner(&mut self, id: VolumeId, owner: &str, touched: &mut Touched) {
+    /// A fenced owner whose process is unknown may open it again later: its host takes it back after a failover.
+    pub(super) fn outdate_other_owners(&mut self, id: VolumeId, owner: &str, touched: &mut Touched) {
         let (own, mut others): (Vec<_>, Vec<_>) =
             self.clients(id).iter().cloned().partition(|client| client.owner == owner);
-        others.retain(|client| client.standing() != Standing::Fenced);
+        others.retain(|client| client.standing() != Standing::Fenced || client.run != 0);
         self.outdate(id, others, touched);
         self.set_clients(id, own, touched);
     }

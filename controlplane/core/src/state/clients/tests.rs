@@ -121,6 +121,7 @@ fn a_client_that_has_returned_and_closed_or_has_ended_protects_nothing() {
     stop_node(&mut state, 1);
     // Another process of the same host is not its return.
     connect(&mut state, &client(1, "n1", 78));
+    connect(&mut state, &client(1, "n1", 0));
     sample::close(&mut state, "vm", 1);
     assert_eq!(code(&mut state, &ROLL_BACK), Some(Code::VolumeAttached));
     assert_eq!(state.map().volumes[&VM].owner, "n1");
@@ -138,17 +139,17 @@ fn a_client_that_has_returned_and_closed_or_has_ended_protects_nothing() {
 }
 
 #[test]
-fn another_owner_outdates_an_absent_owner_but_not_a_fenced_one() {
-    for is_absent in [true, false] {
-        let (mut state, web) = (sample::state(3, 3), client(1, "web", 0));
+fn another_owner_outdates_the_earlier_one_unless_that_was_fenced_on_another_host() {
+    for (is_absent, run, is_outdated) in [(true, 0, true), (false, 77, true), (false, 0, false)] {
+        let (mut state, web) = (sample::state(3, 3), client(1, "web", run));
         state.apply(&exclusive());
         connect(&mut state, &web);
         if is_absent {
             stop_node(&mut state, 1);
         }
-        take_over(&mut state);
+        state.apply(&Command::TakeOver(TakeOver { volume: VM.0, owner: "db".into() }));
         assert_eq!(connect(&mut state, &client(2, "db", 0)), None);
-        assert_eq!(state.check_not_outdated("vm", &web).is_err(), is_absent);
+        assert_eq!(state.check_not_outdated("vm", &web).is_err(), is_outdated);
     }
 }
 
