@@ -212,7 +212,7 @@ fn nothing_new_is_placed_on_a_node_that_is_down() {
     cluster.kill_node(2).unwrap();
     cluster.wait_finding("NODE_DOWN", "node-003", true).unwrap();
 
-    cluster.create_volume("new", "256MiB", 1).unwrap();
+    cluster.run("volume create new --size 256MiB --replica-count 1").unwrap();
     assert_eq!(cli_json(&cluster, "volume info new")["state"], "healthy");
     let mut client = cluster.connect(0, "new").unwrap();
     (0..64).for_each(|block| client.write(block << 22, &[1; 4096]).unwrap());
