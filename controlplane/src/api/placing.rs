@@ -8,6 +8,8 @@ use tokio::time::{Instant, sleep, timeout};
 use xsan_control_core::state::command::{Command, OnLiveNodes};
 use xsan_control_core::timing::LEADER_WAIT;
 use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::NodeId;
+use xsan_protocol::proto::NodeHealth;
 
 use super::Context;
 use super::error::ApiError;
@@ -15,7 +17,9 @@ use crate::observe::availability::Trial;
 use crate::observe::survey::Survey;
 use crate::raft::handle::ProposeError;
 
-/// How long nodes may take to get a lease after a start or an election, or to lose it after their death.
+/// How long a node that runs may take to get a lease, after a start or an election.
+const LEASE_WAIT: Duration = Duration::from_secs(7);
+/// How long a node may take to lose its lease after its death, or to be heard by a new leader.
 const SETTLE_WAIT: Duration = Duration::from_millis(2500);
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
@@ -28,7 +32,10 @@ pub async fn on_live_nodes(context: &Context, command: Command) -> Result<Comman
     loop {
         let mut survey = ask_leader(context).await?;
         let Some(trial) = Trial::of(&survey.state, &command) else { return Ok(command) };
-        let is_settled = first_look.get_or_insert_with(Instant::now).elapsed() >= SETTLE_WAIT;
+        let may_return =
+            |(node, health): (&NodeId, &NodeHealth)| !health.up && (health.heard || *node == survey.leader);
+        let wait = if survey.health.iter().any(may_return) { LEASE_WAIT } else { SETTLE_WAIT };
+        let is_settled = first_look.get_or_insert_with(Instant::now).elapsed() >= wait;
         // A node that has just died still has its lease, but does not answer.
         let needs_answers = trial.has_new_pool && !is_settled;
         if needs_answers {
