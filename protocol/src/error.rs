@@ -83,6 +83,10 @@ errors! {
     23  SeveralDisks        Never   "the archive contains several disks" "import each into a volume of its own, with --member NAME";
     24  RepositoryUnusable  Never   "the repository of backups cannot be read or written" "check its address, its permissions and its free space; S3 needs AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and --endpoint or AWS_ENDPOINT_URL";
     25  BackupDamaged       Never   "a file of a backup is damaged or missing" "xsan-cli backup verify lists the points that can be restored; make a new one with xsan-cli backup create --full";
+    26  RepositoryMissing   Never   "the place of a repository is empty, but earlier backups went to a repository" "mount the backup disk, or correct --repository; to begin a new repository there, add --new-repository once";
+    27  RepositoryUnknown   Never   "the repository is none of those that have the earlier backups" "mount the right disk, or correct --repository; to use this one too, add --new-repository once";
+    28  VersionsKept        Never   "the bucket keeps the versions of deleted files, so they still use space" "allow the key s3:ListBucketVersions and s3:DeleteObjectVersion, or wait until Object Lock ends; the next backup that deletes a point tries again";
+    29  PointPartial        Never   "a backup has saved only some of its volumes" "remove the cause that xsan-cli backup create has reported, and repeat that command; xsan-cli backup list shows the points that have all volumes";
 
     100 ClusterIdMismatch   Never   "the node belongs to another cluster" "correct --cluster-id or --join-address";
     101 NodeIdTaken         Never   "another node of the cluster already has this name" "give this node another name with --node-id; if it has lost its data directory, first run xsan-cli node remove --force NODE";
@@ -140,6 +144,7 @@ errors! {
     217 FragmentsLost       Never   "too few intact fragments of the cold data are left" "restore the data from a backup, or give it up with xsan-cli volume accept-loss; xsan-cli health names the volumes";
     218 BlocksLost          Never   "the volume has lost blocks, because all their replicas were given up or damaged" "restore a backup to a new volume; or list the ranges with xsan-cli volume missing, and go on without them with xsan-cli volume accept-loss";
     219 PagesLost           Never   "pages of the volume are damaged on all replicas that are up" "start the nodes that are down; else restore a backup, or give the pages up with xsan-cli volume accept-loss";
+    222 StoreMissing        Never   "a device is missing, or does not hold the store that the node expects there" "connect the disk of that store and restart the node, or correct storage.devices; if the store is lost, run xsan-cli device remove for the path, and device add for its replacement";
 
     300 NotPrimary          Refresh "this node is not the primary of the group" "refresh the cluster map and send the request to the primary";
     301 StaleEpoch          Refresh "the request belongs to an older configuration of the group" "refresh the cluster map and send the request again";
@@ -147,7 +152,7 @@ errors! {
     303 OutOfRange          Never   "the request reaches beyond the end of the volume" "use only offsets within the size of the volume";
     304 VolumeNotFound      Never   "no volume has this name" "find the volume with xsan-cli volume list";
     305 VolumeExists        Never   "a volume with this name already exists" "choose another name";
-    306 VolumeAttached      Never   "a client has the volume open" "close the volume at the nodes that the message names; if a node is down, run xsan-cli volume takeover, or wait for down-out-interval";
+    306 VolumeAttached      Never   "a client has the volume open" "close the volume at the nodes that the message names; if a node is down, or a client has ended without closing the volume, run xsan-cli volume takeover";
     307 Fenced              Never   "another client has taken over the volume, or a newer session of the same client has replaced this session" "connect again, after a check that no other client still needs the volume";
     308 FrameInvalid        Never   "a message between two programs is malformed" "upgrade the older program; if the releases are equal, check the network";
     // Number 309 was `AuthFailed`. It stays unused.
@@ -182,6 +187,8 @@ errors! {
     342 MoveTooLarge        Never   "the data would not fit into its new stores below the fill limit" "add devices, delete or trim data, or raise the limit with xsan-cli cluster set fill-limit";
     343 TaskEnded           Never   "the task was cancelled, or its command did not report for too long" "see the state of the volume with xsan-cli task list, then repeat the command";
     344 MoveStopsIo         Never   "too many nodes are down for the new groups of a move, so it would stop the volume" "first start or remove the nodes that xsan-cli cluster status shows as down";
+    345 ClientOutdated      Never   "the volume got another content while a client of this host was not connected" "stop that client, because its caches do not fit the volume; then run xsan-cli volume takeover, and open the volume again";
+    346 GroupsDown          Never   "too many nodes are down for the groups of a new volume, bucket or file system, so parts of it would serve no I/O" "start or remove the nodes that the message names, or choose more replicas";
     350 BucketNotFound      Never   "no bucket has this name" "find the bucket with xsan-cli bucket list, or create it with xsan-cli bucket create";
     351 ObjectNotFound      Never   "the bucket has no object with this key" "find the key with xsan-cli object list";
     352 BucketNotEmpty      Never   "the bucket still has objects, or earlier versions of objects" "delete them first; earlier versions are deleted through S3";

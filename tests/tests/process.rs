@@ -32,6 +32,8 @@ mod cold;
 mod commands;
 #[path = "process/configuration.rs"]
 mod configuration;
+#[path = "process/copies.rs"]
+mod copies;
 #[path = "process/corruption.rs"]
 mod corruption;
 #[path = "process/csi.rs"]
@@ -54,6 +56,8 @@ mod file_commands;
 mod files;
 #[path = "process/gateways.rs"]
 mod gateways;
+#[path = "process/guards.rs"]
+mod guards;
 #[path = "process/guests.rs"]
 mod guests;
 #[path = "process/holds.rs"]
@@ -62,6 +66,8 @@ mod holds;
 mod homes;
 #[path = "process/hostile.rs"]
 mod hostile;
+#[path = "process/identities.rs"]
+mod identities;
 #[path = "process/images.rs"]
 mod images;
 #[path = "process/limits.rs"]
@@ -88,6 +94,8 @@ mod page;
 mod policies;
 #[path = "process/pools.rs"]
 mod pools;
+#[path = "process/power.rs"]
+mod power;
 #[path = "process/proxmox.rs"]
 mod proxmox;
 #[path = "process/quick_start.rs"]

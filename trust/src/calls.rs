@@ -66,12 +66,14 @@ rules! {
             CreateFileSystem DeleteFileSystem CreateFileSnapshot DeleteFileSnapshot RollBackFileSystem;
         Operator other: ListAudit ListApplicants GetPass UseFile LockFile ResizeFile SetPoolServer ReadLogs;
         Operator changes: LimitVolume SetVolumePolicy CreatePolicy ChangePolicy DeletePolicy SetStorePolicy
+            ApplyPolicyChange
             ServePool DefinePool SetOvercommit SetFileOwner AttachDisk DetachDisk SnapshotGuest OpenVhost CloseVhost
             SetMaintenance SetVoting BackUpState RemoveNode ChangeSettings FinishUpgrade StartScrub StopScrub
             SecureCluster RotateAuthority CreateToken ApproveNode CreateUser DeleteUser ChangeDevice;
     }
     Raft {
         Anyone changes: Join;
+        Anyone other: CompareAncestry;
         Node other: Vote PreVote AppendEntries InstallSnapshot TransferLeader LookUpMember Propose ProposeGroups
             ReportSlow ReportSpace LocalStatus LocalPerf LocalBlock LocalEvents LocalGuests LocalGuestStays
             LocalFlush LocalUsage LocalAudit LocalRoster LocalHistory LocalLogs LocalChangeDevice Introduce Rejoin;

@@ -80,7 +80,7 @@ fn refusal(number: u32, object: String, message: String) -> ApiError {
     ApiError::Refused(Refusal { code, object, message })
 }
 
-async fn at_node(
+pub(super) async fn at_node(
     context: &Context,
     node: &Node,
     change: Change,

@@ -8,9 +8,10 @@ use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{ClusterId, NodeId};
 use xsan_protocol::proto;
+use xsan_protocol::proto::change_device_request::Change;
 
 use super::error::ApiError;
-use super::{Context, find_node};
+use super::{Context, devices, find_node};
 use crate::observe::plans::{self, Planned};
 use crate::observe::survey::Survey;
 use crate::observe::{status, stops};
@@ -67,7 +68,22 @@ pub async fn set_maintenance(
 /// 106 `NodeNotFound`.
 pub async fn plan_stop(context: &Context, node: &str) -> Result<proto::NodePlan, ApiError> {
     let survey = Survey::current(context).await;
-    Ok(stops::stop(&survey, find_node(&survey.state, node)?))
+    let node = find_node(&survey.state, node)?;
+    let mut plan = stops::stop(&survey, node);
+    // Only a data process that reports on its keys knows this request.
+    let data = survey.answers.get(&node.id).and_then(|answer| answer.status.data.as_ref());
+    let has_keys =
+        data.is_some_and(|data| data.keys.is_some() && data.stores.iter().any(|store| store.encrypted));
+    if plan.refusal.is_none() && has_keys {
+        match devices::at_node(context, node, Change::CheckKeys(proto::CheckKeys {}), false).await {
+            Err(ApiError::Refused(refusal)) => {
+                let message = format!("a store would not open after a restart of {}", refusal.message);
+                plan.refusal = Some((&Refusal { message, ..refusal }).into());
+            }
+            checked => drop(checked?),
+        }
+    }
+    Ok(plan)
 }
 
 pub async fn set_voting(

@@ -12,7 +12,7 @@ use xsan_protocol::proto::command::{BeginTask, CancelMove, EndTask, ReportTask};
 use xsan_protocol::proto::{self, TaskEnding, TaskKind, TaskOutcome};
 
 use super::error::ApiError;
-use super::{Context, snapshot, volumes};
+use super::{Context, placing, policy, snapshot, volumes};
 use crate::clock::unix_ms;
 use crate::observe::survey::Survey;
 use crate::observe::tasks;
@@ -66,7 +66,11 @@ pub async fn begin(context: &Context, request: proto::BeginTaskRequest) -> Resul
         ..proto::Task::default()
     };
     let begin = BeginTask { task: Some(task), create: create.map(Into::into), replaces, replaces_reports };
-    match context.handle.propose_and_apply(Command::BeginTask(begin)).await? {
+    let command = match begin.create {
+        Some(_) => placing::on_live_nodes(context, Command::BeginTask(begin)).await?,
+        None => Command::BeginTask(begin),
+    };
+    match context.handle.propose_and_apply(command).await? {
         Reply::Task(task) => Ok(*task),
         _ => Err(ApiError::Unexpected),
     }
@@ -104,8 +108,26 @@ pub async fn change(
 }
 
 pub async fn end(context: &Context, request: proto::EndTaskRequest) -> Result<proto::EndTaskReply, ApiError> {
-    end_as(context, request.task, if request.succeeded { TaskEnding::Succeeded } else { TaskEnding::Failed })
-        .await
+    match (request.succeeded, request.keep_incomplete) {
+        (true, _) => end_as(context, request.task, TaskEnding::Succeeded).await,
+        (false, true) => interrupt(context, request.task).await,
+        (false, false) => end_as(context, request.task, TaskEnding::Failed).await,
+    }
+}
+
+/// Ends a task as if its command had been killed. That needs the number of its reports, and one may be in flight.
+async fn interrupt(context: &Context, number: u64) -> Result<proto::EndTaskReply, ApiError> {
+    let find = || context.handle.state().tasks().iter().find(|task| task.number == number).cloned();
+    loop {
+        let reports = find().map_or(0, |task| task.reports);
+        let end = EndTask { task: number, ending: TaskEnding::Silent.into(), reports };
+        let outcome = match context.handle.propose_and_apply(Command::EndTask(end)).await? {
+            Reply::TaskEnded(outcome) => outcome,
+            _ if find().is_some_and(|task| task.is_interrupted) => TaskOutcome::Incomplete,
+            _ => continue,
+        };
+        return Ok(proto::EndTaskReply { outcome: outcome.into() });
+    }
 }
 
 async fn end_as(context: &Context, task: u64, ending: TaskEnding) -> Result<proto::EndTaskReply, ApiError> {
@@ -142,7 +164,11 @@ pub async fn cancel(
         TaskKind::Import | TaskKind::Restore | TaskKind::Export => {
             end_as(context, number, TaskEnding::Failed).await
         }
-        TaskKind::Move => outcome_of(context, Command::CancelMove(CancelMove { lineage: number })).await,
+        TaskKind::Move => {
+            // The volumes get their earlier policies back, with their schedules.
+            let cancel = Command::CancelMove(CancelMove { lineage: number });
+            outcome_of(context, policy::sparing(&context.handle.state(), cancel, Vec::new())).await
+        }
         TaskKind::Removal => {
             let node = NodeId(u32::try_from(number).expect("the list has the node"));
             outcome_of(

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::health::{Check, fill_check, fill_percent};
-use xsan_protocol::ids::NodeId;
+use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::map::Access;
 use xsan_protocol::objects::{describe_volume, is_internal, volume_label};
 use xsan_protocol::policy::Media;
@@ -16,7 +16,7 @@ use xsan_protocol::proto::{self, Stage, StoreKind, TaskKind, TaskState};
 use super::forecast::misplaced;
 use super::losses::Losses;
 use super::survey::Survey;
-use super::{levels, tasks};
+use super::{levels, room, tasks};
 use crate::scrub::is_overdue;
 
 /// Free space of a node's directories below which they count as nearly full, or full.
@@ -28,6 +28,8 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The names of node states in a node's status.
 const UP: &str = "up";
 const DOWN: &str = "down";
+const RESTORE_REMEDY: &str = "run xsan-node --restore there, with the same file; if a node cannot return, continue without it with xsan-node --recover";
+const ELECTION_REMEDY: &str = "wait for the election; if the finding stays, check the network between the voters, and start the nodes that are down";
 
 /// Returns all findings, the worst first. `status` must come from the same survey.
 pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<proto::Finding> {
@@ -41,6 +43,8 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
     check_devices(survey, &mut found);
     check_scrubs(survey, &mut found);
     check_writers(survey, &mut found);
+    check_lost_writes(survey, &mut found);
+    super::labels::check(&survey.state, |check, object, message| found.add(check, object, message));
     check_tasks(survey, &mut found);
     for node in &status.nodes {
         check_node(survey, node, &mut found);
@@ -86,7 +90,16 @@ fn check_cluster(survey: &Survey, status: &proto::ClusterStatusReply, found: &mu
     let quorum = voters.len() / 2 + 1;
     let message = || format!("{alive} of {} voters are up, {quorum} are needed", voters.len());
     if survey.health.is_empty() {
-        found.add(Check::NoLeader, cluster(), format!("no leader has a quorum; {}", message()));
+        let down = Vec::from_iter(status.nodes.iter().filter(|node| node.state == DOWN).map(name)).join(", ");
+        if !down.is_empty() && survey.answers.values().any(|answer| answer.status.awaits_all_nodes) {
+            let message = format!("a restored cluster needs all its nodes, and waits for {down}");
+            found.add_with_remedy(Check::NoLeader, cluster(), message, RESTORE_REMEDY);
+        } else if alive >= quorum {
+            let message = format!("{alive} of {} voters answer, but have elected no leader", voters.len());
+            found.add_with_remedy(Check::NoLeader, cluster(), message, ELECTION_REMEDY);
+        } else {
+            found.add(Check::NoLeader, cluster(), format!("no leader has a quorum; {}", message()));
+        }
     } else if alive <= quorum {
         found.add(Check::NoQuorumMargin, cluster(), message());
     }
@@ -274,6 +287,9 @@ fn check_space(survey: &Survey, found: &mut Findings) {
         );
         found.add(Check::SpaceMissing, "groups".to_owned(), message);
     }
+    for (check, object, message) in room::findings(survey) {
+        found.add(check, object, message);
+    }
 }
 
 /// Reports replicas and keepers on other devices than their pool asks for, while a volume uses the pool.
@@ -309,6 +325,19 @@ fn check_writers(survey: &Survey, found: &mut Findings) {
         if writers.len() > 1 {
             let message = format!("clients on {} write to it", writers.join(", "));
             found.add(Check::SeveralWriters, format!("volume {}", volume.name), message);
+        }
+    }
+}
+
+fn check_lost_writes(survey: &Survey, found: &mut Findings) {
+    let map = survey.state.map();
+    for node in map.nodes.values() {
+        let data = survey.answers.get(&node.id).and_then(|answer| answer.status.data.as_ref());
+        let failing = data.into_iter().flat_map(|data| &data.failing_volumes);
+        for volume in failing.filter_map(|id| map.volumes.get(&VolumeId(*id))) {
+            let message =
+                format!("a client of {} may have lost unflushed writes, and its flushes fail", node.name);
+            found.add(Check::WritesLost, format!("volume {}", volume.name), message);
         }
     }
 }

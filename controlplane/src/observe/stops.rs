@@ -56,8 +56,6 @@ fn effects(survey: &Survey, node: &Node) -> proto::NodePlan {
 /// Plans a stop without a maintenance. The plan has a refusal unless the cluster surely goes on.
 pub fn stop(survey: &Survey, node: &Node) -> proto::NodePlan {
     let (plan, name) = (effects(survey, node), &node.name);
-    let answer = survey.answers.get(&node.id).and_then(|answer| answer.status.data.as_ref());
-    let key_problem = answer.and_then(|data| data.keys.as_ref()).filter(|keys| !keys.problem.is_empty());
     let (code, reason) = if survey.health.is_empty() {
         (Code::NoQuorum, "the cluster has no leader".to_owned())
     } else if let Some((other, doubt)) = survey.doubts().find(|(other, _)| *other != node.id) {
@@ -75,8 +73,6 @@ pub fn stop(survey: &Survey, node: &Node) -> proto::NodePlan {
     } else if !has_majority(survey, node, false) {
         let remedy = "xsan-cli node maintenance hands its vote over, if another node can take it";
         (Code::MaintenanceStopsIo, format!("the voters have no majority without it; {remedy}"))
-    } else if let Some(keys) = key_problem {
-        (Code::KeyWrong, format!("a store would not open again: {}", keys.problem))
     } else {
         return plan;
     };
@@ -127,7 +123,7 @@ pub fn vote_needed(node: &Node) -> Refusal {
 }
 
 /// Counts the groups that one more failure would stop while `node` is down.
-fn at_risk_without(survey: &Survey, node: NodeId) -> u32 {
+pub(super) fn at_risk_without(survey: &Survey, node: NodeId) -> u32 {
     let groups = survey.state.groups().filter(|(pool, group)| {
         let acts = group.acting().any(|member| member.node == node);
         let keeps = group.present_keepers().any(|keeper| keeper.node == node);

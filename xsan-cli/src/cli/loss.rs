@@ -5,7 +5,7 @@
 use futures::{StreamExt, TryStreamExt, future, stream};
 use serde_json::json;
 use xsan_client::view::json;
-use xsan_client::{ControlClient, Disk, DiskError};
+use xsan_client::{ControlClient, OpenVolume, VolumeError};
 use xsan_nodekit::output::note;
 use xsan_nodekit::size::Size;
 use xsan_protocol::error::Code;
@@ -114,7 +114,7 @@ async fn zero_lost_pages(client: &ControlClient, name: &str, ranges: &[ByteRange
         return Ok(0);
     }
     note("reading the damaged ranges; a lost page takes 30 s to fail");
-    let disk = super::open::open(client, name, None).await?;
+    let disk = OpenVolume::open(client, name).await?;
     let units = ranges.iter().flat_map(|range| {
         (range.offset - range.offset % UNIT_SIZE as u64..range.offset + range.length).step_by(UNIT_SIZE)
     });
@@ -122,19 +122,19 @@ async fn zero_lost_pages(client: &ControlClient, name: &str, ranges: &[ByteRange
         stream::iter(units).map(|offset| rewrite_unit(&disk, offset)).buffer_unordered(UNITS_AT_ONCE);
     let bytes = rewritten.try_fold(0, async |sum, bytes| Ok(sum + bytes)).await;
     disk.close().await;
-    bytes.map_err(|source| Failure::Disk { volume: name.to_owned(), source })
+    Ok(bytes?)
 }
 
 /// Overwrites the lost pages of a unit. A cold unit takes no write to a part of it, so it is written as a whole.
-async fn rewrite_unit(disk: &Disk, offset: u64) -> Result<u64, DiskError> {
-    let end = disk.size_bytes.min(offset + UNIT_SIZE as u64);
+async fn rewrite_unit(disk: &OpenVolume, offset: u64) -> Result<u64, VolumeError> {
+    let end = disk.size_bytes().min(offset + UNIT_SIZE as u64);
     let pages = Vec::from_iter(
-        (offset..end).step_by(PAGE_SIZE).map(|at| (at, (end - at).min(PAGE_SIZE as u64) as u32)),
+        (offset..end).step_by(PAGE_SIZE).map(|at| (at, (end - at).min(PAGE_SIZE as u64) as usize)),
     );
     let reads = future::join_all(pages.iter().map(|(at, length)| disk.read(*at, *length))).await;
     let (mut content, mut lost_bytes, mut is_cold) = (Vec::new(), 0, false);
     for ((at, length), read) in pages.into_iter().zip(reads) {
-        let zeroes = vec![0; length as usize];
+        let zeroes = vec![0; length];
         match read {
             Ok(bytes) => {
                 content.extend(bytes);
@@ -147,7 +147,7 @@ async fn rewrite_unit(disk: &Disk, offset: u64) -> Result<u64, DiskError> {
             Err(error) => return Err(error),
         }
         content.extend(zeroes);
-        lost_bytes += u64::from(length);
+        lost_bytes += length as u64;
     }
     if is_cold {
         disk.write_stable(offset, &content).await?;

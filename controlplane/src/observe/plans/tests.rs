@@ -4,6 +4,7 @@ use xsan_protocol::ids::{BootId, Incarnation};
 use xsan_protocol::map::{DamagedStore, DataProcess};
 
 use super::super::sample::{self, CAPACITY, answers, state, survey};
+use super::super::stops::at_risk_without;
 use super::*;
 
 fn node(survey: &Survey, id: u32) -> &Node {

@@ -8,6 +8,7 @@
 //! - A read returns only acknowledged content. A client reads the same content again after a failover.
 
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BlockKey, FencingToken, NodeId, Seq, Version, VolumeHandle};
 use xsan_protocol::limits::{GROUP_WRITES_MAX, PAGES_PER_WRITE_MAX};
 use xsan_protocol::map::Durability;
@@ -372,11 +373,38 @@ impl Primary {
         durability: Durability,
     ) {
         let entry = self.next_entry(context, key, pages, data);
+        let is_stable = durability == Durability::EveryWrite || fua && !Mutation::FuaForgotten.is_on();
+        self.submit_write(context, request, entry, is_stable);
+    }
+
+    /// Like `sequence`, for whole units that a move or a merge brings. Stores pack them at once.
+    pub(super) fn sequence_moved(
+        &mut self,
+        context: &mut Context<'_>,
+        request: Option<RequestId>,
+        (key, pages): (BlockKey, PageRange),
+        data: PageData,
+        durability: Durability,
+    ) {
+        let is_packed = context.shared.lineages.map().feature_level >= FeatureLevel::GUARDS
+            && context.stores.view(self.replica.store).packs(key.lineage)
+            && pages.is_whole_units();
+        let entry = self.next_entry(context, key, pages, Some(data));
+        let entry = if is_packed { entry.into_copy() } else { entry };
+        self.submit_write(context, request, entry, durability == Durability::EveryWrite);
+    }
+
+    fn submit_write(
+        &mut self,
+        context: &mut Context<'_>,
+        request: Option<RequestId>,
+        entry: Entry,
+        is_stable: bool,
+    ) {
         if context.shared.has_code(self.id) {
             self.note_replaced_stubs(context, &entry);
         }
         context.shared.counters.writes += 1;
-        let is_stable = durability == Durability::EveryWrite || fua && !Mutation::FuaForgotten.is_on();
         self.submit(context, request, entry, is_stable);
     }
 

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a key is replaced only after the same answer of the key command has opened every open store of the node.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
@@ -61,27 +62,32 @@ impl DeviceSet {
         key.map(Some).map_err(|source| BootError::Key { path: path.to_owned(), source })
     }
 
-    /// Tries the present answer of the key command on the open stores. Also returns the time until the next check.
-    pub(super) fn check_keys(&self) -> (KeyStatus, Duration) {
-        let (mut status, mut keys) = (KeyStatus::default(), None);
+    /// Tries the present answer of the key command on the open stores. Returns those that its first key does not open.
+    pub(super) fn check_keys(&self) -> Result<Vec<String>, BootError> {
+        let (mut outdated, mut keys) = (BTreeSet::new(), None);
         for region in self.encrypted_regions() {
             let path = region.1.file().path();
-            let opened = self.keys(&mut keys, path).and_then(|keys| {
-                self.check_opens(keys, region)?;
-                Ok(self.check_opens(&keys.only_first(), region).is_ok())
-            });
-            match opened {
-                Ok(true) => {}
-                Ok(false) => status.outdated.push(path.display().to_string()),
-                Err(error @ BootError::Key { .. }) => status.problem = error.to_string(),
+            let keys = self.keys(&mut keys, path)?;
+            match self.check_opens(keys, region) {
+                Ok(()) if self.check_opens(&keys.only_first(), region).is_err() => {
+                    outdated.insert(path.display().to_string());
+                }
+                Err(error @ BootError::Key { .. }) => return Err(error),
                 // A dead device has a finding of its own.
-                Err(_) => {}
+                Ok(()) | Err(_) => {}
             }
         }
-        status.outdated.sort();
-        status.outdated.dedup();
-        let pause = if status.problem.is_empty() { CHECK_INTERVAL } else { RECHECK_INTERVAL };
-        (status, pause)
+        Ok(outdated.into_iter().collect())
+    }
+
+    /// The result of `check_keys` for `health`, and the time until the next check.
+    pub(super) fn key_status(&self) -> (KeyStatus, Duration) {
+        match self.check_keys() {
+            Ok(outdated) => (KeyStatus { outdated, ..KeyStatus::default() }, CHECK_INTERVAL),
+            Err(error) => {
+                (KeyStatus { problem: error.to_string(), ..KeyStatus::default() }, RECHECK_INTERVAL)
+            }
+        }
     }
 
     /// Protects all open stores with the first key. Returns their devices.

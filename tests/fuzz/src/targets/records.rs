@@ -127,6 +127,7 @@ fn messages() -> Vec<proto::LinkMessage> {
         process: Some((&process(2)).into()),
         damaged_stores: vec![proto::DamagedStore { store: 200, intact_groups: vec![5] }],
         feature_level: 2,
+        flushed_incarnation: 0,
     };
     let order = proto::ScrubOrder { group: 5, deep: true, number: 9 };
     let findings = Some(proto::ScrubFindings { bytes: 77, lost_pages: 1, ..proto::ScrubFindings::default() });
@@ -145,9 +146,13 @@ fn messages() -> Vec<proto::LinkMessage> {
         Body::Map(state.map().into()),
         Body::Lease(proto::Lease { until_boottime_ns: 5 }),
         Body::Welcome(proto::DataWelcome { node_id: 2, cluster_id: "c1".to_owned() }),
-        Body::OpenVolume(proto::OpenVolume { name: "vm-1".to_owned(), owner: "web".to_owned(), pid: 0 }),
+        Body::OpenVolume(proto::OpenVolume {
+            name: "vm-1".to_owned(),
+            owner: "web".to_owned(),
+            ..Default::default()
+        }),
         Body::OpenVolumeReply(proto::OpenVolumeReply { volume, map_version: 8 }),
-        Body::CloseVolume(proto::CloseVolume { volume: 1 }),
+        Body::CloseVolume(proto::CloseVolume { volume: 1, is_stopping: false }),
         Body::RenewSessions(proto::RenewSessions { volume: 1 }),
         Body::VhostSocketRequest(proto::VhostSocketRequest { volume: 1, close: true }),
         Body::VhostSocketReply(proto::VhostSocketReply { path: "/var/lib/xsan/vhost/1.sock".to_owned() }),
