@@ -276,8 +276,8 @@ struct Recovery<'a> {
     changes_end: u64,
     /// Cycle of the oldest chunk of the change log. Older records never contradict it.
     changes_since_cycle: u64,
-    /// Blocks deleted since `changes_since_cycle`, each with its slot and the cycle of its deletion plus 1.
-    deleted: DeterministicMap<(GroupId, BlockKey), (u32, u64)>,
+    /// Blocks deleted since `changes_since_cycle`, with the slot of each deletion and its cycle plus 1.
+    deleted: DeterministicMap<(GroupId, BlockKey), Vec<(u32, u64)>>,
     held_slots: Vec<(u32, u64)>,
     /// Device offsets of slot halves to blank, because they are invalid or contradict other records.
     broken: Vec<u64>,
@@ -392,8 +392,7 @@ impl<'a> Recovery<'a> {
         self.slots.set_recovered(number, record.generation, false);
         self.slot_cycles[number as usize] = record.cycle + 1;
         self.records_since_checkpoint += u64::from(record.cycle == self.checkpoint.number);
-        // A record of a later cycle means that a checkpoint is missing.
-        self.damaged |= record.cycle > self.checkpoint.number;
+        self.check_cycle(record.cycle);
         self.newest_record = self.newest_record.max(record.entry_position).max(record.push_position);
         let group = self.groups.entry(record.group).or_default();
         // For earlier cycles, the checkpoint already has this `acked` or a newer one, except after a reset.
@@ -402,7 +401,7 @@ impl<'a> Recovery<'a> {
         }
         if record.is_free() {
             if record.cycle >= self.changes_since_cycle {
-                self.deleted.insert((record.group, record.key), (number, record.cycle + 1));
+                self.deleted.entry((record.group, record.key)).or_default().push((number, record.cycle + 1));
             }
             return;
         }
@@ -412,6 +411,14 @@ impl<'a> Recovery<'a> {
         }
         self.slots.set_recovered(number, record.generation, true);
         self.index.insert_recovered(&record);
+    }
+
+    /// A record or a change of a later cycle means that a checkpoint is missing.
+    fn check_cycle(&mut self, cycle: u64) {
+        if cycle > self.checkpoint.number && !self.damaged {
+            tracing::error!(store = %self.superblock.store, cycle, "the newest checkpoint is missing");
+            self.damaged = true;
+        }
     }
 
     fn on_contradiction(&mut self, slot: u32) {

@@ -96,8 +96,7 @@ impl Recovery<'_> {
             // The slot has a newer record.
             return;
         }
-        // A change of a later cycle means that a checkpoint is missing.
-        self.damaged |= header.cycle > self.checkpoint.number;
+        self.check_cycle(header.cycle);
         self.newest_record = self.newest_record.max(change.entry_position).max(change.push_position);
         let group = self.groups.entry(change.group).or_default();
         if header.cycle > self.checkpoint.number && change.acked.seq > group.applied.seq {
@@ -108,7 +107,7 @@ impl Recovery<'_> {
         }
         let fits = match self.index.get(change.group, change.key) {
             Some(block) => block.slot == change.slot,
-            None => slot < self.slot_cycles.len() && self.slots.take(change.slot),
+            None => slot < self.slot_cycles.len() && self.take_slot(change.slot),
         };
         if fits {
             self.index.insert_recovered_change(change, header.position);
@@ -125,15 +124,27 @@ impl Recovery<'_> {
         if self.index.get(change.group, change.key).is_some_and(|block| block.slot != IN_LOG) {
             return self.index.set_stale(change.group, change.key, header.position);
         }
-        if let Some((slot, cycle)) = self.deleted.get(&name).copied()
-            && header.cycle < cycle
+        let mut is_deleted = false;
+        for &(slot, _) in
+            self.deleted.get(&name).into_iter().flatten().filter(|(_, cycle)| header.cycle < *cycle)
         {
             // The slot shows that the block was deleted. The slot stays reserved while the log has this older state.
             self.held_slots.retain(|(held, _)| *held != slot);
             self.held_slots.push((slot, header.position + 1));
             self.slots.take(slot);
-            return;
+            is_deleted = true;
         }
-        self.index.insert_recovered_small(change, header.position);
+        if !is_deleted {
+            self.index.insert_recovered_small(change, header.position);
+        }
+    }
+
+    /// Gives a free slot to a block that has no whole record yet.
+    ///
+    /// `load_small` reserves the slot of every later deletion. The running store has reserved at most the first one,
+    /// and may have given the others away.
+    fn take_slot(&mut self, slot: u32) -> bool {
+        let held = self.held_slots.iter().position(|(held, _)| *held == slot);
+        held.map(|index| self.held_slots.swap_remove(index)).is_some() || self.slots.take(slot)
     }
 }

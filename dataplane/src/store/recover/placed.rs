@@ -32,8 +32,11 @@ impl Recovery<'_> {
     /// Takes the units that only the journal names. Units that are missing or taken twice are damage.
     pub(super) fn take_placed_units(&mut self) {
         let units = &mut self.units;
-        let is_refused = self.index.end_replay(|unit| units.take(unit));
-        self.damaged |= is_refused;
+        let store = self.superblock.store;
+        if self.index.end_replay(|unit| units.take(unit)) {
+            tracing::error!(%store, "the journal names a capacity unit that another block has");
+            self.damaged = true;
+        }
         let mut taken = Vec::new();
         let mut groups = std::mem::take(&mut self.groups);
         for entry in groups.values_mut().flat_map(|group| &mut group.pending) {
@@ -42,9 +45,15 @@ impl Recovery<'_> {
             if entry.bytes.is_none() && !entry.units.is_empty() {
                 let checksums = entry.checksums.as_deref().expect("placed data has checksums");
                 entry.bytes = self.read_units(&entry.units, checksums);
-                self.damaged |= entry.bytes.is_none();
+                if entry.bytes.is_none() {
+                    tracing::error!(%store, position = entry.position, "the data of a pending entry is invalid");
+                    self.damaged = true;
+                }
             }
-            self.damaged |= taken.len() - before != entry.units.len();
+            if taken.len() - before != entry.units.len() {
+                tracing::error!(%store, position = entry.position, "a pending entry names a unit that is taken");
+                self.damaged = true;
+            }
         }
         self.groups = groups;
         if self.damaged {

@@ -99,3 +99,58 @@ fn small_blocks_survive_many_laps_of_the_log() {
     }
     assert_eq!(rig.store.blocks_after(GROUP, None, 100).len(), 13);
 }
+
+/// A store in which block 9 keeps all later states in the log.
+fn with_long_log() -> Rig {
+    let mut rig = Rig::with_bytes(2, false, 128 << 20);
+    rig.write_through(GROUP, key(9), PAGE, 900);
+    rig.idle();
+    rig
+}
+
+/// Destages after each write to block 1.
+fn with_history(rig: &mut Rig, writes: &[(PageRange, u64)]) {
+    for (pages, content) in writes {
+        rig.write_through(GROUP, key(1), *pages, *content);
+        rig.idle();
+    }
+}
+
+/// Recovery knew only one deletion of a block. With the older one, the block came back with its old data.
+#[test]
+fn a_block_that_was_deleted_twice_stays_deleted() {
+    let mut rig = with_long_log();
+    rig.write_through(GROUP, key(2), LARGE, 200);
+    rig.idle();
+    with_history(&mut rig, &[(LARGE, 100), (ALL, 0)]);
+    // The second deletion gets a lower slot than the first.
+    rig.write_through(GROUP, key(2), ALL, 0);
+    rig.idle();
+    with_history(&mut rig, &[(PAGE, 300), (LARGE, 400), (ALL, 0)]);
+    for power in [false, true] {
+        rig = rig.crash(power);
+        assert_eq!(slot(&rig, 1), None, "the deleted block is back");
+        assert!(!rig.recovered.damaged);
+    }
+}
+
+/// Recovery reserved the slot for the deletion, and took the change of its next block for damage.
+#[test]
+fn the_slot_of_a_deleted_block_serves_another_one() {
+    let histories = [
+        &[(PAGE, 100), (ALL, 0), (LARGE, 200), (ALL, 0)][..],
+        &[(PAGE, 100), (LARGE, 200), (ALL, 0), (LARGE, 300), (ALL, 0)],
+    ];
+    for history in histories {
+        let mut rig = with_long_log();
+        with_history(&mut rig, history);
+        for block in 20..23 {
+            rig.write_through(GROUP, key(block), LARGE, 500);
+            rig.idle();
+            rig = rig.crash(true);
+            assert_eq!(slot(&rig, 1), None, "the deleted block is back");
+            assert!(!rig.recovered.damaged);
+            rig.expect(GROUP, key(block), LARGE, |page| 500 + u64::from(page));
+        }
+    }
+}
