@@ -77,6 +77,7 @@ pub fn run(selection: &Selection, reads_all: bool, as_json: bool) -> Result<Show
         let points = states.iter().map(|state| {
             let mut view = view(state.point);
             (view["restorable"], view["lacks"]) = (state.is_whole.into(), json!(state.lacks));
+            view["before_losses"] = json!(state.point.before_losses);
             view
         });
         let problems = Vec::from_iter(problems.iter().map(|(_, problem)| problem));
@@ -114,7 +115,7 @@ fn show(states: &[State], is_verified: bool) -> String {
             if point.base.is_some() { "changes" } else { "full" }.to_owned(),
             Amount(point.size_bytes).to_string(),
             Amount(point.stored_bytes()).to_string(),
-            state,
+            if point.before_losses.is_empty() { state } else { state + ", after a loss" },
         ]
     });
     table(&[Text("POINT"), Text("TIME"), Text("KIND"), Number("SIZE"), Number("STORED"), Text("STATE")], rows)

@@ -43,12 +43,15 @@ pub fn surplus(catalog: &Catalog, new: &Point, keep: usize, adopts: bool) -> Sur
     // A broken point that is younger than a kept one may still be repaired from a copy.
     let younger = own.iter().copied().filter(|point| point.created_unix_ms >= oldest_ms);
     let mut needed: BTreeSet<&String> = younger.flat_map(chain).map(|point| &point.id).collect();
+    // The volumes of one command are restored together, so a loss of one spares the point of all.
+    let companions = new.volumes.iter().filter_map(|volume| catalog.find(volume, &new.id));
+    let before_losses = BTreeSet::from_iter(companions.chain([new]).flat_map(|point| &point.before_losses));
     for &point in own.iter().rev() {
         let ends_here = |other: &&String| {
             !new.volumes.contains(other) && catalog.newest_id(other) == Some(point.id.as_str())
         };
         let why = match point.volumes.iter().find(ends_here) {
-            _ if new.before_losses.contains(&point.id) => {
+            _ if before_losses.contains(&point.id) => {
                 "is from before a loss of data; --adopt lets it expire".to_owned()
             }
             Some(other) => format!("belongs to the newest point of {other}"),
@@ -71,6 +74,7 @@ mod tests {
     use crate::cli::backup::repository::Repository;
 
     /// Each run is `NAMED:SAVED`, with a letter for each volume. A `+` makes it build on the run before.
+    /// A `!` says that `b` has lost data after the first run.
     /// Returns the numbers of the runs whose points of `a` are deleted after the last one.
     fn deleted(runs: &[&str], keep: usize) -> String {
         let directory = tempfile::tempdir().expect("a directory");
@@ -84,8 +88,15 @@ mod tests {
             for volume in letters(saved) {
                 let base = run.ends_with('+').then(|| (number - 1).to_string());
                 let (created_unix_ms, volumes) = (number as u64, volumes.clone());
-                let point =
-                    Point { base, created_unix_ms, volumes, ..point(&volume, &number.to_string(), 0) };
+                let before_losses =
+                    Vec::from_iter((run.contains('!') && volume == "b").then(|| "0".to_owned()));
+                let point = Point {
+                    base,
+                    created_unix_ms,
+                    volumes,
+                    before_losses,
+                    ..point(&volume, &number.to_string(), 0)
+                };
                 point.commit(&repository).expect("writable");
             }
         }
@@ -105,6 +116,11 @@ mod tests {
         // Release 0.3.0 did not record the volumes.
         assert_eq!(deleted(&[":ab", ":a", ":a", "ab:ab"], 2), "");
         assert_eq!(deleted(&["ab:ab", "ab:a", "ab:ab", "ab:ab"], 2), "10");
+    }
+
+    #[test]
+    fn a_loss_of_one_volume_spares_the_point_of_its_companion() {
+        assert_eq!(deleted(&["ab:ab", "ab:ab!", "ab:ab!"], 1), "1");
     }
 
     #[test]

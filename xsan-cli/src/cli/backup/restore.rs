@@ -139,6 +139,12 @@ fn find_chain(
                 if id.is_none() {
                     check_origin(repository, &catalog, point, cluster)?;
                 }
+                if let Some(before) = point.before_losses.last() {
+                    let id = &point.id;
+                    note(format_args!(
+                        "warning: {volume} has lost data before point {id}; the last point before that was {volume}@{before}"
+                    ));
+                }
                 Ok((chain.into_iter().cloned().collect(), note_lacking(&catalog, point)))
             }
             Err(file) => {
