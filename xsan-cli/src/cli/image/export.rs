@@ -14,6 +14,7 @@ use serde_json::json;
 use xsan_client::{ControlClient, Extent, OpenVolume};
 use xsan_nodekit::output::note;
 use xsan_nodekit::size::Size;
+use xsan_protocol::error::Code;
 use xsan_protocol::proto::TaskKind;
 
 use super::backing::{self, Chain};
@@ -70,7 +71,10 @@ pub async fn export(
         }
         Ok(None)
     };
-    let written = job.run(work).await?;
+    let written = match job.run(work).await {
+        Ok(written) => written,
+        Err(failure) => return Err(with_loss(client, &name, failure).await),
+    };
     progress.clear();
     let Some((partial, size_bytes)) = written else {
         note(format_args!("{name} exported in the format {format}"));
@@ -85,6 +89,21 @@ pub async fn export(
         return Ok(format!("{fields:#}"));
     }
     Ok(format!("{name} exported to {shown}, which uses {}", Size(used_bytes)))
+}
+
+/// Names lost blocks as the cause of a failure. `qemu-img` reports them only as an I/O error.
+async fn with_loss(client: &ControlClient, name: &str, failure: Failure) -> Failure {
+    if failure.code() != Code::ImageFailed || !failure.to_string().contains("error while reading") {
+        return failure;
+    }
+    let volume = name.split_once('@').map_or(name, |(volume, _)| volume);
+    let entry = client.get_volume(volume).await.ok().and_then(|status| status.volume);
+    if !entry.is_some_and(|entry| entry.has_lost_blocks) {
+        return failure;
+    }
+    let code = Code::BlocksLost;
+    let (message, remedy) = (code.what().to_owned(), code.remedy().to_owned());
+    Failure::Host { code, object: format!("volume {name}"), message, remedy }
 }
 
 fn of_output(source: io::Error) -> Failure {
