@@ -24,7 +24,7 @@ fn empty_device(path: PathBuf) -> PathBuf {
 }
 
 fn write_keys(data_dir: &Path, digits: &str) {
-    let lines = String::from_iter(digits.chars().map(|digit| digit.to_string().repeat(32) + "\n"));
+    let lines = String::from_iter(digits.chars().map(|digit| format!("{digit:0>32}\n")));
     fs::write(data_dir.with_extension("key"), lines).expect("the directory has room");
 }
 
@@ -100,7 +100,7 @@ fn hard_disks_behind_one_ssd_compress_cache_and_show_no_plain_text() -> Result<(
         (cluster.node(0).data_dir.clone(), "<h1>503 Service Temporarily Unavailable</h1>\n");
     let spare = empty_device(data_dir.with_extension("spare")).display().to_string();
     for (answer, code) in
-        [(page.to_owned(), Code::KeyWrong), (format!("{page}{}\n", "1".repeat(32)), Code::KeyUnavailable)]
+        [(page.to_owned(), Code::KeyWrong), (format!("{page}{:032}\n", 1), Code::KeyUnavailable)]
     {
         fs::write(data_dir.with_extension("key"), answer)?;
         cluster.cli(&["device", "rekey", "node-001"])?.refused_with(&[code], &["storage.key_command"])?;

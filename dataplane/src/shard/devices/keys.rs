@@ -42,7 +42,7 @@ pub enum KeyError {
     #[error("storage.key_command prints more than {OUTPUT_BYTES_MAX} bytes")]
     Long,
     #[error(
-        "the first key that storage.key_command prints is neither hex nor base64, so it may be an error text; \
+        "the first key that storage.key_command prints is not random hex or base64, so it may be an error text; \
          if it is the key, set storage.key_fingerprint to its SHA-256 and restart the node"
     )]
     Doubtful,
@@ -201,7 +201,9 @@ fn looks_like_key(key: &[u8]) -> bool {
         |signs: &[u8]| digits.bytes().all(|byte| byte.is_ascii_alphanumeric() || signs.contains(&byte));
     // Words without blanks are base64 too, but they rarely mix both cases with digits.
     let is_mixed = has(u8::is_ascii_uppercase) && has(u8::is_ascii_lowercase) && has(u8::is_ascii_digit);
-    text.bytes().all(|byte| byte.is_ascii_hexdigit()) || is_mixed && (has_only(b"+/") || has_only(b"-_"))
+    // A placeholder repeats one digit.
+    let is_hex = text.bytes().all(|byte| byte.is_ascii_hexdigit()) && key.iter().any(|byte| *byte != key[0]);
+    is_hex || is_mixed && (has_only(b"+/") || has_only(b"-_"))
 }
 
 /// The derived key seals only once, so its nonce can be constant.
@@ -252,6 +254,7 @@ mod tests {
             r#"{"errors":["Vault is sealed, try again later"]}"#,
             "ServiceTemporarilyUnavailablePleaseTryAgain",
             "7b0e6a52-91c4-4d3f-8a57-0c2f1d9e6b44",
+            "00000000000000000000000000000000",
             r"\033[31mError: permission denied by the policy\033[0m",
             r"Zugriff f\374r diesen Benutzer verweigert",
         ] {

@@ -375,7 +375,7 @@ fn a_copy_of_a_listed_device_is_refused() {
 
 #[test]
 fn a_store_without_its_key_stays_closed_and_unchanged() {
-    let key = |digit: &str| Some(format!("echo {}", digit.repeat(32)));
+    let key = |digit: &str| Some(format!("printf %032d {digit}"));
     let mut host = Host::new(&[("plain", Role::Capacity)]);
     let plain = host.ids().expect("an empty device");
     host.config.storage.key_command = key("1");
