@@ -137,6 +137,7 @@ mod tests {
             assert_eq!(refusals(&state, command, &[]), [None, None]);
         }
         state.apply(&sample::add_bucket("photos", "", ""));
-        assert!(matches!(refusals(&state, sample::add_bucket("logs", "", ""), &[2, 3]), [Some(_), Some(_)]));
+        let trial = Trial::of(&state, &sample::add_bucket("logs", "", "")).expect("it creates a bucket");
+        assert!(!trial.has_new_pool && trial.refusal(|node, _| node == NodeId(1)).is_some());
     }
 }

@@ -184,6 +184,7 @@ fn check_services(status: &proto::ClusterStatusReply, found: &mut Findings) {
 /// The usual remedy, unless the groups may wait for a device or for space.
 fn remedy_for_groups(survey: &Survey, check: Check) -> &'static str {
     let mut keepers = survey.state.groups().flat_map(|(_, group)| group.present_keepers());
+    let mut holders = survey.state.groups().flat_map(|(_, group)| group.holders());
     let mut stores =
         survey.answers.values().flat_map(|answer| &answer.status.data).flat_map(|data| &data.stores);
     let limit = u64::from(survey.state.settings().fill_limit_percent);
@@ -198,6 +199,11 @@ fn remedy_for_groups(survey: &Survey, check: Check) -> &'static str {
         .keys()
         .any(|node| survey.state.is_in_maintenance(*node) && !survey.serves(*node));
     match check {
+        Check::GroupsUnavailable
+            if holders.any(|one| survey.serves(one.node) && !survey.serves_member(one)) =>
+        {
+            "bring back the missing or failed devices, which may have the only copy, and start the nodes that are down"
+        }
         Check::ColdUnavailable if lacks_device => {
             "bring back the missing or failed devices and restart their nodes; follow the other findings too"
         }

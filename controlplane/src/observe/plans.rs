@@ -56,7 +56,7 @@ pub fn removal(survey: &Survey, node: &Node, request: &proto::RemoveNodeRequest)
         refuse_too_few_others(survey, node)
             .or_else(|| refuse_too_few_keepers(survey, node))
             .or(full)
-            .or_else(|| refuse_dead_only_copy(survey, node, lost.len()))
+            .or_else(|| refuse_dead_only_copy(survey, node, &lost))
     };
     let command = Command::LeaveNode(LeaveNode { node: node.id.0, departure: departure.to_message() });
     Planned { command, plan, refusal }
@@ -468,18 +468,25 @@ fn refuse_without_room(
     ))
 }
 
-/// Refuses if the node is down and holds the only copy of some groups.
-fn refuse_dead_only_copy(survey: &Survey, node: &Node, lost: usize) -> Option<Refusal> {
-    (lost > 0 && !survey.serves(node.id)).then(|| {
-        needed(
-            node,
-            format!(
-                "node {} is down and holds the only copy of {lost} groups; \
-                 bring it back, or declare them lost with --force",
-                node.name
-            ),
+/// Refuses if the node, or one of its stores, is down and holds the only copy of some groups.
+fn refuse_dead_only_copy(survey: &Survey, node: &Node, alone: &[GroupId]) -> Option<Refusal> {
+    let alone = BTreeSet::from_iter(alone);
+    let groups = survey.state.groups().filter(|(_, group)| alone.contains(&group.id));
+    let dead =
+        groups.filter(|(_, group)| !group.holders().any(|holder| survey.serves_member(holder))).count();
+    let name = &node.name;
+    let message = if survey.serves(node.id) {
+        format!(
+            "a missing or failed device of node {name} holds the only copy of {dead} groups; \
+             bring it back, or stop the node and declare them lost with --force"
         )
-    })
+    } else {
+        format!(
+            "node {name} is down and holds the only copy of {dead} groups; \
+             bring it back, or declare them lost with --force"
+        )
+    };
+    (dead > 0).then(|| needed(node, message))
 }
 
 #[cfg(test)]

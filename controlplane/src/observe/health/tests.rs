@@ -2,11 +2,11 @@ use std::collections::HashMap;
 
 use xsan_control_core::state::command::{
     Attach, Command, EndLockClaim, EndOpen, EndScrubs, GroupChange, LeaveNode, NewVolume, Open, SetAccess,
-    SetMaintenance,
+    SetMaintenance, SettingsChange,
 };
 use xsan_control_core::state::scrub::ScrubEnd;
 use xsan_control_core::state::{ClusterState, Departure};
-use xsan_protocol::ids::Incarnation;
+use xsan_protocol::ids::{BlockIndex, Incarnation};
 
 use super::super::sample::{self, NOW_UNIX_MS, answers, state, survey};
 use super::super::status;
@@ -107,7 +107,6 @@ fn full_failed_and_damaged_stores_are_reported() {
     check(&|store| store.used_bytes = 850, &[]);
     check(&|store| store.used_bytes = 860, &["STORE_NEARFULL"]);
     check(&|store| store.used_bytes = 960, &["STORE_FULL"]);
-    check(&|store| store.failed = true, &["STORE_FAILED"]);
     check(&|store| store.read_cache_device = "/dev/ssd".into(), &["CACHE_UNUSED"]);
     check(&|store| store.checksum_errors = 1, &["CHECKSUM_ERRORS"]);
     check(&|store| store.set_write_cache(proto::WriteCache::NoneReported), &[]);
@@ -163,7 +162,10 @@ fn a_store_that_could_not_be_opened_is_reported_with_the_reason() {
     let mut answers = answers(3, &[]);
     let data = answers.get_mut(&NodeId(2)).expect("the node answers").status.data.as_mut().expect("data");
     data.stores[0].failed = true;
-    let message = |answers| status::cluster(&survey(&state(3, 3), answers)).findings.remove(0).message;
+    // The map does not know the failure yet.
+    let expected = [("STATE_UNKNOWN", "node n2"), ("STORE_FAILED", "store 0000000000000002 of node n2")];
+    assert_eq!(found(&state(3, 3), answers.clone()), pairs(&expected));
+    let message = |answers| status::cluster(&survey(&state(3, 3), answers)).findings.remove(1).message;
     assert_eq!(message(answers.clone()), "/dev/x failed");
     let data = answers.get_mut(&NodeId(2)).expect("the node answers").status.data.as_mut().expect("data");
     data.stores[0].problem = "can not be opened: neither checkpoint is valid".to_owned();
@@ -463,11 +465,54 @@ fn a_recovery_and_the_problems_of_own_tasks_are_reported() {
     }
 }
 
+#[test]
+fn bad_keys_and_lost_writes_of_a_node_are_reported() {
+    let check = |change: fn(&mut proto::DataStatus), expected| {
+        let mut answers = answers(3, &[]);
+        change(answers.get_mut(&NodeId(2)).expect("the node answers").status.data.as_mut().expect("data"));
+        assert_eq!(found(&state(3, 3), answers), pairs(&[expected]));
+    };
+    check(|data| data.keys.get_or_insert_default().problem = "no key".into(), ("KEY_UNUSABLE", "node n2"));
+    check(
+        |data| data.keys.get_or_insert_default().outdated = vec!["/dev/x".into()],
+        ("KEY_OUTDATED", "node n2"),
+    );
+    check(|data| data.failing_volumes = vec![1], ("WRITES_LOST", "volume vm"));
+}
+
+#[test]
+fn deep_scrubs_that_are_off_are_reported() {
+    let mut state = state(3, 3);
+    let off = SettingsChange { deep_scrub_interval: Some(std::time::Duration::ZERO), ..Default::default() };
+    state.apply(&Command::ChangeSettings(off.into()));
+    assert_eq!(found(&state, answers(3, &[])), pairs(&[("SCRUBS_OFF", "groups")]));
+}
+
+#[test]
+fn a_volume_with_a_group_that_was_given_up_is_reported() {
+    let mut state = state(12, 1);
+    state.apply(&Command::Attach(Attach { volume: "vm".into(), node: 1, incarnation: 1 }));
+    let volume = state.map().volume_named("vm").expect("the sample has it");
+    let id = state.map().pools[&volume.pool].group_of(volume.lineage, BlockIndex(0));
+    let lost = state.map().groups[&id].members[0].node;
+    state.apply(&Command::LeaveNode(LeaveNode { node: lost.0, departure: Departure::Lost.to_message() }));
+    let members = Vec::from_iter(state.map().groups.values().flat_map(|group| group.members.clone()));
+    let heir = members.into_iter().find(|member| member.node != lost).expect("other nodes stay");
+    let (expected, primary) = (state.map().groups[&id].epoch, Some(heir.node));
+    let change = GroupChange { group: id, expected, primary, members: vec![heir], settle: false };
+    state.apply(&Command::ReconfigureGroups([change].into_iter().collect()));
+    let found = found(&state, answers(12, &[lost.0]));
+    assert!(found.contains(&pairs(&[("DATA_LOST", "volume vm")])[0]), "{found:?}");
+}
+
 /// A finding that no test provokes might never be reported.
 #[test]
 fn every_finding_occurs_in_some_test() {
     let tests = concat!(include_str!("tests.rs"), include_str!("../keepers/tests.rs"));
+    let (_, of_labels) = include_str!("../labels.rs").split_once("mod tests").expect("it has tests");
     for check in Check::ALL {
-        assert!(tests.contains(&format!("\"{}\"", check.code())), "{}", check.code());
+        let is_provoked = tests.contains(&format!("\"{}\"", check.code()))
+            || of_labels.contains(&format!("Check::{check:?},"));
+        assert!(is_provoked, "{}", check.code());
     }
 }

@@ -2,7 +2,9 @@
 
 use xsan_control_core::sample::NOW_UNIX_MS;
 use xsan_control_core::state::Departure;
-use xsan_control_core::state::command::{Command, EndScrubs, GroupChange, LeaveNode, Reply, SetPolicy};
+use xsan_control_core::state::command::{
+    Attach, Command, EndScrubs, GroupChange, LeaveNode, Reply, SetPolicy,
+};
 use xsan_control_core::state::scrub::ScrubEnd;
 use xsan_control_core::timing::SCRUB_REPEAT;
 use xsan_protocol::error::Code;
@@ -402,6 +404,8 @@ fn no_move_begins_to_groups_that_cannot_serve() {
 #[test]
 fn the_blocks_of_an_emptied_group_with_a_code_stay_lost() {
     let mut state = coded(12, 2, 1);
+    // A volume that was never opened has no blocks to lose.
+    state.apply(&Command::Attach(Attach { volume: "vm".into(), node: 1, incarnation: 1 }));
     let id = state.map().pools[&vm(&state).pool].group_of(vm(&state).lineage, BlockIndex(0));
     let group = state.map().groups[&id].clone();
     for node in group.members.iter().map(|member| member.node.0) {

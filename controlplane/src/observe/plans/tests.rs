@@ -79,12 +79,19 @@ fn only_copies_on_a_dead_node_are_reported_and_a_live_node_cannot_be_lost() {
     assert_eq!(volumes_of(&state, &lost), ["vm"]);
     assert_eq!(volumes_of(&state, &[]), Vec::<String>::new());
     let refusal =
-        refuse_dead_only_copy(&dead, node(&dead, 2), lost.len()).expect("the only copy is on a dead node");
+        refuse_dead_only_copy(&dead, node(&dead, 2), &lost).expect("the only copy is on a dead node");
     assert!(refusal.message.contains(&format!("{} groups", lost.len())), "{}", refusal.message);
     assert_eq!(refuse_live_node(&dead, node(&dead, 2)), None);
     assert_eq!(refuse_live_node(&dead, node(&dead, 1)).expect("node 1 is up").code, Code::NodeIsUp);
     let alive = survey(&state, answers(2, &[]));
-    assert_eq!(refuse_dead_only_copy(&alive, node(&alive, 2), lost.len()), None);
+    assert_eq!(refuse_dead_only_copy(&alive, node(&alive, 2), &lost), None);
+    let mut failed = sample::state(2, 1);
+    let process = failed.map().nodes[&NodeId(2)].data.clone().expect("a data process");
+    let (incarnation, store) = (process.incarnation.0, process.stores[0].id.0);
+    failed.apply(&Command::StoreFailed(StoreFailed { node: 2, incarnation, store }));
+    let failed = survey(&failed, answers(2, &[]));
+    let refusal = refuse_dead_only_copy(&failed, node(&failed, 2), &lost).expect("its store has failed");
+    assert!(refusal.message.contains("failed device of node n2"), "{}", refusal.message);
     let copied = survey(&super::super::sample::state(3, 3), answers(3, &[2]));
     assert!(groups_held_alone(&copied, NodeId(2)).is_empty());
 }

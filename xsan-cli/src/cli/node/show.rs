@@ -330,7 +330,8 @@ pub fn open_volumes(plan: &NodePlan) -> String {
 pub fn stop(plan: &NodePlan) -> String {
     let verdict = match (&plan.refusal, plan.groups_at_risk) {
         (Some(detail), _) => {
-            return format!("error {}: {}; xsan-cli health says what to do", detail.code, detail.message);
+            let remedy = "follow xsan-cli health, or give the volumes more replicas if it has no finding";
+            return format!("error {}: {}; {remedy}", detail.code, detail.message);
         }
         (None, 0) => String::new(),
         (None, groups) => format!("; while it is down, one more failure stops {}", count(groups, "group")),
