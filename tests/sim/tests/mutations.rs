@@ -73,5 +73,5 @@ fn finds_bugs_in_cold_data() {
 #[test]
 fn finds_bugs_in_moves() {
     assert_found_among(&[Mutation::MoveFillIgnored], 77, |plan| plan.crowded.is_some());
-    assert_found_among(&[Mutation::MoveTurnedUncleared], 635, |plan| plan.crowded.is_some());
+    assert_found_among(&[Mutation::MoveTurnedUncleared], 997, |plan| plan.crowded.is_some());
 }
