@@ -28,7 +28,7 @@ pub fn all(cluster: &Cluster, seed: u64) -> Result<Vec<Box<dyn Promiser>>> {
     cluster.run("policy create three --replica-count 3")?;
     cluster.run("policy create coded --replica-count 3 --erasure 2+1 --cold-after 1s")?;
     let mut clients: Vec<Box<dyn Promiser>> = Vec::new();
-    for promise in [Promise::Flush, Promise::Fua, Promise::EveryWrite, Promise::Cold] {
+    for promise in [Promise::Flush, Promise::Fua, Promise::EveryWrite, Promise::Cold, Promise::FirstFlush] {
         clients.push(Box::new(Pages::create(cluster, promise, seed)?));
     }
     clients.push(Box::new(Objects::create(cluster, seed)?));

@@ -1,6 +1,6 @@
 //! Tests of small blocks, whose state is only in the change log.
 
-use xsan_protocol::ids::GroupId;
+use xsan_protocol::ids::{GroupId, Seq};
 use xsan_protocol::units::{PAGES_PER_BLOCK, PAGES_PER_UNIT, PageRange};
 
 use super::rig::{Rig, key};
@@ -151,6 +151,38 @@ fn the_slot_of_a_deleted_block_serves_another_one() {
             assert_eq!(slot(&rig, 1), None, "the deleted block is back");
             assert!(!rig.recovered.damaged);
             rig.expect(GROUP, key(block), LARGE, |page| 500 + u64::from(page));
+        }
+    }
+}
+
+/// Few blocks are written, grow and are deleted again and again, so that they take each other's slots.
+#[test]
+fn blocks_that_come_and_go_at_random_have_their_last_content_after_each_crash() {
+    const BLOCKS: usize = 5;
+    for seed in (2..26).step_by(2) {
+        let mut rig = Rig::with_bytes(seed, false, 128 << 20);
+        // The content of each page. 0: zeroes.
+        let mut model = [[0; LARGE.count as usize]; BLOCKS];
+        for step in 1..=120 {
+            let block = rig.random.below(BLOCKS as u64) as usize;
+            let (pages, content) =
+                [(PAGE, 1000 * step), (LARGE, 1000 * step), (ALL, 0)][rig.random.below(3) as usize];
+            rig.write_through(GROUP, key(block as u32), pages, content);
+            for (page, expected) in (0..pages.count).zip(&mut model[block]) {
+                *expected = if content == 0 { 0 } else { content + u64::from(page) };
+            }
+            if rig.random.chance(70) {
+                rig.idle();
+            }
+            if rig.random.chance(15) {
+                rig.flush();
+                rig = rig.crash(true);
+                assert!(!rig.recovered.damaged, "seed {seed}, step {step}");
+                rig.store.apply(GROUP, Seq(u64::MAX));
+                for (block, pages) in (0..).zip(&model) {
+                    rig.expect(GROUP, key(block), LARGE, |page| pages[usize::from(page)]);
+                }
+            }
         }
     }
 }

@@ -6,11 +6,12 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use xsan_tests::faults::power::rounds::{Failure, NODES, Rounds, ensure_kept};
 
-/// Half of the failures hit all nodes at once.
+/// Most failures hit all nodes at once.
 const fn failure(round: usize) -> Failure {
-    match round % 4 {
+    match round % 5 {
         1 => Failure::OneByOne,
-        3 => Failure::One(round / 4 % NODES),
+        3 => Failure::One(round / 5 % NODES),
+        4 => Failure::AfterPromise(round / 5),
         _ => Failure::AllAtOnce,
     }
 }
@@ -31,6 +32,7 @@ pub fn soak(count: usize, ignores_flushes: bool, seed: u64) -> Result<()> {
         let what = match failure {
             Failure::AllAtOnce => "all nodes at once".to_owned(),
             Failure::OneByOne => "all nodes, one by one".to_owned(),
+            Failure::AfterPromise(_) => "all nodes, with one client".to_owned(),
             Failure::One(node) => rounds.cluster.node(node).name.clone(),
         };
         println!(

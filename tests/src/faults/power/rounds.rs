@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 
@@ -31,6 +31,9 @@ pub enum Failure {
     OneByOne,
     /// One node fails and boots, while the clients of the others continue.
     One(usize),
+    /// Only one client works, and all nodes fail right after its last promise. So no other flush covers its writes.
+    /// The clients take turns by this number.
+    AfterPromise(usize),
 }
 
 /// A cluster with its clients.
@@ -68,11 +71,27 @@ impl Rounds {
 
     /// Runs one round. Broken promises are in the verdicts; all other problems are errors.
     pub fn run(&mut self, failure: Failure) -> Result<Verdicts> {
-        let result = self.fail_under_load(failure).and_then(|()| self.verify());
+        let failed = match failure {
+            Failure::AfterPromise(turn) => self.fail_after_promise(turn % self.clients.len()),
+            _ => self.fail_under_load(failure),
+        };
+        let result = failed.and_then(|()| self.verify());
         if !self.is_lying && !result.as_ref().is_ok_and(|all| all.values().all(|one| one.broken.is_empty())) {
             self.cluster.keep_logs();
         }
         result
+    }
+
+    fn fail_after_promise(&mut self, index: usize) -> Result<()> {
+        let Self { clients, power, cluster, random, .. } = self;
+        let process = clients[index].connect(cluster, random.index(NODES))?;
+        // The first writes of a connection get FUA, until the gateway has recorded its client.
+        let end = Instant::now() + Duration::from_millis(random.within(500..1000));
+        while Instant::now() < end {
+            clients[index].step().with_context(|| clients[index].name())?;
+        }
+        power.cut(cluster, &ALL, &Vec::from_iter(process), 0)?;
+        power.restore(cluster, &ALL)
     }
 
     fn fail_under_load(&mut self, failure: Failure) -> Result<()> {
@@ -152,6 +171,14 @@ impl Rounds {
 
     fn verify(&mut self) -> Result<Verdicts> {
         self.cluster.wait_healthy(RESYNC_DEADLINE)?;
+        // The other replicas would hide it.
+        for node in self.cluster.nodes().iter().filter(|_| !self.is_lying) {
+            ensure!(
+                !node.log_text()?.contains("damaged=true"),
+                "a store of {} has opened as damaged",
+                node.name
+            );
+        }
         let before = self.cluster.control().counter("cold_reads")?;
         let mut verdicts = Verdicts::new();
         for client in &mut self.clients {

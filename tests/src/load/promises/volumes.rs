@@ -26,6 +26,8 @@ pub enum Promise {
     EveryWrite,
     /// A flush, on a volume with an erasure code. The client is slow, so that its data cools and warms.
     Cold,
+    /// One flush for each connection. Its later writes give the disks much to forget.
+    FirstFlush,
 }
 
 pub struct Pages {
@@ -34,6 +36,7 @@ pub struct Pages {
     generations: Generations,
     /// The pages of answered writes since the last flush of this connection.
     unflushed: Vec<usize>,
+    has_flushed: bool,
     random: Random,
     seed: u64,
 }
@@ -51,11 +54,12 @@ impl Pages {
             client: None,
             generations,
             unflushed: Vec::new(),
+            has_flushed: false,
             random: Random::new(seed),
             seed,
         };
         let options = match promise {
-            Promise::Flush | Promise::Fua => "--policy three",
+            Promise::Flush | Promise::Fua | Promise::FirstFlush => "--policy three",
             Promise::EveryWrite => "--replica-count 3 --durability every-write",
             Promise::Cold => "--policy coded",
         };
@@ -86,7 +90,9 @@ impl Pages {
             Promise::Fua | Promise::EveryWrite => {
                 (first..first + count).for_each(|page| self.generations.promise(page))
             }
-            Promise::Flush | Promise::Cold => self.unflushed.extend(first..first + count),
+            Promise::Flush | Promise::Cold | Promise::FirstFlush => {
+                self.unflushed.extend(first..first + count)
+            }
         }
         Ok(())
     }
@@ -105,12 +111,13 @@ impl Promiser for Pages {
             Promise::Fua => "fua",
             Promise::EveryWrite => "every-write",
             Promise::Cold => "cold",
+            Promise::FirstFlush => "flushed-once",
         }
     }
 
     fn connect(&mut self, cluster: &Cluster, node: usize) -> Result<Option<Handle>> {
         self.unflushed.clear();
-        self.client = None;
+        (self.client, self.has_flushed) = (None, false);
         self.client = Some(cluster.connect(node, self.name())?);
         Ok(None)
     }
@@ -124,7 +131,8 @@ impl Promiser for Pages {
             self.write(first, count)?;
             thread::sleep(Duration::from_millis(if self.promise == Promise::Cold { 30 } else { 2 }));
         }
-        if self.unflushed.is_empty() { Ok(()) } else { self.flush() }
+        let skips = self.promise == Promise::FirstFlush && std::mem::replace(&mut self.has_flushed, true);
+        if skips || self.unflushed.is_empty() { Ok(()) } else { self.flush() }
     }
 
     fn verify(&mut self, cluster: &Cluster, node: usize) -> Result<Verdict> {
