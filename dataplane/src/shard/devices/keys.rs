@@ -50,6 +50,11 @@ pub enum KeyError {
         "the SHA-256 of the first key that storage.key_command prints differs from storage.key_fingerprint"
     )]
     OtherFingerprint,
+    #[error(
+        "the first key that storage.key_command prints is shorter than an earlier one, so it may be cut off; \
+         if it is whole, set storage.key_fingerprint to its SHA-256 and restart the node"
+    )]
+    Weaker,
     #[error("storage.key_command prints another first key at each run")]
     Unsteady,
 }
@@ -64,6 +69,7 @@ impl KeyError {
             | Self::Long
             | Self::Doubtful
             | Self::OtherFingerprint
+            | Self::Weaker
             | Self::Unsteady => Code::KeyUnavailable,
         }
     }
@@ -143,6 +149,9 @@ impl NodeKeys {
                 Some(confirmed) if *confirmed == xsan_trust::sha256(first) => {}
                 Some(_) => return Err(KeyError::OtherFingerprint),
                 None if !looks_like_key(first) => return Err(KeyError::Doubtful),
+                None if self.keys.iter().any(|other| looks_like_key(other) && bits(other) > bits(first)) => {
+                    return Err(KeyError::Weaker);
+                }
                 // An error page may begin with the id of its request.
                 None if Self::fetch(storage.key_command.as_deref())?.keys[0] != *first => {
                     return Err(KeyError::Unsteady);
@@ -200,10 +209,17 @@ fn looks_like_key(key: &[u8]) -> bool {
     let has_only =
         |signs: &[u8]| digits.bytes().all(|byte| byte.is_ascii_alphanumeric() || signs.contains(&byte));
     // Words without blanks are base64 too, but they rarely mix both cases with digits.
-    let is_mixed = has(u8::is_ascii_uppercase) && has(u8::is_ascii_lowercase) && has(u8::is_ascii_digit);
+    // One in 1,500 random keys of 32 bytes has no digit, but all have this padding.
+    let is_random = has(u8::is_ascii_digit) || (text.len(), digits.len()) == (44, 43);
+    let is_mixed = has(u8::is_ascii_uppercase) && has(u8::is_ascii_lowercase) && is_random;
     // A placeholder repeats one digit.
     let is_hex = text.bytes().all(|byte| byte.is_ascii_hexdigit()) && key.iter().any(|byte| *byte != key[0]);
     is_hex || is_mixed && (has_only(b"+/") || has_only(b"-_"))
+}
+
+/// The strength of a line in hex or base64. More than the cipher's 256 bits do not count.
+fn bits(key: &[u8]) -> usize {
+    (key.len() * if key.iter().all(u8::is_ascii_hexdigit) { 4 } else { 6 }).min(256)
 }
 
 /// The derived key seals only once, so its nonce can be constant.
@@ -261,6 +277,9 @@ mod tests {
             assert_eq!(refusal(&format!("printf '{text}'"), None), Some(KeyError::Doubtful), "{text}");
         }
         assert_eq!(refusal("tr -d - </proc/sys/kernel/random/uuid", None), Some(KeyError::Unsteady));
+        assert_eq!(refusal(&format!("echo {NEW}01234567; echo {OLD}{OLD}"), None), Some(KeyError::Weaker));
+        let without_digit = "qAbvEjRWeJCrzeBSNFZckKvNdxIeVniQqfgvEjR+e/A=";
+        assert_eq!(refusal(&format!("echo {without_digit}; echo {OLD}{OLD}"), None), None);
         let binary = r"\377".repeat(32);
         for key in
             [OLD, "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjR+e/A=", "q83vEjRWeJCrze8SNFZ4kKvN7xI0Vn-_", &binary]

@@ -7,7 +7,7 @@
 //! - A store is opened only on the node that formatted it.
 //!   Another node would treat its replicas as obsolete and delete them.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use xsan_nodekit::config::{Device as Listed, Media, Role, WriteCache};
@@ -113,6 +113,10 @@ impl DeviceSet {
             });
         }
         let found = Vec::from_iter(capacities.iter().filter_map(|(_, found)| found.as_ref().ok()));
+        let mut keys = None;
+        if may_create {
+            self.check_key_for_formats(&found, &forced, &mut keys)?;
+        }
         let lost_cache = self.take_caches(caches, &found, may_create)?;
         if may_create {
             // An interrupted start then finds an empty device at a new entry, and needs no option to format it.
@@ -128,7 +132,6 @@ impl DeviceSet {
             }
             self.change_identities(|stored| *stored = identities)?;
         }
-        let mut keys = None;
         for (index, (listed, found)) in capacities.into_iter().enumerate() {
             let planned = found.and_then(|found| match &found.superblock {
                 Some(superblock) => self.plan_existing(index, &found.file, superblock, &mut keys),
@@ -155,6 +158,24 @@ impl DeviceSet {
         }
         survey.lost_device = survey.lost_device.or(lost_cache.filter(ends_process));
         Ok(survey)
+    }
+
+    /// Lets the stores that stay prove the key, and refuses to erase a device whose new store would get none.
+    fn check_key_for_formats(
+        &self,
+        found: &[&Found],
+        forced: &[PathBuf],
+        keys: &mut LazyKeys,
+    ) -> Result<(), BootError> {
+        for Found { file, superblock, .. } in found {
+            if let Some(Superblock { store, wrapped_key: Some(wrapped), .. }) = superblock.as_deref()
+                && let Ok(keys) = self.keys(keys, file.path())
+            {
+                // The plan of that store reports an error.
+                let _ = keys.unwrap_key(*store, wrapped);
+            }
+        }
+        forced.first().map_or(Ok(()), |path| self.key_for_format(keys, path).map(drop))
     }
 
     fn open_for(&mut self, device: &Listed, usage: Use) -> Result<Found, BootError> {

@@ -373,6 +373,18 @@ fn a_copy_of_a_listed_device_is_refused() {
     }
 }
 
+/// The store was erased, and the refusal of the key came afterwards.
+#[test]
+fn a_forced_format_without_a_usable_key_erases_nothing() {
+    let mut host = Host::new(&[("one", Role::Capacity)]);
+    let ids = host.ids().expect("an empty device");
+    host.config.storage.key_command = Some("echo 503 Service Unavailable, please try again later".into());
+    host.force_format(&["one"]);
+    assert!(host.ids().is_err());
+    host.force_format(&[]);
+    assert_eq!(host.ids().expect("the store is plain"), ids);
+}
+
 #[test]
 fn a_store_without_its_key_stays_closed_and_unchanged() {
     let key = |digit: &str| Some(format!("printf %032d {digit}"));
