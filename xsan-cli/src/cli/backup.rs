@@ -13,7 +13,7 @@ mod proxy;
 mod prune;
 mod repository;
 mod restore;
-mod s3;
+pub(super) mod s3;
 
 use std::path::PathBuf;
 

@@ -35,6 +35,7 @@ mod source;
 mod sparse;
 mod tail;
 mod unpack;
+mod url;
 
 pub use error::ImageError;
 pub use export::export;

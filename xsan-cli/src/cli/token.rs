@@ -36,7 +36,8 @@ pub enum TokenCommand {
 /// Runs a command, and returns its output.
 pub async fn run(client: &ControlClient, command: TokenCommand, as_json: bool) -> Result<String, Failure> {
     let TokenCommand::Create { expires, out } = command;
-    out.as_deref().map_or(Ok(()), |out| check_writable(out, true))?;
+    let is_token = |old: &[u8]| old.is_empty() || Token::find(&String::from_utf8_lossy(old)).is_some();
+    out.as_deref().map_or(Ok(()), |out| check_writable(out, is_token))?;
     let reply = client.create_token(expires).await?;
     let command = match &out {
         Some(out) => {

@@ -104,7 +104,7 @@ pub async fn run(client: &ControlClient, command: UserCommand, as_json: bool) ->
             rights.uid = uid.unwrap_or(rights.uid);
             (rights.gid, rights.groups) =
                 gid.split_first().map_or((rights.uid, Vec::new()), |(own, rest)| (*own, rest.to_vec()));
-            check_writable(&out, false)?;
+            check_writable(&out, |_| false)?;
             let credentials = client.create_user(&name, rights).await.about("user", &name)?;
             save_secret(&out, &credentials.to_text())?;
             let out = out.display().to_string();
@@ -119,10 +119,12 @@ pub async fn run(client: &ControlClient, command: UserCommand, as_json: bool) ->
             Ok(if as_json { json(users) } else { list(&users) })
         }
         UserCommand::Export { name, out, qemu, replace } => {
-            out.as_deref().map_or(Ok(()), |out| check_writable(out, true))?;
+            out.as_deref().map_or(Ok(()), |out| {
+                check_writable(out, |old| old.is_empty() || Credentials::parse(old).is_some())
+            })?;
             if let Some(directory) = &qemu {
                 fs::create_dir_all(directory).map_err(unwritable(directory))?;
-                check_writable(&directory.join("client-key.pem"), true)?;
+                check_writable(&directory.join("client-key.pem"), |_| true)?;
             }
             let credentials = client.export_user(&name, replace).await.about("user", &name)?;
             out.as_deref().map_or(Ok(()), |out| save_secret(out, &credentials.to_text()))?;
@@ -159,15 +161,24 @@ pub async fn run(client: &ControlClient, command: UserCommand, as_json: bool) ->
     }
 }
 
+/// A longer file has no credentials and no token.
+const SECRET_BYTES_MAX: u64 = 1 << 20;
+
 fn unwritable(path: &Path) -> impl Fn(io::Error) -> Failure {
     |source| Failure::Secret { path: path.display().to_string(), source }
 }
 
 /// The secret exists only in this process, so its file is tried before the cluster changes.
-pub fn check_writable(file: &Path, may_replace: bool) -> Result<(), Failure> {
+///
+/// `may_replace` gets the content of a file that exists.
+pub fn check_writable(file: &Path, may_replace: fn(&[u8]) -> bool) -> Result<(), Failure> {
+    let is_replaceable =
+        |bytes| bytes <= SECRET_BYTES_MAX && fs::read(file).is_ok_and(|old| may_replace(&old));
     let problem = match fs::symlink_metadata(file) {
         Ok(present) if !present.is_file() => io::Error::other("it is not a regular file"),
-        Ok(_) if !may_replace => io::Error::new(io::ErrorKind::AlreadyExists, "it exists already"),
+        Ok(present) if !is_replaceable(present.len()) => {
+            io::Error::new(io::ErrorKind::AlreadyExists, "it exists already")
+        }
         _ => {
             let directory = super::partial::parent(file);
             return tempfile::tempfile_in(directory).map(drop).map_err(unwritable(file));
@@ -214,4 +225,19 @@ fn list(users: &[UserView]) -> String {
     let columns =
         [Text("USER"), Text("ROLE"), Text("PREFIX"), Text("UID:GID"), Text("CREDENTIALS"), Text("CREATED")];
     table(&columns, users.iter().map(row))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A token and credentials replaced the file of `cluster backup`.
+    #[test]
+    fn a_secret_replaces_only_one_of_its_kind() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        fs::write(&file, "other").expect("writable");
+        assert!(check_writable(file.path(), |old| old == b"other").is_ok());
+        let refusal = check_writable(file.path(), <[u8]>::is_empty).expect_err("it has other content");
+        assert_eq!(refusal.code(), xsan_protocol::error::Code::AlreadyExists);
+    }
 }

@@ -38,6 +38,7 @@ pub struct Bucket {
     proxy_variable: Option<String>,
     /// Whether a deletion has left a marker.
     has_versions: AtomicBool,
+    has_deleted: AtomicBool,
 }
 
 fn variable(name: &str) -> Option<String> {
@@ -57,6 +58,23 @@ fn authorities() -> io::Result<RootCerts> {
         return Err(wrong(&"it has no certificate in the format PEM"));
     }
     Ok(RootCerts::new_with_certs(&certificates))
+}
+
+/// Returns a client for one server, and the variable that names its proxy.
+pub fn agent(scheme: &str, host: &str, port: u16, redirects: u32) -> io::Result<(Agent, Option<String>)> {
+    let (proxy, proxy_variable) = proxy::choose(scheme, host, port, variable).unzip();
+    let tls = TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(Arc::new(xsan_trust::tls::ring_provider()))
+        .root_certs(authorities()?);
+    let config = Agent::config_builder()
+        .tls_config(tls.build())
+        .http_status_as_error(false)
+        .proxy(proxy)
+        .max_redirects(redirects)
+        .timeout_connect(Some(CONNECT_WAIT))
+        .timeout_per_read(Some(SILENCE_MAX))
+        .timeout_per_write(Some(SILENCE_MAX));
+    Ok((config.build().into(), proxy_variable))
 }
 
 impl Bucket {
@@ -83,28 +101,18 @@ impl Bucket {
         let bucket = bucket.ok().filter(|_| !name.is_empty()).ok_or_else(wrong)?;
         let url = bucket.base_url();
         let (host, port) = url.host_str().zip(url.port_or_known_default()).ok_or_else(wrong)?;
-        let (proxy, proxy_variable) = proxy::choose(url.scheme(), host, port, variable).unzip();
+        let (agent, proxy_variable) = agent(url.scheme(), host, port, 0)?;
         let credentials = Credentials::from_env();
-        let tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(Arc::new(xsan_trust::tls::ring_provider()))
-            .root_certs(authorities()?);
-        let config = Agent::config_builder()
-            .tls_config(tls.build())
-            .http_status_as_error(false)
-            .proxy(proxy)
-            .max_redirects(0)
-            .timeout_connect(Some(CONNECT_WAIT))
-            .timeout_per_read(Some(SILENCE_MAX))
-            .timeout_per_write(Some(SILENCE_MAX));
         Ok(Self {
             name: format!("s3://{path}"),
             bucket,
             prefix,
             credentials: credentials
                 .ok_or_else(|| io::Error::other("AWS_ACCESS_KEY_ID or AWS_SECRET_ACCESS_KEY is not set"))?,
-            agent: config.build().into(),
+            agent,
             proxy_variable,
             has_versions: AtomicBool::new(false),
+            has_deleted: AtomicBool::new(false),
         })
     }
 
@@ -185,6 +193,7 @@ impl Bucket {
     }
 
     pub fn delete(&self, name: &str) -> io::Result<()> {
+        self.has_deleted.store(true, Ordering::Relaxed);
         self.delete_version(name, None)
     }
 

@@ -184,6 +184,15 @@ impl Image {
         }
     }
 
+    /// The end of the last data in the image's file, according to its tables.
+    pub async fn data_end(&self, format: &str) -> Result<u64, ImageError> {
+        let mut command = self.command("map");
+        let map = self.output(command.args(["--output=json", "-f", format]).arg(&self.argument)).await?;
+        let extents: Vec<Value> = serde_json::from_slice(&map).map_err(|_| self.not_understood())?;
+        let end = |extent: &Value| extent["offset"].as_u64()?.checked_add(extent["length"].as_u64()?);
+        Ok(extents.iter().filter_map(end).max().unwrap_or(0))
+    }
+
     /// Checks that the tables of the image agree.
     pub async fn check(&self, format: &str) -> Result<(), ImageError> {
         let mut command = self.command("check");

@@ -21,7 +21,7 @@ use super::error::ImageError;
 use super::qemu::{Image, Info, is_url};
 use super::sniff::{self, HEAD_BYTES, Kind};
 use super::unpack::{self, Piece, Pieces, Request};
-use super::{ends, header, tail};
+use super::{ends, header, tail, url};
 use crate::cli::open::Progress;
 use crate::cli::volume::ImportOptions;
 
@@ -141,8 +141,9 @@ async fn find(options: &ImportOptions) -> Result<(Found, Source), ImageError> {
         }
     }
     header::check(format, &head, &shown)?;
-    if let Some(file) = &local {
-        ends::check(file, format, &shown)?;
+    match &local {
+        Some(file) => ends::check(file, format, &shown)?,
+        None => url::check(&image, format).await?,
     }
     let info = image.info(Some(format)).await?;
     match &info.other_file {

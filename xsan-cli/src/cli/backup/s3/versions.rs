@@ -20,13 +20,18 @@ struct Version {
 impl Bucket {
     /// Deletes all versions of the deleted files whose names begin with `start`, if they are `is_meant`.
     ///
-    /// It sends nothing unless a deletion has shown that the bucket has versioning.
+    /// It sends nothing unless a file was deleted.
     pub fn delete_versions(&self, start: &str, is_meant: impl Fn(&str) -> bool) -> io::Result<()> {
-        if !self.has_versions.load(Ordering::Relaxed) {
+        if !self.has_deleted.load(Ordering::Relaxed) {
             return Ok(());
         }
+        // MinIO does not report the markers of a bucket whose versioning is suspended.
+        let listed = match self.list_versions(start) {
+            Err(_) if !self.has_versions.load(Ordering::Relaxed) => return Ok(()),
+            listed => listed?,
+        };
         let (mut left_bytes, mut refusal) = (0, None);
-        for (key, mut versions) in self.list_versions(start)? {
+        for (key, mut versions) in listed {
             let Some(name) = key.strip_prefix(&self.prefix).filter(|name| is_meant(name)) else { continue };
             if !versions.iter().any(|version| version.hides_file) {
                 continue;
@@ -163,6 +168,7 @@ mod tests {
             credentials: Credentials::new("key", "secret"),
             agent: ureq::Agent::config_builder().proxy(None).http_status_as_error(false).build().into(),
             proxy_variable: None,
+            has_deleted: true.into(),
             has_versions: true.into(),
         };
         let error = bucket.delete_versions("vm/", |name| name != "vm/other").expect_err("one is locked");
