@@ -29,9 +29,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use fuser::{Config, Session, SessionACL};
+use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
+use xsan_client::{Disk, DiskError};
 use xsan_meta_core::files::ROOT;
 use xsan_meta_core::proto::{GetInode, Refusal};
 use xsan_meta_gateway::{FileSystem, Gateway, Link, NbdSocket, Place};
@@ -40,6 +42,7 @@ use xsan_nodekit::logging::{self, LoggingError};
 use xsan_nodekit::sockets::META_SOCKET;
 use xsan_nodekit::{exit, output};
 use xsan_protocol::error::{Code, Retry};
+use xsan_protocol::objects::GATEWAY_OWNER;
 
 pub use args::Args;
 use args::Options;
@@ -52,6 +55,7 @@ const KIND: &CStr = c"fuse.xsan";
 /// Longest wait for the node, and then for the service. At a boot, both may still be starting.
 const START_WAIT: Duration = Duration::from_secs(15);
 /// Longest wait for the last writes and the end of the session, after the directory was unmounted.
+const HIDDEN_WAIT: Duration = Duration::from_secs(5);
 const STOP_WAIT: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_millis(50);
 /// Most threads that take requests from the kernel, and most that carry them out.
@@ -160,6 +164,10 @@ fn run(args: &Args, options: &Options) -> Result<(), Failure> {
     let result = runtime.block_on(async {
         let trust = crate::node::trust(&config)?;
         let files = connect(&config, &trust, &args.name, &directory).await?;
+        if !is_seen_by_node(&config, &files).await {
+            let reason = "the node cannot see this process; give both one namespace of process ids";
+            return Err(unusable(io::Error::other(reason)));
+        }
         let mounted = Mounted::new(files, crate::node::client(&config, trust)).await;
         let mut fuse = Config::default();
         (fuse.n_threads, fuse.clone_fd) = (Some(threads), true);
@@ -211,6 +219,30 @@ async fn connect(
     };
     timeout(START_WAIT, files.inode(GetInode { inode: ROOT })).await.map_err(absent)??;
     Ok(files)
+}
+
+/// The node hides the volumes of file systems from other clients, so all reads and writes would wait.
+async fn is_seen_by_node(config: &NodeConfig, files: &FileSystem) -> bool {
+    let socket = config.cluster.nbd_socket();
+    let node = UnixStream::connect(&socket)
+        .await
+        .and_then(|stream| stream.peer_cred())
+        .ok()
+        .and_then(|peer| peer.pid());
+    let namespace =
+        |process: &dyn std::fmt::Display| std::fs::read_link(format!("/proc/{process}/ns/pid")).ok();
+    if node.is_none_or(|pid| pid != 0 && namespace(&pid) == namespace(&"self")) {
+        return true;
+    }
+    // The node may be in an outer namespace. A new volume takes a moment to reach its gateway.
+    let (export, started) = (format!("{}~{GATEWAY_OWNER}", files.record.data_name()), Instant::now());
+    while started.elapsed() < HIDDEN_WAIT {
+        match timeout(HIDDEN_WAIT, Disk::open_here(&socket, &export)).await {
+            Ok(Err(DiskError::NotFound(_))) => sleep(10 * RETRY).await,
+            _ => return true,
+        }
+    }
+    false
 }
 
 /// Mounts the directory. fuser would unmount it again at its end, when a later mount may be there.

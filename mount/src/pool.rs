@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
 use xsan_nodekit::config::{ConfigError, NodeConfig, POOL_DIRECTORY};
 use xsan_nodekit::logging::{self, LoggingError};
 use xsan_nodekit::{exit, notify, open_files, random};
@@ -56,8 +57,9 @@ Each pool is a directory in /run/xsan/pools. xsan-cli libvirt create-pool makes 
 
 /// Serves the libvirt pools of the cluster on this host, as directories.
 ///
-/// Each file is a volume. The program runs beside xsan-node, and must not stop while guests use the files.
-/// After an upgrade, SIGUSR2 starts the new program without breaking them.
+/// Each file is a volume. The program runs beside xsan-node.
+/// After an upgrade or a new address of the node, SIGUSR2 starts the new program without breaking open files.
+/// SIGTERM or SIGINT ends it once no file is open. A second one ends it at once, and breaks them.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "xsan-pool", version, after_help = EXAMPLES)]
 pub struct Args {
@@ -140,15 +142,25 @@ async fn keep_mounted(args: &Args, config: &NodeConfig) -> Result<(), Failure> {
         tracing::info!(directory = %directory.display(), "the pools are ready");
         std::future::pending::<std::convert::Infallible>().await
     };
+    let (stop, stops) = watch::channel(false);
+    let mut signalled = async || tokio::select! { _ = terminate.recv() => {} _ = interrupt.recv() => {} };
+    let stopped_twice = async {
+        signalled().await;
+        tracing::info!("stopping once no file is open; a second signal breaks open files");
+        stop.send_replace(true);
+        signalled().await;
+    };
     tokio::select! {
         never = report_ready => match never {},
-        () = workers.run(&mount) => return Err(Failure::Unmounted(directory.clone())),
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
+        () = workers.run(&mount, stops) => {}
+        () = stopped_twice => tracing::warn!("stopping now; files that are still open break"),
     }
-    tracing::info!("stopping; files that are still open break");
+    if !*stop.borrow() {
+        return Err(Failure::Unmounted(directory));
+    }
     mount.unmount(&directory).map_err(unusable)?;
-    server.end().await;
+    // The node may have another address by now.
+    server::Server::new(&NodeConfig::load(&args.data_dir)?, server.number)?.end().await;
     Ok(())
 }
 

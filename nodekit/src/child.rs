@@ -67,7 +67,8 @@ pub fn hang_up(pid: u32) {
     send(pid, libc::SIGHUP);
 }
 
-fn send(pid: u32, signal: libc::c_int) {
+/// Sends a signal to a child. The caller must not have waited for the child yet.
+pub fn send(pid: u32, signal: libc::c_int) {
     let pid = libc::pid_t::try_from(pid).expect("the kernel's process ids fit");
     // SAFETY: this is a plain system call without pointers.
     // The pid still belongs to the child, because nothing has waited for the child.

@@ -2,7 +2,7 @@
 //!
 //! A volume that is open more than once has one connection to the node, and one file for each handle.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -115,6 +115,15 @@ impl Handles {
         self.inodes.insert(handle.0, ino);
         self.insert(handle.0, ino);
         Ok(())
+    }
+
+    /// The names of the open files.
+    pub fn open_names(&self) -> Vec<String> {
+        let inodes = BTreeSet::from_iter(self.inodes.select(|_| true).into_iter().map(|(_, ino)| ino));
+        inodes
+            .into_iter()
+            .map(|ino| self.names.name_of(ino).unwrap_or_else(|_| format!("inode {ino}")))
+            .collect()
     }
 
     /// Notes that the caller begins to list a directory.

@@ -8,14 +8,15 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::process::Command;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::watch;
 use xsan_nodekit::backoff::{Backoff, Policy};
 use xsan_nodekit::config::NodeConfig;
 use xsan_nodekit::logging;
-use xsan_nodekit::{child, notify};
+use xsan_nodekit::{child, host, notify};
 
 use super::Failure;
 use super::fs::Pools;
@@ -28,7 +29,11 @@ use super::server::Server;
 /// Threads that take requests from the kernel, and those that carry them out.
 const THREADS: usize = 2;
 
-/// Runs this process as the worker, until the directory is unmounted.
+/// Set for a worker that must end once no file is open. A running one gets SIGUSR1 instead.
+const STOPS_VARIABLE: &str = "XSAN_POOL_STOPS";
+const STOP_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Runs this process as the worker, until the directory is unmounted or the main process stops.
 pub fn run(config: &NodeConfig, server: u64, records: RawFd) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(THREADS).enable_all().build()?;
     let _inside = runtime.enter();
@@ -38,11 +43,30 @@ pub fn run(config: &NodeConfig, server: u64, records: RawFd) -> Result<(), Failu
             logging::reopen();
         }
     });
+    let mut stops = signal(SignalKind::user_defined1())?;
     let records = Records::open(records)?;
     let server = Arc::new(Server::new(config, server)?);
     let names = Names::load(server.client.clone(), config.cluster.node_id.clone(), &records)?;
     runtime.spawn(names.clone().publish_owners());
     let handles = Handles::load(names.clone(), server, config.cluster.nbd_socket(), &records)?;
+    let watched = handles.clone();
+    runtime.spawn(async move {
+        if std::env::var_os(STOPS_VARIABLE).is_none() {
+            stops.recv().await;
+        }
+        let mut reported = Vec::new();
+        loop {
+            let open = watched.open_names();
+            if open.is_empty() {
+                logging::flush();
+                std::process::exit(0);
+            } else if open != reported {
+                tracing::warn!("the stop waits until these files are closed: {}", open.join(", "));
+                reported = open;
+            }
+            tokio::time::sleep(STOP_INTERVAL).await;
+        }
+    });
     Ok(mount::serve(Pools::new(names, handles, runtime.handle().clone()), io::stdin().as_fd(), THREADS)?)
 }
 
@@ -69,14 +93,14 @@ impl Supervisor {
         })
     }
 
-    /// Returns when another program has unmounted the directory.
+    /// Returns when another program has unmounted the directory, or when `stops` is true and no file is open.
     ///
     /// A worker that cannot start is retried without a limit, because giving up would break the files.
-    pub async fn run(mut self, mount: &Mount) {
+    pub async fn run(mut self, mount: &Mount, mut stops: watch::Receiver<bool>) {
         let mut backoff = Backoff::new(Policy::default());
         loop {
             let started = Instant::now();
-            match self.run_one(mount).await {
+            match self.run_one(mount, &mut stops).await {
                 Ok(None) => continue,
                 Ok(Some(status)) if status.success() => return,
                 Ok(Some(status)) => {
@@ -91,9 +115,20 @@ impl Supervisor {
     }
 
     /// Returns how the worker ended, or `None` if the operator asked for a new one.
-    async fn run_one(&mut self, mount: &Mount) -> io::Result<Option<ExitStatus>> {
+    async fn run_one(
+        &mut self,
+        mount: &Mount,
+        stops: &mut watch::Receiver<bool>,
+    ) -> io::Result<Option<ExitStatus>> {
         let (channel, records) = (mount.open_channel()?, self.records.as_raw_fd());
-        let mut command = Command::new(&self.program);
+        // A package may have taken the place of an installation by hand.
+        let program = Some(self.program.clone())
+            .filter(|path| path.exists())
+            .or_else(|| host::find_program("xsan-pool"));
+        let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
+        if *stops.borrow_and_update() {
+            command.env(STOPS_VARIABLE, "1");
+        }
         command.arg("--data-dir").arg(&self.data_dir).stdin(channel.try_clone()?).kill_on_drop(true);
         command.args([format!("--worker-of={}", self.server), format!("--records={records}")]);
         command.env_remove(notify::SOCKET_VARIABLE);
@@ -107,6 +142,7 @@ impl Supervisor {
             tokio::select! {
                 status = worker.wait() => break Some(status?),
                 _ = self.replace.recv() => break worker.kill().await.map(|()| None)?,
+                Ok(()) = stops.changed() => child::send(pid, libc::SIGUSR1),
                 _ = self.hangup.recv() => {
                     logging::reopen();
                     child::hang_up(pid);

@@ -79,6 +79,10 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
+        // Files may still be open, so it needs two signals.
+        if matches!(self.server.exit_status(), Ok(None)) {
+            let _ = Handle::open(self.server.pid()).and_then(|server| server.signal(libc::SIGINT));
+        }
         if self.server.terminate(WAIT).is_err() {
             let _ = Command::new("umount").arg("--lazy").arg(&self.directory).status();
         }

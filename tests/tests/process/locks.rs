@@ -15,7 +15,7 @@ use xsan_protocol::error::Code;
 use xsan_tests::cluster::node::Part;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::guests::pool::Host;
-use xsan_tests::support::process::Running;
+use xsan_tests::support::process::{Handle, Running};
 use xsan_tests::support::tools::{run, try_run};
 use xsan_tests::support::wait::{Look, until};
 
@@ -174,8 +174,9 @@ fn a_guest_of_a_dead_host_starts_elsewhere() {
     assert_locked(&there.path("vm.img"));
     let mut again = Host::start(&cluster, 0).unwrap();
     write(&there.path("vm.img")).unwrap();
-    // A stop ends the locks, even those of a guest that still runs.
+    // A stop with two signals ends the locks, even those of a guest that still runs.
     let _guest = Guest::start(&cluster, &again.path("vm.img"));
+    Handle::open(again.server.pid()).unwrap().signal(libc::SIGINT).unwrap();
     again.server.terminate(SETTLE_DEADLINE).unwrap();
     write(&there.path("vm.img")).unwrap();
 }

@@ -13,7 +13,7 @@ use xsan_protocol::proto::{ServePoolRequest, SetOvercommitRequest};
 use xsan_tests::cluster::node::program;
 use xsan_tests::cluster::{Answer, Cluster, SETTLE_DEADLINE};
 use xsan_tests::guests::pool::{Host, call};
-use xsan_tests::support::process::Running;
+use xsan_tests::support::process::{Handle, Running};
 use xsan_tests::support::tools::run;
 use xsan_tests::support::wait::{Look, until};
 
@@ -119,7 +119,7 @@ fn volumes_are_files_on_all_hosts() {
 #[test]
 fn an_open_file_outlives_its_node() {
     let mut cluster = cluster_with_pool(2);
-    let host = Host::start(&cluster, 0).unwrap();
+    let mut host = Host::start(&cluster, 0).unwrap();
     let file = create(&host.path("vm.img"));
     file.set_len(4 << 20).unwrap();
     for round in 1..=3u8 {
@@ -137,6 +137,16 @@ fn an_open_file_outlives_its_node() {
         assert_eq!(read, [round; 4096]);
     }
     file.sync_all().unwrap();
+
+    // A stop of the service broke the file. A later worker must wait and stop too.
+    let server = Handle::open(host.server.pid()).unwrap();
+    server.signal(libc::SIGTERM).unwrap();
+    for _ in 0..2 {
+        host.replace_worker().unwrap();
+        file.write_all_at(&[4; 4096], 8192).and_then(|()| file.sync_all()).unwrap();
+    }
+    drop(file);
+    assert!(host.server.wait(SETTLE_DEADLINE).unwrap().success() && !host.path("").exists());
 }
 
 /// Waits until `look` returns the expected value. The kernel and the cluster keep attributes for a moment.

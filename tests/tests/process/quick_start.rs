@@ -94,7 +94,7 @@ file=/run/xsan/pools/xsan-pool/vm1-disk.img
 exec 3<> $file
 kill "$(cat /run/node.pid)"
 flock /var/lib/xsan/node.lock rm /run/node.pid /run/node.log
-systemctl enable xsan-node.service --now
+systemctl enable xsan-node.service --now 3>&-
 echo written >&3
 exec 3>&-
 server=$(cat /var/lib/xsan/pool.lock)
