@@ -37,6 +37,7 @@ const READ_ONLY: u16 = 1 << 1;
 const READ: u16 = 0;
 const WRITE: u16 = 1;
 const DISCONNECT: u16 = 2;
+const DISCONNECT_WAIT: Duration = Duration::from_secs(1);
 const FLUSH: u16 = 3;
 const WRITE_ZEROES: u16 = 6;
 const BLOCK_STATUS: u16 = 7;
@@ -408,6 +409,16 @@ impl Disk {
             let _ = writer.write_all(&header(DISCONNECT, 0, 0).encode(0)).await;
             let _ = writer.flush().await;
         }
+    }
+
+    /// Tells the gateway that the volume is closed, also for all clones. That ends error 364.
+    pub(crate) async fn disconnect(&self) {
+        let send = async {
+            let writer = Arc::clone(&self.connection.writer).lock_owned().await;
+            send::whole(writer, &header(DISCONNECT, 0, 0).encode(0), &[]).await
+        };
+        // Otherwise the next flush fails again.
+        let _ = timeout(DISCONNECT_WAIT, send).await;
     }
 }
 

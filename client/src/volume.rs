@@ -196,6 +196,7 @@ impl OpenVolume {
     pub async fn reopen(&self) {
         if let Some(link) = self.shared.connector.lock().await.present() {
             link.abandon();
+            link.disk.disconnect().await;
         }
         self.unflushed().connections.clear();
     }

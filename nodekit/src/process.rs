@@ -93,6 +93,19 @@ fn run_in(pid: u32, stat: &str) -> Option<u64> {
     (state != "Z" || threads != "1").then(|| run_number(pid, started))
 }
 
+/// Returns the id of a process's parent, unless the process has ended or that cannot be seen.
+pub fn parent_of(pid: u32) -> Option<u32> {
+    let status = fs::read(format!("/proc/{pid}/status")).ok()?;
+    let status = String::from_utf8_lossy(&status);
+    status
+        .lines()
+        .find_map(|line| line.strip_prefix("PPid:"))?
+        .trim()
+        .parse()
+        .ok()
+        .filter(|parent| *parent != 0)
+}
+
 /// Whether a process has a file open whose real path ends with these names. It makes no call on that file.
 pub fn has_open(pid: u32, names: &str) -> bool {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
@@ -128,6 +141,7 @@ mod tests {
         let run_of = |pid| run_of(pid).unwrap();
         let run = run_of(child.id());
         assert!(run.is_some() && run == run_of(child.id()) && run != run_of(std::process::id()));
+        assert_eq!(parent_of(child.id()), Some(std::process::id()));
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(run_of(child.id()), None);

@@ -175,6 +175,11 @@ impl Connection {
         is_allowed
     }
 
+    /// See `Writers::on_close`.
+    pub fn on_close(&self) {
+        self.dirty.writers().on_close(self.number);
+    }
+
     /// See `Writers::on_flush`.
     pub fn on_flush(&self) -> Option<bool> {
         self.dirty.writers().on_flush(self.number)

@@ -72,6 +72,11 @@ impl Client {
         self.is_cancelled.set(true);
     }
 
+    /// The client has closed the volume on purpose, and all its requests have ended.
+    pub fn on_close(&self) {
+        self.connection.get().inspect(|connection| connection.on_close());
+    }
+
     pub fn is_cancelled(&self) -> bool {
         self.is_cancelled.get()
     }

@@ -2,7 +2,8 @@
 //!
 //! `dirty` reports the losses, and `recorder` passes the writers on to the next data process.
 //!
-//! A loss fails the flushes of the present connections. A writer that connects again inherits it until a flush reports it.
+//! A loss fails the flushes of the present connections. A writer that connects again inherits it, until it closes a
+//! connection that has reported it.
 //! NBD does not say whether a client continues or starts. So a writer is its process where the node can see that.
 //! Otherwise it is a host. A host has a new client if it reads the first page before it writes or flushes.
 //! Firmware, QEMU and partition scans all do that.
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 
-use xsan_nodekit::process::{Program, run_of};
+use xsan_nodekit::process::{Program, parent_of, run_of};
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::map::ClusterMap;
 
@@ -35,12 +36,12 @@ pub enum Writer {
 
 impl Writer {
     pub fn of(peer: Peer, map: &ClusterMap, node: NodeId) -> Self {
-        // The clients of xsan-pool outlive its worker.
-        if peer.pid != 0
-            && Program::of(peer.pid) != Program::PoolServer
-            && let Ok(Some(run)) = run_of(peer.pid)
+        // The open files of xsan-pool outlive its worker, and end with its main process.
+        let lasting = |pid| if Program::of(pid) == Program::PoolServer { parent_of(pid) } else { Some(pid) };
+        if let Some(pid) = Some(peer.pid).filter(|pid| *pid != 0).and_then(lasting)
+            && let Ok(Some(run)) = run_of(pid)
         {
-            return Self::Process { pid: peer.pid, run };
+            return Self::Process { pid, run };
         }
         let address = peer.address.map(|address| address.to_canonical()).filter(|one| !one.is_loopback());
         Self::Host { address, boot: boot_of(address, map, node) }
@@ -95,6 +96,8 @@ struct Connection {
     has_read_start: bool,
     /// It is known whether a new client has opened it.
     is_known: bool,
+    /// A new client of its host has come since.
+    is_superseded: bool,
 }
 
 /// The writers of one volume, and their connections.
@@ -119,14 +122,33 @@ impl Writers {
         let entry = self.entries.entry(writer).or_default();
         let is_known = !matches!(writer, Writer::Host { .. });
         self.next_number += 1;
-        let connection = Connection { writer, fails: entry.is_unreported, has_read_start: false, is_known };
+        // The client may know that its connection is broken before this node does.
+        let fails = entry.is_unreported
+            || writer != Writer::Service
+                && self
+                    .connections
+                    .values()
+                    .any(|one| one.writer == writer && one.fails && !one.is_superseded);
+        let connection = Connection { writer, fails, has_read_start: false, is_known, is_superseded: false };
         self.connections.insert(self.next_number, connection);
         (self.next_number, Arc::clone(&entry.mark))
     }
 
+    /// The client has said that it closes the volume. So it has seen the errors of its flushes.
+    pub fn on_close(&mut self, number: u64) {
+        self.connection(number).fails = false;
+    }
+
     /// Returns whether it was the last connection.
     pub fn disconnect(&mut self, number: u64) -> bool {
-        self.connections.remove(&number);
+        // After a broken connection, QEMU repeats its flush on another one.
+        let broken = self
+            .connections
+            .remove(&number)
+            .filter(|one| one.fails && !one.is_superseded && one.writer != Writer::Service);
+        if let Some(entry) = broken.and_then(|one| self.entries.get_mut(&one.writer)) {
+            entry.is_unreported = true;
+        }
         if self.connections.is_empty() {
             self.entries.values_mut().for_each(|entry| entry.is_earlier = true);
         }
@@ -152,6 +174,8 @@ impl Writers {
         }
         if let Some(entry) = self.entries.get_mut(&writer).filter(|_| is_new) {
             (entry.is_earlier, entry.is_unreported) = (false, false);
+            let own = self.connections.values_mut().filter(|one| one.writer == writer);
+            own.for_each(|one| one.is_superseded = one.fails);
         }
     }
 

@@ -176,6 +176,13 @@ impl Client {
         Ok(self.stream.write_all(bytes)?)
     }
 
+    /// Ends the connection as a failing network would, without `COMMAND_DISCONNECT`. The server ends it for the garbage.
+    pub fn break_off(mut self) -> Result<(), NbdError> {
+        self.send_raw(&[0xff; 28])?;
+        self.is_closed_by_server();
+        Ok(())
+    }
+
     /// Whether the server closed the connection. Waits up to the timeout for it, and drops unread replies.
     pub fn is_closed_by_server(&mut self) -> bool {
         match io::copy(&mut self.stream, &mut io::sink()) {

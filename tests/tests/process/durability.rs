@@ -102,7 +102,12 @@ fn a_flush_fails_after_all_replicas_of_an_unflushed_write_have_booted() {
         assert_eq!(clients.each_mut().map(|client| client.flush().is_ok()), [!has_booted, true, true]);
     }
     assert!(clients[0].flush().is_err(), "a repeated flush hides the loss");
-    cluster.connect(0, "one").unwrap().flush().unwrap();
+    assert!(
+        cluster.connect(0, "one").unwrap().flush().is_err(),
+        "the client may have lost its first connection"
+    );
+    let mut new = cluster.connect(0, "one").unwrap();
+    new.read(0, &mut [0; PAGE_SIZE]).and_then(|()| new.flush()).unwrap();
     assert!(cluster.node(0).log_text().unwrap().contains("unflushed writes may be lost"));
 }
 

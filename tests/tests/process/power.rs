@@ -26,7 +26,7 @@ fn seed() -> u64 {
 #[test]
 fn promises_survive_power_failures_unless_the_disks_ignore_flushes() {
     let mut rounds = Rounds::start(seed()).unwrap();
-    for failure in [Failure::AllAtOnce, Failure::OneByOne] {
+    for failure in [Failure::AllAtOnce, Failure::OneByOne, Failure::AfterPromise(0)] {
         ensure_kept(&rounds.run(failure).unwrap()).unwrap();
     }
     rounds.finish().unwrap();
@@ -115,7 +115,10 @@ fn a_client_that_outlives_its_gateway_learns_of_lost_writes_and_no_other_does() 
     single = local(&cluster, "single");
     assert!(flush_fails(&mut single) && flush_fails(&mut single));
     cluster.wait_finding(FINDING, "volume single", true).unwrap();
-    // QEMU repeats the flush of a paused guest, also after a further restart.
+    // QEMU repeats the flush of a paused guest, also after a broken connection or a further restart.
+    single.break_off().unwrap();
+    single = local(&cluster, "single");
+    assert!(flush_fails(&mut single));
     cluster.stop_node(0).unwrap();
     cluster.restart(0).unwrap();
     single = local(&cluster, "single");

@@ -138,6 +138,8 @@ impl<V: Volumes> Context<V> {
 struct Session<R, V: Volumes> {
     receiver: Receiver<R>,
     context: Rc<Context<V>>,
+    /// The client has sent `DISCONNECT`.
+    has_closed: bool,
 }
 
 /// Serves one connection, and returns when all of its requests have ended.
@@ -180,14 +182,18 @@ where
     monoio::spawn(end_when_stalled(Rc::downgrade(&context), options.stall_timeout));
     let sender = Rc::clone(&context);
     let writer = monoio::spawn(async move { sender.outbox.write_to(writer).await });
-    let mut session = Session { receiver, context: Rc::clone(&context) };
+    let mut session = Session { receiver, context: Rc::clone(&context), has_closed: false };
     let end = context.outbox.read_unless_aborted(session.receive()).await;
     if !matches!(end, Some(Ok(()))) {
         context.end();
     }
     context.socket.set(None);
+    let has_closed = session.has_closed;
     drop(session);
     context.budget.idle().await;
+    if has_closed {
+        context.client.on_close();
+    }
     context.outbox.close();
     writer.await?;
     end.unwrap_or(match context.ended.get() {
@@ -263,6 +269,7 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
     async fn receive(&mut self) -> Result<(), Closed> {
         while let Some(request) = self.next().await? {
             if request.command == command::DISCONNECT {
+                self.has_closed = true;
                 return Ok(());
             }
             self.on_request(request).await?;

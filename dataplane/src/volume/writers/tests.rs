@@ -18,7 +18,7 @@ fn flush_fails(writers: &mut Writers, number: u64) -> bool {
 }
 
 #[test]
-fn a_writer_that_returns_inherits_its_loss_until_a_flush_reports_it() {
+fn a_writer_that_returns_inherits_its_loss_until_it_has_seen_it_and_closes_the_volume() {
     for writer in [GUEST, REMOTE] {
         let mut writers = restarted();
         assert!(!writers.take_failing(), "the writer may never return");
@@ -28,6 +28,13 @@ fn a_writer_that_returns_inherits_its_loss_until_a_flush_reports_it() {
         assert!(flush_fails(&mut writers, number) && flush_fails(&mut writers, number));
         assert!(writers.take_failing() && writers.take_failing());
         assert!(writers.at_risk().any(|(one, risk, _)| (one, risk) == (writer, Risk::Lost)));
+        // A broken connection ended the error, so the repeated flush of a paused guest succeeded.
+        let (early, _) = writers.connect(writer);
+        assert!(flush_fails(&mut writers, early));
+        [number, early].into_iter().for_each(|number| _ = writers.disconnect(number));
+        let (number, _) = writers.connect(writer);
+        assert!(flush_fails(&mut writers, number) && writers.take_failing());
+        writers.on_close(number);
         writers.disconnect(number);
         let (number, _) = writers.connect(writer);
         assert!(!flush_fails(&mut writers, number) && !writers.take_failing());
@@ -72,4 +79,17 @@ fn a_writer_leaves_the_record_when_it_is_idle_and_flushed() {
     writers.disconnect(number);
     writers.forget(|_| false);
     assert!(writers.is_empty());
+}
+
+#[test]
+fn the_late_end_of_a_broken_connection_does_not_fail_a_new_client_of_its_host() {
+    let mut writers = restarted();
+    let (old, _) = writers.connect(REMOTE);
+    assert!(flush_fails(&mut writers, old));
+    let (new, _) = writers.connect(REMOTE);
+    writers.on_start_read(new);
+    assert!(!flush_fails(&mut writers, new) && flush_fails(&mut writers, old));
+    [old, new].into_iter().for_each(|number| _ = writers.disconnect(number));
+    let (again, _) = writers.connect(REMOTE);
+    assert!(!flush_fails(&mut writers, again));
 }
