@@ -18,7 +18,7 @@ use xsan_control_core::placement::slow::SlowNodes;
 use xsan_control_core::placement::space::Shortage;
 use xsan_control_core::state::command::{Command, Reply};
 use xsan_control_core::time::BootTime;
-use xsan_control_core::timing::{BEAT_AGE_MAX, CONTROLLER_TICK};
+use xsan_control_core::timing::{BEAT_AGE_MAX, CONTROLLER_TICK, LEASE};
 use xsan_protocol::ids::{Incarnation, MapVersion, NodeId};
 use xsan_protocol::proto;
 
@@ -95,6 +95,11 @@ impl Leader {
             inner.latest_beats.insert(beat.node, (beat, from, now));
         }
         self.grant_for(&mut inner, now, &beat)
+    }
+
+    /// Whether the beats of a node arrive here. Nodes send them to all voters.
+    pub fn hears(&self, now: BootTime, node: NodeId) -> bool {
+        self.lock().latest_beats.get(&node).is_some_and(|(_, _, at)| *at + LEASE > now)
     }
 
     /// Updates the node's lease from its beat, and returns the lease to answer with.

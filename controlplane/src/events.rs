@@ -26,8 +26,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use xsan_control_core::lease::Health;
 use xsan_control_core::state::{ClusterState, Departure};
-use xsan_protocol::ids::{GroupId, MapVersion, NodeId, StoreId};
+use xsan_protocol::ids::{GroupId, MapVersion, NodeId, StoreId, VolumeId};
 use xsan_protocol::map::Group;
+use xsan_protocol::objects::describe_volume;
 use xsan_protocol::proto;
 use xsan_protocol::proto::{ScrubFindings, StoreKind};
 
@@ -141,6 +142,8 @@ pub struct Observer {
     /// The state whose groups were last compared.
     version: Option<MapVersion>,
     learners: usize,
+    /// The number of lost groups of each volume that has some.
+    losses: Option<BTreeMap<VolumeId, usize>>,
     scrubs: Option<ObservedScrubs>,
     /// The name and id of each file system, by its data volume. A rollback changes only the id.
     file_systems: Option<BTreeMap<u32, (String, u64)>>,
@@ -200,9 +203,26 @@ impl Observer {
         self.nodes = Some(nodes);
         // Groups change only with the version of the state.
         if self.version.replace(state.version()) != Some(state.version()) {
+            self.look_at_losses(unix_ms, state, log);
             self.look_at_learners(unix_ms, state, health, log);
             self.look_at_scrubs(unix_ms, state, log);
             self.look_at_file_systems(unix_ms, state, log);
+        }
+    }
+
+    fn look_at_losses(&mut self, unix_ms: u64, state: &ClusterState, log: &mut EventLog) {
+        let volumes = state.map().volumes.values();
+        let hit = volumes.filter(|volume| volume.snapshot_of.is_none() && !volume.lost_groups.is_empty());
+        let present = BTreeMap::from_iter(hit.map(|volume| (volume.id, volume.lost_groups.len())));
+        let Some(earlier) = self.losses.replace(present.clone()) else { return };
+        for (id, groups) in present.into_iter().filter(|(id, groups)| earlier.get(id) < Some(groups)) {
+            let object = describe_volume(&state.map().volumes[&id].name);
+            log.add(
+                unix_ms,
+                "data-lost",
+                object.clone(),
+                format!("{object} has lost its data in {groups} groups"),
+            );
         }
     }
 
@@ -257,6 +277,9 @@ impl Observer {
             });
             if let lacking @ 1.. = lacking.count() {
                 message += &format!("; keepers are missing in {lacking} groups");
+            }
+            if let hit @ 1.. = self.losses.as_ref().map_or(0, BTreeMap::len) {
+                message += &format!("; {hit} volumes have lost data");
             }
             log.add(unix_ms, "resync-finished", "groups".to_owned(), message);
         }

@@ -13,6 +13,8 @@ pub mod event_file;
 pub mod events;
 pub mod guests;
 pub mod heartbeat;
+pub mod host;
+pub mod last_backup;
 pub mod link;
 pub mod membership;
 pub mod meta_process;

@@ -12,6 +12,7 @@ use xsan_controlplane::recovery::{self, RecoveryError};
 use xsan_nodekit::config::NodeConfig;
 use xsan_nodekit::{exit, logging, open_files};
 use xsan_protocol::error::Code;
+use xsan_protocol::ids::StoreId;
 
 /// The control plane of one XSAN node.
 #[derive(Debug, Parser)]
@@ -33,6 +34,9 @@ struct Arguments {
     restore: Option<PathBuf>,
     #[arg(long)]
     yes: bool,
+    /// Only check `xsan-node --force-format`. The stores with these decimal ids may be lost.
+    #[arg(long, value_name = "ID", num_args = 0..)]
+    check_format: Option<Vec<u64>>,
 }
 
 /// Why the process ends without a signal.
@@ -77,6 +81,10 @@ fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result =
         runtime.map_err(Failure::from).and_then(|runtime| match (&arguments.restore, arguments.recover) {
+            _ if arguments.check_format.is_some() => {
+                let given_up = Vec::from_iter(arguments.check_format.iter().flatten().copied().map(StoreId));
+                Ok(recovery::format::check(config, &given_up)?)
+            }
             (Some(file), _) => Ok(recovery::restore::run(config, file, arguments.yes)?),
             (_, true) => Ok(runtime.block_on(recovery::run(
                 config,

@@ -46,6 +46,8 @@ use crate::event_file::{EventFile, EventSaver};
 use crate::events::EventLog;
 use crate::guests::Guests;
 use crate::heartbeat::Heartbeats;
+use crate::host;
+use crate::last_backup::LastBackup;
 use crate::link;
 use crate::link::server::{LinkServer, bind};
 use crate::membership::address::{AddressError, OwnAddress};
@@ -135,12 +137,14 @@ impl Settings {
     }
 
     fn split(&self, context: &Context) -> Split {
+        let leader = Arc::clone(&context.leader);
         Split {
             cluster: self.cluster.clone(),
             name: self.name.clone(),
             address: self.address(),
             handle: context.handle.clone(),
             problems: context.problems.clone(),
+            health: Arc::new(move || leader.health(crate::clock::now())),
             met_at: Arc::default(),
         }
     }
@@ -297,6 +301,7 @@ impl ControlNode {
         if settings.established {
             check_directory(settings, record, &machine, &guard.trust).await?;
         }
+        let log = store.clone();
         let handle = {
             let timing = RaftTiming::new(settings.election_timeout);
             let (cluster, channels) = (settings.cluster.clone(), channels.clone());
@@ -319,6 +324,7 @@ impl ControlNode {
             progress: Default::default(),
             history: Default::default(),
             problems: Default::default(),
+            last_backup: LastBackup::load(&settings.control_dir()),
             page: Default::default(),
             log_file: settings.log_file.clone(),
             founding_of_stores: settings.founding_of_stores,
@@ -335,6 +341,7 @@ impl ControlNode {
         serve(settings, raft_runtime, sockets.tcp, &context, split.clone(), stopped);
         let mut tasks = JoinSet::new();
         tasks.spawn(split.watch([left_behind, settings.peers.clone()].concat()));
+        tasks.spawn(host::watch(log, settings.election_timeout, context.problems.clone()));
         let heartbeats = Heartbeats {
             socket: Arc::new(sockets.udp),
             cluster: settings.cluster.digest(),

@@ -8,6 +8,7 @@
 //! - A node with the new number starts no election before its log has the recovery.
 //! - A recovery that was interrupted can be repeated. It asks the other nodes with the former number.
 
+pub mod format;
 pub mod restore;
 mod rivals;
 
@@ -26,21 +27,19 @@ use xsan_nodekit::config::{ConfigError, NodeConfig};
 use xsan_nodekit::{output, random};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::NodeId;
+use xsan_protocol::ids::{NodeId, StoreId};
 use xsan_protocol::proto::RejoinRequest;
 use xsan_protocol::proto::raft_client::RaftClient;
 
 use crate::membership::split;
 use crate::node::{NodeError, Settings, identify, open_stores, open_trust};
-use crate::observe::plans::volumes_of;
+use crate::observe::plans::{shortened, volumes_of};
 use crate::raft::channels::{Channels, is_from_other_cluster};
 use crate::raft::offline::{self, Replayed};
 use crate::raft::peer::is_fenced;
 use crate::raft::rollback::ask_members;
 
 const ASK_WAIT: Duration = Duration::from_secs(3);
-/// Most volumes that the question names.
-const NAMES_MAX: usize = 20;
 
 /// Why a recovery has changed nothing, or must be repeated.
 #[derive(Debug, thiserror::Error)]
@@ -77,6 +76,10 @@ pub enum RecoveryError {
     DevicesMissing { name: String, devices: String },
     #[error("file {path}: is older than the devices: {change}; restore all nodes from a newer backup")]
     BackupOutdated { path: PathBuf, change: String },
+    #[error(
+        "{device} is not formatted: store {store} has the only complete copy of parts of {volumes}; start the node without --force-format and use xsan-cli device remove, or add --give-up-store {store} to lose that data"
+    )]
+    OnlyCopy { device: String, store: StoreId, volumes: String },
     #[error("node at {address}: {message}")]
     Rejoin { address: SocketAddr, code: Code, message: String },
 }
@@ -95,6 +98,7 @@ impl RecoveryError {
             | Self::DevicesMissing { .. }
             | Self::BackupOutdated { .. }
             | Self::NotConfirmed => Code::RecoveryRefused,
+            Self::OnlyCopy { .. } => Code::DeviceNeeded,
             Self::Backup { .. } => Code::FileUnusable,
             Self::Recovered { .. } => Code::NodeFenced,
             Self::Rejoin { code, .. } => *code,
@@ -273,14 +277,6 @@ fn describe(state: &ClusterState, own: NodeId, answering: &BTreeSet<NodeId>) -> 
         lines.push("The recovery finishes the upgrade, so all nodes need this release.".to_owned());
     }
     lines.join("\n")
-}
-
-/// Lists the first names, and counts the others.
-fn shortened(mut names: Vec<String>) -> String {
-    let more = names.len().saturating_sub(NAMES_MAX);
-    names.truncate(NAMES_MAX);
-    names.extend((more > 0).then(|| format!("and {more} more")));
-    names.join(", ")
 }
 
 fn confirm(question: &str) -> bool {

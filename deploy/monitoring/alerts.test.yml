@@ -140,3 +140,16 @@ tests:
             exp_annotations:
               summary: "Prometheus gets no metrics from 10.0.0.1:9080."
               description: "The node is down, or the ticket has expired. xsan-cli page --out writes a new one."
+  - name: a ticket ends after 15 days
+    interval: 1m
+    input_series:
+      - {series: 'xsan_ticket_end_timestamp_seconds{cluster="c", node="a"}', values: 1296000x1500}
+    alert_rule_test:
+      - {alertname: XsanTicketExpiring, eval_time: 23h}
+      - alertname: XsanTicketExpiring
+        eval_time: 25h
+        exp_alerts:
+          - exp_labels: {cluster: "c", severity: warning}
+            exp_annotations:
+              summary: "The ticket of Prometheus for cluster c ends within two weeks."
+              description: "xsan-cli page --expires 365d --out DIRECTORY writes a new one."

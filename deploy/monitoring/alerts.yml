@@ -76,3 +76,9 @@ groups:
         annotations:
           summary: "Prometheus gets no metrics from {{ $labels.instance }}."
           description: "The node is down, or the ticket has expired. xsan-cli page --out writes a new one."
+      - alert: XsanTicketExpiring
+        expr: min by (cluster) (xsan_ticket_end_timestamp_seconds) - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The ticket of Prometheus for cluster {{ $labels.cluster }} ends within two weeks."
+          description: "xsan-cli page --expires 365d --out DIRECTORY writes a new one."

@@ -123,11 +123,13 @@ pub struct Args {
     ///
     /// Without this option, the node formats only empty devices that are new in its configuration.
     /// It acts once: later starts that repeat it format nothing.
+    /// It is refused for a store with the only copy of some data.
     /// For a store with a cache device, name both devices, except one that is empty.
     /// The option may be repeated.
     #[arg(long, value_name = "PATH")]
     pub force_format: Vec<PathBuf>,
-    /// With --force-format: also format this store, although that option has named its device before.
+    /// With --force-format: also format this store, although it has the only copy of some data,
+    /// or that option has named its device before.
     /// xsan-cli node info shows the id. The option may be repeated
     #[arg(long, value_name = "ID", requires = "force_format", value_parser = |id: &str| u64::from_str_radix(id, 16))]
     pub give_up_store: Vec<u64>,

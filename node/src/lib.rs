@@ -125,6 +125,7 @@ async fn run(args: &Args) -> Result<(), NodeError> {
         }
     }
     identities::prepare(&config, before.as_ref(), args, backup.is_some())?;
+    recover::check_format(&control.path, &config, args).await?;
     let cluster = &config.cluster;
     tracing::info!(
         node = %cluster.node_id, id = config.numeric_id.0, cluster = %cluster.cluster_id,

@@ -197,7 +197,10 @@ fn later_start(
         if !ADDRESS.contains(field) {
             return Err(NodeError::Field { source: difference.contradiction() });
         }
-        warnings.push(format!("an option asks to change {field} from {actual} to {wanted}"));
+        warnings.push(format!(
+            "an option asks to change {field} from {actual} to {wanted}; \
+            afterwards, send SIGUSR2 to xsan-pool and mount the file systems of this host again"
+        ));
         if !config.overridden.iter().any(|other| other == field) {
             config.overridden.push((*field).into());
         }

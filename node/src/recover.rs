@@ -1,4 +1,4 @@
-//! `--recover` and `--restore`: xsan-control changes the data directory, because only it knows Raft's log.
+//! `--recover`, `--restore` and the check of `--force-format`: xsan-control does them, because only it knows Raft's log.
 
 use std::ffi::OsString;
 use std::fs;
@@ -25,6 +25,15 @@ pub async fn run(
         ["--recover".to_owned()].into_iter().chain(args.yes.then(|| "--yes".to_owned())).chain(join);
     step(control, config, "the recovery", options.map(OsString::from).chain(peers.to_vec())).await?;
     Ok(NodeConfig::load(&config.cluster.data_dir)?)
+}
+
+/// Refuses `--force-format` for a store that has the only copy of some data, unless the operator gives it up.
+pub async fn check_format(control: &Path, config: &NodeConfig, args: &Args) -> Result<(), NodeError> {
+    if !config.established || config.force_format.is_empty() {
+        return Ok(());
+    }
+    let given_up = args.give_up_store.iter().map(|id| id.to_string().into());
+    step(control, config, "--force-format", ["--check-format".into()].into_iter().chain(given_up)).await
 }
 
 /// Whether the directory has a log. A restore is then complete, or would replace newer state.

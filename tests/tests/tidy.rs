@@ -92,7 +92,8 @@ const CONTROLPLANE_LEVELS: &[&[&str]] = &[
     &["membership"],
     &["events"],
     &["data_process", "meta_process"],
-    &["directories", "problems"],
+    &["host"],
+    &["directories", "last_backup", "problems"],
     &["raft"],
     &["clock"],
 ];

@@ -40,8 +40,8 @@ pub fn issue(dialer: &Dialer, end: SystemTime) -> Option<Issued> {
     Some(Issued { text, expires_unix_ms })
 }
 
-/// Returns the proof in a valid ticket. The roster decides about its rights.
-pub fn check(text: &[u8], now: SystemTime) -> Option<Proof> {
+/// Returns the proof in a valid ticket, and its end in milliseconds of Unix time. The roster decides about its rights.
+pub fn check(text: &[u8], now: SystemTime) -> Option<(Proof, u64)> {
     if text.len() > TEXT_BYTES_MAX {
         return None;
     }
@@ -53,10 +53,11 @@ pub fn check(text: &[u8], now: SystemTime) -> Option<Proof> {
     {
         return None;
     }
-    match claims.pass.is_empty() {
-        true => Some(Proof::Key(key.fingerprint())),
-        false => pass::check(&claims.pass, &key.fingerprint(), now),
-    }
+    let proof = match claims.pass.is_empty() {
+        true => Proof::Key(key.fingerprint()),
+        false => pass::check(&claims.pass, &key.fingerprint(), now)?,
+    };
+    Some((proof, claims.expires_unix_ms))
 }
 
 #[cfg(test)]
@@ -77,7 +78,7 @@ mod tests {
             issue(&dialer, now + hours * HOUR).expect("it has a key")
         };
         let text = ticket(None, 1).text.into_bytes();
-        assert_eq!(check(&text, now), Some(Proof::Key(user.fingerprint())));
+        assert_eq!(check(&text, now), Some((Proof::Key(user.fingerprint()), unix_ms(now + HOUR))));
         assert_eq!(check(&text, now + HOUR), None);
         for index in 0..text.len() {
             let mut changed = text.clone();
@@ -86,7 +87,7 @@ mod tests {
         }
         let of_root = ticket(Some(pass::issue(&node, &user.public(), "root", now)), 48);
         assert_eq!(of_root.expires_unix_ms, unix_ms(now + 24 * HOUR));
-        assert!(matches!(check(of_root.text.as_bytes(), now), Some(Proof::Pass { .. })));
+        assert!(matches!(check(of_root.text.as_bytes(), now), Some((Proof::Pass { .. }, _))));
         let borrowed = ticket(Some(pass::issue(&node, &node.public(), "root", now)), 1);
         assert_eq!(check(borrowed.text.as_bytes(), now), None);
         assert!(issue(&Dialer::Plain, now + HOUR).is_none());

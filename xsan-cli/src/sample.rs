@@ -172,6 +172,7 @@ pub fn volume_status() -> VolumeStatus {
         policy_is_label: false,
         absent_clients: Vec::new(),
         was_recovered: false,
+        accepted_losses: 0,
         footprint: None,
     }
 }

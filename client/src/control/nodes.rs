@@ -100,7 +100,15 @@ impl ControlClient {
 
     /// Returns a file from which `xsan-node --restore` makes new data directories. It has secrets.
     pub async fn back_up_state(&self) -> Result<proto::BackUpStateReply, ClientError> {
-        self.call(Effect::Read, proto::BackUpStateRequest {}, |channel, request| async move {
+        self.back_up_state_with(proto::BackUpStateRequest::default()).await
+    }
+
+    /// Like [`Self::back_up_state`]. The request says whether `health` should expect further calls.
+    pub async fn back_up_state_with(
+        &self,
+        request: proto::BackUpStateRequest,
+    ) -> Result<proto::BackUpStateReply, ClientError> {
+        self.call(Effect::Read, request, |channel, request| async move {
             cluster(channel).back_up_state(request).await
         })
         .await

@@ -171,6 +171,8 @@ pub struct PlanView<'a> {
     pub bytes_without_room: u64,
     pub rate_is_measured: bool,
     pub volumes_lost: &'a [String],
+    /// Those of `groups_lost` that go on with an older or incomplete copy.
+    pub groups_with_older_copy: u32,
     /// Groups that no live node can serve, and that wait for `nodes_awaited`.
     pub groups_waiting: u32,
     pub nodes_awaited: &'a [String],
@@ -208,6 +210,7 @@ impl<'a> PlanView<'a> {
             bytes_without_room: plan.bytes_without_room,
             rate_is_measured: plan.rate_is_measured,
             volumes_lost: &plan.volumes_lost,
+            groups_with_older_copy: plan.groups_with_older_copy,
             groups_waiting: plan.groups_waiting,
             nodes_awaited: &plan.nodes_awaited,
             volumes_in_doubt: &plan.volumes_in_doubt,

@@ -47,7 +47,15 @@ pub fn choose(members: &Members, own: u64, state: &ClusterState, silent: &BTreeS
     let voters =
         is_spread.then(|| spread(fit, members, own, state)).filter(can_commit).unwrap_or_else(|| {
             let mut members = members.clone();
-            members.caught_up.retain(|id| is_willing(id) || members.voters.contains(id));
+            let is_asked = |id: &u64| is_willing(id) || members.voters.contains(id);
+            let able = Vec::from_iter(
+                members.voters.union(&members.caught_up).filter(|id| !retiring.contains(id)).copied(),
+            );
+            // A single voter is worse than an unwilling one.
+            let lacking = VOTERS_MIN.saturating_sub(able.iter().filter(|id| is_asked(id)).count());
+            let needed = Vec::from_iter(able.iter().copied().filter(|id| !is_asked(id)).take(lacking));
+            let helps = needed.len() == lacking;
+            members.caught_up.retain(|id| is_asked(id) || helps && needed.contains(id));
             wanted(&members, own, &retiring)
         });
     hand_over(voters, members, state)
@@ -244,7 +252,8 @@ mod tests {
         assert_eq!(chosen(&with(4, 4, Voting::Prefer), &[1, 2, 3], &[]), [1, 2, 4]);
         assert_eq!(chosen(&with(4, 2, Voting::Never), &[1, 2, 3], &[]), [1, 3, 4]);
         assert_eq!(chosen(&with(3, 2, Voting::Never), &[1, 2, 3], &[]), [1, 2, 3]);
-        assert_eq!(chosen(&with(3, 2, Voting::Never), &[1], &[]), [1]);
+        assert_eq!(chosen(&with(3, 2, Voting::Never), &[1], &[]), [1, 2, 3]);
+        assert_eq!(chosen(&with(2, 2, Voting::Never), &[1], &[]), [1]);
         let two_are_down = members(&[1, 2, 3, 4, 5], &[1, 4, 5]);
         assert_eq!(choose(&two_are_down, 1, &with(5, 5, Voting::Never), &[].into()), two_are_down.voters);
     }

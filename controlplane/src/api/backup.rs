@@ -6,7 +6,7 @@
 use xsan_control_core::state::error::Refusal;
 use xsan_nodekit::random;
 use xsan_protocol::error::Code;
-use xsan_protocol::proto::{BackUpStateReply, StateBackup};
+use xsan_protocol::proto::{BackUpStateReply, StateBackup, StateSaved};
 use xsan_trust::Key;
 
 use super::Context;
@@ -18,9 +18,12 @@ use crate::raft::handle::ProposeError;
 /// Buckets take their ids from the map's version. One that was created after the backup must not pass its id on.
 const VERSIONS_SKIPPED: u64 = 1 << 24;
 
-pub async fn make(context: &Context) -> Result<BackUpStateReply, ApiError> {
+/// `follows`: whether the caller promises further calls. `None`: it says nothing new.
+pub async fn make(context: &Context, follows: Option<bool>) -> Result<BackUpStateReply, ApiError> {
     let state = fan_out::catch_up(context).await.ok_or(ApiError::Raft(ProposeError::NoQuorum))?;
-    let (mut image, mut backup) = (state.image(), StateBackup::default());
+    let mut saved = (*state).clone();
+    saved.doubt_moving_data();
+    let (mut image, mut backup) = (saved.image(), StateBackup::default());
     image.head.iter_mut().for_each(|head| head.map_version += VERSIONS_SKIPPED);
     image.nodes.iter_mut().for_each(|node| node.instance = random::number());
     if let Some(roster) = &mut image.roster {
@@ -46,5 +49,8 @@ pub async fn make(context: &Context) -> Result<BackUpStateReply, ApiError> {
         image: Some(image),
         ..backup
     };
+    if let Some(follows) = follows {
+        context.last_backup.set(StateSaved { unix_ms: backup.created_unix_ms, follows }).await;
+    }
     Ok(BackUpStateReply { file: backup.to_file(), map_version: state.version().0 })
 }

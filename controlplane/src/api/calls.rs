@@ -116,7 +116,7 @@ calls! {
     use_file(UseFileRequest) -> UseFileReply, needs HOLDS "guests hold their files"
         => |node, r| pools::use_file(node, r).await;
     list_guests(ListGuestsRequest) -> ListGuestsReply
-        => |node, _| Ok(fan_out::guests(node).await);
+        => |node, _| Ok(fan_out::guests(node, std::time::Duration::MAX).await);
     attach_disk(AttachDiskRequest) -> GuestDisk
         => |node, r| guests::attach(node, r).await;
     detach_disk(DetachDiskRequest) -> DetachDiskReply
@@ -189,7 +189,7 @@ calls! {
     accept_loss(AcceptLossRequest) -> AcceptLossReply, needs GUARDS "losses can be accepted"
         => |node, r| losses::accept(node, r).await;
     back_up_state(BackUpStateRequest) -> BackUpStateReply, needs HOLDS "the state can be saved"
-        => |node, _| backup::make(node).await;
+        => |node, r| backup::make(node, r.follows).await;
     set_voting(SetVotingRequest) -> SetVotingReply, needs HOLDS "voters can be chosen"
         => |node, r| nodes::set_voting(node, r).await;
     set_maintenance(SetMaintenanceRequest) -> NodePlan

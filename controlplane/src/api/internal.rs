@@ -156,7 +156,8 @@ impl Raft for Internal {
         request: Request<proto::LocalStatusRequest>,
     ) -> Result<Response<proto::LocalStatusReply>, Status> {
         self.context.check_addressee(&request)?;
-        Ok(Response::new(fan_out::local_status(&self.context)))
+        let unreached = fan_out::local_unreached(&self.context, &request.get_ref().tries).await;
+        Ok(Response::new(proto::LocalStatusReply { unreached, ..fan_out::local_status(&self.context) }))
     }
 
     async fn local_events(

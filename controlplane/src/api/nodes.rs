@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use xsan_control_core::state::command::{Command, Reply, SetMaintenance, SetVoting};
 use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{ClusterId, NodeId};
+use xsan_protocol::map::Node;
 use xsan_protocol::proto;
 use xsan_protocol::proto::change_device_request::Change;
 
@@ -14,7 +16,7 @@ use super::error::ApiError;
 use super::{Context, devices, find_node};
 use crate::observe::plans::{self, Planned};
 use crate::observe::survey::Survey;
-use crate::observe::{status, stops};
+use crate::observe::{fan_out, status, stops};
 
 /// How long to wait until another node has the vote of a node in maintenance.
 const HAND_OVER_WAIT: Duration = Duration::from_secs(8);
@@ -70,6 +72,9 @@ pub async fn plan_stop(context: &Context, node: &str) -> Result<proto::NodePlan,
     let survey = Survey::current(context).await;
     let node = find_node(&survey.state, node)?;
     let mut plan = stops::stop(&survey, node);
+    if plan.refusal.is_none() && survey.leader == node.id {
+        plan.refusal = refuse_broken_link(context, &survey, node).await.map(|refusal| (&refusal).into());
+    }
     // Only a data process that reports on its keys knows this request.
     let data = survey.answers.get(&node.id).and_then(|answer| answer.status.data.as_ref());
     let has_keys =
@@ -84,6 +89,29 @@ pub async fn plan_stop(context: &Context, node: &str) -> Result<proto::NodePlan,
         }
     }
     Ok(plan)
+}
+
+/// Any other voter may follow the leader, and then needs links that nothing has used so far.
+async fn refuse_broken_link(context: &Context, survey: &Survey, leader: &Node) -> Option<Refusal> {
+    let staying =
+        || survey.state.map().nodes.values().filter(|node| node.id != leader.id && survey.serves(node.id));
+    let ask = async |voter: &Node| {
+        let others = staying().filter(|node| node.id != voter.id).map(|node| node.id.0).collect();
+        let reason = match fan_out::unreached(context, voter, others).await {
+            Some(unreached) => {
+                format!("has no contact with {}", survey.state.node_name(NodeId(*unreached.first()?)))
+            }
+            None => "does not answer".to_owned(),
+        };
+        Some(format!("{} may lead next, but {reason}; check the control port, for TCP and UDP", voter.name))
+    };
+    let reason = join_all(staying().filter(|node| node.voter).map(ask)).await.into_iter().flatten().next()?;
+    let (object, name) = (format!("node {}", leader.name), &leader.name);
+    Some(Refusal {
+        code: Code::MaintenanceStopsIo,
+        object,
+        message: format!("node {name} is not safe to stop: {reason}"),
+    })
 }
 
 pub async fn set_voting(

@@ -154,6 +154,9 @@ pub async fn roll_back(context: &Context, name: &str, task: Option<u64>) -> Resu
     if let Some(volume) = context.handle.state().map().volumes.get(&snapshot).and_then(|one| one.snapshot_of)
     {
         super::volumes::check_not_locked(context, volume).await?;
+        if task.is_none() {
+            super::volumes::check_no_saved_guest(context, volume).await?;
+        }
     }
     context.propose_volume(in_task(task, Command::RollBack(RollBack { snapshot: snapshot.0 }))).await
 }

@@ -48,7 +48,10 @@ pub async fn begin(context: &Context, request: proto::BeginTaskRequest) -> Resul
     }
     let create = request.create.map(|create| volumes::new_volume(context, create)).transpose()?;
     let (replaces, replaces_reports) = match volume.filter(|_| kind != TaskKind::Export) {
-        Some(volume) => silent_task(context, volume).await.unwrap_or_default(),
+        Some(volume) => {
+            volumes::check_no_saved_guest(context, volume).await?;
+            silent_task(context, volume).await.unwrap_or_default()
+        }
         None => (0, 0),
     };
     let task = proto::Task {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use xsan_control_core::state::command::{Command, DeleteVolume, NewVolume, ResizeVolume};
-use xsan_control_core::state::error::StateError;
+use xsan_control_core::state::error::{Refusal, StateError};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BlockIndex, VolumeId};
@@ -20,6 +20,8 @@ use crate::observe::status::{self, Wanted};
 
 /// How long a growth waits for an erasure. Clients wait longer for their answer.
 const ERASE_WAIT: Duration = Duration::from_secs(8);
+/// How long a change waits for the list of saved guests. A libvirtd that hangs must not prevent it.
+const LIBVIRT_WAIT: Duration = Duration::from_secs(5);
 
 pub async fn create(
     context: &Context,
@@ -86,6 +88,9 @@ pub async fn resize(
         && let Some(volume) = state.map().volume_named(&name).filter(|volume| size_bytes < volume.size_bytes)
     {
         check_not_locked(context, volume.id).await?;
+        if allow_shrink && task.is_none() {
+            check_no_saved_guest(context, volume.id).await?;
+        }
     }
     let command =
         in_task(task, Command::ResizeVolume(ResizeVolume { name: name.clone(), size_bytes, allow_shrink }));
@@ -132,6 +137,26 @@ pub async fn check_not_locked(context: &Context, volume: VolumeId) -> Result<(),
         }
     }
     Ok(())
+}
+
+/// Refuses to replace data that a guest with a managed save has in its memory. Only hosts that answer can tell.
+pub async fn check_no_saved_guest(context: &Context, volume: VolumeId) -> Result<(), ApiError> {
+    let state = context.handle.state();
+    // The state refuses a volume that is held itself.
+    let found = state.map().volumes.get(&volume).filter(|_| state.valid_holds(volume).next().is_none());
+    let Some(name) = found.map(|found| found.name.clone()) else { return Ok(()) };
+    let uses = |disk: &proto::GuestDisk| disk.volume == name || disk.backing.contains(&name);
+    let guests = fan_out::guests(context, LIBVIRT_WAIT).await.guests;
+    let Some(guest) = guests.iter().find(|guest| guest.has_saved_memory && guest.disks.iter().any(uses))
+    else {
+        return Ok(());
+    };
+    let message = format!(
+        "volume {name} is a disk of guest {} at {}, whose saved memory would no longer fit it; \
+         start the guest and shut it down, or run virsh managedsave-remove",
+        guest.name, guest.node
+    );
+    Err(ApiError::Refused(Refusal { code: Code::VolumeAttached, object: format!("volume {name}"), message }))
 }
 
 pub async fn delete(context: &Context, name: String) -> Result<proto::DeleteVolumeReply, ApiError> {

@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::clients::is_connected;
+use xsan_nodekit::process;
 use xsan_protocol::health::Check;
-use xsan_protocol::proto::HostFinding;
+use xsan_protocol::proto::{HoldMode, HostFinding, VolumeClient};
 
 use super::Guests;
 use super::disks::Use;
@@ -72,7 +74,7 @@ impl Guests {
         self.findings.lock().values().cloned().collect()
     }
 
-    /// Reports disks of running guests that do not come back.
+    /// Reports disks of running guests that do not come back, or lack a protection.
     pub(super) async fn check_disks(self) {
         let mut lasting = Lasting::default();
         loop {
@@ -83,6 +85,7 @@ impl Guests {
                 for guest in report.host.guests.iter().filter(|guest| guest.state == State::Running) {
                     let uses = paths.uses(state.map(), guest);
                     problems.extend(uses.iter().filter_map(|one| self.problem(&state, guest, one)));
+                    problems.extend(uses.iter().filter_map(|one| self.weakness(&state, guest, one)));
                 }
             }
             lasting.update(&self.findings, problems, RECONNECT_MAX);
@@ -120,5 +123,32 @@ impl Guests {
         let message =
             format!("its disk {} is cut off from volume {}: {reason}", one.disk.target, one.volume.name);
         Some((Check::DiskDisconnected, format!("guest {}", guest.name), message))
+    }
+
+    fn weakness(&self, state: &ClusterState, guest: &Guest, one: &Use<'_>) -> Option<Problem> {
+        let (id, node, disk) = (one.volume.id, self.handle.node().0, one.disk);
+        let hold = state.valid_holds(id).find(|hold| (hold.node, &hold.uuid) == (node, &guest.uuid))?;
+        let is_other = |client: &&VolumeClient| {
+            (client.node, hold.mode()) == (node, HoldMode::Exclusive)
+                && is_connected(one.volume, client)
+                && ![0, hold.pid].contains(&client.pid)
+                && process::run_of(client.pid).is_ok_and(|run| run == Some(client.run))
+        };
+        let reason = match (one.source, state.clients(id).iter().find(is_other)) {
+            (_, Some(other)) => format!("process {} has opened its volume before the guest", other.pid),
+            _ if hold.mode() < one.mode && owner_of(one, hold.pid).is_none() => {
+                format!("its export name lacks ~{}, so other writers are not kept out", guest.name)
+            }
+            (Source::VhostUser(_), _) if !disk.reconnects => "it lacks reconnect".to_owned(),
+            (Source::NbdSocket { .. } | Source::NbdHost { .. }, _) if !disk.pauses && !disk.reconnects => {
+                "it lacks error_policy='stop'".to_owned()
+            }
+            _ => return None,
+        };
+        Some((
+            Check::DiskUnprotected,
+            format!("guest {}", guest.name),
+            format!("disk {}: {reason}", disk.target),
+        ))
     }
 }

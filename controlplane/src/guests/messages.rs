@@ -97,6 +97,9 @@ pub struct Guest {
     /// libvirt's number of this start; 0 while the guest is shut off.
     pub id: u32,
     pub state: State,
+    /// Whether libvirt continues it from a managed save at its next start.
+    #[serde(default)]
+    pub has_saved_memory: bool,
     pub disks: Vec<Disk>,
 }
 
@@ -139,6 +142,9 @@ pub struct Disk {
     pub is_shareable: bool,
     /// Whether the guest pauses instead of getting an I/O error.
     pub pauses: bool,
+    /// Whether QEMU connects again by itself, while requests wait.
+    #[serde(default)]
+    pub reconnects: bool,
     pub source: Source,
     /// The images below `source`, the nearest first.
     pub backing: Vec<Source>,

@@ -2,6 +2,7 @@
 
 use futures::future::join_all;
 use std::sync::Arc;
+use std::time::Duration;
 use xsan_control_core::placement::space::Shortage;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::timing::{FLUSH_WAIT, GATHER_WAIT};
@@ -40,6 +41,8 @@ pub fn local_status(context: &Context) -> proto::LocalStatusReply {
         unix_ms: unix_ms(),
         scrub_bytes_per_second: context.link.scrub_rate(),
         feature_level: context.link.feature_level().to_message(),
+        unreached: Vec::new(),
+        state_saved: context.last_backup.get(),
         awaits_all_nodes: context.handle.awaits_all_nodes(),
         directories: context.directories.space(),
         findings: [
@@ -121,7 +124,28 @@ pub async fn status(context: &Context, node: &Node) -> Option<proto::LocalStatus
         return Some(local_status(context));
     }
     let mut client = client(&context.channels, node)?;
-    answer_in_time(client.local_status(addressed_to(node, proto::LocalStatusRequest {}))).await
+    answer_in_time(client.local_status(addressed_to(node, proto::LocalStatusRequest::default()))).await
+}
+
+/// Returns those of these nodes that this one could not lead: they do not answer it, or their heartbeats do not arrive.
+pub async fn local_unreached(context: &Context, nodes: &[u32]) -> Vec<u32> {
+    let state = context.handle.state();
+    let try_one = async |node: &Node| {
+        let answers =
+            tokio::time::timeout(GATHER_WAIT, status(context, node)).await.is_ok_and(|reply| reply.is_some());
+        (!answers || !context.leader.hears(crate::clock::now(), node.id)).then_some(node.id.0)
+    };
+    let tried = state.map().nodes.values().filter(|node| nodes.contains(&node.id.0));
+    join_all(tried.map(try_one)).await.into_iter().flatten().collect()
+}
+
+/// Returns those of these nodes that `voter` could not lead. `None`: it does not answer.
+pub async fn unreached(context: &Context, voter: &Node, tries: Vec<u32>) -> Option<Vec<u32>> {
+    if voter.id == context.handle.node() {
+        return Some(local_unreached(context, &tries).await);
+    }
+    let request = addressed_to(voter, proto::LocalStatusRequest { tries });
+    Some(answer_in_time(client(&context.channels, voter)?.local_status(request)).await?.unreached)
 }
 
 /// Returns the events of all present nodes, sorted by time. Each event has the time of its node's clock.
@@ -227,17 +251,18 @@ pub async fn local_guests(context: &Context) -> proto::ListGuestsReply {
         node: node.clone(),
         state: guest.state.name().to_owned(),
         disks: paths.describe(state.map(), guest),
+        has_saved_memory: guest.has_saved_memory,
     });
     let guests = guests.filter(|guest| !guest.disks.is_empty()).collect();
     proto::ListGuestsReply { guests, silent: Vec::new() }
 }
 
-/// Returns the guests of all hosts.
-pub async fn guests(context: &Context) -> proto::ListGuestsReply {
+/// Returns the guests of all hosts. `wait`: how long the libvirtd of this host may take.
+pub async fn guests(context: &Context, wait: Duration) -> proto::ListGuestsReply {
     let state = context.handle.state();
     let ask = async |node: &Node| {
         if node.id == context.handle.node() {
-            return Some(local_guests(context).await);
+            return tokio::time::timeout(wait, local_guests(context)).await.ok();
         }
         let mut client = client(&context.channels, node)?;
         answer_in_time(client.local_guests(addressed_to(node, proto::ListGuestsRequest {}))).await

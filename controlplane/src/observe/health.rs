@@ -24,6 +24,8 @@ const SPACE_WARNING_BYTES: u64 = 512 << 20;
 const SPACE_ERROR_BYTES: u64 = 64 << 20;
 /// All users need new credentials before the authority expires, and guests need a restart for them.
 const AUTHORITY_WARNING_DAYS: u64 = 365;
+/// `cluster backup --follow` saves at least every 5 minutes.
+const BACKUP_PAUSE_MS_MAX: u64 = 15 * 60_000;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The names of node states in a node's status.
 const UP: &str = "up";
@@ -44,6 +46,7 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
     check_scrubs(survey, &mut found);
     check_writers(survey, &mut found);
     check_lost_writes(survey, &mut found);
+    check_state_backup(survey, &mut found);
     super::labels::check(&survey.state, |check, object, message| found.add(check, object, message));
     check_tasks(survey, &mut found);
     for node in &status.nodes {
@@ -266,7 +269,9 @@ fn check_losses(survey: &Survey, found: &mut Findings) {
             _ if loss.is_empty() => continue,
             (0, _) if is_internal(&volume.name) => "it has data that nothing can repair".to_owned(),
             (0, _) => "it, its snapshots or its clones have data that nothing can repair".to_owned(),
-            (groups, true) => format!("all replicas of {groups} of its groups were given up or damaged"),
+            (groups, true) => format!(
+                "all replicas of {groups} of its groups were given up or damaged, or were moving in a restored state"
+            ),
             (groups, false) => {
                 format!("{groups} of its groups were given up before feature level 6, and read as zeroes")
             }
@@ -277,7 +282,12 @@ fn check_losses(survey: &Survey, found: &mut Findings) {
         };
         let has_code = map.pools_with_data(volume).any(|(pool, _)| pool.code.is_some());
         let check = if has_code { Check::ColdDataLost } else { Check::DataLost };
-        found.add(check, describe_volume(&volume.name), format!("{what}; {next}"));
+        let scrub = if loss.lost_groups.is_empty() {
+            "; once they are overwritten, a deep scrub ends this finding"
+        } else {
+            ""
+        };
+        found.add(check, describe_volume(&volume.name), format!("{what}; {next}{scrub}"));
     }
 }
 
@@ -321,6 +331,15 @@ fn check_devices(survey: &Survey, found: &mut Findings) {
 /// Reports volumes that clients on several nodes write to, unless they are meant for that.
 fn check_writers(survey: &Survey, found: &mut Findings) {
     let map = survey.state.map();
+    let files =
+        map.volumes.values().filter(|volume| volume.name.contains('/') && volume.snapshot_of.is_none());
+    for file in files.filter(|file| file.access == Access::Exclusive && !is_internal(&file.name)) {
+        found.add(
+            Check::PoolFileExclusive,
+            format!("volume {}", file.name),
+            "its access is exclusive".to_owned(),
+        );
+    }
     for volume in map.volumes.values().filter(|volume| volume.access == Access::Any) {
         let writes = |node: &&NodeId| {
             let data = survey.answers.get(node).and_then(|answer| answer.status.data.as_ref());
@@ -345,6 +364,20 @@ fn check_lost_writes(survey: &Survey, found: &mut Findings) {
                 format!("a client of {} may have lost unflushed writes, and its flushes fail", node.name);
             found.add(Check::WritesLost, format!("volume {}", volume.name), message);
         }
+    }
+}
+
+fn check_state_backup(survey: &Survey, found: &mut Findings) {
+    let saves = survey.answers.values().filter_map(|answer| answer.status.state_saved);
+    let last = saves.max_by_key(|saved| saved.unix_ms).filter(|saved| saved.follows);
+    let pause_ms = last.map_or(0, |last| survey.unix_ms.saturating_sub(last.unix_ms));
+    if pause_ms > BACKUP_PAUSE_MS_MAX {
+        let object = format!("cluster {}", survey.state.map().cluster_id);
+        found.add(
+            Check::StateBackupStopped,
+            object,
+            format!("its state was last saved {} minutes ago", pause_ms / 60_000),
+        );
     }
 }
 
@@ -469,6 +502,9 @@ fn check_node(survey: &Survey, status: &proto::NodeStatus, found: &mut Findings)
         }
     }
     check_directories(&answer.status.directories, object, found);
+    for data in answer.status.data.iter().filter(|data| !data.directory_problem.is_empty()) {
+        found.add(Check::DataDirFailing, object(), data.directory_problem.clone());
+    }
     for slow in answer.status.data.iter().flat_map(|data| &data.slow_members) {
         let nodes = &survey.state.map().nodes;
         let slow_node =

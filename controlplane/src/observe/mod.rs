@@ -38,6 +38,7 @@ use crate::controller::Leader;
 use crate::data_process::Link;
 use crate::directories::Directories;
 use crate::guests::Guests;
+use crate::last_backup::LastBackup;
 use crate::meta_process::Meta;
 use crate::problems::Problems;
 use crate::raft::channels::Channels;
@@ -60,6 +61,7 @@ pub struct Context {
     pub progress: tasks::Progress,
     pub history: history::History,
     pub problems: Problems,
+    pub last_backup: LastBackup,
     /// The address of the web page once it is served, and whether that has the operator's certificate.
     pub page: Arc<OnceLock<(std::net::SocketAddr, bool)>>,
     pub log_file: Option<PathBuf>,

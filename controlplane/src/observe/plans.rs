@@ -28,6 +28,8 @@ const RATE_ASSUMED: u64 = 100 << 20;
 const FILL_PERCENT_MAX: u64 = 90;
 /// Limit of blocks that are checked to find the groups of a volume. This many blocks use every group.
 pub const BLOCKS_CHECKED_MAX: u64 = 65_536;
+/// Most volumes that a message names.
+const NAMES_MAX: usize = 20;
 
 /// A change of a node, with its effects.
 #[derive(Clone, Debug)]
@@ -68,6 +70,14 @@ fn add_losses(plan: &mut proto::NodePlan, survey: &Survey, node: NodeId, mut los
     plan.cold_groups_lost = count(cold.len());
     let has_code = |group: &&GroupId| survey.state.map().pools[&group.pool()].code.is_some();
     plan.coded_groups_lost = count(lost.iter().filter(has_code).count());
+    let has_older_copy = |group: &&GroupId| {
+        let group = &survey.state.map().groups[*group];
+        group
+            .learners()
+            .chain(group.newcomers())
+            .any(|other| other.node != node && survey.serves_member(other))
+    };
+    plan.groups_with_older_copy = count(lost.iter().filter(has_older_copy).count());
     lost.extend(cold);
     plan.groups_lost = lost.iter().map(|group| group.0).collect();
     plan.volumes_lost = volumes_of(&survey.state, &lost);
@@ -361,13 +371,23 @@ pub fn volumes_of(state: &xsan_control_core::state::ClusterState, groups: &[Grou
     let groups: BTreeSet<&GroupId> = groups.iter().collect();
     let pools: BTreeSet<PoolId> = groups.iter().map(|group| group.pool()).collect();
     // Checking a volume without such a block is slow, so volumes of other pools are excluded first.
-    let concerned = map.volumes.values().filter(|volume| pools.contains(&volume.pool)).filter(|volume| {
-        let Some(pool) = map.pools.get(&volume.pool) else { return false };
+    let concerned = map.volumes.values().filter(|volume| {
         let blocks = volume.size_bytes.div_ceil(BLOCK_SIZE as u64).min(BLOCKS_CHECKED_MAX);
         let index = |block: u64| BlockIndex(u32::try_from(block).expect("the limit is below 2^32"));
-        (0..blocks).any(|block| groups.contains(&pool.group_of(volume.lineage, index(block))))
+        let mut own = map.pools_with_data(volume).filter(|(pool, _)| pools.contains(&pool.id));
+        own.any(|(pool, lineage)| {
+            (0..blocks).any(|block| groups.contains(&pool.group_of(lineage, index(block))))
+        })
     });
     concerned.map(|volume| volume_label(&volume.name)).collect()
+}
+
+/// Lists the first names, and counts the others.
+pub fn shortened(mut names: Vec<String>) -> String {
+    let more = names.len().saturating_sub(NAMES_MAX);
+    names.truncate(NAMES_MAX);
+    names.extend((more > 0).then(|| format!("and {more} more")));
+    names.join(", ")
 }
 
 /// Refuses to declare a node lost while it serves.

@@ -1,9 +1,9 @@
-//! The findings about room that only the data processes see: stopped copies, stopped cooling, and scarce slots.
+//! The findings about room that only the data processes see: refused writes, stopped copies and cooling, and scarce slots.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_protocol::health::{Check, fill_check};
-use xsan_protocol::ids::Lineage;
+use xsan_protocol::ids::{Lineage, VolumeId};
 use xsan_protocol::objects::describe_volume;
 
 use super::survey::Survey;
@@ -41,6 +41,17 @@ pub fn findings(survey: &Survey) -> Vec<(Check, String, String)> {
                 add(check, format!("has used {} % of its slots for blocks", space.slots_percent));
             }
         }
+    }
+    let mut refused = BTreeMap::new();
+    let reports = survey.answers.values().filter_map(|answer| answer.status.data.as_ref());
+    for (volume, seconds) in reports.flat_map(|data| &data.refused_seconds_ago) {
+        let least = refused.entry(VolumeId(*volume)).or_insert(*seconds);
+        *least = (*least).min(*seconds);
+    }
+    for (volume, seconds) in refused {
+        let Some(volume) = survey.state.map().volumes.get(&volume) else { continue };
+        let message = format!("a write failed for lack of space {seconds} s ago");
+        found.push((Check::WritesRefused, describe_volume(&volume.name), message));
     }
     for lineage in merges {
         let Some(volume) = survey.state.volumes_of(lineage).find(|one| one.snapshot_of.is_none()) else {

@@ -214,6 +214,7 @@ fn volume(state: &ClusterState, volume: &Volume, of_volume: VolumeState) -> prot
         saved_bytes: None,
         has_lost_data: false,
         footprint: None,
+        accepted_losses: state.accepted_losses(volume.id),
         was_recovered: state.is_recovered(),
     }
 }

@@ -7,17 +7,17 @@ use std::collections::BTreeSet;
 use xsan_control_core::state::command::{Command, SetMaintenance};
 use xsan_control_core::state::error::{Refusal, StateError};
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::NodeId;
+use xsan_protocol::ids::{GroupId, NodeId};
 use xsan_protocol::map::{Member, Node};
 use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto;
 
 use super::keepers::Keepers;
-use super::plans::{Planned, cold_in_doubt, count, plan};
+use super::plans::{Planned, cold_in_doubt, count, plan, shortened, volumes_of};
 use super::survey::{Survey, is_at_risk};
 
-/// Returns a plan with the groups that would stop without the node, or lack a complete replica.
-fn effects(survey: &Survey, node: &Node) -> proto::NodePlan {
+/// Returns the groups that would stop without the node, or lack a complete replica.
+fn stopped_groups(survey: &Survey, node: &Node) -> Vec<GroupId> {
     let (state, id) = (&survey.state, node.id);
     let stays = |other| {
         other != id
@@ -41,6 +41,11 @@ fn effects(survey: &Survey, node: &Node) -> proto::NodePlan {
             stopped.insert(group.id);
         }
     }
+    stopped.into_iter().collect()
+}
+
+fn effects(survey: &Survey, node: &Node, stopped: &[GroupId]) -> proto::NodePlan {
+    let (state, id) = (&survey.state, node.id);
     let open = state.map().volumes.values().filter(|volume| {
         let is_held = || state.valid_holds(volume.id).any(|hold| hold.node == id.0);
         !is_internal(&volume.name) && (volume.attached_nodes.contains(&id) || is_held())
@@ -55,7 +60,11 @@ fn effects(survey: &Survey, node: &Node) -> proto::NodePlan {
 
 /// Plans a stop without a maintenance. The plan has a refusal unless the cluster surely goes on.
 pub fn stop(survey: &Survey, node: &Node) -> proto::NodePlan {
-    let (plan, name) = (effects(survey, node), &node.name);
+    let (map, mut stopped) = (survey.state.map(), stopped_groups(survey, node));
+    let pools = map.volumes.values().flat_map(|volume| map.pools_with_data(volume));
+    let used = BTreeSet::from_iter(pools.map(|(pool, _)| pool.id));
+    stopped.retain(|group| used.contains(&group.pool()));
+    let (plan, name) = (effects(survey, node, &stopped), &node.name);
     let (code, reason) = if survey.health.is_empty() {
         (Code::NoQuorum, "the cluster has no leader".to_owned())
     } else if let Some((other, doubt)) = survey.doubts().find(|(other, _)| *other != node.id) {
@@ -66,9 +75,11 @@ pub fn stop(survey: &Survey, node: &Node) -> proto::NodePlan {
     } else if survey.lags() {
         (Code::MaintenanceStopsIo, "the node that answers has an old map".to_owned())
     } else if plan.groups_stopped > 0 {
+        let volumes = shortened(volumes_of(&survey.state, &stopped));
+        let of = if volumes.is_empty() { volumes } else { format!(", with parts of {volumes},") };
         (
             Code::MaintenanceStopsIo,
-            format!("{} groups have too few complete copies without it", plan.groups_stopped),
+            format!("{} groups{of} have too few complete copies without it", plan.groups_stopped),
         )
     } else if !has_majority(survey, node, false) {
         let remedy = "xsan-cli node maintenance hands its vote over, if another node can take it";
@@ -86,7 +97,11 @@ pub fn stop(survey: &Survey, node: &Node) -> proto::NodePlan {
 /// Plans the start or the end of a node's maintenance.
 pub fn maintenance(survey: &Survey, node: &Node, request: &proto::SetMaintenanceRequest) -> Planned {
     let serves = survey.serves(node.id);
-    let plan = if request.on && serves { effects(survey, node) } else { plan(survey, node) };
+    let plan = if request.on && serves {
+        effects(survey, node, &stopped_groups(survey, node))
+    } else {
+        plan(survey, node)
+    };
     // A node that is down already serves nothing, so its maintenance stops no group.
     let force = request.force || !serves;
     let refusal = (plan.groups_stopped > 0 && !force).then(|| {

@@ -68,6 +68,11 @@ pub(super) fn failed(error: impl Into<redb::Error>) -> io::Error {
 }
 
 impl LogStore {
+    /// A time that each of the last flushes has taken. `None`: there were too few lately.
+    pub fn usual_flush(&self) -> Option<std::time::Duration> {
+        self.writer.usual_flush()
+    }
+
     /// Opens the database, or creates it.
     ///
     /// # Errors

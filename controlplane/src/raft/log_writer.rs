@@ -26,7 +26,7 @@
 //! - A vote is written before it is answered.
 //! - A candidate waits for votes for a quarter of the election timeout: 250 ms by default.
 //! - If the disks of a majority take longer to write a vote, no leader is elected until they recover.
-//! - Slow disks need a longer `network.election_timeout`, or a faster disk for `data_dir`.
+//! - Slow disks need a longer `network.election_timeout`, or a faster disk for `data_dir`. `health` reports them.
 //!
 //! Rejected
 //! - Longer leases: every fail-over would take longer.
@@ -38,6 +38,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
 
 use openraft::storage::IOFlushed;
 use redb::{Database, Durability};
@@ -48,6 +49,9 @@ use super::{Entry, LogId, TypeConfig};
 /// Enough for thousands of group changes.
 /// The rest of the process uses less memory than this.
 const WAITING_BYTES_MAX: usize = 16 << 20;
+/// A disk counts as slow only if this many flushes in a row were, all within `FLUSH_AGE_MAX`.
+const FLUSHES_TIMED: usize = 5;
+const FLUSH_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// A job with a transaction of its own.
 /// It receives the database, or the error of the earlier write that stopped the log.
@@ -88,9 +92,19 @@ struct Shared {
     tail: Mutex<Tail>,
     /// Total size of the queued records.
     waiting_bytes: AtomicUsize,
+    /// The start and the duration of the last flushes.
+    flushes: Mutex<VecDeque<(Instant, Duration)>>,
 }
 
 impl Shared {
+    fn timed<T>(&self, flush: impl FnOnce() -> T) -> T {
+        let (started, result) = (Instant::now(), flush());
+        let mut flushes = self.flushes.lock().unwrap_or_else(PoisonError::into_inner);
+        flushes.push_front((started, started.elapsed()));
+        flushes.truncate(FLUSHES_TIMED);
+        result
+    }
+
     fn tail(&self) -> MutexGuard<'_, Tail> {
         self.tail.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -188,6 +202,13 @@ impl LogWriter {
         })
     }
 
+    /// The shortest of the last flushes. `None`: there were too few lately.
+    pub fn usual_flush(&self) -> Option<Duration> {
+        let flushes = self.shared.flushes.lock().unwrap_or_else(PoisonError::into_inner);
+        flushes.get(FLUSHES_TIMED - 1).filter(|(started, _)| started.elapsed() < FLUSH_AGE_MAX)?;
+        flushes.iter().map(|(_, time)| *time).min()
+    }
+
     /// The end of the log that the database may lack.
     /// Readers look here first: an entry that is missing here is in the database.
     pub fn tail(&self) -> MutexGuard<'_, Tail> {
@@ -273,7 +294,7 @@ impl WriterThread<'_> {
             }
             self.write(batch);
             if let Some(transaction) = transaction {
-                transaction(self.usable().map(|()| self.database));
+                self.shared.timed(|| transaction(self.usable().map(|()| self.database)));
             }
         }
     }
@@ -289,7 +310,8 @@ impl WriterThread<'_> {
         if batch.flushed.is_empty() && batch.committed.is_none() && batch.purged.is_none() {
             return;
         }
-        if let Err(error) = self.usable().and_then(|()| batch.commit(self.database)) {
+        let commit = || self.usable().and_then(|()| batch.commit(self.database));
+        if let Err(error) = if batch.records.is_empty() { commit() } else { self.shared.timed(commit) } {
             self.failure = Some((error.kind(), error.to_string()));
         } else if let Some((last, _)) = batch.records.last() {
             self.shared.drop_until(*last);

@@ -19,13 +19,15 @@ use xsan_control_core::state::ClusterState;
 use xsan_nodekit::config::NodeConfig;
 use xsan_nodekit::output;
 use xsan_protocol::backup::INVENTORY_FILE;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::NodeId;
+use xsan_protocol::objects::volume_label;
 use xsan_protocol::proto::{Inventory, StateBackup};
 use xsan_trust::{Directory, Key};
 
-use super::{RecoveryError, confirm, names, shortened};
+use super::{RecoveryError, confirm, names};
 use crate::node::{NodeError, Settings};
-use crate::observe::plans::volumes_of;
+use crate::observe::plans::{shortened, volumes_of};
 use crate::raft::encoding::check_level;
 use crate::raft::log_store::LogStore;
 use crate::raft::offline;
@@ -119,6 +121,15 @@ fn describe(backup: &StateBackup, state: &ClusterState, nodes: &BTreeSet<NodeId>
         "Users and keys that were deleted after it work again, and later buckets, users and keys are missing.".to_owned(),
         "If a node has joined after the backup, the data that has moved to it is missing, and may read as zeroes.".to_owned(),
     ];
+    if state.feature_level() >= FeatureLevel::GUARDS {
+        let volumes = state.map().volumes.values().filter(|volume| volume.snapshot_of.is_none());
+        let lost = volumes.filter(|volume| volume.has_lost_blocks).map(|volume| volume_label(&volume.name));
+        let lost = shortened(lost.collect());
+        lines.extend((!lost.is_empty()).then(|| {
+            format!("These had lost data, or their data was moving, and fail until you accept that: {lost}.")
+        }));
+        return lines.join("\n");
+    }
     let copied = state.map().groups.values().filter(|group| group.learners().next().is_some());
     let copied = volumes_of(state, &Vec::from_iter(copied.map(|group| group.id)));
     if !copied.is_empty() {

@@ -80,6 +80,7 @@ impl IntoResponse for Failure {
 pub struct Caller {
     pub context: Context,
     pub peer: Peer,
+    pub ticket_end_unix_ms: Option<u64>,
 }
 
 impl FromRequestParts<Context> for Caller {
@@ -89,20 +90,22 @@ impl FromRequestParts<Context> for Caller {
         let connection = parts.extensions.get::<Connection>().expect("`serve_one` adds it");
         let (mut peer, trust) = (connection.peer.clone(), &context.security.trust);
         let given = parts.headers.get(header::AUTHORIZATION).filter(|_| trust.view().roster.is_secure());
+        let mut ticket_end_unix_ms = None;
         if let Some(given) = given {
             let refused = |why| Failure::new(Code::CredentialsNeeded, why);
             if !connection.is_tls {
                 return Err(refused("a ticket needs HTTPS"));
             }
             let text = given.as_bytes().strip_prefix(b"Bearer ").unwrap_or_default();
-            peer.proof = ticket::check(text.trim_ascii(), SystemTime::now())
+            let (proof, end) = ticket::check(text.trim_ascii(), SystemTime::now())
                 .ok_or_else(|| refused("the ticket has expired, or is damaged"))?;
+            (peer.proof, ticket_end_unix_ms) = (proof, Some(end));
             // Each request is checked against the roster again.
             if peer.is_known(&trust.view().roster) {
                 (connection.keep)();
             }
         }
-        Ok(Self { context: context.clone(), peer })
+        Ok(Self { context: context.clone(), peer, ticket_end_unix_ms })
     }
 }
 

@@ -29,6 +29,8 @@ use crate::raft::peer::answer_in_time;
 use families::Families;
 
 const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+/// The last line of an answer.
+const END: &str = "# EOF\n";
 /// Volumes of a node that get series, and likewise buckets. Those with the most operations are chosen.
 const NAMES_MAX: usize = 200;
 /// An answer is used for this long, so that many scrapers cost no more than one.
@@ -52,7 +54,19 @@ pub async fn scrape(
             text
         }
     };
+    // Each scraper has its own ticket, so that series is not in the cache.
+    let (mut own, help) = (Families::default(), "The end of the ticket of this scrape, in Unix time");
+    if let Some(end) = caller.ticket_end_unix_ms {
+        own.gauge("ticket_end_timestamp_seconds", help, &[], end / 1000);
+    }
+    let text = text.strip_suffix(END).unwrap_or(&text).to_owned() + &own.encode(labels(&caller.context));
     Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], text))
+}
+
+/// The labels of all series.
+fn labels(context: &Context) -> [(&'static str, String); 2] {
+    let state = context.handle.state();
+    [("cluster", state.map().cluster_id.clone()), ("node", state.node_name(context.handle.node()))]
 }
 
 async fn collect(context: &Context) -> String {
@@ -86,7 +100,7 @@ async fn collect(context: &Context) -> String {
     if let Some(cluster) = &cluster {
         whole_cluster(&mut all, cluster);
     }
-    all.encode([("cluster", state.map().cluster_id.clone()), ("node", state.node_name(own))])
+    all.encode(labels(context))
 }
 
 /// Asks this node's xsan-meta, if it runs.

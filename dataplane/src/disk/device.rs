@@ -186,7 +186,7 @@ impl FileDevice {
             write_cache::check_not_stacked(&self.file)
                 .and_then(|()| if self.is_file { self.write_unwritten() } else { Ok(()) })
                 .map_err(|source| DeviceError::NeedsFlushes { path: self.path.clone(), source })?;
-            self.write_cache.get_or_init(|| WriteCache::Declared);
+            self.write_cache.get_or_init(|| WriteCache::Declared(self.is_file.then(|| self.path.clone())));
         }
         Ok(())
     }

@@ -24,28 +24,50 @@ pub enum WriteCache {
     Volatile,
     /// The kernel reports "write through" in this file. The report can change while the device is in use.
     Reported(PathBuf),
-    /// Only the operator says that there is none.
-    Declared,
+    /// The kernel reports that too, but only because the operator has written it there.
+    Overridden(PathBuf),
+    /// Only the operator says that there is none. A file has its path.
+    Declared(Option<PathBuf>),
 }
 
 impl WriteCache {
     /// The kernel's report about a block device.
     pub(super) fn of_block_device(device: &File) -> Self {
         let Ok(number) = device.metadata().map(|metadata| metadata.rdev()) else { return Self::Volatile };
-        let report = xsan_nodekit::host::disk_directory(number).join("queue/write_cache");
-        if says_write_through(&report).is_ok_and(|is_so| is_so) {
-            Self::Reported(report)
-        } else {
+        Self::of_queue(&xsan_nodekit::host::disk_directory(number).join("queue"))
+    }
+
+    fn of_queue(queue: &Path) -> Self {
+        let report = queue.join("write_cache");
+        if !says_write_through(&report).is_ok_and(|is_so| is_so) {
             Self::Volatile
+        } else if std::fs::read_to_string(queue.join("fua")).is_ok_and(|fua| fua.trim() == "1") {
+            // Drivers offer FUA only for a device with a cache.
+            Self::Overridden(report)
+        } else {
+            Self::Reported(report)
         }
     }
 
-    /// Whether the kernel no longer reports what it did when the device was opened.
+    /// Whether the device needs flushes now, although it did not when it was opened.
     pub fn has_appeared(&self) -> bool {
-        let Self::Reported(path) = self else { return false };
-        // The next check may find a free descriptor.
-        says_write_through(path).is_ok_and(|is_so| !is_so)
+        // After an error, the next check may find a free descriptor.
+        match self {
+            Self::Reported(report) | Self::Overridden(report) => {
+                says_write_through(report).is_ok_and(|is_so| !is_so)
+            }
+            Self::Declared(Some(file)) => is_cloned(file).unwrap_or(false),
+            Self::Declared(None) | Self::Volatile => false,
+        }
     }
+}
+
+/// Whether the file shares its first page, as after `cp --reflink`. Writes then change the file system's records.
+///
+/// A running store hardly ever writes that page, so it stays shared.
+fn is_cloned(file: &Path) -> io::Result<bool> {
+    let first = extents(&File::open(file)?, 0..1, 0)?;
+    Ok(first.iter().any(|extent| extent.flags & EXTENT_SHARED != 0))
 }
 
 fn sysfs_directory(device_number: u64) -> PathBuf {
@@ -121,7 +143,7 @@ pub(super) fn unwritten_ranges(file: &File, bytes: u64) -> io::Result<Vec<Range<
     }
     let (mut ranges, mut written_end, mut start) = (Vec::new(), 0, 0);
     while start < bytes {
-        let extents = extents(file, start..bytes)?;
+        let extents = extents(file, start..bytes, FIEMAP_FLAG_SYNC)?;
         for extent in &extents {
             if extent.flags & EXTENT_SHARED != 0 {
                 return Err(io::Error::other("it shares space with another file"));
@@ -140,11 +162,11 @@ pub(super) fn unwritten_ranges(file: &File, bytes: u64) -> io::Result<Vec<Range<
 }
 
 /// Returns the first extents of a file in `range`.
-fn extents(file: &File, range: Range<u64>) -> io::Result<Vec<Extent>> {
+fn extents(file: &File, range: Range<u64>, flags: u32) -> io::Result<Vec<Extent>> {
     let mut map = ExtentMap {
         start: range.start,
         length: range.end - range.start,
-        flags: FIEMAP_FLAG_SYNC,
+        flags,
         found: 0,
         capacity: EXTENTS_AT_ONCE as u32,
         reserved: 0,
@@ -155,4 +177,28 @@ fn extents(file: &File, range: Range<u64>) -> io::Result<Vec<Extent>> {
         return Err(io::Error::last_os_error());
     }
     Ok(map.extents[..map.found as usize].to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn write_through_beside_fua_is_only_the_word_of_the_operator() {
+        let queue = tempfile::tempdir().expect("a directory");
+        let report = queue.path().join("write_cache");
+        let of = |cache: &str, fua: &str| {
+            std::fs::write(&report, cache)
+                .and_then(|()| std::fs::write(queue.path().join("fua"), fua))
+                .expect("writable");
+            WriteCache::of_queue(queue.path())
+        };
+        assert_eq!(of("write through\n", "0\n"), WriteCache::Reported(report.clone()));
+        let overridden = of("write through\n", "1\n");
+        assert_eq!(
+            (&overridden, overridden.has_appeared()),
+            (&WriteCache::Overridden(report.clone()), false)
+        );
+        assert_eq!((of("write back\n", "1\n"), overridden.has_appeared()), (WriteCache::Volatile, true));
+    }
 }

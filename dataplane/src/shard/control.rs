@@ -515,6 +515,12 @@ fn add_status(all: &mut proto::DataStatus, one: proto::DataStatus) {
     all.scrubs_ended.extend(one.scrubs_ended);
     all.written_volumes.extend(one.written_volumes);
     all.failing_volumes.extend(one.failing_volumes);
+    for (volume, seconds) in one.refused_seconds_ago {
+        let least = all.refused_seconds_ago.entry(volume).or_insert(seconds);
+        *least = seconds.min(*least);
+    }
+    // All shards share the records.
+    all.directory_problem = one.directory_problem;
     all.vhost_volumes.extend(one.vhost_volumes);
     all.plain_clients.extend(one.plain_clients);
     all.no_io_uring = one.no_io_uring;

@@ -16,7 +16,8 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use xsan_nodekit::config;
 use xsan_protocol::ids::{Incarnation, StoreId};
@@ -35,12 +36,26 @@ const EARLIER: Incarnation = Incarnation(0);
 pub struct Failures {
     directory: PathBuf,
     incarnation: Incarnation,
+    /// The first record that could not be written. Clones share it.
+    problem: Arc<Mutex<Option<String>>>,
 }
 
 impl Failures {
     /// The records in `directory`, seen from the present `incarnation` of the data process.
     pub fn new(directory: PathBuf, incarnation: Incarnation) -> Self {
-        Self { directory, incarnation }
+        Self { directory, incarnation, problem: Arc::default() }
+    }
+
+    /// Describes a record that is missing, so that the next incarnation may trust a store too much.
+    pub fn problem(&self) -> Option<String> {
+        self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn write(&self, file: &Path, content: &[u8]) -> io::Result<()> {
+        config::replace(file, content).inspect_err(|error| {
+            let mut problem = self.problem.lock().unwrap_or_else(PoisonError::into_inner);
+            problem.get_or_insert_with(|| format!("{} cannot be written: {error}", file.display()));
+        })
     }
 
     /// Records that the store failed in this incarnation. The record is on stable media when it returns.
@@ -54,7 +69,7 @@ impl Failures {
         self.record_for(store, EARLIER)
     }
 
-    /// Like `record_earlier`. An error is only logged.
+    /// Like `record_earlier`. An error is logged, and `problem` reports it.
     pub fn record_doubt(&self, store: StoreId) {
         if let Err(error) = self.record_earlier(store) {
             tracing::error!(%store, %error, "cannot record in the data directory that the store may lack writes");
@@ -62,7 +77,7 @@ impl Failures {
     }
 
     fn record_for(&self, store: StoreId, incarnation: Incarnation) -> io::Result<()> {
-        config::replace(&self.directory.join(format!("{PREFIX}{store}-{}", incarnation.0)), b"")
+        self.write(&self.directory.join(format!("{PREFIX}{store}-{}", incarnation.0)), b"")
     }
 
     /// The store's progress when it was last recorded, or `None` if it never was.
@@ -83,7 +98,7 @@ impl Failures {
     /// Records the store's progress. The record is on stable media when it returns.
     pub fn record_mark(&self, store: StoreId, mark: StoreMark) -> io::Result<()> {
         let text = format!("{} {}\n", mark.session, mark.checkpoint);
-        config::replace(&self.mark_file(store), text.as_bytes())
+        self.write(&self.mark_file(store), text.as_bytes())
     }
 
     /// Records that this incarnation has flushed all stores, and acknowledges nothing more.
@@ -163,5 +178,14 @@ mod tests {
         assert_eq!(stores(&incarnation(3)), [0xef], "the registration reports it");
         third.forget_earlier(&[StoreId(0xef)].into()).unwrap();
         assert!(stores(&incarnation(4)).is_empty());
+    }
+
+    #[test]
+    fn a_record_that_cannot_be_written_is_reported_by_all_shards() {
+        let failures = Failures::new("/no/such/directory".into(), Incarnation(1));
+        assert_eq!(failures.problem(), None);
+        let of_another_shard = failures.clone();
+        of_another_shard.record_doubt(StoreId(0xab));
+        assert!(failures.problem().is_some_and(|problem| problem.contains("/no/such/directory/failed-")));
     }
 }

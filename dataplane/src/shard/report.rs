@@ -126,6 +126,8 @@ impl Shard {
             message.repaired_pages += replication.repaired_fragment_pages.get(&store.id()).unwrap_or(&0);
             message
         });
+        let stats = self.stats.borrow();
+        let refused = stats.volumes.refused_lately(os::boottime_ns()).map(|(volume, age)| (volume.0, age));
         let (searched, unfinished) = self.driver.replication.searched().unwrap_or_default();
         proto::DataStatus {
             map_version: self.map.version.0,
@@ -149,6 +151,8 @@ impl Shard {
                 Some(_) => self.client.take_failing_volumes().into_iter().map(|volume| volume.0).collect(),
                 None => Vec::new(),
             },
+            refused_seconds_ago: refused.collect(),
+            directory_problem: self.failures.problem().unwrap_or_default(),
             searched: searched.0,
             unfinished: unfinished.into_iter().map(|lineage| lineage.0).collect(),
             vhost_volumes: self.vhost.connected().into_iter().map(|volume| volume.0).collect(),
@@ -274,7 +278,13 @@ fn space_message(store: &Store, room: proto::StoreSpace) -> proto::StoreSpace {
 impl Devices {
     fn write_cache(&self) -> proto::WriteCache {
         match self.write_caches.last() {
-            _ if self.write_caches.contains(&WriteCache::Declared) => proto::WriteCache::NoneDeclared,
+            _ if self
+                .write_caches
+                .iter()
+                .any(|cache| matches!(cache, WriteCache::Declared(_) | WriteCache::Overridden(_))) =>
+            {
+                proto::WriteCache::NoneDeclared
+            }
             Some(WriteCache::Reported(_)) => proto::WriteCache::NoneReported,
             _ => proto::WriteCache::Volatile,
         }

@@ -117,6 +117,10 @@ impl Transport for ShardTransport {
         self.stats.borrow_mut().volumes.record_limited(volume, ns);
     }
 
+    fn observe_full(&self, volume: VolumeId) {
+        self.stats.borrow_mut().volumes.record_full(volume, self.now_ns());
+    }
+
     fn observe_part(&self, volume: VolumeId, part: &PartTimes) {
         self.stats.borrow_mut().volumes.record_part(volume, part);
         if SlowLog::is_slow(part) {

@@ -92,11 +92,11 @@ impl Shard {
         self.carry_out(outputs);
     }
 
-    /// Flushes a store again if its device has got a volatile cache, for example through `hdparm -W1`.
+    /// Flushes a store again if its device has got a volatile cache (`hdparm -W1`), or its file has got a clone.
     fn check_write_caches(&mut self) {
         for (store, devices) in &mut self.devices {
             if devices.write_caches.iter().any(WriteCache::has_appeared) {
-                tracing::warn!(%store, device = devices.path, "a device now has a volatile cache; the store is flushed again");
+                tracing::warn!(%store, device = devices.path, "a device now has a volatile cache, or a file shares its space; the store is flushed again");
                 devices.write_caches.fill(WriteCache::Volatile);
                 self.driver.store_mut(*store).use_flushes();
             }

@@ -17,6 +17,8 @@ const DIGITS: u8 = 1;
 
 /// A write counts as recent for this time.
 const WRITTEN_FOR_NS: u64 = 3_000_000_000;
+/// A write that failed for lack of space is reported for this many seconds.
+const REFUSED_FOR_S: u64 = 3600;
 
 /// A kind of operation, as clients see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,6 +110,8 @@ struct VolumeStats {
     limited_ns: u64,
     /// Number of writes at the last look, and when it had last grown.
     written: (u64, Option<u64>),
+    /// When a request last failed for lack of space.
+    refused_ns: Option<u64>,
     /// Where the parts of the operations spent their time.
     spent: BTreeMap<(Leg, NodeId), Spent>,
     stages: [Option<Box<Histogram<u64>>>; Stage::NAMES.len()],
@@ -132,6 +136,18 @@ impl AllVolumes {
         let stats = self.0.entry(volume).or_default();
         stats.limited_ns += ns;
         record(&mut stats.stages[Stage::Limit as usize], ns);
+    }
+
+    pub fn record_full(&mut self, volume: VolumeId, now_ns: u64) {
+        self.0.entry(volume).or_default().refused_ns = Some(now_ns);
+    }
+
+    /// The volumes whose requests have lately failed for lack of space, each with the seconds since then.
+    pub fn refused_lately(&self, now_ns: u64) -> impl Iterator<Item = (VolumeId, u64)> {
+        self.0.iter().filter_map(move |(volume, stats)| {
+            let seconds = now_ns.saturating_sub(stats.refused_ns?) / 1_000_000_000;
+            (seconds < REFUSED_FOR_S).then_some((*volume, seconds))
+        })
     }
 
     /// Records one part of an operation.

@@ -295,6 +295,8 @@ struct Recovery<'a> {
     seen_session: u64,
     damaged: bool,
     lost_end: bool,
+    /// Whether the device cannot read the end of the journal.
+    has_bad_end: bool,
 }
 
 impl<'a> Recovery<'a> {
@@ -328,6 +330,7 @@ impl<'a> Recovery<'a> {
             records_since_checkpoint: 0,
             damaged: false,
             lost_end: false,
+            has_bad_end: false,
         }
     }
 
@@ -582,7 +585,7 @@ impl<'a> Recovery<'a> {
             next_operation: 0,
             actions: Vec::new(),
             events: Vec::new(),
-            counters: Counters::default(),
+            counters: Counters { checksum_errors: self.has_bad_end.into(), ..Counters::default() },
         }
     }
 }

@@ -91,6 +91,9 @@ pub trait Transport {
     fn observe_limited(&self, volume: VolumeId, ns: u64);
     /// Records where a part of a request spent its time.
     fn observe_part(&self, volume: VolumeId, part: &PartTimes);
+
+    /// Records that a client's request has failed for lack of space.
+    fn observe_full(&self, volume: VolumeId);
 }
 
 /// A member of a group in the present map: its primary, except for a local read.
@@ -614,6 +617,9 @@ impl Volumes for VolumeClient {
         let now_ns = self.transport.now_ns();
         self.minimums.on_done(request.volume, context.iops_min, started_ns, now_ns);
         self.transport.observe(request.volume, stage, length, now_ns - started_ns);
+        if matches!(result, Err(Code::StorageFull)) {
+            self.transport.observe_full(request.volume);
+        }
         result
     }
 }

@@ -78,7 +78,19 @@ fn an_idle_guest_keeps_its_disks_across_restarts() {
         libvirt.virsh(&["detach-device", "--config", "web-8", &path]).unwrap();
     }
 
+    // A saved guest held nothing, so its memory no longer fitted the disk after a rollback.
     libvirt.virsh(&["destroy", "web-7"]).unwrap();
+    // Not every QEMU can save a guest with a vhost-user disk.
+    libvirt.virsh(&["detach-disk", "--config", "web-7", "vdb"]).unwrap();
+    libvirt.virsh(&["start", "--paused", "web-7"]).unwrap();
+    libvirt.virsh(&["managedsave", "web-7"]).unwrap();
+    for volume in [Bus::Nbd, Bus::PoolFile].map(Bus::volume) {
+        let rollback = cluster.cli(&["snapshot", "rollback", &format!("{volume}@a"), "--yes"]).unwrap();
+        rollback
+            .refused_with(&[Code::VolumeAttached], &[volume, "guest web-7", "managedsave-remove"])
+            .unwrap();
+    }
+    libvirt.virsh(&["managedsave-remove", "web-7"]).unwrap();
     for volume in Bus::ALL.map(Bus::volume) {
         cluster.cli_at(0, &["snapshot", "rollback", &format!("{volume}@a"), "--yes"]).unwrap();
     }

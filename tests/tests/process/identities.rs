@@ -138,6 +138,20 @@ fn the_only_store_of_a_node_returns_or_is_replaced_and_is_formatted_once() -> Re
         last = store;
     }
     ensure!(cluster.content(0, "vm", BYTES)? == content);
+
+    // The option formatted the only copy of a third of this volume.
+    cluster.create_volume("single", "1GiB", 1)?;
+    let single = cluster.fill(1, "single", BYTES, 2)?;
+    cluster.stop_node(1)?;
+    let path = cluster.node(1).device_file().display().to_string();
+    let refused = Answer::of(&mut cluster.node(1).later_command(&["--force-format", &path]))?;
+    let words = [Code::DeviceNeeded.name(), "parts of single;", "--give-up-store"];
+    ensure!(
+        refused.exit_code == Some(78) && words.iter().all(|word| refused.stderr.contains(word)),
+        "{refused:?}"
+    );
+    cluster.restart(1)?;
+    ensure!(cluster.content(0, "single", BYTES)? == single);
     cluster.stop()
 }
 

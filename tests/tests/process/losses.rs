@@ -10,6 +10,7 @@ use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::faults::rot;
 use xsan_tests::load::nbd::NbdError;
 use xsan_tests::support::random::Random;
+use xsan_tests::support::wait::{Look, until};
 
 const BLOCK: usize = 4 << 20;
 const PAGE: usize = 4096;
@@ -75,6 +76,10 @@ fn blocks_of_nodes_that_were_given_up_fail_until_the_loss_is_accepted() -> Resul
     cluster.give_up(&victims)?;
     cluster.wait_finding("GROUPS_UNAVAILABLE", "", false)?;
     cluster.wait_finding("DATA_LOST", "volume vm", true)?;
+    until("the event", SETTLE_DEADLINE, || {
+        let events = cluster.run("events")?;
+        Ok(if events.contains("volume vm has lost its data") { Look::Done(()) } else { Look::NotYet(events) })
+    })?;
     let lost = missing(&cluster, "vm")?;
     ensure!(state(&cluster, "vm")? == "damaged" && lost[0].start == 0, "{lost:?}");
     let file = cluster.directory().join("vm.raw").display().to_string();
@@ -112,6 +117,9 @@ fn damage_on_all_replicas_names_its_volume_and_outlasts_a_restart() -> Result<()
     let mut cluster = start(1)?;
     ["vm", "other"].iter().try_for_each(|name| cluster.create_volume(name, "4MiB", 1))?;
     let mut content = cluster.fill(0, "vm", BLOCK, 1)?;
+    let repository = tempfile::tempdir_in(cluster.directory())?.keep();
+    let backup = ["backup", "create", "vm", "--keep", "1", "--repository", repository.to_str().unwrap()];
+    cluster.cli(&backup)?.succeeded()?;
     rot::wait_destaged(&cluster, "vm", 1)?;
     let (device, page) = (cluster.node(0).device_file(), 21 * PAGE..22 * PAGE);
     ensure!(rot::overwrite(&device, |found| *found == content[page.clone()], &mut Random::new(1))? > 0);
@@ -129,6 +137,11 @@ fn damage_on_all_replicas_names_its_volume_and_outlasts_a_restart() -> Result<()
     ensure!(cluster.cli_json(&["volume", "accept-loss", "vm", "--yes"])?["zeroed_bytes"] == PAGE);
     content[page].fill(0);
     ensure!(cluster.content(0, "vm", BLOCK)? == content);
+    // The snapshot of the backup made the acceptance time out. Without it, the next backup replaced the good one.
+    let snapshots = cluster.cli_json(&["snapshot", "list"])?;
+    cluster.run(&format!("snapshot delete --yes {}", snapshots[0]["name"].as_str().unwrap()))?;
+    cluster.cli(&backup)?.refused_with(&[Code::ContentDiffers], &["--full"])?;
+    cluster.run("scrub start --deep --volume vm")?;
     cluster.wait_finding("DATA_LOST", "", false)?;
 
     for is_restored in [true, false, true] {

@@ -64,6 +64,9 @@ fn a_founder_without_its_data_founds_another_cluster() {
             status.nodes.iter().map(|node| node.state.as_str()).eq(["down", "up", "up"])
         })
         .unwrap();
+    cluster.wait_finding("FOUNDED_TWICE", "node node-001 at", true).unwrap();
+    let own = Control::new(vec![cluster.node(0).control]).status().unwrap().findings;
+    assert!(own.iter().any(|finding| finding.code == "FOUNDED_TWICE"), "{own:?}");
 }
 
 #[test]

@@ -86,9 +86,12 @@ fn each_alert_fires_for_its_fault() {
         assert!(left.remove(name));
     };
     // A busy host may let a scrape fail, and warnings describe the host, too.
-    let others =
-        server.query("ALERTS{alertname!~'XsanScrapeFailing|XsanHealthWarning|XsanWritesSlow'}").unwrap();
+    let others = server
+        .query("ALERTS{alertname!~'XsanScrapeFailing|XsanHealthWarning|XsanWritesSlow|XsanTicketExpiring'}")
+        .unwrap();
     assert!(others.is_empty(), "{others:?}");
+    // The ticket lasts 12 hours.
+    fires("XsanTicketExpiring", "");
 
     let page = cluster.fill(0, "vm", 4096, 1).unwrap();
     rot::wait_destaged(&cluster, "vm", 1).unwrap();
@@ -120,6 +123,7 @@ fn each_alert_fires_for_its_fault() {
     fires("XsanHealthWarning", "code='STORE_NEARFULL'");
     fill_to(100);
     fires("XsanHealthError", "code='STORE_FULL'");
+    cluster.wait_finding("WRITES_REFUSED", "volume large", true).unwrap();
     drop(client);
     cluster.run("volume create --name single --size 4MiB --replica-count 1").unwrap();
 

@@ -174,6 +174,27 @@ mod timed {
     }
 }
 
+/// The leader counted as safe to stop, and the two nodes that were left could not go on.
+#[test]
+fn a_leader_is_not_safe_to_stop_while_its_followers_have_no_contact() {
+    let options = NodeOptions { file_size: "256MiB".into(), ..NodeOptions::default() };
+    let cluster = Cluster::start_switched(3, options, 5).unwrap();
+    let leader = cluster.leader().unwrap();
+    let command = ["node", "safe-to-stop", &cluster.node(leader).name];
+    let wait_for = |text: &str| {
+        until(text, SETTLE_DEADLINE, || {
+            let answer = cluster
+                .cli_at(leader, &command)
+                .map_or_else(|error| error.to_string(), |answer| answer.stdout);
+            Ok(if answer.contains(text) { Look::Done(()) } else { Look::NotYet(answer) })
+        })
+        .unwrap();
+    };
+    wait_for("is safe to stop");
+    cluster.switch().set((leader + 1) % 3, (leader + 2) % 3, Link::CUT);
+    wait_for("has no contact with");
+}
+
 /// Cuts links, each in one direction, until the groups stop changing. Returns the time that took.
 fn hold_cut(
     cluster: &mut Cluster,

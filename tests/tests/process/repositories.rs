@@ -250,6 +250,12 @@ fn a_flipped_bit_fails_verify_and_restore() {
     let newest = repository.create(&cluster, "");
     fs::write(directory.join(format!("vm/{newest}.000000")), "cut").unwrap();
     assert!(repository.run(&cluster, "create vm")[0]["base"].is_null(), "it builds on a cut part");
+
+    // A backup deleted the parts of a point whose last file it did not see, although a later point built on it.
+    let [base, _] = [" --full", ""].map(|options| repository.create(&cluster, options));
+    fs::remove_file(directory.join(format!("vm/{base}.point"))).unwrap();
+    repository.create(&cluster, "");
+    assert!(directory.join(format!("vm/{base}.000000")).exists());
 }
 
 #[test]

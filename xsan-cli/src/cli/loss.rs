@@ -57,14 +57,22 @@ pub async fn accept(
         // A client may have opened the volume while the question was open.
         let mut damaged = client.accept_loss(request.clone()).await.about(noun, name)?.damaged;
         damaged.retain(|range| loss.damaged.contains(range));
+        if !damaged.is_empty() {
+            // Backups must learn of the zeroes, also if this command is killed.
+            let only_counted = AcceptLossRequest { dry_run: false, ..request.clone() };
+            client.accept_loss(only_counted).await.about(noun, name)?;
+        }
         zeroed_bytes = zero_lost_pages(client, name, &damaged).await?;
         let request = AcceptLossRequest { dry_run: false, groups: loss.groups.clone(), ..request };
         client.accept_loss(request).await.about(noun, name)?;
         let pages = match (&loss.damaged[..], &loss.snapshots[..]) {
             ([], _) => String::new(),
-            (_, []) => format!("; {} are zeroes now, and a scrub then ends the finding", Size(zeroed_bytes)),
+            (_, []) => format!(
+                "; {} of single pages are zeroes now, and a scrub then ends the finding",
+                Size(zeroed_bytes)
+            ),
             _ => format!(
-                "; {} are zeroes now, but snapshots keep their damage until you delete them",
+                "; {} of single pages are zeroes now, but snapshots keep their damage until you delete them",
                 Size(zeroed_bytes)
             ),
         };
@@ -125,23 +133,22 @@ async fn zero_lost_pages(client: &ControlClient, name: &str, ranges: &[ByteRange
     Ok(bytes?)
 }
 
-/// Overwrites the lost pages of a unit. A cold unit takes no write to a part of it, so it is written as a whole.
+/// Overwrites the lost pages of a unit. It is written as a whole: a part would need the rest of a cold or shared unit.
 async fn rewrite_unit(disk: &OpenVolume, offset: u64) -> Result<u64, VolumeError> {
     let end = disk.size_bytes().min(offset + UNIT_SIZE as u64);
     let pages = Vec::from_iter(
         (offset..end).step_by(PAGE_SIZE).map(|at| (at, (end - at).min(PAGE_SIZE as u64) as usize)),
     );
     let reads = future::join_all(pages.iter().map(|(at, length)| disk.read(*at, *length))).await;
-    let (mut content, mut lost_bytes, mut is_cold) = (Vec::new(), 0, false);
-    for ((at, length), read) in pages.into_iter().zip(reads) {
+    let (mut content, mut lost_bytes) = (Vec::new(), 0);
+    for ((_, length), read) in pages.into_iter().zip(reads) {
         let zeroes = vec![0; length];
         match read {
             Ok(bytes) => {
                 content.extend(bytes);
                 continue;
             }
-            Err(error) if error.code() == Code::PagesLost => disk.write_stable(at, &zeroes).await?,
-            Err(error) if error.code() == Code::FragmentsLost => is_cold = true,
+            Err(error) if matches!(error.code(), Code::PagesLost | Code::FragmentsLost) => {}
             // The whole block is lost, and is accepted with its group.
             Err(error) if error.code() == Code::BlocksLost => return Ok(0),
             Err(error) => return Err(error),
@@ -149,7 +156,7 @@ async fn rewrite_unit(disk: &OpenVolume, offset: u64) -> Result<u64, VolumeError
         content.extend(zeroes);
         lost_bytes += length as u64;
     }
-    if is_cold {
+    if lost_bytes > 0 {
         disk.write_stable(offset, &content).await?;
     }
     Ok(lost_bytes)

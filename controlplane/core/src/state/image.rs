@@ -288,6 +288,7 @@ impl ClusterState {
             has_grown: private.has_grown,
             ends_clean: private.ends_clean,
             is_unopened: private.is_unopened,
+            accepted_losses: private.accepted_losses,
             earlier: self.earlier.get(&id).cloned(),
         })
     }
@@ -411,6 +412,7 @@ impl ClusterState {
             has_grown: record.has_grown,
             ends_clean: record.ends_clean,
             is_unopened: record.is_unopened,
+            accepted_losses: record.accepted_losses,
         };
         self.earlier.extend(record.earlier.map(|earlier| (volume.id, earlier)));
         if !record.clients.is_empty() {

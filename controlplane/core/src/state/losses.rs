@@ -107,7 +107,12 @@ impl ClusterState {
         largest.map(|volume| self.map.groups_among(volume, volume.size_bytes, groups)).unwrap_or_default()
     }
 
-    fn refuse_blocks(&mut self, lineage: Lineage, groups: &BTreeSet<GroupId>, touched: &mut Touched) {
+    pub(super) fn refuse_blocks(
+        &mut self,
+        lineage: Lineage,
+        groups: &BTreeSet<GroupId>,
+        touched: &mut Touched,
+    ) {
         let lost = self.groups_of_lineage(lineage, groups);
         let has_record = self.feature_level() >= FeatureLevel::GUARDS;
         let ids = self.map.volumes.of_lineage(lineage).map(|volume| volume.id).filter(|_| !lost.is_empty());
@@ -151,6 +156,9 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         for id in accept.volumes.iter().copied().map(VolumeId) {
             self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
+            let private = self.volumes.entry(id).or_default();
+            private.accepted_losses = private.accepted_losses.wrapping_add(1);
+            touched.volumes.insert(id);
             for id in Vec::from_iter(self.snapshots_of(id).map(|snapshot| snapshot.id).chain([id])) {
                 if self.map.volumes[&id].lost_groups.iter().any(|group| accept.groups.contains(&group.0)) {
                     let volume = &mut self.map.volumes[&id];
@@ -161,6 +169,11 @@ impl ClusterState {
             }
         }
         Ok(Reply::Done)
+    }
+
+    /// Changes with each acceptance of a loss. So a backup notices one since its last point.
+    pub fn accepted_losses(&self, volume: VolumeId) -> u32 {
+        self.volumes.get(&volume).map_or(0, |private| private.accepted_losses)
     }
 
     /// The pages of a group that nothing can repair, as its primaries have reported them.

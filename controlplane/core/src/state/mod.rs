@@ -196,6 +196,8 @@ struct VolumePrivate {
     is_unopened: bool,
     /// No schedule deletes this snapshot before this time.
     spared_until_unix_ms: u64,
+    /// How often an operator has accepted a loss of its data.
+    accepted_losses: u32,
 }
 
 /// Whether a node is being removed from the cluster, and how.

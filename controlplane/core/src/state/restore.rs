@@ -6,13 +6,44 @@
 use std::collections::BTreeSet;
 
 use xsan_protocol::cold::FragmentGroup;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{GroupId, Layer, Lineage, NodeId, StoreId};
 use xsan_protocol::map::{Group, MOVED, Store};
 use xsan_protocol::proto::{Inventory, LayerEnd};
 
-use super::ClusterState;
+use super::{ClusterState, Touched};
 
 impl ClusterState {
+    /// Refuses the blocks that may leave all their places before the saved state is used. Their old places keep no trace.
+    ///
+    /// These are the blocks of moving volumes, and of groups with enough new replicas to replace all old ones.
+    pub fn doubt_moving_data(&mut self) {
+        if self.feature_level() < FeatureLevel::GUARDS {
+            return;
+        }
+        let touched = &mut Touched::default();
+        let leaving =
+            self.groups().filter(|(pool, group)| group.learners().count() >= pool.replica_count.into());
+        let leaving = leaving.map(|(_, group)| group.id).collect();
+        self.on_incomplete(&leaving, touched);
+        let all = self.map.groups.keys().copied().collect();
+        for lineage in BTreeSet::from_iter(self.map.volumes.values().map(|volume| volume.lineage)) {
+            if self.map.moves.get(&lineage).is_some() {
+                self.refuse_blocks(lineage, &all, touched);
+            }
+        }
+    }
+
+    /// The groups that have no other complete copy than on these stores of one node, or need their fragments.
+    pub fn groups_only_on(&self, stores: &BTreeSet<StoreId>) -> Vec<GroupId> {
+        let is_lost = |group: &&Group| {
+            let mut keepers = group.present_keepers().filter(|keeper| stores.contains(&keeper.store));
+            group.holders().count() > 0 && group.holders().all(|holder| stores.contains(&holder.store))
+                || keepers.any(|keeper| !self.can_decode(group, |other| other != keeper.node))
+        };
+        self.map.groups.values().filter(is_lost).map(|group| group.id).collect()
+    }
+
     /// The devices of the missing stores, unless dead devices explain them. Then the configuration is incomplete.
     ///
     /// Paths may have changed, so the dead devices are counted. Without any store, only the saved paths count:
@@ -31,11 +62,7 @@ impl ClusterState {
 
     /// The groups that have no other complete copy than on the missing stores of `node`.
     pub fn groups_only_on_missing(&self, node: NodeId, inventory: &Inventory) -> Vec<GroupId> {
-        let missing = BTreeSet::from_iter(self.missing_stores(node, inventory).iter().map(|store| store.id));
-        let is_lost = |group: &&Group| {
-            group.holders().count() > 0 && group.holders().all(|holder| missing.contains(&holder.store))
-        };
-        self.map.groups.values().filter(is_lost).map(|group| group.id).collect()
+        self.groups_only_on(&self.missing_stores(node, inventory).iter().map(|store| store.id).collect())
     }
 
     /// The stores of `node` that have replicas or fragments, and are not in the inventory.

@@ -42,7 +42,8 @@ pub fn guest(connection: &Connect, guest: &Domain, with_backing: bool) -> Result
         disk.backing = backing_files(connection, &disk.source)?;
     }
     let id = guest.get_id().filter(|_| state != State::ShutOff).unwrap_or_default();
-    Ok(Guest { name: guest.get_name()?, uuid: guest.get_uuid_string()?, id, state, disks })
+    let has_saved_memory = state == State::ShutOff && guest.has_managed_save(0)?;
+    Ok(Guest { name: guest.get_name()?, uuid: guest.get_uuid_string()?, id, state, has_saved_memory, disks })
 }
 
 fn state(guest: &Domain) -> Result<State, Error> {
@@ -115,6 +116,7 @@ fn disk(connection: &Connect, disk: Node<'_, '_>) -> Option<Disk> {
         Some(RAW) if has("slices") => "slice",
         format => format.unwrap_or("unknown"),
     };
+    let reconnect = child(disk, "source").and_then(|source| child(source, "reconnect"));
     let chain = std::iter::successors(child(disk, "backingStore"), |above| child(*above, "backingStore"));
     Some(Disk {
         target: child(disk, "target")?.attribute("dev")?.to_owned(),
@@ -122,6 +124,7 @@ fn disk(connection: &Connect, disk: Node<'_, '_>) -> Option<Disk> {
         is_read_only: has("readonly"),
         is_shareable: has("shareable"),
         pauses: driver("error_policy") == Some("stop"),
+        reconnects: reconnect.is_some_and(|element| element.attribute("enabled") != Some("no")),
         source: source(connection, disk).unwrap_or(Source::Other),
         // An empty element ends the chain.
         backing: chain.filter_map(|image| source(connection, image)).collect(),

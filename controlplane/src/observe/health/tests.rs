@@ -349,7 +349,8 @@ fn an_upgrade_that_can_be_finished_is_reported() {
 /// The process tests `guests::` provoke these problems on a host.
 #[test]
 fn problems_of_guests_are_reported_for_their_host() {
-    for code in ["GUEST_PAUSED", "DISK_DISCONNECTED", "POOL_SERVER_DOWN", "POOL_INACTIVE"] {
+    for code in ["GUEST_PAUSED", "DISK_DISCONNECTED", "POOL_SERVER_DOWN", "POOL_INACTIVE", "DISK_UNPROTECTED"]
+    {
         let mut answers = answers(3, &[]);
         let reported = &mut answers.get_mut(&NodeId(2)).expect("the node answers").status.findings;
         for code in [code, "OF_A_LATER_RELEASE"] {
@@ -450,7 +451,14 @@ fn a_recovery_and_the_problems_of_own_tasks_are_reported() {
 
     let (mut state, mut answers) = (state(3, 3), answers(3, &[2, 3]));
     state.apply(&Command::Recover(Recover { node: 1, log_end: Some(Default::default()), clusters: vec![7] }));
-    let own = [("SNAPSHOTS_FAILING", "schedule"), ("PAGE_DOWN", "web.port"), ("CLUSTER_SPLIT", "recovery")];
+    let own = [
+        ("SNAPSHOTS_FAILING", "schedule"),
+        ("PAGE_DOWN", "web.port"),
+        ("CLUSTER_SPLIT", "recovery"),
+        ("FOUNDED_TWICE", "founder"),
+        ("DATA_DIR_SLOW", "data directory"),
+        ("PROGRAMS_REPLACED", "programs"),
+    ];
     let finding = |(code, object): (&str, &str)| proto::HostFinding {
         code: code.into(),
         object: object.into(),
@@ -458,8 +466,7 @@ fn a_recovery_and_the_problems_of_own_tasks_are_reported() {
     };
     answers.get_mut(&NodeId(1)).expect("it answers").status.findings.extend(own.map(finding));
     let all = found(&state, answers);
-    for expected in
-        pairs(&[("NODE_FENCED", "node n2"), ("MINIMUM_LOWERED", "groups"), own[0], own[1], own[2]])
+    for expected in pairs(&[&[("NODE_FENCED", "node n2"), ("MINIMUM_LOWERED", "groups")][..], &own].concat())
     {
         assert!(all.contains(&expected), "{expected:?} is not in {all:?}");
     }
@@ -478,6 +485,33 @@ fn bad_keys_and_lost_writes_of_a_node_are_reported() {
         ("KEY_OUTDATED", "node n2"),
     );
     check(|data| data.failing_volumes = vec![1], ("WRITES_LOST", "volume vm"));
+    check(|data| data.refused_seconds_ago = [(1, 7)].into(), ("WRITES_REFUSED", "volume vm"));
+    check(|data| data.directory_problem = "no space".into(), ("DATA_DIR_FAILING", "node n2"));
+}
+
+#[test]
+fn a_backup_of_the_state_is_missed_only_if_the_last_one_promised_it() {
+    let after = |saves: &[(u64, bool)]| {
+        let mut answers = answers(3, &[]);
+        for (node, (minutes_ago, follows)) in (1..).zip(saves) {
+            let saved = proto::StateSaved { unix_ms: NOW_UNIX_MS - minutes_ago * 60_000, follows: *follows };
+            answers.get_mut(&NodeId(node)).expect("the node answers").status.state_saved = Some(saved);
+        }
+        found(&state(3, 3), answers)
+    };
+    assert_eq!(after(&[(16, true), (17, false)]), pairs(&[("STATE_BACKUP_STOPPED", "cluster c1")]));
+    assert_eq!([after(&[(60, true), (5, true)]), after(&[(60, true), (30, false)])], [[], []]);
+}
+
+#[test]
+fn an_exclusive_file_of_a_pool_is_reported() {
+    let mut state = state(3, 3);
+    state.apply(&Command::SetAccess(SetAccess { volume: 1, access: Access::Exclusive.to_message() }));
+    assert_eq!(found(&state, answers(3, &[])), []);
+    let mut image = state.image();
+    image.volumes[0].volume.as_mut().expect("it is complete").name = "images/vm".into();
+    let state = ClusterState::from_image(image).expect("a good image");
+    assert_eq!(found(&state, answers(3, &[])), pairs(&[("POOL_FILE_EXCLUSIVE", "volume images/vm")]));
 }
 
 #[test]

@@ -299,3 +299,24 @@ fn a_dry_run_reports_missing_space() {
     let joined = plan_join(&survey(&racks, answers), request).expect("the store has a capacity");
     assert_eq!((joined.fullest_node.as_str(), joined.fullest_percent), ("node n1", 85));
 }
+
+#[test]
+fn plans_name_the_volumes_that_stop_and_the_older_copies_of_lost_groups() {
+    let mut state = state(3, 1);
+    let volume = state.map().volume_named("vm").expect("the sample has it");
+    let group = &state.map().groups[&state.map().pools[&volume.pool].group_of(volume.lineage, BlockIndex(0))];
+    let only = group.members[0];
+    let all = survey(&state, answers(3, &[]));
+    let refusal = super::super::stops::stop(&all, node(&all, only.node.0)).refusal.expect("it is needed");
+    assert!(refusal.message.contains("with parts of vm,"), "{}", refusal.message);
+
+    let mut others = state.map().groups.values().map(|other| other.members[0]);
+    let learner =
+        Member { learner: true, ..others.find(|other| other.node != only.node).expect("three nodes") };
+    let (members, primary) = (vec![only, learner], Some(only.node));
+    let change = GroupChange { group: group.id, expected: group.epoch, primary, members, settle: false };
+    state.apply(&Command::ReconfigureGroups([change].into_iter().collect()));
+    let (all, mut plan) = (survey(&state, answers(3, &[])), proto::NodePlan::default());
+    add_losses(&mut plan, &all, only.node, groups_held_alone(&all, only.node));
+    assert!(plan.groups_lost.len() > 1 && plan.groups_with_older_copy == 1, "{plan:?}");
+}

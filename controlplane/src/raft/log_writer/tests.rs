@@ -273,3 +273,20 @@ async fn after_a_failure_nothing_more_is_written() {
     let found = indexes(&mut disk.log()).await;
     assert!(found == [0] || found == [0, 1], "{found:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_several_slow_flushes_in_a_row_make_a_disk_slow() {
+    const SLOW: Duration = Duration::from_millis(20);
+    let disk = Disk::default();
+    let mut log = disk.log();
+    for index in 0..5 {
+        assert_eq!(log.usual_flush(), None);
+        disk.set_mode(FlushMode::Hangs);
+        let flushed = append(&mut log, index).await;
+        disk.wait_hanging();
+        tokio::time::sleep(SLOW).await;
+        disk.set_mode(FlushMode::Works);
+        flushed.await.expect("it is answered").expect("the disk works");
+    }
+    assert!(log.usual_flush() >= Some(SLOW));
+}

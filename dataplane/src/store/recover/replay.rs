@@ -378,7 +378,8 @@ impl Recovery<'_> {
     pub(super) fn check_journal_end(&mut self) -> Result<(), OpenError> {
         let store = self.superblock.store;
         let MarksAhead { flushed: flushed_above, durable } = self.look_ahead()?;
-        self.lost_end = durable > self.end || self.is_end_unreadable()?;
+        self.has_bad_end = self.is_end_unreadable()?;
+        self.lost_end = durable > self.end || self.has_bad_end;
         if self.lost_end {
             tracing::warn!(%store, end = self.end, durable, "the unflushed end of the journal is missing");
         }

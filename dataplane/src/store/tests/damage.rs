@@ -488,6 +488,7 @@ fn an_unreadable_end_of_the_journal_is_reported() {
         rig.capacity.make_unreadable(journal_start(&rig) + page * PAGE_SIZE as u64);
         let rig = rig.crash(false);
         assert!(rig.recovered.lost_end && !rig.recovered.damaged);
+        assert_eq!(rig.store.counters.checksum_errors, 1, "`health` names the device by this");
     }
 }
 

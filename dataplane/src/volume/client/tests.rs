@@ -128,6 +128,8 @@ impl Transport for FakeTransport {
     fn observe_limited(&self, _: VolumeId, _: u64) {}
 
     fn observe_part(&self, _: VolumeId, _: &PartTimes) {}
+
+    fn observe_full(&self, _: VolumeId) {}
 }
 
 /// A volume client with its transport, and the steps that tests take.
@@ -558,10 +560,12 @@ fn the_flushes_of_each_connection_fail_after_unflushed_writes_may_be_lost() {
         write(&rig, |_| {}).await;
         rig.change_map(lose);
         assert_eq!([rig.flush().await, rig.flush().await], [Err(Code::WritesUnflushed); 2]);
-        rig.connection = first;
+        std::mem::replace(&mut rig.connection, first).on_close();
         assert_eq!([rig.flush().await, rig.flush().await], [Err(Code::WritesUnflushed); 2]);
         rig.connection = Client::default();
-        assert_eq!(rig.flush().await, Ok(()), "the loss was reported before this connection began");
+        assert_eq!(rig.flush().await, Err(Code::WritesUnflushed), "the last connection has only broken");
+        std::mem::take(&mut rig.connection).on_close();
+        assert_eq!(rig.flush().await, Ok(()), "the client has seen the loss, and has closed the volume");
 
         write(&rig, lose).await;
         assert_eq!(rig.flush().await, Err(Code::WritesUnflushed));

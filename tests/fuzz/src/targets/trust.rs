@@ -159,7 +159,7 @@ fn check_ticket(bytes: &[u8]) -> anyhow::Result<Verdict> {
         BOUND.enforce(changed.len(), || [bytes, &changed].map(|text| ticket::check(text, now)))?;
     ensure!(alone.is_none(), "a text without a key has become {alone:?}");
     ensure!(
-        proof.as_ref().is_none_or(|proof| *proof == Proof::Key(KEY.fingerprint())),
+        proof.as_ref().is_none_or(|(proof, _)| *proof == Proof::Key(KEY.fingerprint())),
         "the ticket has become {proof:?}"
     );
     Ok(Verdict::of(&proof.ok_or(())))

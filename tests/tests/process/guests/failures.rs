@@ -118,6 +118,8 @@ fn health_reports_disks_and_pools_that_do_not_come_back() {
     .unwrap();
     libvirt.virsh(&["attach-device", "web", &xml]).unwrap();
     guest.wait_for_disk("vdc").unwrap();
+    cluster.wait_finding("DISK_UNPROTECTED", "disk vdc: it lacks reconnect", true).unwrap();
+    cluster.wait_finding("DISK_UNPROTECTED", "disk vdb", false).unwrap();
     cluster.kill_data(0).unwrap();
     cluster.wait_finding("DISK_DISCONNECTED", "vdc is cut off from volume plugged", true).unwrap();
 
@@ -127,7 +129,7 @@ fn health_reports_disks_and_pools_that_do_not_come_back() {
     libvirt.virsh(&["pool-autostart", "xsan-pool"]).unwrap();
     cluster.wait_finding("POOL_INACTIVE", "", false).unwrap();
 
-    host.pool.server.terminate(Duration::from_secs(10)).unwrap();
+    host.pool.server.kill().unwrap();
     cluster.wait_finding("POOL_SERVER_DOWN", "node-001", true).unwrap();
     cluster.wait_finding("DISK_DISCONNECTED", "vda is cut off from volume xsan-pool/file", true).unwrap();
     cluster.wait_finding("POOL_SERVER_DOWN", "", false).unwrap();

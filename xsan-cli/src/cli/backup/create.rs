@@ -102,6 +102,9 @@ pub async fn run(client: &ControlClient, options: CreateOptions, as_json: bool) 
             0 => summary(point),
             number => format!("{}; {} deleted", summary(point), count(number as u64, "older point")),
         });
+        for id in &deleted.unfinished {
+            note(format_args!("note: the files of {}@{id} are deleted; its backup had failed", point.volume));
+        }
         let mut view = view(point);
         (view["deleted"], view["deleted_snapshots"]) =
             (deleted.surplus.points.into(), deleted.snapshots.into());
@@ -120,17 +123,20 @@ fn snapshot_of<'a>(point: &Point, snapshots: &'a [SnapshotStatus]) -> Option<&'a
 }
 
 /// Describes why a volume may lack data that its newest point has. A schedule would replace that point with zeroes.
-fn loss_since(point: &Point, snapshots: &[SnapshotStatus], was_recovered: bool) -> Option<String> {
+fn loss_since(point: &Point, snapshots: &[SnapshotStatus], status: &VolumeStatus) -> Option<String> {
     let is_of_point = |status: &SnapshotStatus| {
         SnapshotName::parse(&entry(status).name).is_some_and(|name| name.point == point.id)
     };
     match snapshot_of(point, snapshots) {
+        _ if status.accepted_losses != point.accepted_losses => {
+            Some(format!("it has lost data since point {}, and the loss was accepted", point.id))
+        }
         // Only a loss gives a snapshot another content id.
         None if snapshots.iter().any(is_of_point) => {
             Some(format!("it has lost data since point {}, because a node was given up", point.id))
         }
         // A survivor that was down lacks the snapshot, and the writes before it.
-        None if was_recovered => Some(format!(
+        None if status.was_recovered => Some(format!(
             "the recovered cluster lacks the snapshot of point {}, so the volume may be older than that point",
             point.id
         )),
@@ -271,7 +277,7 @@ impl Run<'_> {
         }
         let own_values = own_values(self.client, &status).await?;
         let Volume { created_unix_ms: volume_created_unix_ms, policy, .. } =
-            status.volume.unwrap_or_default();
+            status.volume.clone().unwrap_or_default();
         let has_own_policy = policy != "default" && has_policy(self.client, &policy).await?;
         let newest = catalog.of(volume).rfind(|point| point.volume_created_unix_ms == volume_created_unix_ms);
         let mut before_losses = newest
@@ -279,7 +285,7 @@ impl Run<'_> {
             .map(|point| point.before_losses.clone())
             .unwrap_or_default();
         if let Some(point) = newest
-            && let Some(message) = loss_since(point, snapshots, status.was_recovered)
+            && let Some(message) = loss_since(point, snapshots, &status)
         {
             if !self.options.full {
                 return Err(Failure::Host {
@@ -315,6 +321,7 @@ impl Run<'_> {
             policy: has_own_policy.then_some(policy),
             own_values,
             before_losses,
+            accepted_losses: status.accepted_losses,
             parts: Vec::new(),
         };
         Ok((point, base.map(|(_, status)| status)))
@@ -362,14 +369,15 @@ impl Run<'_> {
             copied?;
             identity.check(&repository)?;
             // Another command may have deleted the base, or the parts of a command that it took for dead.
-            if let Err(file) = Catalog::read(&repository, Some(&point.volume))?.chain(&point) {
-                return Err(failure(
-                    Code::BackupDamaged,
-                    repository.to_string(),
-                    format_args!("{file} was deleted during the backup"),
-                ));
-            }
-            point.commit(&repository).map(|()| point)
+            let catalog = Catalog::read(&repository, Some(&point.volume))?;
+            let problem = match catalog.chain(&point) {
+                Err(file) => format!("{file} was deleted during the backup"),
+                Ok(_) if catalog.whole_chain(&point).is_none() => {
+                    format!("a file of {}@{} or of its base is cut or damaged", point.volume, point.id)
+                }
+                Ok(_) => return point.commit(&repository).map(|()| point),
+            };
+            Err(failure(Code::BackupDamaged, repository.to_string(), problem))
         })
         .await
     }

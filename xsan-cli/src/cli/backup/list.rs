@@ -8,7 +8,7 @@ use xsan_nodekit::output::note;
 use xsan_nodekit::size::Amount;
 use xsan_protocol::error::Code;
 
-use super::point::{Catalog, Point};
+use super::point::{Catalog, Point, exists};
 use super::repository::Repository;
 use super::{Selection, no_points, view};
 use crate::failure::{Failure, Shown};
@@ -39,6 +39,8 @@ pub fn run(selection: &Selection, reads_all: bool, as_json: bool) -> Result<Show
     let mut broken = BTreeSet::new();
     for point in catalog.points.iter().filter(|_| reads_all) {
         match point.changes(&repository).try_for_each(|change| change.map(drop)) {
+            // `--keep` of another command has deleted it meanwhile.
+            Err(_) if !exists(&repository, &point.volume, &point.id)? => continue,
             Err(failure) if failure.code() == Code::BackupDamaged => {
                 problems.push((Code::BackupDamaged, failure.to_string()));
                 broken.insert((&point.volume, &point.id));
@@ -71,6 +73,9 @@ pub fn run(selection: &Selection, reads_all: bool, as_json: bool) -> Result<Show
             format!("{repository}: the newest point {volume}@{id} lacks {lacks}"),
         ));
     }
+    for volume in BTreeSet::from_iter(catalog.points.iter().map(|point| &point.volume)) {
+        note_unfinished(&catalog, volume);
+    }
     let lost = states.iter().filter(|state| !state.is_whole).count() + catalog.damaged.len();
     let exit_code = if reads_all && lost + problems.len() > 0 { exit::REFUSED } else { exit::DONE };
     if as_json {
@@ -84,8 +89,9 @@ pub fn run(selection: &Selection, reads_all: bool, as_json: bool) -> Result<Show
         let text = format!("{:#}", json!({ "points": points.collect::<Value>(), "problems": problems }));
         return Ok(Shown { text, exit_code });
     }
+    let level = if reads_all { "error" } else { "warning" };
     for (code, problem) in &problems {
-        note(format_args!("error {} {}: {problem}", code.number(), code.name()));
+        note(format_args!("{level} {} {}: {problem}", code.number(), code.name()));
     }
     let mut text =
         if states.is_empty() { format!("{repository} has no points\n") } else { show(&states, reads_all) };
@@ -99,6 +105,17 @@ pub fn run(selection: &Selection, reads_all: bool, as_json: bool) -> Result<Show
         text += &format!("\n{}", Code::PointPartial.remedy());
     }
     Ok(Shown { text, exit_code })
+}
+
+/// Names the files that are newer than the newest point of a volume.
+pub fn note_unfinished(catalog: &Catalog, volume: &str) {
+    if let Some(id) =
+        catalog.unfinished(volume).pop_last().filter(|id| Some(id.as_str()) > catalog.newest_id(volume))
+    {
+        note(format_args!(
+            "note: the newer {volume}@{id} is no point; its backup is running or has failed, or its last file is lost"
+        ));
+    }
 }
 
 fn show(states: &[State], is_verified: bool) -> String {

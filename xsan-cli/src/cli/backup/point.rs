@@ -3,7 +3,8 @@
 //! ```text
 //! VOLUME/POINT.000000, VOLUME/POINT.000001, …   the parts: together one file of `client/src/changes.rs`
 //! VOLUME/POINT.point                            a line of JSON, and a line with its SHA-256
-//! VOLUME/POINT.broken                           empty; `verify` has found a damaged part
+//! VOLUME/POINT.broken                           empty; `verify` or a restore has found a damaged part
+//! VOLUME/POINT.reading-TIME                     empty; a restore began then, in milliseconds of Unix time
 //! .xsan/ID                                      names the repository; see `identity`
 //! ```
 //!
@@ -30,6 +31,9 @@ use crate::failure::Failure;
 pub const FORMAT: u32 = 1;
 const ENDING: &str = "point";
 const BROKEN_ENDING: &str = "broken";
+const READING_ENDING: &str = "reading-";
+/// A restore that has not ended after this time was killed.
+const READING_MS_MAX: u64 = 7 * 24 * 3600 * 1000;
 const PART_BYTES: usize = 32 << 20;
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -58,6 +62,9 @@ pub struct Point {
     /// The last point from before each time that the volume has lost data. `--keep` spares these.
     #[serde(default)]
     pub before_losses: Vec<String>,
+    /// That of `VolumeStatus`.
+    #[serde(default)]
+    pub accepted_losses: u32,
     pub parts: Vec<Part>,
 }
 
@@ -103,7 +110,7 @@ fn is_point(name: &str) -> bool {
 /// The point that a file belongs to, finished or not.
 fn id_of(name: &str) -> Option<&str> {
     let (id, rest) = name.split_once('/')?.1.split_once('.')?;
-    let is_own = [ENDING, BROKEN_ENDING].iter().any(|ending| rest.starts_with(ending))
+    let is_own = [ENDING, BROKEN_ENDING, READING_ENDING].iter().any(|ending| rest.starts_with(ending))
         || rest.starts_with(|first: char| first.is_ascii_digit());
     (is_own && is_point_id(id)).then_some(id)
 }
@@ -111,6 +118,11 @@ fn id_of(name: &str) -> Option<&str> {
 /// Whether any volume has a point.
 pub fn has_points(repository: &Repository) -> Result<bool, Failure> {
     Ok(repository.list(None)?.iter().any(|(name, _)| is_point(name)))
+}
+
+/// Whether a point has its last file. Unlike a catalog, it does not trust a list, which may be outdated.
+pub fn exists(repository: &Repository, volume: &str, id: &str) -> Result<bool, Failure> {
+    Ok(repository.get(&(stem(volume, id) + ENDING))?.is_some())
 }
 
 /// Frees the space of those deleted points of a volume whose id `is_meant`.
@@ -135,6 +147,16 @@ impl Point {
         stem(&self.volume, &self.id) + BROKEN_ENDING
     }
 
+    /// The file that keeps `--keep` from deleting the point, for a restore that begins now.
+    pub fn reading_file(&self, now_unix_ms: u64) -> String {
+        format!("{}{READING_ENDING}{now_unix_ms}", stem(&self.volume, &self.id))
+    }
+
+    /// Keeps later points from building on this one.
+    pub fn mark_broken(&self, repository: &Repository) -> Result<(), Failure> {
+        repository.put(&self.broken_file(), &[])
+    }
+
     fn part_file(&self, index: usize) -> String {
         format!("{}{index:06}", stem(&self.volume, &self.id))
     }
@@ -146,7 +168,17 @@ impl Point {
     /// Makes the point exist. Its parts must be written.
     pub fn commit(&self, repository: &Repository) -> Result<(), Failure> {
         let line = serde_json::to_string(self).expect("it has only text and numbers");
-        repository.put(&self.file(), format!("{line}\n{}\n", sha256(line.as_bytes())).as_bytes())
+        let (name, content) = (self.file(), format!("{line}\n{}\n", sha256(line.as_bytes())).into_bytes());
+        repository.put(&name, &content)?;
+        // A server may report an error in the body of a success.
+        match repository.get(&name)? {
+            Some(found) if found == content => Ok(()),
+            _ => Err(failure(
+                Code::RepositoryUnusable,
+                repository.to_string(),
+                format_args!("it has not stored {name}"),
+            )),
+        }
     }
 
     /// Returns `None` for a damaged file.
@@ -281,6 +313,8 @@ pub struct Catalog {
     pub points: Vec<Point>,
     /// The files of points that cannot be read.
     pub damaged: Vec<String>,
+    /// The points from before the losses of volumes that were saved with those of the catalog.
+    pub before_other_losses: BTreeSet<String>,
     /// With their sizes.
     files: BTreeMap<String, Option<u64>>,
     by_file: BTreeMap<String, usize>,
@@ -299,7 +333,14 @@ impl Catalog {
         };
         let mut catalog = Self::of_files(repository, list(volumes.iter().collect())?)?;
         let companions = catalog.points.iter().flat_map(|point| &point.volumes);
-        catalog.files.extend(list(companions.filter(|other| !volumes.contains(other)).collect())?);
+        let companions = BTreeSet::from_iter(companions.filter(|other| !volumes.contains(other)).cloned());
+        catalog.files.extend(list(companions.iter().collect())?);
+        for volume in &companions {
+            let Some(name) = catalog.newest_id(volume).map(|id| stem(volume, id) + ENDING) else { continue };
+            let Some(content) = repository.get(&name)? else { continue };
+            let newest = Point::decode(repository, &name, &content)?;
+            catalog.before_other_losses.extend(newest.into_iter().flat_map(|point| point.before_losses));
+        }
         Ok(catalog)
     }
 
@@ -316,7 +357,7 @@ impl Catalog {
         }
         points.sort_by(|a, b| (&a.volume, a.created_unix_ms).cmp(&(&b.volume, b.created_unix_ms)));
         let by_file = points.iter().enumerate().map(|(index, point)| (point.file(), index)).collect();
-        Ok(Self { points, damaged, files, by_file })
+        Ok(Self { points, damaged, before_other_losses: BTreeSet::new(), files, by_file })
     }
 
     /// Adds a point without parts, for a dry run. It must be the newest of its volume.
@@ -389,10 +430,18 @@ impl Catalog {
     pub fn mark(&self, repository: &Repository, point: &Point, is_broken: bool) -> Result<(), Failure> {
         let file = point.broken_file();
         match (self.files.contains_key(&file), is_broken) {
-            (false, true) => repository.put(&file, &[]),
+            (false, true) => point.mark_broken(repository),
             (true, false) => repository.delete(&file),
             _ => Ok(()),
         }
+    }
+
+    /// Whether a restore may still read the point.
+    pub fn is_being_read(&self, point: &Point, now_unix_ms: u64) -> bool {
+        let start = stem(&point.volume, &point.id) + READING_ENDING;
+        let mut times =
+            self.files_in(start.clone()).filter_map(|name| name[start.len()..].parse::<u64>().ok());
+        times.any(|begun| now_unix_ms.saturating_sub(begun) < READING_MS_MAX)
     }
 
     /// Whether a point has its `.point`, even a damaged one.
@@ -400,15 +449,17 @@ impl Catalog {
         self.files.contains_key(&(stem(volume, id) + ENDING))
     }
 
-    /// The points that have files, but no `.point`.
+    /// The points that have files, but no `.point`. One that is the base of another was finished, and has lost that file.
     pub fn unfinished(&self, volume: &str) -> BTreeSet<String> {
         let ids = self.files_in(folder(volume) + "/").filter_map(|name| id_of(name));
-        ids.filter(|id| !self.has(volume, id)).map(str::to_owned).collect()
+        let bases = BTreeSet::from_iter(self.of(volume).filter_map(|point| point.base.as_deref()));
+        ids.filter(|id| !self.has(volume, id) && !bases.contains(id)).map(str::to_owned).collect()
     }
 
     /// Deletes all files of a point, finished or not. It stops existing before it loses a part.
     pub fn delete(&self, repository: &Repository, volume: &str, id: &str) -> Result<(), Failure> {
         let own = Vec::from_iter(self.files_in(stem(volume, id)));
+        // In this order, the files with words come before the parts.
         own.into_iter().rev().try_for_each(|name| repository.delete(name))
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! Invariants
 //! - The newest points that have all volumes of the command stay, however many later ones lack a volume.
-//! - A point stays while one that stays builds on it, or while the newest point of another volume needs it.
+//! - A point stays while one that stays builds on it, while a restore reads it, or while the newest point of
+//!   another volume needs it.
 //! - Without `--adopt`, the points of another volume with the same name stay, and so does the last one before a loss.
 
 use std::collections::BTreeSet;
@@ -51,7 +52,10 @@ pub fn surplus(catalog: &Catalog, new: &Point, keep: usize, adopts: bool) -> Sur
             !new.volumes.contains(other) && catalog.newest_id(other) == Some(point.id.as_str())
         };
         let why = match point.volumes.iter().find(ends_here) {
-            _ if before_losses.contains(&point.id) => {
+            _ if catalog.is_being_read(point, new.created_unix_ms) => "a restore reads".to_owned(),
+            _ if before_losses.contains(&point.id)
+                || !adopts && catalog.before_other_losses.contains(&point.id) =>
+            {
                 "is from before a loss of data; --adopt lets it expire".to_owned()
             }
             Some(other) => format!("belongs to the newest point of {other}"),
@@ -75,6 +79,7 @@ mod tests {
 
     /// Each run is `NAMED:SAVED`, with a letter for each volume. A `+` makes it build on the run before.
     /// A `!` says that `b` has lost data after the first run.
+    /// A `?` says that a restore reads its point.
     /// Returns the numbers of the runs whose points of `a` are deleted after the last one.
     fn deleted(runs: &[&str], keep: usize) -> String {
         let directory = tempfile::tempdir().expect("a directory");
@@ -98,6 +103,9 @@ mod tests {
                     ..point(&volume, &number.to_string(), 0)
                 };
                 point.commit(&repository).expect("writable");
+                if run.contains('?') {
+                    repository.put(&point.reading_file(0), &[]).expect("writable");
+                }
             }
         }
         let catalog = Catalog::read_volumes(&repository, &volumes).expect("readable");
@@ -121,6 +129,12 @@ mod tests {
     #[test]
     fn a_loss_of_one_volume_spares_the_point_of_its_companion() {
         assert_eq!(deleted(&["ab:ab", "ab:ab!", "ab:ab!"], 1), "1");
+        assert_eq!(deleted(&["ab:ab", "ab:ab!", "ab:ab!", "a:a"], 1), "1");
+    }
+
+    #[test]
+    fn a_point_that_a_restore_reads_stays_with_its_chain() {
+        assert_eq!(deleted(&["a:a", "a:a", "a:a?+", "a:a", "a:a"], 1), "30");
     }
 
     #[test]

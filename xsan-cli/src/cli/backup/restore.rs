@@ -18,7 +18,7 @@ use crate::cli::open::{Progress, Writer};
 use crate::cli::properties::{Access, Durability, PropertyOptions};
 use crate::cli::volume::{has_policy, new_volume};
 use crate::failure::Failure;
-use crate::text::time;
+use crate::text::{now_unix_ms, time};
 
 const CHANGES_QUEUED: usize = 8;
 
@@ -28,6 +28,7 @@ pub async fn run(client: &ControlClient, options: RestoreOptions, as_json: bool)
     let cluster = client.cluster_status().await?.cluster_id;
     let (chain, lacks) = unblocked(move || find_chain(&reader, &source, &cluster)).await?;
     let point = chain.last().expect("a chain has its point");
+    let _reading = Reading::begin(&repository, point);
     let (name, progress) = (options.name.as_ref().unwrap_or(&point.volume), &mut Progress::new("restored"));
     let mut request = job::request(TaskKind::Import, name, "backup restore", Some(&options.place.repository));
     let policy = choose_policy(client, point, options.properties.policy.as_ref()).await?;
@@ -73,7 +74,13 @@ pub async fn run(client: &ControlClient, options: RestoreOptions, as_json: bool)
                 done += bytes;
                 progress.at(done, Some(total));
             };
-            apply(&repository, one, &disk, report).await?;
+            apply(&repository, one, &disk, report).await.inspect_err(|cause| {
+                if cause.code() == Code::BackupDamaged
+                    && let Err(cause) = one.mark_broken(&repository)
+                {
+                    note(format_args!("warning: the next backup may build on the damaged point: {cause}"));
+                }
+            })?;
         }
         disk.close().await;
         Ok(())
@@ -93,6 +100,30 @@ pub async fn run(client: &ControlClient, options: RestoreOptions, as_json: bool)
             time(point.created_unix_ms)
         ),
     })
+}
+
+/// Keeps `--keep` of other commands from deleting a point, until it is dropped.
+struct Reading<'a>(&'a Repository, String);
+
+impl<'a> Reading<'a> {
+    /// A repository that can only be read is no reason to refuse a restore.
+    fn begin(repository: &'a Repository, point: &Point) -> Option<Self> {
+        let file = point.reading_file(now_unix_ms());
+        let unprotected = |cause: &Failure| {
+            note(format_args!(
+                "note: a backup with --keep may delete this point during the restore: {cause}"
+            ));
+        };
+        repository.put(&file, &[]).inspect_err(unprotected).ok().map(|()| Self(repository, file))
+    }
+}
+
+impl Drop for Reading<'_> {
+    fn drop(&mut self) {
+        if let Err(cause) = self.0.delete(&self.1) {
+            note(format_args!("note: --keep spares the restored point for a week: {cause}"));
+        }
+    }
 }
 
 /// Returns the given policy, or else that of the saved volume.
@@ -138,6 +169,7 @@ fn find_chain(
             Ok(chain) => {
                 if id.is_none() {
                     check_origin(repository, &catalog, point, cluster)?;
+                    super::list::note_unfinished(&catalog, volume);
                 }
                 if let Some(before) = point.before_losses.last() {
                     let id = &point.id;

@@ -11,7 +11,7 @@ use xsan_nodekit::output::note;
 use xsan_protocol::backup::BackupError;
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::API_MESSAGE_MAX;
-use xsan_protocol::proto::StateBackup;
+use xsan_protocol::proto::{BackUpStateRequest, StateBackup};
 use xsan_trust::write_private;
 
 use crate::cli::partial::follow_links;
@@ -48,7 +48,7 @@ pub async fn run(client: &ControlClient, options: &BackupOptions, as_json: bool)
             remedy: "wait until xsan-cli cluster status shows no resync, or add --follow".to_owned(),
         });
     }
-    let version = save(client, path).await?;
+    let version = save(client, path, Some(options.follow)).await?;
     if options.follow {
         client.learn_addresses().await?;
         note(format_args!("{} has the state of the cluster, and gets each change", path.display()));
@@ -64,10 +64,10 @@ pub async fn run(client: &ControlClient, options: &BackupOptions, as_json: bool)
     })
 }
 
-/// Returns the map version that the file has.
-async fn save(client: &ControlClient, path: &Path) -> Result<u64, Failure> {
+/// Returns the map version that the file has. `follows`: whether `health` should expect further backups.
+async fn save(client: &ControlClient, path: &Path, follows: Option<bool>) -> Result<u64, Failure> {
     let failed = |source| Failure::Secret { path: path.display().to_string(), source };
-    let reply = client.back_up_state().await?;
+    let reply = client.back_up_state_with(BackUpStateRequest { follows }).await?;
     // Otherwise the new file would replace a link, and its target would keep an old state.
     let place = follow_links(path).map_err(failed)?;
     check_earlier(&place, &reply.file).and_then(|()| write_private(&place, &reply.file)).map_err(failed)?;
@@ -101,7 +101,9 @@ async fn follow(client: &ControlClient, path: &Path, mut version: u64) -> Failur
         let step = async {
             if is_failing || saved.elapsed() > AGE_MAX || client.get_map_of_nodes().await?.version > version {
                 let is_missing = !path.exists();
-                (version, saved) = (save(client, path).await?, Instant::now());
+                // Attempts that keep failing must not look like backups.
+                let follows = (!is_failing).then_some(true);
+                (version, saved) = (save(client, path, follows).await?, Instant::now());
                 if is_missing {
                     note(format_args!(
                         "warning: {} was missing, and is new; check that its disk is mounted",

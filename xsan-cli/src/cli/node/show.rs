@@ -239,6 +239,12 @@ pub fn losses(plan: &NodePlan) -> String {
             count(without_replica - coded, "group")
         ));
     }
+    if plan.groups_with_older_copy > 0 {
+        parts.push(format!(
+            "live nodes have an older or incomplete copy of {} of them, which then counts",
+            plan.groups_with_older_copy
+        ));
+    }
     if without_replica > 0 && plan.volumes_lost.iter().any(|label| label.ends_with(" (data)")) {
         parts.push("object stores and file systems return errors instead, and have to be deleted".to_owned());
     }

@@ -22,7 +22,10 @@ pub fn volumes(volumes: &[VolumeStatus]) -> String {
             Size(volume.size_bytes).to_string(),
             status.replica_count.to_string(),
             status.state.clone(),
-            join(&status.attached),
+            match status.absent_clients.len() {
+                0 => join(&status.attached),
+                absent => join(status.attached.iter().cloned().chain([format!("absent({absent})")])),
+            },
             volume.policy,
             size_if_known(status.used_bytes),
             join(

@@ -110,3 +110,23 @@ fn the_record_of_damage_is_stored_and_bounded() {
     assert_eq!(record((0..99).map(|block| pages(block, 0)).collect()).len(), DAMAGED_BLOCKS_MAX);
     assert_eq!(record(Vec::new()), []);
 }
+
+/// After a restore, the emptied old replica served zeroes, and replaced the data of the new one.
+#[test]
+fn a_saved_state_refuses_the_blocks_whose_only_replica_is_moving() {
+    let mut state = used();
+    let (group, before) = (group_of(&state, 0), state.clone());
+    state.doubt_moving_data();
+    assert_eq!(state, before);
+    let (old, expected) = (state.map.groups[&group].members[0], state.map.groups[&group].epoch);
+    let mut others = state.map.groups.values().map(|other| other.members[0]);
+    let new = Member { learner: true, ..others.find(|member| member.node != old.node).unwrap() };
+    let change =
+        GroupChange { group, expected, primary: Some(old.node), members: vec![old, new], settle: false };
+    state.apply(&Command::ReconfigureGroups([change].into_iter().collect()));
+    state.doubt_moving_data();
+    let mut restored = ClusterState::from_image(state.image()).unwrap();
+    assert_eq!([0, 1].map(|block| refuses(&restored, block)), [true, false]);
+    accept(&mut restored, group);
+    assert!(!refuses(&restored, 0));
+}

@@ -11,7 +11,7 @@ use xsan_nodekit::output::note;
 
 use super::{Run, entry};
 use crate::cli::backup::identity::SnapshotName;
-use crate::cli::backup::point::{Catalog, Point, delete_versions};
+use crate::cli::backup::point::{Catalog, Point, delete_versions, exists};
 use crate::cli::backup::prune::{Surplus, surplus};
 use crate::cli::job::unblocked;
 use crate::failure::{About, Failure};
@@ -111,7 +111,10 @@ impl Run<'_> {
             let delete = || {
                 identity.check(&repository)?;
                 let catalog = Catalog::read(&repository, Some(&volume))?;
-                for id in plan.unfinished.into_iter().filter(|id| !catalog.has(&volume, id)) {
+                for id in plan.unfinished.intersection(&catalog.unfinished(&volume)).cloned() {
+                    if exists(&repository, &volume, &id)? {
+                        continue;
+                    }
                     catalog.delete(&repository, &volume, &id)?;
                     done.unfinished.insert(id);
                 }

@@ -18,6 +18,7 @@ pub fn point(volume: &str, id: &str, volume_created_unix_ms: u64) -> Point {
         policy: None,
         own_values: OwnValues::default(),
         before_losses: Vec::new(),
+        accepted_losses: 0,
         parts: Vec::new(),
     }
 }
