@@ -77,7 +77,7 @@ pub enum RecoveryError {
     #[error("file {path}: is older than the devices: {change}; restore all nodes from a newer backup")]
     BackupOutdated { path: PathBuf, change: String },
     #[error(
-        "{device} is not formatted: store {store} has the only complete copy of parts of {volumes}; start the node without --force-format and use xsan-cli device remove, or add --give-up-store {store} to lose that data"
+        "{device} is not formatted: store {store} has the only complete copy of parts of {volumes}; start the node without --force-format and use xsan-cli device remove, or add --give-up-store {store} to lose that data, whose groups then serve nothing until xsan-cli node remove --force gives up this node"
     )]
     OnlyCopy { device: String, store: StoreId, volumes: String },
     #[error("node at {address}: {message}")]

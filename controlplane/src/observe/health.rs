@@ -205,7 +205,7 @@ fn remedy_for_groups(survey: &Survey, check: Check) -> &'static str {
         Check::GroupsUnavailable
             if holders.any(|one| survey.serves(one.node) && !survey.serves_member(one)) =>
         {
-            "bring back the missing or failed devices, which may have the only copy, and start the nodes that are down"
+            "bring back the missing or failed devices, which may have the only copy, and start the nodes that are down; if such a device is lost for good, stop its node and give it up with xsan-cli node remove --force"
         }
         Check::ColdUnavailable if lacks_device => {
             "bring back the missing or failed devices and restart their nodes; follow the other findings too"

@@ -93,7 +93,7 @@ impl ClusterState {
                         group.replicas().any(|member| member.node == node && member.store.0 == store.store);
                     if *epoch > group.epoch.0 {
                         Some(format!(
-                            "group {} was written after a later failure or restart of a node",
+                            "group {} was written after a later failure or restart of a node, or a change of its replicas",
                             group.id
                         ))
                     } else if let Some(FragmentGroup { position, .. }) = fragments {

@@ -11,7 +11,7 @@ use xsan_nodekit::output::note;
 use xsan_protocol::backup::BackupError;
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::API_MESSAGE_MAX;
-use xsan_protocol::proto::{BackUpStateRequest, StateBackup};
+use xsan_protocol::proto::{BackUpStateRequest, StateBackup, TaskKind};
 use xsan_trust::write_private;
 
 use crate::cli::partial::follow_links;
@@ -39,13 +39,13 @@ pub struct BackupOptions {
 
 pub async fn run(client: &ControlClient, options: &BackupOptions, as_json: bool) -> Result<String, Failure> {
     let path = &options.file;
-    if !options.follow && client.cluster_status().await?.groups.is_some_and(|groups| groups.resyncing > 0) {
+    if !options.follow && is_copying(client).await? {
         return Err(Failure::Host {
             code: Code::Busy,
             object: "cluster".to_owned(),
-            message: "replicas are being copied, so the file would soon name devices that lack the data"
+            message: "replicas are being copied or volumes move, so the file would soon name devices that lack the data"
                 .to_owned(),
-            remedy: "wait until xsan-cli cluster status shows no resync, or add --follow".to_owned(),
+            remedy: "wait until xsan-cli cluster status shows no resync and xsan-cli task list no move, or add --follow".to_owned(),
         });
     }
     let version = save(client, path, Some(options.follow)).await?;
@@ -62,6 +62,11 @@ pub async fn run(client: &ControlClient, options: &BackupOptions, as_json: bool)
             path.display()
         )
     })
+}
+
+async fn is_copying(client: &ControlClient) -> Result<bool, Failure> {
+    let has_resync = client.cluster_status().await?.groups.is_some_and(|groups| groups.resyncing > 0);
+    Ok(has_resync || client.list_tasks().await?.iter().any(|task| task.kind() == TaskKind::Move))
 }
 
 /// Returns the map version that the file has. `follows`: whether `health` should expect further backups.
