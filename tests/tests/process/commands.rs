@@ -37,6 +37,7 @@ fn on_one_node() {
         images::an_interrupted_import_deletes_its_volume,
         images::a_failed_overwrite_brings_the_old_data_back,
         repositories::guards::a_backup_that_fails_for_one_volume_deletes_no_point,
+        repositories::guards::a_point_deleted_during_verify_is_not_shown_as_verified,
         repositories::guards::disks_take_turns_and_a_missing_one_is_refused,
         repositories::guards::a_saved_cluster_state_follows_a_link,
     ];

@@ -65,6 +65,31 @@ pub fn a_backup_that_fails_for_one_volume_deletes_no_point(cluster: &Cluster) {
     repository.verify(cluster);
 }
 
+pub fn a_point_deleted_during_verify_is_not_shown_as_verified(cluster: &Cluster) {
+    let (repository, place) = Repository::directory(cluster);
+    cluster.create_volume("vm", "4MiB", 1).unwrap();
+    // A pipe in the place of the point's first part holds `verify` there.
+    let verify_during_backup = |point: &str, options: &str| {
+        let part = place.join(format!("vm/{point}.000000"));
+        fs::remove_file(&part).unwrap();
+        Answer::of(Command::new("mkfifo").arg(&part)).unwrap().succeeded().unwrap();
+        std::thread::scope(|scope| {
+            let verify = scope.spawn(|| repository.run_under(&[], cluster, "verify"));
+            let pipe = fs::File::options().write(true).open(&part).unwrap();
+            let new = repository.create(cluster, options);
+            drop(pipe);
+            (verify.join().unwrap(), new)
+        })
+    };
+    let [first, second] = [(); 2].map(|()| repository.create(cluster, " --full"));
+    let (verified, _) = verify_during_backup(&first, " --full --keep 2");
+    let shown = verified.succeeded().unwrap().stdout;
+    assert!(shown.contains(&second) && !shown.contains(&first), "{shown}");
+    let (verified, last) = verify_during_backup(&second, " --full --keep 1");
+    assert!(verified.exit_code == Some(1) && verified.stderr.contains("deleted meanwhile"), "{verified:?}");
+    assert_eq!(repository.verify(cluster), [last]);
+}
+
 /// A backup filled the directory below a missing mount, and deleted the snapshot of the true repository.
 pub fn disks_take_turns_and_a_missing_one_is_refused(cluster: &Cluster) {
     let (repository, place) = Repository::directory(cluster);

@@ -36,11 +36,14 @@ pub fn run(selection: &Selection, reads_all: bool, as_json: bool) -> Result<Show
     }
     let damaged = |file| (Code::BackupDamaged, format!("{repository}: {file} is damaged"));
     let mut problems = Vec::from_iter(catalog.damaged.iter().map(damaged));
-    let mut broken = BTreeSet::new();
+    let (mut broken, mut deleted) = (BTreeSet::new(), BTreeSet::new());
     for point in catalog.points.iter().filter(|_| reads_all) {
         match point.changes(&repository).try_for_each(|change| change.map(drop)) {
             // `--keep` of another command has deleted it meanwhile.
-            Err(_) if !exists(&repository, &point.volume, &point.id)? => continue,
+            Err(_) if !exists(&repository, &point.volume, &point.id)? => {
+                deleted.insert((&point.volume, &point.id));
+                continue;
+            }
             Err(failure) if failure.code() == Code::BackupDamaged => {
                 problems.push((Code::BackupDamaged, failure.to_string()));
                 broken.insert((&point.volume, &point.id));
@@ -51,13 +54,19 @@ pub fn run(selection: &Selection, reads_all: bool, as_json: bool) -> Result<Show
             note(format_args!("warning: the next backup will not know this result: {cause}"));
         }
     }
+    if !deleted.is_empty() && deleted.len() == catalog.points.len() {
+        return Err(no_points(&repository, "its points were deleted meanwhile; verify again".to_owned()));
+    }
+    // A point that builds on a deleted one is not whole.
+    broken.extend(&deleted);
     let state = |point| {
         let chain = if reads_all { catalog.chain(point).ok() } else { catalog.whole_chain(point) };
         let is_whole =
             chain.is_some_and(|chain| chain.iter().all(|one| !broken.contains(&(&one.volume, &one.id))));
         State { point, is_whole, lacks: catalog.lacks(point) }
     };
-    let states = Vec::from_iter(catalog.points.iter().map(state));
+    let present = catalog.points.iter().filter(|point| !deleted.contains(&(&point.volume, &point.id)));
+    let states = Vec::from_iter(present.map(state));
     // An older one is no problem: a later backup has made up for it, or its other volumes have expired.
     let newest = states.chunk_by(|a, b| a.point.volume == b.point.volume).filter_map(<[State]>::last);
     for State { point, lacks, .. } in newest.filter(|state| !state.lacks.is_empty()) {
