@@ -54,8 +54,9 @@ use crate::kernel;
 const KIND: &CStr = c"fuse.xsan";
 /// Longest wait for the node, and then for the service. At a boot, both may still be starting.
 const START_WAIT: Duration = Duration::from_secs(15);
-/// Longest wait for the last writes and the end of the session, after the directory was unmounted.
+/// Longest wait for a gateway in another PID namespace to offer a new volume to this process.
 const HIDDEN_WAIT: Duration = Duration::from_secs(5);
+/// Longest wait for the last writes and the end of the session, after the directory was unmounted.
 const STOP_WAIT: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_millis(50);
 /// Most threads that take requests from the kernel, and most that carry them out.
