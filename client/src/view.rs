@@ -20,6 +20,7 @@ pub mod health;
 pub mod history;
 pub mod libvirt;
 pub mod load;
+pub mod network;
 pub mod node;
 pub mod object;
 pub mod policy;

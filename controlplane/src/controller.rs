@@ -4,7 +4,7 @@
 //!
 //! Invariant: one lock covers both a decision and the hold on the leases of nodes that it treats as gone.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::Duration;
@@ -13,6 +13,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::MissedTickBehavior;
 use xsan_control_core::leader::Term;
 use xsan_control_core::lease::{Beat, Grant, Health};
+use xsan_control_core::links::Report;
+use xsan_control_core::links::contacts::{Contacts, Role, Standing};
 use xsan_control_core::placement::Proposal;
 use xsan_control_core::placement::slow::SlowNodes;
 use xsan_control_core::placement::space::Shortage;
@@ -30,6 +32,8 @@ use crate::raft::handle::RaftHandle;
 
 /// How often Raft's membership is compared with the nodes of the cluster.
 const VOTERS_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a node checks whether it should lead.
+const STANDING_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a new leader checks whether a quorum has acknowledged it and its state is applied.
 const ELECTED_POLL: Duration = Duration::from_millis(5);
 
@@ -41,12 +45,12 @@ pub struct Leader {
     elected: watch::Sender<u64>,
 }
 
-#[derive(Default)]
 struct Inner {
     /// The last term in which this node led, with its number.
     term: Option<(u64, Term)>,
     /// The latest beat of every node. All nodes keep it, so that a new leader can grant leases at once.
     latest_beats: BTreeMap<NodeId, (Beat, SocketAddr, BootTime)>,
+    contacts: Contacts,
     slow: SlowNodes,
     events: EventLog,
 }
@@ -66,7 +70,9 @@ impl Leader {
     /// `events`: the events that this node recorded earlier.
     pub fn new(handle: RaftHandle, events: EventLog) -> Self {
         let (elected, _) = watch::channel(0);
-        let inner = Mutex::new(Inner { events, ..Inner::default() });
+        let ((term, latest_beats, slow), contacts) =
+            (Default::default(), Contacts::new(handle.node(), handle.timing()));
+        let inner = Mutex::new(Inner { term, latest_beats, contacts, slow, events });
         Self { handle, inner, wake: Notify::new(), elected }
     }
 
@@ -88,10 +94,17 @@ impl Leader {
     }
 
     /// Handles a beat. Returns the lease to answer with, if this node leads and may grant one.
-    pub fn on_beat(&self, now: BootTime, beat: Beat, from: SocketAddr) -> Option<Grant> {
-        let known = self.handle.state().map().nodes.contains_key(&beat.node);
+    pub fn on_beat(
+        &self,
+        now: BootTime,
+        beat: Beat,
+        links: Option<&proto::LinkReport>,
+        from: SocketAddr,
+    ) -> Option<Grant> {
+        let state = self.handle.state();
         let mut inner = self.lock();
-        if known {
+        if state.map().nodes.contains_key(&beat.node) {
+            inner.contacts.on_beat(now, &beat, links.and_then(|links| Report::from_message(links, &state)));
             inner.latest_beats.insert(beat.node, (beat, from, now));
         }
         self.grant_for(&mut inner, now, &beat)
@@ -100,6 +113,43 @@ impl Leader {
     /// Whether the beats of a node arrive here. Nodes send them to all voters.
     pub fn hears(&self, now: BootTime, node: NodeId) -> bool {
         self.lock().latest_beats.get(&node).is_some_and(|(_, _, at)| *at + LEASE > now)
+    }
+
+    /// See `Contacts::reach`.
+    pub fn reach(&self, now: BootTime) -> u32 {
+        self.lock().contacts.reach(now, &self.handle.state())
+    }
+
+    /// See `Contacts::accused`.
+    pub fn accused(&self, now: BootTime) -> BTreeSet<NodeId> {
+        self.lock().contacts.accused(now)
+    }
+
+    /// Lets this node resign or abstain while another voter reaches more nodes. Never returns.
+    pub async fn keep_standing(&self) {
+        let mut standing = Standing::Stands;
+        loop {
+            tokio::time::sleep(STANDING_INTERVAL).await;
+            let (state, mut inner) = (self.handle.state(), self.lock());
+            let now = crate::clock::now();
+            let role = match self.handle.leadership() {
+                Some(leadership) if leadership.may_grant => Role::Leads {
+                    is_cut_off: inner.term(leadership.term, &self.handle).leases().is_cut_off(now, &state),
+                },
+                Some(_) => Role::LeadsAlone,
+                None if self.handle.is_in_touch() => Role::Follows,
+                None => Role::Waits,
+            };
+            let before = std::mem::replace(&mut standing, inner.contacts.standing(now, &state, role));
+            if standing == Standing::Resigns && before != standing {
+                let object = format!("node {}", state.node_name(self.handle.node()));
+                let message = format!(
+                    "{object} resigns, because broken links keep it from nodes that others may reach"
+                );
+                inner.events.add(unix_ms(), "leader-resigned", object, message);
+            }
+            self.handle.set_standing(standing);
+        }
     }
 
     /// Updates the node's lease from its beat, and returns the lease to answer with.
@@ -197,6 +247,7 @@ impl Leader {
                 },
                 heard,
                 heartbeat_age_ms: age.map(|age| age.as_millis() as u64),
+                waited_ms: inner.contacts.report(now, *node).map_or(0, |report| report.waited_ms),
                 out: term.planner().out().contains(node),
             }
         };
@@ -310,10 +361,13 @@ impl Controller {
         let state = self.handle.state();
         let mut inner = self.leader.lock();
         let (mut events, slow) = (std::mem::take(&mut inner.events), inner.slow.at(now));
-        let term = inner.term(self.term, &self.handle);
+        inner.term(self.term, &self.handle);
+        let Inner { term: Some((_, term)), contacts, .. } = &mut *inner else {
+            unreachable!("the term has begun")
+        };
         let health = |node| term.leases().replica_health(now, node, &state);
         self.observer.look(unix_ms(), &state, health, &slow, &mut events);
-        let commands = term.decide(now, &state, &slow);
+        let commands = term.decide(now, &state, &slow, contacts);
         inner.events = events;
         commands
     }

@@ -267,6 +267,16 @@ impl Link {
         linked.unwrap_or(FeatureLevel::HIGHEST).min(FeatureLevel::HIGHEST)
     }
 
+    /// The requests of clients that have waited for a while, if the data process still reports.
+    pub fn waits(&self) -> Vec<proto::WaitingRequest> {
+        let inner = self.lock();
+        let linked = inner.linked.as_ref().filter(|_| inner.holder.is_answering(crate::clock::now()));
+        linked
+            .and_then(|linked| linked.status.as_ref())
+            .map(|status| status.waits.clone())
+            .unwrap_or_default()
+    }
+
     /// The last status of the data process. `None` until it has reported its open stores.
     pub fn status(&self) -> Option<proto::DataStatus> {
         let inner = self.lock();

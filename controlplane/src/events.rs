@@ -25,6 +25,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use xsan_control_core::lease::Health;
+use xsan_control_core::state::distrust::Distrust;
 use xsan_control_core::state::{ClusterState, Departure};
 use xsan_protocol::ids::{GroupId, MapVersion, NodeId, StoreId, VolumeId};
 use xsan_protocol::map::Group;
@@ -37,6 +38,7 @@ pub const EVENTS_MAX: usize = 1000;
 /// Changes of groups within this time become one event, unless another event comes between them.
 /// Without summaries, a long resync would push its own cause out of the list.
 const SUMMARY_MS: u64 = 600_000;
+const LINKS_NAMED_MAX: usize = 8;
 const RECONFIGURED: &str = "groups-reconfigured";
 
 #[derive(Debug, Default)]
@@ -138,6 +140,7 @@ struct ObservedNode {
 /// Finds changes of the cluster between two calls, within one term of leadership.
 #[derive(Debug, Default)]
 pub struct Observer {
+    distrust: Option<Distrust>,
     nodes: Option<BTreeMap<NodeId, ObservedNode>>,
     /// The state whose groups were last compared.
     version: Option<MapVersion>,
@@ -203,10 +206,48 @@ impl Observer {
         self.nodes = Some(nodes);
         // Groups change only with the version of the state.
         if self.version.replace(state.version()) != Some(state.version()) {
+            self.look_at_links(unix_ms, state, log);
             self.look_at_losses(unix_ms, state, log);
             self.look_at_learners(unix_ms, state, health, log);
             self.look_at_scrubs(unix_ms, state, log);
             self.look_at_file_systems(unix_ms, state, log);
+        }
+    }
+
+    fn look_at_links(&mut self, unix_ms: u64, state: &ClusterState, log: &mut EventLog) {
+        let present = state.distrust();
+        let Some(earlier) = self.distrust.replace(present.clone()) else { return };
+        let pairs = |distrust: &Distrust| {
+            BTreeSet::from_iter(
+                distrust.links.iter().map(|link| (link.from.min(link.to), link.from.max(link.to))),
+            )
+        };
+        let (before, now) = (pairs(&earlier), pairs(present));
+        for (kind, changed, what) in [
+            ("links-broken", &now - &before, "are avoided"),
+            ("links-trusted", &before - &now, "are used again"),
+        ] {
+            let name = |(one, other): &(NodeId, NodeId)| {
+                format!("{} and {}", state.node_name(*one), state.node_name(*other))
+            };
+            let named = Vec::from_iter(changed.iter().take(LINKS_NAMED_MAX).map(name)).join(", ");
+            let more = if changed.len() > LINKS_NAMED_MAX { ", and more," } else { "" };
+            if !changed.is_empty() {
+                log.add(
+                    unix_ms,
+                    kind,
+                    "network".to_owned(),
+                    format!("the links between {named}{more} {what}"),
+                );
+            }
+        }
+        for node in earlier.isolated.symmetric_difference(&present.isolated) {
+            let object = format!("node {}", state.node_name(*node));
+            let (kind, what) = match present.isolated.contains(node) {
+                true => ("node-isolated", "is set aside because of broken links"),
+                false => ("node-readmitted", "is no longer set aside"),
+            };
+            log.add(unix_ms, kind, object.clone(), format!("{object} {what}"));
         }
     }
 

@@ -5,7 +5,7 @@
 //!
 //! Invariants
 //! - A datagram of another cluster, or one that cannot be decoded, is dropped.
-//! - In a secure cluster, so is one without the seal of a node (`security::beats`).
+//! - In a secure cluster, so is one without the seal of a node (`security::beats`), unless it is a probe.
 //! - A beat carries its send time, and the grant returns it. So a late answer only makes the lease shorter.
 
 use std::net::SocketAddr;
@@ -17,9 +17,11 @@ use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 use xsan_control_core::lease::{Beat, Grant};
+use xsan_control_core::links::Report;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::time::BootTime;
 use xsan_control_core::timing::LEASE;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Incarnation, MapVersion, NodeId};
 use xsan_protocol::map::Node;
 use xsan_protocol::proto;
@@ -27,13 +29,15 @@ use xsan_protocol::proto::heartbeat::Body;
 
 use crate::controller::Leader;
 use crate::data_process::Link;
+use crate::meta_process::Meta;
+use crate::probes::Probes;
 use crate::raft::addresses::Addresses;
 use crate::security::beats::{BeatKeys, Sender};
 
-/// Receive buffer. Beats and grants have less than 150 bytes, so a longer datagram is not a heartbeat.
+/// Receive buffer. A beat has less than 350 bytes, also with 256 nodes, so a longer datagram is not a heartbeat.
 const DATAGRAM_BYTES_MAX: usize = 512;
 
-pub fn encode_beat(cluster: u64, beat: &Beat) -> Vec<u8> {
+pub fn encode_beat(cluster: u64, beat: &Beat, links: Option<proto::LinkReport>) -> Vec<u8> {
     let beat = proto::Beat {
         node: beat.node.0,
         incarnation: beat.incarnation.map_or(0, |incarnation| incarnation.0),
@@ -41,6 +45,7 @@ pub fn encode_beat(cluster: u64, beat: &Beat) -> Vec<u8> {
         sent_boottime_ns: beat.sent.0,
         map_version: beat.map_version.0,
         heard_boottime_ns: beat.heard.0,
+        links,
     };
     proto::Heartbeat { cluster, body: Some(Body::Beat(beat)) }.encode_to_vec()
 }
@@ -68,9 +73,10 @@ pub fn encode_thaw(cluster: u64, since: MapVersion) -> Vec<u8> {
 }
 
 /// The content of a datagram.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Datagram {
-    Beat(Beat),
+    Beat(Beat, Option<proto::LinkReport>),
+    Probe(proto::Probe),
     Grant(Grant),
     /// The cluster has removed this node.
     Removed(NodeId),
@@ -83,14 +89,18 @@ pub fn decode(cluster: u64, bytes: &[u8]) -> Option<Datagram> {
     let message = proto::Heartbeat::decode(bytes).ok().filter(|message| message.cluster == cluster)?;
     let incarnation = |number: u64| (number != 0).then_some(Incarnation(number));
     Some(match message.body? {
-        Body::Beat(beat) => Datagram::Beat(Beat {
-            node: NodeId(beat.node),
-            incarnation: incarnation(beat.incarnation),
-            stopped: incarnation(beat.stopped),
-            sent: BootTime(beat.sent_boottime_ns),
-            map_version: MapVersion(beat.map_version),
-            heard: BootTime(beat.heard_boottime_ns),
-        }),
+        Body::Beat(beat) => Datagram::Beat(
+            Beat {
+                node: NodeId(beat.node),
+                incarnation: incarnation(beat.incarnation),
+                stopped: incarnation(beat.stopped),
+                sent: BootTime(beat.sent_boottime_ns),
+                map_version: MapVersion(beat.map_version),
+                heard: BootTime(beat.heard_boottime_ns),
+            },
+            beat.links,
+        ),
+        Body::Probe(probe) => Datagram::Probe(probe),
         Body::Grant(grant) => Datagram::Grant(Grant {
             node: NodeId(grant.node),
             incarnation: Incarnation(grant.incarnation),
@@ -116,6 +126,8 @@ pub struct Heartbeats {
     pub leader: Arc<Leader>,
     pub keys: BeatKeys,
     pub addresses: Addresses,
+    pub probes: Probes,
+    pub meta: Meta,
 }
 
 impl Heartbeats {
@@ -136,10 +148,22 @@ impl Heartbeats {
     /// Sends one beat with the state of the data process to all voters.
     /// A stopping node sends a last one, so that the leader need not wait for the lease to expire.
     pub async fn beat(&self) {
-        let bytes = encode_beat(self.cluster, &self.link.beat(self.node, crate::clock::now()));
+        let links = self.report_links();
+        let bytes = encode_beat(self.cluster, &self.link.beat(self.node, crate::clock::now()), links);
         for (node, address) in self.addresses(|node| node.voter) {
             self.send_to(&bytes, node, address).await;
         }
+    }
+
+    fn report_links(&self) -> Option<proto::LinkReport> {
+        let state = self.state.borrow().clone();
+        let waited_ms = self.link.waits().iter().chain(&self.meta.waits()).map(|wait| wait.waited_ms).max();
+        let report = Report {
+            reach: self.leader.reach(crate::clock::now()),
+            waited_ms: waited_ms.unwrap_or(0).try_into().unwrap_or(u32::MAX),
+            ..self.probes.report()
+        };
+        (state.feature_level() >= FeatureLevel::GUARDS).then(|| report.to_message(&state))
     }
 
     /// Receives beats and grants. Never returns.
@@ -155,14 +179,19 @@ impl Heartbeats {
                 }
             };
             let now = crate::clock::now();
+            let datagram = decode(self.cluster, &buffer[..length]);
+            if let Some(Datagram::Probe(probe)) = datagram {
+                self.probes.on_datagram(probe, from).await;
+                continue;
+            }
             let Some(sender) = self.keys.open(&buffer[..length]) else { continue };
-            match decode(self.cluster, &buffer[..length]) {
-                Some(Datagram::Beat(beat))
+            match datagram {
+                Some(Datagram::Beat(beat, _))
                     if ![Sender::Anyone, Sender::Node(beat.node)].contains(&sender) => {}
-                Some(Datagram::Beat(beat)) => {
+                Some(Datagram::Beat(beat, links)) => {
                     if self.leader.has_removed(beat.node) {
                         self.send_to(&encode_removed(self.cluster, beat.node), beat.node, from).await;
-                    } else if let Some(grant) = self.leader.on_beat(now, beat, from) {
+                    } else if let Some(grant) = self.leader.on_beat(now, beat, links.as_ref(), from) {
                         self.send_to(&encode_grant(self.cluster, &grant), grant.node, from).await;
                         self.send_thaws(now).await;
                     }
@@ -175,7 +204,7 @@ impl Heartbeats {
                     self.link.on_grant(now, &grant);
                 }
                 Some(Datagram::Removed(node)) if node == self.node => self.keys.on_removed(),
-                Some(Datagram::Grant(_) | Datagram::Removed(_)) | None => {}
+                Some(Datagram::Grant(_) | Datagram::Removed(_) | Datagram::Probe(_)) | None => {}
             }
         }
     }
@@ -227,8 +256,13 @@ mod tests {
             map_version: MapVersion(6),
             heard: BootTime(4),
         };
-        let bytes = encode_beat(7, &beat);
-        assert_eq!(decode(7, &bytes), Some(Datagram::Beat(beat)));
+        let all = || vec![0xff; xsan_protocol::limits::NODES_MAX / 8];
+        let (control, data, meta, large) = (all(), all(), all(), all());
+        let links =
+            Some(proto::LinkReport { nodes: 1, control, data, meta, large, reach: 256, waited_ms: u32::MAX });
+        let bytes = encode_beat(7, &beat, links.clone());
+        assert!(bytes.len() < DATAGRAM_BYTES_MAX / 2, "the times and the seal need room too");
+        assert_eq!(decode(7, &bytes), Some(Datagram::Beat(beat, links)));
         assert_eq!(decode(8, &bytes), None);
         assert_eq!(decode(7, &bytes[1..]), None);
         assert_eq!(decode(7, &encode_removed(7, NodeId(3))), Some(Datagram::Removed(NodeId(3))));

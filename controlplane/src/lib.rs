@@ -20,6 +20,7 @@ pub mod membership;
 pub mod meta_process;
 pub mod node;
 pub mod observe;
+pub mod probes;
 pub mod problems;
 pub mod raft;
 pub mod recovery;

@@ -3,8 +3,9 @@
 //! The process reports several times a second. While it is silent, the catalog lacks it, and so its stores get
 //! services on other nodes.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::net::UnixStream;
@@ -13,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use xsan_control_core::state::command::Command;
 use xsan_control_core::timing::META_SILENT_MAX;
 use xsan_protocol::health::Check;
-use xsan_protocol::proto::{Catalog, HostFinding, MetaProblem, MetaProcess, PlainClient};
+use xsan_protocol::proto::{Catalog, HostFinding, MetaProblem, MetaProcess, PlainClient, WaitingRequest};
 
 use crate::raft::handle::RaftHandle;
 
@@ -32,16 +33,22 @@ struct Report {
 
 /// The last report of this node's xsan-meta.
 #[derive(Clone, Debug)]
-pub struct Meta(Arc<watch::Sender<Report>>);
+pub struct Meta(Arc<watch::Sender<Report>>, Arc<Mutex<Waits>>);
+
+/// The waiting requests of xsan-meta and of mounts, by their store and its node, each with the time of its report.
+type Waits = BTreeMap<(u64, u32), (WaitingRequest, Instant)>;
 
 impl Default for Meta {
     fn default() -> Self {
-        Self(Arc::new(watch::Sender::new(Report {
-            process: None,
-            problems: Vec::new(),
-            plain_clients: Vec::new(),
-            time: Instant::now(),
-        })))
+        Self(
+            Arc::new(watch::Sender::new(Report {
+                process: None,
+                problems: Vec::new(),
+                plain_clients: Vec::new(),
+                time: Instant::now(),
+            })),
+            Arc::default(),
+        )
     }
 }
 
@@ -54,6 +61,24 @@ impl Meta {
         plain_clients: Vec<PlainClient>,
     ) {
         self.0.send_replace(Report { process: Some(process), problems, plain_clients, time: Instant::now() });
+    }
+
+    /// Records the requests that wait in xsan-meta or in a mount.
+    pub fn on_waits(&self, waits: Vec<WaitingRequest>) {
+        let mut all = self.1.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, (_, time)| time.elapsed() < META_SILENT_MAX);
+        for wait in waits {
+            let known = all.entry((wait.store, wait.node)).or_insert((wait, Instant::now()));
+            if wait.waited_ms >= known.0.waited_ms {
+                *known = (wait, Instant::now());
+            }
+        }
+    }
+
+    /// The requests on this host that no service has answered for a while.
+    pub fn waits(&self) -> Vec<WaitingRequest> {
+        let all = self.1.lock().unwrap_or_else(PoisonError::into_inner);
+        all.values().filter(|(_, time)| time.elapsed() < META_SILENT_MAX).map(|(wait, _)| *wait).collect()
     }
 
     /// The clients that have used the process without TLS.

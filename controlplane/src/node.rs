@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::{TcpListener, UdpSocket};
+use tokio::net::UdpSocket;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -24,7 +24,7 @@ use xsan_control_core::state::command::{AddNode, Command, NewNode};
 use xsan_control_core::timing::RaftTiming;
 use xsan_nodekit::config::{NodeConfig, Startup, Web};
 use xsan_nodekit::exit::code_of;
-use xsan_nodekit::sockets::{META_SOCKET, WAKE_SOCKET};
+use xsan_nodekit::sockets::{META_SOCKET, WAKE_SOCKET, listen_on_all};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{ClusterId, NodeId};
@@ -32,6 +32,7 @@ use xsan_protocol::placement::DEFAULT_FAILURE_DOMAIN;
 use xsan_protocol::proto::cluster_server::ClusterServer;
 use xsan_protocol::proto::raft_server::RaftServer;
 use xsan_trust::audit::Audit;
+use xsan_trust::listen::Listeners;
 use xsan_trust::{Directory, Guard, Key, Trust, View, certificates, listen};
 
 use crate::api::internal::Internal;
@@ -50,11 +51,12 @@ use crate::host;
 use crate::last_backup::LastBackup;
 use crate::link;
 use crate::link::server::{LinkServer, bind};
-use crate::membership::address::{AddressError, OwnAddress};
+use crate::membership::address::{AddressError, OwnAddress, keep_client_addresses};
 use crate::membership::split::Split;
 use crate::observe::Context;
 use crate::observe::history::History;
 use crate::observe::tasks::Progress;
+use crate::probes::Probes;
 use crate::raft::addresses::Addresses;
 use crate::raft::channels::{Channels, ClusterCheck, MESSAGE_BYTES_MAX};
 use crate::raft::encoding::RecordError;
@@ -83,6 +85,7 @@ pub struct Settings {
     pub cluster: ClusterId,
     pub name: String,
     pub bind_ip: IpAddr,
+    pub client_ips: Vec<IpAddr>,
     pub bind_port: u16,
     pub failure_domain: String,
     pub data_dir: PathBuf,
@@ -111,6 +114,7 @@ impl Settings {
             cluster: cluster_id,
             name: cluster.node_id,
             bind_ip: cluster.bind_ip,
+            client_ips: cluster.client_ips,
             bind_port: cluster.bind_port,
             failure_domain: cluster.failure_domain,
             data_dir: cluster.data_dir,
@@ -130,6 +134,10 @@ impl Settings {
 
     pub(crate) fn address(&self) -> SocketAddr {
         SocketAddr::new(self.bind_ip, self.bind_port)
+    }
+
+    fn all_ips(&self) -> Vec<IpAddr> {
+        [&[self.bind_ip][..], &self.client_ips].concat()
     }
 
     fn own_address(&self, channels: &Channels) -> OwnAddress {
@@ -249,7 +257,7 @@ impl Drop for RaftRuntime {
 
 /// The sockets of a node. They are bound before the node contacts others.
 struct Sockets {
-    tcp: TcpListener,
+    tcp: Listeners,
     udp: UdpSocket,
 }
 
@@ -316,8 +324,11 @@ impl ControlNode {
         let link = Arc::new(Link::default());
         let guests =
             Guests::new(handle.clone(), Arc::clone(&link), channels.clone(), settings.data_dir.clone());
+        let socket = Arc::new(sockets.udp);
+        let addresses = channels.addresses.clone();
         let context = Context {
             guests,
+            probes: Probes::new(handle.clone(), addresses, Arc::clone(&socket), settings.cluster.digest()),
             security: Security::new(guard, settings.data_dir.clone(), handle.clone(), channels.clone()),
             meta: Default::default(),
             usage: Default::default(),
@@ -343,7 +354,9 @@ impl ControlNode {
         tasks.spawn(split.watch([left_behind, settings.peers.clone()].concat()));
         tasks.spawn(host::watch(log, settings.election_timeout, context.problems.clone()));
         let heartbeats = Heartbeats {
-            socket: Arc::new(sockets.udp),
+            socket,
+            probes: context.probes.clone(),
+            meta: context.meta.clone(),
             cluster: settings.cluster.digest(),
             node,
             interval: settings.heartbeat_interval,
@@ -443,7 +456,9 @@ pub(crate) fn open_stores(settings: &Settings) -> Result<(LogStore, StateMachine
 pub(crate) fn open_trust(settings: &Settings, machine: &StateMachine) -> Result<Guard, NodeError> {
     let failed =
         |source| NodeError::Storage { path: Directory::of(&settings.data_dir).path().to_owned(), source };
-    let trust = Trust::load(&settings.data_dir, certificates::hosts(settings.bind_ip)).map_err(failed)?;
+    let trust = Trust::load(&settings.data_dir, certificates::hosts(&settings.all_ips()))
+        .map_err(failed)?
+        .at(settings.bind_ip);
     if trust.view().key().is_none()
         && machine.watch().borrow().roster().node(settings.identity.node).is_some()
     {
@@ -475,11 +490,14 @@ async fn check_directory(
 }
 
 async fn bind_sockets(settings: &Settings, raft_runtime: &Handle) -> Result<Sockets, NodeError> {
-    let address = settings.address();
+    let (address, ips) = (settings.address(), settings.all_ips());
     let failed = move |source| NodeError::Address { address, source };
     // Bind the sockets on the runtime that polls them.
     let bind = async move {
-        Ok(Sockets { tcp: TcpListener::bind(address).await?, udp: UdpSocket::bind(address).await? })
+        Ok(Sockets {
+            tcp: Listeners::from_std(listen_on_all(&ips, address.port())?)?,
+            udp: UdpSocket::bind(address).await?,
+        })
     };
     raft_runtime.spawn(bind).await.expect("binding does not panic").map_err(failed)
 }
@@ -505,7 +523,7 @@ pub(crate) fn identify(settings: &Settings, store: &LogStore) -> Result<RaftIden
 fn serve(
     settings: &Settings,
     raft_runtime: &Handle,
-    listener: TcpListener,
+    listener: Listeners,
     context: &Context,
     split: Split,
     stopped: oneshot::Receiver<()>,
@@ -549,6 +567,10 @@ fn spawn_tasks(
     tasks.spawn_on(heartbeats.clone().grant_after_election(), raft_runtime);
     let leader = Arc::clone(&context.leader);
     tasks.spawn_on(async move { leader.watch_elections().await }, raft_runtime);
+    let leader = Arc::clone(&context.leader);
+    tasks.spawn(async move { leader.keep_standing().await });
+    tasks.spawn(Probes::run(context.clone()));
+    tasks.spawn(keep_client_addresses(context.handle.clone(), settings.client_ips.clone()));
     tasks.spawn(Controller::new(context.handle.clone(), Arc::clone(&context.leader)).run());
     let address = settings.own_address(&context.channels);
     let mut peers = settings.peers.clone();
@@ -564,7 +586,7 @@ fn spawn_tasks(
     tasks.spawn(Progress::watch(context.clone()));
     tasks.spawn(History::keep(context.clone()));
     tasks.spawn(schedule::run(context.clone()));
-    tasks.spawn(web::serve(settings.bind_ip, settings.web.clone(), context.clone()));
+    tasks.spawn(web::serve(settings.all_ips(), settings.web.clone(), context.clone()));
     tasks.spawn(Controller::watch_voters(context.handle.clone()));
     tasks.spawn(Scrubs::new(context.handle.clone(), Arc::clone(&context.link)).run());
     let path = settings.data_dir.join("link.sock");
@@ -577,6 +599,7 @@ fn spawn_tasks(
         cluster_id: settings.cluster.name.clone(),
         record: record.clone(),
         guests: context.guests.clone(),
+        probes: context.probes.clone(),
     };
     if settings.established {
         tasks.spawn(record.clone().confirm(context.handle.clone(), context.channels.clone()));

@@ -67,6 +67,8 @@ names! {
         /// Bytes that the clients of this node have read and written.
         ClientReadBytes "client_read_bytes",
         ClientWrittenBytes "client_written_bytes",
+        /// Requests of clients that have ended with an error.
+        FailedRequests "failed_requests",
         /// Payload bytes copied in user space.
         CopiedBytes "copied_bytes",
         /// Data bytes of all entries that the stores accepted.

@@ -16,6 +16,19 @@ tests:
             exp_annotations:
               summary: "Cluster c has no leader, so all I/O waits."
               description: "Start the nodes that are down. If they are lost for good, use xsan-node --recover."
+  - name: a failover is no fault, and a request that hangs is one
+    interval: 1m
+    input_series:
+      - {series: 'xsan_request_wait_seconds{cluster="c", node="a"}', values: 0 3 0 25}
+    alert_rule_test:
+      - {alertname: XsanRequestsWaiting, eval_time: 1m}
+      - alertname: XsanRequestsWaiting
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {cluster: "c", node: "a", severity: critical}
+            exp_annotations:
+              summary: "A client of node a in cluster c has waited 25 s."
+              description: "xsan-cli health names the volume and the broken links. xsan-debug why shows what it waits for."
   - name: the alert outlasts a change of the leader
     interval: 1m
     input_series:

@@ -17,8 +17,14 @@ groups:
         annotations:
           summary: "{{ $value }} groups of cluster {{ $labels.cluster }} have too few replicas for I/O."
           description: "Start the nodes that are down, unless the cluster was recovered without them. xsan-cli volume list shows the affected volumes."
+      - alert: XsanRequestsWaiting
+        expr: max by (cluster, node) (xsan_request_wait_seconds) >= 10
+        labels: {severity: critical}
+        annotations:
+          summary: "A client of node {{ $labels.node }} in cluster {{ $labels.cluster }} has waited {{ $value }} s."
+          description: "xsan-cli health names the volume and the broken links. xsan-debug why shows what it waits for."
       - alert: XsanHealthError
-        expr: max by (cluster, code) (xsan_health_findings{severity="error", code!~"NO_LEADER|GROUPS_UNAVAILABLE"}) > 0
+        expr: max by (cluster, code) (xsan_health_findings{severity="error", code!~"NO_LEADER|GROUPS_UNAVAILABLE|REQUESTS_WAITING"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:

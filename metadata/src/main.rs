@@ -20,7 +20,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
-use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -28,13 +27,14 @@ use tonic::transport::Server;
 use xsan_meta_core::proto::stores_server::StoresServer;
 use xsan_meta_gateway::{Gateway, Link, NbdSocket, Place};
 use xsan_nodekit::config::{Metadata, NodeConfig};
-use xsan_nodekit::sockets::META_SOCKET;
+use xsan_nodekit::sockets::{META_SOCKET, listen_on_all};
 use xsan_nodekit::{exit, logging, open_files, random};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::MetaProcess;
 use xsan_protocol::proto::files_server::FilesServer;
 use xsan_protocol::proto::objects_server::ObjectsServer;
 use xsan_trust::audit::Audit;
+use xsan_trust::listen::Listeners;
 use xsan_trust::{Guard, Trust, certificates, listen};
 
 use host::Host;
@@ -123,11 +123,14 @@ async fn run(config: NodeConfig) -> std::io::Result<()> {
 }
 
 fn open_trust(config: &NodeConfig) -> std::io::Result<Guard> {
-    let mut hosts = certificates::hosts(config.cluster.bind_ip);
+    let mut hosts = certificates::hosts(&config.cluster.all_ips());
     hosts
         .extend(config.metadata.s3_domains.iter().flat_map(|domain| [domain.clone(), format!("*.{domain}")]));
     let data_dir = &config.cluster.data_dir;
-    Ok(Guard { trust: Trust::load(data_dir, hosts)?, audit: Audit::start(data_dir, "meta")? })
+    Ok(Guard {
+        trust: Trust::load(data_dir, hosts)?.at(config.cluster.bind_ip),
+        audit: Audit::start(data_dir, "meta")?,
+    })
 }
 
 async fn keep_reporting(link: Link, mut process: watch::Receiver<MetaProcess>, problems: Problems) {
@@ -152,11 +155,11 @@ struct Parts {
 
 impl Parts {
     /// Waits until the port is free. Meanwhile `health` names it, and the rest of the node runs.
-    async fn listen(&self, field: &str, port: u16) -> (TcpListener, String) {
+    async fn listen(&self, field: &str, port: u16) -> (Listeners, String) {
         let address = SocketAddr::new(self.config.cluster.bind_ip, port);
         self.guard.trust.until_current(sleep).await;
         loop {
-            match TcpListener::bind(address).await {
+            match listen_on_all(&self.config.cluster.all_ips(), port).and_then(Listeners::from_std) {
                 Ok(listener) => {
                     self.problems.clear(field);
                     return (listener, address.to_string());

@@ -12,7 +12,7 @@ pub fn trust(config: &NodeConfig) -> io::Result<Trust> {
     let named = |error: io::Error| {
         io::Error::new(error.kind(), format!("{}: {error}", Directory::of(data_dir).path().display()))
     };
-    Trust::load(data_dir, Vec::new()).map_err(named)
+    Trust::load(data_dir, Vec::new()).map(|trust| trust.at(config.cluster.bind_ip)).map_err(named)
 }
 
 /// Returns a client of the node's control process.

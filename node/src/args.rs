@@ -89,6 +89,10 @@ pub struct Args {
     /// [config file: cluster.bind_ip] [default: 127.0.0.1]
     #[arg(long, value_name = "IP")]
     pub bind_ip: Option<IpAddr>,
+    /// Further IP addresses of this host, with commas, for NBD, S3, the page and commands. Other nodes never use them.
+    /// Without a value, a later start removes them [config file: cluster.client_ip]
+    #[arg(long, value_name = "IP", value_delimiter = ',', num_args = 0..=1)]
+    pub client_ip: Option<Vec<IpAddr>>,
     /// Port for the management tools and for the other nodes, TCP and UDP
     /// [config file: cluster.bind_port] [default: 8080]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]

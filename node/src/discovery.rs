@@ -20,14 +20,19 @@ pub async fn announce(config: &NodeConfig, trust: &Trust) -> Infallible {
     }
     let (cluster, mut has_failed) = (&config.cluster, false);
     loop {
-        let beacon = Beacon {
+        let beacon = |ip| Beacon {
             cluster_id: cluster.cluster_id.clone(),
             node: cluster.node_id.clone(),
-            address: cluster.control_address().to_string(),
+            address: SocketAddr::new(ip, cluster.bind_port).to_string(),
             is_secure: trust.view().roster.is_secure(),
             founding: crc32c(&config.founding.to_le_bytes()),
         };
-        if let Err(error) = beacon::send(cluster.bind_ip, &beacon)
+        for ip in &cluster.client_ips {
+            if let Err(error) = beacon::send(*ip, &beacon(*ip)) {
+                tracing::debug!("the node cannot announce itself at {ip}: {error}");
+            }
+        }
+        if let Err(error) = beacon::send(cluster.bind_ip, &beacon(cluster.bind_ip))
             && !std::mem::replace(&mut has_failed, true)
         {
             tracing::info!("the node cannot multicast, so new nodes need --join-address: {error}");

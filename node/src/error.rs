@@ -124,6 +124,7 @@ fn option_of(field: &str) -> &'static str {
         "cluster.node_id" => " (option --node-id)",
         "cluster.data_dir" => " (option --data-dir)",
         "cluster.bind_ip" => " (option --bind-ip)",
+        "cluster.client_ip" => " (option --client-ip)",
         "cluster.bind_port" => " (option --bind-port)",
         "cluster.failure_domain" => " (option --failure-domain)",
         "startup.address" => " (option --join-address)",

@@ -54,6 +54,23 @@ fn check_once(config: &NodeConfig) -> Result<(), NodeError> {
     UdpSocket::bind(control)
         .map(drop)
         .map_err(|error| refused("heartbeat address (UDP)", "cluster.bind_port", control, &error))?;
+    for address in config.cluster.client_ips.iter().map(|ip| SocketAddr::new(*ip, control.port())) {
+        match TcpListener::bind(address) {
+            // Later the address may be missing: its network is down, or it floats between hosts.
+            Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
+                let problem = format!("\"{}\" is not an address of this host", address.ip());
+                if !config.established {
+                    return Err(NodeError::Field {
+                        source: FieldError { field: "cluster.client_ip".into(), problem },
+                    });
+                }
+                tracing::warn!("cluster.client_ip: {problem}; the node serves there as soon as it is");
+            }
+            bound => {
+                drop(bound.map_err(|error| refused("client address", "cluster.client_ip", address, &error))?)
+            }
+        }
+    }
     // With `auto` cores, only the data plane knows their number. It checks the other ports itself.
     for shard in 0..dataplane.core_count().unwrap_or(1) {
         tcp("data plane address", "dataplane.port", dataplane.port + shard as u16)?;

@@ -116,6 +116,7 @@ fn apply_options(args: &Args, config: &mut NodeConfig) -> Result<(), NodeError> 
     cluster.cluster_id = args.cluster_id.unwrap_or_else(|| cluster.cluster_id.clone());
     cluster.node_id = args.node_id.unwrap_or_else(|| cluster.node_id.clone());
     cluster.bind_ip = args.bind_ip.unwrap_or(cluster.bind_ip);
+    cluster.client_ips = args.client_ip.unwrap_or_else(|| cluster.client_ips.clone());
     cluster.bind_port = args.bind_port.unwrap_or(cluster.bind_port);
     cluster.failure_domain = args.failure_domain.unwrap_or_else(|| cluster.failure_domain.clone());
     config.startup = match args.join_address {
@@ -173,7 +174,7 @@ fn later_start(
         (None, None) => remembered.clone(),
     };
     let cluster = &remembered.cluster;
-    config.cluster = cluster.clone();
+    config.cluster = Cluster { client_ips: config.cluster.client_ips, ..cluster.clone() };
     config.startup = match args.join_address {
         // If a join was not answered, the next start may ask another member.
         Some(address) if remembered.numeric_id == NodeId(0) => Startup::Join { address },
@@ -206,6 +207,7 @@ fn later_start(
         }
     }
     (config.cluster.bind_ip, config.cluster.bind_port) = (wanted.cluster.bind_ip, wanted.cluster.bind_port);
+    config.cluster.client_ips = wanted.cluster.client_ips;
     Ok(Plan { entry: Entry::of(args, &config)?, config, is_first_start: false, warnings })
 }
 

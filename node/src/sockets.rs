@@ -13,22 +13,22 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::time::Duration;
 
-use tokio::net::TcpSocket;
 use tokio::time::{Instant, sleep};
 use xsan_nodekit::config::NodeConfig;
-use xsan_nodekit::sockets::{InheritedSocket, NBD_TCP, NBD_UNIX, WAKE_SOCKET, listen_for_guests};
+use xsan_nodekit::sockets::{
+    InheritedSocket, NBD_TCP, NBD_UNIX, WAKE_SOCKET, listen_for_guests, listen_on_all,
+};
 
 use super::error::NodeError;
 
-/// Connections that may wait on the TCP port. The kernel may have a lower limit, `net.core.somaxconn`.
-const QUEUE_LENGTH: u32 = 4096;
 /// Time between two looks for clients to refuse.
 const REFUSE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Open listening sockets.
 #[derive(Debug)]
 pub struct Sockets {
-    tcp: TcpListener,
+    /// One for each address of the node.
+    tcp: Vec<TcpListener>,
     unix: UnixListener,
 }
 
@@ -39,20 +39,25 @@ impl Sockets {
     /// 10 `AddressInUse`, or an error of the data directory.
     pub fn listen(config: &NodeConfig) -> Result<Self, NodeError> {
         let address = SocketAddr::new(config.cluster.bind_ip, config.dataplane.nbd_port);
-        let tcp = listen_tcp(address).map_err(|error| match error.kind() {
-            io::ErrorKind::AddrInUse => NodeError::AddressInUse { what: "NBD address", address },
-            io::ErrorKind::AddrNotAvailable => NodeError::AddressMissing { ip: address.ip() },
-            _ => NodeError::System(error),
-        })?;
+        let tcp =
+            listen_on_all(&config.cluster.all_ips(), address.port()).map_err(|error| match error.kind() {
+                io::ErrorKind::AddrInUse => NodeError::AddressInUse { what: "NBD address", address },
+                io::ErrorKind::AddrNotAvailable => NodeError::AddressMissing { ip: address.ip() },
+                _ => NodeError::System(error),
+            })?;
         let path = config.cluster.nbd_socket();
         // The lock of the data directory guarantees that no earlier process listens here.
         Ok(Self { tcp, unix: listen_for_guests(&path).map_err(|source| NodeError::Socket { path, source })? })
     }
 
     /// Names the sockets for the command line of the data process.
-    pub fn inherited(&self) -> [InheritedSocket; 2] {
+    pub fn inherited(&self) -> Vec<InheritedSocket> {
         let named = |name: &str, descriptor: RawFd| InheritedSocket { name: name.into(), descriptor };
-        [named(NBD_TCP, self.tcp.as_raw_fd()), named(NBD_UNIX, self.unix.as_raw_fd())]
+        let tcp = self.tcp.iter().enumerate().map(|(index, socket)| match index {
+            0 => named(NBD_TCP, socket.as_raw_fd()),
+            _ => named(&format!("{NBD_TCP}-{index}"), socket.as_raw_fd()),
+        });
+        tcp.chain([named(NBD_UNIX, self.unix.as_raw_fd())]).collect()
     }
 
     /// Closes waiting connections, and new ones until `wait` has passed. No data process may run meanwhile.
@@ -62,7 +67,7 @@ impl Sockets {
         let end = Instant::now() + wait;
         loop {
             self.set_nonblocking(true)?;
-            while self.tcp.accept().is_ok() {}
+            while self.tcp.iter().any(|tcp| tcp.accept().is_ok()) {}
             while self.unix.accept().is_ok() {}
             self.set_nonblocking(false)?;
             let left = end.saturating_duration_since(Instant::now());
@@ -74,7 +79,7 @@ impl Sockets {
     }
 
     fn set_nonblocking(&self, nonblocking: bool) -> io::Result<()> {
-        self.tcp.set_nonblocking(nonblocking)?;
+        self.tcp.iter().try_for_each(|tcp| tcp.set_nonblocking(nonblocking))?;
         self.unix.set_nonblocking(nonblocking)
     }
 }
@@ -87,15 +92,6 @@ pub fn listen_for_wake(data_dir: &Path) -> Result<tokio::net::UnixListener, Node
     // The lock of the data directory guarantees that no earlier process listens here.
     let _ = std::fs::remove_file(&path);
     tokio::net::UnixListener::bind(&path).map_err(|source| NodeError::Socket { path, source })
-}
-
-fn listen_tcp(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    let listener = socket.listen(QUEUE_LENGTH)?.into_std()?;
-    listener.set_nonblocking(false)?;
-    Ok(listener)
 }
 
 #[cfg(test)]

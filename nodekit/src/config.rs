@@ -101,6 +101,8 @@ pub struct Cluster {
     /// The operator's name of the node. Its number is `NodeConfig::numeric_id`.
     pub node_id: String,
     pub bind_ip: IpAddr,
+    /// Further addresses, on which the node serves only clients.
+    pub client_ips: Vec<IpAddr>,
     /// TCP port of the API and of Raft, and UDP port of the heartbeats.
     pub bind_port: u16,
     pub data_dir: PathBuf,
@@ -258,6 +260,7 @@ impl Default for NodeConfig {
                 cluster_id: String::new(),
                 node_id: String::new(),
                 bind_ip: IpAddr::V4(Ipv4Addr::LOCALHOST),
+                client_ips: Vec::new(),
                 bind_port: 8080,
                 data_dir: PathBuf::from("/var/lib/xsan"),
                 failure_domain: String::new(),
@@ -313,6 +316,11 @@ impl Cluster {
     /// Returns the address of the API, of Raft and of the heartbeats (UDP).
     pub fn control_address(&self) -> SocketAddr {
         SocketAddr::new(self.bind_ip, self.bind_port)
+    }
+
+    /// All addresses on which the node serves clients. `bind_ip` is the first.
+    pub fn all_ips(&self) -> Vec<IpAddr> {
+        [&[self.bind_ip][..], &self.client_ips].concat()
     }
 
     /// Returns the path of the Unix socket between the two processes of the node. xsan-control listens on it.

@@ -8,13 +8,19 @@ use std::ffi::OsString;
 use std::fmt;
 use std::fs;
 use std::io;
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::fd::RawFd;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-/// The node's NBD port.
+use socket2::{Domain, Socket, Type};
+
+/// Connections that may wait on a TCP port. The kernel may have a lower limit, `net.core.somaxconn`.
+const QUEUE_LENGTH: i32 = 4096;
+
+/// The node's NBD port. The names for its client addresses have a number behind this one.
 pub const NBD_TCP: &str = "nbd-tcp";
 /// `nbd.sock` in the data directory.
 pub const NBD_UNIX: &str = "nbd-unix";
@@ -28,6 +34,25 @@ pub const WAKE_SOCKET: &str = "wake.sock";
 /// `XSAN_RUN_DIR` replaces the directory, for several clusters on one host.
 pub fn local_api() -> PathBuf {
     std::env::var_os("XSAN_RUN_DIR").map_or_else(|| "/run/xsan".into(), PathBuf::from).join("control.sock")
+}
+
+/// Listens on a TCP port at each address. The first is `bind_ip`, which the host must have.
+///
+/// The others are client addresses, and may appear later. So a client network that is down stops no replica.
+pub fn listen_on_all(ips: &[IpAddr], port: u16) -> io::Result<Vec<TcpListener>> {
+    let listen = |(index, ip): (usize, &IpAddr)| {
+        let address = SocketAddr::new(*ip, port);
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        socket.set_reuse_address(true)?;
+        if ip.is_ipv4() { socket.set_freebind_v4(index > 0) } else { socket.set_freebind_v6(index > 0) }?;
+        socket.bind(&address.into()).map_err(|error| match index {
+            0 => error,
+            _ => io::Error::new(error.kind(), format!("its client address {address}: {error}")),
+        })?;
+        socket.listen(QUEUE_LENGTH)?;
+        Ok(socket.into())
+    };
+    ips.iter().enumerate().map(listen).collect()
 }
 
 /// Listens on a Unix socket that gives access to volumes. Replaces the file that an earlier process has left.

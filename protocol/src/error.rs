@@ -123,6 +123,7 @@ errors! {
     135 ApprovalNeeded      Never   "the cluster is secure, and no operator has approved the node" "run xsan-cli node approve on a node of the cluster, or join with --token-file";
     136 NodeUntrusted       Never   "the certificate of the node is not one of the cluster that the credentials belong to" "check the address and the clock of this host; else get new credentials with xsan-cli user export";
     137 CredentialsTooOld   Never   "a further rotation would end credentials that users still have" "as root on a node, run xsan-cli user export NAME --replace --out FILE for each of these users, or delete them";
+    138 LinkBroken          Never   "a node cannot reach a port of another node with full-size packets" "open the ports in the firewalls, and give all hosts and switches the same MTU; then run xsan-cli network check";
 
     200 StoreNotFormatted   Never   "the device contains no store" "correct the path; when a node starts, it formats empty devices, and other devices only if --force-format names them";
     201 DeviceInUse         Never   "the device contains other data, or a store that this node cannot use: of another cluster or node, damaged, or without its second device" "correct the path, or erase the device with --force-format PATH at the start of the node, or with that option of xsan-cli device add; all data on the device that the message names is then lost";

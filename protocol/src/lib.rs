@@ -27,6 +27,7 @@ pub mod mutation;
 pub mod objects;
 pub mod placement;
 pub mod policy;
+pub mod probe;
 pub mod roster;
 mod searched;
 pub mod status;

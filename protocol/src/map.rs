@@ -71,6 +71,8 @@ pub struct Node {
     pub id: NodeId,
     pub name: String,
     pub address: std::net::IpAddr,
+    /// Further addresses, on which the node serves only clients.
+    pub client_addresses: Vec<std::net::IpAddr>,
     pub control_port: u16,
     pub failure_domain: String,
     pub voter: bool,

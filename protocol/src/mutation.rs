@@ -125,6 +125,12 @@ mutations! {
     DroppedUnstable: "a fragment is dropped before the entry that replaced it is stable",
     DroppedPresent: "a fragment of the present version of a hot unit is dropped",
     SwitchedUnstable: "a new keeper replaces the old one before the compared state is stable",
+    LeaseWithoutMaps: "a node that receives no maps keeps its lease",
+    DemotedWithoutProbe: "a primary that is cut off demotes its healthy members",
+    GatewaysIgnored: "a primary is chosen although gateways do not reach it",
+    PrimariesStay: "a node is isolated although another primary would keep all clients",
+    IsolatedStays: "an isolated node stays in the acting sets",
+    LeaderStays: "a leader stays although another voter reaches more nodes",
     // All bugs from here on are in the service of object stores.
     AnsweredUnlogged: "the service of an object store answers before its log has the change",
     ServiceLeaseIgnored: "a service answers without a recent request to its volume that succeeded",

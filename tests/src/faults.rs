@@ -3,6 +3,7 @@
 pub mod device;
 pub mod flushes;
 pub mod garbage;
+pub mod matrix;
 pub mod namespace;
 pub mod power;
 pub mod rot;

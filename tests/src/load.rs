@@ -9,6 +9,7 @@ pub mod history;
 pub mod image;
 pub mod nbd;
 pub mod objects;
+pub mod paced;
 pub mod promises;
 pub mod stamp;
 pub mod writer;

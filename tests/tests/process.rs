@@ -74,6 +74,8 @@ mod images;
 mod limits;
 #[path = "process/lineages.rs"]
 mod lineages;
+#[path = "process/links.rs"]
+mod links;
 #[path = "process/locks.rs"]
 mod locks;
 #[path = "process/losses.rs"]

@@ -28,6 +28,8 @@ pub struct Peer {
     /// `None`: a Unix socket.
     pub address: Option<IpAddr>,
     pub proof: Proof,
+    /// The client address of this node that it has connected to. `None`: any other way.
+    pub via: Option<IpAddr>,
 }
 
 /// A peer with its present rights.
@@ -47,7 +49,7 @@ pub struct Caller {
 impl Peer {
     /// A peer on the network.
     pub fn at(address: IpAddr, proof: Proof) -> Self {
-        Self { address: Some(address.to_canonical()), proof }
+        Self { address: Some(address.to_canonical()), proof, via: None }
     }
 
     /// Looks the peer up. Until the cluster is secure, unknown peers have all rights.

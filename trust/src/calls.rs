@@ -58,7 +58,7 @@ rules! {
             MeasureStore;
         User changes: CertifyUser;
         Viewer other: GetNode PlanPolicyChange PlanJoin LocateBlock ListPool ListGuests ScrubStatus Health GetHistory
-            PlanStop;
+            PlanStop CheckNetwork;
         Tenant other: ReportTask;
         Tenant changes: CreateVolume ResizeVolume DeleteVolume RenameVolume SetVolumeAccess TakeOverVolume
             CreateSnapshots DeleteSnapshot RollBackVolume CloneSnapshot FlattenVolume AcceptLoss
@@ -76,7 +76,8 @@ rules! {
         Anyone other: CompareAncestry;
         Node other: Vote PreVote AppendEntries InstallSnapshot TransferLeader LookUpMember Propose ProposeGroups
             ReportSlow ReportSpace LocalStatus LocalPerf LocalBlock LocalEvents LocalGuests LocalGuestStays
-            LocalFlush LocalUsage LocalAudit LocalRoster LocalHistory LocalLogs LocalChangeDevice Introduce Rejoin;
+            LocalFlush LocalUsage LocalAudit LocalRoster LocalHistory LocalLogs LocalChangeDevice Introduce Rejoin
+            LocalCheckNetwork;
         NodeKey other: FetchRoster FetchAuthority GetBeatKey;
     }
     Objects {
@@ -110,6 +111,11 @@ impl Rule {
     /// Finds the rule of a call.
     pub fn named(service: &str, call: &str) -> Option<&'static Self> {
         RULES.iter().find(|rule| rule.call == call && rule.service == service)
+    }
+
+    /// Whether only nodes make the call, or hosts that want to become one. Client addresses refuse it.
+    pub fn is_between_nodes(&self) -> bool {
+        matches!(self.need, Need::Node | Need::NodeKey) || self.service == "Raft"
     }
 
     /// Whether the caller may make the call.

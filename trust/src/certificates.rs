@@ -25,23 +25,34 @@ const AUTHORITY_LIFETIME: Duration = DAY.saturating_mul(3653);
 const NODE_LIFETIME: Duration = DAY.saturating_mul(30);
 /// A node replaces its certificate after this time.
 pub(crate) const NODE_RENEWAL: Duration = DAY;
-/// Certificates begin this much earlier, for clients whose clocks are late.
-const BACKDATING: Duration = DAY;
+/// Clients refuse the certificate of a node whose clock is later than this.
+pub const NODE_LATE_MAX: Duration = NODE_LIFETIME.saturating_sub(NODE_RENEWAL);
+/// All certificates begin in 2001, so that a clock that is ahead makes none that clients refuse.
+const BEGIN: Duration = Duration::from_secs(1_000_000_000);
+/// That time as a certificate holds it.
+const BEGIN_ENCODED: &[u8] = b"010909014640Z";
 /// Most earlier authorities whose clients still recognise the nodes. TLS libraries limit the length of a chain.
 const BRIDGES_MAX: usize = 4;
 
-/// The names under which clients reach a node with this address.
-pub fn hosts(address: IpAddr) -> Vec<String> {
-    std::iter::once(address.to_string())
-        .chain(address.is_loopback().then(|| "localhost".to_owned()))
-        .collect()
+/// The names under which clients reach a node with these addresses.
+pub fn hosts(addresses: &[IpAddr]) -> Vec<String> {
+    let localhost = addresses.iter().any(IpAddr::is_loopback).then(|| "localhost".to_owned());
+    addresses.iter().map(IpAddr::to_string).chain(localhost).collect()
 }
 
-fn parameters(name: &str, hosts: Vec<String>, now: SystemTime, end: SystemTime) -> CertificateParams {
+/// The time from which clients accept an authority; 0 for any. Those of release 0.3.0 begin a day before they were made.
+pub fn begins_unix_ms(authority: &Authority) -> u64 {
+    match authority.certificate.windows(BEGIN_ENCODED.len()).any(|bytes| bytes == BEGIN_ENCODED) {
+        true => 0,
+        false => authority.expires_unix_ms.saturating_sub((AUTHORITY_LIFETIME + DAY).as_millis() as u64),
+    }
+}
+
+fn parameters(name: &str, hosts: Vec<String>, end: SystemTime) -> CertificateParams {
     let mut new = CertificateParams::new(hosts).expect("hosts are addresses, or names in ASCII");
     new.distinguished_name = DistinguishedName::new();
     new.distinguished_name.push(DnType::CommonName, name);
-    (new.not_before, new.not_after) = ((now - BACKDATING).into(), end.into());
+    (new.not_before, new.not_after) = ((SystemTime::UNIX_EPOCH + BEGIN).into(), end.into());
     new.serial_number = Some(random::<16>().to_vec().into());
     new.is_ca = IsCa::ExplicitNoCa;
     new.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -52,7 +63,7 @@ fn parameters(name: &str, hosts: Vec<String>, now: SystemTime, end: SystemTime) 
 /// The name follows from the key, so signing needs no parser for the authority's certificate.
 fn of_authority(key: &Key, now: SystemTime) -> CertificateParams {
     let name = format!("XSAN authority {}", &key.fingerprint()[..16]);
-    let mut new = parameters(&name, Vec::new(), now, now + AUTHORITY_LIFETIME);
+    let mut new = parameters(&name, Vec::new(), now + AUTHORITY_LIFETIME);
     new.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     new.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     new
@@ -87,14 +98,14 @@ pub fn outlasts_rotation(present: &Authority, key: &str) -> bool {
 /// Makes the certificate of a node, for `hosts` and [`NODE_NAME`].
 pub(crate) fn node(key: &Key, hosts: &[String], authority: &Key, now: SystemTime) -> Vec<u8> {
     let hosts = hosts.iter().cloned().chain([NODE_NAME.to_owned()]).collect();
-    let mut new = parameters("XSAN node", hosts, now, now + NODE_LIFETIME);
+    let mut new = parameters("XSAN node", hosts, now + NODE_LIFETIME);
     new.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     sign(&new, &key.public(), authority, now)
 }
 
 /// Makes the certificate of a user. It lasts as long as a new authority would.
 pub fn user(name: &str, key: &PublicKey, authority: &Key, now: SystemTime) -> Vec<u8> {
-    let mut new = parameters(name, Vec::new(), now, now + AUTHORITY_LIFETIME);
+    let mut new = parameters(name, Vec::new(), now + AUTHORITY_LIFETIME);
     new.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     // QEMU refuses a list of usages without encipherment, which a key of P-256 must not have.
     new.key_usages.clear();
@@ -103,7 +114,7 @@ pub fn user(name: &str, key: &PublicKey, authority: &Key, now: SystemTime) -> Ve
 
 /// Makes a certificate that only carries a key. Nodes need no more.
 pub(crate) fn bare(key: &Key, now: SystemTime) -> Vec<u8> {
-    let new = parameters("XSAN key", Vec::new(), now, now + NODE_LIFETIME);
+    let new = parameters("XSAN key", Vec::new(), now + NODE_LIFETIME);
     new.self_signed(&*key.0).expect("the parameters are valid").der().to_vec()
 }
 

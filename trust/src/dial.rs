@@ -4,13 +4,14 @@
 
 use std::error::Error;
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use hyper_util::rt::TokioIo;
 use rustls::{AlertDescription, CertificateError, ClientConfig};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio_rustls::TlsConnector;
 use tonic::codegen::BoxFuture;
 use tonic::transport::{Channel, Endpoint, Uri};
@@ -103,12 +104,45 @@ impl Dialer {
         tower::service_fn(move |uri: Uri| -> BoxFuture<_, _> {
             let dialer = dialer.clone();
             Box::pin(async move {
-                let tcp = TcpStream::connect(uri.authority().map_or("", |address| address.as_str())).await?;
+                let address = uri.authority().map_or("", |address| address.as_str());
+                let tcp = match (&dialer, address.parse()) {
+                    (Self::Node(trust), Ok(address)) => connect(trust.bind_ip(), address).await?,
+                    _ => TcpStream::connect(address).await?,
+                };
                 tcp.set_nodelay(true)?;
                 dialer.start(tcp).await.map(TokioIo::new)
             })
         })
     }
+}
+
+/// Returns a socket for a connection to `address`. It starts at `source`, if that can reach the address at all.
+///
+/// Routes may prefer another address of the host. Firewalls would then refuse the node, or its data would change networks.
+pub fn socket_from(source: Option<IpAddr>, address: SocketAddr) -> io::Result<socket2::Socket> {
+    let socket = socket2::Socket::new(socket2::Domain::for_address(address), socket2::Type::STREAM, None)?;
+    let fits =
+        |ip: &IpAddr| ip.is_ipv4() == address.is_ipv4() && ip.is_loopback() == address.ip().is_loopback();
+    if let Some(source) = source.filter(fits) {
+        let on: libc::c_int = 1;
+        // Without this, `bind` reserves a port for all destinations, and may take one that the node listens on later.
+        // SAFETY: the option takes one c_int, which is valid during the call.
+        let result = unsafe {
+            let (option, length) = (libc::IP_BIND_ADDRESS_NO_PORT, size_of_val(&on) as libc::socklen_t);
+            libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_IP, option, (&raw const on).cast(), length)
+        };
+        if result != 0 {
+            return Err(io::Error::last_os_error());
+        }
+        socket.bind(&SocketAddr::new(source, 0).into())?;
+    }
+    socket.set_tcp_nodelay(true)?;
+    socket.set_nonblocking(true).map(|()| socket)
+}
+
+/// Connects with `socket_from`.
+pub async fn connect(source: Option<IpAddr>, address: SocketAddr) -> io::Result<TcpStream> {
+    TcpSocket::from_std_stream(socket_from(source, address)?.into()).connect(address).await
 }
 
 /// Why a handshake has failed for good.

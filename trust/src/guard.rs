@@ -63,6 +63,12 @@ impl Guard {
     /// Applies one rule. The audit records a refusal.
     pub fn admit_to(&self, rule: &'static Rule, peer: &Peer) -> Result<Admission, Status> {
         let caller = self.trust.identify(peer);
+        if peer.via.is_some() && rule.is_between_nodes() {
+            self.audit.refusal(&caller, rule.call, "", Code::Denied);
+            let message =
+                format!("this address is for clients; nodes call {} at the bind_ip of a node", rule.call);
+            return Err(status(Code::Denied, String::new(), &message));
+        }
         if !rule.allows(&caller) {
             let (code, message) = peer.refusal(&self.trust.view().roster, &format!("call {}", rule.call));
             self.audit.refusal(&caller, rule.call, "", code);

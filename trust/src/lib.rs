@@ -36,7 +36,7 @@ use std::time::SystemTime;
 
 pub use caller::{Caller, Peer, Proof, parse_network};
 pub use credentials::{Credentials, CredentialsError};
-pub use dial::{Dialer, TlsFailure, tls_failure};
+pub use dial::{Dialer, TlsFailure, connect, socket_from, tls_failure};
 pub use directory::{Directory, write_private};
 pub use guard::{Admission, Guard, read_short};
 pub use keys::{Key, PublicKey, is_fingerprint, sha256, unhex};

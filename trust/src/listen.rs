@@ -1,18 +1,22 @@
 //! Accepts connections of tokio. One port serves TLS and plain clients; their first byte tells them apart.
+//! It also marks the probes of other nodes, which are answered here.
 
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use rustls::ServerConfig;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_stream::wrappers::ReceiverStream;
+use xsan_protocol::probe;
 use xsan_protocol::proto::Role;
 
 use crate::caller::{Peer, Proof};
@@ -37,11 +41,17 @@ pub async fn accept(
     config: impl FnOnce() -> Option<Arc<ServerConfig>>,
 ) -> io::Result<Stream> {
     let address = tcp.peer_addr()?.ip();
+    let via =
+        Some(tcp.local_addr()?.ip()).filter(|own| trust.bind_ip().is_some_and(|bind_ip| bind_ip != *own));
     tcp.set_nodelay(true)?;
     let mut socket = Socket { watch: Some(trust.watch(tcp.as_raw_fd(), address)), tcp };
     let mut first = [0];
-    if socket.tcp.peek(&mut first).await? == 0 || first != [tls::FIRST_BYTE] {
-        return Ok(Stream { io: Io::Plain(socket), peer: Peer::at(address, Proof::None) });
+    socket.tcp.peek(&mut first).await?;
+    if first[0] == probe::GREETING[0] && via.is_none() {
+        timeout(probe::SERVE_MAX, answer_probe(&mut socket.tcp)).await??;
+        return Err(io::Error::other("it was a probe"));
+    } else if first != [tls::FIRST_BYTE] {
+        return Ok(Stream { io: Io::Plain(socket), peer: Peer { via, ..Peer::at(address, Proof::None) } });
     }
     let Some(config) = config() else {
         socket.write_all(&NO_TLS_HERE).await?;
@@ -56,18 +66,53 @@ pub async fn accept(
         watch.check_open()?;
     }
     let stream = timeout(tls::HANDSHAKE_WAIT, TlsAcceptor::from(config).accept(socket)).await??;
-    let peer = Peer::at(address, tls::proof_of(stream.get_ref().1));
+    let peer = Peer { via, ..Peer::at(address, tls::proof_of(stream.get_ref().1)) };
     Ok(Stream { io: Io::Tls(Box::new(stream.into())), peer })
+}
+
+async fn answer_probe(tcp: &mut TcpStream) -> io::Result<()> {
+    let mut probe = BufReader::new(tcp.take(probe::BYTES_MAX as u64));
+    let mut bytes = Vec::new();
+    probe.read_until(probe::END, &mut bytes).await?;
+    if bytes.starts_with(&probe::GREETING) && bytes.ends_with(&[probe::END]) {
+        tcp.write_all(&probe::GREETING).await?;
+        // The prober closes first, so that no socket waits here.
+        tcp.read(&mut [0]).await.map(drop)?;
+    }
+    Ok(())
+}
+
+/// The listening sockets of one port, one for each address of the node.
+#[derive(Debug)]
+pub struct Listeners(Vec<TcpListener>);
+
+impl Listeners {
+    /// Takes sockets into the present runtime.
+    pub fn from_std(sockets: Vec<std::net::TcpListener>) -> io::Result<Self> {
+        let adopt =
+            |one: std::net::TcpListener| one.set_nonblocking(true).and_then(|()| TcpListener::from_std(one));
+        sockets.into_iter().map(adopt).collect::<io::Result<_>>().map(Self)
+    }
+
+    /// Returns the next connection. The first socket has priority, which is that of the nodes.
+    pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        let poll = |context: &mut Context<'_>| {
+            self.0.iter().map(|one| one.poll_accept(context)).find(Poll::is_ready).unwrap_or(Poll::Pending)
+        };
+        std::future::poll_fn(poll).await
+    }
+}
+
+impl From<TcpListener> for Listeners {
+    fn from(listener: TcpListener) -> Self {
+        Self(vec![listener])
+    }
 }
 
 /// Returns the connections for a gRPC server. The listener closes when the result is dropped.
 ///
 /// Handshakes run on `handshakes`, so that strangers take no time from the server's own runtime.
-pub fn for_grpc(
-    listener: TcpListener,
-    trust: Trust,
-    handshakes: Handle,
-) -> ReceiverStream<io::Result<Stream>> {
+pub fn for_grpc(listener: Listeners, trust: Trust, handshakes: Handle) -> ReceiverStream<io::Result<Stream>> {
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         loop {

@@ -86,6 +86,7 @@ struct Files {
 pub struct Trust {
     files: Arc<Files>,
     watched: Arc<Mutex<Watched>>,
+    bind_ip: Option<IpAddr>,
 }
 
 impl std::fmt::Debug for Trust {
@@ -103,13 +104,22 @@ impl Trust {
         let directory = Directory::of(data_dir);
         let exists = directory.exists()?;
         let files = Files { directory: Some(directory.clone()), hosts, ..Files::default() };
-        let trust = Self { files: Arc::new(files), watched: Arc::default() };
+        let trust = Self { files: Arc::new(files), watched: Arc::default(), bind_ip: None };
         if exists {
             trust.adopt(directory.roster()?, SystemTime::now())?;
         }
         let (files, watched) = (Arc::downgrade(&trust.files), Arc::clone(&trust.watched));
         std::thread::Builder::new().name("roster".to_owned()).spawn(move || follow(&files, &watched))?;
         Ok(trust)
+    }
+
+    /// Names the node's address among the nodes. Connections start there, and all its other addresses are for clients.
+    pub fn at(self, bind_ip: IpAddr) -> Self {
+        Self { bind_ip: Some(bind_ip), ..self }
+    }
+
+    pub const fn bind_ip(&self) -> Option<IpAddr> {
+        self.bind_ip
     }
 
     /// The present roster and keys.
@@ -223,7 +233,7 @@ impl Trust {
 
 fn follow(files: &Weak<Files>, watched: &Arc<Mutex<Watched>>) {
     while let Some(files) = files.upgrade() {
-        Trust { files, watched: Arc::clone(watched) }.refresh();
+        Trust { files, watched: Arc::clone(watched), bind_ip: None }.refresh();
         lock(watched).sockets.expire(Instant::now());
         std::thread::sleep(POLL_INTERVAL);
     }

@@ -31,6 +31,7 @@ pub fn node(id: u32) -> Node {
         control_port: 8080,
         failure_domain: if id == 3 { "rack-2".into() } else { "rack-1".into() },
         voter: true,
+        client_addresses: Vec::new(),
         data: Some(data_process(u64::from(id) + 10)),
     }
 }
@@ -104,6 +105,7 @@ pub fn cluster_status() -> ClusterStatusReply {
             rebuild_weight: 1,
             scrub_weight: 1,
             home_delay_ms: 3_600_000,
+            link_trust_delay_ms: 30_000,
         }),
         findings: vec![
             finding(Check::NodeDown, "node node-003", "no beat for 42 s"),

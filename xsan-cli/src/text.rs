@@ -10,14 +10,14 @@ use xsan_nodekit::size::{Amount, Size};
 
 /// The title of a column. Number columns are aligned to the right.
 #[derive(Clone, Copy, Debug)]
-pub enum Column {
-    Text(&'static str),
-    Number(&'static str),
+pub enum Column<'a> {
+    Text(&'a str),
+    Number(&'a str),
 }
 pub use Column::{Number, Text};
 
 /// Returns a table without lines. Two spaces separate the columns, so that `awk` can split them.
-pub fn table(columns: &[Column], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+pub fn table(columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_style(comfy_table::presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(columns.iter().map(|column| match column {

@@ -78,6 +78,15 @@ impl ControlClient {
         .await
     }
 
+    /// Lets the nodes probe each other's ports with full-size packets: all links, or those of one node.
+    pub async fn check_network(&self, node: Option<&str>) -> Result<proto::CheckNetworkReply, ClientError> {
+        let request = proto::CheckNetworkRequest { node: node.unwrap_or_default().to_owned() };
+        self.call(Effect::Read, request, |channel, request| async move {
+            cluster(channel).check_network(request).await
+        })
+        .await
+    }
+
     /// Starts or ends the maintenance of a node.
     pub async fn set_maintenance(
         &self,

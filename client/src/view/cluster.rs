@@ -139,6 +139,8 @@ pub struct SettingsView {
     pub rebuild_weight: u32,
     pub scrub_weight: u32,
     pub home_delay_ms: u64,
+    /// A link that was broken must work for this long before it is used again. 0: unknown.
+    pub link_trust_delay_ms: u64,
 }
 
 impl SettingsView {
@@ -154,6 +156,7 @@ impl SettingsView {
             rebuild_weight: settings.rebuild_weight,
             scrub_weight: settings.scrub_weight,
             home_delay_ms: settings.home_delay_ms,
+            link_trust_delay_ms: settings.link_trust_delay_ms,
         }
     }
 }

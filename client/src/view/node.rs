@@ -12,6 +12,10 @@ pub struct NodeView<'a> {
     pub name: String,
     pub id: u32,
     pub voter: bool,
+    /// Further addresses, on which it serves only clients.
+    pub client_addresses: Vec<String>,
+    /// It is set aside because of broken links.
+    pub isolated: bool,
     pub address: String,
     pub control_port: u32,
     pub failure_domain: String,
@@ -50,6 +54,8 @@ impl<'a> NodeView<'a> {
             name: node.name,
             id: node.id,
             voter: node.voter,
+            client_addresses: node.client_addresses,
+            isolated: status.isolated,
             address: node.address,
             control_port: node.control_port,
             failure_domain: node.failure_domain,

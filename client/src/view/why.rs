@@ -15,9 +15,10 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use xsan_protocol::objects::{is_internal, volume_label};
 use xsan_protocol::proto::volume_time::Leg;
-use xsan_protocol::proto::{NodePerf, Volume, VolumePerf};
+use xsan_protocol::proto::{NodePerf, Volume, VolumePerf, WaitingRequest};
 
 use super::load::{counter, grown, total};
+use super::network::describe_wait;
 
 /// An operation waits about this often for a core at each node: when its frame arrives, and when its device is done.
 const CORE_WAITS: f64 = 2.0;
@@ -26,6 +27,8 @@ const SLOW_FACTOR: f64 = 4.0;
 const SLOW_US: f64 = 1000.0;
 /// Smaller shares of the time are not shown.
 const SHARE_MIN: f64 = 0.01;
+/// Younger requests do not count as waiting.
+const WAITED_MS_MIN: u64 = 1000;
 
 /// A reason for the time that operations take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -119,7 +122,41 @@ pub struct WhyView {
     pub us_mean: f64,
     /// The most expensive one first.
     pub reasons: Vec<CostView>,
+    /// Requests that have no answer at the end of the measurement, or have just run out of time. The oldest first.
+    pub waiting: Vec<WaitView>,
+    /// Requests that have ended with an error since the start of their nodes, or since the last reset.
+    pub failed_requests: u64,
     pub silent_nodes: Vec<String>,
+}
+
+/// The oldest request on one node that waits for another one.
+#[derive(Clone, Debug, Serialize)]
+pub struct WaitView {
+    /// The node of the client.
+    pub node: String,
+    pub waits_for: Option<String>,
+    pub waited_ms: u64,
+    pub description: String,
+}
+
+/// Returns the waiting requests that `is_meant` accepts, the oldest first.
+pub fn waiting(nodes: &[NodePerf], is_meant: impl Fn(&WaitingRequest) -> bool) -> Vec<WaitView> {
+    let mut views = Vec::new();
+    for node in nodes {
+        for wait in node.waits.iter().filter(|wait| wait.waited_ms >= WAITED_MS_MIN && is_meant(wait)) {
+            let waits_for =
+                nodes.iter().find(|other| other.node == wait.node).map(|other| other.name.clone());
+            let description = describe_wait(wait, waits_for.as_deref().unwrap_or_default());
+            views.push(WaitView {
+                node: node.name.clone(),
+                waits_for,
+                waited_ms: wait.waited_ms,
+                description,
+            });
+        }
+    }
+    views.sort_by_key(|view| std::cmp::Reverse(view.waited_ms));
+    views
 }
 
 fn machine(before: &NodePerf, now: &NodePerf) -> Machine {
@@ -241,6 +278,12 @@ pub fn explain(volume: &Volume, before: &[NodePerf], after: &[NodePerf], seconds
         operations_per_second: operations / seconds,
         us_mean: us,
         reasons: costs,
+        waiting: waiting(after, |wait| wait.store == 0 && wait.volume == volume.id),
+        failed_requests: after
+            .iter()
+            .filter_map(of_volume)
+            .map(|perf| counter(&perf.counters, "failed_requests"))
+            .sum(),
         silent_nodes: super::stats::silent(after),
     }
 }
@@ -264,6 +307,7 @@ mod tests {
             ..VolumePerf::default()
         };
         let node = |node, volumes| NodePerf {
+            waits: Vec::new(),
             node,
             name: format!("node-00{node}"),
             reachable: true,

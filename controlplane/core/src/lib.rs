@@ -4,6 +4,7 @@
 
 pub mod leader;
 pub mod lease;
+pub mod links;
 pub mod placement;
 pub mod sample;
 pub mod schedule;

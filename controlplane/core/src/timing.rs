@@ -116,9 +116,35 @@ pub const FREEZE_MAX: Duration = Duration::from_millis(500);
 pub const CLAIM_MAX: Duration = Duration::from_secs(3);
 /// A host counts as alive for this long after its last beat, so locks of its programs stay.
 pub const HOST_HEARD: Duration = Duration::from_millis(1000);
-/// The locks of a host that is silent for this long end, if another client needs the file.
+/// The locks of a host that is silent or has no lease for this long end, if another client needs the file.
 /// The time allows for a restart of the control process, while the guests of its host live on.
 pub const HOST_SILENT: Duration = Duration::from_secs(5);
+/// A node that has not confirmed a map for this long gets no lease. It could not use one, and would hold up its groups.
+pub const MAP_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Interval of the probes to a port that is in doubt, and to one that is not.
+pub const PROBE_TICK: Duration = Duration::from_millis(250);
+pub const PROBE_IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest wait of a probe for its connection, and then for its data. Retransmissions begin after 200 ms.
+pub const PROBE_WAIT: Duration = Duration::from_secs(1);
+/// A link is broken after this time without an answer to its probes.
+pub const LINK_BAD_AFTER: Duration = Duration::from_secs(2);
+/// Reports about a node count once it has run this long. By then each broken port was probed again.
+pub const LINK_STEADY_AFTER: Duration = Duration::from_secs(3);
+/// Default time for which a broken link must work before it is used again.
+pub const LINK_TRUST_DELAY: Duration = Duration::from_secs(30);
+pub const LINK_TRUST_DELAY_MIN: Duration = Duration::from_secs(2);
+pub const LINK_TRUST_DELAY_MAX: Duration = Duration::from_secs(3600);
+/// Relapses multiply that time by at most this: 10 minutes by default.
+pub const LINK_TRUST_FACTOR_MAX: u32 = 20;
+/// A leader resigns after another voter has reached more nodes for this long.
+/// The time exceeds the gap between the verdicts of two voters on the same fault.
+pub const OUTDONE_MAX: Duration = Duration::from_secs(3);
+/// A leader that misses most voters resigns after this time.
+pub const CUT_OFF_MAX: Duration = Duration::from_secs(1);
+/// A leader that has resigned does not stand for this long, and does not resign again.
+pub const ABSTAIN_FOR: Duration = Duration::from_secs(30);
+/// A voter that abstains stands after it has missed a leader for this long.
+pub const LEADERLESS_MAX: Duration = Duration::from_secs(1);
 /// Interval at which the controller checks deadlines. Changes wake it at once.
 pub const CONTROLLER_TICK: Duration = Duration::from_millis(100);
 /// How long an API request may search for a leader.
@@ -142,6 +168,9 @@ const _: () = assert!(CLAIM_MAX.as_millis() < LEADER_WAIT.as_millis());
 const _: () = assert!(HOST_HEARD.as_millis() >= 4 * BEAT_INTERVAL.as_millis());
 const _: () = assert!(HOST_SILENT.as_millis() > 2 * (LEASE.as_millis() + LEASE_SLACK.as_millis()));
 const _: () = assert!(HOST_SILENT.as_millis() + 2 * LEASE.as_millis() < LEADER_WAIT.as_millis());
+const _: () = assert!(MAP_WAIT_MAX.as_millis() > LEASE.as_millis());
+const _: () = assert!(LINK_STEADY_AFTER.as_millis() > 2 * PROBE_IDLE_INTERVAL.as_millis());
+const _: () = assert!(OUTDONE_MAX.as_millis() > LINK_BAD_AFTER.as_millis() + 2 * PROBE_TICK.as_millis());
 const _: () = assert!(SCRUB_TICK.as_millis() < SCRUB_INTERVAL_MIN.as_millis());
 const _: () = assert!(LEASE_SLACK.as_micros() > LEASE.as_micros() / 1000);
 const _: () = assert!(STATUS_AGE_MAX.as_millis() < LEASE.as_millis());
@@ -176,6 +205,11 @@ impl RaftTiming {
     /// A leader grants leases only if a quorum has acknowledged it within this time.
     pub fn quorum_ack_age_max(&self) -> Duration {
         self.election_min.min(QUORUM_ACK_AGE_MAX)
+    }
+
+    /// A leader that resigns continues if no other one has replaced it by then. That covers voters that abstain at first.
+    pub fn resign_wait(&self) -> Duration {
+        BEAT_AGE_MAX + LEADERLESS_MAX + 4 * self.election_max
     }
 
     /// How long a new leader treats every node as alive, see the argument in the header.

@@ -4,6 +4,7 @@
 //! An even number tolerates no more failures and needs more acknowledgements.
 //! The other nodes are learners with the same state.
 //! From feature level 5 on, the voters are spread over the failure domains, and silent ones are replaced.
+//! From level 6 on, nodes with disks come first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,6 +39,7 @@ pub fn choose(members: &Members, own: u64, state: &ClusterState, silent: &BTreeS
     let mut fit: BTreeSet<u64> =
         members.voters.iter().chain(members.caught_up.iter().filter(is_spare)).copied().collect();
     fit.retain(|id| is_willing(id) && !silent.contains(id) && !retiring.contains(id));
+    drop_diskless(&mut fit, members, own, state);
     // A change to voters of which most are down would never be committed, and nothing after it.
     let can_commit = |voters: &BTreeSet<u64>| {
         let answering = voters.iter().filter(|id| **id == own || members.caught_up.contains(id));
@@ -59,6 +61,26 @@ pub fn choose(members: &Members, own: u64, state: &ClusterState, silent: &BTreeS
             wanted(&members, own, &retiring)
         });
     hand_over(voters, members, state)
+}
+
+/// Keeps nodes without disks only while fewer than three others can vote, or on request.
+///
+/// Such nodes come and go, as workers of Kubernetes do. A majority of them would take all I/O along.
+fn drop_diskless(fit: &mut BTreeSet<u64>, members: &Members, own: u64, state: &ClusterState) {
+    let is_wanted = |id: &u64| has_disks(state, *id) || state.voting(node_of(*id)) == Voting::Prefer;
+    let mut diskless = Vec::from_iter(fit.iter().copied().filter(|id| !is_wanted(id)));
+    diskless.sort_by_key(|id| (*id != own, !members.voters.contains(id), *id));
+    while fit.len() > VOTERS_MIN
+        && state.feature_level() >= FeatureLevel::GUARDS
+        && let Some(id) = diskless.pop()
+    {
+        fit.remove(&id);
+    }
+}
+
+fn has_disks(state: &ClusterState, id: u64) -> bool {
+    let data = state.map().nodes.get(&node_of(id)).and_then(|node| node.data.as_ref());
+    data.is_some_and(|data| !data.stores.is_empty())
 }
 
 fn node_of(id: u64) -> NodeId {
@@ -127,7 +149,8 @@ fn hand_over(mut voters: BTreeSet<u64>, members: &Members, state: &ClusterState)
     let is_spare = |id: &&u64| {
         !voters.contains(id) && state.map().nodes.contains_key(&node(id)) && !state.avoids(node(id))
     };
-    let spare: Vec<u64> = members.caught_up.iter().filter(is_spare).copied().collect();
+    let mut spare: Vec<u64> = members.caught_up.iter().filter(is_spare).copied().collect();
+    spare.sort_by_key(|id| !has_disks(state, *id));
     for other in spare {
         let working =
             members.caught_up.iter().filter(|id| voters.contains(id) && !resting.contains(id)).count();
@@ -240,6 +263,29 @@ mod tests {
         assert_eq!(chosen(&state(4), &[1, 3, 4], &[]), [1, 3, 4]);
         assert_eq!(chosen(&state(5), &[1, 2, 3, 4, 5], &[2]), [1, 3, 4]);
         assert_eq!(chosen(&state(3), &[1, 2, 3], &[2]), [1, 2, 3]);
+    }
+
+    /// Three workers of Kubernetes had joined first. All I/O stopped when they left.
+    #[test]
+    fn nodes_without_disks_vote_only_while_fewer_than_three_others_can() {
+        let with_diskless = |nodes, diskless: &[u32]| {
+            let mut image = crate::sample::racks(&vec!["default"; nodes], 1).image();
+            (image.pools, image.groups, image.volumes) = Default::default();
+            let nodes = image.nodes.iter_mut().flat_map(|record| &mut record.node);
+            nodes
+                .filter(|node| diskless.contains(&node.id))
+                .flat_map(|node| &mut node.data)
+                .for_each(|data| data.stores.clear());
+            ClusterState::from_image(image).expect("the image is complete")
+        };
+        let mut state = with_diskless(5, &[1, 2, 3]);
+        assert_eq!(chosen(&state, &[1, 2, 3, 4, 5], &[]), [1, 4, 5]);
+        assert_eq!(chosen(&with_diskless(5, &[1, 2]), &[1, 2, 3], &[]), [3, 4, 5]);
+        assert_eq!(chosen(&with_diskless(5, &[4, 5]), &[1, 2, 3], &[3]), [1, 2, 4]);
+        for node in 1..=3 {
+            state.apply(&Command::SetVoting(SetVoting { node, voting: Voting::Prefer.into() }));
+        }
+        assert_eq!(chosen(&state, &[1, 4, 5], &[]), [1, 2, 3, 4, 5]);
     }
 
     #[test]

@@ -8,10 +8,11 @@ use xsan_protocol::proto::cluster_server::Cluster;
 use xsan_trust::Admission;
 
 use super::admitted::Call;
+use super::client_addresses::for_caller;
 use super::error::ApiError;
 use super::{
-    access, backup, buckets, cluster, devices, file_snapshots, guests, joins, locks, losses, nodes, policy,
-    pools, scrub, security, snapshot, stores, tasks, upgrade, users, vhost, volumes,
+    access, backup, buckets, cluster, devices, file_snapshots, guests, joins, locks, losses, network, nodes,
+    policy, pools, scrub, security, snapshot, stores, tasks, upgrade, users, vhost, volumes,
 };
 use crate::observe::survey::Survey;
 use crate::observe::{Context, fan_out, history, status};
@@ -43,11 +44,11 @@ macro_rules! calls {
 
 calls! {
     cluster_status(ClusterStatusRequest) -> ClusterStatusReply
-        => |node, _| Ok(status::of_cluster(node).await);
+        => |node, _, by| Ok(for_caller(node, by, status::of_cluster(node).await));
     get_map(GetMapRequest) -> ClusterMap
-        => |node, r| Ok(cluster::map(&node.handle.state(), r));
+        => |node, r, by| Ok(for_caller(node, by, cluster::map(&node.handle.state(), r)));
     get_node(GetNodeRequest) -> NodeStatus
-        => |node, r| nodes::get(node, r).await;
+        => |node, r, by| Ok(for_caller(node, by, nodes::get(node, r).await?));
     create_volume(CreateVolumeRequest) -> Volume
         => |node, r| volumes::create(node, r).await;
     list_volumes(ListVolumesRequest) -> ListVolumesReply
@@ -169,7 +170,7 @@ calls! {
     roll_back_file_system(FileSnapshotName) -> ObjectStoreStatus, needs HOLDS stores::WHAT
         => |node, r| file_snapshots::roll_back(node, &r.name, r.force).await;
     list_gateways(ListGatewaysRequest) -> ListGatewaysReply, needs HOLDS buckets::WHAT
-        => |node, _| buckets::list_gateways(node).await;
+        => |node, _, by| Ok(for_caller(node, by, buckets::list_gateways(node).await?));
     create_key(CreateKeyRequest) -> AccessKey, needs HOLDS buckets::WHAT
         => |node, r, by| buckets::create_key(node, &by.caller, r).await;
     list_keys(ListKeysRequest) -> ListKeysReply, needs HOLDS buckets::WHAT
@@ -196,6 +197,8 @@ calls! {
         => |node, r| nodes::set_maintenance(node, r).await;
     plan_stop(PlanStopRequest) -> NodePlan
         => |node, r| nodes::plan_stop(node, &r.node).await;
+    check_network(CheckNetworkRequest) -> CheckNetworkReply, needs GUARDS network::WHAT
+        => |node, r| network::check(node, &r.node).await;
     remove_node(RemoveNodeRequest) -> NodePlan
         => |node, r| nodes::remove(node, r).await;
     plan_join(PlanJoinRequest) -> NodePlan

@@ -58,6 +58,9 @@ pub async fn change_settings(
     if request.rebuild_weight.or(request.scrub_weight).is_some() {
         check_level(&state, FeatureLevel::POLICIES, "weights can be set")?;
     }
+    if request.link_trust_delay_ms.is_some() {
+        check_level(&state, FeatureLevel::GUARDS, "link-trust-delay can be set")?;
+    }
     if request.home_delay_ms.is_some() {
         check_level(&state, FeatureLevel::HOLDS, "home-delay can be set")?;
     }
@@ -70,6 +73,7 @@ pub async fn change_settings(
         demote_slow_nodes: request.demote_slow_nodes,
         rebuild_weight: request.rebuild_weight,
         scrub_weight: request.scrub_weight,
+        link_trust_delay: request.link_trust_delay_ms.map(Duration::from_millis),
         home_delay: request.home_delay_ms.map(Duration::from_millis),
         fill_limit_percent: fill_limit(&state, request.fill_limit_percent)?,
     };

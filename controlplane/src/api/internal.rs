@@ -10,7 +10,7 @@ use xsan_protocol::status::status;
 use xsan_trust::Admission;
 
 use super::error::ApiError;
-use super::{joins, nodes};
+use super::{joins, network, nodes};
 use crate::link::server::decode_proposals;
 use crate::membership::address::OwnAddress;
 use crate::membership::split::Split;
@@ -158,6 +158,15 @@ impl Raft for Internal {
         self.context.check_addressee(&request)?;
         let unreached = fan_out::local_unreached(&self.context, &request.get_ref().tries).await;
         Ok(Response::new(proto::LocalStatusReply { unreached, ..fan_out::local_status(&self.context) }))
+    }
+
+    async fn local_check_network(
+        &self,
+        request: Request<proto::LocalCheckNetworkRequest>,
+    ) -> Result<Response<proto::NodeLinks>, Status> {
+        self.context.check_addressee(&request)?;
+        let (context, request) = (self.context.clone(), request.into_inner());
+        self.context.answer(async move { Ok(network::local(&context, request).await) }).await
     }
 
     async fn local_events(

@@ -55,7 +55,9 @@ impl Context {
 #[tonic::async_trait]
 impl MetaLink for Context {
     async fn watch_catalog(&self, request: Request<proto::WatchCatalogRequest>) -> Answer<WatchCatalogReply> {
-        let proto::WatchCatalogRequest { process, known, problems, plain_clients } = request.into_inner();
+        let proto::WatchCatalogRequest { process, known, problems, plain_clients, waits } =
+            request.into_inner();
+        self.meta.on_waits(waits);
         if let Some(process) = process {
             self.meta.on_report(process, problems, plain_clients);
         }

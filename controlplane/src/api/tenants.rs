@@ -152,6 +152,7 @@ requests! {
     PlanJoinRequest ChangeSettingsRequest FinishUpgradeRequest StartScrubRequest StopScrubRequest ScrubStatusRequest
     HealthRequest ListAuditRequest SecureClusterRequest GetPassRequest RotateAuthorityRequest CreateTokenRequest
     ListApplicantsRequest ApproveNodeRequest CreateUserRequest DeleteUserRequest HistoryRequest ReadLogsRequest
+    CheckNetworkRequest
     PlanStopRequest SetVotingRequest BackUpStateRequest ChangeDeviceRequest ApplyPolicyChangeRequest
         => |_, _| Err("make this call".to_owned());
 }
@@ -226,6 +227,7 @@ replies! {
     ListEventsReply => |r, tenant| r.events.retain(|event| tenant.owns_object(&event.object));
     PerfStatsReply => |r, tenant| for node in &mut r.nodes {
         node.volumes.retain(|volume| tenant.owns(&volume.name));
+        node.waits.retain(|wait| node.volumes.iter().any(|volume| volume.volume == wait.volume));
         (node.latencies, node.counters, node.shards) = Default::default();
     };
     // These are about the objects of the request, or have no name.
@@ -234,6 +236,7 @@ replies! {
     EndTaskReply ListMissingReply AcceptLossReply Footprint
         => |_, _| ();
     // No request of a tenant leads to these.
+    CheckNetworkReply
     NodeStatus NodePlan Policy PolicyPlan DeletePolicyReply SetVolumePolicyReply SetStorePolicyReply ListPoolReply
     DefinePoolReply SetOvercommitReply SetFileOwnerReply UseFileReply ListGuestsReply GuestDisk DetachDiskReply
     SnapshotGuestReply LockFileReply SetPoolServerReply OpenVhostReply CloseVhostReply LocateBlockReply ClusterSettings

@@ -9,6 +9,7 @@ use xsan_protocol::proto::{self, Role, User, UserCertificate, UserKey};
 use xsan_trust::{Admission, Caller, Proof, PublicKey, certificates, pass};
 
 use super::Context;
+use super::client_addresses::for_credentials;
 use super::error::ApiError;
 use super::security::{PROCESSES_WAIT, authority_key, change, secure_state, spread};
 use crate::clock::unix_ms;
@@ -42,7 +43,7 @@ async fn certify(
         certificate: certificates::user(name, &key, &signer, SystemTime::now()),
         authority: authority.certificate,
         bridges: authority.bridges,
-        addresses: roster.nodes.iter().map(address_of).collect(),
+        addresses: for_credentials(state),
     })
 }
 
@@ -117,7 +118,8 @@ pub fn pass(context: &Context, admission: &Admission, key: &str) -> Result<proto
         return Err(ApiError::Refused(StateError::NotSecure.into()));
     };
     let pass = pass::issue(own, &public_key(key, name)?, name, SystemTime::now());
-    let addresses = view.roster.nodes.iter().map(address_of).collect();
+    let mut addresses = for_credentials(&context.handle.state());
+    addresses.extend(view.roster.nodes.iter().map(address_of));
     Ok(proto::GetPassReply { pass, addresses, authority: authority(context).certificate })
 }
 

@@ -17,6 +17,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::io::BufReader;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{UnixListener, UnixStream};
@@ -42,6 +43,7 @@ use super::sessions::{OPENS_MAX, WaitingOpen};
 use crate::controller::Leader;
 use crate::data_process::{Link, LinkError, Space};
 use crate::guests::Guests;
+use crate::probes::Probes;
 use crate::raft::channels::Channels;
 use crate::raft::handle::RaftHandle;
 use crate::raft::rollback::OwnRecord;
@@ -103,6 +105,7 @@ pub struct LinkServer {
     pub cluster_id: String,
     pub record: OwnRecord,
     pub guests: Guests,
+    pub probes: Probes,
 }
 
 impl LinkServer {
@@ -341,7 +344,7 @@ impl LinkServer {
                     self.on_status(status);
                 }
                 Body::Proposals(proposals) => {
-                    tokio::spawn(self.clone().forward(proposals));
+                    self.on_proposals(proposals);
                 }
                 Body::OpenVolume(open) => {
                     let waiting = WaitingOpen::new(request_id, open);
@@ -483,6 +486,29 @@ impl LinkServer {
         delivered
     }
 
+    /// Demotions wait for a probe of their member, so that the leader can tell a stalled disk from a broken link.
+    fn on_proposals(&self, mut message: proto::GroupProposals) {
+        let has_probes = self.handle.state().feature_level() >= FeatureLevel::GUARDS;
+        let needs_probe = |proposal: &mut proto::GroupProposal| {
+            has_probes && proposal.change() == Change::Demote && proposal.node != self.handle.node().0
+        };
+        let (mut proposals, this) =
+            (Vec::from_iter(message.proposals.extract_if(.., needs_probe)), self.clone());
+        if !message.proposals.is_empty() {
+            tokio::spawn(self.clone().forward(message));
+        }
+        if !proposals.is_empty() {
+            tokio::spawn(async move {
+                let probe = async |proposal: &mut proto::GroupProposal| {
+                    proposal.link_answers =
+                        this.probes.answers(GroupId(proposal.group), NodeId(proposal.node)).await;
+                };
+                join_all(proposals.iter_mut().map(probe)).await;
+                this.forward(proto::GroupProposals { proposals }).await;
+            });
+        }
+    }
+
     /// Forwards proposals of primaries to the leader.
     /// A lost proposal needs no retry here: the primary repeats it.
     async fn forward(self, proposals: proto::GroupProposals) {
@@ -515,7 +541,8 @@ pub fn decode_proposals(message: &proto::GroupProposals) -> Vec<Proposal> {
     let decode = |proposal: &proto::GroupProposal| {
         let change = match Change::try_from(proposal.change) {
             Ok(Change::Promote) => ProposedChange::Promote,
-            Ok(Change::Demote) => ProposedChange::Demote,
+            Ok(Change::Demote) if proposal.link_answers => ProposedChange::Demote,
+            Ok(Change::Demote) => ProposedChange::DemoteUnreached,
             Ok(Change::Exclude) => ProposedChange::Exclude,
             Ok(Change::Lead) => ProposedChange::Lead,
             Ok(Change::Settle) => ProposedChange::Settle,

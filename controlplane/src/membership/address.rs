@@ -8,12 +8,13 @@
 //! A copy of its data directory would vote under the same id.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use xsan_control_core::state::ClusterState;
-use xsan_control_core::state::command::{Command, SetAddress};
+use xsan_control_core::state::command::{Command, SetAddress, SetClientAddresses};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::NodeId;
@@ -158,5 +159,23 @@ impl OwnAddress {
             }
             Err(error) => tracing::debug!("the new address of this node is not committed yet: {error}"),
         }
+    }
+}
+
+/// Keeps the client addresses of this node in the map. Returns when the node stops.
+pub async fn keep_client_addresses(handle: RaftHandle, ips: Vec<IpAddr>) {
+    let (node, mut states) = (handle.node(), handle.watch_state());
+    let is_due = |state: &Arc<ClusterState>| {
+        let differs = state.map().nodes.get(&node).is_some_and(|own| own.client_addresses != ips);
+        differs && state.feature_level() >= FeatureLevel::GUARDS
+    };
+    while states.wait_for(is_due).await.is_ok() {
+        let addresses = ips.iter().map(IpAddr::to_string).collect();
+        if let Err(error) =
+            handle.propose(Command::SetClientAddresses(SetClientAddresses { node: node.0, addresses })).await
+        {
+            tracing::debug!("the client addresses of this node are not committed yet: {error}");
+        }
+        tokio::time::sleep(INTERVAL).await;
     }
 }

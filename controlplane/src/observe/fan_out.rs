@@ -42,6 +42,8 @@ pub fn local_status(context: &Context) -> proto::LocalStatusReply {
         scrub_bytes_per_second: context.link.scrub_rate(),
         feature_level: context.link.feature_level().to_message(),
         unreached: Vec::new(),
+        broken_ports: context.probes.broken_ports(),
+        service_waits: context.meta.waits(),
         state_saved: context.last_backup.get(),
         awaits_all_nodes: context.handle.awaits_all_nodes(),
         directories: context.directories.space(),
@@ -77,7 +79,13 @@ pub async fn local_perf(
     request: proto::PerfStatsRequest,
 ) -> Option<proto::PerfStatsReply> {
     match context.link.request(Body::PerfStatsRequest(request), GATHER_WAIT).await {
-        Ok(Body::PerfStats(reply)) => Some(reply),
+        Ok(Body::PerfStats(mut reply)) => {
+            reply
+                .nodes
+                .iter_mut()
+                .for_each(|node| node.waits = [context.link.waits(), context.meta.waits()].concat());
+            Some(reply)
+        }
         _ => None,
     }
 }

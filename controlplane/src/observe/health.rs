@@ -16,7 +16,7 @@ use xsan_protocol::proto::{self, Stage, StoreKind, TaskKind, TaskState};
 use super::forecast::misplaced;
 use super::losses::Losses;
 use super::survey::Survey;
-use super::{levels, room, tasks};
+use super::{clocks, levels, links, room, tasks};
 use crate::scrub::is_overdue;
 
 /// Free space of a node's directories below which they count as nearly full, or full.
@@ -57,6 +57,10 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
         }
     }
     check_services(status, &mut found);
+    for (check, object, message) in [clocks::findings(survey), links::findings(survey)].concat() {
+        found.add(check, object, message);
+    }
+    found.blame_links();
     found.0.sort_by_key(|(check, _)| *check);
     found.0.into_iter().map(|(_, finding)| finding).collect()
 }
@@ -78,6 +82,31 @@ impl Findings {
             remedy: remedy.to_owned(),
         };
         self.0.push((check, finding));
+    }
+
+    /// Nodes behind broken links run already, and no resync ends while the links stay broken.
+    fn blame_links(&mut self) {
+        let has = |wanted: &[Check]| self.0.iter().any(|(check, _)| wanted.contains(check));
+        let start = match (has(&[Check::LinkBroken]), has(&[Check::NodeIsolated])) {
+            (true, _) => "first repair the links that LINK_BROKEN names",
+            (false, true) => "first wait until NODE_ISOLATED ends",
+            (false, false) => return,
+        };
+        let effects = [
+            Check::NoLeader,
+            Check::StateUnknown,
+            Check::GroupsUnavailable,
+            Check::NodeDown,
+            Check::DataDown,
+            Check::NoQuorumMargin,
+            Check::GroupsDegraded,
+            Check::GroupsAtRisk,
+            Check::SlowMember,
+            Check::Resync,
+        ];
+        for (_, finding) in self.0.iter_mut().filter(|(check, _)| effects.contains(check)) {
+            finding.remedy = format!("{start}; if this finding stays: {}", finding.remedy);
+        }
     }
 }
 
@@ -476,13 +505,6 @@ fn check_node(survey: &Survey, status: &proto::NodeStatus, found: &mut Findings)
     }
     let Some(answer) = survey.answers.get(&id) else { return };
     check_guests(survey, id, &answer.status.findings, found);
-    if answer.skew_ms > 0 {
-        found.add(
-            Check::ClockSkew,
-            object(),
-            format!("its clock differs by {} ms from that of the node that answers", answer.skew_ms),
-        );
-    }
     if let Some(why) = answer.status.data.as_ref().and_then(|data| data.no_io_uring.as_ref()) {
         found.add(
             Check::NoIoUring,

@@ -4,6 +4,7 @@
 //! A node that does not answer within a deadline is marked in the result.
 
 pub mod availability;
+mod clocks;
 pub mod current;
 pub mod devices;
 pub mod fan_out;
@@ -15,6 +16,7 @@ pub mod history;
 pub mod keepers;
 mod labels;
 pub mod levels;
+mod links;
 pub mod logs;
 pub mod losses;
 pub mod missing;
@@ -40,6 +42,7 @@ use crate::directories::Directories;
 use crate::guests::Guests;
 use crate::last_backup::LastBackup;
 use crate::meta_process::Meta;
+use crate::probes::Probes;
 use crate::problems::Problems;
 use crate::raft::channels::Channels;
 use crate::raft::handle::RaftHandle;
@@ -60,6 +63,7 @@ pub struct Context {
     pub usage: usage::Recent,
     pub progress: tasks::Progress,
     pub history: history::History,
+    pub probes: Probes,
     pub problems: Problems,
     pub last_backup: LastBackup,
     /// The address of the web page once it is served, and whether that has the operator's certificate.

@@ -25,7 +25,7 @@ pub fn answers(node_count: u32, down: &[u32]) -> HashMap<NodeId, Answer> {
     let health = |node: u32| {
         let up = !down.contains(&node);
         let heartbeat_age_ms = Some(if up { 100 } else { 42_000 });
-        proto::NodeHealth { node, up, heard: up, heartbeat_age_ms, out: false }
+        proto::NodeHealth { node, up, heard: up, heartbeat_age_ms, waited_ms: 0, out: false }
     };
     let answer = |node: u32| proto::LocalStatusReply {
         data: Some(proto::DataStatus { stores: vec![store_status(node, 100)], ..Default::default() }),
@@ -39,7 +39,13 @@ pub fn answers(node_count: u32, down: &[u32]) -> HashMap<NodeId, Answer> {
 
 /// The roster of a secure cluster that has no finding.
 pub fn roster() -> proto::Roster {
-    let authority = Some(proto::Authority { expires_unix_ms: u64::MAX, ..Default::default() });
+    let made =
+        xsan_trust::certificates::authority(&xsan_trust::Key::generate(), None, std::time::SystemTime::now());
+    let authority = Some(proto::Authority {
+        expires_unix_ms: u64::MAX,
+        certificate: made.certificate,
+        ..Default::default()
+    });
     proto::Roster { version: 1, stage: proto::Stage::Secure.into(), authority, ..Default::default() }
 }
 

@@ -238,6 +238,7 @@ pub fn settings(state: &ClusterState) -> proto::ClusterSettings {
         rebuild_weight: settings.rebuild_weight,
         scrub_weight: settings.scrub_weight,
         home_delay_ms: milliseconds(settings.home_delay),
+        link_trust_delay_ms: milliseconds(settings.link_trust_delay),
         fill_limit_percent: u32::from(settings.fill_limit_percent),
     }
 }
@@ -331,6 +332,7 @@ fn node(survey: &Survey, node: &Node) -> proto::NodeStatus {
         primary_groups: count(&|group| group.primary == Some(node.id)),
         member_groups: member(false),
         learner_groups: member(true),
+        isolated: state.distrust().isolated.contains(&node.id),
         keeper_groups: keepers::count_groups(state, |keeper| keeper.node == node.id),
         used_bytes: data.map(|data| data.stores.iter().map(|store| store.used_bytes).sum()),
         capacity_bytes: stores.iter().map(|store| store.capacity_bytes).sum(),

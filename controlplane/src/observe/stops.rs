@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use xsan_control_core::links::Plane;
 use xsan_control_core::state::command::{Command, SetMaintenance};
 use xsan_control_core::state::error::{Refusal, StateError};
 use xsan_protocol::error::Code;
@@ -13,6 +14,7 @@ use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto;
 
 use super::keepers::Keepers;
+use super::links;
 use super::plans::{Planned, cold_in_doubt, count, plan, shortened, volumes_of};
 use super::survey::{Survey, is_at_risk};
 
@@ -36,7 +38,12 @@ fn stopped_groups(survey: &Survey, node: &Node) -> Vec<GroupId> {
         let is_complete = |holder: &Member| stays(holder.node) && survey.has_everything(group.id, holder);
         // The acting set of a settled epoch is complete by definition, even after a loss.
         let has_copy = group.is_settled() || group.holders().any(is_complete);
-        let is_short = group.acting().filter(is_left).count() < usize::from(pool.min_replicas);
+        let reached = |primary: &Member| {
+            let left = group.acting().filter(is_left);
+            left.filter(|member| state.distrust().trusts(Plane::Data, primary.node, member.node)).count()
+        };
+        let is_short =
+            group.acting().filter(is_left).map(reached).max() < Some(usize::from(pool.min_replicas));
         if group.acting().chain(group.holders()).any(|member| member.node == id) && (is_short || !has_copy) {
             stopped.insert(group.id);
         }
@@ -81,6 +88,8 @@ pub fn stop(survey: &Survey, node: &Node) -> proto::NodePlan {
             Code::MaintenanceStopsIo,
             format!("{} groups{of} have too few complete copies without it", plan.groups_stopped),
         )
+    } else if let Some(link) = links::needs_bridge(survey, node.id) {
+        (Code::MaintenanceStopsIo, format!("{link}, so both may need it; xsan-cli health names the ports"))
     } else if !has_majority(survey, node, false) {
         let remedy = "xsan-cli node maintenance hands its vote over, if another node can take it";
         (Code::MaintenanceStopsIo, format!("the voters have no majority without it; {remedy}"))

@@ -17,6 +17,7 @@ use openraft::errors::{ClientWriteError, RaftError};
 use openraft::impls::BasicNode;
 use openraft::{ChangeMembers, Instant as _, RaftMetrics, ServerState, SnapshotPolicy};
 use tokio::sync::watch;
+use xsan_control_core::links::contacts::Standing;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, Reply};
 use xsan_control_core::state::error::Refusal;
@@ -29,6 +30,7 @@ use xsan_protocol::proto;
 use super::channels::Channels;
 use super::log_store::LogStore;
 use super::network::{COMMAND_BYTES_MAX, Network, SNAPSHOT_WAIT};
+use super::standing::Switches;
 use super::state_machine::StateMachine;
 use super::ticks::{self, LeaderContact};
 use super::{Raft, TypeConfig, offline};
@@ -106,6 +108,7 @@ pub struct RaftHandle {
     state: watch::Receiver<Arc<ClusterState>>,
     sleep: Arc<Mutex<Sleep>>,
     contact: LeaderContact,
+    switches: Switches,
     /// Closed when no task of openraft uses the network any more.
     network_users: watch::Sender<()>,
 }
@@ -125,18 +128,24 @@ impl RaftHandle {
     ) -> Result<Self, StartError> {
         let state = machine.watch();
         let (network_users, in_use) = watch::channel(());
-        let network = Network { node: u64::from(node.0), channels: channels.clone(), in_use };
         let former = offline::former_cluster(&store, cluster)?.map(|former| former.digest());
         let awaited = former.filter(|former| !state.borrow().was_cluster(*former));
+        let switches = Switches::new(awaited.is_some());
+        let network = Network {
+            node: u64::from(node.0),
+            channels: channels.clone(),
+            switches: switches.clone(),
+            in_use,
+        };
         let config = openraft::Config { enable_elect: awaited.is_none(), ..config(&cluster.name, timing)? };
         let raft = Raft::new(u64::from(node.0), Arc::new(config), network, store, machine).await?;
         if let Some(former) = awaited {
-            tokio::spawn(elect_after_recovery(raft.clone(), state.clone(), former));
+            tokio::spawn(elect_after_recovery(raft.clone(), switches.clone(), state.clone(), former));
         }
         let sleep = Arc::new(Mutex::new(Sleep::new(crate::clock::now(), Instant::now())));
         let contact = LeaderContact::default();
         tokio::spawn(ticks::pause_idle(raft.clone(), contact.clone(), timing));
-        Ok(Self { raft, node, timing, channels, state, sleep, contact, network_users })
+        Ok(Self { raft, node, timing, channels, state, sleep, contact, switches, network_users })
     }
 
     /// Makes this node the only voter of a new cluster. Does nothing if the node has a log already.
@@ -204,6 +213,11 @@ impl RaftHandle {
         let acked = alone || metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() <= age_max);
         let applied = metrics.last_applied.is_some_and(|applied| applied.committed_leader_id().term == term);
         Some(Leadership { term, may_grant: acked && applied })
+    }
+
+    /// Sets the part that this node takes in elections.
+    pub fn set_standing(&self, standing: Standing) {
+        self.switches.set_standing(&self.raft, standing);
     }
 
     /// Waits for Raft's role, leader or term to change.
@@ -483,12 +497,17 @@ fn write_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Pr
 /// Allows elections once a node that has rejoined has the recovery in its log.
 ///
 /// The voters of its earlier log could elect it. It would then replace the entries of the recovered cluster.
-async fn elect_after_recovery(raft: Raft, mut state: watch::Receiver<Arc<ClusterState>>, former: u64) {
+async fn elect_after_recovery(
+    raft: Raft,
+    switches: Switches,
+    mut state: watch::Receiver<Arc<ClusterState>>,
+    former: u64,
+) {
     tracing::info!(
         "waiting for the leader of the recovered cluster; if xsan-node --recover was interrupted, repeat it"
     );
     if state.wait_for(|state| state.was_cluster(former)).await.is_ok() {
-        raft.runtime_config().elect(true);
+        switches.on_recovered(&raft);
     }
 }
 

@@ -29,6 +29,7 @@ pub mod peer;
 mod pipeline;
 pub mod rollback;
 pub mod service;
+mod standing;
 pub mod state_machine;
 mod ticks;
 

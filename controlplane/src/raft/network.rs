@@ -31,6 +31,7 @@ use xsan_protocol::proto;
 use super::channels::MESSAGE_BYTES_MAX;
 pub use super::channels::{Channels, Client};
 use super::pipeline::{self, Progress};
+use super::standing::Switches;
 use super::{Snapshot, SnapshotMeta, TypeConfig, Vote};
 
 /// Largest command. A change of all groups of all pools needs a quarter of it.
@@ -55,6 +56,7 @@ pub const SNAPSHOT_WAIT: Duration = Duration::from_secs(20);
 pub struct Network {
     pub node: u64,
     pub channels: Channels,
+    pub switches: Switches,
     /// Every client has a clone. So the sender learns when all tasks that use clients have ended.
     pub in_use: watch::Receiver<()>,
 }
@@ -111,6 +113,9 @@ impl Peer {
     }
 
     fn client(&self) -> CallResult<Client> {
+        if self.network.switches.is_silent() {
+            return Err(Unreachable::new(&Status::unavailable("this leader resigns")).into());
+        }
         let channels = &self.network.channels;
         channels
             .client(&channels.addresses.or(self.node(), &self.address))

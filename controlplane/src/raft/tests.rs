@@ -97,7 +97,12 @@ mod timed {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = silent.local_addr().expect("the socket is bound").to_string();
         let (_, in_use) = tokio::sync::watch::channel(());
-        let mut network = Network { node: 1, channels: Channels::new(&ClusterId::default()), in_use };
+        let mut network = Network {
+            switches: super::standing::Switches::new(false),
+            node: 1,
+            channels: Channels::new(&ClusterId::default()),
+            in_use,
+        };
         let mut peer = network.new_client(2, &BasicNode { addr: address }).await;
         let heartbeat = Duration::from_millis(100);
         let mut wait = async |entries| {

@@ -7,6 +7,7 @@
 mod families;
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -92,6 +93,7 @@ async fn collect(context: &Context) -> String {
     let perf = perf.nodes.into_iter().find(|perf| perf.reachable);
     all.gauge("data_up", "Whether the data process answers", &[], perf.is_some());
     stores(&mut all, &context.link.status().unwrap_or_default());
+    links(&mut all, context);
     if let Some(mut perf) = perf {
         data_process(&mut all, &perf);
         volumes(&mut all, &mut perf.volumes);
@@ -119,6 +121,28 @@ fn seconds(us: u64) -> f64 {
 
 fn sum_us(latency: &Latency) -> u64 {
     (latency.us_mean * latency.count as f64) as u64
+}
+
+/// Each node reports its own waits and links, so that they show without a leader too.
+fn links(all: &mut Families, context: &Context) {
+    let waits = [context.link.waits(), context.meta.waits()].concat();
+    let count = waits.iter().map(|wait| wait.count).sum::<u32>();
+    all.gauge("requests_waiting", "Requests of clients, or their parts, that are late", &[], count);
+    let oldest_ms = waits.iter().map(|wait| wait.waited_ms).max().unwrap_or(0);
+    all.gauge_seconds(
+        "request_wait_seconds",
+        "The age of the oldest of them",
+        &[],
+        seconds(oldest_ms * 1000),
+    );
+    let unreached =
+        BTreeSet::from_iter(context.probes.broken_ports().into_iter().map(|port| port.node)).len();
+    all.gauge(
+        "peers_unreached",
+        "Nodes that are down, or have a port that this node misses",
+        &[],
+        unreached as u64,
+    );
 }
 
 fn stores(all: &mut Families, status: &DataStatus) {
@@ -204,6 +228,9 @@ fn volumes(all: &mut Families, volumes: &mut [proto::VolumePerf]) {
                 "read_bytes" => ("volume_read_bytes", "Bytes that clients have read", counter.value as f64),
                 "written_bytes" => {
                     ("volume_written_bytes", "Bytes that clients have written", counter.value as f64)
+                }
+                "failed_requests" => {
+                    ("volume_failed_requests", "Requests that have ended with an error", counter.value as f64)
                 }
                 "limited_us" => {
                     ("volume_limited_seconds", "The wait for the volume's limits", seconds(counter.value))
@@ -310,6 +337,12 @@ fn whole_cluster(all: &mut Families, status: &ClusterStatusReply) {
             "Whether a node serves I/O, according to the leader",
             labels,
             member.state == "up",
+        );
+        all.gauge(
+            "member_isolated",
+            "Whether a node is set aside because of broken links",
+            labels,
+            member.isolated,
         );
         all.gauge("member_votes", "Whether a node is a voter", labels, is_voter);
         all.gauge("member_in_maintenance", "Whether a node is in maintenance", labels, member.maintenance);

@@ -28,10 +28,11 @@ use axum::{Extension, Router};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use xsan_nodekit::config::Web;
+use xsan_nodekit::sockets::listen_on_all;
 use xsan_protocol::error::Code;
 use xsan_protocol::health::Check;
 use xsan_protocol::map::{ClusterMap, Node};
@@ -76,11 +77,11 @@ const HEADERS: [(HeaderName, &str); 4] = [
 ];
 
 /// Serves until the task is dropped.
-pub async fn serve(ip: IpAddr, settings: Web, context: Context) {
+pub async fn serve(ips: Vec<IpAddr>, settings: Web, context: Context) {
     if settings.port == 0 {
         return;
     }
-    let (address, problems) = (SocketAddr::new(ip, settings.port), context.problems.clone());
+    let (address, problems) = (SocketAddr::new(ips[0], settings.port), context.problems.clone());
     // The data process and the other nodes of this host bind their ports first.
     if context
         .handle
@@ -94,7 +95,7 @@ pub async fn serve(ip: IpAddr, settings: Web, context: Context) {
     let listener = loop {
         let bound = match owner_of(address, context.handle.state().map()) {
             Some(owner) => Err(std::io::Error::other(format!("is a port of node {owner}"))),
-            None => TcpListener::bind(address).await,
+            None => listen_on_all(&ips, settings.port).and_then(listen::Listeners::from_std),
         };
         problems.set(
             Check::PageDown,

@@ -30,6 +30,7 @@ pub fn settings(directory: &Path, number: u8, startup: Startup) -> Settings {
     Settings {
         cluster: ClusterId { name: "test".into(), founding: 1 },
         name: format!("node-{number}"),
+        client_ips: Vec::new(),
         bind_ip: ip,
         bind_port: free.local_addr().expect("the socket is bound").port(),
         failure_domain: String::new(),
@@ -237,6 +238,7 @@ fn settled_by(map: &proto::ClusterMap, incarnation: u64) -> proto::GroupProposal
     let own = own.map_or(0, |node| node.id);
     let open = map.groups.iter().filter(|group| group.primary == own && !group.former.is_empty());
     let settle = |group: &proto::Group| proto::GroupProposal {
+        link_answers: false,
         group: group.id,
         epoch: group.epoch,
         node: own,

@@ -91,7 +91,7 @@ pub fn release(socket: impl IntoRawFd) -> OwnedFd {
 
 /// Closes the connection of `socket` when sent data stays unacknowledged for `timeout`.
 pub fn set_user_timeout(socket: &impl AsRawFd, timeout: Duration) -> io::Result<()> {
-    set_tcp_option(socket, libc::TCP_USER_TIMEOUT, timeout)
+    set_tcp_option(socket, libc::TCP_USER_TIMEOUT, timeout.as_millis())
 }
 
 /// Limits the time between two retransmissions of unacknowledged data to `interval`.
@@ -99,7 +99,12 @@ pub fn set_user_timeout(socket: &impl AsRawFd, timeout: Duration) -> io::Result<
 /// # Errors
 /// `ENOPROTOOPT` before Linux 6.15. There the kernel doubles the time after each retransmission.
 pub fn set_retransmission_interval(socket: &impl AsRawFd, interval: Duration) -> io::Result<()> {
-    set_tcp_option(socket, TCP_RTO_MAX_MS, interval)
+    set_tcp_option(socket, TCP_RTO_MAX_MS, interval.as_millis())
+}
+
+/// Sets the time without a received packet after which `socket` sends a keepalive.
+pub fn set_keepalive_idle(socket: RawFd, idle: Duration) -> io::Result<()> {
+    set_tcp_option(&socket, libc::TCP_KEEPIDLE, idle.as_secs().into())
 }
 
 /// Whether the peer has closed `socket` or its sending half. Unread bytes may still be there.
@@ -136,15 +141,15 @@ pub fn peer_pid(socket: &impl AsRawFd) -> u32 {
 }
 
 /// Sets a TCP option whose value is in milliseconds.
-fn set_tcp_option(socket: &impl AsRawFd, option: libc::c_int, time: Duration) -> io::Result<()> {
-    let millis = libc::c_uint::try_from(time.as_millis()).unwrap_or(libc::c_uint::MAX);
+fn set_tcp_option(socket: &impl AsRawFd, option: libc::c_int, value: u128) -> io::Result<()> {
+    let value = libc::c_uint::try_from(value).unwrap_or(libc::c_uint::MAX);
     // SAFETY: the option takes one c_uint, which is valid during the call.
     let result = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
             libc::IPPROTO_TCP,
             option,
-            (&raw const millis).cast(),
+            (&raw const value).cast(),
             size_of::<libc::c_uint>() as libc::socklen_t,
         )
     };

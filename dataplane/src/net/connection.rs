@@ -16,23 +16,27 @@ use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsRawFd;
 use std::rc::Rc;
 use std::time::Duration;
 
 use monoio::io::{AsyncReadRent, AsyncWriteRent, AsyncWriteRentExt};
 use monoio::net::TcpStream;
 use xsan_protocol::error::Code;
+use xsan_protocol::probe;
 use xsan_protocol::wire::header::{HEADER_SIZE, Header, HeaderError, Opcode};
 use xsan_protocol::wire::session::{Hello, HelloError};
 use xsan_trust::{Caller, Trust};
 
 use super::frame::{Frame, PayloadError, Shape};
+use super::keepalive::{Keepalive, LOOK_INTERVAL};
 use super::notify::Notify;
 use super::peer_tls;
 use super::race::race;
 use super::receive::{ReceiveError, Receiver};
 use super::stream::{self, Reader, Writer};
 use crate::disk::buffers::{BufferMut, BufferPool, Claim, Overflow};
+use crate::disk::driver::for_runtime;
 use crate::disk::monoio_buffers::Gather;
 use crate::disk::os;
 
@@ -53,6 +57,8 @@ const RECEIVE_BYTES: usize = 64 * 1024;
 pub enum ConnectionError {
     #[error("the peer closed the connection")]
     Ended,
+    #[error("it was a probe of another node")]
+    Probe,
     #[error("closed by this side")]
     Closed,
     #[error(transparent)]
@@ -133,6 +139,7 @@ pub struct Connection {
     pub hello: Hello,
     receiver: Receiver<Reader<TcpStream>>,
     writer: Writer<TcpStream>,
+    keepalive: Keepalive,
 }
 
 impl Connection {
@@ -142,11 +149,11 @@ impl Connection {
     /// The peer does not answer in time, or refuses.
     pub async fn dial(address: SocketAddr, hello: &Hello, trust: &Trust) -> Result<Self, ConnectionError> {
         timeout(async {
-            let (mut receiver, mut writer) =
-                split(TcpStream::connect_addr(address).await?, trust, address.ip())?;
+            let (mut receiver, mut writer, keepalive) =
+                split(connect(trust.bind_ip(), address).await?, trust, address.ip(), hello)?;
             let proved = peer_tls::dial(trust, address.ip(), (receiver.stream(), &mut writer)).await?;
             send_hello(&mut writer, hello).await?;
-            let mut connection = Self { hello: hello.clone(), receiver, writer };
+            let mut connection = Self { hello: hello.clone(), receiver, writer, keepalive };
             connection.hello = receive_hello(&mut connection.receiver).await?;
             peer_tls::check(trust, proved, connection.hello.node).map_err(ConnectionError::Refused)?;
             connection.receiver.grow(RECEIVE_BYTES);
@@ -166,8 +173,14 @@ impl Connection {
         trust: &Trust,
     ) -> Result<Self, ConnectionError> {
         timeout(async {
-            let (mut receiver, mut writer) = split(stream, trust, from.ip())?;
-            let proved = peer_tls::accept(trust, from.ip(), (receiver.stream(), &mut writer)).await?;
+            let (mut receiver, mut writer, keepalive) = split(stream, trust, from.ip(), hello)?;
+            let first = receiver.stream().peek().await?;
+            if first == Some(probe::GREETING[0]) {
+                // The prober ends the connection with a reset.
+                let _ = answer_probe(receiver.stream(), &mut writer).await;
+                return Err(ConnectionError::Probe);
+            }
+            let proved = peer_tls::accept(trust, from.ip(), first, (receiver.stream(), &mut writer)).await?;
             let theirs = match receive_hello(&mut receiver).await {
                 Ok(theirs) if let Err(code) = peer_tls::check(trust, proved, theirs.node) => {
                     return Err(refuse(&mut writer, code).await);
@@ -186,7 +199,7 @@ impl Connection {
             };
             send_hello(&mut writer, hello).await?;
             receiver.grow(RECEIVE_BYTES);
-            Ok(Self { hello: theirs, receiver, writer })
+            Ok(Self { hello: theirs, receiver, writer, keepalive })
         })
         .await
     }
@@ -199,12 +212,20 @@ impl Connection {
         counters: Rc<Counters>,
         mut on_frames: impl FnMut(Vec<Frame>),
     ) -> ConnectionError {
-        monoio::spawn(write_frames(self.writer, outbox.clone(), counters.clone()));
+        let keepalive = Rc::new(self.keepalive);
+        monoio::spawn(write_frames(self.writer, outbox.clone(), counters.clone(), keepalive.clone()));
         let mut receiver = self.receiver;
         let reading = read_frames(&mut receiver, &memory, &counters, &mut on_frames);
         let closing = async {
             while !outbox.0.closed.get() {
-                outbox.0.reader_wake.notified().await;
+                let look = async {
+                    if keepalive.is_idle() {
+                        std::future::pending::<()>().await;
+                    }
+                    monoio::time::sleep(LOOK_INTERVAL).await;
+                    keepalive.look();
+                };
+                race(outbox.0.reader_wake.notified(), look).await;
             }
             ConnectionError::Closed
         };
@@ -222,9 +243,37 @@ async fn timeout<T>(work: impl Future<Output = Result<T, ConnectionError>>) -> R
     race(work, expiry).await
 }
 
-type Halves = (Receiver<Reader<TcpStream>>, Writer<TcpStream>);
+/// Connects from the node's own address. The runtime's `connect` cannot bind its socket.
+async fn connect(source: Option<IpAddr>, address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = xsan_trust::socket_from(source, address)?;
+    match socket.connect(&address.into()) {
+        Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => return Err(error),
+        _ => {}
+    }
+    let stream = TcpStream::from_std(for_runtime(socket.try_clone()?.into())?)?;
+    stream.writable(false).await?;
+    socket.take_error()?.map_or(Ok(stream), Err)
+}
 
-fn split(stream: TcpStream, trust: &Trust, peer: IpAddr) -> Result<Halves, ConnectionError> {
+async fn answer_probe(reader: &mut Reader<TcpStream>, writer: &mut Writer<TcpStream>) -> io::Result<()> {
+    let mut received = Vec::new();
+    while received.last() != Some(&probe::END) {
+        let (result, bytes) = reader.read(Vec::with_capacity(probe::BYTES_MAX)).await;
+        if result? == 0 || received.len() + bytes.len() > probe::BYTES_MAX {
+            return Ok(());
+        }
+        received.extend(bytes);
+    }
+    if received.starts_with(&probe::GREETING) {
+        writer.write_all(probe::GREETING.to_vec()).await.0?;
+        reader.read(Vec::with_capacity(1)).await.0?;
+    }
+    Ok(())
+}
+
+type Parts = (Receiver<Reader<TcpStream>>, Writer<TcpStream>, Keepalive);
+
+fn split(stream: TcpStream, trust: &Trust, peer: IpAddr, own: &Hello) -> Result<Parts, ConnectionError> {
     stream.set_nodelay(true)?;
     os::set_user_timeout(&stream, SILENCE_MAX)?;
     match os::set_retransmission_interval(&stream, RETRANSMISSION_MAX) {
@@ -233,8 +282,9 @@ fn split(stream: TcpStream, trust: &Trust, peer: IpAddr) -> Result<Halves, Conne
         set => set?,
     }
     stream.set_tcp_keepalive(Some(Duration::from_secs(1)), Some(Duration::from_secs(1)), Some(3))?;
+    let keepalive = Keepalive::new(stream.as_raw_fd(), own.shard_count)?;
     let (reader, writer) = stream::split(stream, Some((trust, peer)));
-    Ok((Receiver::new(reader, HEADER_SIZE), writer))
+    Ok((Receiver::new(reader, HEADER_SIZE), writer, keepalive))
 }
 
 async fn send_hello(writer: &mut Writer<TcpStream>, hello: &Hello) -> Result<(), ConnectionError> {
@@ -380,7 +430,12 @@ impl Memory {
 }
 
 /// Sends all queued frames at each wake, until the connection is closed.
-async fn write_frames(mut writer: Writer<TcpStream>, outbox: Outbox, counters: Rc<Counters>) {
+async fn write_frames(
+    mut writer: Writer<TcpStream>,
+    outbox: Outbox,
+    counters: Rc<Counters>,
+    keepalive: Rc<Keepalive>,
+) {
     let mut gather = Gather::default();
     let (mut head, mut frames) = (Vec::new(), Vec::new());
     let queue = &outbox.0;
@@ -389,6 +444,9 @@ async fn write_frames(mut writer: Writer<TcpStream>, outbox: Outbox, counters: R
         std::mem::swap(&mut frames, &mut *queue.frames.borrow_mut());
         if frames.is_empty() {
             continue;
+        }
+        if keepalive.on_send() {
+            queue.reader_wake.notify();
         }
         let mut bytes = 0;
         counters.frames_sent.set(counters.frames_sent.get() + frames.len() as u64);

@@ -2,6 +2,7 @@
 
 pub mod connection;
 pub mod frame;
+mod keepalive;
 pub mod listener;
 pub mod notify;
 mod peer_tls;

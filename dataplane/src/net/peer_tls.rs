@@ -50,9 +50,10 @@ pub(super) async fn dial(
 pub(super) async fn accept(
     trust: &Trust,
     address: IpAddr,
+    first_byte: Option<u8>,
     (reader, writer): Halves<'_>,
 ) -> Result<Proved, ConnectionError> {
-    let (wants_tls, view) = (reader.peek().await? == Some(tls::FIRST_BYTE), trust.view());
+    let (wants_tls, view) = (first_byte == Some(tls::FIRST_BYTE), trust.view());
     match view.server(protocols(&view.roster)).filter(|_| wants_tls) {
         Some(config) => {
             let tls = ServerConnection::new(config).map_err(std::io::Error::other)?;

@@ -251,7 +251,8 @@ impl Process {
 
 fn open_trust(config: &NodeConfig) -> Result<Guard, BootError> {
     let data_dir = &config.cluster.data_dir;
-    let trust = Trust::load(data_dir, certificates::hosts(config.cluster.bind_ip));
+    let trust = Trust::load(data_dir, certificates::hosts(&config.cluster.all_ips()))
+        .map(|trust| trust.at(config.cluster.bind_ip));
     let trust = trust
         .map_err(|source| BootError::Path { path: Directory::of(data_dir).path().to_owned(), source })?;
     let audit = Audit::start(data_dir, "data")

@@ -514,6 +514,7 @@ fn add_status(all: &mut proto::DataStatus, one: proto::DataStatus) {
     all.waiting_merges.extend(one.waiting_merges);
     all.scrubs_ended.extend(one.scrubs_ended);
     all.written_volumes.extend(one.written_volumes);
+    all.waits.extend(one.waits);
     all.failing_volumes.extend(one.failing_volumes);
     for (volume, seconds) in one.refused_seconds_ago {
         let least = all.refused_seconds_ago.entry(volume).or_insert(seconds);

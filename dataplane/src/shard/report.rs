@@ -152,6 +152,7 @@ impl Shard {
                 None => Vec::new(),
             },
             refused_seconds_ago: refused.collect(),
+            waits: self.client.waiting_requests(),
             directory_problem: self.failures.problem().unwrap_or_default(),
             searched: searched.0,
             unfinished: unfinished.into_iter().map(|lineage| lineage.0).collect(),

@@ -51,7 +51,8 @@ impl Inherited {
 
 /// Only shard 0 has these sockets. It accepts for all shards.
 pub struct NbdSockets {
-    pub tcp: TcpListener,
+    /// One for each address of the node.
+    pub tcp: Vec<TcpListener>,
     pub unix: UnixListener,
 }
 
@@ -73,12 +74,14 @@ pub async fn open_nbd(config: &NodeConfig, inherited: Inherited) -> Result<NbdSo
     let address = SocketAddr::new(config.cluster.bind_ip, config.dataplane.nbd_port);
     let path = &config.cluster.nbd_socket();
     let Inherited(mut inherited) = inherited;
-    let tcp = match inherited.remove(NBD_TCP) {
-        Some(socket) => for_runtime(socket.into())
-            .and_then(TcpListener::from_std)
-            .map_err(|source| BindError { address, source })?,
-        None => bind(address).await?,
-    };
+    let mut tcp = Vec::new();
+    for (_, socket) in inherited.extract_if(.., |name, _| name.starts_with(NBD_TCP)) {
+        let socket = for_runtime(socket.into()).and_then(TcpListener::from_std);
+        tcp.push(socket.map_err(|source| BindError { address, source })?);
+    }
+    for ip in config.cluster.all_ips().into_iter().skip(tcp.len()) {
+        tcp.push(bind(SocketAddr::new(ip, address.port())).await?);
+    }
     let unix = match inherited.remove(NBD_UNIX) {
         Some(socket) => Ok(socket.into()),
         // The lock on the directory guarantees that no earlier process listens here.

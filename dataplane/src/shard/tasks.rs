@@ -203,6 +203,7 @@ impl Connections {
                             |connection, outbox| Event::Accepted { connection, hello: hello.clone(), outbox };
                         this.run_connection(connection, accepted, outbox).await;
                     }
+                    Err(ConnectionError::Probe) => {}
                     Err(error) => this.on_refused(from, &error),
                 }
                 this.open.set(this.open.get() - 1);

@@ -117,8 +117,13 @@ impl Transport for ShardTransport {
         self.stats.borrow_mut().volumes.record_limited(volume, ns);
     }
 
-    fn observe_full(&self, volume: VolumeId) {
-        self.stats.borrow_mut().volumes.record_full(volume, self.now_ns());
+    fn observe_failure(&self, volume: VolumeId, code: Code) {
+        let mut stats = self.stats.borrow_mut();
+        stats.add(Counter::FailedRequests, 1);
+        stats.volumes.record_failure(volume);
+        if code == Code::StorageFull {
+            stats.volumes.record_full(volume, self.now_ns());
+        }
     }
 
     fn observe_part(&self, volume: VolumeId, part: &PartTimes) {

@@ -152,6 +152,7 @@ impl Shard {
                         epoch: epoch.0,
                         node: node.0,
                         change: change as i32,
+                        link_answers: false,
                     });
                 }
                 Output::StoreFailed(store) => {

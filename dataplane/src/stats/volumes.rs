@@ -108,6 +108,7 @@ struct VolumeStats {
     bytes: [u64; Operation::ALL.len()],
     /// Time that requests waited because of the volume's limits.
     limited_ns: u64,
+    failed_requests: u64,
     /// Number of writes at the last look, and when it had last grown.
     written: (u64, Option<u64>),
     /// When a request last failed for lack of space.
@@ -136,6 +137,10 @@ impl AllVolumes {
         let stats = self.0.entry(volume).or_default();
         stats.limited_ns += ns;
         record(&mut stats.stages[Stage::Limit as usize], ns);
+    }
+
+    pub fn record_failure(&mut self, volume: VolumeId) {
+        self.0.entry(volume).or_default().failed_requests += 1;
     }
 
     pub fn record_full(&mut self, volume: VolumeId, now_ns: u64) {
@@ -193,6 +198,7 @@ impl AllVolumes {
             own.stages.iter_mut().zip(&other.stages).for_each(|(own, other)| super::add(own, other));
             own.bytes.iter_mut().zip(other.bytes).for_each(|(own, other)| *own += other);
             own.limited_ns += other.limited_ns;
+            own.failed_requests += other.failed_requests;
             other.spent.iter().for_each(|(place, more)| {
                 own.spent.entry(*place).or_default().add(more.count, more.ns);
             });
@@ -213,6 +219,7 @@ impl AllVolumes {
                     counter("read_bytes", stats.bytes[Operation::Read as usize]),
                     counter("written_bytes", stats.bytes[Operation::Write as usize]),
                     counter("limited_us", stats.limited_ns / 1000),
+                    counter("failed_requests", stats.failed_requests),
                 ],
                 times: stats.spent.iter().map(time_message).collect(),
                 stages: stages.map(|(name, stage)| latency_message(name, stage.as_deref())).collect(),
@@ -268,7 +275,10 @@ mod tests {
         assert_eq!(counts, [("read", 1), ("write", 2), ("flush", 0)]);
         let values: Vec<_> =
             volumes[0].counters.iter().map(|counter| (&*counter.name, counter.value)).collect();
-        assert_eq!(values, [("read_bytes", 512), ("written_bytes", 12_288), ("limited_us", 7)]);
+        assert_eq!(
+            values,
+            [("read_bytes", 512), ("written_bytes", 12_288), ("limited_us", 7), ("failed_requests", 0)]
+        );
         let times: Vec<_> = volumes[0].times.iter().map(|t| (t.leg(), t.node, t.count, t.us)).collect();
         use proto::volume_time::Leg;
         assert_eq!(times, [(Leg::Way, 1, 2, 40), (Leg::Primary, 1, 1, 50), (Leg::LastMember, 3, 1, 60)]);

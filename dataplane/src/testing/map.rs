@@ -20,6 +20,7 @@ pub fn node_of_map(id: NodeId, incarnation: Incarnation, stores: Vec<Store>) -> 
         control_port: 8080,
         failure_domain: String::new(),
         voter: true,
+        client_addresses: Vec::new(),
         data: Some(data),
     }
 }

@@ -32,6 +32,7 @@ use xsan_protocol::ids::{Epoch, FencingToken, GroupId, NodeId, PoolId, ShardInde
 use xsan_protocol::limits::{FRAME_DATA_MAX, IO_TIMEOUT};
 use xsan_protocol::map::{Access, ClusterMap, Durability, Node, Volume};
 use xsan_protocol::objects::is_internal;
+use xsan_protocol::proto::WaitingRequest;
 use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE};
 
 use super::ledger::{Connection, DirtyVolumes, Ledger};
@@ -44,6 +45,7 @@ use super::request::{
 };
 use super::routes::Routes;
 use super::split::{self, Address, ZeroPart};
+use super::waits::{Wait, Waits};
 use super::writers::Writer;
 use crate::disk::buffers::{Buffer, BufferPool};
 use crate::replication::{GroupOperation, Reply};
@@ -92,8 +94,8 @@ pub trait Transport {
     /// Records where a part of a request spent its time.
     fn observe_part(&self, volume: VolumeId, part: &PartTimes);
 
-    /// Records that a client's request has failed for lack of space.
-    fn observe_full(&self, volume: VolumeId);
+    /// Records that a client's request has failed.
+    fn observe_failure(&self, volume: VolumeId, code: Code);
 }
 
 /// A member of a group in the present map: its primary, except for a local read.
@@ -120,6 +122,7 @@ pub struct VolumeClient {
     routes: Rc<RefCell<Routes>>,
     /// No read is tried locally before this time.
     local_from_ns: Rc<Cell<u64>>,
+    waits: Waits,
 }
 
 /// Kinds of zeroing a range.
@@ -170,6 +173,7 @@ impl VolumeClient {
             dirty,
             routes: Rc::default(),
             local_from_ns: Rc::default(),
+            waits: Waits::default(),
         }
     }
 
@@ -192,6 +196,17 @@ impl VolumeClient {
             }
             is_slow
         });
+    }
+
+    /// The requests of clients that have waited for a while.
+    pub fn waiting_requests(&self) -> Vec<WaitingRequest> {
+        self.waits.report(self.transport.now_ns())
+    }
+
+    /// Enters a part of a request into that list. The node's own work has no client, and is left out.
+    fn begin_wait(&self, context: &Context) -> Option<Wait<'_>> {
+        let since_ns = context.deadline_ns - IO_TIMEOUT.as_nanos() as u64;
+        context.client.connection.get().map(|_| self.waits.begin(context.volume, since_ns))
     }
 
     /// Describes from the map why a volume could not be opened.
@@ -300,7 +315,7 @@ impl VolumeClient {
         let key = operation.key().expect("flushes, which have no key, are not carried out here");
         context.check_client()?;
         context.flush_unless_recorded(&mut operation);
-        let mut backoff = Backoff::new();
+        let (mut backoff, wait) = (Backoff::new(), self.begin_wait(context));
         // The start of the first attempt that failed, and the error of the last one.
         let mut retried: Option<(u64, Code)> = None;
         let mut is_local = matches!(operation, GroupOperation::Read { .. });
@@ -316,7 +331,11 @@ impl VolumeClient {
                 };
                 (self.transport.node(), Ok(answer))
             } else {
-                match self.start(route.group, (context.durability, context.is_urgent), operation.clone()) {
+                let started =
+                    self.start(route.group, (context.durability, context.is_urgent), operation.clone());
+                let node = started.as_ref().map_or(NodeId(0), |(node, _)| *node);
+                wait.iter().for_each(|wait| wait.on_sent(node, route.group));
+                match started {
                     Some((node, call)) => (node, call.await),
                     None => (NodeId(0), Err(Code::GroupInactive)),
                 }
@@ -340,7 +359,7 @@ impl VolumeClient {
                 Err(Code::Moved) if self.on_moved(context, key, route) => {}
                 Err(code) => {
                     retried = Some((retried.map_or(sent_ns, |(first_ns, _)| first_ns), code));
-                    self.pause(&mut backoff, context, code).await?;
+                    self.pause_waiting(&mut backoff, context, code, wait.as_ref()).await?;
                 }
             }
         }
@@ -360,6 +379,22 @@ impl VolumeClient {
         tracing::warn!(cause = %code, seconds = IO_TIMEOUT.as_secs(), "a request timed out");
         let is_lost = code == Code::ChecksumMismatch && self.has_all_replicas(context);
         Err(if is_lost { Code::PagesLost } else { Code::Timeout })
+    }
+
+    /// Like `pause`, for a request in the list of `waiting_requests`.
+    async fn pause_waiting(
+        &self,
+        backoff: &mut Backoff,
+        context: &Context,
+        code: Code,
+        wait: Option<&Wait<'_>>,
+    ) -> Result<(), Code> {
+        wait.iter().for_each(|wait| wait.on_refused(code));
+        let result = self.pause(backoff, context, code).await;
+        if let (Err(Code::Timeout), Some(wait)) = (result, wait) {
+            wait.on_timeout(self.transport.now_ns());
+        }
+        result
     }
 
     /// Whether no replica of the volume is away. Otherwise that one may have intact pages, and guests should wait for it.
@@ -617,8 +652,8 @@ impl Volumes for VolumeClient {
         let now_ns = self.transport.now_ns();
         self.minimums.on_done(request.volume, context.iops_min, started_ns, now_ns);
         self.transport.observe(request.volume, stage, length, now_ns - started_ns);
-        if matches!(result, Err(Code::StorageFull)) {
-            self.transport.observe_full(request.volume);
+        if let Some(code) = result.as_ref().err().filter(|code| **code != Code::ClientGone) {
+            self.transport.observe_failure(request.volume, *code);
         }
         result
     }

@@ -25,6 +25,7 @@ pub mod writers;
 mod client;
 mod minimum;
 mod moves;
+mod waits;
 
 pub use client::{Decision, Target, Transport, VolumeClient};
 pub use moves::{Direction, MovedBlocks, Route};

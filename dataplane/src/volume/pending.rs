@@ -28,8 +28,8 @@ pub enum Answer {
 pub enum Destination {
     /// The primary of a group, in one incarnation of its node's data process.
     Primary { node: NodeId, incarnation: Incarnation, group: GroupId },
-    /// All groups of a pool that a shard of this node leads, for a flush.
-    Pool { node: NodeId, incarnation: Incarnation },
+    /// All groups of a pool that a shard of this node leads, for a flush. `group` is one of those that it needs.
+    Pool { node: NodeId, incarnation: Incarnation, group: GroupId },
     /// This node's own replica, for a read that began at this time.
     Local { since_ns: u64 },
 }
@@ -131,7 +131,7 @@ impl PendingRequests {
     ///   The old primary can answer only with an error: its lease has ended or it has taken the new epoch.
     /// - A request to a primary that stays is never dropped.
     ///   It would be sent a second time, and its first copy could land late.
-    /// - A flush of a pool fails when its node is no longer primary of any group. Flushes may be repeated.
+    /// - A flush of a pool fails alike, because its node may be out of reach. Flushes may be repeated.
     /// - A local read always fails. Its replica may have left the group because its device hangs.
     pub fn on_map(&self, map: &ClusterMap) {
         let runs = |node, incarnation| {
@@ -139,11 +139,9 @@ impl PendingRequests {
             data.is_some_and(|data| data.incarnation == incarnation)
         };
         self.fail_where(Code::StaleEpoch, |destination| match *destination {
-            Destination::Primary { node, incarnation, group } => {
+            Destination::Primary { node, incarnation, group }
+            | Destination::Pool { node, incarnation, group } => {
                 !runs(node, incarnation) || map.route(group).is_none_or(|(primary, ..)| primary != node)
-            }
-            Destination::Pool { node, incarnation } => {
-                !runs(node, incarnation) || map.groups.values().all(|group| group.primary != Some(node))
             }
             Destination::Local { .. } => true,
         });
@@ -262,8 +260,11 @@ mod tests {
     #[test]
     fn a_flush_at_a_node_without_primaries_fails() {
         let pending = PendingRequests::default();
-        let (_, mut flush) =
-            pending.start(Destination::Pool { node: NodeId(1), incarnation: Incarnation(7) });
+        let (_, mut flush) = pending.start(Destination::Pool {
+            node: NodeId(1),
+            incarnation: Incarnation(7),
+            group: GroupId(3),
+        });
         pending.on_map(&map(NodeId(1)));
         assert!(poll(&mut flush).is_pending());
         pending.on_map(&map(NodeId(2)));

@@ -11,6 +11,7 @@ image:
 # Empty: every host that matches nodeSelector and has no taint, at each install or upgrade.
 #   - name: worker-1
 #     address: 192.168.1.10       # default: its internal address in Kubernetes
+#     clientAddresses: [192.168.2.11]    # further addresses, only for NBD, S3, the page and commands
 #     failureDomain: rack-1
 #     devices: [{path: /dev/disk/by-id/nvme-disk-1, type: ssd}]
 hosts: []

@@ -15,6 +15,7 @@ mod reader;
 mod route;
 mod session;
 mod volumes;
+mod waits;
 mod writer;
 
 use std::collections::HashMap;

@@ -16,6 +16,7 @@ use xsan_protocol::proto::{self, Catalog, WatchCatalogReply};
 use xsan_trust::Trust;
 
 use crate::Result;
+use crate::waits::Waits;
 
 /// The control process waits up to 10 s for a leader, and as long for a fence.
 const CALL_WAIT: Duration = Duration::from_secs(22);
@@ -27,6 +28,7 @@ pub struct Link {
     catalog: watch::Sender<Arc<Catalog>>,
     is_connected: Arc<AtomicBool>,
     pub(crate) trust: Trust,
+    pub(crate) waits: Waits,
 }
 
 fn refusal(status: Status) -> Refusal {
@@ -50,6 +52,7 @@ impl Link {
             catalog: watch::Sender::default(),
             is_connected: Arc::default(),
             trust: Trust::default(),
+            waits: Waits::default(),
         })
     }
 
@@ -103,7 +106,13 @@ impl Link {
         problems: Vec<proto::MetaProblem>,
     ) -> Result<()> {
         let (known, plain_clients) = (self.catalog().version, self.trust.plain_clients());
-        let request = proto::WatchCatalogRequest { process, known, problems, plain_clients };
+        let request = proto::WatchCatalogRequest {
+            process,
+            known,
+            problems,
+            plain_clients,
+            waits: self.waits.report(),
+        };
         let reply = self.client.clone().watch_catalog(request).await;
         self.is_connected.store(reply.is_ok(), Ordering::Relaxed);
         self.on_reply(reply.map_err(refusal)?.into_inner());

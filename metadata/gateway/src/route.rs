@@ -80,6 +80,7 @@ impl Router {
         loop {
             let (store, service) = (request.store, self.service(request.store)?);
             (request.cluster, request.appointment) = (self.place.cluster, service.appointment);
+            let _wait = is_repeated.then(|| self.link.waits.begin(store, service.node, start));
             let is_replaced = |catalog: &Arc<Catalog>| {
                 catalog.store(store).is_none_or(|now| now.appointment > service.appointment)
             };

@@ -11,7 +11,6 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Sleep, sleep, timeout};
 use xsan_meta_gateway::Gateway;
@@ -30,7 +29,11 @@ const LINGER: Duration = Duration::from_secs(5);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves each connection in a task of its own.
-pub async fn accept(listener: TcpListener, dispatcher: Arc<Dispatcher>, options: Options) -> Infallible {
+pub async fn accept(
+    listener: listen::Listeners,
+    dispatcher: Arc<Dispatcher>,
+    options: Options,
+) -> Infallible {
     let (connections_max, options) = (options.connections_max, Arc::new(options));
     let served = Arc::new(Semaphore::new(connections_max));
     let accepted = Arc::new(Semaphore::new(connections_max + REFUSALS_MAX));

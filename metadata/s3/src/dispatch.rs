@@ -164,7 +164,7 @@ fn record(
     if !is_change && status != StatusCode::FORBIDDEN {
         return;
     }
-    let mut caller = Peer { address: from, proof: Proof::None }.caller(&Default::default());
+    let mut caller = Peer { address: from, proof: Proof::None, via: None }.caller(&Default::default());
     let (call, request) = match signer {
         Some(Signer { key, call, bucket }) => {
             caller.who = format!("key {key}");

@@ -26,7 +26,6 @@ mod wire;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use tokio::net::TcpListener;
 use xsan_meta_gateway::Gateway;
 use xsan_trust::Guard;
 use xsan_trust::https::Certificate;
@@ -46,7 +45,11 @@ pub struct Options {
 }
 
 /// Serves S3. Dropping the future closes the listener; open connections go on.
-pub async fn serve(listener: TcpListener, gateway: Gateway, options: Options) -> Infallible {
+pub async fn serve(
+    listener: xsan_trust::listen::Listeners,
+    gateway: Gateway,
+    options: Options,
+) -> Infallible {
     let dispatcher = Arc::new(Dispatcher::new(gateway, &options));
     connection::accept(listener, dispatcher, options).await
 }

@@ -20,7 +20,7 @@ async fn clients_wait_until_they_are_refused() {
     let root = tempfile::tempdir().expect("a directory");
     let config = config("127.0.78.1", root.path());
     let sockets = Sockets::listen(&config).expect("no other test uses the address");
-    let address = sockets.tcp.local_addr().expect("the socket is bound");
+    let address = sockets.tcp[0].local_addr().expect("the socket is bound");
     let mut tcp = TcpStream::connect(address).expect("the socket listens");
     let mut unix = UnixStream::connect(config.cluster.nbd_socket()).expect("the socket listens");
     let brief = Some(Duration::from_millis(20));

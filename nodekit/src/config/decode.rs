@@ -81,6 +81,13 @@ fn cluster(mut fields: Fields, config: &mut NodeConfig) -> Result<(), FieldError
     if let Some(ip) = fields.parsed("bind_ip", "an IP address, for example 192.168.1.10")? {
         cluster.bind_ip = ip;
     }
+    if let Some(texts) = fields.text_or_texts("client_ip")? {
+        let wrong = |text| {
+            fields.wrong("client_ip", format!("{text:?} is not an IP address, for example 192.168.2.10"))
+        };
+        cluster.client_ips =
+            texts.iter().map(|text| text.parse().map_err(|_| wrong(text))).collect::<Result<_, _>>()?;
+    }
     fields.integer("bind_port", 1..=u16::MAX, &mut cluster.bind_port)?;
     if let Some(path) = fields.text("data_dir")? {
         cluster.data_dir = PathBuf::from(path);

@@ -73,6 +73,9 @@ pub(super) fn node_file(config: &NodeConfig) -> Value {
     if storage.compress_after != defaults.compress_after {
         file["storage"]["compress_after"] = (storage.compress_after.as_millis() as u64).into();
     }
+    if !cluster.client_ips.is_empty() {
+        file["cluster"]["client_ip"] = json!(cluster.client_ips);
+    }
     if !network.discovery {
         file["network"]["discovery"] = false.into();
     }

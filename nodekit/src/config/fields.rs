@@ -106,6 +106,22 @@ impl<'r> Fields<'r> {
         self.list(name)?.into_iter().enumerate().map(text_of).collect()
     }
 
+    /// A list of strings, or one string with commas. `None`: the field is absent.
+    pub(super) fn text_or_texts(&mut self, name: &'static str) -> Result<Option<Vec<String>>, FieldError> {
+        let texts = match self.take(name) {
+            None => return Ok(None),
+            Some(Value::String(text)) => text.split(',').map(Value::from).collect(),
+            Some(Value::Array(entries)) => entries,
+            Some(other) => vec![other],
+        };
+        let text_of = |entry: Value| match entry.as_str() {
+            Some(text) => Ok(text.trim().to_owned()),
+            None => Err(self.wrong(name, format!("{entry} is not a string; write \"...\""))),
+        };
+        let texts: Vec<_> = texts.into_iter().map(text_of).collect::<Result<_, _>>()?;
+        Ok(Some(texts.into_iter().filter(|text| !text.is_empty()).collect()))
+    }
+
     pub(super) fn text(&mut self, name: &'static str) -> Result<Option<String>, FieldError> {
         match self.take(name) {
             None => Ok(None),

@@ -9,6 +9,8 @@ use xsan_protocol::units::BLOCK_SIZE;
 use super::{FieldError, NodeConfig, Role, Startup};
 use crate::size::Size;
 
+const CLIENT_IPS_MAX: usize = 8;
+
 /// Smallest file-backed store: it has room for a journal and some blocks.
 pub(super) const FILE_SIZE_MIN: u64 = 256 << 20;
 pub(super) const FILE_SIZE_MAX: u64 = 64 << 40;
@@ -82,6 +84,22 @@ fn cluster(config: &NodeConfig) -> Result<(), FieldError> {
         let problem =
             format!("\"{ip}\" is not an address that other nodes can reach; use an IP address of this host");
         return Err(FieldError::new("cluster.bind_ip", problem));
+    }
+    for (index, client_ip) in cluster.client_ips.iter().enumerate() {
+        let problem = if client_ip.is_unspecified() || client_ip.is_multicast() {
+            format!(
+                "\"{client_ip}\" is not an address that clients can reach; use an IP address of this host"
+            )
+        } else if *client_ip == ip {
+            format!("\"{client_ip}\" is cluster.bind_ip, which serves clients anyway; leave it out")
+        } else if cluster.client_ips[..index].contains(client_ip) {
+            format!("\"{client_ip}\" is named twice")
+        } else if index >= CLIENT_IPS_MAX {
+            format!("a node has at most {CLIENT_IPS_MAX} client addresses")
+        } else {
+            continue;
+        };
+        return Err(FieldError::new("cluster.client_ip", problem));
     }
     // A member no longer uses its join address, and may have moved there.
     let is_new = config.numeric_id.0 == 0;

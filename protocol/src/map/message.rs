@@ -192,6 +192,9 @@ impl TryFrom<proto::Node> for Node {
             id: NodeId(node.id),
             name: node.name,
             address: node.address.parse().map_err(|_| MapError { field: "nodes.address", entry })?,
+            client_addresses: (node.client_addresses.iter().map(|address| address.parse()))
+                .collect::<Result<_, _>>()
+                .map_err(|_| MapError { field: "nodes.client_addresses", entry })?,
             control_port: narrow(node.control_port, "nodes.control_port", entry)?,
             failure_domain: node.failure_domain,
             voter: node.voter,
@@ -206,6 +209,7 @@ impl From<&Node> for proto::Node {
             id: node.id.0,
             name: node.name.clone(),
             address: node.address.to_string(),
+            client_addresses: node.client_addresses.iter().map(ToString::to_string).collect(),
             control_port: u32::from(node.control_port),
             failure_domain: node.failure_domain.clone(),
             voter: node.voter,

@@ -18,7 +18,8 @@ use xsan_protocol::map::{ClusterMap, Group};
 use xsan_protocol::units::PageRange;
 
 use crate::check::holdings::Name;
-use crate::process::{Process, host_of};
+use crate::links::host_of;
+use crate::process::Process;
 use crate::world::{SETTLE_MAX, World};
 
 /// All units or fragments that a store has under a group number.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use xsan_control_core::leader::Term;
 use xsan_control_core::lease::Grant;
 use xsan_control_core::lease::{Beat, Health};
-use xsan_control_core::placement::Proposal;
+use xsan_control_core::placement::{Proposal, ProposedChange};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{
     Command, DataStarted, GroupChange, NewNode, NewVolume, SettingsChange, StoreFailed,
@@ -21,16 +21,17 @@ use xsan_control_core::timing::{BEAT_INTERVAL, CONTROLLER_TICK, RaftTiming};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Incarnation, MapVersion, NodeId, StoreId};
 use xsan_protocol::map::{Durability, Member};
-use xsan_protocol::proto;
+use xsan_protocol::proto::{self, PortKind};
 
-use crate::plan::{MS, US};
+use crate::links::{Links, host_of};
+use crate::plan::{MS, SECOND, US};
 use crate::process::Input;
 use crate::world::{Event, World};
 
 const RAFT_BEAT: u64 = 100 * MS;
 const RETRY: u64 = 200 * MS;
 
-fn timing() -> RaftTiming {
+pub fn timing() -> RaftTiming {
     RaftTiming::new(Duration::from_secs(1))
 }
 
@@ -124,6 +125,7 @@ impl World {
         self.reconcile_voters(0);
         self.after(RAFT_BEAT, Event::RaftBeat);
         self.after(1, Event::Plan);
+        self.after(1, Event::Links);
     }
 
     pub fn add_to_cluster(&mut self, host: usize) {
@@ -172,6 +174,10 @@ impl World {
             demote_slow_nodes: Some(self.plan.demotes),
             down_out_interval: Some(Duration::from_nanos(self.plan.down_out_ns)),
             fill_limit_percent: self.plan.crowded,
+            // Other runs break the same links so often that the usual delay would reach its limit.
+            link_trust_delay: Some(Duration::from_nanos(
+                self.plan.lasting.map_or(2 * SECOND, |one| one.trust_delay_ns),
+            )),
             ..Default::default()
         };
         self.control.apply(&Command::ChangeSettings(change.into()));
@@ -184,8 +190,9 @@ impl World {
 
     /// Starts the control process of a host. It still knows the state that it had received before.
     pub fn start_control(&mut self, host: usize) {
-        let state = self.control.state.clone();
+        let (state, node) = (self.control.state.clone(), self.hosts[host].node);
         let control = &mut self.hosts[host].control;
+        control.links = Links::new(node);
         control.alive = true;
         control.generation += 1;
         control.link = Default::default();
@@ -298,11 +305,12 @@ impl World {
         if again {
             self.after(BEAT_INTERVAL.as_nanos() as u64, Event::Beat { host, generation, again });
         }
+        self.report_links(host, &beat);
         let leaders = self.control.leader.iter().chain(&self.control.deposed);
         let leaders: Vec<(usize, u64)> = leaders.map(|leader| (leader.host, leader.term)).collect();
         for (to, term) in leaders {
             let latency = self.datagram_latency();
-            if self.net.is_open(host, to) && !self.random.one_in(100) {
+            if self.net.sends(host, to) && !self.random.one_in(100) {
                 self.after(latency, Event::BeatArrives { from: host, term, beat });
             }
         }
@@ -329,7 +337,7 @@ impl World {
             self.send_thaw(to, since);
         }
         if let Some(grant) = answer.grant
-            && self.net.is_open(to, from)
+            && self.net.sends(to, from)
             && !self.random.one_in(100)
         {
             let latency = self.datagram_latency() + self.plan.grant_delay_ns;
@@ -340,7 +348,7 @@ impl World {
     fn send_thaw(&mut self, from: usize, since: MapVersion) {
         self.count("snapshot thawed before its commit");
         for host in 0..self.hosts.len() {
-            if self.net.is_open(from, host) && !self.random.one_in(10) {
+            if self.net.sends(from, host) && !self.random.one_in(10) {
                 let latency = self.datagram_latency();
                 self.after(latency, Event::Thaw { host, since });
             }
@@ -409,9 +417,14 @@ impl World {
     }
 
     /// The leader receives a proposal from a primary.
-    pub fn on_proposal(&mut self, host: usize, proposal: Proposal) {
+    pub fn on_proposal(&mut self, host: usize, mut proposal: Proposal) {
+        let member = host_of(proposal.node);
+        if proposal.change == ProposedChange::Demote && self.probe(host, member, PortKind::Data).is_some() {
+            proposal.change = ProposedChange::DemoteUnreached;
+        }
         let Some(leader) = &mut self.control.leader else { return };
-        if self.net.is_open_both_ways(host, leader.host) && self.hosts[host].control_runs(self.now) {
+        if self.net.connects(host, leader.host, PortKind::Control) && self.hosts[host].control_runs(self.now)
+        {
             leader.decisions.on_proposals([proposal]);
             self.after(1, Event::PlanNow);
         }
@@ -438,7 +451,7 @@ impl World {
         let (clock, known) = (host.clock(now), &leader.known);
         let reported: BTreeSet<NodeId> =
             leader.decisions.usage(clock, known).stores.keys().map(|(node, _)| *node).collect();
-        let commands = leader.decisions.decide(clock, known, &slow);
+        let commands = leader.decisions.decide(clock, known, &slow, &host.control.links.contacts);
         let (term, out) = (leader.term, leader.decisions.planner().out().clone());
         let is_short = leader.decisions.planner().shortage().replicas > 0;
         if is_short && !std::mem::replace(&mut self.control.is_short, is_short) {

@@ -95,7 +95,8 @@ pub const FAULTS_COLD: [&str; 15] = [
     "two stores wiped at once",
 ];
 /// Faults that may be missing in a run of 1,000 seeds.
-pub const FAULTS_RARE: [&str; 4] = [
+pub const FAULTS_RARE: [&str; 5] = [
+    "leader resigned",
     "copy in the read cache damaged",
     "store with packed units stopped",
     "store found damaged at the end",
@@ -506,6 +507,7 @@ impl World {
     /// Hosts without power restart when their power returns.
     pub fn end_faults(&mut self) {
         self.heal_network();
+        self.open_ports();
         self.last_fragments.clear();
         self.after(1, Event::EndMaintenance);
         for host in 0..self.hosts.len() {

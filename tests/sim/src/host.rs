@@ -16,6 +16,7 @@ use xsan_protocol::ids::{BootId, Incarnation, NodeId, ShardIndex, StoreId};
 use xsan_protocol::map::{self, DamagedStore, DataProcess};
 
 use crate::check::holdings::Holdings;
+use crate::links::Links;
 use crate::memory::Memory;
 use crate::plan::{BlackoutAt, MS, Plan, SECOND};
 use crate::process::{Input, Process};
@@ -31,6 +32,8 @@ const HANGS_AFTER: u64 = 500 * MS;
 pub struct Host {
     pub node: NodeId,
     pub powered: bool,
+    /// The host tells the cluster of no store.
+    is_witness: bool,
     pub boot: BootId,
     /// CLOCK_BOOTTIME of the host at `booted_at`.
     pub clock_base: u64,
@@ -113,6 +116,7 @@ pub struct Control {
     pub generation: u64,
     /// The link to the host's data process.
     pub link: Holder,
+    pub links: Links,
     /// The newest state of the cluster that this host has received.
     pub known: Arc<ClusterState>,
 }
@@ -132,6 +136,7 @@ impl Host {
         Self {
             node: NodeId(index as u32 + 1),
             powered: true,
+            is_witness: index + 1 == plan.nodes && plan.lasting.is_some_and(|lasting| lasting.has_witness),
             boot: BootId(index as u64 + 1),
             clock_base: random.below(1000 * SECOND),
             booted_at: 0,
@@ -159,7 +164,13 @@ impl Host {
             slow_cache: false,
             reported_slow_until: 0,
             maps_late_until: 0,
-            control: Control { alive: false, generation: 0, link: Default::default(), known: Arc::default() },
+            control: Control {
+                alive: false,
+                generation: 0,
+                link: Default::default(),
+                links: Links::new(NodeId(index as u32 + 1)),
+                known: Arc::default(),
+            },
             pool: memory.pools[index],
             payloads: memory.payloads[index],
             loads: memory.loads[index],
@@ -225,7 +236,12 @@ impl Host {
             boot_id: self.boot,
             shard_ports: vec![9100],
             nbd_port: 10809,
-            stores: process.driver.stores().filter(|_| !process.opens_store).map(describe).collect(),
+            stores: process
+                .driver
+                .stores()
+                .filter(|_| !process.opens_store && !self.is_witness)
+                .map(describe)
+                .collect(),
             opens_stores: process.opens_store,
         };
         Some((data, if process.opens_store { Vec::new() } else { self.damaged_stores.clone() }))

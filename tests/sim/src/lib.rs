@@ -9,15 +9,18 @@
 //! Reading order:
 //! - `plan`: cluster, load and faults of one run, drawn from its seed.
 //! - `world`: the event queue and the phases of a run.
-//! - `host`, `process`, `control`, `network`: the parts of the simulated cluster.
+//! - `host`, `process`, `control`, `links`, `network`: the parts of the simulated cluster.
 //! - `workload`: the clients. `faults`: the injected faults.
 //! - `quiescence`, `space`, `cold`, `check`: the conditions that every run must meet.
+//! - `liveness`: the runs whose fault never ends.
 
 mod check;
 mod cold;
 mod control;
 mod faults;
 mod host;
+mod links;
+mod liveness;
 mod memory;
 mod moves;
 mod network;
@@ -32,7 +35,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 pub use faults::{FAULTS, FAULTS_COLD, FAULTS_RARE};
-pub use plan::{COLD_SEEDS, PACKING_SEEDS, Plan};
+pub use plan::{COLD_SEEDS, LASTING_SEEDS, PACKING_SEEDS, Plan};
 
 /// Counts of one run, or the sum of several.
 #[derive(Clone, Debug, Default)]

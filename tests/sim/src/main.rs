@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use xsan_protocol::mutation::Mutation;
-use xsan_sim::{COLD_SEEDS, FAULTS, FAULTS_COLD, FAULTS_RARE, Plan, Summary, Violation};
+use xsan_sim::{COLD_SEEDS, FAULTS, FAULTS_COLD, FAULTS_RARE, LASTING_SEEDS, Plan, Summary, Violation};
 
 /// A run of this many seeds must meet every kind of fault.
 const SEEDS_OF_ALL_FAULTS: u64 = 1000;
@@ -42,7 +42,7 @@ struct Options {
     #[arg(long, default_value_t = 60)]
     log_lines: usize,
     /// Injects each known bug in turn, or only the named ones.
-    /// The simulator must find each bug within --seeds seeds. Bugs of cold data begin with the seeds that have it.
+    /// The simulator must find each bug within --seeds seeds. Bugs of cold data or of links begin with their own seeds.
     #[arg(long, value_name = "NAME", value_parser = mutation, num_args = 0.., value_delimiter = ',')]
     mutations: Option<Vec<Mutation>>,
     /// Injects this bug.
@@ -221,8 +221,10 @@ fn find_mutations(campaign: &Campaign, mutations: &[Mutation]) -> ExitCode {
     let mut missed = 0;
     for &mutation in mutations {
         let cold = Mutation::CooledUnstable as usize..=Mutation::SwitchedUnstable as usize;
-        let first =
-            campaign.first.max(if cold.contains(&(mutation as usize)) { COLD_SEEDS.start } else { 0 });
+        let lasting = Mutation::LeaseWithoutMaps as usize..=Mutation::LeaderStays as usize;
+        let families = [(cold, COLD_SEEDS.start), (lasting, LASTING_SEEDS.start)];
+        let family = families.into_iter().find(|(bugs, _)| bugs.contains(&(mutation as usize)));
+        let first = campaign.first.max(family.map_or(0, |(_, first)| first));
         let outcome = Campaign { first, mutation: Some(mutation), progress: false, ..*campaign }.run();
         let found = match outcome.failure {
             Some((seed, failure)) if failure.fails_without_bug => {

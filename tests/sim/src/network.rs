@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use xsan_dataplane::net::frame::Frame;
 use xsan_dataplane::replication::is_content;
 use xsan_protocol::ids::GroupId;
+use xsan_protocol::proto::PortKind;
 use xsan_protocol::wire::header::HEADER_SIZE;
 
 use crate::plan::{MS, SECOND, US};
@@ -22,7 +23,9 @@ pub type ConnectionId = u64;
 /// Bytes that the sockets of one direction buffer. The last frame may exceed this limit.
 const SOCKET_BYTES: usize = 256 * 1024;
 /// Both ends close a connection that carried nothing for this long.
-const SILENCE_MAX: u64 = 10 * SECOND;
+pub const SILENCE_MAX: u64 = 10 * SECOND;
+/// The largest frame that passes a direction with a wrong MTU.
+const NARROW_BYTES: usize = 1400;
 pub const DIAL_WAIT_FIRST: u64 = 20 * MS;
 const DIAL_WAIT_MAX: u64 = 500 * MS;
 
@@ -62,6 +65,10 @@ pub struct Network {
     pub connections: BTreeMap<ConnectionId, Connection>,
     /// Blocked directions, as (sending host, receiving host).
     pub blocked: BTreeSet<(usize, usize)>,
+    /// Ports that a host cannot connect or send to, as (host, its peer, port).
+    closed_ports: BTreeSet<(usize, usize, PortKind)>,
+    /// Directions that lose large packets.
+    narrow: BTreeSet<(usize, usize)>,
     next: ConnectionId,
 }
 
@@ -72,6 +79,25 @@ impl Network {
 
     pub fn is_open_both_ways(&self, a: usize, b: usize) -> bool {
         self.is_open(a, b) && self.is_open(b, a)
+    }
+
+    /// Whether a heartbeat or its answer arrives.
+    pub fn sends(&self, from: usize, to: usize) -> bool {
+        self.is_open(from, to) && !self.closed_ports.contains(&(from, to, PortKind::Beats))
+    }
+
+    /// Whether a connection to a TCP port can be made, and carries small messages.
+    pub fn connects(&self, from: usize, to: usize, kind: PortKind) -> bool {
+        self.is_open_both_ways(from, to) && !self.closed_ports.contains(&(from, to, kind))
+    }
+
+    pub fn is_narrow(&self, from: usize, to: usize) -> bool {
+        self.narrow.contains(&(from, to))
+    }
+
+    /// Whether such a connection also carries large messages to the port.
+    pub fn carries(&self, from: usize, to: usize, kind: PortKind) -> bool {
+        self.connects(from, to, kind) && !self.is_narrow(from, to)
     }
 }
 
@@ -106,7 +132,7 @@ impl World {
         };
         let there = self.hosts[peer].process.as_ref();
         let answers = there.is_some_and(|process| process.incarnation == wanted)
-            && self.net.is_open_both_ways(host, peer);
+            && self.net.connects(host, peer, PortKind::Data);
         if !answers {
             let event = Event::Dial { host, generation, peer, wait: (wait * 2).min(DIAL_WAIT_MAX) };
             return self.after(wait, event);
@@ -128,7 +154,7 @@ impl World {
             return;
         };
         if self.process_of(acceptor.host, acceptor.generation).is_none()
-            || !self.net.is_open_both_ways(dialler.host, acceptor.host)
+            || !self.net.connects(dialler.host, acceptor.host, PortKind::Data)
         {
             return self.break_connection(id);
         }
@@ -188,12 +214,19 @@ impl World {
     pub fn deliver(&mut self, id: ConnectionId, side: usize) {
         let Some(connection) = self.net.connections.get_mut(&id) else { return };
         let (from, to) = (connection.ends[side], connection.ends[1 - side]);
-        if self.net.blocked.contains(&(from.host, to.host)) || connection.closed[1 - side] {
+        let port = (connection.ends[0].host, connection.ends[1].host, PortKind::Data);
+        let is_cut =
+            self.net.blocked.contains(&(from.host, to.host)) || self.net.closed_ports.contains(&port);
+        if is_cut || connection.closed[1 - side] {
             return;
         }
+        let is_narrow = self.net.narrow.contains(&(from.host, to.host));
+        let passes = |frame: &Frame| !is_narrow || bytes_of(frame) <= NARROW_BYTES;
         let mut frames = Vec::new();
         let direction = &mut connection.directions[side];
-        while let Some((_, frame)) = direction.wire.pop_front_if(|(due, _)| *due <= self.now) {
+        while let Some((_, frame)) =
+            direction.wire.pop_front_if(|(due, frame)| *due <= self.now && passes(frame))
+        {
             direction.wire_bytes -= bytes_of(&frame);
             frames.push(frame);
         }
@@ -262,6 +295,34 @@ impl World {
             return;
         }
         self.after(SILENCE_MAX, Event::Silence { from, to, since: self.now });
+    }
+
+    /// Closes a port of `to` for `from`. A repeated call ends the connections that have been stuck since.
+    pub fn close_port(&mut self, from: usize, to: usize, kind: PortKind) {
+        if !self.net.closed_ports.insert((from, to, kind)) && kind == PortKind::Data {
+            self.break_where(|hosts| hosts == [from, to]);
+        }
+    }
+
+    /// Lets a direction lose large packets. A repeated call ends the connections that have been stuck since.
+    pub fn narrow(&mut self, from: usize, to: usize) {
+        if !self.net.narrow.insert((from, to)) {
+            self.break_where(|hosts| hosts == [from, to] || hosts == [to, from]);
+        }
+    }
+
+    /// Ends the faults of `close_port` and `narrow`.
+    pub fn open_ports(&mut self) {
+        let ports = std::mem::take(&mut self.net.closed_ports).into_iter().map(|(from, to, _)| (from, to));
+        for (from, to) in ports.chain(std::mem::take(&mut self.net.narrow)) {
+            self.break_where(|hosts| hosts == [from, to] || hosts == [to, from]);
+        }
+    }
+
+    /// Breaks the connections whose dialling and accepting hosts are meant.
+    fn break_where(&mut self, is_meant: impl Fn([usize; 2]) -> bool) {
+        let meant = self.net.connections.iter().filter(|(_, one)| is_meant(one.ends.map(|end| end.host)));
+        Vec::from_iter(meant.map(|(id, _)| *id)).into_iter().for_each(|id| self.break_connection(id));
     }
 
     pub fn unblock(&mut self, from: usize, to: usize) {

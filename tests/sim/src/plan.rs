@@ -4,6 +4,7 @@
 //! a draw in the middle would change the runs of all seeds.
 
 mod cold;
+pub mod lasting;
 
 use xsan_control_core::timing::DOWN_OUT_MIN;
 use xsan_dataplane::testing::Random;
@@ -17,7 +18,9 @@ pub const SECOND: u64 = 1_000_000_000;
 /// These seeds pack. No lower one does, so that their runs stay the same.
 pub const PACKING_SEEDS: std::ops::Range<u64> = 2_000_000..3_000_000;
 /// These seeds have cold data, and most of them pack.
-pub const COLD_SEEDS: std::ops::RangeFrom<u64> = 3_000_000..;
+pub const COLD_SEEDS: std::ops::Range<u64> = 3_000_000..4_000_000;
+/// The seeds of the liveness mode.
+pub const LASTING_SEEDS: std::ops::RangeFrom<u64> = 4_000_000..;
 
 /// The shortest down-out interval that an operator may set.
 pub const OUT_MIN: u64 = DOWN_OUT_MIN.as_nanos() as u64;
@@ -93,6 +96,7 @@ pub struct Plan {
     pub weights: Weights,
     /// `None`: all data stays in the replicas.
     pub cold: Option<cold::Cold>,
+    pub lasting: Option<lasting::Lasting>,
 }
 
 /// The moment at which all hosts go down between two parts of a run.
@@ -174,7 +178,9 @@ impl Plan {
 
     /// Whether the stores pack units and have a read cache. Every other host then encrypts, and discards or reads ahead.
     pub const fn packs(&self) -> bool {
-        self.seed >= PACKING_SEEDS.start && (self.seed < PACKING_SEEDS.end || self.seed % 11 >= 2)
+        self.seed >= PACKING_SEEDS.start
+            && (self.seed < PACKING_SEEDS.end || self.seed % 11 >= 2)
+            && self.lasting.is_none()
     }
 
     pub const fn compression(&self) -> Compression {
@@ -310,6 +316,7 @@ impl Plan {
             has_home: false,
             pages_used: PAGES_USED,
             cold: None,
+            lasting: None,
         };
         if plan.replica_count < 3 && rot > 0 {
             // With two replicas a rotten page could be the only copy, so the run gets power loss instead.
@@ -402,6 +409,8 @@ impl Plan {
         plan.has_home = plan.opens && seed.is_multiple_of(5);
         if COLD_SEEDS.contains(&seed) {
             plan.cool(&mut random);
+        } else if LASTING_SEEDS.contains(&seed) {
+            plan.make_lasting(&mut random);
         }
         plan
     }

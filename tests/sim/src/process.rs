@@ -20,6 +20,7 @@ use xsan_protocol::ids::{GroupId, Incarnation, MapVersion, NodeId, PoolId, Shard
 use xsan_protocol::map::{ClusterMap, Durability, Pool};
 use xsan_protocol::wire::header::Opcode;
 
+use crate::links::host_of;
 use crate::network::{ConnectionId, DIAL_WAIT_FIRST};
 use crate::world::{Event, World};
 
@@ -62,7 +63,8 @@ pub struct Call {
     pub purpose: Purpose,
     node: NodeId,
     incarnation: Incarnation,
-    group: Option<GroupId>,
+    /// For the flush of a pool: one of the groups that it needs.
+    group: GroupId,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -169,17 +171,13 @@ impl Process {
         self.driver.stores().map(|store| store.status().counters.checksum_errors).sum()
     }
 
-    fn call(&mut self, purpose: Purpose, node: NodeId, group: Option<GroupId>) -> Option<u64> {
+    fn call(&mut self, purpose: Purpose, node: NodeId, group: GroupId) -> Option<u64> {
         let incarnation = self.map.nodes.get(&node)?.data.as_ref()?.incarnation;
         let number = self.next_call;
         self.next_call += 1;
         self.calls.insert(number, Call { purpose, node, incarnation, group });
         Some(number)
     }
-}
-
-pub fn host_of(node: NodeId) -> usize {
-    node.0 as usize - 1
 }
 
 impl World {
@@ -426,11 +424,7 @@ impl World {
             let incarnation = |node: NodeId| map.nodes.get(&node)?.data.as_ref().map(|data| data.incarnation);
             let same = incarnation(call.node) == Some(call.incarnation);
             let leads = |group| map.route(group).is_some_and(|(node, ..)| node == call.node);
-            // A flush call of all groups that a node leads has no group of its own.
-            let leads_any = || map.groups.values().any(|group| group.primary == Some(call.node));
-            matches!(call.purpose, Purpose::LocalRead(_))
-                || !same
-                || !call.group.map_or_else(leads_any, leads)
+            matches!(call.purpose, Purpose::LocalRead(_)) || !same || !leads(call.group)
         };
         let obsolete: Vec<u64> =
             process.calls.iter().filter(|(_, call)| is_obsolete(call)).map(|(number, _)| *number).collect();
@@ -548,7 +542,7 @@ impl World {
             Purpose::Flush(flush) => {
                 let Some(pending) = process.flushes.get_mut(&flush) else { return };
                 if result.is_ok() {
-                    pending.covered.extend(call.group);
+                    pending.covered.push(call.group);
                 }
                 pending.left -= 1;
                 if pending.left == 0 {
@@ -582,7 +576,7 @@ impl World {
             .collect();
         let mut requests = Vec::new();
         for (group, (node, _, epoch)) in mine {
-            let Some(call) = process.call(Purpose::Flush(number), node, Some(group)) else { continue };
+            let Some(call) = process.call(Purpose::Flush(number), node, group) else { continue };
             let id = RequestId { origin: Origin::Shard(SHARD), number: call };
             let durability = Durability::OnFlush;
             requests.push(Request {
@@ -635,7 +629,7 @@ impl World {
             Purpose::LocalRead(_) => (own, process.map.local_route(group, own)?.1),
             _ => process.map.route(group).map(|(node, _, epoch)| (node, epoch))?,
         };
-        let number = process.call(purpose, node, Some(group))?;
+        let number = process.call(purpose, node, group)?;
         let id = RequestId { origin: Origin::Shard(SHARD), number };
         let request =
             Request { id, group, epoch, durability, operation: what, is_urgent: false, buffer: None };
@@ -652,11 +646,12 @@ impl World {
     pub fn start_flushes(&mut self, host: usize, operation: u64, missing: &BTreeSet<GroupId>) -> usize {
         let own = self.hosts[host].node;
         let Some(process) = self.hosts[host].process.as_mut() else { return 0 };
-        let routes = missing.iter().filter_map(|group| Some((process.map.route(*group)?.0, group.pool())));
-        let nodes: BTreeSet<(NodeId, PoolId)> = routes.collect();
+        let routes =
+            missing.iter().filter_map(|group| Some(((process.map.route(*group)?.0, group.pool()), *group)));
+        let nodes: BTreeMap<(NodeId, PoolId), GroupId> = routes.collect();
         let mut inputs = Vec::new();
-        for (node, pool) in nodes {
-            let Some(number) = process.call(Purpose::Client(operation), node, None) else { continue };
+        for ((node, pool), group) in nodes {
+            let Some(number) = process.call(Purpose::Client(operation), node, group) else { continue };
             inputs.push(if node == own {
                 Input::Flush { number, pool }
             } else {

@@ -47,6 +47,9 @@ impl World {
         if let Some(operation) = self.workload.oldest() {
             return operation;
         }
+        if !state.distrust().is_empty() {
+            return format!("links are distrusted: {:?}", state.distrust());
+        }
         if !state.claims().is_empty() {
             return "a host waits until it can open the volume".to_owned();
         }

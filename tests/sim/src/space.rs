@@ -11,7 +11,7 @@ use xsan_control_core::state::command::GroupChange;
 use xsan_dataplane::store::StoreSpace;
 use xsan_protocol::ids::{GroupId, Incarnation, NodeId};
 use xsan_protocol::map::Member;
-use xsan_protocol::proto;
+use xsan_protocol::proto::{self, PortKind};
 use xsan_protocol::units::PageRange;
 
 use crate::plan::SECOND;
@@ -61,7 +61,9 @@ impl World {
             return;
         };
         let this = &self.hosts[host];
-        let Some(process) = this.process.as_ref().filter(|_| self.net.is_open_both_ways(host, leader)) else {
+        let Some(process) =
+            this.process.as_ref().filter(|_| self.net.connects(host, leader, PortKind::Control))
+        else {
             return;
         };
         let (node, store, incarnation) = (this.node, this.store.0, process.incarnation);

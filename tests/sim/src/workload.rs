@@ -60,6 +60,8 @@ pub struct Workload {
     pub opened_at: BTreeMap<usize, u64>,
     /// Ticks for which a host has had no free buffer for its clients, by host and buffer size.
     starved_ticks: BTreeMap<(usize, usize), u64>,
+    /// The longest time that an operation has taken since `take_stalls`, by host.
+    stalls: BTreeMap<usize, u64>,
 }
 
 struct Client {
@@ -122,7 +124,14 @@ impl Workload {
             doomed: BTreeSet::new(),
             opened_at: BTreeMap::new(),
             starved_ticks: BTreeMap::new(),
+            stalls: BTreeMap::new(),
         }
+    }
+
+    /// The times of the operations that have ended since the last call, and of those in flight, each with its host.
+    pub fn take_stalls(&mut self, now: u64) -> Vec<(usize, u64)> {
+        let waiting = self.operations.values().map(|pending| (pending.host, now - pending.started));
+        std::mem::take(&mut self.stalls).into_iter().chain(waiting).collect()
     }
 
     /// Whether a client has an operation in flight through this host.
@@ -226,10 +235,18 @@ impl World {
         }
         let Client { host, reads, .. } = self.workload.clients[client];
         let stays = self.present().any(|present| present == host) && !self.is_leaving(host);
+        if self.plan.lasting.is_some() && (self.hosts[host].process.is_none() || self.token(host).is_none()) {
+            // The client stays with its host. It has lost its volume, which is worse than any wait.
+            self.workload.stalls.insert(host, u64::MAX);
+            return;
+        }
         if self.plan.one_gateway && stays && self.stays_together(client) {
             return;
         }
-        if self.hosts[host].process.is_none() || !stays || (reads.is_none() && self.random.one_in(500)) {
+        if self.hosts[host].process.is_none()
+            || !stays
+            || (reads.is_none() && self.plan.lasting.is_none() && self.random.one_in(500))
+        {
             self.workload.clients[client].host = self.random_host();
             return;
         }
@@ -649,6 +666,8 @@ impl World {
         note(&mut self.ledger, pending.attempts > 1);
         let took = self.now - pending.started;
         self.ledger.longest_ns = self.ledger.longest_ns.max(took);
+        let stall = self.workload.stalls.entry(pending.host).or_default();
+        *stall = took.max(*stall);
         if let Some(client) = pending.client {
             self.workload.clients[client].in_flight -= 1;
         }

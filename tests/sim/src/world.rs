@@ -142,6 +142,7 @@ pub enum Event {
         state: Arc<ClusterState>,
     },
     RaftBeat,
+    Links,
     Plan,
     PlanNow,
     Space {
@@ -420,6 +421,16 @@ impl World {
         } else if self.plan.crowded.is_some() {
             self.write_everything()?;
         }
+        if let Some(lasting) = self.plan.lasting {
+            self.run_lasting(lasting)?;
+            self.settle()?;
+            self.read_everything()?;
+            self.read_snapshots()?;
+            self.ledger.check()?;
+            self.delete_snapshots()?;
+            self.check_buffers()?;
+            return self.check_replicas();
+        }
         self.start_clients();
         self.after(1, Event::Fault);
         for part in 1..=self.plan.parts {
@@ -685,6 +696,7 @@ impl World {
             }
             Event::Map { host, generation, map } => self.on_map_sent(host, generation, map),
             Event::StateArrives { host, state } => self.on_state(host, state),
+            Event::Links => self.tick_links(),
             Event::RaftBeat => self.raft_beat(),
             Event::Plan => self.plan_groups(true),
             Event::PlanNow => self.plan_groups(false),

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use xsan_protocol::mutation::Mutation;
-use xsan_sim::{COLD_SEEDS, Plan, run};
+use xsan_sim::{COLD_SEEDS, LASTING_SEEDS, Plan, run};
 
 /// Seeds that are tried if the known one misses its bug. A rare bug may need a longer search.
 const SEEDS_MAX: u64 = 300;
@@ -19,7 +19,8 @@ fn assert_found(mutations: &[Mutation], known: u64) {
 fn assert_found_among(mutations: &[Mutation], known: u64, suits: fn(&Plan) -> bool) {
     let find = |mutation: &Mutation| {
         Mutation::inject(Some(*mutation));
-        let first = if COLD_SEEDS.contains(&known) { COLD_SEEDS.start } else { 1 };
+        let first =
+            [LASTING_SEEDS.start, COLD_SEEDS.start].into_iter().find(|first| *first <= known).unwrap_or(1);
         let others = (first..first + SEEDS_MAX).filter(|seed| suits(&Plan::of(*seed)));
         let found = [known].into_iter().chain(others).find(|seed| run(&Plan::of(*seed)).is_err());
         Mutation::inject(None);
@@ -74,4 +75,13 @@ fn finds_bugs_in_cold_data() {
 fn finds_bugs_in_moves() {
     assert_found_among(&[Mutation::MoveFillIgnored], 77, |plan| plan.crowded.is_some());
     assert_found_among(&[Mutation::MoveTurnedUncleared], 997, |plan| plan.crowded.is_some());
+}
+
+#[test]
+fn finds_bugs_in_the_decisions_about_links() {
+    assert_found(
+        &[Mutation::LeaseWithoutMaps, Mutation::DemotedWithoutProbe, Mutation::GatewaysIgnored],
+        4_000_000,
+    );
+    assert_found(&[Mutation::PrimariesStay, Mutation::IsolatedStays, Mutation::LeaderStays], 4_000_000);
 }

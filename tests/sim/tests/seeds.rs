@@ -3,7 +3,7 @@
 use std::num::NonZero;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use xsan_sim::{COLD_SEEDS, FAULTS, PACKING_SEEDS, Plan, Summary};
+use xsan_sim::{COLD_SEEDS, FAULTS, LASTING_SEEDS, PACKING_SEEDS, Plan, Summary};
 
 /// Seeds that found a defect of XSAN, now fixed.
 /// The plans of these seeds may have changed since.
@@ -91,4 +91,11 @@ fn same_seed_gives_the_same_run() {
         (once.events, once.virtual_ns, once.answered),
         (again.events, again.virtual_ns, again.answered)
     );
+}
+
+#[test]
+fn clients_finish_although_the_network_stays_broken() {
+    let mut total = Summary::default();
+    LASTING_SEEDS.take(40).for_each(|seed| total.add(&run(seed)));
+    assert!(total.faults.contains_key("leader resigned"), "{total:?}");
 }

@@ -1,4 +1,4 @@
-//! A switch between network namespaces. Each of its links can be cut, delayed or lossy.
+//! A switch between network namespaces. Each of its links can be cut, filtered, narrow, delayed or lossy.
 //!
 //! Each node has a tun device, and the harness has one too. One thread carries packets between these devices.
 //! Faults are exact: they apply to one direction of a link, from one packet to the next.
@@ -40,17 +40,45 @@ pub struct Link {
     pub cut: bool,
     pub loss_percent: u64,
     pub delay: Duration,
+    /// Packets to these ports are dropped, as by a firewall.
+    pub closed: Option<Ports>,
+    /// Larger packets are dropped without a notice.
+    pub mtu: Option<usize>,
+}
+
+/// The ports of a node that other nodes use for one purpose.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ports {
+    Control,
+    Beats,
+    Data,
+    Objects,
+}
+
+impl Ports {
+    /// The ports that an IPv4 packet is sent to.
+    fn of(packet: &[u8]) -> Option<Self> {
+        let header_bytes = usize::from(packet[0] & 0xf) * 4;
+        let port = u16::from_be_bytes(*packet.get(header_bytes + 2..)?.first_chunk()?);
+        match (i32::from(packet[9]), port) {
+            (libc::IPPROTO_TCP, 8080) => Some(Self::Control),
+            (libc::IPPROTO_UDP, 8080) => Some(Self::Beats),
+            (libc::IPPROTO_TCP, 9100..9200) => Some(Self::Data),
+            (libc::IPPROTO_TCP, 9001) => Some(Self::Objects),
+            _ => None,
+        }
+    }
 }
 
 impl Link {
-    pub const CUT: Self = Self { cut: true, loss_percent: 0, delay: Duration::ZERO };
+    pub const CUT: Self = Self { cut: true, loss_percent: 0, delay: Duration::ZERO, closed: None, mtu: None };
 
     pub const fn lossy(loss_percent: u64) -> Self {
-        Self { cut: false, loss_percent, delay: Duration::ZERO }
+        Self { cut: false, loss_percent, ..Self::CUT }
     }
 
     pub const fn slow(delay: Duration) -> Self {
-        Self { cut: false, loss_percent: 0, delay }
+        Self { cut: false, delay, ..Self::CUT }
     }
 }
 
@@ -209,7 +237,12 @@ impl Forwarder {
             let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
             state.links.get(&(from, to)).copied().unwrap_or_default()
         };
-        if link.cut || (link.loss_percent > 0 && self.random.within(0..100) < link.loss_percent) {
+        let is_filtered = link.closed.is_some_and(|closed| Ports::of(packet) == Some(closed))
+            || link.mtu.is_some_and(|mtu| packet.len() > mtu);
+        if link.cut
+            || is_filtered
+            || (link.loss_percent > 0 && self.random.within(0..100) < link.loss_percent)
+        {
             return self.count(|counts| counts.lost += 1);
         }
         let now = Instant::now();

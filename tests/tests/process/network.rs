@@ -29,8 +29,7 @@ const CUT_HELD: Duration = Duration::from_secs(6);
 /// Time after which the groups have adapted to a node that cannot be reached.
 const ADAPTED_AFTER: Duration = Duration::from_secs(4);
 /// Time after which the groups have adapted to two nodes that reach the leader but not each other.
-/// A primary notices this with its next write. For groups without writes it needs 10 s without any answer.
-const PAIR_ADAPTED_AFTER: Duration = Duration::from_secs(13);
+const PAIR_ADAPTED_AFTER: Duration = Duration::from_secs(6);
 /// Length of the period in which changes of groups are counted.
 const OBSERVED: Duration = Duration::from_secs(4);
 /// Longer than a lease, plus the time for an answer that was already on its way.
@@ -41,6 +40,7 @@ const OPERATIONS_AFTER: u64 = 200;
 
 fn start(seed: u64) -> Cluster {
     let cluster = Cluster::start_switched(3, NodeOptions::default(), seed).unwrap();
+    cluster.run("cluster set link-trust-delay 2s").unwrap();
     cluster.create_volume(VOLUME, "256MiB", 3).unwrap();
     cluster
 }
@@ -231,7 +231,7 @@ fn loss_and_delay_cause_no_error() {
     let rounds = [
         (Link::lossy(10), (leader + 1) % 3),
         (Link::slow(Duration::from_millis(50)), (leader + 2) % 3),
-        (Link { loss_percent: 5, delay: Duration::from_millis(20), cut: false }, leader),
+        (Link { delay: Duration::from_millis(20), ..Link::lossy(5) }, leader),
     ];
     for (round, (link, victim)) in rounds.into_iter().enumerate() {
         let crowd = crowd(&cluster, round as u64, 50 + round as u64);

@@ -80,6 +80,19 @@ on 2 xsan-cli join "$(token 1 | sed 's/^xsan1-......../xsan1-00000000/')" 2> oth
 grep -q "error 107 ClusterExists" other.log
 "#;
 
+/// The join reported success, and the node then stopped the I/O of all others.
+const JOIN_BEHIND_FIREWALL: &str = r#"
+for port in 8080 9100; do
+    ip rule add to 192.168.1.13 ipproto tcp dport $port prohibit
+    on 3 xsan-cli join "$(token 2)" --devices /var/lib/disk 2> closed.log && exit 1
+    grep -q "error 138 LinkBroken.* host-1 cannot reach host-3 on TCP $port" closed.log
+    ip rule delete to 192.168.1.13 ipproto tcp dport $port prohibit
+    on 3 flock /var/lib/xsan/node.lock true
+done
+"#;
+
+const DOCTOR: &str = "on 3 xsan-cli doctor | grep -q '^ok  *links '\n";
+
 /// Without libvirtd the pool cannot be made, and nothing of it may stay.
 const FAILED_ATTEMPT: &str = r#"
 xsan-cli libvirt create-pool --pool-name xsan-pool --volume-name vm-storage-001 2> no-libvirt.log && exit 1
@@ -118,7 +131,7 @@ fn the_commands_of_the_readme_work_as_typed() {
         };
         script += &match line.split(' ').nth(1) {
             Some("init") => format!("{line} > init.log\n"),
-            Some("join") => join(2) + WRONG_JOIN + &join(3),
+            Some("join") => join(2) + WRONG_JOIN + JOIN_BEHIND_FIREWALL + &join(3) + DOCTOR,
             Some("libvirt") => format!("{FAILED_ATTEMPT}{line}\n"),
             _ => format!("{line}\n"),
         };

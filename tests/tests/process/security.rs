@@ -2,6 +2,8 @@
 
 #[path = "security/calls.rs"]
 mod calls;
+#[path = "security/client_network.rs"]
+mod client_network;
 #[path = "security/outsiders.rs"]
 mod outsiders;
 #[path = "security/sockets.rs"]

@@ -16,7 +16,7 @@ fn found(data_dir: &Path) -> (Trust, Key, Authority) {
     let authority = certificates::authority(&key, None, SystemTime::now());
     directory.create(&Key::generate(), &roster(1, &authority), Some(&key)).expect("a temporary directory");
     let files = Files { directory: Some(directory), ..Files::default() };
-    let trust = Trust { files: Arc::new(files), watched: Arc::default() };
+    let trust = Trust { files: Arc::new(files), watched: Arc::default(), bind_ip: None };
     trust.refresh();
     (trust, key, authority)
 }

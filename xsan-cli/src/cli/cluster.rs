@@ -91,6 +91,13 @@ pub enum Setting {
         #[arg(value_parser = interval)]
         value: Duration,
     },
+    /// Set how long a link that was broken must work before the cluster uses it again. Each relapse doubles the time
+    #[command(after_help = "Example:\n  xsan-cli cluster set link-trust-delay 2min")]
+    LinkTrustDelay {
+        /// Time, from 2s to 1h
+        #[arg(value_parser = interval)]
+        value: Duration,
+    },
     /// Set the time between two scrubs of each group, which compare its replicas
     #[command(
         after_help = "Examples:\n  xsan-cli cluster set scrub-interval 12h\n  xsan-cli cluster set scrub-interval off"
@@ -154,6 +161,7 @@ fn change(setting: &Setting) -> ChangeSettingsRequest {
         Setting::FillLimit { value } => change.fill_limit_percent = *value,
         Setting::RebuildWeight { value } => change.rebuild_weight = Some(*value),
         Setting::ScrubWeight { value } => change.scrub_weight = Some(*value),
+        Setting::LinkTrustDelay { value } => change.link_trust_delay_ms = Some(ms(value)),
         Setting::HomeDelay { value } => change.home_delay_ms = Some(ms(value)),
         Setting::ScrubInterval { value } => change.scrub_interval_ms = Some(ms(value)),
         Setting::DeepScrubInterval { value } => change.deep_scrub_interval_ms = Some(ms(value)),

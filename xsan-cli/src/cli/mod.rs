@@ -28,6 +28,7 @@ mod label;
 mod libvirt;
 mod loss;
 mod missing;
+mod network;
 mod node;
 mod object;
 mod open;
@@ -75,7 +76,7 @@ Exit codes:
   4  no answer in time, or no quorum: the change may or may not have been made
   5  the command succeeded, but its output could not be written
   With --dry-run, exit code 1 means that the change would be refused.
-  For xsan-cli health and doctor, 0 means healthy, 1 warnings and 2 errors.
+  For xsan-cli health, doctor and network check, 0 means healthy, 1 warnings and 2 errors.
 
 Words:
   replica         a copy of data on one node
@@ -201,6 +202,11 @@ pub enum Command {
         #[command(subcommand)]
         command: scrub::ScrubCommand,
     },
+    /// Test the links between the nodes
+    Network {
+        #[command(subcommand)]
+        command: network::NetworkCommand,
+    },
     /// Create, show and delete storage pools of libvirt, whose files are volumes
     Libvirt {
         #[command(subcommand)]
@@ -281,6 +287,7 @@ async fn run(args: Args) -> Result<Shown, Failure> {
         Command::Task { command } => task::run(client, command, as_json).await?,
         Command::Discover(options) => discover::run(options, as_json).await?,
         Command::Device { command } => return device::run(client, command, as_json).await,
+        Command::Network { command } => return network::run(client, command, as_json).await,
         Command::Scrub { command } => scrub::run(client, command, as_json).await?,
         Command::Libvirt { command } => libvirt::run(client, command, as_json).await?,
         Command::Vm { command } => vm::run(client, command, as_json).await?,

@@ -221,6 +221,7 @@ mod tests {
                 rebuild_weight: 1,
                 scrub_weight: 1,
                 home_delay_ms: 3_600_000,
+                link_trust_delay_ms: 30_000,
             }),
             bytes_per_second: 12 << 20,
             groups: vec![GroupScrub { group: 1 << 16, ..running }, group(1, 0), group(2, 1)],

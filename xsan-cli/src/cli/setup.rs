@@ -9,6 +9,7 @@
 //! - Both commands can be repeated. They never replace a configuration file of the operator.
 
 mod doctor;
+mod links;
 mod plan;
 mod service;
 
@@ -49,6 +50,9 @@ pub struct HostOptions {
     /// Address of this host for the other nodes and for clients [default: that of the route to them]
     #[arg(long, value_name = "IP")]
     bind_ip: Option<IpAddr>,
+    /// Further addresses of this host, with commas, for NBD, S3, the page and commands. Other nodes never use them
+    #[arg(long, value_name = "IP", value_delimiter = ',')]
+    client_ip: Vec<IpAddr>,
     /// Name of the node [default: the name of the host]
     #[arg(long, value_name = "NAME")]
     node_id: Option<String>,
@@ -83,7 +87,13 @@ pub struct JoinOptions {
 /// Runs `doctor`. The exit code is the worst verdict.
 pub async fn run_doctor(options: HostOptions, as_json: bool) -> Result<Shown, Failure> {
     let found = match Plan::new(&options, None, None) {
-        Ok(plan) => doctor::examine(&plan).await,
+        Ok(plan) => match doctor::examine(&plan).await {
+            Ok(mut found) if plan.is_running => {
+                found.findings.push(links::finding(&plan.config).await);
+                Ok(found)
+            }
+            found => found,
+        },
         Err(failure) => Err(failure),
     };
     // The exit code of a failure would pass for that of a warning.
@@ -128,8 +138,17 @@ pub async fn run_join(options: JoinOptions, as_json: bool) -> Result<String, Fai
     let plan = Plan::new(&options.host, Some(&cluster_id), Some(address))?;
     check_same_cluster(&plan.config, &token)?;
     let arguments = ["--join-cluster", "--join-address", &address.to_string(), "--token-file", "-"];
-    let (config, node) =
-        start(plan, arguments.map(str::to_owned).into(), &token.to_text(), options.host.yes, as_json).await?;
+    let (data_dir, token) = (plan.config.cluster.data_dir.clone(), token.to_text());
+    let (config, node) = tokio::select! {
+        started = start(plan, arguments.map(str::to_owned).into(), &token, options.host.yes, as_json) => started?,
+        failure = links::watch(&data_dir, address) => return Err(failure),
+    };
+    if let Err(failure) = links::check(&config).await {
+        if let Some(node) = node {
+            node.stop().await?;
+        }
+        return Err(failure);
+    }
     let service = service::take_over(&config, node).await?;
     Ok(if as_json { json(facts(&config, service)) } else { summary(&config, service) })
 }

@@ -167,7 +167,7 @@ fn rate_cells(reads: RateView, writes: RateView) -> Vec<String> {
 
 /// The tables, with the busiest rows first.
 fn sections(view: &LoadView) -> Vec<String> {
-    let with_rates = |first: &'static str, rest: &[Column]| {
+    let with_rates = |first: &'static str, rest: &[Column<'static>]| {
         let rates = ["READ/S", "DATA/S", "MEAN", "WRITE/S", "DATA/S", "MEAN"].map(Number);
         [&[Text(first)], &rates[..], rest].concat()
     };

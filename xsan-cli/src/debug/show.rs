@@ -113,7 +113,7 @@ fn has_keepers(map: &ClusterMap) -> bool {
     map.pools.iter().any(|pool| pool.code.is_some())
 }
 
-fn group_columns(map: &ClusterMap) -> Vec<crate::text::Column> {
+fn group_columns(map: &ClusterMap) -> Vec<crate::text::Column<'static>> {
     let mut columns = vec![
         Text("GROUP"),
         Number("EPOCH"),

@@ -2,7 +2,7 @@
 
 pub mod store;
 
-use xsan_client::view::why::WhyView;
+use xsan_client::view::why::{WaitView, WhyView};
 use xsan_protocol::objects::describe_volume;
 
 use crate::text::{Number, Text, latency, table};
@@ -18,10 +18,32 @@ fn silent_text(view: &WhyView) -> String {
     format!("\nno answer from {}\n", view.silent_nodes.join(", "))
 }
 
+fn waits_text(subject: &str, waiting: &[WaitView]) -> String {
+    if waiting.is_empty() {
+        return String::new();
+    }
+    let lines =
+        String::from_iter(waiting.iter().map(|wait| format!("  at {}: {}\n", wait.node, wait.description)));
+    format!(
+        "{subject} has requests that wait:\n{lines}what to do: follow xsan-cli health; xsan-cli network check tests the links\n\n"
+    )
+}
+
 fn costs_text(view: &WhyView) -> String {
     let volume = describe_volume(&view.name);
+    let failed = match view.failed_requests {
+        0 => String::new(),
+        count => format!("{count} of its requests have failed since the start of their nodes\n"),
+    };
+    waits_text(&volume, &view.waiting) + &times_text(view, &volume) + &failed
+}
+
+fn times_text(view: &WhyView, volume: &str) -> String {
     if view.operations_per_second == 0.0 {
-        return format!("no client used {volume} during the measurement\n");
+        return match view.waiting.is_empty() {
+            true => format!("no client used {volume} during the measurement\n"),
+            false => "no read or write has ended during the measurement\n".to_owned(),
+        };
     }
     let (rate, us) = (view.operations_per_second, latency(view.us_mean));
     let rows = view.reasons.iter().map(|cost| {

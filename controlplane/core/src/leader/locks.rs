@@ -2,10 +2,12 @@
 //!
 //! - The control process of a live host is heard even while its data process restarts. Its locks stay.
 //! - A host counts as dead after `HOST_SILENT`. That leaves time for a restart of the control process.
+//! - So does a host that still beats, but has had no lease for that time. Its clients cannot use their files.
 //! - The locks end once no request of the host is carried out any more, however late it arrives.
 
 use std::collections::BTreeMap;
 
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{NodeId, VolumeId};
 
 use super::moves::is_known;
@@ -49,13 +51,16 @@ fn decide(
         }))
     };
     let Some(volume) = state.map().volumes.get(&claim.volume) else { return end(false) };
-    let is_heard = |node: &NodeId| leases.heard(*node).is_some_and(|heard| now.since(heard) < HOST_HEARD);
+    let has_lapsed = |node| state.feature_level() >= FeatureLevel::GUARDS && leases.has_lapsed(now, node);
+    let is_heard = |node: &NodeId| {
+        leases.heard(*node).is_some_and(|heard| now.since(heard) < HOST_HEARD) && !has_lapsed(*node)
+    };
     if claim.nodes.iter().any(is_heard) {
         return end(false);
     }
     let is_dead = |node: &NodeId| {
         // A new leader has heard nothing yet.
-        now.since(leases.heard(*node).unwrap_or(seen)) >= HOST_SILENT
+        (now.since(leases.heard(*node).unwrap_or(seen)) >= HOST_SILENT || has_lapsed(*node))
             && leases.health(now, *node, state.registered(*node)) == Health::Gone
     };
     if !claim.nodes.iter().all(is_dead) {

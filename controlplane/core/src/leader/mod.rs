@@ -9,6 +9,7 @@
 mod claims;
 mod freeze;
 mod homes;
+mod links;
 mod locks;
 mod merges;
 mod moves;
@@ -22,8 +23,10 @@ use xsan_protocol::ids::{Incarnation, MapVersion, NodeId};
 use xsan_protocol::proto;
 
 use crate::lease::{Beat, Grant, Health, LeaseTable};
+use crate::links::contacts::Contacts;
 use crate::placement::Proposal;
 use crate::placement::planner::Planner;
+use crate::placement::reach::Reach;
 use crate::placement::reports::SpaceReports;
 use crate::placement::usage::Usage;
 use crate::state::ClusterState;
@@ -32,6 +35,7 @@ use crate::time::BootTime;
 use claims::Claims;
 use freeze::{Freezes, Thaws};
 use homes::Homes;
+use links::Links;
 use locks::LockClaims;
 use merges::Merges;
 use services::Services;
@@ -51,6 +55,7 @@ pub struct Term {
     thaws: Thaws,
     claims: Claims,
     lock_claims: LockClaims,
+    links: Links,
     homes: Homes,
     merges: Merges,
     services: Services,
@@ -78,6 +83,7 @@ impl Term {
             thaws: Thaws::default(),
             claims: Claims::default(),
             lock_claims: LockClaims::default(),
+            links: Links::default(),
             homes: Homes::default(),
             merges: Merges::default(),
             services: Services::default(),
@@ -106,6 +112,7 @@ impl Term {
         let registered = state.registered(beat.node);
         let before = self.leases.health(now, beat.node, registered);
         let length = self.leases.on_beat(now, beat, registered, may_grant);
+        self.leases.await_map(now, beat.node, state.version());
         let answer = |(incarnation, length)| Grant::answer(beat, incarnation, length, state.version());
         BeatAnswer {
             grant: beat.incarnation.zip(length).map(answer),
@@ -138,11 +145,30 @@ impl Term {
     /// Returns the commands that are due. The caller commits them in order, and then calls `on_committed`.
     ///
     /// `slow` are the nodes that are far slower than their peers.
-    pub fn decide(&mut self, now: BootTime, state: &ClusterState, slow: &BTreeSet<NodeId>) -> Vec<Command> {
+    pub fn decide(
+        &mut self,
+        now: BootTime,
+        state: &ClusterState,
+        slow: &BTreeSet<NodeId>,
+        contacts: &Contacts,
+    ) -> Vec<Command> {
+        // Such a leader would take the healthy nodes for dead, and leave the only copies on its own.
+        if self.leases.is_cut_off(now, state) {
+            return Vec::new();
+        }
         // Clients wait for these, and a plan takes time.
         if let Some(command) = self.end_wait(now, state) {
             return vec![command];
         }
+        let has_lease =
+            |node: &NodeId| self.leases.health(now, *node, state.registered(*node)) != Health::Gone;
+        let leased = state.map().nodes.keys().copied().filter(has_lease).collect();
+        let reach = Reach::new(state, contacts.own(), contacts.failing(now, state), leased);
+        if let Some(command) = self.links.decide(now, state, contacts, &reach, self.planner.out()) {
+            return vec![command];
+        }
+        let service = self.services.decide(now, state, &self.leases, &reach);
+        self.planner.set_reach(reach);
         let proposals = std::mem::take(&mut self.proposals);
         let usage = self.reports.usage(|node| serving(now, state, &self.leases, node));
         let changes = self.planner.plan(now, state, &mut self.leases, &proposals, slow, usage);
@@ -155,7 +181,7 @@ impl Term {
         [
             changes,
             keepers,
-            self.services.decide(now, state, &self.leases),
+            service,
             self.detach_from_node_marked_out(now, state),
             self.continue_work(now, state),
             move_home,

@@ -1,13 +1,17 @@
 //! Appoints the service of each object store and file system, and removes object stores without buckets.
 //!
 //! A wrong guess that a service has failed costs only a takeover: the next appointment fences it.
+//! After a link has broken, a service moves to a node that its sessions reach.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use xsan_protocol::ids::NodeId;
+use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::proto::{MetaProcess, ObjectStore};
 
 use crate::lease::{Health, LeaseTable};
+use crate::links::Plane;
+use crate::placement::reach::Reach;
 use crate::state::command::{Appoint, Command, RemoveObjectStore};
 use crate::state::{ClusterState, Departure};
 use crate::time::BootTime;
@@ -24,7 +28,13 @@ pub struct Services {
 
 impl Services {
     /// Returns an appointment or a removal that is due.
-    pub fn decide(&mut self, now: BootTime, state: &ClusterState, leases: &LeaseTable) -> Option<Command> {
+    pub fn decide(
+        &mut self,
+        now: BootTime,
+        state: &ClusterState,
+        leases: &LeaseTable,
+        reach: &Reach,
+    ) -> Option<Command> {
         let stores = &state.catalog().stores;
         let health = |process: &MetaProcess| {
             let node = NodeId(process.node);
@@ -41,23 +51,42 @@ impl Services {
             self.steady = (runs, now);
         }
         let is_steady = now.since(self.steady.1) >= SERVICE_BALANCE_AFTER;
-        let best = up().min_by_key(|process| (!is_wanted(process), load(process), process.node));
+        // The drawbacks of a node for a store, the gravest first.
+        let cost = |store: &ObjectStore, process: &MetaProcess| {
+            let node = NodeId(process.node);
+            let users = state.map().volumes.get(&VolumeId(store.data_volume));
+            let mut missing = [0; 3];
+            for from in
+                up().map(|other| NodeId(other.node)).filter(|from| !reach.trusts(Plane::Meta, *from, node))
+            {
+                let is_user = users.is_some_and(|volume| volume.attached_nodes.contains(&from));
+                missing[if reach.is_isolated(from) { 2 } else { usize::from(!is_user) }] += 1;
+            }
+            (reach.is_isolated(node) || reach.misses_leader(node), missing, !is_wanted(process))
+        };
+        let least_loaded = up().min_by_key(|process| (!is_wanted(process), load(process), process.node));
+        let best = |store: &ObjectStore| match state.distrust().is_empty() {
+            true => least_loaded,
+            false => up().min_by_key(|process| (cost(store, process), load(process), process.node)),
+        };
         let needs_other = |store: &&ObjectStore| {
             let present = state.catalog().process(store.node);
             match (
                 present.filter(|process| process.run == store.run && health(process) != Health::Gone),
-                best,
+                best(store),
             ) {
-                (None, _) => best.is_some() || store.node != 0,
-                (Some(present), Some(best)) if is_wanted(best) => {
-                    !is_wanted(present) || is_steady && load(present) > load(best) + 1
-                }
-                (Some(_), _) => false,
+                (None, best) => best.is_some() || store.node != 0,
+                (Some(present), Some(best)) => match cost(store, best).cmp(&cost(store, present)) {
+                    Ordering::Less => true,
+                    Ordering::Equal => is_wanted(best) && is_steady && load(present) > load(best) + 1,
+                    Ordering::Greater => false,
+                },
+                (Some(_), None) => false,
             }
         };
         let Some(store) = stores.iter().find(needs_other) else { return self.remove_unused(now, state) };
         self.steady.1 = now;
-        let node = best.map_or(0, |best| best.node);
+        let node = best(store).map_or(0, |best| best.node);
         Some(Command::Appoint(Appoint { store: store.id, replaces: store.appointment, node }))
     }
 

@@ -15,12 +15,13 @@ pub mod holder;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Incarnation, MapVersion, NodeId};
 use xsan_protocol::mutation::Mutation;
 
 use crate::state::ClusterState;
 use crate::time::BootTime;
-use crate::timing::{DEAF_AFTER, LEASE, LEASE_SLACK};
+use crate::timing::{DEAF_AFTER, HOST_HEARD, HOST_SILENT, LEASE, LEASE_SLACK, MAP_WAIT_MAX};
 
 /// The content of a beat: the state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,6 +89,14 @@ struct Entry {
     answer_heard: BootTime,
     /// Time of the oldest grant that no beat has confirmed as received.
     unheard_since: Option<BootTime>,
+    /// A map that the data process has not confirmed, and since when this leader waits for that.
+    awaited: Option<(MapVersion, BootTime)>,
+}
+
+impl Entry {
+    fn is_deaf(&self, now: BootTime) -> bool {
+        self.unheard_since.is_some_and(|since| now.since(since) >= DEAF_AFTER)
+    }
 }
 
 #[derive(Debug)]
@@ -109,6 +118,7 @@ impl LeaseTable {
     /// A node whose beats arrive but that receives no answers is deaf, and gets no lease.
     /// Otherwise its groups would stand still for as long as it is deaf.
     /// It gets answers of length zero, which show when it can receive again.
+    /// The same holds for a node that receives no maps: see `await_map`.
     ///
     /// - `registered`: the incarnation of the node's data process in the cluster state.
     /// - `may_grant`: whether this leader may grant leases, see `Leadership::may_grant`.
@@ -127,12 +137,13 @@ impl LeaseTable {
             heard: now,
             answer_heard: beat.heard,
             unheard_since: None,
+            awaited: None,
         };
         let entry = self.nodes.entry(beat.node).or_insert(fresh);
         // Any change counts, not only a later time: the clock of a host starts again at its boot.
         // A node that was silent for a while need not be deaf.
         let hears = beat.heard != entry.answer_heard || now.since(entry.heard) >= DEAF_AFTER;
-        if hears || beat.heard == BootTime(0) {
+        if hears || beat.heard == BootTime(0) || beat.incarnation.is_none() {
             (entry.answer_heard, entry.unheard_since) = (beat.heard, None);
         }
         entry.heard = now;
@@ -141,21 +152,47 @@ impl LeaseTable {
         if entry.incarnation != Some(incarnation) {
             // The earlier incarnation has ended: a data process locks its directory until it ends.
             entry.incarnation = Some(incarnation);
-            entry.confirmed = MapVersion(0);
+            (entry.confirmed, entry.awaited) = (MapVersion(0), None);
         }
         // The network may reorder beats.
         entry.confirmed = entry.confirmed.max(beat.map_version);
+        entry.awaited.take_if(|(version, _)| *version <= entry.confirmed);
         let held = self.held.contains(&beat.node) && !Mutation::LeaseGrantedMeanwhile.is_on();
         if !may_grant || entry.stopped == Some(incarnation) || held {
             return None;
         }
-        let unheard_since = *entry.unheard_since.get_or_insert(now);
-        if now.since(unheard_since) >= DEAF_AFTER {
+        entry.unheard_since.get_or_insert(now);
+        let lacks_map = entry.awaited.is_some_and(|(_, since)| now.since(since) >= MAP_WAIT_MAX);
+        if entry.is_deaf(now) || lacks_map && !Mutation::LeaseWithoutMaps.is_on() {
             return Some(Duration::ZERO);
         }
         let length = if Mutation::DeadBeforeLeaseEnds.is_on() { LEASE / 2 } else { LEASE + LEASE_SLACK };
         entry.until = entry.until.max(now + length);
         Some(LEASE)
+    }
+
+    /// Notes that a node's leases count only from this map on. Without it, the node gets none after `MAP_WAIT_MAX`.
+    pub fn await_map(&mut self, now: BootTime, node: NodeId, version: MapVersion) {
+        if let Some(entry) = self.nodes.get_mut(&node).filter(|entry| entry.confirmed < version) {
+            entry.awaited.get_or_insert((version, now));
+        }
+    }
+
+    /// Whether beats and grants pass between this leader and at most half of the voters.
+    /// Raft has a quorum all the same, so the fault is probably on the leader's side.
+    pub fn is_cut_off(&self, now: BootTime, state: &ClusterState) -> bool {
+        let voters = || state.map().nodes.values().filter(|node| node.voter);
+        let is_in_touch = |entry: &&Entry| now.since(entry.heard) < HOST_HEARD && !entry.is_deaf(now);
+        let in_touch = voters().filter_map(|node| self.nodes.get(&node.id)).filter(is_in_touch).count();
+        state.feature_level() >= FeatureLevel::GUARDS
+            && voters().count() > 1
+            && 2 * in_touch <= voters().count()
+    }
+
+    /// Whether a node has surely had no lease for `HOST_SILENT`.
+    pub fn has_lapsed(&self, now: BootTime, node: NodeId) -> bool {
+        let until = self.nodes.get(&node).map(|entry| entry.until).unwrap_or_default();
+        now.since(until.max(self.grace_until)) >= HOST_SILENT
     }
 
     pub fn health(&self, now: BootTime, node: NodeId, registered: Option<Incarnation>) -> Health {

@@ -84,7 +84,8 @@ fn move_primary(view: &View<'_>, group: &Group) -> Option<GroupChange> {
     let preferred = targets.into_iter().find(|node| !view.should_hand_over(*node))?;
     let acts = group.acting().any(|member| member.node == preferred);
     let settled = group.learners().count() == 0;
-    (acts && settled && group.primary != Some(preferred)).then(|| GroupChange {
+    let is_due = acts && settled && group.primary != Some(preferred);
+    (is_due && !view.is_worse_primary(group, preferred)).then(|| GroupChange {
         group: group.id,
         expected: group.epoch,
         primary: Some(preferred),
@@ -131,7 +132,10 @@ fn change_store(view: &View<'_>, group: &Group) -> Option<GroupChange> {
     let member = group.member(target.node).filter(|_| group.learners().count() == 0)?;
     let (mut primary, mut members) = (group.primary, group.members.clone());
     if primary == Some(target.node) {
-        let others = group.acting().map(|other| other.node).filter(|other| *other != target.node);
+        let others = group
+            .acting()
+            .map(|other| other.node)
+            .filter(|other| *other != target.node && !view.is_worse_primary(group, *other));
         primary = Some(others.min_by_key(|other| (view.is_poor_primary(*other), *other))?);
     } else if view.may_leave(group, member) {
         let learner = view.new_member(group.id, target.node, target.store, true)?;

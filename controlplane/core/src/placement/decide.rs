@@ -4,7 +4,7 @@
 //!
 //! 1. C = A: the group is complete.
 //!    Learners are added where replicas are missing, and dead learners are dropped.
-//!    Proposals of the primary are granted, and slow members become learners.
+//!    Proposals of the primary are granted, and slow members become learners. `reach` handles broken links first.
 //! 2. |C| ≥ `min_replicas`: the acting set becomes C.
 //! 3. |C| < `min_replicas`: the acting set becomes C and the restarted members.
 //!    Learners that are up to date join when too few members act.
@@ -24,10 +24,13 @@
 
 use std::collections::HashMap;
 
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{GroupId, NodeId};
 use xsan_protocol::map::{Group, Member, Pool};
+use xsan_protocol::mutation::Mutation;
 
-use super::{MemberState, Memory, PrimaryCounts, Proposal, ProposedChange, Settling, View};
+use super::{MemberState, Memory, PrimaryCounts, Proposal, ProposedChange, Settling, View, reach};
+use crate::links::Plane;
 use crate::state::command::GroupChange;
 use crate::timing::{REGROUP_AFTER, SHORT_FOR};
 
@@ -189,6 +192,11 @@ fn steady(
     if !group.is_settled() && may_settle(view, memory, group, proposals) {
         return Some(GroupChange { settle: true, ..changed(group, group.primary, group.members.clone()) });
     }
+    if let Some(change) =
+        reach::adapt(view, pool, group, counts, memory.needs_every_replica(view.now, group.id))
+    {
+        return Some(change);
+    }
     let renews = |proposal: &Proposal| {
         let learner = group.learners().any(|learner| learner.node == proposal.node);
         proposal.change == ProposedChange::Renew && learner && !view.is_slow(proposal.node)
@@ -259,17 +267,19 @@ fn grant(
     let member = members.iter_mut().find(|member| member.node == proposal.node)?;
     match proposal.change {
         ProposedChange::Promote => {
-            // A slow node stays a learner, so that writes do not wait for it.
+            // A slow node, or one behind a distrusted link, stays a learner, so that writes do not wait for it.
             let enough =
                 serving >= usize::from(pool.min_replicas) && !memory.needs_every_replica(view.now, group.id);
-            let held = view.should_stay_learner(proposal.node) && enough;
+            let is_trusted =
+                group.primary.is_none_or(|from| view.reach.trusts(Plane::Data, from, proposal.node));
+            let held = (view.should_stay_learner(proposal.node) || !is_trusted) && enough;
             // The proposal holds only for the incarnation of the learner that the primary knows.
             let known = group.learners().any(|learner| learner.incarnation == member.incarnation);
             if member.learner && known && view.member_state(member) == MemberState::Live && !held {
                 (member.learner, member.damaged) = (false, false);
             }
         }
-        ProposedChange::Demote if group.primary == Some(proposal.node) => {
+        ProposedChange::Demote | ProposedChange::DemoteUnreached if group.primary == Some(proposal.node) => {
             if acting <= usize::from(pool.min_replicas) {
                 let refused_before = memory.needs_every_replica(view.now, group.id);
                 memory.refused_demotions.insert(group.id, view.now);
@@ -282,10 +292,13 @@ fn grant(
                     return None;
                 }
             }
-            let other = members.iter().find(|other| other.node != proposal.node && able(other));
-            return other.map(|other| other.node);
+            let others = members.iter().filter(|other| other.node != proposal.node && able(other));
+            return others.map(|other| other.node).min_by_key(|other| view.reach.cost(pool, group, *other));
         }
-        ProposedChange::Demote | ProposedChange::Exclude => {
+        ProposedChange::DemoteUnreached
+            if view.state.feature_level() >= FeatureLevel::GUARDS
+                && !Mutation::DemotedWithoutProbe.is_on() => {}
+        ProposedChange::Demote | ProposedChange::DemoteUnreached | ProposedChange::Exclude => {
             // Before the epoch is settled, a silent member may have the only complete copy.
             let alone = group.primary.is_some_and(|primary| view.has_everything(group, primary));
             let enough = acting > usize::from(pool.min_replicas) && (group.is_settled() || alone);
@@ -381,7 +394,9 @@ fn pick_primary(
     let wanted = view.targets.get(&group.id).map_or(0, Vec::len);
     let leaving = |node: NodeId| wanted > 0 && acting().count() > wanted && !view.is_target(group.id, node);
     let keep = group.primary.filter(|primary| {
-        let stays = !(group.is_settled() && leaving(*primary));
+        let is_needed =
+            || acting().all(|other| leaving(other.node) || view.is_worse_primary(group, other.node));
+        let stays = !(group.is_settled() && leaving(*primary)) || is_needed();
         stays && acting().filter(able).any(|member| member.node == *primary)
     });
     keep.or_else(|| {

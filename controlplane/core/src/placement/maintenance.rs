@@ -52,7 +52,13 @@ fn hand_over_primary(view: &View<'_>, group: &Group, counts: &PrimaryCounts) -> 
         let up = view.nodes.get(&member.node).is_some_and(|node| node.health == Health::Up);
         up && view.member_state(member) == MemberState::Live && !view.state.is_in_maintenance(member.node)
     };
-    let able = || group.acting().filter(able).map(|member| member.node);
+    let able = || {
+        group
+            .acting()
+            .filter(able)
+            .map(|member| member.node)
+            .filter(|node| !view.is_worse_primary(group, *node))
+    };
     let quick = || able().filter(|node| !view.is_slow(*node));
     // Prefer a node that stays in the cluster, because a leaving one would soon hand over again.
     // A slow node takes over only from a primary in maintenance.

@@ -7,6 +7,7 @@
 //! - `balance` moves primaries and replicas while all groups are healthy.
 //! - `space` chooses where replicas belong; below feature level `SPACE`, `xsan_protocol::placement` does.
 //! - `keepers` replaces the stores that hold the fragments of cold data, as `space` has planned.
+//! - `reach` and `isolate` work around broken links.
 //! - `slow` decides which nodes are far slower than their peers.
 //!
 //! Invariants
@@ -19,9 +20,11 @@
 
 pub mod balance;
 pub mod decide;
+pub mod isolate;
 pub mod keepers;
 pub mod maintenance;
 pub mod planner;
+pub mod reach;
 pub mod reports;
 pub mod slow;
 pub mod space;
@@ -58,6 +61,9 @@ pub enum ProposedChange {
     /// The primary asks to make it a learner, which needs `min_replicas` other acting members.
     /// A primary that names itself hands over to another member.
     Demote,
+    /// Like `Demote`, but the member's port has not answered a probe. The primary itself may be cut off.
+    /// From level `GUARDS` on, `reach` decides for all groups instead.
+    DemoteUnreached,
     /// The member's journal has diverged from the group's, so the member becomes a learner.
     /// The other members hold all data of the group, so an exclusion needs no minimum of acting members.
     Exclude,

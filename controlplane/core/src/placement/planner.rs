@@ -16,6 +16,7 @@ use xsan_protocol::placement::{Candidate, place_what_fits};
 use super::balance::balance;
 use super::decide::decide;
 use super::maintenance::apply_operator_requests;
+use super::reach::Reach;
 use super::space::{PlanInput, Shortage, SpacePlanner};
 use super::usage::Usage;
 use super::{Memory, NodeView, Proposal, Targets, View, keepers};
@@ -34,6 +35,7 @@ pub struct Planner {
     out: BTreeSet<NodeId>,
     /// When the first plan was made.
     began: Option<BootTime>,
+    reach: Reach,
     hashed: HashedTargets,
     space: SpacePlanner,
     keeper_changes: Vec<KeeperChange>,
@@ -99,7 +101,7 @@ impl Planner {
         let nodes: BTreeMap<NodeId, NodeView> = state.map().nodes.values().map(view).collect();
         let is_gone = |(_, view): &(&NodeId, &NodeView)| view.health == Health::Gone;
         let gone: BTreeSet<NodeId> = nodes.iter().filter(is_gone).map(|(node, _)| *node).collect();
-        self.mark_out(now, state, &gone);
+        self.mark_out(now, state, &(&gone | &state.distrust().isolated));
         let (has_changed, targets) = if state.feature_level() >= FeatureLevel::SPACE {
             let input = PlanInput { now, state, nodes: &nodes, out: &self.out, usage };
             (self.space.update(&input), self.space.targets())
@@ -112,7 +114,7 @@ impl Planner {
         if !has_changed && proposals.is_empty() && self.settled.as_ref() == Some(&input) {
             return Vec::new();
         }
-        let view = View { now, state, nodes: &input.nodes, targets, just_elected };
+        let view = View { now, state, nodes: &input.nodes, targets, reach: &self.reach, just_elected };
         let mut changes = decide(&view, &mut self.memory, proposals);
         changes.extend(apply_operator_requests(&view, &changes));
         if changes.is_empty() {
@@ -127,6 +129,13 @@ impl Planner {
         let is_idle = changes.is_empty() && self.keeper_changes.is_empty();
         self.settled = (is_idle && self.memory.is_settled(now)).then_some(input);
         changes
+    }
+
+    /// Sets the links for the next plans.
+    pub fn set_reach(&mut self, reach: Reach) {
+        if reach != self.reach {
+            (self.reach, self.settled) = (reach, None);
+        }
     }
 
     /// The changes of keepers that the last plan found due. They concern other groups than its changes of members.
@@ -155,7 +164,7 @@ impl Planner {
         self.space.shortage()
     }
 
-    /// Updates `out`: the nodes that have been gone for longer than `down_out_interval`.
+    /// Updates `out`: the nodes that have been gone or isolated for longer than `down_out_interval`.
     ///
     /// Time in maintenance does not count, unless the node is leaving the cluster. A fenced node is out at once.
     fn mark_out(&mut self, now: BootTime, state: &ClusterState, gone: &BTreeSet<NodeId>) {

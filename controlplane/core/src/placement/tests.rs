@@ -172,6 +172,7 @@ impl Cluster {
     /// Makes one decision and applies it. Returns whether the group changed.
     fn step(&mut self) -> bool {
         let view = View {
+            reach: &Default::default(),
             now: self.now,
             state: &self.state,
             nodes: &self.nodes,
@@ -200,6 +201,7 @@ impl Cluster {
         let mut nodes = self.nodes.clone();
         nodes.values_mut().for_each(|node| node.confirmed = self.state.version());
         let view = View {
+            reach: &Default::default(),
             now: self.now,
             state: &self.state,
             nodes: &nodes,
@@ -228,6 +230,7 @@ impl Cluster {
 
     fn balance(&mut self) -> usize {
         let view = View {
+            reach: &Default::default(),
             now: self.now,
             state: &self.state,
             nodes: &self.nodes,
@@ -259,6 +262,7 @@ impl Cluster {
         let mut count = 0;
         loop {
             let view = View {
+                reach: &Default::default(),
                 now: self.now,
                 state: &self.state,
                 nodes: &self.nodes,

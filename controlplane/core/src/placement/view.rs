@@ -8,6 +8,7 @@ use xsan_protocol::map::{Group, Member};
 use xsan_protocol::mutation::Mutation;
 
 use super::Targets;
+use super::reach::Reach;
 use crate::lease::Health;
 use crate::state::{ClusterState, Departure};
 use crate::time::BootTime;
@@ -18,6 +19,7 @@ pub struct View<'a> {
     pub state: &'a ClusterState,
     pub nodes: &'a BTreeMap<NodeId, NodeView>,
     pub targets: &'a Targets,
+    pub reach: &'a Reach,
     /// This leader was just elected and does not know yet which nodes are slow.
     pub just_elected: bool,
 }
@@ -72,6 +74,11 @@ impl View<'_> {
     /// Whether another node should be preferred as primary.
     pub fn is_poor_primary(&self, node: NodeId) -> bool {
         self.state.avoids(node) || self.is_slow(node)
+    }
+
+    /// Whether broken links make `node` a worse primary than the present one.
+    pub fn is_worse_primary(&self, group: &Group, node: NodeId) -> bool {
+        self.reach.is_worse_primary(self.state, group, node)
     }
 
     /// Whether the node should hand over its primaries to any other node that can lead.

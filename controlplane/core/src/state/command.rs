@@ -40,6 +40,8 @@ pub struct SettingsChange {
     pub scrub_weight: Option<u32>,
     /// Ignored below feature level `HOLDS`. `api` refuses it there.
     pub home_delay: Option<Duration>,
+    /// Ignored below feature level `GUARDS`. `api` refuses it there.
+    pub link_trust_delay: Option<Duration>,
 }
 
 impl From<SettingsChange> for ChangeSettings {
@@ -53,6 +55,7 @@ impl From<SettingsChange> for ChangeSettings {
             rebuild_weight: change.rebuild_weight,
             scrub_weight: change.scrub_weight,
             home_delay_ms: change.home_delay.map(milliseconds),
+            link_trust_delay_ms: change.link_trust_delay.map(milliseconds),
             fill_limit_percent: change.fill_limit_percent.map_or(0, u32::from),
         }
     }
@@ -72,6 +75,7 @@ impl TryFrom<&ChangeSettings> for SettingsChange {
             rebuild_weight: settings.rebuild_weight,
             scrub_weight: settings.scrub_weight,
             home_delay: settings.home_delay_ms.map(Duration::from_millis),
+            link_trust_delay: settings.link_trust_delay_ms.map(Duration::from_millis),
             fill_limit_percent: match settings.fill_limit_percent {
                 0 => None,
                 percent => Some(narrow(percent, "fill_limit_percent")?),

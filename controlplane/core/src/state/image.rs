@@ -25,7 +25,7 @@ use super::scrub::GroupScrubs;
 use super::settings::FILL_LIMIT_PERCENT;
 use super::snapshots::Freeze;
 use super::{ClusterState, Departure, NextIds, NodePrivate, Touched, VolumePrivate, lineage_of};
-use crate::timing::HOME_DELAY;
+use crate::timing::{HOME_DELAY, LINK_TRUST_DELAY};
 
 /// The key of a record of the applied state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -218,6 +218,10 @@ impl ClusterState {
             home_delay_ms: Some(self.settings.home_delay)
                 .filter(|delay| *delay != HOME_DELAY)
                 .map(milliseconds),
+            link_trust_delay_ms: Some(self.settings.link_trust_delay)
+                .filter(|delay| *delay != LINK_TRUST_DELAY)
+                .map(milliseconds),
+            distrust: (!self.distrust.is_empty()).then(|| self.distrust().into()),
             feature_level: self.map.feature_level.to_message(),
             fill_limit_percent: match self.settings.fill_limit_percent {
                 FILL_LIMIT_PERCENT => 0,
@@ -324,6 +328,7 @@ impl ClusterState {
             rebuild_weight: head.rebuild_weight,
             scrub_weight: head.scrub_weight,
             home_delay: head.home_delay_ms.map(Duration::from_millis),
+            link_trust_delay: head.link_trust_delay_ms.map(Duration::from_millis),
             fill_limit_percent: match head.fill_limit_percent {
                 0 => None,
                 percent => Some(u8::try_from(percent).map_err(|_| ImageError::Field { field: "settings" })?),
@@ -344,6 +349,7 @@ impl ClusterState {
         let freeze =
             |(new, since): (_, u64)| Freeze { new: NewSnapshots::from(new), since: MapVersion(since) };
         self.freezes = freezes.map(freeze).collect();
+        self.distrust = Arc::new((&head.distrust.unwrap_or_default()).into());
         self.outdated_clients = head.outdated_clients.into();
         self.claims = head.claims.into_iter().map(Claim::from).collect();
         self.lock_claims = head.lock_claims.into_iter().map(LockClaim::from).collect();

@@ -213,6 +213,7 @@ impl ClusterState {
         held.into_iter().for_each(|volume| self.end_holds(volume, id, None, touched));
         self.detach_all(id, touched);
         self.forget_clients_at(id, touched);
+        self.trust_links_of(id, touched);
         self.end_locks(id, touched);
         self.dismiss(id, touched);
         self.map.nodes.remove(&id);

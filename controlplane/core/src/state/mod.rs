@@ -16,6 +16,7 @@ mod catalog;
 pub mod clients;
 mod cold;
 pub mod command;
+pub mod distrust;
 mod erase;
 pub mod error;
 mod feature;
@@ -64,6 +65,7 @@ pub use settings::Settings;
 
 use attach::Claim;
 use command::{Command, Reply};
+use distrust::Distrust;
 use error::StateError;
 use locks::{Lock, LockClaim};
 use scrub::GroupScrubs;
@@ -107,6 +109,7 @@ pub struct ClusterState {
     catalog: Arc<Catalog>,
     roster: Arc<Roster>,
     settings: Settings,
+    distrust: Arc<Distrust>,
     /// Digests of the ids that the cluster had before its recoveries.
     fenced_clusters: Vec<u64>,
     next: NextIds,
@@ -137,6 +140,7 @@ impl Default for ClusterState {
             catalog: Arc::default(),
             roster: Arc::default(),
             settings: Settings::default(),
+            distrust: Arc::default(),
             fenced_clusters: Vec::new(),
             next,
         }
@@ -234,7 +238,7 @@ pub struct Touched {
     pub policies: BTreeSet<u32>,
     /// Lineages whose layers changed.
     pub lineages: BTreeSet<Lineage>,
-    /// Whether settings, tasks or the feature level changed. All are in the head, which is always written.
+    /// Whether settings, tasks, links or the feature level changed. All are in the head, which is always written.
     pub settings: bool,
     /// Whether object stores, buckets or keys changed.
     pub catalog: bool,

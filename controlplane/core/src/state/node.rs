@@ -5,7 +5,9 @@ use xsan_protocol::ids::{BootId, GroupId, Incarnation, NodeId, ShardIndex, Store
 use xsan_protocol::limits::NODES_MAX;
 use xsan_protocol::map::{DamagedStore, DataProcess, Group, Member, Node, Store, Volume, change_where};
 
-use super::command::{AddNode, CommandError, DataStarted, NewNode, Reply, SetAddress, StoreFailed};
+use super::command::{
+    AddNode, CommandError, DataStarted, NewNode, Reply, SetAddress, SetClientAddresses, StoreFailed,
+};
 use super::error::StateError;
 use super::{ClusterState, NodePrivate, Touched, check_name};
 
@@ -51,6 +53,7 @@ impl ClusterState {
             id,
             name: new.name.clone(),
             address: new.address,
+            client_addresses: Vec::new(),
             control_port: new.control_port,
             failure_domain: new.failure_domain.clone(),
             voter: self.voters.contains(&id),
@@ -80,6 +83,23 @@ impl ClusterState {
             (node.address, node.control_port) = (address, port);
             touched.nodes.insert(id);
             self.readdress(id, address.to_string(), port, touched);
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Records the further addresses on which a node serves clients.
+    pub(super) fn set_client_addresses(
+        &mut self,
+        command: &SetClientAddresses,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let (id, is_allowed) = (NodeId(command.node), self.feature_level() >= FeatureLevel::GUARDS);
+        let addresses: Result<Vec<_>, _> = command.addresses.iter().map(|address| address.parse()).collect();
+        let addresses = addresses.map_err(|_| CommandError::Field { field: "addresses" })?;
+        let node = self.map.nodes.get_mut(&id).ok_or(StateError::NodeNotFound { node: id })?;
+        if is_allowed && node.client_addresses != addresses {
+            node.client_addresses = addresses;
+            touched.nodes.insert(id);
         }
         Ok(Reply::Done)
     }
@@ -140,6 +160,7 @@ impl ClusterState {
         if is_new {
             // The gateway sessions of the earlier incarnation have ended.
             self.detach_all(id, touched);
+            self.trust_links_of(id, touched);
         }
         Ok(Reply::Done)
     }

@@ -10,8 +10,9 @@ use super::command::{ChangeSettings, Reply, SettingsChange, milliseconds};
 use super::error::StateError;
 use super::{ClusterState, Touched};
 use crate::timing::{
-    DEEP_SCRUB_INTERVAL, DOWN_OUT_MAX, DOWN_OUT_MIN, HOME_DELAY, HOME_DELAY_MAX, HOME_DELAY_MIN, OUT_AFTER,
-    SCRUB_INTERVAL, SCRUB_INTERVAL_MAX, SCRUB_INTERVAL_MIN, SCRUB_RATE, SCRUB_RATE_MAX, SCRUB_RATE_MIN,
+    DEEP_SCRUB_INTERVAL, DOWN_OUT_MAX, DOWN_OUT_MIN, HOME_DELAY, HOME_DELAY_MAX, HOME_DELAY_MIN,
+    LINK_TRUST_DELAY, LINK_TRUST_DELAY_MAX, LINK_TRUST_DELAY_MIN, OUT_AFTER, SCRUB_INTERVAL,
+    SCRUB_INTERVAL_MAX, SCRUB_INTERVAL_MIN, SCRUB_RATE, SCRUB_RATE_MAX, SCRUB_RATE_MIN,
 };
 
 /// Default fill limit: placement fills a store with new replicas up to this percentage.
@@ -43,6 +44,8 @@ pub struct Settings {
     pub scrub_weight: u32,
     /// A home follows the writers of its lineage after they have stayed elsewhere for this time.
     pub home_delay: Duration,
+    /// A link that was broken is used again after it has worked for this time.
+    pub link_trust_delay: Duration,
 }
 
 impl Default for Settings {
@@ -57,6 +60,7 @@ impl Default for Settings {
             rebuild_weight: 1,
             scrub_weight: 1,
             home_delay: HOME_DELAY,
+            link_trust_delay: LINK_TRUST_DELAY,
         }
     }
 }
@@ -72,16 +76,7 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let change = &SettingsChange::try_from(command)?;
-        let intervals = DOWN_OUT_MIN..=DOWN_OUT_MAX;
-        if let Some(interval) = change.down_out_interval.filter(|interval| !intervals.contains(interval)) {
-            return Err(StateError::SettingInvalid {
-                field: "down-out-interval",
-                value: milliseconds(interval),
-                unit: "ms",
-                min: milliseconds(DOWN_OUT_MIN),
-                max: milliseconds(DOWN_OUT_MAX),
-            });
-        }
+        check_delay("down-out-interval", change.down_out_interval, DOWN_OUT_MIN, DOWN_OUT_MAX)?;
         check_scrub_settings(change)?;
         let percents = FILL_LIMIT_MIN_PERCENT..=FILL_LIMIT_MAX_PERCENT;
         // The first release does not know this setting and ignores it.
@@ -108,7 +103,12 @@ impl ClusterState {
             rebuild_weight,
             scrub_weight,
             home_delay,
+            link_trust_delay,
         } = *change;
+        let home_delay = home_delay.filter(|_| self.feature_level() >= FeatureLevel::HOLDS);
+        check_delay("home-delay", home_delay, HOME_DELAY_MIN, HOME_DELAY_MAX)?;
+        let link_trust_delay = link_trust_delay.filter(|_| self.feature_level() >= FeatureLevel::GUARDS);
+        check_delay("link-trust-delay", link_trust_delay, LINK_TRUST_DELAY_MIN, LINK_TRUST_DELAY_MAX)?;
         self.settings = Settings {
             down_out_interval: down_out_interval.unwrap_or(before.down_out_interval),
             scrub_bytes_per_second: scrub_bytes_per_second.unwrap_or(before.scrub_bytes_per_second),
@@ -120,7 +120,8 @@ impl ClusterState {
                 .check_weight("rebuild-weight", rebuild_weight)?
                 .unwrap_or(before.rebuild_weight),
             scrub_weight: self.check_weight("scrub-weight", scrub_weight)?.unwrap_or(before.scrub_weight),
-            home_delay: self.check_home_delay(home_delay)?.unwrap_or(before.home_delay),
+            home_delay: home_delay.unwrap_or(before.home_delay),
+            link_trust_delay: link_trust_delay.unwrap_or(before.link_trust_delay),
         };
         touched.settings = self.settings != before;
         Ok(Reply::Done)
@@ -139,21 +140,20 @@ impl ClusterState {
             weight => Ok(weight),
         }
     }
+}
 
-    /// Returns the new delay. Below its feature level there is none.
-    fn check_home_delay(&self, delay: Option<Duration>) -> Result<Option<Duration>, StateError> {
-        match delay.filter(|_| self.feature_level() >= FeatureLevel::HOLDS) {
-            Some(delay) if !(HOME_DELAY_MIN..=HOME_DELAY_MAX).contains(&delay) => {
-                Err(StateError::SettingInvalid {
-                    field: "home-delay",
-                    value: milliseconds(delay),
-                    unit: "ms",
-                    min: milliseconds(HOME_DELAY_MIN),
-                    max: milliseconds(HOME_DELAY_MAX),
-                })
-            }
-            delay => Ok(delay),
+fn check_delay(
+    field: &'static str,
+    delay: Option<Duration>,
+    min: Duration,
+    max: Duration,
+) -> Result<(), StateError> {
+    match delay.filter(|delay| !(min..=max).contains(delay)) {
+        Some(delay) => {
+            let [value, min, max] = [delay, min, max].map(milliseconds);
+            Err(StateError::SettingInvalid { field, value, unit: "ms", min, max })
         }
+        None => Ok(()),
     }
 }
 

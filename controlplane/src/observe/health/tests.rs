@@ -550,3 +550,23 @@ fn every_finding_occurs_in_some_test() {
         assert!(is_provoked, "{}", check.code());
     }
 }
+
+/// `health` was silent about the authority, and said that I/O does not depend on the clock of the node.
+#[test]
+fn clocks_that_make_clients_fail_are_errors() {
+    let (state, mut answers) = (state(3, 3), answers(3, &[]));
+    for (node, answer) in &mut answers {
+        answer.status.unix_ms = NOW_UNIX_MS + if node.0 == 2 { 3 * DAY_MS } else { 0 };
+    }
+    assert_eq!(found(&state, answers.clone()), pairs(&[("CLOCK_WRONG", "node n2")]));
+    answers.values_mut().for_each(|answer| answer.status.unix_ms = NOW_UNIX_MS);
+    let expires_unix_ms = NOW_UNIX_MS + (2 + 3653) * DAY_MS;
+    let authority = Some(proto::Authority { expires_unix_ms, ..Default::default() });
+    let survey = crate::observe::sample::survey_with(
+        &state,
+        proto::Roster { authority, ..crate::observe::sample::roster() },
+        answers,
+    );
+    let [(check, _, message)] = &clocks::findings(&survey)[..] else { panic!("one finding") };
+    assert!(*check == Check::ClockWrong && message.contains("for 24 more hours"), "{message}");
+}

@@ -17,12 +17,14 @@ function verdict({ groups, findings, leader, resync, isStale }) {
   if (!leader) return ['error', 'Unknown: the cluster has no leader', 'Too few voters are up, so all I/O waits. No stored data is changed.'];
   if (groups.inactive) return ['error', 'Some data cannot be reached', `${part(groups.inactive)} have too few replicas, so their I/O has stopped.`];
   if (groups.cold_unavailable) return ['error', 'Some data cannot be reached', `${part(groups.cold_unavailable)} have too few live keepers to read all cold data.`];
+  if (has('REQUESTS_WAITING')) return ['error', 'Some I/O waits', 'Requests of clients have waited for 10 s or more. The findings name what they wait for.'];
   if (has('SCRUB_ERRORS')) return ['error', 'Some data is damaged', 'A scrub has found pages that no replica can repair, or replicas that differ.'];
   if (has('STATE_UNKNOWN')) return ['error', 'Unknown: a node does not report', 'It counts as up, but may have stopped. Stop no other node now.'];
+  if (has('NODE_ISOLATED')) return ['warning', 'Yes, but a node is set aside', 'Its links are broken, so its own clients may wait or fail. The other nodes go on without it.'];
   if (groups.degraded) {
     const risk = groups.at_risk ? ` One more failure stops ${part(groups.at_risk)}.` : '';
     const end = resync.left_ms ? ` The copies are complete in about ${duration(resync.left_ms)}.` : '';
-    return ['warning', 'Yes, but with fewer copies than wanted', `${part(groups.degraded)} lack a replica${groups.lacking_fragments ? ' or fragments' : ''}. All I/O continues.${risk}${end}`];
+    return ['warning', 'Yes, but with fewer copies than wanted', `${part(groups.degraded)} lack a replica${groups.lacking_fragments ? ' or fragments' : ''}. No request has waited long.${risk}${end}`];
   }
   return ['good', 'Yes', groups.total ? 'All data has the replicas that its policy asks for, and each is up to date.' : 'The cluster has no data yet.'];
 }

@@ -144,11 +144,10 @@ impl Shard {
             events.push(Event::SendMessage(ShardIndex(shard as u16), Message::Client(client)));
         };
         monoio::spawn(self.gateway.clone().serve_unix(sockets.unix));
-        monoio::spawn(self.gateway.clone().accept_tcp(
-            sockets.tcp,
-            usize::from(self.identity.shard_count),
-            pass_on,
-        ));
+        for tcp in sockets.tcp {
+            let shards = usize::from(self.identity.shard_count);
+            monoio::spawn(self.gateway.clone().accept_tcp(tcp, shards, pass_on.clone()));
+        }
     }
 
     /// Takes over the stores, and reports that to the main thread.

@@ -1,6 +1,6 @@
 //! Flushes of a volume. Its blocks are in all groups of its pool, and `dirty` knows which ones need a flush.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use xsan_protocol::error::Code;
@@ -74,7 +74,7 @@ impl VolumeClient {
 
     /// Waits for a map that has all pools with writes. Returns its version, and whether only this node writes.
     async fn wait_for_pools(&self, context: &Context) -> Result<(MapVersion, bool), Code> {
-        let mut backoff = Backoff::new();
+        let (mut backoff, wait) = (Backoff::new(), self.begin_wait(context));
         loop {
             let (map, node, has_lease) =
                 (self.transport.map(), self.transport.node(), self.transport.has_lease());
@@ -82,7 +82,7 @@ impl VolumeClient {
             if knows_pools(volume, node, has_lease) {
                 return Ok((map.version, has_lease && is_sole_writer(&map, volume, node)));
             }
-            self.pause(&mut backoff, context, Code::StaleEpoch).await?;
+            self.pause_waiting(&mut backoff, context, Code::StaleEpoch, wait.as_ref()).await?;
         }
     }
 
@@ -110,29 +110,29 @@ impl VolumeClient {
         mut missing: Vec<GroupId>,
         may_skip: &dyn Fn(GroupId) -> bool,
     ) -> Result<(), Code> {
-        let (mut backoff, mut is_first) = (Backoff::new(), true);
+        let (mut backoff, mut is_first, wait) = (Backoff::new(), true, self.begin_wait(context));
         loop {
             let map = self.transport.map();
             if map.has_removed(pool) {
                 // Its data has moved, and was on stable media before it was freed.
                 return Ok(());
             }
-            let shards: BTreeSet<_> = missing
+            let shards: BTreeMap<_, _> = missing
                 .iter()
-                .filter_map(|group| map.route(*group))
-                .map(|(node, shard, _)| (node, shard))
+                .filter_map(|group| map.route(*group).map(|(node, shard, _)| ((node, shard), *group)))
                 .collect();
             let pending: Vec<_> = shards
                 .into_iter()
-                .filter_map(|(node, shard)| {
+                .filter_map(|((node, shard), group)| {
                     let incarnation = map.nodes[&node].data.as_ref()?.incarnation;
-                    let (number, call) = self.pending.start(Destination::Pool { node, incarnation });
+                    let (number, call) = self.pending.start(Destination::Pool { node, incarnation, group });
                     self.transport.send_flush(number, node, shard, pool);
-                    Some((node, incarnation, call))
+                    Some((node, incarnation, group, call))
                 })
                 .collect();
             let mut refusal = Code::GroupInactive;
-            for (node, incarnation, call) in pending {
+            for (node, incarnation, group, call) in pending {
+                wait.iter().for_each(|wait| wait.on_sent(node, group));
                 match call.await {
                     Ok(Answer::Flushed(mut covered)) => {
                         covered.sort_unstable();
@@ -157,7 +157,9 @@ impl VolumeClient {
             if missing.is_empty() {
                 return Ok(());
             }
-            self.pause(&mut backoff, context, refusal).await?;
+            let primary = map.route(missing[0]).map_or(NodeId(0), |(node, ..)| node);
+            wait.iter().for_each(|wait| wait.on_sent(primary, missing[0]));
+            self.pause_waiting(&mut backoff, context, refusal, wait.as_ref()).await?;
         }
     }
 

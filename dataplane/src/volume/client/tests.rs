@@ -129,7 +129,7 @@ impl Transport for FakeTransport {
 
     fn observe_part(&self, _: VolumeId, _: &PartTimes) {}
 
-    fn observe_full(&self, _: VolumeId) {}
+    fn observe_failure(&self, _: VolumeId, _: Code) {}
 }
 
 /// A volume client with its transport, and the steps that tests take.

@@ -11,7 +11,10 @@ data:
   {{- $peers = append $peers .peer }}
   {{- $config := deepCopy $common }}
   {{- with .devices }}{{ $_ := set $config.storage "devices" . }}{{ end }}
-  {{- with .failureDomain }}{{ $_ := set $config "cluster" (dict "failure_domain" .) }}{{ end }}
+  {{- $cluster := dict }}
+  {{- with .failureDomain }}{{ $_ := set $cluster "failure_domain" . }}{{ end }}
+  {{- if hasKey . "clientAddresses" }}{{ $_ := set $cluster "client_ip" (.clientAddresses | default list) }}{{ end }}
+  {{- with $cluster }}{{ $_ := set $config "cluster" . }}{{ end }}
   {{ .name }}.conf: {{ toJson $config | quote }}
   {{- if .address }}
   {{ .name }}.address: {{ quote .address }}

@@ -13,6 +13,7 @@ fn map(version: u64, volumes: u32) -> ClusterMap {
         control_port: 8080,
         failure_domain: String::new(),
         voter: true,
+        client_addresses: Vec::new(),
         data: None,
     };
     let pool = Pool { id: PoolId(1), replica_count: 1, min_replicas: 1, group_count: 1, ..Pool::default() };

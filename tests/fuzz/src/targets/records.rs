@@ -88,8 +88,12 @@ fn heartbeat_seeds() -> Vec<Vec<u8>> {
     let silent = Beat { incarnation: None, stopped: None, ..beat };
     let grant = Grant::answer(&beat, Incarnation(4), LEASE, MapVersion(9));
     vec![
-        heartbeat::encode_beat(CLUSTER, &beat),
-        heartbeat::encode_beat(CLUSTER, &silent),
+        heartbeat::encode_beat(
+            CLUSTER,
+            &beat,
+            Some(proto::LinkReport { data: vec![5], reach: 3, ..Default::default() }),
+        ),
+        heartbeat::encode_beat(CLUSTER, &silent, None),
         heartbeat::encode_grant(CLUSTER, &grant),
         heartbeat::encode_grant(CLUSTER + 1, &grant),
         heartbeat::encode_removed(CLUSTER, NodeId(2)),
@@ -101,7 +105,11 @@ fn check_heartbeat(bytes: &[u8]) -> anyhow::Result<Verdict> {
     let decoded = Bound::new(0, 512).enforce(bytes.len(), || heartbeat::decode(CLUSTER, bytes))?;
     let encoded = match &decoded {
         None => return Ok(Verdict::Refused),
-        Some(Datagram::Beat(beat)) => heartbeat::encode_beat(CLUSTER, beat),
+        Some(Datagram::Beat(beat, links)) => heartbeat::encode_beat(CLUSTER, beat, links.clone()),
+        Some(Datagram::Probe(probe)) => {
+            proto::Heartbeat { cluster: CLUSTER, body: Some(proto::heartbeat::Body::Probe(*probe)) }
+                .encode_to_vec()
+        }
         Some(Datagram::Grant(grant)) => {
             ensure!(grant.length <= LEASE, "a lease of {:?} is longer than leaders assume", grant.length);
             ensure!(
@@ -158,7 +166,13 @@ fn messages() -> Vec<proto::LinkMessage> {
         Body::VhostSocketReply(proto::VhostSocketReply { path: "/var/lib/xsan/vhost/1.sock".to_owned() }),
         Body::Error(proto::LinkError { code: 304, object: "volume vm-9".to_owned(), message: String::new() }),
         Body::Proposals(proto::GroupProposals {
-            proposals: vec![proto::GroupProposal { group: 5, epoch: 2, node: 3, change: 1 }],
+            proposals: vec![proto::GroupProposal {
+                group: 5,
+                epoch: 2,
+                node: 3,
+                change: 1,
+                link_answers: false,
+            }],
         }),
         Body::ScrubOrders(proto::ScrubOrders {
             bytes_per_second: 1 << 20,

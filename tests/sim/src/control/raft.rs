@@ -9,10 +9,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use xsan_control_core::leader::Term;
+use xsan_control_core::links::contacts::Standing;
 use xsan_control_core::state::Departure;
 use xsan_control_core::state::command::{Command, RemoveNode};
 use xsan_control_core::voters::{self, Members};
 use xsan_protocol::ids::{GroupId, NodeId, Seq, VolumeId};
+use xsan_protocol::proto::PortKind;
 
 use super::{Leader, RAFT_BEAT, timing};
 use crate::plan::{MS, US};
@@ -25,6 +27,17 @@ impl World {
         voters.contains(&self.hosts[host].node) && self.reaches_majority(host, &voters)
     }
 
+    pub fn has_quorum(&self, leader: &Leader) -> bool {
+        let control = &self.hosts[leader.host].control;
+        control.generation == leader.generation
+            && control.links.standing != Standing::Resigns
+            && self.reaches_quorum(leader.host)
+    }
+
+    fn may_win(&self, host: usize) -> bool {
+        self.hosts[host].control.links.standing == Standing::Stands && self.reaches_quorum(host)
+    }
+
     fn reaches_majority(&self, host: usize, voters: &BTreeSet<NodeId>) -> bool {
         let reached = voters.iter().filter(|voter| self.is_reached(host, voter.0 as usize - 1));
         reached.count() * 2 > voters.len()
@@ -33,7 +46,7 @@ impl World {
     /// Whether the control processes of these two hosts run and can exchange messages.
     fn is_reached(&self, host: usize, other: usize) -> bool {
         let runs = |host: usize| self.hosts[host].control_runs(self.now);
-        runs(host) && runs(other) && (host == other || self.net.is_open_both_ways(host, other))
+        runs(host) && runs(other) && (host == other || self.net.carries(host, other, PortKind::Control))
     }
 
     fn voters(&self) -> BTreeSet<NodeId> {
@@ -93,10 +106,7 @@ impl World {
     /// Runs the periodic work of Raft: the leader confirms its quorum, or the voters elect a new leader.
     pub fn raft_beat(&mut self) {
         self.after(RAFT_BEAT, Event::RaftBeat);
-        let leads = self.control.leader.as_ref().map(|leader| (leader.host, leader.generation));
-        let has_quorum = leads.is_some_and(|(host, generation)| {
-            self.hosts[host].control.generation == generation && self.reaches_quorum(host)
-        });
+        let has_quorum = self.control.leader.as_ref().is_some_and(|leader| self.has_quorum(leader));
         if has_quorum {
             let leader = self.control.leader.as_mut().expect("only a leader has a quorum");
             leader.quorum_at = self.now;
@@ -106,16 +116,18 @@ impl World {
             self.spread_state();
         } else if self.random.one_in(4) {
             // An election ends at a random time, if some host can win it.
-            let candidates: Vec<usize> =
-                (0..self.hosts.len()).filter(|host| self.reaches_quorum(*host)).collect();
+            let candidates: Vec<usize> = (0..self.hosts.len()).filter(|host| self.may_win(*host)).collect();
             if let Some(&host) = self.random.pick(&candidates) {
                 self.elect(host);
             }
         }
         // The leader may also change without a fault.
-        if has_quorum && self.random.one_in(300) && self.no_faults_until <= self.now {
-            let candidates: Vec<usize> =
-                (0..self.hosts.len()).filter(|host| self.reaches_quorum(*host)).collect();
+        if has_quorum
+            && self.plan.lasting.is_none()
+            && self.random.one_in(300)
+            && self.no_faults_until <= self.now
+        {
+            let candidates: Vec<usize> = (0..self.hosts.len()).filter(|host| self.may_win(*host)).collect();
             if let Some(&host) = self.random.pick(&candidates) {
                 self.elect(host);
             }
@@ -178,7 +190,7 @@ impl World {
         else {
             return;
         };
-        if !self.net.is_open_both_ways(host, leader) {
+        if !self.net.connects(host, leader, PortKind::Control) {
             return;
         }
         let latency = self.latency();
@@ -296,7 +308,7 @@ impl World {
         for host in 0..self.hosts.len() {
             let latency = self.datagram_latency();
             let lacks = self.hosts[host].control.known.version() < self.control.state.version();
-            if (lacks || host == leader) && self.net.is_open_both_ways(leader, host) {
+            if (lacks || host == leader) && self.net.carries(leader, host, PortKind::Control) {
                 let state = self.control.state.clone();
                 self.after(latency, Event::StateArrives { host, state });
             }

@@ -12,8 +12,9 @@ use xsan_protocol::ids::BlockIndex;
 use xsan_protocol::map::{Group, Node};
 use xsan_protocol::wire::header::Opcode;
 
+use crate::links::host_of;
 use crate::plan::{MS, SECOND};
-use crate::process::{Input, host_of};
+use crate::process::Input;
 use crate::world::{Event, World};
 
 /// No connection has this number, so replies to it are lost.

@@ -15,6 +15,7 @@
 
 mod cold;
 mod faults;
+mod network;
 mod power;
 
 use std::collections::BTreeMap;
@@ -75,6 +76,15 @@ struct Arguments {
     /// The control run of --power: its disks ignore flushes, so it must fail
     #[arg(long, requires = "power")]
     ignore_flushes: bool,
+    /// Instead, run the matrix of half-broken networks, or its cells with one of these words (needs root)
+    #[arg(long, value_name = "WORD", num_args = 0.., conflicts_with_all = ["minutes", "interval", "all", "power"])]
+    network: Option<Vec<String>>,
+    /// Cells of the matrix that run at the same time
+    #[arg(long, default_value_t = 3, requires = "network")]
+    jobs: usize,
+    /// Instead, saturate the cores and the disk, and fail if a link counts as broken
+    #[arg(long, conflicts_with_all = ["interval", "all", "power", "network"])]
+    saturate: bool,
 }
 
 /// Results of all faults of one kind.
@@ -101,15 +111,19 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let seed = arguments.seed.unwrap_or_else(|| u64::from(std::process::id()));
     println!("seed {seed}");
-    let result = match arguments.power {
-        Some(count) => power::soak(count, arguments.ignore_flushes, seed),
-        None => soak(&arguments, seed),
+    let result = match (arguments.power, &arguments.network) {
+        (Some(count), _) => power::soak(count, arguments.ignore_flushes, seed),
+        (_, Some(words)) => network::matrix(words, arguments.jobs),
+        _ if arguments.saturate => network::saturate(Duration::from_secs_f64(60.0 * arguments.minutes)),
+        _ => soak(&arguments, seed),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("the soak failed: {error:#}");
-            if let Some(count) = arguments.power {
+            if arguments.network.is_some() || arguments.saturate {
+                return ExitCode::FAILURE;
+            } else if let Some(count) = arguments.power {
                 let control = if arguments.ignore_flushes { " --ignore-flushes" } else { "" };
                 eprintln!("again: tools/soak --power {count} --seed {seed}{control}");
                 return ExitCode::FAILURE;

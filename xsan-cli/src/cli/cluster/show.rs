@@ -172,6 +172,10 @@ pub fn settings(settings: &ClusterSettings) -> String {
         let (rebuild, scrub) = (settings.rebuild_weight, settings.scrub_weight);
         lines.push(("Weights", format!("{rebuild} (rebuild-weight), {scrub} (scrub-weight)")));
     }
+    if settings.link_trust_delay_ms > 0 {
+        let seconds = settings.link_trust_delay_ms / 1000;
+        lines.push(("Links", format!("are used again {seconds} s after their repair (link-trust-delay)")));
+    }
     if settings.home_delay_ms > 0 {
         let seconds = settings.home_delay_ms / 1000;
         lines.push(("Homes", format!("follow their writers after {seconds} s (home-delay)")));

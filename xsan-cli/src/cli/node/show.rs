@@ -21,6 +21,9 @@ fn state(status: &NodeStatus) -> String {
             text += &format!(", store {word}");
         }
     }
+    if status.isolated {
+        text += ", isolated";
+    }
     if status.fenced {
         text += ", fenced";
     }
@@ -92,6 +95,9 @@ pub fn node(status: &NodeStatus, is_secure: bool) -> String {
         ),
         ("Control plane", endpoint(&node.address, node.control_port)),
     ];
+    if !node.client_addresses.is_empty() {
+        lines.push(("Client addresses", node.client_addresses.join(", ")));
+    }
     if let Some(data) = &node.data {
         lines.push(("Data plane", join(data.shard_ports.iter().map(|port| endpoint(&node.address, *port)))));
         let scheme = if is_secure { "nbds" } else { "nbd" };

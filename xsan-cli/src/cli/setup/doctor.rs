@@ -47,6 +47,14 @@ pub async fn examine(plan: &Plan) -> Result<Examination, Failure> {
             "for a cluster of several hosts, name another with --bind-ip",
         ));
     }
+    for ip in config.cluster.client_ips.iter().filter(|ip| UdpSocket::bind((**ip, 0)).is_err()) {
+        let (message, remedy) =
+            (format!("{ip} is not an address of this host"), "correct --client-ip, or start its interface");
+        found.findings.push(match config.established {
+            true => Finding::warning("client address", message, remedy),
+            false => Finding::error(Code::ConfigInvalid, "client address", message, remedy),
+        });
+    }
     match plan.is_running {
         true => found.findings.push(Finding::ok(
             "node",

@@ -96,12 +96,15 @@ impl Plan {
             None if known.bind_ip.is_unspecified() => own_address(member)?,
             None => known.bind_ip,
         };
+        if !options.client_ip.is_empty() {
+            cluster.client_ips.clone_from(&options.client_ip);
+        }
         if self.exists && *cluster != known {
             let message = format!(
                 "it already has node {} of cluster {}, at {}",
                 known.node_id, known.cluster_id, known.bind_ip
             );
-            let remedy = "to start that node, leave out the options that differ; xsan-node --bind-ip changes its address";
+            let remedy = "to start that node, leave out the options that differ; xsan-node --bind-ip and --client-ip change its addresses";
             return Err(host_failure(
                 Code::ClusterExists,
                 &format!("data directory {}", known.data_dir.display()),
@@ -179,6 +182,7 @@ impl Plan {
             format!("--bind-ip={}", cluster.bind_ip),
             format!("--failure-domain={}", cluster.failure_domain),
         ];
+        arguments.extend(cluster.client_ips.iter().map(|ip| format!("--client-ip={ip}")));
         arguments
             .extend(self.config.force_format.iter().map(|path| format!("--force-format={}", path.display())));
         arguments

@@ -110,7 +110,8 @@ impl FirstRun {
         }
     }
 
-    async fn stop(self) -> Result<String, Failure> {
+    /// Stops the node, and returns its last log lines.
+    pub async fn stop(self) -> Result<String, Failure> {
         self.child.id().into_iter().for_each(child::terminate);
         self.end().await
     }

@@ -19,6 +19,8 @@ pub struct Answer {
     service: ServiceView,
     /// `None`: the thread of the service is not the limit.
     remedy: Option<&'static str>,
+    /// Requests that its service has not answered.
+    waiting: Vec<why::WaitView>,
     metadata: WhyView,
     data: WhyView,
     silent_gateways: Vec<String>,
@@ -50,6 +52,7 @@ pub fn explain(store: &ObjectStoreStatus, bucket: Option<String>, before: &Sampl
         calls,
         remedy: service.busy_share.is_some_and(|share| share >= BUSY_SHARE_LIMIT).then_some(remedy),
         service,
+        waiting: why::waiting(&after.nodes, |wait| wait.store == entry.id),
         metadata: volume(entry.metadata_volume, entry.metadata_name()),
         data: volume(entry.data_volume, entry.data_name()),
         silent_gateways: after.silent_gateways(before),
@@ -60,7 +63,8 @@ impl Answer {
     pub fn text(&self) -> String {
         let [metadata, data] = [&self.metadata, &self.data].map(super::costs_text);
         let silent = super::silent_text(&self.data) + &silent_gateways_note(&self.silent_gateways);
-        format!("{}\n\n{metadata}\n{data}{silent}", self.service_text())
+        let waits = super::waits_text(&self.service.label, &self.waiting);
+        format!("{waits}{}\n\n{metadata}\n{data}{silent}", self.service_text())
     }
 
     fn service_text(&self) -> String {

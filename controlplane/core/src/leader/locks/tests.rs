@@ -108,3 +108,16 @@ fn a_new_leader_waits_for_hosts_that_it_has_not_heard() {
     assert!(later.decide(6002), "it is back before the others know");
     assert_eq!((later.locking(), later.state.lock_claims().len()), (vec![1], 0));
 }
+
+/// Its beats passed, so no other host could start its guests.
+#[test]
+fn the_locks_of_a_host_without_a_lease_end_although_it_beats() {
+    let mut rig = Rig::new();
+    (1..=3).for_each(|node| rig.beat(100, node, true));
+    for (ms, attached) in [(6600, 1), (6700, 0)] {
+        (1..=3).for_each(|node| rig.beat(ms, node, node != 1));
+        rig.lock(2);
+        assert!(rig.decide(ms));
+        assert_eq!(rig.state.map().volumes[&VM].attached_nodes.len(), attached, "at {ms}");
+    }
+}

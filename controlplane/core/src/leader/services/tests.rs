@@ -47,7 +47,8 @@ impl Rig {
                 Beat { node, incarnation, stopped: None, sent: self.now, map_version, heard: self.now };
             self.leases.on_beat(self.now, &beat, incarnation, true);
         }
-        while let Some(command) = self.services.decide(self.now, &self.state, &self.leases) {
+        while let Some(command) = self.services.decide(self.now, &self.state, &self.leases, &Reach::default())
+        {
             self.state.apply(&command);
         }
         self.state.catalog().stores.iter().map(|store| store.node).collect()

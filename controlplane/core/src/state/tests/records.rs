@@ -147,6 +147,14 @@ fn commands_and_replies_survive_their_encoding() {
         }),
         Command::RollBack(RollBack { snapshot: 2 }),
         Command::Flatten(Flatten { volume: 3 }),
+        Command::SetDistrust(proto::Distrust {
+            links: vec![proto::DistrustedLinks { from: 1, control: vec![2], data: vec![2, 3], meta: vec![] }],
+            isolated: vec![1],
+        }),
+        Command::SetClientAddresses(proto::command::SetClientAddresses {
+            node: 1,
+            addresses: vec!["10.1.0.1".into()],
+        }),
         Command::AcceptLoss(proto::command::AcceptLoss { volumes: vec![3], groups: vec![7] }),
         Command::RecordDamage(proto::command::RecordDamage {
             groups: vec![proto::GroupDamage { group: 7, blocks: vec![proto::LostPages::default()] }],

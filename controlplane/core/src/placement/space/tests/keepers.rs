@@ -251,8 +251,14 @@ fn a_switch_needs_the_present_epoch_and_a_live_keeper() {
     let switches = |epoch, node, health| {
         let (mut nodes, targets) = (all_up(&fleet), &Targets::new());
         nodes.get_mut(&node).unwrap().health = health;
-        let view =
-            View { now: BootTime(0), state: &fleet.state, nodes: &nodes, targets, just_elected: false };
+        let view = View {
+            reach: &Default::default(),
+            now: BootTime(0),
+            state: &fleet.state,
+            nodes: &nodes,
+            targets,
+            just_elected: false,
+        };
         let proposal = Proposal { group: group.id, epoch, node, change: ProposedChange::SwitchKeeper };
         crate::placement::keepers::decide(&view, &[], &[proposal, proposal], &[], false).len()
     };

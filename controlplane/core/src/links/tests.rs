@@ -1,0 +1,248 @@
+use std::time::Duration;
+
+use xsan_protocol::ids::MapVersion;
+use xsan_protocol::proto::{LinkFault, PortKind};
+
+use super::contacts::{Contacts, Role, Standing};
+use super::prober::{Outcome, Prober, Target};
+use super::*;
+use crate::leader::Term;
+use crate::lease::Beat;
+use crate::sample;
+use crate::state::command::{Command, DataStarted};
+use crate::time::BootTime;
+use crate::timing::{PROBE_WAIT, RaftTiming};
+
+const fn at(ms: u64) -> BootTime {
+    BootTime((100_000 + ms) * 1_000_000)
+}
+
+fn contacts(own: u32) -> Contacts {
+    Contacts::new(NodeId(own), RaftTiming::new(Duration::from_secs(1)))
+}
+
+fn beat(state: &ClusterState, ms: u64, node: u32) -> Beat {
+    let (node, map_version) = (NodeId(node), state.version());
+    Beat {
+        node,
+        incarnation: state.registered(node),
+        stopped: None,
+        sent: at(ms),
+        map_version,
+        heard: at(ms),
+    }
+}
+
+fn missing(plane: Plane, nodes: &[u32]) -> Report {
+    Report { broken: nodes.iter().map(|node| (plane, NodeId(*node))).collect(), ..Report::default() }
+}
+
+#[test]
+fn a_report_is_read_only_with_the_nodes_of_its_sender() {
+    let state = sample::state(12, 3);
+    let report = Report { large: [NodeId(12)].into(), reach: 9, ..missing(Plane::Data, &[2, 12]) };
+    let message = report.to_message(&state);
+    assert_eq!(Report::from_message(&message, &state), Some(report));
+    assert_eq!(Report::from_message(&message, &sample::state(11, 3)), None);
+}
+
+/// A prober on node 1, whose probes fail a second after their start.
+struct Probing {
+    state: ClusterState,
+    prober: Prober,
+    ms: u64,
+    failing: Vec<(Target, BootTime, Outcome)>,
+    sent: usize,
+}
+
+impl Probing {
+    fn new(state: ClusterState) -> Self {
+        Self { state, prober: Prober::default(), ms: 0, failing: Vec::new(), sent: 0 }
+    }
+
+    /// Runs ticks in which probes of the data port of node 2 have these outcomes. Returns the faults at the end.
+    fn run(&mut self, ticks: usize, mut outcome: impl FnMut() -> Outcome) -> Vec<LinkFault> {
+        for _ in 0..ticks {
+            self.ms += 250;
+            let now = at(self.ms);
+            for (target, begun, outcome) in self.failing.extract_if(.., |one| now.since(one.1) >= PROBE_WAIT)
+            {
+                self.prober.on_outcome(target, begun, outcome);
+            }
+            for target in self.prober.due(now, &self.state, NodeId(1)) {
+                self.sent += 1;
+                let is_meant = (target.node, target.kind) == (NodeId(2), PortKind::Data);
+                match if is_meant { outcome() } else { Outcome::Passed } {
+                    failed @ Outcome::Failed(_) => self.failing.push((target, now, failed)),
+                    passed => self.prober.on_outcome(target, now, passed),
+                }
+            }
+        }
+        self.prober.broken().map(|(_, fault)| fault).collect()
+    }
+}
+
+#[test]
+fn a_port_is_broken_after_two_seconds_in_which_the_prober_ran() {
+    let (mut rig, large) = (Probing::new(sample::state(3, 3)), || Outcome::Failed(LinkFault::Large));
+    assert_eq!(rig.run(6, large), []);
+    rig.ms += 60_000;
+    assert_eq!(rig.run(2, large), [], "the prober was paused");
+    assert_eq!(rig.run(1, large), [LinkFault::Large]);
+    assert_eq!(rig.prober.report(), Report { large: [NodeId(2)].into(), ..missing(Plane::Data, &[2]) });
+    assert_eq!(rig.run(200, large), [LinkFault::Large]);
+    assert_eq!(rig.run(4, || Outcome::Passed), [], "an outage that has ended is no loss of packets");
+}
+
+#[test]
+fn heavy_loss_is_a_fault_and_light_loss_is_none() {
+    for (period, expected) in [(2, &[LinkFault::Lossy][..]), (4, &[])] {
+        let (mut rig, mut count) = (Probing::new(sample::state(3, 3)), 0);
+        let outcome = || {
+            count += 1;
+            if count % period == 0 { Outcome::Retransmitted } else { Outcome::Passed }
+        };
+        assert_eq!(rig.run(60, outcome), expected);
+        assert_eq!(rig.run(30, || Outcome::Passed), []);
+    }
+}
+
+#[test]
+fn idle_probes_are_bounded_whatever_the_nodes_and_shards() {
+    let mut state = sample::state(40, 3);
+    for node in state.map().nodes.values().cloned().collect::<Vec<_>>() {
+        let mut process = node.data.expect("it has one");
+        let replaces = process.incarnation.0;
+        (process.incarnation.0, process.shard_ports) = (replaces + 100, (9100..9164).collect());
+        let process = Some((&process).into());
+        state.apply(&Command::DataStarted(DataStarted {
+            node: node.id.0,
+            process,
+            replaces,
+            ..Default::default()
+        }));
+    }
+    let mut rig = Probing::new(state);
+    rig.run(40, || Outcome::Passed);
+    assert_eq!(rig.sent, 10 * 8 * 7, "eight peers a second, with seven ports each");
+    assert!(!rig.run(40, || Outcome::Failed(LinkFault::Silent)).is_empty());
+    assert!(rig.prober.broken().count() <= 7, "a node that is down costs few sockets");
+}
+
+#[test]
+fn reports_about_a_node_that_has_just_returned_do_not_count() {
+    let (state, mut contacts) = (sample::state(3, 3), contacts(1));
+    let mut failing_after = |times: std::ops::Range<u64>, nodes: &[u32]| {
+        for ms in times.clone().step_by(250) {
+            for node in nodes {
+                let report = missing(Plane::Data, if *node == 1 { &[3] } else { &[] });
+                contacts.on_beat(at(ms), &beat(&state, ms, *node), Some(report));
+            }
+        }
+        contacts.failing(at(times.end), &state).len()
+    };
+    assert_eq!(failing_after(0..5000, &[1, 2]), 0);
+    assert_eq!(failing_after(5000..7500, &[1, 2, 3]), 0);
+    assert_eq!(failing_after(7500..8500, &[1, 2, 3]), 1);
+}
+
+#[test]
+fn a_leader_resigns_for_a_voter_that_reaches_more_and_stands_again_if_none_is_elected() {
+    let (state, mut contacts) = (sample::state(3, 3), contacts(1));
+    let mut standing_after = |times: std::ops::Range<u64>, role| {
+        let step = |ms| {
+            contacts.on_beat(at(ms), &beat(&state, ms, 1), Some(missing(Plane::Control, &[3])));
+            contacts.on_beat(at(ms), &beat(&state, ms, 2), Some(Report { reach: 3, ..Report::default() }));
+            contacts.standing(at(ms), &state, role)
+        };
+        Vec::from_iter(times.step_by(250).map(step)).pop()
+    };
+    let leads = Role::Leads { is_cut_off: false };
+    assert_eq!(standing_after(0..3000, leads), Some(Standing::Stands));
+    assert_eq!(standing_after(3000..3250, leads), Some(Standing::Resigns));
+    assert_eq!(standing_after(3250..4000, Role::LeadsAlone), Some(Standing::Resigns));
+    assert_eq!(standing_after(4000..9000, Role::Follows), Some(Standing::Abstains));
+    assert_eq!(standing_after(9000..12_000, Role::Waits), Some(Standing::Stands));
+    assert_ne!(standing_after(12_000..30_000, leads), Some(Standing::Resigns), "it has just tried that");
+}
+
+/// Node 1 leads three nodes with clients on each, and commits its decisions.
+struct Leading {
+    state: ClusterState,
+    term: Term,
+    contacts: Contacts,
+    ms: u64,
+}
+
+impl Leading {
+    fn new() -> Self {
+        let mut state = sample::state(3, 3);
+        (1..=3).for_each(|node| sample::open(&mut state, "vm", node));
+        Self { state, term: Term::new(at(0), Duration::from_secs(2)), contacts: contacts(1), ms: 0 }
+    }
+
+    /// Lets time pass, while the data ports between these pairs of nodes are closed.
+    fn run(&mut self, ms: u64, cut: &[[u32; 2]]) {
+        for _ in 0..ms / 250 {
+            self.ms += 250;
+            for node in 1..=3 {
+                let others =
+                    cut.iter().filter(|pair| pair.contains(&node)).map(|pair| pair[0] + pair[1] - node);
+                let (beat, report) =
+                    (beat(&self.state, self.ms, node), missing(Plane::Data, &Vec::from_iter(others)));
+                self.contacts.on_beat(at(self.ms), &beat, Some(report));
+                self.term.on_beat(at(self.ms), &self.state, &beat, true);
+            }
+            for command in self.term.decide(at(self.ms), &self.state, &BTreeSet::new(), &self.contacts) {
+                self.state.apply(&command);
+            }
+            self.term.on_committed();
+        }
+    }
+
+    /// The nodes that lead some group, and those that act in some group.
+    fn roles(&self) -> [Vec<u32>; 2] {
+        let groups = || self.state.map().groups.values();
+        let primaries = BTreeSet::from_iter(groups().filter_map(|group| group.primary));
+        let acting = BTreeSet::from_iter(groups().flat_map(|group| group.acting()).map(|member| member.node));
+        [primaries, acting].map(|nodes| nodes.into_iter().map(|node| node.0).collect())
+    }
+}
+
+#[test]
+fn a_third_node_takes_the_primaries_and_a_node_without_links_is_isolated() {
+    let mut rig = Leading::new();
+    rig.run(6000, &[[1, 2]]);
+    assert_eq!(rig.roles(), [vec![3], vec![1, 2, 3]]);
+    assert!(rig.state.distrust().isolated.is_empty());
+    rig.run(3000, &[[1, 2], [2, 3]]);
+    assert_eq!(rig.roles(), [vec![3], vec![1, 3]]);
+    assert_eq!(rig.state.distrust().isolated, [NodeId(2)].into());
+    let restored = ClusterState::from_image(rig.state.image()).expect("the image is complete");
+    assert_eq!(restored.distrust(), rig.state.distrust());
+}
+
+#[test]
+fn each_relapse_doubles_the_time_until_a_link_is_trusted() {
+    let mut rig = Leading::new();
+    for seconds in [30, 60, 120] {
+        rig.run(5000, &[[1, 2]]);
+        rig.run(seconds * 1000 - 1000, &[]);
+        assert!(!rig.state.distrust().is_empty(), "before {seconds} s");
+        rig.run(2000, &[]);
+        assert!(rig.state.distrust().is_empty(), "after {seconds} s");
+    }
+}
+
+/// Its beats passed, so it kept a lease that it could not use. All groups with a replica on it stood still.
+#[test]
+fn a_node_that_confirms_no_map_gets_no_lease() {
+    let Leading { state, mut term, .. } = Leading::new();
+    let mut lease_at = |ms, map_version| {
+        let answer = term.on_beat(at(ms), &state, &Beat { map_version, ..beat(&state, ms, 3) }, true);
+        answer.grant.is_some_and(|grant| !grant.length.is_zero())
+    };
+    assert!((0..2000).step_by(250).all(|ms| lease_at(ms, MapVersion(1))));
+    assert!(!lease_at(2000, MapVersion(1)));
+    assert!(lease_at(2250, state.version()));
+}

@@ -1,0 +1,68 @@
+//! Chooses the nodes to set aside when no choice of primaries serves all gateways with all replicas.
+//!
+//! One choice covers all groups. Primaries that each demoted the members that they miss would split the copies
+//! between both sides of a broken link.
+//!
+//! The choice is greedy: the node whose absence removes the most harm comes first.
+//! Only links that attached volumes or missing replicas need count.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use xsan_protocol::ids::NodeId;
+
+use super::reach::Reach;
+use crate::links::Plane;
+use crate::state::ClusterState;
+
+/// Each round tries only this many nodes, those with the most broken links.
+const CANDIDATES_MAX: usize = 8;
+
+/// Returns the nodes to isolate. `reach` has the present choice, which stays unless another one is better.
+///
+/// An isolated node in `out` stays isolated while it has a broken link. Otherwise its replicas would move back to it.
+pub fn isolate(state: &ClusterState, mut reach: Reach, out: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    let mut broken = BTreeMap::<NodeId, u32>::new();
+    for link in reach.distrust.links.iter().filter(|link| link.plane == Plane::Data) {
+        [link.from, link.to].into_iter().for_each(|node| *broken.entry(node).or_default() += 1);
+    }
+    let mut present = std::mem::take(&mut reach.distrust.isolated);
+    present.retain(|node| broken.contains_key(node));
+    broken.retain(|node, _| reach.serving.contains(node));
+    let mut rate = |isolated: &BTreeSet<NodeId>| {
+        reach.distrust.isolated.clone_from(isolated);
+        total_cost(state, &reach)
+    };
+    let (mut chosen, mut harm) = (BTreeSet::new(), rate(&BTreeSet::new()).0);
+    while harm > 0 {
+        let mut candidates = Vec::from_iter(broken.iter().filter(|(node, _)| !chosen.contains(*node)));
+        candidates.sort_by_key(|(node, links)| Reverse((**links, **node)));
+        let rated = candidates.into_iter().take(CANDIDATES_MAX).map(|(&node, &links)| {
+            let (harm, side_effects) = rate(&(&chosen | &BTreeSet::from([node])));
+            let clients =
+                state.map().volumes.values().filter(|one| one.attached_nodes.contains(&node)).count();
+            (harm, Reverse(links), side_effects, clients, Reverse(node))
+        });
+        let Some((less, .., Reverse(node))) = rated.min().filter(|(less, ..)| *less < harm) else { break };
+        harm = less;
+        chosen.insert(node);
+    }
+    if (rate(&present).0, present.len()) <= (harm, chosen.len()) {
+        return present;
+    }
+    &chosen | &(&present & out)
+}
+
+/// The harm and the side effects in all groups that matter, each with its best primary.
+fn total_cost(state: &ClusterState, reach: &Reach) -> (u64, u64) {
+    let (mut harm, mut side_effects) = (0, 0);
+    for (pool, group) in state.groups() {
+        if reach.gateways.contains_key(&pool.id) || group.learners().next().is_some() {
+            let able = group.acting().filter(|member| reach.serving.contains(&member.node));
+            let best = able.map(|member| reach.cost(pool, group, member.node)).min().unwrap_or_default();
+            harm += u64::from(best.harm);
+            side_effects += u64::from(best.side_effects);
+        }
+    }
+    (harm, side_effects)
+}

@@ -1,0 +1,253 @@
+//! Sends this node's probes to the ports of the other nodes. `xsan_control_core::links` chooses and judges them.
+//!
+//! The control process probes for the whole node, on connections of its own.
+//! A probe on a connection of the data plane would wait behind data, so load would look like a broken link.
+//! It would also cost one probe for each pair of shards.
+
+mod tcp;
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures::future::select_ok;
+use futures::{StreamExt, stream};
+use prost::Message;
+use tokio::net::UdpSocket;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{MissedTickBehavior, sleep, timeout};
+use xsan_control_core::links::prober::{Outcome, Prober, Target};
+use xsan_control_core::links::{Plane, Report};
+use xsan_control_core::time::BootTime;
+use xsan_control_core::timing::{LINK_BAD_AFTER, PROBE_TICK, PROBE_WAIT};
+use xsan_protocol::ids::{GroupId, NodeId};
+use xsan_protocol::proto::{self, LinkFault, PortKind, PortState};
+
+use crate::clock::now;
+use crate::observe::Context;
+use crate::raft::addresses::Addresses;
+use crate::raft::handle::RaftHandle;
+
+/// A check gives each port this many probes, so that one lost packet does not condemn it.
+const CHECK_TRIES: u32 = 3;
+const CHECK_PORTS_AT_ONCE: usize = 256;
+/// Longest wait of a proposal for its probe. Its primary repeats it after half a second.
+const VERDICT_WAIT: Duration = Duration::from_millis(450);
+
+/// The result of one probe.
+#[derive(Clone, Copy, Debug)]
+struct Measured {
+    outcome: Outcome,
+    round_trip_us: u32,
+    packet_bytes: u32,
+}
+
+impl Measured {
+    const fn failed(fault: LinkFault) -> Self {
+        Self { outcome: Outcome::Failed(fault), round_trip_us: 0, packet_bytes: 0 }
+    }
+}
+
+/// Clones share their knowledge.
+#[derive(Clone)]
+pub struct Probes(Arc<Shared>);
+
+struct Shared {
+    handle: RaftHandle,
+    addresses: Addresses,
+    /// The socket of the heartbeats.
+    socket: Arc<UdpSocket>,
+    cluster: u64,
+    inner: Mutex<Inner>,
+    has_outcome: Notify,
+}
+
+#[derive(Default)]
+struct Inner {
+    prober: Prober,
+    /// The datagrams that wait for their answer, by their random number.
+    unanswered: HashMap<u64, oneshot::Sender<()>>,
+    /// When the last probe of each node arrived as a datagram.
+    heard: BTreeMap<NodeId, BootTime>,
+    /// The start of the last probe for a proposal, by its node and port.
+    urgent: BTreeMap<(NodeId, u16), BootTime>,
+}
+
+impl Probes {
+    pub fn new(handle: RaftHandle, addresses: Addresses, socket: Arc<UdpSocket>, cluster: u64) -> Self {
+        let (inner, has_outcome) = Default::default();
+        Self(Arc::new(Shared { handle, addresses, socket, cluster, inner, has_outcome }))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.0.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Probes the ports that are due, and those for which requests wait or that other nodes miss. Never returns.
+    pub async fn run(context: Context) {
+        let (this, mut ticks) = (&context.probes, tokio::time::interval(PROBE_TICK));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let (state, accused) = (context.handle.state(), context.leader.accused(now()));
+            let waits = [context.link.waits(), context.meta.waits()].concat();
+            let (begun, mut inner) = (now(), this.lock());
+            accused
+                .into_iter()
+                .for_each(|node| inner.prober.suspect(node, |port| port.plane() == Plane::Control));
+            for wait in waits {
+                let node = NodeId(wait.node);
+                let shard = Target::of_member(&state, GroupId(wait.group), node);
+                let is_service = |port: &Target| wait.store != 0 && port.kind == PortKind::Meta;
+                inner.prober.suspect(node, |port| Some(*port) == shard || is_service(port));
+            }
+            for target in inner.prober.due(begun, &state, context.handle.node()) {
+                this.start(target, begun);
+            }
+        }
+    }
+
+    fn start(&self, target: Target, begun: BootTime) {
+        let this = self.clone();
+        tokio::spawn(async move {
+            if let Some(measured) = this.probe(target).await {
+                this.lock().prober.on_outcome(target, begun, measured.outcome);
+                this.0.has_outcome.notify_waiters();
+            }
+        });
+    }
+
+    /// Returns `None` if this host is short of sockets or memory, which says nothing about the link.
+    async fn probe(&self, target: Target) -> Option<Measured> {
+        let (own, node) = (self.0.addresses.of(self.0.handle.node())?, self.0.addresses.of(target.node)?);
+        match target.kind {
+            PortKind::Beats => Some(self.probe_datagram(target.node, node).await),
+            PortKind::Control => tcp::probe(own.ip(), node).await,
+            PortKind::Data | PortKind::Meta => {
+                tcp::probe(own.ip(), SocketAddr::new(node.ip(), target.port)).await
+            }
+        }
+    }
+
+    async fn probe_datagram(&self, node: NodeId, address: SocketAddr) -> Measured {
+        let (number, (answer, answered)) = (xsan_nodekit::random::number(), oneshot::channel());
+        self.lock().unanswered.insert(number, answer);
+        let probe = proto::Probe { from: self.0.handle.node().0, to: node.0, number, is_answer: false };
+        let sent = Instant::now();
+        self.send(probe, address).await;
+        let has_answer = timeout(PROBE_WAIT, answered).await.is_ok();
+        // Also the senders of probes whose callers no longer wait.
+        self.lock().unanswered.retain(|_, answer| !answer.is_closed());
+        let round_trip_us = sent.elapsed().as_micros().try_into().unwrap_or(u32::MAX);
+        match has_answer {
+            true => Measured { outcome: Outcome::Passed, round_trip_us, packet_bytes: 0 },
+            false => Measured::failed(LinkFault::Silent),
+        }
+    }
+
+    async fn send(&self, probe: proto::Probe, address: SocketAddr) {
+        let body = Some(proto::heartbeat::Body::Probe(probe));
+        let bytes = proto::Heartbeat { cluster: self.0.cluster, body }.encode_to_vec();
+        if let Err(error) = self.0.socket.send_to(&bytes, address).await {
+            tracing::debug!("the probe to {address} was not sent: {error}");
+        }
+    }
+
+    /// Takes a probe or its answer from the socket of the heartbeats.
+    pub async fn on_datagram(&self, probe: proto::Probe, from: SocketAddr) {
+        let (own, sender) = (self.0.handle.node(), NodeId(probe.from));
+        if probe.to != own.0 || self.0.addresses.of(sender).is_none() {
+            return;
+        }
+        if !probe.is_answer {
+            self.lock().heard.insert(sender, now());
+            self.send(proto::Probe { from: own.0, to: sender.0, is_answer: true, ..probe }, from).await;
+        } else if let Some(answer) = self.lock().unanswered.remove(&probe.number) {
+            // The probe may have run out of time.
+            let _ = answer.send(());
+        }
+    }
+
+    /// Whether the port of a member answers now. The demotion of a member waits for this.
+    pub async fn answers(&self, group: GroupId, member: NodeId) -> bool {
+        let Some(target) = Target::of_member(&self.0.handle.state(), group, member) else { return false };
+        let asked = now();
+        // A primary proposes a demotion after a longer silence than this.
+        let since = BootTime(asked.0.saturating_sub(PROBE_TICK.as_nanos() as u64));
+        let has_passed = || self.lock().prober.has_passed(target, since);
+        let key = (member, target.port);
+        if !has_passed() && self.lock().urgent.get(&key).is_none_or(|last| *last < since) {
+            self.lock().urgent.insert(key, asked);
+            self.start(target, asked);
+        }
+        let passes = async {
+            loop {
+                let outcome = self.0.has_outcome.notified();
+                if has_passed() {
+                    return;
+                }
+                outcome.await;
+            }
+        };
+        timeout(VERDICT_WAIT, passes).await.is_ok()
+    }
+
+    /// The report for beats, with only the links.
+    pub fn report(&self) -> Report {
+        self.lock().prober.report()
+    }
+
+    /// The ports of other nodes that this one misses.
+    pub fn broken_ports(&self) -> Vec<PortState> {
+        let broken = Vec::from_iter(self.lock().prober.broken());
+        broken.into_iter().map(|(target, fault)| self.describe(target, Measured::failed(fault))).collect()
+    }
+
+    fn describe(
+        &self,
+        target: Target,
+        Measured { outcome, round_trip_us, packet_bytes }: Measured,
+    ) -> PortState {
+        let fault = if let Outcome::Failed(fault) = outcome { fault } else { LinkFault::None };
+        let heard = self.lock().heard.get(&target.node).copied();
+        PortState {
+            node: target.node.0,
+            kind: target.kind.into(),
+            port: target.port.into(),
+            fault: fault.into(),
+            is_heard: heard.is_some_and(|heard| now().since(heard) < LINK_BAD_AFTER),
+            round_trip_us,
+            packet_bytes,
+        }
+    }
+
+    /// Probes all ports of the other nodes now, or only those of one node.
+    pub async fn check(&self, only: Option<NodeId>) -> Vec<PortState> {
+        let (state, own) = (self.0.handle.state(), self.0.handle.node());
+        let nodes =
+            state.map().nodes.values().filter(|node| node.id != own && only.is_none_or(|id| id == node.id));
+        let targets = Vec::from_iter(nodes.flat_map(|node| Target::all_of(&state, node)));
+        let checks = stream::iter(targets).map(|target| self.check_port(target));
+        checks.buffered(CHECK_PORTS_AT_ONCE).filter_map(std::future::ready).collect().await
+    }
+
+    async fn check_port(&self, target: Target) -> Option<PortState> {
+        let attempt = async |index: u32| {
+            sleep(PROBE_TICK * index).await;
+            match self.probe(target).await {
+                Some(measured) if !matches!(measured.outcome, Outcome::Failed(_)) => Ok(measured),
+                failed => Err(failed),
+            }
+        };
+        let mut measured = match select_ok((0..CHECK_TRIES).map(|index| Box::pin(attempt(index)))).await {
+            Ok((measured, _)) => measured,
+            Err(failed) => failed?,
+        };
+        // A few probes cannot show a rate of loss, but the regular ones do.
+        if self.lock().prober.broken().any(|broken| broken == (target, LinkFault::Lossy)) {
+            measured.outcome = Outcome::Failed(LinkFault::Lossy);
+        }
+        Some(self.describe(target, measured))
+    }
+}

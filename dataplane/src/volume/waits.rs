@@ -1,0 +1,138 @@
+//! The client requests of a shard that have no answer yet, and what each waits for.
+//!
+//! Statistics count a request when it ends, so they show nothing of one that hangs. `health` and `why` use this table.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use xsan_protocol::error::Code;
+use xsan_protocol::ids::{GroupId, NodeId, VolumeId};
+use xsan_protocol::proto::WaitingRequest;
+
+/// Younger requests are not reported.
+const REPORTED_AFTER_NS: u64 = 300_000_000;
+/// A request that ran out of time is reported for this long. By then its repetition has become a finding itself.
+const FAILED_FOR_NS: u64 = 10_000_000_000;
+
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    volume: VolumeId,
+    since_ns: u64,
+    node: NodeId,
+    group: GroupId,
+    /// The error of the last attempt.
+    code: Option<Code>,
+}
+
+#[derive(Default)]
+struct Table {
+    slots: Vec<Option<Entry>>,
+    free: Vec<usize>,
+    /// The last request of each volume that ran out of time, and when it did.
+    failed: BTreeMap<VolumeId, (Entry, u64)>,
+}
+
+/// Clones share the table.
+#[derive(Clone, Default)]
+pub struct Waits(Rc<RefCell<Table>>);
+
+/// One part of a request. It leaves the table when this is dropped.
+pub struct Wait<'a> {
+    waits: &'a Waits,
+    slot: usize,
+}
+
+impl Waits {
+    pub fn begin(&self, volume: VolumeId, since_ns: u64) -> Wait<'_> {
+        let mut table = self.0.borrow_mut();
+        let slot = table.free.pop().unwrap_or_else(|| {
+            table.slots.push(None);
+            table.slots.len() - 1
+        });
+        table.slots[slot] = Some(Entry { volume, since_ns, node: NodeId(0), group: GroupId(0), code: None });
+        Wait { waits: self, slot }
+    }
+
+    /// The oldest request of each volume for each node that it waits for, and the recent failures.
+    pub fn report(&self, now_ns: u64) -> Vec<WaitingRequest> {
+        let mut table = self.0.borrow_mut();
+        table.failed.retain(|_, (_, failed_ns)| now_ns.saturating_sub(*failed_ns) < FAILED_FOR_NS);
+        let mut oldest = BTreeMap::new();
+        for entry in table.slots.iter().flatten().filter(|entry| now_ns >= entry.since_ns + REPORTED_AFTER_NS)
+        {
+            let (first, count) = oldest.entry((entry.volume, entry.node)).or_insert((entry, 0));
+            *count += 1;
+            if entry.since_ns < first.since_ns {
+                *first = entry;
+            }
+        }
+        let message = |entry: &Entry, end_ns: u64, count| WaitingRequest {
+            volume: entry.volume.0,
+            store: 0,
+            node: entry.node.0,
+            group: entry.group.0,
+            waited_ms: end_ns.saturating_sub(entry.since_ns) / 1_000_000,
+            code: entry.code.map_or(0, |code| code.number().into()),
+            count,
+            has_failed: count == 0,
+        };
+        let failed = table.failed.values().map(|(entry, failed_ns)| message(entry, *failed_ns, 0));
+        oldest.into_values().map(|(entry, count)| message(entry, now_ns, count)).chain(failed).collect()
+    }
+}
+
+impl Wait<'_> {
+    fn change(&self, change: impl FnOnce(&mut Entry)) {
+        change(
+            self.waits.0.borrow_mut().slots[self.slot].as_mut().expect("the slot is taken until the drop"),
+        );
+    }
+
+    /// Notes the receiver of the present attempt. Node 0: the group has no primary.
+    pub fn on_sent(&self, node: NodeId, group: GroupId) {
+        self.change(|entry| (entry.node, entry.group) = (node, group));
+    }
+
+    pub fn on_refused(&self, code: Code) {
+        self.change(|entry| entry.code = Some(code));
+    }
+
+    pub fn on_timeout(&self, now_ns: u64) {
+        let mut table = self.waits.0.borrow_mut();
+        let entry = table.slots[self.slot].expect("the slot is taken until the drop");
+        table.failed.insert(entry.volume, (entry, now_ns));
+    }
+}
+
+impl Drop for Wait<'_> {
+    fn drop(&mut self) {
+        let mut table = self.waits.0.borrow_mut();
+        table.slots[self.slot] = None;
+        table.free.push(self.slot);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: u64 = 1_000_000_000;
+
+    #[test]
+    fn the_oldest_request_is_reported_until_a_while_after_its_failure() {
+        let waits = Waits::default();
+        let [old, young, fresh] = [0, 5, 12].map(|since| waits.begin(VolumeId(1), since * SECOND));
+        [&old, &young, &fresh].into_iter().for_each(|wait| wait.on_sent(NodeId(3), GroupId(7)));
+        old.on_refused(Code::GroupInactive);
+        let brief = |seconds| {
+            let report = waits.report(seconds * SECOND).into_iter();
+            Vec::from_iter(report.map(|wait| (wait.node, wait.waited_ms, wait.count, wait.has_failed)))
+        };
+        assert_eq!(brief(12), [(3, 12_000, 2, false)]);
+        old.on_timeout(30 * SECOND);
+        drop((old, young, fresh));
+        assert_eq!(brief(39), [(3, 30_000, 0, true)]);
+        assert_eq!(brief(40), []);
+    }
+}
