@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 
-use xsan_nodekit::beacon::{self, Listener};
+use xsan_nodekit::beacon::{self, Listener, Network};
 use xsan_nodekit::config::{Cluster, NodeConfig};
 use xsan_protocol::checksum::crc32c;
 use xsan_protocol::proto::Beacon;
@@ -28,11 +28,11 @@ pub async fn announce(config: &NodeConfig, trust: &Trust) -> Infallible {
             founding: crc32c(&config.founding.to_le_bytes()),
         };
         for ip in &cluster.client_ips {
-            if let Err(error) = beacon::send(*ip, &beacon(*ip)) {
+            if let Err(error) = beacon::send(*ip, Network::Clients, &beacon(*ip)) {
                 tracing::debug!("the node cannot announce itself at {ip}: {error}");
             }
         }
-        if let Err(error) = beacon::send(cluster.bind_ip, &beacon(cluster.bind_ip))
+        if let Err(error) = beacon::send(cluster.bind_ip, Network::Nodes, &beacon(cluster.bind_ip))
             && !std::mem::replace(&mut has_failed, true)
         {
             tracing::info!("the node cannot multicast, so new nodes need --join-address: {error}");
@@ -54,7 +54,7 @@ pub async fn find_member(cluster: &Cluster) -> Result<SocketAddr, NodeError> {
     for _ in 0..ROUNDS {
         let own: Vec<Beacon>;
         (own, others) = listener
-            .collect(beacon::ROUND)
+            .collect(beacon::ROUND, &[Network::Nodes])
             .await
             .into_iter()
             .partition(|one| one.cluster_id == cluster.cluster_id);

@@ -1,7 +1,7 @@
 //! Beacons: each node that serves multicasts its cluster's name and its address, once a second and with TTL 1.
 //!
 //! A beacon is only a hint. It grants no lease, replaces no token, and founds no cluster.
-//! A datagram is `MAGIC`, followed by a `Beacon` message.
+//! A datagram is the magic bytes of its `Network`, followed by a `Beacon` message.
 
 use std::collections::BTreeMap;
 use std::ffi::CString;
@@ -23,13 +23,29 @@ use crate::host;
 const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 255, 88, 83);
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff12, 0, 0, 0, 0, 0, 0x5853, 0x414e);
 const PORT: u16 = 9079;
-const MAGIC: &[u8] = b"XSANBCN1";
 const DATAGRAM_BYTES_MAX: usize = 1024;
 /// Most nodes that one round collects.
 const BEACONS_MAX: usize = 4096;
 pub const INTERVAL: Duration = Duration::from_secs(1);
 /// In this time, a listener hears each node twice.
 pub const ROUND: Duration = Duration::from_millis(2500);
+
+/// The purpose of the address in a beacon. Both may share one interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Network {
+    Nodes,
+    /// No node can join there. Nodes of release 0.3.0 ignore these beacons.
+    Clients,
+}
+
+impl Network {
+    const fn magic(self) -> &'static [u8] {
+        match self {
+            Self::Nodes => b"XSANBCN1",
+            Self::Clients => b"XSANBCC1",
+        }
+    }
+}
 
 /// The number of the interface with this address.
 fn interface_of(ip: IpAddr) -> io::Result<u32> {
@@ -51,7 +67,7 @@ fn socket(ip: IpAddr) -> io::Result<Socket> {
 ///
 /// # Errors
 /// The host lacks the address, or cannot multicast from it.
-pub fn send(ip: IpAddr, beacon: &Beacon) -> io::Result<()> {
+pub fn send(ip: IpAddr, network: Network, beacon: &Beacon) -> io::Result<()> {
     let socket = socket(ip)?;
     socket.bind(&SocketAddr::new(ip, 0).into())?;
     match ip {
@@ -60,12 +76,12 @@ pub fn send(ip: IpAddr, beacon: &Beacon) -> io::Result<()> {
             socket.set_multicast_if_v6(interface_of(ip)?).and_then(|()| socket.set_multicast_hops_v6(1))?
         }
     }
-    socket.send_to(&[MAGIC, &beacon.encode_to_vec()].concat(), &group_of(ip).into()).map(drop)
+    socket.send_to(&[network.magic(), &beacon.encode_to_vec()].concat(), &group_of(ip).into()).map(drop)
 }
 
 /// Decodes a datagram. A beacon counts only if it names the address that it came from.
-fn decode(datagram: &[u8], from: IpAddr) -> Option<Beacon> {
-    let beacon = Beacon::decode(datagram.strip_prefix(MAGIC)?).ok()?;
+fn decode(datagram: &[u8], from: IpAddr, networks: &[Network]) -> Option<Beacon> {
+    let beacon = Beacon::decode(networks.iter().find_map(|one| datagram.strip_prefix(one.magic()))?).ok()?;
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     let is_name = |name: &str| (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_plain);
     let is_sender = beacon.address.parse().is_ok_and(|address: SocketAddr| address.ip() == from);
@@ -110,7 +126,7 @@ impl Listener {
     }
 
     /// Returns the nodes that are heard within `time`, by cluster and name.
-    pub async fn collect(&self, time: Duration) -> Vec<Beacon> {
+    pub async fn collect(&self, time: Duration, networks: &[Network]) -> Vec<Beacon> {
         let (mut heard, mut datagram) = (BTreeMap::new(), [0; DATAGRAM_BYTES_MAX]);
         let listen = async {
             while heard.len() < BEACONS_MAX {
@@ -121,7 +137,9 @@ impl Listener {
                         .iter()
                         .map(|socket| socket.poll_recv_from(context, &mut buffer))
                         .find(Poll::is_ready);
-                    ready.unwrap_or(Poll::Pending).map(|from| decode(buffer.filled(), from.ok()?.ip()))
+                    ready
+                        .unwrap_or(Poll::Pending)
+                        .map(|from| decode(buffer.filled(), from.ok()?.ip(), networks))
                 });
                 heard.extend(
                     beacon
@@ -153,9 +171,10 @@ mod tests {
         let listener = Listener::on(Some([127, 0, 50, 2].into())).unwrap();
         let forged = Beacon { node: "b".into(), address: "127.0.50.9:8080".into(), ..own.clone() };
         for beacon in [&own, &forged, &Beacon { node: "\x1b[2J".into(), ..own.clone() }, &own] {
-            send(ip, beacon).unwrap();
+            send(ip, Network::Nodes, beacon).unwrap();
         }
-        let mut heard = listener.collect(Duration::from_millis(200)).await;
+        send(ip, Network::Clients, &Beacon { node: "c".into(), ..own.clone() }).unwrap();
+        let mut heard = listener.collect(Duration::from_millis(200), &[Network::Nodes]).await;
         heard.retain(|beacon| beacon.cluster_id == cluster_id);
         assert_eq!(heard, [own]);
     }

@@ -104,9 +104,9 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Like `prepare`, with a switch for `node_count` nodes.
+    /// Like `prepare`, with a switch for `node_count` nodes. Such clusters mostly wait, so several may run at once.
     pub fn prepare_switched(node_count: usize, options: NodeOptions, seed: u64) -> Result<Self> {
-        Self::prepare_on(|| Network::switched(node_count, seed), options)
+        Self::prepare_in_turn(None, || Network::switched(node_count, seed), options)
     }
 
     /// A cluster without nodes, for tests of failed starts.

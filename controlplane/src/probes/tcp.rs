@@ -5,17 +5,21 @@
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, RawFd};
+use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use xsan_control_core::links::prober::Outcome;
 use xsan_control_core::timing::PROBE_WAIT;
 use xsan_protocol::probe::{BYTES_MAX, END, GREETING};
 use xsan_protocol::proto::LinkFault;
 
 use super::Measured;
+
+/// Without an answer, the probe looks for the acknowledgement this often. The demotion of a hung member waits for it.
+const ANSWER_WAIT: Duration = Duration::from_millis(200);
 
 /// Returns `None` if this host is short of sockets or memory.
 pub(super) async fn probe(source: IpAddr, address: SocketAddr) -> Option<Measured> {
@@ -40,21 +44,43 @@ async fn exchange(mut stream: TcpStream) -> io::Result<Measured> {
     let mut packet = vec![0; (packet_bytes as usize).clamp(1, BYTES_MAX - GREETING.len())];
     *packet.last_mut().expect("it has a byte") = END;
     let mut answer = [0; GREETING.len()];
+    let socket = stream.as_raw_fd();
     let talk = async {
         stream.write_all(&GREETING).await?;
         stream.write_all(&packet).await?;
         stream.read_exact(&mut answer).await
     };
-    let talked = timeout(PROBE_WAIT, talk).await;
+    let is_acknowledged = async {
+        for _ in 0..PROBE_WAIT.as_millis() / ANSWER_WAIT.as_millis() {
+            sleep(ANSWER_WAIT).await;
+            if unacknowledged_bytes(socket)? == 0 {
+                return io::Result::Ok(true);
+            }
+        }
+        Ok(false)
+    };
+    let (has_answer, has_arrived) = tokio::select! {
+        biased;
+        talked = talk => (talked.is_ok(), true),
+        has_arrived = is_acknowledged => (false, has_arrived?),
+    };
     let info = info(&stream)?;
-    let outcome = match talked {
-        Ok(Ok(_)) if answer != GREETING => Outcome::Failed(LinkFault::Foreign),
-        Err(_) if info.tcpi_unacked > 0 => Outcome::Failed(LinkFault::Large),
+    let outcome = match has_answer {
+        true if answer != GREETING => Outcome::Failed(LinkFault::Foreign),
+        false if !has_arrived => Outcome::Failed(LinkFault::Large),
         // A server that has closed the connection, or is slow, was reached.
         _ if info.tcpi_total_retrans > 0 => Outcome::Retransmitted,
         _ => Outcome::Passed,
     };
     Ok(Measured { outcome, round_trip_us: info.tcpi_rtt.max(1), packet_bytes })
+}
+
+/// This includes bytes that the own interface has refused. `tcp_info` counts those as not sent yet.
+fn unacknowledged_bytes(socket: RawFd) -> io::Result<libc::c_int> {
+    let mut bytes = 0;
+    // SAFETY: the request writes one integer, and the pointer is valid for the call.
+    let result = unsafe { libc::ioctl(socket, libc::TIOCOUTQ, &raw mut bytes) };
+    if result == 0 { Ok(bytes) } else { Err(io::Error::last_os_error()) }
 }
 
 fn info(stream: &TcpStream) -> io::Result<libc::tcp_info> {

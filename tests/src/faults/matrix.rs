@@ -249,6 +249,11 @@ impl Cell {
                 status.groups.is_some_and(|groups| groups.healthy == groups.total)
             })?;
         }
+        if self.excused() == [None] && self.fault != Fault::Flapping {
+            let bridge = &cluster.node(self.roles()[2]).name;
+            let answer = cluster.cli(&["node", "safe-to-stop", bridge])?;
+            ensure!(answer.exit_code == Some(1), "both ends of the link may need {bridge}: {answer:?}");
+        }
         Ok(())
     }
 

@@ -2,7 +2,6 @@
 
 use std::thread;
 
-use xsan_protocol::error::Code;
 use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::faults::matrix::Cell;
@@ -73,8 +72,6 @@ fn a_request_that_waits_and_its_broken_link_are_named() {
     let metrics = http::get(&format!("http://{}:9080/metrics", cluster.node(0).control.ip())).unwrap();
     let waited = metrics.lines().find(|line| line.starts_with("xsan_request_wait_seconds"));
     assert!(waited.and_then(|line| line.rsplit(' ').next()?.parse().ok()) >= Some(10.0), "{metrics}");
-    let refused = cluster.cli(&["node", "safe-to-stop", "node-003"]).unwrap();
-    refused.refused_with(&[Code::MaintenanceStopsIo], &["node-003"]).unwrap();
 
     cluster.switch().heal();
     until("the writes to end", SETTLE_DEADLINE, || {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use clap::Args;
 use xsan_client::view::device::BeaconView;
 use xsan_client::view::json;
-use xsan_nodekit::beacon::{self, Listener};
+use xsan_nodekit::beacon::{self, Listener, Network};
 use xsan_protocol::error::Code;
 
 use super::setup::host_failure;
@@ -30,7 +30,10 @@ pub async fn run(options: DiscoverOptions, as_json: bool) -> Result<String, Fail
             "name an address of this host with --bind-ip",
         )
     };
-    let beacons = Listener::on(options.bind_ip).map_err(failed)?.collect(beacon::ROUND).await;
+    let beacons = Listener::on(options.bind_ip)
+        .map_err(failed)?
+        .collect(beacon::ROUND, &[Network::Nodes, Network::Clients])
+        .await;
     if as_json {
         return Ok(json(Vec::from_iter(beacons.iter().map(BeaconView::of))));
     }

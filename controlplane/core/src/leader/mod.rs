@@ -163,7 +163,8 @@ impl Term {
         let has_lease =
             |node: &NodeId| self.leases.health(now, *node, state.registered(*node)) != Health::Gone;
         let leased = state.map().nodes.keys().copied().filter(has_lease).collect();
-        let reach = Reach::new(state, contacts.own(), contacts.failing(now, state), leased);
+        let (failing, unable) = (contacts.failing(now, state), self.planner.handed_over());
+        let reach = Reach::new(state, contacts.own(), failing, leased, unable);
         if let Some(command) = self.links.decide(now, state, contacts, &reach, self.planner.out()) {
             return vec![command];
         }

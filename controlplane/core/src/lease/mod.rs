@@ -103,6 +103,8 @@ impl Entry {
 pub struct LeaseTable {
     /// Leases of an earlier leader may be valid until this time.
     grace_until: BootTime,
+    /// When this leader last could not grant any lease.
+    lacked_quorum: BootTime,
     nodes: BTreeMap<NodeId, Entry>,
     held: BTreeSet<NodeId>,
 }
@@ -110,7 +112,12 @@ pub struct LeaseTable {
 impl LeaseTable {
     /// Creates the table of a leader that was elected at `since`.
     pub fn new(since: BootTime, grace: Duration) -> Self {
-        Self { grace_until: since + grace, nodes: BTreeMap::new(), held: BTreeSet::new() }
+        Self {
+            grace_until: since + grace,
+            lacked_quorum: since,
+            nodes: BTreeMap::new(),
+            held: BTreeSet::new(),
+        }
     }
 
     /// Takes a beat. Returns the length of the lease to answer with, or `None` for no answer.
@@ -139,6 +146,9 @@ impl LeaseTable {
             unheard_since: None,
             awaited: None,
         };
+        if !may_grant {
+            self.lacked_quorum = now;
+        }
         let entry = self.nodes.entry(beat.node).or_insert(fresh);
         // Any change counts, not only a later time: the clock of a host starts again at its boot.
         // A node that was silent for a while need not be deaf.
@@ -189,10 +199,10 @@ impl LeaseTable {
             && 2 * in_touch <= voters().count()
     }
 
-    /// Whether a node has surely had no lease for `HOST_SILENT`.
+    /// Whether a node has surely had no lease for `HOST_SILENT`, although this leader could grant them.
     pub fn has_lapsed(&self, now: BootTime, node: NodeId) -> bool {
         let until = self.nodes.get(&node).map(|entry| entry.until).unwrap_or_default();
-        now.since(until.max(self.grace_until)) >= HOST_SILENT
+        now.since(until.max(self.grace_until).max(self.lacked_quorum)) >= HOST_SILENT
     }
 
     pub fn health(&self, now: BootTime, node: NodeId, registered: Option<Incarnation>) -> Health {

@@ -109,6 +109,11 @@ impl Port {
         self.unanswered >= UNANSWERED_MAX && self.failures >= FAILURES_MIN
     }
 
+    /// A probe that the caller has added counts only when it fails.
+    const fn is_unanswered(&self) -> bool {
+        self.unanswered > 0 || self.failures > 0
+    }
+
     fn verdict(&self) -> Option<LinkFault> {
         if self.is_cut() { Some(self.fault) } else { self.is_lossy.then_some(LinkFault::Lossy) }
     }
@@ -118,8 +123,7 @@ impl Port {
         if self.is_cut() {
             return age >= PROBE_IDLE_INTERVAL;
         }
-        let is_in_doubt = self.unanswered > 0 || self.losses.trailing_zeros() < WATCHED || self.is_lossy;
-        self.is_suspect || is_in_doubt
+        self.is_suspect || self.is_unanswered() || self.losses.trailing_zeros() < WATCHED || self.is_lossy
     }
 
     fn on_outcome(&mut self, begun: BootTime, outcome: Outcome, counts_losses: bool) {
@@ -182,7 +186,7 @@ impl Prober {
             let mut ports = Vec::from_iter(Target::all_of(state, node).into_iter().map(known));
             // The same ports in doubt come first at each tick, so that their verdict takes no longer.
             let rank = |port: &Port| match port.is_urgent(now) {
-                true if port.unanswered > 0 => (0, None),
+                true if port.is_unanswered() => (0, None),
                 is_urgent => (1 + u8::from(!is_urgent), port.probed),
             };
             ports.sort_by_key(|(_, port)| rank(port));
@@ -190,10 +194,10 @@ impl Prober {
             // Further shards of a node that is down would only cost sockets.
             let is_lost =
                 ports.iter().any(|(target, port)| target.kind == PortKind::Data && port.failures > 0);
-            for (target, port) in ports.iter_mut().take(PORTS_PER_PEER) {
-                if is_lost && target.kind == PortKind::Data && port.unanswered == 0 && port.losses == 0 {
-                    continue;
-                }
+            let counts = |(target, port): &&mut (Target, Port)| {
+                !is_lost || target.kind != PortKind::Data || port.is_unanswered() || port.losses != 0
+            };
+            for (target, port) in ports.iter_mut().filter(counts).take(PORTS_PER_PEER) {
                 if port.is_urgent(now) || has_round && !port.is_cut() {
                     (port.probed, port.is_suspect) = (Some(now), false);
                     port.unanswered = port.unanswered.saturating_add(1);

@@ -1,6 +1,7 @@
 use std::time::Duration;
 
 use xsan_protocol::ids::MapVersion;
+use xsan_protocol::map::{Group, Member};
 use xsan_protocol::proto::{LinkFault, PortKind};
 
 use super::contacts::{Contacts, Role, Standing};
@@ -8,8 +9,9 @@ use super::prober::{Outcome, Prober, Target};
 use super::*;
 use crate::leader::Term;
 use crate::lease::Beat;
+use crate::placement::{Proposal, ProposedChange};
 use crate::sample;
-use crate::state::command::{Command, DataStarted};
+use crate::state::command::{Command, DataStarted, GroupChange, SetMaintenance};
 use crate::time::BootTime;
 use crate::timing::{PROBE_WAIT, RaftTiming};
 
@@ -107,9 +109,27 @@ fn heavy_loss_is_a_fault_and_light_loss_is_none() {
     }
 }
 
+/// The port was never probed again, so nobody reported it.
 #[test]
-fn idle_probes_are_bounded_whatever_the_nodes_and_shards() {
-    let mut state = sample::state(40, 3);
+fn a_port_that_first_refuses_an_added_probe_becomes_broken() {
+    let (mut rig, refused) = (Probing::new(sample::state(3, 3)), || Outcome::Failed(LinkFault::Refused));
+    rig.run(4, || Outcome::Passed);
+    let port = *Target::all_of(&rig.state, &rig.state.map().nodes[&NodeId(2)]).last().expect("a shard");
+    rig.prober.on_outcome(port, at(rig.ms + 1), refused());
+    assert_eq!(rig.run(10, refused), [LinkFault::Refused]);
+}
+
+#[test]
+fn broken_ports_of_shards_leave_probes_for_the_control_port() {
+    let mut rig = Probing::new(with_many_shards(2));
+    rig.run(80, || Outcome::Passed);
+    rig.run(40, || Outcome::Failed(LinkFault::Silent));
+    let due = (1..40).flat_map(|tick| rig.prober.due(at(rig.ms + 250 * tick), &rig.state, NodeId(1)));
+    assert!(Vec::from_iter(due).iter().any(|target| target.kind == PortKind::Control));
+}
+
+fn with_many_shards(node_count: u32) -> ClusterState {
+    let mut state = sample::state(node_count, 2);
     for node in state.map().nodes.values().cloned().collect::<Vec<_>>() {
         let mut process = node.data.expect("it has one");
         let replaces = process.incarnation.0;
@@ -122,7 +142,12 @@ fn idle_probes_are_bounded_whatever_the_nodes_and_shards() {
             ..Default::default()
         }));
     }
-    let mut rig = Probing::new(state);
+    state
+}
+
+#[test]
+fn idle_probes_are_bounded_whatever_the_nodes_and_shards() {
+    let mut rig = Probing::new(with_many_shards(40));
     rig.run(40, || Outcome::Passed);
     assert_eq!(rig.sent, 10 * 8 * 7, "eight peers a second, with seven ports each");
     assert!(!rig.run(40, || Outcome::Failed(LinkFault::Silent)).is_empty());
@@ -220,6 +245,59 @@ fn a_third_node_takes_the_primaries_and_a_node_without_links_is_isolated() {
     assert_eq!(rig.state.distrust().isolated, [NodeId(2)].into());
     let restored = ClusterState::from_image(rig.state.image()).expect("the image is complete");
     assert_eq!(restored.distrust(), rig.state.distrust());
+}
+
+/// The primary got the group back at once, although its disk stood still.
+#[test]
+fn a_primary_that_hands_over_is_not_chosen_again_for_its_links() {
+    let mut rig = Leading::new();
+    rig.run(6000, &[[1, 2]]);
+    let group = rig.state.map().groups.values().next().expect("a group").clone();
+    let (id, epoch, node) = (group.id, group.epoch, NodeId(3));
+    rig.term.on_proposals([Proposal { group: id, epoch, node, change: ProposedChange::Demote }]);
+    rig.run(3000, &[]);
+    assert_ne!(rig.state.map().groups[&id].primary, Some(node));
+}
+
+/// Only the newcomer reached both other members, but it may not lead yet. The groups waited for good.
+#[test]
+fn a_node_is_isolated_if_a_broken_link_keeps_an_epoch_from_settling() {
+    let mut rig = Leading::new();
+    let set_third = |state: &mut ClusterState, learner, settle| {
+        let change = |group: &Group| GroupChange {
+            group: group.id,
+            expected: group.epoch,
+            primary: Some(NodeId(1)),
+            members: Vec::from_iter(
+                group.members.iter().map(|one| Member { learner: learner && one.node == NodeId(3), ..*one }),
+            ),
+            settle,
+        };
+        let changes = state.map().groups.values().map(change).collect();
+        state.apply(&Command::ReconfigureGroups(changes));
+    };
+    for (learner, settle) in [(false, false), (true, false), (true, true), (false, false)] {
+        set_third(&mut rig.state, learner, settle);
+    }
+    assert!(rig.state.map().groups.values().all(|group| group.newcomers().count() == 1));
+    rig.run(6000, &[[1, 2]]);
+    assert_eq!(rig.roles(), [vec![1], vec![1, 3]]);
+}
+
+/// The learner was promoted for the maintenance, and demoted for its links, in turns.
+#[test]
+fn an_isolated_member_stays_while_another_one_is_in_maintenance() {
+    let mut rig = Leading::new();
+    rig.run(6000, &[[1, 3], [2, 3]]);
+    rig.state.apply(&Command::SetMaintenance(SetMaintenance { node: 2, on: true, force: true }));
+    for (node, change) in [(None, ProposedChange::Settle), (Some(NodeId(3)), ProposedChange::Promote)] {
+        let proposal = |group: &Group| {
+            Some(Proposal { group: group.id, epoch: group.epoch, node: node.or(group.primary)?, change })
+        };
+        rig.term.on_proposals(Vec::from_iter(rig.state.map().groups.values().filter_map(proposal)));
+        rig.run(2000, &[]);
+    }
+    assert_eq!(rig.roles()[1], [1, 2, 3]);
 }
 
 #[test]

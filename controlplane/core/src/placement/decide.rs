@@ -55,6 +55,7 @@ pub fn decide(view: &View<'_>, memory: &mut Memory, proposals: &[Proposal]) -> V
     }
     memory.waiting.retain(|group, _| map.groups.contains_key(group));
     memory.refused_demotions.retain(|_, refused| view.now.since(*refused) < SHORT_FOR);
+    memory.handed_over.retain(|_, (_, since)| view.now.since(*since) < SHORT_FOR);
     changes
 }
 
@@ -211,6 +212,9 @@ fn steady(
         leads = grant(view, memory, pool, group, proposal, &mut members).or(leads);
     }
     if leads.is_some_and(|node| group.primary != Some(node)) {
+        if !view.state.distrust().is_empty() {
+            memory.handed_over.extend(group.primary.map(|primary| (group.id, (primary, view.now))));
+        }
         // Nothing else changes in this step: the new primary decides later which members leave.
         return Some(changed(group, leads, group.members.clone()));
     }
@@ -262,7 +266,7 @@ fn grant(
     members: &mut [Member],
 ) -> Option<NodeId> {
     let acting = members.iter().filter(|member| !member.learner).count();
-    let serving = serving(view, members);
+    let serving = view.serving(members);
     let able = |member: &Member| !member.learner && view.member_state(member) == MemberState::Live;
     let member = members.iter_mut().find(|member| member.node == proposal.node)?;
     match proposal.change {
@@ -319,15 +323,10 @@ fn grant(
     None
 }
 
-/// Counts acting members that are not in maintenance. A member in maintenance may stop at any time.
-fn serving(view: &View<'_>, members: &[Member]) -> usize {
-    members.iter().filter(|member| !member.learner && !view.state.is_in_maintenance(member.node)).count()
-}
-
 /// Makes slow members learners while `min_replicas` others act.
 /// A learner gets every write, and no write waits for it.
 fn demote_slow(view: &View<'_>, pool: &Pool, group: &Group, members: &mut [Member]) {
-    let spare = serving(view, members).saturating_sub(usize::from(pool.min_replicas));
+    let spare = view.serving(members).saturating_sub(usize::from(pool.min_replicas));
     let slow = members.iter_mut().filter(|member| !member.learner && view.is_slow(member.node));
     let slow = slow.filter(|member| view.may_leave(group, member));
     slow.take(spare).for_each(|member| member.learner = true);

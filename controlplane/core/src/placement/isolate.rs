@@ -58,7 +58,9 @@ fn total_cost(state: &ClusterState, reach: &Reach) -> (u64, u64) {
     let (mut harm, mut side_effects) = (0, 0);
     for (pool, group) in state.groups() {
         if reach.gateways.contains_key(&pool.id) || group.learners().next().is_some() {
-            let able = group.acting().filter(|member| reach.serving.contains(&member.node));
+            // A newcomer may not take the lead before the epoch is settled.
+            let may_lead = |node| group.primary == Some(node) || group.holders().any(|one| one.node == node);
+            let able = group.acting().filter(|one| reach.serving.contains(&one.node) && may_lead(one.node));
             let best = able.map(|member| reach.cost(pool, group, member.node)).min().unwrap_or_default();
             harm += u64::from(best.harm);
             side_effects += u64::from(best.side_effects);

@@ -86,6 +86,8 @@ pub struct Memory {
     pub waiting: BTreeMap<GroupId, BootTime>,
     /// When a demotion was last refused in a group, because too few acting members would remain.
     pub refused_demotions: BTreeMap<GroupId, BootTime>,
+    /// The primaries that have asked to hand over while some link was distrusted, and when.
+    pub handed_over: BTreeMap<GroupId, (NodeId, BootTime)>,
     /// The groups whose epochs are not settled.
     pub settling: BTreeMap<GroupId, Settling>,
     /// When all groups became healthy.
@@ -109,7 +111,8 @@ impl Memory {
     ///
     /// That plan must have checked the balance, which happens once a second while all groups are healthy.
     pub fn is_settled(&self, now: BootTime) -> bool {
-        self.waiting.is_empty() && self.refused_demotions.is_empty() && self.balanced_at == now
+        let is_idle = self.waiting.is_empty() && self.refused_demotions.is_empty();
+        is_idle && self.handed_over.is_empty() && self.balanced_at == now
     }
 
     /// Whether a demotion was refused so recently that the group needs every replica it has.

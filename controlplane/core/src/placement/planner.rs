@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{MapVersion, NodeId};
+use xsan_protocol::ids::{GroupId, MapVersion, NodeId};
 use xsan_protocol::map::Pool;
 use xsan_protocol::placement::{Candidate, place_what_fits};
 
@@ -129,6 +129,11 @@ impl Planner {
         let is_idle = changes.is_empty() && self.keeper_changes.is_empty();
         self.settled = (is_idle && self.memory.is_settled(now)).then_some(input);
         changes
+    }
+
+    /// The former primaries that have just asked to hand over. Their links must not bring the groups back to them.
+    pub fn handed_over(&self) -> BTreeMap<GroupId, NodeId> {
+        self.memory.handed_over.iter().map(|(group, (node, _))| (*group, *node)).collect()
     }
 
     /// Sets the links for the next plans.

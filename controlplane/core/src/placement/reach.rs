@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_protocol::ids::{NodeId, PoolId};
+use xsan_protocol::ids::{GroupId, NodeId, PoolId};
 use xsan_protocol::map::{Group, Member, Pool};
 use xsan_protocol::mutation::Mutation;
 
@@ -33,6 +33,8 @@ pub struct Reach {
     pub(super) serving: BTreeSet<NodeId>,
     /// The serving nodes that send requests to the primaries of each pool. Empty while all links are trusted.
     pub(super) gateways: BTreeMap<PoolId, BTreeSet<NodeId>>,
+    /// The former primaries that have just handed over, because they could not serve their groups.
+    unable: BTreeMap<GroupId, NodeId>,
 }
 
 /// The drawbacks of a primary, the gravest first.
@@ -53,20 +55,15 @@ impl Reach {
         leader: NodeId,
         failing: BTreeSet<Link>,
         serving: BTreeSet<NodeId>,
+        unable: BTreeMap<GroupId, NodeId>,
     ) -> Self {
-        Self { failing, leader, serving, ..Self::default() }.with(state, state.distrust().clone())
+        Self { failing, leader, serving, unable, ..Self::default() }.with(state, state.distrust().clone())
     }
 
     /// The same situation with other choices.
     pub fn with(&self, state: &ClusterState, distrust: Distrust) -> Self {
         let gateways = if distrust.links.is_empty() { BTreeMap::new() } else { self.find_gateways(state) };
-        Self {
-            distrust,
-            gateways,
-            failing: self.failing.clone(),
-            leader: self.leader,
-            serving: self.serving.clone(),
-        }
+        Self { distrust, gateways, ..self.clone() }
     }
 
     fn find_gateways(&self, state: &ClusterState) -> BTreeMap<PoolId, BTreeSet<NodeId>> {
@@ -134,7 +131,7 @@ impl Reach {
                 false => miss(member.node, !member.learner || is_short),
             }
         }
-        if reached < pool.min_replicas {
+        if reached < pool.min_replicas || self.unable.get(&group.id) == Some(&primary) {
             cost.harm = STOPPED;
         }
         cost
@@ -182,18 +179,20 @@ pub(super) fn adapt(
         |learner: &&Member| is_reached(learner) && view.member_state(learner) == MemberState::Live;
     let (mut acting, learners) = (group.acting().count(), group.learners().filter(stands_in).count());
     let (min_replicas, mut members) = (usize::from(pool.min_replicas), group.members.clone());
+    let mut serving = view.serving(&members);
     for member in members.iter_mut().filter(|member| !member.learner && !is_reached(member)) {
+        let others = serving - view.serving(&[*member]);
         let is_spare = match reach.is_failing(Link { from: primary, to: member.node, plane: Plane::Data }) {
             // The group stands still anyway, and learners are brought up to date only without this member.
             true => acting + learners > min_replicas,
-            false => acting > min_replicas && !needs_all,
+            false => others >= min_replicas && !needs_all,
         };
         if reach.is_isolated(member.node)
             && is_spare
             && is_complete(&primary)
             && view.may_leave(group, member)
         {
-            (member.learner, acting) = (true, acting - 1);
+            (member.learner, acting, serving) = (true, acting - 1, others);
         }
     }
     (members != group.members && !Mutation::IsolatedStays.is_on()).then(|| change(Some(primary), members))

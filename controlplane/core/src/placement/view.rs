@@ -71,6 +71,11 @@ impl View<'_> {
         self.just_elected || self.is_slow(node)
     }
 
+    /// Counts acting members that are not in maintenance. A member in maintenance may stop at any time.
+    pub fn serving(&self, members: &[Member]) -> usize {
+        members.iter().filter(|member| !member.learner && !self.state.is_in_maintenance(member.node)).count()
+    }
+
     /// Whether another node should be preferred as primary.
     pub fn is_poor_primary(&self, node: NodeId) -> bool {
         self.state.avoids(node) || self.is_slow(node)

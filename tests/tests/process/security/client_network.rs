@@ -49,7 +49,7 @@ fn a_stranger_on_the_client_network_reaches_no_call_between_nodes() {
     for shown in [cli(&["volume", "info", "v"]), cli(&["node", "info", "node-002"])] {
         assert!(shown.contains(&format!("{}:{}", ips[1], ports.nbd)), "{shown}");
     }
-    assert!(cli(&["bucket", "info", "bucket"]).contains(&format!("://{}:9000", ips[0])));
+    assert!(cli(&["key", "create", "k"]).contains(&format!("://{}:9000", ips[0])));
     let mut client =
         Client::connect(SocketAddr::new(ips[1], ports.nbd), "v", Duration::from_secs(30)).unwrap();
     client.write_fua(0, &[1; 4096]).unwrap();

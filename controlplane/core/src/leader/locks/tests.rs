@@ -121,3 +121,17 @@ fn the_locks_of_a_host_without_a_lease_end_although_it_beats() {
         assert_eq!(rig.state.map().volumes[&VM].attached_nodes.len(), attached, "at {ms}");
     }
 }
+
+#[test]
+fn a_host_keeps_its_locks_through_a_time_without_a_quorum() {
+    let mut rig = Rig::new();
+    (1..=3).for_each(|node| rig.beat(100, node, true));
+    let (node, map_version) = (NodeId(1), rig.state.version());
+    let incarnation = rig.state.registered(node);
+    let beat = Beat { node, incarnation, stopped: None, sent: at(9000), map_version, heard: at(100) };
+    rig.leases.on_beat(at(9000), &beat, incarnation, false);
+    (2..=3).for_each(|node| rig.beat(9100, node, true));
+    rig.lock(2);
+    assert!(rig.decide(9100));
+    assert_eq!(rig.state.map().volumes[&VM].attached_nodes.len(), 1);
+}
