@@ -197,22 +197,27 @@ impl Cell {
     /// Runs the cell. A failure keeps the logs of its cluster.
     pub fn run(self) -> Result<Stalls> {
         let (mut cluster, clients) = self.start()?;
+        let stalls = self.break_and_heal(&mut cluster, clients).inspect_err(|_| cluster.keep_logs())?;
+        cluster.stop().map(|()| stalls)
+    }
+
+    fn break_and_heal(self, cluster: &mut Cluster, clients: Vec<PacedClient>) -> Result<Stalls> {
         let term = cluster.status()?.raft_term;
         ensure!(cluster.leader()? == 0, "the leader has changed without a fault");
         let bystander = self.roles()[2];
         (0..cluster.nodes().len()).filter(|node| *node != bystander).for_each(|node| cluster.avoid(node));
         let is_over = AtomicBool::new(false);
-        self.set_links(&cluster, true);
+        self.set_links(cluster, true);
         thread::scope(|scope| {
             if self.fault == Fault::Flapping {
                 scope.spawn(|| {
                     for turn in (0..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
-                        self.set_links(&cluster, turn % 2 == 0);
+                        self.set_links(cluster, turn % 2 == 0);
                         thread::sleep(FLAPS[turn % 2]);
                     }
                 });
             }
-            let checked = self.check_during_fault(&cluster, &clients);
+            let checked = self.check_during_fault(cluster, &clients);
             is_over.store(true, Ordering::Relaxed);
             checked
         })?;
@@ -223,10 +228,8 @@ impl Cell {
         }
         cluster.wait_healthy(RESYNC_DEADLINE)?;
         wait_for_laps(&clients, &[None])?;
-        let finish = |client: PacedClient| Ok((client.node, client.is_bucket, client.finish(&cluster)?));
-        let stalls =
-            self.judge(&clients.into_iter().map(finish).collect::<Result<Vec<_>>>()?, has_new_leader)?;
-        cluster.stop().map(|()| stalls)
+        let finish = |client: PacedClient| Ok((client.node, client.is_bucket, client.finish(cluster)?));
+        self.judge(&clients.into_iter().map(finish).collect::<Result<Vec<_>>>()?, has_new_leader)
     }
 
     fn check_during_fault(self, cluster: &Cluster, clients: &[PacedClient]) -> Result<()> {

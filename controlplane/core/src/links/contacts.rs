@@ -6,6 +6,7 @@
 //! Invariants
 //! - A link counts as failing only while both its ends are known to run. A dead node has no broken links.
 //! - A voter that abstains stands again if no other one is elected.
+//! - A voter that misses a leader which answers beats does not stand. It would succeed that leader, with the same broken link.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +20,8 @@ use crate::lease::Beat;
 use crate::state::ClusterState;
 use crate::time::BootTime;
 use crate::timing::{
-    ABSTAIN_FOR, CUT_OFF_MAX, HOST_HEARD, LEADERLESS_MAX, LINK_STEADY_AFTER, OUTDONE_MAX, RaftTiming,
+    ABSTAIN_FOR, BEAT_INTERVAL, CUT_OFF_MAX, HOST_HEARD, LEADERLESS_MAX, LINK_STEADY_AFTER, OUTDONE_MAX,
+    RaftTiming,
 };
 
 #[derive(Debug)]
@@ -29,6 +31,8 @@ struct Contact {
     beats_since: BootTime,
     /// Since when they have also named this data process.
     serves_since: Option<(Incarnation, BootTime)>,
+    /// `Beat::heard`. It changes with each answer of a leader.
+    answered: BootTime,
     report: Report,
 }
 
@@ -63,6 +67,9 @@ pub struct Contacts {
     outdone_since: Option<BootTime>,
     cut_off_since: Option<BootTime>,
     waits_since: Option<BootTime>,
+    leaderless_since: Option<BootTime>,
+    /// When a beat last showed that some leader answers.
+    led: BootTime,
     resigned: Option<BootTime>,
 }
 
@@ -75,6 +82,8 @@ impl Contacts {
             outdone_since: None,
             cut_off_since: None,
             waits_since: None,
+            leaderless_since: None,
+            led: BootTime(0),
             resigned: None,
         }
     }
@@ -85,12 +94,21 @@ impl Contacts {
 
     /// Takes a beat. Without a report, the last one stays.
     pub fn on_beat(&mut self, now: BootTime, beat: &Beat, report: Option<Report>) {
-        let new = || Contact { heard: now, beats_since: now, serves_since: None, report: Report::default() };
+        let new = || Contact {
+            heard: now,
+            beats_since: now,
+            serves_since: None,
+            answered: beat.heard,
+            report: Report::default(),
+        };
         let contact = self.nodes.entry(beat.node).or_insert_with(new);
         if now.since(contact.heard) >= HOST_HEARD {
             *contact = new();
         }
         contact.heard = now;
+        if std::mem::replace(&mut contact.answered, beat.heard) < beat.heard {
+            self.led = now;
+        }
         let since = |run| contact.serves_since.filter(|(known, _)| *known == run).unwrap_or((run, now));
         contact.serves_since = beat.incarnation.map(since);
         if let Some(report) = report {
@@ -190,14 +208,18 @@ impl Contacts {
             | lasts(&mut self.cut_off_since, is_cut_off, CUT_OFF_MAX);
         // A voter that has only resigned for an earlier fault comes first.
         let wait_max = if is_worse { 2 * LEADERLESS_MAX } else { LEADERLESS_MAX };
-        let is_needed = lasts(&mut self.waits_since, role == Role::Waits, wait_max);
+        // Beats report the last answers of a dead leader late. Those must not delay the election.
+        let is_left_out = lasts(&mut self.waits_since, role == Role::Waits, Duration::ZERO)
+            && self.waits_since.is_some_and(|since| self.led.since(since) >= 2 * BEAT_INTERVAL)
+            && now.since(self.led) < LEADERLESS_MAX;
+        let is_needed = lasts(&mut self.leaderless_since, role == Role::Waits && !is_left_out, wait_max);
         if matches!(role, Role::Leads { .. }) && is_worse && self.may_resign(now) {
             self.resigned = Some(now);
         }
         let is_resigning = self.resigned.is_some_and(|resigned| now.since(resigned) < self.resign_wait);
         match role {
             Role::Leads { .. } | Role::LeadsAlone if is_resigning => Standing::Resigns,
-            _ if !is_needed && (is_worse || !self.may_resign(now)) => Standing::Abstains,
+            _ if !is_needed && (is_worse || is_left_out || !self.may_resign(now)) => Standing::Abstains,
             _ => Standing::Stands,
         }
     }

@@ -175,9 +175,11 @@ fn reports_about_a_node_that_has_just_returned_do_not_count() {
 fn a_leader_resigns_for_a_voter_that_reaches_more_and_stands_again_if_none_is_elected() {
     let (state, mut contacts) = (sample::state(3, 3), contacts(1));
     let mut standing_after = |times: std::ops::Range<u64>, role| {
-        let step = |ms| {
-            contacts.on_beat(at(ms), &beat(&state, ms, 1), Some(missing(Plane::Control, &[3])));
-            contacts.on_beat(at(ms), &beat(&state, ms, 2), Some(Report { reach: 3, ..Report::default() }));
+        let step = |ms: u64| {
+            // From 9 s on, no leader answers.
+            let beat = |node| beat(&state, ms.min(8750), node);
+            contacts.on_beat(at(ms), &beat(1), Some(missing(Plane::Control, &[3])));
+            contacts.on_beat(at(ms), &beat(2), Some(Report { reach: 3, ..Report::default() }));
             contacts.standing(at(ms), &state, role)
         };
         Vec::from_iter(times.step_by(250).map(step)).pop()
@@ -189,6 +191,18 @@ fn a_leader_resigns_for_a_voter_that_reaches_more_and_stands_again_if_none_is_el
     assert_eq!(standing_after(4000..9000, Role::Follows), Some(Standing::Abstains));
     assert_eq!(standing_after(9000..12_000, Role::Waits), Some(Standing::Stands));
     assert_ne!(standing_after(12_000..30_000, leads), Some(Standing::Resigns), "it has just tried that");
+}
+
+/// The two ends of a broken link succeeded each other as leaders.
+#[test]
+fn a_voter_does_not_stand_while_a_leader_answers_the_others() {
+    let (state, mut contacts) = (sample::state(3, 3), contacts(1));
+    let mut standing_at = |ms: u64| {
+        contacts.on_beat(at(ms), &beat(&state, ms.min(10_000), 2), None);
+        contacts.standing(at(ms), &state, Role::Waits)
+    };
+    let abstains = (0..15_000).step_by(250).filter(|ms| standing_at(*ms) == Standing::Abstains);
+    assert_eq!(Vec::from_iter(abstains), Vec::from_iter((500..11_000).step_by(250)));
 }
 
 /// Node 1 leads three nodes with clients on each, and commits its decisions.
