@@ -39,7 +39,9 @@ impl FromStr for Address {
 
     fn from_str(text: &str) -> Result<Self, AddressError> {
         let error = || AddressError(text.to_owned());
-        if let Ok(ip) = text.parse() {
+        let bare =
+            text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).filter(|ip| ip.contains(':'));
+        if let Ok(ip) = bare.unwrap_or(text).parse() {
             return Ok(Self(SocketAddr::new(ip, PORT_DEFAULT).to_string()));
         }
         if let Ok(address) = text.parse::<SocketAddr>() {

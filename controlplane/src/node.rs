@@ -328,7 +328,12 @@ impl ControlNode {
         let addresses = channels.addresses.clone();
         let context = Context {
             guests,
-            probes: Probes::new(handle.clone(), addresses, Arc::clone(&socket), settings.cluster.digest()),
+            probes: Probes::new(
+                handle.clone(),
+                addresses,
+                Arc::downgrade(&socket),
+                settings.cluster.digest(),
+            ),
             security: Security::new(guard, settings.data_dir.clone(), handle.clone(), channels.clone()),
             meta: Default::default(),
             usage: Default::default(),

@@ -425,9 +425,10 @@ fn addresses_have_a_default_port() {
     assert_eq!(show("10.0.0.1"), Ok("10.0.0.1:8080".into()));
     assert_eq!(show("10.0.0.1:81"), Ok("10.0.0.1:81".into()));
     assert_eq!(show("fd00::1"), Ok("[fd00::1]:8080".into()));
+    assert_eq!(show("[fd00::1]"), show("fd00::1"));
     assert_eq!(show("[fd00::1]:9"), Ok("[fd00::1]:9".into()));
     assert_eq!(show("node-1.example.com"), Ok("node-1.example.com:8080".into()));
-    for bad in ["", ":8080", "host:", "host:0", "host:99999", "1.2.3.4:0", "a b", "http://x", "[fd00::1]"] {
+    for bad in ["", ":8080", "host:", "host:0", "host:99999", "1.2.3.4:0", "a b", "http://x", "[1.2.3.4]"] {
         assert!(show(bad).is_err(), "{bad}");
     }
 }

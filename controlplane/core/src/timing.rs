@@ -139,7 +139,7 @@ pub const LINK_TRUST_FACTOR_MAX: u32 = 20;
 /// A leader resigns after another voter has reached more nodes for this long.
 /// The time exceeds the gap between the verdicts of two voters on the same fault.
 pub const OUTDONE_MAX: Duration = Duration::from_secs(3);
-/// A leader that misses most voters resigns after this time.
+/// A leader resigns after this time if it misses most voters, or beats that another voter gets.
 pub const CUT_OFF_MAX: Duration = Duration::from_secs(1);
 /// A leader that has resigned does not stand for this long, and does not resign again.
 pub const ABSTAIN_FOR: Duration = Duration::from_secs(30);

@@ -61,6 +61,9 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
         found.add(check, object, message);
     }
     found.blame_links();
+    if found.has(Check::ClockWrong) {
+        found.precede(&[Check::ScrubOverdue], "first correct the clocks that CLOCK_WRONG names");
+    }
     found.0.sort_by_key(|(check, _)| *check);
     found.0.into_iter().map(|(_, finding)| finding).collect()
 }
@@ -86,8 +89,7 @@ impl Findings {
 
     /// Nodes behind broken links run already, and no resync ends while the links stay broken.
     fn blame_links(&mut self) {
-        let has = |wanted: &[Check]| self.0.iter().any(|(check, _)| wanted.contains(check));
-        let start = match (has(&[Check::LinkBroken]), has(&[Check::NodeIsolated])) {
+        let start = match (self.has(Check::LinkBroken), self.has(Check::NodeIsolated)) {
             (true, _) => "first repair the links that LINK_BROKEN names",
             (false, true) => "first wait until NODE_ISOLATED ends",
             (false, false) => return,
@@ -104,6 +106,15 @@ impl Findings {
             Check::SlowMember,
             Check::Resync,
         ];
+        self.precede(&effects, start);
+    }
+
+    fn has(&self, wanted: Check) -> bool {
+        self.0.iter().any(|(check, _)| *check == wanted)
+    }
+
+    /// Puts the remedy for a cause before the remedies for its effects.
+    fn precede(&mut self, effects: &[Check], start: &str) {
         for (_, finding) in self.0.iter_mut().filter(|(check, _)| effects.contains(check)) {
             finding.remedy = format!("{start}; if this finding stays: {}", finding.remedy);
         }

@@ -75,6 +75,7 @@ pub fn findings(survey: &Survey) -> Vec<Found> {
         let message = format!("it answers {} again", names(&from));
         found.push((Check::LinkDistrusted, format!("node {}", state.node_name(to)), message));
     }
+    add_earlier_links(survey, &mut found);
     for node in &state.distrust().isolated {
         let links = state.distrust().links.iter().filter(|link| link.plane == Plane::Data);
         let others =
@@ -87,6 +88,23 @@ pub fn findings(survey: &Survey) -> Vec<Found> {
     }
     state.map().nodes.keys().for_each(|node| add_waits(survey, *node, &mut found));
     found
+}
+
+/// Without a leader, a node behind a broken link looks dead. A recovery without it would split the cluster.
+fn add_earlier_links(survey: &Survey, found: &mut Vec<Found>) {
+    let (state, answers) = (&survey.state, |node| survey.answers.contains_key(&node));
+    let links = state.distrust().links.iter().filter(|_| survey.health.is_empty());
+    let ends = links.flat_map(|link| [(link.to, link.from), (link.from, link.to)]);
+    for (silent, near) in BTreeMap::from_iter(ends.filter(|(far, near)| !answers(*far) && answers(*near))) {
+        let (silent, near) = (state.node_name(silent), state.node_name(near));
+        let message = format!(
+            "its link with {near} was broken when the cluster last had a leader, so it may still run"
+        );
+        let object = format!("node {silent}");
+        if found.iter().all(|(check, known, _)| (*check, known) != (Check::LinkBroken, &object)) {
+            found.push((Check::LinkBroken, object, message));
+        }
+    }
 }
 
 fn add_waits(survey: &Survey, node: NodeId, found: &mut Vec<Found>) {
@@ -130,3 +148,6 @@ pub fn needs_bridge(survey: &Survey, stopping: NodeId) -> Option<String> {
         state.node_name(to)
     ))
 }
+
+#[cfg(test)]
+mod tests;

@@ -9,7 +9,7 @@ use futures::future::join_all;
 use xsan_control_core::state::ClusterState;
 use xsan_protocol::ids::{GroupId, MapVersion, NodeId, StoreId};
 use xsan_protocol::map::{DataProcess, Group, Member, Node, Pool, Store};
-use xsan_protocol::proto;
+use xsan_protocol::proto::{self, PortKind};
 
 use super::{Context, fan_out};
 use crate::clock::unix_ms;
@@ -109,12 +109,22 @@ impl Survey {
     }
 
     /// Counts the acting members that serve with the incarnation that the map names.
+    /// Those that even the best primary cannot reach do not count.
     pub fn acting(&self, group: &Group) -> usize {
         let is_current = |member: &&Member| {
             let data = self.state.map().nodes.get(&member.node).and_then(|node| node.data.as_ref());
             data.is_some_and(|data| data.incarnation == member.incarnation)
         };
-        group.acting().filter(|member| self.serves_member(member)).filter(is_current).count()
+        let live =
+            Vec::from_iter(group.acting().filter(|member| self.serves_member(member)).filter(is_current));
+        let reached = |primary: &&Member| {
+            let broken =
+                self.answers.get(&primary.node).map_or(&[][..], |answer| &answer.status.broken_ports);
+            let is_missed =
+                |node: NodeId| broken.iter().any(|port| port.node == node.0 && port.kind() == PortKind::Data);
+            live.iter().filter(|member| !is_missed(member.node)).count()
+        };
+        live.iter().map(reached).max().unwrap_or(0)
     }
 
     /// Whether the member's node serves and the member's store works.
@@ -196,6 +206,21 @@ mod tests {
             replaces: 3,
         }));
         assert_eq!(acting(&state, &[]), 1, "node 3 has restarted with a new incarnation");
+    }
+
+    /// All I/O had stopped, but `health` said that one more failure would stop it.
+    #[test]
+    fn members_that_miss_each_other_count_only_with_a_third_one() {
+        let acting = |down: &[u32]| {
+            let mut answers = answers(3, down);
+            for (from, node) in [(1, 2), (2, 1)] {
+                let port = proto::PortState { node, kind: PortKind::Data.into(), ..Default::default() };
+                answers.get_mut(&NodeId(from)).expect("it is up").status.broken_ports = vec![port];
+            }
+            let survey = survey(&state(3, 3), answers);
+            survey.acting(survey.state.groups().next().expect("a group").1)
+        };
+        assert_eq!((acting(&[]), acting(&[3])), (3, 1));
     }
 
     #[test]

@@ -8,7 +8,7 @@ mod tcp;
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use futures::future::select_ok;
@@ -56,8 +56,8 @@ pub struct Probes(Arc<Shared>);
 struct Shared {
     handle: RaftHandle,
     addresses: Addresses,
-    /// The socket of the heartbeats.
-    socket: Arc<UdpSocket>,
+    /// The socket of the heartbeats. A node that has stopped must not keep its port.
+    socket: Weak<UdpSocket>,
     cluster: u64,
     inner: Mutex<Inner>,
     has_outcome: Notify,
@@ -75,7 +75,7 @@ struct Inner {
 }
 
 impl Probes {
-    pub fn new(handle: RaftHandle, addresses: Addresses, socket: Arc<UdpSocket>, cluster: u64) -> Self {
+    pub fn new(handle: RaftHandle, addresses: Addresses, socket: Weak<UdpSocket>, cluster: u64) -> Self {
         let (inner, has_outcome) = Default::default();
         Self(Arc::new(Shared { handle, addresses, socket, cluster, inner, has_outcome }))
     }
@@ -149,7 +149,9 @@ impl Probes {
     async fn send(&self, probe: proto::Probe, address: SocketAddr) {
         let body = Some(proto::heartbeat::Body::Probe(probe));
         let bytes = proto::Heartbeat { cluster: self.0.cluster, body }.encode_to_vec();
-        if let Err(error) = self.0.socket.send_to(&bytes, address).await {
+        if let Some(socket) = self.0.socket.upgrade()
+            && let Err(error) = socket.send_to(&bytes, address).await
+        {
             tracing::debug!("the probe to {address} was not sent: {error}");
         }
     }

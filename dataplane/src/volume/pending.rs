@@ -196,8 +196,8 @@ impl<D, A> Drop for PendingRequest<D, A> {
 mod tests {
     use std::task::Waker;
 
-    use xsan_protocol::ids::{Epoch, Lineage, MapVersion};
-    use xsan_protocol::map::Group;
+    use xsan_protocol::ids::{BootId, Epoch, Lineage, MapVersion};
+    use xsan_protocol::map::{Group, Member, Store};
 
     use super::*;
     use crate::testing::node_of_map;
@@ -234,9 +234,11 @@ mod tests {
     }
 
     fn map(primary: NodeId) -> ClusterMap {
-        let node = node_of_map(NodeId(1), Incarnation(7), Vec::new());
+        let node = node_of_map(NodeId(1), Incarnation(7), vec![Store::default()]);
         let id = GroupId(3);
-        let (members, former, dropped) = (Vec::new(), Vec::new(), Vec::new());
+        let (store, incarnation, boot_id) = (Store::default().id, Incarnation(7), BootId(1));
+        let member = Member { node: primary, store, incarnation, boot_id, learner: false, damaged: false };
+        let (members, former, dropped) = (vec![member], Vec::new(), Vec::new());
         let group = Group {
             id,
             epoch: Epoch(1),

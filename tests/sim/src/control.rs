@@ -419,7 +419,10 @@ impl World {
     /// The leader receives a proposal from a primary.
     pub fn on_proposal(&mut self, host: usize, mut proposal: Proposal) {
         let member = host_of(proposal.node);
-        if proposal.change == ProposedChange::Demote && self.probe(host, member, PortKind::Data).is_some() {
+        // A probe may pass although the data does not, for example on another link of a bond.
+        let is_unreached =
+            self.plan.weights.drop_member == 0 && self.probe(host, member, PortKind::Data).is_some();
+        if proposal.change == ProposedChange::Demote && is_unreached {
             proposal.change = ProposedChange::DemoteUnreached;
         }
         let Some(leader) = &mut self.control.leader else { return };

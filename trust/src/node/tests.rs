@@ -68,9 +68,10 @@ fn a_certificate_is_renewed_after_its_end_and_after_a_jump_of_the_clock() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (trust, signer, authority) = found(directory.path());
     let (key, alice) = user(&signer, &authority);
-    for wrong in [SystemTime::now() - YEAR, SystemTime::now() + YEAR] {
+    // A certificate that was made with a clock that is ahead has begun all the same.
+    for (wrong, is_valid) in [(SystemTime::now() - YEAR, false), (SystemTime::now() + YEAR, true)] {
         trust.refresh_at(wrong);
-        assert!(connect(&trust, &alice).is_err());
+        assert_eq!(connect(&trust, &alice).is_ok(), is_valid);
         trust.refresh();
         assert_eq!(connect(&trust, &alice), Ok(Proof::Key(key.fingerprint())));
     }

@@ -15,7 +15,10 @@ fn silent_text(view: &WhyView) -> String {
     if view.silent_nodes.is_empty() {
         return String::new();
     }
-    format!("\nno answer from {}\n", view.silent_nodes.join(", "))
+    format!(
+        "\nno answer from {}, whose clients are missing here; follow xsan-cli health\n",
+        view.silent_nodes.join(", ")
+    )
 }
 
 fn waits_text(subject: &str, waiting: &[WaitView]) -> String {
@@ -41,6 +44,9 @@ fn costs_text(view: &WhyView) -> String {
 fn times_text(view: &WhyView, volume: &str) -> String {
     if view.operations_per_second == 0.0 {
         return match view.waiting.is_empty() {
+            true if !view.silent_nodes.is_empty() => {
+                format!("the nodes that answered had no request for {volume} during the measurement\n")
+            }
             true => format!("no client used {volume} during the measurement\n"),
             false => "no read or write has ended during the measurement\n".to_owned(),
         };

@@ -2,6 +2,7 @@
 //!
 //! Invariants
 //! - Links that break together are recorded together, so that the choice of the isolated node sees all of them.
+//! - A link that was reported is recorded even if it works again by then. Otherwise short outages could repeat for good.
 //! - A link is trusted again only after it has worked without a break. Each relapse doubles that time.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +39,8 @@ struct Record {
 #[derive(Debug, Default)]
 pub struct Links {
     records: BTreeMap<Link, Record>,
-    /// Since when some failing link is not recorded.
+    /// The links that have failed and are not recorded yet, and since when there are some.
+    news: BTreeSet<Link>,
     news_since: Option<BootTime>,
     isolated_at: Option<BootTime>,
 }
@@ -57,7 +59,10 @@ impl Links {
     ) -> Option<Command> {
         let present = state.distrust();
         self.update_records(now, state, |link| reach.is_failing(link) || !contacts.is_observed(now, link));
-        let news = Vec::from_iter(reach.failing().difference(&present.links).copied());
+        self.news.extend(reach.failing());
+        let is_known = |node| state.map().nodes.contains_key(&node);
+        self.news.retain(|link| !present.links.contains(link) && is_known(link.from) && is_known(link.to));
+        let news = self.news.clone();
         self.news_since = (!news.is_empty()).then(|| self.news_since.unwrap_or(now));
         let is_gathering = self.news_since.is_some_and(|since| now.since(since) < GATHER);
         if is_gathering || present.is_empty() && news.is_empty() || contacts.expects_successor(now, state) {

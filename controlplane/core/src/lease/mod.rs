@@ -199,10 +199,10 @@ impl LeaseTable {
             && 2 * in_touch <= voters().count()
     }
 
-    /// Whether a node has surely had no lease for `HOST_SILENT`, although this leader could grant them.
+    /// Whether a node that was heard has had no lease for `HOST_SILENT`, although this leader could grant them.
     pub fn has_lapsed(&self, now: BootTime, node: NodeId) -> bool {
-        let until = self.nodes.get(&node).map(|entry| entry.until).unwrap_or_default();
-        now.since(until.max(self.grace_until).max(self.lacked_quorum)) >= HOST_SILENT
+        let since = |entry: &Entry| entry.until.max(self.grace_until).max(self.lacked_quorum);
+        self.nodes.get(&node).is_some_and(|entry| now.since(since(entry)) >= HOST_SILENT)
     }
 
     pub fn health(&self, now: BootTime, node: NodeId, registered: Option<Incarnation>) -> Health {

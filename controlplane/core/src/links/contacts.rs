@@ -160,10 +160,11 @@ impl Contacts {
         broken.filter(|(plane, _)| *plane == Plane::Control).map(|(_, node)| *node).collect()
     }
 
-    /// The number of nodes that this voter could lead. 0: they include no majority of the voters.
+    /// The number of nodes that this voter could lead over trusted links. 0: they include no majority of the voters.
     pub fn reach(&self, now: BootTime, state: &ClusterState) -> u32 {
         let reaches = |from, to| {
             self.report(now, from).is_some_and(|report| !report.broken.contains(&(Plane::Control, to)))
+                && state.distrust().trusts(Plane::Control, from, to)
         };
         let (mut nodes, mut voters, mut reached_voters) = (0, 0, 0);
         for node in state.map().nodes.values() {
@@ -175,10 +176,20 @@ impl Contacts {
         if 2 * reached_voters > voters { nodes } else { 0 }
     }
 
-    fn is_outdone(&self, now: BootTime, state: &ClusterState) -> bool {
+    fn best_other_reach(&self, now: BootTime, state: &ClusterState) -> u32 {
         let others = state.map().nodes.values().filter(|node| node.voter && node.id != self.own);
         let best = others.filter_map(|node| self.report(now, node.id)).map(|report| report.reach).max();
-        best > Some(self.reach(now, state)) && !Mutation::LeaderStays.is_on()
+        best.filter(|_| !Mutation::LeaderStays.is_on()).unwrap_or(0)
+    }
+
+    fn is_outdone(&self, now: BootTime, state: &ClusterState) -> bool {
+        self.best_other_reach(now, state) > self.reach(now, state)
+    }
+
+    /// Whether another voter reaches more nodes than this one even hears. That needs no probes, so it is known sooner.
+    fn misses_beats(&self, now: BootTime, state: &ClusterState) -> bool {
+        let heard = state.map().nodes.keys().filter(|node| self.heard(now, **node).is_some());
+        self.best_other_reach(now, state) as usize > heard.count()
     }
 
     fn may_resign(&self, now: BootTime) -> bool {
@@ -197,7 +208,9 @@ impl Contacts {
         }
         let is_outdone = self.is_outdone(now, state);
         let is_cut_off = match role {
-            Role::Leads { is_cut_off } => is_cut_off || is_outdone && self.reach(now, state) == 0,
+            Role::Leads { is_cut_off } => {
+                is_cut_off || self.misses_beats(now, state) || is_outdone && self.reach(now, state) == 0
+            }
             _ => false,
         };
         let lasts = |since: &mut Option<BootTime>, holds: bool, limit| {

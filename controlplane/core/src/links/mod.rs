@@ -1,4 +1,4 @@
-//! Who reaches whom. A heartbeat proves only that small datagrams pass.
+//! The links between nodes. A heartbeat proves only that small datagrams pass.
 //!
 //! 1. `prober`: each node probes the ports of the others, and judges them.
 //! 2. [`Report`]: its beats carry the result to all voters.

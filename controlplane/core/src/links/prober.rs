@@ -22,8 +22,8 @@ use crate::timing::{LINK_BAD_AFTER, PROBE_IDLE_INTERVAL, PROBE_TICK};
 
 /// Idle peers that one tick probes: eight a second.
 const IDLE_PEERS_PER_TICK: usize = 2;
-/// The ports of one peer that a tick probes. The peer's other ports follow in later rounds.
-const PORTS_PER_PEER: usize = 7;
+/// The shards of one peer that a tick probes. The peer's other shards follow in later rounds.
+const SHARDS_PER_PEER: usize = 5;
 /// A port is broken after this many probes in a row without an answer. Some of them still wait.
 const UNANSWERED_MAX: u32 = (LINK_BAD_AFTER.as_millis() / PROBE_TICK.as_millis()) as u32 + 1;
 const FAILURES_MIN: u32 = 4;
@@ -194,10 +194,12 @@ impl Prober {
             // Further shards of a node that is down would only cost sockets.
             let is_lost =
                 ports.iter().any(|(target, port)| target.kind == PortKind::Data && port.failures > 0);
+            let mut shards = 0..SHARDS_PER_PEER;
             let counts = |(target, port): &&mut (Target, Port)| {
-                !is_lost || target.kind != PortKind::Data || port.is_unanswered() || port.losses != 0
+                let is_needed = !is_lost || port.is_unanswered() || port.losses != 0;
+                target.kind != PortKind::Data || is_needed && shards.next().is_some()
             };
-            for (target, port) in ports.iter_mut().filter(counts).take(PORTS_PER_PEER) {
+            for (target, port) in ports.iter_mut().filter(counts) {
                 if port.is_urgent(now) || has_round && !port.is_cut() {
                     (port.probed, port.is_suspect) = (Some(now), false);
                     port.unanswered = port.unanswered.saturating_add(1);

@@ -109,7 +109,7 @@ fn heavy_loss_is_a_fault_and_light_loss_is_none() {
     }
 }
 
-/// The port was never probed again, so nobody reported it.
+/// The port was never probed again, so no node reported it.
 #[test]
 fn a_port_that_first_refuses_an_added_probe_becomes_broken() {
     let (mut rig, refused) = (Probing::new(sample::state(3, 3)), || Outcome::Failed(LinkFault::Refused));
@@ -180,6 +180,7 @@ fn a_leader_resigns_for_a_voter_that_reaches_more_and_stands_again_if_none_is_el
             let beat = |node| beat(&state, ms.min(8750), node);
             contacts.on_beat(at(ms), &beat(1), Some(missing(Plane::Control, &[3])));
             contacts.on_beat(at(ms), &beat(2), Some(Report { reach: 3, ..Report::default() }));
+            contacts.on_beat(at(ms), &beat(3), None);
             contacts.standing(at(ms), &state, role)
         };
         Vec::from_iter(times.step_by(250).map(step)).pop()
@@ -312,6 +313,16 @@ fn an_isolated_member_stays_while_another_one_is_in_maintenance() {
         rig.run(2000, &[]);
     }
     assert_eq!(rig.roles()[1], [1, 2, 3]);
+}
+
+/// Outages of three seconds repeated for good, and each one stalled all clients.
+#[test]
+fn a_link_that_was_broken_only_for_a_moment_is_distrusted() {
+    let mut rig = Leading::new();
+    rig.run(5000, &[]);
+    rig.run(250, &[[1, 2]]);
+    rig.run(2000, &[]);
+    assert_eq!(rig.roles()[0], [3]);
 }
 
 #[test]

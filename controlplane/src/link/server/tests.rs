@@ -28,8 +28,7 @@ async fn server(directory: &Path) -> LinkServer {
     let leader = Arc::new(Leader::new(handle.clone(), EventLog::default()));
     let link = Arc::default();
     let guests = Guests::new(handle.clone(), Arc::clone(&link), channels.clone(), directory.to_owned());
-    let socket = Arc::new(tokio::net::UdpSocket::bind("127.0.0.1:0").await.expect("a port is free"));
-    let probes = Probes::new(handle.clone(), channels.addresses.clone(), socket, 0);
+    let probes = Probes::new(handle.clone(), channels.addresses.clone(), Default::default(), 0);
     LinkServer { link, handle, leader, channels, cluster_id: "c1".into(), record, guests, probes }
 }
 

@@ -179,7 +179,7 @@ fn maintenance_removals_slow_members_clocks_and_releases_are_reported() {
     state.apply(&Command::LeaveNode(LeaveNode { node: 3, departure: Departure::Lost.to_message() }));
     let mut answers = answers(3, &[]);
     let first = answers.get_mut(&NodeId(1)).expect("the node answers");
-    first.skew_ms = 5000;
+    (first.skew_ms, first.status.unix_ms) = (5000, NOW_UNIX_MS + 5000);
     first.status.release = "0.2.0".into();
     let slow = proto::SlowMember { node: 2, us_p99: 9000, us_p99_peers: 100 };
     first.status.data.as_mut().expect("data").slow_members.push(slow);
@@ -542,7 +542,11 @@ fn a_volume_with_a_group_that_was_given_up_is_reported() {
 /// A finding that no test provokes might never be reported.
 #[test]
 fn every_finding_occurs_in_some_test() {
-    let tests = concat!(include_str!("tests.rs"), include_str!("../keepers/tests.rs"));
+    let tests = concat!(
+        include_str!("tests.rs"),
+        include_str!("../keepers/tests.rs"),
+        include_str!("../links/tests.rs")
+    );
     let (_, of_labels) = include_str!("../labels.rs").split_once("mod tests").expect("it has tests");
     for check in Check::ALL {
         let is_provoked = tests.contains(&format!("\"{}\"", check.code()))
