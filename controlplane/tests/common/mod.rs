@@ -124,6 +124,7 @@ pub struct Received {
 pub struct FakeData {
     pub received: Arc<Mutex<Received>>,
     task: JoinHandle<()>,
+    _shard: TcpListener,
 }
 
 impl FakeData {
@@ -137,10 +138,12 @@ impl FakeData {
             media: "ssd".into(),
             ..proto::Store::default()
         };
+        // The kernel acknowledges the probes of other nodes.
+        let shard = TcpListener::bind(SocketAddr::new(settings.bind_ip, 0)).expect("a port is free");
         let process = proto::DataProcess {
             incarnation,
             boot_id: 7,
-            shard_ports: vec![9100],
+            shard_ports: vec![shard.local_addr().expect("it is bound").port().into()],
             nbd_port: 10809,
             opens_stores: false,
             stores: vec![store],
@@ -153,7 +156,7 @@ impl FakeData {
             flushed_incarnation: 0,
         };
         let task = tokio::spawn(run(path, hello, Arc::clone(&received)));
-        Self { received, task }
+        Self { received, task, _shard: shard }
     }
 
     pub fn received(&self) -> Received {

@@ -127,6 +127,7 @@ fn each_alert_fires_for_its_fault() {
     drop(client);
     cluster.run("volume create --name single --size 4MiB --replica-count 1").unwrap();
 
+    let mut client = cluster.connect(0, "vm").unwrap();
     cluster.kill_node(2).unwrap();
     fires("XsanNodeDown", "member='node-003'");
     fires("XsanRedundancyReduced", "");
@@ -134,6 +135,10 @@ fn each_alert_fires_for_its_fault() {
     fires("XsanScrapeFailing", &format!("instance='{}'", cluster.node(2).web()));
     cluster.kill_node(1).unwrap();
     fires("XsanNoLeader", "");
+    let read = std::thread::spawn(move || client.read(0, &mut [0; 4096]));
+    fires("XsanRequestsWaiting", "node='node-001'");
+    cluster.kill_node(0).unwrap();
+    assert!(read.join().unwrap().is_err());
     assert!(left.is_empty(), "no fault has fired {left:?}");
 }
 

@@ -114,6 +114,8 @@ struct LastPlaces {
     may_have_down_replica: bool,
     /// The most bytes that a stopped copy had. Copies of packed data may be larger than their source.
     stopped_bytes: u64,
+    /// The last size that was known.
+    bytes: u64,
 }
 
 /// The input of the last plan. The same input leads to the same plan.
@@ -243,6 +245,7 @@ impl SpacePlanner {
             home: pool.home,
             cools: pool.code.is_some(),
             bytes: bytes_of(input.usage, group.id, acting()).map(|bytes| bytes.max(stopped_bytes)),
+            earlier_bytes: last.map_or(0, |last| last.bytes),
             stopped_bytes,
             places: Vec::new(),
             acting: group.acting().count(),
@@ -286,7 +289,8 @@ impl SpacePlanner {
             let planned = &mut group.places.iter().filter(|place| place.state == ReplicaState::Planned);
             let (replicas, planned) = (replicas(&mut group.places.iter()), replicas(planned));
             let Group { may_have_down_replica, stopped_bytes, .. } = *group;
-            (group.id, LastPlaces { replicas, planned, may_have_down_replica, stopped_bytes })
+            let bytes = group.bytes.unwrap_or(group.earlier_bytes);
+            (group.id, LastPlaces { replicas, planned, may_have_down_replica, stopped_bytes, bytes })
         };
         self.last_places = layout.groups.iter().map(places_of).collect();
     }

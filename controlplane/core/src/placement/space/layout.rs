@@ -130,6 +130,8 @@ pub struct Group {
     pub cools: bool,
     /// Bytes of a complete replica; `None` if no node with one has reported.
     pub bytes: Option<u64>,
+    /// The last known value of `bytes`. A copy goes on while a broken link keeps the reports of its source away.
+    pub earlier_bytes: u64,
     /// A copy that its store stopped had almost this many bytes, so `bytes` is not less.
     pub stopped_bytes: u64,
     pub places: Vec<Place>,
@@ -256,7 +258,7 @@ impl<'a> Layout<'a> {
 
     /// Bytes of the group that `store` lacks.
     pub fn missing(&self, group: &Group, store: usize) -> u64 {
-        group.bytes.unwrap_or(0).saturating_sub(self.held(group, store))
+        group.bytes.unwrap_or(group.earlier_bytes).saturating_sub(self.held(group, store))
     }
 
     /// Whether `store` has at least half of the group, so that little more than recent writes must be copied.
