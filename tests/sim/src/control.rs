@@ -420,8 +420,9 @@ impl World {
     pub fn on_proposal(&mut self, host: usize, mut proposal: Proposal) {
         let member = host_of(proposal.node);
         // A probe may pass although the data does not, for example on another link of a bond.
-        let is_unreached =
-            self.plan.weights.drop_member == 0 && self.probe(host, member, PortKind::Data).is_some();
+        // Most runs assume that. Otherwise their short partitions would change no group.
+        let probes_fail = self.plan.lasting.is_some() || self.plan.seed.is_multiple_of(4);
+        let is_unreached = probes_fail && self.probe(host, member, PortKind::Data).is_some();
         if proposal.change == ProposedChange::Demote && is_unreached {
             proposal.change = ProposedChange::DemoteUnreached;
         }

@@ -40,7 +40,7 @@ fn finds_bugs_in_writes_reads_and_flushes() {
     assert_found(&[Mutation::FuaForgotten], 7);
     assert_found(&[Mutation::DirtyForgotten], 457);
     assert_found(&[Mutation::StableByPrimaryOnly], 3224);
-    assert_found(&[Mutation::PreviousVersionIgnored], 3);
+    assert_found(&[Mutation::PreviousVersionIgnored], 145);
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn finds_bugs_in_local_reads() {
     assert_found(&[Mutation::LocalReadUnapplied], 1);
     assert_found(&[Mutation::LocalReadInMove], 33);
     assert_found_among(&[Mutation::RemovedMemberServes], 2, |plan| plan.weights.drop_member > 0);
-    assert_found(&[Mutation::LocalReadOtherMap], 321);
+    assert_found(&[Mutation::LocalReadOtherMap], 774);
 }
 
 #[test]
@@ -79,9 +79,9 @@ fn finds_bugs_in_moves() {
 
 #[test]
 fn finds_bugs_in_the_decisions_about_links() {
-    assert_found(
-        &[Mutation::LeaseWithoutMaps, Mutation::DemotedWithoutProbe, Mutation::GatewaysIgnored],
-        4_000_000,
-    );
-    assert_found(&[Mutation::PrimariesStay, Mutation::IsolatedStays, Mutation::LeaderStays], 4_000_000);
+    assert_found(&[Mutation::GatewaysIgnored, Mutation::PrimariesStay], 4_000_000);
+    assert_found(&[Mutation::IsolatedStays], 4_000_003);
+    assert_found(&[Mutation::LeaseWithoutMaps], 4_000_006);
+    assert_found(&[Mutation::DemotedWithoutProbe], 4_000_011);
+    assert_found(&[Mutation::LeaderStays], 4_000_015);
 }
