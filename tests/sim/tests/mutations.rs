@@ -38,16 +38,16 @@ fn finds_bugs_in_writes_reads_and_flushes() {
     assert_found(&[Mutation::AckedByFastest, Mutation::UnackedRead, Mutation::PartialWriteUnlocked], 1);
     assert_found(&[Mutation::FlushAnsweredAtOnce, Mutation::ClaimUnnoticed], 4);
     assert_found(&[Mutation::FuaForgotten], 7);
-    assert_found(&[Mutation::DirtyForgotten], 457);
+    assert_found(&[Mutation::DirtyForgotten], 3411);
     assert_found(&[Mutation::StableByPrimaryOnly], 3224);
     assert_found(&[Mutation::PreviousVersionIgnored], 145);
 }
 
 #[test]
 fn finds_bugs_in_snapshots_and_layers() {
-    assert_found(&[Mutation::SharedUnitWritten, Mutation::ParentRevealed], 11);
-    assert_found(&[Mutation::LayerDroppedEarly], 18);
-    assert_found(&[Mutation::FreezeUnconfirmed, Mutation::NeededUnitFreed], 57);
+    assert_found(&[Mutation::SharedUnitWritten, Mutation::ParentRevealed, Mutation::LayerDroppedEarly], 18);
+    assert_found(&[Mutation::NeededUnitFreed], 19);
+    assert_found(&[Mutation::FreezeUnconfirmed], 57);
 }
 
 #[test]
@@ -65,10 +65,11 @@ fn finds_a_fenced_writer() {
 
 #[test]
 fn finds_bugs_in_cold_data() {
-    assert_found(&[Mutation::CooledUnstable, Mutation::StubUnanswered, Mutation::DroppedUnstable], 3_000_001);
-    assert_found(&[Mutation::StubAfterWrite], 3_000_006);
+    assert_found(&[Mutation::StubUnanswered], 3_000_000);
+    assert_found(&[Mutation::CooledUnstable, Mutation::DroppedUnstable], 3_000_001);
+    assert_found(&[Mutation::StubAfterWrite], 3_000_002);
     assert_found(&[Mutation::OlderFragmentTaken], 3_000_008);
-    assert_found(&[Mutation::StubAcrossKeepers], 3_000_009);
+    assert_found(&[Mutation::StubAcrossKeepers], 3_000_035);
 }
 
 #[test]
