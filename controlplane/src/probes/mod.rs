@@ -34,6 +34,8 @@ const CHECK_TRIES: u32 = 3;
 const CHECK_PORTS_AT_ONCE: usize = 256;
 /// Longest wait of a proposal for its probe. Its primary repeats it after half a second.
 const VERDICT_WAIT: Duration = Duration::from_millis(450);
+/// A member whose control process answers no datagram in this time cannot probe back. It probably hangs.
+const HANGS_AFTER: Duration = Duration::from_millis(150);
 
 /// The result of one probe.
 #[derive(Clone, Copy, Debug)]
@@ -122,7 +124,7 @@ impl Probes {
     async fn probe(&self, target: Target) -> Option<Measured> {
         let (own, node) = (self.0.addresses.of(self.0.handle.node())?, self.0.addresses.of(target.node)?);
         match target.kind {
-            PortKind::Beats => Some(self.probe_datagram(target.node, node).await),
+            PortKind::Beats => Some(self.probe_datagram(target.node, node, false).await),
             PortKind::Control => tcp::probe(own.ip(), node).await,
             PortKind::Data | PortKind::Meta => {
                 tcp::probe(own.ip(), SocketAddr::new(node.ip(), target.port)).await
@@ -130,10 +132,11 @@ impl Probes {
         }
     }
 
-    async fn probe_datagram(&self, node: NodeId, address: SocketAddr) -> Measured {
+    async fn probe_datagram(&self, node: NodeId, address: SocketAddr, asks_back: bool) -> Measured {
         let (number, (answer, answered)) = (xsan_nodekit::random::number(), oneshot::channel());
         self.lock().unanswered.insert(number, answer);
-        let probe = proto::Probe { from: self.0.handle.node().0, to: node.0, number, is_answer: false };
+        let probe =
+            proto::Probe { from: self.0.handle.node().0, to: node.0, number, is_answer: false, asks_back };
         let sent = Instant::now();
         self.send(probe, address).await;
         let has_answer = timeout(PROBE_WAIT, answered).await.is_ok();
@@ -162,23 +165,56 @@ impl Probes {
         if probe.to != own.0 || self.0.addresses.of(sender).is_none() {
             return;
         }
-        if !probe.is_answer {
+        let answer = proto::Probe { from: own.0, to: sender.0, is_answer: true, ..probe };
+        if probe.is_answer {
+            if let Some(waiter) = self.lock().unanswered.remove(&probe.number) {
+                // The probe may have run out of time.
+                let _ = waiter.send(());
+            }
+        } else if probe.asks_back {
+            let (this, state) = (self.clone(), self.0.handle.state());
+            let ports = state.map().nodes.get(&sender).map(|node| Target::all_of(&state, node));
+            let Some(shard) = ports.into_iter().flatten().find(|port| port.kind == PortKind::Data) else {
+                return;
+            };
+            tokio::spawn(async move {
+                if this.passes(shard).await {
+                    this.send(answer, from).await;
+                }
+            });
+        } else {
             self.lock().heard.insert(sender, now());
-            self.send(proto::Probe { from: own.0, to: sender.0, is_answer: true, ..probe }, from).await;
-        } else if let Some(answer) = self.lock().unanswered.remove(&probe.number) {
-            // The probe may have run out of time.
-            let _ = answer.send(());
+            self.send(answer, from).await;
         }
     }
 
-    /// Whether the port of a member answers now. The demotion of a member waits for this.
+    /// Whether the link to a member works now, in both directions. The demotion of a member waits for this.
     pub async fn answers(&self, group: GroupId, member: NodeId) -> bool {
         let Some(target) = Target::of_member(&self.0.handle.state(), group, member) else { return false };
+        let (passes, passes_back) = tokio::join!(self.passes(target), self.passes_back(member));
+        passes && passes_back
+    }
+
+    /// A probe carries large packets only one way. If those of the member are lost, its answers wait behind them.
+    async fn passes_back(&self, member: NodeId) -> bool {
+        let Some(address) = self.0.addresses.of(member) else { return false };
+        let is_answered = async |asks_back, wait| {
+            let answer = timeout(wait, self.probe_datagram(member, address, asks_back)).await;
+            answer.is_ok_and(|measured| measured.outcome == Outcome::Passed)
+        };
+        tokio::select! {
+            has_passed = is_answered(true, VERDICT_WAIT) => has_passed,
+            false = is_answered(false, HANGS_AFTER) => true,
+        }
+    }
+
+    /// Whether a probe of this port passes now. Callers at the same time share one probe.
+    async fn passes(&self, target: Target) -> bool {
         let asked = now();
         // A primary proposes a demotion after a longer silence than this.
         let since = BootTime(asked.0.saturating_sub(PROBE_TICK.as_nanos() as u64));
         let has_passed = || self.lock().prober.has_passed(target, since);
-        let key = (member, target.port);
+        let key = (target.node, target.port);
         if !has_passed() && self.lock().urgent.get(&key).is_none_or(|last| *last < since) {
             self.lock().urgent.insert(key, asked);
             self.start(target, asked);

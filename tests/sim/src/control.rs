@@ -422,7 +422,7 @@ impl World {
         // A probe may pass although the data does not, for example on another link of a bond.
         // Most runs assume that. Otherwise their short partitions would change no group.
         let probes_fail = self.plan.lasting.is_some() || self.plan.seed.is_multiple_of(4);
-        let is_unreached = probes_fail && self.probe(host, member, PortKind::Data).is_some();
+        let is_unreached = probes_fail && !self.link_answers(host, member);
         if proposal.change == ProposedChange::Demote && is_unreached {
             proposal.change = ProposedChange::DemoteUnreached;
         }

@@ -58,6 +58,13 @@ impl World {
         }
     }
 
+    /// Whether the probes that precede the demotion of a member pass. The member probes back if it can.
+    pub fn link_answers(&self, host: usize, member: usize) -> bool {
+        let passes = |from, to, kind| self.probe(from, to, kind).is_none();
+        passes(host, member, PortKind::Data)
+            && (passes(member, host, PortKind::Data) || !passes(host, member, PortKind::Beats))
+    }
+
     /// One tick of the probers and of the standing, on all hosts.
     pub fn tick_links(&mut self) {
         self.after(PROBE_TICK.as_nanos() as u64, Event::Links);

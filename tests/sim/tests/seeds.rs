@@ -96,6 +96,8 @@ fn same_seed_gives_the_same_run() {
 #[test]
 fn clients_finish_although_the_network_stays_broken() {
     let mut total = Summary::default();
-    LASTING_SEEDS.take(40).for_each(|seed| total.add(&run(seed)));
+    // A primary demoted a member whose large packets were lost.
+    let found = [4_000_163];
+    LASTING_SEEDS.take(40).chain(found).for_each(|seed| total.add(&run(seed)));
     assert!(total.faults.contains_key("leader resigned"), "{total:?}");
 }

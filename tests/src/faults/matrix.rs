@@ -90,12 +90,10 @@ impl Cell {
         let ports = [Ports::Control, Ports::Beats, Ports::Data, Ports::Objects].map(Fault::Closed);
         let directed = ports
             .into_iter()
-            .chain([Fault::Cut])
+            .chain([Fault::Cut, Fault::Mtu])
             .flat_map(|one| [Way::In, Way::Out, Way::Both].map(|way| (one, way)));
         let mut cells = Vec::new();
-        for (fault, way) in
-            directed.chain([Fault::Mtu, Fault::Loss, Fault::Flapping].map(|one| (one, Way::Both)))
-        {
+        for (fault, way) in directed.chain([Fault::Loss, Fault::Flapping].map(|one| (one, Way::Both))) {
             for shape in [Shape::Three, Shape::Five, Shape::Witness] {
                 let ends = [(false, false), (false, true), (true, false), (true, true)];
                 cells.extend(ends.map(|(is_to_one, victim_leads)| Self {

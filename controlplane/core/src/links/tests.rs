@@ -299,6 +299,27 @@ fn a_node_is_isolated_if_a_broken_link_keeps_an_epoch_from_settling() {
     assert_eq!(rig.roles(), [vec![1], vec![1, 3]]);
 }
 
+/// One group with its only copy on the node that was cut off made the leader isolate all nodes.
+#[test]
+fn a_group_that_cannot_be_helped_isolates_no_further_node() {
+    let mut rig = Leading::new();
+    rig.run(4000, &[]);
+    let group = rig.state.map().groups.values().next().expect("a group").clone();
+    let members =
+        Vec::from_iter(group.members.iter().map(|one| Member { learner: one.node != NodeId(3), ..*one }));
+    let change = GroupChange {
+        group: group.id,
+        expected: group.epoch,
+        primary: Some(NodeId(3)),
+        members,
+        settle: false,
+    };
+    rig.state.apply(&Command::ReconfigureGroups(vec![change]));
+    assert_eq!(rig.state.map().groups[&group.id].acting().count(), 1);
+    rig.run(6000, &[[1, 3], [2, 3]]);
+    assert_eq!(rig.state.distrust().isolated, [NodeId(3)].into());
+}
+
 /// The learner was promoted for the maintenance, and demoted for its links, in turns.
 #[test]
 fn an_isolated_member_stays_while_another_one_is_in_maintenance() {

@@ -274,8 +274,11 @@ fn grant(
             // A slow node, or one behind a distrusted link, stays a learner, so that writes do not wait for it.
             let enough =
                 serving >= usize::from(pool.min_replicas) && !memory.needs_every_replica(view.now, group.id);
-            let is_trusted =
-                group.primary.is_none_or(|from| view.reach.trusts(Plane::Data, from, proposal.node));
+            // An isolated primary needs a successor.
+            let is_trusted = group.primary.is_none_or(|from| {
+                view.reach.trusts(Plane::Data, from, proposal.node)
+                    || view.reach.is_isolated(from) && !view.reach.is_isolated(proposal.node)
+            });
             let held = (view.should_stay_learner(proposal.node) || !is_trusted) && enough;
             // The proposal holds only for the incarnation of the learner that the primary knows.
             let known = group.learners().any(|learner| learner.incarnation == member.incarnation);

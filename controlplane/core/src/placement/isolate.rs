@@ -5,6 +5,9 @@
 //!
 //! The choice is greedy: the node whose absence removes the most harm comes first.
 //! Only links that attached volumes or missing replicas need count.
+//!
+//! Invariant: a broken link costs at most one of its ends. A group whose only copy is behind it cannot be helped,
+//! and would otherwise set all its gateways aside.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,9 +26,9 @@ const CANDIDATES_MAX: usize = 8;
 /// An isolated node in `out` stays isolated while it has a broken link. Otherwise its replicas would move back to it.
 pub fn isolate(state: &ClusterState, mut reach: Reach, out: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let mut broken = BTreeMap::<NodeId, u32>::new();
-    for link in reach.distrust.links.iter().filter(|link| link.plane == Plane::Data) {
-        [link.from, link.to].into_iter().for_each(|node| *broken.entry(node).or_default() += 1);
-    }
+    let links = reach.distrust.links.iter().filter(|link| link.plane == Plane::Data);
+    let links = Vec::from_iter(links.map(|link| [link.from, link.to]));
+    links.iter().flatten().for_each(|node| *broken.entry(*node).or_default() += 1);
     let mut present = std::mem::take(&mut reach.distrust.isolated);
     present.retain(|node| broken.contains_key(node));
     broken.retain(|node, _| reach.serving.contains(node));
@@ -35,7 +38,9 @@ pub fn isolate(state: &ClusterState, mut reach: Reach, out: &BTreeSet<NodeId>) -
     };
     let (mut chosen, mut harm) = (BTreeSet::new(), rate(&BTreeSet::new()).0);
     while harm > 0 {
-        let mut candidates = Vec::from_iter(broken.iter().filter(|(node, _)| !chosen.contains(*node)));
+        let open = links.iter().filter(|ends| !ends.iter().any(|node| chosen.contains(node)));
+        let open = BTreeSet::from_iter(open.flatten());
+        let mut candidates = Vec::from_iter(broken.iter().filter(|(node, _)| open.contains(node)));
         candidates.sort_by_key(|(node, links)| Reverse((**links, **node)));
         let rated = candidates.into_iter().take(CANDIDATES_MAX).map(|(&node, &links)| {
             let (harm, side_effects) = rate(&(&chosen | &BTreeSet::from([node])));
