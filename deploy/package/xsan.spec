@@ -46,6 +46,7 @@ if [ "$1" -eq 0 ] && [ -d /run/systemd/system ]; then systemctl daemon-reload; f
 %dir /etc/xsan
 /usr/bin/*
 /usr/sbin/mount.xsan
+/usr/sbin/mount.fuse.xsan
 /usr/lib/systemd/system/*
 /usr/share/bash-completion/completions/*
 /usr/share/fish/vendor_completions.d/*

@@ -4,9 +4,9 @@
 //! It runs beside the node. While the node or the service restarts, requests wait.
 //!
 //! - `args`, `background`: the command line, and the start of the process that stays
-//! - `requests`: the kernel's requests, which `mounted` and `opened` carry out
-//! - `inodes`: the things that the kernel has cached
-//! - `convert`: attributes, times and errors in the kernel's terms
+//! - `requests`: the kernel's requests, which `paths`, `mounted` and `opened` carry out
+//! - `names`, `inodes`, `sizes`: the things that the kernel has cached
+//! - `view`, `convert`: inodes, attributes, times and errors in the kernel's terms
 //! - `space`: the free space of the cluster
 
 mod args;
@@ -14,10 +14,14 @@ mod background;
 mod convert;
 mod inodes;
 mod mounted;
+mod names;
 mod opened;
 mod parents;
+mod paths;
 mod requests;
+mod sizes;
 mod space;
+mod view;
 
 use std::ffi::{CStr, CString};
 use std::io;
@@ -35,7 +39,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use xsan_client::{Disk, DiskError};
 use xsan_meta_core::files::ROOT;
-use xsan_meta_core::proto::{GetInode, Refusal};
+use xsan_meta_core::proto::{FindName, GetInode, Refusal};
 use xsan_meta_gateway::{FileSystem, Gateway, Link, NbdSocket, Place};
 use xsan_nodekit::config::{ConfigError, Logging, NodeConfig};
 use xsan_nodekit::logging::{self, LoggingError};
@@ -47,6 +51,8 @@ use xsan_protocol::objects::GATEWAY_OWNER;
 pub use args::Args;
 use args::Options;
 use mounted::Mounted;
+use names::Names;
+use view::View;
 
 use crate::kernel;
 
@@ -72,6 +78,8 @@ enum Failure {
     Logging(#[from] LoggingError),
     #[error("mount option {0:?} is not known; xsan-mount --help lists the options")]
     Option(String),
+    #[error("mount option {0:?} needs a number of seconds from 0 to 10")]
+    CacheTime(String),
     #[error("xsan-mount cannot create its process, threads or signal handlers: {0}")]
     System(#[from] io::Error),
     #[error(transparent)]
@@ -85,7 +93,7 @@ impl Failure {
         match self {
             Self::Config(error) => exit::code_of_config(error),
             Self::Logging(error) => error.code(),
-            Self::Option(_) => Code::InvalidArgument,
+            Self::Option(_) | Self::CacheTime(_) => Code::InvalidArgument,
             Self::System(error) => exit::code_of(error, Code::HostShort),
             Self::Cluster(refusal) => refusal.reason(),
             Self::Mount { .. } => Code::MountFailed,
@@ -108,7 +116,7 @@ pub fn main(args: &Args) -> ExitCode {
 }
 
 /// Whether the newest mount on a directory is that of this file system.
-fn is_mounted(name: &str, directory: &Path) -> io::Result<bool> {
+fn is_mounted(source: &str, directory: &Path) -> io::Result<bool> {
     let escape = |byte: &u8| match byte {
         b' ' | b'\t' | b'\n' | b'\\' => format!("\\{byte:03o}").into_bytes(),
         _ => vec![*byte],
@@ -118,17 +126,20 @@ fn is_mounted(name: &str, directory: &Path) -> io::Result<bool> {
     let mut mounts =
         table.split(|byte| *byte == b'\n').map(|line| Vec::from_iter(line.split(|byte| *byte == b' ')));
     let newest = mounts.rfind(|fields| fields.get(1) == Some(&&place[..]));
-    Ok(newest.is_some_and(|fields| fields[0] == name.as_bytes() && fields.get(2) == Some(&KIND.to_bytes())))
+    // `home` and `home:/` are the same.
+    let plain = |source: &[u8]| source.strip_suffix(b":/").unwrap_or(source).to_vec();
+    let source = plain(&Vec::from_iter(source.as_bytes().iter().flat_map(escape)));
+    Ok(newest.is_some_and(|fields| plain(fields[0]) == source && fields.get(2) == Some(&KIND.to_bytes())))
 }
 
 /// Changes the options of a mount. Only the kernel knows them.
 fn remount(args: &Args, options: &Options) -> Result<(), Failure> {
     let change = || {
         let directory = std::fs::canonicalize(&args.directory)?;
-        if !is_mounted(&args.name, &directory)? {
-            return Err(io::Error::other(format!("file system {} is not mounted there", args.name)));
+        if !is_mounted(args.source(), &directory)? {
+            return Err(io::Error::other(format!("file system {} is not mounted there", args.source())));
         }
-        mount(&args.name, &directory, options.flags, String::new())
+        mount(args.source(), &directory, options.flags, String::new())
     };
     change().map_err(|source| Failure::Mount { directory: args.directory.clone(), source })
 }
@@ -148,10 +159,10 @@ fn run(args: &Args, options: &Options) -> Result<(), Failure> {
     let directory = std::fs::canonicalize(&args.directory).map_err(unusable)?;
     // FUSE would also cover a file.
     std::fs::read_dir(&directory).map_err(unusable)?;
-    if is_mounted(&args.name, &directory).map_err(unusable)? {
+    if is_mounted(args.source(), &directory).map_err(unusable)? {
         return Err(unusable(io::Error::other(format!(
             "file system {} is mounted there already",
-            args.name
+            args.source()
         ))));
     }
     let log = if args.foreground {
@@ -164,15 +175,22 @@ fn run(args: &Args, options: &Options) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
     let result = runtime.block_on(async {
         let trust = crate::node::trust(&config)?;
-        let files = connect(&config, &trust, &args.name, &directory).await?;
+        let files = connect(&config, &trust, args.name(), &directory).await?;
         if !is_seen_by_node(&config, &files).await {
             let reason = "the node cannot see this process; give both one namespace of process ids";
             return Err(unusable(io::Error::other(reason)));
         }
-        let mounted = Mounted::new(files, crate::node::client(&config, trust)).await;
+        let view = View {
+            directory: directory.clone(),
+            root: find_root(&files, args).await?,
+            generation: files.record.identity() as u32,
+            attributes_valid: options.attributes_valid,
+        };
+        let control = crate::node::client(&config, trust);
+        let mounted = Mounted::new(files, control, view, Names::new(options.names_valid)).await;
         let mut fuse = Config::default();
         (fuse.n_threads, fuse.clone_fd) = (Some(threads), true);
-        let device = attach(&args.name, &directory, options.flags).map_err(unusable)?;
+        let device = attach(args.source(), &directory, options.flags).map_err(unusable)?;
         let session =
             Session::from_fd(requests::Requests::new(Arc::clone(&mounted)), device, SessionACL::All, fuse);
         let session = session.inspect_err(|_| drop(kernel::detach(&directory))).map_err(unusable)?;
@@ -220,6 +238,24 @@ async fn connect(
     };
     timeout(START_WAIT, files.inode(GetInode { inode: ROOT })).await.map_err(absent)??;
     Ok(files)
+}
+
+/// Returns the directory that the mount shows.
+async fn find_root(files: &FileSystem, args: &Args) -> Result<u64, Refusal> {
+    let mut directory = ROOT;
+    for name in args.path() {
+        let found = files.inode(FindName { directory, name: name.to_owned().into() }).await;
+        let found = found.map_err(|refusal| Refusal::because(refusal.reason(), args.source(), refusal))?;
+        if !found.is_directory() {
+            return Err(Refusal::because(
+                Code::NotADirectory,
+                args.source(),
+                format!("{name} is not a directory"),
+            ));
+        }
+        directory = found.id;
+    }
+    Ok(directory)
 }
 
 /// The node hides the volumes of file systems from other clients, so all reads and writes would wait.

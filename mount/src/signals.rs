@@ -1,9 +1,13 @@
-//! Signals of a program that waits for a lock, or for the node.
+//! The program that waits for a request: its signals, and its system call.
 //!
 //! The kernel lets the program wait until the request is answered, even if it should end.
 //! Its requests to interrupt others do not reach this program, because `fuser` refuses them.
 
 use std::fs;
+use std::time::Duration;
+
+const SLEEP_POLL: Duration = Duration::from_micros(100);
+const SLEEP_LOOKS: u32 = 200;
 
 tokio::task_local! {
     static CALLER: u32;
@@ -24,6 +28,26 @@ pub fn caller() -> u32 {
 /// Signals with a handler do not count: programs do not expect `EINTR` from a file.
 pub fn is_caller_killed() -> bool {
     waiting_for(caller()) & (1 << (libc::SIGKILL - 1)) != 0
+}
+
+/// The number and the arguments of the system call in which the caller waits, if they can be seen.
+pub fn system_call() -> Option<String> {
+    for _ in 0..SLEEP_LOOKS {
+        match fs::read_to_string(format!("/proc/{}/syscall", caller())).ok()? {
+            // It has sent its request, and is about to sleep.
+            line if line.starts_with("running") => std::thread::sleep(SLEEP_POLL),
+            line => return Some(line),
+        }
+    }
+    None
+}
+
+/// Whether the caller waits for the lookup of the name that `mkdir`, `mknod`, `symlink` or `link` is about to make.
+///
+/// Only its stack shows that. The kernel sends the same request as for the directories before that name.
+pub fn is_about_to_make() -> bool {
+    let stack = system_call().and_then(|_| fs::read_to_string(format!("/proc/{}/stack", caller())).ok());
+    stack.is_some_and(|stack| stack.contains("filename_create") && !stack.contains("link_path_walk"))
 }
 
 /// The signals that wait for a thread.

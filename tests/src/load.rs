@@ -11,5 +11,6 @@ pub mod nbd;
 pub mod objects;
 pub mod paced;
 pub mod promises;
+pub mod sharing;
 pub mod stamp;
 pub mod writer;

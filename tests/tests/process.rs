@@ -120,6 +120,8 @@ mod scrub;
 mod security;
 #[path = "process/shards.rs"]
 mod shards;
+#[path = "process/sharing.rs"]
+mod sharing;
 #[path = "process/sizes.rs"]
 mod sizes;
 #[path = "process/snapshots.rs"]

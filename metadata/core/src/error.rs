@@ -56,6 +56,7 @@ impl Refusal {
             code: code.number().into(),
             object: object.to_string(),
             message: format!("{object}: {reason}"),
+            stale: Vec::new(),
         }
     }
 

@@ -30,6 +30,7 @@ use crate::tables::Transaction;
 
 pub use attributes::{ACCESS_ACL, attribute_flag};
 pub use check::{Report, check};
+pub(crate) use names::check_assumed;
 
 /// The inode of the root directory.
 pub const ROOT: u64 = 1;

@@ -113,6 +113,7 @@ fn dispatch(
     asked: &Asked,
 ) -> Result<Answer, Stop> {
     let bucket = request.bucket.clone().unwrap_or_default();
+    files::check_assumed(txn, &request.assumed)?;
     match asked {
         _ if room == Room::Full && asked.needs_space() => {
             let object =

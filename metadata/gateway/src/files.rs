@@ -5,12 +5,14 @@
 //! - `handle` is one open of a file, and `table` has all open files of a session.
 //! - `open` is one open file, whose `state` has its extents in a `map`, and its unwritten data in `runs`.
 //! - `flush` writes that data to the volume and publishes it. `change` has the requests that need the token.
+//! - `room` decides whether a write may wait in memory.
 
 mod change;
 mod flush;
 mod handle;
 mod map;
 mod open;
+mod room;
 mod runs;
 mod state;
 mod table;
@@ -20,14 +22,17 @@ use std::sync::{Arc, Mutex};
 
 use xsan_meta_core::Call;
 use xsan_meta_core::limits::BEAT_INTERVAL;
-use xsan_meta_core::proto::{GetInode, Inode, ListNames, MakeName, Names, Refusal, SetAttribute, SetInode};
+use xsan_meta_core::proto::{
+    AssumedName, GetInode, Inode, ListNames, MakeName, Names, Refusal, SetAttribute, SetInode,
+};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::ObjectStore;
 
 pub use handle::File;
 pub(crate) use table::Table;
 
-use crate::session::{Session, Store};
+use self::room::Need;
+use crate::session::{Pin, Session, Store};
 use crate::{Gateway, Result, lock};
 
 /// Is called with an open file whose content has changed otherwise than by this client's writes. It must not block.
@@ -42,7 +47,13 @@ pub struct FileSystem {
     on_change: OnChange,
     /// Its record at the time of its lookup.
     pub record: Arc<ObjectStore>,
+    assumed: Arc<[AssumedName]>,
+    hold: Option<Hold>,
 }
+
+/// While it lives, a file that a later lookup finds can still be opened after it has lost its last name.
+#[derive(Clone)]
+pub struct Hold(Arc<Pin>);
 
 /// Runs work to its end, even if the caller is dropped. Half of it would leave a file in a wrong state.
 async fn detach<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
@@ -52,7 +63,14 @@ async fn detach<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send 
 impl FileSystem {
     pub(crate) fn new(gateway: Gateway, store: Arc<Store>, record: ObjectStore) -> Self {
         let store = Arc::new(Mutex::new(store));
-        Self { gateway, store, on_change: Arc::new(|_| ()), record: Arc::new(record) }
+        Self {
+            gateway,
+            store,
+            on_change: Arc::new(|_| ()),
+            record: Arc::new(record),
+            assumed: Arc::default(),
+            hold: None,
+        }
     }
 
     fn store(&self) -> Arc<Store> {
@@ -93,6 +111,22 @@ impl FileSystem {
         Self { on_change: Arc::new(on_change), ..self }
     }
 
+    /// The same file system, whose calls act only while these names hold. Otherwise `Refusal::stale` has the others.
+    #[must_use]
+    pub fn assuming(&self, names: &[AssumedName], hold: Option<Hold>) -> Self {
+        Self { assumed: names.into(), hold, ..self.clone() }
+    }
+
+    /// Whether its calls depend on names.
+    pub fn assumes_names(&self) -> bool {
+        !self.assumed.is_empty()
+    }
+
+    /// Delays the removal of all files that lose their last name from now on.
+    pub async fn hold(&self) -> Result<Hold> {
+        Ok(Hold(Arc::new(self.session().await?.pin())))
+    }
+
     /// Keeps a session, so that the service knows this client also while it is idle. Returns if the file system is deleted.
     pub async fn stay(&self) -> Refusal {
         loop {
@@ -124,15 +158,16 @@ impl FileSystem {
     /// Sends a call that returns no inode and concerns no content, such as `Unlink`, `Rename` or `GetQuota`.
     pub async fn call<C: Call>(&self, call: C) -> Result<C::Output> {
         let call = &call;
-        self.in_session(|session| async move { session.call(None, call.clone()).await }).await
+        self.in_session(|session| async move { session.call_assuming(&self.assumed, call.clone()).await })
+            .await
     }
 
     /// Sends a call such as `FindName`, `GetInode`, `MakeName` or `Link`. The inode shows the unpublished writes too.
     pub async fn inode<C: Call<Output = Inode>>(&self, call: C) -> Result<Inode> {
         let call = &call;
-        self.in_session(
-            |session| async move { Ok(session.files.merge(session.call(None, call.clone()).await?)) },
-        )
+        self.in_session(|session| async move {
+            Ok(session.files.merge(session.call_assuming(&self.assumed, call.clone()).await?))
+        })
         .await
     }
 
@@ -183,9 +218,10 @@ impl FileSystem {
     pub async fn open(&self, inode: u64) -> Result<File> {
         self.in_session(|session| async move {
             let file = File::new(&session, inode, &self.on_change);
-            let has_name = file.open.load(0).await?.links > 0;
+            let is_held = self.hold.as_ref().is_some_and(|hold| Arc::ptr_eq(&hold.0.session, &session));
+            let stays = file.open.load(0, &self.assumed).await?.links > 0 || is_held;
             // The service may remove a file without a name at any time, unless it was open before.
-            if !file.open.is_protected.fetch_or(has_name, Ordering::Relaxed) && !has_name {
+            if !file.open.is_protected.fetch_or(stays, Ordering::Relaxed) && !stays {
                 return Err(Refusal::new(Code::FileStale, format!("inode {inode}")));
             }
             Ok(file)
@@ -197,17 +233,18 @@ impl FileSystem {
     pub async fn create(&self, make: MakeName) -> Result<(File, Inode)> {
         let (this, make) = (self.clone(), MakeName { takes_token: true, ..make });
         detach(async move {
-            let (make, on_change) = (&make, &this.on_change);
+            let (make, on_change, assumed) = (&make, &this.on_change, &this.assumed);
             this.in_session(|session| async move {
                 // Another client may remove the file before a beat names it.
                 let _pin = session.pin();
                 let number = session.files.begin_create();
-                let made = open::decide(&session, make.clone()).await;
+                let made = open::decide_assuming(&session, assumed, make.clone()).await;
                 let made = made.map(|inode| (File::new(&session, inode.id, on_change), inode));
                 session
                     .files
                     .end_create(number, made.as_ref().ok().map(|(file, inode)| (&*file.open, inode)));
                 let (file, inode) = made?;
+                session.files.room.on_met(Need::Database);
                 file.open.is_protected.store(true, Ordering::Relaxed);
                 file.open.state().is_created = true;
                 Ok((file, session.files.merge(inode)))

@@ -28,7 +28,7 @@ use xsan_protocol::objects::is_file_snapshot;
 use xsan_protocol::proto::{AccessKey, Catalog, CreateBucketRequest};
 
 pub use bucket::Bucket;
-pub use files::{File, FileSystem};
+pub use files::{File, FileSystem, Hold};
 pub use link::Link;
 pub use reader::Reader;
 pub use route::LocalServices;
@@ -59,7 +59,11 @@ impl Place {
     ///
     /// A client of xsan-meta waits through an election and a takeover, and then tries another node. A mount has no other.
     fn patience(&self) -> Duration {
-        Duration::from_secs(if self.mount_point.is_empty() { 20 } else { 600 })
+        Duration::from_secs(if self.is_mount() { 600 } else { 20 })
+    }
+
+    const fn is_mount(&self) -> bool {
+        !self.mount_point.is_empty()
     }
 }
 

@@ -34,7 +34,8 @@ pub struct Link {
 fn refusal(status: Status) -> Refusal {
     match xsan_client::Refusal::from_status(&status) {
         Some(refusal) => {
-            Refusal { code: refusal.number.into(), message: refusal.to_string(), object: refusal.object }
+            let (code, message) = (refusal.number.into(), refusal.to_string());
+            Refusal { code, message, object: refusal.object, ..Refusal::default() }
         }
         None => Refusal::because(Code::Unreachable, "this node", "its control process does not answer"),
     }

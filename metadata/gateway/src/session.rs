@@ -16,7 +16,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use xsan_meta_core::Call;
 use xsan_meta_core::limits::BEAT_INTERVAL;
-use xsan_meta_core::proto::{Beat, BucketName, CloseSession, OpenSession, Refusal, Request, reply};
+use xsan_meta_core::proto::{
+    AssumedName, Beat, BucketName, CloseSession, OpenSession, Refusal, Request, reply,
+};
 use xsan_nodekit::random;
 use xsan_protocol::error::Code;
 
@@ -275,7 +277,7 @@ impl Session {
             }
         }
         self.files.describe(&mut beat);
-        self.files.on_changed(self.exchange(None, beat).await?.changed);
+        self.files.on_changed(self.exchange(Request::default(), beat).await?.changed);
         Ok(())
     }
 
@@ -284,12 +286,25 @@ impl Session {
     /// # Errors
     /// 358 `SessionEnded` only if the request has not acted. 5 `Timeout` if it may have.
     pub async fn call<C: Call>(self: &Arc<Self>, bucket: Option<BucketName>, call: C) -> Result<C::Output> {
+        self.send(Request { bucket, ..Request::default() }, call).await
+    }
+
+    /// Like `call`. The service refuses it with 376 `FileStale` unless these names still hold.
+    pub async fn call_assuming<C: Call>(
+        self: &Arc<Self>,
+        assumed: &[AssumedName],
+        call: C,
+    ) -> Result<C::Output> {
+        self.send(Request { assumed: assumed.to_vec(), ..Request::default() }, call).await
+    }
+
+    async fn send<C: Call>(self: &Arc<Self>, about: Request, call: C) -> Result<C::Output> {
         if !C::NEEDS_NUMBER {
-            let answer = timeout(self.router.place.patience(), self.exchange(bucket, call)).await;
+            let answer = timeout(self.router.place.patience(), self.exchange(about, call)).await;
             return answer.unwrap_or_else(|_| Err(self.router.absent(self.store)));
         }
         let session = Arc::clone(self);
-        self.detached(async move { session.exchange(bucket, call).await }).await
+        self.detached(async move { session.exchange(about, call).await }).await
     }
 
     /// Runs work to its end, even if the caller is dropped or gives up.
@@ -309,10 +324,9 @@ impl Session {
         lock(&self.state).unanswered.len() >= CHANGES_MAX
     }
 
-    async fn exchange<C: Call>(&self, bucket: Option<BucketName>, call: C) -> Result<C::Output> {
+    async fn exchange<C: Call>(&self, about: Request, call: C) -> Result<C::Output> {
         let (body, time) = (Some(call.into()), Some(crate::now()));
-        let mut request =
-            Request { store: self.store, session: self.id, bucket, time, body, ..Request::default() };
+        let mut request = Request { store: self.store, session: self.id, time, body, ..about };
         {
             let mut state = lock(&self.state);
             if state.has_ended {

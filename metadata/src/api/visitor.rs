@@ -38,6 +38,7 @@ impl Visitor {
             code: Code::Denied.number().into(),
             message: self.0.0.caller.denial(&format!("use {object}")),
             object,
+            ..Refusal::default()
         })
     }
 

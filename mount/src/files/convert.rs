@@ -41,7 +41,8 @@ impl From<Refusal> for Error {
             Code::AttributeNotFound => libc::ENODATA,
             Code::FileTooLarge => libc::EFBIG,
             Code::RangeLocked => libc::EAGAIN,
-            Code::FileLimitReached | Code::StorageFull => libc::ENOSPC,
+            Code::FileLimitReached => libc::EMLINK,
+            Code::StorageFull => libc::ENOSPC,
             Code::InvalidArgument => libc::EINVAL,
             Code::FileSystemReadOnly => libc::EROFS,
             _ => {
@@ -53,9 +54,9 @@ impl From<Refusal> for Error {
     }
 }
 
-/// Converts a refusal. `FileLimitReached` has another number for links and for locks.
-pub fn with_limit(number: i32) -> impl Fn(Refusal) -> Error {
-    move |refusal| if refusal.reason() == Code::FileLimitReached { Error(number) } else { refusal.into() }
+/// `FileLimitReached` has another number for locks and for extended attributes than for links.
+pub fn with_limit(number: i32) -> impl Fn(Error) -> Error {
+    move |error| if error == Error(libc::EMLINK) { Error(number) } else { error }
 }
 
 pub fn bytes(name: &OsStr) -> Bytes {

@@ -2,19 +2,23 @@
 //!
 //! Invariants
 //! - The kernel never gets attributes from before a close on this mount. It would take the file for shorter.
-//! - After an open or a lock, the kernel has no attributes or pages from before the version that these have seen.
+//! - After an open or a lock, the kernel has no size, attributes or pages from before the version that these have seen.
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
 
-use fuser::{INodeNo, Notifier};
+use bytes::Bytes;
+use fuser::Notifier;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use xsan_meta_core::files::ROOT;
-use xsan_meta_core::proto::Inode;
-use xsan_meta_gateway::File;
+use xsan_meta_core::files::{KIND, SYMLINK, attribute_flag};
+use xsan_meta_core::proto::{GetInode, Inode};
+use xsan_meta_gateway::{File, FileSystem};
+
+use super::sizes;
+use super::view::View;
 
 /// For the kernel, a length of 0 means up to the end.
 const ALL_PAGES: Range<u64> = 0..0;
@@ -31,6 +35,10 @@ struct Known {
     attribute_flags: u32,
     /// The same for the bits of its mode.
     mode_bits: u32,
+    /// When it was last shown without any extended attribute.
+    shown_plain: Option<Instant>,
+    /// The last attributes of a directory or a symbolic link. The service drops these with their name.
+    last: Option<Box<Inode>>,
     /// The session of its last open; 0: none.
     session: u64,
     /// It was opened otherwise than for appending, so the kernel may have pages.
@@ -52,13 +60,18 @@ impl Known {
     }
 }
 
-#[derive(Default)]
 pub struct Inodes {
     known: Mutex<HashMap<u64, Known>>,
     notifier: OnceLock<Notifier>,
+    files: FileSystem,
+    view: View,
 }
 
 impl Inodes {
+    pub fn new(files: FileSystem, view: View) -> Self {
+        Self { known: Mutex::default(), notifier: OnceLock::new(), files, view }
+    }
+
     fn known(&self) -> MutexGuard<'_, HashMap<u64, Known>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -74,26 +87,60 @@ impl Inodes {
     /// The kernel gets these attributes, with so many new references.
     pub fn on_shown(&self, inode: &Inode, lookups: u64) {
         let mut all = self.known();
-        if lookups > 0 || inode.id == ROOT || all.contains_key(&inode.id) {
+        if lookups > 0 || inode.id == self.view.root || all.contains_key(&inode.id) {
             let known = all.entry(inode.id).or_default();
             (known.lookups, known.version) = (known.lookups + lookups, known.version.max(inode.version));
             known.attribute_flags |= inode.attribute_flags;
             known.mode_bits |= inode.mode;
+            known.shown_plain = (inode.attribute_bytes == 0).then(Instant::now);
+            if inode.is_directory() || inode.mode & KIND == SYMLINK {
+                // The target may be a part of a long listing, which would stay in memory.
+                let target = Bytes::copy_from_slice(&inode.target);
+                known.last = Some(Box::new(Inode { target, ..inode.clone() }));
+            }
         }
     }
 
-    pub fn forget(&self, inode: u64, lookups: u64) {
+    /// Calls `on_dropped` if the kernel has no further reference.
+    pub fn forget(&self, inode: u64, lookups: u64, on_dropped: impl FnOnce()) {
         let mut all = self.known();
         let Some(known) = all.get_mut(&inode) else { return };
         known.lookups = known.lookups.saturating_sub(lookups);
         if known.lookups == 0 {
             all.remove(&inode);
+            on_dropped();
         }
     }
 
-    /// Whether an inode is known to lack the extended attribute with this flag.
-    pub fn lacks(&self, inode: u64, flag: u32) -> bool {
-        flag != 0 && self.known().get(&inode).is_some_and(|known| known.attribute_flags & flag == 0)
+    /// The attributes that the kernel has got last for a directory or a symbolic link.
+    pub fn last(&self, inode: u64) -> Option<Inode> {
+        self.known().get(&inode)?.last.as_deref().cloned()
+    }
+
+    pub fn target(&self, inode: u64) -> Option<Bytes> {
+        self.last(inode).map(|link| link.target)
+    }
+
+    /// Whether an inode is known to lack an extended attribute that the kernel or `ls` asks for all the time.
+    pub fn lacks(&self, inode: u64, name: &[u8]) -> bool {
+        let is_recent = |shown: Instant| shown.elapsed() < self.view.attributes_valid;
+        self.known().get(&inode).is_some_and(|known| match attribute_flag(name) {
+            0 => name == b"security.selinux" && known.shown_plain.is_some_and(is_recent),
+            flag => known.attribute_flags & flag == 0,
+        })
+    }
+
+    /// Whether a program may have a descriptor of an inode. The kernel opens pipes and devices without a request.
+    pub fn may_be_open(&self, inode: u64) -> bool {
+        let is_opened_here = |mode| [libc::S_IFREG, libc::S_IFDIR, libc::S_IFLNK].contains(&(mode & KIND));
+        self.known().get(&inode).is_none_or(|known| known.handles > 0 || !is_opened_here(known.mode_bits))
+    }
+
+    /// Counts a handle of a directory that begins, with 1, or ends, with -1.
+    pub fn count_directory(&self, inode: u64, handles: i32) {
+        if let Some(known) = self.known().get_mut(&inode) {
+            known.handles = known.handles.saturating_add_signed(handles);
+        }
     }
 
     /// Whether an inode may have one of these bits in its mode.
@@ -107,7 +154,24 @@ impl Inodes {
         let (offset, length) = pages
             .map_or((-1, 0), |range| (range.start.cast_signed(), (range.end - range.start).cast_signed()));
         // It fails if the kernel has dropped the inode, or the mount has ended.
-        let _ = spawn_blocking(move || notifier.inval_inode(INodeNo(inode), offset, length)).await;
+        let number = self.view.number(inode);
+        let _ = spawn_blocking(move || notifier.inval_inode(number, offset, length)).await;
+    }
+
+    /// Gives the kernel the present size of an open file.
+    async fn resize(&self, inode: u64) {
+        static WARNING: Once = Once::new();
+        let (view, number) = (self.view.clone(), self.view.number(inode));
+        let refreshed =
+            spawn_blocking(move || sizes::refresh(&view.directory, number.0, view.generation)).await;
+        let (Ok(Err(error)), Some(notifier)) = (refreshed, self.notifier.get()) else { return };
+        WARNING.call_once(
+            || tracing::warn!(%error, "the mount cannot reach itself, so reads find new sizes late"),
+        );
+        // This only extends a file. `Mounted::read` lets the kernel find an earlier end.
+        if let Ok(found) = self.files.inode(GetInode { inode }).await {
+            let _ = notifier.store(number, found.size_bytes, &[]);
+        }
     }
 
     /// Drops the pages that an append has bypassed. Linux does not do that before 6.6.
@@ -133,15 +197,20 @@ impl Inodes {
             let _refreshing = refreshing.lock().await;
             if this.known().get_mut(&inode).is_some_and(|known| std::mem::take(&mut known.is_stale)) {
                 this.invalidate(inode, Some(ALL_PAGES)).await;
+                if this.may_be_open(inode) {
+                    this.resize(inode).await;
+                } else if let Some(known) = this.known().get_mut(&inode) {
+                    // The next open still has to correct the size.
+                    known.is_stale = true;
+                }
             }
         });
     }
 
     /// Counts a new handle of a file that the kernel has just created.
-    pub fn on_created(&self, file: &File, inode: &Inode, flags: i32) {
-        self.on_shown(inode, 1);
+    pub fn on_created(&self, file: &File, flags: i32) {
         let mut all = self.known();
-        let known = all.entry(inode.id).or_default();
+        let known = all.entry(file.inode()).or_default();
         known.on_opened(flags);
         known.session = file.session();
     }
@@ -164,6 +233,7 @@ impl Inodes {
         };
         if has_stale_pages || has_stale_attributes {
             self.invalidate(inode, has_stale_pages.then_some(ALL_PAGES)).await;
+            self.resize(inode).await;
         }
         self.on_written(file);
     }

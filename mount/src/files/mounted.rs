@@ -3,34 +3,45 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use xsan_client::ControlClient;
-use xsan_protocol::objects::file_system_of;
+use std::time::Duration;
 
 use bytes::Bytes;
 use fuser::FileHandle;
-use tokio::sync::watch;
+use tokio::sync::{RwLock, watch};
+use tokio::time::timeout;
+use xsan_client::ControlClient;
 use xsan_meta_core::Call;
 use xsan_meta_core::files::{ACCESS_ACL, attribute_flag};
 use xsan_meta_core::limits::{DOT_DOT_COOKIE, PAGE_ITEMS_MAX};
 use xsan_meta_core::proto::names::Item;
 use xsan_meta_core::proto::{
-    GetAttribute, GetInode, Inode, ListAttributes, ListNames, SetAttribute, SetInode,
+    GetAttribute, GetInode, GetQuota, Inode, ListAttributes, ListNames, Quota, SetAttribute, SetInode,
 };
 use xsan_meta_gateway::FileSystem;
+use xsan_protocol::objects::file_system_of;
 
-use super::convert::{Error, Result, with_limit};
+use super::convert::{Error, Result};
 use super::inodes::Inodes;
+use super::names::Names;
 use super::opened::Opened;
 use super::parents::Parents;
+use super::paths::Ends;
 use super::space::Space;
+use super::view::View;
 use crate::signals;
 
 /// A listing asks for this many names more than the kernel has taken the last time.
 const PAGE_SLACK: u32 = 8;
+/// `umount` looks at the root first. After this time without an answer, it gets the last known figures.
+pub const ROOT_WAIT: Duration = Duration::from_secs(2);
 
 pub struct Mounted {
     pub files: FileSystem,
+    pub view: View,
     pub inodes: Arc<Inodes>,
+    pub names: Names,
+    /// Shared by the removals and renames in flight, until `names` has their result.
+    pub renaming: RwLock<()>,
     pub opened: Opened,
     pub parents: Parents,
     pub space: Space,
@@ -47,22 +58,25 @@ fn check_namespace(name: &[u8]) -> Result<()> {
 }
 
 /// Whether the thread of this request has a supplementary group.
-fn caller_has_group(gid: u32) -> bool {
+pub fn caller_has_group(gid: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{}/status", signals::caller())).unwrap_or_default();
     let groups = status.lines().find_map(|line| line.strip_prefix("Groups:")).unwrap_or_default();
     groups.split_whitespace().any(|group| group.parse() == Ok(gid))
 }
 
 impl Mounted {
-    pub async fn new(files: FileSystem, control: ControlClient) -> Arc<Self> {
-        let inodes = Arc::new(Inodes::default());
+    pub async fn new(files: FileSystem, control: ControlClient, view: View, names: Names) -> Arc<Self> {
+        let inodes = Arc::new(Inodes::new(files.clone(), view.clone()));
         let watched = Arc::clone(&inodes);
         let files = files.with_watcher(move |inode| watched.on_changed(inode));
         let space = Space::new(control, file_system_of(&files.record.name)).await;
         let page_items = [PAGE_SLACK; 2].map(AtomicU32::new);
         Arc::new(Self {
             files,
+            view,
             inodes,
+            names,
+            renaming: RwLock::default(),
             opened: Opened::default(),
             parents: Parents::default(),
             space,
@@ -72,7 +86,7 @@ impl Mounted {
     }
 
     /// Asks again if a close has overtaken a reply.
-    async fn present(&self, inode: Inode) -> Result<Inode> {
+    pub async fn present(&self, inode: Inode) -> Result<Inode> {
         if self.inodes.is_outdated(&inode) {
             return Ok(self.files.inode(GetInode { inode: inode.id }).await?);
         }
@@ -81,12 +95,31 @@ impl Mounted {
 
     /// Sends a call whose inode the kernel will get.
     pub async fn inode(&self, call: impl Call<Output = Inode>) -> Result<Inode> {
-        self.present(self.files.inode(call).await.map_err(with_limit(libc::EMLINK))?).await
+        self.present(self.files.inode(call).await?).await
+    }
+
+    /// Returns the attributes of an inode, and the time for which they hold.
+    pub async fn get_attributes(&self, inode: u64) -> Result<(Inode, Duration)> {
+        let get = self.parents.get(inode, self.view.attributes_valid, self.inode(GetInode { inode }));
+        let found = match self.inodes.last(inode).filter(|_| inode == self.view.root) {
+            Some(last) => timeout(ROOT_WAIT, get).await.unwrap_or(Ok((last, Duration::ZERO))),
+            None => get.await,
+        };
+        match (found, self.inodes.last(inode)) {
+            // As on a local file system, a working directory outlasts its removal.
+            (Err(Error(libc::ESTALE)), Some(last)) => Ok((Inode { links: 0, ..last }, Duration::ZERO)),
+            (found, _) => found,
+        }
+    }
+
+    /// The request for `chmod` is also that for `fchmod`, which the kernel does not repeat.
+    fn ends_of<'a>(&self, inode: &'a [u64; 1]) -> Option<Ends<'a>> {
+        (!self.inodes.may_be_open(inode[0])).then(|| Ends::inodes(inode))
     }
 
     /// `set` is `None` if only the size changes.
     pub async fn set_attributes(
-        &self,
+        self: &Arc<Self>,
         inode: u64,
         size: Option<(u64, Option<FileHandle>)>,
         set: Option<SetInode>,
@@ -94,15 +127,23 @@ impl Mounted {
         if let Some((size_bytes, handle)) = size {
             let file = match handle {
                 Some(handle) => self.opened.to_resize(handle, size_bytes)?,
-                None => self.files.open(inode).await?,
+                None => self.open_to_truncate(inode).await?,
             };
             file.set_size(size_bytes).await?;
             self.inodes.on_written(&file);
         }
-        match set {
-            Some(set) => self.present(self.files.set_inode(set).await?).await,
-            None => self.inode(GetInode { inode }).await,
-        }
+        let Some(set) = set else { return self.inode(GetInode { inode }).await };
+        let changed = match self.ends_of(&[inode]).filter(|_| size.is_none()) {
+            Some(ends) => self.on_path(ends, |files| async move { files.set_inode(set).await }).await?,
+            None => self.files.set_inode(set).await?,
+        };
+        self.present(changed).await
+    }
+
+    /// Returns the quota that counts an inode.
+    pub async fn quota(&self, inode: u64) -> Result<Quota> {
+        let fetch = self.files.call(GetQuota { inode });
+        Ok(if inode == self.view.root { self.space.root_quota(fetch).await } else { fetch.await }?)
     }
 
     /// Returns the names behind a cookie, with `.` and `..`.
@@ -114,7 +155,8 @@ impl Mounted {
             page => page?,
         };
         let this = page.directory.unwrap_or_default();
-        let dots = [(".", DOT_DOT_COOKIE - 1, this.id), ("..", DOT_DOT_COOKIE, this.parent)];
+        let parent = if this.id == self.view.root { this.id } else { this.parent };
+        let dots = [(".", DOT_DOT_COOKIE - 1, this.id), ("..", DOT_DOT_COOKIE, parent)];
         let dot = |(name, cookie, id): (&'static str, _, _)| Item {
             name: name.into(),
             cookie,
@@ -157,13 +199,24 @@ impl Mounted {
         Ok(shown.flat_map(|name| name.iter().copied().chain([0])).collect())
     }
 
-    pub async fn set_attribute(&self, mut set: SetAttribute, (uid, gid): (u32, u32)) -> Result<()> {
+    pub async fn set_attribute(
+        self: &Arc<Self>,
+        mut set: SetAttribute,
+        (uid, gid): (u32, u32),
+    ) -> Result<()> {
         check_namespace(&set.name)?;
         if uid != 0 && set.name == ACCESS_ACL {
             let group = self.files.inode(GetInode { inode: set.inode }).await?.gid;
             set.clears_setgid = group != gid && !caller_has_group(group);
         }
-        let inode = self.files.set_attribute(set).await?;
+        let change = |files: FileSystem| {
+            let set = set.clone();
+            async move { files.set_attribute(set).await }
+        };
+        let inode = match self.ends_of(&[set.inode]) {
+            Some(ends) => self.on_path(ends, change).await?,
+            None => change(self.files.clone()).await?,
+        };
         self.inodes.on_shown(&Inode { version: 0, ..inode }, 0);
         Ok(())
     }

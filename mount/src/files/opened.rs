@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use fuser::{FileHandle, FopenFlags, WriteFlags};
-use xsan_meta_core::files::attribute_flag;
 use xsan_meta_core::limits::FILE_BYTES_MAX;
 use xsan_meta_core::proto::lock::Kind;
 use xsan_meta_core::proto::{GetInode, Lock, SetAttribute, SetInode};
@@ -17,6 +17,8 @@ use crate::signals::{self, Signals};
 
 /// `fallocate` keeps the token for so many bytes at a time.
 const ALLOCATION_BYTES: u64 = 64 << 20;
+/// The lead of a read with the end of a file, before the reads behind it.
+const END_LEAD: Duration = Duration::from_millis(20);
 const CAPABILITY: &[u8] = b"security.capability";
 
 #[derive(Clone)]
@@ -71,6 +73,16 @@ impl Opened {
 }
 
 impl Mounted {
+    pub async fn read(&self, handle: FileHandle, offset: u64, size: u32, flags: i32) -> Result<Bytes> {
+        let Handle { file, appends, .. } = self.opened.get(handle)?;
+        let data = file.read(offset, size).await?;
+        // The kernel reads ahead in a file that has become shorter. It takes the first short answer for the end.
+        if offset > file.size_bytes() && !appends && flags & libc::O_DIRECT == 0 {
+            tokio::time::sleep(END_LEAD).await;
+        }
+        Ok(data)
+    }
+
     /// `flags` are those of the program's descriptor; 0 for pages that the kernel writes back.
     pub async fn write(
         &self,
@@ -92,7 +104,7 @@ impl Mounted {
 
     /// The kernel leaves this to the file system for writes that bypass its pages.
     async fn drop_privileges(&self, inode: u64, kind: WriteFlags) -> Result<()> {
-        if !self.inodes.lacks(inode, attribute_flag(CAPABILITY)) {
+        if !self.inodes.lacks(inode, CAPABILITY) {
             let remove = SetAttribute { inode, name: CAPABILITY.into(), ..SetAttribute::default() };
             match self.files.set_attribute(remove).await.map_err(Error::from) {
                 Err(Error(libc::ENODATA)) => {}
@@ -178,7 +190,7 @@ impl Mounted {
             self.unlocking.borrow().range((file.inode(), 0)..=(file.inode(), u64::MAX)).copied().collect();
         let _ = self.unlocking.subscribe().wait_for(|unlocking| unlocking.is_disjoint(&earlier)).await;
         loop {
-            match file.lock(lock, waits).await.map_err(with_limit(libc::ENOLCK)) {
+            match file.lock(lock, waits).await.map_err(Error::from).map_err(with_limit(libc::ENOLCK)) {
                 Err(Error(libc::EAGAIN)) if waits && signals.has_signal() => return Err(Error(libc::EINTR)),
                 Err(Error(libc::EAGAIN)) if waits => {}
                 result => break result?,

@@ -13,8 +13,6 @@ use xsan_meta_core::proto::Inode;
 
 use super::convert::Result;
 
-/// The kernel keeps names and attributes for this long.
-pub const VALID: Duration = Duration::from_secs(1);
 const COPIES_MAX: usize = 1024;
 
 struct Copy {
@@ -40,9 +38,11 @@ impl Parents {
     }
 
     /// Returns the attributes of an inode and the time for which they hold, from a copy or from `fetch`.
+    /// New ones hold for the time `valid`.
     pub async fn get(
         &self,
         id: u64,
+        valid: Duration,
         fetch: impl Future<Output = Result<Inode>>,
     ) -> Result<(Inode, Duration)> {
         let now = Instant::now();
@@ -60,9 +60,9 @@ impl Parents {
             if state.copies.len() == COPIES_MAX {
                 state.copies.clear();
             }
-            state.copies.insert(id, Copy { directory: inode.clone(), expires: now + VALID, is_due: false });
+            state.copies.insert(id, Copy { directory: inode.clone(), expires: now + valid, is_due: false });
         }
-        Ok((inode, VALID))
+        Ok((inode, valid))
     }
 
     /// The service has given a directory the time of its new file.

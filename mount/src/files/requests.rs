@@ -1,7 +1,7 @@
 //! The kernel's requests for a file system. Each becomes a task, so that a slow one delays no other.
 //!
 //! - The kernel checks all permissions, also those of ACLs.
-//! - It keeps names and attributes for a second, and never a missing name.
+//! - It keeps names and attributes for a while, and never a missing name. `paths` checks them for calls that act.
 //! - It passes each write on at once. The client collects them.
 
 use std::ffi::OsStr;
@@ -13,25 +13,21 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, Filesystem, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig,
+    BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags, KernelConfig,
     LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
     ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite,
     ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
-use xsan_meta_core::files::attribute_flag;
 use xsan_meta_core::limits::{DOT_DOT_COOKIE, NAME_BYTES_MAX, PAGE};
 use xsan_meta_core::proto::{
-    FindName, GetInode, GetQuota, Inode, Link, MakeName, Rename, SetAttribute, SetInode, Unlink, rename,
-    set_attribute,
+    Inode, Link, MakeName, Rename, SetAttribute, SetInode, Unlink, rename, set_attribute,
 };
 
-use super::convert::{self, Error, Result, attributes, bytes};
+use super::convert::{self, Error, Result, bytes, with_limit};
 use super::mounted::Mounted;
-use super::parents::VALID;
+use super::names::Entry;
 use crate::{kernel, signals};
 
-/// Inode numbers are never reused.
-const GENERATION: Generation = Generation(0);
 /// A request that waits this long looks whether its program was killed.
 const KILL_CHECK: Duration = Duration::from_secs(1);
 
@@ -65,11 +61,6 @@ macro_rules! answer {
     }};
 }
 
-fn new_name(request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32) -> MakeName {
-    let (uid, gid) = (request.uid(), request.gid());
-    MakeName { directory: parent.0, name: bytes(name), mode, umask, uid, gid, ..MakeName::default() }
-}
-
 /// Answers a request for an extended attribute, or for their names. With a `size` of 0, it asks for the length.
 fn answer_sized(reply: ReplyXattr, size: u32, data: &[u8]) {
     match data.len() as u32 {
@@ -79,9 +70,9 @@ fn answer_sized(reply: ReplyXattr, size: u32, data: &[u8]) {
     }
 }
 
-fn answer_entry(mounted: &Mounted, reply: ReplyEntry, inode: &Inode) {
-    mounted.inodes.on_shown(inode, 1);
-    reply.entry(&VALID, &attributes(inode), GENERATION);
+fn answer_entry(mounted: &Mounted, reply: ReplyEntry, inode: &Inode, name_valid: Duration) {
+    let view = &mounted.view;
+    reply.entry_with_ttls(&view.attributes_valid, &name_valid, &view.attributes(inode), view.generation());
 }
 
 impl Requests {
@@ -98,41 +89,42 @@ impl Requests {
         self.runtime.spawn(signals::for_caller(request.pid(), work(Arc::clone(&self.mounted))));
     }
 
-    /// Makes a name.
-    fn entry(&self, request: &Request, reply: ReplyEntry, call: impl xsan_meta_core::Call<Output = Inode>) {
-        answer!(self, request, reply, |mounted| mounted.parents.after(mounted.inode(call)).await?, |inode| {
-            answer_entry(&mounted, reply, &inode)
+    fn inode(&self, number: INodeNo) -> u64 {
+        self.mounted.view.inode(number)
+    }
+
+    fn entry(&self, parent: INodeNo, name: &OsStr) -> Entry {
+        (self.inode(parent), bytes(name))
+    }
+
+    fn new_name(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32) -> MakeName {
+        let ((directory, name), uid, gid) = (self.entry(parent, name), request.uid(), request.gid());
+        MakeName { directory, name, mode, umask, uid, gid, ..MakeName::default() }
+    }
+
+    fn make(&self, request: &Request, reply: ReplyEntry, make: MakeName) {
+        answer!(self, request, reply, |mounted| mounted.make(&make).await?, |inode| {
+            answer_entry(&mounted, reply, &inode, mounted.show((make.directory, make.name), &inode));
         });
     }
 
-    /// Removes or moves a name.
-    fn change(&self, request: &Request, reply: ReplyEmpty, call: impl xsan_meta_core::Call) {
-        answer!(
-            self,
-            request,
-            reply,
-            |mounted| mounted.parents.after(mounted.files.call(call)).await?,
-            |_| { reply.ok() }
-        );
-    }
-
-    fn remove(
-        &self,
-        request: &Request,
-        reply: ReplyEmpty,
-        (parent, name): (INodeNo, &OsStr),
-        is_directory: bool,
-    ) {
-        let unlink = Unlink { directory: parent.0, name: bytes(name), is_directory };
-        self.change(request, reply, unlink);
+    fn remove(&self, request: &Request, reply: ReplyEmpty, (directory, name): Entry, is_directory: bool) {
+        let unlink = Unlink { directory, name, is_directory };
+        answer!(self, request, reply, |mounted| mounted.unlink(&unlink).await?, |()| reply.ok());
     }
 
     fn attribute(&self, request: &Request, reply: ReplyEmpty, set: SetAttribute) {
         let caller = (request.uid(), request.gid());
-        answer!(self, request, reply, |mounted| mounted.set_attribute(set, caller).await?, |()| {
-            mounted.parents.on_changed();
-            reply.ok();
-        });
+        answer!(
+            self,
+            request,
+            reply,
+            |mounted| mounted.set_attribute(set, caller).await.map_err(with_limit(libc::ENOSPC))?,
+            |()| {
+                mounted.parents.on_changed();
+                reply.ok();
+            }
+        );
     }
 }
 
@@ -140,13 +132,9 @@ impl Filesystem for Requests {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
         use InitFlags as Flags;
         kernel::widen(config);
-        // The first three only save requests. Without the last, a file that is open for appending cannot be mapped.
-        for flag in [
-            Flags::FUSE_DO_READDIRPLUS,
-            Flags::FUSE_READDIRPLUS_AUTO,
-            Flags::FUSE_CACHE_SYMLINKS,
-            Flags::FUSE_DIRECT_IO_ALLOW_MMAP,
-        ] {
+        // The first only saves requests. Without the last, a file that is open for appending cannot be mapped.
+        for flag in [Flags::FUSE_DO_READDIRPLUS, Flags::FUSE_EXPORT_SUPPORT, Flags::FUSE_DIRECT_IO_ALLOW_MMAP]
+        {
             let _ = config.add_capabilities(flag);
         }
         let needed =
@@ -155,28 +143,36 @@ impl Filesystem for Requests {
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let find = FindName { directory: parent.0, name: bytes(name) };
-        answer!(self, request, reply, |mounted| mounted.inode(find).await?, |inode| {
-            answer_entry(&mounted, reply, &inode)
+        let entry = self.entry(parent, name);
+        if matches!(&entry.1[..], b"." | b"..") {
+            let is_parent = entry.1.len() == 2;
+            return answer!(
+                self,
+                request,
+                reply,
+                |mounted| mounted.look_up_handle(entry.0, is_parent).await?,
+                |inode| {
+                    mounted.inodes.on_shown(&inode, 1);
+                    answer_entry(&mounted, reply, &inode, Duration::ZERO);
+                }
+            );
+        }
+        answer!(self, request, reply, |mounted| mounted.look_up(&entry).await?, |inode| {
+            answer_entry(&mounted, reply, &inode, mounted.show(entry, &inode));
         });
     }
 
     fn forget(&self, _: &Request, ino: INodeNo, lookups: u64) {
-        self.mounted.inodes.forget(ino.0, lookups);
+        let inode = self.inode(ino);
+        self.mounted.inodes.forget(inode, lookups, || self.mounted.names.forget(inode));
     }
 
     fn getattr(&self, request: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        let get = GetInode { inode: ino.0 };
-        answer!(
-            self,
-            request,
-            reply,
-            |mounted| mounted.parents.get(ino.0, mounted.inode(get)).await?,
-            |(inode, valid)| {
-                mounted.inodes.on_shown(&inode, 0);
-                reply.attr(&valid, &attributes(&inode));
-            }
-        );
+        let inode = self.inode(ino);
+        answer!(self, request, reply, |mounted| mounted.get_attributes(inode).await?, |(inode, valid)| {
+            mounted.inodes.on_shown(&inode, 0);
+            reply.attr(&valid, &mounted.view.attributes(&inode));
+        });
     }
 
     fn setattr(
@@ -200,23 +196,23 @@ impl Filesystem for Requests {
         // A change of the size sets the time itself.
         let modified = modified.filter(|time| size.is_none() || !matches!(time, TimeOrNow::Now));
         let (accessed, modified) = (accessed.map(convert::time), modified.map(convert::time));
-        let set = SetInode { inode: ino.0, permissions, uid, gid, accessed, modified };
-        let set = Some(set)
-            .filter(|set| size.is_none() || *set != SetInode { inode: ino.0, ..SetInode::default() });
+        let inode = self.inode(ino);
+        let set = SetInode { inode, permissions, uid, gid, accessed, modified };
+        let set = Some(set).filter(|set| size.is_none() || *set != SetInode { inode, ..SetInode::default() });
         let size = size.map(|size| (size, handle));
-        answer!(self, request, reply, |mounted| mounted.set_attributes(ino.0, size, set).await?, |inode| {
+        answer!(self, request, reply, |mounted| mounted.set_attributes(inode, size, set).await?, |inode| {
             if inode.is_directory() {
                 mounted.parents.on_changed();
             }
             mounted.inodes.on_shown(&inode, 0);
-            reply.attr(&VALID, &attributes(&inode));
+            reply.attr(&mounted.view.attributes_valid, &mounted.view.attributes(&inode));
         });
     }
 
     fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
-        let get = GetInode { inode: ino.0 };
-        answer!(self, request, reply, |mounted| mounted.files.inode(get).await?, |inode| reply
-            .data(&inode.target));
+        let inode = self.inode(ino);
+        answer!(self, request, reply, |mounted| mounted.read_link(inode).await?, |target| reply
+            .data(&target));
     }
 
     fn mknod(
@@ -229,7 +225,7 @@ impl Filesystem for Requests {
         device: u32,
         reply: ReplyEntry,
     ) {
-        self.entry(request, reply, MakeName { device, ..new_name(request, parent, name, mode, umask) });
+        self.make(request, reply, MakeName { device, ..self.new_name(request, parent, name, mode, umask) });
     }
 
     fn mkdir(
@@ -241,28 +237,35 @@ impl Filesystem for Requests {
         umask: u32,
         reply: ReplyEntry,
     ) {
-        self.entry(
+        self.make(
             request,
             reply,
-            new_name(request, parent, name, libc::S_IFDIR | mode & !libc::S_IFMT, umask),
+            self.new_name(request, parent, name, libc::S_IFDIR | mode & !libc::S_IFMT, umask),
         );
     }
 
     fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
         let target = bytes(target.as_os_str());
-        self.entry(request, reply, MakeName { target, ..new_name(request, parent, name, libc::S_IFLNK, 0) });
+        self.make(
+            request,
+            reply,
+            MakeName { target, ..self.new_name(request, parent, name, libc::S_IFLNK, 0) },
+        );
     }
 
     fn link(&self, request: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        self.entry(request, reply, Link { inode: ino.0, directory: parent.0, name: bytes(name) });
+        let link = Link { inode: self.inode(ino), directory: self.inode(parent), name: bytes(name) };
+        answer!(self, request, reply, |mounted| mounted.link(&link).await?, |inode| {
+            answer_entry(&mounted, reply, &inode, mounted.show((link.directory, link.name), &inode));
+        });
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.remove(request, reply, (parent, name), false);
+        self.remove(request, reply, self.entry(parent, name), false);
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.remove(request, reply, (parent, name), true);
+        self.remove(request, reply, self.entry(parent, name), true);
     }
 
     fn rename(
@@ -281,14 +284,28 @@ impl Filesystem for Requests {
             libc::RENAME_EXCHANGE => rename::Mode::Exchange,
             _ => return reply.error(Errno::EINVAL),
         };
-        let (name, new_name) = (bytes(name), bytes(new_name));
-        let rename =
-            Rename { directory: parent.0, name, new_directory: new_parent.0, new_name, mode: mode.into() };
-        self.change(request, reply, rename);
+        let ((directory, name), (new_directory, new_name)) =
+            (self.entry(parent, name), self.entry(new_parent, new_name));
+        let rename = Rename { directory, name, new_directory, new_name, mode: mode.into() };
+        answer!(self, request, reply, |mounted| mounted.rename(&rename).await?, |()| reply.ok());
+    }
+
+    fn opendir(&self, request: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        let inode = self.inode(ino);
+        answer!(self, request, reply, |mounted| mounted.open_directory(inode).await?, |()| {
+            mounted.inodes.count_directory(inode, 1);
+            reply.opened(FileHandle(0), FopenFlags::empty());
+        });
+    }
+
+    fn releasedir(&self, _: &Request, ino: INodeNo, _: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
+        self.mounted.inodes.count_directory(self.inode(ino), -1);
+        reply.ok();
     }
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        answer!(self, request, reply, |mounted| mounted.files.open(ino.0).await?, |file| {
+        let inode = self.inode(ino);
+        answer!(self, request, reply, |mounted| mounted.open(inode).await?, |file| {
             mounted.inodes.refresh(&file, Some(flags.0)).await;
             let (handle, flags) = mounted.opened.add(file, flags.0);
             reply.opened(handle, flags);
@@ -305,24 +322,24 @@ impl Filesystem for Requests {
         flags: i32,
         reply: ReplyCreate,
     ) {
-        let make = new_name(request, parent, name, mode, umask);
-        let explain = move |refusal| match Error::from(refusal) {
-            // Another host was faster. The kernel then looks again, and checks the permissions of that file.
-            Error(libc::EEXIST) if flags & libc::O_EXCL == 0 => Error(libc::ESTALE),
-            error => error,
-        };
-        answer!(
-            self,
-            request,
-            reply,
-            |mounted| mounted.files.create(make).await.map_err(explain)?,
-            |(file, inode)| {
-                mounted.parents.on_created(parent.0, &inode);
-                mounted.inodes.on_created(&file, &inode, flags);
-                let (handle, flags) = mounted.opened.add(file, flags);
-                reply.created(&VALID, &attributes(&inode), GENERATION, handle, flags);
+        let make = self.new_name(request, parent, name, mode, umask);
+        answer!(self, request, reply, |mounted| mounted.create(&make, flags).await?, |(
+            file,
+            inode,
+            is_new,
+        )| {
+            // The answer has one time for the name and the attributes.
+            let view = &mounted.view;
+            let valid = mounted.show((make.directory, make.name), &inode).min(view.attributes_valid);
+            if is_new {
+                mounted.parents.on_created(make.directory, &inode);
+                mounted.inodes.on_created(&file, flags);
+            } else {
+                mounted.inodes.refresh(&file, Some(flags)).await;
             }
-        );
+            let (handle, flags) = mounted.opened.add(file, flags);
+            reply.created(&valid, &view.attributes(&inode), view.generation(), handle, flags);
+        });
     }
 
     fn read(
@@ -332,17 +349,13 @@ impl Filesystem for Requests {
         handle: FileHandle,
         offset: u64,
         size: u32,
-        _: OpenFlags,
+        flags: OpenFlags,
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        answer!(
-            self,
-            request,
-            reply,
-            |mounted| mounted.opened.file(handle)?.read(offset, size).await?,
-            |data| reply.data(&data)
-        );
+        answer!(self, request, reply, |mounted| mounted.read(handle, offset, size, flags.0).await?, |data| {
+            reply.data(&data)
+        });
     }
 
     fn write(
@@ -400,11 +413,17 @@ impl Filesystem for Requests {
     }
 
     fn readdir(&self, request: &Request, ino: INodeNo, _: FileHandle, after: u64, mut reply: ReplyDirectory) {
-        answer!(self, request, reply, |mounted| mounted.list(ino.0, after, false).await?, |items| {
+        let directory = self.inode(ino);
+        answer!(self, request, reply, |mounted| mounted.list(directory, after, false).await?, |items| {
             let offered = items.len();
             let fitting = items.into_iter().take_while(|item| {
                 let (id, mode) = item.inode.as_ref().map_or((0, 0), |inode| (inode.id, inode.mode));
-                !reply.add(INodeNo(id), item.cookie, convert::kind(mode), OsStr::from_bytes(&item.name))
+                !reply.add(
+                    mounted.view.number(id),
+                    item.cookie,
+                    convert::kind(mode),
+                    OsStr::from_bytes(&item.name),
+                )
             });
             mounted.on_listed(false, fitting.count(), offered);
             reply.ok();
@@ -419,14 +438,18 @@ impl Filesystem for Requests {
         after: u64,
         mut reply: ReplyDirectoryPlus,
     ) {
-        answer!(self, request, reply, |mounted| mounted.list(ino.0, after, true).await?, |items| {
-            let (offered, mut count) = (items.len(), 0);
+        let directory = self.inode(ino);
+        answer!(self, request, reply, |mounted| mounted.list(directory, after, true).await?, |items| {
+            let (offered, mut count, view) = (items.len(), 0, &mounted.view);
             for item in items {
                 let (inode, name) = (item.inode.unwrap_or_default(), OsStr::from_bytes(&item.name));
-                if reply.add(INodeNo(inode.id), item.cookie, name, &VALID, &attributes(&inode), GENERATION) {
+                let valid = mounted.names.valid_for(inode.id).min(view.attributes_valid);
+                let attributes = view.attributes(&inode);
+                if reply.add(attributes.ino, item.cookie, name, &valid, &attributes, view.generation()) {
                     break;
                 } else if item.cookie > DOT_DOT_COOKIE {
                     mounted.inodes.on_shown(&inode, 1);
+                    mounted.names.on_shown((directory, bytes(name)), inode.id, valid);
                 }
                 count += 1;
             }
@@ -436,12 +459,12 @@ impl Filesystem for Requests {
     }
 
     fn statfs(&self, request: &Request, ino: INodeNo, reply: ReplyStatfs) {
-        let get = GetQuota { inode: ino.0 };
+        let inode = self.inode(ino);
         answer!(
             self,
             request,
             reply,
-            |mounted| mounted.space.of(&mounted.files.call(get).await?).await,
+            |mounted| mounted.space.of(&mounted.quota(inode).await?).await,
             |(bytes, files)| {
                 let (pages, free, page) = (bytes.0 / PAGE, bytes.1 / PAGE, PAGE as u32);
                 reply.statfs(pages, free, free, files.0, files.1, page, NAME_BYTES_MAX as u32, page);
@@ -469,7 +492,7 @@ impl Filesystem for Requests {
         self.attribute(
             request,
             reply,
-            SetAttribute { inode: ino.0, name, value, mode: mode.into(), clears_setgid: false },
+            SetAttribute { inode: self.inode(ino), name, value, mode: mode.into(), clears_setgid: false },
         );
     }
 
@@ -477,24 +500,25 @@ impl Filesystem for Requests {
         self.attribute(
             request,
             reply,
-            SetAttribute { inode: ino.0, name: bytes(name), ..SetAttribute::default() },
+            SetAttribute { inode: self.inode(ino), name: bytes(name), ..SetAttribute::default() },
         );
     }
 
     fn getxattr(&self, request: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         // The kernel asks for the capabilities before each write.
-        if self.mounted.inodes.lacks(ino.0, attribute_flag(name.as_bytes())) {
+        let inode = self.inode(ino);
+        if self.mounted.inodes.lacks(inode, name.as_bytes()) {
             return reply.error(Errno::ENODATA);
         }
         let name = bytes(name);
-        answer!(self, request, reply, |mounted| mounted.get_attribute(ino.0, name).await?, |value| {
+        answer!(self, request, reply, |mounted| mounted.get_attribute(inode, name).await?, |value| {
             answer_sized(reply, size, &value)
         });
     }
 
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let uid = request.uid();
-        answer!(self, request, reply, |mounted| mounted.list_attributes(ino.0, uid).await?, |names| {
+        let (inode, uid) = (self.inode(ino), request.uid());
+        answer!(self, request, reply, |mounted| mounted.list_attributes(inode, uid).await?, |names| {
             answer_sized(reply, size, &names)
         });
     }

@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 use xsan_client::{ClientError, ControlClient};
-use xsan_meta_core::proto::Quota;
+use xsan_meta_core::proto::{Quota, Refusal};
+
+use super::mounted::ROOT_WAIT;
 
 /// The free space is asked for again after this time. The answer involves all nodes.
 const VALID: Duration = Duration::from_secs(1);
@@ -22,6 +24,8 @@ pub struct Space {
     /// For one replica.
     free_bytes: Arc<AtomicU64>,
     asked: Mutex<Option<Instant>>,
+    /// The last quota of the mount's root.
+    root: Mutex<Quota>,
 }
 
 /// An amount, and its free part.
@@ -34,8 +38,13 @@ fn amounts(used: u64, max: u64, free: u64) -> Amounts {
 
 impl Space {
     pub async fn new(control: ControlClient, name: &str) -> Self {
-        let space =
-            Self { control, name: name.to_owned(), free_bytes: Arc::default(), asked: Mutex::default() };
+        let space = Self {
+            control,
+            name: name.to_owned(),
+            free_bytes: Arc::default(),
+            asked: Mutex::default(),
+            root: Mutex::default(),
+        };
         space.refresh().await;
         space
     }
@@ -58,6 +67,17 @@ impl Space {
             tracing::debug!("the free space is not up to date");
         }
         *asked = Some(Instant::now());
+    }
+
+    /// Returns the quota of the root from `fetch`, or the last one if that takes long.
+    pub async fn root_quota(
+        &self,
+        fetch: impl Future<Output = Result<Quota, Refusal>>,
+    ) -> Result<Quota, Refusal> {
+        if let Ok(quota) = timeout(ROOT_WAIT, fetch).await {
+            *self.root.lock().await = quota?;
+        }
+        Ok(*self.root.lock().await)
     }
 
     /// Returns the bytes and the inodes of a quota.

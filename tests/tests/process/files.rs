@@ -228,25 +228,24 @@ fn a_full_cluster_is_enospc_and_a_mount_returns_to_its_caller() {
     // Regression: the snapshot took the space of the log, and so the service stopped.
     cluster.cli(&["fs", "snapshot", "create", "home@empty"]).unwrap().succeeded().unwrap();
     let (mut file, mut synced) = (File::create(mount.path("large")).unwrap(), 0);
-    let refusal = loop {
-        match file.write_all(&vec![7; 8 * MIB as usize]).and_then(|()| file.sync_all()) {
-            Ok(()) => synced += 8 * MIB,
-            refusal => break refusal,
-        }
-    };
-    assert_eq!(errno(refusal), libc::ENOSPC);
-    // If a write has got the error, this sync gets it too.
-    let _ = file.sync_all();
-    // The close of a copy, as by a child process, used to take the error away from the next sync.
-    file.seek(SeekFrom::End(0)).unwrap();
-    let refusal = loop {
-        let written = file.write_all(&vec![7; MIB as usize]);
+    loop {
+        let written = file.write_all(&vec![7; 8 * MIB as usize]);
+        // The close of a copy, as by a child process, used to take the error away from the next sync.
         drop(file.try_clone().unwrap());
-        if file.metadata().unwrap().len() < file.stream_position().unwrap() || written.is_err() {
-            break file.sync_all();
+        let (is_whole, sync) =
+            (file.metadata().unwrap().len() == file.stream_position().unwrap(), file.sync_all());
+        assert!(is_whole || sync.is_err(), "writes are lost without an error");
+        match sync.and(written) {
+            Ok(()) => synced += 8 * MIB,
+            refusal => break assert_eq!(errno(refusal), libc::ENOSPC),
         }
-    };
-    assert_eq!(errno(refusal), libc::ENOSPC);
+    }
+    // Once the lack of space is known, the write itself fails, and no other one is lost.
+    file.seek(SeekFrom::End(0)).unwrap();
+    let refusal = std::iter::repeat_with(|| file.write_all(&vec![7; MIB as usize])).find(Result::is_err);
+    assert_eq!(errno(refusal.unwrap()), libc::ENOSPC);
+    file.sync_all().unwrap();
+    assert_eq!(file.metadata().unwrap().len(), file.stream_position().unwrap());
     drop(file);
 
     let second = cluster.directory().join("second");

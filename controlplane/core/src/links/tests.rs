@@ -314,7 +314,7 @@ fn a_group_that_cannot_be_helped_isolates_no_further_node() {
         members,
         settle: false,
     };
-    rig.state.apply(&Command::ReconfigureGroups(vec![change]));
+    rig.state.apply(&Command::ReconfigureGroups([change].into_iter().collect()));
     assert_eq!(rig.state.map().groups[&group.id].acting().count(), 1);
     rig.run(6000, &[[1, 3], [2, 3]]);
     assert_eq!(rig.state.distrust().isolated, [NodeId(3)].into());

@@ -12,14 +12,27 @@ use crate::keys::{self, LAST_INODE, ORPHANS, QUOTAS};
 use crate::limits::{DOT_DOT_COOKIE, LINKS_MAX, NAME_BYTES_MAX, PAGE_ITEMS_MAX, TARGET_BYTES_MAX};
 use crate::proto::rename::Mode;
 use crate::proto::{
-    Cookie, FindName, Inode, Link, ListNames, MakeName, Name, Names, Refusal, Rename, Unlink, names,
+    AssumedName, Cookie, FindName, Inode, Link, ListNames, MakeName, Name, Names, Refusal, Rename, Unlink,
+    names,
 };
+use crate::tables::Transaction;
 
 /// A listing ends after about this many bytes, because targets of links may be long.
 const PAGE_BYTES_MAX: usize = 512 << 10;
 
 fn about(code: Code, name: &[u8]) -> Stop {
     Refusal::new(code, String::from_utf8_lossy(&name[..name.len().min(NAME_BYTES_MAX)])).into()
+}
+
+/// Refuses a request whose client has followed a name that is missing by now, or names another inode.
+pub fn check_assumed(txn: &Transaction, assumed: &[AssumedName]) -> Result<(), Stop> {
+    let mut stale = Vec::new();
+    for one in assumed {
+        let found = txn.get::<Name>(&keys::name(one.directory, &one.name))?;
+        stale.extend(found.is_none_or(|found| found.inode != one.inode).then(|| one.clone()));
+    }
+    let Some(first) = stale.first().map(|first| format!("inode {}", first.inode)) else { return Ok(()) };
+    Err(Refusal { stale, ..Refusal::new(Code::FileStale, first) }.into())
 }
 
 impl Tree<'_, '_> {

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use xsan_meta_core::files::{ACCESS_ACL, DIRECTORY, REGULAR, ROOT};
 use xsan_meta_core::proto::rename::Mode;
 use xsan_meta_core::proto::{
-    FindName, GetAttribute, GetInode, GetQuota, Inode, Link, ListNames, MakeName, Rename, SetAttribute,
-    SetInode, SetQuota, Unlink,
+    AssumedName, FindName, GetAttribute, GetInode, GetQuota, Inode, Link, ListNames, MakeName, Rename,
+    Request, SetAttribute, SetInode, SetQuota, Unlink,
 };
 use xsan_protocol::error::Code;
 
@@ -178,4 +178,23 @@ fn a_default_acl_replaces_the_umask_and_the_mode_follows_the_mask() {
     store.unlink(ROOT, "directory", true).unwrap();
     store.rest();
     assert_eq!(store.records(b'X'), 1);
+}
+
+/// A mount removed a file of the directory that had its name a moment ago.
+#[test]
+fn a_change_acts_only_while_its_assumed_names_hold() {
+    let mut store = Store::new();
+    let old = store.mkdir(ROOT, "work");
+    let file = store.make(old, "file", REGULAR).unwrap().id;
+    let remove_through = |store: &mut Store, text: &str| {
+        let assumed = vec![AssumedName { directory: ROOT, name: name(text), inode: old }];
+        let request = store.request(Unlink { directory: old, name: name("file"), is_directory: false });
+        store.send::<Unlink>(Request { assumed, ..request }).map(drop)
+    };
+    store.rename((ROOT, "work"), (ROOT, "done"), Mode::Replace).unwrap();
+    assert_eq!(remove_through(&mut store, "work"), Err(Code::FileStale));
+    store.mkdir(ROOT, "work");
+    assert_eq!(remove_through(&mut store, "work"), Err(Code::FileStale));
+    assert_eq!(store.find(old, "file"), Ok(file));
+    assert_eq!(remove_through(&mut store, "done"), Ok(()));
 }

@@ -16,6 +16,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::mutation::Mutation;
 
 use super::open::{Open, decide};
+use super::state::State;
 use crate::Result;
 
 /// A file with this much dirty data begins a flush.
@@ -60,12 +61,16 @@ impl<'a> Change<'a> {
         end.ok_or_else(|| Refusal::new(Code::FileTooLarge, format!("inode {}", self.file.inode)))
     }
 
+    fn check(&self, state: &State) -> Result<()> {
+        if state.failure.0 > self.reported { Err(state.failure.1.clone()) } else { Ok(()) }
+    }
+
     /// Records data and a least size.
     fn record(&self, offset: u64, data: Bytes, size_bytes: u64) -> Result<()> {
         let mut state = self.file.state();
-        if state.failure.0 > self.reported {
-            return Err(state.failure.1.clone());
-        }
+        self.check(&state)?;
+        // A gap would stay in the place of the part that was refused.
+        state.trial.clone().transpose()?;
         if !data.is_empty() {
             state.dirty.insert(offset, data);
         }
@@ -87,14 +92,41 @@ impl<'a> Change<'a> {
         Ok(())
     }
 
+    async fn record_write(&self, offset: u64, data: Bytes) -> Result<()> {
+        if offset > self.size_bytes() {
+            self.clean_tail().await?;
+        }
+        let end = offset + data.len() as u64;
+        self.record(offset, data, end)
+    }
+
+    /// Publishes a write alone, so that its caller gets its refusal, and no other write is lost with it.
+    async fn try_write(&self, offset: u64, data: Bytes) -> Result<()> {
+        self.file.publish().await;
+        self.check(&self.file.state())?;
+        self.file.state().trial = Some(Ok(()));
+        let recorded = self.record_write(offset, data).await;
+        self.file.publish().await;
+        let outcome = self.file.state().trial.take().expect("the lock for writing keeps it");
+        recorded.and(outcome)
+    }
+
     /// Without an offset, it writes at the end. Returns the offset.
     pub async fn write(&self, offset: Option<u64>, data: Bytes) -> Result<u64> {
         let offset = offset.unwrap_or_else(|| self.size_bytes());
         let end = self.end_of(offset, data.len() as u64)?;
-        if offset > self.size_bytes() {
-            self.clean_tail().await?;
+        let (room, (need, bytes)) = (&self.file.session.files.room, self.file.state().need(offset..end));
+        let has_quota = room.take_quota(self.file, bytes).await?;
+        if !has_quota {
+            self.file.session.files.publish_promised().await;
         }
-        self.record(offset, data, end)?;
+        if !has_quota || !room.has_space(need) {
+            self.try_write(offset, data).await?;
+            room.on_met(need);
+            return Ok(offset);
+        }
+        self.record_write(offset, data).await?;
+        self.file.state().promised_bytes += bytes;
         let dirty_bytes = self.file.state().dirty.cost_bytes();
         let total_bytes = self.file.session.files.dirty_bytes.load(Ordering::Relaxed);
         if dirty_bytes >= FILE_DIRTY_BYTES_MAX || total_bytes >= DIRTY_BYTES_MAX {

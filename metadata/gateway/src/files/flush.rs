@@ -12,9 +12,11 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use xsan_meta_core::limits::{LARGE_BYTES, PAGE, PUBLISH_EXTENTS_MAX};
 use xsan_meta_core::proto::{FileExtent, Publish, Refusal, SetInode};
+use xsan_protocol::error::Code;
 
 use super::map::Piece;
 use super::open::{Open, decide};
+use super::room::Need;
 use super::runs::{Runs, overlay};
 use super::state::State;
 use crate::Result;
@@ -41,7 +43,12 @@ fn uncovered(range: &Range<u64>, data: &[(u64, Bytes)]) -> Option<Range<u64>> {
 
 impl Open {
     fn fail(&self, refusal: Refusal) {
-        tracing::warn!(code = refusal.code, inode = self.inode, "writes are lost: {refusal}");
+        if refusal.reason() == Code::StorageFull {
+            self.session.files.room.on_refused();
+        }
+        if self.state().trial.is_none() {
+            tracing::warn!(code = refusal.code, inode = self.inode, "writes are lost: {refusal}");
+        }
         self.state().fail(refusal);
         (self.on_change)(self.inode);
     }
@@ -173,6 +180,9 @@ impl Open {
         let results: Vec<_> = stream::iter(writes).buffer_unordered(DEPTH).collect().await;
         results.into_iter().collect::<Result<()>>()?;
         drop(reservation.take_written());
+        for (_, is_new) in &targets {
+            self.session.files.room.on_met(if *is_new { Need::NewPages } else { Need::OldPages });
+        }
         let mut extents: Vec<FileExtent> = Vec::new();
         for (new, _) in targets.into_iter().filter(|(_, is_new)| *is_new) {
             match extents.last_mut().filter(|last| last.is_continued_by(new)) {
@@ -239,8 +249,12 @@ impl Open {
                 // Other clients never see the content without it.
                 change,
             };
+            let takes_space = publish.inline.is_some() || !publish.extents.is_empty();
             match decide(&self.session, publish).await {
                 Ok(inode) => {
+                    if takes_space {
+                        self.session.files.room.on_met(Need::Database);
+                    }
                     self.state().on_published(inode, is_last, releases_token);
                     if is_last {
                         return;

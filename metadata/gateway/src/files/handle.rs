@@ -184,7 +184,7 @@ impl File {
         self.report()
     }
 
-    /// Writes to memory. Without an offset, it writes at the true end of the file. Returns the offset.
+    /// Writes to memory, unless space may be missing. Without an offset, it writes at the true end. Returns the offset.
     pub async fn write(&self, offset: Option<u64>, data: Bytes) -> Result<u64> {
         if data.is_empty() {
             return Ok(offset.unwrap_or_else(|| self.size_bytes()));

@@ -5,6 +5,7 @@
 //! - `map` has no extent that the file had lost at `inode.version`. Beats name that version.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
@@ -14,6 +15,7 @@ use xsan_meta_core::limits::PAGE;
 use xsan_meta_core::proto::{FileContent, FileExtent, Inode, LateChange, Refusal, SetInode, Time};
 
 use super::map::Map;
+use super::room::Need;
 use super::runs::Runs;
 
 /// A larger map is dropped, and fetched again where it is needed.
@@ -58,6 +60,10 @@ pub struct State {
     pub is_stale: bool,
     /// The number of times that writes were lost, and the last reason.
     pub failure: (u64, Refusal),
+    /// The most that the unpublished writes may add to its quotas.
+    pub promised_bytes: u64,
+    /// The outcome of the only unpublished write, while its caller waits for it. Its refusal loses nothing.
+    pub trial: Option<Result<(), Refusal>>,
     /// The owners that may have locks, each with the handle that it has used last.
     pub owners: BTreeMap<u64, u64>,
     /// Whether a flush, and whether a publication, waits for its turn in the background.
@@ -84,6 +90,8 @@ impl State {
             generation: 0,
             is_stale: false,
             failure: (0, Refusal::default()),
+            promised_bytes: 0,
+            trial: None,
             owners: BTreeMap::new(),
             is_queued: [false; 2],
         }
@@ -173,6 +181,19 @@ impl State {
         self.deferred = Some(LateChange { set: Some(set), time: Some(time) });
     }
 
+    /// The space that a write needs, and the most that it adds to quotas.
+    pub fn need(&self, range: Range<u64>) -> (Need, u64) {
+        let pages = range.start / PAGE * PAGE..range.end.next_multiple_of(PAGE);
+        let pieces = self.map.pieces(pages.clone()).unwrap_or_else(|_| vec![(pages.clone(), None)]);
+        let holes = Vec::from_iter(pieces.into_iter().filter(|(_, address)| address.is_none()));
+        let Some((first, _)) = holes.first() else { return (Need::OldPages, 0) };
+        let is_counted = first.start == 0 && !self.inline.is_empty()
+            || self.dirty.within(first.start..first.start + PAGE).next().is_some();
+        let bytes: u64 = holes.iter().map(|(hole, _)| hole.end - hole.start).sum();
+        let need = if self.size_bytes.max(range.end) <= PAGE { Need::Database } else { Need::NewPages };
+        (need, bytes - if is_counted { PAGE } else { 0 })
+    }
+
     /// Records the time of a write. It replaces one that a deferred change has set.
     pub fn on_write(&mut self, time: Time) {
         (self.modified, self.has_news) = (Some(time), true);
@@ -188,6 +209,7 @@ impl State {
         if is_last {
             (self.stored, self.deferred) = (Stored::default(), None);
             self.modified = self.modified.filter(|_| self.has_news);
+            self.promised_bytes *= u64::from(self.has_news);
             self.has_token &= !has_released;
             self.limit_map();
         }
@@ -199,12 +221,16 @@ impl State {
         std::mem::take(&mut self.stored).extents
     }
 
-    /// Drops the writes that are not stored, and keeps the reason for all handles.
+    /// Drops the writes that are not stored, and keeps the reason for all handles, or for the caller of a trial.
     pub fn fail(&mut self, refusal: Refusal) {
         drop(self.dirty.take());
         self.size_bytes = self.inode.size_bytes.max(self.stored.size_bytes);
         (self.flying, self.has_news, self.modified) = (None, false, self.stored.modified);
         (self.is_tail_clean, self.is_stale) = (false, true);
-        self.failure = (self.failure.0 + 1, refusal);
+        self.promised_bytes *= u64::from(self.modified.is_some());
+        match &mut self.trial {
+            Some(trial) => *trial = Err(refusal),
+            None => self.failure = (self.failure.0 + 1, refusal),
+        }
     }
 }

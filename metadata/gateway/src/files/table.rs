@@ -10,6 +10,7 @@ use xsan_meta_core::proto::{Beat, FileContent, Inode, Listen, ReleaseTokens};
 
 use super::OnChange;
 use super::open::{Open, decide};
+use super::room::Room;
 use crate::lock;
 use crate::session::Session;
 
@@ -21,6 +22,7 @@ pub struct Table {
     entries: Mutex<Entries>,
     /// The memory of the writes that are not on the volume yet.
     pub(super) dirty_bytes: Arc<AtomicUsize>,
+    pub(super) room: Room,
     /// The files whose tokens wait for their release, and the right to send that.
     unused_tokens: Mutex<Vec<u64>>,
     releasing: tokio::sync::Mutex<()>,
@@ -47,6 +49,17 @@ impl Table {
 
     fn all(&self) -> Vec<Arc<Open>> {
         lock(&self.entries).files.values().map(|(file, _)| Arc::clone(file)).collect()
+    }
+
+    /// The most that the unpublished writes of all files may add to quotas.
+    pub(super) fn promised_bytes(&self) -> u64 {
+        self.all().iter().map(|file| file.state().promised_bytes).sum()
+    }
+
+    /// Publishes the writes that count on a quota.
+    pub(super) async fn publish_promised(&self) {
+        let files = Vec::from_iter(self.all().into_iter().filter(|file| file.state().promised_bytes > 0));
+        futures::future::join_all(files.iter().map(|file| file.publish())).await;
     }
 
     /// Returns the file, and the number of a new handle.

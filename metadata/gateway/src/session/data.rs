@@ -5,6 +5,7 @@
 //! - Each write is on stable media before its answer. A flush would not cover the writes of an earlier connection.
 //! - A write of a connection that the data process has ended is sent again. Its first copy cannot land later:
 //!   a dead or fenced process has lost its attachment, and a live one keeps the order of its Unix socket's clients.
+//! - A mount repeats a request for which the data process found too few replicas, as that process did until then.
 //! - A write that gets no clear answer in time ends the session. Only a fence makes sure that it never lands.
 
 use std::sync::Arc;
@@ -59,16 +60,23 @@ impl Session {
                 Ok(Err(refusal)) => break refusal,
                 Err(_) => break failed(Code::Timeout, "its data volume cannot be opened on this node"),
             };
-            let deadline = deadline.min(Instant::now() + IO_TIMEOUT);
+            let overdue = Instant::now() + IO_TIMEOUT;
             match disk.carry_out(extent, io).await {
                 Ok(data) => return Ok(data),
                 Err(error) if error.code() == Code::StorageFull => {
                     return Err(failed(Code::StorageFull, "the cluster has no space for more data"));
                 }
                 // The data process restarts, or this node was fenced for another session.
-                Err(error) if is_over(&error) && Instant::now() < deadline => {
+                Err(error)
+                    if is_over(&error)
+                        && Instant::now() < deadline
+                        && (error.is_answer() || Instant::now() < overdue) =>
+                {
                     self.disk.lock().await.take_if(|open| Arc::ptr_eq(open, &disk));
                 }
+                // NBD has no error number for missing replicas, but damage is reported sooner.
+                Err(DiskError::Request(_))
+                    if self.router.place.is_mount() && (overdue..deadline).contains(&Instant::now()) => {}
                 Err(error) => {
                     let loss = self.router.loss(self.store, "this part of its data is lost");
                     let loss = loss.filter(|_| error.is_answer());

@@ -15,6 +15,7 @@
 
 mod cold;
 mod faults;
+mod files;
 mod network;
 mod power;
 
@@ -85,6 +86,9 @@ struct Arguments {
     /// Instead, saturate the cores and the disk, and fail if a link counts as broken
     #[arg(long, conflicts_with_all = ["interval", "all", "power", "network"])]
     saturate: bool,
+    /// Instead, compare random calls through two mounts with a local directory, under kills and pauses (needs root)
+    #[arg(long, conflicts_with_all = ["interval", "all", "power", "network", "saturate"])]
+    files: bool,
 }
 
 /// Results of all faults of one kind.
@@ -115,13 +119,14 @@ fn main() -> ExitCode {
         (Some(count), _) => power::soak(count, arguments.ignore_flushes, seed),
         (_, Some(words)) => network::matrix(words, arguments.jobs),
         _ if arguments.saturate => network::saturate(Duration::from_secs_f64(60.0 * arguments.minutes)),
+        _ if arguments.files => files::soak(Duration::from_secs_f64(60.0 * arguments.minutes), seed),
         _ => soak(&arguments, seed),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("the soak failed: {error:#}");
-            if arguments.network.is_some() || arguments.saturate {
+            if arguments.network.is_some() || arguments.saturate || arguments.files {
                 return ExitCode::FAILURE;
             } else if let Some(count) = arguments.power {
                 let control = if arguments.ignore_flushes { " --ignore-flushes" } else { "" };

@@ -1,0 +1,290 @@
+//! The names that the kernel has cached, and the system calls that it repeats because one of them was stale.
+//!
+//! A request does not show the path of its system call. But each cached name came from this mount,
+//! so the names of an inode and of its directories include all that the kernel may have followed.
+//!
+//! 1. A call that acts on a path sends these names along. The service refuses it if one no longer holds.
+//! 2. The mount answers ESTALE. The kernel then repeats the system call once, and looks up each name of its path.
+//! 3. Those names are not cached. So they cannot be stale, and the repetition cannot fail in the same way.
+//! 4. A stale name that the kernel has not looked up again lies above the start of the path, such as a working
+//!    directory. The repetition waits until it has expired, so that the thread's next call cannot follow it.
+//!
+//! Rejected: a recall of names before a rename is answered. The kernel drops a name only under the lock of its
+//! directory, so two hosts that rename there would wait for each other.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use xsan_meta_core::proto::AssumedName;
+use xsan_meta_gateway::Hold;
+
+/// The kernel counts its time from the arrival of the answer, and rounds it up.
+const EXPIRY_SLACK: Duration = Duration::from_millis(20);
+/// A request of a thread that has followed a name may arrive this long after the name has expired.
+const IN_FLIGHT_MAX: Duration = Duration::from_millis(250);
+/// Further hard links of a file are not cached, because each one is sent along.
+const CACHED_LINKS_MAX: usize = 8;
+
+/// A directory, and a name in it.
+pub type Entry = (u64, Bytes);
+
+struct Name {
+    entry: Entry,
+    /// When the kernel stops using it. `None`: it looks the name up for each use.
+    expires: Option<Instant>,
+    is_stale: bool,
+}
+
+impl Name {
+    fn may_be_in_use(&self, now: Instant) -> bool {
+        self.expires.is_some_and(|expires| now < expires + IN_FLIGHT_MAX)
+    }
+
+    fn assumed(&self, inode: u64) -> AssumedName {
+        AssumedName { directory: self.entry.0, name: self.entry.1.clone(), inode }
+    }
+}
+
+/// A system call that has got ESTALE.
+struct Repetition {
+    began: Instant,
+    /// Tells it from later calls of its thread. `None`: the thread cannot be seen.
+    call: Option<String>,
+    /// The inodes of the stale names.
+    stale: HashSet<u64>,
+    /// The inodes that it has looked up, each with its directory.
+    found: HashMap<u64, u64>,
+    /// A name was missing. The system call ends with that, unless it makes the name.
+    has_missed: bool,
+    /// It has opened this file. Only the truncation of `O_TRUNC` may follow.
+    opened: Option<u64>,
+    hold: Option<Hold>,
+}
+
+#[derive(Default)]
+struct State {
+    /// An inode also keeps a name that the kernel has replaced, for the requests in flight.
+    by_inode: HashMap<u64, Vec<Name>>,
+    /// The inodes of the names that the kernel has now.
+    by_entry: HashMap<Entry, u64>,
+    /// By their thread.
+    repetitions: HashMap<u32, Repetition>,
+}
+
+/// The conditions for one call.
+#[derive(Default)]
+pub struct Assumptions {
+    pub names: Vec<AssumedName>,
+    /// The call waits until then.
+    pub not_before: Option<Instant>,
+    pub hold: Option<Hold>,
+}
+
+pub struct Names {
+    state: Mutex<State>,
+    valid: Duration,
+}
+
+impl State {
+    fn name(&mut self, inode: u64, entry: &Entry) -> Option<&mut Name> {
+        self.by_inode.get_mut(&inode)?.iter_mut().find(|name| name.entry == *entry)
+    }
+
+    /// The kernel no longer has this name. Returns whether it had it.
+    fn expire(&mut self, entry: &Entry) -> bool {
+        let Some(inode) = self.by_entry.remove(entry) else { return false };
+        if let Some(name) = self.name(inode, entry) {
+            name.expires = name.expires.map(|expires| expires.min(Instant::now()));
+        }
+        true
+    }
+
+    fn remove(&mut self, entry: &Entry) -> Option<(u64, Name)> {
+        let inode = self.by_entry.remove(entry)?;
+        let name = self.by_inode.get_mut(&inode)?.extract_if(.., |name| name.entry == *entry).next();
+        Some((inode, name?))
+    }
+
+    fn insert(&mut self, inode: u64, name: Name) {
+        self.expire(&name.entry);
+        self.by_entry.insert(name.entry.clone(), inode);
+        let (names, now) = (self.by_inode.entry(inode).or_default(), Instant::now());
+        for old in names.extract_if(.., |old| old.entry == name.entry || !old.may_be_in_use(now)) {
+            if old.entry != name.entry && self.by_entry.get(&old.entry) == Some(&inode) {
+                self.by_entry.remove(&old.entry);
+            }
+        }
+        names.push(name);
+    }
+}
+
+impl Names {
+    /// The kernel keeps a name for the time `valid`.
+    pub fn new(valid: Duration) -> Self {
+        Self { state: Mutex::default(), valid }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The time for which the kernel may keep a name of this inode.
+    pub fn valid_for(&self, inode: u64) -> Duration {
+        let (state, now) = (self.state(), Instant::now());
+        let links = state.by_inode.get(&inode).into_iter().flatten().filter(|name| name.may_be_in_use(now));
+        let is_in_use = state.repetitions.values().any(|one| one.found.contains_key(&inode));
+        if is_in_use || links.count() >= CACHED_LINKS_MAX { Duration::ZERO } else { self.valid }
+    }
+
+    /// The kernel gets a name for this time.
+    pub fn on_shown(&self, entry: Entry, inode: u64, valid: Duration) {
+        let expires = (!valid.is_zero()).then(|| Instant::now() + valid + EXPIRY_SLACK);
+        self.state().insert(inode, Name { entry, expires, is_stale: false });
+    }
+
+    /// A lookup of this thread has found an inode, or none.
+    pub fn on_looked_up(&self, thread: u32, entry: &Entry, inode: Option<u64>) {
+        let mut state = self.state();
+        match (state.repetitions.get_mut(&thread), inode) {
+            (Some(repetition), None) => repetition.has_missed = true,
+            (Some(repetition), Some(inode)) if !repetition.has_missed => {
+                repetition.found.insert(inode, entry.0);
+            }
+            _ => drop(state.repetitions.remove(&thread)),
+        }
+    }
+
+    /// A lookup fails. Returns whether the kernel only checked a name that it had. It then asks again in any case.
+    pub fn on_lookup_failed(&self, entry: &Entry) -> bool {
+        self.state().expire(entry)
+    }
+
+    pub fn on_removed(&self, entry: &Entry) {
+        self.state().remove(entry);
+    }
+
+    pub fn on_renamed(&self, from: Entry, to: Entry, is_exchange: bool) {
+        let mut state = self.state();
+        let (moved, replaced) = (state.remove(&from), state.remove(&to).filter(|_| is_exchange));
+        for (named, entry) in [(moved, to), (replaced, from)] {
+            if let Some((inode, name)) = named {
+                state.insert(inode, Name { entry, ..name });
+            }
+        }
+    }
+
+    /// The kernel has dropped an inode.
+    pub fn forget(&self, inode: u64) {
+        let mut state = self.state();
+        for name in state.by_inode.remove(&inode).unwrap_or_default() {
+            if state.by_entry.get(&name.entry) == Some(&inode) {
+                state.by_entry.remove(&name.entry);
+            }
+        }
+    }
+
+    /// The names that a thread may have followed to these inodes and entries.
+    pub fn assumptions(&self, thread: u32, inodes: &[u64], entries: &[Entry]) -> Assumptions {
+        let (state, now) = (self.state(), Instant::now());
+        let repetition = state.repetitions.get(&thread);
+        let mut found =
+            Assumptions { hold: repetition.and_then(|one| one.hold.clone()), ..Default::default() };
+        let named = entries.iter().filter_map(|entry| Some((*state.by_entry.get(entry)?, Some(entry))));
+        let starts = inodes.iter().copied().chain(entries.iter().map(|entry| entry.0));
+        let mut open = Vec::from_iter(starts.map(|inode| (inode, None)).chain(named));
+        // Renames on other hosts can turn the cached directories into a loop.
+        let mut seen = HashSet::new();
+        while let Some((inode, only)) = open.pop() {
+            if only.is_none() && !seen.insert(inode) {
+                continue;
+            } else if let Some(directory) = repetition.and_then(|one| one.found.get(&inode)) {
+                open.push((*directory, None));
+                continue;
+            }
+            let names = state.by_inode.get(&inode).into_iter().flatten();
+            for name in names.filter(|name| only.is_none_or(|entry| name.entry == *entry)) {
+                if name.is_stale && repetition.is_some_and(|one| one.stale.contains(&inode)) {
+                    found.not_before = found.not_before.max(name.expires.filter(|expires| now < *expires));
+                } else if !name.is_stale || name.may_be_in_use(now) {
+                    found.names.extend(name.expires.map(|_| name.assumed(inode)));
+                }
+                open.push((name.entry.0, None));
+            }
+        }
+        found
+    }
+
+    /// The other names under which the kernel has cached an inode.
+    pub fn aliases(&self, inode: u64, entry: &Entry) -> Vec<Entry> {
+        let (state, now) = (self.state(), Instant::now());
+        let names = state.by_inode.get(&inode).into_iter().flatten();
+        names
+            .filter(|name| name.entry != *entry && name.may_be_in_use(now))
+            .map(|name| name.entry.clone())
+            .collect()
+    }
+
+    /// Records that names are stale. Returns false if this mount has changed all of them itself.
+    pub fn on_stale(&self, stale: &[AssumedName]) -> bool {
+        let (mut state, mut is_known) = (self.state(), false);
+        for one in stale {
+            if let Some(name) = state.name(one.inode, &(one.directory, one.name.clone())) {
+                (name.is_stale, is_known) = (true, true);
+            }
+        }
+        is_known
+    }
+
+    /// A thread gets ESTALE in the system call `call`. Returns the time that names the repetition in `end`.
+    pub fn begin(
+        &self,
+        thread: u32,
+        call: Option<String>,
+        stale: &[AssumedName],
+        hold: Option<Hold>,
+    ) -> Instant {
+        let (began, stale) = (Instant::now(), stale.iter().map(|name| name.inode).collect());
+        let repetition =
+            Repetition { began, call, stale, found: HashMap::new(), has_missed: false, opened: None, hold };
+        self.state().repetitions.insert(thread, repetition);
+        began
+    }
+
+    /// The system call of a thread has opened a file.
+    pub fn on_opened(&self, thread: u32, inode: u64) {
+        if let Some(one) = self.state().repetitions.get_mut(&thread) {
+            (one.stale, one.found, one.hold) = Default::default();
+            (one.has_missed, one.opened) = (true, Some(inode));
+        }
+    }
+
+    /// Whether a thread repeats the system call that `call` returns, and has `opened` this file in it.
+    pub fn is_repeating(
+        &self,
+        thread: u32,
+        opened: Option<u64>,
+        call: impl FnOnce() -> Option<String>,
+    ) -> bool {
+        let first = self
+            .state()
+            .repetitions
+            .get(&thread)
+            .filter(|one| one.opened == opened)
+            .map(|one| one.call.clone());
+        let Some(first) = first else { return false };
+        first.zip(call()).is_none_or(|(first, present)| first == present)
+    }
+
+    /// The system call of a thread is over. With `began`, only if it is the repetition of that time.
+    pub fn end(&self, thread: u32, began: Option<Instant>) {
+        let mut state = self.state();
+        if state.repetitions.get(&thread).is_some_and(|one| began.is_none_or(|began| began == one.began)) {
+            state.repetitions.remove(&thread);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

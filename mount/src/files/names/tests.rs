@@ -1,0 +1,84 @@
+//! The names that calls assume, before and after ESTALE.
+
+use super::*;
+
+const VALID: Duration = Duration::from_secs(600);
+const THREAD: u32 = 7;
+
+fn entry(directory: u64, name: &'static str) -> Entry {
+    (directory, name.into())
+}
+
+/// The file 4 is cached as `a/b/file`.
+fn tree() -> Names {
+    let names = Names::new(VALID);
+    for (directory, name) in [(1, "a"), (2, "b"), (3, "file")] {
+        names.on_shown(entry(directory, name), directory + 1, VALID);
+    }
+    names
+}
+
+fn assumed(names: &Names, thread: u32, inode: u64) -> Vec<Bytes> {
+    names.assumptions(thread, &[inode], &[]).names.into_iter().map(|one| one.name).collect()
+}
+
+fn refuse(names: &Names, directory: u64, name: &'static str, inode: u64) {
+    let stale = [AssumedName { directory, name: name.into(), inode }];
+    assert!(names.on_stale(&stale));
+    names.begin(THREAD, None, &stale, None);
+}
+
+#[test]
+fn a_call_assumes_each_name_up_to_the_root_and_follows_renames() {
+    let names = tree();
+    assert_eq!(assumed(&names, THREAD, 4), ["file", "b", "a"]);
+    names.on_renamed(entry(2, "b"), entry(1, "c"), false);
+    assert_eq!(assumed(&names, THREAD, 4), ["file", "c"]);
+    assert!(!names.on_stale(&[AssumedName { directory: 2, name: "b".into(), inode: 3 }]));
+    names.on_shown(entry(3, "loop"), 2, VALID);
+    names.on_shown(entry(2, "back"), 3, VALID);
+    assert_eq!(assumed(&names, THREAD, 4).len(), 5);
+}
+
+#[test]
+fn a_repetition_assumes_nothing_that_it_has_looked_up() {
+    let names = tree();
+    refuse(&names, 3, "file", 4);
+    for (directory, name, inode) in [(1, "a", 2), (2, "b", 3), (3, "file", 5)] {
+        names.on_looked_up(THREAD, &entry(directory, name), Some(inode));
+        assert_eq!(names.valid_for(inode), Duration::ZERO);
+        names.on_shown(entry(directory, name), inode, Duration::ZERO);
+    }
+    assert!(assumed(&names, THREAD, 5).is_empty());
+    names.end(THREAD, None);
+    assert_eq!(names.valid_for(5), VALID);
+}
+
+#[test]
+fn only_the_repetition_passes_a_stale_name_above_its_start_and_it_waits_for_its_end() {
+    let names = tree();
+    refuse(&names, 1, "a", 2);
+    assert_eq!(assumed(&names, THREAD, 3), ["b"]);
+    assert!(names.assumptions(THREAD, &[3], &[]).not_before.is_some());
+    assert_eq!(assumed(&names, THREAD + 1, 3), ["b", "a"]);
+}
+
+#[test]
+fn a_name_that_is_found_after_a_missing_one_belongs_to_a_new_call() {
+    let names = tree();
+    refuse(&names, 3, "file", 4);
+    names.on_looked_up(THREAD, &entry(3, "file"), None);
+    assert!(names.is_repeating(THREAD, None, || None));
+    names.on_looked_up(THREAD, &entry(1, "a"), Some(2));
+    assert!(!names.is_repeating(THREAD, None, || None));
+}
+
+#[test]
+fn a_forgotten_inode_leaves_nothing_behind() {
+    let names = tree();
+    (0..20).for_each(|link| names.on_shown((3, link.to_string().into()), 4, names.valid_for(4)));
+    assert_eq!(assumed(&names, THREAD, 4).len(), CACHED_LINKS_MAX + 2);
+    (2..=4).for_each(|inode| names.forget(inode));
+    let state = names.state();
+    assert_eq!((state.by_inode.len(), state.by_entry.len()), (0, 0));
+}

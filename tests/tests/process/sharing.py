@@ -1,0 +1,227 @@
+"""Calls on one host, right after the other one has changed what its kernel has cached. sharing.rs runs it.
+
+MOUNTS has the two directories. `limited` in them has a quota of 1 MiB. No helper here calls `stat`, as `open` of Python does.
+"""
+
+import ctypes
+import errno
+import fcntl
+import os
+import struct
+import subprocess
+import time
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+MOUNTS = [Path(path) for path in os.environ["MOUNTS"].split(":")]
+LIBC = ctypes.CDLL(None, use_errno=True)
+MIB = 1 << 20
+
+
+@contextmanager
+def opened(path, flags=os.O_RDONLY, **options):
+    fd = os.open(path, flags, **options)
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
+def write(path, data, flags=os.O_TRUNC, **options):
+    with opened(path, os.O_WRONLY | os.O_CREAT | flags, **options) as fd:
+        os.write(fd, data)
+
+
+def read(path, **options):
+    with opened(path, **options) as fd:
+        return os.read(fd, MIB)
+
+
+def handle_of(path):
+    handle = ctypes.create_string_buffer(struct.pack("I", 128), 136)
+    assert LIBC.name_to_handle_at(-100, bytes(path), handle, ctypes.byref(ctypes.c_int()), 0) == 0
+    return handle
+
+
+def open_handle(mount, handle):
+    with opened(mount) as root:
+        fd = LIBC.open_by_handle_at(root, handle, os.O_RDONLY)
+    if fd < 0:
+        raise OSError(ctypes.get_errno(), "open_by_handle_at")
+    return fd
+
+
+class Sharing(unittest.TestCase):
+    def setUp(self):
+        self.a, self.b = (mount / self._testMethodName for mount in MOUNTS)
+        self.a.mkdir()
+
+    def assert_errno(self, number, call, *arguments, **options):
+        with self.assertRaises(OSError) as caught:
+            call(*arguments, **options)
+        self.assertEqual(errno.errorcode[caught.exception.errno], errno.errorcode[number])
+
+    def shorten(self):
+        write(self.a / "f", b"n" * 200_000)
+
+    def test_a_read_ends_with_a_file_that_has_become_shorter(self):
+        write(self.a / "f", b"o" * 4 * MIB)
+        (self.b / "f").stat()
+        self.shorten()
+        self.assertEqual(len(read(self.b / "f")), 200_000)
+
+    def test_so_does_one_after_a_lock_and_one_after_some_time(self):
+        for refresh in [lambda fd: fcntl.flock(fd, fcntl.LOCK_SH), lambda _: time.sleep(4)]:
+            write(self.a / "f", b"o" * 4 * MIB)
+            with opened(self.b / "f") as fd:
+                self.shorten()
+                refresh(fd)
+                self.assertEqual(len(os.read(fd, MIB)), 200_000)
+
+    def test_a_write_behind_the_old_end_keeps_the_data_of_the_other_host(self):
+        write(self.a / "f", b"1" * 5000)
+        with opened(self.b / "f", os.O_RDWR) as fd:
+            write(self.a / "f", b"2" * 5000, os.O_APPEND)
+            fcntl.flock(fd, fcntl.LOCK_EX)
+            os.pread(fd, 5000, 0)
+            os.pwrite(fd, b"3", 10_000)
+            self.assertEqual(os.pread(fd, MIB, 0).count(0), 0)
+        self.assertTrue(read(self.b / "f") == b"1" * 5000 + b"2" * 5000 + b"3")
+
+    def test_a_name_that_has_moved_is_made_again(self):
+        (self.a / "done").mkdir()
+        write(self.a / "out", b"first")
+        os.rename(self.b / "out", self.b / "done/1")
+        write(self.a / "out", b"second")
+        self.assertEqual([read(self.b / "done/1"), read(self.b / "out")], [b"first", b"second"])
+
+    def test_a_counter_that_is_replaced_by_rename_loses_no_step(self):
+        write(self.a / "counter", b"0")
+        for host in [self.a, self.b] * 5:
+            with opened(host / "lock", os.O_RDWR | os.O_CREAT) as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX)
+                os.link(host / "counter", host / f"kept-{read(host / 'counter').decode()}")
+                write(host / "new", b"%d" % (int(read(host / "counter")) + 1))
+                os.rename(host / "new", host / "counter")
+        self.assertEqual(read(self.a / "counter"), b"10")
+
+    def test_a_rename_onto_the_new_name_of_the_old_file_acts(self):
+        write(self.b / "out", b"first")
+        os.rename(self.a / "out", self.a / "done")
+        write(self.a / "out", b"second")
+        os.rename(self.b / "out", self.b / "done")
+        self.assertEqual((read(self.a / "done"), os.listdir(self.a)), (b"second", ["done"]))
+
+    def test_each_call_follows_a_replaced_directory_and_a_replaced_link(self):
+        calls = {
+            "read": lambda at: self.assertEqual(read(at / "f"), b"new"),
+            "missing": lambda at: self.assertEqual(read(at / "only"), b""),
+            "write": lambda at: write(at / "f", b"written"),
+            "create": lambda at: write(at / "g", b""),
+            "truncate": lambda at: os.truncate(at / "f", 1),
+            "rename": lambda at: os.rename(at / "f", at / "g"),
+            "link": lambda at: os.link(at / "f", at / "g"),
+            "unlink": lambda at: os.unlink(at / "f"),
+            "mkdir": lambda at: os.mkdir(at / "sub"),
+            "chmod": lambda at: os.chmod(at / "f", 0o400),
+            "list": lambda at: self.assertIn("only", os.listdir(at)),
+        }
+        for is_link, (name, call) in ((is_link, one) for is_link in [False, True] for one in calls.items()):
+            with self.subTest(name, is_link=is_link):
+                a, b = (host / f"{name}-{is_link}" for host in [self.a, self.b])
+                (a / "old/in/sub").mkdir(parents=True)
+                (a / "new/in").mkdir(parents=True)
+                for path, data in [("old/in/f", b"old"), ("new/in/f", b"new"), ("new/in/only", b"")]:
+                    write(a / path, data)
+                os.symlink("old", a / "now") if is_link else os.rename(a / "old", a / "now")
+                mode = (b / "now/in/f").stat().st_mode
+                (b / "now/in/sub").stat()
+                os.unlink(a / "now") if is_link else os.rename(a / "now", a / "old")
+                os.symlink("new", a / "now") if is_link else os.rename(a / "new", a / "now")
+                call(b / "now/in")
+                old = a / "old/in"
+                self.assertEqual((read(old / "f"), sorted(os.listdir(old)), (old / "f").stat().st_mode), (b"old", ["f", "sub"], mode))
+
+    def test_calls_from_an_open_directory_follow_it_and_end_with_it(self):
+        (self.b / "work/in").mkdir(parents=True)
+        with opened(self.b / "work/in") as fd, opened(self.b / "work/in/f", os.O_RDWR | os.O_CREAT) as file:
+            os.rename(self.a / "work", self.a / "moved")
+            os.ftruncate(file, 3)
+            os.fchmod(file, 0o600)
+            write("f", b"data", dir_fd=fd)
+            os.rename("f", "g", src_dir_fd=fd, dst_dir_fd=fd)
+            self.assert_errno(errno.ENOENT, read, self.b / "work/in/g")
+            self.assertEqual(read(self.a / "moved/in/g"), b"data")
+            subprocess.run(["rm", "-r", self.a / "moved"], check=True)
+            for _ in range(3):
+                self.assert_errno(errno.ENOENT, write, "h", b"", dir_fd=fd)
+                self.assert_errno(errno.ENOENT, read, "g", dir_fd=fd)
+            os.fstat(fd)
+
+    def race(self, change, use):
+        """Runs both all the time, and returns the results of `use`."""
+
+        def repeat(call):
+            end, results = time.monotonic() + 1.5, set()
+            while time.monotonic() < end:
+                results.add(call())
+            return results
+
+        return list(ThreadPoolExecutor(3).map(repeat, [change, use, use]))[1]
+
+    def test_a_file_that_is_replaced_all_the_time_is_always_there(self):
+        def replace():
+            write(self.a / "new", b"whole")
+            os.rename(self.a / "new", self.a / "f")
+            os.symlink("f", self.a / "new")
+            os.rename(self.a / "new", self.a / "link")
+
+        replace()
+        self.assertEqual(self.race(replace, lambda: read(self.b / "f") + read(self.b / "link")), {b"wholewhole"})
+
+    def test_a_file_that_comes_and_goes_can_always_be_written(self):
+        def flicker():
+            write(self.a / "f", b"")
+            os.unlink(self.a / "f")
+
+        self.race(flicker, lambda: write(self.b / "f", b""))
+
+    def test_renames_of_this_host_never_disturb_calls_from_an_open_directory(self):
+        (self.a / "x/in").mkdir(parents=True)
+
+        def move():
+            os.rename(self.a / "x", self.a / "y")
+            os.rename(self.a / "y", self.a / "x")
+
+        with opened(self.a / "x/in") as fd:
+            self.race(move, lambda: write("f", b"", dir_fd=fd))
+
+    def test_a_write_fails_at_the_quota_and_loses_no_earlier_one(self):
+        with opened(MOUNTS[0] / "limited/f", os.O_WRONLY | os.O_CREAT) as fd:
+            written = 0
+            with suppress(OSError):
+                while written < 2 * MIB:
+                    written += os.write(fd, b"x" * 4096)
+            self.assert_errno(errno.EDQUOT, os.write, fd, b"x")
+            os.fsync(fd)
+            self.assertEqual((written, len(read(MOUNTS[1] / "limited/f"))), (MIB, MIB))
+            os.ftruncate(fd, 0)
+            os.pwrite(fd, b"x", 0)
+        os.unlink(MOUNTS[0] / "limited/f")
+
+    def test_a_file_handle_works_on_a_host_that_has_never_seen_its_file(self):
+        (self.a / "x/y").mkdir(parents=True)
+        write(self.a / "x/y/f", b"data")
+        (self.a / "removed").mkdir()
+        file, directory, removed = (handle_of(self.a / path) for path in ["x/y/f", "x/y", "removed"])
+        (self.a / "removed").rmdir()
+        fds = [open_handle(MOUNTS[1], handle) for handle in [file, directory]]
+        self.assertEqual((os.read(fds[0], 9), read("../y/f", dir_fd=fds[1])), (b"data", b"data"))
+        self.assert_errno(errno.ESTALE, open_handle, MOUNTS[1], removed)
+        for fd in fds:
+            os.close(fd)
+
+
+unittest.main()

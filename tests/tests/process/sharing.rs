@@ -1,0 +1,138 @@
+//! One file system on two hosts: the kernel's caches (`sharing.py` and a model), missing space, outages, and mount(8).
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::{FileExt, symlink};
+use std::process::Command;
+use std::sync::Barrier;
+use std::thread;
+
+use xsan_protocol::error::Code;
+use xsan_protocol::limits::IO_TIMEOUT;
+use xsan_tests::cluster::node::program;
+use xsan_tests::cluster::{Answer, Cluster};
+use xsan_tests::load::files::Mount;
+use xsan_tests::load::sharing::Sharing;
+use xsan_tests::support::process::own_descriptors;
+
+fn start(count: usize) -> (Cluster, [Mount; 2]) {
+    let cluster = Cluster::start_small(count).unwrap();
+    cluster.run(&format!("policy create files --replica-count {count}")).unwrap();
+    cluster.run("fs create home --policy files").unwrap();
+    let mounts = [0, count.min(2) - 1].map(|index| Mount::start(&cluster, index, "home").unwrap());
+    (cluster, mounts)
+}
+
+#[test]
+fn calls_act_on_present_names_sizes_and_space() {
+    let (cluster, mounts) = start(2);
+    cluster.run("file mkdir home:/limited").unwrap();
+    cluster.run("file quota home:/limited --bytes 1MiB").unwrap();
+    let mut python = Command::new("python3");
+    python.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/process/sharing.py"));
+    python.env("MOUNTS", std::env::join_paths(mounts.iter().map(|mount| &mount.directory)).unwrap());
+    Answer::of(&mut python).unwrap().succeeded().unwrap();
+
+    // The shell ignores the result of `close`, and so left an empty file with the exit code 0.
+    fs::write(mounts[0].path("limited/conf"), "old\n").unwrap();
+    fs::write(mounts[0].path("limited/ballast"), [1; 100_000]).unwrap();
+    cluster.run("file quota home:/limited --bytes 64KiB").unwrap();
+    let shell = Answer::of(
+        Command::new("bash").args(["-c", "printf new > conf"]).current_dir(mounts[1].path("limited")),
+    );
+    assert!(
+        shell.as_ref().is_ok_and(|shell| shell.stderr.contains("quota") && shell.exit_code == Some(1)),
+        "{shell:?}"
+    );
+    drop(mounts);
+    cluster.stop().unwrap();
+}
+
+#[test]
+fn random_calls_on_two_hosts_match_a_local_directory_under_faults() {
+    let (mut cluster, mounts) = start(3);
+    let model = Sharing::start(&cluster, [&mounts[0].directory, &mounts[1].directory], 1).unwrap();
+    for fault in [0, 3, 4] {
+        if model.wait_steps(500).unwrap() {
+            model.inject(&mut cluster, fault).unwrap();
+        }
+    }
+    println!("{} steps", model.finish().unwrap());
+    drop(mounts);
+    cluster.stop().unwrap();
+}
+
+/// Open files ended with EIO once the node's data process gave up, and `umount` hung.
+#[test]
+fn open_files_wait_for_the_other_nodes_and_umount_does_not() {
+    let (mut cluster, [mount, unused]) = start(3);
+    let (path, turn) = (mount.path("file"), Barrier::new(2));
+    thread::scope(|scope| {
+        let write = scope.spawn(|| {
+            // Each new process of this test would otherwise close a copy of the file, and wait with it.
+            own_descriptors().unwrap();
+            let mut file = File::create_new(&path).unwrap();
+            file.write_all(&[1; 100_000]).and_then(|()| file.sync_all()).unwrap();
+            turn.wait();
+            turn.wait();
+            file.write_all_at(&[2; 100_000], 0).and_then(|()| file.sync_all())
+        });
+        turn.wait();
+        cluster.kill_nodes(&[1, 2]).unwrap();
+        turn.wait();
+        thread::sleep(IO_TIMEOUT + IO_TIMEOUT / 4);
+        let unmounted = Answer::of(Command::new("timeout").args(["30", "umount"]).arg(&unused.directory));
+        let has_waited = !write.is_finished();
+        cluster.start_again(&[1, 2]).unwrap();
+        write.join().unwrap().unwrap();
+        assert!(has_waited);
+        unmounted.unwrap().succeeded().unwrap();
+    });
+    assert!(cluster.run("file cat home:/file").unwrap().into_bytes() == [2; 100_000]);
+    drop((mount, unused));
+    cluster.stop().unwrap();
+}
+
+/// At a boot, mount(8) turned `home` into `/home`. With fuse3 installed, it gave a remount to that package's helper.
+#[test]
+fn mount_takes_the_lines_of_the_manual_and_a_subdirectory() {
+    let (cluster, mounts) = start(1);
+    fs::create_dir_all(mounts[0].path("users/anna/photos")).unwrap();
+    let (place, data_dir) = (cluster.directory(), cluster.node(0).data_dir.display());
+    ["helpers", "home", "old", "new", "anna"]
+        .iter()
+        .for_each(|name| fs::create_dir(place.join(name)).unwrap());
+    for helper in ["mount.xsan", "mount.fuse.xsan"] {
+        symlink(program("xsan-mount"), place.join("helpers").join(helper)).unwrap();
+    }
+    let line = |(source, name)| {
+        format!("{source} {}/{name} xsan _netdev,data-dir={data_dir} 0 0\n", place.display())
+    };
+    let lines = [("home", "old"), ("home:/", "new"), ("home:/users/anna", "anna")].map(line);
+    fs::write(place.join("fstab"), lines.concat()).unwrap();
+    let script = r#"
+        mount -t overlay overlay -o "lowerdir=$PWD/helpers:/usr/sbin" /usr/sbin
+        trap 'umount old new anna' EXIT
+        mount --fstab fstab --all
+        echo written > anna/photos/../file
+        mount -o remount,ro "$PWD/new"
+        touch new/refused 2>/dev/null || cat old/users/anna/file new/users/anna/file
+        ls -a anna
+    "#;
+    let mut shell = Command::new("unshare");
+    shell.args(["--mount", "sh", "-ec", script]).current_dir(place);
+    assert_eq!(
+        Answer::of(&mut shell).unwrap().succeeded().unwrap().stdout,
+        "written\nwritten\n.\n..\nfile\nphotos\n"
+    );
+
+    for (source, code) in
+        [("home:/users/otto", Code::PathNotFound), ("home:/users/anna/file", Code::NotADirectory)]
+    {
+        let mut command = Command::new(program("xsan-mount"));
+        command.arg(source).arg(place.join("anna")).arg(format!("--data-dir={data_dir}"));
+        Answer::of(&mut command).unwrap().refused_with(&[code], &[source]).unwrap();
+    }
+    drop(mounts);
+    cluster.stop().unwrap();
+}
