@@ -42,12 +42,29 @@ pub fn system_call() -> Option<String> {
     None
 }
 
-/// Whether the caller waits for the lookup of the name that `mkdir`, `mknod`, `symlink` or `link` is about to make.
-///
-/// Only its stack shows that. The kernel sends the same request as for the directories before that name.
-pub fn is_about_to_make() -> bool {
-    let stack = system_call().and_then(|_| fs::read_to_string(format!("/proc/{}/stack", caller())).ok());
-    stack.is_some_and(|stack| stack.contains("filename_create") && !stack.contains("link_path_walk"))
+/// The reason of a lookup. The kernel sends the same request for each, but treats its errors differently.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lookup {
+    /// It has the name in its cache. After an error, it looks the name up again.
+    Check,
+    /// `mkdir`, `mknod`, `symlink` or `link` is about to make the name. ESTALE ends the system call.
+    Make,
+    /// After ESTALE, it repeats the system call.
+    Walk,
+}
+
+/// The reason of the caller's lookup, if its stack can be seen.
+pub fn lookup() -> Option<Lookup> {
+    let stack = system_call().and_then(|_| fs::read_to_string(format!("/proc/{}/stack", caller())).ok())?;
+    Some(
+        match ["fuse_dentry_revalidate", "link_path_walk", "filename_create"].map(|name| stack.contains(name))
+        {
+            [true, ..] => Lookup::Check,
+            [_, false, true] => Lookup::Make,
+            _ if stack.contains("fuse_") => Lookup::Walk,
+            _ => return None,
+        },
+    )
 }
 
 /// The signals that wait for a thread.

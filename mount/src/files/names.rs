@@ -56,8 +56,8 @@ struct Repetition {
     stale: HashSet<u64>,
     /// The inodes that it has looked up, each with its directory.
     found: HashMap<u64, u64>,
-    /// A name was missing. The system call ends with that, unless it makes the name.
-    has_missed: bool,
+    /// This name was missing. The system call looks up no other one after that.
+    missed: Option<Entry>,
     /// It has opened this file. Only the truncation of `O_TRUNC` may follow.
     opened: Option<u64>,
     hold: Option<Hold>,
@@ -148,15 +148,17 @@ impl Names {
     pub fn on_looked_up(&self, thread: u32, entry: &Entry, inode: Option<u64>) {
         let mut state = self.state();
         match (state.repetitions.get_mut(&thread), inode) {
-            (Some(repetition), None) => repetition.has_missed = true,
-            (Some(repetition), Some(inode)) if !repetition.has_missed => {
+            (Some(repetition), None) => repetition.missed = Some(entry.clone()),
+            (Some(repetition), Some(inode))
+                if repetition.missed.as_ref().is_none_or(|missed| missed == entry) =>
+            {
                 repetition.found.insert(inode, entry.0);
             }
             _ => drop(state.repetitions.remove(&thread)),
         }
     }
 
-    /// A lookup fails. Returns whether the kernel only checked a name that it had. It then asks again in any case.
+    /// A lookup fails. Returns whether the kernel probably had the name.
     pub fn on_lookup_failed(&self, entry: &Entry) -> bool {
         self.state().expire(entry)
     }
@@ -247,7 +249,7 @@ impl Names {
     ) -> Instant {
         let (began, stale) = (Instant::now(), stale.iter().map(|name| name.inode).collect());
         let repetition =
-            Repetition { began, call, stale, found: HashMap::new(), has_missed: false, opened: None, hold };
+            Repetition { began, call, stale, found: HashMap::new(), missed: None, opened: None, hold };
         self.state().repetitions.insert(thread, repetition);
         began
     }
@@ -256,7 +258,7 @@ impl Names {
     pub fn on_opened(&self, thread: u32, inode: u64) {
         if let Some(one) = self.state().repetitions.get_mut(&thread) {
             (one.stale, one.found, one.hold) = Default::default();
-            (one.has_missed, one.opened) = (true, Some(inode));
+            one.opened = Some(inode);
         }
     }
 

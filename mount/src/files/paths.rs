@@ -14,7 +14,7 @@ use xsan_protocol::error::Code;
 use super::convert::{Error, Result};
 use super::mounted::{Mounted, caller_has_group};
 use super::names::Entry;
-use crate::signals;
+use crate::signals::{self, Lookup};
 
 /// The end of a system call is not always visible. Its repetition counts as over after this time.
 const REPETITION_MAX: Duration = Duration::from_secs(2);
@@ -151,18 +151,18 @@ impl Mounted {
                     return self.present(inode).await;
                 }
                 match self.check(Ends { inodes: &[], entries }).await {
-                    Err(refusal) if !signals::is_about_to_make() => refusal,
+                    Err(refusal) if signals::lookup() != Some(Lookup::Make) => refusal,
                     _ => return self.present(inode).await,
                 }
             }
             Err(refusal) => refusal,
         };
-        // The kernel ignores the error, so the next lookup has to find it again.
-        if self.names.on_lookup_failed(entry) {
-            return Err(refusal.into());
-        } else if refusal.reason() == Code::FileStale && signals::is_about_to_make() {
-            // The kernel repeats no system call for this lookup, but it does for the request that makes the name.
-            return Err(Error(libc::ENOENT));
+        let guess = if self.names.on_lookup_failed(entry) { Lookup::Check } else { Lookup::Walk };
+        match (refusal.reason() == Code::FileStale).then(|| signals::lookup().unwrap_or(guess)) {
+            Some(Lookup::Check) => return Err(Error(libc::ESTALE)),
+            // The request that makes the name is refused in the same way, and the kernel repeats the call for that one.
+            Some(Lookup::Make) => return Err(Error(libc::ENOENT)),
+            Some(Lookup::Walk) | None => {}
         }
         let error = self.explain(refusal).await;
         if error == Error(libc::ENOENT) {

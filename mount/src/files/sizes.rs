@@ -60,6 +60,10 @@ fn ask(directory: &Path, inode: u64, generation: u32) -> io::Result<()> {
 pub fn refresh(directory: &Path, inode: u64, generation: u32) -> io::Result<()> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().spawn_scoped(scope, || ask(directory, inode, generation))?;
-        thread.join().expect("a panic ends the process")
+        match thread.join().expect("a panic ends the process") {
+            // The file was closed and removed meanwhile.
+            Err(error) if error.raw_os_error() == Some(libc::ESTALE) => Ok(()),
+            result => result,
+        }
     })
 }
