@@ -53,9 +53,21 @@ pub enum Lookup {
     Walk,
 }
 
+fn stack() -> Option<String> {
+    system_call().and_then(|_| fs::read_to_string(format!("/proc/{}/stack", caller())).ok())
+}
+
+/// Whether the caller follows one of the two paths of `rename` or `link`. After ESTALE, it follows only that one again.
+pub fn walks_one_of_two() -> bool {
+    let has = |stack: &str, names: [&str; 2]| names.iter().any(|name| stack.contains(name));
+    stack().is_some_and(|stack| {
+        has(&stack, ["_renameat", "_linkat"]) && has(&stack, ["link_path_walk", "path_lookupat"])
+    })
+}
+
 /// The reason of the caller's lookup, if its stack can be seen.
 pub fn lookup() -> Option<Lookup> {
-    let stack = system_call().and_then(|_| fs::read_to_string(format!("/proc/{}/stack", caller())).ok())?;
+    let stack = stack()?;
     Some(
         match ["fuse_dentry_revalidate", "link_path_walk", "filename_create"].map(|name| stack.contains(name))
         {

@@ -12,7 +12,7 @@ const EXAMPLES: &str = "\
 Examples:
   xsan-mount home /mnt/home
   xsan-mount home /mnt/home -o ro --data-dir /srv/xsan
-  xsan-mount home:/anna /home/anna
+  xsan-mount home:/anna /mnt/anna
   xsan-mount home@monday /mnt/monday
   umount /mnt/home
 

@@ -1,7 +1,7 @@
 //! The names that the kernel has cached, and the system calls that it repeats because one of them was stale.
 //!
 //! A request does not show the path of its system call. But each cached name came from this mount,
-//! so the names of an inode and of its directories include all that the kernel may have followed.
+//! so the names of an inode and of its directories include each name that the kernel may have followed.
 //!
 //! 1. A call that acts on a path sends these names along. The service refuses it if one no longer holds.
 //! 2. The mount answers ESTALE. The kernel then repeats the system call once, and looks up each name of its path.
@@ -52,8 +52,9 @@ struct Repetition {
     began: Instant,
     /// Tells it from later calls of its thread. `None`: the thread cannot be seen.
     call: Option<String>,
-    /// The inodes of the stale names.
-    stale: HashSet<u64>,
+    /// The kernel repeats only one of its two paths.
+    is_partial: bool,
+    stale: Vec<AssumedName>,
     /// The inodes that it has looked up, each with its directory.
     found: HashMap<u64, u64>,
     /// This name was missing. The system call looks up no other one after that.
@@ -207,7 +208,9 @@ impl Names {
             }
             let names = state.by_inode.get(&inode).into_iter().flatten();
             for name in names.filter(|name| only.is_none_or(|entry| name.entry == *entry)) {
-                if name.is_stale && repetition.is_some_and(|one| one.stale.contains(&inode)) {
+                if name.is_stale
+                    && repetition.is_some_and(|one| one.stale.iter().any(|stale| stale.inode == inode))
+                {
                     found.not_before = found.not_before.max(name.expires.filter(|expires| now < *expires));
                 } else if !name.is_stale || name.may_be_in_use(now) {
                     found.names.extend(name.expires.map(|_| name.assumed(inode)));
@@ -243,15 +246,26 @@ impl Names {
     pub fn begin(
         &self,
         thread: u32,
-        call: Option<String>,
+        (call, is_partial): (Option<String>, bool),
         stale: &[AssumedName],
         hold: Option<Hold>,
     ) -> Instant {
-        let (began, stale) = (Instant::now(), stale.iter().map(|name| name.inode).collect());
+        let (began, stale, found) = (Instant::now(), stale.to_vec(), HashMap::new());
         let repetition =
-            Repetition { began, call, stale, found: HashMap::new(), missed: None, opened: None, hold };
+            Repetition { began, call, is_partial, stale, found, missed: None, opened: None, hold };
         self.state().repetitions.insert(thread, repetition);
         began
+    }
+
+    /// The stale names of a repetition that covers only one of two paths. The other one may have followed them too.
+    pub fn unsettled(&self, thread: u32) -> Vec<AssumedName> {
+        let state = self.state();
+        state
+            .repetitions
+            .get(&thread)
+            .filter(|one| one.is_partial)
+            .map(|one| one.stale.clone())
+            .unwrap_or_default()
     }
 
     /// The system call of a thread has opened a file.

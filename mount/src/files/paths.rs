@@ -62,6 +62,10 @@ impl Mounted {
         if !is_repeating(self) {
             self.names.end(signals::caller(), None);
         }
+        let stale = self.names.unsettled(signals::caller());
+        if !stale.is_empty() && !signals::walks_one_of_two() {
+            return Err(Refusal { stale, ..Refusal::new(Code::FileStale, "path") });
+        }
         loop {
             let assumed = self.names.assumptions(signals::caller(), ends.inodes, ends.entries);
             if let Some(time) = assumed.not_before {
@@ -91,7 +95,8 @@ impl Mounted {
     /// Lets the kernel repeat the system call.
     async fn repeat(self: &Arc<Self>, stale: &[AssumedName]) -> Error {
         let (this, thread, hold) = (Arc::clone(self), signals::caller(), self.files.hold().await.ok());
-        let began = self.names.begin(thread, signals::system_call(), stale, hold);
+        let began =
+            self.names.begin(thread, (signals::system_call(), signals::walks_one_of_two()), stale, hold);
         tokio::spawn(async move {
             tokio::time::sleep(REPETITION_MAX).await;
             this.names.end(thread, Some(began));

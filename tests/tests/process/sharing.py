@@ -114,6 +114,15 @@ class Sharing(unittest.TestCase):
         os.rename(self.b / "out", self.b / "done")
         self.assertEqual((read(self.a / "done"), os.listdir(self.a)), (b"second", ["done"]))
 
+    def test_a_stale_source_is_found_through_the_new_name_of_its_directory(self):
+        (self.a / "top").mkdir()
+        for call in [os.rename, os.link]:
+            (self.b / "old/in").mkdir(parents=True)
+            write(self.b / "old/in/f", b"")
+            new = f"top/{call.__name__}"
+            os.rename(self.a / "old", self.a / new)
+            self.assert_errno(errno.ENOENT, call, self.b / "old/in/f", self.b / new / "g")
+
     def test_each_call_follows_a_replaced_directory_and_a_replaced_link(self):
         calls = {
             "read": lambda at: self.assertEqual(read(at / "f"), b"new"),

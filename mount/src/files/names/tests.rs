@@ -25,7 +25,7 @@ fn assumed(names: &Names, thread: u32, inode: u64) -> Vec<Bytes> {
 fn refuse(names: &Names, directory: u64, name: &'static str, inode: u64) {
     let stale = [AssumedName { directory, name: name.into(), inode }];
     assert!(names.on_stale(&stale));
-    names.begin(THREAD, None, &stale, None);
+    names.begin(THREAD, (None, false), &stale, None);
 }
 
 #[test]
