@@ -120,10 +120,12 @@ build_commit() {
     local packages=(-p xsan-cli -p xsan-controlplane -p xsan-dataplane)
     # Up to release 0.2.0, xsan-node is a program of the package xsan-cli.
     if [ -d "$directory/source/node" ]; then packages+=(-p xsan-node); fi
+    if [ -d "$directory/source/metadata" ]; then packages+=(-p xsan-meta -p xsan-mount); fi
     (cd "$directory/source" &&
         CARGO_TARGET_DIR=$directory/build cargo build --release --locked --quiet "${packages[@]}")
     mkdir -p "$programs.new"
     cp "$directory"/build/release/xsan-{node,control,data,cli} "$programs.new"
+    if [ -d "$directory/source/metadata" ]; then cp "$directory"/build/release/xsan-{meta,mount} "$programs.new"; fi
     mv "$programs.new" "$programs"
     rm -rf "$directory/build" "$directory/source"
 }

@@ -1,4 +1,5 @@
 //! Files and directories by their paths, through the service `Files` of any node. `get` and `put` move data.
+//! `copies` has the further calls that an exact copy needs, and `locks` those about the sessions of mounts.
 //!
 //! Paths are bytes, and begin at the root of their file system.
 //!
@@ -6,8 +7,12 @@
 //! - A change is repeated only if its first attempt had no effect, or if both lead to the same state.
 //! - A call ends after `Options::deadline` without progress. A transfer that progresses has no time limit.
 
+mod copies;
 mod get;
+mod locks;
 mod put;
+
+use std::time::Duration;
 
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -21,6 +26,7 @@ use crate::address::Address;
 use crate::error::ClientError;
 use crate::objects::gateways::{Attempts, Failure, Gateways, Target};
 use crate::objects::{FileSystem, ObjectError};
+pub use copies::{Exact, Piece, Pieces};
 pub use get::FileDownload;
 pub use put::PutFileOptions;
 
@@ -29,6 +35,7 @@ type Result<T> = std::result::Result<T, ObjectError>;
 
 /// Bytes of a path that is too long that its error shows.
 const QUOTE_BYTES: usize = 100;
+const COUNT_POLL: Duration = Duration::from_millis(20);
 
 /// The effect of a call, which decides whether it is repeated after an attempt without a clear answer.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -171,8 +178,15 @@ impl FileSystem {
     pub async fn change(&self, path: impl AsRef<[u8]>, change: FileChange) -> Result<FileInfo> {
         let (path, FileChange { permissions, uid, gid, accessed, modified }) =
             (self.path(path.as_ref(), true).await?, change);
-        let request =
-            proto::ChangeFileRequest { path: Some(path.clone()), permissions, uid, gid, accessed, modified };
+        let request = proto::ChangeFileRequest {
+            path: Some(path.clone()),
+            permissions,
+            uid,
+            gid,
+            accessed,
+            modified,
+            attributes: Vec::new(),
+        };
         let ask = |mut service: Service, request| async move { service.change_file(request).await };
         self.call(&path, Effect::Repeatable, request, ask).await
     }
@@ -185,9 +199,10 @@ impl FileSystem {
     }
 
     /// Sets limits of a directory. 0 means no limit, and `None` keeps a limit.
+    /// The content that it has before its first quota is counted afterwards; see `DirectoryQuota::is_counting`.
     ///
     /// # Errors
-    /// 375 `DirectoryNotEmpty`: it has content, and no quota yet.
+    /// 375 `DirectoryNotEmpty`: it has content and no quota yet, and the cluster is below feature level 6.
     pub async fn set_quota(
         &self,
         path: impl AsRef<[u8]>,
@@ -198,6 +213,21 @@ impl FileSystem {
         let request = proto::SetQuotaRequest { path: Some(path.clone()), bytes_max, files_max };
         let ask = |mut service: Service, request| async move { service.set_quota(request).await };
         self.call(&path, Effect::Repeatable, request, ask).await
+    }
+
+    /// Like [`FileSystem::set_quota`], and returns when the content of the directory is counted.
+    pub async fn set_counted_quota(
+        &self,
+        path: impl AsRef<[u8]>,
+        bytes_max: Option<u64>,
+        files_max: Option<u64>,
+    ) -> Result<DirectoryQuota> {
+        let mut quota = self.set_quota(&path, bytes_max, files_max).await?;
+        while quota.is_counting {
+            tokio::time::sleep(COUNT_POLL).await;
+            quota = self.quota(&path).await?;
+        }
+        Ok(quota)
     }
 
     /// Verifies the names, counts and space of the last checkpoint. It waits as long as the service's node answers.

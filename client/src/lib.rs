@@ -21,7 +21,7 @@ pub use closing::{CLOSE_WAIT, once_closed};
 pub use control::{ControlClient, Options};
 pub use disk::{DISK_REQUEST_MAX, Disk, DiskError, Extent, relay};
 pub use error::{ClientError, Refusal};
-pub use files::{FileChange, FileDownload, Listing, PutFileOptions};
+pub use files::{Exact, FileChange, FileDownload, Listing, Piece, Pieces, PutFileOptions};
 pub use objects::{
     Bucket, Download, FileSystem, GatewayReport, GetOptions, Object, ObjectClient, ObjectError, PutOptions,
 };

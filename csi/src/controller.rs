@@ -4,7 +4,7 @@
 //! No call attaches a volume: the lock that `crate::node` takes decides which host has it.
 //!
 //! - `blocks`: volumes, and their clones
-//! - `files`: file systems
+//! - `files`: file systems, and directories of them
 //! - `snapshots`: the snapshots of both
 
 mod blocks;
@@ -21,10 +21,10 @@ use xsan_protocol::proto as cluster;
 
 use crate::calls::{Calls, Reply};
 use crate::error::{Error, Result, if_found};
-use crate::ids::{SnapshotId, VolumeId, given, short_name};
+use crate::ids::{SnapshotId, VolumeId, given, short_name, split_directory};
 use crate::proto::content_source::Kind;
 use crate::proto::{self, CallCapability, ControllerFeature, Empty, Feature, controller_server};
-use crate::request::{Capability, Form, Sizes, check_parameters, policy_in};
+use crate::request::{Capability, Form, Sizes, check_parameters, policy_in, take_file_system};
 
 /// The parent of the pool stores nothing, and its size limits nothing.
 const PARENT_BYTES: u64 = 1 << 20;
@@ -105,7 +105,7 @@ impl Controller {
     async fn exists(&self, id: &VolumeId) -> Result<bool> {
         Ok(match id {
             VolumeId::Block(name) => if_found(self.client.get_volume(name).await)?.is_some(),
-            VolumeId::Files(name) => if_found(self.client.get_file_system(name).await)?.is_some(),
+            VolumeId::Files(name) => self.has_files(name).await?,
         })
     }
 
@@ -172,13 +172,19 @@ impl controller_server::Controller for Controller {
         &self,
         request: Request<proto::CreateVolumeRequest>,
     ) -> Reply<proto::CreateVolumeReply> {
-        let (this, request) = (self.clone(), request.into_inner());
+        let (this, mut request) = (self.clone(), request.into_inner());
         let name = short_name(given(&request.name, "the name of the volume")?);
         let block = VolumeId::Block(format!("{}/{name}", self.pool));
         let files = VolumeId::Files(format!("{}.{name}", self.pool));
         let is_files =
             Capability::parse_all(&request.capabilities)?.iter().any(|one| one.form == Form::Files);
-        let (id, other) = if is_files { (files, block) } else { (block, files) };
+        let (id, other) = match take_file_system(&mut request.parameters)? {
+            Some(store) => {
+                (VolumeId::Files(format!("{store}:/{name}")), if is_files { files } else { block })
+            }
+            None if is_files => (files, block),
+            None => (block, files),
+        };
         let work = self.calls.run("CreateVolume", id.to_string(), async move {
             let (volume_id, source) = (id.to_string(), request.source.clone());
             let capacity_bytes = this.create(id, other, request).await?.cast_signed();
@@ -265,6 +271,9 @@ impl controller_server::Controller for Controller {
         let (this, request) = (self.clone(), request.into_inner());
         let name = short_name(given(&request.name, "the name of the snapshot")?);
         let id = SnapshotId { volume: changeable(&request.source_volume_id)?, name };
+        if let (store, Some(_)) = split_directory(id.volume.name()) {
+            return Err(files::only_whole("snapshots", store).into());
+        }
         check_parameters(&request.parameters, &[])?;
         self.calls.run("CreateSnapshot", id.to_string(), async move { this.take_snapshot(&id).await }).await
     }

@@ -4,7 +4,8 @@
 //! | --- | --- |
 //! | `POOL/FILE` | the volume of this name |
 //! | `fs:NAME` | the file system NAME |
-//! | one of these with `@SNAPSHOT` | its snapshot |
+//! | `fs:NAME:/PATH` | a directory of that file system |
+//! | one of the first two with `@SNAPSHOT` | its snapshot |
 
 use std::fmt;
 
@@ -23,7 +24,7 @@ const _: () = assert!(FILE_SYSTEM.len() + POOL_BYTES_MAX + 2 * (1 + NAME_BYTES_M
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VolumeId {
     Block(String),
-    /// It may be a snapshot, which can only be mounted.
+    /// It may be a snapshot, which can only be mounted, or `NAME:/PATH`.
     Files(String),
 }
 
@@ -31,7 +32,10 @@ impl VolumeId {
     /// Returns `None` for text that no volume can have as its id.
     pub fn parse(id: &str) -> Option<Self> {
         if let Some(name) = id.strip_prefix(FILE_SYSTEM) {
-            return name.splitn(2, '@').all(is_plain).then(|| Self::Files(name.to_owned()));
+            let (store, path) = split_directory(name);
+            let is_valid =
+                store.splitn(2, '@').all(is_plain) && path.is_none_or(|path| path.split('/').all(is_plain));
+            return is_valid.then(|| Self::Files(name.to_owned()));
         }
         // The name becomes a path.
         let (pool, file) = id.split_once('/')?;
@@ -72,7 +76,8 @@ pub struct SnapshotId {
 impl SnapshotId {
     pub fn parse(id: &str) -> Option<Self> {
         let (volume, name) = id.split_once('@').filter(|(_, name)| is_plain(name))?;
-        Some(Self { volume: VolumeId::parse(volume)?, name: name.to_owned() })
+        let volume = VolumeId::parse(volume).filter(|volume| split_directory(volume.name()).1.is_none())?;
+        Some(Self { volume, name: name.to_owned() })
     }
 }
 
@@ -82,12 +87,17 @@ impl fmt::Display for SnapshotId {
     }
 }
 
+/// Splits the name in `VolumeId::Files` into its file system, and the path of its directory if it is one.
+pub fn split_directory(name: &str) -> (&str, Option<&str>) {
+    name.split_once(":/").map_or((name, None), |(store, path)| (store, Some(path)))
+}
+
 pub fn given<'a>(text: &'a str, field: &'static str) -> Result<&'a str> {
     if text.is_empty() { Err(Error::Missing(field)) } else { Ok(text) }
 }
 
 /// Whether the cluster accepts the text as a name.
-fn is_plain(name: &str) -> bool {
+pub fn is_plain(name: &str) -> bool {
     name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'))
 }
@@ -116,11 +126,26 @@ mod tests {
 
     #[test]
     fn no_id_leads_out_of_the_pools() {
-        for id in ["", "a", "../a", "a/..", "a/b/c", "/a", "a/", "a/b@c", "a/b\0", "fs:", "fs:-o", "fs:a@b@c"]
-        {
+        for id in [
+            "",
+            "a",
+            "../a",
+            "a/..",
+            "a/b/c",
+            "/a",
+            "a/",
+            "a/b@c",
+            "a/b\0",
+            "fs:",
+            "fs:-o",
+            "fs:a@b@c",
+            "fs:a:/",
+            "fs:a:/..",
+            "fs:a:/b/../c",
+        ] {
             assert_eq!(VolumeId::parse(id), None, "{id:?}");
         }
-        for id in ["k/pvc-1", "fs:k.pvc-1", "fs:home@monday"] {
+        for id in ["k/pvc-1", "fs:k.pvc-1", "fs:home@monday", "fs:claims:/pvc-1"] {
             assert_eq!(VolumeId::parse(id).expect("it is valid").to_string(), id);
         }
     }

@@ -177,6 +177,17 @@ pub fn policy_in(parameters: &HashMap<String, String>) -> Result<Option<String>>
     Ok(parameters.get("policy").filter(|policy| !policy.is_empty()).cloned())
 }
 
+/// Removes the parameter that makes the claims of a class directories, and returns the file system that it names.
+pub fn take_file_system(parameters: &mut HashMap<String, String>) -> Result<Option<String>> {
+    check_parameters(parameters, &["policy", "fileSystem"])?;
+    match parameters.remove("fileSystem").filter(|name| !name.is_empty()) {
+        Some(name) if !crate::ids::is_plain(&name) => {
+            Err(Error::Invalid(format!("{name:?} is no name of a file system")))
+        }
+        name => Ok(name),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

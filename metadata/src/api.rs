@@ -243,11 +243,8 @@ impl Objects for Api {
         let name = self.admit(request, "file system", |r| &r.name)?.name;
         answer(async {
             let state = self.gateway.file_system(&name).await?.call(DescribeFiles {}).await?;
-            let client = |Client { node, mount_point, open_files, locks }| proto::FileSystemClient {
-                node,
-                mount_point,
-                open_files,
-                locks,
+            let client = |Client { node, mount_point, open_files, locks, session, mounted_path }| {
+                proto::FileSystemClient { node, mount_point, open_files, locks, session, mounted_path }
             };
             let (root, lock_count) =
                 (state.root.unwrap_or_default(), state.clients.iter().map(|client| client.locks).sum());

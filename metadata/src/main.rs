@@ -91,8 +91,13 @@ async fn run(config: NodeConfig) -> std::io::Result<()> {
     });
     let (node, nbd_socket) = (config.numeric_id.0, config.cluster.nbd_socket());
     let (problems, run) = (Problems::default(), random::number());
-    let place =
-        Place { cluster: config.cluster_id_of_stores().digest(), node, run, mount_point: String::new() };
+    let place = Place {
+        cluster: config.cluster_id_of_stores().digest(),
+        node,
+        run,
+        mount_point: String::new(),
+        mounted_path: String::new(),
+    };
     let guard = open_trust(&config)?;
     let link = Link::new(&config.cluster.data_dir.join(META_SOCKET))?.with_trust(&guard.trust);
     let host = Arc::new(Host::new(place.clone(), nbd_socket.clone(), link.clone(), problems.clone()));

@@ -12,10 +12,10 @@ use tokio::sync::oneshot;
 use xsan_client::DiskError;
 use xsan_meta_core::files::{Report, check};
 use xsan_meta_core::proto::{Reply, Request};
-use xsan_meta_core::{Action, Fault, Now, Service};
+use xsan_meta_core::{Action, Ending, Fault, Now, Service};
 use xsan_meta_gateway::{Gateway, Link};
 use xsan_protocol::error::Code;
-use xsan_protocol::proto::ObjectStore;
+use xsan_protocol::proto::{ObjectStore, RecordEventRequest};
 
 use crate::database::{Database, Snapshot};
 use crate::stats::{Stats, Timed};
@@ -162,6 +162,20 @@ fn now() -> Now {
     }
 }
 
+fn fenced_mount(store: &ObjectStore, ending: Ending) -> RecordEventRequest {
+    let Ending { node, mount_point, open_files, is_evicted, .. } = ending;
+    let how = if is_evicted { "was evicted" } else { "has fallen silent" };
+    let what =
+        format!("{how}, so its locks have ended, and its unsynced writes are lost; open files: {open_files}");
+    RecordEventRequest {
+        kind: "fs-mount-fenced".to_owned(),
+        object: store.describe(),
+        node,
+        mount_point,
+        what,
+    }
+}
+
 struct Driver {
     store: u64,
     surroundings: Surroundings,
@@ -249,9 +263,14 @@ impl Driver {
                         .send(database.commit(&changes).map_or_else(Event::Failed, Event::Checkpointed));
                 });
             }
-            Action::Fence { session, node } => {
-                tracing::warn!(store, node, "a gateway has been silent, so its transfers end");
-                let link = self.surroundings.link.clone();
+            Action::Fence(ending) => {
+                let (link, session, node) = (self.surroundings.link.clone(), ending.session, ending.node);
+                tracing::warn!(store, node, "a gateway has been silent or evicted, so its transfers end");
+                if let Some(store) = link.catalog().store(store).filter(|_| !ending.mount_point.is_empty()) {
+                    let (link, event) = (link.clone(), fenced_mount(store, ending));
+                    // The log has the warning in any case.
+                    self.runtime.spawn(async move { link.record_event(event).await });
+                }
                 self.spawn(async move {
                     while link.fence(store, node).await.is_err() {
                         volume.probe().await?;

@@ -5,8 +5,9 @@
 //!
 //! - `args`, `background`: the command line, and the start of the process that stays
 //! - `requests`: the kernel's requests, which `paths`, `mounted` and `opened` carry out
-//! - `names`, `inodes`, `sizes`: the things that the kernel has cached
+//! - `names`, `inodes`, `own_calls`: the things that the kernel has cached
 //! - `view`, `convert`: inodes, attributes, times and errors in the kernel's terms
+//! - `snapshots`: the hidden directories `.snap`
 //! - `space`: the free space of the cluster
 
 mod args;
@@ -16,10 +17,11 @@ mod inodes;
 mod mounted;
 mod names;
 mod opened;
+mod own_calls;
 mod parents;
 mod paths;
 mod requests;
-mod sizes;
+mod snapshots;
 mod space;
 mod view;
 
@@ -175,7 +177,7 @@ fn run(args: &Args, options: &Options) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
     let result = runtime.block_on(async {
         let trust = crate::node::trust(&config)?;
-        let files = connect(&config, &trust, args.name(), &directory).await?;
+        let files = connect(&config, &trust, args, &directory).await?;
         if !is_seen_by_node(&config, &files).await {
             let reason = "the node cannot see this process; give both one namespace of process ids";
             return Err(unusable(io::Error::other(reason)));
@@ -183,7 +185,10 @@ fn run(args: &Args, options: &Options) -> Result<(), Failure> {
         let view = View {
             directory: directory.clone(),
             root: find_root(&files, args).await?,
+            path: args.path().map(|name| name.to_owned().into()).collect(),
             generation: files.record.identity() as u32,
+            own_generation: xsan_nodekit::random::number() as u32,
+            shows_snapshots: options.shows_snapshots && !files.record.is_snapshot(),
             attributes_valid: options.attributes_valid,
         };
         let control = crate::node::client(&config, trust);
@@ -204,9 +209,10 @@ fn run(args: &Args, options: &Options) -> Result<(), Failure> {
 async fn connect(
     config: &NodeConfig,
     trust: &xsan_trust::Trust,
-    name: &str,
+    args: &Args,
     directory: &Path,
 ) -> Result<FileSystem, Failure> {
+    let name = args.name();
     let link = Link::new(&config.cluster.data_dir.join(META_SOCKET))?.with_trust(trust);
     let place = Place {
         // This id outlasts a recovery, and so does the mount.
@@ -214,6 +220,7 @@ async fn connect(
         node: config.numeric_id.0,
         run: 0,
         mount_point: directory.to_string_lossy().into_owned(),
+        mounted_path: args.path().flat_map(|name| ["/", name]).collect(),
     };
     let volumes = Arc::new(NbdSocket(config.cluster.nbd_socket()));
     let (gateway, started) = (Gateway::new(place, link.clone(), None, volumes), Instant::now());

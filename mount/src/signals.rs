@@ -65,6 +65,11 @@ pub fn walks_one_of_two() -> bool {
     })
 }
 
+/// Whether the caller may be in `rename`.
+pub fn may_rename() -> bool {
+    stack().is_none_or(|stack| stack.contains("_renameat"))
+}
+
 /// The reason of the caller's lookup, if its stack can be seen.
 pub fn lookup() -> Option<Lookup> {
     let stack = stack()?;

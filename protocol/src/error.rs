@@ -224,7 +224,7 @@ errors! {
     384 FileSystemMounted   Never   "the file system is mounted" "unmount it on the nodes that the message names; with --force, the programs that use it get errors";
     385 MountFailed         Never   "the file system cannot be mounted" "remove the cause that the message names, then repeat the command";
     386 LinkLoop            Never   "the path leads through more than 40 symbolic links, so they probably form a loop" "show the links with xsan-cli file ls -l, and correct one";
-    387 SpecialFile         Never   "it is a device, socket or named pipe, which has no content to copy" "leave it out, or use a mount";
+    387 SpecialFile         Never   "it is a device, socket or named pipe, which has no content to copy" "leave it out, or copy it with --archive";
     388 FileSystemReadOnly  Never   "the snapshot of a file system never changes" "copy the files out of it, or use xsan-cli fs snapshot rollback";
     389 FileSnapshotsLeft   Never   "the file system has snapshots" "delete them first, with xsan-cli fs snapshot delete";
     390 FileDenied          Never   "the owner, mode or ACL of the file or a directory above it does not allow it" "show them with xsan-cli file ls -l, and your uid with xsan-cli user list; their owner or an operator can change them";

@@ -33,6 +33,7 @@ impl FeatureLevel {
     pub const HOLDS: Self = Self(5);
     /// Losses of data are records, which end when the operator accepts them. More commands check what they would destroy.
     /// Nodes probe their links, and the leader works around broken ones. Nodes can have addresses for clients.
+    /// File systems have schedules, and first quotas on directories with content. Copies keep all attributes.
     pub const GUARDS: Self = Self(6);
     /// The highest level that this release supports. New clusters start with it.
     pub const HIGHEST: Self = Self::GUARDS;

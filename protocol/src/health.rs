@@ -148,7 +148,7 @@ checks! {
     PoolFileExclusive  "POOL_FILE_EXCLUSIVE" Info    "a file of a pool is exclusive, so libvirt on other hosts waits for it while it is open" "run xsan-cli volume set NAME --access any; holds and locks keep other writers out";
     DevicesMissing     "DEVICES_MISSING"     Info    "replicas or fragments are on other devices than a policy asks for, because the cluster has too few of these, or they are full" "add devices of this kind; the data then moves there";
     PolicyNotFollowed  "POLICY_NOT_FOLLOWED" Info    "volumes have the name of a policy as a label, but other values" "make each follow the policy: xsan-cli volume set NAME --policy POLICY";
-    ScheduleUnused     "SCHEDULE_UNUSED"     Info    "the policy of an object store or file system has a schedule, which takes snapshots of volumes only" "take those of a file system with xsan-cli fs snapshot create; for a bucket, enable versioning through S3";
+    ScheduleUnused     "SCHEDULE_UNUSED"     Info    "the schedule of a policy takes no snapshots of buckets, nor of file systems before an upgrade is finished" "for a bucket, enable versioning through S3; for a file system, finish the upgrade";
     NodeLeaving        "NODE_LEAVING"        Info    "a node is being removed; its replicas and fragments move to other nodes" "wait, or cancel the removal: xsan-cli node remove --cancel NODE";
     Resync             "RESYNC"              Info    "replicas or fragments are being brought up to date" "wait";
     ScrubRepaired      "SCRUB_REPAIRED"      Info    "the last scrubs of some groups found damaged pages and repaired them" "no action is needed; replace the device if the damage returns";

@@ -87,8 +87,10 @@ rules! {
     }
     Files {
         Tenant other: IdentifyFileSystem DescribeFile ListDirectory GetFile PutFile SettlePut MakeDirectory
-            MakeSymlink RenameFile RemoveFile ChangeFile GetQuota;
+            MakeSymlink RenameFile RemoveFile ChangeFile GetQuota MakeSpecialFile MakeHardLink GetFileAttributes
+            ListFileLocks;
         Tenant changes: SetQuota;
+        Operator changes: EvictSession;
         Operator other: CheckFileSystem;
     }
     Stores {
@@ -96,7 +98,7 @@ rules! {
     }
     MetaLink {
         Node other: WatchCatalog RefreshCatalog Resign FenceGateway AddBucket RemoveBucket OpenFileSnapshot
-            CloseFileSnapshot;
+            CloseFileSnapshot RecordEvent;
     }
 }
 

@@ -35,6 +35,7 @@ const CLIENT_DEADLINE: Duration = Duration::from_secs(24 * 3600);
 /// Files in each directory of the case many, and creates in flight there.
 const DIRECTORY_FILES: u64 = 1_000_000;
 const FILL_DEPTH: usize = 1024;
+const LISTED: u64 = 3000;
 const MIB: u64 = 1 << 20;
 const STREAM_MIB: u64 = 512;
 /// The kernel keeps names and attributes for a second.
@@ -63,6 +64,9 @@ struct Arguments {
     /// A directory of another file system. It gets a new directory, which is removed at the end
     #[arg(long)]
     directory: Option<PathBuf>,
+    /// The programs of another release, for a second cluster in the case speed
+    #[arg(long, value_name = "DIRECTORY", conflicts_with = "alone")]
+    old: Option<PathBuf>,
     /// Measure the speed of that directory only
     #[arg(long, requires = "directory")]
     alone: bool,
@@ -97,9 +101,9 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-fn start(file_size: &str) -> Result<Cluster> {
-    let cluster =
-        Cluster::start_with(3, NodeOptions { file_size: file_size.to_owned(), ..NodeOptions::one_shard() })?;
+fn start(file_size: &str, programs: Option<PathBuf>) -> Result<Cluster> {
+    let options = NodeOptions { file_size: file_size.to_owned(), programs, ..NodeOptions::one_shard() };
+    let cluster = Cluster::start_with(3, options)?;
     cluster.cli(&["policy", "create", "three", "--replica-count", "3"])?.succeeded()?;
     cluster.cli(&["fs", "create", NAME, "--policy", "three"])?.succeeded()?;
     Ok(cluster)
@@ -141,6 +145,21 @@ fn names(directory: &Path, count: u64) -> Result<[f64; 3]> {
     thread::sleep(CACHE_AGE);
     let stats = each_file(directory, count, Work::Stat)?;
     Ok([creates, stats, each_file(directory, count, Work::Delete)?])
+}
+
+fn fill_directory(parent: &Path) -> Result<tempfile::TempDir> {
+    let directory = tempfile::tempdir_in(parent)?;
+    be_client(directory.path(), LISTED, Work::Create).map(|()| directory)
+}
+
+/// Returns the runs a minute of both commands, each with attributes that have expired.
+fn list(directory: &Path) -> Result<[f64; 2]> {
+    let rate = |line: [&str; 2]| {
+        thread::sleep(CACHE_AGE);
+        let began = Instant::now();
+        run(Command::new(line[0]).arg(line[1]).arg(directory)).map(|()| 60.0 / began.elapsed().as_secs_f64())
+    };
+    Ok([rate(["ls", "-l"])?, rate(["du", "-s"])?])
 }
 
 /// Returns the number of times a minute that the archive can be unpacked.
@@ -187,13 +206,22 @@ fn stream_volume(cluster: &Cluster) -> Result<[f64; 2]> {
 
 fn measure_speed(arguments: &Arguments) -> Result<()> {
     let other = arguments.directory.as_ref().map(tempfile::tempdir_in).transpose()?;
-    let cluster = (!arguments.alone).then(|| start("3GiB")).transpose()?;
+    let cluster = (!arguments.alone).then(|| start("3GiB", None)).transpose()?;
+    let old_cluster = arguments.old.clone().map(|programs| start("3GiB", Some(programs))).transpose()?;
+    let old = old_cluster.as_ref().zip(arguments.old.as_ref());
+    let old = old.map(|(cluster, programs)| Mount::start_from(programs, cluster, 1, NAME)).transpose()?;
     let mount = cluster.as_ref().map(|cluster| Mount::start(cluster, 1, NAME)).transpose()?;
     let subjects = other.iter().map(|other| ("other directory", other.path()));
+    let subjects = subjects.chain(old.iter().map(|mount| ("XSAN, the other release", &*mount.directory)));
     let (titles, paths): (Vec<&str>, Vec<&Path>) =
         subjects.chain(mount.iter().map(|mount| ("XSAN", &*mount.directory))).unzip();
     println!("empty files, {CLIENTS} clients: creates, stats and deletes a second");
     Figure::print(titles.clone(), &in_turns(arguments.rounds, &paths, |path| names(path, arguments.names))?);
+
+    println!("a directory with {LISTED} files: `ls -l` and `du` a minute");
+    let listed = paths.iter().map(|path| fill_directory(path)).collect::<Result<Vec<_>>>()?;
+    Figure::print(titles.clone(), &in_turns(arguments.rounds, &listed, |directory| list(directory.path()))?);
+    drop(listed);
 
     let archive = tempfile::NamedTempFile::new()?;
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
@@ -222,7 +250,7 @@ fn measure_speed(arguments: &Arguments) -> Result<()> {
 }
 
 fn measure_takeovers(faults: u32) -> Result<()> {
-    let mut cluster = start("2GiB")?;
+    let mut cluster = start("2GiB", None)?;
     let mounts = [Mount::start(&cluster, 0, NAME)?, Mount::start(&cluster, 1, NAME)?];
     let crowd = FileCrowd::start(&[&mounts[0].directory, &mounts[1].directory], 4)?;
     crowd.wait_rounds(20)?;
@@ -238,7 +266,8 @@ async fn fill(node: &Node, count: u64) -> Result<()> {
     let config = NodeConfig::load(&node.data_dir)?;
     let link = Link::new(&node.data_dir.join(META_SOCKET))?;
     let (cluster, mount_point) = (config.cluster_id().digest(), String::new());
-    let place = Place { cluster, node: config.numeric_id.0, run: 0, mount_point };
+    let place =
+        Place { cluster, node: config.numeric_id.0, run: 0, mount_point, mounted_path: String::new() };
     let gateway = Gateway::new(place, link.clone(), None, Arc::new(NbdSocket(config.cluster.nbd_socket())));
     tokio::spawn(async move { while link.report(None, Vec::new()).await.is_ok() {} });
     let files = gateway.file_system(NAME).await?;
@@ -259,7 +288,7 @@ async fn fill(node: &Node, count: u64) -> Result<()> {
 }
 
 fn measure_many(count: u64) -> Result<()> {
-    let cluster = start(&format!("{}MiB", 1024 + count / 1200))?;
+    let cluster = start(&format!("{}MiB", 1024 + count / 1200), None)?;
     let node = service_node(&cluster)?;
     let began = Instant::now();
     tokio::runtime::Runtime::new()?.block_on(fill(cluster.node(node), count))?;

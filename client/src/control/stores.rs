@@ -83,8 +83,23 @@ impl ControlClient {
         &self,
         file_system: Option<&str>,
     ) -> Result<Vec<proto::FileSnapshot>, ClientError> {
-        let request =
-            proto::ListFileSnapshotsRequest { file_system: file_system.unwrap_or_default().to_owned() };
+        self.file_snapshots(file_system.unwrap_or_default(), false).await
+    }
+
+    /// Like [`ControlClient::list_file_snapshots`], without the sizes, for which all nodes would be asked.
+    pub async fn name_file_snapshots(
+        &self,
+        file_system: Option<&str>,
+    ) -> Result<Vec<proto::FileSnapshot>, ClientError> {
+        self.file_snapshots(file_system.unwrap_or_default(), true).await
+    }
+
+    async fn file_snapshots(
+        &self,
+        file_system: &str,
+        skips_sizes: bool,
+    ) -> Result<Vec<proto::FileSnapshot>, ClientError> {
+        let request = proto::ListFileSnapshotsRequest { file_system: file_system.to_owned(), skips_sizes };
         let reply = self.call(Effect::Read, request, |channel, request| async move {
             cluster(channel).list_file_snapshots(request).await
         });

@@ -6,9 +6,10 @@ use bytes::Bytes;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tonic::{Status, Streaming};
 use xsan_protocol::files::describe;
+use xsan_protocol::limits::OBJECT_CHUNK_MAX;
 use xsan_protocol::proto::{FileInfo, FilePath, GetFileReply, GetFileRequest};
 
-use super::{Result, failed, next_node};
+use super::{Piece, Result, failed, next_node};
 use crate::address::Address;
 use crate::error::ClientError;
 use crate::objects::gateways::Attempts;
@@ -22,6 +23,9 @@ pub struct FileDownload {
     /// The next byte that the caller gets.
     offset: u64,
     call: Call,
+    skips_holes: bool,
+    /// The rest of a hole that `next` has begun to return as zeroes.
+    zeroes: u64,
 }
 
 /// One call of `GetFile`.
@@ -46,10 +50,21 @@ impl FileSystem {
 
     /// Begins to read a file of any size. `offset` is at most that size.
     pub async fn get_stream(&self, path: impl AsRef<[u8]>, offset: u64) -> Result<FileDownload> {
-        let path = self.path(path.as_ref(), true).await?;
-        let request = GetFileRequest { path: Some(path.clone()), offset, resumes: None };
+        self.download(path.as_ref(), offset, false).await
+    }
+
+    /// Like [`FileSystem::get_stream`], but holes are not sent. [`FileDownload::next_piece`] returns them.
+    pub async fn get_sparse(&self, path: impl AsRef<[u8]>) -> Result<FileDownload> {
+        self.download(path.as_ref(), 0, true).await
+    }
+
+    async fn download(&self, path: &[u8], offset: u64, skips_holes: bool) -> Result<FileDownload> {
+        let path = self.path(path, true).await?;
+        let request = GetFileRequest { path: Some(path.clone()), offset, resumes: None, skips_holes };
         match self.begin_get(&mut self.attempts(), &request).await {
-            Ok((call, info)) => Ok(FileDownload { files: self.clone(), path, info, offset, call }),
+            Ok((call, info)) => {
+                Ok(FileDownload { files: self.clone(), path, info, offset, call, skips_holes, zeroes: 0 })
+            }
             Err(source) => Err(failed(&path, source)),
         }
     }
@@ -77,10 +92,11 @@ impl FileSystem {
 
 impl Call {
     /// Returns the next data, of which `left_bytes` are missing.
-    async fn next(&mut self, left_bytes: u64) -> std::result::Result<Bytes, Status> {
-        let data = self.replies.message().await?.unwrap_or_default().data;
-        let is_valid = (1..=left_bytes).contains(&(data.len() as u64));
-        if is_valid { Ok(data) } else { Err(Status::data_loss("the data does not have its size")) }
+    async fn next(&mut self, left_bytes: u64) -> std::result::Result<Piece, Status> {
+        let GetFileReply { data, hole_bytes, .. } = self.replies.message().await?.unwrap_or_default();
+        let piece = if data.is_empty() { Piece::Hole(hole_bytes) } else { Piece::Data(data) };
+        let is_valid = (1..=left_bytes).contains(&piece.size_bytes());
+        if is_valid { Ok(piece) } else { Err(Status::data_loss("the data does not have its size")) }
     }
 }
 
@@ -99,15 +115,28 @@ impl FileDownload {
     /// # Errors
     /// 376 `FileStale`: the file was truncated; or a node failed, and the file was changed or removed meanwhile.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
-        if self.offset >= self.info.size_bytes {
-            return Ok(None);
-        }
-        let chunk = self.receive().await.map_err(|source| failed(&self.path, source))?;
-        self.offset += chunk.len() as u64;
-        Ok(Some(chunk))
+        Ok(self.next_piece().await?.map(|piece| match piece {
+            Piece::Data(data) => data,
+            Piece::Hole(bytes) => {
+                self.zeroes = bytes.saturating_sub(OBJECT_CHUNK_MAX as u64);
+                vec![0; (bytes - self.zeroes) as usize].into()
+            }
+        }))
     }
 
-    async fn receive(&mut self) -> std::result::Result<Bytes, ClientError> {
+    /// Like [`FileDownload::next`], but a hole stays one.
+    pub async fn next_piece(&mut self) -> Result<Option<Piece>> {
+        if self.zeroes > 0 {
+            return Ok(Some(Piece::Hole(std::mem::take(&mut self.zeroes))));
+        } else if self.offset >= self.info.size_bytes {
+            return Ok(None);
+        }
+        let piece = self.receive().await.map_err(|source| failed(&self.path, source))?;
+        self.offset += piece.size_bytes();
+        Ok(Some(piece))
+    }
+
+    async fn receive(&mut self) -> std::result::Result<Piece, ClientError> {
         let mut attempts = None;
         loop {
             let failure =
@@ -118,7 +147,8 @@ impl FileDownload {
             let attempts = attempts.get_or_insert_with(|| self.files.attempts());
             attempts.on_failure(self.call.address.clone(), failure, false)?;
             let (path, resumes) = (Some(self.path.clone()), Some(self.info.clone()));
-            let request = GetFileRequest { path, offset: self.offset, resumes };
+            let request =
+                GetFileRequest { path, offset: self.offset, resumes, skips_holes: self.skips_holes };
             self.call = self.files.begin_get(attempts, &request).await?.0;
         }
     }

@@ -20,7 +20,7 @@ use xsan_protocol::proto::{
     FileInfo, FilePath, NewFile, PutFileEnd, PutFileHead, PutFileRequest, SettlePutReply, SettlePutRequest,
 };
 
-use super::{Effect, Result, Service, failed, next_node};
+use super::{Effect, Exact, Piece, Pieces, Result, Service, failed, next_node};
 use crate::objects::gateways::{Failure, Gateways};
 use crate::objects::source::{Memory, Seekable, Source, Stream};
 use crate::objects::{FileSystem, ObjectError, request_number};
@@ -47,7 +47,66 @@ impl Default for PutFileOptions {
     }
 }
 
+/// The content of a put.
+trait Content {
+    /// Whether it can be read only once.
+    fn is_stream(&self) -> bool;
+    /// Returns the piece behind so many bytes, or `None` at the end.
+    async fn next(&mut self, offset: u64) -> io::Result<Option<Piece>>;
+    /// Goes back to the first byte. Returns false if that is impossible.
+    async fn rewind(&mut self) -> io::Result<bool>;
+}
+
+impl<S: Source> Content for S {
+    fn is_stream(&self) -> bool {
+        self.size_bytes().is_none()
+    }
+
+    async fn next(&mut self, offset: u64) -> io::Result<Option<Piece>> {
+        let chunk = Source::next(self).await?;
+        let end = offset + chunk.len() as u64;
+        if self.size_bytes().is_some_and(|size| end > size || chunk.is_empty() && end < size) {
+            return Err(io::Error::other("the size of the data changed during the upload"));
+        }
+        Ok((!chunk.is_empty()).then_some(Piece::Data(chunk)))
+    }
+
+    async fn rewind(&mut self) -> io::Result<bool> {
+        Source::rewind(self).await
+    }
+}
+
+struct Sparse<P>(P);
+
+impl<P: Pieces> Content for Sparse<P> {
+    fn is_stream(&self) -> bool {
+        false
+    }
+
+    async fn next(&mut self, _: u64) -> io::Result<Option<Piece>> {
+        self.0.next().await
+    }
+
+    async fn rewind(&mut self) -> io::Result<bool> {
+        self.0.rewind();
+        Ok(true)
+    }
+}
+
 impl FileSystem {
+    /// Like [`FileSystem::put`], with holes. The file has the attributes of `exact` before it gets its name.
+    ///
+    /// It needs feature level 6.
+    pub async fn put_exact(
+        &self,
+        path: impl AsRef<[u8]>,
+        pieces: impl Pieces,
+        options: &PutFileOptions,
+        exact: Option<&Exact>,
+    ) -> Result<FileInfo> {
+        self.upload(self.path(path.as_ref(), options.inherits).await?, Sparse(pieces), options, exact).await
+    }
+
     /// Stores a file. It replaces an existing one atomically, and is on stable media when the call returns.
     pub async fn put(
         &self,
@@ -59,6 +118,7 @@ impl FileSystem {
             self.path(path.as_ref(), options.inherits).await?,
             Memory { data: data.into(), position: 0 },
             options,
+            None,
         )
         .await
     }
@@ -74,7 +134,7 @@ impl FileSystem {
     ) -> Result<FileInfo> {
         let path = self.path(path.as_ref(), options.inherits).await?;
         let source = Seekable::new(reader).await.map_err(|source| unreadable(&path, source))?;
-        self.upload(path, source, options).await
+        self.upload(path, source, options, None).await
     }
 
     /// Like [`FileSystem::put`], with data that can be read only once.
@@ -86,22 +146,24 @@ impl FileSystem {
         reader: impl AsyncRead + Unpin,
         options: &PutFileOptions,
     ) -> Result<FileInfo> {
-        self.upload(self.path(path.as_ref(), options.inherits).await?, Stream::new(reader), options).await
+        self.upload(self.path(path.as_ref(), options.inherits).await?, Stream::new(reader), options, None)
+            .await
     }
 
     async fn upload(
         &self,
         path: FilePath,
-        mut source: impl Source,
+        mut source: impl Content,
         options: &PutFileOptions,
+        exact: Option<&Exact>,
     ) -> Result<FileInfo> {
-        let is_stream = source.size_bytes().is_none();
+        let is_stream = source.is_stream();
         let stall_max = self.gateways().stall_max() * if is_stream { STREAM_PATIENCE } else { 1 };
         let (mut attempts, mut count, mut is_patient) = (self.attempts(), 0, is_stream);
         loop {
             let (address, service) =
                 next_node(&mut attempts, is_patient).await.map_err(|e| failed(&path, e))?;
-            let (began, mut attempt) = (Instant::now(), Attempt::new(options, stall_max));
+            let (began, mut attempt) = (Instant::now(), Attempt::new(options, exact, stall_max));
             let failure = match attempt.run(self.gateways(), service, &path, &mut source).await {
                 Ok(info) => return Ok(info),
                 Err(Stop::Unreadable(source)) => return Err(unreadable(&path, source)),
@@ -151,6 +213,7 @@ enum Stop {
 /// One call of `PutFile`.
 struct Attempt<'a> {
     options: &'a PutFileOptions,
+    exact: Option<&'a Exact>,
     stall_max: Duration,
     number: u64,
     /// Of the temporary file. 0: the node has not reported it.
@@ -167,9 +230,9 @@ async fn reply(replies: &mut Streaming<FileInfo>) -> std::result::Result<FileInf
 }
 
 impl<'a> Attempt<'a> {
-    fn new(options: &'a PutFileOptions, stall_max: Duration) -> Self {
+    fn new(options: &'a PutFileOptions, exact: Option<&'a Exact>, stall_max: Duration) -> Self {
         let (number, moved) = (request_number(), Instant::now());
-        Self { options, stall_max, number, inode: 0, sent_bytes: 0, moved, is_complete: false }
+        Self { options, exact, stall_max, number, inode: 0, sent_bytes: 0, moved, is_complete: false }
     }
 
     async fn run(
@@ -177,7 +240,7 @@ impl<'a> Attempt<'a> {
         gateways: &Gateways,
         mut service: Service,
         path: &FilePath,
-        source: &mut impl Source,
+        source: &mut impl Content,
     ) -> std::result::Result<FileInfo, Stop> {
         let (messages, receiver) = mpsc::channel(4);
         let head = PutFileHead {
@@ -185,6 +248,7 @@ impl<'a> Attempt<'a> {
             new: Some(self.options.new),
             attempt: self.number,
             keeps_access: self.options.inherits,
+            change: self.exact.map(Exact::request),
         };
         messages.try_send(PutFileRequest { body: Some(Body::Head(head)) }).expect("the channel is empty");
         let begun = gateways.step(async {
@@ -210,22 +274,23 @@ impl<'a> Attempt<'a> {
     async fn feed(
         &mut self,
         messages: mpsc::Sender<PutFileRequest>,
-        source: &mut impl Source,
+        source: &mut impl Content,
     ) -> std::result::Result<(), Stop> {
         while !self.is_complete {
-            let chunk = source.next().await.map_err(Stop::Unreadable)?;
-            let (length, size_bytes) = (chunk.len() as u64, self.sent_bytes + chunk.len() as u64);
-            if source.size_bytes().is_some_and(|size| size_bytes > size || length == 0 && size_bytes < size) {
-                let changed = io::Error::other("the size of the data changed during the upload");
-                return Err(Stop::Unreadable(changed));
-            }
-            let body = if length == 0 { Body::End(PutFileEnd { size_bytes }) } else { Body::Data(chunk) };
+            let piece = source.next(self.sent_bytes).await.map_err(Stop::Unreadable)?;
+            let (length, is_end) = (piece.as_ref().map_or(0, Piece::size_bytes), piece.is_none());
+            let size_bytes = self.sent_bytes + length;
+            let body = match piece {
+                Some(Piece::Data(data)) => Body::Data(data),
+                Some(Piece::Hole(bytes)) => Body::HoleBytes(bytes),
+                None => Body::End(PutFileEnd { size_bytes }),
+            };
             match timeout(self.stall_max, messages.reserve()).await {
                 Ok(Ok(place)) => place.send(PutFileRequest { body: Some(body) }),
                 Ok(Err(_)) => return Ok(()),
                 Err(_) => return Err(Stop::Failed(Failure::Stalled(self.stall_max))),
             }
-            (self.sent_bytes, self.moved, self.is_complete) = (size_bytes, Instant::now(), length == 0);
+            (self.sent_bytes, self.moved, self.is_complete) = (size_bytes, Instant::now(), is_end);
             if let Some(progress) = &self.options.progress {
                 progress.fetch_add(length, Ordering::Relaxed);
             }

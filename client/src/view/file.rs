@@ -72,6 +72,8 @@ pub struct QuotaView {
     pub bytes_max: Option<u64>,
     pub file_count: u64,
     pub files_max: Option<u64>,
+    /// The quota is new, and both figures still lack some of the content.
+    pub is_counting: bool,
 }
 
 impl QuotaView {
@@ -83,6 +85,7 @@ impl QuotaView {
             bytes_max: Some(quota.bytes_max).filter(|max| *max != 0),
             file_count: quota.file_count,
             files_max: Some(quota.files_max).filter(|max| *max != 0),
+            is_counting: quota.is_counting,
         }
     }
 }

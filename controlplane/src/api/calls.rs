@@ -164,7 +164,7 @@ calls! {
     create_file_snapshot(FileSnapshotName) -> FileSnapshot, needs HOLDS stores::WHAT
         => |node, r| file_snapshots::create(node, r.name).await;
     list_file_snapshots(ListFileSnapshotsRequest) -> ListFileSnapshotsReply, needs HOLDS stores::WHAT
-        => |node, r| file_snapshots::list(node, &r.file_system).await;
+        => |node, r| file_snapshots::list(node, r).await;
     delete_file_snapshot(FileSnapshotName) -> DeleteSnapshotReply, needs HOLDS stores::WHAT
         => |node, r| file_snapshots::delete(node, &r.name, r.force).await;
     roll_back_file_system(FileSnapshotName) -> ObjectStoreStatus, needs HOLDS stores::WHAT

@@ -1,6 +1,9 @@
 //! Answers requests about the snapshots of file systems.
 
+use std::sync::Arc;
+
 use futures::future::join_all;
+use xsan_control_core::schedule::is_scheduled_name;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, KnownFileSnapshot, NewFileSnapshot};
 use xsan_control_core::state::error::StateError;
@@ -25,7 +28,12 @@ fn refused(error: StateError) -> ApiError {
 }
 
 fn new(name: &str) -> NewFileSnapshot {
-    NewFileSnapshot { name: name.to_owned(), created_unix_ms: unix_ms(), request: random::number() }
+    NewFileSnapshot {
+        name: name.to_owned(),
+        created_unix_ms: unix_ms(),
+        request: random::number(),
+        is_scheduled: false,
+    }
 }
 
 fn status(state: &ClusterState, snapshot: FileSnapshot, usage: &Usage) -> proto::FileSnapshot {
@@ -37,13 +45,35 @@ fn status(state: &ClusterState, snapshot: FileSnapshot, usage: &Usage) -> proto:
         // The clones of an open one share its data.
         freed_bytes: volumes.iter().map(|volume| usage.freed_bytes(volume).filter(|_| !is_open)).sum(),
         is_open,
+        is_scheduled: state.is_scheduled(snapshot.data),
+        identity: snapshot.data.id.0.into(),
         name: snapshot.name,
     }
 }
 
 /// Takes a snapshot, and forces it to stable media.
 pub async fn create(context: &Context, name: String) -> Result<proto::FileSnapshot, ApiError> {
-    let new = new(&name);
+    let state = context.handle.state();
+    let data = state.file_system_for(&name).map(|store| &state.map().volumes[&VolumeId(store.data_volume)]);
+    if is_scheduled_name(&name) && data.is_ok_and(|data| !state.schedule_of(data).is_empty()) {
+        return Err(refused(StateError::SnapshotNameReserved { name }));
+    }
+    let state = take(context, name.clone(), false).await?;
+    let taken = state.file_snapshot(&name).map_err(refused)?;
+    let volumes = [taken.store.metadata_volume, taken.store.data_volume];
+    if join_all(volumes.map(|id| fan_out::flush(context, VolumeId(id)))).await.contains(&false) {
+        return Err(ApiError::SnapshotUnflushed { name });
+    }
+    Ok(status(&state, taken, &Usage::default()))
+}
+
+/// Takes a snapshot, and returns a state that has it.
+pub async fn take(
+    context: &Context,
+    name: String,
+    is_scheduled: bool,
+) -> Result<Arc<ClusterState>, ApiError> {
+    let new = NewFileSnapshot { is_scheduled, ..new(&name) };
     let request = new.request;
     let state = context.handle.state();
     if let Ok(store) = state.file_system_for(&name) {
@@ -56,18 +86,17 @@ pub async fn create(context: &Context, name: String) -> Result<proto::FileSnapsh
     let Some(state) = snapshot::wait_for_end(context, request).await else {
         return Err(ApiError::SnapshotUndecided { name });
     };
-    let Ok(taken) = state.file_snapshot(&name) else { return Err(ApiError::SnapshotLate { name }) };
-    let volumes = [taken.store.metadata_volume, taken.store.data_volume];
-    if join_all(volumes.map(|id| fan_out::flush(context, VolumeId(id)))).await.contains(&false) {
-        return Err(ApiError::SnapshotUnflushed { name });
-    }
-    Ok(status(&state, taken, &Usage::default()))
+    if state.file_snapshot(&name).is_ok() { Ok(state) } else { Err(ApiError::SnapshotLate { name }) }
 }
 
 /// Lists the snapshots of one file system, or of all.
-pub async fn list(context: &Context, file_system: &str) -> Result<proto::ListFileSnapshotsReply, ApiError> {
-    let (state, usage) = (newest(context).await, Usage::count(context).await);
-    let mut stores = match file_system {
+pub async fn list(
+    context: &Context,
+    request: proto::ListFileSnapshotsRequest,
+) -> Result<proto::ListFileSnapshotsReply, ApiError> {
+    let state = newest(context).await;
+    let usage = if request.skips_sizes { Usage::default() } else { Usage::count(context).await };
+    let mut stores = match request.file_system.as_str() {
         "" => Vec::from_iter(&state.catalog().stores),
         name => vec![state.file_system_for(name).map_err(refused)?],
     };

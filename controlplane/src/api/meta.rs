@@ -11,6 +11,8 @@ use tonic::{Request, Response, Status};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Appoint, Command};
 use xsan_control_core::timing::META_REPORT_INTERVAL;
+use xsan_protocol::files::escape;
+use xsan_protocol::ids::NodeId;
 use xsan_protocol::proto::meta_link_server::{MetaLink, MetaLinkServer};
 use xsan_protocol::proto::{self, MetaLinkReply, WatchCatalogReply};
 use xsan_trust::{Proof, Stream};
@@ -42,6 +44,7 @@ pub async fn serve(listener: UnixListener, context: Context) {
 fn newer_than(state: &ClusterState, known: u64) -> Response<WatchCatalogReply> {
     Response::new(WatchCatalogReply {
         catalog: (state.catalog().version > known).then(|| state.catalog().clone()),
+        feature_level: state.feature_level().number(),
     })
 }
 
@@ -106,6 +109,14 @@ impl MetaLink for Context {
 
     async fn open_file_snapshot(&self, request: Request<proto::FileSnapshotName>) -> Answer<MetaLinkReply> {
         file_snapshots::open(self, &request.into_inner().name).await?;
+        Ok(Response::new(MetaLinkReply {}))
+    }
+
+    async fn record_event(&self, request: Request<proto::RecordEventRequest>) -> Answer<MetaLinkReply> {
+        let proto::RecordEventRequest { kind, object, node, mount_point, what } = request.into_inner();
+        let node = self.handle.state().node_name(NodeId(node));
+        let message = format!("the mount of {object} at {} on {node} {what}", escape(mount_point.as_bytes()));
+        self.leader.add_event(&kind, object, message);
         Ok(Response::new(MetaLinkReply {}))
     }
 

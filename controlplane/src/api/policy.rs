@@ -64,7 +64,7 @@ pub async fn change(
 }
 
 /// Lists the snapshots that a command would end earlier than their present schedules.
-fn expiring(
+pub fn expiring(
     before: &ClusterState,
     command: &Command,
     delete_snapshots: &[u32],
@@ -74,7 +74,9 @@ fn expiring(
     let named = BTreeSet::from_iter(delete_snapshots);
     let describe = |one: schedule::Shortened| proto::ExpiringSnapshot {
         id: one.snapshot.0,
-        name: after.map().volumes[&one.snapshot].name.clone(),
+        name: after
+            .file_snapshot_of(one.snapshot)
+            .map_or_else(|| after.map().volumes[&one.snapshot].name.clone(), |files| files.name),
         new_end_unix_ms: one.new_end_unix_ms,
         old_end_unix_ms: Some(one.old_end_unix_ms).filter(|end| *end != schedule::NEVER),
         is_spared: before.feature_level() >= FeatureLevel::GUARDS && !named.contains(&one.snapshot.0),

@@ -11,10 +11,11 @@ use xsan_control_core::schedule;
 use xsan_control_core::state::command::{Command, DeleteVolume};
 use xsan_protocol::health::Check;
 use xsan_protocol::ids::VolumeId;
+use xsan_protocol::objects::describe_volume;
 use xsan_protocol::proto;
 
 use super::error::ApiError;
-use super::{Context, snapshot};
+use super::{Context, file_snapshots, snapshot};
 use crate::clock::unix_ms;
 use crate::observe::fan_out;
 
@@ -55,15 +56,19 @@ pub async fn run(context: Context) {
             unflushed.extend(flush(&context, &earlier).await);
             let mut due = schedule::due(&state, now).volumes;
             due.retain(|volume| !unflushed.contains(volume));
-            for volumes in due.chunks(BATCH) {
+            // Each file system needs a request of its own.
+            let (of_files, plain): (Vec<_>, Vec<_>) =
+                due.into_iter().partition(|id| state.store_of(*id).is_some());
+            for volumes in plain.chunks(BATCH).chain(of_files.chunks(1)) {
                 match take(&context, volumes).await {
                     Ok(taken) => unflushed.extend(flush(&context, &taken).await),
                     Err(error) => problem = Some(error.to_string()),
                 }
             }
             let first = unflushed.iter().find_map(|id| state.map().volumes.get(id));
-            let problem =
-                problem.or_else(|| first.map(|volume| format!("volume {} cannot be flushed", volume.name)));
+            let problem = problem.or_else(|| {
+                first.map(|volume| format!("{} cannot be flushed", describe_volume(&volume.name)))
+            });
             let is_done = delete_expired(&context, &unflushed).await && problem.is_none();
             (seen, pause) = if is_done { (input, INTERVAL) } else { (None, RETRY_INTERVAL) };
             report(problem);
@@ -74,7 +79,12 @@ pub async fn run(context: Context) {
 
 /// Returns the volumes that exist and could not be flushed.
 async fn flush(context: &Context, volumes: &[VolumeId]) -> Vec<VolumeId> {
-    let flushed = join_all(volumes.iter().map(|volume| fan_out::flush(context, *volume))).await;
+    let flush = |volume: VolumeId| async move {
+        let metadata = context.handle.state().store_of(volume).map(|store| VolumeId(store.metadata_volume));
+        let both = metadata.into_iter().chain([volume]).map(|volume| fan_out::flush(context, volume));
+        !join_all(both).await.contains(&false)
+    };
+    let flushed = join_all(Vec::from_iter(volumes.iter().copied().map(flush))).await;
     let failed = volumes.iter().zip(flushed).filter(|(_, is_flushed)| !is_flushed).map(|(volume, _)| *volume);
     failed.filter(|volume| context.handle.state().map().volumes.get(volume).is_some()).collect()
 }
@@ -82,6 +92,10 @@ async fn flush(context: &Context, volumes: &[VolumeId]) -> Vec<VolumeId> {
 /// Returns the volumes that have a new snapshot.
 async fn take(context: &Context, volumes: &[VolumeId]) -> Result<Vec<VolumeId>, ApiError> {
     let (state, name) = (context.handle.state(), schedule::name(unix_ms()));
+    if let Some(store) = volumes.first().and_then(|id| state.store_of(*id)) {
+        file_snapshots::take(context, format!("{}@{name}", store.name), true).await?;
+        return Ok(volumes.to_vec());
+    }
     let volumes = volumes.iter().filter_map(|id| state.map().volumes.get(id));
     let volumes = volumes.filter(|volume| state.is_worth_a_snapshot(volume));
     let names = Vec::from_iter(volumes.map(|volume| format!("{}@{name}", volume.name)));
@@ -99,7 +113,12 @@ async fn delete_expired(context: &Context, unflushed: &Unflushed) -> bool {
     let may_go =
         |id: &VolumeId| state.map().volumes[id].snapshot_of.is_some_and(|of| !unflushed.contains(&of));
     for snapshot in schedule::due(&state, unix_ms()).expired.into_iter().filter(may_go) {
-        let command = Command::DeleteVolume(DeleteVolume { volume: snapshot.0 });
+        let command = match state.file_snapshot_of(snapshot) {
+            // Its service ends soon after its last client.
+            Some(files) if state.catalog().file_system(&files.name).is_some() => continue,
+            Some(files) => Command::RemoveFileSnapshot(files.known()),
+            None => Command::DeleteVolume(DeleteVolume { volume: snapshot.0 }),
+        };
         let is_free = !matches!(
             (*state).clone().apply(&command).0,
             xsan_control_core::state::command::Reply::Refused(_)

@@ -129,7 +129,12 @@ pub async fn delete_file_system(
         let state = newest(context).await;
         match state.catalog().store(store) {
             Some(known) if known.kind() == StoreKind::Files => {
-                mounts::check_unmounted(context, &known.name).await?
+                mounts::check_unmounted(context, &known.name).await?;
+                for snapshot in
+                    Vec::from_iter(state.file_snapshots(known).filter(|one| state.is_scheduled(one.data)))
+                {
+                    mounts::check_unmounted(context, &snapshot.name).await?;
+                }
             }
             // Ids are map versions. This node may not have seen the store yet, so it cannot ask for its mounts.
             None if store > state.version().0 => {
@@ -150,20 +155,25 @@ pub async fn set_policy(
     context: &Context,
     request: proto::SetStorePolicyRequest,
 ) -> Result<proto::SetStorePolicyReply, ApiError> {
-    let proto::SetStorePolicyRequest { kind, name, policy, dry_run, related } = request;
+    let proto::SetStorePolicyRequest { kind, name, policy, dry_run, related, delete_snapshots } = request;
     let kind =
         StoreKind::try_from(kind).map_err(|_| ApiError::Invalid { field: "kind", object: name.clone() })?;
     let state = newest(context).await;
     let store = find(&state, kind, &name)?.id;
     let command = Command::SetStorePolicy(SetStorePolicy { store, policy, related });
+    let snapshots = policy::expiring(&state, &command, &delete_snapshots);
     if dry_run {
         let (_, moves) = policy::dry_run(context, &state, &command).await?;
         let mut after = ClusterState::clone(&state);
         after.apply(&command);
-        return Ok(proto::SetStorePolicyReply { store: Some(status(&after, kind, &name)?), moves });
+        return Ok(proto::SetStorePolicyReply {
+            store: Some(status(&after, kind, &name)?),
+            moves,
+            snapshots,
+        });
     }
     policy::check_fit(context, &command).await?;
-    context.handle.propose_and_apply(command).await?;
+    context.handle.propose_and_apply(policy::sparing(&state, command, delete_snapshots)).await?;
     let store = Some(status(&context.handle.state(), kind, &name)?);
-    Ok(proto::SetStorePolicyReply { store, moves: Vec::new() })
+    Ok(proto::SetStorePolicyReply { store, moves: Vec::new(), snapshots })
 }

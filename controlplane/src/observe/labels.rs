@@ -35,8 +35,11 @@ pub fn check(state: &ClusterState, mut add: impl FnMut(Check, String, String)) {
         add(check, format!("policy {policy}"), format!("only a label, with {what}, on {named}{more}"));
     }
     for store in state.catalog().stores.iter().filter(|store| !store.is_snapshot()) {
-        let name = &state.map().volumes[&VolumeId(store.data_volume)].policy;
-        if policies.get(name).is_some_and(|policy| !policy.snapshots.is_empty()) {
+        let data = &state.map().volumes[&VolumeId(store.data_volume)];
+        let name = &data.policy;
+        if policies.get(name).is_some_and(|policy| !policy.snapshots.is_empty())
+            && state.schedule_of(data).is_empty()
+        {
             add(Check::ScheduleUnused, store.describe(), format!("policy {name} takes no snapshots of it"));
         }
     }
@@ -94,8 +97,9 @@ mod tests {
         state.apply(&Command::SetPolicy(SetPolicy { volume: 2, policy: "secrt".into(), related: false }));
         assert_eq!(findings(&state), []);
         state.apply(&sample::add_file_system("home", "secrt"));
+        assert_eq!(findings(&state), []);
         assert_eq!(
-            findings(&state),
+            findings(&sample::at_level(&state, FeatureLevel::HOLDS)),
             [(Check::ScheduleUnused, "policy secrt takes no snapshots of it".into())]
         );
     }

@@ -134,7 +134,8 @@ impl Host {
             VolumeId::Block(_) => self.stage_block(id, staging, capability),
             VolumeId::Files(name) => {
                 if !id.is_snapshot() {
-                    Handle::current().block_on(self.client.get_file_system(name))?;
+                    Handle::current()
+                        .block_on(self.client.get_file_system(crate::ids::split_directory(name).0))?;
                 }
                 let mut options = capability.options.clone();
                 options.extend(capability.is_read_only.then(|| "ro".to_owned()));

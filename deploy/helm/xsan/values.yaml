@@ -53,7 +53,7 @@ sidecars:
   resizer: csi-resizer:v1.14.0
   snapshotter: csi-snapshotter:v8.3.0
 
-# Further keys of a class: policy, fsType (ext4, xfs or xsan), mountOptions, reclaimPolicy, isDefault.
+# Further keys of a class: policy, fsType (ext4, xfs or xsan), fileSystem, mountOptions, reclaimPolicy, isDefault.
 storageClasses:
   - name: xsan
   - name: xsan-xfs

@@ -83,4 +83,8 @@ calls! {
     Listen -> Recalls(Recalls), false;
     SetLock -> Inode(Inode), true;
     TestLock -> Lock(Lock), false;
+    MakeUnnamed -> Inode(Inode), true;
+    RenameOver -> Done(Done), true;
+    ListLocks -> Locks(FileLocks), false;
+    Evict -> Done(Done), false;
 }

@@ -5,12 +5,14 @@
 //! Invariants
 //! - The links of an inode are its names. A directory has one name, and counts its `.` and the `..` of its directories.
 //! - A file without links stays until no session has it open.
-//! - Each quota counts exactly the inodes below its directory. That of the root also counts the files without links.
+//! - Each quota counts exactly the inodes that name it, and those of the quotas below it. Files without links name the root.
+//! - An inode names a quota that lies above all its names. That is the nearest one, except as `counting` describes.
 
 pub mod acl;
 mod attributes;
 mod check;
 mod content;
+pub(crate) mod counting;
 mod locks;
 mod names;
 mod quotas;
@@ -28,7 +30,7 @@ use crate::proto::{Done, FilesState, Inode, LateChange, Recalls, Refusal, SetIno
 use crate::sessions::Sessions;
 use crate::tables::Transaction;
 
-pub use attributes::{ACCESS_ACL, attribute_flag};
+pub use attributes::{ACCESS_ACL, DEFAULT_ACL, attribute_flag};
 pub use check::{Report, check};
 pub(crate) use names::check_assumed;
 
@@ -43,7 +45,8 @@ pub const REGULAR: u32 = 0o100_000;
 /// A kind of inode.
 pub const SYMLINK: u32 = 0o120_000;
 /// Pipes, devices and sockets.
-const SPECIAL: [u32; 4] = [0o010_000, 0o020_000, 0o060_000, 0o140_000];
+const SPECIAL: [u32; 4] = [0o010_000, CHARACTER_DEVICE, 0o060_000, 0o140_000];
+const CHARACTER_DEVICE: u32 = 0o020_000;
 const PERMISSIONS: u32 = 0o7777;
 const SETGID: u32 = 0o2000;
 const SETUID: u32 = 0o4000;
@@ -146,6 +149,11 @@ pub(crate) fn execute(
         Asked::Listen(_) => Ok(Answer::Recalls(Recalls { inodes: tree.sessions.take_recalls(session) })),
         Asked::SetLock(set) => tree.set_lock(set).map(Answer::Inode),
         Asked::TestLock(test) => tree.test_lock(test).map(Answer::Lock),
+        Asked::MakeUnnamed(make) => {
+            tree.make_unnamed(&make.file.clone().unwrap_or_default()).map(Answer::Inode)
+        }
+        Asked::RenameOver(over) => tree.rename_over(over).map(done),
+        Asked::ListLocks(list) => tree.list_locks(list.from_inode).map(Answer::Locks),
         _ => return None,
     })
 }

@@ -26,6 +26,10 @@ pub const FREED: &[u8] = b"G";
 pub const LOCKS: &[u8] = b"L";
 pub const ORPHANS: &[u8] = b"O";
 pub const QUOTAS: &[u8] = b"U";
+/// The directory whose first quota is being counted.
+pub const COUNT: &[u8] = b"K";
+pub const UNCOUNTED: &[u8] = b"J";
+pub const LINKS_SEEN: &[u8] = b"H";
 
 /// Follows every key of an object with the same start. UTF-8 has no such byte.
 pub const BEHIND_ALL: u8 = 0xfe;

@@ -25,6 +25,7 @@ pub use call::Call;
 pub use error::Fault;
 pub use objects::expiry::expires_unix_ms;
 pub use service::{Action, Now, Service};
+pub use sessions::Ending;
 pub use tables::{Base, Changes};
 
 /// Messages between gateways and services, and records of the log and the database.

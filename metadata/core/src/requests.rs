@@ -127,6 +127,11 @@ fn dispatch(
         }
         Asked::Beat(beat) => return Ok(Answer::Confirmed(sessions.on_beat(txn, origin.session, beat)?)),
         Asked::CloseSession(_) => sessions.remove(txn, origin.session)?,
+        // This is no `Stop`, which would undo the change.
+        Asked::Evict(evict) if sessions.evict(txn, evict.session) => {
+            return Ok(Answer::Refusal(Refusal::new(Code::Busy, format!("session {}", evict.session))));
+        }
+        Asked::Evict(_) => {}
         Asked::Release(release) => space::release(txn, origin.session, release)?,
         Asked::Allocate(wanted) => {
             return Ok(Answer::Extents(Extents { extents: space::allocate(txn, origin.session, wanted)? }));
@@ -135,6 +140,11 @@ fn dispatch(
         _ => {
             let about_files =
                 files::execute(txn, sessions, (origin.session, request.time.unwrap_or_default()), asked);
+            let begins_count = matches!((asked, &about_files), (Asked::SetQuota(_), Some(Ok(Answer::Quota(quota)))) if quota.is_counting);
+            if begins_count && room == Room::Full {
+                let reason = "the cluster has no space for the count of its content";
+                return Err(Refusal::because(Code::StorageFull, "store", reason).into());
+            }
             return about_files.unwrap_or_else(|| objects::execute(txn, &bucket, origin, asked));
         }
     }
@@ -181,6 +191,7 @@ impl Asked {
             Self::Put(_) | Self::PutPart(_) | Self::BeginUpload(_) | Self::MakeName(_) | Self::Link(_) => {
                 true
             }
+            Self::MakeUnnamed(_) | Self::RenameOver(_) => true,
             Self::SetAttribute(set) => set.value.is_some(),
             Self::Publish(publish) => publish.inline.is_some() || !publish.extents.is_empty(),
             _ => false,

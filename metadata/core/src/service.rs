@@ -26,7 +26,7 @@ use crate::proto::reply::Body as Answer;
 use crate::proto::request::Body as Asked;
 use crate::proto::{self, Reply, Request};
 use crate::requests::{Room, Terms, execute};
-use crate::sessions::{self, Sessions};
+use crate::sessions::{self, Ending, Sessions};
 use crate::tables::{Base, Changes, Tables, Transaction};
 use crate::{contents, files, space};
 
@@ -64,12 +64,7 @@ pub enum Action<C> {
     /// Commit these changes to the database, on stable media. Then call `on_checkpoint`.
     Checkpoint(Arc<Changes>),
     /// End the node's attachment of the data volume, then call `on_fenced`.
-    Fence {
-        /// The session that has ended.
-        session: u64,
-        /// The node of its gateway.
-        node: u32,
-    },
+    Fence(Ending),
     /// Let a gateway ask for extents to zero.
     Zero,
 }
@@ -107,6 +102,8 @@ pub struct Service<C> {
     budget_bytes: u64,
     runs: BTreeMap<u32, u64>,
     last_tick: Duration,
+    /// The end of the last time that has not counted as silence.
+    paused_until: Duration,
     /// The time of the next step, and its places among contents and files. `None`: that pass is complete.
     reclaim: (Duration, Option<contents::Cursor>, Option<Key>),
     sweep: (Duration, Sweep),
@@ -139,6 +136,7 @@ impl<C> Service<C> {
             budget_bytes: u64::MAX,
             runs: BTreeMap::new(),
             last_tick: now,
+            paused_until: now,
             reclaim: (serves_from, None, None),
             sweep: (serves_from, Sweep::default()),
             sweeps_again: false,
@@ -215,6 +213,9 @@ impl<C> Service<C> {
         if matches!(request.body, Some(Asked::Configure(_) | Asked::CloseBucket(_))) {
             (self.sweep.0, self.sweeps_again) = (self.sweep.0.min(now.boot + TICK), true);
         }
+        if matches!(&answer, Answer::Quota(quota) if quota.is_counting) {
+            self.reclaim.0 = self.reclaim.0.min(now.boot + STEP_PAUSE);
+        }
         self.waiting.push(Waiting { caller, answer, position, arrived: now.boot });
         Ok(())
     }
@@ -279,11 +280,11 @@ impl<C> Service<C> {
         while let Some((caller, request)) = self.early.pop_front_if(|_| now.boot >= self.serves_from) {
             self.on_request(now, caller, request)?;
         }
-        for (session, node) in self.sessions.fences(self.log.position()) {
+        for ending in self.sessions.fences(self.log.position()) {
             if Mutation::SessionUnfenced.is_on() {
-                self.on_fenced(session)?;
+                self.on_fenced(ending.session)?;
             } else {
-                self.actions.push(Action::Fence { session, node });
+                self.actions.push(Action::Fence(ending));
             }
         }
         while self.sessions.take_stirred() || now.boot >= self.parked_until() {
@@ -329,7 +330,7 @@ impl<C> Service<C> {
         let oldest = self.waiting.first().map_or(self.last_tick, |one| one.arrived.min(self.last_tick));
         self.last_tick = now.boot;
         if now.boot.saturating_sub(oldest) >= PAUSE_MIN {
-            self.sessions.on_pause(now.boot);
+            self.sessions.on_pause(oldest.max(std::mem::replace(&mut self.paused_until, now.boot))..now.boot);
         }
         let runs = self.runs.clone();
         self.change(|txn, sessions| {
@@ -366,14 +367,15 @@ impl<C> Service<C> {
             (None, None) => (Some(contents::Cursor::default()), Some(Key::new())),
             places => places,
         };
-        let (content, file, has_dirty) = self.change(|txn, sessions| {
+        let (content, file, is_counting, has_dirty) = self.change(|txn, sessions| {
             sessions::forget_repeats(txn, now.unix_ms)?;
             let is_unread = |content, position| sessions.is_unread(content, position);
             let content = content.map(|at| contents::reclaim(txn, at, is_unread)).transpose()?.flatten();
             let file = file.map(|from| files::reclaim::step(txn, sessions, from)).transpose()?.flatten();
-            Ok((content, file, space::has_dirty(txn)?))
+            Ok((content, file, files::counting::step(txn)?, space::has_dirty(txn)?))
         })?;
-        let pause = if content.is_some() || file.is_some() { STEP_PAUSE } else { RECLAIM_INTERVAL };
+        let goes_on = content.is_some() || file.is_some() || is_counting && self.room() == Room::Free;
+        let pause = if goes_on { STEP_PAUSE } else { RECLAIM_INTERVAL };
         self.reclaim = (now.boot + pause, content, file);
         self.actions.extend(has_dirty.then_some(Action::Zero));
         Ok(())

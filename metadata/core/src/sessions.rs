@@ -8,6 +8,7 @@
 //! A gateway has its session confirmed after each open of the data volume. So none of its I/O follows step 2.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use xsan_protocol::error::Code;
@@ -15,13 +16,15 @@ use xsan_protocol::mutation::Mutation;
 
 use crate::error::{Fault, Stop};
 use crate::keys::{self, REPEATS_BY_AGE, SESSIONS};
-use crate::limits::{REPEAT_WINDOW, REPLACED_SILENT_MAX, SESSION_SILENT_MAX};
-use crate::proto::{self, Beat, Confirmed, OpenSession, Refusal, Reply, Request, files_state, reply};
+use crate::limits::{PARKED_MAX, REPEAT_WINDOW, REPLACED_SILENT_MAX, SESSION_SILENT_MAX};
+use crate::proto::{self, Beat, Confirmed, Lock, OpenSession, Refusal, Reply, Request, files_state, reply};
 use crate::tables::Transaction;
 use crate::{files, space};
 
 /// Most results of clients that one transaction forgets.
 const FORGOTTEN_MAX: usize = 4096;
+/// A program that waits for a lock asks again within this time.
+const WANTED_VALID: Duration = PARKED_MAX.saturating_mul(3);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Stage {
@@ -46,6 +49,32 @@ struct Session {
     suspects: BTreeSet<u64>,
     /// Files whose tokens it does not know to be wanted.
     recalls: BTreeSet<u64>,
+    /// By inode and owner: the locks that its programs wait for, each with the time of its last request.
+    wanted: BTreeMap<(u64, u64), (Lock, Duration)>,
+    is_evicted: bool,
+}
+
+/// A session whose node is to be fenced.
+#[derive(Clone, Debug)]
+pub struct Ending {
+    pub session: u64,
+    /// The node of its gateway.
+    pub node: u32,
+    /// Empty: it is no mount.
+    pub mount_point: String,
+    /// At its last beat to this service.
+    pub open_files: usize,
+    /// An operator has ended it. Otherwise it has fallen silent.
+    pub is_evicted: bool,
+}
+
+impl Session {
+    /// Step 1.
+    fn end(&mut self, txn: &mut Transaction, id: u64) {
+        self.record.is_ending = true;
+        txn.put(keys::with(SESSIONS, id), &self.record);
+        self.stage = Stage::Ending(txn.position());
+    }
 }
 
 /// The sessions of the database, with the facts that only this service knows.
@@ -77,8 +106,9 @@ impl Sessions {
     }
 
     pub fn open(&mut self, txn: &mut Transaction, store: u64, open: &OpenSession, now: Duration) -> u64 {
-        let OpenSession { node, run, request, mount_point } = open.clone();
-        let record = proto::Session { node, is_ending: false, run, request, mount_point, store };
+        let OpenSession { node, run, request, mount_point, mounted_path } = open.clone();
+        let record =
+            proto::Session { node, is_ending: false, run, request, mount_point, mounted_path, store };
         let is_same = |session: &Session| open.request != 0 && session.record == record;
         let earlier = self.all.iter().find(|(_, session)| is_same(session)).map(|(id, _)| *id);
         let id = earlier.unwrap_or_else(|| txn.new_id());
@@ -114,6 +144,7 @@ impl Sessions {
         // An older beat may arrive later. Its pins and versions still belong to its position.
         (session.confirmed, session.pinned) = (beat.position, beat.pinned.iter().copied().collect());
         (session.open_files, session.locks) = (beat.open_files.clone(), beat.locks);
+        session.wanted.retain(|_, (_, asked)| session.heard < *asked + WANTED_VALID);
         let mut changed = Vec::new();
         for inode in std::mem::take(&mut session.suspects) {
             let Some(known) = beat.open_files.get(&inode) else { continue };
@@ -168,6 +199,22 @@ impl Sessions {
             .collect()
     }
 
+    /// Records whether the owner of a lock waits for it now.
+    pub fn on_lock_asked(&mut self, inode: u64, lock: Lock, waits: bool) {
+        let Some(session) = self.all.get_mut(&lock.session) else { return };
+        match waits {
+            true => session.wanted.insert((inode, lock.owner), (lock, session.heard)),
+            false => session.wanted.remove(&(inode, lock.owner)),
+        };
+    }
+
+    /// The locks of a file that programs wait for.
+    pub fn wanted(&self, inode: u64) -> Vec<Lock> {
+        let waits =
+            self.all.values().flat_map(|session| session.wanted.range((inode, 0)..=(inode, u64::MAX)));
+        waits.map(|(_, (lock, _))| *lock).collect()
+    }
+
     /// Lets all parked requests try again.
     pub const fn stir(&mut self) {
         self.is_stirred = true;
@@ -179,20 +226,36 @@ impl Sessions {
 
     /// Describes the mounts, and the other sessions that have files open.
     pub fn clients(&self) -> Vec<files_state::Client> {
-        let describe = |session: &Session| files_state::Client {
+        let describe = |(id, session): (&u64, &Session)| files_state::Client {
+            session: *id,
             node: session.record.node,
             mount_point: session.record.mount_point.clone(),
             open_files: session.open_files.len() as u64,
             locks: session.locks,
+            mounted_path: session.record.mounted_path.clone(),
         };
         let is_client =
             |client: &files_state::Client| !client.mount_point.is_empty() || client.open_files > 0;
-        self.all.values().map(describe).filter(is_client).collect()
+        self.all.iter().map(describe).filter(is_client).collect()
     }
 
-    /// The service has not run or not answered for a while, so the silence of sessions means nothing.
-    pub fn on_pause(&mut self, now: Duration) {
-        self.all.values_mut().for_each(|session| session.heard = now);
+    /// The service has not run or not answered in this time, so that does not count as silence.
+    ///
+    /// Earlier silence still counts. Otherwise a service with a slow disk would never end a session.
+    pub fn on_pause(&mut self, pause: Range<Duration>) {
+        for session in self.all.values_mut() {
+            session.heard = pause.end.min(session.heard + pause.end.saturating_sub(pause.start));
+        }
+    }
+
+    /// Step 1, on request. Returns false if the session has ended.
+    pub fn evict(&mut self, txn: &mut Transaction, id: u64) -> bool {
+        let Some(session) = self.all.get_mut(&id) else { return false };
+        if session.stage == Stage::Live {
+            session.is_evicted = true;
+            session.end(txn, id);
+        }
+        true
     }
 
     /// Step 1. `runs` has the xsan-meta of each node.
@@ -202,21 +265,25 @@ impl Sessions {
             let is_replaced = run != 0 && runs.get(&node).is_some_and(|present| *present != run);
             let silent_max = if is_replaced { REPLACED_SILENT_MAX } else { SESSION_SILENT_MAX };
             if session.stage == Stage::Live && now.saturating_sub(session.heard) >= silent_max {
-                session.record.is_ending = true;
-                txn.put(keys::with(SESSIONS, *id), &session.record);
-                session.stage = Stage::Ending(txn.position());
+                session.end(txn, *id);
             }
         }
     }
 
-    /// Step 2. Returns the sessions to fence now, each with its node.
-    pub fn fences(&mut self, logged: u64) -> Vec<(u64, u32)> {
+    /// Step 2. Returns the sessions to fence now.
+    pub fn fences(&mut self, logged: u64) -> Vec<Ending> {
         let is_due =
             |session: &Session| matches!(session.stage, Stage::Ending(position) if position <= logged);
         let due = self.all.iter_mut().filter(|(_, session)| is_due(session));
         due.map(|(id, session)| {
             session.stage = Stage::Fencing;
-            (*id, session.record.node)
+            Ending {
+                session: *id,
+                node: session.record.node,
+                mount_point: session.record.mount_point.clone(),
+                open_files: session.open_files.len(),
+                is_evicted: session.is_evicted,
+            }
         })
         .collect()
     }

@@ -5,11 +5,12 @@
 //! - `handle` is one open of a file, and `table` has all open files of a session.
 //! - `open` is one open file, whose `state` has its extents in a `map`, and its unwritten data in `runs`.
 //! - `flush` writes that data to the volume and publishes it. `change` has the requests that need the token.
-//! - `room` decides whether a write may wait in memory.
+//! - `room` decides whether a write may wait in memory, and `losses` reports those that were lost there.
 
 mod change;
 mod flush;
 mod handle;
+mod losses;
 mod map;
 mod open;
 mod room;
@@ -23,9 +24,12 @@ use std::sync::{Arc, Mutex};
 use xsan_meta_core::Call;
 use xsan_meta_core::limits::BEAT_INTERVAL;
 use xsan_meta_core::proto::{
-    AssumedName, GetInode, Inode, ListNames, MakeName, Names, Refusal, SetAttribute, SetInode,
+    AssumedName, GetInode, Inode, Link, ListNames, MakeName, MakeUnnamed, Names, Refusal, SetAttribute,
+    SetInode,
 };
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::limits::OBJECT_STORES_MAX;
 use xsan_protocol::proto::ObjectStore;
 
 pub use handle::File;
@@ -34,6 +38,9 @@ pub(crate) use table::Table;
 use self::room::Need;
 use crate::session::{Pin, Session, Store};
 use crate::{Gateway, Result, lock};
+
+/// Users who look into snapshots leave so many stores for backups and for new file systems.
+const STORES_KEPT_FREE: usize = 8;
 
 /// Is called with an open file whose content has changed otherwise than by this client's writes. It must not block.
 type OnChange = Arc<dyn Fn(u64) + Send + Sync>;
@@ -101,6 +108,28 @@ impl FileSystem {
         self.store().is_removed()
     }
 
+    /// Whether the cluster has reached a feature level.
+    pub async fn has_level(&self, level: FeatureLevel) -> Result<bool> {
+        self.gateway.router.link.has_level(level).await
+    }
+
+    /// Refuses a call that a service of release 0.3.0 could not go on with.
+    pub async fn require_upgrade(&self) -> Result<()> {
+        let refusal = || Refusal::new(Code::Unsupported, self.record.describe());
+        self.has_level(FeatureLevel::GUARDS).await?.then_some(()).ok_or_else(refusal)
+    }
+
+    /// Opens one of its snapshots for a user, by the name behind the `@`. `None`: the cluster has too many stores.
+    pub async fn snapshot(&self, name: &str) -> Result<Option<Self>> {
+        let (name, catalog) = (format!("{}@{name}", self.record.name), self.gateway.router.link.catalog());
+        if catalog.file_system(&name).is_none()
+            && catalog.stores.len() + STORES_KEPT_FREE >= OBJECT_STORES_MAX
+        {
+            return Ok(None);
+        }
+        self.gateway.file_system(&name).await.map(Some)
+    }
+
     fn is_closed(&self, refusal: &Refusal) -> bool {
         refusal.reason() == Code::BucketNotFound && self.record.is_snapshot()
     }
@@ -137,9 +166,11 @@ impl FileSystem {
         }
     }
 
-    /// Ends the session once its last file is closed. The caller makes no further calls.
+    /// Ends its session and those of its snapshots, each once its last file is closed. The caller makes no further calls.
     pub async fn leave(&self) {
-        self.store().close_after_files().await;
+        let mut stores = vec![self.store()];
+        stores.extend(lock(&self.gateway.stores).values().cloned());
+        futures::future::join_all(stores.iter().map(|store| store.close_after_files())).await;
     }
 
     /// Does some work in the live session. Repeats it in a new one if that has ended before the work had an effect.
@@ -169,6 +200,20 @@ impl FileSystem {
             Ok(session.files.merge(session.call_assuming(&self.assumed, call.clone()).await?))
         })
         .await
+    }
+
+    /// Gives a file a further name. One without a name gets it only with all its writes, and if its quotas take these.
+    pub async fn link(&self, link: Link) -> Result<Inode> {
+        let file = self.session().await?.files.get(link.inode);
+        if let Some(file) = file.filter(|file| file.state().inode.is_unnamed) {
+            detach(async move {
+                file.publish().await;
+                let (count, refusal) = file.state().failure.clone();
+                if count == 0 { Ok(()) } else { Err(refusal) }
+            })
+            .await?;
+        }
+        self.inode(link).await
     }
 
     /// Returns a page of a directory.
@@ -231,7 +276,17 @@ impl FileSystem {
 
     /// Creates a regular file and opens it.
     pub async fn create(&self, make: MakeName) -> Result<(File, Inode)> {
-        let (this, make) = (self.clone(), MakeName { takes_token: true, ..make });
+        self.create_by(MakeName { takes_token: true, ..make }).await
+    }
+
+    /// Like `create`, but the file gets no name. It ends with its last handle, unless a `Link` names it before.
+    pub async fn create_unnamed(&self, make: MakeName) -> Result<(File, Inode)> {
+        self.require_upgrade().await?;
+        self.create_by(MakeUnnamed { file: Some(MakeName { takes_token: true, ..make }) }).await
+    }
+
+    async fn create_by(&self, make: impl Call<Output = Inode>) -> Result<(File, Inode)> {
+        let this = self.clone();
         detach(async move {
             let (make, on_change, assumed) = (&make, &this.on_change, &this.assumed);
             this.in_session(|session| async move {

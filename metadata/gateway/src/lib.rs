@@ -52,6 +52,8 @@ pub struct Place {
     pub run: u64,
     /// The directory of a mount; else empty.
     pub mount_point: String,
+    /// The directory that a mount shows; empty for the root.
+    pub mounted_path: String,
 }
 
 impl Place {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -10,6 +10,7 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 use xsan_meta_core::proto::{Appointed, Refusal};
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto::meta_link_client::MetaLinkClient;
 use xsan_protocol::proto::{self, Catalog, WatchCatalogReply};
@@ -27,6 +28,7 @@ pub struct Link {
     client: MetaLinkClient<Channel>,
     catalog: watch::Sender<Arc<Catalog>>,
     is_connected: Arc<AtomicBool>,
+    feature_level: Arc<AtomicU32>,
     pub(crate) trust: Trust,
     pub(crate) waits: Waits,
 }
@@ -52,6 +54,7 @@ impl Link {
             client,
             catalog: watch::Sender::default(),
             is_connected: Arc::default(),
+            feature_level: Arc::default(),
             trust: Trust::default(),
             waits: Waits::default(),
         })
@@ -86,6 +89,7 @@ impl Link {
     }
 
     fn on_reply(&self, reply: WatchCatalogReply) {
+        self.feature_level.fetch_max(reply.feature_level, Ordering::Relaxed);
         reply.catalog.into_iter().for_each(|catalog| self.learn(catalog));
     }
 
@@ -124,6 +128,16 @@ impl Link {
         let request = proto::RefreshCatalogRequest { known: self.catalog().version };
         self.on_reply(self.client.clone().refresh_catalog(request).await.map_err(refusal)?.into_inner());
         Ok(self.catalog())
+    }
+
+    pub(crate) async fn has_level(&self, level: FeatureLevel) -> Result<bool> {
+        let has = || self.feature_level.load(Ordering::Relaxed) >= level.number();
+        Ok(has() || self.refresh().await.map(|_| has())?)
+    }
+
+    /// Adds an event to those of this node.
+    pub async fn record_event(&self, event: proto::RecordEventRequest) -> Result<()> {
+        self.client.clone().record_event(event).await.map(drop).map_err(refusal)
     }
 
     /// Gives up an appointment. With `is_unused`, that also removes the store of a snapshot.

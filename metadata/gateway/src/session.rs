@@ -137,6 +137,7 @@ impl Store {
                     run: place.run,
                     request,
                     mount_point: place.mount_point.clone(),
+                    mounted_path: place.mounted_path.clone(),
                 }
                 .into(),
             );
@@ -197,7 +198,7 @@ impl Store {
 }
 
 impl Router {
-    fn describe(&self, store: u64) -> String {
+    pub fn describe(&self, store: u64) -> String {
         self.store(store).map_or_else(|_| format!("store {store}"), |store| store.describe())
     }
 
@@ -245,6 +246,13 @@ impl Session {
     /// Sends no further request.
     pub fn end(&self) {
         lock(&self.state).has_ended = true;
+    }
+
+    /// A client of xsan-meta always gets the error itself.
+    pub fn on_writes_lost(&self, inode: u64, reason: &Refusal) {
+        if self.router.place.is_mount() {
+            self.files.losses.add(&self.router, self.store, inode, reason);
+        }
     }
 
     pub fn check_alive(&self) -> Result<()> {

@@ -1,11 +1,14 @@
 //! The service `Files`, through which the SDK and xsan-cli use file systems by paths.
 //!
 //! `path` resolves the paths, `names` changes directories, and `get` and `put` move data.
+//! `attributes` has the extended ones, and `locks` lists who waits for whom.
 //! All of them ask `permissions`.
 //!
 //! Invariant: an error names the path of the request, and never an inode.
 
+mod attributes;
 mod get;
+mod locks;
 mod names;
 mod path;
 mod permissions;
@@ -14,8 +17,9 @@ mod put;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Streaming};
 use xsan_meta_core::limits::PAGE_ITEMS_MAX;
-use xsan_meta_core::proto::{GetQuota, Inode, ListNames, Quota, Refusal, SetInode, SetQuota, Time};
+use xsan_meta_core::proto::{Evict, GetQuota, Inode, ListNames, Quota, Refusal, SetInode, SetQuota, Time};
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::files::describe;
 use xsan_protocol::proto::files_server::Files;
 use xsan_protocol::proto::{self, DirectoryQuota, FileInfo, FilePath, FileTime};
@@ -39,6 +43,11 @@ fn info(inode: Inode) -> FileInfo {
         accessed: time(inode.accessed),
         modified: time(inode.modified),
         changed: time(inode.changed),
+        last_writer: inode.token_taken,
+        has_writer: inode.writer != 0,
+        device: inode.device,
+        has_attributes: inode.attribute_bytes != 0,
+        has_quota: inode.quota == inode.id,
         target: inode.target.into(),
         version: inode.version,
     }
@@ -73,11 +82,16 @@ async fn list(path: &Path, request: &proto::ListDirectoryRequest) -> Result<prot
     Ok(proto::ListDirectoryReply { directory: page.directory.map(info), entries: entries.collect(), next })
 }
 
-async fn change(path: &Path, request: &proto::ChangeFileRequest) -> Result<FileInfo> {
+async fn change(path: &Path, inode: Inode, request: &proto::ChangeFileRequest) -> Result<Inode> {
     let &proto::ChangeFileRequest { permissions, uid, gid, accessed, modified, .. } = request;
-    let inode = path.inode().await?;
     let set = SetInode { inode: inode.id, permissions, uid, gid, ..times(accessed, modified)? };
-    path.files.set_inode(path.limit_change(&inode, set)?).await.map(info)
+    let set = path.limit_change(&inode, set)?;
+    request.attributes.iter().try_for_each(|attribute| attributes::check_change(path, attribute))?;
+    let mut inode = path.files.set_inode(set).await?;
+    for attribute in &request.attributes {
+        inode = attributes::set(path, inode, attribute).await?;
+    }
+    Ok(inode)
 }
 
 fn quota_at(found: &Found, quota: Quota) -> DirectoryQuota {
@@ -87,6 +101,7 @@ fn quota_at(found: &Found, quota: Quota) -> DirectoryQuota {
         files_max: quota.files_max,
         used_bytes: quota.used_bytes,
         file_count: quota.files,
+        is_counting: quota.is_counting,
     }
 }
 
@@ -99,6 +114,7 @@ async fn quota(path: &Path, bytes_max: Option<u64>, files_max: Option<u64>) -> R
         directory: inode.id,
         bytes_max: bytes_max.unwrap_or(own.bytes_max),
         files_max: files_max.unwrap_or(own.files_max),
+        may_count: false,
     };
     if (set.bytes_max, set.files_max) == (own.bytes_max, own.files_max) {
         return Ok(quota_at(&found, nearest));
@@ -106,10 +122,12 @@ async fn quota(path: &Path, bytes_max: Option<u64>, files_max: Option<u64>) -> R
     if !path.is_root() {
         return Err(path.deny("change quotas; only uid 0 may"));
     }
-    match path.files.call(set).await {
-        Err(refusal) if refusal.reason() == Code::DirectoryNotEmpty => {
-            Err(path.because(Code::DirectoryNotEmpty, "only an empty directory can get its first quota"))
-        }
+    let may_count = path.files.has_level(FeatureLevel::GUARDS).await?;
+    match path.files.call(SetQuota { may_count, ..set }).await {
+        Err(refusal) if refusal.reason() == Code::DirectoryNotEmpty => Err(path.because(
+            Code::DirectoryNotEmpty,
+            "until the upgrade of the cluster is finished, only an empty directory can get its first quota",
+        )),
         result => Ok(quota_at(&found, result?)),
     }
 }
@@ -164,8 +182,8 @@ impl Files for Api {
         request: Request<proto::GetFileRequest>,
     ) -> Answer<BoxStream<proto::GetFileReply>> {
         let visitor = self.visitor(&request)?;
-        let proto::GetFileRequest { path, offset, resumes } = request.into_inner();
-        self.at(visitor, path, |path| get::run(path, offset, resumes)).await
+        let proto::GetFileRequest { path, offset, resumes, skips_holes } = request.into_inner();
+        self.at(visitor, path, |path| get::run(path, offset, resumes, skips_holes)).await
     }
 
     async fn put_file(
@@ -222,7 +240,55 @@ impl Files for Api {
     async fn change_file(&self, request: Request<proto::ChangeFileRequest>) -> Answer<FileInfo> {
         let visitor = self.visitor(&request)?;
         let mut request = request.into_inner();
-        self.at(visitor, request.path.take(), |path| async move { change(&path, &request).await }).await
+        self.at(visitor, request.path.take(), |path| async move {
+            change(&path, path.inode().await?, &request).await.map(info)
+        })
+        .await
+    }
+
+    async fn get_file_attributes(&self, request: Request<FilePath>) -> Answer<proto::FileAttributes> {
+        let visitor = self.visitor(&request)?;
+        self.at(visitor, Some(request.into_inner()), attributes::get).await
+    }
+
+    async fn make_special_file(&self, request: Request<proto::MakeSpecialFileRequest>) -> Answer<FileInfo> {
+        let visitor = self.visitor(&request)?;
+        let proto::MakeSpecialFileRequest { path, new, kind, device } = request.into_inner();
+        self.at(visitor, path, |path| names::make_special(path, new.unwrap_or_default(), kind, device)).await
+    }
+
+    async fn make_hard_link(&self, request: Request<proto::MakeHardLinkRequest>) -> Answer<FileInfo> {
+        let visitor = self.visitor(&request)?;
+        let proto::MakeHardLinkRequest { path, new_path } = request.into_inner();
+        answer(async {
+            let from = Path::new(&self.gateway, visitor, path).await?;
+            let (inode, to) =
+                (from.inode().await.map_err(|refusal| from.name_in(refusal))?, from.beside(new_path)?);
+            names::link(&to, inode).await.map_err(|refusal| to.name_in(refusal))
+        })
+        .await
+    }
+
+    async fn list_file_locks(
+        &self,
+        request: Request<proto::ListFileLocksRequest>,
+    ) -> Answer<proto::ListFileLocksReply> {
+        let shows_paths = self.visitor(&request)?.rights().uid == 0;
+        let name = self.admit(request, "file system", |r| &r.file_system)?.file_system;
+        answer(async { locks::list(&self.gateway.file_system(&name).await?, shows_paths).await }).await
+    }
+
+    async fn evict_session(
+        &self,
+        request: Request<proto::EvictSessionRequest>,
+    ) -> Answer<proto::EvictSessionReply> {
+        let visitor = self.visitor(&request)?;
+        let proto::EvictSessionRequest { file_system, session } = request.into_inner();
+        let evict = async {
+            self.gateway.file_system(&file_system).await?.call(Evict { session }).await?;
+            Ok(proto::EvictSessionReply {})
+        };
+        answer(visitor.audited(&format!("file_system: {file_system:?}, session: {session}"), evict)).await
     }
 
     async fn get_quota(&self, request: Request<FilePath>) -> Answer<DirectoryQuota> {

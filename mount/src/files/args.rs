@@ -62,7 +62,7 @@ pub struct Args {
     /// Data directory of this host's node
     #[arg(long, value_name = "DIR", default_value = "/var/lib/xsan")]
     data_dir: PathBuf,
-    /// Mount options: ro, suid, dev, noexec, sync, their opposites, remount, data-dir=DIR, and name-cache=SECONDS and attribute-cache=SECONDS, from 0 to 10 [default: rw,nosuid,nodev,name-cache=1,attribute-cache=1]
+    /// Mount options: ro, suid, dev, noexec, sync, nosnap, their opposites, remount, data-dir=DIR, and name-cache=SECONDS and attribute-cache=SECONDS, from 0 to 10 [default: rw,nosuid,nodev,snap,name-cache=1,attribute-cache=1]
     #[arg(short, long = "options", value_name = "OPTION,...", value_delimiter = ',')]
     options: Vec<String>,
     /// Stay until the directory is unmounted, and log to stderr
@@ -90,6 +90,8 @@ pub struct Options {
     pub flags: libc::c_ulong,
     pub names_valid: Duration,
     pub attributes_valid: Duration,
+    /// Whether each directory has a `.snap`.
+    pub shows_snapshots: bool,
 }
 
 fn cache_time(option: &str, seconds: &str) -> Result<Duration, Failure> {
@@ -124,12 +126,15 @@ impl Args {
             flags,
             names_valid: CACHE_TIME,
             attributes_valid: CACHE_TIME,
+            shows_snapshots: true,
         };
         for option in self.options.iter().map(String::as_str) {
             if let Some((set, _, flag)) =
                 FLAGS.iter().find(|(set, unset, _)| [*set, *unset].contains(&option))
             {
                 options.flags = if option == *set { options.flags | flag } else { options.flags & !flag };
+            } else if ["snap", "nosnap"].contains(&option) {
+                options.shows_snapshots = option == "snap";
             } else if option == "remount" {
                 options.flags |= libc::MS_REMOUNT;
             } else if let Some(directory) = option.strip_prefix("data-dir=") {
@@ -164,6 +169,7 @@ mod tests {
             flags: libc::MS_NODEV | libc::MS_NOATIME,
             names_valid: CACHE_TIME / 2,
             attributes_valid: CACHE_TIME,
+            shows_snapshots: true,
         };
         let line = "mount.xsan home /mnt -n -v -o ro,suid,_netdev,x-systemd.automount,data-dir=/srv/x,rw,name-cache=0.5";
         assert_eq!(options(line), Ok(wanted));

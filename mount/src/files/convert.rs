@@ -45,6 +45,8 @@ impl From<Refusal> for Error {
             Code::StorageFull => libc::ENOSPC,
             Code::InvalidArgument => libc::EINVAL,
             Code::FileSystemReadOnly => libc::EROFS,
+            // The service runs an earlier release.
+            Code::Unsupported => libc::EOPNOTSUPP,
             _ => {
                 // The program gets only the number.
                 tracing::warn!(code = refusal.code, "{refusal}");
@@ -85,9 +87,13 @@ fn system_time(time: Option<Time>) -> SystemTime {
 pub fn time(time: TimeOrNow) -> Time {
     let TimeOrNow::SpecificTime(time) = time else { return xsan_meta_gateway::now() };
     match UNIX_EPOCH.duration_since(time) {
-        // fuser 0.18 also subtracts the nanoseconds of a time before 1970, which the kernel counts forwards.
+        // The nanoseconds of a time before 1970 count forwards too.
         Ok(before) => {
-            Time { seconds: 0i64.saturating_sub_unsigned(before.as_secs()), nanos: before.subsec_nanos() }
+            let whole = before.as_secs().saturating_add((before.subsec_nanos() > 0).into());
+            Time {
+                seconds: 0i64.saturating_sub_unsigned(whole),
+                nanos: (Duration::from_secs(whole) - before).subsec_nanos(),
+            }
         }
         Err(after) => after.duration().into(),
     }

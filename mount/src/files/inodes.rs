@@ -5,19 +5,22 @@
 //! - After an open or a lock, the kernel has no size, attributes or pages from before the version that these have seen.
 
 use std::collections::HashMap;
+use std::ffi::OsStr;
 use std::ops::Range;
+use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use fuser::Notifier;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout, timeout_at};
 use xsan_meta_core::files::{KIND, SYMLINK, attribute_flag};
 use xsan_meta_core::proto::{GetInode, Inode};
 use xsan_meta_gateway::{File, FileSystem};
 
-use super::sizes;
+use super::names::Entry;
+use super::own_calls;
 use super::view::View;
 
 /// For the kernel, a length of 0 means up to the end.
@@ -158,12 +161,39 @@ impl Inodes {
         let _ = spawn_blocking(move || notifier.inval_inode(number, offset, length)).await;
     }
 
+    /// Returns when the kernel no longer uses these names. The caller may hold a lock that it needs to drop one early.
+    pub async fn drop_names(&self, names: Vec<(Entry, Instant)>) {
+        for ((directory, name), end) in names {
+            let (Some(notifier), directory) = (self.notifier.get().cloned(), self.view.number(directory))
+            else {
+                return;
+            };
+            let dropped = spawn_blocking(move || notifier.inval_entry(directory, OsStr::from_bytes(&name)));
+            let _ = timeout_at(end.into(), dropped).await;
+        }
+    }
+
+    /// Helps `rename` with a directory that another host has moved.
+    ///
+    /// The kernel cannot move its old name under the locks of that call. It fails with ESTALE, and repeats it once.
+    /// So the old name is dropped in between. One that is in use stays, and a lookup moves it for the next call.
+    pub async fn on_moved(&self, old: Entry, new: Entry) {
+        let (Some(notifier), view) = (self.notifier.get().cloned(), self.view.clone()) else { return };
+        let dropped = spawn_blocking(move || {
+            let _ = notifier.inval_entry(view.number(old.0), OsStr::from_bytes(&old.1));
+            std::thread::sleep(CHANGE_DELAY);
+            let _ = own_calls::look_up(&view.directory, view.number(new.0).0, view.generation, &new.1);
+        });
+        // It may wait for a lock of the caller, which it then gets before the repetition.
+        let _ = timeout(CHANGE_DELAY / 2, dropped).await;
+    }
+
     /// Gives the kernel the present size of an open file.
     async fn resize(&self, inode: u64) {
         static WARNING: Once = Once::new();
         let (view, number) = (self.view.clone(), self.view.number(inode));
         let refreshed =
-            spawn_blocking(move || sizes::refresh(&view.directory, number.0, view.generation)).await;
+            spawn_blocking(move || own_calls::refresh_size(&view.directory, number.0, view.generation)).await;
         let (Ok(Err(error)), Some(notifier)) = (refreshed, self.notifier.get()) else { return };
         WARNING.call_once(
             || tracing::warn!(%error, "the mount cannot reach itself, so reads find new sizes late"),

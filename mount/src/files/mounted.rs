@@ -26,6 +26,7 @@ use super::names::Names;
 use super::opened::Opened;
 use super::parents::Parents;
 use super::paths::Ends;
+use super::snapshots::{self, Snapshots};
 use super::space::Space;
 use super::view::View;
 use crate::signals;
@@ -44,6 +45,7 @@ pub struct Mounted {
     pub renaming: RwLock<()>,
     pub opened: Opened,
     pub parents: Parents,
+    pub snapshots: Snapshots,
     pub space: Space,
     /// The released handles whose locks have not ended yet, each behind its inode.
     pub unlocking: watch::Sender<BTreeSet<(u64, u64)>>,
@@ -69,6 +71,7 @@ impl Mounted {
         let inodes = Arc::new(Inodes::new(files.clone(), view.clone()));
         let watched = Arc::clone(&inodes);
         let files = files.with_watcher(move |inode| watched.on_changed(inode));
+        let snapshots = Snapshots::new(files.clone(), control.clone(), view.path.len());
         let space = Space::new(control, file_system_of(&files.record.name)).await;
         let page_items = [PAGE_SLACK; 2].map(AtomicU32::new);
         Arc::new(Self {
@@ -79,6 +82,7 @@ impl Mounted {
             renaming: RwLock::default(),
             opened: Opened::default(),
             parents: Parents::default(),
+            snapshots,
             space,
             unlocking: watch::Sender::default(),
             page_items,
@@ -87,7 +91,7 @@ impl Mounted {
 
     /// Asks again if a close has overtaken a reply.
     pub async fn present(&self, inode: Inode) -> Result<Inode> {
-        if self.inodes.is_outdated(&inode) {
+        if !snapshots::owns(inode.id) && self.inodes.is_outdated(&inode) {
             return Ok(self.files.inode(GetInode { inode: inode.id }).await?);
         }
         Ok(inode)
@@ -100,11 +104,18 @@ impl Mounted {
 
     /// Returns the attributes of an inode, and the time for which they hold.
     pub async fn get_attributes(&self, inode: u64) -> Result<(Inode, Duration)> {
+        if snapshots::owns(inode) {
+            return Ok((self.snapshots.inode(inode).await?, self.view.attributes_valid));
+        }
         let get = self.parents.get(inode, self.view.attributes_valid, self.inode(GetInode { inode }));
         let found = match self.inodes.last(inode).filter(|_| inode == self.view.root) {
             Some(last) => timeout(ROOT_WAIT, get).await.unwrap_or(Ok((last, Duration::ZERO))),
             None => get.await,
         };
+        if found.as_ref().is_ok_and(|(found, _)| found.links == 0) {
+            // The kernel would refuse a `link` from one of these names itself.
+            self.inodes.drop_names(self.names.void(inode, true)).await;
+        }
         match (found, self.inodes.last(inode)) {
             // As on a local file system, a working directory outlasts its removal.
             (Err(Error(libc::ESTALE)), Some(last)) => Ok((Inode { links: 0, ..last }, Duration::ZERO)),
@@ -124,6 +135,7 @@ impl Mounted {
         size: Option<(u64, Option<FileHandle>)>,
         set: Option<SetInode>,
     ) -> Result<Inode> {
+        snapshots::refuse_change(inode)?;
         if let Some((size_bytes, handle)) = size {
             let file = match handle {
                 Some(handle) => self.opened.to_resize(handle, size_bytes)?,
@@ -142,6 +154,7 @@ impl Mounted {
 
     /// Returns the quota that counts an inode.
     pub async fn quota(&self, inode: u64) -> Result<Quota> {
+        let inode = if snapshots::owns(inode) { self.view.root } else { inode };
         let fetch = self.files.call(GetQuota { inode });
         Ok(if inode == self.view.root { self.space.root_quota(fetch).await } else { fetch.await }?)
     }
@@ -149,7 +162,12 @@ impl Mounted {
     /// Returns the names behind a cookie, with `.` and `..`.
     pub async fn list(&self, directory: u64, after: u64, with_attributes: bool) -> Result<Vec<Item>> {
         let limit = self.page_items[usize::from(with_attributes)].load(Ordering::Relaxed);
-        let page = match self.files.list(ListNames { directory, after, limit }).await.map_err(Error::from) {
+        let list = ListNames { directory, after, limit };
+        let page = match snapshots::owns(directory) {
+            true => self.snapshots.list(list).await,
+            false => self.files.list(list).await.map_err(Error::from),
+        };
+        let page = match page {
             // Programs take this for the end of a directory that was removed.
             Err(Error(libc::ESTALE)) => return Err(Error(libc::ENOENT)),
             page => page?,
@@ -187,14 +205,24 @@ impl Mounted {
         }
     }
 
+    async fn attributes_at(&self, inode: u64) -> Result<Option<(FileSystem, u64)>> {
+        if snapshots::owns(inode) {
+            self.snapshots.attributes_at(inode).await
+        } else {
+            Ok(Some((self.files.clone(), inode)))
+        }
+    }
+
     pub async fn get_attribute(&self, inode: u64, name: Bytes) -> Result<Bytes> {
         check_namespace(&name)?;
-        Ok(self.files.call(GetAttribute { inode, name }).await?.bytes)
+        let (files, inode) = self.attributes_at(inode).await?.ok_or(Error(libc::ENODATA))?;
+        Ok(files.call(GetAttribute { inode, name }).await?.bytes)
     }
 
     /// Returns the names, each with a zero byte behind it.
     pub async fn list_attributes(&self, inode: u64, uid: u32) -> Result<Bytes> {
-        let names = self.files.call(ListAttributes { inode }).await?.names;
+        let Some((files, inode)) = self.attributes_at(inode).await? else { return Ok(Bytes::new()) };
+        let names = files.call(ListAttributes { inode }).await?.names;
         let shown = names.iter().filter(|name| uid == 0 || !name.starts_with(b"trusted."));
         Ok(shown.flat_map(|name| name.iter().copied().chain([0])).collect())
     }
@@ -205,6 +233,7 @@ impl Mounted {
         (uid, gid): (u32, u32),
     ) -> Result<()> {
         check_namespace(&set.name)?;
+        snapshots::refuse_change(set.inode)?;
         if uid != 0 && set.name == ACCESS_ACL {
             let group = self.files.inode(GetInode { inode: set.inode }).await?.gid;
             set.clears_setgid = group != gid && !caller_has_group(group);

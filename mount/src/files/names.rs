@@ -221,6 +221,36 @@ impl Names {
         found
     }
 
+    /// The names from the directory `root` to another one, as the kernel has them.
+    pub fn path(&self, root: u64, mut directory: u64) -> Option<Vec<Bytes>> {
+        let (state, mut path, mut seen) = (self.state(), Vec::new(), HashSet::new());
+        while directory != root {
+            let (above, name) =
+                &state.by_inode.get(&directory).filter(|_| seen.insert(directory))?.last()?.entry;
+            path.insert(0, name.clone());
+            directory = *above;
+        }
+        Some(path)
+    }
+
+    /// The names of an inode that the kernel still uses, each with its end. Unless it `is_removed`, only the stale ones.
+    pub fn void(&self, inode: u64, is_removed: bool) -> Vec<(Entry, Instant)> {
+        let (state, now) = (self.state(), Instant::now());
+        let names =
+            state.by_inode.get(&inode).into_iter().flatten().filter(|name| is_removed || name.is_stale);
+        names.filter_map(|name| Some((name.entry.clone(), name.expires.filter(|end| now < *end)?))).collect()
+    }
+
+    /// The inode that the kernel has under a name.
+    pub fn named(&self, entry: &Entry) -> Option<u64> {
+        self.state().by_entry.get(entry).copied()
+    }
+
+    /// The name that the kernel has for an inode in another directory, however old that is.
+    pub fn elsewhere(&self, inode: u64, directory: u64) -> Option<Entry> {
+        Some(self.state().by_inode.get(&inode)?.last()?.entry.clone()).filter(|entry| entry.0 != directory)
+    }
+
     /// The other names under which the kernel has cached an inode.
     pub fn aliases(&self, inode: u64, entry: &Entry) -> Vec<Entry> {
         let (state, now) = (self.state(), Instant::now());

@@ -13,6 +13,7 @@ use xsan_meta_gateway::File;
 
 use super::convert::{Error, Result, with_limit};
 use super::mounted::Mounted;
+use super::snapshots;
 use crate::signals::{self, Signals};
 
 /// `fallocate` keeps the token for so many bytes at a time.
@@ -26,6 +27,8 @@ pub struct Handle {
     pub file: File,
     /// It was opened with `O_APPEND`, and so bypasses the kernel's pages.
     appends: bool,
+    /// It lies in `.snap`, so the kernel knows it by another number, and it never changes.
+    is_frozen: bool,
     /// The thread, the end and the error of its last write, if that was a direct one and has failed.
     failed: Option<(u32, u64, Error)>,
 }
@@ -39,10 +42,10 @@ impl Opened {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn add(&self, file: File, flags: i32) -> (FileHandle, FopenFlags) {
+    pub fn add(&self, number: u64, file: File, flags: i32) -> (FileHandle, FopenFlags) {
         let (appends, (handles, last)) = (flags & libc::O_APPEND != 0, &mut *self.lock());
         *last += 1;
-        handles.insert(*last, Handle { file, appends, failed: None });
+        handles.insert(*last, Handle { file, appends, is_frozen: snapshots::owns(number), failed: None });
         // `Inodes::refresh` drops stale pages.
         let direct = if appends { FopenFlags::FOPEN_DIRECT_IO } else { FopenFlags::empty() };
         (FileHandle(*last), FopenFlags::FOPEN_KEEP_CACHE | direct)
@@ -172,19 +175,22 @@ impl Mounted {
             handle.as_ref().filter(|_| !owners.is_empty()).map(|handle| (handle.file.inode(), number.0));
         this.unlocking.send_modify(|unlocking| unlocking.extend(entry));
         async move {
-            let Some(Handle { file, .. }) = handle else { return };
+            let Some(Handle { file, is_frozen, .. }) = handle else { return };
             // A mapping may have written after the last close. No program can get an error now; the client logs it.
             let _ = file.finish().await;
             for owner in owners {
                 let _ = file.unlock_all(owner).await;
             }
             this.unlocking.send_modify(|unlocking| unlocking.retain(|other| Some(*other) != entry));
-            this.inodes.on_released(&file);
+            if !is_frozen {
+                this.inodes.on_released(&file);
+            }
         }
     }
 
     pub async fn set_lock(&self, handle: FileHandle, lock: Lock, waits: bool) -> Result<()> {
-        let (file, mut signals) = (self.opened.file(handle)?, Signals::new(signals::caller()));
+        let (Handle { file, is_frozen, .. }, mut signals) =
+            (self.opened.get(handle)?, Signals::new(signals::caller()));
         // A program may have closed its `flock` a moment ago, and its next one often has the same owner.
         let earlier: BTreeSet<_> =
             self.unlocking.borrow().range((file.inode(), 0)..=(file.inode(), u64::MAX)).copied().collect();
@@ -196,7 +202,7 @@ impl Mounted {
                 result => break result?,
             }
         }
-        if lock.kind() != Kind::None {
+        if lock.kind() != Kind::None && !is_frozen {
             self.inodes.refresh(&file, None).await;
         }
         Ok(())

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use xsan_meta_core::files::{ACCESS_ACL, ROOT, attribute_flag};
 use xsan_meta_core::proto::{
-    AssumedName, FindName, GetInode, Inode, Link, MakeName, Refusal, Rename, Unlink, rename,
+    AssumedName, FindName, GetInode, Inode, Link, MakeName, Refusal, Rename, RenameOver, Unlink, rename,
 };
 use xsan_meta_gateway::{File, FileSystem};
 use xsan_protocol::error::Code;
@@ -14,6 +14,7 @@ use xsan_protocol::error::Code;
 use super::convert::{Error, Result};
 use super::mounted::{Mounted, caller_has_group};
 use super::names::Entry;
+use super::snapshots::{self, Ids};
 use crate::signals::{self, Lookup};
 
 /// The end of a system call is not always visible. Its repetition counts as over after this time.
@@ -59,7 +60,14 @@ impl Mounted {
         ends: Ends<'_>,
         work: impl Fn(FileSystem) -> F,
     ) -> Answer<T> {
-        if !is_repeating(self) {
+        if ends
+            .inodes
+            .iter()
+            .chain(ends.entries.iter().map(|entry| &entry.0))
+            .any(|end| snapshots::owns(*end))
+        {
+            return Err(Refusal::new(Code::FileSystemReadOnly, "snapshot"));
+        } else if !is_repeating(self) {
             self.names.end(signals::caller(), None);
         }
         let stale = self.names.unsettled(signals::caller());
@@ -135,21 +143,49 @@ impl Mounted {
         result
     }
 
+    /// The time for which the kernel may keep the name of an inode in a directory.
+    pub fn name_valid(&self, directory: u64, inode: u64) -> Duration {
+        if snapshots::is_looked_up_each_time(directory, inode) {
+            Duration::ZERO
+        } else {
+            self.names.valid_for(inode)
+        }
+    }
+
     /// Records that the kernel gets an inode under a name. Returns the time for which it may keep that name.
     pub fn show(&self, entry: Entry, inode: &Inode) -> Duration {
-        let valid = self.names.valid_for(inode.id);
+        let valid = self.name_valid(entry.0, inode.id);
         self.inodes.on_shown(inode, 1);
         self.names.on_shown(entry, inode.id, valid);
         valid
     }
 
-    pub async fn look_up(self: &Arc<Self>, entry: &Entry) -> Result<Inode> {
+    pub async fn look_up(self: &Arc<Self>, entry: &Entry, ids: Ids) -> Result<Inode> {
+        if snapshots::owns(entry.0) {
+            return self.snapshots.look_up(entry.0, entry.1.clone(), ids).await;
+        }
+        match self.look_up_stored(entry).await {
+            Err(Error(libc::ENOENT)) if entry.1 == snapshots::NAME && self.view.shows_snapshots => {
+                let path = self.names.path(self.view.root, entry.0).ok_or(Error(libc::ENOENT))?;
+                let directory =
+                    self.files.inode(GetInode { inode: entry.0 }).await.map_err(|_| Error(libc::ENOENT))?;
+                self.snapshots.enter(directory, [&self.view.path[..], &path].concat()).await
+            }
+            found => found,
+        }
+    }
+
+    async fn look_up_stored(self: &Arc<Self>, entry: &Entry) -> Result<Inode> {
         let find = |files: FileSystem| async move {
             files.inode(FindName { directory: entry.0, name: entry.1.clone() }).await
         };
         let refusal = match self.assuming(Ends::inodes(&[entry.0]), find).await {
             Ok(inode) => {
                 self.names.on_looked_up(signals::caller(), entry, Some(inode.id));
+                let old = inode.is_directory().then(|| self.names.elsewhere(inode.id, entry.0)).flatten();
+                if let Some(old) = old.filter(|_| signals::may_rename()) {
+                    self.inodes.on_moved(old, entry.clone()).await;
+                }
                 // The kernel answers a rename between two names of one inode itself, without a request.
                 let entries = &self.names.aliases(inode.id, entry)[..];
                 if entries.is_empty() || is_repeating(self) {
@@ -178,6 +214,10 @@ impl Mounted {
 
     /// Finds an inode of a file handle, or with `is_parent` the directory above it.
     pub async fn look_up_handle(&self, inode: u64, is_parent: bool) -> Result<Inode> {
+        if snapshots::owns(inode) {
+            // Without its names, nothing would keep its slot.
+            return Err(Error(libc::ESTALE));
+        }
         let mut found = self.inode(GetInode { inode }).await?;
         if is_parent {
             found = self.inode(GetInode { inode: found.parent }).await?;
@@ -189,13 +229,17 @@ impl Mounted {
 
     /// The kernel asks for the target each time that it follows a link. The target of an inode never changes.
     pub async fn read_link(self: &Arc<Self>, inode: u64) -> Result<Bytes> {
-        match self.check(Ends::inodes(&[inode])).await {
+        let checked = if snapshots::owns(inode) { Ok(()) } else { self.check(Ends::inodes(&[inode])).await };
+        match checked {
             Ok(()) => self.inodes.target(inode).ok_or(Error(libc::EINVAL)),
             Err(refusal) => Err(self.explain(refusal).await),
         }
     }
 
-    pub async fn open_directory(self: &Arc<Self>, inode: u64) -> Result<()> {
+    pub async fn open_directory(self: &Arc<Self>, inode: u64, ids: Ids) -> Result<()> {
+        if snapshots::owns(inode) {
+            return self.snapshots.require(inode, ids, snapshots::READ).await;
+        }
         let result = self.check(Ends::inodes(&[inode])).await;
         self.conclude(result).await
     }
@@ -257,19 +301,41 @@ impl Mounted {
         Ok((file, self.inode(GetInode { inode: inode.id }).await?))
     }
 
+    /// Creates a file for `O_TMPFILE`.
+    pub async fn create_unnamed(self: &Arc<Self>, make: &MakeName) -> Result<(File, Inode)> {
+        let create = |files: FileSystem| async move { files.create_unnamed(make.clone()).await };
+        self.on_path(Ends::inodes(&[make.directory]), create).await
+    }
+
     pub async fn make(self: &Arc<Self>, make: &MakeName) -> Result<Inode> {
         let call = |files: FileSystem| async move { files.inode(make.clone()).await };
         self.parents.after(self.on_path(Ends::inodes(&[make.directory]), call)).await
     }
 
     pub async fn link(self: &Arc<Self>, link: &Link) -> Result<Inode> {
-        let call = |files: FileSystem| async move { files.inode(link.clone()).await };
+        let call = |files: FileSystem| async move { files.link(link.clone()).await };
         let ends = [link.inode, link.directory];
         self.present(self.parents.after(self.on_path(Ends::inodes(&ends), call)).await?).await
     }
 
+    /// The kernel refuses a `link` itself once it counts no link of an inode. So no stale name may lead there then.
+    async fn before_removal(&self, entry: &Entry) {
+        let Some(inode) = self.names.named(entry).filter(|inode| !snapshots::owns(*inode)) else { return };
+        let assumed = |(directory, name)| AssumedName { directory, name, inode };
+        let others = Vec::from_iter(self.names.aliases(inode, entry).into_iter().map(assumed));
+        if !others.is_empty()
+            && let Err(refusal) = self.files.assuming(&others, None).call(GetInode { inode: ROOT }).await
+        {
+            self.names.on_stale(&refusal.stale);
+            let mut void = self.names.void(inode, false);
+            void.retain(|(other, _)| other != entry);
+            self.inodes.drop_names(void).await;
+        }
+    }
+
     pub async fn unlink(self: &Arc<Self>, unlink: &Unlink) -> Result<()> {
         let entries = &[(unlink.directory, unlink.name.clone())];
+        self.before_removal(&entries[0]).await;
         let call = |files: FileSystem| async move {
             let _renaming = self.renaming.read().await;
             files.call(unlink.clone()).await.map(|_| self.names.on_removed(&entries[0]))
@@ -277,13 +343,23 @@ impl Mounted {
         self.parents.after(self.on_path(Ends { inodes: &[], entries }, call)).await
     }
 
-    pub async fn rename(self: &Arc<Self>, rename: &Rename) -> Result<()> {
+    /// With the ids of a `whiteout`, one of these takes the old name.
+    pub async fn rename(self: &Arc<Self>, rename: &Rename, whiteout: Option<Ids>) -> Result<()> {
         let entries =
             &[(rename.directory, rename.name.clone()), (rename.new_directory, rename.new_name.clone())];
+        if whiteout.is_some() {
+            // That is the error for a flag that a file system does not know.
+            self.files.require_upgrade().await.map_err(|_| Error(libc::EINVAL))?;
+        }
+        self.before_removal(&entries[1]).await;
         let call = |files: FileSystem| async move {
             let (_renaming, [from, to]) = (self.renaming.read().await, entries.clone());
             let is_exchange = rename.mode() == rename::Mode::Exchange;
-            files.call(rename.clone()).await.map(|_| self.names.on_renamed(from, to, is_exchange))
+            let renamed = match whiteout {
+                Some((uid, gid)) => files.call(RenameOver { rename: Some(rename.clone()), uid, gid }).await,
+                None => files.call(rename.clone()).await,
+            };
+            renamed.map(|_| self.names.on_renamed(from, to, is_exchange))
         };
         self.parents.after(self.on_path(Ends { inodes: &[], entries }, call)).await
     }

@@ -14,9 +14,9 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use fuser::{
     BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags, KernelConfig,
-    LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite,
-    ReplyXattr, Request, TimeOrNow, WriteFlags,
+    LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
+    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs,
+    ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 use xsan_meta_core::limits::{DOT_DOT_COOKIE, NAME_BYTES_MAX, PAGE};
 use xsan_meta_core::proto::{
@@ -26,6 +26,7 @@ use xsan_meta_core::proto::{
 use super::convert::{self, Error, Result, bytes, with_limit};
 use super::mounted::Mounted;
 use super::names::Entry;
+use super::snapshots::{self, Ids};
 use crate::{kernel, signals};
 
 /// A request that waits this long looks whether its program was killed.
@@ -72,7 +73,17 @@ fn answer_sized(reply: ReplyXattr, size: u32, data: &[u8]) {
 
 fn answer_entry(mounted: &Mounted, reply: ReplyEntry, inode: &Inode, name_valid: Duration) {
     let view = &mounted.view;
-    reply.entry_with_ttls(&view.attributes_valid, &name_valid, &view.attributes(inode), view.generation());
+    reply.entry_with_ttls(
+        &view.attributes_valid,
+        &name_valid,
+        &view.attributes(inode),
+        view.generation(inode.id),
+    );
+}
+
+/// Only a mount with mapped ids has requests without them, and this one refuses those mounts.
+fn ids(request: &Request) -> Ids {
+    (request.uid().unwrap_or(u32::MAX), request.gid().unwrap_or(u32::MAX))
 }
 
 impl Requests {
@@ -97,8 +108,15 @@ impl Requests {
         (self.inode(parent), bytes(name))
     }
 
-    fn new_name(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32) -> MakeName {
-        let ((directory, name), uid, gid) = (self.entry(parent, name), request.uid(), request.gid());
+    fn new_name(
+        &self,
+        Owner { uid, gid }: Owner,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+    ) -> MakeName {
+        let (directory, name) = self.entry(parent, name);
         MakeName { directory, name, mode, umask, uid, gid, ..MakeName::default() }
     }
 
@@ -114,7 +132,7 @@ impl Requests {
     }
 
     fn attribute(&self, request: &Request, reply: ReplyEmpty, set: SetAttribute) {
-        let caller = (request.uid(), request.gid());
+        let caller = ids(request);
         answer!(
             self,
             request,
@@ -143,7 +161,7 @@ impl Filesystem for Requests {
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let entry = self.entry(parent, name);
+        let (entry, ids) = (self.entry(parent, name), ids(request));
         if matches!(&entry.1[..], b"." | b"..") {
             let is_parent = entry.1.len() == 2;
             return answer!(
@@ -157,14 +175,17 @@ impl Filesystem for Requests {
                 }
             );
         }
-        answer!(self, request, reply, |mounted| mounted.look_up(&entry).await?, |inode| {
+        answer!(self, request, reply, |mounted| mounted.look_up(&entry, ids).await?, |inode| {
             answer_entry(&mounted, reply, &inode, mounted.show(entry, &inode));
         });
     }
 
     fn forget(&self, _: &Request, ino: INodeNo, lookups: u64) {
         let inode = self.inode(ino);
-        self.mounted.inodes.forget(inode, lookups, || self.mounted.names.forget(inode));
+        self.mounted.inodes.forget(inode, lookups, || {
+            self.mounted.names.forget(inode);
+            self.mounted.snapshots.forget(inode);
+        });
     }
 
     fn getattr(&self, request: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
@@ -173,6 +194,19 @@ impl Filesystem for Requests {
             mounted.inodes.on_shown(&inode, 0);
             reply.attr(&valid, &mounted.view.attributes(&inode));
         });
+    }
+
+    /// The kernel then asks `getattr`, which has everything that XSAN knows.
+    fn statx(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: Option<FileHandle>,
+        _: u32,
+        _: fuser::StatxMask,
+        reply: fuser::ReplyStatx,
+    ) {
+        reply.error(Errno::ENOSYS);
     }
 
     fn setattr(
@@ -191,6 +225,7 @@ impl Filesystem for Requests {
         _: Option<SystemTime>,
         _: Option<SystemTime>,
         _: Option<BsdFileFlags>,
+        _: bool,
         reply: ReplyAttr,
     ) {
         // A change of the size sets the time itself.
@@ -223,9 +258,10 @@ impl Filesystem for Requests {
         mode: u32,
         umask: u32,
         device: u32,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
-        self.make(request, reply, MakeName { device, ..self.new_name(request, parent, name, mode, umask) });
+        self.make(request, reply, MakeName { device, ..self.new_name(owner, parent, name, mode, umask) });
     }
 
     fn mkdir(
@@ -235,21 +271,30 @@ impl Filesystem for Requests {
         name: &OsStr,
         mode: u32,
         umask: u32,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
         self.make(
             request,
             reply,
-            self.new_name(request, parent, name, libc::S_IFDIR | mode & !libc::S_IFMT, umask),
+            self.new_name(owner, parent, name, libc::S_IFDIR | mode & !libc::S_IFMT, umask),
         );
     }
 
-    fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
         let target = bytes(target.as_os_str());
         self.make(
             request,
             reply,
-            MakeName { target, ..self.new_name(request, parent, name, libc::S_IFLNK, 0) },
+            MakeName { target, ..self.new_name(owner, parent, name, libc::S_IFLNK, 0) },
         );
     }
 
@@ -276,9 +321,11 @@ impl Filesystem for Requests {
         new_parent: INodeNo,
         new_name: &OsStr,
         flags: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let mode = match flags.bits() {
+        let whiteout = (flags.bits() & libc::RENAME_WHITEOUT != 0).then(|| ids(request));
+        let mode = match flags.bits() & !libc::RENAME_WHITEOUT {
             0 => rename::Mode::Replace,
             libc::RENAME_NOREPLACE => rename::Mode::NoReplace,
             libc::RENAME_EXCHANGE => rename::Mode::Exchange,
@@ -287,12 +334,12 @@ impl Filesystem for Requests {
         let ((directory, name), (new_directory, new_name)) =
             (self.entry(parent, name), self.entry(new_parent, new_name));
         let rename = Rename { directory, name, new_directory, new_name, mode: mode.into() };
-        answer!(self, request, reply, |mounted| mounted.rename(&rename).await?, |()| reply.ok());
+        answer!(self, request, reply, |mounted| mounted.rename(&rename, whiteout).await?, |()| reply.ok());
     }
 
     fn opendir(&self, request: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        let inode = self.inode(ino);
-        answer!(self, request, reply, |mounted| mounted.open_directory(inode).await?, |()| {
+        let (inode, ids) = (self.inode(ino), ids(request));
+        answer!(self, request, reply, |mounted| mounted.open_directory(inode, ids).await?, |()| {
             mounted.inodes.count_directory(inode, 1);
             reply.opened(FileHandle(0), FopenFlags::empty());
         });
@@ -303,11 +350,23 @@ impl Filesystem for Requests {
         reply.ok();
     }
 
-    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let inode = self.inode(ino);
+        if snapshots::owns(inode) {
+            return answer!(
+                self,
+                request,
+                reply,
+                |mounted| mounted.snapshots.open(inode, flags.0).await?,
+                |file| {
+                    let (handle, flags) = mounted.opened.add(inode, file, flags.0);
+                    reply.opened(handle, flags);
+                }
+            );
+        }
         answer!(self, request, reply, |mounted| mounted.open(inode).await?, |file| {
             mounted.inodes.refresh(&file, Some(flags.0)).await;
-            let (handle, flags) = mounted.opened.add(file, flags.0);
+            let (handle, flags) = mounted.opened.add(inode, file, flags.0);
             reply.opened(handle, flags);
         });
     }
@@ -320,9 +379,11 @@ impl Filesystem for Requests {
         mode: u32,
         umask: u32,
         flags: i32,
+        _: bool,
+        owner: Owner,
         reply: ReplyCreate,
     ) {
-        let make = self.new_name(request, parent, name, mode, umask);
+        let make = self.new_name(owner, parent, name, mode, umask);
         answer!(self, request, reply, |mounted| mounted.create(&make, flags).await?, |(
             file,
             inode,
@@ -337,8 +398,36 @@ impl Filesystem for Requests {
             } else {
                 mounted.inodes.refresh(&file, Some(flags)).await;
             }
-            let (handle, flags) = mounted.opened.add(file, flags);
-            reply.created(&valid, &view.attributes(&inode), view.generation(), handle, flags);
+            let (handle, flags) = mounted.opened.add(inode.id, file, flags);
+            reply.created(&valid, &view.attributes(&inode), view.generation(inode.id), handle, flags);
+        });
+    }
+
+    fn tmpfile(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _: bool,
+        owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        let make = self.new_name(owner, parent, OsStr::new(""), mode, umask);
+        answer!(self, request, reply, |mounted| mounted.create_unnamed(&make).await?, |(file, inode)| {
+            // The kernel takes one link away itself.
+            let (view, inode) = (&mounted.view, Inode { links: 1, ..inode });
+            mounted.inodes.on_shown(&inode, 1);
+            mounted.inodes.on_created(&file, flags);
+            let (handle, flags) = mounted.opened.add(inode.id, file, flags);
+            reply.created(
+                &view.attributes_valid,
+                &view.attributes(&inode),
+                view.generation(inode.id),
+                handle,
+                flags,
+            );
         });
     }
 
@@ -443,9 +532,16 @@ impl Filesystem for Requests {
             let (offered, mut count, view) = (items.len(), 0, &mounted.view);
             for item in items {
                 let (inode, name) = (item.inode.unwrap_or_default(), OsStr::from_bytes(&item.name));
-                let valid = mounted.names.valid_for(inode.id).min(view.attributes_valid);
+                let valid = mounted.name_valid(directory, inode.id).min(view.attributes_valid);
                 let attributes = view.attributes(&inode);
-                if reply.add(attributes.ino, item.cookie, name, &valid, &attributes, view.generation()) {
+                if reply.add(
+                    attributes.ino,
+                    item.cookie,
+                    name,
+                    &valid,
+                    &attributes,
+                    view.generation(inode.id),
+                ) {
                     break;
                 } else if item.cookie > DOT_DOT_COOKIE {
                     mounted.inodes.on_shown(&inode, 1);
@@ -517,7 +613,7 @@ impl Filesystem for Requests {
     }
 
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let (inode, uid) = (self.inode(ino), request.uid());
+        let (inode, uid) = (self.inode(ino), ids(request).0);
         answer!(self, request, reply, |mounted| mounted.list_attributes(inode, uid).await?, |names| {
             answer_sized(reply, size, &names)
         });

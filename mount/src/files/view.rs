@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use bytes::Bytes;
 use fuser::{FileAttr, Generation, INodeNo};
 use xsan_meta_core::files::ROOT;
 use xsan_meta_core::proto::Inode;
 
-use super::convert;
+use super::{convert, snapshots};
 
 #[derive(Clone, Debug)]
 pub struct View {
@@ -15,8 +16,13 @@ pub struct View {
     pub directory: PathBuf,
     /// The inode that it shows there.
     pub root: u64,
+    /// The names that led to it when it was mounted.
+    pub path: Vec<Bytes>,
     /// Part of each file handle. Only a rollback makes an inode's number mean another file, and it changes this.
     pub generation: u32,
+    /// The same for the numbers in `.snap`, which only this process knows.
+    pub own_generation: u32,
+    pub shows_snapshots: bool,
     /// The time for which the kernel keeps attributes.
     pub attributes_valid: Duration,
 }
@@ -39,8 +45,8 @@ impl View {
         INodeNo(self.exchanged(inode))
     }
 
-    pub const fn generation(&self) -> Generation {
-        Generation(self.generation as u64)
+    pub const fn generation(&self, inode: u64) -> Generation {
+        Generation(if snapshots::owns(inode) { self.own_generation } else { self.generation } as u64)
     }
 
     pub fn attributes(&self, inode: &Inode) -> FileAttr {

@@ -80,6 +80,19 @@ impl Filesystem for Pools {
         });
     }
 
+    /// The kernel then asks `getattr`, which has everything that XSAN knows.
+    fn statx(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: Option<FileHandle>,
+        _: u32,
+        _: fuser::StatxMask,
+        reply: fuser::ReplyStatx,
+    ) {
+        reply.error(fuser::Errno::ENOSYS);
+    }
+
     fn setattr(
         &self,
         request: &Request,
@@ -96,6 +109,7 @@ impl Filesystem for Pools {
         _: Option<SystemTime>,
         _: Option<SystemTime>,
         _: Option<BsdFileFlags>,
+        _: bool,
         reply: ReplyAttr,
     ) {
         let file = match handle {
@@ -128,10 +142,11 @@ impl Filesystem for Pools {
         mode: u32,
         _: u32,
         flags: i32,
+        _: bool,
+        fuser::Owner { uid, gid }: fuser::Owner,
         reply: ReplyCreate,
     ) {
         let (names, handles, name) = (self.names.clone(), self.handles.clone(), text(name));
-        let (uid, gid) = (request.uid(), request.gid());
         let handle = FileHandle(mount::number_of(request));
         self.spawn(request, async move {
             let create = async {
@@ -170,6 +185,7 @@ impl Filesystem for Pools {
         new_parent: INodeNo,
         new_name: &OsStr,
         _: RenameFlags,
+        _: Option<fuser::Owner>,
         reply: ReplyEmpty,
     ) {
         let (names, name, new_name) = (self.names.clone(), text(name), text(new_name));
@@ -183,7 +199,7 @@ impl Filesystem for Pools {
         });
     }
 
-    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let (handles, handle) = (self.handles.clone(), FileHandle(mount::number_of(request)));
         self.spawn(request, async move {
             match handles.add(handle, ino.0, flags.0).await {

@@ -167,7 +167,7 @@ impl Driver {
                 OUTSIDE
                     .spawn(async move { report(volume.commit(&database).await, Input::Committed(database)) });
             }
-            Action::Fence { session, node } => OUTSIDE.spawn(async move {
+            Action::Fence(xsan_meta_core::Ending { session, node, .. }) => OUTSIDE.spawn(async move {
                 sleep(world.delay()).await;
                 world.data.borrow_mut().fence(node as usize);
                 world.count(Event::SessionFenced);

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 
-use crate::cluster::node::program;
+use crate::cluster::node::binary_directory;
 use crate::cluster::{Answer, Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use crate::support::process::{Running, own_descriptors};
 use crate::support::random::Random;
@@ -40,12 +40,17 @@ pub struct Mount {
 impl Mount {
     /// Mounts a file system below the cluster's directory.
     pub fn start(cluster: &Cluster, index: usize, name: &str) -> Result<Self> {
+        Self::start_from(&binary_directory(), cluster, index, name)
+    }
+
+    /// The same with the xsan-mount in the directory `programs`.
+    pub fn start_from(programs: &Path, cluster: &Cluster, index: usize, name: &str) -> Result<Self> {
         let directory = tempfile::Builder::new()
             .prefix(&format!("{name}-{index}-"))
             .tempdir_in(cluster.directory())?
             .keep();
         let log = File::options().append(true).create(true).open(directory.with_extension("log"))?;
-        let mut command = Command::new(program("xsan-mount"));
+        let mut command = Command::new(programs.join("xsan-mount"));
         command
             .args([name, "--foreground"])
             .arg(&directory)

@@ -335,3 +335,36 @@ fn a_silent_host_is_fenced_before_another_one_gets_its_volume() {
     old.stop_pod(&abandoned);
     assert_eq!(read(&old.start_pod(&volume)), 2);
 }
+
+/// A cluster has at most 64 file systems, and had as many shared claims.
+#[test]
+fn claims_are_directories_of_one_file_system() {
+    let cluster = Cluster::start_small(2).unwrap();
+    let host = Host::start(&cluster, 0);
+    let request = |name: &str| {
+        let parameters = [("fileSystem".to_owned(), "claims".to_owned())].into();
+        proto::CreateVolumeRequest {
+            parameters,
+            ..request(name, MIB, &mounted("", Mode::MultiNodeMultiWriter))
+        }
+    };
+    let claims =
+        Vec::from_iter((0..100).chain([0]).map(|number| host.claim(request(&format!("pvc-{number}")))));
+    assert_eq!([&claims[0].id, &claims[100].id], ["fs:claims:/pvc-0"; 2]);
+    let pods = [0, 1].map(|index| host.start_pod(&claims[index]));
+    fs::create_dir(pods[0].join("in")).unwrap();
+    std::os::unix::fs::symlink("/pvc-1", pods[0].join("in/link")).unwrap();
+    fs::write(pods[1].join("kept"), "kept").unwrap();
+    let write = || fs::write(pods[0].join("in/file"), vec![1; 2 << 20]);
+    assert_eq!(write().unwrap_err().raw_os_error(), Some(libc::EDQUOT));
+    host.expand(&claims[0], 4 * MIB);
+    write().unwrap();
+    assert_eq!(host.snapshot(&claims[0].id, "first").unwrap_err().code(), tonic::Code::InvalidArgument);
+    assert_eq!(host.delete(&claims[0].id).unwrap_err().code(), Code::FailedPrecondition);
+    claims[..2].iter().for_each(|claim| host.stop_pod(claim));
+    (0..2).for_each(|_| host.delete(&claims[0].id).unwrap());
+    assert_eq!(cluster.run("file ls claims:/").unwrap().lines().count(), 99);
+    assert_eq!(cluster.run("file cat claims:/pvc-1/kept").unwrap(), "kept");
+    drop(host);
+    cluster.stop().unwrap();
+}

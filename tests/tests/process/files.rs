@@ -61,7 +61,11 @@ fn public_suites_pass() {
         let mut command = Command::new(tests.join("../target/suites/bin").join(name));
         let configuration = tests.join(format!("tests/process/{name}.toml"));
         command.arg(if name == "fsx" { "-f" } else { "-c" }).arg(configuration).args(arguments);
-        Answer::of(command.current_dir(&mount.directory)).unwrap().succeeded().unwrap().stdout
+        // pjdfstest binds sockets by their whole path, which must be short.
+        let (place, mut short) = (tempfile::tempdir_in("/tmp").unwrap().keep(), Command::new("sh"));
+        let script = r#"mount --bind . "$0"; trap 'cd /; umount "$0"; rmdir "$0"' EXIT; cd "$0"; "$@""#;
+        short.args(["-ec", script]).arg(place).arg(command.get_program()).args(command.get_args());
+        Answer::of(short.current_dir(&mount.directory)).unwrap().succeeded().unwrap().stdout
     };
     // Its other users have to reach the mount.
     fs::set_permissions(cluster.directory(), fs::Permissions::from_mode(0o755)).unwrap();

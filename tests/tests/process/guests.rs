@@ -13,6 +13,8 @@ use xsan_tests::guests::hypervisor::{Bus, Hypervisor};
 use xsan_tests::guests::libvirt::{Guest, Libvirt};
 use xsan_tests::support::wait::{Look, until};
 
+#[path = "guests/exports.rs"]
+mod exports;
 #[path = "guests/failures.rs"]
 mod failures;
 #[path = "guests/formats.rs"]

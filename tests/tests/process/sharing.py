@@ -123,6 +123,30 @@ class Sharing(unittest.TestCase):
             os.rename(self.a / "old", self.a / new)
             self.assert_errno(errno.ENOENT, call, self.b / "old/in/f", self.b / new / "g")
 
+    def test_a_directory_that_the_other_host_has_moved_can_be_moved_again(self):
+        for name in ["x/in", "y"]:
+            (self.b / name).mkdir(parents=True)
+        for _ in range(10):
+            os.rename(self.a / "x/in", self.a / "out")
+            os.rename(self.b / "out", self.b / "y/in")
+            os.rename(self.a / "y/in", self.a / "out")
+            os.rename(self.b / "out", self.b / "x/in")
+
+    def test_a_link_finds_the_new_file_of_a_name_whose_old_one_has_no_link(self):
+        write(self.b / "f", b"first")
+        os.rename(self.a / "f", self.a / "g")
+        write(self.a / "f", b"second")
+        os.unlink(self.b / "g")
+        os.link(self.b / "f", self.b / "g")
+        os.unlink(self.b / "g")
+        with opened(self.b / "f") as fd:
+            write(self.a / "f", b"changed")
+            os.unlink(self.a / "f")
+            write(self.a / "f", b"third")
+            fcntl.flock(fd, fcntl.LOCK_EX)
+            os.link(self.b / "f", self.b / "g")
+        self.assertEqual(read(self.a / "g"), b"third")
+
     def test_each_call_follows_a_replaced_directory_and_a_replaced_link(self):
         calls = {
             "read": lambda at: self.assertEqual(read(at / "f"), b"new"),

@@ -1,7 +1,9 @@
-//! One file system on two hosts: the kernel's caches (`sharing.py` and a model), missing space, outages, and mount(8).
+//! One file system on two hosts: the kernel's caches (`sharing.py` and a model), missing space, outages, locks, and mount(8).
+//!
+//! `trees.py` has the work on whole trees.
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{Seek, Write};
 use std::os::unix::fs::{FileExt, symlink};
 use std::process::Command;
 use std::sync::Barrier;
@@ -9,18 +11,127 @@ use std::thread;
 
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::IO_TIMEOUT;
-use xsan_tests::cluster::node::program;
-use xsan_tests::cluster::{Answer, Cluster};
+use xsan_tests::cluster::node::{NodeOptions, node_name, program};
+use xsan_tests::cluster::{Answer, Cluster, SETTLE_DEADLINE};
 use xsan_tests::load::files::Mount;
 use xsan_tests::load::sharing::Sharing;
-use xsan_tests::support::process::own_descriptors;
+use xsan_tests::support::process::{Handle, Running, own_descriptors};
+use xsan_tests::support::wait::{Look, until};
 
 fn start(count: usize) -> (Cluster, [Mount; 2]) {
-    let cluster = Cluster::start_small(count).unwrap();
+    mount(Cluster::start_small(count).unwrap())
+}
+
+fn mount(cluster: Cluster) -> (Cluster, [Mount; 2]) {
+    let count = cluster.nodes().len();
     cluster.run(&format!("policy create files --replica-count {count}")).unwrap();
     cluster.run("fs create home --policy files").unwrap();
     let mounts = [0, count.min(2) - 1].map(|index| Mount::start(&cluster, index, "home").unwrap());
     (cluster, mounts)
+}
+
+fn run_python(cluster: &Cluster, mounts: &[Mount; 2], script: &str) {
+    let mut python = Command::new("python3");
+    python.arg(format!("{}/tests/process/{script}", env!("CARGO_MANIFEST_DIR")));
+    python.env("MOUNTS", std::env::join_paths(mounts.iter().map(|mount| &mount.directory)).unwrap());
+    python.env("CLI", program("xsan-cli")).env("XSAN_ADDRESS", cluster.node(0).control.to_string());
+    Answer::of(python.env("WORK", cluster.directory())).unwrap().succeeded().unwrap();
+}
+
+/// Waits until a command prints a text.
+fn wait_output(cluster: &Cluster, line: &str, wanted: &str) -> String {
+    until(line, SETTLE_DEADLINE, || {
+        let output = cluster.run(line)?;
+        Ok(if output.contains(wanted) { Look::Done(output) } else { Look::NotYet(output) })
+    })
+    .unwrap()
+}
+
+#[test]
+fn whole_trees_are_copied_saved_and_counted() {
+    let (cluster, mounts) = mount(Cluster::start_with(1, NodeOptions::one_shard()).unwrap());
+    run_python(&cluster, &mounts, "trees.py");
+    cluster.debug(&["fs-check", "home"]).unwrap().succeeded().unwrap();
+    drop(mounts);
+    cluster.stop().unwrap();
+}
+
+#[test]
+fn an_operator_sees_who_blocks_whom_and_evicts_the_holder() {
+    let (cluster, mounts) = start(2);
+    fs::create_dir_all(mounts[0].path("a/b")).unwrap();
+    let mut held = File::create_new(mounts[0].path("a/b/file")).unwrap();
+    held.lock().unwrap();
+    let mut waiter =
+        Running::start(Command::new("flock").arg(mounts[1].path("a/b/file")).arg("true")).unwrap();
+    let text = wait_output(
+        &cluster,
+        "fs locks home",
+        &format!("waits for {} on {}", std::process::id(), node_name(0)),
+    );
+    let locks = &cluster.cli_json(&["fs", "locks", "home"]).unwrap()["locks"];
+    assert_eq!((&locks[0]["path"], &locks[1]["pid"]), (&"/a/b/file".into(), &waiter.pid().into()), "{text}");
+    cluster
+        .cli(&["fs", "evict", "home", "1", "--yes"])
+        .unwrap()
+        .refused_with(&[Code::NotFound], &["session 1"])
+        .unwrap();
+    cluster.run(&format!("fs evict home {} --yes", locks[0]["session"])).unwrap();
+    assert!(waiter.wait(SETTLE_DEADLINE).unwrap().success());
+    assert_eq!(
+        held.write_all(b"late").and_then(|()| held.sync_all()).unwrap_err().raw_os_error(),
+        Some(libc::EIO)
+    );
+    wait_output(
+        &cluster,
+        "events",
+        &format!("{} on {} was evicted", mounts[0].directory.display(), node_name(0)),
+    );
+    assert_eq!(fs::read(mounts[0].path("a/b/file")).unwrap(), b"");
+    drop((held, mounts));
+    cluster.stop().unwrap();
+}
+
+#[test]
+fn the_lost_writes_of_a_hung_mount_are_an_event() {
+    let (cluster, mounts) = start(2);
+    let server = Handle::open(mounts[0].server.pid()).unwrap();
+    let mut file = File::create_new(mounts[0].path("file")).unwrap();
+    // The mount publishes each second, so one attempt may be too late.
+    loop {
+        file.write_all(b"x").unwrap();
+        server.signal(libc::SIGSTOP).unwrap();
+        server.wait_stopped(SETTLE_DEADLINE).unwrap();
+        if (fs::read(mounts[1].path("file")).unwrap().len() as u64) < file.stream_position().unwrap() {
+            break;
+        }
+        server.signal(libc::SIGCONT).unwrap();
+    }
+    fs::write(mounts[1].path("file"), "next").unwrap();
+    server.signal(libc::SIGCONT).unwrap();
+    assert!(wait_output(&cluster, "events", "has lost writes to inode 2").contains("has fallen silent"));
+    assert_eq!(file.sync_all().unwrap_err().raw_os_error(), Some(libc::EIO));
+    drop((file, mounts));
+    cluster.stop().unwrap();
+}
+
+#[test]
+fn a_policy_gives_a_file_system_snapshots() {
+    let (cluster, mounts) = start(1);
+    fs::write(mounts[0].path("file"), "old").unwrap();
+    cluster.run("policy set files --snapshots 1d:2").unwrap();
+    wait_output(&cluster, "fs snapshot list", "home@auto-");
+    fs::write(mounts[0].path("file"), "new").unwrap();
+    let snapshot = fs::read_dir(mounts[1].path(".snap")).unwrap().next().unwrap().unwrap();
+    assert_eq!(fs::read(snapshot.path().join("file")).unwrap(), b"old");
+    let reserved = cluster.cli(&["fs", "snapshot", "create", "home@auto-20260101-000000"]).unwrap();
+    reserved.refused_with(&[Code::InvalidArgument], &["auto-"]).unwrap();
+    cluster.run("policy create rare --replica-count 1 --snapshots 1d:1").unwrap();
+    let plan = cluster.run("fs set home --policy rare --dry-run").unwrap();
+    assert!(plan.contains(&format!("home@{}", snapshot.file_name().display())), "{plan}");
+    drop((snapshot, mounts));
+    cluster.run("fs delete home --yes").unwrap();
+    cluster.stop().unwrap();
 }
 
 #[test]
@@ -28,10 +139,7 @@ fn calls_act_on_present_names_sizes_and_space() {
     let (cluster, mounts) = start(2);
     cluster.run("file mkdir home:/limited").unwrap();
     cluster.run("file quota home:/limited --bytes 1MiB").unwrap();
-    let mut python = Command::new("python3");
-    python.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/process/sharing.py"));
-    python.env("MOUNTS", std::env::join_paths(mounts.iter().map(|mount| &mount.directory)).unwrap());
-    Answer::of(&mut python).unwrap().succeeded().unwrap();
+    run_python(&cluster, &mounts, "sharing.py");
 
     // The shell ignores the result of `close`, and so left an empty file with the exit code 0.
     fs::write(mounts[0].path("limited/conf"), "old\n").unwrap();

@@ -1,11 +1,12 @@
-//! `xsan-cli backup`: incremental backups of volumes in a directory or an S3 bucket.
+//! `xsan-cli backup`: incremental backups of volumes and file systems in a directory or an S3 bucket.
 //!
 //! - `repository` stores files, and `s3` does that in a bucket. Both block, so they run on other threads.
 //! - `point` is the format: one state of a volume, as the changes since an earlier point.
 //! - `identity` decides whether a place has the right repository, and `prune` which points expire.
-//! - `create` and `restore` move the data.
+//! - `create` and `restore` move the data. `source` shows them a file system like a volume, and `files` has its format.
 
 mod create;
+mod files;
 mod identity;
 mod list;
 mod point;
@@ -14,6 +15,7 @@ mod prune;
 mod repository;
 mod restore;
 pub(super) mod s3;
+mod source;
 
 use std::path::PathBuf;
 
@@ -30,18 +32,20 @@ use repository::Repository;
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum BackupCommand {
-    /// Copy the changes since the last backup of each volume to a repository, while clients use the volumes
+    /// Copy the changes since the last backup of each volume or file system to a repository, while clients use them
     #[command(
         after_help = "Examples:\n  xsan-cli backup create vm-1 --repository /mnt/backups --keep 30\n  \
+        xsan-cli backup create home: --repository /mnt/backups\n  \
         xsan-cli backup create db-data db-log --repository s3://backups/lab --endpoint https://10.0.1.1:9000\n\n\
-        All named volumes are saved at one point in time. Each keeps one snapshot, for its next backup.\n\
+        All named volumes are saved at one point in time, and each file system at one of its own.\n\
+        Each keeps one snapshot, for its next backup.\n\
         No point is deleted before all volumes are saved."
     )]
     Create(create::CreateOptions),
     /// List the points of a repository. It needs no cluster
     #[command(after_help = "Example:\n  xsan-cli backup list vm-1 --repository /mnt/backups")]
     List(Selection),
-    /// Make a new volume from a point, in this cluster or another one
+    /// Make a new volume or file system from a point, in this cluster or another one
     #[command(after_help = "Examples:\n  xsan-cli backup restore vm-1 --repository /mnt/backups\n  \
         xsan-cli backup restore vm-1@20261121-043000-7c1e --name vm-1-old --repository /mnt/backups")]
     Restore(RestoreOptions),
@@ -63,7 +67,7 @@ pub struct Place {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Selection {
-    /// Only the points of this volume
+    /// Only the points of this volume, or of FILE_SYSTEM:
     volume: Option<String>,
     #[command(flatten)]
     place: Place,
@@ -72,10 +76,10 @@ pub struct Selection {
 #[derive(Clone, Debug, clap::Args)]
 #[command(mut_arg("policy", |arg| arg.help("Policy of the new volume [default: that of the saved volume]")))]
 pub struct RestoreOptions {
-    /// The volume in the repository, for its newest point, or VOLUME@POINT
+    /// The volume or FILE_SYSTEM: in the repository, for its newest point, or VOLUME@POINT
     #[arg(value_name = "VOLUME[@POINT]")]
     source: String,
-    /// Name of the new volume [default: that in the repository]
+    /// Name of the new volume or file system [default: that in the repository]
     #[arg(long)]
     name: Option<String>,
     #[command(flatten)]

@@ -144,7 +144,7 @@ pub async fn run(client: &ControlClient, command: BucketCommand, as_json: bool) 
             let BucketStatus { bucket, store } = client.get_bucket(&name).await.about("bucket", &name)?;
             let is_dry_run = options.dry_run;
             let change =
-                store::set_policy(client, store.unwrap_or_default(), &name, options, related).await?;
+                store::set_policy(client, store.unwrap_or_default(), &name, options, related, None).await?;
             let view = BucketView::of(&BucketStatus { bucket, store: Some(change.after.clone()) });
             Ok(match (as_json, is_dry_run) {
                 (true, true) => json(PlanView::of(view, &change.moves)),

@@ -1,7 +1,7 @@
 //! `xsan-cli file`: its arguments. The commands behave as their namesakes of Unix do.
 //!
 //! `put` and `get` move data, `names` changes directories and attributes, and `show` only reads.
-//! `batch` has the work on several files at a time.
+//! `batch` has the work on several files at a time, and `keep` the things that a copy keeps besides the content.
 
 use std::path::PathBuf;
 
@@ -12,6 +12,7 @@ use crate::failure::Failure;
 
 mod batch;
 mod get;
+mod keep;
 mod local;
 mod names;
 mod place;
@@ -19,6 +20,9 @@ mod put;
 mod show;
 mod values;
 
+pub(super) use batch::Meter;
+use keep::Keep;
+pub(super) use keep::{is_upgraded, kept_attributes};
 use place::Place;
 use values::{Mode, Owner};
 
@@ -34,9 +38,8 @@ pub enum FileCommand {
         /// File to write or replace, or the directory for the sources
         #[arg(value_name = "FS:PATH")]
         target: Place,
-        /// Copy directories too. Copies links as links, and keeps modes and times
-        #[arg(long, short, short_alias = 'R')]
-        recursive: bool,
+        #[command(flatten)]
+        keep: Keep,
     },
     /// Copy files of a file system to this host. Each file appears whole, or not at all
     #[command(after_help = "Examples:\n  xsan-cli file get home:/anna/notes.txt .\n  \
@@ -47,9 +50,8 @@ pub enum FileCommand {
         sources: Vec<Place>,
         /// File to write or replace, the directory for the sources, or - for standard output
         target: PathBuf,
-        /// Copy directories too. Copies links as links, and keeps modes and times
-        #[arg(long, short, short_alias = 'R')]
-        recursive: bool,
+        #[command(flatten)]
+        keep: Keep,
     },
     /// List a directory, sorted by name. Names that begin with a dot are shown too
     #[command(after_help = "Example:\n  xsan-cli file ls -l home:/src")]
@@ -135,7 +137,7 @@ pub enum FileCommand {
     /// Show the quota that applies to a directory, or set its own
     #[command(after_help = "Examples:\n  xsan-cli file quota home:/anna\n  \
         xsan-cli file quota home:/anna --bytes 10GiB --files 100000\n\n\
-        A directory gets its first quota only while it is empty. The root can always get limits.")]
+        With a directory's first quota, the command waits until its content is counted.")]
     Quota {
         /// Directory
         #[arg(value_name = "FS:PATH")]
@@ -150,16 +152,17 @@ pub enum FileCommand {
 }
 
 /// Runs a command, and returns its output.
-pub async fn run(client: &ControlClient, command: FileCommand, as_json: bool) -> Result<String, Failure> {
-    let client = ObjectClient::new(client);
+pub async fn run(control: &ControlClient, command: FileCommand, as_json: bool) -> Result<String, Failure> {
+    let client = ObjectClient::new(control);
     let at = |place: Place| place.at(&client);
     let all = |places: Vec<Place>| Vec::from_iter(places.into_iter().map(at));
     match command {
-        FileCommand::Put { sources, target, recursive } => {
-            put::run(sources, at(target), recursive, as_json).await
+        FileCommand::Put { sources, target, keep } => {
+            put::run(control, sources, at(target), keep, as_json).await
         }
-        FileCommand::Get { sources, target, recursive } => {
-            get::run(all(sources), target, recursive, as_json).await
+        FileCommand::Get { sources, target, keep } => {
+            keep.check(control).await?;
+            get::run(all(sources), target, keep, as_json).await
         }
         FileCommand::Ls { place, long } => show::list(at(place), long, as_json).await,
         FileCommand::Cat { places } => get::cat(all(places), as_json).await,

@@ -1,17 +1,20 @@
 //! `xsan-cli fs`: its arguments, their execution and their text.
 
+mod locks;
 mod snapshot;
 
 use clap::Subcommand;
 use xsan_client::view::bucket::PlanView;
 use xsan_client::view::file_system::{FileSystemInfoView, FileSystemView};
 use xsan_client::view::json;
+use xsan_client::view::snapshot::RescheduledView;
 use xsan_client::{ClientError, ControlClient, ObjectClient};
 use xsan_nodekit::output::note;
 use xsan_nodekit::size::Amount;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{Footprint, ObjectStoreStatus, StoreKind};
 
+use super::schedule::{ScheduleOptions, with_snapshots};
 use super::store::{self, PolicyOptions};
 use super::{cold, confirm};
 use crate::failure::{About, Failure};
@@ -41,6 +44,24 @@ pub enum FsCommand {
         /// Name of the file system
         name: String,
     },
+    /// List the locks of all hosts, and the programs that wait for one
+    #[command(after_help = "Example:\n  xsan-cli fs locks home")]
+    Locks {
+        /// Name of the file system
+        name: String,
+    },
+    /// End the session of a mount. Its locks end, and its unsynced writes are LOST
+    #[command(after_help = "Example:\n  xsan-cli fs evict home 7169\n\n\
+        Its open files fail with EIO. The mount stays, and new opens work.")]
+    Evict {
+        /// Name of the file system
+        name: String,
+        /// Number of the session, from fs locks or fs info
+        session: u64,
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
     /// Let a file system go on after all replicas of some of its groups were damaged
     #[command(
         after_help = "Example:\n  xsan-cli fs accept-loss home\n\nSome content may then be missing, older, or zeroes."
@@ -60,6 +81,8 @@ pub enum FsCommand {
         name: String,
         #[command(flatten)]
         options: PolicyOptions,
+        #[command(flatten)]
+        schedule: ScheduleOptions,
     },
     /// Delete a file system and all its files
     #[command(after_help = "Example:\n  xsan-cli fs delete home")]
@@ -98,15 +121,19 @@ pub async fn run(client: &ControlClient, command: FsCommand, as_json: bool) -> R
             super::loss::accept(client, Some(StoreKind::Files), &name, &options, as_json).await
         }
         FsCommand::Info { name } => describe(client, &name, as_json).await,
-        FsCommand::Set { name, options } => {
+        FsCommand::Locks { name } => locks::list(client, &name, as_json).await,
+        FsCommand::Evict { name, session, yes } => locks::evict(client, &name, session, yes, as_json).await,
+        FsCommand::Set { name, options, schedule } => {
             let (before, is_dry_run) =
                 (client.get_file_system(&name).await.about(NOUN, &name)?, options.dry_run);
-            let change = store::set_policy(client, before, &name, options, false).await?;
+            let change = store::set_policy(client, before, &name, options, false, Some(schedule)).await?;
             let view = FileSystemView::of(&change.after);
             Ok(match (as_json, is_dry_run) {
-                (true, true) => json(PlanView::of(view, &change.moves)),
-                (true, false) => json(view),
-                (false, _) => change.text(),
+                (true, true) => {
+                    json(RescheduledView::of(PlanView::of(view, &change.moves), &change.snapshots))
+                }
+                (true, false) => json(RescheduledView::of(view, &change.snapshots)),
+                (false, _) => with_snapshots(change.text(), &change.snapshots),
             })
         }
         FsCommand::Delete { name, yes, force } => {
@@ -171,9 +198,16 @@ fn info(store: &ObjectStoreStatus, view: &FileSystemInfoView, footprint: Option<
     };
     let rows = clients.iter().map(|client| {
         let place = client.mount_point.unwrap_or_default().to_owned();
-        vec![client.node.clone(), place, client.open_files.to_string(), client.locks.to_string()]
+        vec![
+            client.node.clone(),
+            place,
+            client.open_files.to_string(),
+            client.locks.to_string(),
+            client.session.to_string(),
+        ]
     });
-    let columns = [Text("NODE"), Text("MOUNT POINT"), Number("OPEN FILES"), Number("LOCKS")];
+    let columns =
+        [Text("NODE"), Text("MOUNT POINT"), Number("OPEN FILES"), Number("LOCKS"), Number("SESSION")];
     format!("{}\n{}", facts(&lines), table(&columns, rows))
 }
 
@@ -210,14 +244,20 @@ mod tests {
             replica_count: 3,
             ..Default::default()
         };
-        let clients =
-            vec![FileSystemClient { node: 2, mount_point: "/mnt/home".into(), open_files: 4, locks: 1 }];
+        let clients = vec![FileSystemClient {
+            node: 2,
+            mount_point: "/mnt/home".into(),
+            open_files: 4,
+            locks: 1,
+            session: 7169,
+            mounted_path: String::new(),
+        }];
         let usage = FileSystemUsage { file_count: 12, used_bytes: 2048, lock_count: 1, clients };
         let nodes = [Node { id: 2, name: "node-002".into(), ..Node::default() }];
         let text = |usage| info(&store, &FileSystemInfoView::of(&store, usage, None, &nodes), None);
         let known = text(Some(&usage));
         assert!(known.contains("Files        12\n"), "{known}");
-        assert!(known.ends_with("node-002  /mnt/home             4      1\n"), "{known}");
+        assert!(known.ends_with("node-002  /mnt/home             4      1     7169\n"), "{known}");
         assert_eq!(text(None).lines().count(), 4);
     }
 }

@@ -2,9 +2,12 @@
 
 use xsan_client::ControlClient;
 use xsan_nodekit::output::note;
-use xsan_protocol::proto::{Footprint, MovePlan, ObjectStoreStatus, SetStorePolicyRequest, StoreKind};
+use xsan_protocol::proto::{
+    ExpiringSnapshot, Footprint, MovePlan, ObjectStoreStatus, SetStorePolicyRequest, StoreKind,
+};
 
 use super::dry_run;
+use super::schedule::ScheduleOptions;
 use crate::failure::{About, Failure};
 use crate::text::count;
 
@@ -23,22 +26,44 @@ pub struct Change {
     before: ObjectStoreStatus,
     pub after: ObjectStoreStatus,
     pub moves: Vec<MovePlan>,
+    pub snapshots: Vec<ExpiringSnapshot>,
     is_dry_run: bool,
 }
 
-/// Gives a store another policy. `name` is that of one of its buckets, or of the file system.
+/// Gives a store another policy. `name` is that of one of its buckets, or of the file system, which has a `schedule`.
 pub async fn set_policy(
     client: &ControlClient,
     before: ObjectStoreStatus,
     name: &str,
     PolicyOptions { policy, dry_run }: PolicyOptions,
     related: bool,
+    schedule: Option<ScheduleOptions>,
 ) -> Result<Change, Failure> {
     let kind = before.kind();
-    let request =
-        SetStorePolicyRequest { kind: kind.into(), name: name.to_owned(), policy, dry_run, related };
+    let (name, delete_snapshots) = (name.to_owned(), Vec::new());
+    let mut request =
+        SetStorePolicyRequest { kind: kind.into(), name, policy, dry_run, related, delete_snapshots };
+    if let Some(schedule) = schedule.filter(|_| !dry_run) {
+        let trial = SetStorePolicyRequest { dry_run: true, ..request.clone() };
+        let snapshots = client.name_file_snapshots(Some(&before.name)).await?;
+        // A dry run asks all nodes.
+        if !snapshots.is_empty() {
+            let plan = client.set_store_policy(trial).await.about(kind.noun(), &before.name)?;
+            request.delete_snapshots = schedule.decide(&plan.snapshots)?;
+        }
+    }
     let reply = client.set_store_policy(request).await.about(kind.noun(), &before.name)?;
-    Ok(Change { before, after: reply.store.unwrap_or_default(), moves: reply.moves, is_dry_run: dry_run })
+    let snapshots = match schedule.filter(|_| dry_run) {
+        Some(schedule) => schedule.planned(reply.snapshots),
+        None => reply.snapshots,
+    };
+    Ok(Change {
+        before,
+        after: reply.store.unwrap_or_default(),
+        moves: reply.moves,
+        snapshots,
+        is_dry_run: dry_run,
+    })
 }
 
 impl Change {

@@ -16,6 +16,9 @@ use super::error::StateError;
 use super::snapshots::is_snapshot_name;
 use super::{ClusterState, Touched};
 
+/// Marks the snapshots of a schedule. Release 0.3.0 let users take snapshots of file systems with the same names.
+pub(super) const SCHEDULED_CONTENT_ID: u64 = 1;
+
 /// A snapshot of a file system.
 #[derive(Clone, Debug)]
 pub struct FileSnapshot<'a> {
@@ -87,11 +90,26 @@ impl ClusterState {
         }
     }
 
-    pub(super) fn check_no_file_snapshots(&self, store: &ObjectStore) -> Result<(), StateError> {
+    /// Returns the snapshots that are deleted with a file system: those of its schedule.
+    pub(super) fn check_no_file_snapshots(
+        &self,
+        store: &ObjectStore,
+    ) -> Result<Vec<KnownFileSnapshot>, StateError> {
         self.check_not_frozen(store)?;
-        let Some(first) = self.file_snapshots(store).next() else { return Ok(()) };
-        let count = self.file_snapshots(store).count();
-        Err(StateError::FileSnapshotsLeft { name: store.name.clone(), count, example: first.name })
+        let (going, left): (Vec<_>, Vec<_>) =
+            self.file_snapshots(store).partition(|one| self.is_scheduled(one.data));
+        let Some(first) = left.first() else { return Ok(going.iter().map(FileSnapshot::known).collect()) };
+        Err(StateError::FileSnapshotsLeft {
+            name: store.name.clone(),
+            count: left.len(),
+            example: first.name.clone(),
+        })
+    }
+
+    /// Finds the snapshot of a file system that has this snapshot of a data volume.
+    pub fn file_snapshot_of(&self, data: VolumeId) -> Option<FileSnapshot<'_>> {
+        let store = self.store_of(self.map.volumes.get(&data)?.snapshot_of?)?;
+        self.file_snapshots(store).find(|snapshot| snapshot.data.id == data)
     }
 
     pub(super) fn begin_file_snapshot(
@@ -99,7 +117,7 @@ impl ClusterState {
         new: &NewFileSnapshot,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
-        let &NewFileSnapshot { ref name, created_unix_ms, request } = new;
+        let &NewFileSnapshot { ref name, created_unix_ms, request, is_scheduled } = new;
         if self.knows_snapshots(request) {
             return Ok(Reply::Done);
         }
@@ -109,7 +127,8 @@ impl ClusterState {
             return Err(StateError::SnapshotExists { name: name.clone() });
         }
         let snapshots = volumes(store).map(|id| (id, own.to_owned())).into();
-        let new = NewSnapshots { snapshots, created_unix_ms, request, content_id: 0 };
+        let content_id = if is_scheduled { SCHEDULED_CONTENT_ID } else { 0 };
+        let new = NewSnapshots { snapshots, created_unix_ms, request, content_id };
         self.check_room_for(&new)?;
         self.freeze(new, touched)
     }
@@ -127,7 +146,7 @@ impl ClusterState {
         open: &NewFileSnapshot,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
-        let &NewFileSnapshot { ref name, created_unix_ms, request } = open;
+        let &NewFileSnapshot { ref name, created_unix_ms, request, .. } = open;
         let [metadata, data] = self.file_snapshot(name)?.volumes();
         if self.catalog.file_system(name).is_some() {
             return Ok(Reply::Done);

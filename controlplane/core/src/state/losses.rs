@@ -91,7 +91,12 @@ impl ClusterState {
         let salt = self.next_version().0.rotate_left(32);
         for id in hit.iter().filter(|id| self.map.volumes[id].snapshot_of.is_some()) {
             let private = self.volumes.entry(*id).or_default();
-            *if private.content_id == 0 { &mut private.request } else { &mut private.content_id } ^= salt;
+            // That of a file system's snapshot is only the mark of its schedule.
+            *if private.content_id == 0 || is_internal(&self.map.volumes[id].name) {
+                &mut private.request
+            } else {
+                &mut private.content_id
+            } ^= salt;
             touched.volumes.insert(*id);
         }
         hit

@@ -10,7 +10,7 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Volume;
 use xsan_protocol::objects::is_internal;
-use xsan_protocol::proto::SnapshotRule;
+use xsan_protocol::proto::{ObjectStore, SnapshotRule, StoreKind};
 
 use super::command::{CommandError, Reply, Reschedule};
 use super::error::StateError;
@@ -18,11 +18,24 @@ use super::{ClusterState, Touched};
 use crate::schedule;
 
 impl ClusterState {
-    /// The rules by which a volume gets and loses snapshots. Object stores and file systems have none.
+    /// The rules by which a volume gets and loses snapshots. A file system has them at its data volume.
     pub fn schedule_of(&self, volume: &Volume) -> &[SnapshotRule] {
         let follows = self.volumes.get(&volume.id).is_some_and(|private| private.follows_policy);
         let policy = self.policies.values().find(|policy| policy.name == volume.policy);
-        policy.filter(|_| follows && !is_internal(&volume.name)).map_or(&[], |policy| &policy.snapshots)
+        policy
+            .filter(|_| {
+                follows && (!is_internal(&volume.name) || self.scheduled_file_system(volume).is_some())
+            })
+            .map_or(&[], |policy| &policy.snapshots)
+    }
+
+    /// The file system whose schedule this volume stands for. Object stores and open snapshots have none.
+    pub fn scheduled_file_system(&self, volume: &Volume) -> Option<&ObjectStore> {
+        self.store_of(volume.id).filter(|store| {
+            (store.kind(), store.data_volume) == (StoreKind::Files, volume.id.0)
+                && !store.is_snapshot()
+                && self.feature_level() >= FeatureLevel::GUARDS
+        })
     }
 
     /// Whether the schedule of its volume will delete a snapshot.

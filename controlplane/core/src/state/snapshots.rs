@@ -29,6 +29,7 @@ use super::command::{
     BeginSnapshot, CloneSnapshot, DropLayer, EndSnapshot, Flatten, NewSnapshots, Reply, RollBack,
 };
 use super::error::StateError;
+use super::file_snapshots::SCHEDULED_CONTENT_ID;
 use super::limits::with_own;
 use super::{ClusterState, Touched, VolumePrivate, check_name, lineage_of};
 use crate::schedule::is_scheduled_name;
@@ -75,12 +76,16 @@ impl ClusterState {
 
     pub(super) fn is_of_schedule(&self, snapshot: &Volume) -> bool {
         // A snapshot that was imported from another volume has that volume's names.
+        let own = if is_internal(&snapshot.name) { SCHEDULED_CONTENT_ID } else { 0 };
         is_scheduled_name(&snapshot.name)
-            && self.volumes.get(&snapshot.id).is_some_and(|private| private.content_id == 0)
+            && self.volumes.get(&snapshot.id).is_some_and(|private| private.content_id == own)
     }
 
     /// Whether a snapshot of the volume can begin now, and may have data.
     pub fn is_worth_a_snapshot(&self, volume: &Volume) -> bool {
+        if self.scheduled_file_system(volume).is_some() {
+            return volume.frozen.is_none();
+        }
         let is_unopened = self.volumes.get(&volume.id).is_some_and(|private| private.is_unopened);
         !is_unopened && self.changeable(volume.id).is_ok() && self.check_no_task(volume).is_ok()
     }

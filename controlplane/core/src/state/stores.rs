@@ -39,6 +39,10 @@ impl ClusterState {
             bucket_count: self.catalog.buckets_in(store.id).count() as u32,
             entry: Some(store.clone()),
             moving_to: String::new(),
+            was_recovered: self.is_recovered(),
+            accepted_losses: self
+                .accepted_losses(data.id)
+                .wrapping_add(self.accepted_losses(VolumeId(store.metadata_volume))),
         }
     }
 
@@ -142,7 +146,9 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         let is_meant = |store: &ObjectStore| store.id == remove.store && store.kind() == StoreKind::Files;
         if let Some(index) = self.catalog.stores.iter().position(is_meant) {
-            self.check_no_file_snapshots(&self.catalog.stores[index])?;
+            for scheduled in self.check_no_file_snapshots(&self.catalog.stores[index])? {
+                self.remove_file_snapshot(&scheduled, touched)?;
+            }
             self.remove_store(index, touched);
         }
         Ok(Reply::Done)

@@ -12,6 +12,9 @@ reclaimPolicy: {{ .reclaimPolicy | default "Delete" }}
 mountOptions: {{ .mountOptions | default list | toJson }}
 parameters:
   policy: {{ .policy | default "default" | quote }}
+  {{- with .fileSystem }}
+  fileSystem: {{ quote . }}
+  {{- end }}
   {{- with .fsType }}
   csi.storage.k8s.io/fstype: {{ quote . }}
   {{- end }}

@@ -13,7 +13,8 @@ use crate::proto::{AttributeNames, Data, GetAttribute, Inode, SetAttribute};
 
 /// The name of the extended attribute with an inode's ACL.
 pub const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
-const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
+/// The same for the ACL that new inodes in a directory get.
+pub const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
 /// Each attribute counts this much besides its name and value. That bounds their number, and the list of their names.
 const OVERHEAD_BYTES: usize = 256;
 

@@ -2,7 +2,7 @@
 //!
 //! It changes nothing, and shares no code with the requests besides the keys. It keeps about 60 bytes for each inode.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::ops::Range;
 
@@ -78,6 +78,18 @@ fn scan<M: Message + Default>(
     Ok(())
 }
 
+/// Whether an inode may name the quota `named`, in a directory with the quota `nearest`.
+fn counts_for(txn: &Transaction, mut nearest: u64, named: u64, is_directory: bool) -> Result<bool, Fault> {
+    let mut seen = BTreeSet::new();
+    while nearest != named && seen.insert(nearest) {
+        match txn.get::<Quota>(&keys::with(QUOTAS, nearest))? {
+            Some(quota) if quota.is_counting || !is_directory => nearest = quota.above,
+            _ => break,
+        }
+    }
+    Ok(nearest == named && named != 0)
+}
+
 impl Check<'_> {
     fn expect(&mut self, holds: bool, inode: u64, otherwise: impl Display) {
         if !holds {
@@ -121,14 +133,12 @@ impl Check<'_> {
             }
             if inode.quota == id {
                 let above = txn.get::<Quota>(&keys::with(QUOTAS, id))?.map(|quota| quota.above);
-                self.expect(above == Some(parent.quota), id, "its quota is missing, or is below another one");
-                self.usage.entry(parent.quota).or_default().1 += 1;
+                let fits = counts_for(txn, parent.quota, above.unwrap_or(0), true)?;
+                self.expect(fits, id, "its quota is missing, or is below another one");
+                self.usage.entry(above.unwrap_or(parent.quota)).or_default().1 += 1;
             } else {
-                self.expect(
-                    inode.quota == parent.quota,
-                    id,
-                    "it counts towards another quota than its directory",
-                );
+                let fits = counts_for(txn, parent.quota, inode.quota, inode.is_directory())?;
+                self.expect(fits, id, "it counts towards another quota than its directory");
             }
             Ok(())
         })?;

@@ -112,7 +112,7 @@ impl Tree<'_, '_> {
         if !Mutation::TokenIgnored.is_on() {
             self.await_token(&inode)?;
         }
-        inode.writer = self.session;
+        (inode.writer, inode.token_taken) = (self.session, self.txn.position());
         self.save(&inode);
         Ok(self.content(inode, 0)?)
     }

@@ -9,7 +9,7 @@ use crate::error::Stop;
 use crate::keys::{self, LOCKS};
 use crate::limits::LOCKS_MAX;
 use crate::proto::lock::Kind;
-use crate::proto::{Inode, Lock, Locks, SetLock, TestLock};
+use crate::proto::{FileLocks, Inode, Lock, Locks, SetLock, TestLock};
 
 impl Lock {
     fn has_owner_of(&self, other: &Self) -> bool {
@@ -20,7 +20,8 @@ impl Lock {
         self.first <= other.last && other.first <= self.last
     }
 
-    fn blocks(&self, wanted: &Self) -> bool {
+    /// Whether it keeps another lock from being granted.
+    pub fn blocks(&self, wanted: &Self) -> bool {
         let is_exclusive = [self.kind(), wanted.kind()].contains(&Kind::Exclusive);
         wanted.kind() != Kind::None && is_exclusive && !self.has_owner_of(wanted) && self.overlaps(wanted)
     }
@@ -50,11 +51,24 @@ impl Tree<'_, '_> {
         let wanted = wanted
             .filter(|lock| lock.first <= lock.last)
             .ok_or_else(|| invalid(inode, "a lock has no range"))?;
+        Ok((self.held(inode)?, Lock { session: self.session, ..wanted }))
+    }
+
+    fn held(&self, inode: u64) -> Result<Vec<Lock>, Stop> {
         let mut locks = Vec::new();
         for lock in self.txn.get::<Locks>(&keys::with(LOCKS, inode))?.unwrap_or_default().locks {
             locks.extend((lock.session == self.session || self.is_alive(lock.session)?).then_some(lock));
         }
-        Ok((locks, Lock { session: self.session, ..wanted }))
+        Ok(locks)
+    }
+
+    /// The file may have void locks only.
+    pub(super) fn list_locks(&self, from_inode: u64) -> Result<FileLocks, Stop> {
+        let Some(key) = self.txn.first_key(LOCKS, &keys::with(LOCKS, from_inode))? else {
+            return Ok(FileLocks::default());
+        };
+        let id = keys::last_number(&key);
+        Ok(FileLocks { inode: Some(self.inode(id)?), held: self.held(id)?, wanted: self.sessions.wanted(id) })
     }
 
     /// Returns a lock that is in the way, or one of the kind `None`.
@@ -67,7 +81,9 @@ impl Tree<'_, '_> {
     /// Returns the inode, so that the client can drop its stale caches.
     pub(super) fn set_lock(&mut self, set: &SetLock) -> Result<Inode, Stop> {
         let (inode, (locks, wanted)) = (self.inode(set.inode)?, self.locks(set.inode, set.lock)?);
-        if locks.iter().any(|lock| lock.blocks(&wanted)) {
+        let is_blocked = locks.iter().any(|lock| lock.blocks(&wanted));
+        self.sessions.on_lock_asked(inode.id, wanted, is_blocked && set.waits);
+        if is_blocked {
             return Err(refuse(Code::RangeLocked, inode.id));
         }
         let (count, locks) = (locks.len(), replace(locks, wanted));

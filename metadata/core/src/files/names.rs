@@ -5,15 +5,15 @@
 use bytes::Bytes;
 use xsan_protocol::error::Code;
 
-use super::{DIRECTORY, KIND, PERMISSIONS, REGULAR, ROOT, SETGID, SPECIAL, SYMLINK, Tree};
+use super::{CHARACTER_DEVICE, DIRECTORY, KIND, PERMISSIONS, REGULAR, ROOT, SETGID, SPECIAL, SYMLINK, Tree};
 use super::{invalid, load, reclaim, refuse};
 use crate::error::{Fault, Stop};
 use crate::keys::{self, LAST_INODE, ORPHANS, QUOTAS};
 use crate::limits::{DOT_DOT_COOKIE, LINKS_MAX, NAME_BYTES_MAX, PAGE_ITEMS_MAX, TARGET_BYTES_MAX};
 use crate::proto::rename::Mode;
 use crate::proto::{
-    AssumedName, Cookie, FindName, Inode, Link, ListNames, MakeName, Name, Names, Refusal, Rename, Unlink,
-    names,
+    AssumedName, Cookie, FindName, Inode, Link, ListNames, MakeName, Name, Names, Refusal, Rename,
+    RenameOver, Unlink, names,
 };
 use crate::tables::Transaction;
 
@@ -97,10 +97,30 @@ impl Tree<'_, '_> {
     }
 
     pub(super) fn make(&mut self, make: &MakeName) -> Result<Inode, Stop> {
-        let (directory, kind) = (self.directory(make.directory)?, make.mode & KIND);
+        let directory = self.directory(make.directory)?;
         if self.name(directory.id, &make.name)?.is_some() {
             return Err(about(Code::PathExists, &make.name));
-        } else if make.target.len() > TARGET_BYTES_MAX {
+        }
+        let inode = self.new_inode(&directory, make)?;
+        self.charge(directory.quota, 0, 1)?;
+        self.set_name(directory.id, &make.name, Some(&inode))?;
+        Ok(self.save_changed(inode))
+    }
+
+    pub(super) fn make_unnamed(&mut self, make: &MakeName) -> Result<Inode, Stop> {
+        let inode = self.new_inode(&self.directory(make.directory)?, make)?;
+        if !inode.is_regular() {
+            return Err(invalid(make.directory, "only a regular file can be made without a name"));
+        }
+        self.charge(ROOT, 0, 1)?;
+        self.txn.put_number(keys::with(ORPHANS, inode.id), self.txn.position());
+        Ok(self.save_changed(Inode { links: 0, quota: ROOT, is_unnamed: true, ..inode }))
+    }
+
+    /// The caller counts and saves it.
+    fn new_inode(&mut self, directory: &Inode, make: &MakeName) -> Result<Inode, Stop> {
+        let kind = make.mode & KIND;
+        if make.target.len() > TARGET_BYTES_MAX {
             return Err(about(Code::NameTooLong, &make.name));
         } else if ![DIRECTORY, REGULAR, SYMLINK].contains(&kind) && !SPECIAL.contains(&kind)
             || (kind == SYMLINK) == make.target.is_empty()
@@ -120,36 +140,42 @@ impl Tree<'_, '_> {
             modified: time,
             device: make.device,
             target: make.target.clone(),
+            parent: directory.id,
             quota: directory.quota,
             version: self.txn.position(),
             writer: if make.takes_token { self.session } else { 0 },
             ..Inode::default()
         };
         if kind == DIRECTORY {
-            (inode.links, inode.parent, inode.mode) = (2, directory.id, inode.mode | directory.mode & SETGID);
+            (inode.links, inode.mode) = (2, inode.mode | directory.mode & SETGID);
         }
         if kind == SYMLINK {
             inode.mode |= 0o777;
-        } else if !self.inherit_acl(&directory, &mut inode)? {
+        } else if !self.inherit_acl(directory, &mut inode)? {
             inode.mode &= !(make.umask & 0o777);
         }
-        self.charge(directory.quota, 0, 1)?;
-        self.set_name(directory.id, &make.name, Some(&inode))?;
-        Ok(self.save_changed(inode))
+        Ok(inode)
     }
 
     pub(super) fn link(&mut self, link: &Link) -> Result<Inode, Stop> {
         let (mut inode, directory) = (self.inode(link.inode)?, self.directory(link.directory)?);
+        self.await_count(directory.id)?;
         if self.name(directory.id, &link.name)?.is_some() {
             return Err(about(Code::PathExists, &link.name));
         } else if inode.is_directory() {
             return Err(refuse(Code::IsADirectory, inode.id));
+        } else if std::mem::take(&mut inode.is_unnamed) {
+            let bytes = inode.used_bytes.cast_signed();
+            super::quotas::count(self.txn, ROOT, -bytes, -1)?;
+            self.charge(directory.quota, bytes, 1)?;
+            self.txn.delete(keys::with(ORPHANS, inode.id));
+            inode.quota = directory.quota;
         } else if inode.links == 0 {
             return Err(refuse(Code::FileStale, inode.id));
-        } else if inode.quota != directory.quota {
+        } else if !self.may_link(&inode, &directory)? {
             return Err(about(Code::QuotaCrossed, &link.name));
         }
-        inode.links = one_more_link(&inode)?;
+        (inode.links, inode.parent) = (one_more_link(&inode)?, directory.id);
         self.set_name(directory.id, &link.name, Some(&inode))?;
         Ok(self.save_changed(inode))
     }
@@ -167,15 +193,18 @@ impl Tree<'_, '_> {
     pub(super) fn unlink(&mut self, unlink: &Unlink) -> Result<(), Stop> {
         let inode = self.existing(unlink.directory, &unlink.name)?;
         self.check_removable(&inode, &unlink.name, unlink.is_directory)?;
+        if inode.links > 1 && !inode.is_directory() {
+            self.await_count(unlink.directory)?;
+        }
         self.set_name(unlink.directory, &unlink.name, None)?;
-        self.drop_link(inode, unlink.directory)
+        self.drop_link(inode)
     }
 
-    /// An inode has lost its name in `directory`.
-    fn drop_link(&mut self, mut inode: Inode, directory: u64) -> Result<(), Stop> {
+    /// An inode has lost a name.
+    fn drop_link(&mut self, mut inode: Inode) -> Result<(), Stop> {
         inode.links = if inode.is_directory() { 0 } else { inode.links - 1 };
         if inode.links == 0 {
-            let (quota, bytes) = (self.directory(directory)?.quota, inode.used_bytes.cast_signed());
+            let (quota, bytes) = (super::quotas::counting(self.txn, &inode)?, inode.used_bytes.cast_signed());
             self.charge(quota, -bytes, -1)?;
             if inode.quota == inode.id {
                 self.txn.delete(keys::with(QUOTAS, inode.id));
@@ -205,13 +234,14 @@ impl Tree<'_, '_> {
 
     fn on_moved(&mut self, inode: u64, directory: u64) -> Result<(), Stop> {
         let inode = self.inode(inode)?;
-        let parent = if inode.is_directory() { directory } else { 0 };
-        self.save_changed(Inode { parent, ..inode });
+        self.save_changed(Inode { parent: directory, ..inode });
         Ok(())
     }
 
     pub(super) fn rename(&mut self, rename: &Rename) -> Result<(), Stop> {
         let (from, to) = (self.directory(rename.directory)?, self.directory(rename.new_directory)?);
+        self.await_count(from.id)?;
+        self.await_count(to.id)?;
         let (moved, other) = (self.existing(from.id, &rename.name)?, self.named(to.id, &rename.new_name)?);
         match (&other, rename.mode()) {
             (Some(_), Mode::NoReplace) => return Err(about(Code::PathExists, &rename.new_name)),
@@ -231,9 +261,27 @@ impl Tree<'_, '_> {
         self.on_moved(moved.id, to.id)?;
         match (exchanged, &other) {
             (Some(other), _) => self.on_moved(other.id, from.id),
-            (None, Some(other)) => self.drop_link(other.clone(), to.id),
+            (None, Some(other)) => self.drop_link(other.clone()),
             (None, None) => Ok(()),
         }
+    }
+
+    pub(super) fn rename_over(&mut self, over: &RenameOver) -> Result<(), Stop> {
+        let (rename, &RenameOver { uid, gid, .. }) = (over.rename.clone().unwrap_or_default(), over);
+        self.rename(&rename)?;
+        // A rename between two names of one inode changes nothing.
+        if self.name(rename.directory, &rename.name)?.is_none() {
+            let Rename { directory, name, .. } = rename;
+            self.make(&MakeName {
+                directory,
+                name,
+                mode: CHARACTER_DEVICE,
+                uid,
+                gid,
+                ..MakeName::default()
+            })?;
+        }
+        Ok(())
     }
 
     pub(super) fn list(&self, list: &ListNames) -> Result<Names, Stop> {

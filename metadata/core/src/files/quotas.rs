@@ -8,9 +8,14 @@ use crate::keys::{self, QUOTAS};
 use crate::proto::{Inode, Quota, SetQuota};
 use crate::tables::Transaction;
 
-fn load(txn: &Transaction, directory: u64) -> Result<Quota, Fault> {
+pub fn load(txn: &Transaction, directory: u64) -> Result<Quota, Fault> {
     let root = (directory == ROOT).then(|| Quota { directory, ..Quota::default() });
     txn.get(&keys::with(QUOTAS, directory))?.or(root).ok_or(Fault::Record { kind: 'U' })
+}
+
+/// The quota that counts an inode itself. A directory does not count towards its own.
+pub fn counting(txn: &Transaction, inode: &Inode) -> Result<u64, Fault> {
+    Ok(if inode.quota == inode.id { load(txn, inode.id)?.above } else { inode.quota })
 }
 
 /// Adds to a quota and to all above it. Returns a directory whose limit that exceeds.
@@ -41,6 +46,18 @@ impl Tree<'_, '_> {
         count(self.txn, quota, bytes, files)?.map_or(Ok(()), |full| Err(refuse(Code::QuotaExceeded, full)))
     }
 
+    /// Whether a file may get a name in a directory. One that a count has left to a quota above may get more beside its last.
+    pub(super) fn may_link(&self, file: &Inode, directory: &Inode) -> Result<bool, Fault> {
+        let mut quota = directory.quota;
+        if quota != file.quota && super::load(self.txn, file.parent)?.is_some_and(|last| last.quota == quota)
+        {
+            while ![ROOT, file.quota].contains(&quota) {
+                quota = load(self.txn, quota)?.above;
+            }
+        }
+        Ok(quota == file.quota)
+    }
+
     pub(super) fn quota_of(&self, inode: u64) -> Result<Quota, Stop> {
         Ok(load(self.txn, self.inode(inode)?.quota)?)
     }
@@ -49,10 +66,15 @@ impl Tree<'_, '_> {
         let inode = self.directory(set.directory)?;
         let quota = if inode.quota == inode.id {
             load(self.txn, inode.id)?
-        } else if self.is_empty(inode.id)? {
-            Quota { directory: inode.id, above: inode.quota, ..Quota::default() }
         } else {
-            return Err(refuse(Code::DirectoryNotEmpty, inode.id));
+            self.await_count(inode.id)?;
+            let is_counting = !self.is_empty(inode.id)?;
+            if is_counting && !set.may_count {
+                return Err(refuse(Code::DirectoryNotEmpty, inode.id));
+            } else if is_counting {
+                self.begin_count(inode.id)?;
+            }
+            Quota { directory: inode.id, above: inode.quota, is_counting, ..Quota::default() }
         };
         let quota = Quota { bytes_max: set.bytes_max, files_max: set.files_max, ..quota };
         self.txn.put(keys::with(QUOTAS, inode.id), &quota);

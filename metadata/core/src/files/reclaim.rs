@@ -33,7 +33,7 @@ pub fn step(txn: &mut Transaction, sessions: &Sessions, mut from: Key) -> Result
             let mut inode = load(txn, id)?.ok_or(Fault::Record { kind: 'O' })?;
             steps += discard_extents(txn, &mut inode, RECLAIM_STEPS - steps)?;
             if steps >= RECLAIM_STEPS {
-                txn.put(keys::inode(id), &inode);
+                txn.put(keys::inode(id), &Inode { is_unnamed: false, ..inode });
                 return Ok(Some(key));
             }
             // Attributes are bounded by their bytes, so these count.

@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 use xsan_meta_core::files::{DIRECTORY, REGULAR, ROOT, Report, check};
-use xsan_meta_core::limits::PAGE;
-use xsan_meta_core::proto::{Cut, Link, Publish, Rename, SetQuota, Time};
+use xsan_meta_core::limits::{CHECKPOINT_INTERVAL, PAGE};
+use xsan_meta_core::proto::{Cut, GetQuota, Link, Publish, Rename, SetQuota, Time};
+use xsan_protocol::error::Code;
 
 use crate::harness::Store;
 
@@ -41,7 +42,9 @@ fn shuffle(store: &mut Store, mut state: u64, count: usize) -> [u32; 9] {
                 store.call(Publish { inode, inline, size_bytes: 1, modified, ..Publish::default() }).map(drop)
             }
             _ if random(4) > 0 || directory == ROOT => continue,
-            _ => store.call(SetQuota { directory, bytes_max: 6 * PAGE, files_max: 8 }).map(drop),
+            _ => store
+                .call(SetQuota { directory, bytes_max: 6 * PAGE, files_max: 8, may_count: true })
+                .map(drop),
         };
         done[kind] += u32::from(result.is_ok());
     }
@@ -77,4 +80,51 @@ fn the_loss_of_any_record_is_found() {
         store.database.insert(key, value);
     }
     assert!(b"CEIMNUZ".iter().all(|table| tried.contains(table)), "{tried:?}");
+}
+
+/// Requests go on between the steps of the count, and a checkpoint may fall between any two.
+#[test]
+fn first_quotas_are_counted_beside_any_requests() {
+    let mut counted = 0;
+    for seed in 0..12 {
+        let mut store = Store::new();
+        let top = store.make(ROOT, "a", DIRECTORY).unwrap().id;
+        let inner = store.make(top, "b", DIRECTORY).unwrap().id;
+        for number in 0..400 {
+            let directory = [ROOT, top, inner][number % 3];
+            let inode = store.make(directory, &number.to_string(), REGULAR).unwrap().id;
+            let directory = [ROOT, top, inner][number / 3 % 3];
+            store.call(Link { inode, directory, name: format!("link-{number}").into() }).unwrap();
+        }
+        for directory in if seed % 2 == 0 { [top, inner] } else { [inner, top] } {
+            let mut quota =
+                store.call(SetQuota { directory, may_count: true, ..SetQuota::default() }).unwrap();
+            while quota.is_counting {
+                for name in 0..3 {
+                    store.make(inner, &format!("new-{counted}-{name}"), REGULAR).unwrap();
+                }
+                store.unlink(inner, &format!("new-{counted}-1"), false).unwrap();
+                let moved = Rename {
+                    directory: inner,
+                    name: "2".into(),
+                    new_directory: inner,
+                    new_name: "x".into(),
+                    mode: 0,
+                };
+                assert_eq!(store.call(moved).err(), Some(Code::Busy));
+                // One step, and a checkpoint.
+                store.now.boot += CHECKPOINT_INTERVAL;
+                store.settle();
+                assert_eq!(report(&store).problems, [""; 0]);
+                if counted % 5 == seed % 5 {
+                    store.take_over();
+                }
+                (quota, counted) = (store.call(GetQuota { inode: directory }).unwrap(), counted + 1);
+            }
+        }
+        shuffle(&mut store, seed, 200);
+        store.rest();
+        assert_eq!((report(&store).problems, b"KJH".map(|table| store.records(table))), (Vec::new(), [0; 3]));
+    }
+    assert!(counted > 48, "{counted}");
 }

@@ -128,14 +128,14 @@ fn a_name_has_up_to_255_arbitrary_bytes() {
 fn a_quota_counts_all_below_its_directory() {
     let mut store = Store::new();
     let outer = store.mkdir(ROOT, "outer");
-    store.call(SetQuota { directory: outer, bytes_max: 0, files_max: 3 }).unwrap();
+    store.call(SetQuota { directory: outer, bytes_max: 0, files_max: 3, may_count: false }).unwrap();
     let inner = store.mkdir(outer, "inner");
-    store.call(SetQuota { directory: inner, bytes_max: 0, files_max: 10 }).unwrap();
+    store.call(SetQuota { directory: inner, bytes_max: 0, files_max: 10, may_count: false }).unwrap();
     let plain = store.mkdir(inner, "plain");
     let file = store.make(plain, "a", REGULAR).unwrap().id;
     assert_eq!(store.make(inner, "b", REGULAR), Err(Code::QuotaExceeded));
     assert_eq!(
-        store.call(SetQuota { directory: plain, bytes_max: 1, files_max: 0 }),
+        store.call(SetQuota { directory: plain, bytes_max: 1, files_max: 0, may_count: false }),
         Err(Code::DirectoryNotEmpty)
     );
     assert_eq!(store.rename((plain, "a"), (outer, "a"), Mode::Replace), Err(Code::QuotaCrossed));

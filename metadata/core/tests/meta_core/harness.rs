@@ -14,7 +14,7 @@ use xsan_meta_core::proto::{
     Allocate, Beat, BeginUpload, BucketName, CompleteUpload, Configure, Counts, Delete, Deletion, GetBucket,
     List, LookUp, OpenSession, Part, Put, PutPart, Request, Stored, Value, Versioning, reply,
 };
-use xsan_meta_core::{Action, Call, Now, Service};
+use xsan_meta_core::{Action, Call, Ending, Now, Service};
 use xsan_protocol::error::Code;
 
 /// The xsan-meta that has opened the session.
@@ -112,7 +112,7 @@ impl Store {
                     }
                     self.service.on_checkpoint(Box::new(self.database.clone()));
                 }
-                Action::Fence { session, .. } => {
+                Action::Fence(Ending { session, .. }) => {
                     self.fenced.push(session);
                     self.service.on_fenced(session).unwrap();
                 }

@@ -87,3 +87,16 @@ fn a_put_and_a_deletion_may_have_the_same_request_id() {
     store.sweep_at(store.now.unix_ms + REPEAT_WINDOW.as_millis() as u64);
     assert_eq!(b"qQ".map(|table| store.records(table)), [0; 2]);
 }
+
+/// Each stall gave a killed mount its whole time again, and a write waited 47 s for its token.
+#[test]
+fn silence_counts_between_the_stalls_of_a_service() {
+    let mut store = Store::new();
+    for _ in 0..3 {
+        assert!(store.fenced.is_empty(), "{:?}", store.fenced);
+        store.now.boot += 3 * SECOND;
+        store.settle();
+        store.idle(4 * SECOND);
+    }
+    assert_eq!(store.fenced, [store.session]);
+}

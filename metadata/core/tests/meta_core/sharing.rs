@@ -190,7 +190,7 @@ fn a_long_cut_shows_the_new_size_at_once_and_allows_no_write_until_its_end() {
 #[test]
 fn the_extents_of_a_refused_write_stay_with_its_session() {
     let mut store = Store::new();
-    store.call(SetQuota { directory: ROOT, bytes_max: 3 * PAGE, files_max: 0 }).unwrap();
+    store.call(SetQuota { directory: ROOT, bytes_max: 3 * PAGE, files_max: 0, may_count: false }).unwrap();
     let inode = store.make(ROOT, "file", REGULAR).unwrap().id;
     assert_eq!(store.write(inode, (0..4u32).map(u64::from)), Err(Code::QuotaExceeded));
     assert_eq!((store.inode(inode).unwrap().size_bytes, store.used(ROOT).0), (0, 0));

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use xsan_meta_core::limits::{LARGE_BYTES, PAGE, PUBLISH_EXTENTS_MAX};
-use xsan_meta_core::proto::{FileExtent, Publish, Refusal, SetInode};
+use xsan_meta_core::proto::{FileExtent, GetQuota, Publish, Refusal, SetInode};
 use xsan_protocol::error::Code;
 
 use super::map::Piece;
@@ -48,6 +48,7 @@ impl Open {
         }
         if self.state().trial.is_none() {
             tracing::warn!(code = refusal.code, inode = self.inode, "writes are lost: {refusal}");
+            self.session.on_writes_lost(self.inode, &refusal);
         }
         self.state().fail(refusal);
         (self.on_change)(self.inode);
@@ -266,7 +267,13 @@ impl Open {
                     self.session.discard(refused.into_iter().map(FileExtent::place));
                     // A release without writes loses nothing.
                     if stored.modified.is_some() || change.is_some() {
-                        self.fail(refusal);
+                        self.fail(refusal.clone());
+                    }
+                    // A directory above it may have got its first quota.
+                    if refusal.reason() == Code::QuotaExceeded
+                        && let Ok(quota) = self.session.call(None, GetQuota { inode: self.inode }).await
+                    {
+                        self.state().inode.quota = quota.directory;
                     }
                     return;
                 }

@@ -135,6 +135,8 @@ impl State {
     /// Gives an inode of the service the newest content that this client knows.
     pub fn merge(&mut self, mut inode: Inode) -> Inode {
         self.inode.attribute_flags |= inode.attribute_flags;
+        // A link or a count changes these without a new version.
+        (self.inode.quota, self.inode.is_unnamed) = (inode.quota, self.inode.is_unnamed && inode.is_unnamed);
         if inode.version < self.inode.version {
             inode = self.inode.clone();
         }

@@ -9,6 +9,7 @@ use xsan_meta_core::limits::BEAT_INTERVAL;
 use xsan_meta_core::proto::{Beat, FileContent, Inode, Listen, ReleaseTokens};
 
 use super::OnChange;
+use super::losses::Losses;
 use super::open::{Open, decide};
 use super::room::Room;
 use crate::lock;
@@ -23,6 +24,7 @@ pub struct Table {
     /// The memory of the writes that are not on the volume yet.
     pub(super) dirty_bytes: Arc<AtomicUsize>,
     pub(super) room: Room,
+    pub losses: Losses,
     /// The files whose tokens wait for their release, and the right to send that.
     unused_tokens: Mutex<Vec<u64>>,
     releasing: tokio::sync::Mutex<()>,

@@ -1,8 +1,10 @@
 //! A get of the SDK. The file stays open, so its replacement or removal does not disturb the call.
 
-use futures::{StreamExt, stream};
+use std::ops::Range;
+
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use tonic::codegen::BoxStream;
-use xsan_meta_core::proto::{GetInode, Inode};
+use xsan_meta_core::proto::{GetInode, Inode, Refusal};
 use xsan_meta_gateway::File;
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::OBJECT_CHUNK_MAX;
@@ -41,7 +43,36 @@ async fn open(path: &Path) -> Result<(File, Inode)> {
     Err(path.refuse(Code::FileStale))
 }
 
-pub async fn run(path: Path, offset: u64, resumes: Option<FileInfo>) -> Result<BoxStream<GetFileReply>> {
+/// Cuts the rest of a file into holes and chunks of data. Each piece says whether it is a hole.
+fn pieces(
+    file: File,
+    range: Range<u64>,
+    skips_holes: bool,
+) -> impl Stream<Item = Result<(Range<u64>, bool)>> {
+    let (end, data_end) = (range.end, if skips_holes { range.start } else { range.end });
+    stream::try_unfold((file, range.start, data_end), move |(file, start, mut data_end)| async move {
+        if start >= end {
+            return Ok(None);
+        } else if start >= data_end {
+            let data = file.seek(start, true).await?.unwrap_or(end).min(end);
+            // The missing end of a truncated file is no hole. Its read fails.
+            let data = if file.size_bytes() < end { start } else { data };
+            if data > start {
+                return Ok(Some(((start..data, true), (file, data, data))));
+            }
+            data_end = file.seek(start, false).await?.filter(|hole| *hole > start).unwrap_or(end).min(end);
+        }
+        let next = data_end.min(start + OBJECT_CHUNK_MAX as u64);
+        Ok(Some(((start..next, false), (file, next, data_end))))
+    })
+}
+
+pub async fn run(
+    path: Path,
+    offset: u64,
+    resumes: Option<FileInfo>,
+    skips_holes: bool,
+) -> Result<BoxStream<GetFileReply>> {
     let (file, inode) = match &resumes {
         // The number of an inode would pass by the directories above it.
         Some(earlier) if !path.is_root() && path.inode().await?.id != earlier.inode => {
@@ -58,19 +89,24 @@ pub async fn run(path: Path, offset: u64, resumes: Option<FileInfo>) -> Result<B
         let reason = format!("it has {size_bytes} bytes, so offset {offset} does not exist");
         return Err(path.because(Code::InvalidArgument, &reason));
     }
-    let read = move |offset: u64| {
-        let (file, path) = (file.clone(), path.clone());
+    let pieces = pieces(file.clone(), offset..size_bytes, skips_holes);
+    let read = move |(range, is_hole): (Range<u64>, bool)| {
+        let (file, length) = (file.clone(), range.end - range.start);
         async move {
-            let length = (size_bytes - offset).min(OBJECT_CHUNK_MAX as u64) as u32;
-            let data = file.read(offset, length).await.map_err(|refusal| status(path.name_in(refusal)))?;
-            if data.len() < length as usize {
-                return Err(status(path.because(Code::FileStale, "it was truncated while it was read")));
+            if is_hole {
+                return Ok(GetFileReply { hole_bytes: length, ..GetFileReply::default() });
             }
-            Ok(GetFileReply { info: None, data })
+            let data = file.read(range.start, length as u32).await?;
+            if data.len() < length as usize {
+                return Err(Refusal::because(Code::FileStale, "file", "it was truncated while it was read"));
+            }
+            Ok(GetFileReply { data, ..GetFileReply::default() })
         }
     };
     let head = GetFileReply { info: Some(info(inode)), ..GetFileReply::default() };
-    let data =
-        stream::iter((offset..size_bytes).step_by(OBJECT_CHUNK_MAX)).map(read).buffered(READS_IN_FLIGHT);
+    let data = pieces
+        .map_ok(read)
+        .try_buffered(READS_IN_FLIGHT)
+        .map_err(move |refusal| status(path.name_in(refusal)));
     Ok(stream::iter([Ok(head)]).chain(data).boxed())
 }

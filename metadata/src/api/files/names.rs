@@ -1,14 +1,15 @@
 //! Changes of directories by paths: new directories and links, renames and removals.
 
 use bytes::Bytes;
-use xsan_meta_core::files::{DIRECTORY, SYMLINK};
+use xsan_meta_core::files::{DIRECTORY, KIND, SET_IDS, SYMLINK};
 use xsan_meta_core::proto::rename::Mode;
-use xsan_meta_core::proto::{Inode, MakeName, Rename, SetInode, Unlink};
+use xsan_meta_core::proto::{Inode, Link, MakeName, Rename, SetInode, Unlink};
 use xsan_protocol::error::Code;
+use xsan_protocol::files::FileKind;
 use xsan_protocol::proto::{FileInfo, NewFile};
 
 use super::path::{Found, Path};
-use super::permissions::WRITE;
+use super::permissions::{READ, WRITE};
 use super::put::Temporary;
 use super::{Result, info, times};
 
@@ -64,23 +65,66 @@ pub async fn make_directory(path: Path, new: NewFile, makes_parents: bool) -> Re
     one_directory(&path, &new, true).await.map(info)
 }
 
-pub async fn make_symlink(path: Path, new: NewFile, target: Vec<u8>, replaces: bool) -> Result<FileInfo> {
-    let (found, new) = (path.resolve(false).await?, path.own(new));
+/// Lets `make` give a name in a directory to something that is no directory. The path names that afterwards.
+async fn put_in_place<F: Future<Output = Result<Inode>>>(
+    path: &Path,
+    found: Found,
+    replaces: bool,
+    make: impl FnOnce(u64, Bytes) -> F,
+) -> Result<FileInfo> {
     let name = found.name.clone().ok_or_else(|| path.refuse(Code::PathExists))?;
     if found.wants_directory && found.inode.is_none() {
         return Err(path.refuse(Code::NotADirectory));
-    } else if target.contains(&0) {
-        return Err(path.because(Code::InvalidArgument, "the target of a link has no zero byte"));
-    }
-    let link =
-        MakeName { target: target.into(), ..make_name(found.directory(), name.clone(), SYMLINK, &new) };
-    if found.inode.is_none() || !replaces {
-        return make(&path, link, &new).await.map(info);
+    } else if found.inode.is_none() || !replaces {
+        return make(found.directory(), name).await.map(info);
     }
     path.require_change(found.directory(), found.inode.as_ref()).await?;
-    let temporary = Temporary::random(&path, found.directory());
-    let inode = make(&path, MakeName { name: temporary.name(), ..link }, &new).await?;
+    let temporary = Temporary::random(path, found.directory());
+    let inode = make(found.directory(), temporary.name()).await?;
     temporary.rename(name).await.map(|()| info(inode))
+}
+
+pub async fn make_symlink(path: Path, new: NewFile, target: Vec<u8>, replaces: bool) -> Result<FileInfo> {
+    let (found, new) = (path.resolve(false).await?, &path.own(new));
+    if target.contains(&0) {
+        return Err(path.because(Code::InvalidArgument, "the target of a link has no zero byte"));
+    }
+    let link = |directory, name| {
+        make(&path, MakeName { target: target.into(), ..make_name(directory, name, SYMLINK, new) }, new)
+    };
+    put_in_place(&path, found, replaces, link).await
+}
+
+pub async fn make_special(path: Path, new: NewFile, kind: u32, device: u32) -> Result<FileInfo> {
+    match FileKind::of(kind) {
+        FileKind::Pipe | FileKind::Socket => {}
+        FileKind::CharacterDevice | FileKind::BlockDevice if path.is_root() => {}
+        FileKind::CharacterDevice | FileKind::BlockDevice => return Err(path.deny("make a device")),
+        _ => return Err(path.because(Code::InvalidArgument, "its kind is no pipe, socket or device")),
+    }
+    let (found, new) = (path.resolve(false).await?, &path.own(new));
+    let special = |directory, name| {
+        make(&path, MakeName { device, ..make_name(directory, name, kind & KIND, new) }, new)
+    };
+    put_in_place(&path, found, true, special).await
+}
+
+/// As with `fs.protected_hardlinks`, a user needs the file's ownership, or a plain file that it may read and write.
+pub async fn link(path: &Path, inode: Inode) -> Result<FileInfo> {
+    let found = path.resolve(false).await?;
+    if found.inode.as_ref().is_some_and(|present| present.id == inode.id) {
+        return Ok(info(inode));
+    } else if !path.is_owner(&inode) {
+        if !inode.is_regular() || inode.mode & SET_IDS != 0 {
+            return Err(path.deny("link to a special or privileged file of another owner"));
+        }
+        path.require(&inode, READ | WRITE, "link to the file of another owner").await?;
+    }
+    let link = |directory, name| async move {
+        path.require_change(directory, None).await?;
+        path.files.inode(Link { inode: inode.id, directory, name }).await
+    };
+    put_in_place(path, found, true, link).await
 }
 
 /// An error names the path that has caused it.

@@ -27,12 +27,12 @@ impl Path {
         self.visitor.rights().uid == 0
     }
 
-    fn is_member(&self, gid: u32) -> bool {
+    pub fn is_member(&self, gid: u32) -> bool {
         let rights = self.visitor.rights();
         rights.gid == gid || rights.groups.contains(&gid)
     }
 
-    fn is_owner(&self, inode: &Inode) -> bool {
+    pub fn is_owner(&self, inode: &Inode) -> bool {
         self.is_root() || self.visitor.rights().uid == inode.uid
     }
 
@@ -41,7 +41,7 @@ impl Path {
         self.because(Code::FileDenied, &format!("uid {} may not {what}", self.visitor.rights().uid))
     }
 
-    async fn allows(&self, inode: &Inode, wanted: u32) -> Result<bool> {
+    pub async fn allows(&self, inode: &Inode, wanted: u32) -> Result<bool> {
         let has = |bits: u32| bits & wanted == wanted;
         if self.is_owner(inode) {
             return Ok(self.is_root() || has(inode.mode >> 6));

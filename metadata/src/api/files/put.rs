@@ -24,7 +24,7 @@ use xsan_protocol::proto::{FileInfo, NewFile, PutFileHead, PutFileRequest, Settl
 use super::names::make_name;
 use super::path::Path;
 use super::permissions::WRITE;
-use super::{Result, Visitor, info, times};
+use super::{Result, Visitor, change, info, times};
 use crate::api::status;
 
 /// An error waits this long for the removal of the temporary name.
@@ -157,7 +157,8 @@ impl Put {
     async fn write(&mut self, temporary: &Temporary, model: Option<Inode>) -> Result<Inode> {
         let (files, new) = (self.path.files.clone(), self.path.own(self.head.new.unwrap_or_default()));
         let times = times(new.accessed, new.modified)?;
-        let new = if model.is_some() { NewFile { permissions: 0o600, ..new } } else { new };
+        let sets_mode = self.head.change.as_ref().is_some_and(|change| change.permissions.is_some());
+        let new = if model.is_some() || sets_mode { NewFile { permissions: 0o600, ..new } } else { new };
         let (file, inode) =
             files.create(make_name(temporary.directory, temporary.name(), REGULAR, &new)).await?;
         let _ = self.replies.unbounded_send(Ok(info(inode.clone())));
@@ -171,9 +172,13 @@ impl Put {
                     file.write(Some(size_bytes), data).await?;
                     size_bytes += length;
                 }
+                Some(Body::HoleBytes(length)) => size_bytes = size_bytes.saturating_add(length),
                 Some(Body::End(end)) if end.size_bytes == size_bytes => break,
                 _ => return Err(incomplete()),
             }
+        }
+        if file.size_bytes() < size_bytes {
+            file.set_size(size_bytes).await?;
         }
         file.finish().await?;
         let mut set = SetInode { inode: inode.id, ..times };
@@ -191,6 +196,10 @@ impl Put {
         let written = match set == (SetInode { inode: inode.id, ..SetInode::default() }) {
             true => files.inode(GetInode { inode: inode.id }).await?,
             false => files.set_inode(set).await?,
+        };
+        let written = match &self.head.change {
+            Some(request) => change(&self.path, written, request).await?,
+            None => written,
         };
         if written.size_bytes == size_bytes { Ok(written) } else { Err(incomplete()) }
     }

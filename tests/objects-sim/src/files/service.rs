@@ -139,7 +139,7 @@ impl Driver {
             }
             Action::Probe => (Done::Probed, 3),
             Action::Checkpoint(changes) => (Done::Committed(changes), 100),
-            Action::Fence { session, node } => (Done::Fenced(session, node), 500),
+            Action::Fence(ending) => (Done::Fenced(ending.session, ending.node), 500),
         };
         Some((done, self.world.time_below(ms)))
     }

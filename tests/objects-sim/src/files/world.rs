@@ -155,7 +155,13 @@ impl Process {
         let runs_from = Arc::new(Mutex::new(Some(Instant::now())));
         let process = Self { world: Arc::clone(world), node, runs_from, attachment: 0 };
         // Each gateway takes the service for a local one, and so never uses a socket.
-        let place = Place { cluster: 1, node: node as u32, run: 0, mount_point: mount_point.to_owned() };
+        let place = Place {
+            cluster: 1,
+            node: node as u32,
+            run: 0,
+            mount_point: mount_point.to_owned(),
+            mounted_path: String::new(),
+        };
         let kind = StoreKind::Files.into();
         let store = ObjectStore {
             id: STORE,

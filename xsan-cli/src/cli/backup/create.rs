@@ -20,9 +20,9 @@ use xsan_protocol::error::Code;
 use xsan_protocol::proto::{Durability, SnapshotStatus, TaskKind, Volume, VolumeStatus};
 
 use super::identity::{Identity, SnapshotName};
-use super::point::{Catalog, FORMAT, OwnValues, PartWriter, Point};
+use super::point::{Catalog, FILES_FORMAT, FORMAT, OwnValues, PartWriter, Point};
 use super::repository::Repository;
-use super::{Place, failure, view};
+use super::{Place, failure, files, source, view};
 use crate::cli::diff::write_changes;
 use crate::cli::job::{self, Job, unblocked};
 use crate::cli::open::Progress;
@@ -35,7 +35,7 @@ const REPLICAS_USUAL: u32 = 2;
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct CreateOptions {
-    /// Names of the volumes
+    /// Names of the volumes and file systems. NAME: always means a file system
     #[arg(required = true, value_name = "VOLUME")]
     volumes: Vec<String>,
     #[command(flatten)]
@@ -72,7 +72,14 @@ struct Run<'a> {
     id: String,
 }
 
-pub async fn run(client: &ControlClient, options: CreateOptions, as_json: bool) -> Result<String, Failure> {
+pub async fn run(
+    client: &ControlClient,
+    mut options: CreateOptions,
+    as_json: bool,
+) -> Result<String, Failure> {
+    for name in &mut options.volumes {
+        *name = source::in_use(client, name).await?;
+    }
     let run = Run::prepare(client, &options).await?;
     if options.dry_run {
         return run.describe(as_json).await;
@@ -80,8 +87,10 @@ pub async fn run(client: &ControlClient, options: CreateOptions, as_json: bool) 
     let (repository, identity) = (run.repository.clone(), run.identity.clone());
     unblocked(move || identity.write(&repository)).await?;
     let names = Vec::from_iter(options.volumes.iter().map(|volume| run.snapshot_name(volume)));
-    if let Err(cause) = client.create_snapshots(&names).await.about("volume", &options.volumes.join(", ")) {
-        for volume in options.volumes.iter().filter(|_| cause.code() == Code::SnapshotUnflushed) {
+    if let Err(cause) = source::take_snapshots(client, &names).await {
+        let has_files = options.volumes.iter().any(|name| source::file_system(name).is_some());
+        for volume in options.volumes.iter().filter(|_| has_files || cause.code() == Code::SnapshotUnflushed)
+        {
             run.abandon(volume).await;
         }
         return Err(cause);
@@ -173,12 +182,13 @@ impl<'a> Run<'a> {
     async fn prepare(client: &'a ControlClient, options: &'a CreateOptions) -> Result<Self, Failure> {
         let (repository, mut volumes) = (Repository::open(&options.place)?, Vec::new());
         for volume in &options.volumes {
-            client.list_snapshots(Some(volume)).await.about("volume", volume)?;
-            volumes.extend(client.get_volume(volume).await.about("volume", volume)?.volume);
+            source::snapshots(client, volume).await?;
+            volumes.extend(source::status(client, volume).await?.volume);
         }
         client.learn_addresses().await?;
         let cluster = client.cluster_status().await?.cluster_id;
-        let snapshots = Vec::from_iter(client.list_snapshots(None).await?.iter().map(|one| entry(one).name));
+        let snapshots =
+            Vec::from_iter(source::all_snapshots(client).await?.iter().map(|one| entry(one).name));
         let (reader, own, is_new) = (repository.clone(), cluster.clone(), options.new_repository);
         let identity =
             unblocked(move || Identity::admit(&reader, &own, &volumes, &snapshots, is_new)).await?;
@@ -211,7 +221,7 @@ impl Run<'_> {
     async fn describe(&self, as_json: bool) -> Result<String, Failure> {
         let (mut catalog, mut points) = (self.catalog_of_all().await?, Vec::new());
         for volume in &self.options.volumes {
-            let snapshots = self.client.list_snapshots(Some(volume)).await.about("volume", volume)?;
+            let snapshots = source::snapshots(self.client, volume).await?;
             points.push(self.next_point(volume, &catalog, &snapshots).await?.0);
         }
         points.iter().for_each(|point| catalog.assume(point.clone()));
@@ -227,10 +237,11 @@ impl Run<'_> {
             lines.extend(
                 plan.unfinished.iter().map(|id| format!("  would delete unfinished point {volume}@{id}")),
             );
-            lines.extend(plan.snapshots.iter().map(|name| format!("  would delete snapshot {name}")));
+            let snapshots = Vec::from_iter(plan.snapshots.iter().map(|name| source::in_cluster(name)));
+            lines.extend(snapshots.iter().map(|name| format!("  would delete snapshot {name}")));
             views.push(json!({
                 "volume": volume, "base": point.base, "dry_run": true,
-                "deleted": plan.surplus.points, "deleted_snapshots": plan.snapshots,
+                "deleted": plan.surplus.points, "deleted_snapshots": snapshots,
             }));
         }
         Ok(if as_json { format!("{:#}", Value::from(views)) } else { lines.join("\n") })
@@ -271,7 +282,7 @@ impl Run<'_> {
         catalog: &'a Catalog,
         snapshots: &'a [SnapshotStatus],
     ) -> Result<(Point, Option<&'a SnapshotStatus>), Failure> {
-        let status = self.client.get_volume(volume).await.about("volume", volume)?;
+        let status = source::status(self.client, volume).await?;
         if status.volume.as_ref().is_some_and(|entry| entry.has_lost_blocks) {
             return Err(failure(Code::BlocksLost, format!("volume {volume}"), Code::BlocksLost.what()));
         }
@@ -290,7 +301,7 @@ impl Run<'_> {
             if !self.options.full {
                 return Err(Failure::Host {
                     code: Code::ContentDiffers,
-                    object: format!("volume {volume}"),
+                    object: source::describe(volume),
                     message,
                     remedy: "restore that point; or add --full once, to save the volume as it is".to_owned(),
                 });
@@ -304,10 +315,13 @@ impl Run<'_> {
         }
         let base = newest.and_then(|newest| self.base(catalog, newest, snapshots));
         if status.has_lost_data && base.is_none() {
-            note(format_args!("warning: volume {volume} has lost data, because a node was given up"));
+            note(format_args!(
+                "warning: {} has lost data, because a node was given up",
+                source::describe(volume)
+            ));
         }
         let point = Point {
-            format: FORMAT,
+            format: if source::file_system(volume).is_some() { FILES_FORMAT } else { FORMAT },
             volume: volume.to_owned(),
             volume_created_unix_ms,
             cluster: Some(self.cluster.clone()),
@@ -323,6 +337,7 @@ impl Run<'_> {
             before_losses,
             accepted_losses: status.accepted_losses,
             parts: Vec::new(),
+            tree_part: None,
         };
         Ok((point, base.map(|(_, status)| status)))
     }
@@ -330,21 +345,59 @@ impl Run<'_> {
     /// Copies the new snapshot of a volume.
     async fn copy(&self, volume: &str) -> Result<Point, Failure> {
         let (name, catalog) = (self.snapshot_name(volume), self.catalog(volume).await?);
-        let snapshots = self.client.list_snapshots(Some(volume)).await.about("volume", volume)?;
+        let snapshots = source::snapshots(self.client, volume).await?;
         let own = snapshots.iter().find(|status| entry(status).name == name);
         let own = own.ok_or_else(|| {
             failure(Code::NotFound, format!("snapshot {name}"), "another command has deleted it")
         })?;
         let (point, base) = self.next_point(volume, &catalog, &snapshots).await?;
-        let since = base.map(|status| entry(status).name);
         let point = Point {
             created_unix_ms: entry(own).created_unix_ms.max(point.created_unix_ms),
             size_bytes: entry(own).size_bytes,
             content_id: id(own.content_id),
             ..point
         };
+        let point = match source::file_system(volume) {
+            Some(_) => {
+                let base = point.base.as_ref().and_then(|id| catalog.whole_chain(catalog.find(volume, id)?));
+                files::save(
+                    self.client,
+                    &source::in_cluster(&name),
+                    &self.repository,
+                    point,
+                    base.unwrap_or_default(),
+                )
+                .await?
+            }
+            None => self.copy_changes(point, own, base).await?,
+        };
+        let (repository, identity) = (self.repository.clone(), self.identity.clone());
+        unblocked(move || {
+            identity.check(&repository)?;
+            // Another command may have deleted the base, or the parts of a command that it took for dead.
+            let catalog = Catalog::read(&repository, Some(&point.volume))?;
+            let problem = match catalog.chain(&point) {
+                Err(file) => format!("{file} was deleted during the backup"),
+                Ok(_) if catalog.whole_chain(&point).is_none() => {
+                    format!("a file of {}@{} or of its base is cut or damaged", point.volume, point.id)
+                }
+                Ok(_) => return point.commit(&repository).map(|()| point),
+            };
+            Err(failure(Code::BackupDamaged, repository.to_string(), problem))
+        })
+        .await
+    }
+
+    /// Writes the parts of a volume's point.
+    async fn copy_changes(
+        &self,
+        point: Point,
+        own: &SnapshotStatus,
+        base: Option<&SnapshotStatus>,
+    ) -> Result<Point, Failure> {
+        let (name, since) = (entry(own).name, base.map(|status| entry(status).name));
         let head = ChangesHead {
-            volume: volume.to_owned(),
+            volume: point.volume.clone(),
             from: point.base.clone().unwrap_or_default(),
             to: point.id.clone(),
             size_bytes: point.size_bytes,
@@ -362,23 +415,8 @@ impl Run<'_> {
             disk.close().await;
             Ok(())
         };
-        let (copied, repository, identity) =
-            (job.run(work).await, self.repository.clone(), self.identity.clone());
-        unblocked(move || {
-            let point = parts.end()?.expect("it ends once");
-            copied?;
-            identity.check(&repository)?;
-            // Another command may have deleted the base, or the parts of a command that it took for dead.
-            let catalog = Catalog::read(&repository, Some(&point.volume))?;
-            let problem = match catalog.chain(&point) {
-                Err(file) => format!("{file} was deleted during the backup"),
-                Ok(_) if catalog.whole_chain(&point).is_none() => {
-                    format!("a file of {}@{} or of its base is cut or damaged", point.volume, point.id)
-                }
-                Ok(_) => return point.commit(&repository).map(|()| point),
-            };
-            Err(failure(Code::BackupDamaged, repository.to_string(), problem))
-        })
-        .await
+        let copied = job.run(work).await;
+        let point = unblocked(move || parts.end()).await?.expect("it ends once");
+        copied.map(|()| point)
     }
 }

@@ -10,7 +10,7 @@ use xsan_protocol::error::Code;
 
 use super::point::{Catalog, Point, exists};
 use super::repository::Repository;
-use super::{Selection, no_points, view};
+use super::{Selection, no_points, source, view};
 use crate::failure::{Failure, Shown};
 use crate::text::{Number, Text, count, now_unix_ms, table, time};
 
@@ -28,7 +28,7 @@ struct State<'a> {
 pub fn run(selection: &Selection, reads_all: bool, as_json: bool) -> Result<Shown, Failure> {
     let repository = Repository::open(&selection.place)?;
     let catalog = match &selection.volume {
-        Some(volume) => Catalog::read_volumes(&repository, std::slice::from_ref(volume))?,
+        Some(volume) => Catalog::read_volumes(&repository, &[source::saved(&repository, volume)?])?,
         None => Catalog::read(&repository, None)?,
     };
     if reads_all && catalog.points.is_empty() && catalog.damaged.is_empty() {
@@ -38,7 +38,7 @@ pub fn run(selection: &Selection, reads_all: bool, as_json: bool) -> Result<Show
     let mut problems = Vec::from_iter(catalog.damaged.iter().map(damaged));
     let (mut broken, mut deleted) = (BTreeSet::new(), BTreeSet::new());
     for point in catalog.points.iter().filter(|_| reads_all) {
-        match point.changes(&repository).try_for_each(|change| change.map(drop)) {
+        match point.verify(&repository) {
             // `--keep` of another command has deleted it meanwhile.
             Err(_) if !exists(&repository, &point.volume, &point.id)? => {
                 deleted.insert((&point.volume, &point.id));

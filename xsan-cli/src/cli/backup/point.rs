@@ -1,7 +1,7 @@
-//! A point: one state of a volume in a repository.
+//! A point: one state of a volume or file system in a repository.
 //!
 //! ```text
-//! VOLUME/POINT.000000, VOLUME/POINT.000001, …   the parts: together one file of `client/src/changes.rs`
+//! VOLUME/POINT.000000, VOLUME/POINT.000001, …   the parts: together one file of `client/src/changes.rs`; or see `files`
 //! VOLUME/POINT.point                            a line of JSON, and a line with its SHA-256
 //! VOLUME/POINT.broken                           empty; `verify` or a restore has found a damaged part
 //! VOLUME/POINT.reading-TIME                     empty; a restore began then, in milliseconds of Unix time
@@ -29,6 +29,8 @@ use super::repository::{Listed, Repository};
 use crate::failure::Failure;
 
 pub const FORMAT: u32 = 1;
+/// That of a file system's point. Release 0.3.0 refuses it.
+pub const FILES_FORMAT: u32 = 2;
 const ENDING: &str = "point";
 const BROKEN_ENDING: &str = "broken";
 const READING_ENDING: &str = "reading-";
@@ -66,6 +68,9 @@ pub struct Point {
     #[serde(default)]
     pub accepted_losses: u32,
     pub parts: Vec<Part>,
+    /// Of a file system: the index of the first part with its tree.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tree_part: Option<usize>,
 }
 
 /// The values that protect a volume more than its policy does.
@@ -134,7 +139,7 @@ pub fn delete_versions(
     repository.delete_versions(&folder(volume), |name| id_of(name).is_some_and(&is_meant))
 }
 
-fn damaged(repository: &Repository, message: impl std::fmt::Display) -> Failure {
+pub fn damaged(repository: &Repository, message: impl std::fmt::Display) -> Failure {
     failure(Code::BackupDamaged, repository.to_string(), message)
 }
 
@@ -187,13 +192,46 @@ impl Point {
         let Some((line, _)) = lines.filter(|(line, sum)| sha256(line.as_bytes()) == *sum) else {
             return Ok(None);
         };
-        match serde_json::from_str::<Self>(line).ok().filter(|point| point.format == FORMAT) {
+        match serde_json::from_str::<Self>(line)
+            .ok()
+            .filter(|point| [FORMAT, FILES_FORMAT].contains(&point.format))
+        {
             Some(point) => Ok((point.file() == name).then_some(point)),
             None => Err(failure(
                 Code::Unsupported,
                 repository.to_string(),
                 format_args!("{name} needs a newer xsan-cli"),
             )),
+        }
+    }
+
+    /// Reads a part, and checks it.
+    pub fn part(&self, repository: &Repository, index: usize) -> Result<Vec<u8>, Failure> {
+        let name = self.part_file(index);
+        match repository.get(&name)? {
+            Some(content) if self.parts.get(index).is_some_and(|part| sha256(&content) == part.sha256) => {
+                Ok(content)
+            }
+            Some(_) => Err(damaged(repository, format_args!("{name} is damaged"))),
+            None => Err(damaged(repository, format_args!("{name} is missing"))),
+        }
+    }
+
+    /// Writes a further part.
+    pub fn add_part(&mut self, repository: &Repository, content: &[u8]) -> Result<(), Failure> {
+        repository.put(&self.part_file(self.parts.len()), content)?;
+        self.parts.push(Part { bytes: content.len() as u64, sha256: sha256(content) });
+        Ok(())
+    }
+
+    /// Reads all its files, and checks them.
+    pub fn verify(&self, repository: &Repository) -> Result<(), Failure> {
+        match self.tree_part {
+            Some(first) => {
+                (0..first).try_for_each(|index| self.part(repository, index).map(drop))?;
+                super::files::read_tree(repository, self, drop)
+            }
+            None => self.changes(repository).try_for_each(|change| change.map(drop)),
         }
     }
 
@@ -229,22 +267,11 @@ struct PartReader {
     problem: Arc<Mutex<Option<Failure>>>,
 }
 
-impl PartReader {
-    fn fetch(&self, part: &Part) -> Result<Vec<u8>, Failure> {
-        let name = self.point.part_file(self.next);
-        match self.repository.get(&name)? {
-            Some(content) if sha256(&content) == part.sha256 => Ok(content),
-            Some(_) => Err(damaged(&self.repository, format_args!("{name} is damaged"))),
-            None => Err(damaged(&self.repository, format_args!("{name} is missing"))),
-        }
-    }
-}
-
 impl Read for PartReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let is_used_up = self.present.position() == self.present.get_ref().len() as u64;
-        if let Some(part) = self.point.parts.get(self.next).filter(|_| is_used_up) {
-            let content = self.fetch(part).map_err(|failure| {
+        if is_used_up && self.next < self.point.parts.len() {
+            let content = self.point.part(&self.repository, self.next).map_err(|failure| {
                 *self.problem.lock().unwrap_or_else(PoisonError::into_inner) = Some(failure);
                 io::ErrorKind::InvalidData
             })?;
@@ -300,8 +327,7 @@ impl Write for PartWriter {
         if waiting.is_empty() {
             return Ok(());
         }
-        *problem = repository.put(&point.part_file(point.parts.len()), waiting).err();
-        point.parts.push(Part { bytes: waiting.len() as u64, sha256: sha256(waiting) });
+        *problem = point.add_part(repository, waiting).err();
         waiting.clear();
         if problem.is_some() { Err(io::ErrorKind::BrokenPipe.into()) } else { Ok(()) }
     }

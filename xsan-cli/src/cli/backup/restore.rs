@@ -6,13 +6,13 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use xsan_client::{Change, ControlClient, OpenVolume};
 use xsan_nodekit::output::note;
-use xsan_nodekit::size::Size;
+use xsan_nodekit::size::{Amount, Size};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::TaskKind;
 
 use super::point::{Catalog, OwnValues, Point};
 use super::repository::Repository;
-use super::{RestoreOptions, failure, no_points};
+use super::{RestoreOptions, failure, files, no_points, source};
 use crate::cli::job::{self, Job, unblocked};
 use crate::cli::open::{Progress, Writer};
 use crate::cli::properties::{Access, Durability, PropertyOptions};
@@ -29,6 +29,16 @@ pub async fn run(client: &ControlClient, options: RestoreOptions, as_json: bool)
     let (chain, lacks) = unblocked(move || find_chain(&reader, &source, &cluster)).await?;
     let point = chain.last().expect("a chain has its point");
     let _reading = Reading::begin(&repository, point);
+    if let Some(saved) = source::file_system(&point.volume) {
+        let name = options.name.as_deref().map_or(saved, |name| source::file_system(name).unwrap_or(name));
+        if (PropertyOptions { policy: None, ..options.properties.clone() }).is_any_given() {
+            let message = "only --policy decides about the properties of a file system";
+            return Err(failure(Code::InvalidArgument, format!("file system {name}"), message));
+        }
+        let policy = choose_policy(client, point, options.properties.policy.as_ref()).await?;
+        files::restore(client, &repository, &chain, name, &policy.unwrap_or_default()).await?;
+        return Ok(describe(point, "file system", name, &lacks, as_json));
+    }
     let (name, progress) = (options.name.as_ref().unwrap_or(&point.volume), &mut Progress::new("restored"));
     let mut request = job::request(TaskKind::Import, name, "backup restore", Some(&options.place.repository));
     let policy = choose_policy(client, point, options.properties.policy.as_ref()).await?;
@@ -86,8 +96,12 @@ pub async fn run(client: &ControlClient, options: RestoreOptions, as_json: bool)
         Ok(())
     };
     job.run(work).await?;
+    Ok(describe(point, "volume", name, &lacks, as_json))
+}
+
+fn describe(point: &Point, noun: &str, name: &str, lacks: &[String], as_json: bool) -> String {
     let origin = format!("{}@{}", point.volume, point.id);
-    Ok(match as_json {
+    match as_json {
         true => {
             format!(
                 "{:#}",
@@ -95,11 +109,15 @@ pub async fn run(client: &ControlClient, options: RestoreOptions, as_json: bool)
             )
         }
         false => format!(
-            "volume {name} ({}) has the content of {origin}, from {}",
-            Size(point.size_bytes),
+            "{noun} {name} ({}) has the content of {origin}, from {}",
+            if point.tree_part.is_some() {
+                Amount(point.size_bytes).to_string()
+            } else {
+                Size(point.size_bytes).to_string()
+            },
             time(point.created_unix_ms)
         ),
-    })
+    }
 }
 
 /// Keeps `--keep` of other commands from deleting a point, until it is dropped.
@@ -143,7 +161,7 @@ async fn choose_policy(
         object: format!("policy {policy}"),
         message: match given {
             Some(_) => "it does not exist".to_owned(),
-            None => format!("volume {} had it, and this cluster lacks it", point.volume),
+            None => format!("{} had it, and this cluster lacks it", source::describe(&point.volume)),
         },
         remedy: "make it with xsan-cli policy create, or name another one, such as --policy default"
             .to_owned(),
@@ -157,7 +175,8 @@ fn find_chain(
     cluster: &str,
 ) -> Result<(Vec<Point>, Vec<String>), Failure> {
     let (volume, id) = source.split_once('@').map_or((source, None), |(volume, id)| (volume, Some(id)));
-    let catalog = Catalog::read_volumes(repository, &[volume.to_owned()])?;
+    let volume = &source::saved(repository, volume)?;
+    let catalog = Catalog::read_volumes(repository, std::slice::from_ref(volume))?;
     let damaged = |message| failure(Code::BackupDamaged, repository.to_string(), message);
     let found = catalog.points.iter().rev().find(|point| id.is_none_or(|id| id == point.id));
     match (found, id, catalog.damaged.last()) {

@@ -167,8 +167,11 @@ pub async fn quota(
 ) -> Result<String, Failure> {
     let quota = match (bytes, files) {
         (None, None) => place.files.quota(&place.path).await?,
-        _ => place.files.set_quota(&place.path, bytes, files).await?,
+        _ => place.files.set_counted_quota(&place.path, bytes, files).await?,
     };
+    if quota.is_counting && !as_json {
+        xsan_nodekit::output::note("note: the quota is new, and its content is still being counted");
+    }
     let view = QuotaView::of(&place.file_system, &quota);
     if as_json {
         return Ok(json(view));

@@ -1,12 +1,12 @@
 use xsan_protocol::error::Code;
-use xsan_protocol::proto::{DeleteFileSystemRequest, PolicyChange};
+use xsan_protocol::proto::{DeleteFileSystemRequest, PolicyChange, SnapshotRule, SnapshotRules};
 
 use super::*;
-use crate::sample;
 use crate::state::command::{Command, DeleteVolume, EndSnapshot, SetStorePolicy};
+use crate::{sample, schedule};
 
 fn new(name: &str, request: u64) -> NewFileSnapshot {
-    NewFileSnapshot { name: name.into(), created_unix_ms: 5, request }
+    NewFileSnapshot { name: name.into(), created_unix_ms: 5, request, is_scheduled: false }
 }
 
 fn code(state: &mut ClusterState, command: Command) -> Option<Code> {
@@ -85,4 +85,33 @@ fn a_rollback_leaves_no_name_of_the_earlier_store_and_acts_once() {
         assert_eq!(state.map.layers[&(volume.lineage, volume.top)], Some(below.top));
     }
     assert!(state.apply(&Command::RollBackFileSystem(known)).1.is_empty());
+}
+
+#[test]
+fn a_schedule_replaces_only_its_own_snapshots() {
+    let (mut state, known) = cluster();
+    state.apply(&Command::RemoveFileSnapshot(known));
+    let snapshots = Some(SnapshotRules { rules: vec![SnapshotRule { every_ms: 60_000, keep: 1 }] });
+    let policy = PolicyChange { name: "often".into(), snapshots, ..Default::default() };
+    assert_eq!(code(&mut state, Command::CreatePolicy(policy)), None);
+    let set = SetStorePolicy { store: known.store, policy: "often".into(), related: false };
+    assert_eq!(code(&mut state, Command::SetStorePolicy(set)), None);
+    let data = VolumeId(state.catalog.stores[0].data_volume);
+    let mut taken = Vec::new();
+    for (minute, is_scheduled) in [(1, false), (2, true), (3, true)] {
+        let (created_unix_ms, request) = (minute * 60_000, 20 + minute);
+        assert_eq!(schedule::due(&state, created_unix_ms).volumes, [data]);
+        let name = format!("home@{}", schedule::name(created_unix_ms));
+        let new = NewFileSnapshot { name: name.clone(), created_unix_ms, request, is_scheduled };
+        assert_eq!(code(&mut state, Command::BeginFileSnapshot(new)), None);
+        state.apply(&Command::EndSnapshot(EndSnapshot { request, taken: true }));
+        taken.push(state.file_snapshot(&name).expect("it was taken").known());
+    }
+    let expired = vec![VolumeId(taken[1].data_snapshot)];
+    assert_eq!(schedule::due(&state, 180_000), schedule::Due { volumes: Vec::new(), expired });
+
+    let delete = || Command::RemoveFileSystem(DeleteFileSystemRequest { store: known.store, force: false });
+    assert_eq!(code(&mut state, delete()), Some(Code::FileSnapshotsLeft));
+    state.apply(&Command::RemoveFileSnapshot(taken[0]));
+    assert_eq!((code(&mut state, delete()), state.map.layers.len()), (None, 0));
 }

@@ -6,15 +6,16 @@
 
 use std::collections::BTreeSet;
 
-use xsan_client::once_closed;
 use xsan_nodekit::output::note;
+use xsan_protocol::error::Code;
 
 use super::{Run, entry};
 use crate::cli::backup::identity::SnapshotName;
 use crate::cli::backup::point::{Catalog, Point, delete_versions, exists};
 use crate::cli::backup::prune::{Surplus, surplus};
+use crate::cli::backup::source;
 use crate::cli::job::unblocked;
-use crate::failure::{About, Failure};
+use crate::failure::Failure;
 
 /// The deletions for one volume: those that are planned, or those that were made.
 #[derive(Default)]
@@ -37,7 +38,7 @@ impl Run<'_> {
         volume: &str,
         new: Option<&Point>,
     ) -> Result<Deletions, Failure> {
-        let snapshots = self.client.list_snapshots(Some(volume)).await.about("volume", volume)?;
+        let snapshots = source::snapshots(self.client, volume).await?;
         let names = Vec::from_iter(snapshots.iter().map(|status| entry(status).name));
         let own = names.iter().position(|name| *name == self.snapshot_name(volume));
         // A later command may have deleted this one's snapshot.
@@ -100,7 +101,7 @@ impl Run<'_> {
         let mut done = Deletions::default();
         for name in std::mem::take(&mut plan.snapshots) {
             if self.delete_snapshot(&name).await {
-                done.snapshots.push(name);
+                done.snapshots.push(source::in_cluster(&name));
             } else if let Some(taken) = SnapshotName::parse(&name) {
                 plan.unfinished.remove(taken.point);
             }
@@ -149,8 +150,10 @@ impl Run<'_> {
 
     /// Returns whether it was deleted.
     async fn delete_snapshot(&self, name: &str) -> bool {
-        let deleted = once_closed(|| self.client.delete_snapshot(name)).await;
-        if let Err(error) = &deleted {
+        let deleted = source::delete_snapshot(self.client, name).await;
+        let is_missing = |code| [Code::VolumeNotFound, Code::FileSystemNotFound].contains(&code);
+        if let Some(error) = deleted.as_ref().err().filter(|error| !is_missing(error.code())) {
+            let name = source::in_cluster(name);
             note(format_args!("note: snapshot {name} stays until the next backup: {error}"));
         }
         deleted.is_ok()

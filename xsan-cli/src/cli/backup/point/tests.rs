@@ -20,6 +20,7 @@ pub fn point(volume: &str, id: &str, volume_created_unix_ms: u64) -> Point {
         before_losses: Vec::new(),
         accepted_losses: 0,
         parts: Vec::new(),
+        tree_part: None,
     }
 }
 

@@ -1,8 +1,9 @@
-//! Gives the kernel the present size of a file.
+//! The calls of this process on its own mount. They give the kernel what no notification can.
 //!
 //! No notification of FUSE carries a size, and `read`, `write` and `sendfile` use the old one even after an invalidation.
 //! They then return zeroes in place of data, or behind the end. So this process calls `stat` on its own mount.
 
+use std::ffi::CString;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -33,7 +34,7 @@ fn size_bytes(file: &OwnedFd, flags: libc::c_int) -> io::Result<u64> {
     Ok(found.stx_size)
 }
 
-fn ask(directory: &Path, inode: u64, generation: u32) -> io::Result<()> {
+fn open(directory: &Path, inode: u64, generation: u32) -> io::Result<OwnedFd> {
     // A killed process ends only with its last request, and its requests end only with its last descriptor of FUSE.
     // SAFETY: only this thread loses its descriptors, and it uses none of them.
     check(unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_UNSHARE) }
@@ -47,23 +48,46 @@ fn ask(directory: &Path, inode: u64, generation: u32) -> io::Result<()> {
     };
     check(opened as libc::c_int)?;
     // SAFETY: the call has just returned this descriptor.
-    let file = unsafe { OwnedFd::from_raw_fd(opened as libc::c_int) };
-    for _ in 0..TRIES {
-        if size_bytes(&file, libc::AT_STATX_FORCE_SYNC)? == size_bytes(&file, libc::AT_STATX_DONT_SYNC)? {
-            break;
-        }
-    }
-    Ok(())
+    Ok(unsafe { OwnedFd::from_raw_fd(opened as libc::c_int) })
 }
 
-/// Returns once the kernel has asked for the attributes of an inode. Fails if the mount has left its `directory`.
-pub fn refresh(directory: &Path, inode: u64, generation: u32) -> io::Result<()> {
+/// Does some work with an inode, on a thread of its own. Fails if the mount has left its `directory`.
+fn with_inode(
+    directory: &Path,
+    inode: u64,
+    generation: u32,
+    work: impl FnOnce(OwnedFd) -> io::Result<()> + Send,
+) -> io::Result<()> {
     std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, || ask(directory, inode, generation))?;
+        let thread =
+            std::thread::Builder::new().spawn_scoped(scope, || work(open(directory, inode, generation)?))?;
         match thread.join().expect("a panic ends the process") {
-            // The file was closed and removed meanwhile.
+            // The inode was removed meanwhile.
             Err(error) if error.raw_os_error() == Some(libc::ESTALE) => Ok(()),
             result => result,
         }
+    })
+}
+
+/// Returns once the kernel has asked for the attributes of an inode.
+pub fn refresh_size(directory: &Path, inode: u64, generation: u32) -> io::Result<()> {
+    with_inode(directory, inode, generation, |file| {
+        for _ in 0..TRIES {
+            if size_bytes(&file, libc::AT_STATX_FORCE_SYNC)? == size_bytes(&file, libc::AT_STATX_DONT_SYNC)? {
+                break;
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Returns once the kernel has looked a name up in the directory `inode`.
+pub fn look_up(directory: &Path, inode: u64, generation: u32, name: &[u8]) -> io::Result<()> {
+    let name = CString::new(name)?;
+    with_inode(directory, inode, generation, |parent| {
+        // SAFETY: the descriptor is open, and the name ends with a zero byte and lives until the call returns.
+        check(unsafe {
+            libc::faccessat(parent.as_raw_fd(), name.as_ptr(), libc::F_OK, libc::AT_SYMLINK_NOFOLLOW)
+        })
     })
 }
