@@ -165,8 +165,12 @@ fn now() -> Now {
 fn fenced_mount(store: &ObjectStore, ending: Ending) -> RecordEventRequest {
     let Ending { node, mount_point, open_files, is_evicted, .. } = ending;
     let how = if is_evicted { "was evicted" } else { "has fallen silent" };
-    let what =
-        format!("{how}, so its locks have ended, and its unsynced writes are lost; open files: {open_files}");
+    let what = match open_files {
+        0 => format!("{how}, so its session has ended"),
+        _ => format!(
+            "{how}, so its locks have ended, and its unsynced writes are lost; open files: {open_files}"
+        ),
+    };
     RecordEventRequest {
         kind: "fs-mount-fenced".to_owned(),
         object: store.describe(),

@@ -178,28 +178,43 @@ fn run(args: &Args, options: &Options) -> Result<(), Failure> {
     let result = runtime.block_on(async {
         let trust = crate::node::trust(&config)?;
         let files = connect(&config, &trust, args, &directory).await?;
-        if !is_seen_by_node(&config, &files).await {
-            let reason = "the node cannot see this process; give both one namespace of process ids";
-            return Err(unusable(io::Error::other(reason)));
-        }
-        let view = View {
-            directory: directory.clone(),
-            root: find_root(&files, args).await?,
-            path: args.path().map(|name| name.to_owned().into()).collect(),
-            generation: files.record.identity() as u32,
-            own_generation: xsan_nodekit::random::number() as u32,
-            shows_snapshots: options.shows_snapshots && !files.record.is_snapshot(),
-            attributes_valid: options.attributes_valid,
+        let served = async {
+            if !is_seen_by_node(&config, &files).await {
+                let reason = "the node cannot see this process; give both one namespace of process ids";
+                return Err(unusable(io::Error::other(reason)));
+            }
+            let view = View {
+                directory: directory.clone(),
+                root: find_root(&files, args).await?,
+                path: args.path().map(|name| name.to_owned().into()).collect(),
+                generation: files.record.identity() as u32,
+                own_generation: xsan_nodekit::random::number() as u32,
+                shows_snapshots: options.shows_snapshots && !files.record.is_snapshot(),
+                attributes_valid: options.attributes_valid,
+            };
+            let control = crate::node::client(&config, trust);
+            let mounted = Mounted::new(files.clone(), control, view, Names::new(options.names_valid)).await;
+            let mut fuse = Config::default();
+            (fuse.n_threads, fuse.clone_fd) = (Some(threads), true);
+            let device = attach(args.source(), &directory, options.flags).map_err(unusable)?;
+            let session = Session::from_fd(
+                requests::Requests::new(Arc::clone(&mounted)),
+                device,
+                SessionACL::All,
+                fuse,
+            );
+            let session = session.inspect_err(|_| drop(kernel::detach(&directory))).map_err(unusable)?;
+            serve(session, &mounted, &directory, args.is_background).await
         };
-        let control = crate::node::client(&config, trust);
-        let mounted = Mounted::new(files, control, view, Names::new(options.names_valid)).await;
-        let mut fuse = Config::default();
-        (fuse.n_threads, fuse.clone_fd) = (Some(threads), true);
-        let device = attach(args.source(), &directory, options.flags).map_err(unusable)?;
-        let session =
-            Session::from_fd(requests::Requests::new(Arc::clone(&mounted)), device, SessionACL::All, fuse);
-        let session = session.inspect_err(|_| drop(kernel::detach(&directory))).map_err(unusable)?;
-        serve(session, &mounted, &directory, args.is_background).await
+        let result = served.await;
+        // A mount that has failed has a session too. It would count as mounted, and then be fenced.
+        if timeout(STOP_WAIT, files.leave()).await.is_err() {
+            tracing::error!(
+                code = Code::Timeout.number(),
+                "the service does not answer; writes after the last sync may be lost"
+            );
+        }
+        result.inspect(|()| tracing::info!("unmounted"))
     });
     runtime.shutdown_background();
     result
@@ -361,12 +376,5 @@ async fn serve(
         }
     };
     mounted.opened.close_all();
-    if timeout(STOP_WAIT, mounted.files.leave()).await.is_err() {
-        tracing::error!(
-            code = Code::Timeout.number(),
-            "the service does not answer; writes after the last sync may be lost"
-        );
-    }
-    tracing::info!("unmounted");
     Ok(result?)
 }

@@ -101,9 +101,15 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-fn start(file_size: &str, programs: Option<PathBuf>) -> Result<Cluster> {
-    let options = NodeOptions { file_size: file_size.to_owned(), programs, ..NodeOptions::one_shard() };
-    let cluster = Cluster::start_with(3, options)?;
+fn options(file_size: &str) -> NodeOptions {
+    NodeOptions { file_size: file_size.to_owned(), ..NodeOptions::one_shard() }
+}
+
+fn start(file_size: &str) -> Result<Cluster> {
+    with_file_system(Cluster::start_with(3, options(file_size))?)
+}
+
+fn with_file_system(cluster: Cluster) -> Result<Cluster> {
     cluster.cli(&["policy", "create", "three", "--replica-count", "3"])?.succeeded()?;
     cluster.cli(&["fs", "create", NAME, "--policy", "three"])?.succeeded()?;
     Ok(cluster)
@@ -206,8 +212,11 @@ fn stream_volume(cluster: &Cluster) -> Result<[f64; 2]> {
 
 fn measure_speed(arguments: &Arguments) -> Result<()> {
     let other = arguments.directory.as_ref().map(tempfile::tempdir_in).transpose()?;
-    let cluster = (!arguments.alone).then(|| start("3GiB", None)).transpose()?;
-    let old_cluster = arguments.old.clone().map(|programs| start("3GiB", Some(programs))).transpose()?;
+    let cluster = (!arguments.alone).then(|| start("3GiB")).transpose()?;
+    let start_old = |(first, programs): (&Cluster, PathBuf)| {
+        with_file_system(first.start_beside(3, NodeOptions { programs: Some(programs), ..options("3GiB") })?)
+    };
+    let old_cluster = cluster.as_ref().zip(arguments.old.clone()).map(start_old).transpose()?;
     let old = old_cluster.as_ref().zip(arguments.old.as_ref());
     let old = old.map(|(cluster, programs)| Mount::start_from(programs, cluster, 1, NAME)).transpose()?;
     let mount = cluster.as_ref().map(|cluster| Mount::start(cluster, 1, NAME)).transpose()?;
@@ -250,7 +259,7 @@ fn measure_speed(arguments: &Arguments) -> Result<()> {
 }
 
 fn measure_takeovers(faults: u32) -> Result<()> {
-    let mut cluster = start("2GiB", None)?;
+    let mut cluster = start("2GiB")?;
     let mounts = [Mount::start(&cluster, 0, NAME)?, Mount::start(&cluster, 1, NAME)?];
     let crowd = FileCrowd::start(&[&mounts[0].directory, &mounts[1].directory], 4)?;
     crowd.wait_rounds(20)?;
@@ -288,7 +297,7 @@ async fn fill(node: &Node, count: u64) -> Result<()> {
 }
 
 fn measure_many(count: u64) -> Result<()> {
-    let cluster = start(&format!("{}MiB", 1024 + count / 1200), None)?;
+    let cluster = start(&format!("{}MiB", 1024 + count / 1200))?;
     let node = service_node(&cluster)?;
     let began = Instant::now();
     tokio::runtime::Runtime::new()?.block_on(fill(cluster.node(node), count))?;

@@ -95,6 +95,7 @@ impl FileSystem {
                 Ok(again) if again.record.identity() == self.record.identity() => {
                     *lock(&self.store) = again.store();
                 }
+                Err(refusal) if refusal.reason() == Code::StorageFull => return Err(refusal),
                 Err(refusal) if refusal.reason() != Code::FileSystemNotFound => {
                     return Err(Refusal::because(Code::ServiceAbsent, self.record.describe(), refusal));
                 }
@@ -160,7 +161,9 @@ impl FileSystem {
     pub async fn stay(&self) -> Refusal {
         loop {
             match self.session().await {
-                Err(refusal) if refusal.reason() != Code::ServiceAbsent => return refusal,
+                Err(refusal) if ![Code::ServiceAbsent, Code::StorageFull].contains(&refusal.reason()) => {
+                    return refusal;
+                }
                 _ => tokio::time::sleep(BEAT_INTERVAL).await,
             }
         }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use fuser::Notifier;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout, timeout_at};
 use xsan_meta_core::files::{KIND, SYMLINK, attribute_flag};
@@ -22,11 +23,16 @@ use xsan_meta_gateway::{File, FileSystem};
 use super::names::Entry;
 use super::own_calls;
 use super::view::View;
+use crate::signals;
 
+/// The extended attribute that `ls -l` asks each file for.
+pub const LABEL: &[u8] = b"security.selinux";
 /// For the kernel, a length of 0 means up to the end.
 const ALL_PAGES: Range<u64> = 0..0;
 /// The reply that has shown a change gets this lead. The kernel discards attributes that an invalidation overtakes.
 const CHANGE_DELAY: Duration = Duration::from_millis(20);
+/// Another call may have the lock of the directory, and wait for the service.
+const MOVE_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 struct Known {
@@ -68,11 +74,19 @@ pub struct Inodes {
     notifier: OnceLock<Notifier>,
     files: FileSystem,
     view: View,
+    /// The threads for whose `rename` a name is being moved.
+    moving: watch::Sender<Vec<u32>>,
 }
 
 impl Inodes {
     pub fn new(files: FileSystem, view: View) -> Self {
-        Self { known: Mutex::default(), notifier: OnceLock::new(), files, view }
+        Self {
+            known: Mutex::default(),
+            notifier: OnceLock::new(),
+            files,
+            view,
+            moving: watch::Sender::default(),
+        }
     }
 
     fn known(&self) -> MutexGuard<'_, HashMap<u64, Known>> {
@@ -128,7 +142,7 @@ impl Inodes {
     pub fn lacks(&self, inode: u64, name: &[u8]) -> bool {
         let is_recent = |shown: Instant| shown.elapsed() < self.view.attributes_valid;
         self.known().get(&inode).is_some_and(|known| match attribute_flag(name) {
-            0 => name == b"security.selinux" && known.shown_plain.is_some_and(is_recent),
+            0 => name == LABEL && known.shown_plain.is_some_and(is_recent),
             flag => known.attribute_flags & flag == 0,
         })
     }
@@ -176,16 +190,30 @@ impl Inodes {
     /// Helps `rename` with a directory that another host has moved.
     ///
     /// The kernel cannot move its old name under the locks of that call. It fails with ESTALE, and repeats it once.
-    /// So the old name is dropped in between. One that is in use stays, and a lookup moves it for the next call.
-    pub async fn on_moved(&self, old: Entry, new: Entry) {
-        let (Some(notifier), view) = (self.notifier.get().cloned(), self.view.clone()) else { return };
-        let dropped = spawn_blocking(move || {
-            let _ = notifier.inval_entry(view.number(old.0), OsStr::from_bytes(&old.1));
-            std::thread::sleep(CHANGE_DELAY);
-            let _ = own_calls::look_up(&view.directory, view.number(new.0).0, view.generation, &new.1);
+    /// So this process looks the new name up in between. If it cannot, it drops the old one, unless that is in use.
+    pub fn on_moved(self: &Arc<Self>, old: Entry, new: Entry) {
+        let (Some(notifier), this, thread) =
+            (self.notifier.get().cloned(), Arc::clone(self), signals::caller())
+        else {
+            return;
+        };
+        self.moving.send_modify(|threads| threads.push(thread));
+        spawn_blocking(move || {
+            let view = &this.view;
+            if own_calls::look_up(&view.directory, view.number(new.0).0, view.generation, &new.1).is_err() {
+                let _ = notifier.inval_entry(view.number(old.0), OsStr::from_bytes(&old.1));
+            }
+            this.moving.send_modify(|threads| threads.retain(|other| *other != thread));
         });
-        // It may wait for a lock of the caller, which it then gets before the repetition.
-        let _ = timeout(CHANGE_DELAY / 2, dropped).await;
+    }
+
+    /// Lets the repetition of such a call wait for that, before it takes its locks again.
+    pub async fn await_moved(&self) {
+        let is_done = |threads: &Vec<u32>| !threads.contains(&signals::caller());
+        let is_moving = !is_done(&self.moving.borrow());
+        if is_moving && signals::walks_one_of_two() {
+            let _ = timeout(MOVE_WAIT, self.moving.subscribe().wait_for(is_done)).await;
+        }
     }
 
     /// Gives the kernel the present size of an open file.

@@ -176,6 +176,7 @@ impl Mounted {
     }
 
     async fn look_up_stored(self: &Arc<Self>, entry: &Entry) -> Result<Inode> {
+        self.inodes.await_moved().await;
         let find = |files: FileSystem| async move {
             files.inode(FindName { directory: entry.0, name: entry.1.clone() }).await
         };
@@ -184,7 +185,7 @@ impl Mounted {
                 self.names.on_looked_up(signals::caller(), entry, Some(inode.id));
                 let old = inode.is_directory().then(|| self.names.elsewhere(inode.id, entry.0)).flatten();
                 if let Some(old) = old.filter(|_| signals::may_rename()) {
-                    self.inodes.on_moved(old, entry.clone()).await;
+                    self.inodes.on_moved(old, entry.clone());
                 }
                 // The kernel answers a rename between two names of one inode itself, without a request.
                 let entries = &self.names.aliases(inode.id, entry)[..];

@@ -24,6 +24,7 @@ use xsan_meta_core::proto::{
 };
 
 use super::convert::{self, Error, Result, bytes, with_limit};
+use super::inodes::LABEL;
 use super::mounted::Mounted;
 use super::names::Entry;
 use super::snapshots::{self, Ids};
@@ -35,6 +36,7 @@ const KILL_CHECK: Duration = Duration::from_secs(1);
 pub struct Requests {
     mounted: Arc<Mounted>,
     runtime: tokio::runtime::Handle,
+    has_selinux: bool,
 }
 
 /// Ends work that needs no clean-up when its program is killed. A change may still be made.
@@ -88,7 +90,11 @@ fn ids(request: &Request) -> Ids {
 
 impl Requests {
     pub fn new(mounted: Arc<Mounted>) -> Self {
-        Self { mounted, runtime: tokio::runtime::Handle::current() }
+        Self {
+            mounted,
+            runtime: tokio::runtime::Handle::current(),
+            has_selinux: Path::new("/sys/fs/selinux/enforce").exists(),
+        }
     }
 
     /// Spawns work that must reach its end.
@@ -604,7 +610,9 @@ impl Filesystem for Requests {
         // The kernel asks for the capabilities before each write.
         let inode = self.inode(ino);
         if self.mounted.inodes.lacks(inode, name.as_bytes()) {
-            return reply.error(Errno::ENODATA);
+            // After this error, `ls -l` asks no further file for its label. Labels mean nothing on such a host.
+            let is_label = name.as_bytes() == LABEL && !self.has_selinux;
+            return reply.error(if is_label { Errno::EOPNOTSUPP } else { Errno::ENODATA });
         }
         let name = bytes(name);
         answer!(self, request, reply, |mounted| mounted.get_attribute(inode, name).await?, |value| {

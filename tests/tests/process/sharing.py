@@ -126,11 +126,12 @@ class Sharing(unittest.TestCase):
     def test_a_directory_that_the_other_host_has_moved_can_be_moved_again(self):
         for name in ["x/in", "y"]:
             (self.b / name).mkdir(parents=True)
-        for _ in range(10):
-            os.rename(self.a / "x/in", self.a / "out")
-            os.rename(self.b / "out", self.b / "y/in")
-            os.rename(self.a / "y/in", self.a / "out")
-            os.rename(self.b / "out", self.b / "x/in")
+        with opened(self.b / "x/in/f", os.O_CREAT):
+            for _ in range(10):
+                os.rename(self.a / "x/in", self.a / "out")
+                os.rename(self.b / "out", self.b / "y/in")
+                os.rename(self.a / "y/in", self.a / "out")
+                os.rename(self.b / "out", self.b / "x/in")
 
     def test_a_link_finds_the_new_file_of_a_name_whose_old_one_has_no_link(self):
         write(self.b / "f", b"first")

@@ -242,5 +242,7 @@ fn mount_takes_the_lines_of_the_manual_and_a_subdirectory() {
         Answer::of(&mut command).unwrap().refused_with(&[code], &[source]).unwrap();
     }
     drop(mounts);
+    // The failed mounts kept their sessions.
+    cluster.run("fs delete home --yes").unwrap();
     cluster.stop().unwrap();
 }

@@ -154,6 +154,12 @@ class Trees(unittest.TestCase):
         (snapshot,) = cli("fs", "snapshot", "list")
         cli("fs", "snapshot", "delete", snapshot["name"], "--yes")
 
+        cli("fs", "create", "half", "--policy", "files")
+        cli("file", "put", "/dev/null", "half:/XSAN-RESTORE-INCOMPLETE-1")
+        cli("backup", "create", "half:", "-r", repository, fails="was killed")
+        cli("backup", "restore", "home:", "--name", "half", "-r", repository, fails="was killed")
+        cli("fs", "delete", "half", "--yes")
+
     def test_snap_shows_each_directory_as_it_was_to_those_who_could_see_it(self):
         self.assert_errno(errno.ENOENT, os.stat, self.b / ".snap")
         fill(self.a / "tree")

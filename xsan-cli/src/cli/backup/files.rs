@@ -15,6 +15,9 @@ mod save;
 
 use bytes::{Buf, Bytes};
 use prost::Message;
+use xsan_client::FileSystem;
+use xsan_protocol::error::Code;
+use xsan_protocol::files::escape;
 use xsan_protocol::proto::{DirectoryQuota, FileAttribute, FileInfo};
 
 pub use restore::restore;
@@ -28,6 +31,24 @@ use crate::failure::Failure;
 const CHUNK_BYTES: u64 = 1 << 20;
 /// Small files that are read or written at a time.
 const FILES_IN_FLIGHT: usize = 16;
+
+/// Begins the name of the first file of a restore, which removes it at its end.
+const MARK: &str = "XSAN-RESTORE-INCOMPLETE";
+
+/// Refuses a file system whose restore has not ended.
+async fn check_complete(files: &FileSystem, name: &str) -> Result<(), Failure> {
+    let first = files.list("/").next().await?.unwrap_or_default().into_iter().next();
+    let Some(mark) = first.filter(|first| first.name.starts_with(MARK.as_bytes())) else { return Ok(()) };
+    Err(Failure::Host {
+        code: Code::VolumeIncomplete,
+        object: format!("file system {name}"),
+        message: "its restore is running, or was killed".to_owned(),
+        remedy: format!(
+            "wait for it; else delete the file system, or remove /{} to keep it as it is",
+            escape(&mark.name)
+        ),
+    })
+}
 
 /// One name.
 #[derive(Clone, PartialEq, Message)]

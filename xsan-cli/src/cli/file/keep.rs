@@ -1,6 +1,6 @@
 //! The things that a copy keeps besides the content: modes, times, ACLs, owners, extended attributes and hard links.
 //!
-//! Invariant: a copy that loses its ACL gives nobody a permission that the ACL has denied.
+//! Invariant: a copy that loses its ACL gives no user a permission that the ACL has denied.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};

@@ -19,7 +19,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::files::FileKind;
 use xsan_protocol::proto::NewFile;
 
-use super::{Chunk, Entry, FILES_IN_FLIGHT, read_tree};
+use super::{Chunk, Entry, FILES_IN_FLIGHT, MARK, check_complete, read_tree};
 use crate::cli::backup::point::{Point, damaged};
 use crate::cli::backup::repository::Repository;
 use crate::cli::file::{Meter, is_upgraded, kept_attributes};
@@ -27,7 +27,6 @@ use crate::cli::job::unblocked;
 use crate::cli::partial::Signals;
 use crate::failure::{About, Failure};
 
-const MARK: &str = "XSAN-RESTORE-INCOMPLETE";
 const MARK_TEXT: &str =
     "xsan-cli backup restore has not completed this file system. If it has ended, delete the file system.\n";
 /// The attributes of each inode until it gets its own.
@@ -139,6 +138,10 @@ pub async fn restore(
     let (entries, mut signals) = (entries.await?, Signals::new().map_err(Failure::System)?);
     match client.create_file_system(name, policy).await {
         Err(error) if error.code() == Code::AlreadyExists => {
+            match check_complete(&ObjectClient::new(client).file_system(name), name).await {
+                Err(cause) if cause.code() == Code::VolumeIncomplete => return Err(cause),
+                _ => {}
+            }
             return Err(Failure::Host {
                 code: Code::AlreadyExists,
                 object: format!("file system {name}"),

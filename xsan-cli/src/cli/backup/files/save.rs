@@ -13,9 +13,10 @@ use xsan_client::{ControlClient, FileSystem, ObjectClient, Piece};
 use xsan_nodekit::output::note;
 use xsan_protocol::error::Code;
 use xsan_protocol::files::FileKind;
+use xsan_protocol::objects::file_system_of;
 use xsan_protocol::proto::{FileInfo, FileTime};
 
-use super::{CHUNK_BYTES, Chunk, Entry, FILES_IN_FLIGHT, read_tree};
+use super::{CHUNK_BYTES, Chunk, Entry, FILES_IN_FLIGHT, check_complete, read_tree};
 use crate::cli::backup::point::Point;
 use crate::cli::backup::repository::Repository;
 use crate::cli::job::unblocked;
@@ -98,6 +99,7 @@ pub async fn save(
         (ObjectClient::new(client).file_system(snapshot), Signals::new().map_err(Failure::System)?);
     signals
         .unless_interrupted(async move {
+            check_complete(&files, file_system_of(snapshot)).await?;
             writer.walk(&files, &base).await?;
             writer.finish().await
         })
