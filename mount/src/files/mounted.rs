@@ -89,10 +89,14 @@ impl Mounted {
         })
     }
 
-    /// Asks again if a close has overtaken a reply.
-    pub async fn present(&self, inode: Inode) -> Result<Inode> {
+    /// Prepares an inode for the kernel. Asks again if a close has overtaken its reply.
+    pub async fn present(&self, mut inode: Inode) -> Result<Inode> {
         if !snapshots::owns(inode.id) && self.inodes.is_outdated(&inode) {
-            return Ok(self.files.inode(GetInode { inode: inode.id }).await?);
+            inode = self.files.inode(GetInode { inode: inode.id }).await?;
+        }
+        if inode.links == 0 {
+            // The kernel would refuse a `link` from one of these names itself.
+            self.inodes.drop_names(self.names.void(inode.id, true)).await;
         }
         Ok(inode)
     }
@@ -112,10 +116,6 @@ impl Mounted {
             Some(last) => timeout(ROOT_WAIT, get).await.unwrap_or(Ok((last, Duration::ZERO))),
             None => get.await,
         };
-        if found.as_ref().is_ok_and(|(found, _)| found.links == 0) {
-            // The kernel would refuse a `link` from one of these names itself.
-            self.inodes.drop_names(self.names.void(inode, true)).await;
-        }
         match (found, self.inodes.last(inode)) {
             // As on a local file system, a working directory outlasts its removal.
             (Err(Error(libc::ESTALE)), Some(last)) => Ok((Inode { links: 0, ..last }, Duration::ZERO)),

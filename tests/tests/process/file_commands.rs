@@ -187,7 +187,7 @@ fn a_get_follows_no_link_below_its_target(user: &User) {
 }
 
 fn a_failed_put_leaves_its_target(user: &User) {
-    user.refused("quota home:/src --files 5", Code::DirectoryNotEmpty, "home:/src");
+    user.refused("quota home:/src/run --files 5", Code::NotADirectory, "home:/src/run");
     user.done("mkdir home:/small");
     user.done("quota home:/small --bytes 1MiB");
     user.done("put tree/run home:/small/file");

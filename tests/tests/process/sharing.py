@@ -139,14 +139,15 @@ class Sharing(unittest.TestCase):
         write(self.a / "f", b"second")
         os.unlink(self.b / "g")
         os.link(self.b / "f", self.b / "g")
-        os.unlink(self.b / "g")
-        with opened(self.b / "f") as fd:
-            write(self.a / "f", b"changed")
-            os.unlink(self.a / "f")
-            write(self.a / "f", b"third")
-            fcntl.flock(fd, fcntl.LOCK_EX)
-            os.link(self.b / "f", self.b / "g")
-        self.assertEqual(read(self.a / "g"), b"third")
+        for refresh in [lambda fd: fcntl.flock(fd, fcntl.LOCK_EX), lambda fd: os.ftruncate(fd, 1)]:
+            os.unlink(self.b / "g")
+            with opened(self.b / "f", os.O_RDWR) as fd:
+                write(self.a / "f", b"changed")
+                os.unlink(self.a / "f")
+                write(self.a / "f", b"third")
+                refresh(fd)
+                os.link(self.b / "f", self.b / "g")
+            self.assertEqual(read(self.a / "g"), b"third")
 
     def test_each_call_follows_a_replaced_directory_and_a_replaced_link(self):
         calls = {

@@ -1,3 +1,5 @@
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::objects::volume_label;
 use xsan_protocol::proto::{PolicyChange, SnapshotRules};
 
 use super::*;
@@ -148,7 +150,7 @@ fn a_new_schedule_spares_the_snapshots_of_an_ended_one_for_good() {
 }
 
 #[test]
-fn no_schedule_concerns_a_file_system_or_a_label() {
+fn no_schedule_concerns_a_label_or_a_file_system_before_the_upgrade() {
     let (mut state, _) = scheduled(&[(HOUR, 1)]);
     state.apply(&sample::add_file_system("home", "default"));
     let new = crate::state::command::NewVolume { policy: "later".into(), ..sample::new_volume("db", 3) };
@@ -159,7 +161,11 @@ fn no_schedule_concerns_a_file_system_or_a_label() {
         snapshots,
         ..Default::default()
     }));
-    assert_eq!(Vec::from_iter(super::scheduled(&state).map(|(volume, _)| volume.name.as_str())), ["vm"]);
+    let names = |state: &ClusterState| {
+        Vec::from_iter(super::scheduled(state).map(|(volume, _)| volume_label(&volume.name)))
+    };
+    assert_eq!(names(&state), ["vm", "file system home (data)"]);
+    assert_eq!(names(&sample::at_level(&state, FeatureLevel::HOLDS)), ["vm"]);
     let db = state.map().volume_named("db").expect("it was created").id;
     take(&mut state, db, name(MONDAY), MONDAY);
     assert!(matches!(
