@@ -70,6 +70,11 @@ pub fn may_rename() -> bool {
     stack().is_none_or(|stack| stack.contains("_renameat"))
 }
 
+/// Whether the caller is known to be in `link`.
+pub fn is_linking() -> bool {
+    stack().is_some_and(|stack| stack.contains("_linkat"))
+}
+
 /// The reason of the caller's lookup, if its stack can be seen.
 pub fn lookup() -> Option<Lookup> {
     let stack = stack()?;

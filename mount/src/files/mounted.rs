@@ -111,6 +111,7 @@ impl Mounted {
         if snapshots::owns(inode) {
             return Ok((self.snapshots.inode(inode).await?, self.view.attributes_valid));
         }
+        let is_named = self.names.may_lead_to(inode);
         let get = self.parents.get(inode, self.view.attributes_valid, self.inode(GetInode { inode }));
         let found = match self.inodes.last(inode).filter(|_| inode == self.view.root) {
             Some(last) => timeout(ROOT_WAIT, get).await.unwrap_or(Ok((last, Duration::ZERO))),
@@ -119,6 +120,10 @@ impl Mounted {
         match (found, self.inodes.last(inode)) {
             // As on a local file system, a working directory outlasts its removal.
             (Err(Error(libc::ESTALE)), Some(last)) => Ok((Inode { links: 0, ..last }, Duration::ZERO)),
+            // `link` has followed a stale name already. Its request must arrive, so that the call is repeated.
+            (Ok((found, _)), _) if found.links == 0 && is_named && signals::is_linking() => {
+                Ok((Inode { links: 1, ..found }, Duration::ZERO))
+            }
             (found, _) => found,
         }
     }

@@ -241,6 +241,12 @@ impl Names {
         names.filter_map(|name| Some((name.entry.clone(), name.expires.filter(|end| now < *end)?))).collect()
     }
 
+    /// Whether a thread may have reached an inode through a cached name.
+    pub fn may_lead_to(&self, inode: u64) -> bool {
+        let (state, now) = (self.state(), Instant::now());
+        state.by_inode.get(&inode).into_iter().flatten().any(|name| name.may_be_in_use(now))
+    }
+
     /// The inode that the kernel has under a name.
     pub fn named(&self, entry: &Entry) -> Option<u64> {
         self.state().by_entry.get(entry).copied()

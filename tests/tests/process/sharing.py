@@ -149,6 +149,17 @@ class Sharing(unittest.TestCase):
                 os.link(self.b / "f", self.b / "g")
             self.assertEqual(read(self.a / "g"), b"third")
 
+    def test_a_link_finds_the_new_file_of_a_name_while_the_other_host_has_the_old_one_open(self):
+        (self.a / "to").mkdir()
+        write(self.a / "f", b"first")
+        # The kernel drops the attributes for this, and asks for them within `link`.
+        os.setxattr(self.b / "f", "system.posix_acl_access", b"")
+        with opened(self.a / "f"):
+            os.unlink(self.a / "f")
+            write(self.a / "f", b"second")
+            os.link(self.b / "f", self.b / "to/g")
+        self.assertEqual(read(self.a / "to/g"), b"second")
+
     def test_each_call_follows_a_replaced_directory_and_a_replaced_link(self):
         calls = {
             "read": lambda at: self.assertEqual(read(at / "f"), b"new"),
