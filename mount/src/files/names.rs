@@ -32,6 +32,8 @@ pub type Entry = (u64, Bytes);
 
 struct Name {
     entry: Entry,
+    /// When a lookup or a rename of this mount has last given it to the kernel.
+    since: Instant,
     /// When the kernel stops using it. `None`: it looks the name up for each use.
     expires: Option<Instant>,
     is_stale: bool,
@@ -142,7 +144,7 @@ impl Names {
     /// The kernel gets a name for this time.
     pub fn on_shown(&self, entry: Entry, inode: u64, valid: Duration) {
         let expires = (!valid.is_zero()).then(|| Instant::now() + valid + EXPIRY_SLACK);
-        self.state().insert(inode, Name { entry, expires, is_stale: false });
+        self.state().insert(inode, Name { entry, since: Instant::now(), expires, is_stale: false });
     }
 
     /// A lookup of this thread has found an inode, or none.
@@ -173,7 +175,7 @@ impl Names {
         let (moved, replaced) = (state.remove(&from), state.remove(&to).filter(|_| is_exchange));
         for (named, entry) in [(moved, to), (replaced, from)] {
             if let Some((inode, name)) = named {
-                state.insert(inode, Name { entry, ..name });
+                state.insert(inode, Name { entry, since: Instant::now(), ..name });
             }
         }
     }
@@ -267,11 +269,15 @@ impl Names {
             .collect()
     }
 
-    /// Records that names are stale. Returns false if this mount has changed all of them itself.
-    pub fn on_stale(&self, stale: &[AssumedName]) -> bool {
+    /// Records that names were stale after the time `asked`.
+    ///
+    /// Returns false if this mount has changed all of them itself. It may have renamed one away and back since then.
+    pub fn on_stale(&self, stale: &[AssumedName], asked: Instant) -> bool {
         let (mut state, mut is_known) = (self.state(), false);
         for one in stale {
-            if let Some(name) = state.name(one.inode, &(one.directory, one.name.clone())) {
+            if let Some(name) = state.name(one.inode, &(one.directory, one.name.clone()))
+                && name.since <= asked
+            {
                 (name.is_stale, is_known) = (true, true);
             }
         }

@@ -1,7 +1,7 @@
 //! The requests that act on a path. Each acts on what that path names now; `names` describes how.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use xsan_meta_core::files::{ACCESS_ACL, ROOT, attribute_flag};
@@ -75,6 +75,7 @@ impl Mounted {
             return Err(Refusal { stale, ..Refusal::new(Code::FileStale, "path") });
         }
         loop {
+            let asked = Instant::now();
             let assumed = self.names.assumptions(signals::caller(), ends.inodes, ends.entries);
             if let Some(time) = assumed.not_before {
                 tokio::time::sleep_until(time.into()).await;
@@ -83,7 +84,7 @@ impl Mounted {
                 Err(refusal) if !refusal.stale.is_empty() => {
                     // The answer to a rename of this host may still be on its way.
                     drop(self.renaming.write().await);
-                    if self.names.on_stale(&refusal.stale) {
+                    if self.names.on_stale(&refusal.stale, asked) {
                         return Err(refusal);
                     }
                 }
@@ -327,7 +328,7 @@ impl Mounted {
         if !others.is_empty()
             && let Err(refusal) = self.files.assuming(&others, None).call(GetInode { inode: ROOT }).await
         {
-            self.names.on_stale(&refusal.stale);
+            self.names.on_stale(&refusal.stale, Instant::now());
             let mut void = self.names.void(inode, false);
             void.retain(|(other, _)| other != entry);
             self.inodes.drop_names(void).await;

@@ -24,7 +24,7 @@ fn assumed(names: &Names, thread: u32, inode: u64) -> Vec<Bytes> {
 
 fn refuse(names: &Names, directory: u64, name: &'static str, inode: u64) {
     let stale = [AssumedName { directory, name: name.into(), inode }];
-    assert!(names.on_stale(&stale));
+    assert!(names.on_stale(&stale, Instant::now()));
     names.begin(THREAD, (None, false), &stale, None);
 }
 
@@ -34,7 +34,7 @@ fn a_call_assumes_each_name_up_to_the_root_and_follows_renames() {
     assert_eq!(assumed(&names, THREAD, 4), ["file", "b", "a"]);
     names.on_renamed(entry(2, "b"), entry(1, "c"), false);
     assert_eq!(assumed(&names, THREAD, 4), ["file", "c"]);
-    assert!(!names.on_stale(&[AssumedName { directory: 2, name: "b".into(), inode: 3 }]));
+    assert!(!names.on_stale(&[AssumedName { directory: 2, name: "b".into(), inode: 3 }], Instant::now()));
     names.on_shown(entry(3, "loop"), 2, VALID);
     names.on_shown(entry(2, "back"), 3, VALID);
     assert_eq!(assumed(&names, THREAD, 4).len(), 5);
@@ -81,4 +81,16 @@ fn a_forgotten_inode_leaves_nothing_behind() {
     (2..=4).for_each(|inode| names.forget(inode));
     let state = names.state();
     assert_eq!((state.by_inode.len(), state.by_entry.len()), (0, 0));
+}
+
+#[test]
+fn a_name_that_this_mount_has_renamed_away_and_back_is_not_stale() {
+    let names = Names::new(Duration::from_secs(60));
+    let (x, y): (Entry, Entry) = ((1, "x".into()), (1, "y".into()));
+    names.on_shown(x.clone(), 2, Duration::from_secs(60));
+    let (asked, assumed) = (Instant::now(), names.assumptions(7, &[2], &[]).names);
+    names.on_renamed(x.clone(), y.clone(), false);
+    names.on_renamed(y, x, false);
+    assert!(!names.on_stale(&assumed, asked));
+    assert!(names.on_stale(&assumed, Instant::now()));
 }
