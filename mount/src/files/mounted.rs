@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use fuser::FileHandle;
@@ -111,12 +111,13 @@ impl Mounted {
         if snapshots::owns(inode) {
             return Ok((self.snapshots.inode(inode).await?, self.view.attributes_valid));
         }
-        let is_named = self.names.may_lead_to(inode);
+        let (began, is_named) = (Instant::now(), self.names.may_lead_to(inode));
         let get = self.parents.get(inode, self.view.attributes_valid, self.inode(GetInode { inode }));
         let found = match self.inodes.last(inode).filter(|_| inode == self.view.root) {
             Some(last) => timeout(ROOT_WAIT, get).await.unwrap_or(Ok((last, Duration::ZERO))),
             None => get.await,
         };
+        self.names.on_delayed(inode, began);
         match (found, self.inodes.last(inode)) {
             // As on a local file system, a working directory outlasts its removal.
             (Err(Error(libc::ESTALE)), Some(last)) => Ok((Inode { links: 0, ..last }, Duration::ZERO)),
@@ -221,7 +222,11 @@ impl Mounted {
     pub async fn get_attribute(&self, inode: u64, name: Bytes) -> Result<Bytes> {
         check_namespace(&name)?;
         let (files, inode) = self.attributes_at(inode).await?.ok_or(Error(libc::ENODATA))?;
-        Ok(files.call(GetAttribute { inode, name }).await?.bytes)
+        let began = Instant::now();
+        let value = files.call(GetAttribute { inode, name }).await;
+        // The kernel asks for an ACL on its way along a path.
+        self.names.on_delayed(inode, began);
+        Ok(value?.bytes)
     }
 
     /// Returns the names, each with a zero byte behind it.

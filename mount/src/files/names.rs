@@ -243,6 +243,23 @@ impl Names {
         names.filter_map(|name| Some((name.entry.clone(), name.expires.filter(|end| now < *end)?))).collect()
     }
 
+    /// A request for an inode has waited since `began`. Its thread may have followed names that have expired meanwhile.
+    pub fn on_delayed(&self, inode: u64, began: Instant) {
+        let now = Instant::now();
+        if now - began < EXPIRY_SLACK {
+            return;
+        }
+        let (mut state, mut open, mut seen) = (self.state(), vec![inode], HashSet::new());
+        while let Some(inode) = open.pop() {
+            for name in state.by_inode.get_mut(&inode).filter(|_| seen.insert(inode)).into_iter().flatten() {
+                if name.may_be_in_use(began) {
+                    name.expires = name.expires.max(Some(now));
+                }
+                open.push(name.entry.0);
+            }
+        }
+    }
+
     /// Whether a thread may have reached an inode through a cached name.
     pub fn may_lead_to(&self, inode: u64) -> bool {
         let (state, now) = (self.state(), Instant::now());

@@ -94,3 +94,16 @@ fn a_name_that_this_mount_has_renamed_away_and_back_is_not_stale() {
     assert!(!names.on_stale(&assumed, asked));
     assert!(names.on_stale(&assumed, Instant::now()));
 }
+
+#[test]
+fn a_stale_name_is_still_checked_after_a_request_that_has_outlasted_it() {
+    let (names, began) = (Names::new(EXPIRY_SLACK), Instant::now());
+    names.on_shown((1, "directory".into()), 2, EXPIRY_SLACK);
+    names.on_shown((2, "file".into()), 3, EXPIRY_SLACK);
+    let assumed = || names.assumptions(7, &[3], &[]).names;
+    assert!(names.on_stale(&assumed(), Instant::now()));
+    std::thread::sleep(2 * IN_FLIGHT_MAX);
+    assert_eq!(assumed().len(), 0);
+    names.on_delayed(3, began);
+    assert_eq!(assumed().len(), 2);
+}
