@@ -1,12 +1,14 @@
 """Calls on one host, right after the other one has changed what its kernel has cached. sharing.rs runs it.
 
-MOUNTS has the two directories. `limited` in them has a quota of 1 MiB. No helper here calls `stat`, as `open` of Python does.
+MOUNTS has the two directories. `limited` in them has a quota of 1 MiB. SERVICES has the pids of `xsan-meta`.
+No helper here calls `stat`, as `open` of Python does.
 """
 
 import ctypes
 import errno
 import fcntl
 import os
+import signal
 import struct
 import subprocess
 import time
@@ -159,6 +161,28 @@ class Sharing(unittest.TestCase):
             write(self.a / "f", b"second")
             os.link(self.b / "f", self.b / "to/g")
         self.assertEqual(read(self.a / "to/g"), b"second")
+
+    def test_an_open_finds_the_new_file_of_a_name_that_expires_while_it_waits(self):
+        def signal_services(number):
+            for pid in os.environ["SERVICES"].split(":"):
+                os.kill(int(pid), number)
+
+        write(self.a / "f", b"old")
+        os.link(self.a / "f", self.a / "g")
+        with opened(self.b) as fd, ThreadPoolExecutor() as pool:
+            read(self.b / "f")
+            write(self.a / "new", b"new")
+            os.rename(self.a / "new", self.a / "f")
+            read(self.b / "g")
+            time.sleep(0.1)
+            # So the open follows `f`, and then waits for the attributes of the old file.
+            os.setxattr(self.b / "g", "system.posix_acl_access", b"")
+            os.fstat(fd)
+            signal_services(signal.SIGSTOP)
+            found = pool.submit(read, "f", dir_fd=fd)
+            time.sleep(2)
+            signal_services(signal.SIGCONT)
+            self.assertEqual(found.result(), b"new")
 
     def test_each_call_follows_a_replaced_directory_and_a_replaced_link(self):
         calls = {

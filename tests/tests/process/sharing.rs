@@ -35,6 +35,8 @@ fn run_python(cluster: &Cluster, mounts: &[Mount; 2], script: &str) {
     python.arg(format!("{}/tests/process/{script}", env!("CARGO_MANIFEST_DIR")));
     python.env("MOUNTS", std::env::join_paths(mounts.iter().map(|mount| &mount.directory)).unwrap());
     python.env("CLI", program("xsan-cli")).env("XSAN_ADDRESS", cluster.node(0).control.to_string());
+    let services = cluster.nodes().iter().map(|node| node.child("xsan-meta").unwrap().pid.to_string());
+    python.env("SERVICES", Vec::from_iter(services).join(":"));
     Answer::of(python.env("WORK", cluster.directory())).unwrap().succeeded().unwrap();
 }
 
