@@ -4,10 +4,14 @@
 //! Its requests to interrupt others do not reach this program, because `fuser` refuses them.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use crate::kernel::check;
 
 const SLEEP_POLL: Duration = Duration::from_micros(100);
 const SLEEP_LOOKS: u32 = 200;
+/// The unit of the times in `/proc`.
+const TICK_MS: u64 = 10;
 
 tokio::task_local! {
     static CALLER: u32;
@@ -21,6 +25,18 @@ pub fn for_caller<F: Future>(thread: u32, task: F) -> impl Future<Output = F::Ou
 /// Returns the thread whose request this task carries out. 0: there is none, or it cannot be seen.
 pub fn caller() -> u32 {
     CALLER.try_with(|thread| *thread).unwrap_or(0)
+}
+
+/// A time shortly before the start of the caller, if it can be seen.
+pub fn caller_started() -> Option<Instant> {
+    let (thread, now) = (caller(), Instant::now());
+    let stat = fs::read_to_string(format!("/proc/{thread}/task/{thread}/stat")).ok()?;
+    let ticks: u64 = stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()?;
+    let mut uptime = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the call only writes `uptime`.
+    check(unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut uptime) }).ok()?;
+    let uptime = Duration::new(uptime.tv_sec.try_into().ok()?, uptime.tv_nsec.try_into().ok()?);
+    now.checked_sub(uptime.saturating_sub(Duration::from_millis(ticks * TICK_MS)))
 }
 
 /// Whether the caller ends as soon as it has its answer. The kernel turns a fatal signal into SIGKILL.
@@ -125,6 +141,19 @@ fn waiting(status: &str) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_thread_has_its_own_start() {
+        tokio::time::sleep(Duration::from_millis(10 * TICK_MS)).await;
+        let started = std::thread::spawn(|| {
+            let thread = fs::read_link("/proc/thread-self").unwrap();
+            CALLER.sync_scope(thread.file_name().unwrap().to_str().unwrap().parse().unwrap(), caller_started)
+        });
+        let started = started.join().unwrap().unwrap();
+        assert!(started <= Instant::now(), "{started:?}");
+        assert!(started > for_caller(std::process::id(), async { caller_started() }).await.unwrap());
+        assert_eq!(caller_started(), None);
+    }
 
     #[test]
     fn blocked_signals_do_not_count() {

@@ -8,10 +8,13 @@
 //! 3. Those names are not cached. So they cannot be stale, and the repetition cannot fail in the same way.
 //! 4. A stale name that the kernel has not looked up again lies above the start of the path, such as a working
 //!    directory. The repetition waits until it has expired, so that the thread's next call cannot follow it.
+//! 5. A thread may wait for any time between following a name and its request. So an expired name is still sent
+//!    for each thread that is older than its end, until that thread has had ESTALE for it.
 //!
 //! Rejected: a recall of names before a rename is answered. The kernel drops a name only under the lock of its
 //! directory, so two hosts that rename there would wait for each other.
 
+use std::cell::LazyCell;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -22,8 +25,10 @@ use xsan_meta_gateway::Hold;
 
 /// The kernel counts its time from the arrival of the answer, and rounds it up.
 const EXPIRY_SLACK: Duration = Duration::from_millis(20);
-/// A request of a thread that has followed a name may arrive this long after the name has expired.
+/// A name counts as cached for this long after its end. On a busy host, the kernel takes an answer late.
 const IN_FLIGHT_MAX: Duration = Duration::from_millis(250);
+/// An expired name is kept for this long after its inode was shown under another one.
+const SUPERSEDED_KEPT: Duration = Duration::from_secs(10);
 /// Further hard links of a file are not cached, because each one is sent along.
 const CACHED_LINKS_MAX: usize = 8;
 
@@ -37,11 +42,27 @@ struct Name {
     /// When the kernel stops using it. `None`: it looks the name up for each use.
     expires: Option<Instant>,
     is_stale: bool,
+    /// When its inode was first shown under another name after its end.
+    superseded: Option<Instant>,
+    /// The threads whose calls all begin after its end.
+    passed: Vec<u32>,
 }
 
 impl Name {
     fn may_be_in_use(&self, now: Instant) -> bool {
         self.expires.is_some_and(|expires| now < expires + IN_FLIGHT_MAX)
+    }
+
+    /// Whether the present call of a thread may have followed it. That call is not older than `since`, if this is known.
+    fn may_be_followed(&self, thread: u32, now: Instant, since: impl FnOnce() -> Option<Instant>) -> bool {
+        self.may_be_in_use(now)
+            || !self.passed.contains(&thread) && since().is_some_and(|since| self.may_be_in_use(since))
+    }
+
+    fn pass(&mut self, thread: u32) {
+        if !self.passed.contains(&thread) {
+            self.passed.push(thread);
+        }
     }
 
     fn assumed(&self, inode: u64) -> AssumedName {
@@ -114,11 +135,19 @@ impl State {
         self.expire(&name.entry);
         self.by_entry.insert(name.entry.clone(), inode);
         let (names, now) = (self.by_inode.entry(inode).or_default(), Instant::now());
-        for old in names.extract_if(.., |old| old.entry == name.entry || !old.may_be_in_use(now)) {
-            if old.entry != name.entry && self.by_entry.get(&old.entry) == Some(&inode) {
+        names.retain(|old| old.entry != name.entry);
+        let mut surplus = names.len().saturating_sub(2 * CACHED_LINKS_MAX);
+        names.retain_mut(|old| {
+            if old.may_be_in_use(now) {
+                return true;
+            } else if self.by_entry.get(&old.entry) == Some(&inode) {
                 self.by_entry.remove(&old.entry);
             }
-        }
+            let is_due = old.expires.is_none() || now - *old.superseded.get_or_insert(now) >= SUPERSEDED_KEPT;
+            let is_kept = !is_due && surplus == 0;
+            surplus = surplus.saturating_sub(usize::from(!is_kept));
+            is_kept
+        });
         names.push(name);
     }
 }
@@ -144,7 +173,8 @@ impl Names {
     /// The kernel gets a name for this time.
     pub fn on_shown(&self, entry: Entry, inode: u64, valid: Duration) {
         let expires = (!valid.is_zero()).then(|| Instant::now() + valid + EXPIRY_SLACK);
-        self.state().insert(inode, Name { entry, since: Instant::now(), expires, is_stale: false });
+        let (since, passed) = (Instant::now(), Vec::new());
+        self.state().insert(inode, Name { entry, since, expires, is_stale: false, superseded: None, passed });
     }
 
     /// A lookup of this thread has found an inode, or none.
@@ -190,10 +220,16 @@ impl Names {
         }
     }
 
-    /// The names that a thread may have followed to these inodes and entries.
-    pub fn assumptions(&self, thread: u32, inodes: &[u64], entries: &[Entry]) -> Assumptions {
-        let (state, now) = (self.state(), Instant::now());
+    /// The names that a thread may have followed to these inodes and entries. It has `started` at this time, if known.
+    pub fn assumptions(
+        &self,
+        (thread, started): (u32, impl FnOnce() -> Option<Instant>),
+        inodes: &[u64],
+        entries: &[Entry],
+    ) -> Assumptions {
+        let (state, now) = (&mut *self.state(), Instant::now());
         let repetition = state.repetitions.get(&thread);
+        let since = LazyCell::new(|| repetition.map(|one| one.began).or_else(started));
         let mut found =
             Assumptions { hold: repetition.and_then(|one| one.hold.clone()), ..Default::default() };
         let named = entries.iter().filter_map(|entry| Some((*state.by_entry.get(entry)?, Some(entry))));
@@ -208,14 +244,19 @@ impl Names {
                 open.push((*directory, None));
                 continue;
             }
-            let names = state.by_inode.get(&inode).into_iter().flatten();
+            let names = state.by_inode.get_mut(&inode).into_iter().flatten();
             for name in names.filter(|name| only.is_none_or(|entry| name.entry == *entry)) {
                 if name.is_stale
                     && repetition.is_some_and(|one| one.stale.iter().any(|stale| stale.inode == inode))
                 {
                     found.not_before = found.not_before.max(name.expires.filter(|expires| now < *expires));
-                } else if !name.is_stale || name.may_be_in_use(now) {
+                    name.pass(thread);
+                } else if !name.is_stale && name.superseded.is_none()
+                    || name.may_be_followed(thread, now, || *since)
+                {
                     found.names.extend(name.expires.map(|_| name.assumed(inode)));
+                } else if name.superseded.is_some() {
+                    continue;
                 }
                 open.push((name.entry.0, None));
             }
@@ -244,6 +285,7 @@ impl Names {
     }
 
     /// A request for an inode has waited since `began`. Its thread may have followed names that have expired meanwhile.
+    /// Only this protects a thread whose age cannot be seen.
     pub fn on_delayed(&self, inode: u64, began: Instant) {
         let now = Instant::now();
         if now - began < EXPIRY_SLACK {
@@ -312,7 +354,12 @@ impl Names {
         let (began, stale, found) = (Instant::now(), stale.to_vec(), HashMap::new());
         let repetition =
             Repetition { began, call, is_partial, stale, found, missed: None, opened: None, hold };
-        self.state().repetitions.insert(thread, repetition);
+        let mut state = self.state();
+        for one in &repetition.stale {
+            let name = state.name(one.inode, &(one.directory, one.name.clone()));
+            name.into_iter().filter(|name| !name.may_be_in_use(began)).for_each(|name| name.pass(thread));
+        }
+        state.repetitions.insert(thread, repetition);
         began
     }
 
@@ -350,6 +397,11 @@ impl Names {
             .map(|one| one.call.clone());
         let Some(first) = first else { return false };
         first.zip(call()).is_none_or(|(first, present)| first == present)
+    }
+
+    /// Whether the repetition of the time `began` may still go on.
+    pub fn goes_on(&self, thread: u32, began: Instant) -> bool {
+        self.state().repetitions.get(&thread).is_some_and(|one| one.began == began)
     }
 
     /// The system call of a thread is over. With `began`, only if it is the repetition of that time.

@@ -19,6 +19,8 @@ use crate::signals::{self, Lookup};
 
 /// The end of a system call is not always visible. Its repetition counts as over after this time.
 const REPETITION_MAX: Duration = Duration::from_secs(2);
+/// That time begins again if the service or this process was so much late.
+const LATE: Duration = Duration::from_millis(250);
 
 type Answer<T> = std::result::Result<T, Refusal>;
 
@@ -76,7 +78,11 @@ impl Mounted {
         }
         loop {
             let asked = Instant::now();
-            let assumed = self.names.assumptions(signals::caller(), ends.inodes, ends.entries);
+            let assumed = self.names.assumptions(
+                (signals::caller(), signals::caller_started),
+                ends.inodes,
+                ends.entries,
+            );
             if let Some(time) = assumed.not_before {
                 tokio::time::sleep_until(time.into()).await;
             }
@@ -107,8 +113,17 @@ impl Mounted {
         let began =
             self.names.begin(thread, (signals::system_call(), signals::walks_one_of_two()), stale, hold);
         tokio::spawn(async move {
-            tokio::time::sleep(REPETITION_MAX).await;
-            this.names.end(thread, Some(began));
+            loop {
+                let due = Instant::now() + REPETITION_MAX;
+                tokio::time::sleep_until(due.into()).await;
+                let is_open = this.names.goes_on(thread, began);
+                if !is_open
+                    || this.files.call(GetInode { inode: ROOT }).await.is_err()
+                    || due.elapsed() < LATE
+                {
+                    return this.names.end(thread, Some(began));
+                }
+            }
         });
         Error(libc::ESTALE)
     }

@@ -1,6 +1,7 @@
 """Calls on one host, right after the other one has changed what its kernel has cached. sharing.rs runs it.
 
-MOUNTS has the two directories. `limited` in them has a quota of 1 MiB. SERVICES has the pids of `xsan-meta`.
+MOUNTS has the two directories. `limited` in them has a quota of 1 MiB.
+SERVICES has the pids of `xsan-meta`, and MOUNTERS those of `xsan-mount`.
 No helper here calls `stat`, as `open` of Python does.
 """
 
@@ -29,6 +30,18 @@ def opened(path, flags=os.O_RDONLY, **options):
         yield fd
     finally:
         os.close(fd)
+
+
+@contextmanager
+def paused(programs):
+    pids = [int(pid) for pid in os.environ[programs].split(":")]
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
 
 
 def write(path, data, flags=os.O_TRUNC, **options):
@@ -162,11 +175,7 @@ class Sharing(unittest.TestCase):
             os.link(self.b / "f", self.b / "to/g")
         self.assertEqual(read(self.a / "to/g"), b"second")
 
-    def test_an_open_finds_the_new_file_of_a_name_that_expires_while_it_waits(self):
-        def signal_services(number):
-            for pid in os.environ["SERVICES"].split(":"):
-                os.kill(int(pid), number)
-
+    def open_while_paused(self, programs):
         write(self.a / "f", b"old")
         os.link(self.a / "f", self.a / "g")
         with opened(self.b) as fd, ThreadPoolExecutor() as pool:
@@ -178,11 +187,16 @@ class Sharing(unittest.TestCase):
             # So the open follows `f`, and then waits for the attributes of the old file.
             os.setxattr(self.b / "g", "system.posix_acl_access", b"")
             os.fstat(fd)
-            signal_services(signal.SIGSTOP)
-            found = pool.submit(read, "f", dir_fd=fd)
-            time.sleep(2)
-            signal_services(signal.SIGCONT)
+            with paused(programs):
+                found = pool.submit(read, "f", dir_fd=fd)
+                time.sleep(2)
             self.assertEqual(found.result(), b"new")
+
+    def test_an_open_finds_the_new_file_of_a_name_that_expires_while_the_service_is_paused(self):
+        self.open_while_paused("SERVICES")
+
+    def test_so_does_one_while_its_mount_is_paused(self):
+        self.open_while_paused("MOUNTERS")
 
     def test_each_call_follows_a_replaced_directory_and_a_replaced_link(self):
         calls = {

@@ -37,6 +37,7 @@ fn run_python(cluster: &Cluster, mounts: &[Mount; 2], script: &str) {
     python.env("CLI", program("xsan-cli")).env("XSAN_ADDRESS", cluster.node(0).control.to_string());
     let services = cluster.nodes().iter().map(|node| node.child("xsan-meta").unwrap().pid.to_string());
     python.env("SERVICES", Vec::from_iter(services).join(":"));
+    python.env("MOUNTERS", mounts.each_ref().map(|mount| mount.server.pid().to_string()).join(":"));
     Answer::of(python.env("WORK", cluster.directory())).unwrap().succeeded().unwrap();
 }
 

@@ -19,7 +19,7 @@ fn tree() -> Names {
 }
 
 fn assumed(names: &Names, thread: u32, inode: u64) -> Vec<Bytes> {
-    names.assumptions(thread, &[inode], &[]).names.into_iter().map(|one| one.name).collect()
+    names.assumptions((thread, || None), &[inode], &[]).names.into_iter().map(|one| one.name).collect()
 }
 
 fn refuse(names: &Names, directory: u64, name: &'static str, inode: u64) {
@@ -59,7 +59,7 @@ fn only_the_repetition_passes_a_stale_name_above_its_start_and_it_waits_for_its_
     let names = tree();
     refuse(&names, 1, "a", 2);
     assert_eq!(assumed(&names, THREAD, 3), ["b"]);
-    assert!(names.assumptions(THREAD, &[3], &[]).not_before.is_some());
+    assert!(names.assumptions((THREAD, || None), &[3], &[]).not_before.is_some());
     assert_eq!(assumed(&names, THREAD + 1, 3), ["b", "a"]);
 }
 
@@ -88,7 +88,7 @@ fn a_name_that_this_mount_has_renamed_away_and_back_is_not_stale() {
     let names = Names::new(Duration::from_secs(60));
     let (x, y): (Entry, Entry) = ((1, "x".into()), (1, "y".into()));
     names.on_shown(x.clone(), 2, Duration::from_secs(60));
-    let (asked, assumed) = (Instant::now(), names.assumptions(7, &[2], &[]).names);
+    let (asked, assumed) = (Instant::now(), names.assumptions((7, || None), &[2], &[]).names);
     names.on_renamed(x.clone(), y.clone(), false);
     names.on_renamed(y, x, false);
     assert!(!names.on_stale(&assumed, asked));
@@ -100,10 +100,28 @@ fn a_stale_name_is_still_checked_after_a_request_that_has_outlasted_it() {
     let (names, began) = (Names::new(EXPIRY_SLACK), Instant::now());
     names.on_shown((1, "directory".into()), 2, EXPIRY_SLACK);
     names.on_shown((2, "file".into()), 3, EXPIRY_SLACK);
-    let assumed = || names.assumptions(7, &[3], &[]).names;
+    let assumed = || names.assumptions((7, || None), &[3], &[]).names;
     assert!(names.on_stale(&assumed(), Instant::now()));
     std::thread::sleep(2 * IN_FLIGHT_MAX);
     assert_eq!(assumed().len(), 0);
     names.on_delayed(3, began);
     assert_eq!(assumed().len(), 2);
+}
+
+#[test]
+fn an_expired_name_is_checked_once_for_each_thread_that_is_older_than_its_end() {
+    let (names, old) = (Names::new(EXPIRY_SLACK), Instant::now());
+    names.on_shown(entry(1, "stale"), 2, EXPIRY_SLACK);
+    names.on_shown(entry(1, "superseded"), 3, EXPIRY_SLACK);
+    let assumed = |thread, started, inode| names.assumptions((thread, || Some(started)), &[inode], &[]).names;
+    assert!(names.on_stale(&assumed(THREAD, old, 2), Instant::now()));
+    std::thread::sleep(2 * IN_FLIGHT_MAX);
+    names.on_shown(entry(1, "new"), 3, Duration::ZERO);
+    for inode in [2, 3] {
+        let stale = assumed(THREAD, old, inode);
+        assert_eq!((stale.len(), assumed(THREAD, Instant::now(), inode).len()), (1, 0));
+        names.begin(THREAD, (None, false), &stale, None);
+        names.end(THREAD, None);
+        assert_eq!((assumed(THREAD, old, inode).len(), assumed(THREAD + 1, old, inode).len()), (0, 1));
+    }
 }
