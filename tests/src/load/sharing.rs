@@ -16,11 +16,13 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
+use xsan_protocol::limits::IO_TIMEOUT;
 
 use crate::cluster::node::Part;
 use crate::cluster::{Cluster, RESYNC_DEADLINE};
+use crate::load::files::Mount;
 use crate::load::objects::service_node;
-use crate::support::process::own_descriptors;
+use crate::support::process::{Handle, own_descriptors};
 use crate::support::random::Random;
 use crate::support::wait::{Look, until};
 
@@ -28,6 +30,10 @@ const LENGTHS: [u64; 6] = [0, 7, 3000, 5000, 200_000, 1_500_000];
 const READ_BYTES: usize = 1 << 20;
 /// Descriptors that each host keeps open.
 const KEPT: usize = 2;
+/// A file under a full quota. The local directory has `/dev/full` in its place.
+const FULL: &str = "full/file";
+/// The kernel's names expire in this time, and a mount keeps its session.
+const MOUNT_PAUSE: Duration = Duration::from_millis(1500);
 const STEPS_SHOWN: usize = 40;
 const STEP_DEADLINE: Duration = Duration::from_secs(120);
 
@@ -72,7 +78,7 @@ impl Step {
     fn new(random: &mut Random) -> Self {
         let mut length = || LENGTHS[random.index(LENGTHS.len())];
         let (offset, data) = (length(), Data(length(), random.next() as u8 | 1));
-        match random.index(26) {
+        match random.index(27) {
             0..3 => Self::Replace(file(random), data),
             3 => Self::CreateNew(file(random), data),
             4 => Self::Append(file(random), Data(data.0.min(5000), data.1)),
@@ -87,7 +93,8 @@ impl Step {
             19 => Self::Switch(directory(random)),
             20 => Self::List(directory(random)),
             21 => Self::Keep(random.index(KEPT), file(random)),
-            kind => Self::Locked(random.index(KEPT), offset, (kind > 22).then_some(data)),
+            22 => Self::Replace(FULL.into(), data),
+            kind => Self::Locked(random.index(KEPT), offset, (kind > 23).then_some(data)),
         }
     }
 }
@@ -214,24 +221,31 @@ struct Shared {
 pub struct Sharing {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<Result<()>>>,
+    servers: Vec<Handle>,
 }
 
 impl Sharing {
     /// The kinds of `inject`.
-    pub const FAULTS: usize = 6;
+    pub const FAULTS: usize = 8;
 
-    /// Starts it in a new directory of the mounts.
-    pub fn start(cluster: &Cluster, mounts: [&Path; 2], seed: u64) -> Result<Self> {
+    /// Starts it in a new directory of two mounts of the file system `home`.
+    pub fn start(cluster: &Cluster, mounts: &[Mount; 2], seed: u64) -> Result<Self> {
+        let servers =
+            mounts.iter().map(|mount| Handle::open(mount.server.pid())).collect::<io::Result<_>>()?;
         let name = format!("sharing-{seed}");
-        let (mounts, local) = (mounts.map(|mount| mount.join(&name)), cluster.directory().join(&name));
-        fs::create_dir(&mounts[0]).and_then(|()| fs::create_dir(&local))?;
+        let (mounts, local) =
+            (mounts.each_ref().map(|mount| mount.path(&name)), cluster.directory().join(&name));
+        [&mounts[0], &local].iter().try_for_each(|root| fs::create_dir_all(root.join("full")))?;
+        fs::write(mounts[0].join("full/ballast"), [1; 100_000])?;
+        cluster.run(&format!("file quota home:/{name}/full --bytes 64KiB"))?;
+        fs::write(mounts[0].join(FULL), []).and_then(|()| symlink("/dev/full", local.join(FULL)))?;
         let shared = Arc::new(Shared::default());
         let theirs = Arc::clone(&shared);
         let thread = std::thread::spawn(move || {
             own_descriptors()?;
             run(&mounts, &local, seed, &theirs)
         });
-        Ok(Self { shared, thread: Some(thread) })
+        Ok(Self { shared, thread: Some(thread), servers })
     }
 
     /// Waits for further steps. Returns false if the model has ended.
@@ -248,14 +262,24 @@ impl Sharing {
         })
     }
 
-    /// Kills or pauses a process of the service's node, or kills all nodes. Returns when the cluster is healthy again.
+    /// Kills or pauses a process of the service's node, kills nodes, or pauses the mounts. Returns when the cluster is healthy again.
     pub fn inject(&self, cluster: &mut Cluster, fault: usize) -> Result<()> {
         let (node, mut paused) = (service_node(cluster)?, None);
         match fault {
             0..3 => cluster.node(node).child(["xsan-meta", "xsan-data", "xsan-control"][fault])?.kill()?,
             3 => paused = Some(cluster.pause(node, Part::Meta)?),
             4 => cluster.kill_node(node).and_then(|()| cluster.start_again(&[node]))?,
-            _ => cluster.kill_all().and_then(|()| cluster.start_again(&[0, 1, 2]))?,
+            5 => cluster.kill_all().and_then(|()| cluster.start_again(&[0, 1, 2]))?,
+            6 => {
+                self.servers.iter().try_for_each(|server| server.signal(libc::SIGSTOP))?;
+                std::thread::sleep(MOUNT_PAUSE);
+                self.servers.iter().try_for_each(|server| server.signal(libc::SIGCONT))?;
+            }
+            _ => {
+                cluster.kill_nodes(&[1, 2])?;
+                std::thread::sleep(IO_TIMEOUT + IO_TIMEOUT / 2);
+                cluster.start_again(&[1, 2])?;
+            }
         }
         self.wait_steps(50)?;
         drop(paused);

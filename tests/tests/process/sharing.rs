@@ -162,8 +162,8 @@ fn calls_act_on_present_names_sizes_and_space() {
 #[test]
 fn random_calls_on_two_hosts_match_a_local_directory_under_faults() {
     let (mut cluster, mounts) = start(3);
-    let model = Sharing::start(&cluster, [&mounts[0].directory, &mounts[1].directory], 1).unwrap();
-    for fault in [0, 3, 4] {
+    let model = Sharing::start(&cluster, &mounts, 1).unwrap();
+    for fault in [0, 3, 4, 6] {
         if model.wait_steps(500).unwrap() {
             model.inject(&mut cluster, fault).unwrap();
         }
