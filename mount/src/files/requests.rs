@@ -1,4 +1,4 @@
-//! The kernel's requests for a file system. Each becomes a task, so that a slow one delays no other.
+//! The kernel's requests for a file system. Each one that has to wait becomes a task, so that a slow one delays no other.
 //!
 //! - The kernel checks all permissions, also those of ACLs.
 //! - It keeps names and attributes for a while, and never a missing name. `paths` checks them for calls that act.
@@ -8,7 +8,9 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Context, Waker};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -40,8 +42,7 @@ pub struct Requests {
 }
 
 /// Ends work that needs no clean-up when its program is killed. A change may still be made.
-async fn killable<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
-    let mut work = std::pin::pin!(work);
+async fn killable<T>(mut work: Pin<&mut impl Future<Output = Result<T>>>) -> Result<T> {
     loop {
         match tokio::time::timeout(KILL_CHECK, &mut work).await {
             Ok(result) => return result,
@@ -51,16 +52,16 @@ async fn killable<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     }
 }
 
-/// Spawns the work of a request, and answers with its result or its error.
+/// Starts the work of a request, and answers with its result or its error.
 macro_rules! answer {
     ($this:ident, $request:ident, $reply:ident, |$mounted:ident| $work:expr, |$output:pat_param| $success:expr) => {{
-        let $mounted = Arc::clone(&$this.mounted);
-        $this.runtime.spawn(signals::for_caller($request.pid(), async move {
-            match killable(async { Ok($work) }).await {
+        $this.start($request, async move |$mounted| {
+            let result = killable(pin!(async { Ok($work) })).await;
+            match result {
                 Ok($output) => $success,
                 Err(error) => $reply.error(error.into()),
             }
-        }));
+        });
     }};
 }
 
@@ -97,13 +98,17 @@ impl Requests {
         }
     }
 
-    /// Spawns work that must reach its end.
-    fn spawn<F: Future<Output = ()> + Send + 'static>(
+    /// Starts work that must reach its end. It wakes another thread only if it has to wait.
+    fn start<F: Future<Output = ()> + Send + 'static>(
         &self,
         request: &Request,
         work: impl FnOnce(Arc<Mounted>) -> F,
     ) {
-        self.runtime.spawn(signals::for_caller(request.pid(), work(Arc::clone(&self.mounted))));
+        let _entered = self.runtime.enter();
+        let mut work = Box::pin(signals::for_caller(request.pid(), work(Arc::clone(&self.mounted))));
+        if work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+            self.runtime.spawn(work);
+        }
     }
 
     fn inode(&self, number: INodeNo) -> u64 {
@@ -492,7 +497,7 @@ impl Filesystem for Requests {
         reply: ReplyEmpty,
     ) {
         let released = self.mounted.release(handle);
-        self.spawn(request, async move |_| {
+        self.start(request, async move |_| {
             released.await;
             reply.ok();
         });
@@ -666,7 +671,7 @@ impl Filesystem for Requests {
     ) {
         let lock = convert::lock(owner, (first, last), kind, pid);
         // Otherwise a lock could be granted after the close of a killed program.
-        self.spawn(request, async move |mounted| match mounted.set_lock(handle, lock, waits).await {
+        self.start(request, async move |mounted| match mounted.set_lock(handle, lock, waits).await {
             Ok(()) => reply.ok(),
             Err(error) => reply.error(error.into()),
         });
