@@ -24,8 +24,8 @@ use std::sync::{Arc, Mutex};
 use xsan_meta_core::Call;
 use xsan_meta_core::limits::BEAT_INTERVAL;
 use xsan_meta_core::proto::{
-    AssumedName, GetInode, Inode, Link, ListNames, MakeName, MakeUnnamed, Names, Refusal, SetAttribute,
-    SetInode,
+    AssumedName, GetInode, Inode, Link, ListNames, MakeName, MakeUnnamed, Names, Refusal, Request,
+    SetAttribute, SetInode, Time, Unlink,
 };
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
@@ -189,11 +189,23 @@ impl FileSystem {
         }
     }
 
-    /// Sends a call that returns no inode and concerns no content, such as `Unlink`, `Rename` or `GetQuota`.
+    /// Sends a call that returns no inode and concerns no content, such as `Rename` or `GetQuota`.
     pub async fn call<C: Call>(&self, call: C) -> Result<C::Output> {
         let call = &call;
         self.in_session(|session| async move { session.call_assuming(&self.assumed, call.clone()).await })
             .await
+    }
+
+    /// Removes a name. Returns the time that its directory has got.
+    pub async fn unlink(&self, unlink: &Unlink) -> Result<Time> {
+        self.in_session(|session| async move {
+            let (time, assumed) = (crate::now(), self.assumed.to_vec());
+            session
+                .send(Request { time: Some(time), assumed, ..Request::default() }, unlink.clone())
+                .await
+                .map(|_| time)
+        })
+        .await
     }
 
     /// Sends a call such as `FindName`, `GetInode`, `MakeName` or `Link`. The inode shows the unpublished writes too.

@@ -306,7 +306,8 @@ impl Session {
         self.send(Request { assumed: assumed.to_vec(), ..Request::default() }, call).await
     }
 
-    async fn send<C: Call>(self: &Arc<Self>, about: Request, call: C) -> Result<C::Output> {
+    /// Like `call`, with the conditions and the time of `about`.
+    pub(crate) async fn send<C: Call>(self: &Arc<Self>, about: Request, call: C) -> Result<C::Output> {
         if !C::NEEDS_NUMBER {
             let answer = timeout(self.router.place.patience(), self.exchange(about, call)).await;
             return answer.unwrap_or_else(|_| Err(self.router.absent(self.store)));
@@ -333,7 +334,7 @@ impl Session {
     }
 
     async fn exchange<C: Call>(&self, about: Request, call: C) -> Result<C::Output> {
-        let (body, time) = (Some(call.into()), Some(crate::now()));
+        let (body, time) = (Some(call.into()), about.time.or_else(|| Some(crate::now())));
         let mut request = Request { store: self.store, session: self.id, time, body, ..about };
         {
             let mut state = lock(&self.state);

@@ -1,7 +1,7 @@
-//! Copies of directories, for the request that follows each create.
+//! Copies of directories, for the request that follows each create or removal of a file.
 //!
-//! After a create, the kernel asks for the attributes of the directory again, before it checks the next permission.
-//! The copy spares that call to the service, which would be one of three for each new file.
+//! After these, the kernel asks for the attributes of the directory again, before it checks the next permission.
+//! The copy spares that call to the service, which would be one of three for each file.
 //!
 //! Invariant: a copy has every change that this mount has answered, and the kernel keeps it no longer than its original.
 
@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use xsan_meta_core::proto::Inode;
+use xsan_meta_core::proto::{Inode, Time};
 
 use super::convert::Result;
 
@@ -18,7 +18,7 @@ const COPIES_MAX: usize = 1024;
 struct Copy {
     directory: Inode,
     expires: Instant,
-    /// A file was created in it, and the kernel has not asked since.
+    /// A file was created or removed in it, and the kernel has not asked since.
     is_due: bool,
 }
 
@@ -65,11 +65,10 @@ impl Parents {
         Ok((inode, valid))
     }
 
-    /// The service has given a directory the time of its new file.
-    pub fn on_created(&self, directory: u64, file: &Inode) {
+    /// The service has given a directory this time, for a file that was created or removed.
+    pub fn on_file(&self, directory: u64, time: Option<Time>) {
         if let Some(copy) = self.state().copies.get_mut(&directory) {
-            (copy.directory.modified, copy.directory.changed, copy.is_due) =
-                (file.changed, file.changed, true);
+            (copy.directory.modified, copy.directory.changed, copy.is_due) = (time, time, true);
         }
     }
 

@@ -355,9 +355,14 @@ impl Mounted {
         self.before_removal(&entries[0]).await;
         let call = |files: FileSystem| async move {
             let _renaming = self.renaming.read().await;
-            files.call(unlink.clone()).await.map(|_| self.names.on_removed(&entries[0]))
+            files.unlink(unlink).await.inspect(|_| self.names.on_removed(&entries[0]))
         };
-        self.parents.after(self.on_path(Ends { inodes: &[], entries }, call)).await
+        let removed = self.on_path(Ends { inodes: &[], entries }, call).await;
+        match removed {
+            Ok(time) if !unlink.is_directory => self.parents.on_file(unlink.directory, Some(time)),
+            _ => self.parents.on_changed(),
+        }
+        removed.map(drop)
     }
 
     /// With the ids of a `whiteout`, one of these takes the old name.

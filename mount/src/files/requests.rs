@@ -404,7 +404,7 @@ impl Filesystem for Requests {
             let view = &mounted.view;
             let valid = mounted.show((make.directory, make.name), &inode).min(view.attributes_valid);
             if is_new {
-                mounted.parents.on_created(make.directory, &inode);
+                mounted.parents.on_file(make.directory, inode.changed);
                 mounted.inodes.on_created(&file, flags);
             } else {
                 mounted.inodes.refresh(&file, Some(flags)).await;

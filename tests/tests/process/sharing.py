@@ -175,6 +175,16 @@ class Sharing(unittest.TestCase):
             os.link(self.b / "f", self.b / "to/g")
         self.assertEqual(read(self.a / "to/g"), b"second")
 
+    def test_a_directory_shows_the_time_of_its_last_removal(self):
+        for name in "fg":
+            write(self.a / name, b"")
+        for name in "fg":
+            before = self.a.stat().st_mtime_ns
+            os.unlink(self.a / name)
+            self.assertGreater(self.a.stat().st_mtime_ns, before)
+        shown = self.a.stat()
+        self.assertEqual((shown.st_mtime_ns, shown.st_ctime_ns), (self.b.stat().st_mtime_ns, self.b.stat().st_ctime_ns))
+
     def open_while_paused(self, programs):
         write(self.a / "f", b"old")
         os.link(self.a / "f", self.a / "g")
