@@ -77,6 +77,7 @@ fn main() -> ExitCode {
         Err(error) => return exit::daemon_fails(error.code(), &error),
     };
     open_files::raise_limit();
+    xsan_nodekit::writeback::serve();
     suspect_state_after_panic(arguments.data_dir.join("control/state.sled"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result =

@@ -70,6 +70,7 @@ fn main() -> ExitCode {
         Err(error) => return exit::daemon_fails(error.code(), &error),
     };
     open_files::raise_limit();
+    xsan_nodekit::writeback::serve();
     if let Some(backup) = &arguments.inventory {
         return inventory::write(&config, backup)
             .map_or_else(|error| exit::daemon_fails(error.code(), &error), |()| ExitCode::SUCCESS);

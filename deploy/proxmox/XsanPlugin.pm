@@ -17,7 +17,7 @@ use warnings;
 use Fcntl qw(F_SETLK F_WRLCK O_RDONLY O_RDWR O_WRONLY SEEK_SET);
 use IO::Handle;
 use JSON qw(decode_json);
-use List::Util qw(all first max min);
+use List::Util qw(all first max min uniq);
 use PVE::Tools qw(run_command);
 use Time::HiRes qw(CLOCK_MONOTONIC clock_gettime sleep);
 
@@ -193,7 +193,7 @@ sub detach_loop_devices {
 # Dies if a program on any host uses a volume.
 #
 # XSAN refuses changes only while a client is connected. After a restart of its node, an idle guest is not,
-# but it still has QEMU's locks. Asking for a lock also ends those of a dead host.
+# but it still has its hold, or its locks. Asking for a lock also ends those of a dead host.
 sub assert_unused {
     my ($volume) = @_;
     detach_loop_devices($volume);
@@ -208,8 +208,9 @@ sub assert_unused {
             close($handle);
             $info = cli('volume', 'info', $volume);
         }
-        @nodes = $info->{attached}->@* or return 1;
-        # A dead host also has the files open that QEMU does not lock, such as the state of a TPM.
+        my @holds = grep { !$_->{lost} } ($info->{holds} // [])->@*;
+        @nodes = uniq($info->{attached}->@*, map { $_->{node} } @holds) or return 1;
+        # Proxmox's QEMU takes no locks.
         my %is_down = map { ($_->{name}, $_->{state} eq 'down') } cli('cluster', 'status')->{nodes}->@*;
         cli('volume', 'takeover', $volume) if all { $is_down{$_} } @nodes;
         return 0;

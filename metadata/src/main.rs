@@ -68,6 +68,7 @@ fn main() -> ExitCode {
         Err(error) => return exit::daemon_fails(error.code(), &error),
     };
     open_files::raise_limit();
+    xsan_nodekit::writeback::serve();
     let result = tokio::runtime::Runtime::new().and_then(|runtime| {
         let result = runtime.block_on(run(config));
         // A checkpoint may wait for its volume, and the next service does not need it.

@@ -173,6 +173,7 @@ fn run(args: &Args, options: &Options) -> Result<(), Failure> {
         log_of(&config, &directory)?
     };
     let _log = logging::init(&log, logging::Process::Node)?;
+    xsan_nodekit::writeback::serve();
     let threads = std::thread::available_parallelism().map_or(1, usize::from).clamp(2, THREADS_MAX);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
     let result = runtime.block_on(async {

@@ -8,8 +8,9 @@ use fuser::{InitFlags, KernelConfig};
 
 /// Longest request: the kernel's limit for its pages.
 const REQUEST_MAX: u32 = 1 << 20;
-/// Requests of programs that wait for nothing, for example reads ahead, and may be in flight together.
-const BACKGROUND_MAX: u16 = 256;
+/// The limit for reads ahead, asynchronous requests and closes counts for the whole mount. So those of one file that
+/// waits must not reach it.
+const BACKGROUND_MAX: u16 = u16::MAX;
 
 /// Lets the kernel send long requests, and many at once.
 pub fn widen(config: &mut KernelConfig) {

@@ -10,6 +10,7 @@
 //! - `names`: volumes as files, with their attributes
 //! - `file`: the content of one open file
 //! - `locks`, `server`: locks of byte ranges, which hold on all hosts
+//! - `holds`: the holds of guests outside libvirt
 //! - `handles`, `scan`: all open files, and those that a program will open next
 //! - `fs`: the kernel's requests
 
@@ -32,6 +33,7 @@ mod calls;
 mod file;
 mod fs;
 mod handles;
+mod holds;
 mod locks;
 mod mount;
 mod names;
@@ -121,6 +123,7 @@ fn run(args: &Args) -> Result<(), Failure> {
     let config = NodeConfig::load(&args.data_dir)?;
     if let Some((server, records)) = args.worker_of.zip(args.records) {
         let _log = logging::init(&config.logging, logging::Process::Pool)?;
+        xsan_nodekit::writeback::serve();
         return worker::run(&config, server, records);
     }
     let _log = logging::init(&config.logging, logging::Process::Mount)?;

@@ -22,3 +22,4 @@ pub mod random;
 pub mod size;
 pub mod sockets;
 pub mod space;
+pub mod writeback;

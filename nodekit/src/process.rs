@@ -1,6 +1,6 @@
 //! Recognises the process behind a connection or an open file, from `/proc`.
 //!
-//! xsan-control and xsan-pool use it to tell guests of libvirt from other clients.
+//! xsan-control and xsan-pool use it to tell guests from other clients.
 //! A process can claim any command line. So this prevents mistakes, and is no access control.
 
 use std::fs;
@@ -12,6 +12,7 @@ use xsan_protocol::checksum::crc32c;
 /// The kind of a client's process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Program {
+    /// A QEMU that libvirt has started.
     Guest(Qemu),
     /// xsan-pool, which opens volumes for other processes.
     PoolServer,
@@ -19,7 +20,7 @@ pub enum Program {
     Other,
 }
 
-/// A QEMU that libvirt has started.
+/// The process of a guest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Qemu {
     pub pid: u32,
@@ -34,34 +35,78 @@ pub struct Qemu {
 impl Program {
     /// Recognises a process by its id, or by that of one of its threads.
     pub fn of(thread: u32) -> Self {
-        let Ok(line) = fs::read(format!("/proc/{thread}/cmdline")) else { return Self::Other };
-        let line = String::from_utf8_lossy(&line);
+        let line = command_line(thread);
         let arguments: Vec<&str> = line.split('\0').collect();
-        if arguments[0].rsplit('/').next() == Some("xsan-pool") {
+        if program_in(&arguments) == "xsan-pool" {
             return Self::PoolServer;
         }
-        let qemu = guest_in(&arguments).and_then(|(uuid, name)| {
-            let status = fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
-            let pid = status.lines().find_map(|line| line.strip_prefix("Tgid:"))?.trim().parse().ok()?;
-            Some(Qemu {
-                pid,
-                run: run_of(pid).ok()??,
-                uuid,
-                name,
-                is_incoming: arguments.contains(&"-incoming"),
-            })
-        });
-        qemu.map_or(Self::Other, Self::Guest)
+        guest_in(&arguments)
+            .and_then(|guest| Qemu::of(thread, &arguments, guest))
+            .map_or(Self::Other, Self::Guest)
     }
+}
+
+impl Qemu {
+    fn of(thread: u32, arguments: &[&str], (uuid, name): (String, String)) -> Option<Self> {
+        let status = fs::read(format!("/proc/{thread}/status")).ok()?;
+        let status = String::from_utf8_lossy(&status);
+        let pid = status.lines().find_map(|line| line.strip_prefix("Tgid:"))?.trim().parse().ok()?;
+        let is_incoming = value_in(arguments, "-incoming").is_some();
+        Some(Self { pid, run: run_of(pid).ok()??, uuid, name, is_incoming })
+    }
+}
+
+/// Recognises a QEMU with a guest that libvirt has not started, by the id of one of its threads.
+pub fn other_qemu(thread: u32) -> Option<Qemu> {
+    let line = command_line(thread);
+    let arguments: Vec<&str> = line.split('\0').collect();
+    Qemu::of(thread, &arguments, other_guest_in(&arguments)?)
+}
+
+/// Whether a thread belongs to a QEMU with a guest, of any manager.
+pub fn is_guest(thread: u32) -> bool {
+    let line = command_line(thread);
+    let arguments: Vec<&str> = line.split('\0').collect();
+    guest_in(&arguments).or_else(|| other_guest_in(&arguments)).is_some()
+}
+
+/// Empty if the process cannot be seen.
+fn command_line(thread: u32) -> String {
+    String::from_utf8_lossy(&fs::read(format!("/proc/{thread}/cmdline")).unwrap_or_default()).into_owned()
+}
+
+fn program_in<'a>(arguments: &[&'a str]) -> &'a str {
+    arguments[0].rsplit('/').next().unwrap_or_default()
+}
+
+/// QEMU takes each option also with a second dash.
+fn value_in<'a>(arguments: &[&'a str], option: &str) -> Option<&'a str> {
+    let is_option = |argument: &str| argument == option || argument.strip_prefix('-') == Some(option);
+    arguments.windows(2).find(|pair| is_option(pair[0])).map(|pair| pair[1])
+}
+
+/// The first part of the value of `-name`. A comma in it is written twice.
+fn name_in(options: &str) -> String {
+    options.replace(",,", "\0").split(',').next().unwrap_or_default().replace('\0', ",")
+}
+
+/// Returns the id that a guest has on each host, which may be empty, and its name. Proxmox passes `-id 100`.
+fn other_guest_in(arguments: &[&str]) -> Option<(String, String)> {
+    let (program, value) = (program_in(arguments), |option| value_in(arguments, option));
+    let is_qemu = program.starts_with("qemu-system-") || ["kvm", "qemu-kvm"].contains(&program);
+    let name = match (value("-id"), value("-name")) {
+        _ if !is_qemu || guest_in(arguments).is_some() => return None,
+        (Some(id), _) => format!("VM {id}"),
+        (None, Some(options)) => name_in(options.strip_prefix("guest=").unwrap_or(options)),
+        (None, None) => program.to_owned(),
+    };
+    Some((value("-id").or_else(|| value("-uuid")).unwrap_or_default().to_owned(), name))
 }
 
 /// Returns UUID and name from libvirt's arguments: `-name guest=web-7,debug-threads=on -uuid …`.
 fn guest_in(arguments: &[&str]) -> Option<(String, String)> {
-    let value = |option: &str| arguments.windows(2).find(|pair| pair[0] == option).map(|pair| pair[1]);
-    // A comma in the name is written twice.
-    let options = value("-name")?.strip_prefix("guest=")?.replace(",,", "\0");
-    let name = options.split(',').next()?.replace('\0', ",");
-    Some((value("-uuid")?.to_owned(), name))
+    let name = name_in(value_in(arguments, "-name")?.strip_prefix("guest=")?);
+    Some((value_in(arguments, "-uuid")?.to_owned(), name))
 }
 
 /// Returns all guests of libvirt whose processes can be seen, by ascending process id.
@@ -133,6 +178,18 @@ mod tests {
         assert_eq!(guest_in(&["qemu-system-x86_64", "-name", "web-7", "-uuid", "12-34"]), None);
         assert_eq!(guest_in(&line[..5]), None);
         assert_eq!((Program::of(std::process::id()), Program::of(0)), (Program::Other, Program::Other));
+    }
+
+    #[test]
+    fn any_other_qemu_is_a_guest_too() {
+        let guest = |line: &str| other_guest_in(&Vec::from_iter(line.split(' ')));
+        assert_eq!(
+            guest("/usr/bin/kvm -id 100 -name web,debug-threads=on"),
+            Some(("100".into(), "VM 100".into()))
+        );
+        assert_eq!(guest("qemu-system-aarch64 --name c1 --uuid 12-34"), Some(("12-34".into(), "c1".into())));
+        assert_eq!(guest("qemu-kvm"), Some((String::new(), "qemu-kvm".into())));
+        assert_eq!((guest("qemu-img convert"), guest("kvm -name guest=a -uuid 12-34")), (None, None));
     }
 
     #[test]

@@ -34,6 +34,7 @@ impl FeatureLevel {
     /// Losses of data are records, which end when the operator accepts them. More commands check what they would destroy.
     /// Nodes probe their links, and the leader works around broken ones. Nodes can have addresses for clients.
     /// File systems have schedules, and first quotas on directories with content. Copies keep all attributes.
+    /// Guests outside libvirt hold the files of pools.
     pub const GUARDS: Self = Self(6);
     /// The highest level that this release supports. New clusters start with it.
     pub const HIGHEST: Self = Self::GUARDS;

@@ -3,4 +3,5 @@
 pub mod hypervisor;
 pub mod libvirt;
 pub mod pool;
+pub mod qemu;
 pub mod vhost;

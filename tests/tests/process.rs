@@ -82,6 +82,8 @@ mod locks;
 mod losses;
 #[path = "process/maintenance.rs"]
 mod maintenance;
+#[path = "process/managers.rs"]
+mod managers;
 #[path = "process/metrics.rs"]
 mod metrics;
 #[path = "process/moves.rs"]

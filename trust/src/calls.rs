@@ -59,7 +59,7 @@ rules! {
         User changes: CertifyUser;
         Viewer other: GetNode PlanPolicyChange PlanJoin LocateBlock ListPool ListGuests ScrubStatus Health GetHistory
             PlanStop CheckNetwork;
-        Tenant other: ReportTask;
+        Tenant other: ReportTask FlushSnapshot;
         Tenant changes: CreateVolume ResizeVolume DeleteVolume RenameVolume SetVolumeAccess TakeOverVolume
             CreateSnapshots DeleteSnapshot RollBackVolume CloneSnapshot FlattenVolume AcceptLoss
             BeginTask ChangeInTask EndTask CancelTask CreateBucket CreateKey DeleteKey

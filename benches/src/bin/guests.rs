@@ -2,17 +2,23 @@
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
 use xsan_benches::machine;
 use xsan_benches::rounds::{Figure, in_turns};
+use xsan_protocol::proto::SetOvercommitRequest;
 use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
 use xsan_tests::guests::hypervisor::{Bus, Hypervisor};
 use xsan_tests::guests::libvirt::Guest;
+use xsan_tests::guests::pool;
+use xsan_tests::guests::qemu::{NO_LOCKS, Qemu};
 use xsan_tests::load::fio::{Job, Outcome};
+use xsan_tests::support::random::Random;
 use xsan_tests::support::tools;
 
 const GUEST: &str = "bench";
@@ -20,17 +26,20 @@ const GUEST: &str = "bench";
 const DISKS: [(&str, &str); 4] =
     [("vda", "NBD"), ("vdb", "vhost-user-blk"), ("vdc", "file of a pool"), ("vdd", "NBD, reconnect-delay")];
 const IMAGE_BYTES: u64 = 1 << 30;
+/// The size of the disk of the case copies. Its data lies in 256 pieces, evenly spread.
+const THIN_BYTES: u64 = 1 << 40;
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Case {
     Writes,
     Pauses,
     Import,
+    Copies,
 }
 
 #[derive(Parser)]
 struct Arguments {
-    #[arg(long, value_delimiter = ',', default_value = "writes,pauses,import")]
+    #[arg(long, value_delimiter = ',', default_value = "writes,pauses,import,copies")]
     cases: Vec<Case>,
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..))]
     repeats: u8,
@@ -50,6 +59,7 @@ fn main() -> Result<()> {
             Case::Writes => writes(&cluster, &mut guest, repeats)?,
             Case::Pauses => pauses(&cluster, &mut guest, repeats)?,
             Case::Import => import(&cluster, repeats)?,
+            Case::Copies => copies(&cluster, &host, repeats)?,
         }
     }
     drop(host);
@@ -159,5 +169,29 @@ fn import(cluster: &Cluster, repeats: u8) -> Result<()> {
         Ok([bytes_per_second / 1e6])
     })?;
     Figure::print(ways.map(|(name, _)| name), &measured);
+    Ok(())
+}
+
+fn copies(cluster: &Cluster, host: &Hypervisor, repeats: u8) -> Result<()> {
+    let unlimited = SetOvercommitRequest { pool: "xsan-pool".into(), percent: 0 };
+    pool::call(cluster, async |mut client| client.set_overcommit(unlimited).await)?;
+    let disks = [cluster.directory().join("thin"), host.pool.directory.join("xsan-pool/thin")];
+    let mut piece = vec![0; IMAGE_BYTES as usize / 256];
+    Random::new(1).fill(&mut piece);
+    for disk in &disks {
+        let file = File::create_new(disk)?;
+        file.set_len(THIN_BYTES)?;
+        (0..256).try_for_each(|index| file.write_all_at(&piece, index * THIN_BYTES / 256))?;
+        file.sync_all()?;
+    }
+    for command in ["blockdev-backup", "blockdev-mirror"] {
+        println!("{command} of 1 TiB with 1 GiB of data: seconds, and the monitor's slowest answer in ms");
+        let measure = |disk: &PathBuf| {
+            let (mut qemu, began) = (Qemu::start(disk, NO_LOCKS, &[])?, Instant::now());
+            let slowest = qemu.copy(command, &cluster.directory().join("copy"), THIN_BYTES)?;
+            Ok([began.elapsed().as_secs_f64(), slowest.as_secs_f64() * 1e3])
+        };
+        Figure::print(["local sparse file", "file of a pool"], &in_turns(repeats, &disks, measure)?);
+    }
     Ok(())
 }

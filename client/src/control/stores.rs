@@ -106,6 +106,15 @@ impl ControlClient {
         Ok(reply.await?.snapshots)
     }
 
+    /// Puts a snapshot of a volume or file system on stable media, after its creation has had no clear result.
+    pub async fn flush_snapshot(&self, name: &str, is_of_file_system: bool) -> Result<(), ClientError> {
+        let request = proto::FlushSnapshotRequest { name: name.to_owned(), is_of_file_system };
+        let reply = self.call(Effect::Repeatable, request, |channel, request| async move {
+            cluster(channel).flush_snapshot(request).await
+        });
+        reply.await.map(drop)
+    }
+
     /// Deletes a snapshot. With `force`, also if it is mounted.
     pub(crate) async fn delete_file_snapshot(&self, name: &str, force: bool) -> Result<(), ClientError> {
         let reply = self.call(Effect::Once, snapshot_name(name, force), |channel, request| async move {

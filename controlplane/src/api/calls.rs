@@ -94,6 +94,8 @@ calls! {
         => |node, r| snapshot::create(node, r, None).await;
     list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply, needs POLICIES "volumes can have snapshots"
         => |node, r| snapshot::list(node, &r.volume).await;
+    flush_snapshot(FlushSnapshotRequest) -> FlushSnapshotReply, needs POLICIES "volumes can have snapshots"
+        => |node, r| snapshot::flush_again(node, r).await;
     delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotReply, needs POLICIES "volumes can have snapshots"
         => |node, r| snapshot::delete(node, &r.name).await;
     roll_back_volume(RollBackVolumeRequest) -> Volume, needs POLICIES "volumes can have snapshots"

@@ -59,12 +59,18 @@ pub async fn create(context: &Context, name: String) -> Result<proto::FileSnapsh
         return Err(refused(StateError::SnapshotNameReserved { name }));
     }
     let state = take(context, name.clone(), false).await?;
-    let taken = state.file_snapshot(&name).map_err(refused)?;
+    flush(context, &state, &name).await?;
+    Ok(status(&state, state.file_snapshot(&name).map_err(refused)?, &Usage::default()))
+}
+
+/// Forces a snapshot to stable media.
+pub async fn flush(context: &Context, state: &ClusterState, name: &str) -> Result<(), ApiError> {
+    let taken = state.file_snapshot(name).map_err(refused)?;
     let volumes = [taken.store.metadata_volume, taken.store.data_volume];
     if join_all(volumes.map(|id| fan_out::flush(context, VolumeId(id)))).await.contains(&false) {
-        return Err(ApiError::SnapshotUnflushed { name });
+        return Err(ApiError::SnapshotUnflushed { name: name.to_owned() });
     }
-    Ok(status(&state, taken, &Usage::default()))
+    Ok(())
 }
 
 /// Takes a snapshot, and returns a state that has it.

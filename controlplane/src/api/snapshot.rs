@@ -49,6 +49,23 @@ pub async fn flush(context: &Context, taken: &[proto::SnapshotStatus]) -> Result
     Ok(())
 }
 
+/// Forces an existing snapshot to stable media.
+pub async fn flush_again(
+    context: &Context,
+    proto::FlushSnapshotRequest { name, is_of_file_system }: proto::FlushSnapshotRequest,
+) -> Result<proto::FlushSnapshotReply, ApiError> {
+    if is_of_file_system {
+        super::file_snapshots::flush(context, &context.handle.state(), &name).await?;
+    } else {
+        let id = find(context, &name).await?;
+        let volume = context.handle.state().map().volumes.get(&id).and_then(|snapshot| snapshot.snapshot_of);
+        if !fan_out::flush(context, volume.unwrap_or(id)).await {
+            return Err(ApiError::SnapshotUnflushed { name });
+        }
+    }
+    Ok(proto::FlushSnapshotReply {})
+}
+
 /// Takes snapshots of all named volumes at one point in time, for a user. `flush` must follow.
 pub async fn take(
     context: &Context,

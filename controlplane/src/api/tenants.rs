@@ -137,6 +137,8 @@ requests! {
     MeasureStoreRequest => |r, tenant| tenant.uses(if r.kind() == StoreKind::Files { "file system" } else { "bucket" }, &r.name);
     ListBucketsRequest => |r, tenant| tenant.may_name("bucket", &r.name);
     CreateFileSystemRequest FileSnapshotName => |r, tenant| tenant.uses("file system", &r.name);
+    FlushSnapshotRequest
+        => |r, tenant| if r.is_of_file_system { tenant.uses("file system", &r.name) } else { tenant.uses_volume(&r.name) };
     ListFileSnapshotsRequest => |r, tenant| tenant.may_name("file system", &r.file_system);
     CreateKeyRequest => |r, tenant| {
         // A key ends with its user. A network is none.
@@ -233,7 +235,7 @@ replies! {
     // These are about the objects of the request, or have no name.
     Volume VolumeStatus Task BucketStatus ObjectStoreStatus FileSnapshot AccessKey UserCertificate GetAuthorityReply
     ListGatewaysReply DeleteVolumeReply DeleteSnapshotReply DeleteFileSystemReply DeleteKeyReply ReportTaskReply
-    EndTaskReply ListMissingReply AcceptLossReply Footprint
+    EndTaskReply ListMissingReply AcceptLossReply Footprint FlushSnapshotReply
         => |_, _| ();
     // No request of a tenant leads to these.
     CheckNetworkReply

@@ -51,7 +51,7 @@ impl Opener {
     }
 }
 
-fn refused(error: StateError) -> ProposeError {
+pub(super) fn refused(error: StateError) -> ProposeError {
     ProposeError::Refused(error.into())
 }
 
@@ -118,9 +118,18 @@ impl Guests {
 
     /// Lets a process use a file of a pool. Returns the run of the guest that it is, or 0.
     pub async fn use_file(&self, id: VolumeId, pid: u32, wanted: FileUse) -> Result<u64, ProposeError> {
+        let has_others = self.handle.state().feature_level() >= FeatureLevel::GUARDS;
+        if let Some(qemu) = process::other_qemu(pid).filter(|_| has_others) {
+            self.use_file_as(id, &qemu, wanted).await?;
+            if wanted == FileUse::Shrink {
+                self.outlast(id, |state| holds_of_others(state, id, qemu.run)).await?;
+            }
+            return Ok(qemu.run);
+        }
         let opener = Opener { writes: true, ..Opener::new(pid, String::new()) };
         let run = if let Program::Guest(qemu) = &opener.program { qemu.run } else { 0 };
         match wanted {
+            FileUse::HoldToRead | FileUse::HoldShared | FileUse::HoldAlone | FileUse::Release => {}
             FileUse::Open if run == 0 => {}
             FileUse::Open => match self.admit(id, &opener).await {
                 Err(ProposeError::Refused(refusal)) => tracing::info!("{}", refusal.message),
@@ -133,11 +142,8 @@ impl Guests {
                     // QEMU sets the size that this node gave it, but the operator has enlarged the file again.
                     state.check_not_held(volume, 0).map_err(refused)?;
                 }
-                let holds = |state: &ClusterState| {
-                    state.valid_holds(id).filter(|hold| hold.run != run).cloned().collect()
-                };
                 self.admit(id, &opener).await?;
-                self.outlast(id, holds).await?;
+                self.outlast(id, |state| holds_of_others(state, id, run)).await?;
             }
         }
         Ok(run)
@@ -156,6 +162,10 @@ impl Guests {
             Access::Shared => HoldMode::Shared,
             Access::Any => timeout(DESCRIBE_WAIT, described).await.ok().flatten().unwrap_or(HoldMode::Shared),
         };
+        self.hold_for(qemu, mode)
+    }
+
+    pub(super) fn hold_for(&self, qemu: &Qemu, mode: HoldMode) -> Hold {
         Hold {
             uuid: qemu.uuid.clone(),
             guest: qemu.name.clone(),
@@ -163,8 +173,7 @@ impl Guests {
             run: qemu.run,
             pid: qemu.pid,
             mode: mode as i32,
-            owner: String::new(),
-            is_lost: false,
+            ..Hold::default()
         }
     }
 
@@ -193,7 +202,7 @@ impl Guests {
             conflicting(state).into_iter().filter(|other| !joins.contains(&other.run)).collect()
         };
         self.outlast(id, refusing).await?;
-        let take = TakeHold { volume: id.0, hold: Some(hold), joins };
+        let take = TakeHold { volume: id.0, hold: Some(hold), joins, has_arrived: false };
         self.handle.propose_and_apply(Command::TakeHold(take)).await.map(drop)
     }
 
@@ -277,6 +286,10 @@ impl Guests {
 /// Whether the QEMU of a hold of this host is known to have ended.
 pub(super) fn has_exited(hold: &Hold) -> bool {
     hold.pid != 0 && process::run_of(hold.pid).is_ok_and(|run| run != Some(hold.run))
+}
+
+fn holds_of_others(state: &ClusterState, id: VolumeId, run: u64) -> Vec<Hold> {
+    state.valid_holds(id).filter(|hold| hold.run != run).cloned().collect()
 }
 
 /// The holds that refuse a client which has no hold itself.

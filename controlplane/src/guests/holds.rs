@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use xsan_control_core::state::ClusterState;
 use xsan_nodekit::process;
 use xsan_protocol::ids::{NodeId, VolumeId};
-use xsan_protocol::proto::{Hold, HoldMode};
+use xsan_protocol::proto::{Hold, HoldMode, HoldOrigin};
 
 use super::admit::has_exited;
 use super::disks::{self, OWNER, Use};
@@ -87,10 +87,12 @@ impl Keeper {
         for (volume, hold) in holds {
             let key = (volume, hold.run);
             let mut since = known.get(&key).copied().unwrap_or_else(|| Some(Instant::now()));
+            since = since.filter(|_| hold.origin() == HoldOrigin::Libvirt);
             let guest =
                 report.and_then(|report| report.host.guests.iter().find(|guest| guest.uuid == hold.uuid));
             let has_ended = match (report, guest) {
                 _ if has_exited(hold) => true,
+                _ if hold.origin() != HoldOrigin::Libvirt => false,
                 (Some(_), Some(guest)) if hold.pid == 0 && unseen_run(guest) != hold.run => true,
                 (Some(report), Some(guest)) => {
                     let file = state
@@ -140,7 +142,7 @@ impl Keeper {
                     None => {
                         let (uuid, name, owner) =
                             (guest.uuid.clone(), guest.name.clone(), owner.unwrap_or_default().to_owned());
-                        Hold { uuid, guest: name, node: node.0, run, pid, mode, owner, is_lost: false }
+                        Hold { uuid, guest: name, node: node.0, run, pid, mode, owner, ..Hold::default() }
                     }
                 };
                 // The report may be older than the end of the guest.

@@ -4,6 +4,7 @@
 //! - `disks`: the volumes behind the disks of a guest
 //! - `admit`: decides whether a client may open a volume that guests hold; `owners` does so for unknown processes
 //! - `holds`: keeps the holds of this host in line with its guests
+//! - `others`: the holds of guests outside libvirt
 //! - `resume`, `resize`, `freeze`: the only changes that XSAN makes to a guest by itself
 //! - `pools`: starts xsan-pool and inactive pools
 //! - `findings`: reports problems to `health`
@@ -19,6 +20,7 @@ pub mod freeze;
 mod holds;
 pub mod libvirt;
 pub mod messages;
+mod others;
 mod owners;
 mod pools;
 mod resize;

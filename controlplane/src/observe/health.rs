@@ -560,7 +560,7 @@ fn check_guests(survey: &Survey, node: NodeId, findings: &[proto::HostFinding], 
             found.add_with_remedy(*check, finding.object.clone(), message, remedy);
         }
     }
-    for (volume, hold) in survey.state.holds_at(node).filter(|(_, hold)| hold.is_lost) {
+    for (volume, hold) in survey.state.holds_at(node).filter(|(_, hold)| hold.is_lost && !hold.has_left) {
         let volume = survey.state.map().volumes.get(&volume).map_or("", |volume| &volume.name);
         let message = format!("at {host}: it has lost volume {volume}");
         found.add(Check::GuestReplaced, format!("guest {}", hold.guest), message);

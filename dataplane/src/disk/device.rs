@@ -331,6 +331,8 @@ fn open_locked(path: &Path, create: bool, deadline: Instant, wait: Duration) -> 
             .custom_flags(flags)
             .open(path);
         match opened {
+            // udev ignores a disk that has a lock.
+            Ok(file) if is_block => return Ok(file),
             Ok(file) => match file.try_lock() {
                 Ok(()) => return Ok(file),
                 Err(TryLockError::WouldBlock) => {}

@@ -14,21 +14,24 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, RwLock};
-use xsan_client::{DISK_REQUEST_MAX, Disk, DiskError, Extent};
+use xsan_client::{DISK_REQUEST_MAX, Disk, DiskError};
 use xsan_protocol::limits::IO_TIMEOUT;
 use xsan_protocol::proto::{FileLock, FileResize, FileUse};
 use xsan_protocol::units::{PAGE_SIZE, SECTOR_SIZE};
 
 use super::calls::{Errno, WAIT_MAX};
+use super::holds::Holds;
 use super::locks::{Holder, LockRequest, Locks, OwnerRecord};
 use super::names::{Names, whole_sectors};
 use crate::signals::{self, Signals};
 
+mod holes;
+mod seek;
 mod zeroes;
 
 const SECTOR: u64 = SECTOR_SIZE as u64;
 const PAGE: u64 = PAGE_SIZE as u64;
-/// Longest range that is zeroed, or asked about, at once.
+/// Longest range that is zeroed at once.
 const RANGE_MAX: u64 = 1 << 30;
 /// How long a request waits while another owner has the volume.
 const OWNER_WAIT: Duration = Duration::from_secs(20);
@@ -42,6 +45,8 @@ pub struct File {
     holder: Arc<Holder>,
     /// The process that opened the file. `None`: the caller of each request counts.
     opener: Option<u32>,
+    /// A guest has opened it.
+    is_guest: bool,
     /// The number of the connection for which the cluster has admitted writes. 0: before the first connection.
     admitted: Mutex<Option<u64>>,
 }
@@ -59,21 +64,44 @@ struct OpenVolume {
     /// Held while the size changes, or a part of a sector.
     change: Mutex<()>,
     locks: Locks,
+    holds: Holds,
+    holes: std::sync::Mutex<holes::Holes>,
+    /// Held by the search that adds to `holes`.
+    searching: Mutex<()>,
 }
 
 impl File {
     /// Returns a file without a handle.
-    pub fn new(ino: u64, socket: PathBuf, names: Names, locks: Locks) -> Self {
+    pub fn new(ino: u64, socket: PathBuf, names: Names, locks: Locks, holds: Holds) -> Self {
         let (disk, size_bytes, change) = (Mutex::default(), AtomicU64::new(0), Mutex::default());
-        let volume =
-            OpenVolume { ino, socket, names, disk, size_bytes, requests: RwLock::default(), change, locks };
-        Self { volume: Arc::new(volume), holder: Arc::default(), opener: None, admitted: Mutex::default() }
+        let (requests, holes, searching) = Default::default();
+        let volume = OpenVolume {
+            ino,
+            socket,
+            names,
+            disk,
+            size_bytes,
+            requests,
+            change,
+            locks,
+            holds,
+            holes,
+            searching,
+        };
+        Self {
+            volume: Arc::new(volume),
+            holder: Arc::default(),
+            opener: None,
+            is_guest: false,
+            admitted: Mutex::default(),
+        }
     }
 
     /// Opens the same volume again.
-    pub fn open_again(&self, handle: Option<u64>, opener: Option<u32>) -> Self {
+    pub fn open_again(&self, handle: Option<u64>, opener: Option<u32>, is_guest: bool) -> Self {
+        *self.holes() = holes::Holes::default();
         let holder = Arc::new(Holder { handle, ..Holder::default() });
-        Self { volume: Arc::clone(&self.volume), holder, opener, admitted: Mutex::default() }
+        Self { volume: Arc::clone(&self.volume), holder, opener, is_guest, admitted: Mutex::default() }
     }
 
     /// See [`Locks::restore`].
@@ -96,7 +124,13 @@ impl File {
         request: LockRequest,
         waiting: Option<Signals>,
     ) -> Result<Option<FileLock>, Errno> {
-        self.volume.locks.change(&self.holder, request, waiting).await
+        let refusing = self.volume.locks.change(&self.holder, request, waiting).await?;
+        if let Some(handle) = self.holder.handle.filter(|_| refusing.is_none()) {
+            self.volume.holds.on_locked(handle, request);
+            // The last owner of the lock may have written.
+            *self.holes() = holes::Holes::default();
+        }
+        Ok(refusing)
     }
 
     /// Ends the locks of a process that closes the file.
@@ -142,7 +176,15 @@ impl File {
     }
 
     async fn ask_to(&self, kind: FileUse) -> Result<u64, Errno> {
-        self.volume.names.use_file(self.volume.ino, self.opener.unwrap_or_else(signals::caller), kind).await
+        let (OpenVolume { ino, names, holds, .. }, mut process) = (&*self.volume, self.opener);
+        if let Some(handle) = self.holder.handle {
+            if holds.guest(handle).is_none() {
+                // A manager may have opened the file for its guest.
+                holds.on_opened(handle, *ino, signals::caller(), true).await?;
+            }
+            process = holds.guest(handle).or(process);
+        }
+        names.use_file(*ino, process.unwrap_or_else(signals::caller), kind).await
     }
 
     /// Asks whether this process may write, once for each connection. A guest can lose its hold between two of them.
@@ -315,7 +357,10 @@ impl File {
                 if run.is_zero {
                     self.zero_sectors(at, at + bytes.len() as u64).await?;
                 } else {
-                    self.carry_out(true, |disk| async move { disk.write(at, bytes).await }).await?;
+                    let written =
+                        self.carry_out(true, |disk| async move { disk.write(at, bytes).await }).await;
+                    self.holes().on_written(at..at + bytes.len() as u64);
+                    written?;
                 }
                 at += bytes.len() as u64;
             }
@@ -366,6 +411,7 @@ impl File {
         self.close().await;
         // The next request asks for the size, even if the answer to the resize is lost.
         self.volume.size_bytes.store(0, Ordering::Relaxed);
+        *self.holes() = holes::Holes::default();
         let wanted = whole_sectors(size_bytes);
         if wanted < present {
             self.volume.names.resize(self.volume.ino, wanted, FileResize::Shrink, run).await?;
@@ -414,26 +460,6 @@ impl File {
     async fn is_hole(&self, offset: u64, length: u32) -> Result<bool, Errno> {
         let extents = self.repeat(|disk| async move { disk.extents(offset, length).await }).await?;
         Ok(extents.first().is_some_and(|extent| !extent.is_data && extent.length >= u64::from(length)))
-    }
-
-    /// Returns the next position from `offset` on that has data, or that has none.
-    pub async fn seek(&self, offset: u64, wants_data: bool) -> Result<u64, Errno> {
-        let _request = self.volume.requests.read().await;
-        let size = self.size_for(u64::MAX).await?;
-        if offset >= size {
-            return Err(libc::ENXIO);
-        }
-        let mut at = offset - offset % SECTOR;
-        while at < size {
-            let length = (size - at).min(RANGE_MAX) as u32;
-            let extents = self.repeat(|disk| async move { disk.extents(at, length).await }).await?;
-            if let Some(found) = extents.iter().find(|extent: &&Extent| extent.is_data == wants_data) {
-                return Ok(found.offset.max(offset));
-            }
-            at = extents.last().map_or(size, |extent| extent.offset + extent.length);
-        }
-        // The end of the file counts as a hole.
-        if wants_data { Err(libc::ENXIO) } else { Ok(size) }
     }
 
     pub async fn flush(&self) -> Result<(), Errno> {

@@ -219,6 +219,7 @@ impl Filesystem for Pools {
         _: bool,
         reply: ReplyEmpty,
     ) {
+        let _entered = self.runtime.enter();
         let closed = self.handles.remove(handle);
         closed.iter().for_each(|(file, _)| file.note_closed());
         self.spawn(request, async move {
@@ -412,21 +413,22 @@ impl Filesystem for Pools {
         whence: i32,
         reply: ReplyLseek,
     ) {
-        let file = self.handles.get(handle);
-        self.spawn(request, async move {
-            let seek = async {
-                let offset = u64::try_from(offset).map_err(|_| libc::ENXIO)?;
-                match whence {
-                    libc::SEEK_DATA => file?.seek(offset, true).await,
-                    libc::SEEK_HOLE => file?.seek(offset, false).await,
-                    _ => Err(libc::EINVAL),
-                }
-            };
-            match seek.await {
-                Ok(found) => reply.offset(found as i64),
-                Err(number) => reply.error(error(number)),
+        let answer = |result: Result<u64, calls::Errno>| match result {
+            Ok(found) => reply.offset(found as i64),
+            Err(number) => reply.error(error(number)),
+        };
+        match (self.handles.get(handle), u64::try_from(offset), whence) {
+            (Err(number), ..) => answer(Err(number)),
+            (_, Err(_), _) => answer(Err(libc::ENXIO)),
+            (Ok(file), Ok(offset), libc::SEEK_DATA) => match file.known_data(offset) {
+                Some(result) => answer(result),
+                None => self.spawn(request, async move { answer(file.seek_data(offset).await) }),
+            },
+            (Ok(file), Ok(offset), libc::SEEK_HOLE) => {
+                self.spawn(request, async move { answer(file.seek_hole(offset).await) });
             }
-        });
+            _ => answer(Err(libc::EINVAL)),
+        }
     }
 
     fn readdir(

@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use fuser::FileHandle;
 use xsan_client::CLOSE_WAIT;
-use xsan_nodekit::process::Program;
+use xsan_nodekit::process::{self, Program};
 use xsan_protocol::proto::FileUse;
 
 use super::calls::Errno;
 use super::file::File;
+use super::holds::Holds;
 use super::locks::{Locks, OwnerRecord};
 use super::names::{Entry, Names};
 use super::records::{Records, RecordsError, Table};
@@ -34,7 +35,10 @@ pub struct Handles {
     inodes: Arc<Table<u64>>,
     /// The process that opened each handle for writing. Workers of release 0.2.0 did not record it.
     openers: Arc<Table<u32>>,
+    /// The handles that guests have opened.
+    guests: Arc<Table<bool>>,
     lock_owners: Arc<Table<OwnerRecord>>,
+    holds: Holds,
 }
 
 #[derive(Default)]
@@ -60,9 +64,17 @@ impl Handles {
         records: &Records,
     ) -> Result<Self, RecordsError> {
         let (inodes, lock_owners) = (Arc::new(records.table("handles")?), Arc::new(records.table("locks")?));
-        let openers = Arc::new(records.table("openers")?);
-        let handles = Self { names, server, socket, open: Arc::default(), inodes, openers, lock_owners };
+        let (openers, guests) = (Arc::new(records.table("openers")?), Arc::new(records.table("guests")?));
+        let holds =
+            Holds::load(names.clone(), records.table("holds")?, |handle| inodes.get(handle).is_some());
+        let handles =
+            Self { names, server, socket, open: Arc::default(), inodes, openers, guests, lock_owners, holds };
         for (handle, ino) in handles.inodes.select(|_| true) {
+            if let Some(opener) = handles.openers.get(handle).filter(|opener| process::is_guest(*opener)) {
+                let locks = handles.lock_owners.select(|owner| owner.handle == Some(handle));
+                handles.guests.insert(handle, true);
+                handles.holds.adopt(handle, ino, opener, !locks.is_empty());
+            }
             handles.insert(handle, ino);
         }
         for (number, owner) in handles.lock_owners.select(|_| true) {
@@ -84,10 +96,17 @@ impl Handles {
 
     fn new_file(&self, open: &Open, handle: Option<u64>, ino: u64) -> Arc<File> {
         let opener = handle.and_then(|handle| self.openers.get(handle));
+        let is_guest = handle.is_some_and(|handle| self.guests.get(handle).is_some());
         Arc::new(match open.of_volume(ino) {
-            Some(file) => file.open_again(handle, opener),
-            None => File::new(ino, self.socket.clone(), self.names.clone(), self.new_locks(ino))
-                .open_again(handle, opener),
+            Some(file) => file.open_again(handle, opener, is_guest),
+            None => File::new(
+                ino,
+                self.socket.clone(),
+                self.names.clone(),
+                self.new_locks(ino),
+                self.holds.clone(),
+            )
+            .open_again(handle, opener, is_guest),
         })
     }
 
@@ -103,13 +122,17 @@ impl Handles {
     /// A guest takes its hold here.
     pub async fn add(&self, handle: FileHandle, ino: u64, flags: i32) -> Result<(), Errno> {
         self.names.name_of(ino)?;
-        let mut opener = signals::caller();
+        let (mut opener, writes) = (signals::caller(), flags & libc::O_ACCMODE != libc::O_RDONLY);
         if let Program::Guest(qemu) = Program::of(opener) {
             // The thread may end before the first write.
             opener = qemu.pid;
             self.names.use_file(ino, opener, FileUse::Open).await?;
         }
-        if flags & libc::O_ACCMODE != libc::O_RDONLY {
+        if process::is_guest(opener) {
+            self.holds.on_opened(handle.0, ino, opener, writes).await?;
+            self.guests.insert(handle.0, true);
+        }
+        if writes {
             self.openers.insert(handle.0, opener);
         }
         self.inodes.insert(handle.0, ino);
@@ -185,6 +208,8 @@ impl Handles {
         drop(open);
         self.inodes.remove(handle.0);
         self.openers.remove(handle.0);
+        self.guests.remove(handle.0);
+        self.holds.on_closed(handle.0);
         closed
     }
 }

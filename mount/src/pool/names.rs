@@ -304,8 +304,8 @@ impl Names {
         let request = UseFileRequest { volume: volume_of(ino), pid, r#use: kind.into() };
         let ask = async || if_supported(self.client.use_file(request).await);
         let run = match kind {
-            FileUse::Open => for_names(&name, &ask).await?,
             FileUse::Write | FileUse::Shrink => for_content(&name, &ask).await?,
+            _ => for_names(&name, &ask).await?,
         };
         Ok(run.unwrap_or(0))
     }

@@ -138,3 +138,14 @@ fn clients_continue_when_the_pool_of_a_thin_device_is_full() {
         }
     }
 }
+
+/// udev gives up on a disk that has a lock.
+#[test]
+fn a_disk_is_open_exclusively_and_has_no_lock() {
+    use std::os::unix::fs::OpenOptionsExt;
+    let cluster = start(&[&|cluster| over_file(cluster, "disk.img")]);
+    let open =
+        |flags| std::fs::File::options().read(true).custom_flags(flags).open(cluster.device(VICTIM).path());
+    assert_eq!(open(libc::O_EXCL).unwrap_err().raw_os_error(), Some(libc::EBUSY));
+    open(0).unwrap().try_lock_shared().unwrap();
+}

@@ -149,7 +149,11 @@ pub async fn run(client: &ControlClient, command: VmCommand, as_json: bool) -> R
 /// Returns a text such as `web-7 at node-001 (exclusive)`.
 pub(super) fn hold_text(status: &HoldStatus) -> String {
     let hold = status.hold.clone().unwrap_or_default();
-    let mode = if hold.is_lost { "lost; end this guest" } else { mode_name(hold.mode()) };
+    let mode = match (hold.is_lost, hold.has_left) {
+        (true, true) => "lost; it has migrated",
+        (true, false) => "lost; end this guest",
+        (false, _) => mode_name(hold.mode()),
+    };
     format!("{} at {} ({mode})", hold.guest, status.node)
 }
 

@@ -3,7 +3,7 @@
 //! QEMU connects again only for its next request, so attachments do not show that a volume is in use.
 //! The node on the guest's host takes and ends its holds (`xsan_controlplane::guests`).
 //!
-//! A hold is lost through a takeover, or when its host is dead and another client needs the volume (see `locks`).
+//! A hold is lost through a takeover, when its guest has migrated outside libvirt, or when its host is dead and another client needs the volume (see `locks`).
 //! Its record then stays until the run ends: the memory of that run no longer fits the disk.
 //!
 //! Invariants
@@ -14,11 +14,24 @@
 use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::limits::HOLDS_MAX;
 use xsan_protocol::map::{Access, Volume};
-use xsan_protocol::proto::{self, Hold, HoldMode};
+use xsan_protocol::proto::{self, Hold, HoldMode, HoldOrigin};
 
 use super::command::{ClaimHolds, EndHold, Reply, TakeHold};
 use super::error::StateError;
 use super::{ClusterState, Touched};
+
+/// Whether a guest outside libvirt may be migrating from one run to another, whose hold is younger.
+fn leads_to(earlier: &Hold, later: &Hold) -> bool {
+    earlier.origin() != HoldOrigin::Libvirt
+        && later.origin() == HoldOrigin::Incoming
+        && earlier.uuid == later.uuid
+}
+
+/// Whether a new hold takes the place of another one. libvirt runs a guest only once on a host.
+fn replaces(new: &Hold, old: &Hold) -> bool {
+    let is_of_libvirt = [new, old].iter().all(|hold| hold.origin() == HoldOrigin::Libvirt);
+    old.node == new.node && if is_of_libvirt { old.uuid == new.uuid } else { old.run == new.run }
+}
 
 impl ClusterState {
     /// All holds of a volume, also lost ones.
@@ -59,15 +72,27 @@ impl ClusterState {
 
     /// The holds that refuse a new one. An earlier run of the guest on the same host has ended, and refuses nothing.
     pub fn conflicting_holds(&self, volume: &Volume, wanted: &Hold) -> Vec<Hold> {
-        let is_known = self.hold_of(volume.id, NodeId(wanted.node), wanted.run).is_some();
-        let is_same = |hold: &Hold| {
-            hold.uuid == wanted.uuid && (is_known || hold.node == wanted.node || hold.run == wanted.run)
+        let holds = self.holds(volume.id);
+        let known = holds.iter().position(|hold| (hold.node, hold.run) == (wanted.node, wanted.run));
+        let is_same = |index: usize, hold: &Hold| match [hold.origin(), wanted.origin()] {
+            [HoldOrigin::Libvirt, HoldOrigin::Libvirt] => {
+                hold.uuid == wanted.uuid
+                    && (known.is_some() || hold.node == wanted.node || hold.run == wanted.run)
+            }
+            _ if known.is_some_and(|known| known <= index) => known == Some(index) || leads_to(wanted, hold),
+            _ => leads_to(hold, wanted),
         };
-        let conflicts = |hold: &&Hold| {
+        let conflicts = |(index, hold): &(usize, &Hold)| {
             let is_exclusive = [hold.mode(), wanted.mode()].contains(&HoldMode::Exclusive);
-            is_exclusive && volume.access != Access::Shared && !is_same(hold)
+            !hold.is_lost && is_exclusive && volume.access != Access::Shared && !is_same(*index, hold)
         };
-        self.valid_holds(volume.id).filter(conflicts).cloned().collect()
+        holds.iter().enumerate().filter(conflicts).map(|(_, hold)| hold.clone()).collect()
+    }
+
+    /// The valid holds of the runs from which the guest of an exclusive hold has come, outside libvirt.
+    pub fn sources_of<'a>(&'a self, volume: VolumeId, target: &'a Hold) -> impl Iterator<Item = &'a Hold> {
+        let earlier = self.holds(volume).iter().take_while(|hold| !replaces(target, hold));
+        earlier.filter(|hold| target.mode() == HoldMode::Exclusive && !hold.is_lost && leads_to(hold, target))
     }
 
     /// The error for a request that these holds refuse.
@@ -104,12 +129,24 @@ impl ClusterState {
         }
         let mut holds = self.holds(id).to_vec();
         let wanted = Hold { is_lost: false, ..wanted.clone() };
-        match holds.iter().position(|hold| (hold.node, &hold.uuid) == (wanted.node, &wanted.uuid)) {
+        let sources = Vec::from_iter(self.sources_of(id, &wanted).filter(|_| command.has_arrived).cloned());
+        for hold in holds.iter_mut().filter(|hold| sources.contains(hold)) {
+            (hold.is_lost, hold.has_left) = (true, true);
+        }
+        match holds.iter().position(|hold| replaces(&wanted, hold)) {
             Some(index) => holds[index] = wanted,
             None if holds.len() < HOLDS_MAX => holds.push(wanted),
             None => return Err(StateError::TooManyHolds { name: volume.name.clone() }),
         }
         self.set_holds(id, holds, touched);
+        for node in sources.iter().map(|source| NodeId(source.node)) {
+            if let Some(token) = self.map.volumes[&id].token_for(node)
+                && self.map.volumes[&id].detach(node)
+            {
+                self.on_attachment_ended(id, (node, token), false, touched);
+                self.delay_opens(id, &self.map.volumes[&id].owner.clone());
+            }
+        }
         Ok(Reply::Done)
     }
 

@@ -363,7 +363,7 @@ fn problems_of_guests_are_reported_for_their_host() {
     state.apply(&Command::TakeHold(proto::command::TakeHold {
         volume: 1,
         hold: Some(hold),
-        joins: Vec::new(),
+        ..Default::default()
     }));
     state.apply(&Command::ClaimHolds(proto::command::ClaimHolds { volume: 1, nodes: vec![2] }));
     assert_eq!(found(&state, answers(3, &[])), []);

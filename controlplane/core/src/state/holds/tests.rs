@@ -13,7 +13,7 @@ const VM: VolumeId = VolumeId(1);
 fn take(guest: &str, node: u32, run: u64, mode: HoldMode, joins: &[u64]) -> Command {
     let (uuid, guest) = (format!("uuid-{guest}"), guest.to_owned());
     let hold = Hold { uuid, guest, node, run, mode: mode as i32, ..Hold::default() };
-    Command::TakeHold(TakeHold { volume: VM.0, hold: Some(hold), joins: joins.to_vec() })
+    Command::TakeHold(TakeHold { volume: VM.0, hold: Some(hold), joins: joins.to_vec(), has_arrived: false })
 }
 
 /// Applies the command as every node does, and returns the message of a refusal.
@@ -99,4 +99,27 @@ fn a_run_never_regains_a_lost_hold() {
         assert_eq!(refusal(&mut state, &take("web", 1, 12, HoldMode::Exclusive, &[])), None, "a new start");
         assert_eq!(state.holds(VM).len(), 1);
     }
+}
+
+#[test]
+fn outside_libvirt_only_a_later_incoming_run_joins_and_its_arrival_ends_the_earlier_one() {
+    let take = |id: &str, (node, run), origin: HoldOrigin, has_arrived| {
+        let (uuid, mode) = (id.to_owned(), HoldMode::Exclusive.into());
+        let hold = Hold { uuid, node, run, mode, origin: origin.into(), ..Hold::default() };
+        Command::TakeHold(TakeHold { volume: VM.0, hold: Some(hold), joins: Vec::new(), has_arrived })
+    };
+    let (mut state, source, target) = (sample::state(3, 3), (1, 11), (2, 21));
+    let mut is_taken = |command| refusal(&mut state, &command).is_none();
+    assert!(is_taken(take("100", source, HoldOrigin::Incoming, false)));
+    for second in [(1, 12), target] {
+        assert!(!is_taken(take("100", second, HoldOrigin::Started, false)));
+        assert!(!is_taken(take("100", second, HoldOrigin::Libvirt, false)));
+        assert!(!is_taken(take("101", second, HoldOrigin::Incoming, false)));
+    }
+    assert!(is_taken(take("100", target, HoldOrigin::Incoming, false)));
+    // The source has once arrived itself, and connects again.
+    assert!(is_taken(take("100", source, HoldOrigin::Incoming, true)));
+    assert!(is_taken(take("100", target, HoldOrigin::Incoming, true)));
+    assert!(!is_taken(take("100", source, HoldOrigin::Incoming, true)));
+    assert_eq!(Vec::from_iter(state.holds(VM).iter().map(|hold| hold.has_left)), [true, false]);
 }

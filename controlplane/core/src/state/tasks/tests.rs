@@ -168,7 +168,7 @@ fn an_idle_guest_that_has_ended_owns_nothing() {
         let state = &mut sample::state(3, 3);
         let snapshot = with_idle_owner(state);
         let hold = Hold { guest: "web".into(), node: 1, run: 11, mode: mode.into(), ..Hold::default() };
-        state.apply(&Command::TakeHold(TakeHold { volume: VM.0, hold: Some(hold), joins: vec![] }));
+        state.apply(&Command::TakeHold(TakeHold { volume: VM.0, hold: Some(hold), ..TakeHold::default() }));
         state.apply(&Command::EndHold(EndHold { volume: VM.0, node: 1, run: 11 }));
         assert_eq!(refusal(state, Command::RollBack(RollBack { snapshot })), refused, "{mode:?}");
     }
