@@ -27,6 +27,8 @@ pub enum Error {
     Differs { object: String, difference: String },
     #[error("another call for {0} is in progress")]
     InProgress(String),
+    #[error("snapshot {0} cannot be put on stable media now; follow xsan-cli health")]
+    Unflushed(String),
     #[error("{id} is in use on {nodes}")]
     InUse { id: String, nodes: String },
     #[error("{id} is still mounted at {}", path.display())]
@@ -60,6 +62,7 @@ impl Error {
             Self::OutOfRange(_) => (Code::InvalidArgument, Grpc::OutOfRange),
             Self::NotFound(_) | Self::NotMounted { .. } => (Code::NotFound, Grpc::NotFound),
             Self::Differs { .. } => (Code::AlreadyExists, Grpc::AlreadyExists),
+            Self::Unflushed(_) => (Code::SnapshotUnflushed, Grpc::Unavailable),
             Self::InProgress(_) => (Code::Busy, Grpc::Aborted),
             Self::InUse { .. } | Self::Published { .. } => (Code::VolumeAttached, Grpc::FailedPrecondition),
             Self::Broken { .. } | Self::Content { .. } => (Code::MountFailed, Grpc::FailedPrecondition),

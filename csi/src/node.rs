@@ -6,9 +6,11 @@
 //! - `host`: the work of the calls
 //! - `device`: loop devices, their locks, and the fence
 //! - `format`: ext4 and XFS
+//! - `group`: the `fsGroup` of a pod
 
 mod device;
 mod format;
+mod group;
 mod host;
 
 pub use format::finish_growing;
@@ -65,9 +67,14 @@ impl Node {
 #[tonic::async_trait]
 impl node_server::Node for Node {
     async fn node_get_capabilities(&self, _: Request<Empty>) -> Reply<proto::NodeCapabilities> {
-        let capabilities =
-            [NodeFeature::Stage, NodeFeature::Stats, NodeFeature::Expand, NodeFeature::Condition]
-                .map(|feature| CallCapability { feature: Some(Feature { number: feature.into() }) });
+        let capabilities = [
+            NodeFeature::Stage,
+            NodeFeature::Stats,
+            NodeFeature::Expand,
+            NodeFeature::Condition,
+            NodeFeature::MountGroup,
+        ]
+        .map(|feature| CallCapability { feature: Some(Feature { number: feature.into() }) });
         Ok(Response::new(proto::NodeCapabilities { capabilities: capabilities.into() }))
     }
 

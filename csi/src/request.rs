@@ -52,6 +52,8 @@ pub struct Capability {
     /// Several hosts may use the volume at the same time.
     pub is_shared: bool,
     pub options: Vec<String>,
+    /// The `fsGroup` of the pod.
+    pub group: Option<u32>,
 }
 
 impl Capability {
@@ -69,7 +71,13 @@ impl Capability {
         };
         let Access::Mount(mount) = capability.access.as_ref().ok_or(Error::Missing("the access type"))?
         else {
-            return Ok(Self { form: Form::Device, is_read_only, is_shared, options: Vec::new() });
+            return Ok(Self {
+                form: Form::Device,
+                is_read_only,
+                is_shared,
+                options: Vec::new(),
+                group: None,
+            });
         };
         let (name, has_several_writers) = (mount.fs_type.as_str(), is_shared && !is_read_only);
         let form = match (name, Format::named(name)) {
@@ -86,7 +94,17 @@ impl Capability {
                 return Err(Error::Invalid(format!("file system type {name:?} is not ext4, xfs or xsan")));
             }
         };
-        Ok(Self { form, is_read_only, is_shared, options: mount.mount_flags.clone() })
+        let group = Some(&mount.volume_mount_group).filter(|group| !group.is_empty());
+        let parse = |group: &String| {
+            group.parse().map_err(|_| Error::Invalid(format!("group {group:?} is no number")))
+        };
+        Ok(Self {
+            form,
+            is_read_only,
+            is_shared,
+            options: mount.mount_flags.clone(),
+            group: group.map(parse).transpose()?,
+        })
     }
 
     pub fn parse_all(capabilities: &[VolumeCapability]) -> Result<Vec<Self>> {

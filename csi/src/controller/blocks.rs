@@ -3,6 +3,9 @@
 //! Kubernetes deletes volumes and snapshots in any order, but the cluster keeps a volume while it has snapshots. So
 //! - a clone is flattened. That is its last step, and shows that it is complete.
 //! - a deleted volume with snapshots is renamed to `POOL/deleted:FILE`. It ends with its last snapshot.
+//!
+//! The sidecars elect their leaders separately, so two drivers may delete a volume and its snapshots at once.
+//! A volume is renamed only once, and each deletion ends with `reduce_deleted`. So the last one sees all others.
 
 use tokio::time::{Instant, sleep};
 use xsan_client::{CLOSE_WAIT, once_closed};
@@ -146,7 +149,7 @@ impl Controller {
             let _alone = self.lineages.lock().await;
             match once_closed(|| self.client.delete_volume(name)).await {
                 Err(error) if error.code() == Code::HasSnapshots => {
-                    self.client.rename_volume(name, &deleted_name(name)).await?;
+                    if_found(self.client.rename_volume(name, &deleted_name(name)).await)?;
                 }
                 result => return if_found(result).map(drop),
             }
@@ -193,21 +196,25 @@ impl Controller {
     /// Frees the data of a deleted volume that its snapshots do not need. The caller holds `lineages`.
     pub(super) async fn reduce_deleted(&self, name: &str) -> Result<()> {
         let deleted = deleted_name(name);
-        let Some(snapshots) = if_found(self.client.list_snapshots(Some(&deleted)).await)? else {
-            return Ok(());
-        };
-        let mut newest = None;
-        for status in snapshots {
-            let Some(snapshot) = status.snapshot else { continue };
-            if snapshot.name.contains(&format!("@{FOR_CLONE}")) && status.clones.is_empty() {
-                self.client.delete_snapshot(&snapshot.name).await?;
-            } else {
-                newest = Some(snapshot.name);
+        while let Some(snapshots) = if_found(self.client.list_snapshots(Some(&deleted)).await)? {
+            let mut newest = None;
+            for status in snapshots {
+                let Some(snapshot) = status.snapshot else { continue };
+                if snapshot.name.contains(&format!("@{FOR_CLONE}")) && status.clones.is_empty() {
+                    self.delete_block_snapshot(&snapshot.name).await?;
+                } else {
+                    newest = Some(snapshot.name);
+                }
             }
-        }
-        match newest {
-            Some(snapshot) => self.client.roll_back_volume(&snapshot).await.map(drop)?,
-            None => self.client.delete_volume(&deleted).await?,
+            let reduced = match newest {
+                Some(snapshot) => self.client.roll_back_volume(&snapshot).await.map(drop),
+                None => self.client.delete_volume(&deleted).await,
+            };
+            match reduced {
+                // The other driver has deleted it meanwhile.
+                Err(error) if matches!(error.code(), Code::NotFound | Code::VolumeNotFound) => {}
+                reduced => return Ok(reduced?),
+            }
         }
         Ok(())
     }

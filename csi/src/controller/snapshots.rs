@@ -1,6 +1,7 @@
 //! Snapshots of block volumes and of file systems.
 
 use tonic::Status;
+use xsan_protocol::error::Code;
 use xsan_protocol::proto::{FileSnapshot, SnapshotStatus};
 
 use super::Controller;
@@ -84,9 +85,31 @@ impl Controller {
         if id.name.starts_with(FOR_CLONE) {
             return Err(Error::Invalid(format!("names that begin with {FOR_CLONE} are the driver's own")));
         }
+        match self.take_or_find(id).await {
+            Err(Error::Cluster(error)) if error.code() == Code::SnapshotUnflushed => {
+                // A power failure may change it before the next attempt. If it stays, that one flushes it.
+                let _ = self.remove_snapshot(id).await;
+                Err(Error::Unflushed(id.to_string()))
+            }
+            result => result,
+        }
+    }
+
+    async fn take_or_find(&self, id: &SnapshotId) -> Result<SnapshotEntry> {
         let _alone = self.lineages.lock().await;
         if let Some(found) = self.find_snapshot(id).await? {
-            return Ok(found.entry());
+            // The call that has taken it may have failed or ended before its flush.
+            return match self
+                .client
+                .flush_snapshot(&found.name, matches!(id.volume, VolumeId::Files(_)))
+                .await
+            {
+                Err(error) if error.code() == Code::SnapshotUnflushed => Err(Error::Unflushed(found.name)),
+                Err(error) if !matches!(error.code(), Code::Unsupported | Code::UpgradeUnfinished) => {
+                    Err(error.into())
+                }
+                _ => Ok(found.entry()),
+            };
         }
         if let Some(other) = self.own_snapshots().await?.iter().find(|found| found.id.name == id.name) {
             let difference = format!("the source {}", other.id.volume);
@@ -107,8 +130,8 @@ impl Controller {
             return self.delete_files(&format!("{}@{}", id.volume.name(), id.name)).await;
         };
         let _alone = self.lineages.lock().await;
-        if let Some(found) = self.find_snapshot(id).await? {
-            self.delete_block_snapshot(&found.name).await?;
+        for volume in [volume.clone(), deleted_name(volume)] {
+            self.delete_block_snapshot(&format!("{volume}@{}", id.name)).await?;
         }
         self.reduce_deleted(volume).await
     }

@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 use xsan_client::ControlClient;
 
 use super::device::{Device, remove_file};
-use super::format;
+use super::{format, group};
 use crate::error::{At, Error, Result};
 use crate::ids::VolumeId;
 use crate::kernel::{self, FUSE_KIND, Mount};
@@ -137,7 +137,10 @@ impl Host {
                     Handle::current()
                         .block_on(self.client.get_file_system(crate::ids::split_directory(name).0))?;
                 }
-                let mut options = capability.options.clone();
+                // A class has one list for both kinds of claims, and a file system always frees its space.
+                let options = capability.options.iter().flat_map(|list| list.split(','));
+                let options = options.filter(|option| !["discard", "nodiscard"].contains(option));
+                let mut options = Vec::from_iter(options.map(str::to_owned));
                 options.extend(capability.is_read_only.then(|| "ro".to_owned()));
                 Handle::current().block_on(mounts::request(&self.mounts_socket, name, staging, options))
             }
@@ -259,7 +262,16 @@ impl Host {
                 File::options().create(true).append(true).open(target).at(target)?;
                 device.path
             }
-            Some(_) => fs::create_dir_all(target).map(|()| staging.to_owned()).at(target)?,
+            Some(staged) => {
+                let is_writable =
+                    !is_read_only && kernel::mount_at(staging)?.is_some_and(|mount| !mount.is_read_only);
+                match (capability.group.filter(|_| is_writable), staged) {
+                    (None, _) => {}
+                    (Some(gid), Staged::Device(_)) => group::give_all(staging, gid).at(staging)?,
+                    (Some(gid), Staged::Files(_)) => group::give_if_new(staging, gid).at(staging)?,
+                }
+                fs::create_dir_all(target).map(|()| staging.to_owned()).at(target)?
+            }
         };
         format::run("mount", &["-o", if is_read_only { "bind,ro" } else { "bind" }], &[&source, target])
             .map(drop)

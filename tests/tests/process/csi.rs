@@ -8,7 +8,7 @@ mod host;
 use std::fmt::Debug;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::thread;
 
@@ -367,4 +367,70 @@ fn claims_are_directories_of_one_file_system() {
     assert_eq!(cluster.run("file cat claims:/pvc-1/kept").unwrap(), "kept");
     drop(host);
     cluster.stop().unwrap();
+}
+
+/// Both calls succeeded, and both objects stayed for good.
+#[test]
+fn two_controllers_delete_a_claim_and_its_snapshot_at_once() {
+    let cluster = Cluster::start_small(2).unwrap();
+    let hosts = [0, 1].map(|index| Host::of_controller(&cluster, index));
+    for round in 0..10 {
+        let volume = hosts[0].claim(request(&format!("v{round}"), MIB, &raw(WRITER))).id;
+        let snapshot = hosts[1].snapshot(&volume, &format!("s{round}")).unwrap().snapshot_id;
+        thread::scope(|scope| {
+            scope.spawn(|| hosts[0].delete(&volume).unwrap());
+            thread::sleep(std::time::Duration::from_millis(round));
+            hosts[1].delete_snapshot(&snapshot);
+        });
+        assert_eq!(volume_names(&cluster), ["kubernetes-pool"], "round {round}");
+    }
+}
+
+/// The repetition of a call that had failed with error 329 found the snapshot, and called it ready.
+#[test]
+fn a_snapshot_is_ready_only_on_stable_media() {
+    let mut cluster = Cluster::start_small(3).unwrap();
+    cluster.run("policy create one --replica-count 1").unwrap();
+    let host = Host::of_controller(&cluster, 0);
+    let volume = host
+        .claim(CreateVolumeRequest { parameters: policy("one"), ..request("a", 1024 * MIB, &raw(WRITER)) });
+    cluster.run("snapshot create kubernetes/a@unanswered").unwrap();
+    cluster.stop_node(2).unwrap();
+    assert_refused(host.snapshot(&volume.id, "unanswered"), Code::Unavailable, "error 329");
+    cluster.restart(2).unwrap();
+    cluster.wait_healthy(SETTLE_DEADLINE).unwrap();
+    assert!(host.snapshot(&volume.id, "unanswered").unwrap().ready_to_use);
+}
+
+/// kubelet changed every file of a shared file system, and `discard` kept that from being mounted.
+#[test]
+fn the_group_of_a_pod_gets_its_own_volume_and_only_a_new_shared_one() {
+    let cluster = Cluster::start_small(2).unwrap();
+    let host = Host::start(&cluster, 0);
+    let outside = cluster.directory().join("outside");
+    write(&outside, 1).unwrap();
+    let owner = |path: &Path| fs::metadata(path).map(|found| (found.gid(), found.mode() & 0o7777)).unwrap();
+    let untouched = owner(&outside);
+    for (name, mode, wanted) in
+        [("own", WRITER, [(6, 0o2775), (6, 0o660)]), ("shared", WRITERS, [(5, 0o2775), (5, 0o600)])]
+    {
+        let in_group = |group: &str| {
+            let (volume_mount_group, mount_flags) = (group.to_owned(), vec!["discard".to_owned()]);
+            let mount = proto::MountAccess { volume_mount_group, mount_flags, ..Default::default() };
+            proto::VolumeCapability {
+                access: Some(proto::volume_capability::Access::Mount(mount)),
+                ..raw(mode)
+            }
+        };
+        let claim = host.claim(request(name, 16 * MIB, &in_group("5")));
+        let root = host.start_pod(&claim);
+        fs::create_dir(root.join("in")).and_then(|()| write(&root.join("in/file"), 1)).unwrap();
+        fs::set_permissions(root.join("in/file"), fs::Permissions::from_mode(0o600)).unwrap();
+        std::os::unix::fs::symlink(&outside, root.join("link")).unwrap();
+        host.stop_pod(&claim);
+        let root = host.start_pod(&claim.used_as(in_group("6")));
+        assert_eq!([owner(&root), owner(&root.join("in/file"))], wanted);
+        host.stop_pod(&claim);
+    }
+    assert_eq!(owner(&outside), untouched);
 }

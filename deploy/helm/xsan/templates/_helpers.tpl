@@ -46,11 +46,33 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- define "xsan.pod" -}}
 hostNetwork: true
 {{ include "xsan.placement" . }}
+tolerations: {{ include "xsan.tolerations" . }}
+{{- end -}}
+
+{{/* A host with data or with a node keeps its pods, whatever taint it has got. An upgrade would end them for good. */}}
+{{- define "xsan.tolerations" -}}
+{{- $names := list -}}
+{{- range (include "xsan.hosts" . | fromYaml).list -}}{{- $names = append $names .name -}}{{- end -}}
+{{- range (lookup "v1" "Pod" .Release.Namespace "").items -}}
+  {{- $labels := .metadata.labels | default dict -}}
+  {{- if and (eq (get $labels "app.kubernetes.io/name") "xsan") (eq (get $labels "app.kubernetes.io/component") "node") -}}
+    {{- $names = append $names .spec.nodeName -}}
+  {{- end -}}
+{{- end -}}
+{{- $all := .Values.tolerations -}}
+{{- range $node := (lookup "v1" "Node" "" "").items -}}
+  {{- range $node.spec.taints -}}
+    {{- /* These come and go with the state of a host, and a drain or a fence relies on them. */ -}}
+    {{- if and (has $node.metadata.name $names) (not (hasPrefix "node.kubernetes.io/" .key)) -}}
+      {{- $all = append $all (dict "key" .key "operator" "Exists" "effect" .effect) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- toJson (uniq $all) -}}
 {{- end -}}
 
 {{- define "xsan.placement" -}}
 nodeSelector: {{ toJson .Values.nodeSelector }}
-tolerations: {{ toJson .Values.tolerations }}
 imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
 {{- end -}}
 

@@ -26,6 +26,7 @@ spec:
     spec:
       # Not on the host's network: the sidecars elect their leader by host name, which must be that of the pod.
       {{- include "xsan.placement" . | nindent 6 }}
+      tolerations: {{ toJson .Values.tolerations }}
       priorityClassName: system-cluster-critical
       serviceAccountName: {{ $name }}
       topologySpreadConstraints:

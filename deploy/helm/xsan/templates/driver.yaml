@@ -6,6 +6,7 @@ metadata:
 spec:
   # The driver has nothing to attach. But only with attachments does Kubernetes keep a claim on one host.
   attachRequired: {{ .Values.sidecars.enabled }}
+  # kubelet leaves fsGroup to the driver, unless that is still of release 0.3.0.
   fsGroupPolicy: File
 ---
 apiVersion: apps/v1

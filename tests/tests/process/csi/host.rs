@@ -26,7 +26,7 @@ pub fn raw(mode: Mode) -> VolumeCapability {
 }
 
 pub fn mounted(fs_type: &str, mode: Mode) -> VolumeCapability {
-    let mount = proto::MountAccess { fs_type: fs_type.into(), mount_flags: Vec::new() };
+    let mount = proto::MountAccess { fs_type: fs_type.into(), ..Default::default() };
     VolumeCapability { access: Some(Access::Mount(mount)), ..raw(mode) }
 }
 
