@@ -4,12 +4,15 @@
 //! Its requests to interrupt others do not reach this program, because `fuser` refuses them.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
 use crate::kernel::check;
 
 const SLEEP_POLL: Duration = Duration::from_micros(100);
 const SLEEP_LOOKS: u32 = 200;
+/// Descriptors lie below this number, and the addresses of programs above it.
+const DESCRIPTORS_END: u64 = 1 << 20;
 /// The unit of the times in `/proc`.
 const TICK_MS: u64 = 10;
 
@@ -46,8 +49,56 @@ pub fn is_caller_killed() -> bool {
     waiting_for(caller()) & (1 << (libc::SIGKILL - 1)) != 0
 }
 
-/// The number and the arguments of the system call in which the caller waits, if they can be seen.
+/// The system call in which the caller waits, with the text of its paths, if that can be seen.
+///
+/// The addresses alone do not tell two calls apart, because programs use their buffers again.
 pub fn system_call() -> Option<String> {
+    let mut call = registers()?;
+    let mut words = call.split(' ');
+    let number = words.next()?.parse().ok()?;
+    let arguments =
+        Vec::from_iter(words.filter_map(|word| u64::from_str_radix(word.strip_prefix("0x")?, 16).ok()));
+    let memory = fs::File::open(format!("/proc/{}/mem", caller()));
+    for address in path_places(number, *arguments.first()?).iter().filter_map(|place| arguments.get(*place)) {
+        // The page may be one of a mount, whose request then needs a free thread.
+        call.extend(memory.iter().map(|memory| tokio::task::block_in_place(|| text_at(memory, *address))));
+    }
+    Some(call)
+}
+
+/// Reads a path with its zero byte, and no page behind it. An argument that is no address gives no text.
+fn text_at(memory: &fs::File, address: u64) -> String {
+    let (mut text, mut part) = (Vec::<u8>::new(), [0; 64]);
+    while text.len() < libc::PATH_MAX as usize && text.last() != Some(&0) {
+        let at = address.wrapping_add(text.len() as u64);
+        let part = &mut part[at as usize % 64..];
+        if memory.read_exact_at(part, at).is_err() {
+            break;
+        }
+        text.extend(part.split_inclusive(|byte| *byte == 0).next().unwrap_or_default());
+    }
+    text.into_iter().map(char::from).collect()
+}
+
+/// The places of the paths among the arguments of a system call.
+const fn path_places(number: libc::c_long, first: u64) -> &'static [usize] {
+    match number {
+        libc::SYS_linkat | libc::SYS_renameat2 => &[1, 3],
+        libc::SYS_symlinkat => &[2],
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_link | libc::SYS_rename | libc::SYS_symlink => &[0, 1],
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_renameat => &[1, 3],
+        // `renameat`, for which libc has no name there.
+        #[cfg(target_arch = "aarch64")]
+        38 => &[1, 3],
+        _ if first < DESCRIPTORS_END || first as i32 == libc::AT_FDCWD => &[1],
+        _ => &[0],
+    }
+}
+
+/// The number and the arguments of the system call in which the caller waits.
+fn registers() -> Option<String> {
     for _ in 0..SLEEP_LOOKS {
         match fs::read_to_string(format!("/proc/{}/syscall", caller())).ok()? {
             // It has sent its request, and is about to sleep.
@@ -70,7 +121,7 @@ pub enum Lookup {
 }
 
 fn stack() -> Option<String> {
-    system_call().and_then(|_| fs::read_to_string(format!("/proc/{}/stack", caller())).ok())
+    registers().and_then(|_| fs::read_to_string(format!("/proc/{}/stack", caller())).ok())
 }
 
 /// Whether the caller follows one of the two paths of `rename` or `link`. After ESTALE, it follows only that one again.

@@ -399,6 +399,10 @@ impl Names {
         first.zip(call()).is_none_or(|(first, present)| first == present)
     }
 
+    pub fn has_repetition(&self, thread: u32) -> bool {
+        self.state().repetitions.contains_key(&thread)
+    }
+
     /// Whether the repetition of the time `began` may still go on.
     pub fn goes_on(&self, thread: u32, began: Instant) -> bool {
         self.state().repetitions.get(&thread).is_some_and(|one| one.began == began)

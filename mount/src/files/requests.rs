@@ -106,7 +106,10 @@ impl Requests {
     ) {
         let _entered = self.runtime.enter();
         let mut work = Box::pin(signals::for_caller(request.pid(), work(Arc::clone(&self.mounted))));
-        if work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+        // A repetition reads the memory of its program, which may wait for a further request.
+        if self.mounted.names.has_repetition(request.pid())
+            || work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending()
+        {
             self.runtime.spawn(work);
         }
     }

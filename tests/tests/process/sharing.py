@@ -185,6 +185,22 @@ class Sharing(unittest.TestCase):
         shown = self.a.stat()
         self.assertEqual((shown.st_mtime_ns, shown.st_ctime_ns), (self.b.stat().st_mtime_ns, self.b.stat().st_ctime_ns))
 
+    def test_a_call_with_the_buffers_of_a_repeated_one_is_a_new_call(self):
+        paths = [ctypes.create_string_buffer(4096) for _ in range(2)]
+
+        def link(*names):
+            for path, name in zip(paths, names):
+                path.value = bytes(self.b / name)
+            number = {"x86_64": 265, "aarch64": 37}[os.uname().machine]
+            arguments = [number, -100, ctypes.addressof(paths[0]), -100, ctypes.addressof(paths[1]), 0, 0]
+            return ctypes.get_errno() if LIBC.syscall(*map(ctypes.c_long, arguments)) else 0
+
+        write(self.a / "f", b"")
+        read(self.b / "f")
+        os.rename(self.a / "f", self.a / "g")
+        # The kernel repeats the first call, and ends it without a request.
+        self.assertEqual([link("g", "g"), link("f", "h")], [errno.EEXIST, errno.ENOENT])
+
     def open_while_paused(self, programs):
         write(self.a / "f", b"old")
         os.link(self.a / "f", self.a / "g")
