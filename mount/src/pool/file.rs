@@ -47,8 +47,16 @@ pub struct File {
     opener: Option<u32>,
     /// A guest has opened it.
     is_guest: bool,
-    /// The number of the connection for which the cluster has admitted writes. 0: before the first connection.
-    admitted: Mutex<Option<u64>>,
+    admitted: Mutex<Option<Admission>>,
+}
+
+/// The state in which the cluster has admitted writes.
+#[derive(Clone, Copy)]
+struct Admission {
+    /// The number of the connection. 0: before the first one.
+    connection: u64,
+    /// See [`Holds::locks`].
+    locks: [bool; 2],
 }
 
 /// Shared by all open files of a volume.
@@ -178,23 +186,23 @@ impl File {
     async fn ask_to(&self, kind: FileUse) -> Result<u64, Errno> {
         let (OpenVolume { ino, names, holds, .. }, mut process) = (&*self.volume, self.opener);
         if let Some(handle) = self.holder.handle {
-            if holds.guest(handle).is_none() {
-                // A manager may have opened the file for its guest.
-                holds.on_opened(handle, *ino, signals::caller(), true).await?;
-            }
-            process = holds.guest(handle).or(process);
+            process = holds.before_change(handle, *ino, signals::caller()).await?.or(process);
         }
         names.use_file(*ino, process.unwrap_or_else(signals::caller), kind).await
     }
 
     /// Asks whether this process may write, once for each connection. A guest can lose its hold between two of them.
     ///
-    /// `None`: any earlier answer is enough.
+    /// A guest also asks when its locks have changed its hold. `None`: the answer for any connection is enough.
     async fn admit(&self, connection: Option<u64>) -> Result<(), Errno> {
         let mut admitted = self.admitted.lock().await;
-        if admitted.is_none() || connection.is_some() && *admitted != connection {
+        let locks = self.holder.handle.map(|handle| self.volume.holds.locks(handle)).unwrap_or_default();
+        let is_present = |known: Admission| {
+            known.locks == locks && connection.is_none_or(|number| number == known.connection)
+        };
+        if !admitted.is_some_and(is_present) {
             self.ask_to(FileUse::Write).await?;
-            *admitted = connection.or(Some(0));
+            *admitted = Some(Admission { connection: connection.unwrap_or(0), locks });
         }
         Ok(())
     }

@@ -76,6 +76,23 @@ impl Holds {
         self.records.get(handle).map(|record| record.pid)
     }
 
+    /// Which of `WRITE_BYTES` a handle has locked.
+    pub fn locks(&self, handle: u64) -> [bool; 2] {
+        self.records.get(handle).map(|record| record.locks).unwrap_or_default()
+    }
+
+    /// Makes the hold fit the present handles of a guest, and returns that guest. A report may still be delayed.
+    ///
+    /// The target of a migration shares its file until it has its last lock. As such, it would not end the hold of its source.
+    pub async fn before_change(&self, handle: u64, ino: u64, thread: u32) -> Result<Option<u32>, Errno> {
+        match self.guest(handle) {
+            Some(pid) => self.report(ino, pid).await.map(drop)?,
+            // A manager may have opened the file for its guest.
+            None => self.on_opened(handle, ino, thread, true).await?,
+        }
+        Ok(self.guest(handle))
+    }
+
     /// Takes the hold for a handle, if the thread belongs to such a guest.
     ///
     /// # Errors

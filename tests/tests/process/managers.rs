@@ -29,6 +29,14 @@ fn guest(host: &Host, drive_option: &str, arguments: &[&str]) -> anyhow::Result<
     Qemu::start(&host.path("vm.img"), drive_option, &[&["-name", "web"], arguments].concat())
 }
 
+fn wait_until_it_runs(target: &mut Qemu) {
+    until("the migration", SETTLE_DEADLINE, || {
+        let status = target.call("query-status", json!({}))?;
+        Ok(if status["running"] == true { Look::Done(()) } else { Look::NotYet(status.to_string()) })
+    })
+    .unwrap();
+}
+
 fn byte_at(path: &Path, offset: u64) -> u8 {
     let mut byte = [0];
     File::open(path).unwrap().read_exact_at(&mut byte, offset).unwrap();
@@ -78,11 +86,7 @@ fn a_guest_migrates_and_its_source_never_writes_again() {
         let mut target = guest(&hosts[host], option, &["-incoming", &uri]).unwrap();
         source.io(&format!("write -P {byte} 0 512")).unwrap();
         source.call("migrate", json!({"uri": uri})).unwrap();
-        until("the migration", SETTLE_DEADLINE, || {
-            let status = target.call("query-status", json!({}))?;
-            Ok(if status["running"] == true { Look::Done(()) } else { Look::NotYet(status.to_string()) })
-        })
-        .unwrap();
+        wait_until_it_runs(&mut target);
         target.io(&format!("write -P {byte} 4096 4096")).unwrap();
         // QEMU refuses this itself if it has to open the file again.
         if source.call("cont", json!({})).is_ok() {
@@ -94,6 +98,41 @@ fn a_guest_migrates_and_its_source_never_writes_again() {
     cluster.wait_healthy(SETTLE_DEADLINE).unwrap();
     drop(left);
     wait_for_holds(&cluster, VOLUME, &[("web", "exclusive")]);
+}
+
+/// A target with locks shares its disk until it has taken the last one. A write just after that left the source its hold.
+#[test]
+fn a_target_that_takes_its_last_lock_late_ends_the_hold_of_its_source() {
+    let (cluster, hosts) = start();
+    let spare = cluster.directory().join("spare");
+    fs::write(&spare, [0; 4096]).unwrap();
+    let start = |host: &Host, option: &str, arguments: &[&str]| {
+        let file = host.path("vm.img").display().to_string();
+        let drive = format!("id=late,if=none,format=raw,cache=none,auto-read-only=off,{option},file={file}");
+        Qemu::start(&spare, NO_LOCKS, &[&["-name", "web", "-drive", &drive], arguments].concat()).unwrap()
+    };
+    let write = |qemu: &mut Qemu, byte: u8| {
+        let line = format!("qemu-io late \"write -P {byte} 0 512\"");
+        qemu.call("human-monitor-command", json!({"command-line": line})).unwrap();
+    };
+    let uri = format!("unix:{}/migration", cluster.directory().display());
+    let mut source = start(&hosts[0], NO_LOCKS, &[]);
+    let mut target = start(&hosts[1], "file.locking=on", &["-incoming", &uri]);
+    write(&mut source, 1);
+    source.call("migrate", json!({"uri": uri})).unwrap();
+    wait_until_it_runs(&mut target);
+    // An export shares the drive, and a device does not.
+    let socket = json!({"type": "unix", "data": {"path": cluster.directory().join("export")}});
+    target.call("nbd-server-start", json!({"addr": socket})).unwrap();
+    target.call("nbd-server-add", json!({"device": "late", "writable": true})).unwrap();
+    wait_for_holds(&cluster, VOLUME, &[("web", "exclusive"), ("web", "shared")]);
+    write(&mut target, 3);
+    target.call("nbd-server-stop", json!({})).unwrap();
+    target.call("device_add", json!({"driver": "virtio-blk-pci", "drive": "late"})).unwrap();
+    write(&mut target, 2);
+    source.call("cont", json!({})).unwrap();
+    write(&mut source, 9);
+    assert_eq!(byte_at(&hosts[0].path("vm.img"), 0), 2);
 }
 
 /// Each MiB of the disk cost a search to its end, so these copies would have taken hours.

@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use super::PAGE;
+
 const VALID: Duration = Duration::from_secs(1);
 /// The end of a hole that reaches the end of the file.
 pub const NO_DATA: u64 = u64::MAX;
@@ -56,7 +58,10 @@ impl Holes {
     }
 
     /// A write has ended, with any result.
+    ///
+    /// Holes keep whole pages. QEMU with direct I/O aborts at an answer that is not aligned to them.
     pub fn on_written(&mut self, range: Range<u64>) {
+        let range = range.start - range.start % PAGE..range.end.next_multiple_of(PAGE);
         self.overtaking.iter_mut().for_each(|writes| writes.push(range.clone()));
         if self.expires.is_some_and(|expires| Instant::now() < expires) {
             self.cut(range);
@@ -87,14 +92,19 @@ mod tests {
         let mut holes = Holes::default();
         holes.begin();
         holes.expires = Some(Instant::now() + 3600 * VALID);
-        holes.on_written(20..30);
-        holes.end([(10, Hole { end: 50, is_exact: false }), (60, Hole { end: NO_DATA, is_exact: true })]);
-        holes.on_written(70..80);
-        let ends = [9, 10, 20, 29, 30, 50, 69, 70, 80].map(|offset| holes.at(offset).map(|hole| hole.end));
-        assert_eq!(ends, [None, Some(20), None, None, Some(50), None, Some(70), None, Some(NO_DATA)]);
-        assert_eq!([10, 30].map(|offset| holes.at(offset).unwrap().is_exact), [true, false]);
+        holes.on_written(20 * PAGE..30 * PAGE);
+        holes.end([
+            (10 * PAGE, Hole { end: 50 * PAGE, is_exact: false }),
+            (60 * PAGE, Hole { end: NO_DATA, is_exact: true }),
+        ]);
+        holes.on_written(70 * PAGE + 512..80 * PAGE - 512);
+        let ends =
+            [9, 10, 20, 29, 30, 50, 69, 70, 79].map(|page| holes.at(page * PAGE).map(|hole| hole.end / PAGE));
+        assert_eq!(ends, [None, Some(20), None, None, Some(50), None, Some(70), None, None]);
+        assert_eq!([holes.at(80 * PAGE - 1), holes.at(80 * PAGE)].map(|hole| hole.is_some()), [false, true]);
+        assert_eq!([10, 30].map(|page| holes.at(page * PAGE).unwrap().is_exact), [true, false]);
         holes.expires = Some(Instant::now());
-        assert_eq!(holes.at(10), None);
+        assert_eq!(holes.at(10 * PAGE), None);
     }
 
     #[test]
