@@ -8,6 +8,7 @@
 //!   A flush covers the changes of all connections. But a lost connection may mean that hosts have lost power.
 //!   So after one, the flush also checks that no host has booted since the oldest unflushed change.
 
+mod changes;
 mod connect;
 mod error;
 mod link;
@@ -22,6 +23,7 @@ use xsan_protocol::units::SECTOR_SIZE;
 
 use crate::control::ControlClient;
 use crate::disk::{DISK_REQUEST_MAX, Disk, DiskError, Extent};
+pub use changes::ChangedExtents;
 use connect::{Connector, RECONNECT_WAIT};
 pub use error::VolumeError;
 use link::Link;

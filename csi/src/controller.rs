@@ -6,9 +6,11 @@
 //! - `blocks`: volumes, and their clones
 //! - `files`: file systems, and directories of them
 //! - `snapshots`: the snapshots of both
+//! - `metadata`: the changed blocks of snapshots
 
 mod blocks;
 mod files;
+mod metadata;
 mod snapshots;
 
 use std::sync::Arc;

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use tonic::Code as Grpc;
-use xsan_client::{ClientError, ObjectError};
+use xsan_client::{ClientError, ObjectError, VolumeError};
 use xsan_protocol::error::{Code, Retry};
 
 pub type Result<T> = std::result::Result<T, Error>;
@@ -49,6 +49,8 @@ pub enum Error {
     Cluster(#[from] ClientError),
     #[error(transparent)]
     Files(#[from] ObjectError),
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
 }
 
 impl Error {
@@ -70,6 +72,7 @@ impl Error {
             Self::Program { .. } | Self::Host { .. } => (Code::MountFailed, Grpc::Internal),
             Self::Cluster(error) => (error.code(), of_cluster(error.code(), error.is_uncertain())),
             Self::Files(error) => (error.code(), of_cluster(error.code(), error.is_uncertain())),
+            Self::Volume(error) => (error.code(), of_cluster(error.code(), false)),
         }
     }
 

@@ -31,6 +31,7 @@ impl identity_server::Identity for Identity {
     async fn get_plugin_capabilities(&self, _: Request<Empty>) -> Reply<PluginCapabilities> {
         let kinds = [
             Kind::Service(Feature { number: PluginService::Controller.into() }),
+            Kind::Service(Feature { number: PluginService::SnapshotMetadata.into() }),
             Kind::Expansion(Feature { number: Expansion::Online.into() }),
         ];
         let capabilities = kinds.map(|kind| PluginCapability { kind: Some(kind) }).into();

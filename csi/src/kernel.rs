@@ -99,16 +99,25 @@ pub fn present_attributes(file: &File) -> io::Result<libc::statx> {
     check(result).map(|_| found)
 }
 
-/// Locks all of a file until its last descriptor is closed. Returns false if another lock refuses that.
-pub fn try_lock(file: &File, is_shared: bool) -> io::Result<bool> {
+fn lock_all(file: &File, command: libc::c_int, is_shared: bool) -> io::Result<()> {
     // SAFETY: all fields are numbers. With zeroes, the range is the whole file.
     let mut range: libc::flock = unsafe { std::mem::zeroed() };
     range.l_type = if is_shared { libc::F_RDLCK } else { libc::F_WRLCK } as libc::c_short;
     // SAFETY: the file is open, and `range` lives until the call returns.
-    match check(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_SETLK, &raw mut range) }) {
+    check(unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut range) }).map(drop)
+}
+
+/// Locks all of a file until its last descriptor is closed. Returns false if another lock refuses that.
+pub fn try_lock(file: &File, is_shared: bool) -> io::Result<bool> {
+    match lock_all(file, libc::F_OFD_SETLK, is_shared) {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(false),
-        result => result.map(|_| true),
+        result => result.map(|()| true),
     }
+}
+
+/// Tests an exclusive lock, and ignores the answer. The cluster first fences the hosts with locks if all are silent.
+pub fn challenge_locks(file: &File) -> io::Result<()> {
+    lock_all(file, libc::F_OFD_GETLK, false)
 }
 
 /// Whether a file is one hole.

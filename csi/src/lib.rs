@@ -5,7 +5,7 @@
 //! its state is in the cluster, in the kernel, and in one link for each device.
 //!
 //! - `program`: the command line and the sockets
-//! - `identity`, `controller`, `node`: the three services of CSI
+//! - `identity`, `controller`, `node`: the services of CSI
 //! - `mounts`: the process that owns all xsan-mount of a host
 //! - `ids`, `request`: names and arguments of the calls
 //! - `calls`, `error`: one call at a time for each volume, and its result

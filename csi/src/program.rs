@@ -29,6 +29,7 @@ use crate::proto::identity_server::IdentityServer;
 use crate::proto::mounts::mounts_server::MountsServer;
 use crate::proto::node_server::NodeServer;
 use crate::proto::registration::registration_server::RegistrationServer;
+use crate::proto::snapshot_metadata_server::SnapshotMetadataServer;
 
 const DIRECTORY: &str = "/run/xsan-csi";
 /// kubelet sends this path as the authority of HTTP/2, with `%2F` for each slash. That is valid only before an `@`.
@@ -149,6 +150,7 @@ async fn run_driver(driver: Driver) -> Result<(), Failure> {
     let host = driver.node_id.map(|name| Host::new(name, client, &driver.directory)).transpose()?;
     let services = Server::builder()
         .add_service(IdentityServer::new(Identity(controller.clone())))
+        .add_service(SnapshotMetadataServer::new(controller.clone()))
         .add_service(ControllerServer::new(controller))
         .add_optional_service(host.map(|host| NodeServer::new(Node::new(host))));
     let registration = async {

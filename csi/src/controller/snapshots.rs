@@ -11,12 +11,13 @@ use crate::ids::{SnapshotId, VolumeId};
 use crate::proto::{ListSnapshotsReply, ListSnapshotsRequest, Snapshot, SnapshotEntry, Timestamp};
 
 /// A snapshot that Kubernetes can name.
+#[derive(Clone)]
 pub struct Found {
-    id: SnapshotId,
+    pub id: SnapshotId,
     /// The present name in the cluster.
     pub name: String,
-    size_bytes: u64,
-    created_unix_ms: u64,
+    pub size_bytes: u64,
+    pub created_unix_ms: u64,
 }
 
 impl Found {
@@ -50,7 +51,8 @@ impl Found {
 }
 
 impl Controller {
-    async fn snapshots_of(&self, volume: &VolumeId) -> Result<Vec<Found>> {
+    /// Returns them with the oldest first.
+    pub(super) async fn snapshots_of(&self, volume: &VolumeId) -> Result<Vec<Found>> {
         let mut found = Vec::new();
         match volume {
             VolumeId::Block(name) => {

@@ -22,9 +22,12 @@ use crate::kernel::{self, Mount};
 
 const LOOP_SET_FD: libc::Ioctl = 0x4c00;
 const LOOP_CLR_FD: libc::Ioctl = 0x4c01;
+const LOOP_SET_STATUS64: libc::Ioctl = 0x4c04;
+const LOOP_GET_STATUS64: libc::Ioctl = 0x4c05;
 const LOOP_SET_CAPACITY: libc::Ioctl = 0x4c07;
 const LOOP_SET_DIRECT_IO: libc::Ioctl = 0x4c08;
 const LOOP_CTL_GET_FREE: libc::Ioctl = 0x4c82;
+const LO_FLAGS_AUTOCLEAR: u32 = 4;
 
 /// Other programs may take a free device first, this many times.
 const ATTEMPTS_MAX: usize = 100;
@@ -45,8 +48,17 @@ pub struct Device {
 #[repr(align(4096))]
 struct Page([u8; 4096]);
 
+/// `struct loop_info64`.
+#[repr(C)]
+struct Status {
+    before: [u32; 13],
+    flags: u32,
+    after: [u64; 22],
+}
+const _: () = assert!(size_of::<Status>() == 232);
+
 fn control(file: &File, request: libc::Ioctl, argument: libc::c_int) -> io::Result<libc::c_int> {
-    // SAFETY: the file is open, and none of the requests above takes a pointer.
+    // SAFETY: the file is open, and only the requests for the status take a pointer.
     kernel::check(unsafe { libc::ioctl(file.as_raw_fd(), request, libc::c_long::from(argument)) })
 }
 
@@ -158,6 +170,25 @@ impl Device {
         File::open(&self.path).and_then(|opened| opened.sync_all()).at(&self.path)
     }
 
+    /// Keeps the device after its last close, so that it can be staged again. Returns false if it has ended.
+    ///
+    /// KubeVirt's guests keep a disk open while the pod that has brought it is replaced.
+    fn cancel_detach(&self) -> Result<bool> {
+        let opened = File::open(&self.path).at(&self.path)?;
+        if !self.is_attached()? {
+            return Ok(false);
+        }
+        let call = |request, status: &mut Status| {
+            // SAFETY: the device is open, and both requests take a pointer to such a status.
+            kernel::check(unsafe { libc::ioctl(opened.as_raw_fd(), request, &raw mut *status) })
+                .at(&self.path)
+        };
+        let mut status = Status { before: [0; 13], flags: 0, after: [0; 22] };
+        call(LOOP_GET_STATUS64, &mut status)?;
+        status.flags &= !LO_FLAGS_AUTOCLEAR;
+        call(LOOP_SET_STATUS64, &mut status).map(|_| true)
+    }
+
     /// Flushes and ends the device, and with it the lock.
     pub fn detach(self) -> Result<()> {
         // A fenced device must end too, and a second attempt would save nothing.
@@ -176,7 +207,7 @@ impl Device {
         drop(opened);
         let started = Instant::now();
         while self.is_attached()? {
-            if started.elapsed() > DETACH_WAIT {
+            if started.elapsed() > DETACH_WAIT && self.cancel_detach()? {
                 return Err(io::Error::other("a program or a container still has it open")).at(&self.path);
             }
             std::thread::sleep(RETRY);

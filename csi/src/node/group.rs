@@ -27,6 +27,18 @@ fn give(file: &File, found: &Metadata, group: u32) -> io::Result<()> {
     fs::set_permissions(path_of(file), Permissions::from_mode(mode_for(found)))
 }
 
+/// Like kubelet, this leaves out a file that is immutable.
+fn give_if_possible(file: &File, found: &Metadata, group: u32) -> io::Result<()> {
+    match give(file, found, group) {
+        Err(error) if error.raw_os_error() == Some(libc::EPERM) => {
+            let path = fs::read_link(path_of(file))?;
+            tracing::warn!("{} keeps its group: {error}", path.display());
+            Ok(())
+        }
+        result => result,
+    }
+}
+
 /// Gives the group the root of a shared file system, unless that has content or another group than root's.
 pub fn give_if_new(root: &Path, group: u32) -> io::Result<()> {
     let (root, found) = open(root)?;
@@ -44,7 +56,7 @@ pub fn give_all(root: &Path, group: u32) -> io::Result<()> {
     let mut entered = vec![(fs::read_dir(path_of(&root))?, root, first.clone())];
     while let Some((names, directory, found)) = entered.last_mut() {
         let Some(name) = names.next() else {
-            give(directory, found, group)?;
+            give_if_possible(directory, found, group)?;
             entered.pop();
             continue;
         };
@@ -53,7 +65,7 @@ pub fn give_all(root: &Path, group: u32) -> io::Result<()> {
             Err(error) => return Err(error),
             Ok((_, found)) if found.is_symlink() || found.dev() != first.dev() => {}
             Ok((file, found)) if found.is_dir() => entered.push((fs::read_dir(path_of(&file))?, file, found)),
-            Ok((file, found)) => give(&file, &found, group)?,
+            Ok((file, found)) => give_if_possible(&file, &found, group)?,
         }
     }
     Ok(())

@@ -206,6 +206,10 @@ impl Host {
         Handle::current().block_on(self.client.get_volume(name))?;
         let (file, path) = (self.open(name, !capability.is_read_only)?, self.pools.join(name));
         let is_shared = capability.is_shared || capability.is_read_only;
+        // KubeVirt shares a disk only to migrate. Its guest on a silent host must not write beside the next one.
+        if capability.is_shared && !capability.is_read_only {
+            kernel::challenge_locks(&file).at(&path)?;
+        }
         if settled(|| Ok(kernel::try_lock(&file, is_shared).at(&path)?.then_some(())))?.is_none() {
             let nodes = Handle::current().block_on(self.client.get_volume(name))?.locked_by.join(", ");
             return Err(Error::InUse { id: name.to_owned(), nodes });

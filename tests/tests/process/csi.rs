@@ -4,6 +4,8 @@
 
 #[path = "csi/host.rs"]
 mod host;
+#[path = "csi/metadata.rs"]
+mod metadata;
 
 use std::fmt::Debug;
 use std::fs::{self, File};
@@ -427,10 +429,47 @@ fn the_group_of_a_pod_gets_its_own_volume_and_only_a_new_shared_one() {
         fs::create_dir(root.join("in")).and_then(|()| write(&root.join("in/file"), 1)).unwrap();
         fs::set_permissions(root.join("in/file"), fs::Permissions::from_mode(0o600)).unwrap();
         std::os::unix::fs::symlink(&outside, root.join("link")).unwrap();
+        if mode == WRITER {
+            write(&root.join("immutable"), 1).unwrap();
+            run("chattr", ["+i", &root.join("immutable").display().to_string()]).unwrap();
+        }
         host.stop_pod(&claim);
         let root = host.start_pod(&claim.used_as(in_group("6")));
         assert_eq!([owner(&root), owner(&root.join("in/file"))], wanted);
         host.stop_pod(&claim);
     }
     assert_eq!(owner(&outside), untouched);
+}
+
+/// A guest that was started elsewhere got the late writes of its first host. A disk that it kept open was lost to pods.
+#[test]
+fn the_shared_disk_of_a_kubevirt_guest_migrates_and_is_fenced() {
+    let mut cluster = Cluster::start_small(3).unwrap();
+    let (first, second) = (Host::start(&cluster, 0), Host::start(&cluster, 1));
+    let disk = first.claim(request("vm", 8 * MIB, &raw(WRITERS)));
+    let source = first.start_pod(&disk);
+    let path = second.start_pod(&disk);
+    write(&source, 1).unwrap();
+    first.stop_pod(&disk);
+    assert_eq!(read(&path), 1);
+
+    let device = fs::read_link(second.directory.join("devices/kubernetes:vm")).unwrap();
+    let guest = File::open(device).unwrap();
+    second.unpublish(&disk, &path);
+    assert_refused(second.unstage(&disk), Code::Internal, "still has it open");
+    second.start_pod(&disk);
+    drop(guest);
+    write(&path, 2).unwrap();
+
+    cluster.avoid(1);
+    let paused = cluster.pause(1, Part::All).unwrap();
+    let late = thread::spawn(move || write(&path, 4));
+    let stage = || Ok(first.stage(&disk).map_or_else(|status| Look::NotYet(status.to_string()), Look::Done));
+    until("the fence", SETTLE_DEADLINE, stage).unwrap();
+    assert_eq!(read(&first.start_pod(&disk)), 2);
+    write(&source, 3).unwrap();
+    paused.resume();
+    assert_eq!(late.join().unwrap().unwrap_err().raw_os_error(), Some(libc::EIO));
+    first.stop_pod(&disk);
+    assert_eq!(read(&first.start_pod(&disk)), 3);
 }

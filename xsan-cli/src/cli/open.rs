@@ -35,34 +35,11 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Calls `act` with each changed extent, in order. The effort depends on the changes, not on the size of the disk.
 pub async fn for_each_change(
     disk: &OpenVolume,
-    act: impl AsyncFnMut(Extent) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    for_each_change_in(disk, 0..disk.size_bytes(), act).await
-}
-
-async fn for_each_change_in(
-    disk: &OpenVolume,
-    range: Range<u64>,
     mut act: impl AsyncFnMut(Extent) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let mut at = range.start;
-    while at < range.end {
-        let outline = disk.outline(at).await?;
-        for rough in outline.into_iter().take_while(|rough| rough.offset < range.end) {
-            let end = range.end.min(rough.offset + rough.length);
-            while at < end {
-                let extents = match rough.is_changed && rough.is_data {
-                    true => disk.extents(at, (end - at).min(RANGE_MAX) as u32).await?,
-                    false => vec![Extent { length: end - at, ..rough }],
-                };
-                for extent in extents {
-                    at = extent.offset + extent.length;
-                    if extent.is_changed {
-                        act(extent).await?;
-                    }
-                }
-            }
-        }
+    let mut changes = disk.changed_extents(0..disk.size_bytes());
+    while let Some(extent) = changes.next().await? {
+        act(extent).await?;
     }
     Ok(())
 }
@@ -123,11 +100,13 @@ impl<'a> Writer<'a> {
         let disk = self.disk.clone();
         match step {
             Step::Erase(range) => {
-                let zero_data = async |extent: Extent| match extent.is_data {
-                    true => Ok(disk.zero(extent.offset, extent.length).await?),
-                    false => Ok(()),
-                };
-                for_each_change_in(&disk, range, zero_data).await
+                let mut changes = disk.changed_extents(range);
+                while let Some(extent) = changes.next().await? {
+                    if extent.is_data {
+                        disk.zero(extent.offset, extent.length).await?;
+                    }
+                }
+                Ok(())
             }
             Step::Change(change) => {
                 self.wait(WRITES_MAX - 1).await?;
