@@ -166,7 +166,8 @@ fn fenced_mount(store: &ObjectStore, ending: Ending) -> RecordEventRequest {
     let Ending { node, mount_point, open_files, is_evicted, .. } = ending;
     let how = if is_evicted { "was evicted" } else { "has fallen silent" };
     let what = match open_files {
-        0 => format!("{how}, so its session has ended"),
+        // It may have opened files after its last beat.
+        0 => format!("{how}, so any locks and unsynced writes of it are lost"),
         _ => format!(
             "{how}, so its locks have ended, and its unsynced writes are lost; open files: {open_files}"
         ),

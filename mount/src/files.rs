@@ -5,7 +5,7 @@
 //!
 //! - `args`, `background`: the command line, and the start of the process that stays
 //! - `requests`: the kernel's requests, which `paths`, `mounted` and `opened` carry out
-//! - `names`, `inodes`, `own_calls`: the things that the kernel has cached
+//! - `names`, `inodes`, `mappings`, `own_calls`: the things that the kernel has cached
 //! - `view`, `convert`: inodes, attributes, times and errors in the kernel's terms
 //! - `snapshots`: the hidden directories `.snap`
 //! - `space`: the free space of the cluster
@@ -14,6 +14,7 @@ mod args;
 mod background;
 mod convert;
 mod inodes;
+mod mappings;
 mod mounted;
 mod names;
 mod opened;

@@ -28,7 +28,7 @@ use crate::signals;
 /// The extended attribute that `ls -l` asks each file for.
 pub const LABEL: &[u8] = b"security.selinux";
 /// For the kernel, a length of 0 means up to the end.
-const ALL_PAGES: Range<u64> = 0..0;
+pub const ALL_PAGES: Range<u64> = 0..0;
 /// The reply that has shown a change gets this lead. The kernel discards attributes that an invalidation overtakes.
 const CHANGE_DELAY: Duration = Duration::from_millis(20);
 /// Another call may have the lock of the directory, and wait for the service.

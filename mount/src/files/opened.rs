@@ -12,6 +12,8 @@ use xsan_meta_core::proto::{GetInode, Lock, SetAttribute, SetInode};
 use xsan_meta_gateway::File;
 
 use super::convert::{Error, Result, with_limit};
+use super::inodes::ALL_PAGES;
+use super::mappings::Mappings;
 use super::mounted::Mounted;
 use super::snapshots;
 use crate::signals::{self, Signals};
@@ -25,29 +27,36 @@ const CAPABILITY: &[u8] = b"security.capability";
 #[derive(Clone)]
 pub struct Handle {
     pub file: File,
-    /// It was opened with `O_APPEND`, and so bypasses the kernel's pages.
-    appends: bool,
+    /// It bypasses the kernel's pages, for `O_APPEND`, or because a fenced program may change them.
+    is_direct: bool,
     /// It lies in `.snap`, so the kernel knows it by another number, and it never changes.
     is_frozen: bool,
     /// The thread, the end and the error of its last write, if that was a direct one and has failed.
     failed: Option<(u32, u64, Error)>,
 }
 
-/// The handles by their number, and the last number.
 #[derive(Default)]
-pub struct Opened(Mutex<(HashMap<u64, Handle>, u64)>);
+pub struct Opened {
+    /// By their number, and the last number.
+    handles: Mutex<(HashMap<u64, Handle>, u64)>,
+    pub mappings: Mappings,
+}
 
 impl Opened {
     fn lock(&self) -> MutexGuard<'_, (HashMap<u64, Handle>, u64)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.handles.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn add(&self, number: u64, file: File, flags: i32) -> (FileHandle, FopenFlags) {
-        let (appends, (handles, last)) = (flags & libc::O_APPEND != 0, &mut *self.lock());
+        let (is_frozen, (handles, last)) = (snapshots::owns(number), &mut *self.lock());
+        let is_direct = flags & libc::O_APPEND != 0 || self.mappings.check_fence(number).is_err();
         *last += 1;
-        handles.insert(*last, Handle { file, appends, is_frozen: snapshots::owns(number), failed: None });
+        if flags & libc::O_ACCMODE == libc::O_RDWR && !is_frozen {
+            self.mappings.add(FileHandle(*last), &file);
+        }
+        handles.insert(*last, Handle { file, is_direct, is_frozen, failed: None });
         // `Inodes::refresh` drops stale pages.
-        let direct = if appends { FopenFlags::FOPEN_DIRECT_IO } else { FopenFlags::empty() };
+        let direct = if is_direct { FopenFlags::FOPEN_DIRECT_IO } else { FopenFlags::empty() };
         (FileHandle(*last), FopenFlags::FOPEN_KEEP_CACHE | direct)
     }
 
@@ -72,21 +81,22 @@ impl Opened {
     /// The kernel does not release the handles of a mount that ends.
     pub fn close_all(&self) {
         self.lock().0.clear();
+        self.mappings.clear();
     }
 }
 
 impl Mounted {
     pub async fn read(&self, handle: FileHandle, offset: u64, size: u32, flags: i32) -> Result<Bytes> {
-        let Handle { file, appends, .. } = self.opened.get(handle)?;
+        let Handle { file, is_direct, .. } = self.opened.get(handle)?;
         let data = file.read(offset, size).await?;
         // The kernel reads ahead in a file that has become shorter. It takes the first short answer for the end.
-        if offset > file.size_bytes() && !appends && flags & libc::O_DIRECT == 0 {
+        if offset > file.size_bytes() && !is_direct && flags & libc::O_DIRECT == 0 {
             tokio::time::sleep(END_LEAD).await;
         }
         Ok(data)
     }
 
-    /// `flags` are those of the program's descriptor; 0 for pages that the kernel writes back.
+    /// `flags` are those of the program's descriptor.
     pub async fn write(
         &self,
         handle: FileHandle,
@@ -95,6 +105,9 @@ impl Mounted {
         flags: i32,
         kind: WriteFlags,
     ) -> Result<()> {
+        if kind.contains(WriteFlags::FUSE_WRITE_CACHE) {
+            return self.write_back(&self.opened.file(handle)?, offset, data).await;
+        }
         let end = offset + data.len() as u64;
         let result = self.write_to(self.opened.get(handle)?, offset, data, flags, kind).await;
         if flags & libc::O_DIRECT != 0
@@ -137,8 +150,7 @@ impl Mounted {
         flags: i32,
         kind: WriteFlags,
     ) -> Result<()> {
-        let (Handle { file, appends, .. }, length) = (handle, data.len() as u64);
-        let is_direct = appends && !kind.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let (Handle { file, is_direct, .. }, length) = (handle, data.len() as u64);
         if is_direct {
             self.drop_privileges(file.inode(), kind).await?;
         }
@@ -162,7 +174,14 @@ impl Mounted {
     pub async fn close(&self, handle: FileHandle, owner: u64) -> Result<()> {
         let file = self.opened.file(handle)?;
         let finished = file.finish().await;
-        Ok(finished.and(file.unlock_all(owner).await)?)
+        finished.and(file.unlock_all(owner).await)?;
+        self.opened.mappings.check_pages(handle, &file)
+    }
+
+    pub async fn sync(&self, handle: FileHandle) -> Result<()> {
+        let file = self.opened.file(handle)?;
+        self.opened.mappings.on_synced(handle, &file);
+        Ok(file.sync().await?)
     }
 
     /// The last descriptor or mapping of a handle has ended. So do the locks of `flock`.
@@ -183,6 +202,10 @@ impl Mounted {
             }
             this.unlocking.send_modify(|unlocking| unlocking.retain(|other| Some(*other) != entry));
             if !is_frozen {
+                if file.check_session().is_err() {
+                    this.inodes.invalidate(file.inode(), Some(ALL_PAGES)).await;
+                }
+                this.opened.mappings.remove(number, &file);
                 this.inodes.on_released(&file);
             }
         }

@@ -474,12 +474,11 @@ impl Filesystem for Requests {
         reply: ReplyWrite,
     ) {
         let (length, data) = (data.len() as u32, Bytes::copy_from_slice(data));
-        let flags = if kind.contains(WriteFlags::FUSE_WRITE_CACHE) { 0 } else { flags.0 };
         answer!(
             self,
             request,
             reply,
-            |mounted| mounted.write(handle, offset, data, flags, kind).await?,
+            |mounted| mounted.write(handle, offset, data, flags.0, kind).await?,
             |()| { reply.written(length) }
         );
     }
@@ -507,7 +506,7 @@ impl Filesystem for Requests {
     }
 
     fn fsync(&self, request: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
-        answer!(self, request, reply, |mounted| mounted.opened.file(handle)?.sync().await?, |()| reply.ok());
+        answer!(self, request, reply, |mounted| mounted.sync(handle).await?, |()| reply.ok());
     }
 
     /// Each change of a directory is on stable media before its answer.

@@ -1,6 +1,6 @@
 //! One file system on two hosts: the kernel's caches (`sharing.py` and a model), missing space, outages, locks, and mount(8).
 //!
-//! `trees.py` has the work on whole trees.
+//! `trees.py` has the work on whole trees, and `mappings.py` shared mappings.
 
 use std::fs::{self, File};
 use std::io::{Seek, Write};
@@ -55,6 +55,15 @@ fn whole_trees_are_copied_saved_and_counted() {
     let (cluster, mounts) = mount(Cluster::start_with(1, NodeOptions::one_shard()).unwrap());
     run_python(&cluster, &mounts, "trees.py");
     cluster.debug(&["fs-check", "home"]).unwrap().succeeded().unwrap();
+    drop(mounts);
+    cluster.stop().unwrap();
+}
+
+#[test]
+fn mappings_pass_neither_a_fence_nor_a_quota() {
+    let (cluster, mounts) = start(2);
+    run_python(&cluster, &mounts, "mappings.py");
+    wait_output(&cluster, "events", "has lost writes to inode");
     drop(mounts);
     cluster.stop().unwrap();
 }

@@ -8,7 +8,7 @@ use xsan_protocol::mutation::Mutation;
 
 use bytes::Bytes;
 use xsan_meta_core::proto::lock::Kind;
-use xsan_meta_core::proto::{Lock, SetLock, TestLock};
+use xsan_meta_core::proto::{Lock, Refusal, SetLock, TestLock};
 
 use super::change::Change;
 use super::open::{Open, decide};
@@ -108,6 +108,16 @@ impl File {
     /// The session that has opened it. Another one knows nothing of the changes that this one has missed.
     pub fn session(&self) -> u64 {
         self.open.session.id
+    }
+
+    /// Fails once that session has ended.
+    pub fn check_session(&self) -> Result<()> {
+        self.open.session.check_alive()
+    }
+
+    /// Tells the operator of a failed write whose program has got no error, such as one to a mapping.
+    pub fn on_write_lost(&self, reason: &Refusal) {
+        self.open.session.on_writes_lost(self.open.inode, reason);
     }
 
     /// The size, with the writes of this client.

@@ -177,9 +177,14 @@ async fn tend(session: Arc<Session>) {
         }
     };
     let publish = async {
+        let mut has_ended = false;
         loop {
             sleep(BEAT_INTERVAL).await;
             table.all().iter().for_each(Open::publish_soon);
+            // No further change is reported, so nothing may be read from a cache.
+            if session.check_alive().is_err() && !std::mem::replace(&mut has_ended, true) {
+                table.all().iter().for_each(|file| (file.on_change)(file.inode));
+            }
             let mut entries = lock(&table.entries);
             if entries.files.is_empty() {
                 entries.is_tended = false;
