@@ -33,24 +33,27 @@ spec:
       containers:
         - name: pool
           {{- include "xsan.image" . | nindent 10 }}
-          command: [xsan-pool, --directory, /run/xsan-csi/pools]
+          command: [{{ if .Values.orderShutdown }}bash, /etc/xsan/order-shutdown.sh, pool, {{ end }}xsan-pool, --directory, /run/xsan-csi/pools]
           securityContext: {privileged: true}
           resources: {{ toJson .Values.resources.mounts }}
           volumeMounts:
+            - {name: config, mountPath: /etc/xsan}
             - {name: data, mountPath: /var/lib/xsan}
             - {name: driver, mountPath: /run/xsan-csi, mountPropagation: Bidirectional}
         - name: files
           {{- include "xsan.image" . | nindent 10 }}
-          command: [xsan-csi, mounts]
+          command: [{{ if .Values.orderShutdown }}bash, /etc/xsan/order-shutdown.sh, files, {{ end }}xsan-csi, mounts]
           securityContext: {privileged: true}
           resources: {{ toJson .Values.resources.mounts }}
           volumeMounts:
+            - {name: config, mountPath: /etc/xsan}
             - {name: data, mountPath: /var/lib/xsan}
             - {name: driver, mountPath: /run/xsan-csi, mountPropagation: HostToContainer}
             - {name: kubelet, mountPath: {{ quote .Values.kubeletDir }}, mountPropagation: Bidirectional}
             # xsan-mount lets the kernel read further ahead.
             - {name: system, mountPath: /sys}
       volumes:
+        - {name: config, configMap: {name: {{ .Release.Name }}-config}}
         - {name: system, hostPath: {path: /sys}}
         - {name: data, hostPath: {path: {{ quote .Values.dataDir }}, type: DirectoryOrCreate}}
         - {name: driver, hostPath: {path: /run/xsan-csi, type: DirectoryOrCreate}}

@@ -24,7 +24,7 @@ spec:
       containers:
         - name: node
           {{- include "xsan.image" . | nindent 10 }}
-          command: [bash, /etc/xsan/node.sh{{ if .Values.trustedNetwork }}, --trusted-network{{ end }}]
+          command: [{{ if .Values.orderShutdown }}bash, /etc/xsan/order-shutdown.sh, node, {{ end }}bash, /etc/xsan/node.sh{{ if .Values.trustedNetwork }}, --trusted-network{{ end }}]
           env:
             {{- include "xsan.environment" . | nindent 12 }}
             - {name: CLUSTER_ID, value: {{ quote .Values.clusterId }}}
