@@ -182,11 +182,20 @@ sub wait_for_file {
 
 sub detach_loop_devices {
     my ($volume) = @_;
-    for my $entry (glob('/sys/block/loop*/loop/backing_file')) {
+    my $is_backed = sub {
         # Another process may have detached it meanwhile.
-        open(my $handle, '<', $entry) or next;
-        next if (<$handle> // '') ne file_of($volume) . "\n";
-        run_command(['losetup', '--detach', '/dev/' . checked('device', (split('/', $entry))[3], $NAME)]);
+        open(my $handle, '<', $_[0]) or return 0;
+        return (<$handle> // '') eq file_of($volume) . "\n";
+    };
+    for my $entry (grep { $is_backed->($_) } glob('/sys/block/loop*/loop/backing_file')) {
+        my $device = '/dev/' . checked('device', (split('/', $entry))[3], $NAME);
+        # After an earlier detach, the device is freed when swtpm closes it, and another file may get its number.
+        # This handle delays that until losetup has ended.
+        my $is_open = open(my $handle, '<', $device);
+        next if !$is_open && $!{ENXIO};
+        die "XSAN: cannot open $device: $!\n" if !$is_open;
+        run_command(['losetup', '--detach', $device]) if $is_backed->($entry);
+        close($handle);
     }
 }
 

@@ -180,6 +180,25 @@ read_disk('vm-100-disk-2');
 $plugin->alloc_image('tank', $tank, 100, 'raw', 'vm-100-disk-1', 2048);
 is(read_disk('vm-100-disk-1'), '', 'a reused name leads to the new disk');
 
+# A migration failed, because swtpm closed its loop device just before the plug-in ran losetup.
+{
+    my ($name) = $plugin->map_volume('tank', $tank, 'vm-100-disk-1') =~ m{/dev/(.*)};
+    my $is_mapped = sub {
+        open(my $entry, '<', "/sys/block/$name/loop/backing_file") or return 0;
+        return (<$entry> // '') eq "$ENV{XSAN_RUN_DIR}/pools/pve-tank/vm-100-disk-1\n";
+    };
+    open(my $swtpm, '<', "/dev/$name") or die "$name: $!";
+    $plugin->unmap_volume('tank', $tank, 'vm-100-disk-1');
+    no warnings 'redefine';
+    local *PVE::Storage::Custom::XsanPlugin::run_command = sub {
+        close($swtpm);
+        $is_mapped->() or die "$name is free, and losetup could detach another file\n";
+        return PVE::Tools::run_command(@_);
+    };
+    is(eval { $plugin->unmap_volume('tank', $tank, 'vm-100-disk-1') } // $@, 1, 'swtpm ends during an unmap');
+    ok(PVE::Storage::Custom::XsanPlugin::settles(sub { !$is_mapped->() }), 'and its loop device is detached');
+}
+
 $plugin->free_image('tank', $tank, s/tank://r) for reverse(disks('tank')->@*);
 is_deeply(\@warnings, [], 'no warnings');
 $plugin->on_delete_hook('edited', { pool => 'vm-100-disk-1' });
