@@ -68,6 +68,19 @@ sub counts {
     ok(wait_until("progress: $title", sub { count($host, $disk) > $first + 20 }), $title);
 }
 
+# Returns the guests that hold a disk, as `VM 100 at pve1`.
+sub holders {
+    my @holds = grep { !$_->{lost} } xsan("volume info pve-tank/$_[0]")->{holds}->@*;
+    return [sort map { "$_->{vm} at $_->{node}" } @holds];
+}
+
+# Checks that the hold of one guest protects a disk, and no lock.
+sub held {
+    my ($disk, $holder, $title) = @_;
+    my $locks = xsan("volume info pve-tank/$disk")->{locked_by};
+    is_deeply({ holds => holders($disk), locks => $locks }, { holds => [$holder], locks => [] }, $title);
+}
+
 sub monitor {
     my ($host, $vmid, $line) = @_;
     return perl_on($host, "use PVE::QemuServer; PVE::QemuServer::Monitor::hmp_cmd($vmid, q($line), 30)");
@@ -121,13 +134,15 @@ subtest 'a running guest' => sub {
     on(1, 'qm set 100 --ide2 tank:cloudinit --tpmstate0 tank:1,version=v2.0 --ciuser alice');
     on(1, 'qm snapshot 100 fresh; qm start 100');
     counts(1, 'vm-100-disk-0', 'the guest writes');
+    held('vm-100-disk-0', 'VM 100 at pve1', 'its disk has a hold and no lock');
+    held('vm-100-cloudinit', 'VM 100 at pve1', 'so has its CD');
     on(2, 'grep -qa "user: alice" ' . file('vm-100-cloudinit'));
     isnt(on(2, 'tr -d "\0" <' . file('vm-100-disk-1') . ' | wc -c'), 0, 'the TPM has a state');
 
     on(1, 'qm resize 100 virtio0 +64M');
     monitor(1, 100, 'qemu-io -d virtio0/virtio-backend "write -P 7 64M 4k"');
     is(on(2, 'od -An -tu1 -j64M -N1 ' . file('vm-100-disk-0')) + 0, 7, 'its disk grows');
-    refused(2, 'qemu-io -f raw -c "write 0 512" ' . file('vm-100-disk-0'), qr/"write" lock/);
+    refused(2, 'qemu-io -f raw -c "write 0 512" ' . file('vm-100-disk-0'), qr/resource busy/);
 
     # `qm snapshot` of a running guest needs commands of Proxmox's QEMU around these calls.
     my $before = count(1, 'vm-100-disk-0');
@@ -141,6 +156,29 @@ subtest 'a running guest' => sub {
     on(1, "qemu-io -f raw -c 'write 0 1M' \$(pvesm path $state); pvesm free $state");
 };
 
+subtest 'a second guest' => sub {
+    for my $host (1, 2) {
+        on($host, "qm create 200 $GUEST --virtio0 tank:vm-100-disk-0");
+        refused($host, 'qm start 200', qr/vm-100-disk-0.*resource busy/);
+        on($host, 'qm destroy 200');
+    }
+    counts(1, 'vm-100-disk-0', 'the first guest goes on');
+    held('vm-100-disk-0', 'VM 100 at pve1', 'and keeps its hold');
+};
+
+subtest 'hot plug' => sub {
+    on(1, "qm create 200 $GUEST; qm start 200; qm set 200 --scsi0 tank:1");
+    held('vm-200-disk-0', 'VM 200 at pve1', 'a new disk has a hold and no lock');
+    on(2, "qm create 201 $GUEST; qm start 201");
+    refused(2, 'qm set 201 --scsi0 tank:vm-200-disk-0', qr/resource busy/);
+    on(2, 'xsan-cli volume set pve-tank/vm-200-disk-0 --access shared; qm set 201 --scsi0 tank:vm-200-disk-0');
+    is_deeply(holders('vm-200-disk-0'), ['VM 200 at pve1', 'VM 201 at pve2'], 'two guests hold a shared disk');
+    on(2, 'qm stop 201; qm destroy 201');
+    on(1, 'qm disk unlink 200 --idlist scsi0 --force');
+    is_deeply(disks('tank --vmid 200'), [], 'a disk is unplugged and deleted');
+    on(1, 'qm stop 200; qm destroy 200');
+};
+
 subtest 'live migration' => sub {
     for my $step ([1, 2], [2, 3]) {
         my ($from, $to) = @$step;
@@ -148,7 +186,7 @@ subtest 'live migration' => sub {
         like($log, qr/migration finished successfully/, "from pve$from to pve$to");
         note($log =~ /(migration status: completed|downtime \d+ ms)/);
         counts($to, 'vm-100-disk-0', 'the guest goes on');
-        is_deeply(xsan('volume info pve-tank/vm-100-disk-0')->{locked_by}, ["pve$to"], 'its locks have moved');
+        held('vm-100-disk-0', "VM 100 at pve$to", 'its hold has moved');
     }
 };
 
@@ -207,6 +245,7 @@ subtest 'a dead host' => sub {
     # The HA manager moves the configuration in the same way.
     on(1, 'mv /etc/pve/nodes/pve3/qemu-server/* /etc/pve/nodes/pve1/qemu-server; qm start 105');
     counts(1, $disk, 'it starts on another host');
+    held($disk, 'VM 105 at pve1', 'and takes the hold');
     on(1, 'qm stop 105; qm destroy 105; qm destroy 106');
     is_deeply([map { disks("tank --vmid $_")->@* } 105, 106], [], 'disks of the dead host are deleted');
 
