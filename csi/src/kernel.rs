@@ -120,6 +120,14 @@ pub fn challenge_locks(file: &File) -> io::Result<()> {
     lock_all(file, libc::F_OFD_GETLK, false)
 }
 
+/// Makes a file one hole, on stable media.
+pub fn empty(file: &File, size_bytes: u64) -> io::Result<()> {
+    let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+    // SAFETY: the file is open, and the call has no pointers.
+    check(unsafe { libc::fallocate(file.as_raw_fd(), mode, 0, size_bytes.cast_signed()) })?;
+    file.sync_all()
+}
+
 /// Whether a file is one hole.
 pub fn is_empty(file: &File) -> io::Result<bool> {
     // SAFETY: the file is open, and the call has no pointers.

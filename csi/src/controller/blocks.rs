@@ -44,6 +44,20 @@ impl Controller {
         Ok(if_found(self.client.get_volume(name).await)?.and_then(|status| status.volume))
     }
 
+    /// Finds the result of an earlier request, and refuses a volume that does not stem from `origin`.
+    async fn find_clone(&self, name: &str, origin: &str) -> Result<Option<Volume>> {
+        let Some(found) = self.find_block(name).await? else { return Ok(None) };
+        let is_clone = match self.find_block(origin).await? {
+            Some(origin) => origin.lineage == found.lineage,
+            // It may have been deleted since. Only the first volume of a lineage has this handle.
+            None => found.layer != 0,
+        };
+        if is_clone {
+            return Ok(Some(found));
+        }
+        Err(Error::Differs { object: name.to_owned(), difference: format!("another source than {origin}") })
+    }
+
     /// Creates an empty volume, and returns its size.
     pub(super) async fn create_block(&self, name: &str, wanted: &Wanted) -> Result<u64> {
         if let Some(volume) = self.find_block(name).await? {
@@ -66,7 +80,7 @@ impl Controller {
             return Err(files::no_clone());
         }
         let _alone = self.lineages.lock().await;
-        let clone = match self.find_block(name).await? {
+        let clone = match self.find_clone(name, snapshot.volume.name()).await? {
             Some(clone) => clone,
             None => {
                 let found = self.find_snapshot(snapshot).await?;
@@ -83,7 +97,7 @@ impl Controller {
         let _alone = self.lineages.lock().await;
         let (_, file) = name.split_once('/').expect("the name has its pool");
         let snapshot = format!("{origin}@{FOR_CLONE}{file}");
-        let clone = match self.find_block(name).await? {
+        let clone = match self.find_clone(name, origin).await? {
             Some(clone) => clone,
             None => {
                 self.prepare_pool().await?;

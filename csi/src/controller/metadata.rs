@@ -3,8 +3,10 @@
 //! Invariant: a stream ends without an error only if it was complete. A backup would lack the rest.
 
 use std::mem;
+use std::time::Duration;
 
 use tokio::sync::mpsc;
+use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use xsan_client::OpenVolume;
@@ -19,6 +21,7 @@ use crate::proto::{AllocatedRequest, ByteRange, DeltaRequest, RangeKind, Ranges,
 
 /// The most ranges in one message.
 const RANGES_MAX: usize = 4096;
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 type Message = std::result::Result<Ranges, Status>;
 
@@ -79,8 +82,29 @@ impl Controller {
         Ok(Search { volume, base, target, start, ranges_max })
     }
 
+    /// Nothing keeps the snapshots while they are compared.
+    async fn check_pair(&self, Search { base, target, .. }: &Search) -> Result<()> {
+        let (present, _) = self.find_pair(base.as_ref().map(|base| &base.id), &target.id).await?;
+        match base.as_ref().zip(present) {
+            Some((base, present)) if base.created_unix_ms != present.created_unix_ms => {
+                Err(Error::NotFound(format!("the first snapshot with the name {}", base.id)))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns once one of them is deleted. The volume would try to connect for a minute.
+    async fn await_deletion(&self, search: &Search) -> Result<()> {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if let deleted @ Err(Error::NotFound(_)) = self.check_pair(search).await {
+                return deleted;
+            }
+        }
+    }
+
     async fn send_ranges(&self, search: &Search, sender: &mpsc::Sender<Message>) -> Result<()> {
-        let Search { volume, base, target, start, ranges_max } = search;
+        let Search { volume, base, start, ranges_max, .. } = search;
         let (kind, capacity_bytes) = (RangeKind::VariableLength.into(), volume.size_bytes().cast_signed());
         // Our caller ends once the receiver has gone.
         let send = async |ranges| drop(sender.send(Ok(Ranges { kind, capacity_bytes, ranges })).await);
@@ -106,13 +130,7 @@ impl Controller {
             }
             ranges.push(ByteRange { offset, size_bytes });
         }
-        // Nothing keeps the base while it is compared.
-        let (present, _) = self.find_pair(base.as_ref().map(|base| &base.id), &target.id).await?;
-        if let Some((base, present)) = base.as_ref().zip(present)
-            && base.created_unix_ms != present.created_unix_ms
-        {
-            return Err(Error::NotFound(format!("the first snapshot with the name {}", base.id)));
-        }
+        self.check_pair(search).await?;
         // Without any range, this message still has the size.
         send(ranges).await;
         Ok(())
@@ -133,6 +151,7 @@ impl Controller {
         tokio::spawn(async move {
             let result = tokio::select! {
                 result = this.send_ranges(&search, &sender) => result,
+                deleted = this.await_deletion(&search) => deleted,
                 () = sender.closed() => Ok(()),
             };
             search.volume.close().await;

@@ -143,14 +143,22 @@ impl Device {
 
     /// Reads from the volume. That fails after a fence, and after the end of xsan-pool.
     pub fn check(&self) -> Result<()> {
-        let broken = |source| Error::Broken { id: self.volume.clone(), source };
         // The kernel detaches such a device at its last close. Another volume may get its number then.
         if self.attribute("loop/autoclear")? == "1" {
-            return Err(broken(io::Error::other("its device is being detached")));
+            let source = io::Error::other("its device is being detached");
+            return Err(Error::Broken { id: self.volume.clone(), source });
         }
+        self.first_sector().map(drop)
+    }
+
+    pub fn first_sector(&self) -> Result<Vec<u8>> {
         let opened =
             File::options().read(true).custom_flags(libc::O_DIRECT).open(&self.path).at(&self.path)?;
-        opened.read_exact_at(&mut Page([0; 4096]).0[..512], 0).map_err(broken)
+        let sector = &mut Page([0; 4096]).0[..512];
+        opened
+            .read_exact_at(sector, 0)
+            .map_err(|source| Error::Broken { id: self.volume.clone(), source })?;
+        Ok(sector.to_vec())
     }
 
     pub fn size_bytes(&self) -> Result<u64> {

@@ -3,6 +3,7 @@
 //! Invariant: mkfs runs only on a volume that is one hole, or that holds only the output of an interrupted mkfs.
 //! A missing signature proves nothing: the volume may have a database, or a damaged file system.
 //! During mkfs, the volume's file belongs to a special group. So every host can recognise an interrupted one.
+//! That mark outlasts an import. So it does not count for a volume with a complete signature, which mkfs writes last.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -19,6 +20,8 @@ use crate::request::Format;
 
 /// The letters `mkfs` as a number.
 const GROUP_WHILE_FORMATTING: u32 = 0x6d6b_6673;
+/// The offset of `sb_inprogress` in the superblock of XFS.
+const XFS_IN_PROGRESS: usize = 126;
 /// ext4 leaves up to this much of a device unused, if its last group would be too small.
 const EXT4_UNUSED_MAX: u64 = 8 << 20;
 
@@ -58,11 +61,21 @@ pub fn prepare(id: &str, file: &File, device: &Device, wanted: Option<Format>) -
         found: found.to_owned(),
         wanted: wanted.map_or("ext4 or xfs", Format::name),
     };
-    if !kernel::is_empty(file).at(&device.path)? && !is_marked(file, &device.path)? {
+    if !kernel::is_empty(file).at(&device.path)? {
         // blkid ends with 2 if it finds nothing.
-        let found = run_accepting("blkid", &["-p", "-o", "value", "-s", "TYPE"], &[&device.path], &[0, 2])?;
-        let format = Format::named(&found).filter(|format| wanted.is_none_or(|wanted| wanted == *format));
-        return format.ok_or_else(|| refuse(if found.is_empty() { "other data" } else { &found }));
+        let options = ["-p", "-o", "value", "-s", "TYPE", "-s", "PTTYPE"];
+        let found = run_accepting("blkid", &options, &[&device.path], &[0, 2])?;
+        let found = found.lines().next().unwrap_or_default();
+        let is_complete =
+            !found.is_empty() && (found != "xfs" || device.first_sector()?[XFS_IN_PROGRESS] == 0);
+        if is_complete || !is_marked(file, &device.path)? {
+            let format = Format::named(found).filter(|format| wanted.is_none_or(|wanted| wanted == *format));
+            let format = format.ok_or_else(|| refuse(if found.is_empty() { "other data" } else { found }))?;
+            if !device.is_read_only()? {
+                unmark(file, &device.path)?;
+            }
+            return Ok(format);
+        }
     }
     if device.is_read_only()? {
         return Err(refuse("nothing"));
@@ -70,11 +83,17 @@ pub fn prepare(id: &str, file: &File, device: &Device, wanted: Option<Format>) -
     let format = wanted.unwrap_or(Format::Ext4);
     fchown(file, None, Some(GROUP_WHILE_FORMATTING)).at(&device.path)?;
     // Blocks of a page spare the cluster a read for each write.
-    match format {
-        Format::Ext4 => run("mkfs.ext4", &["-q", "-F", "-b4096", "-m0", "-Enodiscard"], &[&device.path])?,
-        Format::Xfs => run("mkfs.xfs", &["-q", "-f", "-K", "-ssize=4096"], &[&device.path])?,
+    let made = match format {
+        Format::Ext4 => run("mkfs.ext4", &["-q", "-F", "-b4096", "-m0", "-Enodiscard"], &[&device.path]),
+        Format::Xfs => run("mkfs.xfs", &["-q", "-f", "-K", "-ssize=4096"], &[&device.path]),
     };
-    device.flush()?;
+    if let Err(error) = made.and_then(|_| device.flush()) {
+        // The mark stays if the volume cannot be emptied now.
+        let _ = kernel::empty(file, device.size_bytes()?)
+            .at(&device.path)
+            .and_then(|()| unmark(file, &device.path));
+        return Err(error);
+    }
     unmark(file, &device.path).map(|()| format)
 }
 
@@ -102,7 +121,12 @@ pub fn mount(device: &Device, format: Format, directory: &Path, options: &[Strin
     // A clone has the UUID of its origin.
     options.extend((format == Format::Xfs).then_some("nouuid"));
     options.extend(is_read_only.then_some("ro"));
-    run("mount", &["-t", format.name(), "-o", &options.join(",")], &[&device.path, directory])?;
+    let mut mounted =
+        run("mount", &["-t", format.name(), "-o", &options.join(",")], &[&device.path, directory]);
+    if let Err(Error::Program { output, .. }) = &mut mounted {
+        *output += "; a mount also fails in a full cluster, so run xsan-cli health";
+    }
+    mounted?;
     if format == Format::Xfs && !kernel::mount_at(directory)?.is_some_and(|mount| mount.is_read_only) {
         grow(device, format, directory)?;
     }

@@ -33,6 +33,8 @@ pub struct Host {
     /// The mount of xsan-pool.
     pools: PathBuf,
     links: PathBuf,
+    /// The links of views: second, read-only devices. A read-only mount of a device would not stop writes.
+    views: PathBuf,
     mounts_socket: PathBuf,
 }
 
@@ -85,24 +87,43 @@ fn differs(path: &Path, difference: &str) -> Error {
 impl Host {
     pub fn new(name: String, client: ControlClient, directory: &Path) -> Result<Self> {
         let links = directory.join("devices");
-        fs::create_dir_all(&links).at(&links)?;
+        let views = links.join("read-only");
+        fs::create_dir_all(&views).at(&views)?;
         let directory = directory.canonicalize().at(directory)?;
         Ok(Self {
             name,
             client,
             pools: directory.join("pools"),
             links,
+            views,
             mounts_socket: directory.join(mounts::SOCKET),
         })
+    }
+
+    fn view(&self, name: &str) -> Result<Option<Device>> {
+        match Device::find(&self.views, name)? {
+            // After a crash, the link may name the next device of the same volume.
+            Some(view) if view.is_read_only()? => Ok(Some(view)),
+            _ => Ok(None),
+        }
+    }
+
+    /// The devices of a volume on this host. The one with the lock comes last.
+    fn devices(&self, name: &str) -> Result<Vec<Device>> {
+        let mut devices =
+            Vec::from_iter(self.view(name)?.into_iter().chain(Device::find(&self.links, name)?));
+        devices.dedup_by(|one, other| one.path == other.path);
+        Ok(devices)
     }
 
     /// Returns a volume if the newest mount at a path shows it, and that mount.
     fn mounted(&self, id: &VolumeId, path: &Path) -> Result<Option<(Staged, Mount)>> {
         let staged = match id {
-            VolumeId::Block(name) => Device::find(&self.links, name)?.map(Staged::Device),
-            VolumeId::Files(name) => Some(Staged::Files(name.clone())),
+            VolumeId::Block(name) => self.devices(name)?.into_iter().map(Staged::Device).collect(),
+            VolumeId::Files(name) => vec![Staged::Files(name.clone())],
         };
-        Ok(staged.zip(kernel::mount_at(path)?).filter(|(staged, mount)| staged.is_behind(mount)))
+        let Some(mount) = kernel::mount_at(path)? else { return Ok(None) };
+        Ok(staged.into_iter().find(|staged| staged.is_behind(&mount)).map(|staged| (staged, mount)))
     }
 
     fn staged(&self, id: &VolumeId, staging: &Path, form: Form) -> Result<Option<Staged>> {
@@ -227,16 +248,15 @@ impl Host {
             // The mounts of pods keep their own process, so they do not mind.
             return self.mounted(id, staging)?.map_or(Ok(()), |_| unmount_everywhere(staging));
         }
-        let Some(device) = Device::find(&self.links, id.name())? else { return Ok(()) };
-        let mounts = Vec::from_iter(kernel::mounts()?.into_iter().filter(|mount| device.is_behind(mount)));
+        let (devices, mut mounts) = (self.devices(id.name())?, kernel::mounts()?);
+        mounts.retain(|mount| devices.iter().any(|device| device.is_behind(mount)));
         if let Some(other) = mounts.iter().find(|mount| mount.path != staging) {
             return Err(Error::Published { id: id.to_string(), path: other.path.clone() });
         }
         mounts.iter().try_for_each(|mount| unmount_everywhere(&mount.path))?;
-        device.detach()
+        devices.into_iter().try_for_each(Device::detach)
     }
 
-    /// A read-only mount of a device does not stop writes. kubelet does that, by the container's rules for devices.
     pub fn publish(
         &self,
         id: &VolumeId,
@@ -264,7 +284,11 @@ impl Host {
             None => return Err(Error::NotMounted { id: id.to_string(), path: staging.to_owned() }),
             Some(Staged::Device(device)) if capability.form == Form::Device => {
                 File::options().create(true).append(true).open(target).at(target)?;
-                device.path
+                match self.view(id.name())? {
+                    _ if !is_read_only || device.is_read_only()? => device.path,
+                    Some(view) => view.path,
+                    None => Device::attach(&self.views, id.name(), &self.open(id.name(), false)?)?.path,
+                }
             }
             Some(staged) => {
                 let is_writable =
@@ -329,7 +353,7 @@ impl Host {
             || Ok((kernel::present_attributes(&file).at(path)?.stx_size >= required_bytes).then_some(()));
         settled(has_grown)?
             .ok_or_else(|| Error::OutOfRange(format!("{id} has fewer than {required_bytes} bytes")))?;
-        device.follow_size()?;
+        self.devices(id.name())?.iter().try_for_each(Device::follow_size)?;
         // The path may be the read-only mount of a pod.
         let writable =
             kernel::mounts()?.into_iter().find(|mount| device.is_behind(mount) && !mount.is_read_only);

@@ -120,6 +120,15 @@ fn calls_can_be_repeated_and_objects_deleted_in_any_order() {
     let larger = CreateVolumeRequest { capacity_range: host::at_least(2 * MIB), ..gold("b") };
     assert_eq!(host.create(from(Kind::Volume, "kubernetes/a", larger)).unwrap().capacity_bytes, 2 * MIB);
     assert_eq!(policy_of("kubernetes/b"), "gold");
+    let empty = host.claim(gold("empty"));
+    for source in ["kubernetes/a", "kubernetes/absent"] {
+        assert_refused(
+            host.create(from(Kind::Volume, source, gold("empty"))),
+            Code::AlreadyExists,
+            "another source",
+        );
+    }
+    host.delete(&empty.id).unwrap();
 
     let files = host.claim(request("shared files", 8 * MIB, &mounted("", WRITERS)));
     assert_eq!(host.claim(request("shared files", 8 * MIB, &files.capability)).id, files.id);
@@ -138,7 +147,7 @@ fn calls_can_be_repeated_and_objects_deleted_in_any_order() {
         starting_token = page.next_token;
     }
     assert_eq!(starting_token, "");
-    host.claim(from(Kind::Snapshot, &second.snapshot_id, gold("c")));
+    (0..2).for_each(|_| drop(host.claim(from(Kind::Snapshot, &second.snapshot_id, gold("c")))));
     for snapshot in [&first, &second, &first, &second] {
         host.delete_snapshot(&snapshot.snapshot_id);
     }
@@ -235,6 +244,23 @@ fn pods_keep_their_volumes_while_the_driver_and_the_node_restart() {
     }
 }
 
+/// This mkfs runs a command in the middle of its work.
+fn stage_with_mkfs(host: &Host, claim: &Claim, command: &str) -> Result<(), Status> {
+    let mkfs = host.directory.join("bin/mkfs.ext4");
+    fs::write(&mkfs, format!("#!/bin/sh\nfor last; do :; done\necho half >\"$last\"\n{command}\n")).unwrap();
+    fs::set_permissions(&mkfs, fs::Permissions::from_mode(0o755)).unwrap();
+    let result = host.stage(claim);
+    fs::remove_file(&mkfs).unwrap();
+    result
+}
+
+/// The driver ends during mkfs. Another host must not take its output for data.
+fn interrupt_mkfs(host: &mut Host, claim: &Claim) {
+    stage_with_mkfs(host, claim, "kill -KILL $PPID").unwrap_err();
+    host.restart_driver();
+    host.unstage(claim).unwrap();
+}
+
 #[test]
 fn only_an_empty_volume_is_formatted_and_a_failed_stage_is_replaced() {
     let cluster = Cluster::start_small(2).unwrap();
@@ -242,11 +268,7 @@ fn only_an_empty_volume_is_formatted_and_a_failed_stage_is_replaced() {
     let volume = here.claim(request("a", 16 * MIB, &mounted("ext4", WRITER)));
     assert_refused(here.stage(&volume.used_as(mounted("", READERS))), Code::FailedPrecondition, "nothing");
 
-    // This mkfs ends in the middle of its work. Another host must not take its output for data.
-    let mkfs = here.directory.join("bin/mkfs.ext4");
-    fs::write(&mkfs, "#!/bin/sh\nfor last; do :; done\necho half >\"$last\"\nexit 1\n").unwrap();
-    fs::set_permissions(&mkfs, fs::Permissions::from_mode(0o755)).unwrap();
-    assert_refused(here.stage(&volume), Code::Internal, "mkfs.ext4");
+    interrupt_mkfs(&mut here, &volume);
     write(&there.start_pod(&volume).join("data"), 1).unwrap();
     there.stop_pod(&volume);
     assert_refused(
@@ -258,14 +280,24 @@ fn only_an_empty_volume_is_formatted_and_a_failed_stage_is_replaced() {
 
     // The data of a raw device has no signature, and follows an interrupted mkfs.
     let other = here.claim(request("b", 16 * MIB, &volume.capability));
-    assert_refused(here.stage(&other), Code::Internal, "mkfs.ext4");
+    interrupt_mkfs(&mut here, &other);
     let device = other.used_as(raw(WRITER));
     write(&here.start_pod(&device), 7).unwrap();
     here.stop_pod(&device);
     assert_refused(there.stage(&other), Code::FailedPrecondition, "other data");
     assert_eq!(read(&there.start_pod(&device)), 7);
 
-    fs::remove_file(&mkfs).unwrap();
+    // The next stage formatted an image that was restored after such a mkfs.
+    let [restored, failed] = ["c", "d"].map(|name| here.claim(request(name, 16 * MIB, &volume.capability)));
+    interrupt_mkfs(&mut here, &restored);
+    let image = fs::read(there.directory.join("pools").join(&volume.id)).unwrap();
+    let file = File::options().write(true).open(there.directory.join("pools").join(&restored.id)).unwrap();
+    file.write_all_at(&image, 0).and_then(|()| file.sync_all()).unwrap();
+    drop(file);
+    assert_eq!(read(&there.start_pod(&restored).join("data")), 1);
+    assert_refused(stage_with_mkfs(&here, &failed, "exit 1"), Code::Internal, "mkfs.ext4");
+    there.start_pod(&there.claim(from(Kind::Volume, &failed.id, request("e", 16 * MIB, &volume.capability))));
+
     // A file system that had given up after an I/O error counted as healthy, and the next pod got it.
     for kind in ["ext4", "xfs"] {
         let claim = here.claim(request(kind, 16 * MIB, &mounted(kind, WRITER)));
@@ -472,4 +504,23 @@ fn the_shared_disk_of_a_kubevirt_guest_migrates_and_is_fenced() {
     assert_eq!(late.join().unwrap().unwrap_err().raw_os_error(), Some(libc::EIO));
     first.stop_pod(&disk);
     assert_eq!(read(&first.start_pod(&disk)), 3);
+}
+
+#[test]
+fn a_device_that_is_published_read_only_refuses_writes() {
+    let cluster = Cluster::start_small(2).unwrap();
+    let host = Host::start(&cluster, 0);
+    let claim = host.claim(request("a", 8 * MIB, &raw(WRITER)));
+    let (writer, reader) = (host.start_pod(&claim), host.directory.join("reader"));
+    write(&writer, 1).unwrap();
+    (0..2).for_each(|_| host.publish(&claim, &reader, true).unwrap());
+    write(&reader, 2).unwrap_err();
+    assert_eq!([read(&reader), read(&writer)], [1, 1]);
+    host.expand(&claim, 16 * MIB);
+    assert_eq!(fs::read(&reader).unwrap().len() as i64, 16 * MIB);
+    host.unpublish(&claim, &writer);
+    assert_refused(host.unstage(&claim), Code::FailedPrecondition, "reader");
+    host.unpublish(&claim, &reader);
+    host.unstage(&claim).unwrap();
+    host.delete(&claim.id).unwrap();
 }

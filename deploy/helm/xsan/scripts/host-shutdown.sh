@@ -35,7 +35,7 @@ wait_for_end() {
 # Prints the names of the driver's loop devices. A link may be stale, so the device's file must confirm it.
 devices() {
     local link device volume file
-    for link in "$LINKS"/*; do
+    for link in "$LINKS"/* "$LINKS"/read-only/*; do
         device=$(readlink "$link") volume=${link##*/}
         file=$(cat "/sys/block/${device##*/}/loop/backing_file" 2>/dev/null)
         if [[ ${file% (deleted)} == */"${volume//://}" ]]; then echo "${device##*/}"; fi
