@@ -211,14 +211,17 @@ fn a_node_reports_to_systemd_when_it_serves() {
     cluster.stop_node(0).unwrap();
     let name = format!("xsan-test-{}", std::process::id());
     let systemd = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
-    systemd.set_read_timeout(Some(SETTLE_DEADLINE)).unwrap();
+    // A wait with a timeout would fail with EINTR after any pause of this process.
+    systemd.set_nonblocking(true).unwrap();
     let mut command = Command::new(program("xsan-node"));
     command.arg("--data-dir").arg(&cluster.node(0).data_dir).stdout(Stdio::null()).stderr(Stdio::null());
     command.env("NOTIFY_SOCKET", format!("@{name}")).env("XSAN_RUN_DIR", cluster.directory().join("run"));
     command.env("LIBVIRT_DEFAULT_URI", xsan_tests::guests::libvirt::uri(cluster.directory(), 0));
     let mut node = Running::start(&mut command).unwrap();
     let mut message = [0; 64];
-    let length = systemd.recv(&mut message).unwrap();
+    let receive =
+        || Ok(systemd.recv(&mut message).map_or_else(|error| Look::NotYet(error.to_string()), Look::Done));
+    let length = until("the report", SETTLE_DEADLINE, receive).unwrap();
     assert_eq!(&message[..length], b"READY=1");
     let status = cluster.cli_at(0, &["--json", "cluster", "status"]).unwrap().stdout;
     assert!(status.contains("\"up\""), "{status}");
