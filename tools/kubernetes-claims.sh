@@ -8,8 +8,8 @@ readonly FILES=(/raw /ext4/data /xfs/data /shared/data)
 # Each image gets the name that the chart asks for.
 make_sidecar_images() {
     local name
-    for name in provisioner attacher resizer snapshotter; do
-        make_image "$XSAN_SIDECARS/csi-$name" \
+    for name in provisioner attacher resizer snapshotter metadata; do
+        make_image "$XSAN_SIDECARS/csi-${name/metadata/snapshot-metadata}" \
             "registry.k8s.io/sig-storage/$(sed -n "s/^  $name: //p" "$root/deploy/helm/xsan/values.yaml")"
     done
 }
@@ -23,11 +23,12 @@ new_claim() {
 YAML
 }
 
+# The arguments: its name, and the claim if that has another one.
 new_snapshot() {
     "${APP[@]}" apply --filename - >/dev/null <<YAML
 ---
 {apiVersion: snapshot.storage.k8s.io/v1, kind: VolumeSnapshot, metadata: {name: $1},
- spec: {volumeSnapshotClassName: xsan, source: {persistentVolumeClaimName: $1}}}
+ spec: {volumeSnapshotClassName: xsan, source: {persistentVolumeClaimName: ${2:-$1}}}}
 YAML
     "${APP[@]}" wait --timeout "$WAIT" --for 'jsonpath={.status.readyToUse}=true' "volumesnapshot/$1" >/dev/null
 }
@@ -74,9 +75,38 @@ check_copies() {
     on second 'test ! -e /restored/later && test -e /cloned/later' || fail "a copy is of the wrong time"
 }
 
+# Prints the ranges that the sidecar's own client gets. A file stands in for DNS and kube-proxy.
+list_blocks() {
+    local address
+    address=$(kubectl get endpointslices --selector kubernetes.io/service-name=xsan-metadata \
+        --output 'jsonpath={.items[0].endpoints[?(@.conditions.ready==true)].addresses[0]}')
+    echo "${address%% *} xsan-metadata.default.svc" >"$work/hosts"
+    # shellcheck disable=SC2016
+    unshare --mount bash -euc 'mount --bind "$work/hosts" /etc/hosts; exec "$@"' bash \
+        "$XSAN_SIDECARS/snapshot-metadata-lister" -kubeconfig "$KUBECONFIG" -n app -o json \
+        -service-account default -service-account-namespace app "$@" >"$work/blocks"
+    grep -oE '"(byte_offset|size_bytes)":[0-9]+' "$work/blocks" | tr -d '"' | xargs
+}
+
+check_changed_blocks() {
+    local found
+    say "listing the data of a snapshot, and the changes of the next one"
+    new_snapshot before raw
+    on first 'dd if=/dev/urandom of=/raw bs=64K seek=1600 count=2 oflag=direct conv=fsync status=none'
+    new_snapshot after raw
+    if list_blocks -s before 2>"$work/refusal"; then fail "an account without rights gets the blocks"; fi
+    grep -q PermissionDenied "$work/refusal" || fail "the refusal is wrong: $(<"$work/refusal")"
+    "${APP[@]}" create role backup --verb get --resource volumesnapshots >/dev/null
+    "${APP[@]}" create rolebinding backup --role backup --serviceaccount app:default >/dev/null
+    wait_until list_blocks -s before
+    found="$(list_blocks -s before), $(list_blocks -s after -p before)"
+    [ "$found" = "size_bytes:$bytes, byte_offset:$((100 << 20)) size_bytes:$((128 << 10))" ] ||
+        fail "the blocks are wrong: $found"
+}
+
 check_claims() {
     local bytes=$((4 << 20)) sum left
-    local settings=(--set "sidecars.enabled=true,config.dataplane.file_size=1GiB")
+    local settings=(--set "sidecars.enabled=true,changedBlocks=true,config.dataplane.file_size=1GiB")
     kubectl apply --filename "$XSAN_SIDECARS/crd" >/dev/null
     kubectl wait --for condition=Established --filename "$XSAN_SIDECARS/crd" >/dev/null
     start snapshots "$XSAN_SIDECARS/snapshot-controller" --kubeconfig "$KUBECONFIG"
@@ -99,6 +129,7 @@ check_claims() {
     [ "$(on first 'stat --printf "%g " /{ext4,xfs,shared}/data')" = '2000 2000 0 ' ] || fail "the groups are wrong"
     check_growth
     check_copies
+    check_changed_blocks
     say "deleting the namespace"
     kubectl delete namespace app --timeout "$WAIT" >/dev/null
     wait_until has_none persistentvolumes,volumesnapshotcontents

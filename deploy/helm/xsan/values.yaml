@@ -37,6 +37,8 @@ dataDir: /var/lib/xsan
 kubeletDir: /var/lib/kubelet
 # The pool of the volumes. The names of the file systems begin with it too.
 pool: kubernetes
+# Adds transient units to each host's systemd. At a shutdown, they stop the pods with claims before XSAN and the network.
+orderShutdown: true
 
 resources:
   node: {requests: {cpu: 500m, memory: 512Mi}}
@@ -52,8 +54,12 @@ sidecars:
   attacher: csi-attacher:v4.9.0
   resizer: csi-resizer:v1.14.0
   snapshotter: csi-snapshotter:v8.3.0
+  metadata: csi-snapshot-metadata:v1.1.0
 
-# Further keys of a class: policy, fsType (ext4, xfs or xsan), fileSystem, mountOptions, reclaimPolicy, isDefault.
+# Tells backup programs the changed blocks of snapshots. Install the CRD SnapshotMetadataService first.
+changedBlocks: false
+
+# Further keys of a class: policy, fsType (ext4, xfs or xsan), fileSystem, mountOptions, reclaimPolicy, isDefault, annotations.
 storageClasses:
   - name: xsan
   - name: xsan-xfs

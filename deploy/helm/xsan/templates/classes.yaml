@@ -6,6 +6,9 @@ metadata:
   name: {{ .name }}
   annotations:
     storageclass.kubernetes.io/is-default-class: {{ .isDefault | default false | quote }}
+    {{- range $key, $value := .annotations }}
+    {{ quote $key }}: {{ quote $value }}
+    {{- end }}
 provisioner: csi.xsan
 allowVolumeExpansion: true
 reclaimPolicy: {{ .reclaimPolicy | default "Delete" }}

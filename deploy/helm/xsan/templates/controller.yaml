@@ -26,7 +26,7 @@ spec:
     spec:
       # Not on the host's network: the sidecars elect their leader by host name, which must be that of the pod.
       {{- include "xsan.placement" . | nindent 6 }}
-      tolerations: {{ toJson .Values.tolerations }}
+      tolerations: {{ include "xsan.tolerations" . }}
       priorityClassName: system-cluster-critical
       serviceAccountName: {{ $name }}
       topologySpreadConstraints:
@@ -57,7 +57,17 @@ spec:
           resources: {{ toJson $.Values.resources.driver }}
           volumeMounts: [{name: socket, mountPath: /csi}]
         {{- end }}
+        {{- if .Values.changedBlocks }}
+        - name: metadata
+          image: {{ .Values.sidecars.repository }}/{{ .Values.sidecars.metadata }}
+          args: [--csi-address=/csi/csi.sock, --tls-cert=/tls/tls.crt, --tls-key=/tls/tls.key]
+          resources: {{ toJson .Values.resources.driver }}
+          volumeMounts: [{name: socket, mountPath: /csi}, {name: tls, mountPath: /tls, readOnly: true}]
+        {{- end }}
       volumes:
+        {{- if .Values.changedBlocks }}
+        - {name: tls, secret: {secretName: {{ .Release.Name }}-metadata}}
+        {{- end }}
         - {name: socket, emptyDir: {}}
         {{- include "xsan.runVolume" . | nindent 8 }}
 ---
@@ -82,6 +92,11 @@ rules:
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots, volumesnapshotclasses], verbs: [get, list, watch]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list, watch, update, patch]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents/status], verbs: [update, patch]}
+  {{- if .Values.changedBlocks }}
+  - {apiGroups: [cbt.storage.k8s.io], resources: [snapshotmetadataservices], verbs: [get]}
+  - {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]}
+  - {apiGroups: [authorization.k8s.io], resources: [subjectaccessreviews], verbs: [create]}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
