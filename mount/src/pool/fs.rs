@@ -421,7 +421,10 @@ impl Filesystem for Pools {
             (Err(number), ..) => answer(Err(number)),
             (_, Err(_), _) => answer(Err(libc::ENXIO)),
             (Ok(file), Ok(offset), libc::SEEK_DATA) => match file.known_data(offset) {
-                Some(result) => answer(result),
+                Some(result) => {
+                    answer(result);
+                    mount::expect_request();
+                }
                 None => self.spawn(request, async move { answer(file.seek_data(offset).await) }),
             },
             (Ok(file), Ok(offset), libc::SEEK_HOLE) => {

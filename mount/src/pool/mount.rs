@@ -10,6 +10,9 @@ use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
+use std::sync::OnceLock;
+use std::thread::{self, ThreadId};
+use std::time::{Duration, Instant};
 
 use fuser::{Config, Filesystem, InitFlags, KernelConfig, MountOption, Request, Session, SessionACL};
 
@@ -19,6 +22,9 @@ const FUSE_DEV_IOC_CLONE: libc::Ioctl = libc::_IOR::<u32>(229, 0);
 const FUSE_INIT: u32 = 26;
 const FUSE_NOTIFY_RESEND: u32 = 7;
 const FUSE_UNIQUE_RESEND: u64 = 1 << 63;
+/// The waits of `expect_request`.
+const SPIN_MAX: Duration = Duration::from_micros(50);
+const PAUSE: Duration = Duration::from_millis(1);
 
 /// Answers only the kernel's first request, which fixes the properties of the mount.
 struct Properties;
@@ -104,4 +110,22 @@ pub fn serve(served: impl Filesystem, channel: BorrowedFd<'_>, threads: usize) -
     // SAFETY: both descriptors are open. The session still owns the second one afterwards, and has no thread yet.
     check(unsafe { libc::dup2(channel.as_raw_fd(), session.as_fd().as_raw_fd()) })?;
     session.run()
+}
+
+/// Called by a thread of the worker after an answer that its program will follow with the next request at once.
+///
+/// A backup of QEMU asks a million times for each TiB, and waking a thread takes longer than such an answer.
+/// So one thread stays awake. The others pause, because the kernel would wake each of them in turn.
+pub fn expect_request() {
+    static AWAKE: OnceLock<ThreadId> = OnceLock::new();
+    let own = thread::current().id();
+    if *AWAKE.get_or_init(|| own) != own {
+        return thread::sleep(PAUSE);
+    }
+    let began = Instant::now();
+    let mut channel = libc::pollfd { fd: libc::STDIN_FILENO, events: libc::POLLIN, revents: 0 };
+    // SAFETY: the pointer is to one entry.
+    while unsafe { libc::poll(&raw mut channel, 1, 0) } == 0 && began.elapsed() < SPIN_MAX {
+        thread::yield_now();
+    }
 }
