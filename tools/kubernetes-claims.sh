@@ -84,7 +84,7 @@ list_blocks() {
     # shellcheck disable=SC2016
     unshare --mount bash -euc 'mount --bind "$work/hosts" /etc/hosts; exec "$@"' bash \
         "$XSAN_SIDECARS/snapshot-metadata-lister" -kubeconfig "$KUBECONFIG" -n app -o json \
-        -service-account default -service-account-namespace app "$@" >"$work/blocks"
+        -service-account default -service-account-namespace app "$@" >"$work/blocks" || return
     grep -oE '"(byte_offset|size_bytes)":[0-9]+' "$work/blocks" | tr -d '"' | xargs
 }
 
