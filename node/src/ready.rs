@@ -20,6 +20,8 @@ const GREETING_BYTES: usize = 18;
 /// Longest wait for the NBD gateway in one attempt.
 const GREETING_WAIT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the only node of a cluster may take to elect itself.
+const ELECTION_WAIT: Duration = Duration::from_secs(5);
 /// Time between two log lines that explain why the node does not serve yet.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -39,11 +41,19 @@ pub fn client(config: &NodeConfig, trust: Trust) -> ControlClient {
 pub async fn wait(config: &NodeConfig, client: &ControlClient) {
     let nbd = SocketAddr::new(config.cluster.bind_ip, config.dataplane.nbd_port);
     let mut report_at = Instant::now() + REPORT_INTERVAL;
+    let mut election_end = None;
     loop {
         let missing = match client.cluster_status().await {
             Err(error) => format!("the control process: {error}"),
             Ok(status) if serving(&status, config.numeric_id.0).is_none() => {
                 String::from("the data process has not registered its stores yet")
+            }
+            // It counts as up without a leader, but not in the first moment under one.
+            Ok(status)
+                if matches!(&status.nodes[..], [only] if !only.leader)
+                    && Instant::now() < *election_end.get_or_insert(Instant::now() + ELECTION_WAIT) =>
+            {
+                String::from("it does not lead yet")
             }
             Ok(status) if !has_address(&status, config) => {
                 String::from("the cluster does not know its address yet")
