@@ -56,7 +56,12 @@ fn state(cluster: &Cluster) -> Vec<String> {
     ];
     let is_stable =
         |line: &&str| !["is_open", "freed_bytes", "\"volumes"].iter().any(|field| line.contains(field));
-    let lists = lines.map(|line| ask(cluster, &format!("--json {line}")).lines().filter(is_stable).collect());
+    let lists = lines.map(|command| {
+        // The space of a snapshot comes from the reports of primaries, which may change at any time.
+        let is_kept =
+            |line: &&str| is_stable(line) && !(command == "fs snapshot list" && line.contains("used_bytes"));
+        ask(cluster, &format!("--json {command}")).lines().filter(is_kept).collect()
+    });
     let names = Vec::from_iter(map.nodes.iter().map(|node| &node.name));
     [format!("{:?} {:?} {names:?}", map.volumes, cluster.status().unwrap().settings)]
         .into_iter()

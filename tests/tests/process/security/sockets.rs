@@ -16,11 +16,10 @@ use xsan_protocol::ids::NodeId;
 use xsan_protocol::proto::raft_client::RaftClient;
 use xsan_protocol::proto::{Heartbeat, Removed, heartbeat};
 use xsan_protocol::wire::header::{HEADER_SIZE, Header};
-use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
+use xsan_tests::cluster::Cluster;
 use xsan_tests::faults::garbage::hello;
 use xsan_tests::load::{nbd, objects};
 use xsan_tests::support::tools::run;
-use xsan_tests::support::wait::{Look, until};
 use xsan_trust::seal::Seals;
 use xsan_trust::{Dialer, Directory, tls};
 
@@ -212,16 +211,13 @@ impl Caller {
         wait_listens(node.web());
         let tried = [node.control, objects::address(cluster, 0), node.nbd, node.data, s3, node.web()]
             .map(|at| ("tcp", at));
-        let tried = tried.into_iter().chain([("udp", node.control)]);
-        let tried = BTreeSet::from_iter(tried.map(|(kind, at)| (kind.to_owned(), at.port())));
-        // The kernel lists sockets in parts, while those of other tests come and go.
-        until(&format!("the sockets {tried:?}"), SETTLE_DEADLINE, || {
-            let port =
-                |words: Vec<String>| (words[0].clone(), words[4].parse::<SocketAddr>().unwrap().port());
-            let found = BTreeSet::from_iter(listening(cluster, &["--tcp", "--udp"]).into_iter().map(port));
-            Ok(if found == tried { Look::Done(()) } else { Look::NotYet(format!("{found:?}")) })
-        })
-        .unwrap();
+        let found = listening(cluster, &["--tcp", "--udp"]);
+        assert_eq!(
+            BTreeSet::from_iter(
+                found.iter().map(|words| (&words[0][..], words[4].parse::<SocketAddr>().unwrap().port()))
+            ),
+            tried.into_iter().chain([("udp", node.control)]).map(|(kind, at)| (kind, at.port())).collect()
+        );
 
         let read = |volume| {
             let [read, end] = [(nbd::COMMAND_READ, 4096), (nbd::COMMAND_DISCONNECT, 0)]
