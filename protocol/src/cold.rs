@@ -138,40 +138,6 @@ impl FragmentGroup {
     }
 }
 
-/// The seq of a tagged version has this bit, then 16 bits of the tag, and then the seq of the write.
-const TAGGED: u64 = 1 << 63;
-const TAG_SHIFT: u32 = 47;
-
-impl Version {
-    /// Whether the seq leaves room for a tag. At 100,000 writes a second to one group, that holds for 44 years.
-    pub const fn can_be_tagged(self) -> bool {
-        self.seq.0 >> TAG_SHIFT == 0
-    }
-
-    /// The version of a stub, whose tag has a bit for each page with data. So a trim changes the version, too.
-    /// In the records of a keeper, the tag is the place of a fragment.
-    #[must_use]
-    pub fn with_tag(self, tag: u16) -> Self {
-        Self::new(self.epoch, Seq(TAGGED | u64::from(tag) << TAG_SHIFT | self.untagged().seq.0))
-    }
-
-    /// `None`: it is the version of a write.
-    pub fn tag(self) -> Option<u16> {
-        (self.seq.0 & TAGGED != 0 && self != Self::UNKNOWN).then_some((self.seq.0 >> TAG_SHIFT) as u16)
-    }
-
-    /// Whether a replica's unit with this version is a stub.
-    pub fn is_cold(self) -> bool {
-        self.tag().is_some()
-    }
-
-    /// The version of the write, which also names the fragments.
-    #[must_use]
-    pub fn untagged(self) -> Self {
-        if self.is_cold() { Self::new(self.epoch, Seq(self.seq.0 & ((1 << TAG_SHIFT) - 1))) } else { self }
-    }
-}
-
 /// The state of a cold unit in a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stub {
@@ -219,14 +185,5 @@ mod tests {
                 }
             }
         }
-    }
-
-    #[test]
-    fn a_tag_keeps_the_version_of_the_write() {
-        let write = Version::new(Epoch(7), Seq((1 << TAG_SHIFT) - 1));
-        let stub = write.with_tag(u16::MAX).with_tag(0x8001);
-        assert_eq!((stub.tag(), stub.untagged()), (Some(0x8001), write));
-        assert!(write.can_be_tagged() && !Version::new(Epoch(7), write.seq.next()).can_be_tagged());
-        assert!([write, Version::ZERO, Version::UNKNOWN].iter().all(|version| !version.is_cold()));
     }
 }

@@ -28,7 +28,7 @@ impl FeatureLevel {
     /// Losses of data are records, which end when the operator accepts them. More commands check what they would destroy.
     /// Nodes probe their links, and the leader works around broken ones. Nodes can have addresses for clients.
     /// File systems have schedules, and first quotas on directories with content. Copies keep all attributes.
-    /// Guests outside libvirt hold the files of pools.
+    /// Guests outside libvirt hold the files of pools. Layers have partial units.
     pub const GUARDS: Self = Self(6);
     /// The highest level that this release supports. New clusters start with it.
     pub const HIGHEST: Self = Self::GUARDS;
@@ -98,6 +98,12 @@ impl FeatureLevel {
     pub const DEVICE_CHANGES: Self = Self::FIFTH;
     /// Cold data is erasure-coded, or moves to other media.
     pub const ERASURE_CODES: Self = Self::FIFTH;
+}
+
+/// The capabilities of level 6.
+impl FeatureLevel {
+    /// The first write to a unit after a snapshot stores only its own pages.
+    pub const PARTIAL_UNITS: Self = Self::GUARDS;
 }
 
 impl Default for FeatureLevel {

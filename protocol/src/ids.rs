@@ -215,6 +215,8 @@ impl fmt::Display for Version {
         match *self {
             Self::ZERO => f.write_str("zero"),
             Self::UNKNOWN => f.write_str("unknown"),
+            Self::ABSENT => f.write_str("absent"),
+            _ if self.is_partial() => write!(f, "{}/{:04x}", self.untagged(), self.pages()),
             Self { epoch, seq } => write!(f, "{epoch}.{seq}"),
         }
     }

@@ -34,6 +34,7 @@ pub mod roster;
 mod searched;
 pub mod status;
 mod task;
+mod unit_version;
 pub mod units;
 pub mod wire;
 

@@ -36,6 +36,8 @@ macro_rules! mutations {
                         | Self::RelogUnfinished
                         | Self::SlotReusedEarly
                         | Self::PackedFreedEarly
+                        | Self::ChangedUnitUnrecorded
+                        | Self::AbsentPagesUnrecorded
                 )
             }
 
@@ -101,6 +103,10 @@ mutations! {
     ParentRevealed: "zeroing a unit of a volume reveals the data of its snapshot",
     NeededUnitFreed: "a unit is freed although a snapshot or clone still reads it",
     CopyUnlocked: "other writes change a unit while it is copied to a new layer",
+    PartialUnitHides: "a unit is freed although a partial unit above it lacks some of its pages",
+    PartialMergedWhole: "a merge writes the absent pages of a partial unit as zeroes",
+    PartialMergedComplete: "a merge makes a partial unit hide the layers below it",
+    PartialMovedAlone: "a partial unit moves to another pool without the pages below it",
     MoveUnconfirmed: "a stage of a move begins before all data processes know the stage before",
     MoveUnlocked: "clients write to a block while it is copied to another pool",
     MovePlacedLate: "a pool accepts parts of a moving block from a primary of an old epoch",
@@ -108,6 +114,8 @@ mutations! {
     MoveFillIgnored: "a move fills stores beyond the fill limit",
     MoveTurnedUncleared: "a move is reversed while its new pool has parts of blocks that have not moved",
     ChangesDropped: "the change log is overwritten before whole block records include its changes",
+    ChangedUnitUnrecorded: "destage records only the changed units that have pages in the journal",
+    AbsentPagesUnrecorded: "destage records a partial unit as a complete one",
     SlotReusedEarly: "the slot of a deleted block is reused while the change log has the block's older state",
     PackedFreedEarly: "packing frees the plain units before the record of the packed ones is stable",
     RemovedMemberServes: "an epoch is settled while a removed member may still serve local reads",

@@ -96,6 +96,8 @@ mod network;
 mod objects;
 #[path = "process/page.rs"]
 mod page;
+#[path = "process/partial.rs"]
+mod partial;
 #[path = "process/policies.rs"]
 mod policies;
 #[path = "process/pools.rs"]

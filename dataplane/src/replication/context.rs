@@ -77,10 +77,10 @@ pub(super) enum ReadPurpose {
         map: MapVersion,
         started_ns: u64,
     },
-    /// A part of a read from several layers.
+    /// A part of a read from several layers. `client`: the volume or snapshot that is read.
     Part {
         gather: u64,
-        handle: VolumeHandle,
+        client: Option<VolumeHandle>,
     },
     PartialWrite(PartialWrite),
     /// A unit that is copied to the top layer of the volume whose handle is in `key`.
@@ -98,6 +98,7 @@ pub(super) enum ReadPurpose {
         warms: bool,
     },
     /// A unit that moves to the layer `into`, unless it has another version then.
+    /// If that is its own layer, it is a partial unit that is completed.
     Merge {
         into: Layer,
         version: Version,
@@ -140,9 +141,8 @@ impl ReadPurpose {
     /// The volume or snapshot whose client reads.
     pub const fn client(&self) -> Option<VolumeHandle> {
         match self {
-            Self::Client { handle, .. } | Self::Local { handle, .. } | Self::Part { handle, .. } => {
-                Some(*handle)
-            }
+            Self::Client { handle, .. } | Self::Local { handle, .. } => Some(*handle),
+            Self::Part { client, .. } => *client,
             _ => None,
         }
     }
@@ -381,8 +381,12 @@ pub(super) struct Context<'a> {
 impl Context<'_> {
     /// The room of a store of this shard for data that moves between pools or layers.
     pub fn room(&self, store: StoreId) -> Room {
-        let Some(percent) = self.shared.lineages.fill_limit_percent() else { return Room::Free };
         let view = self.stores.view(store);
+        // While nothing moves or merges, only a completion in a full store asks.
+        let when_full = || (self.shared.fill_limit().is_some() && view.is_full()).then_some(0);
+        let Some(percent) = self.shared.lineages.fill_limit_percent().or_else(when_full) else {
+            return Room::Free;
+        };
         if view.is_full_for_copies(CopyReserve::Least) {
             Room::None
         } else if view.is_full_for_copies(CopyReserve::Small) {

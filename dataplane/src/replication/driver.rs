@@ -133,6 +133,7 @@ impl Driver {
             store.use_change_log();
         }
         store.expect_cold_data(has_codes(&self.map));
+        store.expect_partial_units(self.map.feature_level >= FeatureLevel::PARTIAL_UNITS);
         let groups = recovered.groups.into_iter().map(|group| RecoveredGroup {
             group: group.group,
             tail: group.tail,
@@ -158,7 +159,10 @@ impl Driver {
         for (lineage, policy) in changed_policies(&self.map, map) {
             self.stores.0.values_mut().for_each(|store| store.set_policy(lineage, policy.clone()));
         }
-        self.stores.0.values_mut().for_each(|store| store.expect_cold_data(has_codes(map)));
+        for store in self.stores.0.values_mut() {
+            store.expect_cold_data(has_codes(map));
+            store.expect_partial_units(map.feature_level >= FeatureLevel::PARTIAL_UNITS);
+        }
         self.map = map.clone();
     }
 
@@ -292,6 +296,7 @@ impl Driver {
             self.call(now_ns, out, |replication, stores, now, out| replication.on_tick(now, stores, out));
         }
         for (id, store) in &mut self.stores.0 {
+            store.tick(now_ns);
             store.end_turn(&mut self.operations);
             operations.extend(self.operations.drain(..).map(|operation| (*id, operation)));
         }

@@ -236,9 +236,11 @@ impl Lineages {
         !self.emptying.is_empty()
     }
 
-    /// Some lineage with a volume whose data behind its end is being erased.
-    pub fn truncated_lineage(&self) -> Option<Lineage> {
-        self.emptying.iter().copied().find(|lineage| !self.states[lineage].truncations().is_empty())
+    /// Some lineage that loses a layer after the search, or has a volume whose data behind its end is being erased.
+    pub fn shrinking_lineage(&self) -> Option<Lineage> {
+        let merges = |state: &LineageState| state.tree.as_ref().is_some_and(|tree| tree.merge.is_some());
+        let shrinks = |state: &LineageState| merges(state) || !state.truncations().is_empty();
+        self.emptying.iter().copied().find(|lineage| shrinks(&self.states[lineage]))
     }
 
     /// The lineage that the data of a moving lineage gets.
@@ -464,6 +466,12 @@ impl LayerTree {
     pub fn is_shared(&self, layer: Layer) -> bool {
         let views = self.generation(layer).map_or(0, |generation| generation.views);
         views > 1 && !Mutation::SharedUnitWritten.is_on()
+    }
+
+    /// Whether `upper` builds on `lower`, and every volume and snapshot that reads `lower` also reads `upper`.
+    pub fn has_same_views(&self, upper: Layer, lower: Layer) -> bool {
+        let both = self.generation(upper).zip(self.generation(lower));
+        both.is_some_and(|(above, below)| self.reaches(above, lower) && above.views == below.views)
     }
 
     /// The layer that gets the units of `layer`.

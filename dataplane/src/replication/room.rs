@@ -8,6 +8,7 @@
 //! | fragment that a present keeper has lost | 97.5 %; in a pure tier its reserve | the space was its own |
 //! | replica of a group with too few members for I/O | the reserve | clients cannot even trim without it |
 //! | repair or merge that is packed again | the reserve; 97.5 % | it borrows little, and only for a moment |
+//! | completion that frees a packed unit below | the reserve, slowly | a deleted snapshot frees nothing without it |
 //! | repair or merge that stays plain or hot | the fill limit; repairs in a pure tier its reserve | it grows |
 //!
 //! `ClusterMap::room_needed` decides for moves between pools.
@@ -30,6 +31,8 @@ use crate::store::{CopyReserve, StoreError};
 const COPY_WAITS_NS: u64 = 60_000_000_000;
 /// The same for a merge, which tries again each second.
 const MERGE_WAITS_NS: u64 = 5_000_000_000;
+/// A shard takes one unit of the reserve in this time. So members report their room before it is gone.
+const BORROW_NS: u64 = 15_000_000;
 /// The interval at which waiting copies are checked.
 const CHECK_NS: u64 = 200_000_000;
 
@@ -40,6 +43,7 @@ pub(super) struct Waits {
     merges: BTreeMap<Lineage, u64>,
     cooling: BTreeMap<StoreId, u64>,
     next_check_ns: u64,
+    next_borrow_ns: u64,
 }
 
 impl Shared {
@@ -97,6 +101,15 @@ impl Context<'_> {
     /// The copy may have another reserve now. Its next refusal notes it again.
     pub fn forget_waiting_copy(&mut self, store: StoreId, group: GroupId) {
         self.shared.waits.copies.remove(&(store, group));
+    }
+
+    /// Whether a completion may take a unit of the reserve now.
+    pub fn may_borrow_now(&mut self) -> bool {
+        let is_due = self.now_ns >= self.shared.waits.next_borrow_ns;
+        if is_due {
+            self.shared.waits.next_borrow_ns = self.now_ns + BORROW_NS;
+        }
+        is_due
     }
 
     pub fn note_waiting_merge(&mut self, lineage: Lineage) {

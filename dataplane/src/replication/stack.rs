@@ -4,12 +4,13 @@
 
 use std::sync::Arc;
 
-use xsan_protocol::ids::{BlockKey, Layer, Seq, Version};
-use xsan_protocol::units::PageRange;
+use xsan_protocol::ids::{BlockKey, Layer, Seq, Version, VolumeHandle};
+use xsan_protocol::units::{PAGES_PER_UNIT, PageRange};
 
 use super::context::Context;
 use super::lineages::{Generation, LayerTree, View};
 use super::replica::Replica;
+use crate::store::unit_bits;
 
 /// Some pages of a volume, and the layers of its lineage that may have units there.
 pub(super) struct Stack {
@@ -62,29 +63,76 @@ impl Replica {
         Stack { tree, view, top, layers }
     }
 
-    /// The layers of the stack that have the unit after the entries up to `through`, newest first.
-    pub fn holders_after<'a>(
+    /// The layers of the stack that have the unit after the entries up to `through`, newest first, with its versions.
+    fn versions_after<'a>(
         &'a self,
         context: &'a Context<'_>,
         stack: &'a Stack,
         (key, unit): (BlockKey, u8),
         through: Seq,
-    ) -> impl Iterator<Item = Layer> + 'a {
-        let has = move |layer: &Layer| {
-            let key = BlockKey { layer: *layer, ..key };
-            stack.tree.reaches(&stack.top, *layer)
-                && self.unit_version_after(context, key, unit, through) != Version::ZERO
-        };
+    ) -> impl Iterator<Item = (Layer, Version)> + 'a {
+        let version = move |layer| self.unit_version_after(context, BlockKey { layer, ..key }, unit, through);
         // Most units are in one of the newest layers, so the others are rarely looked at.
-        stack.layers.iter().rev().copied().chain([Layer(0)]).filter(has)
+        let layers = stack.layers.iter().rev().copied().chain([Layer(0)]);
+        layers
+            .filter(|layer| stack.tree.reaches(&stack.top, *layer))
+            .map(move |layer| (layer, version(layer)))
+            .filter(|(_, version)| *version != Version::ZERO)
     }
 
-    /// The layer of each unit, for a read. The store returns only what applied entries wrote.
+    /// The layers of the stack that have some page of the unit after the entries up to `through`, newest first.
+    pub fn holders_after<'a>(
+        &'a self,
+        context: &'a Context<'_>,
+        stack: &'a Stack,
+        unit: (BlockKey, u8),
+        through: Seq,
+    ) -> impl Iterator<Item = Layer> + 'a {
+        self.versions_after(context, stack, unit, through).map(|(layer, _)| layer)
+    }
+
+    /// The layers that a layer reads for these pages of its block `key`. `None`: the map lacks the layer.
+    pub fn stack_from(&self, context: &Context<'_>, key: BlockKey, pages: PageRange) -> Option<Stack> {
+        let tree = context.shared.lineages.get(key.lineage).filter(|tree| tree.has_layer(key.layer))?;
+        let view =
+            View { handle: VolumeHandle::FIRST, top: key.layer, is_snapshot: true, frozen_since: None };
+        Some(self.stack(context, Arc::clone(tree), view, key, pages))
+    }
+
+    /// The layer of each page, for a read. The store returns only what applied entries wrote.
     pub fn runs(&self, context: &Context<'_>, stack: &Stack, key: BlockKey, pages: PageRange) -> Vec<Run> {
+        self.runs_after(context, stack, (key, pages), self.applied)
+    }
+
+    /// The layer of each page after the entries up to `through`.
+    pub fn runs_after(
+        &self,
+        context: &Context<'_>,
+        stack: &Stack,
+        (key, pages): (BlockKey, PageRange),
+        through: Seq,
+    ) -> Vec<Run> {
         let mut runs = Vec::with_capacity(1);
         for unit in pages.units() {
-            let mut holders = self.holders_after(context, stack, (key, unit), self.applied);
-            extend(&mut runs, holders.next(), within(pages, unit));
+            let (part, mut left) = (within(pages, unit), unit_bits(pages, unit));
+            let mut layers = [None; PAGES_PER_UNIT];
+            for (layer, version) in self.versions_after(context, stack, (key, unit), through) {
+                let found = left & version.pages();
+                (0..PAGES_PER_UNIT)
+                    .filter(|page| found >> page & 1 == 1)
+                    .for_each(|page| layers[page] = Some(layer));
+                left &= !found;
+                if left == 0 {
+                    break;
+                }
+            }
+            let mut first = part.first;
+            for same in
+                layers[usize::from(first) % PAGES_PER_UNIT..][..part.count.into()].chunk_by(Option::eq)
+            {
+                extend(&mut runs, same[0], PageRange::new(first, same.len() as u16));
+                first += same.len() as u16;
+            }
         }
         runs
     }
@@ -98,10 +146,10 @@ impl Replica {
         pages.units().all(empty) && !unseen.any(|entry| entry.key == key && entry.pages.overlaps(pages))
     }
 
-    /// Whether a unit with these pages was freed while it was read, because a newer layer has it now.
+    /// Whether some of these pages were freed while they were read, because another layer has them now.
     pub fn is_freed(&self, context: &Context<'_>, key: BlockKey, pages: PageRange) -> bool {
         let has_layers = context.shared.lineages.get(key.lineage).is_some();
         let version = |unit| self.unit_version_after(context, key, unit, self.applied);
-        has_layers && pages.units().any(|unit| version(unit) == Version::ZERO)
+        has_layers && pages.units().any(|unit| unit_bits(pages, unit) & !version(unit).pages() != 0)
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
+use xsan_protocol::disk::StoreFormat;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockKey, GroupId, MapVersion, PoolId, StoreId, VolumeId};
 use xsan_protocol::map::{ClusterMap, Volume};
@@ -123,8 +124,8 @@ pub enum Message {
         answer: Sender<Option<bool>>,
     },
     ReadCache(StoreId, Option<Region>),
-    /// The superblocks of the store have format 3.
-    Extended(StoreId),
+    /// Both superblocks of the store have this format on stable media.
+    Upgraded(StoreId, StoreFormat),
     /// The answer shows that the shard has handled the earlier messages.
     Echo(Sender<()>),
     /// The process stops: finish the requests of the gateways' clients and close their connections.

@@ -152,15 +152,14 @@ impl Shard {
 
     /// Asks the thread of the devices for the changes that this shard's stores wait for.
     pub(super) fn ask_for_device_changes(&self) {
-        let extended = self
+        let upgrades = self
             .driver
             .stores()
-            .filter(|store| store.wants_format_3())
-            .map(|store| DeviceCommand::Extend(store.id()));
+            .filter_map(|store| Some(DeviceCommand::Upgrade(store.id(), store.wanted_format()?)));
         let stores =
             self.devices.keys().copied().chain(self.broken_stores.iter().filter_map(|broken| broken.id));
         let drained = stores.filter(|store| self.is_drained(*store)).map(DeviceCommand::Drained);
         // Without the thread, the process is exiting.
-        extended.chain(drained).for_each(|command| drop(self.device_commands.send(command)));
+        upgrades.chain(drained).for_each(|command| drop(self.device_commands.send(command)));
     }
 }

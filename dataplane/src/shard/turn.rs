@@ -553,7 +553,7 @@ impl Shard {
             Message::CloseStore { device, answer } => _ = answer.send(self.close_store(&device)),
             Message::Echo(answer) => _ = answer.send(()),
             Message::ReadCache(store, region) => self.set_read_cache(store, region),
-            Message::Extended(store) => self.driver.store_mut(store).on_format_3(),
+            Message::Upgraded(store, format) => self.driver.store_mut(store).on_format(format),
             Message::StatusDue
             | Message::Devices(_)
             | Message::Keys(_)

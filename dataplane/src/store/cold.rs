@@ -11,7 +11,7 @@ use xsan_protocol::units::{PAGES_PER_UNIT, PageRange};
 
 use super::reserve::{Reservation, SpaceNeeded};
 use super::room::Reserve;
-use super::{CopyReserve, Entry, Record, Store, StoreError};
+use super::{CopyReserve, Entry, Store, StoreError};
 
 /// Cooling frees more than it takes, so it goes on in a store that is full for clients.
 const RESERVE: Reserve = Reserve::for_resync(CopyReserve::Least);
@@ -21,16 +21,6 @@ impl Entry {
     pub fn stub(&self) -> Option<Stub> {
         Stub::from_previous(self.pages, self.previous_first, self.previous_last)
             .filter(|_| self.data.is_none())
-    }
-}
-
-impl Record {
-    pub(super) fn needs_format_3(&self) -> bool {
-        match self {
-            Self::Entry(entry) => entry.stub().is_some(),
-            Self::Push { group, version, .. } => version.is_cold() || FragmentGroup::of(*group).is_some(),
-            Self::Reset { .. } => false,
-        }
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! One cycle runs at a time. It takes a limited number of blocks, the oldest first.
 //! A block is destaged with everything that was applied to it when the cycle starts.
-//! So its new record is one consistent state of the block.
+//! So its new record is one consistent state of the block. `pace` decides when a cycle runs, and how fast.
 //!
 //! # Steps of a cycle
 //!
@@ -57,6 +57,7 @@ mod choose;
 mod copy;
 #[cfg(any(test, feature = "testing"))]
 mod invariants;
+mod pace;
 mod records;
 mod unpack;
 
@@ -78,6 +79,7 @@ use crate::hash::DeterministicMap;
 use crate::io::DeviceRole;
 use choose::Home;
 use copy::{Copying, Run};
+use pace::Pace;
 pub(super) use unpack::Unpack;
 
 /// Most blocks in one cycle, when each of them needs a whole record.
@@ -138,8 +140,7 @@ pub struct Destage {
     pub(super) drain: bool,
     /// Time when the last cycle ended.
     ended_ns: u64,
-    /// Clients have filled half of the journal, and have not paused since.
-    is_steady: bool,
+    pace: Pace,
     /// The last cycle was for the packer. The journal gets the next one, if it needs one.
     was_for_arrivals: bool,
 }
@@ -162,7 +163,7 @@ impl Destage {
             checkpoint_number,
             drain: false,
             ended_ns: 0,
-            is_steady: false,
+            pace: Pace::default(),
             was_for_arrivals: false,
         }
     }
@@ -200,28 +201,6 @@ impl Store {
         }
     }
 
-    /// Eighths of the journal that new records cannot use: space in use, and space reserved for relogs.
-    pub(super) fn eighths_taken(&self) -> usize {
-        let taken = self.journal.used_bytes() + self.relog_reserve(0);
-        (taken * 8 / self.journal.ring_bytes()).min(8) as usize
-    }
-
-    /// Whether the capacity is on a hard disk, for which no write of a client waits.
-    fn is_behind_cache(&self) -> bool {
-        self.options.is_rotational && self.layout.journal_device != DeviceRole::Capacity
-    }
-
-    /// Whether a cycle should start. Bursts that fit half of the journal are copied after they end.
-    /// When a burst has filled half of the journal, copying continues while the payloads are still in memory.
-    /// Copying from the first write on would lower the rate of small writes by a fifth.
-    fn destage_is_due(&mut self) -> bool {
-        let idle = self.journal.is_quiet() && self.now_ns >= self.last_append_ns + self.options.idle_after_ns;
-        let is_half_taken = self.eighths_taken() >= 4;
-        self.destage.is_steady = !idle && (self.destage.is_steady || is_half_taken);
-        let keeps_up = self.destage.is_steady && self.payloads.are_half_full();
-        is_half_taken || keeps_up || self.destage.drain || idle || self.has_many_replaced_units()
-    }
-
     /// Whether trimmed capacity should be freed now, although the journal has room.
     fn freeing_is_due(&self) -> bool {
         let half_taken =
@@ -240,9 +219,15 @@ impl Store {
         {
             return Vec::new();
         }
-        let old: Vec<u32> = self.index.logged_below(below).take(REWRITTEN_BLOCKS_MAX).collect();
-        let is_old = |id: &u32| self.index.block(*id).logged_since() < below;
-        self.choose_blocks(old.into_iter().chain(self.index.dirty_blocks().filter(|id| !is_old(id))))
+        // Many blocks become old at once. They leave half of the cycle to the journal.
+        let mut units_left = i64::from(self.cycle_size().units / 2);
+        let old = self.index.logged_below(below).take(REWRITTEN_BLOCKS_MAX).take_while(|id| {
+            units_left -= i64::from(self.index.block(*id).unit_count());
+            units_left >= 0
+        });
+        let old = Vec::from_iter(old);
+        let is_old = BTreeSet::from_iter(old.iter().copied());
+        self.choose_blocks(old.into_iter().chain(self.index.dirty_blocks().filter(|id| !is_old.contains(id))))
     }
 
     fn maybe_start_cycle(&mut self) {
@@ -300,20 +285,19 @@ impl Store {
         for (home, id) in chosen {
             let slot = match home {
                 Home::Log => IN_LOG,
-                Home::Slot => self.index.block(*id).slot,
+                Home::Slot | Home::Changes(_) => self.index.block(*id).slot,
                 Home::NewSlot => self.slots.allocate().expect("`choose_blocks` checked that enough are free"),
             };
+            let changes = if let Home::Changes(units) = home { Some(*units) } else { None };
             let (home, period) = (self.place_for(*id), self.period() as u8);
             let units = &mut self.units;
             let allocate = |unit: u8| {
                 let at_home = home.map(|first| first + u32::from(unit)).filter(|wanted| units.take(*wanted));
                 at_home.or_else(|| units.allocate()).expect("`choose_blocks` checked that enough are free")
             };
-            let mut snapshot = self.index.begin_destage(*id, slot, self.id, period, allocate);
-            snapshot.record.is_encrypted = self.is_encrypted;
+            let mut snapshot = self.index.begin_destage(*id, slot, changes, period, allocate);
             snapshot.copy_damaged =
                 self.index.block(*id).damaged_cycles >= cycles_min && !Mutation::DamageLeft.is_on();
-            snapshot.record.timestamp_ns = self.now_ns;
             snapshot.record.acked = self
                 .groups
                 .get(&snapshot.record.group)
@@ -336,6 +320,7 @@ impl Store {
         unpacks.sort_unstable_by_key(|unpack| unpack.extent.page());
         self.destage.unpacks = unpacks.into();
         self.destage.next_record = 0;
+        self.begin_pace();
     }
 
     /// On a hard disk, returns the first of 64 capacity units that keep the block's units in their order.
@@ -534,9 +519,6 @@ impl Store {
         assert!(self.destage.left == 0, "units are reused only when no record is being written");
         assert!(self.destage.copying.is_empty(), "units are reused only when no page is being copied");
         for snapshot in std::mem::take(&mut self.destage.blocks) {
-            if !snapshot.failed {
-                snapshot.pages.iter().for_each(|page| self.payloads.remove(page.position));
-            }
             if self.policies.has_compression()
                 && self.policies.compression(snapshot.record.key.lineage) != Compression::None
             {

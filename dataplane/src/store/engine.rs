@@ -15,6 +15,7 @@
 //! Source for the handling of failures: Rebello et al.,
 //! "Can Applications Recover from fsync Failures?", ATC '20.
 
+use xsan_protocol::disk::StoreFormat;
 use xsan_protocol::disk::superblock::Extent;
 use xsan_protocol::ids::{GroupId, Seq, StoreId, Version};
 use xsan_protocol::mutation::Mutation;
@@ -56,6 +57,8 @@ pub struct Options {
     pub now_ns: u64,
     /// After this time without an append, destage empties the journal.
     pub idle_after_ns: u64,
+    /// On flash, a destage cycle starts when this many pages wait. Fewer pages would need more flushes each.
+    pub cycle_pages: u64,
     /// Memory for payloads that wait for destage. Without it, destage reads them back from the journal.
     pub payloads: Option<&'static BufferPool>,
     /// Progress of the store when it was last open. A store with less progress now is damaged.
@@ -75,6 +78,7 @@ impl Default for Options {
         Self {
             now_ns: 0,
             idle_after_ns: 500_000_000,
+            cycle_pages: 512,
             payloads: None,
             mark: None,
             is_rotational: false,
@@ -95,8 +99,8 @@ pub struct Store {
     /// Part of the store's data was lost. Cleared when every group was relearned.
     pub(super) damaged: bool,
     pub(super) failed: bool,
-    /// Both superblocks have format 3.
-    pub(super) is_extended: bool,
+    /// Both superblocks have at least this format.
+    pub(super) format: StoreFormat,
     pub(super) is_encrypted: bool,
     pub(super) now_ns: u64,
     pub(super) last_append_ns: u64,
@@ -248,6 +252,7 @@ impl Store {
     /// Returns the device operations of this turn.
     pub fn end_turn(&mut self, out: &mut Vec<DiskAction>) {
         if !self.failed {
+            self.operations.all_unflushed().into_iter().for_each(|device| device.note_ends(self.now_ns));
             self.relog_old_entries();
             self.issue_batch();
             self.issue_flush();
@@ -263,6 +268,7 @@ impl Store {
                 self.expire_loads();
             }
             self.shares.issue_reads(&mut self.operations, self.options.is_rotational, self.now_ns);
+            self.operations.all_unflushed().into_iter().for_each(|device| device.note_starts(self.now_ns));
         }
         assert!(!self.failed || !self.operations.has_actions(), "a failed store starts no operation");
         self.operations.take_actions(out);
@@ -289,7 +295,18 @@ impl Store {
     }
 
     fn issue_flush(&mut self) {
-        if !self.flushes.maybe_begin(self.placing.needs_flush()) {
+        let (journal, write_through) = (self.layout.journal_device, self.flushes.write_through());
+        let mut is_due = |device, is_write_through: bool| {
+            // A hard disk needs its cache to sort the writes.
+            let is_sorting = device == DeviceRole::Capacity && self.options.is_rotational;
+            !is_write_through && !is_sorting && self.operations.unflushed(device).is_flush_due()
+        };
+        let is_wanted = is_due(journal, write_through.journal) || self.placing.needs_flush();
+        if journal != DeviceRole::Capacity && is_due(DeviceRole::Capacity, write_through.capacity) {
+            self.counters.flushes += 1;
+            self.operations.flush(DeviceOperation::CapacityFlush, DeviceRole::Capacity);
+        }
+        if !self.flushes.maybe_begin(is_wanted) {
             return;
         }
         self.placing.unflushed_bytes = 0;

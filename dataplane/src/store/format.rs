@@ -7,10 +7,10 @@
 
 use std::io;
 
-use xsan_protocol::disk::DiskFormatError;
 use xsan_protocol::disk::block_record::SLOT_SIZE;
 use xsan_protocol::disk::checkpoint::{self, Checkpoint};
 use xsan_protocol::disk::superblock::{self, Extent, Role, Superblock, WRAPPED_KEY_BYTES};
+use xsan_protocol::disk::{DiskFormatError, StoreFormat};
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{ClusterId, NodeId, StoreId};
 use xsan_protocol::units::PAGE_SIZE;
@@ -271,7 +271,7 @@ impl Store {
             checkpoints: if role == Role::Capacity { layout.checkpoints } else { Extent::default() },
             records: if role == Role::Capacity { layout.records } else { Extent::default() },
             units: if role == Role::Capacity { layout.units } else { Extent::default() },
-            is_extended: parameters.is_extended,
+            format: if parameters.is_extended { StoreFormat::Extended } else { StoreFormat::First },
             wrapped_key: parameters.wrapped_keys[usize::from(role == Role::Cache)],
             journal_slots: 0,
         };
@@ -304,7 +304,7 @@ impl Store {
             checkpoints: Extent::default(),
             records: Extent::default(),
             units: Extent::default(),
-            is_extended: true,
+            format: StoreFormat::Extended,
             wrapped_key: parameters.wrapped_keys[1],
             journal_slots,
         };

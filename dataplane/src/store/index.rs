@@ -27,6 +27,7 @@ mod destage;
 mod invariants;
 mod labels;
 mod packed;
+mod state;
 
 use crate::hash::DeterministicMap;
 use std::collections::{BTreeMap, BTreeSet};

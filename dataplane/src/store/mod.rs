@@ -40,6 +40,8 @@ mod shares;
 mod status;
 #[cfg(test)]
 pub(crate) mod tests;
+mod unflushed;
+mod upgrade;
 mod usage;
 mod view;
 
@@ -115,6 +117,7 @@ pub struct Entry {
     pub data: Option<PageData>,
     /// Versions of the first and the last unit of `pages` on the primary, before this entry.
     /// The versions matter only for units that the entry covers in part.
+    /// `Version::ABSENT` starts a partial unit.
     /// An entry that makes a stub carries it here: see [`Entry::stub`].
     pub previous_first: Version,
     pub previous_last: Version,

@@ -5,6 +5,7 @@
 //! Invariant: each operation has a number of its own, and completes once.
 
 use super::destage::Unpack;
+use super::unflushed::Unflushed;
 use crate::disk::buffers::{Buffer, BufferMut};
 use crate::hash::DeterministicMap;
 use crate::io::{DeviceRole, DiskAction};
@@ -61,6 +62,10 @@ pub(super) struct Operations {
     next_id: u64,
     /// The operations of this turn, in order.
     actions: Vec<DiskAction>,
+    /// The device of each flush in flight.
+    flushes: Vec<(u64, DeviceRole)>,
+    capacity: Unflushed,
+    cache: Unflushed,
 }
 
 impl Operations {
@@ -70,13 +75,25 @@ impl Operations {
     }
 
     pub fn write(&mut self, purpose: DeviceOperation, device: DeviceRole, offset: u64, parts: Vec<Buffer>) {
+        let is_append = matches!(purpose, DeviceOperation::Batch { .. });
+        self.unflushed(device).on_write(parts.iter().map(|part| part.len()).sum(), is_append);
         let id = self.register(purpose);
         self.submit(DiskAction::Write { id, device, offset, parts });
     }
 
     pub fn flush(&mut self, purpose: DeviceOperation, device: DeviceRole) {
         let id = self.register(purpose);
+        self.unflushed(device).on_flush();
+        self.flushes.push((id, device));
         self.submit(DiskAction::Flush { id, device });
+    }
+
+    pub const fn unflushed(&mut self, device: DeviceRole) -> &mut Unflushed {
+        if matches!(device, DeviceRole::Capacity) { &mut self.capacity } else { &mut self.cache }
+    }
+
+    pub const fn all_unflushed(&mut self) -> [&mut Unflushed; 2] {
+        [&mut self.capacity, &mut self.cache]
     }
 
     /// Returns the number of a new operation. The caller submits it, now or in a later turn.
@@ -94,6 +111,10 @@ impl Operations {
     /// # Panics
     /// Panics if the operation is not in flight.
     pub fn complete(&mut self, id: u64) -> DeviceOperation {
+        if let Some(at) = self.flushes.iter().position(|(flush, _)| *flush == id) {
+            let (_, device) = self.flushes.swap_remove(at);
+            self.unflushed(device).on_flushed();
+        }
         self.in_flight.remove(&id).expect("each operation completes once")
     }
 

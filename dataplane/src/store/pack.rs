@@ -149,16 +149,6 @@ impl Packer {
 }
 
 impl Store {
-    /// Whether a policy asks for packed or cold units, and the superblocks do not allow them yet.
-    pub const fn wants_format_3(&self) -> bool {
-        (self.policies.has_compression() || self.policies.has_codes) && !self.is_extended && !self.failed
-    }
-
-    /// Both superblocks have format 3 on stable media now.
-    pub const fn on_format_3(&mut self) {
-        self.is_extended = true;
-    }
-
     /// The number of whole periods since the store was opened.
     pub(super) fn period(&self) -> u64 {
         (self.now_ns - self.options.now_ns) / (self.options.pack_after_ns / u64::from(PERIODS)).max(1)
@@ -198,7 +188,7 @@ impl Store {
 
     /// Examines the blocks with copied units that are ready, until one has work.
     fn examine_arrivals(&mut self) -> Option<Job> {
-        if !self.is_extended {
+        if !self.is_extended() {
             self.packer.arrivals.forget_old(self.now_ns);
             return None;
         }
@@ -229,7 +219,7 @@ impl Store {
 
     /// Examines the marked blocks once in each period, until one has work.
     fn sweep(&mut self) {
-        if !self.policies.has_compression() || !self.is_extended {
+        if !self.policies.has_compression() || !self.is_extended() {
             self.packer.sweep = None;
             return;
         }

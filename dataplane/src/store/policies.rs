@@ -43,6 +43,8 @@ pub struct Policies {
     prioritised: usize,
     /// Some pool has a code, so the store may get stubs or fragments.
     pub has_codes: bool,
+    /// The cluster's feature level allows partial units.
+    pub has_partial_units: bool,
 }
 
 impl Policies {

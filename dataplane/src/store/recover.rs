@@ -560,7 +560,7 @@ impl<'a> Recovery<'a> {
             pool,
             damaged,
             failed: false,
-            is_extended: self.superblock.is_extended,
+            format: self.superblock.format,
             is_encrypted: self.superblock.wrapped_key.is_some(),
             now_ns: options.now_ns,
             last_append_ns: options.now_ns,

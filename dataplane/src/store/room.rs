@@ -59,8 +59,8 @@ impl Store {
             // Rows become free as the journal moves on.
             return Err(StoreError::JournalFull);
         }
-        if !self.is_extended && record.needs_format_3() {
-            // The superblocks change soon after the map with the first code.
+        if record.format() > self.format {
+            // The superblocks change soon after the map that allows such records.
             return Err(StoreError::JournalFull);
         }
         match record {

@@ -153,6 +153,6 @@ impl StoreView for Store {
     }
 
     fn is_packing_behind(&self) -> bool {
-        self.is_extended && self.packer.backlog() >= self.backlog_max()
+        self.is_extended() && self.packer.backlog() >= self.backlog_max()
     }
 }

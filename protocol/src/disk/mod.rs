@@ -22,8 +22,30 @@ pub mod superblock;
 
 /// Version in the records of a store. A reader rejects every version that it does not know.
 pub const FORMAT_VERSION: u16 = 1;
-/// Version in the superblock of a store that is encrypted, shares its cache device, or may have packed or cold units.
-pub const FORMAT_VERSION_EXTENDED: u16 = 3;
+
+/// Version in the superblocks of a store. Each one allows everything that the lower ones allow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StoreFormat {
+    /// Formats 1 and 2. Only their checkpoints differ.
+    First = 1,
+    /// The store may be encrypted, share its cache device, and have packed or cold units.
+    Extended = 3,
+    /// The store may have partial units.
+    PartialUnits = 4,
+}
+
+impl StoreFormat {
+    pub const HIGHEST: Self = Self::PartialUnits;
+
+    pub const fn number(self) -> u16 {
+        self as u16
+    }
+
+    fn decode(found: u16) -> Result<Self, DiskFormatError> {
+        let mut all = [Self::First, Self::Extended, Self::PartialUnits].into_iter();
+        all.find(|format| format.number() == found).ok_or(DiskFormatError::Version { found })
+    }
+}
 
 /// Upper limit of positions, generations and other counters that grow while a store exists.
 ///
@@ -43,7 +65,7 @@ pub enum DiskFormatError {
     Magic,
     #[error("the checksum is {found:08x}, expected {expected:08x}")]
     Checksum { found: u32, expected: u32 },
-    #[error("the format version is {found}, but this release reads versions up to {FORMAT_VERSION_EXTENDED}")]
+    #[error("the format version is {found}, but this release reads versions up to {}", StoreFormat::HIGHEST.number())]
     Version { found: u16 },
     #[error("field {field} is out of range")]
     Field { field: &'static str },

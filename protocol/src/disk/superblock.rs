@@ -5,10 +5,7 @@
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::{
-    DiskFormatError, FORMAT_VERSION, FORMAT_VERSION_EXTENDED, check, check_counters, check_seal,
-    check_version, seal,
-};
+use super::{DiskFormatError, StoreFormat, check, check_counters, check_seal, seal};
 use crate::ids::{ClusterId, NodeId, StoreId};
 use crate::limits::NAME_BYTES_MAX;
 use crate::units::{PAGE_SIZE, UNIT_SIZE};
@@ -66,8 +63,8 @@ pub struct Superblock {
     pub records: Extent,
     /// Capacity units.
     pub units: Extent,
-    /// The store has format 3, which releases before 0.3.0 refuse. The next fields need it.
-    pub is_extended: bool,
+    /// The next fields need at least `Extended`.
+    pub format: StoreFormat,
     /// The key of the device, wrapped with the key of the node. `None`: the device is not encrypted.
     pub wrapped_key: Option<[u8; WRAPPED_KEY_BYTES]>,
     /// 0 unless the role is `SharedCache`.
@@ -141,7 +138,7 @@ impl Superblock {
         let raw = RawSuperblock {
             magic: MAGIC,
             checksum: 0.into(),
-            version: if self.is_extended { FORMAT_VERSION_EXTENDED } else { FORMAT_VERSION }.into(),
+            version: self.format.number().into(),
             role: self.role as u8,
             cached: self.cached.into(),
             store: self.store.0.into(),
@@ -174,10 +171,8 @@ impl Superblock {
         let length = DiskFormatError::Length { found: bytes.len(), expected: Self::SIZE };
         let raw = RawSuperblock::ref_from_bytes(bytes).map_err(|_| length)?;
         check_seal(MAGIC, bytes)?;
-        let is_extended = raw.version.get() == FORMAT_VERSION_EXTENDED;
-        if !is_extended {
-            check_version(raw.version.get())?;
-        }
+        let format = StoreFormat::decode(raw.version.get())?;
+        let is_extended = format >= StoreFormat::Extended;
         let role = match raw.role {
             1 => Role::Capacity,
             2 => Role::Cache,
@@ -211,7 +206,7 @@ impl Superblock {
             checkpoints: raw.checkpoints.decode(device_bytes, "checkpoints")?,
             records: raw.records.decode(device_bytes, "records")?,
             units: raw.units.decode(device_bytes, "units")?,
-            is_extended,
+            format,
             wrapped_key: (raw.encryption == 1).then_some(raw.wrapped_key),
             journal_slots: raw.journal_slots,
         };

@@ -67,7 +67,7 @@ impl FragmentPart {
         let part: Self = read(bytes)?;
         let end = usize::from(part.first) + usize::from(part.count);
         let checks = [
-            (part.version() != Version::ZERO && part.version().can_be_tagged(), "version"),
+            (part.version() != Version::ZERO && part.version().seq < crate::ids::Seq::END, "version"),
             (usize::from(part.unit) < UNITS_PER_BLOCK, "unit"),
             (part.count > 0 && end <= PAGES_PER_UNIT, "pages"),
             (part.reserved == 0, "reserved"),

@@ -209,12 +209,12 @@ impl Host {
         self.journal_device().mark() - self.journal_device().unflushed() as u64
     }
 
-    /// Gives the store format 3 if it asks for that, as the thread of the devices does. The next tick retries a failure.
+    /// Gives the store the format that it asks for, as the thread of the devices does. The next tick retries a failure.
     pub fn maybe_extend(&self, store: &mut Store) {
-        let extend =
-            || change_superblock(&self.capacity, self.pool, |superblock| superblock.is_extended = true);
-        if store.wants_format_3() && extend().is_ok() {
-            store.on_format_3();
+        if let Some(format) = store.wanted_format()
+            && change_superblock(&self.capacity, self.pool, |superblock| superblock.format = format).is_ok()
+        {
+            store.on_format(format);
         }
     }
 
@@ -338,6 +338,7 @@ impl World {
         let packs = self.plan.packs();
         let options = Options {
             now_ns: this.clock(self.now).0,
+            cycle_pages: self.plan.cycle_pages(host),
             payloads: Some(this.payloads),
             is_rotational: packs && host.is_multiple_of(2),
             discards: packs && host % 2 == 1,

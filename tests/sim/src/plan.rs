@@ -8,6 +8,8 @@ pub mod lasting;
 
 use xsan_control_core::timing::DOWN_OUT_MIN;
 use xsan_dataplane::testing::Random;
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::MapVersion;
 use xsan_protocol::map::Durability;
 use xsan_protocol::policy::Compression;
 
@@ -181,6 +183,31 @@ impl Plan {
         self.seed >= PACKING_SEEDS.start
             && (self.seed < PACKING_SEEDS.end || self.seed % 11 >= 2)
             && self.lasting.is_none()
+    }
+
+    /// The journalled pages with which the store of a host starts a destage cycle.
+    ///
+    /// Clients write few pages, so small values let destage run between their writes.
+    /// In two of three runs, destage falls behind as on a slow device, and journals fill.
+    pub const fn cycle_pages(&self, host: usize) -> u64 {
+        if self.seed % 3 == 1 { [16, 64, 512][host % 3] } else { 1 << 40 }
+    }
+
+    /// The feature level in a map, as the data processes see it.
+    ///
+    /// Some runs with snapshots copy whole units, as before level 6: throughout, or until an upgrade.
+    pub const fn level_of_data_plane(&self, map: MapVersion) -> FeatureLevel {
+        let is_old = self.seed % 8 == 3 || self.seed % 8 == 7 && map.0 < 60;
+        if is_old
+            && self.weights.snapshot > 0
+            && self.cold.is_none()
+            && self.lasting.is_none()
+            && !self.is_short_of_space()
+        {
+            FeatureLevel::FIFTH
+        } else {
+            FeatureLevel::HIGHEST
+        }
     }
 
     pub const fn compression(&self) -> Compression {

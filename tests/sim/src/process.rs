@@ -420,9 +420,11 @@ impl World {
         }
         process.wanted = wanted;
         if !process.opens_store {
+            let mut map = ClusterMap::clone(&map);
+            map.feature_level = self.plan.level_of_data_plane(map.version);
             process.driver.use_map(&map);
             process.driver.call(now, out, |replication, stores, now, out| {
-                replication.on_map(&map, stores, now, out);
+                replication.on_map(&Arc::new(map), stores, now, out);
             });
         }
         let is_obsolete = |call: &Call| {

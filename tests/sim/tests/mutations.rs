@@ -37,7 +37,7 @@ fn assert_found_among(mutations: &[Mutation], known: u64, suits: fn(&Plan) -> bo
 fn finds_bugs_in_writes_reads_and_flushes() {
     assert_found(&[Mutation::AckedByFastest, Mutation::UnackedRead, Mutation::PartialWriteUnlocked], 1);
     assert_found(&[Mutation::FlushAnsweredAtOnce, Mutation::ClaimUnnoticed], 4);
-    assert_found(&[Mutation::FuaForgotten], 7);
+    assert_found(&[Mutation::FuaForgotten], 4);
     assert_found(&[Mutation::DirtyForgotten], 3411);
     assert_found(&[Mutation::StableByPrimaryOnly], 3224);
     assert_found(&[Mutation::PreviousVersionIgnored], 145);
@@ -52,21 +52,29 @@ fn finds_bugs_in_failovers_and_resyncs() {
 #[test]
 fn finds_bugs_in_snapshots_and_layers() {
     assert_found(&[Mutation::SharedUnitWritten, Mutation::ParentRevealed, Mutation::LayerDroppedEarly], 18);
-    assert_found(&[Mutation::NeededUnitFreed], 19);
+    assert_found(&[Mutation::NeededUnitFreed], 45);
     assert_found(&[Mutation::FreezeUnconfirmed], 57);
+}
+
+#[test]
+fn finds_bugs_in_partial_units() {
+    assert_found(&[Mutation::PartialMergedWhole], 18);
+    assert_found(&[Mutation::PartialMovedAlone], 33);
+    assert_found(&[Mutation::PartialUnitHides], 45);
+    assert_found(&[Mutation::PartialMergedComplete], 184);
 }
 
 #[test]
 fn finds_bugs_in_local_reads() {
     assert_found(&[Mutation::LocalReadUnapplied], 1);
-    assert_found(&[Mutation::LocalReadInMove], 33);
+    assert_found(&[Mutation::LocalReadInMove], 45);
     assert_found_among(&[Mutation::RemovedMemberServes], 2, |plan| plan.weights.drop_member > 0);
     assert_found(&[Mutation::LocalReadOtherMap], 774);
 }
 
 #[test]
 fn finds_a_fenced_writer() {
-    assert_found_among(&[Mutation::FencedWriterKept], 209, |plan| plan.weights.reopen >= 100);
+    assert_found_among(&[Mutation::FencedWriterKept], 1160, |plan| plan.weights.reopen >= 100);
 }
 
 #[test]
@@ -75,13 +83,13 @@ fn finds_bugs_in_cold_data() {
     assert_found(&[Mutation::CooledUnstable, Mutation::DroppedUnstable], 3_000_001);
     assert_found(&[Mutation::StubAfterWrite], 3_000_002);
     assert_found(&[Mutation::OlderFragmentTaken], 3_000_008);
-    assert_found(&[Mutation::StubAcrossKeepers], 3_000_035);
+    assert_found(&[Mutation::StubAcrossKeepers], 3_000_301);
 }
 
 #[test]
 fn finds_bugs_in_moves() {
     assert_found_among(&[Mutation::MoveFillIgnored], 77, |plan| plan.crowded.is_some());
-    assert_found_among(&[Mutation::MoveTurnedUncleared], 997, |plan| plan.crowded.is_some());
+    assert_found_among(&[Mutation::MoveTurnedUncleared], 274, |plan| plan.crowded.is_some());
 }
 
 #[test]

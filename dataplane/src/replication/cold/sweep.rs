@@ -112,6 +112,12 @@ impl Sweep {
         let fill = work.view().fill_percent();
         let verdict = if work.layout.is_tiered { work.heat.verdict(key, fill) } else { Verdict::MayCool };
         self.batch = self.candidates(work, notes, verdict, fill);
+        // A partial unit cools once it is complete, and has aged again.
+        for one in self.batch.extract_if(.., |one| one.version.is_partial()) {
+            work.primary.note_completion(key, one.unit);
+            work.context.shared.ticking.insert(work.layout.group);
+            self.has_more = true;
+        }
         self.batch.retain(|one| one.unit >= self.next_unit);
         let Some(first) = self.batch.first().map(|one| one.unit) else {
             let Some(next) = frames::successor(key) else { return Progress::Ends };
@@ -181,9 +187,8 @@ impl Sweep {
             return if verdict == Verdict::Warms { cold } else { Vec::new() };
         }
         let old = notes.older_than(shortened(after_ns, fill), context.now_ns);
-        hot.retain(|one| one.version.can_be_tagged());
-        self.has_more |= hot.iter().any(|one| one.version > old);
-        hot.retain(|one| one.version <= old && !work.primary.is_whiteout(context, key, one.unit));
+        self.has_more |= hot.iter().any(|one| one.version.untagged() > old);
+        hot.retain(|one| one.version.untagged() <= old && !work.primary.is_whiteout(context, key, one.unit));
         let count = (cold.len() + hot.len()) as u32;
         if !layout.is_tiered && layout.code.units_for(count) > u32::from(layout.replica_count) * count {
             return Vec::new();

@@ -2,6 +2,7 @@
 //!
 //! - Blocks of deleted lineages and layers are zeroed as a whole.
 //! - In layers that remain, single units may become unread: every volume that could read them has newer ones.
+//!   If some of those are partial, their pages and these are joined first (see `partial`).
 //! - The same search also moves the units of layers that can be dropped (see `merges`), and blocks that belong
 //!   in another pool (see `moves`). It erases the data behind the end of a volume, too (see `truncation`).
 //!
@@ -13,6 +14,7 @@ use xsan_protocol::map;
 use xsan_protocol::units::{PAGES_PER_BLOCK, PAGES_PER_UNIT, PageRange};
 
 use super::Primary;
+use super::merges::Progress;
 use super::searches::{Mode, Search, end_of};
 use crate::replication::context::Context;
 use crate::replication::reclaim::BLOCKS_ZEROED;
@@ -46,7 +48,8 @@ impl Primary {
             return;
         }
         let mut left = BLOCKS_ZEROED;
-        for key in self.searches.take_unread() {
+        self.continue_completions(context, &mut left);
+        for key in self.searches.take_unread(context.now_ns) {
             if !self.free_unread(context, key, &mut left) {
                 self.searches.note_unread(key);
             }
@@ -107,8 +110,9 @@ impl Primary {
     /// Notes the entries that must be acknowledged before a search counts. Returns `false` if that has to wait.
     fn end_search(&mut self, context: &mut Context<'_>) -> bool {
         // A truncation has skipped the data that clients have trimmed. A power loss must not bring that back.
+        // A merge has skipped the units that newer ones hide. A power loss must not take those back.
         let is_flushed = self.replica.last.seq.0 == 0 || self.flushes.is_flushed(self.replica.last.seq);
-        if let Some(lineage) = context.shared.lineages.truncated_lineage().filter(|_| !is_flushed)
+        if let Some(lineage) = context.shared.lineages.shrinking_lineage().filter(|_| !is_flushed)
             && !self.write_barrier(context, lineage)
         {
             return false;
@@ -161,9 +165,21 @@ impl Primary {
         if !is_settled {
             return false;
         }
-        let units = if is_top { 0 } else { self.unread_units(context, &tree, key) };
-        if let (0, Some(into)) = (units, into) {
-            return self.merge_block(context, key, into, left);
+        let (units, shadowed) = if is_top { (0, 0) } else { self.unread_units(context, &tree, key) };
+        if units == 0 {
+            let mut merges =
+                if shadowed == 0 { Vec::new() } else { self.merges_above(context, &tree, key, shadowed) };
+            if let Some(into) = into.filter(|_| merges.is_empty()) {
+                merges = self.merges_of(context, key, into);
+            }
+            // The blocks behind this one must not wait for it. They may free the room that it needs.
+            match self.merge_units(context, merges, left) {
+                Progress::Runs => return false,
+                Progress::Stuck if into.is_none() => self.searches.retry(key, context.now_ns),
+                Progress::Stuck | Progress::Delayed => self.searches.postpone(key.lineage, context.now_ns),
+                Progress::Done => {}
+            }
+            return true;
         }
         let mut unit = 0;
         while unit < u64::BITS {
@@ -177,7 +193,7 @@ impl Primary {
             }
             unit += count + 1;
         }
-        into.is_none()
+        into.is_none() && shadowed == 0
     }
 
     /// Writes zeroes to whole units. Returns `false` if the write has to wait.

@@ -5,7 +5,7 @@
 use xsan_protocol::ids::NodeId;
 
 use super::learners::Step;
-use super::{Phase, Primary};
+use super::{Gather, Phase, Primary};
 use crate::replication::context::Shared;
 use crate::testing::are_distinct;
 
@@ -114,7 +114,7 @@ impl Primary {
         let requests = (self.in_flight.iter().filter_map(|flight| flight.request))
             .chain(self.waiting.iter().map(|waiting| waiting.request.id))
             .chain(self.partial_writes.iter().map(|lock| lock.request))
-            .chain(self.gathers.iter().map(|gather| gather.request))
+            .chain(self.gathers.iter().filter_map(Gather::request))
             .chain(self.held.iter().map(|done| done.request))
             .chain(self.flushes.requests());
         assert!(are_distinct(requests), "a request waits in one place, so it is answered once");

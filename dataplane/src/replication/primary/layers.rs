@@ -1,17 +1,15 @@
-//! Blocks of volumes that have snapshots or clones: the layer in which each unit is read and written.
+//! Blocks of volumes that have snapshots or clones: the layer in which each page is read and written.
 //!
-//! A layer has a unit, or lacks it. A unit that it lacks is read from the layers below.
+//! A layer has a unit, a part of it, or nothing of it. Pages that it lacks are read from the layers below.
 //! A unit of zeroes keeps its version if it hides data of a layer below.
 //!
 //! Where a write goes
-//! - To the newest layer that has the unit, if only this volume reads that layer.
-//! - Else to the volume's top layer. A write of part of a unit first copies the unit there.
+//! - To the newest layer that has some of the unit, if only this volume reads that layer.
+//! - Else to the volume's top layer. A write of part of a unit starts a partial unit there: see `partial`.
+//!   Below the feature level of partial units, it first copies the unit there.
 //!
-//! So each unit is complete in its layer, and resync, scrubs and formats treat layers like volumes.
+//! Resync, scrubs and stores treat layers like volumes.
 //! After the last snapshot is deleted, writes cost the same as before the first one.
-//!
-//! Rejected: pages as the unit of copying. Each layer would need to know pages that it lacks from pages of zeroes,
-//! on disk and in every comparison, to save one copy of 64 KiB.
 //!
 //! Invariants
 //! - No write changes what a snapshot reads.
@@ -21,16 +19,18 @@ use std::sync::Arc;
 
 use xsan_protocol::checksum;
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BlockKey, Layer, Seq, Version};
 use xsan_protocol::map::Durability;
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 
 use super::Primary;
+use super::partial::starting_partial;
 use super::reads::answer_read;
-use super::requests::{Waiting, target_of};
+use super::requests::{Waiting, is_stable, target_of};
 use super::truncation::is_behind_end;
-use crate::disk::buffers::{BufferMut, Claim};
+use crate::disk::buffers::Claim;
 use crate::replication::action::{GroupOperation, Reply, Request, RequestId};
 use crate::replication::context::{Context, PartialWrite, ReadPurpose};
 use crate::replication::lineages::{LayerTree, View};
@@ -53,22 +53,6 @@ pub(super) enum CopyCause {
     Request(RequestId),
     /// Its volume ends after this many bytes of it, and the rest is erased.
     End(usize),
-}
-
-/// A read of pages from several layers.
-#[derive(Debug)]
-pub(super) struct Gather {
-    number: u64,
-    pub request: RequestId,
-    key: BlockKey,
-    pages: PageRange,
-    started_ns: u64,
-    buffer: BufferMut,
-    checksums: Vec<u32>,
-    /// Reads that have not ended.
-    left: usize,
-    /// A unit was freed while it was read.
-    is_stale: bool,
 }
 
 /// One entry of a request.
@@ -183,9 +167,12 @@ impl Primary {
                 let handle = key.handle();
                 let token = token.unwrap_or(handle.as_token());
                 let partial = PartialWrite { request: id, handle, token, offset, bytes, fua, durability };
-                let holder = self.holders(context, &stack, key, pages.first_unit()).next();
-                let key = BlockKey { layer: holder.unwrap_or(view.top), ..key };
-                self.start_partial_write(context, key, pages, partial);
+                match self.replica.runs_after(context, &stack, (key, pages), self.replica.last.seq)[0].0 {
+                    Some(layer) => {
+                        self.start_partial_write(context, BlockKey { layer, ..key }, pages, partial)
+                    }
+                    None => self.write_in_zeroes(context, key, pages, partial),
+                }
                 None
             }
             GroupOperation::Write { .. } | GroupOperation::Zero { .. } => {
@@ -198,7 +185,18 @@ impl Primary {
         }
     }
 
-    /// A unit that a write covers only in part, and that the volume shares with others.
+    /// A bit for each unit that a write covers only in part, and that the volume shares with others.
+    fn shared_edges(&self, context: &Context<'_>, stack: &Stack, key: BlockKey, pages: PageRange) -> u64 {
+        let is_shared = |unit: &u8| {
+            let holder = self.holders(context, stack, key, *unit).next();
+            holder.is_some_and(|layer| stack.tree.is_shared(layer))
+        };
+        let (first, last) = (pages.first_unit(), pages.last_unit());
+        let edges = std::iter::once(first).chain((last != first).then_some(last));
+        edges.filter(|unit| !pages.covers_unit(*unit)).filter(is_shared).fold(0, |all, unit| all | 1 << unit)
+    }
+
+    /// A unit that must be copied to the top layer before a write, because the cluster has no partial units yet.
     fn unit_to_copy(
         &self,
         context: &Context<'_>,
@@ -206,11 +204,11 @@ impl Primary {
         key: BlockKey,
         pages: PageRange,
     ) -> Option<u8> {
-        let ends = [pages.first_unit(), pages.last_unit()];
-        ends.into_iter().filter(|unit| !pages.covers_unit(*unit)).find(|unit| {
-            let holder = self.holders(context, stack, key, *unit).next();
-            holder.is_some_and(|layer| stack.tree.is_shared(layer))
-        })
+        if context.shared.lineages.map().feature_level >= FeatureLevel::PARTIAL_UNITS {
+            return None;
+        }
+        let edges = self.shared_edges(context, stack, key, pages);
+        (edges != 0).then(|| edges.trailing_zeros() as u8)
     }
 
     /// Starts to copy a unit to the top layer. The write waits for it.
@@ -346,9 +344,12 @@ impl Primary {
         if parts.iter().any(|part| self.is_pushing(BlockKey { layer: part.layer, ..key }, part.pages)) {
             return Some(waiting);
         }
+        let started = self.shared_edges(context, stack, key, pages);
         for part in &parts {
             let to = BlockKey { layer: part.layer, ..key };
-            if let Err(code) = self.admit_write(context, to, part.pages, part.data.is_some()) {
+            // A partial unit of zeroes may need a new block.
+            let takes_room = part.data.is_some() || part.pages.units().any(|unit| started >> unit & 1 == 1);
+            if let Err(code) = self.admit_write(context, to, part.pages, takes_room) {
                 context.complete(id, Err(code));
                 return None;
             }
@@ -357,7 +358,9 @@ impl Primary {
         for (index, part) in parts.into_iter().enumerate() {
             let request = (index == last).then_some(id);
             let to = BlockKey { layer: part.layer, ..key };
-            self.sequence(context, request, to, part.pages, part.data, fua && index == last, durability);
+            let entry = starting_partial(self.next_entry(context, to, part.pages, part.data), started);
+            self.note_nearly_complete(&entry);
+            self.submit_write(context, request, entry, is_stable(fua && index == last, durability));
         }
         for layer in replaced {
             self.check_for_unread(context, stack, BlockKey { layer, ..key });
@@ -452,93 +455,6 @@ impl Primary {
         Some(parts)
     }
 
-    fn read_layers(
-        &mut self,
-        context: &mut Context<'_>,
-        stack: &Stack,
-        request: RequestId,
-        (key, pages): (BlockKey, PageRange),
-        buffer: Option<BufferMut>,
-    ) {
-        let runs = self.replica.runs(context, stack, key, pages);
-        if let [(layer, _)] = runs[..] {
-            let Some(layer) = layer else {
-                context.shared.counters.reads += 1;
-                return answer_read(context, request, Reply::Data(None), context.now_ns);
-            };
-            return self.start_read(
-                context,
-                request,
-                (BlockKey { layer, ..key }, pages),
-                key.handle(),
-                buffer,
-            );
-        }
-        context.shared.counters.reads += 1;
-        let buffer = buffer.or_else(|| context.shared.pool.alloc_for(Claim::Request, pages.bytes()));
-        let Some(mut buffer) = buffer else { return context.complete(request, Err(Code::Busy)) };
-        buffer.fill(0);
-        let number = context.shared.fresh_token();
-        let reads: Vec<_> =
-            runs.iter().filter_map(|(layer, pages)| Some((layer.as_ref()?, *pages))).collect();
-        self.gathers.push(Gather {
-            number,
-            request,
-            key,
-            pages,
-            started_ns: context.now_ns,
-            buffer,
-            checksums: vec![checksum::ZERO_PAGE; usize::from(pages.count)],
-            left: reads.len(),
-            is_stale: false,
-        });
-        for (layer, pages) in reads {
-            let job = self.read_job(
-                BlockKey { layer: *layer, ..key },
-                pages,
-                ReadPurpose::Part { gather: number, handle: key.handle() },
-            );
-            if !context.read(self.replica.store, job) {
-                return self.fail_gather(context, number, Code::Busy);
-            }
-        }
-    }
-
-    /// One of the layers of a read was read.
-    pub(super) fn finish_part(
-        &mut self,
-        context: &mut Context<'_>,
-        number: u64,
-        (key, pages): (BlockKey, PageRange),
-        read: &ReadPages,
-    ) {
-        let is_freed = self.replica.is_freed(context, key, pages);
-        let Some(index) = self.gathers.iter().position(|gather| gather.number == number) else { return };
-        let gather = &mut self.gathers[index];
-        let first = usize::from(pages.first - gather.pages.first);
-        let end = first + usize::from(pages.count);
-        gather.buffer[first * PAGE_SIZE..end * PAGE_SIZE].copy_from_slice(&read.buffer);
-        gather.checksums[first..end].copy_from_slice(&read.checksums);
-        gather.is_stale |= is_freed;
-        gather.left -= 1;
-        if gather.left > 0 {
-            return;
-        }
-        let gather = self.gathers.swap_remove(index);
-        if gather.is_stale {
-            return self.read_again(context, gather.request, gather.key, gather.pages);
-        }
-        let data = PageData { bytes: gather.buffer.freeze(), checksums: gather.checksums.into() };
-        answer_read(context, gather.request, Reply::Data(Some(data)), gather.started_ns);
-    }
-
-    pub(super) fn fail_gather(&mut self, context: &mut Context<'_>, number: u64, code: Code) {
-        if let Some(index) = self.gathers.iter().position(|gather| gather.number == number) {
-            let gather = self.gathers.swap_remove(index);
-            context.complete(gather.request, Err(code));
-        }
-    }
-
     /// Repeats a read whose unit is in another layer now.
     pub(super) fn read_again(
         &mut self,
@@ -585,14 +501,21 @@ impl Primary {
     }
 
     /// The units of a block that no volume and no snapshot reads.
-    pub(super) fn unread_units(&self, context: &Context<'_>, tree: &LayerTree, key: BlockKey) -> u64 {
+    /// Also returns the units that are read only through partial units above them.
+    pub(super) fn unread_units(&self, context: &Context<'_>, tree: &LayerTree, key: BlockKey) -> (u64, u64) {
         let view = context.stores.view(self.replica.store);
-        let layers = std::iter::once(Layer(0)).chain(view.layers(self.id, key.lineage, key.index));
-        let held = |layer: Layer| {
+        let (mut held, mut hiding) = (Vec::new(), Vec::new());
+        for layer in std::iter::once(Layer(0)).chain(view.layers(self.id, key.lineage, key.index)) {
             let versions = view.unit_versions(self.id, BlockKey { layer, ..key });
-            let units = (0..UNITS_PER_BLOCK).filter(|unit| versions[*unit] != Version::ZERO);
-            (layer, units.fold(0, |all, unit| all | 1 << unit))
-        };
-        tree.unread_units(key.layer, &layers.map(held).collect::<Vec<_>>())
+            let mask = |has: fn(Version) -> bool| {
+                (0..UNITS_PER_BLOCK).fold(0, |all, unit| all | u64::from(has(versions[unit])) << unit)
+            };
+            let (all, partial) = (mask(|version| version != Version::ZERO), mask(Version::is_partial));
+            let hides_all = layer == key.layer || Mutation::PartialUnitHides.is_on();
+            held.push((layer, all));
+            hiding.push((layer, if hides_all { all } else { all & !partial }));
+        }
+        let unread = tree.unread_units(key.layer, &hiding);
+        (unread, if held == hiding { 0 } else { tree.unread_units(key.layer, &held) & !unread })
     }
 }

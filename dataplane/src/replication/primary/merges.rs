@@ -5,6 +5,8 @@
 //! The search of `deleted` moves the units, one block at a time.
 //! The control plane drops the layer once all groups are searched.
 //!
+//! `partial` uses the same steps to move single pages down, and to complete a unit in its own layer.
+//!
 //! Invariants
 //! - A unit is in the lower layer before it leaves the upper one, and both have the same content.
 //!   A whiteout that hides nothing leaves both.
@@ -21,72 +23,145 @@ use crate::replication::context::{Context, ReadPurpose};
 use crate::replication::pace::Work;
 use crate::store::ReadPages;
 
-/// A unit that is being moved. `key` is its block in the upper layer.
+/// A unit that is to be moved. `key` is its block in the upper layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Merge {
+    pub key: BlockKey,
+    pub unit: u8,
+    /// The layer of `key`: the unit is partial, and is completed there.
+    pub into: Layer,
+    /// It frees a unit, or the map waits for it. Otherwise nothing depends on it.
+    pub is_needed: bool,
+}
+
+/// A unit that is being read for a merge.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MergeRead {
     key: BlockKey,
     unit: u8,
-    /// Its keepers could not return it.
+    is_needed: bool,
+    /// Neither replicas nor keepers could return it.
     has_failed: bool,
 }
 
+/// The result of an attempt to start a merge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Start {
+    Reading,
+    /// The pace, a lock or the lack of buffers delays it.
+    Later,
+    /// It must wait for the reports or the packing of the members.
+    Busy,
+    NoRoom,
+    /// The last attempt could not read the unit.
+    Failed,
+}
+
+/// The state of the merges of one block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Progress {
+    Done,
+    /// The remaining units find no room, or cannot be read.
+    Stuck,
+    Delayed,
+    /// The search must wait at this block.
+    Runs,
+}
+
 impl Primary {
-    /// Moves the units of a block to the layer `into`. Returns whether the search can continue.
-    ///
-    /// The caller has checked that no entry of the block is unacknowledged.
-    pub(super) fn merge_block(
+    /// The work that moves all units of a block to the layer `into`.
+    pub(super) fn merges_of(&self, context: &Context<'_>, key: BlockKey, into: Layer) -> Vec<Merge> {
+        let versions = context.stores.view(self.replica.store).unit_versions(self.id, key);
+        let held = (0..UNITS_PER_BLOCK as u8).filter(|unit| versions[usize::from(*unit)] != Version::ZERO);
+        let merge = |unit: u8| {
+            let must_complete = versions[usize::from(unit)].is_partial()
+                && !self.takes_pages(context, BlockKey { layer: into, ..key }, unit);
+            Merge { key, unit, into: if must_complete { key.layer } else { into }, is_needed: true }
+        };
+        held.map(merge).collect()
+    }
+
+    /// Starts the merges of one block. The caller has checked that no entry of the block is unacknowledged.
+    pub(super) fn merge_units(
         &mut self,
         context: &mut Context<'_>,
-        key: BlockKey,
-        into: Layer,
+        merges: Vec<Merge>,
         left: &mut usize,
-    ) -> bool {
-        let of_block = || self.merges.iter().filter(|merge| merge.key == key);
-        if of_block().any(|merge| merge.has_failed) {
-            // The blocks behind this one must not wait for it.
-            let have_ended = of_block().all(|merge| merge.has_failed);
-            if have_ended {
-                self.merges.retain(|merge| merge.key != key);
-                self.searches.postpone(key.lineage, context.now_ns);
+    ) -> Progress {
+        let has_failed = |merge: &Merge| self.merge_read(*merge).map(|index| self.merges[index].has_failed);
+        let states: Vec<bool> = merges.iter().filter_map(has_failed).collect();
+        if states.contains(&true) {
+            if states.contains(&false) {
+                return Progress::Runs;
             }
-            return have_ended;
+            self.merges.retain(|read| !merges.iter().any(|one| (one.key, one.unit) == (read.key, read.unit)));
+            return Progress::Stuck;
         }
-        let versions = context.stores.view(self.replica.store).unit_versions(self.id, key);
-        let to = BlockKey { layer: into, ..key };
-        let held = (0..UNITS_PER_BLOCK as u8).filter(|unit| versions[usize::from(*unit)] != Version::ZERO);
-        let mut is_moving = false;
-        for unit in held {
-            let (merge, pages) = (Merge { key, unit, has_failed: false }, PageRange::of_unit(unit));
-            if self.merges.contains(&merge) {
-                is_moving = true;
-                continue;
+        let mut progress = Progress::Done;
+        for merge in merges {
+            match self.start_merge(context, merge, left) {
+                Start::Reading => progress = Progress::Runs,
+                Start::Busy => return Progress::Runs,
+                Start::NoRoom | Start::Failed => progress = progress.max(Progress::Stuck),
+                Start::Later => return progress.max(Progress::Delayed),
             }
-            let is_whiteout = self.is_whiteout(context, key, unit);
-            let is_cold = versions[usize::from(unit)].is_cold();
-            let admitted =
-                if is_whiteout && !is_cold { Ok(()) } else { self.admit_merge(context, key, is_cold) };
-            if admitted == Err(Code::Busy) {
-                return false;
-            }
-            let bytes = if is_whiteout { PAGE_SIZE } else { UNIT_SIZE };
-            let can_start = *left > 0
-                && admitted.is_ok()
-                && self.takes_writes_of(key, pages)
-                && self.admit_write(context, to, pages, self.is_needed(context, (key, unit), into)).is_ok()
-                && context.shared.pace.grant(context.now_ns, Work::Merge, bytes);
-            let purpose = ReadPurpose::Merge { into, version: versions[usize::from(unit)] };
-            let job = self.read_job(key, pages, purpose);
-            if !can_start || !context.read(self.replica.store, job) {
-                if !is_moving {
-                    self.searches.postpone(key.lineage, context.now_ns);
-                }
-                return !is_moving;
-            }
-            self.merges.push(merge);
-            *left -= 1;
-            is_moving = true;
         }
-        !is_moving
+        progress
+    }
+
+    fn merge_read(&self, merge: Merge) -> Option<usize> {
+        self.merges.iter().position(|read| (read.key, read.unit) == (merge.key, merge.unit))
+    }
+
+    /// Starts to read a unit for a merge, unless it is being read already.
+    pub(super) fn start_merge(&mut self, context: &mut Context<'_>, merge: Merge, left: &mut usize) -> Start {
+        match self.merge_read(merge) {
+            Some(index) if self.merges[index].has_failed => {
+                self.merges.swap_remove(index);
+                return Start::Failed;
+            }
+            Some(_) => return Start::Reading,
+            None => {}
+        }
+        let Merge { key, unit, into, is_needed } = merge;
+        let pages = PageRange::of_unit(unit);
+        let version = self.replica.unit_version_after(context, key, unit, self.replica.applied);
+        let is_completion = into == key.layer;
+        let is_empty = if is_completion {
+            self.reads_no_data(context, key, unit)
+        } else {
+            self.is_whiteout(context, key, unit)
+        };
+        if version != self.replica.unit_version(context, key, unit) {
+            return Start::Later;
+        }
+        match self.admit_merge(context, merge, is_empty) {
+            Ok(()) => {}
+            Err(Code::Busy) => return Start::Busy,
+            Err(Code::StorageFull) => return Start::NoRoom,
+            Err(_) => return Start::Later,
+        }
+        let bytes = match version.pages().count_ones() as usize {
+            _ if is_empty => PAGE_SIZE,
+            _ if is_completion => UNIT_SIZE,
+            count => count * PAGE_SIZE,
+        };
+        let can_start = *left > 0
+            && self.takes_writes_of(key, pages)
+            && context.shared.pace.grant(context.now_ns, Work::Merge, bytes);
+        let job = self.read_job(key, pages, ReadPurpose::Merge { into, version });
+        let reads = can_start
+            && if is_completion {
+                self.read_complete(context, job)
+            } else {
+                context.read(self.replica.store, job)
+            };
+        if !reads {
+            return Start::Later;
+        }
+        self.merges.push(MergeRead { key, unit, is_needed, has_failed: false });
+        *left -= 1;
+        Start::Reading
     }
 
     /// Checks the room of all members for a unit that may grow, because it arrives plain and hot. See `room`.
@@ -94,18 +169,46 @@ impl Primary {
     /// # Errors
     /// - `Busy`: a member has not reported recently, or must pack first.
     /// - `StorageFull`: a member has too little room.
-    fn admit_merge(&mut self, context: &mut Context<'_>, key: BlockKey, is_cold: bool) -> Result<(), Code> {
+    fn admit_merge(&mut self, context: &mut Context<'_>, merge: Merge, is_empty: bool) -> Result<(), Code> {
+        let (key, view) = (merge.key, context.stores.view(self.replica.store));
+        let is_cold = self.replica.unit_version(context, key, merge.unit).is_cold();
+        if context.shared.fill_limit().is_some() && (is_cold || !is_empty && view.may_be_packed(key.lineage))
+        {
+            let needed = match view.packs(key.lineage) && !is_cold {
+                _ if self.may_borrow(context, merge) => Room::Scarce,
+                true => Room::Crowded,
+                false => Room::Free,
+            };
+            let least = self.least_room(context).filter(|_| !self.waits_for_packing(context, key.lineage));
+            let least = least.ok_or(Code::Busy)?;
+            if least > needed {
+                context.note_waiting_merge(key.lineage);
+                return Err(Code::StorageFull);
+            }
+            if least == Room::Scarce && !context.may_borrow_now() {
+                return Err(Code::Busy);
+            }
+        }
+        self.admit_entries(context, merge)
+    }
+
+    /// Whether the merge may use the reserve of a store that is full for clients.
+    ///
+    /// In a lineage with packed units, only a completion frees the unit below. It stays as large, or is packed again.
+    fn may_borrow(&self, context: &Context<'_>, Merge { key, into, is_needed, .. }: Merge) -> bool {
         let view = context.stores.view(self.replica.store);
-        if context.shared.fill_limit().is_none() || !is_cold && !view.may_be_packed(key.lineage) {
-            return Ok(());
+        let stays_small =
+            view.packs(key.lineage) || view.may_be_packed(key.lineage) && !view.is_packed(self.id, key);
+        is_needed && into == key.layer && stays_small && context.shared.fill_limit().is_some()
+    }
+
+    /// Checks whether the stores take the entries of a merge now.
+    fn admit_entries(&mut self, context: &mut Context<'_>, merge: Merge) -> Result<(), Code> {
+        let (to, pages) = (BlockKey { layer: merge.into, ..merge.key }, PageRange::of_unit(merge.unit));
+        match self.admit_write(context, to, pages, self.needs_room(context, merge)) {
+            Err(Code::StorageFull) if self.may_borrow(context, merge) => Ok(()),
+            admitted => admitted,
         }
-        let needed = if view.packs(key.lineage) && !is_cold { Room::Crowded } else { Room::Free };
-        let least = self.least_room(context).filter(|_| !self.waits_for_packing(context, key.lineage));
-        if least.ok_or(Code::Busy)? > needed {
-            context.note_waiting_merge(key.lineage);
-            return Err(Code::StorageFull);
-        }
-        Ok(())
     }
 
     /// A unit was read, to be moved to the layer `into`.
@@ -117,34 +220,68 @@ impl Primary {
         (into, version): (Layer, Version),
         read: ReadPages,
     ) {
-        self.drop_merge(key, pages);
-        let tree = context.shared.lineages.get(key.lineage);
-        let is_wanted = tree.is_some_and(|tree| tree.merges_into(key.layer) == Some(into));
-        let to = BlockKey { layer: into, ..key };
-        let unit = pages.first_unit();
-        let is_needed = self.is_needed(context, (key, unit), into);
+        let is_needed = self.take_merge(key, pages).is_some_and(|read| read.is_needed);
+        let (to, unit) = (BlockKey { layer: into, ..key }, pages.first_unit());
+        let (merge, now) =
+            (Merge { key, unit, into, is_needed }, self.replica.unit_version(context, key, unit));
         // Whatever prevents the move now, the search tries again.
-        let can_move = is_wanted
+        let can_move = now == version
+            && self.is_merge_wanted(context, merge, version)
             && self.is_active()
             && self.serves()
-            && self.replica.unit_version(context, key, unit) == version
             && !self.is_pushing(to, pages)
             && !self.is_pushing(key, pages)
-            && self.admit_write(context, to, pages, is_needed).is_ok();
-        if can_move {
-            if is_needed {
-                self.sequence_copy(context, (key, to), unit, read);
-            } else {
-                self.sequence(context, None, to, pages, None, false, Durability::OnFlush);
-            }
-            // All these entries are on stable media before this one is acknowledged.
-            // Otherwise a power loss could undo the move after the map has dropped the layer.
-            self.sequence(context, None, key, pages, None, false, Durability::EveryWrite);
+            && self.admit_entries(context, merge).is_ok();
+        if !can_move {
+            return;
         }
+        if to == key {
+            return self.sequence_completion(context, key, unit, read);
+        }
+        if version.is_partial() {
+            self.sequence_pages(context, (key, to), unit, read);
+        } else if self.is_needed_below(context, (key, unit), into) {
+            self.sequence_copy(context, (key, to), unit, read);
+        } else {
+            self.sequence(context, None, to, pages, None, false, Durability::OnFlush);
+        }
+        // All these entries are on stable media before this one is acknowledged.
+        // Otherwise a power loss could undo the move after the map has dropped the layer.
+        self.sequence(context, None, key, pages, None, false, Durability::EveryWrite);
+        // A client may have written to a layer above since the search.
+        self.searches.note_unread(to);
+    }
+
+    /// Whether the present map and the layers below still allow the merge of a unit with this version.
+    fn is_merge_wanted(
+        &self,
+        context: &Context<'_>,
+        Merge { key, unit, into, .. }: Merge,
+        version: Version,
+    ) -> bool {
+        let Some(tree) = context.shared.lineages.get(key.lineage).filter(|tree| !tree.is_moving()) else {
+            return false;
+        };
+        let is_of_map = tree.merges_into(key.layer) == Some(into);
+        if !version.is_partial() {
+            return is_of_map;
+        }
+        let is_next =
+            || tree.has_same_views(key.layer, into) && self.holder_below(context, key, unit) == Some(into);
+        into == key.layer
+            || (is_of_map || is_next()) && self.takes_pages(context, BlockKey { layer: into, ..key }, unit)
+    }
+
+    /// Whether the merge writes data.
+    fn needs_room(&self, context: &Context<'_>, Merge { key, unit, into, .. }: Merge) -> bool {
+        if into == key.layer {
+            return !self.reads_no_data(context, key, unit);
+        }
+        self.is_needed_below(context, (key, unit), into)
     }
 
     /// Whether the layer `into` needs the unit, because the unit has data or may hide data of an older layer.
-    fn is_needed(&self, context: &Context<'_>, (key, unit): (BlockKey, u8), into: Layer) -> bool {
+    fn is_needed_below(&self, context: &Context<'_>, (key, unit): (BlockKey, u8), into: Layer) -> bool {
         let has =
             |layer| self.replica.unit_version(context, BlockKey { layer, ..key }, unit) != Version::ZERO;
         !self.is_whiteout(context, key, unit)
@@ -154,14 +291,14 @@ impl Primary {
 
     /// A unit could not be read.
     pub(super) fn fail_merge(&mut self, key: BlockKey, pages: PageRange, code: Code) {
-        self.drop_merge(key, pages);
-        if matches!(code, Code::KeepersUnreachable | Code::FragmentsLost) {
-            self.merges.push(Merge { key, unit: pages.first_unit(), has_failed: true });
-        }
+        let lasts = matches!(code, Code::KeepersUnreachable | Code::FragmentsLost | Code::ChecksumMismatch);
+        let failed = self.take_merge(key, pages).filter(|read| lasts && read.is_needed);
+        self.merges.extend(failed.map(|read| MergeRead { has_failed: true, ..read }));
     }
 
-    fn drop_merge(&mut self, key: BlockKey, pages: PageRange) {
-        self.merges.retain(|merge| (merge.key, merge.unit) != (key, pages.first_unit()));
+    fn take_merge(&mut self, key: BlockKey, pages: PageRange) -> Option<MergeRead> {
+        let index = self.merges.iter().position(|read| (read.key, read.unit) == (key, pages.first_unit()))?;
+        Some(self.merges.swap_remove(index))
     }
 }
 

@@ -3,6 +3,7 @@
 //! - `peering` completes the journals at the start of an epoch, and `members` watches the acting set.
 //! - `requests` orders clients' writes, `reads` serves their reads, `flushes` makes writes stable.
 //! - `layers` finds the data of volumes with snapshots, and `whiteouts` keeps their trimmed units empty.
+//!   `partial` has the units that lack pages, and `gathers` reads from several layers.
 //! - `learners` and `resync` bring learners up to date.
 //! - `repair` restores damaged pages; `scrub` and `check` look for them; `deleted` frees deleted volumes.
 //! - `merges` empties the layers of deleted snapshots, and `moves` copies blocks to another pool.
@@ -43,6 +44,7 @@ mod check;
 mod deleted;
 mod flush_queue;
 mod flushes;
+mod gathers;
 #[cfg(any(test, feature = "testing"))]
 mod invariants;
 mod layers;
@@ -51,6 +53,7 @@ mod listing;
 mod members;
 mod merges;
 mod moves;
+mod partial;
 mod peering;
 mod push_locks;
 mod reads;
@@ -67,10 +70,12 @@ mod whiteouts;
 
 use block_move::Moves;
 use flush_queue::FlushQueue;
-use layers::{Copy, Gather};
+use gathers::Gather;
+use layers::Copy;
 pub(super) use learners::Learner;
 use members::{Member, Successor};
-use merges::Merge;
+use merges::MergeRead;
+use partial::Completions;
 use peering::Phase;
 use push_locks::PushLocks;
 use requests::{InFlight, PartialWriteLock, Waiting};
@@ -106,7 +111,8 @@ pub(super) struct Primary {
     waiting: VecDeque<Waiting>,
     partial_writes: Vec<PartialWriteLock>,
     copies: Vec<Copy>,
-    merges: Vec<Merge>,
+    merges: Vec<MergeRead>,
+    completions: Completions,
     gathers: Vec<Gather>,
     pushes: PushLocks,
     flushes: FlushQueue,
@@ -163,6 +169,7 @@ impl Primary {
             partial_writes: Vec::new(),
             copies: Vec::new(),
             merges: Vec::new(),
+            completions: Completions::new(),
             gathers: Vec::new(),
             pushes: PushLocks::default(),
             flushes: FlushQueue::default(),
@@ -207,6 +214,7 @@ impl Primary {
             || !self.flushes.is_empty()
             || self.announced < self.replica.acked
             || !self.searches.is_idle()
+            || !self.completions.is_empty()
             || self.moves.block().is_some()
             || self.scrub.is_some()
             || self.members.iter().any(|member| !member.synced)
@@ -334,7 +342,11 @@ impl Primary {
         requests.extend(self.flushes.take_requests());
         requests.extend(self.waiting.drain(..).map(|waiting| waiting.request.id));
         requests.extend(self.partial_writes.drain(..).map(|lock| lock.request));
-        requests.extend(self.gathers.drain(..).map(|gather| gather.request));
+        requests.extend(
+            self.gathers
+                .extract_if(.., |gather| gather.request().is_some())
+                .filter_map(|gather| gather.request()),
+        );
         for request in requests {
             context.complete(request, Err(code));
         }
@@ -379,7 +391,7 @@ impl Primary {
         self.held.retain(|done| !gone(&done.request));
         self.waiting.retain(|waiting| !gone(&waiting.request.id));
         self.partial_writes.retain(|lock| !gone(&lock.request));
-        self.gathers.retain(|gather| !gone(&gather.request));
+        self.gathers.retain(|gather| !gather.request().as_ref().is_some_and(gone));
         self.flushes.on_session_fenced(origin);
         before != self.waiting.len() + self.partial_writes.len() + self.flushes.len()
     }

@@ -34,7 +34,7 @@ use super::flush_queue::FlushWait;
 use super::requests::Waiting;
 use crate::disk::buffers::Claim;
 use crate::replication::action::{Action, GroupOperation, Request};
-use crate::replication::context::{Context, ReadJob, ReadPurpose};
+use crate::replication::context::{Context, ReadPurpose};
 use crate::replication::pace::Work;
 use crate::store::{CopyReserve, PageData, ReadPages, StoreError};
 
@@ -199,7 +199,7 @@ impl Primary {
             let before = copied.get(&layer).copied().unwrap_or([Version::ZERO; UNITS_PER_BLOCK]);
             for unit in (0..UNITS_PER_BLOCK).filter(|unit| present[*unit] != before[*unit]) {
                 let pages = PageRange::of_unit(unit as u8);
-                let is_whiteout = self.is_whiteout(context, key, unit as u8);
+                let is_whiteout = self.reads_no_data(context, key, unit as u8);
                 // A whiteout is needed only where it replaces or hides another one.
                 let is_needed = !is_whiteout || before[unit] != Version::ZERO || below & 1 << unit != 0;
                 match parts.last_mut() {
@@ -258,22 +258,29 @@ impl Primary {
 
     /// Continues the copy of a block as far as buffers allow.
     pub(super) fn continue_move(&mut self, context: &mut Context<'_>) {
-        let Some(moving) = self.moves.block_mut() else { return };
+        let Some(moving) = self.moves.block() else { return };
         if let Some(marked) = moving.marked() {
             if self.replica.applied >= marked && self.replica.is_view_fresh(context.shared.turn) {
                 self.end_move(context);
             }
             return;
         }
-        while let Some((key, pages)) = moving.next_part() {
-            let purpose = ReadPurpose::Move { token: moving.token() };
-            let job = ReadJob { group: self.id, tenure: self.tenure, key, pages, purpose, attempt: 1 };
-            if !context.read(self.replica.store, job) {
+        let token = moving.token();
+        while let Some((key, pages)) = self.moves.block().and_then(BlockMove::next_part) {
+            let job = self.read_job(key, pages, ReadPurpose::Move { token });
+            // The single page of a whiteout is only a mark.
+            let is_alone = pages.count == 1 || Mutation::PartialMovedAlone.is_on();
+            let reads = if is_alone {
+                context.read(self.replica.store, job)
+            } else {
+                self.read_complete(context, job)
+            };
+            if !reads {
                 break;
             }
-            moving.on_part_started();
+            self.moves.block_mut().expect("it has the part").on_part_started();
         }
-        match moving.outcome() {
+        match self.moves.block().and_then(BlockMove::outcome) {
             Some(Ok(())) => self.next_pass(context),
             Some(Err(code)) => self.fail_move(context, code),
             None => {}

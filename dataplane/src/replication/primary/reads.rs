@@ -104,17 +104,28 @@ impl Primary {
         let request = partial.request;
         let requested = key.with_handle(partial.handle);
         if self.replica.is_empty(context, key, pages) {
-            let Some(mut buffer) = context.shared.pool.alloc(PAGE_SIZE) else {
-                return context.complete(request, Err(Code::Busy));
-            };
-            buffer.fill(0);
-            return self.finish_partial_write(context, key, pages, partial, buffer);
+            return self.write_in_zeroes(context, key, pages, partial);
         }
         let job = self.read_job(key, pages, ReadPurpose::PartialWrite(partial));
         if !context.read(self.replica.store, job) {
             return context.complete(request, Err(Code::Busy));
         }
         self.partial_writes.push(PartialWriteLock { request, key: requested, pages });
+    }
+
+    /// Writes part of a page that has no data.
+    pub(super) fn write_in_zeroes(
+        &mut self,
+        context: &mut Context<'_>,
+        key: BlockKey,
+        pages: PageRange,
+        partial: PartialWrite,
+    ) {
+        let Some(mut buffer) = context.shared.pool.alloc(PAGE_SIZE) else {
+            return context.complete(partial.request, Err(Code::Busy));
+        };
+        buffer.fill(0);
+        self.finish_partial_write(context, key, pages, partial, buffer);
     }
 
     /// Copies the sectors into the page that was read, and continues with a write of the whole page.

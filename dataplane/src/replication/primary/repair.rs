@@ -112,7 +112,7 @@ impl Primary {
         // A replica with this entry has the newest content of a pushed unit: writes to the unit wait.
         let needed = match repair.read.purpose {
             ReadPurpose::Push { version, as_of, .. } if version == Version::UNKNOWN => as_of,
-            ReadPurpose::Push { version, .. } => version.seq,
+            ReadPurpose::Push { version, .. } => version.untagged().seq,
             _ => Seq(0),
         };
         let learner = self.learners.iter().find(|learner| learner.node == next);

@@ -124,6 +124,11 @@ fn resolve(
     }
 }
 
+/// Whether members confirm a write only from stable media.
+pub(super) fn is_stable(fua: bool, durability: Durability) -> bool {
+    durability == Durability::EveryWrite || fua && !Mutation::FuaForgotten.is_on()
+}
+
 /// Checks that the request is well formed: it may come from a peer's frame.
 fn check_operation(operation: &GroupOperation) -> Result<(), Code> {
     let fits = match operation {
@@ -372,8 +377,7 @@ impl Primary {
         durability: Durability,
     ) {
         let entry = self.next_entry(context, key, pages, data);
-        let is_stable = durability == Durability::EveryWrite || fua && !Mutation::FuaForgotten.is_on();
-        self.submit_write(context, request, entry, is_stable);
+        self.submit_write(context, request, entry, is_stable(fua, durability));
     }
 
     /// Like `sequence`, for whole units that a move or a merge brings. Stores pack them at once.
@@ -393,7 +397,7 @@ impl Primary {
         self.submit_write(context, request, entry, durability == Durability::EveryWrite);
     }
 
-    fn submit_write(
+    pub(super) fn submit_write(
         &mut self,
         context: &mut Context<'_>,
         request: Option<RequestId>,
@@ -415,6 +419,7 @@ impl Primary {
         data: Option<PageData>,
     ) -> Entry {
         assert!(self.is_active() && self.serves());
+        assert!(self.replica.last.seq.next() < Seq::END, "versions need the upper bits of a seq");
         let (first, last) = (pages.first_unit(), pages.last_unit());
         let previous = |unit: u8| {
             if pages.covers_unit(unit) {

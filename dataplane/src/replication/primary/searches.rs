@@ -14,6 +14,8 @@ use xsan_protocol::map::MOVED;
 const UNREAD_MAX: usize = 1024;
 /// Wait before the next search for blocks that could not be merged or moved.
 const SEARCH_AGAIN_NS: u64 = 1_000_000_000;
+/// Wait before the next attempt to free units that only cost space.
+const RETRY_STUCK_NS: u64 = 3_000_000_000;
 
 /// Position of the search of all blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,6 +54,9 @@ pub(super) struct Searches {
     lineages: BTreeMap<Lineage, LineageSearch>,
     /// Blocks that may have units that no volume or snapshot reads any more.
     unread: BTreeSet<BlockKey>,
+    /// Such blocks whose units cannot be freed now. Nothing waits for them, and they are noted again at `retry_ns`.
+    stuck: BTreeSet<BlockKey>,
+    retry_ns: u64,
     /// The last block whose remains the present search has removed from the new pool.
     cleared: Option<BlockKey>,
     /// The last blocks of volumes whose last unit the present search has tried to erase behind their end.
@@ -66,7 +71,10 @@ pub(super) const fn end_of(lineage: Lineage) -> BlockKey {
 
 impl Searches {
     pub fn is_idle(&self) -> bool {
-        self.all == Search::Done && self.lineages.is_empty() && self.unread.is_empty()
+        self.all == Search::Done
+            && self.lineages.is_empty()
+            && self.unread.is_empty()
+            && self.stuck.is_empty()
     }
 
     /// The lineages that still have work, once all others are searched. `None`: these are not searched yet.
@@ -159,8 +167,19 @@ impl Searches {
         self.unread.insert(key);
     }
 
+    /// Looks at a block again later. Its lineage counts as searched meanwhile.
+    pub fn retry(&mut self, key: BlockKey, now_ns: u64) {
+        if self.stuck.len() <= UNREAD_MAX {
+            self.stuck.insert(key);
+        }
+        self.retry_ns = now_ns + RETRY_STUCK_NS;
+    }
+
     /// Takes the noted blocks. If they are too many, the search of all blocks finds them instead.
-    pub fn take_unread(&mut self) -> BTreeSet<BlockKey> {
+    pub fn take_unread(&mut self, now_ns: u64) -> BTreeSet<BlockKey> {
+        if now_ns >= self.retry_ns {
+            self.unread.append(&mut self.stuck);
+        }
         if self.unread.len() > UNREAD_MAX {
             self.unread.clear();
             self.all = Search::After(None);
@@ -206,5 +225,21 @@ impl Searches {
             let is_inside = search.after.is_none_or(|key| key.lineage == *lineage);
             assert!(is_inside, "the search of a lineage stays in that lineage");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A lost page below a partial unit kept every layer of its lineage in the map.
+    #[test]
+    fn a_block_that_cannot_be_freed_is_retried_and_delays_no_merge() {
+        let (mut searches, key) = (Searches::default(), BlockKey::default());
+        searches.retry(key, 5);
+        assert_eq!(searches.unfinished(Seq(0)).map(Iterator::count), Some(0));
+        assert!(!searches.is_idle() && searches.take_unread(6).is_empty());
+        assert_eq!(searches.take_unread(5 + RETRY_STUCK_NS), [key].into());
+        assert!(searches.is_idle());
     }
 }

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use xsan_protocol::checksum::page_checksums;
-use xsan_protocol::ids::{BlockKey, Layer};
+use xsan_protocol::ids::BlockKey;
 use xsan_protocol::map::Durability;
 use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PAGES_PER_BLOCK, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
 
@@ -83,10 +83,7 @@ impl Primary {
         (key, pages): (BlockKey, PageRange),
         left: &mut usize,
     ) -> bool {
-        let has_data = |(layer, pages): (Option<Layer>, PageRange)| {
-            layer.is_some_and(|layer| self.held(context, BlockKey { layer, ..key }, pages).contains(&true))
-        };
-        if !self.replica.runs(context, stack, key, pages).into_iter().any(has_data) {
+        if !self.has_data(context, stack, key, pages) {
             return true;
         }
         let mut replaced = Vec::new();
@@ -142,7 +139,7 @@ impl Primary {
         let Some(layer) = self.holders(context, stack, key, unit).next() else { return true };
         let job =
             self.read_job(BlockKey { layer, ..key }, PageRange::of_unit(unit), ReadPurpose::Copy { key });
-        if !self.is_changing(key) && context.read(self.replica.store, job) {
+        if !self.is_changing(key) && self.read_complete(context, job) {
             self.copies.push(Copy { cause: CopyCause::End(bytes), key, unit });
         }
         false

@@ -10,6 +10,7 @@ use xsan_protocol::units::{PAGE_SIZE, PageRange};
 use super::Primary;
 use crate::replication::action::RequestId;
 use crate::replication::context::Context;
+use crate::replication::stack::{Run, Stack};
 use crate::store::{PageData, ReadPages};
 
 impl Primary {
@@ -17,6 +18,20 @@ impl Primary {
     /// Also true if the layer lacks the unit.
     pub fn is_whiteout(&self, context: &Context<'_>, key: BlockKey, unit: u8) -> bool {
         !self.held(context, key, PageRange::of_unit(unit)).contains(&true)
+    }
+
+    /// Whether the stack reads data in one of these pages, after the applied entries.
+    pub(super) fn has_data(
+        &self,
+        context: &Context<'_>,
+        stack: &Stack,
+        key: BlockKey,
+        pages: PageRange,
+    ) -> bool {
+        let has_data = |(layer, pages): Run| {
+            layer.is_some_and(|layer| self.held(context, BlockKey { layer, ..key }, pages).contains(&true))
+        };
+        self.replica.runs(context, stack, key, pages).into_iter().any(has_data)
     }
 
     /// Writes a unit that was read in one layer to another layer. A copy upwards is for a client's write, and stays plain.

@@ -14,9 +14,10 @@ use std::sync::Arc;
 use words::{Words, content, filled, lost_pages, pages_of, place, show_entry, show_frame};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{
-    BootId, Epoch, GroupId, Incarnation, Lineage, MapVersion, NodeId, PoolId, ShardIndex, StoreId,
+    BootId, Epoch, GroupId, Incarnation, Layer, Lineage, MapVersion, NodeId, PoolId, ShardIndex, StoreId,
+    VolumeHandle, VolumeId,
 };
-use xsan_protocol::map::{ClusterMap, Durability, Group, Member, Pool};
+use xsan_protocol::map::{ClusterMap, Durability, Group, Member, Pool, Volume};
 use xsan_protocol::units::{PAGE_SIZE, SECTOR_SIZE};
 
 use super::model::ModelStore;
@@ -34,6 +35,21 @@ const MS: u64 = 1_000_000;
 
 fn group_id() -> GroupId {
     GroupId::new(PoolId(1), 5)
+}
+
+/// Adds the volume of all requests, with a chain of layers up to `top`, and snapshots of some of them.
+fn add_volume(map: &mut ClusterMap, top: u32, snapshots: &[u32]) {
+    let lineage = Lineage(7);
+    (map.lineage_end, map.layer_end) = (Lineage(8), Layer(100));
+    map.layers.extend((0..=top).map(|layer| ((lineage, Layer(layer)), layer.checked_sub(1).map(Layer))));
+    let views = snapshots.iter().map(|layer| (50 + layer, *layer, Some(VolumeId(0))));
+    for (number, top, snapshot_of) in views.chain([(0, top, None)]) {
+        let (id, name, handle, top) =
+            (VolumeId(number), number.to_string(), VolumeHandle(number), Layer(top));
+        let volume =
+            Volume { id, name, lineage, handle, top, pool: PoolId(1), snapshot_of, ..Volume::default() };
+        map.volumes.insert(id, volume);
+    }
 }
 
 struct Script {
@@ -236,6 +252,10 @@ impl Script {
                 });
             }
             "scrubbed" => self.show_scrub(),
+            "searched" => {
+                let is_done = self.replication.searched().is_some_and(|(_, left)| left.is_empty());
+                self.add_line(if is_done { "the map may drop its merged layers" } else { "not yet" });
+            }
             "refuse" => {
                 self.store.refusing = words.has("journal-full").then_some(StoreError::JournalFull);
                 self.store.full = words.has("storage-full");
@@ -318,6 +338,9 @@ impl Script {
             keepers: Vec::new(),
         };
         map.groups.insert(group.id, group);
+        if let Some(top) = words.number("top") {
+            add_volume(&mut map, top as u32, &words.nodes("snapshots"));
+        }
         let map = Arc::new(map);
         self.call(|replication, store, now_ns, out| replication.on_map(&map, store, now_ns, out));
     }

@@ -7,12 +7,14 @@
 //!
 //! Invariant: the list in the data directory has every store that the cluster can know. So a restart finds them.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
 use xsan_nodekit::config::{Device as Listed, DeviceChanges, Media, Role, is_same};
 use xsan_nodekit::{disks, exit, logging};
+use xsan_protocol::disk::StoreFormat;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{ShardIndex, StoreId};
 use xsan_protocol::proto::change_device_request::Change;
@@ -30,6 +32,9 @@ use crate::shard::mailbox::Inbox;
 use crate::shard::stores::{self, OpenStore};
 use crate::store::{change_superblock, erase};
 
+/// The pause before a change of superblocks is tried again.
+const UPGRADE_AGAIN: Duration = Duration::from_secs(5);
+
 /// The pause before a message is offered again to a shard whose inbox is full.
 const INBOX_RETRY: Duration = Duration::from_millis(10);
 /// The time between two looks for missing devices, while the node has no store.
@@ -44,8 +49,8 @@ pub enum DeviceCommand {
     },
     /// The map names the store as leaving, and no group has a replica on it.
     Drained(StoreId),
-    /// The store needs format 3 before it can pack units.
-    Extend(StoreId),
+    /// The store waits until its superblocks have this format. Its shard repeats the command until then.
+    Upgrade(StoreId, StoreFormat),
 }
 
 /// The devices of the process, for the control process.
@@ -71,8 +76,8 @@ fn refused<T>(path: &Path, code: Code, content: impl Into<String>) -> Result<T, 
 impl DeviceManager {
     /// Carries out commands until the process ends.
     pub fn run(mut self, commands: &Receiver<DeviceCommand>) {
-        // A failed change of a superblock is not repeated four times a second.
-        let mut extended = Vec::new();
+        // Shards ask four times a second until they have the answer. A change that fails is repeated more slowly.
+        let mut upgraded = BTreeMap::new();
         let mut keys_due = Instant::now();
         loop {
             if Instant::now() >= keys_due {
@@ -93,10 +98,13 @@ impl DeviceManager {
                     Ok(())
                 }
                 DeviceCommand::Drained(store) => self.on_drained(store),
-                DeviceCommand::Extend(store) if extended.contains(&store) => Ok(()),
-                DeviceCommand::Extend(store) => {
-                    extended.push(store);
-                    self.extend(store)
+                DeviceCommand::Upgrade(store, format) => {
+                    let tried = upgraded.get(&(store, format));
+                    if tried.is_some_and(|tried: &Instant| tried.elapsed() < UPGRADE_AGAIN) {
+                        continue;
+                    }
+                    upgraded.insert((store, format), Instant::now());
+                    self.upgrade(store, format)
                 }
             };
             if let Err(error) = result {
@@ -460,15 +468,15 @@ impl DeviceManager {
         }
     }
 
-    fn extend(&self, store: StoreId) -> Result<(), BootError> {
+    fn upgrade(&self, store: StoreId, format: StoreFormat) -> Result<(), BootError> {
         let Some(capacity) = self.set.capacities.iter().find(|capacity| capacity.id == Some(store)) else {
             return Ok(());
         };
         let changed = change_superblock(&capacity.regions[0], self.set.pool, |superblock| {
-            superblock.is_extended = true
+            superblock.format = superblock.format.max(format)
         });
         changed.map_err(|source| BootError::Format { path: capacity.listed.path.clone(), source })?;
-        self.send(capacity.shard, Message::Extended(store));
+        self.send(capacity.shard, Message::Upgraded(store, format));
         Ok(())
     }
 }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use xsan_nodekit::config::{Device as Listed, Media, Role, WriteCache};
-use xsan_protocol::disk::FORMAT_VERSION_EXTENDED;
+use xsan_protocol::disk::StoreFormat;
 use xsan_protocol::disk::superblock::{self, Superblock};
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{ClusterId, NodeId, ShardIndex, StoreId};
@@ -243,7 +243,8 @@ impl DeviceSet {
             }
             Content::OtherVersion { found } => {
                 let content = format!(
-                    "holds a store of format {found}, this release reads up to {FORMAT_VERSION_EXTENDED}"
+                    "holds a store of format {found}, this release reads up to {}",
+                    StoreFormat::HIGHEST.number()
                 );
                 return Err(BootError::Foreign {
                     path: path.clone(),

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use xsan_nodekit::config::{Device, Media, Role};
 use xsan_protocol::checksum::crc32c;
-use xsan_protocol::disk::FORMAT_VERSION_EXTENDED;
+use xsan_protocol::disk::StoreFormat;
 use xsan_protocol::disk::checkpoint::Checkpoint;
 use xsan_protocol::disk::journal::{BatchHeader, Descriptor, HeadWriter, Kind};
 use xsan_protocol::disk::superblock::{OFFSETS, Superblock};
@@ -234,7 +234,7 @@ fn a_store_of_another_format_is_refused_with_its_own_error() {
     for offset in OFFSETS {
         let mut bytes = [0; Superblock::SIZE];
         file.read_exact_at(&mut bytes, offset).expect("it reads");
-        bytes[VERSION].copy_from_slice(&(FORMAT_VERSION_EXTENDED + 1).to_le_bytes());
+        bytes[VERSION].copy_from_slice(&(StoreFormat::HIGHEST.number() + 1).to_le_bytes());
         let checksum = crc32c(&bytes[VERSION.start..]).to_le_bytes();
         bytes[VERSION.start - checksum.len()..VERSION.start].copy_from_slice(&checksum);
         file.write_all_at(&bytes, offset).expect("it writes");
@@ -356,7 +356,7 @@ fn a_released_pair_keeps_its_format_and_gets_a_read_cache() {
     let journal = superblocks()[1].journal;
     let unused = (8 * BYTES - journal.end()) >> 16 << 16;
     assert_eq!(host.caches(), [(Some("cache".to_owned()), unused)]);
-    assert!(superblocks().iter().all(|superblock| !superblock.is_extended));
+    assert!(superblocks().iter().all(|superblock| superblock.format == StoreFormat::First));
 }
 
 /// Both stores got the same journal.

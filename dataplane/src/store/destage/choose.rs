@@ -1,19 +1,11 @@
 //! Chooses the blocks of a destage cycle, and the place of each one's state: the change log or a slot.
 
-use xsan_protocol::disk::changes::change_bytes;
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_protocol::disk::changes::{change_bytes, chunk_bytes};
 
 use super::{CYCLE_BLOCKS_MAX, Store};
 use crate::store::change_log::SMALL_UNITS_MAX;
 use crate::store::index::{Block, IN_LOG, NO_SLOT};
 
-/// Most pages in one cycle. The last block may exceed it.
-const CYCLE_PAGES_MAX: usize = 8192;
-/// Most pages in one cycle while clients write without a pause.
-/// Clients wait for the flushes of a cycle, and these take longer with more pages.
-const CYCLE_PAGES_STEADY: usize = 2048;
-/// Most pages in one cycle of a hard disk behind a cache device. More pages lie closer together, and need fewer seeks.
-const CYCLE_PAGES_BEHIND_CACHE: usize = 32_768;
 /// Most blocks in one cycle, when most of them need only an entry in the change log.
 const CYCLE_BLOCKS_LOGGED_MAX: usize = 4096;
 
@@ -24,6 +16,8 @@ pub(super) enum Home {
     Log,
     /// The slot that the block already has.
     Slot,
+    /// Its slot keeps its record, and the change log gets these units.
+    Changes(u64),
     /// A slot that the block gets in this cycle.
     NewSlot,
 }
@@ -68,23 +62,16 @@ impl Store {
     }
 
     /// Selects the first dirty blocks for which capacity units, slots and space in the change log are free.
-    /// Small blocks come first, so that their changes share chunks.
+    /// Small blocks come first, and then those with changes alone. So they share chunks, and find room in the log.
     pub(super) fn choose_blocks(&self, dirty: impl Iterator<Item = u32>) -> Vec<(Home, u32)> {
         let (mut chosen, mut pages, mut units, mut slots, mut small_bytes) = (Vec::new(), 0, 0, 0, 0);
         let (room, rewrite_below) =
             self.change_log.as_ref().map_or((0, 0), |log| (log.room(), log.rewrite_below()));
-        let is_hurried = self.eighths_taken() >= 6 || !self.destage.is_steady;
-        let pages_max = match is_hurried {
-            // The journal gets no room before the cycle ends, so a cycle takes at most a quarter of it.
-            _ if self.is_behind_cache() => (self.journal.ring_bytes() as usize / 4 / PAGE_SIZE)
-                .clamp(CYCLE_PAGES_STEADY, CYCLE_PAGES_BEHIND_CACHE),
-            true => CYCLE_PAGES_MAX,
-            false => CYCLE_PAGES_STEADY,
-        };
+        let (size, mut listed_units, mut changes_bytes) = (self.cycle_size(), 0, 0);
         let most = if self.change_log.is_some() { CYCLE_BLOCKS_LOGGED_MAX } else { CYCLE_BLOCKS_MAX };
         for id in dirty {
             let block = self.index.block(id);
-            if chosen.len() == most || pages >= pages_max {
+            if chosen.len() == most || pages >= size.pages || listed_units >= size.units {
                 break;
             }
             let home = self.home_of(block, small_bytes, slots);
@@ -92,18 +79,28 @@ impl Store {
             let state_bytes = if home == Home::Log { change_bytes(block.unit_count()) as u64 } else { 0 };
             // Only new states wait for room in the change log. A rewrite of an old state frees room.
             let is_old = block.logged_since() < rewrite_below;
-            let has_room = state_bytes == 0 || is_old || small_bytes + state_bytes <= room;
+            let has_room = state_bytes == 0 || is_old || small_bytes + changes_bytes + state_bytes <= room;
             let fits =
                 units + needed.0 <= self.units.free() && slots + needed.1 <= self.slots.free() && has_room;
             let ending_relog = self.groups.get(&block.group).is_some_and(|group| group.is_ending_relog());
             if block.skip_until_ns > self.now_ns || !fits || ending_relog {
                 continue;
             }
-            chosen.push((home, id));
+            // Twice the bytes leave room for the headers and the padding of several chunks.
+            let is_logged = |changes: &u64| {
+                let bytes = small_bytes + changes_bytes + change_bytes(changes.count_ones()) as u64;
+                let takes = self.change_log.as_ref().is_some_and(|log| log.takes(changes.count_ones()));
+                home == Home::Slot && !is_old && takes && chunk_bytes(2 * bytes as usize) as u64 <= room
+            };
+            let changes = block.changes_alone().filter(is_logged);
+            let listed = changes.map_or(block.unit_count(), u64::count_ones);
+            changes_bytes += changes.map_or(0, |_| change_bytes(listed) as u64);
+            listed_units += listed;
+            chosen.push((changes.map_or(home, Home::Changes), id));
             pages += block.journalled_pages();
             (units, slots, small_bytes) = (units + needed.0, slots + needed.1, small_bytes + state_bytes);
         }
-        chosen.sort_by_key(|(home, _)| *home != Home::Log);
+        chosen.sort_by_key(|(home, _)| (*home != Home::Log, !matches!(home, Home::Changes(_))));
         chosen
     }
 }

@@ -12,14 +12,6 @@ use crate::store::engine::{mismatches, read_buffer};
 use crate::store::index::{JournalPage, Snapshot};
 use crate::store::operations::DeviceOperation;
 
-/// Most pages being copied at once, for each eighth of the journal that is taken.
-/// Clients wait for the same device, so destage copies slowly until the journal fills up.
-const COPY_PAGES: [usize; 9] = [24, 24, 24, 24, 24, 48, 128, 512, 1024];
-/// Most pages being copied at once while clients write nothing.
-const COPY_PAGES_QUIET: usize = 256;
-/// Clients count as quiet after this time without an append.
-const QUIET_NS: u64 = 100_000_000;
-
 /// Pages of one block that are adjacent in capacity.
 #[derive(Debug)]
 pub(super) struct Run {
@@ -47,7 +39,7 @@ impl Store {
         let first = runs.len();
         for page in &snapshot.pages {
             let (unit, within) = (page.page as usize / PAGES_PER_UNIT, page.page as usize % PAGES_PER_UNIT);
-            let unit_offset = self.layout.unit_offset(snapshot.record.units[unit].capacity);
+            let unit_offset = self.layout.unit_offset(snapshot.record.units.get(unit as u8).capacity);
             let offset = unit_offset + (within * PAGE_SIZE) as u64;
             if let Some(last) = runs[first..].last_mut()
                 && last.offset + (last.pages.len() * PAGE_SIZE) as u64 == offset
@@ -61,12 +53,7 @@ impl Store {
     }
 
     pub(super) fn step_copy(&mut self) {
-        let quiet = self.now_ns >= self.last_append_ns + QUIET_NS;
-        let most = COPY_PAGES[self.eighths_taken()].max(if quiet || self.is_behind_cache() {
-            COPY_PAGES_QUIET
-        } else {
-            0
-        });
+        let most = self.copies_allowed();
         self.step_unpack();
         while self.destage.pages_in_flight < most {
             let Some(run) = self.destage.runs.pop_front() else { break };
@@ -111,6 +98,7 @@ impl Store {
         let number = self.destage.next_run;
         self.destage.next_run += 1;
         self.destage.pages_in_flight += run.pages.len();
+        self.destage.pace.on_copy(run.pages.len());
         let left = buffers.len();
         for (index, buffer) in buffers {
             let offset = self.layout.journal_offset(run.pages[pieces[index].start].position);
@@ -190,6 +178,7 @@ impl Store {
         }
         let parts: Vec<Buffer> = copying.parts.iter_mut().filter_map(Option::take).collect();
         assert!(parts.len() == copying.pieces.len());
+        copying.run.pages.iter().for_each(|page| self.payloads.remove(page.position));
         let (offset, bytes) = (copying.run.offset, copying.run.pages.len() * PAGE_SIZE);
         self.counters.written_capacity_bytes += bytes as u64;
         self.operations.write(

@@ -1,7 +1,9 @@
 //! Writes the new states of a destage cycle: changes to the change log, and whole block records.
 
-use xsan_protocol::disk::block_record::{BlockRecord, RECORD_SIZE};
+use xsan_protocol::disk::block_record::{BlockRecord, RECORD_SIZE, UnitRecord};
 use xsan_protocol::disk::changes::{ChunkHeader, ChunkWriter, change_bytes, chunk_bytes};
+use xsan_protocol::ids::{BlockKey, GroupId, Version};
+use xsan_protocol::units::UNITS_PER_BLOCK;
 
 use super::{Phase, Store};
 use crate::store::index::{IN_LOG, Snapshot};
@@ -30,11 +32,29 @@ impl Store {
         }
     }
 
+    /// A record of this cycle, without a block.
+    fn blank_record(&self) -> BlockRecord {
+        BlockRecord {
+            store: self.id,
+            slot: 0,
+            generation: 0,
+            group: GroupId(0),
+            key: BlockKey::default(),
+            timestamp_ns: self.now_ns,
+            cycle: self.destage.checkpoint_number,
+            entry_position: 0,
+            push_position: 0,
+            acked: Version::ZERO,
+            is_encrypted: self.is_encrypted,
+            units: Box::new([UnitRecord::EMPTY; UNITS_PER_BLOCK]),
+        }
+    }
+
     /// Writes the whole record of the next block; `false` without a free buffer.
     fn write_record(&mut self) -> bool {
         let Some(mut buffer) = self.pool.alloc(RECORD_SIZE) else { return false };
-        let record = &mut self.destage.blocks[self.destage.next_record].record;
-        record.cycle = self.destage.checkpoint_number;
+        let mut record = self.blank_record();
+        self.destage.blocks[self.destage.next_record].record.fill(&mut record, u64::MAX);
         record.generation = self.slots.next_generation(record.slot);
         record.encode(&mut buffer);
         let offset = self.layout.record_offset(record.slot, record.generation);
@@ -47,8 +67,8 @@ impl Store {
     /// Whether the changes of a block go to the change log, in a chunk that already has `bytes` of changes.
     fn is_logged(&self, snapshot: &Snapshot, bytes: usize) -> bool {
         let Some(log) = &self.change_log else { return false };
-        if snapshot.record.slot == IN_LOG {
-            let chunk = chunk_bytes(bytes + change_bytes(snapshot.record.unit_mask().count_ones()));
+        if snapshot.record.slot == IN_LOG || !snapshot.record.is_complete {
+            let chunk = chunk_bytes(bytes + change_bytes(logged_units(snapshot).count_ones()));
             return bytes == 0 || chunk <= log.chunk_bytes_max() && log.has_room(chunk);
         }
         let units = snapshot.changed.count_ones();
@@ -73,13 +93,13 @@ impl Store {
         while let Some(snapshot) = self.destage.blocks.get(end)
             && (snapshot.failed || self.is_logged(snapshot, bytes))
         {
-            let units = logged_units(&snapshot.record, snapshot.changed).count_ones();
+            let units = logged_units(snapshot).count_ones();
             bytes += if snapshot.failed { 0 } else { change_bytes(units) };
             end += 1;
         }
         let log = self.change_log.as_ref().expect("`is_logged` found a log");
         if !log.has_room(chunk_bytes(bytes)) {
-            // A small block has no slot. Its changes stay in the journal until the change log has room.
+            // These blocks cannot get a whole record. Their changes stay in the journal until the change log has room.
             self.destage.blocks[first..end].iter_mut().for_each(|snapshot| snapshot.failed = true);
             self.destage.next_record = end;
             return true;
@@ -97,9 +117,11 @@ impl Store {
             bytes: 0,
             change_count: 0,
         };
-        let mut writer = ChunkWriter::new(header, &mut buffer);
+        let (mut writer, mut record) = (ChunkWriter::new(header, &mut buffer), self.blank_record());
         for snapshot in self.destage.blocks[first..end].iter_mut().filter(|snapshot| !snapshot.failed) {
-            writer.push(&snapshot.record, logged_units(&snapshot.record, snapshot.changed));
+            let units = logged_units(snapshot);
+            snapshot.record.fill(&mut record, units);
+            writer.push(&record, units);
             snapshot.is_whole = false;
             if snapshot.record.slot == IN_LOG {
                 self.index.set_small_logged(snapshot.id, position);
@@ -116,6 +138,6 @@ impl Store {
 }
 
 /// The units of a block that its change in the log lists. A small block lists its complete state.
-fn logged_units(record: &BlockRecord, changed: u64) -> u64 {
-    if record.slot == IN_LOG { record.unit_mask() } else { changed }
+fn logged_units(snapshot: &Snapshot) -> u64 {
+    if snapshot.record.slot == IN_LOG { snapshot.record.unit_mask() } else { snapshot.changed }
 }

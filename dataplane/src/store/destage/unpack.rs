@@ -57,7 +57,7 @@ impl Store {
             Err(_) => unit.fill(0),
         }
         let snapshot = &mut self.destage.blocks[block];
-        let record = snapshot.record.units[usize::from(extent.unit)];
+        let record = *snapshot.record.units.get(extent.unit);
         let is_copied = |page: &u16| pages >> page & 1 == 1;
         let bad = mismatches(&unit, &record.checksums).into_iter().filter(is_copied);
         let bad = Vec::from_iter(bad.map(|page| PageRange::of_unit(extent.unit).first + page));

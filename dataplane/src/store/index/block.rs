@@ -26,6 +26,7 @@ use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 
 use super::labels::Labels;
 use super::packed::Packed;
+use super::state::bits;
 
 /// Location and checksum of a page in the journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -180,10 +181,11 @@ impl Block {
         (0..UNITS_PER_BLOCK as u8).filter(move |unit| mask & (1 << unit) != 0).zip(&self.units)
     }
 
-    /// Returns a bit for each unit with a version or data, and a bit for each unit with data.
+    /// Returns a bit for each unit that takes the place of the units below it, and a bit for each unit with data.
     pub fn held_and_data(&self) -> (u64, u64) {
         self.units().fold((self.labelled(), self.labelled()), |(held, data), (unit, state)| {
-            (held | u64::from(!state.is_empty()) << unit, data | u64::from(state.has_data()) << unit)
+            let is_held = state.has_data() || state.version().pages() == u16::MAX;
+            (held | u64::from(is_held) << unit, data | u64::from(state.has_data()) << unit)
         })
     }
 
@@ -195,7 +197,21 @@ impl Block {
 
     /// Number of capacity units that destage must allocate for the block.
     pub fn units_needed(&self) -> u32 {
-        self.units.iter().filter(|unit| unit.needs_capacity()).count() as u32
+        let needs = |unit: &u8| self.unit(*unit).is_some_and(Unit::needs_capacity);
+        bits(self.journalled_units()).filter(needs).count() as u32
+    }
+
+    /// A bit for each unit with a page in the journal. The units themselves are rarely in the processor's cache.
+    fn journalled_units(&self) -> u64 {
+        self.pages.iter().fold(0, |mask, page| mask | 1 << (usize::from(page.page) / PAGES_PER_UNIT))
+    }
+
+    /// The units that the next destage changes, if it needs to know no other unit.
+    pub fn changes_alone(&self) -> Option<u64> {
+        let is_plain = self.packed.is_none() && self.labels.is_none() && !self.is_of_keeper();
+        let changed = if Mutation::ChangedUnitUnrecorded.is_on() { 0 } else { self.changed };
+        (is_plain && self.emptied_units == 0 && !self.pages.is_empty())
+            .then(|| changed | self.journalled_units())
     }
 
     /// The first of 64 capacity units in which a unit of the block is at its own place.
@@ -291,6 +307,7 @@ pub fn unit_bits(pages: PageRange, unit: u8) -> u16 {
 ///
 /// A partial write gives its version only to a unit that had the same content as the primary's.
 /// An empty unit stays at `ZERO` when the write only zeroes pages.
+/// A partial unit gains the pages, also if they are zeroes. It begins where `previous` is `ABSENT`.
 /// A stub loses the zeroed pages from its tag, and becomes a whiteout with the last one.
 pub fn version_after(
     version: Version,
@@ -299,7 +316,8 @@ pub fn version_after(
     previous: Version,
     before: Version,
 ) -> Version {
-    let continues = before == previous && before != Version::UNKNOWN;
+    let is_started = previous == Version::ABSENT && before == Version::ZERO;
+    let continues = is_started || before == previous && before != Version::UNKNOWN;
     if bits == u16::MAX {
         if has_data { version } else { Version::ZERO }
     } else if let Some(present) = before.tag() {
@@ -309,7 +327,8 @@ pub fn version_after(
             left => before.with_tag(left),
         }
     } else if continues || Mutation::PreviousVersionIgnored.is_on() {
-        if has_data || before != Version::ZERO { version } else { Version::ZERO }
+        let stays_empty = !has_data && before == Version::ZERO && !is_started;
+        if stays_empty { Version::ZERO } else { version.with_absent(previous.absent() & !bits) }
     } else {
         Version::UNKNOWN
     }

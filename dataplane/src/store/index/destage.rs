@@ -2,18 +2,19 @@
 //!
 //! `store::destage` copies the pages and writes the records.
 
-use xsan_protocol::disk::block_record::{BlockRecord, NO_CAPACITY, Packing, UnitRecord};
-use xsan_protocol::ids::{BlockKey, GroupId, StoreId, Version};
+use xsan_protocol::disk::block_record::{NO_CAPACITY, Packing, UnitRecord};
+use xsan_protocol::ids::{BlockKey, GroupId, Version};
 use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::{PAGES_PER_UNIT, UNITS_PER_BLOCK};
+use xsan_protocol::units::PAGES_PER_UNIT;
 
+use super::state::{BlockState, ListedUnits, bits};
 use super::{CLEAN, IN_LOG, Index, JournalPage, NO_SLOT, PackedUnit};
 
 /// State of a block in a destage cycle: its new record, and the journal pages to copy.
 #[derive(Debug)]
 pub struct Snapshot {
     pub id: u32,
-    pub record: BlockRecord,
+    pub record: BlockState,
     pub pages: Vec<JournalPage>,
     /// Bit n is set when unit n has changed since the last destage of the block.
     pub changed: u64,
@@ -105,12 +106,13 @@ impl Index {
 
     /// Adds the block to a destage cycle, with everything that was applied to it so far.
     ///
-    /// `allocate` returns new capacity for a unit. The caller has checked that there is enough.
+    /// - `changes`: see `Block::changes_alone`. `None` records the complete state.
+    /// - `allocate` returns new capacity for a unit. The caller has checked that there is enough.
     pub fn begin_destage(
         &mut self,
         id: u32,
         slot: u32,
-        store: StoreId,
+        changes: Option<u64>,
         period: u8,
         mut allocate: impl FnMut(u8) -> u32,
     ) -> Snapshot {
@@ -123,26 +125,29 @@ impl Index {
         let dirty_since = std::mem::replace(&mut block.dirty_since, CLEAN);
         let changed = std::mem::take(&mut block.changed);
         block.in_cycle = true;
-        let mut units = Box::new([UnitRecord::EMPTY; UNITS_PER_BLOCK]);
-        let (mut mask, mut emptied) = (block.mask, Vec::new());
-        for unit in &mut block.units {
-            let index = mask.trailing_zeros() as usize;
-            mask &= mask - 1;
+        let mut units = ListedUnits::new(changes.unwrap_or(block.entries()));
+        let mut emptied = Vec::new();
+        for index in bits(block.mask & changes.unwrap_or(u64::MAX)) {
+            let unit = block.unit_or_new(index);
             if unit.is_emptied() {
-                emptied.push((index as u8, unit.capacity));
+                emptied.push((index, unit.capacity));
             }
             if unit.is_empty() {
                 continue;
             }
             if unit.needs_capacity() {
-                unit.capacity = allocate(index as u8);
+                unit.capacity = allocate(index);
                 self.promised_units -= 1;
             }
             if changed >> index & 1 == 1 {
                 unit.written = period;
             }
-            units[index] = UnitRecord {
-                version: unit.version(),
+            *units.get_mut(index) = UnitRecord {
+                version: if Mutation::AbsentPagesUnrecorded.is_on() {
+                    unit.version().untagged()
+                } else {
+                    unit.version()
+                },
                 // A unit that was trimmed page by page keeps its version but has no capacity.
                 capacity: if unit.has_data() { unit.capacity } else { NO_CAPACITY },
                 present: unit.present | unit.journalled | unit.packed,
@@ -151,32 +156,30 @@ impl Index {
             };
         }
         let mut unpacked = Vec::new();
-        for (index, unit) in block.units().filter(|(_, unit)| unit.packed != 0) {
-            let (extent, record) = (block.extent(index), &mut units[usize::from(index)]);
+        for (index, unit) in
+            block.units().take_while(|_| changes.is_none()).filter(|(_, unit)| unit.packed != 0)
+        {
+            let (extent, record) = (block.extent(index), units.get_mut(index));
             if unit.capacity == NO_CAPACITY {
                 (record.capacity, record.packing) = (extent.capacity, extent.packing);
             } else {
                 unpacked.push((extent, unit.packed));
             }
         }
-        let unnamed = block.space_without(|extent| units[usize::from(extent.unit)].packing.pages != 0);
+        let unnamed = block.space_without(|extent| units.get(extent.unit).packing.pages != 0);
         for page in &block.pages {
             let (unit, within) = (page.page as usize / PAGES_PER_UNIT, page.page as usize % PAGES_PER_UNIT);
-            units[unit].checksums[within] = page.checksum;
+            units.get_mut(unit as u8).checksums[within] = page.checksum;
         }
         block.record_labels(&mut units);
-        let record = BlockRecord {
-            store,
+        let record = BlockState {
             slot,
-            generation: 0,
             group: block.group,
             key: block.key,
-            timestamp_ns: 0,
-            cycle: 0,
             entry_position: block.entry_position,
             push_position: block.push_position,
             acked: Version::ZERO,
-            is_encrypted: false,
+            is_complete: changes.is_none(),
             units,
         };
         let pages = block.pages.clone();

@@ -17,6 +17,7 @@ use xsan_protocol::ids::{Epoch, Seq, Version};
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 
+use super::state::ListedUnits;
 use super::{Block, Change, Index};
 
 /// A tagged version. Only stubs have a checksum.
@@ -111,12 +112,12 @@ impl Block {
     }
 
     /// Adds the labels to the entries of a record.
-    pub(super) fn record_labels(&self, units: &mut [UnitRecord; UNITS_PER_BLOCK]) {
+    pub(super) fn record_labels(&self, units: &mut ListedUnits) {
         if self.is_of_keeper() {
             units.iter_mut().for_each(|unit| unit.version = Version::ZERO);
         }
         for (unit, label) in self.labels() {
-            let record = &mut units[usize::from(unit)];
+            let record = units.get_mut(unit);
             record.version = label.version;
             if !self.is_of_keeper() {
                 record.checksums[0] = label.checksum;

@@ -1,10 +1,12 @@
-//! Crashes after every device operation of five recorded workloads.
+//! Crashes after every device operation of these recorded workloads.
 //!
 //! - The first workload destages, trims, resets and raises the mark of the block records.
 //! - The second writes as much as the journal accepts while it is destaged.
 //! - In the third, the journal is reused while entries of other groups wait for their acknowledgement.
 //! - In the fourth, layers of snapshots are created, grow and are deleted, for more than a lap of the change log.
 //! - The fifth packs units, overwrites and trims them, and packs them again.
+//! - In the sixth, destage copies single pages of large blocks between the writes, and records only their units.
+//! - In the seventh, partial units begin, grow, are packed, completed and merged.
 //!
 //! Flushed records must survive a power loss, and durable records must survive a kill.
 //! Each crash tries every subset of the pages that it may lose, and as many random states with torn pages.
@@ -15,7 +17,7 @@
 
 mod cold;
 
-use xsan_protocol::ids::{GroupId, Seq};
+use xsan_protocol::ids::{GroupId, Seq, Version};
 use xsan_protocol::policy::Compression;
 use xsan_protocol::units::{PAGES_PER_UNIT, PageRange};
 
@@ -50,6 +52,7 @@ enum Step {
     /// The devices of the capacity and of the journal lose their volatile caches, or keep them.
     RemoveCaches(WriteThrough),
     Write(u32, PageRange, u64),
+    /// Each unit that the layer lacks becomes partial, if `Features::has_partial_units`.
     WriteTo(GroupId, u32, PageRange, u64),
     /// Acknowledges all entries of `GROUP`.
     Acknowledge,
@@ -68,6 +71,25 @@ enum Step {
 fn full_journal(writes: u64) -> Vec<Step> {
     let fill = (0..6).map(|number| Step::Write(number % KEYS, NEARLY_WHOLE, 1000 * (u64::from(number) + 1)));
     fill.chain([Step::Acknowledge, Step::Flush, Step::WriteContinuously(GROUP, writes), Step::Idle]).collect()
+}
+
+/// Small writes to blocks with slots, without a pause. Some of them overwrite pages that a cycle is copying.
+fn steady_writes() -> Vec<Step> {
+    let mut steps = vec![Step::UseChangeLog];
+    steps.extend((0..KEYS).map(|index| Step::Write(index, NEARLY_WHOLE, 1000 * (u64::from(index) + 1))));
+    steps.extend([Step::Acknowledge, Step::Idle]);
+    steps.push(Step::Use(Features { destages_early: true, ..Features::default() }));
+    for number in 0..24 {
+        let pages = PageRange::new(number % 7 * 30, 5);
+        steps.extend([
+            Step::Write(u32::from(number) % KEYS, pages, 10_000 + 10 * u64::from(number)),
+            Step::Acknowledge,
+        ]);
+        // This unit changes, but has no page in the journal.
+        steps.extend((number % 4 == 3).then(|| Step::Write(0, PageRange::new(230 + number, 1), 0)));
+        steps.extend((number % 5 == 4).then_some(Step::Flush));
+    }
+    steps
 }
 
 /// Entries wait for their acknowledgement until they are relogged twice.
@@ -171,6 +193,36 @@ fn packing() -> Vec<Step> {
     steps
 }
 
+/// Layer 1 has partial units above layer 0, with data and with zeroes.
+fn partial_units() -> Vec<Step> {
+    let features = Features { has_partial_units: true, destages_early: true, ..Features::default() };
+    let destaged =
+        |(layer, pages, content)| [Step::Write(layer, pages, content), Step::Acknowledge, Step::Idle];
+    let begun = [
+        (0, PageRange::new(0, 96), 1000),
+        (1, PageRange::new(3, 1), 2000),
+        (1, PageRange::new(30, 4), 3000),
+        (1, PageRange::new(50, 3), 0),
+        (1, PageRange::new(66, 12), 4000),
+        (1, PageRange::new(5, 2), 0),
+    ];
+    // A client completes unit 4, and the primary unit 1. Unit 0 moves down.
+    let ended = [
+        (1, PageRange::new(64, 2), 5000),
+        (1, PageRange::new(78, 2), 6000),
+        (1, PageRange::of_unit(1), 7000),
+        (0, PageRange::new(3, 1), 2000),
+        (0, PageRange::new(5, 2), 0),
+        (1, PageRange::of_unit(0), 0),
+    ];
+    let mut steps = vec![Step::UseChangeLog, Step::Use(features)];
+    steps.extend(begun.into_iter().flat_map(destaged));
+    steps.push(Step::Use(Features { compression: Compression::Lz4, ..features }));
+    steps.extend([Step::PackAndWrite(1, PageRange::new(35, 1), 8000), Step::Acknowledge, Step::Idle]);
+    steps.extend(ended.into_iter().flat_map(destaged));
+    steps
+}
+
 fn encrypted(workload: Vec<Step>) -> Vec<Step> {
     [Step::Encrypt].into_iter().chain(workload).collect()
 }
@@ -256,7 +308,12 @@ impl Replay {
                 let (last, head) = (model.last(), model.head());
                 let version = version(last.epoch.0.max(1), last.seq.0 + 1);
                 let at = key(*index);
-                let previous = (head.version(at, pages.first_unit()), head.version(at, pages.last_unit()));
+                let starts_partial = self.rig.features.has_partial_units && *index > 0;
+                let previous = |unit| match head.version(at, unit) {
+                    Version::ZERO if starts_partial && !pages.covers_unit(unit) => Version::ABSENT,
+                    version => version,
+                };
+                let previous = (previous(pages.first_unit()), previous(pages.last_unit()));
                 let entry = Entry {
                     group: *group,
                     version,
@@ -442,6 +499,11 @@ fn a_kill_after_every_operation() {
 }
 
 #[test]
+fn power_loss_while_destage_runs_between_the_writes() {
+    crash_everywhere(&steady_writes(), true, false);
+}
+
+#[test]
 fn power_loss_while_the_journal_is_full() {
     crash_everywhere(&full_journal(WRITES), true, false);
 }
@@ -491,6 +553,30 @@ fn a_kill_while_layers_come_and_go() {
 }
 
 #[test]
+fn a_crash_while_partial_units_begin_and_end() {
+    crash_everywhere(&partial_units(), true, false);
+    crash_everywhere(&partial_units(), false, true);
+}
+
+#[test]
+fn a_partial_unit_waits_for_its_format() {
+    let mut rig = Rig::new(1, false);
+    let entry = Entry {
+        group: GROUP,
+        version: version(1, 1),
+        acked: Seq(0),
+        key: key(1),
+        pages: PageRange::new(3, 1),
+        data: Some(data(1, 1)),
+        previous_first: Version::ABSENT,
+        previous_last: Version::ZERO,
+    };
+    assert!(rig.store.append(Record::Entry(entry.clone())).is_err());
+    rig.take_up(Features { has_partial_units: true, ..Features::default() });
+    rig.store.append(Record::Entry(entry)).unwrap();
+}
+
+#[test]
 fn power_loss_while_units_are_packed_and_unpacked() {
     crash_everywhere(&packing(), true, false);
 }
@@ -528,6 +614,10 @@ fn injected_bugs_are_found() {
     assert!(!bugs.is_empty());
     // The run must pass without the injected bugs.
     let run = || {
+        // A whole cycle of destage rarely fits between the copies of a relog and its end. This crash lets one run there.
+        super::relog::an_unfinished_relog_hides_no_entry();
+        crash_everywhere(&partial_units(), true, false);
+        crash_everywhere(&steady_writes(), true, false);
         crash_everywhere(&relogged_entries(), false, false);
         crash_everywhere(&relogged_entries(), true, false);
         crash_everywhere(&layers(), true, false);

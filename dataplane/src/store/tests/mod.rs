@@ -13,6 +13,7 @@ mod crash;
 mod damage;
 mod grow;
 mod model;
+mod pace;
 mod packed;
 mod placed;
 mod random;

@@ -100,6 +100,17 @@ impl State {
                     let after = match (pages.covers_unit(unit), *content) {
                         (true, 0) => Version::ZERO,
                         (true, _) => *version,
+                        (false, _)
+                            if expected.is_partial()
+                                && before
+                                    == if expected == Version::ABSENT { Version::ZERO } else { expected } =>
+                        {
+                            let first = PageRange::of_unit(unit).first;
+                            let stays = |page: &u16| {
+                                expected.absent() >> page & 1 == 1 && !pages.contains(first + page)
+                            };
+                            version.with_absent((0..16).filter(stays).map(|page| 1 << page).sum())
+                        }
                         // Zeroing part of an empty unit leaves it empty.
                         (false, 0) if before == expected && before == Version::ZERO => Version::ZERO,
                         (false, _) if before == expected && before != Version::UNKNOWN => *version,

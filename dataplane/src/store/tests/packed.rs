@@ -206,7 +206,7 @@ fn nothing_is_packed_in_format_2() {
     );
     rig.write_through(GROUP, key(1), ALL, 1000);
     rest(&mut rig);
-    assert!(rig.store.wants_format_3() && used_units(&rig) == UNITS);
+    assert!(rig.store.wanted_format().is_some() && used_units(&rig) == UNITS);
 }
 
 #[test]

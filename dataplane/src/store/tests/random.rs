@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use xsan_protocol::ids::{BlockKey, Epoch, GroupId, Seq, Version};
+use xsan_protocol::ids::{BlockKey, Epoch, GroupId, Layer, Seq, Version};
 use xsan_protocol::policy::Compression;
 use xsan_protocol::units::PageRange;
 
@@ -109,6 +109,12 @@ impl Run {
         let mut previous = (head.version(block, pages.first_unit()), head.version(block, pages.last_unit()));
         if self.rig.random.chance(10) {
             previous.0 = Version::new(Epoch(77), Seq(1));
+        } else if self.rig.features.has_partial_units
+            && block.layer != Layer(0)
+            && previous.0 == Version::ZERO
+            && content.is_multiple_of(2)
+        {
+            previous.0 = Version::ABSENT;
         }
         let last = model.last();
         let version = Version::new(Epoch(last.epoch.0.max(1)), last.seq.next());
@@ -420,6 +426,18 @@ fn random_operations_with_a_cache_device_match_the_model() {
 }
 
 #[test]
+fn random_operations_with_early_destage_match_the_model() {
+    for seed in named_seeds().unwrap_or(301..307) {
+        run(
+            Totals::default(),
+            seed,
+            seed % 5 == 0,
+            Features { destages_early: true, has_partial_units: true, ..Features::default() },
+        );
+    }
+}
+
+#[test]
 fn random_operations_with_packing_and_copies_match_the_model() {
     let one = |totals, seed: u64| {
         let features = Features {
@@ -428,6 +446,8 @@ fn random_operations_with_packing_and_copies_match_the_model() {
             is_rotational: seed % 5 < 2,
             discards: seed % 5 >= 2,
             has_codes: false,
+            has_partial_units: true,
+            destages_early: seed % 2 == 1,
         };
         run(totals, seed, seed % 7 < 3, features)
     };

@@ -1,6 +1,7 @@
 //! Tests of entries that wait for their acknowledgement while the journal is reused.
 
 use xsan_protocol::ids::{GroupId, Seq};
+use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::{PAGE_SIZE, PageRange};
 
 use super::rig::{JOURNAL_BYTES, Rig, key, open, version};
@@ -146,14 +147,15 @@ fn an_eighth_of_the_journal_may_wait_for_acknowledgement() {
 ///
 /// Replay then uses the original entries. No destage in between may make them look outdated.
 #[test]
-fn an_unfinished_relog_hides_no_entry() {
+pub(super) fn an_unfinished_relog_hides_no_entry() {
     for case in 0..8 {
         let [cached, power, reset] = [1, 2, 4].map(|bit| case & bit != 0);
         let mut rig = Rig::new(25, cached);
         three_entries(&mut rig);
         rig.flush();
         begin_relog(&mut rig);
-        while !rig.store.groups[&GROUP].is_ending_relog() {
+        let original = rig.store.groups[&GROUP].oldest_pending();
+        while rig.store.groups[&GROUP].oldest_pending() == original {
             rig.end_turn();
             assert!(rig.complete_one(), "the relog has an operation in flight");
         }
@@ -167,7 +169,8 @@ fn an_unfinished_relog_hides_no_entry() {
         }
         rig.store.destage.drain = true;
         rig.settle();
-        assert!(rig.store.groups[&GROUP].is_ending_relog());
+        // An injected bug must show in the entries after the crash.
+        assert!(rig.store.groups[&GROUP].is_ending_relog() || Mutation::is_any_on());
         let mut rig = rig.crash(power);
         assert_eq!(rig.store.tail(GROUP).last.seq, Seq(3));
         rig.store.apply(GROUP, Seq(3));

@@ -82,6 +82,9 @@ pub struct Features {
     pub is_rotational: bool,
     pub discards: bool,
     pub has_codes: bool,
+    pub has_partial_units: bool,
+    /// A few pages start a cycle. Otherwise destage waits for a pause or a half-full journal, as on a hard disk.
+    pub destages_early: bool,
 }
 
 pub struct Rig {
@@ -163,7 +166,7 @@ impl Rig {
     pub fn on(capacity: SimDevice, cache: Option<SimDevice>, seed: u64) -> Self {
         // The change log and the payloads in memory are each used by some seeds.
         let payloads = (seed % 3 == 2).then(|| PAYLOADS.with(|pool| *pool));
-        let options = Options { payloads, ..Options::default() };
+        let options = Options { payloads, cycle_pages: u64::from(u32::MAX), ..Options::default() };
         let (mut store, recovered) = open_with(&capacity, cache.as_ref(), options).expect("the store opens");
         let mut checks = InvariantChecks::default();
         checks.after_step(&store);
@@ -200,6 +203,9 @@ impl Rig {
     pub fn take_up(&mut self, features: Features) {
         let options = &mut self.store.options;
         (options.is_rotational, options.discards) = (features.is_rotational, features.discards);
+        if features.destages_early {
+            options.cycle_pages = 24;
+        }
         options.pack_after_ns = 8_000_000_000;
         if features.is_rotational || features.read_cache_bytes > 0 {
             options.loads = Some(LOADS.with(|pool| *pool));
@@ -209,9 +215,10 @@ impl Rig {
         let policy = LineagePolicy { compression: features.compression, ..LineagePolicy::default() };
         self.store.set_policy(key(0).lineage, policy);
         self.store.expect_cold_data(features.has_codes);
-        if self.store.wants_format_3() {
-            change_superblock(&self.capacity, pool(), |superblock| superblock.is_extended = true).unwrap();
-            self.store.on_format_3();
+        self.store.expect_partial_units(features.has_partial_units);
+        if let Some(format) = self.store.wanted_format() {
+            change_superblock(&self.capacity, pool(), |superblock| superblock.format = format).unwrap();
+            self.store.on_format(format);
         }
         self.features = features;
     }

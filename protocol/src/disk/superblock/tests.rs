@@ -18,7 +18,7 @@ fn example(name: &str) -> Superblock {
         checkpoints: extent(65, 1),
         records: extent(66, 10),
         units: extent(76, 180),
-        is_extended: false,
+        format: StoreFormat::First,
         wrapped_key: None,
         journal_slots: 0,
     }
@@ -52,9 +52,9 @@ fn every_flipped_bit_is_refused() {
 #[test]
 fn a_newer_format_is_not_reported_as_damage() {
     let mut bytes = example("one").encode();
-    bytes[12] = 4;
+    bytes[12] = 5;
     seal(MAGIC, &mut bytes);
-    assert_eq!(Superblock::decode(&bytes), Err(DiskFormatError::Version { found: 4 }));
+    assert_eq!(Superblock::decode(&bytes), Err(DiskFormatError::Version { found: 5 }));
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn keys_and_slots_need_format_3() {
     let shared = Superblock { role: Role::SharedCache, journal_slots: 4, ..example("one") };
     for block in [encrypted, shared.clone()] {
         assert!(Superblock::decode(&block.encode()).is_err());
-        let block = Superblock { is_extended: true, ..block };
+        let block = Superblock { format: StoreFormat::Extended, ..block };
         assert_eq!(block.encode()[12], 3);
         assert_eq!(Superblock::decode(&block.encode()), Ok(block));
     }

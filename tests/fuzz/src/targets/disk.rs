@@ -6,6 +6,7 @@
 use anyhow::ensure;
 use xsan_dataplane::testing::Random;
 use xsan_protocol::checksum::crc32c;
+use xsan_protocol::disk::StoreFormat;
 use xsan_protocol::disk::block_record::{self, BlockRecord, Packing, RECORD_SIZE, UnitRecord};
 use xsan_protocol::disk::changes::{self, BlockChange, ChunkHeader, ChunkWriter, change_bytes, chunk_bytes};
 use xsan_protocol::disk::checkpoint::{self, ChangeLogMark, Checkpoint, GROUPS_MAX, GroupRow};
@@ -111,12 +112,18 @@ fn superblock_seeds() -> Vec<Vec<u8>> {
         checkpoints: Extent { offset: 128 << 10, bytes: 512 << 10 },
         records: Extent { offset: 17 * mib, bytes: 2 * mib },
         units: Extent { offset: 19 * mib, bytes: 32 * mib },
-        is_extended: false,
+        format: StoreFormat::First,
         wrapped_key: None,
         journal_slots: 0,
     };
-    let encrypted = Superblock { is_extended: true, wrapped_key: Some([0x5a; _]), ..plain.clone() };
-    let shared = Superblock { role: Role::SharedCache, is_extended: true, journal_slots: 4, ..plain.clone() };
+    let encrypted =
+        Superblock { format: StoreFormat::Extended, wrapped_key: Some([0x5a; _]), ..plain.clone() };
+    let shared = Superblock {
+        role: Role::SharedCache,
+        format: StoreFormat::PartialUnits,
+        journal_slots: 4,
+        ..plain.clone()
+    };
     let cached = Superblock { cached: true, journal: Extent::default(), ..plain.clone() };
     let cache = Superblock {
         role: Role::Cache,

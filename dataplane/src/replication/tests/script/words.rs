@@ -6,6 +6,7 @@ use xsan_protocol::checksum::page_checksums;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::MapVersion;
 use xsan_protocol::ids::{BlockIndex, BlockKey, Epoch, Layer, Lineage, Seq, Version};
+use xsan_protocol::map::MOVED;
 use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, SECTOR_SIZE, UNITS_PER_BLOCK};
 use xsan_protocol::wire::header::{Header, Opcode, flags};
 use xsan_protocol::wire::replication::{
@@ -315,7 +316,12 @@ pub fn content(data: &PageData) -> String {
 }
 
 pub fn place(key: BlockKey, pages: PageRange) -> String {
-    format!("b{} {}+{}", key.index, pages.first, pages.count)
+    let layer = match key.layer {
+        Layer(0) => String::new(),
+        MOVED => return "barrier".to_owned(),
+        layer => format!("@{layer}"),
+    };
+    format!("b{}{layer} {}+{}", key.index, pages.first, pages.count)
 }
 
 pub fn show_entry(entry: &Entry) -> String {
