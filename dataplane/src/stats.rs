@@ -58,6 +58,8 @@ names! {
         /// Time that the shards' threads ran, and time that they were ready to run but had to wait for a core.
         CpuUs "cpu_us",
         CpuWaitUs "cpu_wait_us",
+        /// Time that the shards polled without work. It is no part of `cpu_us`.
+        PolledUs "polled_us",
         /// Number of times that the shards' threads started to run.
         CpuRuns "cpu_runs",
         FramesSent "frames_sent",

@@ -8,6 +8,7 @@ pub mod driver;
 pub mod eventfd;
 pub mod monoio_buffers;
 pub mod os;
+pub mod polling;
 pub mod read_ahead;
 pub mod region;
 pub mod ring;

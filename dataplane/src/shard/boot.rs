@@ -45,6 +45,7 @@ use super::{
 use crate::disk::buffers::BufferPool;
 use crate::disk::driver::{self, NoIoUring};
 use crate::disk::os;
+use crate::disk::polling::Poller;
 use crate::disk::ring::RingError;
 use crate::gateway::budget::Share;
 use crate::gateway::limits::Sharing;
@@ -292,6 +293,12 @@ fn serve(mut plan: ShardPlan) -> Result<(), BootError> {
     let driver = if plan.no_io_uring.is_some() { driver::Driver::Epoll } else { driver::Driver::IoUring };
     let mut runtime = driver.runtime().map_err(|source| RingError::Unavailable { source })?;
     runtime.block_on(async {
+        // `doctor` reports that a host without io_uring does not poll.
+        if !config.dataplane.poll.is_zero() && driver == driver::Driver::IoUring {
+            Poller::install(config.dataplane.poll).map_err(|source| RingError::Unavailable { source })?;
+        } else if !config.dataplane.poll.is_zero() && plan.shard == ShardIndex(0) {
+            tracing::warn!("dataplane.poll has no effect, because it needs io_uring");
+        }
         let nbd = match plan.shard {
             ShardIndex(0) => Some(sockets::open_nbd(&config, std::mem::take(&mut plan.inherited)).await?),
             _ => None,
@@ -398,6 +405,7 @@ fn assemble(mut plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<
         stopping: None,
         stopped: plan.stopped,
         reported_space: ReportedSpace::default(),
+        reported_work_ns: Cell::new(0),
         is_counting: false,
         scratch: Scratch::default(),
     }

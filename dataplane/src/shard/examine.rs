@@ -63,6 +63,13 @@ pub fn host(config: &NodeConfig, is_running: bool) -> Examination {
     ) {
         Ok(cores) => {
             findings.push(cores_finding(config, proposal.as_deref()));
+            let numbers = Vec::from_iter(cores.iter().map(topology::Core::number));
+            findings.extend(polling(
+                !config.dataplane.poll.is_zero(),
+                &numbers,
+                &HostCores::read(),
+                matches!(no_io_uring, Ok(None)),
+            ));
             findings.push(memory(
                 config.dataplane.memory_bytes(cores.len()),
                 bytes,
@@ -101,6 +108,47 @@ fn cores_finding(config: &NodeConfig, proposal: Option<&str>) -> Finding {
     match config.config_file {
         Some(_) => Finding::ok("cores", format!("configured: {}; {proposed}", config.dataplane.cores)),
         None => Finding::ok("cores", proposed),
+    }
+}
+
+/// The cores of this host.
+struct HostCores {
+    count: usize,
+    /// The scheduler places no thread on these by itself.
+    isolated: Vec<usize>,
+}
+
+impl HostCores {
+    fn read() -> Self {
+        let list = |name: &str| {
+            let text =
+                fs::read_to_string(Path::new("/sys/devices/system/cpu").join(name)).unwrap_or_default();
+            let range = |part: &str| {
+                let (first, last) = part.split_once('-').unwrap_or((part, part));
+                Some(first.parse().ok()?..=last.parse().ok()?)
+            };
+            Vec::<usize>::from_iter(text.trim().split(',').filter_map(range).flatten())
+        };
+        Self { count: list("online").len(), isolated: list("isolated") }
+    }
+}
+
+/// Proposes polling for shards with cores of their own, and warns where it harms or has no effect.
+fn polling(is_on: bool, cores: &[usize], host: &HostCores, has_io_uring: bool) -> Option<Finding> {
+    let are_isolated = cores.iter().all(|core| host.isolated.contains(core));
+    let warning = |message: &str, remedy: &str| Some(Finding::warning("polling", message, remedy));
+    match (is_on, has_io_uring) {
+        (true, false) => warning("dataplane.poll has no effect without io_uring", "remove the field"),
+        (true, true) if cores.len() == host.count => warning(
+            "the shards poll on all cores, which delays guests and the node's other processes",
+            "leave at least one core out of dataplane.cores, or remove dataplane.poll",
+        ),
+        (true, true) => Some(Finding::ok("polling", "on; keep guests off the shards' cores")),
+        (false, true) if are_isolated => Some(Finding::ok(
+            "polling",
+            "proposed, because the shards' cores are isolated: set dataplane.poll to true for shorter latencies",
+        )),
+        (false, _) => None,
     }
 }
 
@@ -272,4 +320,25 @@ fn numa_node_of_card(interface: &Path) -> Option<usize> {
         let mut lower = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("lower_"));
         lower.find_map(|entry| numa_node_of_card(&entry.path()))
     })
+}
+
+#[cfg(test)]
+mod polling_tests {
+    use xsan_nodekit::findings::Verdict;
+
+    use super::*;
+
+    #[test]
+    fn polling_is_proposed_only_for_isolated_cores() {
+        let host = HostCores { count: 4, isolated: vec![2, 3] };
+        let verdict =
+            |is_on, cores: &[usize], has_ring| polling(is_on, cores, &host, has_ring).map(|one| one.verdict);
+        assert_eq!(verdict(false, &[2, 3], true), Some(Verdict::Ok));
+        assert_eq!([verdict(false, &[1, 2], true), verdict(false, &[2, 3], false)], [None, None]);
+        assert_eq!(verdict(true, &[1, 2], true), Some(Verdict::Ok));
+        assert_eq!(
+            [verdict(true, &[0, 1, 2, 3], true), verdict(true, &[2], false)],
+            [Some(Verdict::Warning); 2]
+        );
+    }
 }

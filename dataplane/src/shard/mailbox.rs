@@ -181,9 +181,11 @@ impl<T> MeshEnd<T> {
 
     /// Prepares the shard for sleep. Returns `false` if messages have arrived, so that it must not sleep.
     pub fn park(&self) -> bool {
-        self.bell
-            .parker
-            .park(|| self.inbox.is_empty() && self.incoming.iter().flatten().all(|from| from.ring.is_empty()))
+        self.bell.parker.park(|| !self.has_messages())
+    }
+
+    pub fn has_messages(&self) -> bool {
+        !self.inbox.is_empty() || self.incoming.iter().flatten().any(|from| !from.ring.is_empty())
     }
 
     /// Records that the shard is awake and needs no wake until it parks again.

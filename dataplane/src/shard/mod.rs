@@ -8,9 +8,10 @@
 //! A turn never waits to fill a batch. The first event starts it, and later events join the next turn.
 //! So shards that are not busy have small batches, and take more wake-ups for each operation.
 //!
+//! A shard that polls (`disk::polling`) sends its frames before it submits to its devices.
+//!
 //! Rejected, as measured on nodes that share cores
-//! - Sending within the turn, before the own journal write: more CPU time, and the same latency.
-//!   With a host for each node, it may shorten a write.
+//! - Sending first without polling: more CPU time, and the same latency.
 //! - One frame for all acknowledgements and commits of a connection and turn: it saves 1 % of the CPU time.
 //!
 //! Invariants
@@ -200,6 +201,8 @@ pub struct Shard {
     stats: Rc<RefCell<Stats>>,
     mesh: Rc<RefCell<MeshEnd<Message>>>,
     reported_space: ReportedSpace,
+    /// The CPU time in the last report, without the time of polling.
+    reported_work_ns: Cell<u64>,
     /// An `Event::CountUsage` is queued, or a timer will queue it.
     is_counting: bool,
     /// Shard 0 alone.

@@ -193,12 +193,15 @@ impl Peers {
     }
 
     /// Starts sending the frames that this turn has queued, with one wake for each connection.
-    pub fn flush(&mut self) {
+    /// Returns whether there were any.
+    pub fn flush(&mut self) -> bool {
+        let has_frames = !self.dirty.is_empty();
         for id in self.dirty.drain(..) {
             if let Some(connection) = self.connections.get(&id) {
                 connection.outbox.wake();
             }
         }
+        has_frames
     }
 }
 

@@ -8,6 +8,7 @@ use xsan_protocol::proto;
 
 use super::{BrokenStore, Devices, Question, Report, Shard};
 use crate::disk::os;
+use crate::disk::polling::Poller;
 use crate::disk::write_cache::WriteCache;
 use crate::gateway::vhost::Gateway;
 use crate::replication;
@@ -57,6 +58,11 @@ impl Shard {
         }
         drop(kept);
         let [ran_ns, waited_ns, runs] = os::thread_times();
+        // The kernel updates its time only now and then, and a counter must not shrink.
+        let polled_ns = Poller::of_thread().map_or(0, |poller| poller.idle_ns());
+        let ran_ns = ran_ns.saturating_sub(polled_ns).max(self.reported_work_ns.get());
+        self.reported_work_ns.set(ran_ns);
+        stats.add(Counter::PolledUs, polled_ns / 1000);
         stats.shards.push(proto::ShardPerf {
             shard: self.identity.shard.0.into(),
             core: os::present_core(),

@@ -19,6 +19,7 @@ use super::mailbox::MeshEnd;
 use super::peers::PeerShard;
 use super::{Event, Handle, Identity, Message, Shard};
 use crate::disk::eventfd::EventFd;
+use crate::disk::polling::Poller;
 use crate::net::connection::{Connection, ConnectionError, Counters, Memory, Outbox};
 use crate::net::listener;
 use crate::net::race::race;
@@ -45,7 +46,16 @@ impl Shard {
     /// Runs turns for ever.
     pub(super) async fn run(mut self) {
         let (handle, mesh, own) = (self.handle.clone(), self.mesh.clone(), self.identity.shard);
-        run_turns(&handle, &mesh, own, |events| self.turn(events)).await;
+        let poller = Poller::of_thread();
+        let turn = async |events: &mut VecDeque<Event>| {
+            let has_frames = self.turn(events);
+            // With a core for each node, the members' journals are written while this shard submits to its own.
+            if let Some(poller) = poller.as_ref().filter(|_| has_frames) {
+                poller.round().await;
+            }
+            self.submit();
+        };
+        run_turns(&handle, &mesh, own, turn).await;
     }
 }
 
@@ -53,12 +63,19 @@ async fn run_turns(
     handle: &Handle,
     mesh: &RefCell<MeshEnd<Message>>,
     own: ShardIndex,
-    mut turn: impl FnMut(&mut VecDeque<Event>),
+    mut turn: impl AsyncFnMut(&mut VecDeque<Event>),
 ) {
     let pause = EventFd::new().expect("a starting process has free file descriptors");
     let mut paused = pause.waiter().expect("an eventfd can be duplicated");
     let (mut events, mut turns_at_once) = (VecDeque::new(), 0);
+    let poller = Poller::of_thread();
     loop {
+        if let Some(poller) =
+            poller.as_ref().filter(|_| !handle.0.wake.is_set() && !mesh.borrow().has_messages())
+        {
+            poller.spin(|| handle.0.wake.is_set() || mesh.borrow().has_messages()).await;
+            turns_at_once = 0;
+        }
         let parked = mesh.borrow().park();
         if !parked {
             // Messages have arrived since the last turn, so they are taken without a wait.
@@ -79,7 +96,7 @@ async fn run_turns(
         mesh.borrow().unpark();
         receive(handle, mesh, own);
         std::mem::swap(&mut events, &mut *handle.0.events.borrow_mut());
-        turn(&mut events);
+        turn(&mut events).await;
     }
 }
 
@@ -412,12 +429,13 @@ mod tests {
                     timer.set(true);
                 });
                 handle.push(Event::Wake);
-                let mut turns = pin!(run_turns(&handle, &own, ShardIndex(0), |events| {
-                    events.clear();
-                    other.send(ShardIndex(0), Message::StatusDue);
-                    other.flush();
-                    assert!(begin.elapsed() < 50 * TICK, "the timer is late");
-                }));
+                let mut turns =
+                    pin!(run_turns(&handle, &own, ShardIndex(0), async |events: &mut VecDeque<Event>| {
+                        events.clear();
+                        other.send(ShardIndex(0), Message::StatusDue);
+                        other.flush();
+                        assert!(begin.elapsed() < 50 * TICK, "the timer is late");
+                    }));
                 poll_fn(|context| match fired.get() {
                     true => Poll::Ready(()),
                     false => turns.as_mut().poll(context),

@@ -18,6 +18,12 @@ use crate::disk::buffers::BufferPool;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Core(CoreId);
 
+impl Core {
+    pub const fn number(&self) -> usize {
+        self.0.id
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum TopologyError {
     #[error("dataplane.cores: \"{text}\" is neither `auto` nor a list like 0-3,6")]

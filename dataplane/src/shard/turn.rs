@@ -14,8 +14,8 @@ use crate::stats::{Counter, Stage};
 use crate::volume::pending::Destination;
 
 impl Shard {
-    /// Runs one turn over `events`.
-    pub(super) fn turn(&mut self, events: &mut VecDeque<Event>) {
+    /// Runs one turn over `events`, and returns whether it has frames for peers. `submit` must follow.
+    pub(super) fn turn(&mut self, events: &mut VecDeque<Event>) -> bool {
         self.stats.borrow_mut().add(Counter::Turns, 1);
         // All events have arrived before this time. So a lease that is valid now was valid during their requests.
         self.now_ns = os::boottime_ns();
@@ -27,14 +27,19 @@ impl Shard {
         self.end_stores();
         self.send_proposals();
         // Other shards come first, because their work then overlaps with the submission.
-        self.peers.flush();
+        let has_frames = self.peers.flush();
         self.mesh.borrow_mut().flush();
+        if self.driver.needs_ticks() {
+            self.handle.0.tick_wanted.notify();
+        }
+        has_frames
+    }
+
+    /// Gives the device operations of the turn to the kernel.
+    pub(super) fn submit(&mut self) {
         if let Some(ring) = &mut self.ring {
             // A ring that accepts no operations ends this process. The replicas on other nodes continue.
             ring.flush_submissions().unwrap_or_else(|error| panic!("{error}"));
-        }
-        if self.driver.needs_ticks() {
-            self.handle.0.tick_wanted.notify();
         }
     }
 

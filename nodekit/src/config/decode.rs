@@ -1,6 +1,7 @@
 //! Decodes JSON to `NodeConfig`: the fields of the configuration file and of `node.json`, with their ranges.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde_json::Value;
 use xsan_protocol::limits::REPLICAS_MAX;
@@ -172,11 +173,33 @@ fn data_plane(mut fields: Fields, dataplane: &mut DataPlane) -> Result<(), Field
         dataplane.memory = Some(bytes);
         fields.warn("memory", warning.problem);
     }
+    poll(&mut fields, &mut dataplane.poll)?;
     fields.integer("port", 1..=u16::MAX, &mut dataplane.port)?;
     fields.integer("nbd_port", 1..=u16::MAX, &mut dataplane.nbd_port)?;
     fields.limited("stores", 0..=64, &mut dataplane.stores)?;
     fields.limited_size("file_size", FILE_SIZE_MIN..=FILE_SIZE_MAX, &mut dataplane.file_size)?;
     fields.end()
+}
+
+/// Reads `true`, `false`, a time such as `"200us"` or `"1ms"`, or a number of microseconds.
+fn poll(fields: &mut Fields, target: &mut Duration) -> Result<(), FieldError> {
+    /// Longer than a write takes on flash, so that a client with one request at a time finds the shard awake.
+    const USUAL_US: u64 = 500;
+    const US_MAX: u64 = 10_000;
+    let Some(value) = fields.take("poll") else { return Ok(()) };
+    let text = value.as_str().map_or_else(|| value.to_string(), |text| text.trim().to_lowercase());
+    let us = match text.as_str() {
+        "true" | "on" | "yes" => Some(USUAL_US),
+        "false" | "off" | "no" => Some(0),
+        text => [("us", 1.0), ("µs", 1.0), ("μs", 1.0), ("ms", 1e3), ("", 1.0)]
+            .into_iter()
+            .find_map(|(unit, us)| Some(text.strip_suffix(unit)?.trim().parse::<f64>().ok()? * us))
+            .filter(|us| (0.0..=US_MAX as f64).contains(us))
+            .map(|us| us.round() as u64),
+    };
+    let problem = || format!("{value} is not true, false, or a time of at most 10 ms, for example \"200us\"");
+    *target = Duration::from_micros(us.ok_or_else(|| fields.wrong("poll", problem()))?);
+    Ok(())
 }
 
 /// Reads a text such as `auto` or `0-3,6`, a list such as `[0, 1]`, or a number of cores.

@@ -265,7 +265,7 @@ fn full(data_dir: &Path) -> NodeConfig {
                                     {"path": "/dev/b", "write_cache": "auto"}],
                         "write_cache": "none", "default_replica_count": 3},
             "network": {"heartbeat_interval": 100, "election_timeout": 900, "max_connections": 7},
-            "dataplane": {"cores": "1,2", "numa": "off", "memory": "1GiB", "port": 82, "nbd_port": 84,
+            "dataplane": {"cores": "1,2", "numa": "off", "poll": "200us", "memory": "1GiB", "port": 82, "nbd_port": 84,
                           "stores": 2, "file_size": "1GiB"},
             "logging": {"level": "trace", "file": "/tmp/l", "max_size": "1MB", "max_files": 2, "json": true}}"#,
     )
@@ -403,6 +403,22 @@ fn a_value_outside_its_limits_is_limited_with_one_warning() {
     let text = r#"{"network": {"heartbeat_interval": 350}}"#;
     assert_eq!(node(text).expect("valid").network.election_timeout, Duration::from_millis(1050));
     assert_eq!(warnings(text), [""; 0]);
+}
+
+#[test]
+fn polling_is_a_switch_or_a_short_time() {
+    let poll = |value: &str| {
+        node(&format!(r#"{{"dataplane": {{"poll": {value}}}}}"#))
+            .map(|config| config.dataplane.poll.as_micros())
+    };
+    for (value, us) in
+        [("true", 500), (r#""Off""#, 0), ("200", 200), (r#""50 µs""#, 50), (r#""1.5ms""#, 1500)]
+    {
+        assert_eq!(poll(value).expect("valid"), us, "{value}");
+    }
+    for value in [r#""1s""#, r#""11ms""#, "-1", r#""nan""#, "[]"] {
+        assert!(poll(value).is_err(), "{value}");
+    }
 }
 
 #[test]

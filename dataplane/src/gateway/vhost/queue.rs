@@ -1,6 +1,7 @@
 //! Queue: one ring of a guest. It takes the requests, and returns their answers.
 //!
 //! One task takes requests until the ring is empty, then waits for the guest's signal.
+//! On a shard that polls, it first watches the ring for a while.
 //! `job` carries out each request in tasks of its own.
 //! Answers that are ready in one turn of the event loop share a signal, because the signalling task runs last.
 //!
@@ -34,6 +35,7 @@ use super::notify::{Call, Kick};
 use super::request::Request;
 use super::stop::Stop;
 use super::unanswered::Unanswered;
+use crate::disk::polling::Poller;
 use crate::net::notify::Notify;
 use crate::volume::request::{Client, Volumes};
 
@@ -176,7 +178,7 @@ impl<V: Volumes> Queue<V> {
     }
 
     async fn take_all(self: &Rc<Self>, kick: &Kick, opened: &Rc<Opened<V>>) -> Result<(), QueueError> {
-        let mut idle_events = 0;
+        let (mut idle_events, poller) = (0, Poller::of_thread());
         loop {
             let mut has_taken = false;
             self.ring.borrow_mut().disable_notification(self.memory.borrow().map())?;
@@ -198,6 +200,11 @@ impl<V: Volumes> Queue<V> {
             if self.is_over() {
                 return Ok(());
             }
+            if let Some(poller) = poller.as_ref().filter(|_| has_taken && idle_events == 0)
+                && self.poll(poller).await
+            {
+                continue;
+            }
             if self.ring.borrow_mut().enable_notification(self.memory.borrow().map())? {
                 continue;
             }
@@ -208,6 +215,25 @@ impl<V: Volumes> Queue<V> {
             match self.stop.unless_set(kick.wait()).await {
                 Some(signalled) => signalled?,
                 None => return Ok(()),
+            }
+        }
+    }
+
+    /// Watches the ring while the guest sends no signals. Returns whether it has something new.
+    async fn poll(&self, poller: &Poller) -> bool {
+        let has_work = || {
+            let ring = self.ring.borrow();
+            let available = ring.avail_idx(self.memory.borrow().map(), Ordering::Acquire);
+            self.is_over() || !available.is_ok_and(|index| index.0 == ring.next_avail())
+        };
+        loop {
+            let used = self.ring.borrow().next_used();
+            if poller.spin(has_work).await {
+                return true;
+            }
+            // A guest often sends its next request right after an answer.
+            if self.ring.borrow().next_used() == used {
+                return false;
             }
         }
     }
