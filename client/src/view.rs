@@ -10,6 +10,7 @@
 use serde::Serialize;
 use serde_json::Value;
 
+pub mod bench;
 pub mod bucket;
 pub mod cluster;
 pub mod cold;

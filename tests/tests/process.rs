@@ -22,6 +22,8 @@ mod addresses;
 mod backups;
 #[path = "process/basics.rs"]
 mod basics;
+#[path = "process/bench.rs"]
+mod bench;
 #[path = "process/buckets.rs"]
 mod buckets;
 #[path = "process/clients.rs"]

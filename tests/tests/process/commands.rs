@@ -12,8 +12,8 @@ use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::support::wait::{Look, until};
 
 use crate::{
-    backups, basics, clients, errors, guards, images, limits, policies, repositories, sizes, snapshots,
-    status, tasks, usage, writers,
+    backups, basics, bench, clients, errors, guards, images, limits, policies, repositories, sizes,
+    snapshots, status, tasks, usage, writers,
 };
 
 /// A case and its name.
@@ -63,6 +63,7 @@ fn on_three_nodes() {
     let cases: &[Case] = cases![
         backups::a_copy_follows_a_volume_from_snapshot_to_snapshot,
         basics::volumes_are_listed_resized_and_deleted,
+        bench::a_benchmark_reports_its_cases_and_leaves_no_volume,
         clients::nbdinfo_sees_the_export_as_it_is,
         clients::qemu_io_does_every_kind_of_request,
         errors::refused_volume_commands_change_no_volume,

@@ -11,6 +11,7 @@ use xsan_nodekit::output;
 
 mod audit;
 mod backup;
+mod bench;
 mod bucket;
 mod cluster;
 mod cold;
@@ -223,6 +224,9 @@ pub enum Command {
     /// Watch the busiest volumes and nodes, and the load of each shard's core
     #[command(after_help = top::HELP)]
     Top(top::TopOptions),
+    /// Measure latencies and rates on a scratch volume, and name the stage that limits them
+    #[command(after_help = bench::HELP)]
+    Bench(bench::BenchOptions),
     /// Print the links to the web page, or write the files with which Prometheus reads the metrics
     #[command(after_help = page::HELP)]
     Page(page::PageOptions),
@@ -292,6 +296,7 @@ async fn run(args: Args) -> Result<Shown, Failure> {
         Command::Stats { command } => stats::run(client, command, as_json).await?,
         Command::Backup { command } => return backup::run(client, command, as_json).await,
         Command::Top(options) => top::run(client, options, as_json).await?,
+        Command::Bench(options) => return bench::run(client, options, as_json).await,
         Command::Page(options) => page::run(client, options, as_json).await?,
         Command::Health(wait) => return health::run_health(client, &wait, as_json).await,
         Command::Events => health::run_events(client, as_json).await?,

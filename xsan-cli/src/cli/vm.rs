@@ -22,7 +22,8 @@ pub enum VmCommand {
         xsan-cli vm attach web-7 vm-1 --bus vhost-user\n\n\
         The volume becomes exclusive: a second virtual machine cannot use it.\n\
         If storage fails, the virtual machine pauses, and continues once storage is back.\n\
-        A snapshot becomes a read-only disk. With --bus vhost-user, the virtual machine must be shut off.")]
+        A snapshot becomes a read-only disk. With --bus vhost-user, the virtual machine must be shut off.\n\
+        The fastest disk has --bus vhost-user, and a volume whose policy has --locality home.")]
     Attach {
         /// Name of the virtual machine in libvirt
         vm: String,
