@@ -4,6 +4,7 @@ mod callgrind;
 mod costs;
 mod limits;
 mod many;
+mod polling;
 mod scrapes;
 mod shards;
 mod taking;
@@ -25,6 +26,7 @@ enum Case {
     Ext4,
     Scrapes,
     Shards,
+    Polling,
 }
 
 #[derive(Args)]
@@ -32,7 +34,7 @@ pub struct Arguments {
     #[arg(
         long,
         value_delimiter = ',',
-        default_value = "many,maximum,minimum,snapshots,pauses,ext4,scrapes,shards"
+        default_value = "many,maximum,minimum,snapshots,pauses,ext4,scrapes,shards,polling"
     )]
     cases: Vec<Case>,
     #[arg(long, default_value_t = 20_000)]
@@ -57,6 +59,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         Case::Pauses => taking::pauses(&nodes::start("2GiB")?),
         Case::Scrapes => scrapes::run(&nodes::start("2GiB")?),
         Case::Shards => shards::run(),
+        Case::Polling => polling::run(),
         Case::Ext4 => taking::file_system(&nodes::start("2GiB")?),
     })
 }

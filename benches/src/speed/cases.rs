@@ -1,10 +1,12 @@
 //! The cases of the benchmark: the load of each, and the result that counts.
 
+use std::time::Duration;
+
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
 use xsan_tests::load::fio::{Direction, Outcome};
 
-use crate::shared::MIB;
+use crate::shared::{MIB, vhost};
 
 const KIB: u64 = 1 << 10;
 /// Block sizes, each with the bytes between two flushes of the flushed raw file.
@@ -29,6 +31,8 @@ pub struct Work {
     pub measure: Measure,
     /// Whether the load runs for `--long-seconds`.
     pub is_long: bool,
+    /// Whether a snapshot of the region is taken before the load.
+    pub follows_snapshot: bool,
     pub setup: Setup,
 }
 
@@ -68,6 +72,10 @@ const WRITE_1: Work = Work::small("randwrite", 1, Measure::Latency);
 const WRITE_32: Work = Work::small("randwrite", 32, Measure::Rate);
 const READ_1: Work = Work::small("randread", 1, Measure::Latency);
 const READ_32: Work = Work::small("randread", 32, Measure::Rate);
+const FSYNC: Work = Work { measure: Measure::LatencyWithFsync, ..WRITE_1 };
+const SUSTAINED: Work = Work { is_long: true, measure: Measure::Sustained, ..WRITE_32 };
+const MIXED: Work = Work { is_long: true, ..Work::small("randrw", 32, Measure::ReadTail) };
+const SNAPSHOT: Work = Work { follows_snapshot: true, ..WRITE_32 };
 /// Writes the whole region, too.
 pub const SEQUENTIAL_WRITE: Work = Work { block_bytes: MIB, ..Work::small("write", 8, Measure::Throughput) };
 
@@ -86,30 +94,44 @@ pub const CASES: &[Case] = &[
     ),
     Case::new("write-1m", "1 MiB sequential write, depth 8", SEQUENTIAL_WRITE),
     Case::new("read-1m", "1 MiB sequential read, depth 8", Work { pattern: "read", ..SEQUENTIAL_WRITE }),
-    Case::new(
-        "fsync",
-        "4 KiB random write with fsync, depth 1",
-        Work { measure: Measure::LatencyWithFsync, ..WRITE_1 },
-    ),
+    Case::new("fsync", "4 KiB random write with fsync, depth 1", FSYNC),
     Case::new("socket", "4 KiB random write, depth 32, over a Unix socket", WRITE_32.on(Setup::Socket)),
     Case::new("vhost-write-1", "4 KiB random write, depth 1, vhost-user-blk", WRITE_1.on(Setup::Vhost)),
     Case::new("vhost-write-32", "4 KiB random write, depth 32, vhost-user-blk", WRITE_32.on(Setup::Vhost)),
     Case::new("vhost-read-1", "4 KiB random read, depth 1, vhost-user-blk", READ_1.on(Setup::Vhost)),
     Case::new("vhost-read-32", "4 KiB random read, depth 32, vhost-user-blk", READ_32.on(Setup::Vhost)),
     Case::new(
-        "sustained",
-        "4 KiB random write, depth 32, sustained",
-        Work { is_long: true, measure: Measure::Sustained, ..WRITE_32 },
+        "vhost-write-1m",
+        "1 MiB sequential write, depth 8, vhost-user-blk",
+        SEQUENTIAL_WRITE.on(Setup::Vhost),
     ),
     Case::new(
-        "mixed",
-        "4 KiB, 2,800 reads and 1,200 writes a second",
-        Work { is_long: true, ..Work::small("randrw", 32, Measure::ReadTail) },
+        "vhost-fsync",
+        "4 KiB random write with fsync, depth 1, vhost-user-blk",
+        FSYNC.on(Setup::Vhost),
     ),
+    Case::new("sustained", "4 KiB random write, depth 32, sustained", SUSTAINED),
+    Case::new("mixed", "4 KiB, 2,800 reads and 1,200 writes a second", MIXED),
     Case::new(
         "stream",
         "1 MiB sequential write, depth 8, sustained",
         Work { is_long: true, ..SEQUENTIAL_WRITE },
+    ),
+    Case::new(
+        "vhost-sustained",
+        "4 KiB random write, depth 32, sustained, vhost-user-blk",
+        SUSTAINED.on(Setup::Vhost),
+    ),
+    Case::new(
+        "vhost-mixed",
+        "4 KiB, 2,800 reads and 1,200 writes a second, vhost-user-blk",
+        MIXED.on(Setup::Vhost),
+    ),
+    Case::new("snapshot", "4 KiB random write, depth 32, after a snapshot", SNAPSHOT),
+    Case::new(
+        "vhost-snapshot",
+        "4 KiB random write, depth 32, after a snapshot, vhost-user-blk",
+        SNAPSHOT.on(Setup::Vhost),
     ),
     Case::new("three-write-1", "4 KiB random write, 3 × depth 1", WRITE_1.on(Setup::ThreeClients)),
     Case::new("three-write-32", "4 KiB random write, 3 × depth 32", WRITE_32.on(Setup::ThreeClients)),
@@ -162,7 +184,15 @@ impl ValueEnum for Case {
 
 impl Work {
     const fn small(pattern: &'static str, depth: u32, measure: Measure) -> Self {
-        Self { pattern, block_bytes: 4 * KIB, depth, measure, is_long: false, setup: Setup::OneClient }
+        Self {
+            pattern,
+            block_bytes: 4 * KIB,
+            depth,
+            measure,
+            is_long: false,
+            follows_snapshot: false,
+            setup: Setup::OneClient,
+        }
     }
 
     const fn on(self, setup: Setup) -> Self {
@@ -181,6 +211,26 @@ impl Work {
     /// Whether the report shows the p99 of its writes. Destage and its flushes decide that.
     pub fn has_write_tail(&self) -> bool {
         self.is_long || self.is_large_write()
+    }
+
+    /// Whether the costs include the work that the load leaves in the journals.
+    pub const fn counts_destage(&self) -> bool {
+        self.is_long || self.follows_snapshot
+    }
+
+    /// The same load for the client of vhost-user-blk.
+    pub fn for_vhost(&self, region_bytes: u64, runtime: Duration, seed: u64) -> vhost::Load {
+        let is_mixed = self.measure == Measure::ReadTail;
+        vhost::Load {
+            write_percent: if is_mixed { 30 } else { 100 * u64::from(self.is_write()) },
+            block_bytes: self.block_bytes as usize,
+            depth: self.depth as usize,
+            flushes: self.measure == Measure::LatencyWithFsync,
+            per_second: is_mixed.then_some(4000.0),
+            region_bytes,
+            runtime,
+            seed,
+        }
     }
 
     /// Further options of fio. `flushes` adds the flushes of the flushed raw file.

@@ -5,69 +5,98 @@ use crate::shared::table::Rows;
 use crate::speed::Measured;
 use crate::speed::cases::{Case, Measure};
 use crate::speed::results::Metric;
-use crate::speed::systems::System::{self, VitastorAll, VitastorNone, Xsan, XsanNoCache};
+use crate::speed::systems::System::{self, VitastorAll, VitastorNone, XsanHome, XsanNoCache};
 
-/// A limit for the ratio of one figure of XSAN to the same figure of Vitastor.
+/// A limit for one figure of XSAN. Vitastor's client needs no gateway, so XSAN's uses vhost-user-blk.
 #[derive(Clone, Copy, Debug)]
 pub struct Goal {
-    pub case: &'static str,
+    case: &'static str,
     metric: Metric,
-    pub xsan: System,
-    pub vitastor: System,
-    /// Upper limit for a time, and lower limit for a rate.
-    ratio: f64,
+    xsan: System,
+    /// The limit is for the ratio to the same figure of this system. `None`: it is for the figure itself.
+    vitastor: Option<System>,
+    /// An upper limit for a time or a cost, and a lower limit for a rate.
+    limit: f64,
 }
 
 pub const GOALS: &[Goal] = &[
-    Goal::new("write-1", Xsan, VitastorAll, 0.8),
-    Goal::new("sustained", Xsan, VitastorNone, 1.8),
-    Goal::new("sustained", XsanNoCache, VitastorAll, 1.5),
-    Goal { metric: Metric::Cpu, ..Goal::new("sustained", XsanNoCache, VitastorAll, 0.75) },
-    Goal::new("read-1", Xsan, VitastorAll, 0.9),
-    Goal::new("read-32", Xsan, VitastorAll, 1.3),
-    Goal::new("write-64k", Xsan, VitastorNone, 2.0),
-    Goal::new("write-64k", XsanNoCache, VitastorAll, 1.5),
-    Goal::new("write-1m", Xsan, VitastorNone, 1.8),
-    Goal::new("write-1m", XsanNoCache, VitastorAll, 1.5),
-    Goal::new("read-1m", Xsan, VitastorAll, 1.4),
-    Goal::new("fsync", Xsan, VitastorNone, 0.75),
-    Goal::new("fsync", XsanNoCache, VitastorAll, 0.9),
+    Goal::ratio("vhost-mixed", Metric::Result, VitastorNone, 0.33),
+    Goal::ratio("vhost-mixed", Metric::WriteTail, VitastorNone, 0.33),
+    Goal::ratio("vhost-sustained", Metric::Result, VitastorNone, 1.5),
+    Goal::own("vhost-sustained", Metric::SlowestSecond, 0.75),
+    Goal::ratio("vhost-snapshot", Metric::Result, VitastorNone, 1.3),
+    Goal::own("vhost-snapshot", Metric::DeviceBytes, 10.0),
+    Goal::ratio("vhost-write-1", Metric::Result, VitastorAll, 0.65),
+    Goal::own("vhost-write-1", Metric::SystemCalls, 10.0),
+    Goal::ratio("vhost-read-1", Metric::Result, VitastorAll, 0.75),
+    Goal::ratio("vhost-read-32", Metric::Result, VitastorAll, 1.8),
+    Goal::ratio("vhost-fsync", Metric::Result, VitastorNone, 0.6),
+    Goal { xsan: XsanNoCache, ..Goal::ratio("vhost-fsync", Metric::Result, VitastorAll, 0.85) },
+    Goal::ratio("vhost-write-1m", Metric::WriteTail, VitastorNone, 0.5),
+    Goal::ratio("vhost-write-1m", Metric::Cpu, VitastorNone, 0.45),
 ];
 
-/// One row for each goal of which both sides were measured.
+/// One row for each goal of which all sides were measured.
 pub fn table(measured: &Measured) -> Rows {
-    let heads = ["work", "compared", "XSAN", "Vitastor", "ratio", "ratios of the repeats", "goal", "result"];
+    let heads = ["work", "XSAN", "Vitastor", "ratio", "repeats", "goal", "result"];
     let rows = GOALS.iter().filter_map(|goal| goal.row(measured));
     std::iter::once(Vec::from(heads.map(str::to_owned))).chain(rows).collect()
 }
 
 impl Goal {
-    const fn new(case: &'static str, xsan: System, vitastor: System, ratio: f64) -> Self {
-        Self { case, metric: Metric::Result, xsan, vitastor, ratio }
+    const fn own(case: &'static str, metric: Metric, limit: f64) -> Self {
+        Self { case, metric, xsan: XsanHome, vitastor: None, limit }
+    }
+
+    const fn ratio(case: &'static str, metric: Metric, vitastor: System, limit: f64) -> Self {
+        Self { vitastor: Some(vitastor), ..Self::own(case, metric, limit) }
+    }
+
+    /// The case of XSAN, and that of Vitastor if the goal compares them.
+    pub fn sides(&self) -> impl Iterator<Item = (System, Case)> + use<> {
+        let case = Case::named(self.case);
+        std::iter::once((self.xsan, case)).chain(self.vitastor.zip(case.with_one_client()))
     }
 
     fn row(&self, measured: &Measured) -> Option<Vec<String>> {
-        let case = Case::named(self.case);
-        let (name, measure) = match self.metric {
-            Metric::Cpu => (format!("{}, CPU", case.title), Measure::Latency),
-            _ => (case.row_name(), case.work?.measure),
+        let case = Case::named(self.case).with_one_client()?;
+        let measure = case.work?.measure;
+        let of_case = |figure: &str| format!("{}, {figure}", case.title);
+        let (name, is_upper) = match self.metric {
+            Metric::Result => (case.row_name(), measure.is_latency()),
+            Metric::WriteTail => (of_case("p99 of the writes"), true),
+            Metric::SlowestSecond => (of_case("slowest second ÷ mean"), false),
+            Metric::DeviceBytes => (of_case("device bytes for each byte"), true),
+            Metric::SystemCalls => (of_case("system calls"), true),
+            Metric::Cpu | Metric::DataProcess | Metric::ControlProcess => {
+                (of_case("CPU of the servers"), true)
+            }
         };
-        let sides = [measured.get(&self.xsan)?, measured.get(&self.vitastor)?];
-        let [xsan, vitastor] = sides.map(|results| results.median(self.case, self.metric));
-        let (xsan, vitastor) = (xsan?, vitastor?);
-        let [ours, theirs] = sides.map(|results| results.values(self.case, self.metric));
-        let repeats = Figure::of(ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect());
-        let ratio = xsan / vitastor;
+        let format = |value: f64| match self.metric {
+            Metric::Result => measure.format(value),
+            Metric::WriteTail | Metric::Cpu => Measure::Latency.format(value),
+            _ => format!("{value:.2}"),
+        };
+        let values = |(system, case): (System, Case)| {
+            Some(measured.get(&system)?.values(case.name, self.metric).to_vec())
+                .filter(|values| !values.is_empty())
+        };
+        let sides = self.sides().map(values).collect::<Option<Vec<_>>>()?;
+        let (xsan, vitastor) =
+            (Figure::of(sides[0].clone()).median, sides.get(1).map(|one| Figure::of(one.clone()).median));
+        let divisors = sides.get(1).cloned().unwrap_or_else(|| vec![1.0; sides[0].len()]);
+        let repeats = Figure::of(sides[0].iter().zip(divisors).map(|(ours, theirs)| ours / theirs).collect());
+        let judged = xsan / vitastor.unwrap_or(1.0);
         let (sign, is_met) =
-            if measure.is_latency() { ('≤', ratio <= self.ratio) } else { ('≥', ratio >= self.ratio) };
+            if is_upper { ('≤', judged <= self.limit) } else { ('≥', judged >= self.limit) };
+        let mode = if self.vitastor == Some(VitastorAll) { "all" } else { "none" };
         Some(vec![
-            name,
-            format!("{} ÷ {}", self.xsan.name(), self.vitastor.name()),
-            measure.format(xsan),
-            measure.format(vitastor),
-            format!("{ratio:.2}"),
+            if self.xsan == XsanNoCache { name + ", no cache" } else { name },
+            format(xsan),
+            vitastor.map_or_else(String::new, |value| format!("{} \"{mode}\"", format(value))),
+            vitastor.map_or_else(String::new, |_| format!("{judged:.2}")),
             format!("{:.2} to {:.2}", repeats.min, repeats.max),
-            format!("{sign} {}", self.ratio),
+            format!("{sign} {}", self.limit),
             if is_met { "met" } else { "**missed**" }.to_owned(),
         ])
     }
@@ -81,21 +110,20 @@ mod tests {
     fn times_have_an_upper_limit_and_rates_a_lower_one() {
         let mut measured = Measured::new();
         for (system, case, metric, values) in [
-            (Xsan, "write-1", Metric::Result, [80.0, 90.0, 50.0]),
+            (XsanHome, "vhost-write-1", Metric::Result, [60.0, 90.0, 50.0]),
             (VitastorAll, "write-1", Metric::Result, [100.0; 3]),
-            (XsanNoCache, "sustained", Metric::Result, [1400.0; 3]),
-            (VitastorAll, "sustained", Metric::Result, [1000.0; 3]),
-            (XsanNoCache, "sustained", Metric::Cpu, [76.0; 3]),
-            (VitastorAll, "sustained", Metric::Cpu, [100.0; 3]),
-            (Xsan, "read-1", Metric::Result, [1.0; 3]),
+            (XsanHome, "vhost-write-1", Metric::SystemCalls, [10.5; 3]),
+            (XsanHome, "vhost-sustained", Metric::Result, [1400.0; 3]),
+            (VitastorNone, "sustained", Metric::Result, [1000.0; 3]),
+            (XsanHome, "vhost-read-1", Metric::Result, [1.0; 3]),
         ] {
             values.into_iter().for_each(|value| measured.entry(system).or_default().add(case, metric, value));
         }
-        let rows: Vec<String> = table(&measured)[1..].iter().map(|row| row[2..].join(" | ")).collect();
+        let rows: Vec<String> = table(&measured)[1..].iter().map(|row| row[1..].join(" | ")).collect();
         let expected = [
-            "80 µs | 100 µs | 0.80 | 0.50 to 0.90 | ≤ 0.8 | met",
-            "1,400/s | 1,000/s | 1.40 | 1.40 to 1.40 | ≥ 1.5 | **missed**",
-            "76 µs | 100 µs | 0.76 | 0.76 to 0.76 | ≤ 0.75 | **missed**",
+            "1,400/s | 1,000/s \"none\" | 1.40 | 1.40 to 1.40 | ≥ 1.5 | **missed**",
+            "60 µs | 100 µs \"all\" | 0.60 | 0.50 to 0.90 | ≤ 0.65 | met",
+            "10.50 |  |  | 10.50 to 10.50 | ≤ 10 | **missed**",
         ];
         assert_eq!(rows, expected);
     }

@@ -58,9 +58,14 @@ const fn usual_cases(system: System) -> (&'static [&'static str], &'static [&'st
             &["write-1", "write-32", "read-1", "read-32", "three-write-1", "three-write-32", "three-read-32"],
             &["fsync", "five-read-1", "five-read-32"],
         ),
-        System::XsanNoCache => (&[], &["write-1"]),
-        System::VitastorAll => (&["three-write-1", "three-write-32", "three-read-32"], &["write-32"]),
-        System::VitastorNone => (&["mixed"], &["write-1", "write-32", "three-write-1", "three-write-32"]),
+        System::XsanNoCache => (&[], &["write-1", "fsync", "sustained", "write-64k", "write-1m"]),
+        System::VitastorAll => (
+            &["three-write-1", "three-write-32", "three-read-32"],
+            &["write-32", "sustained", "write-64k", "write-1m", "read-1m"],
+        ),
+        System::VitastorNone => {
+            (&[], &["write-1", "write-32", "write-64k", "three-write-1", "three-write-32"])
+        }
     }
 }
 
@@ -78,12 +83,13 @@ pub fn cases_of(arguments: &Arguments, system: System, repeat: u64) -> Vec<Case>
 }
 
 fn is_compared_in_goal(system: System, case: &Case) -> bool {
-    GOALS.iter().any(|goal| goal.case == case.name && [goal.xsan, goal.vitastor].contains(&system))
+    GOALS.iter().any(|goal| goal.sides().any(|side| side == (system, *case)))
 }
 
 fn supports(system: System, case: &Case) -> bool {
     let Some(work) = case.work else { return matches!(system, System::Xsan | System::Other) };
     match work.setup {
+        Setup::OneClient if work.follows_snapshot => system.is_xsan() || system.is_vitastor(),
         Setup::OneClient => system != System::RawFlushed || work.is_write(),
         Setup::ThreeClients => system.is_xsan() || system.is_vitastor(),
         Setup::Socket | Setup::FiveNodes => system.is_xsan(),
@@ -129,9 +135,8 @@ mod tests {
     #[test]
     fn both_sides_of_every_goal_run_in_every_repeat() {
         for options in ["", "--sections goals"] {
-            for goal in GOALS {
-                assert!(names(options, goal.xsan, 2).contains(&goal.case));
-                assert!(names(options, goal.vitastor, 2).contains(&goal.case));
+            for (system, case) in GOALS.iter().flat_map(|goal| goal.sides()) {
+                assert!(names(options, system, 2).contains(&case.name));
             }
         }
         assert!(names("--sections goals", System::Raw, 0).is_empty());
@@ -149,6 +154,6 @@ mod tests {
     fn vhost_is_measured_beside_nbd() {
         let names = names("--sections vhost", System::Xsan, 0);
         assert_eq!(names[..4], ["write-1", "write-32", "read-1", "read-32"]);
-        assert_eq!(names.len(), 8);
+        assert_eq!(names.len(), 12);
     }
 }

@@ -24,6 +24,7 @@ const MISSED: &str = "**no**";
 const LINES_MAX: usize = 4;
 
 const GOALS: &str = "## Goals beside Vitastor\n\n\
+    XSAN is measured over vhost-user-blk, and with a home unless it has no cache.\n\
     Writes are compared at like guarantees of a flush, except the latency of a write without one.";
 const ONE_CLIENT: &str = "## One client\n\n\
     The ratio to raw fio uses the flushed file for writes. Three copies on one disk limit a rate of writes to 0.33.";

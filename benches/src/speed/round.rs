@@ -1,14 +1,15 @@
 //! Measures cases on storage that is in operation. `systems` starts and stops the storage.
 
-use std::fs::File;
-use std::io::Write;
+use std::fs::{self, File};
+use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use xsan_tests::load::fio::{Job, Outcome, Target};
-use xsan_tests::support::process;
+use xsan_tests::support::{perf, process};
 
 use crate::shared::rounds::together;
 use crate::shared::vhost;
@@ -43,6 +44,10 @@ pub struct Storage<'a> {
     pub socket: Option<&'a str>,
     /// Socket of the first region for vhost-user-blk.
     pub vhost: Option<PathBuf>,
+    /// Takes a snapshot of the first region.
+    pub take_snapshot: Option<&'a (dyn Fn() -> Result<()> + Sync)>,
+    /// The first region after that, if it has another name then.
+    pub after_snapshot: Option<Target<'a>>,
     pub processes: Vec<u32>,
     /// Those processes that write to replicated devices.
     pub data_processes: Vec<u32>,
@@ -67,7 +72,7 @@ impl Round<'_> {
             if needs_rest {
                 self.rest(storage)?;
             }
-            needs_rest = work.is_write() && !work.is_long;
+            needs_rest = work.is_write() && !work.counts_destage();
             self.measure_case(case, &work, storage, results).context(case.name)?;
         }
         Ok(())
@@ -80,17 +85,19 @@ impl Round<'_> {
         storage: &Storage<'_>,
         results: &mut Results,
     ) -> Result<()> {
+        if work.follows_snapshot {
+            storage.take_snapshot.context("the system has no snapshots")?()?;
+        }
         let costs = || anyhow::Ok((cpu(&storage.processes)?, written(&storage.data_processes)?));
         let before = costs()?;
         let Some((result, outcomes)) = self.load(case, work, storage, results)? else { return Ok(()) };
-        // The costs of a long run include the work that it has left in the journals.
-        if work.is_long {
+        if work.counts_destage() {
             self.rest(storage)?;
         }
         let after = costs()?;
         let directions = || outcomes.iter().map(|outcome| work.direction(outcome));
         ensure!(directions().all(|direction| direction.operations > 0), "a client finished no operation");
-        let has_fsync = outcomes[0].fsync_us_p50 > 0.0;
+        let has_fsync = outcomes[0].fsync_us_p50 > 0.0 || work.setup == Setup::Vhost;
         ensure!(has_fsync || work.measure != Measure::LatencyWithFsync, "fio measured no fsync");
         println!("  {:50} {}", case.title, work.measure.format(result));
         results.add(case.name, Metric::Result, result);
@@ -106,7 +113,8 @@ impl Round<'_> {
             let bytes: u64 = directions().map(|direction| direction.bytes).sum();
             results.add(case.name, Metric::DeviceBytes, (after.1 - before.1) as f64 / bytes as f64);
         }
-        if storage.counts_system_calls && work.setup == Setup::OneClient && !work.is_long {
+        let is_counted = matches!(work.setup, Setup::OneClient | Setup::Vhost) && !work.counts_destage();
+        if storage.counts_system_calls && is_counted {
             self.count_system_calls(case, work, storage, results);
         }
         Ok(())
@@ -121,7 +129,7 @@ impl Round<'_> {
         results: &mut Results,
     ) -> Result<Option<(f64, Vec<Outcome>)>> {
         let runtime = self.arguments.runtime(work);
-        if work.measure == Measure::Sustained {
+        if work.measure == Measure::Sustained && work.setup != Setup::Vhost {
             let (options, size) = (work.options(storage.is_flushed), work.block_bytes.to_string());
             let job = self.job(work, &size, storage, 0, Some(runtime));
             let (outcome, rates) = job.run_by_second(&borrow(&options), &self.report(0))?;
@@ -130,9 +138,12 @@ impl Round<'_> {
         let outcomes = if work.setup == Setup::Vhost {
             match vhost::Client::connect(storage.vhost.as_ref().context("the volume has no socket")?, 1) {
                 Ok(mut client) => {
-                    let (is_write, depth, region_bytes) =
-                        (work.is_write(), work.depth as usize, storage.region_bytes);
-                    client.run(&vhost::Load { is_write, depth, region_bytes, runtime, seed: self.seed })?
+                    let load = work.for_vhost(storage.region_bytes, runtime, self.seed);
+                    let (outcome, rates) = client.run_by_second(&load)?.swap_remove(0);
+                    if work.measure == Measure::Sustained {
+                        return Ok(Some((results.add_sustained(case.name, rates), vec![outcome])));
+                    }
+                    vec![outcome]
                 }
                 // The other figures stay useful. The report gives the reason for the gap.
                 Err(error) => {
@@ -156,14 +167,38 @@ impl Round<'_> {
         together(0..storage.targets.len(), run)
     }
 
-    fn count_system_calls(&self, case: &Case, work: &Work, storage: &Storage<'_>, results: &mut Results) {
+    /// Counts during a run of fio. Returns the calls for each operation.
+    fn count_beside_fio(&self, work: &Work, storage: &Storage<'_>) -> Result<f64> {
         let (options, size) = (work.options(storage.is_flushed), work.block_bytes.to_string());
         let job = self.job(work, &size, storage, 0, Some(COUNTED));
-        match job.run_counted(&borrow(&options), &storage.processes, &self.report(0)) {
-            Ok((outcome, calls)) => {
-                let operations = work.direction(&outcome).operations.max(1);
-                results.add(case.name, Metric::SystemCalls, calls as f64 / operations as f64);
-            }
+        let (outcome, calls) = job.run_counted(&borrow(&options), &storage.processes, &self.report(0))?;
+        Ok(calls as f64 / work.direction(&outcome).operations.max(1) as f64)
+    }
+
+    /// The same for vhost-user-blk. Its client runs in this process, so perf counts while a `cat` waits for its end.
+    fn count_beside_vhost(&self, work: &Work, storage: &Storage<'_>) -> Result<f64> {
+        let mut client =
+            vhost::Client::connect(storage.vhost.as_ref().context("the volume has no socket")?, 1)?;
+        let counts = self.report(0).with_extension("perf");
+        let mut perf = perf::counting(&Command::new("cat"), &storage.processes, &counts);
+        let mut perf = perf.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        // The echo shows that perf counts.
+        let echo = perf.stdin.as_mut().zip(perf.stdout.as_mut()).context("perf has no pipes");
+        let outcomes = echo.and_then(|(input, output)| {
+            input.write_all(b"\n")?;
+            output.read_exact(&mut [0])?;
+            client.run(&work.for_vhost(storage.region_bytes, COUNTED, self.seed))
+        });
+        perf.wait()?;
+        let operations = work.direction(&outcomes?[0]).operations.max(1);
+        Ok(perf::system_calls(&fs::read_to_string(counts)?)? as f64 / operations as f64)
+    }
+
+    fn count_system_calls(&self, case: &Case, work: &Work, storage: &Storage<'_>, results: &mut Results) {
+        let count =
+            if work.setup == Setup::Vhost { Self::count_beside_vhost } else { Self::count_beside_fio };
+        match count(self, work, storage) {
+            Ok(calls) => results.add(case.name, Metric::SystemCalls, calls),
             // The count is an extra. Without it the report has a gap.
             Err(error) => println!("  system calls were not counted: {error:#}"),
         }
@@ -178,8 +213,9 @@ impl Round<'_> {
         runtime: Option<Duration>,
     ) -> Job<'a> {
         let socket = storage.socket.filter(|_| work.setup == Setup::Socket);
+        let renamed = storage.after_snapshot.as_ref().filter(|_| work.follows_snapshot);
         Job {
-            target: socket.map_or_else(|| storage.targets[client].clone(), Target::Nbd),
+            target: socket.map_or_else(|| renamed.unwrap_or(&storage.targets[client]).clone(), Target::Nbd),
             pattern: work.pattern,
             block_size,
             depth: work.depth,

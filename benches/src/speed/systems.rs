@@ -165,7 +165,11 @@ impl System {
         let socket = cluster.node(0).data_dir.join("nbd.sock");
         let socket = format!("nbd+unix:///{}?socket={}", volumes[0], socket.display());
         let has_vhost = group.cases.iter().any(|case| case.setup() == Setup::Vhost);
+        let control = cluster.control();
+        let take_snapshot = || control.take_snapshot(&format!("{}@s{}", volumes[0], control.map()?.version));
         let storage = Storage {
+            take_snapshot: Some(&take_snapshot),
+            after_snapshot: None,
             targets: uris.iter().map(|uri| Target::Nbd(uri)).collect(),
             region_bytes: group.region_bytes,
             socket: Some(&socket),
@@ -174,7 +178,8 @@ impl System {
             data_processes: children(cluster, "xsan-data")?,
             rest_wait_min: REST_WAIT_MIN,
             is_flushed: false,
-            counts_system_calls: round.counts_system_calls && matches!(self, Self::Xsan | Self::Other),
+            counts_system_calls: round.counts_system_calls
+                && matches!(self, Self::Xsan | Self::XsanHome | Self::Other),
         };
         round.fill(&storage)?;
         cluster.wait_healthy(SETTLE_DEADLINE)?;
@@ -219,7 +224,12 @@ fn run_vitastor(commit: Commit, round: &Round<'_>, cases: &[Case], results: &mut
     for group in Group::all(cases, round.arguments.gib) {
         let engines =
             Vec::from_iter(group.regions().zip(0..).map(|(inode, host)| vitastor.fio_options(inode, host)));
+        let (parent, child) = (group.client_count, 100 + group.client_count);
+        let child_engine = vitastor.fio_options(child, 0);
+        let take_snapshot = || vitastor.take_snapshot(parent, child, group.region_bytes);
         let storage = Storage {
+            take_snapshot: Some(&take_snapshot),
+            after_snapshot: Some(Target::Engine(&child_engine)),
             targets: engines.iter().map(|options| Target::Engine(options)).collect(),
             region_bytes: group.region_bytes,
             processes: vitastor.processes(),

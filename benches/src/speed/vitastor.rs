@@ -137,6 +137,17 @@ impl Vitastor {
         ]
     }
 
+    /// Makes an inode a snapshot, as `vitastor-cli` does. Clients then write to the inode `child`.
+    pub fn take_snapshot(&self, parent: u64, child: u64, bytes: u64) -> Result<()> {
+        for (inode, value) in [
+            (parent, json!({ "name": "bench@a", "size": bytes, "readonly": true })),
+            (child, json!({ "name": "bench", "size": bytes, "parent_id": parent })),
+        ] {
+            self.etcdctl(&["put", &format!("/vitastor/config/inode/1/{inode}"), &value.to_string()])?;
+        }
+        Ok(())
+    }
+
     pub fn osd_processes(&self) -> Vec<u32> {
         self.osds.iter().map(Running::pid).collect()
     }

@@ -19,8 +19,7 @@ const DEPTH: u32 = 32;
 fn over_vhost(cluster: &Cluster) -> Result<f64> {
     let socket = cluster.cli_json(&["vm", "socket", "disk"])?;
     let socket = PathBuf::from(socket["path"].as_str().context("the answer has no path")?);
-    let load =
-        Load { is_write: false, depth: DEPTH as usize, region_bytes: BYTES, runtime: RUNTIME, seed: 1 };
+    let load = Load::small(0, DEPTH as usize, BYTES, RUNTIME);
     Ok(Client::connect(&socket, 2)?.run(&load)?.iter().map(|queue| queue.read.operations_per_second).sum())
 }
 
