@@ -8,8 +8,9 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use monoio::net::TcpListener;
-use monoio::{IoUringDriver, RuntimeBuilder};
 use xsan_dataplane::disk::buffers::BufferPool;
+use xsan_dataplane::disk::driver::Driver;
+use xsan_dataplane::disk::runtime::Runtime;
 use xsan_dataplane::gateway::nbd::{Counters, Gateway, Options, Spread};
 
 #[path = "../tests/nbd/memory.rs"]
@@ -20,7 +21,7 @@ const POOL_BYTES: usize = 512 << 20;
 fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_env_filter("info").init();
     let address = std::env::args().nth(1).context("usage: nbd-memory ADDRESS:PORT")?;
-    let mut runtime = RuntimeBuilder::<IoUringDriver>::new().enable_timer().build()?;
+    let mut runtime = Runtime::new(Driver::IoUring)?;
     runtime.block_on(async move {
         let pool = BufferPool::anonymous(POOL_BYTES);
         let (volumes, _) = memory::MemoryVolumes::new(pool, &[("disk", 1 << 30), ("slow-disk", 1 << 30)]);

@@ -73,6 +73,8 @@ names! {
         FailedRequests "failed_requests",
         /// Payload bytes copied in user space.
         CopiedBytes "copied_bytes",
+        /// Bytes for peers that not even the kernel has copied.
+        ZeroCopyBytes "zero_copy_bytes",
         /// Data bytes of all entries that the stores accepted.
         EntryBytes "entry_bytes",
         /// Bytes that the stores wrote to their devices, for any purpose.

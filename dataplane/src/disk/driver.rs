@@ -9,14 +9,9 @@ use std::io;
 use std::os::fd::AsFd;
 
 use io_uring::IoUring;
-use monoio::time::TimeDriver;
-use monoio::{FusionRuntime, IoUringDriver, LegacyDriver, RuntimeBuilder};
 use xsan_nodekit::host;
 
 use crate::disk::os;
-
-/// The runtime of a shard, with timers.
-pub type Runtime = FusionRuntime<TimeDriver<IoUringDriver>, TimeDriver<LegacyDriver>>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Driver {
@@ -73,14 +68,6 @@ impl Driver {
     /// The caller does not run on a runtime.
     pub fn of_runtime() -> Self {
         if monoio::utils::is_legacy() { Self::Epoll } else { Self::IoUring }
-    }
-
-    /// Creates a runtime. Call it on the thread that runs it.
-    pub fn runtime(self) -> io::Result<Runtime> {
-        Ok(match self {
-            Self::IoUring => RuntimeBuilder::<IoUringDriver>::new().enable_timer().build()?.into(),
-            Self::Epoll => RuntimeBuilder::<LegacyDriver>::new().enable_timer().build()?.into(),
-        })
     }
 }
 

@@ -1,6 +1,6 @@
-//! An eventfd: a device ring or another thread uses it to wake a shard that waits in its runtime.
+//! An eventfd: another thread uses it to wake a shard that waits in its runtime.
 //!
-//! Used by `disk::ring` (the kernel signals completions) and `shard::mailbox` (producers signal messages).
+//! Used by `disk::ring` (its threads signal completions) and `shard::mailbox` (producers signal messages).
 //!
 //! Invariants
 //! - A signal without a waiter is kept: the next wait returns at once.
@@ -9,12 +9,13 @@
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::rc::Rc;
 use std::sync::Arc;
 
 use monoio::net::UnixStream;
 
-use crate::disk::driver::Driver;
 use crate::disk::os;
+use crate::disk::reactor::Reactor;
 
 /// The signalling end. Clones share the counter.
 #[derive(Clone, Debug)]
@@ -35,10 +36,10 @@ impl EventFd {
     /// Creates the waiting end, for one task on the current thread.
     pub fn waiter(&self) -> io::Result<EventWaiter> {
         let copy = self.0.try_clone()?;
-        Ok(EventWaiter(match Driver::of_runtime() {
-            Driver::IoUring => Waiter::Reads { file: monoio::fs::File::from_std(copy)?, counter: vec![0; 8] },
+        Ok(EventWaiter(match Reactor::of_thread() {
+            Some(reactor) => Waiter::Reads { reactor, file: Rc::new(copy) },
             // The runtime can poll only sockets, so the eventfd is wrapped as one. The kernel polls both alike.
-            Driver::Epoll => Waiter::Polls {
+            None => Waiter::Polls {
                 socket: UnixStream::from_std(OwnedFd::from(copy).into())?,
                 file: self.0.clone(),
             },
@@ -56,7 +57,7 @@ impl AsRawFd for EventFd {
 pub struct EventWaiter(Waiter);
 
 enum Waiter {
-    Reads { file: monoio::fs::File, counter: Vec<u8> },
+    Reads { reactor: Rc<Reactor>, file: Rc<File> },
     Polls { socket: UnixStream, file: Arc<File> },
 }
 
@@ -68,12 +69,7 @@ impl EventWaiter {
     pub async fn wait(&mut self) -> io::Result<()> {
         loop {
             let result = match &mut self.0 {
-                Waiter::Reads { file, counter } => {
-                    let buffer = Some(std::mem::take(counter)).filter(|buffer| buffer.len() == 8);
-                    let (result, buffer) = file.read_at(buffer.unwrap_or_else(|| vec![0; 8]), 0).await;
-                    *counter = buffer;
-                    result
-                }
+                Waiter::Reads { reactor, file } => reactor.read_counter(file).await,
                 // No other task reads the counter, so the read does not block.
                 Waiter::Polls { socket, file } => {
                     socket.readable(false).await.and_then(|()| (&**file).read(&mut [0; 8]))

@@ -1,4 +1,4 @@
-//! Devices, their buffers, and the io_uring ring that carries out [`crate::io::DiskAction`]s.
+//! Devices, their buffers, and the ring and runtime of a shard, which carry out [`crate::io::DiskAction`]s.
 
 pub mod buffers;
 pub mod cipher;
@@ -9,7 +9,9 @@ pub mod eventfd;
 pub mod monoio_buffers;
 pub mod os;
 pub mod polling;
+pub mod reactor;
 pub mod read_ahead;
 pub mod region;
 pub mod ring;
+pub mod runtime;
 pub mod write_cache;

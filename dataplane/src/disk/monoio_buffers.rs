@@ -5,8 +5,10 @@
 //! Invariant: every address passed to monoio stays valid while the operation is in flight.
 //! The memory is in the arena, static, or on the heap in a `Vec` that the operation owns.
 
+use std::cell::RefCell;
 use std::io::IoSlice;
 use std::ops::Range;
+use std::rc::Rc;
 
 use monoio::buf::{IoBuf, IoBufMut, IoVecBuf};
 
@@ -202,6 +204,44 @@ unsafe impl IoVecBuf for Gather {
 
     fn read_iovec_len(&self) -> usize {
         (self.vectors.len() - self.next).min(VECTORS_PER_WRITE_MAX)
+    }
+}
+
+/// A sealed [`Gather`] with several owners. Its bytes stay unchanged until the last one is dropped.
+#[derive(Clone)]
+pub struct SharedGather(Rc<RefCell<Gather>>);
+
+impl SharedGather {
+    pub fn seal(mut gather: Gather) -> Self {
+        gather.seal();
+        Self(Rc::new(RefCell::new(gather)))
+    }
+
+    /// See [`Gather::advance`]. The kernel has copied the vectors of a send that has a result.
+    pub fn advance(&self, bytes: usize) {
+        self.0.borrow_mut().advance(bytes);
+    }
+
+    pub fn is_sent(&self) -> bool {
+        self.0.borrow().is_sent()
+    }
+
+    /// Returns an empty gather: this one, unless it has another owner.
+    pub fn reuse(self) -> Gather {
+        let mut gather = Rc::into_inner(self.0).map(RefCell::into_inner).unwrap_or_default();
+        gather.clear();
+        gather
+    }
+}
+
+// SAFETY: as for `Gather`, which is not cleared while it has an owner.
+unsafe impl IoVecBuf for SharedGather {
+    fn read_iovec_ptr(&self) -> *const libc::iovec {
+        self.0.borrow().read_iovec_ptr()
+    }
+
+    fn read_iovec_len(&self) -> usize {
+        self.0.borrow().read_iovec_len()
     }
 }
 

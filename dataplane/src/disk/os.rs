@@ -4,13 +4,13 @@
 //! `unsafe` remains for raw descriptors, which monoio's sockets have, and where rustix lacks a sound call.
 
 use std::fs::File;
-use std::io::{self, IoSliceMut};
+use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec};
 use rustix::fs::{AtFlags, FallocateFlags, StatxFlags};
-use rustix::io::{Errno, FdFlags, ReadWriteFlags};
+use rustix::io::{Errno, FdFlags};
 use rustix::net::sockopt;
 use rustix::process::Resource;
 use rustix::time::ClockId;
@@ -53,6 +53,10 @@ pub fn eventfd() -> io::Result<File> {
 /// Sets or clears `O_NONBLOCK`. All copies of the descriptor share it, also those of other processes.
 pub fn set_nonblocking(file: &impl AsFd, is_nonblocking: bool) -> io::Result<()> {
     Ok(rustix::io::ioctl_fionbio(file, is_nonblocking)?)
+}
+
+pub fn is_nonblocking(file: &impl AsFd) -> io::Result<bool> {
+    Ok(rustix::fs::fcntl_getfl(file)?.contains(rustix::fs::OFlags::NONBLOCK))
 }
 
 /// Takes over a listening socket that the parent process opened. Programs started later do not inherit it.
@@ -120,9 +124,9 @@ pub fn has_unread_bytes(socket: RawFd) -> bool {
     rustix::io::ioctl_fionread(borrow(&socket)).is_ok_and(|count| count > 0)
 }
 
-/// Reads at the present position of `file`, with the flags of `preadv2`.
-pub fn read_with(file: &impl AsRawFd, buffer: &mut [u8], flags: ReadWriteFlags) -> io::Result<usize> {
-    Ok(rustix::io::preadv2(borrow(file), &mut [IoSliceMut::new(buffer)], u64::MAX, flags)?)
+/// Reads at the present position of `file`.
+pub fn read(file: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<usize> {
+    Ok(rustix::io::read(borrow(file), buffer)?)
 }
 
 /// The process that has connected a Unix socket. 0: unknown, for example in another pid namespace.
@@ -216,7 +220,7 @@ mod tests {
         assert_eq!(state(), (true, false));
         other.shutdown(std::net::Shutdown::Write).unwrap();
         assert_eq!(state(), (true, true));
-        assert_eq!(read_with(&socket, &mut [0; 8], ReadWriteFlags::empty()).unwrap(), 1);
+        assert_eq!(read(&socket, &mut [0; 8]).unwrap(), 1);
         assert_eq!(state(), (false, true));
     }
 

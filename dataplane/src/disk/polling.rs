@@ -1,19 +1,16 @@
 //! Polling: a task without work keeps its shard awake for a bounded time, so that new work needs no wake-up.
 //!
 //! The turn polls for frames, completions and messages. The queue of a guest polls its ring, so the guest sends no signal.
-//! Each round enters the runtime's ring without a wait. So all other tasks and the timers go on meanwhile.
+//! All other tasks and the timers go on meanwhile. A round without work needs no system call.
 //!
 //! Invariant: a spin ends after the configured time. So an idle shard sleeps.
 
 use std::cell::{Cell, OnceCell};
-use std::io;
-use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::time::Duration;
 
-use monoio::net::UnixStream;
-
 use crate::disk::os;
+use crate::disk::reactor::Reactor;
 
 /// A round that ends sooner has run no other task.
 const IDLE_ROUND_NS: u64 = 5_000;
@@ -24,38 +21,27 @@ thread_local! {
 
 pub struct Poller {
     limit_ns: u64,
-    /// An eventfd, which is always writable. The runtime can poll only sockets, so it is wrapped as one.
-    ready: UnixStream,
+    reactor: Rc<Reactor>,
     idle_ns: Cell<u64>,
     /// The end of the last round. The rounds of several tasks run together, and count once.
     counted_ns: Cell<u64>,
 }
 
 impl Poller {
-    /// Lets the tasks of this thread poll from now on. Its runtime must use io_uring.
-    ///
-    /// # Errors
-    /// No file descriptor is free.
-    pub fn install(limit: Duration) -> io::Result<()> {
-        let ready = UnixStream::from_std(OwnedFd::from(os::eventfd()?).into())?;
+    /// Lets the tasks of this thread poll from now on.
+    pub fn install(reactor: Rc<Reactor>, limit: Duration) {
         let poller = Self {
             limit_ns: limit.as_nanos() as u64,
-            ready,
+            reactor,
             idle_ns: Cell::new(0),
             counted_ns: Cell::new(0),
         };
         POLLER.with(|own| assert!(own.set(Rc::new(poller)).is_ok(), "a thread has one poller"));
-        Ok(())
     }
 
     /// `None`: this thread does not poll.
     pub fn of_thread() -> Option<Rc<Self>> {
         POLLER.with(|own| own.get().cloned())
-    }
-
-    /// Lets the runtime submit its operations, take their completions, and run the other tasks.
-    pub async fn round(&self) {
-        self.ready.writable(false).await.expect("the runtime's ring polls an eventfd");
     }
 
     /// Spins until `has_work`, and returns `true` then. Returns `false` after the configured time.
@@ -66,7 +52,7 @@ impl Poller {
             if now_ns >= end_ns {
                 return false;
             }
-            self.round().await;
+            self.reactor.round().await;
             let began_ns = std::mem::replace(&mut now_ns, os::boottime_ns());
             if now_ns - began_ns < IDLE_ROUND_NS {
                 self.idle_ns
@@ -86,10 +72,11 @@ impl Poller {
 mod tests {
     use super::*;
     use crate::disk::driver::Driver;
+    use crate::disk::runtime::{Runtime, spawn};
 
     fn on_polling_thread(limit: Duration, test: impl AsyncFnOnce(Rc<Poller>)) {
-        Driver::IoUring.runtime().unwrap().block_on(async {
-            Poller::install(limit).unwrap();
+        Runtime::new(Driver::IoUring).unwrap().block_on(async {
+            Poller::install(Reactor::of_thread().unwrap(), limit);
             test(Poller::of_thread().unwrap()).await;
         });
     }
@@ -99,7 +86,7 @@ mod tests {
         on_polling_thread(Duration::from_secs(60), async |poller| {
             let fired = Rc::new(Cell::new(false));
             let timer = fired.clone();
-            monoio::spawn(async move {
+            spawn(async move {
                 monoio::time::sleep(Duration::from_millis(5)).await;
                 timer.set(true);
             });

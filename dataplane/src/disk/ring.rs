@@ -1,8 +1,7 @@
 //! The device ring of one shard: carries out [`DiskAction`]s with io_uring (`uring`), or else with `threads`.
 //!
 //! The shard queues actions during its turn.
-//! At the end of the turn, `flush_submissions` enters the kernel once.
-//! An eventfd wakes a task of the runtime when operations complete.
+//! At the end of the turn, `flush_submissions` passes them on, to the shard's reactor or to the threads.
 //! The ring knows regions of devices by their slot number, and encrypts for them. It knows no store and no format.
 //! Discards have no operation in io_uring before Linux 6.12, so threads carry them out.
 //!
@@ -18,17 +17,19 @@ mod uring;
 
 use std::collections::VecDeque;
 use std::io;
+use std::rc::Rc;
 
 use xsan_nodekit::host;
 use xsan_protocol::error::Code;
 use xsan_protocol::units::PAGE_SIZE;
 
 use crate::disk::buffers::{Buffer, BufferMut, BufferPool};
-use crate::disk::driver::Driver;
 use crate::disk::eventfd::EventFd;
 use crate::disk::monoio_buffers::VECTORS_PER_WRITE_MAX as IOV_MAX;
 use crate::disk::os;
+use crate::disk::reactor::Reactor;
 use crate::disk::region::Region;
+use crate::disk::runtime::spawn;
 use crate::io::{DiskAction, DiskCompletion, DiskError, DiskOk};
 use encrypted::{Chunk, Chunks};
 use threads::Threads;
@@ -119,8 +120,6 @@ pub struct RingCounters {
     pub written_bytes: u64,
     pub flushes: u64,
     pub failures: u64,
-    /// Number of system calls that submitted operations.
-    pub enters: u64,
 }
 
 /// One request to the kernel: the rest of an operation. Its memory belongs to that operation.
@@ -149,7 +148,7 @@ enum TransferKind {
 
 /// Carries out transfers. Each ends with the index of its operation, and with its bytes or a negative errno.
 enum Queue {
-    Uring(Box<Uring>),
+    Uring(Uring),
     Threads(Threads),
 }
 
@@ -185,17 +184,21 @@ pub struct DiskRing {
 impl DiskRing {
     /// Creates a ring without regions. The kernel gets up to `depth` operations of each region.
     ///
-    /// With io_uring, the buffers of `pools` are registered.
+    /// With a reactor, the buffers of `pools` are registered.
     /// Other buffers work too, but the kernel must pin their pages for each operation.
     /// Call this on the thread that submits.
     ///
     /// # Errors
     /// 11 `MemoryShort`: the memlock limit is too low. 7 `Unsupported`.
-    pub fn new(driver: Driver, pools: &[&'static BufferPool], depth: u32) -> Result<Self, RingError> {
+    pub fn new(
+        reactor: Option<Rc<Reactor>>,
+        pools: &[&'static BufferPool],
+        depth: u32,
+    ) -> Result<Self, RingError> {
         let eventfd = EventFd::new().map_err(|source| RingError::Unavailable { source })?;
-        let queue = match driver {
-            Driver::IoUring => Queue::Uring(Box::new(Uring::new(pools, &eventfd)?)),
-            Driver::Epoll => Queue::Threads(Threads::new(&eventfd)),
+        let queue = match reactor {
+            Some(reactor) => Queue::Uring(Uring::new(reactor, pools)?),
+            None => Queue::Threads(Threads::new(&eventfd)),
         };
         Ok(Self {
             queue,
@@ -255,9 +258,28 @@ impl DiskRing {
         self.has_retired = self.slots.iter().any(|slot| slot.is_retired);
     }
 
-    /// The eventfd that signals completions, for one waiting task.
-    pub fn eventfd(&self) -> &EventFd {
-        &self.eventfd
+    /// Starts tasks that call `on_completions` whenever operations have completed. Call it once.
+    ///
+    /// # Errors
+    /// No file descriptor is free.
+    pub fn watch(&self, on_completions: impl Fn() + Clone + 'static) -> Result<(), RingError> {
+        if let Queue::Uring(uring) = &self.queue {
+            let (reactor, on_completions) = (Rc::clone(&uring.reactor), on_completions.clone());
+            spawn(async move {
+                loop {
+                    reactor.transfer_ended().await;
+                    on_completions();
+                }
+            });
+        }
+        let mut threads = self.eventfd.waiter().map_err(|source| RingError::Unavailable { source })?;
+        spawn(async move {
+            loop {
+                threads.wait().await.expect("the runtime reads an eventfd");
+                on_completions();
+            }
+        });
+        Ok(())
     }
 
     /// Number of submitted operations that are not completed.
@@ -269,7 +291,7 @@ impl DiskRing {
         self.counters
     }
 
-    /// Queues `action` for the region in slot `device`. The kernel sees it at `flush_submissions`.
+    /// Queues `action` for the region in slot `device`. It waits for `flush_submissions`.
     ///
     /// # Panics
     /// Panics for partial pages, for a range past the region's end, and for an unknown slot.
@@ -303,13 +325,8 @@ impl DiskRing {
         self.slots[device].backlog.push_back(index);
     }
 
-    /// Submits queued operations to the kernel, up to `depth` for each device, with one system call.
-    ///
-    /// Makes no system call if there is nothing to submit. The rest is submitted in a later turn.
-    ///
-    /// # Errors
-    /// The ring is broken. Operations in flight may never complete.
-    pub fn flush_submissions(&mut self) -> Result<(), RingError> {
+    /// Passes on queued operations, up to `depth` for each device. The rest waits for a later turn.
+    pub fn flush_submissions(&mut self) {
         let depth = self.depth.min(IN_KERNEL_MAX / self.slots.len().max(1));
         for slot in 0..self.slots.len() {
             while self.slots[slot].in_kernel < depth
@@ -325,17 +342,13 @@ impl DiskRing {
                             self.discards_in_flight += 1;
                             self.discards.push(transfer);
                         }
-                        Queue::Uring(uring) => self.counters.enters += u64::from(uring.push(transfer)?),
+                        Queue::Uring(uring) => uring.push(transfer),
                         Queue::Threads(threads) => threads.push(transfer),
                     }
                 }
                 self.slots[slot].in_kernel += 1;
             }
         }
-        if let Queue::Uring(uring) = &mut self.queue {
-            self.counters.enters += u64::from(uring.submit()?);
-        }
-        Ok(())
     }
 
     /// Appends the completed operations to `out`. Does not enter the kernel.
@@ -352,7 +365,7 @@ impl DiskRing {
 
     fn next_result(&mut self) -> Option<(u32, i32)> {
         let result = match &mut self.queue {
-            Queue::Uring(uring) => uring.next_result(),
+            Queue::Uring(uring) => uring.reactor.next_transfer_result(),
             Queue::Threads(threads) => threads.next_result(),
         };
         if result.is_some() || self.discards_in_flight == 0 {
@@ -367,7 +380,7 @@ impl DiskRing {
     /// The ring is broken.
     pub fn drain(&mut self, out: &mut Vec<Completed>) -> Result<(), RingError> {
         while self.in_flight() > 0 {
-            self.flush_submissions()?;
+            self.flush_submissions();
             match &mut self.queue {
                 _ if self.discards_in_flight > 0 => self.discards.wait(),
                 Queue::Uring(uring) => uring.wait()?,

@@ -1,7 +1,7 @@
 //! One TCP connection to another shard or from a client: an exchange of hellos, then frames both ways.
 //!
 //! The reader passes on all frames of one system call as a batch.
-//! The writer sends all frames that a turn has queued with one `writev`.
+//! The writer sends all frames that a turn has queued with one send, and large payloads without a copy (`zero_copy`).
 //! Used by `shard`. Knows frames and buffers, but no groups and no requests.
 //!
 //! Invariants
@@ -35,10 +35,13 @@ use super::peer_tls;
 use super::race::race;
 use super::receive::{ReceiveError, Receiver};
 use super::stream::{self, Reader, Writer};
+use super::zero_copy::{self, Lender, Loan, Loans};
 use crate::disk::buffers::{BufferMut, BufferPool, Claim, Overflow};
 use crate::disk::driver::for_runtime;
-use crate::disk::monoio_buffers::Gather;
+use crate::disk::monoio_buffers::{Gather, SharedGather};
 use crate::disk::os;
+use crate::disk::reactor::Reactor;
+use crate::disk::runtime::spawn;
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// A peer that acknowledges no data for this long is treated as unreachable.
@@ -51,6 +54,8 @@ const RETRANSMISSION_MAX: Duration = Duration::from_secs(1);
 const POOL_RETRY: Duration = Duration::from_micros(500);
 /// Size of the receive buffer. Only large payloads are received with more bytes per system call.
 const RECEIVE_BYTES: usize = 64 * 1024;
+/// The writer does not wait for the result of a batch of up to this size.
+const DEFERRED_BYTES_MAX: usize = 16 * 1024;
 
 /// Why a connection ended or could not be made.
 #[derive(Debug, thiserror::Error)]
@@ -88,6 +93,7 @@ pub struct Counters {
     pub received_bytes: Cell<u64>,
     /// Payload bytes copied from the receive buffer to payload buffers.
     pub copied_bytes: Cell<u64>,
+    pub loans: Rc<Loans>,
 }
 
 /// The frames that one connection must send. Replication and `volume` limit how many are in flight.
@@ -100,6 +106,8 @@ struct Queue {
     wake: Notify,
     closed: Cell<bool>,
     reader_wake: Notify,
+    /// The writer waits for a send whose result comes only with the shard's next event.
+    is_deferred: Cell<bool>,
 }
 
 impl Outbox {
@@ -111,6 +119,11 @@ impl Outbox {
     }
 
     pub fn wake(&self) {
+        if self.0.is_deferred.get()
+            && let Some(reactor) = Reactor::of_thread()
+        {
+            reactor.hurry();
+        }
         self.0.wake.notify();
     }
 
@@ -213,7 +226,8 @@ impl Connection {
         mut on_frames: impl FnMut(Vec<Frame>),
     ) -> ConnectionError {
         let keepalive = Rc::new(self.keepalive);
-        monoio::spawn(write_frames(self.writer, outbox.clone(), counters.clone(), keepalive.clone()));
+        let lender = Lender::new(counters.loans.clone(), memory.pool);
+        spawn(write_frames(self.writer, outbox.clone(), counters.clone(), keepalive.clone(), lender));
         let mut receiver = self.receiver;
         let reading = read_frames(&mut receiver, &memory, &counters, &mut on_frames);
         let closing = async {
@@ -284,7 +298,7 @@ fn split(stream: TcpStream, trust: &Trust, peer: IpAddr, own: &Hello) -> Result<
     stream.set_tcp_keepalive(Some(Duration::from_secs(1)), Some(Duration::from_secs(1)), Some(3))?;
     let keepalive = Keepalive::new(stream.as_raw_fd(), own.shard_count)?;
     let (reader, writer) = stream::split(stream, Some((trust, peer)));
-    Ok((Receiver::new(reader, HEADER_SIZE), writer, keepalive))
+    Ok((Receiver::new(reader), writer, keepalive))
 }
 
 async fn send_hello(writer: &mut Writer<TcpStream>, hello: &Hello) -> Result<(), ConnectionError> {
@@ -378,6 +392,7 @@ async fn read_frame<R: AsyncReadRent>(
     if !receiver.holds(shape.head() + shape.data) {
         hand_over(batch, on_frames);
     }
+    receiver.expect_payload(shape.data);
     receiver.fill_vec(head, shape.head()).await?;
     if shape.data == 0 {
         return Ok(Frame::decode(header, shape, head, None)?);
@@ -435,6 +450,7 @@ async fn write_frames(
     outbox: Outbox,
     counters: Rc<Counters>,
     keepalive: Rc<Keepalive>,
+    lender: Lender,
 ) {
     let mut gather = Gather::default();
     let (mut head, mut frames) = (Vec::new(), Vec::new());
@@ -448,7 +464,7 @@ async fn write_frames(
         if keepalive.on_send() {
             queue.reader_wake.notify();
         }
-        let mut bytes = 0;
+        let (mut bytes, mut held_bytes, mut has_large) = (0, 0, false);
         counters.frames_sent.set(counters.frames_sent.get() + frames.len() as u64);
         for frame in frames.drain(..) {
             head.clear();
@@ -456,26 +472,48 @@ async fn write_frames(
             gather.push_head(&head);
             bytes += head.len();
             if let Some(data) = frame.data {
-                bytes += data.len();
+                (bytes, held_bytes) = (bytes + data.len(), held_bytes + data.held_bytes());
+                has_large |= data.len() >= zero_copy::PAYLOAD_BYTES_MIN;
                 gather.push_data(data);
             }
         }
         counters.sent_bytes.set(counters.sent_bytes.get() + bytes as u64);
-        gather.seal();
-        while !gather.is_sent() {
-            let (result, back) = writer.writev(gather).await;
-            gather = back;
-            match result {
-                Ok(sent) if sent > 0 => gather.advance(sent),
-                _ => {
-                    // Closing wakes the reader, which reports the error of the broken socket.
-                    outbox.close();
-                    return;
-                }
-            }
+        // A larger batch may not fit the socket, and its rest must not wait.
+        if bytes <= DEFERRED_BYTES_MAX {
+            queue.is_deferred.set(true);
+            writer.defer_next();
         }
-        gather.clear();
+        let may_lend = has_large && writer.plain().is_some_and(|socket| socket.ring().is_some());
+        let batch = SharedGather::seal(gather);
+        if send_batch(&mut writer, &batch, may_lend.then(|| lender.lend(held_bytes)).flatten()).await.is_err()
+        {
+            // Closing wakes the reader, which reports the error of the broken socket.
+            return outbox.close();
+        }
+        queue.is_deferred.set(false);
+        gather = batch.reuse();
     }
+}
+
+async fn send_batch(
+    writer: &mut Writer<TcpStream>,
+    batch: &SharedGather,
+    loan: Option<Rc<Loan>>,
+) -> io::Result<()> {
+    if let Some((loan, (reactor, socket))) = loan.zip(writer.plain().and_then(|socket| socket.ring())) {
+        while !batch.is_sent()
+            && let Ok(sent @ 1..) = loan.send(reactor, *socket, batch).await
+        {
+            batch.advance(sent);
+        }
+    }
+    while !batch.is_sent() {
+        match writer.writev(batch.clone()).await.0? {
+            0 => return Err(io::ErrorKind::WriteZero.into()),
+            sent => batch.advance(sent),
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

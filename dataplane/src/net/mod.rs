@@ -2,10 +2,14 @@
 
 pub mod connection;
 pub mod frame;
+pub mod halves;
+pub mod handshake;
 mod keepalive;
 pub mod listener;
 pub mod notify;
 mod peer_tls;
 pub mod race;
 pub mod receive;
+mod records;
 pub mod stream;
+mod zero_copy;

@@ -5,7 +5,6 @@
 use std::net::IpAddr;
 
 use monoio::net::TcpStream;
-use rustls::{ClientConnection, Connection, ServerConnection};
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::proto::Roster;
@@ -13,6 +12,7 @@ use xsan_trust::tls::{self, FRAMES, FRAMES_PLAIN};
 use xsan_trust::{Peer, Trust};
 
 use super::connection::ConnectionError;
+use super::handshake::Handshake;
 use super::stream::{self, Reader, Writer};
 
 type Halves<'a> = (&'a mut Reader<TcpStream>, &'a mut Writer<TcpStream>);
@@ -39,11 +39,10 @@ pub(super) async fn dial(
         keep_while(reader, |roster| !roster.dials_tls());
         return Ok(None);
     };
-    let tls = ClientConnection::new(config, tls::node_name()).map_err(std::io::Error::other)?;
+    let tls = Handshake::client(config)?;
     // The dialling end connects again after each change of the option.
     let offered = view.roster.trusts_network;
-    start(trust, address, (reader, writer), tls.into(), move |roster, _| roster.trusts_network == offered)
-        .await
+    start(trust, address, (reader, writer), tls, move |roster, _| roster.trusts_network == offered).await
 }
 
 /// A plain connection is left for the caller to refuse, so that its peer learns the reason.
@@ -56,8 +55,8 @@ pub(super) async fn accept(
     let (wants_tls, view) = (first_byte == Some(tls::FIRST_BYTE), trust.view());
     match view.server(protocols(&view.roster)).filter(|_| wants_tls) {
         Some(config) => {
-            let tls = ServerConnection::new(config).map_err(std::io::Error::other)?;
-            start(trust, address, (reader, writer), tls.into(), |roster, is_plain| {
+            let tls = Handshake::server(config)?;
+            start(trust, address, (reader, writer), tls, |roster, is_plain| {
                 roster.trusts_network || !is_plain
             })
             .await
@@ -74,7 +73,7 @@ async fn start(
     trust: &Trust,
     address: IpAddr,
     (reader, writer): Halves<'_>,
-    tls: Connection,
+    tls: Handshake,
     is_allowed: impl Fn(&Roster, bool) -> bool + Send + 'static,
 ) -> Result<Proved, ConnectionError> {
     let tls = stream::handshake(reader, writer, tls).await?;
@@ -84,7 +83,7 @@ async fn start(
     let Some(node) = caller.node else { return Err(ConnectionError::NoNode(Box::new(caller))) };
     keep_while(reader, move |roster| peer.caller(roster).node == Some(node) && is_allowed(roster, is_plain));
     if !is_plain {
-        stream::encrypt(reader, writer, tls);
+        stream::encrypt(reader, writer, tls)?;
     }
     Ok(Some(NodeId(node)))
 }

@@ -5,7 +5,7 @@
 //! - A small payload is copied once, out of the receive buffer.
 //! - Of a large payload, only the bytes that arrived with its header are copied.
 //!   The kernel writes the remaining bytes directly into the payload's buffer.
-//! - After a large payload the receiver asks only for the next header. Another large payload is likely.
+//! - Another large payload is likely to follow. So until a small one, the receiver asks only for the bytes that it needs.
 
 use std::cell::Cell;
 use std::io;
@@ -18,8 +18,10 @@ use crate::disk::buffers::BufferMut;
 
 /// Initial size of the receive buffer, enough for a handshake.
 const BYTES_FIRST: usize = 4096;
-/// A payload with at least this many missing bytes is received directly into its buffer.
+/// A payload of this size is received directly into its buffer.
 const DIRECT_BYTES_MIN: usize = 32 * 1024;
+/// After a large payload, this many messages without a payload are received without the bytes behind them.
+const EXACT_MESSAGES: u8 = 32;
 
 /// Why no further data can be received.
 #[derive(Debug, thiserror::Error)]
@@ -36,23 +38,21 @@ pub struct Receiver<R> {
     /// `buffer[start..end]` holds bytes that were received and not yet taken.
     start: usize,
     end: usize,
-    headers_only: bool,
-    /// Size of a message header, and of the next receive after a large payload.
-    header_bytes: usize,
+    /// While this is not 0, a receive asks only for the missing bytes of one item.
+    exact_messages: u8,
     copied_bytes: u64,
     received_bytes: Rc<Cell<u64>>,
 }
 
 impl<R: AsyncReadRent> Receiver<R> {
-    pub fn new(stream: R, header_bytes: usize) -> Self {
+    pub fn new(stream: R) -> Self {
         let buffer = vec![0; BYTES_FIRST].into_boxed_slice();
         Self {
             stream,
             buffer,
             start: 0,
             end: 0,
-            headers_only: false,
-            header_bytes,
+            exact_messages: 0,
             copied_bytes: 0,
             received_bytes: Rc::default(),
         }
@@ -92,9 +92,10 @@ impl<R: AsyncReadRent> Receiver<R> {
 
     /// Returns the next `N` bytes, or `None` if the client closed the connection before the first.
     pub async fn array<const N: usize>(&mut self) -> Result<Option<[u8; N]>, ReceiveError> {
+        self.exact_messages = self.exact_messages.saturating_sub(1);
         while self.end - self.start < N {
             let held = self.end - self.start;
-            if self.fill().await? == 0 {
+            if self.fill(N - held).await? == 0 {
                 return if held == 0 { Ok(None) } else { Err(ReceiveError::Truncated) };
             }
         }
@@ -114,7 +115,7 @@ impl<R: AsyncReadRent> Receiver<R> {
     pub async fn fill_vec(&mut self, out: &mut Vec<u8>, length: usize) -> Result<(), ReceiveError> {
         out.clear();
         while out.len() < length {
-            if self.start == self.end && self.fill().await? == 0 {
+            if self.start == self.end && self.fill(length - out.len()).await? == 0 {
                 return Err(ReceiveError::Truncated);
             }
             let take = (length - out.len()).min(self.end - self.start);
@@ -134,9 +135,16 @@ impl<R: AsyncReadRent> Receiver<R> {
             if left == 0 {
                 return Ok(());
             }
-            if self.fill().await? == 0 {
+            if self.fill(left).await? == 0 {
                 return Err(ReceiveError::Truncated);
             }
+        }
+    }
+
+    /// Announces a payload of `bytes`, before the items between its header and it are taken.
+    pub const fn expect_payload(&mut self, bytes: usize) {
+        if bytes > 0 {
+            self.exact_messages = if bytes >= DIRECT_BYTES_MIN { EXACT_MESSAGES } else { 0 };
         }
     }
 
@@ -144,24 +152,20 @@ impl<R: AsyncReadRent> Receiver<R> {
     pub async fn payload(&mut self, mut buffer: BufferMut, begin: usize) -> Result<BufferMut, ReceiveError> {
         let mut next = begin;
         let length = buffer.len();
+        self.expect_payload(length - begin);
         loop {
             let take = (length - next).min(self.end - self.start);
             buffer[next..next + take].copy_from_slice(&self.buffer[self.start..self.start + take]);
             self.start += take;
             self.copied_bytes += take as u64;
             next += take;
-            if length - next >= DIRECT_BYTES_MIN {
+            if next == length || self.exact_messages > 0 {
                 break;
             }
-            if next == length {
-                self.headers_only = false;
-                return Ok(buffer);
-            }
-            if self.fill().await? == 0 {
+            if self.fill(length - next).await? == 0 {
                 return Err(ReceiveError::Truncated);
             }
         }
-        self.headers_only = true;
         while next < length {
             let (result, slice) = self.stream.read(buffer.slice_mut(next..length)).await;
             buffer = slice.into_inner();
@@ -176,13 +180,13 @@ impl<R: AsyncReadRent> Receiver<R> {
         Ok(buffer)
     }
 
-    /// Receives bytes with one system call and appends them to the buffer's content.
-    async fn fill(&mut self) -> Result<usize, io::Error> {
+    /// Receives bytes with one system call and appends them to the buffer's content. The caller needs `missing` more.
+    async fn fill(&mut self, missing: usize) -> Result<usize, io::Error> {
         // The buffer holds less than the next item, so this moves only a few bytes.
         self.buffer.copy_within(self.start..self.end, 0);
         (self.start, self.end) = (0, self.end - self.start);
-        let headers_only = std::mem::take(&mut self.headers_only);
-        let limit = if headers_only { self.header_bytes.max(self.end + 1) } else { self.buffer.len() };
+        let wanted = if self.exact_messages > 0 { self.end + missing } else { usize::MAX };
+        let limit = wanted.min(self.buffer.len());
         let buffer = std::mem::take(&mut self.buffer);
         let (result, slice) = self.stream.read(buffer.slice_mut(self.end..limit)).await;
         self.buffer = slice.into_inner();

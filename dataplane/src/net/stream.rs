@@ -1,54 +1,53 @@
 //! The two halves of a connection, which begins plain and may go on with TLS. Used by peer connections and by NBD.
 //!
-//! A plain half passes its buffers to the socket. With TLS, rustls copies the bytes, because they are shared.
+//! A plain half passes its buffers to the socket. With TLS, `records` encrypts a copy, because they are shared.
 //!
 //! Invariant: a handshake reads no byte behind its last record. So plain frames may follow it.
 
 use std::cell::RefCell;
-use std::io::{self, BufRead, IoSlice, Write};
+use std::io::{self, IoSlice};
 use std::net::IpAddr;
-use std::os::fd::AsRawFd;
+use std::ops::Range;
 use std::rc::Rc;
 
 use monoio::BufResult;
 use monoio::buf::{IoBuf, IoBufMut, IoVecBuf, IoVecBufMut};
-use monoio::io::{
-    AsyncReadRent, AsyncReadRentExt, AsyncWriteRent, AsyncWriteRentExt, OwnedReadHalf, OwnedWriteHalf, Split,
-    Splitable,
-};
-use rustls::Connection;
+use monoio::io::{AsyncReadRent, AsyncReadRentExt, AsyncWriteRent, AsyncWriteRentExt};
 use xsan_trust::{Trust, Watch, tls};
 
+pub use super::halves::Socket;
+use super::halves::{self, ReadHalf, WriteHalf};
+use super::handshake::Handshake;
+use super::records::{self, Opened, Records};
 use crate::disk::monoio_buffers::{Filler, bytes_of, slices_of};
 
-/// A record begins with its kind, a version, and its length in two bytes.
-const RECORD_HEAD_BYTES: usize = 5;
 /// Most bytes that the peer may send in a handshake. A chain of six certificates has 3 KiB.
 const HANDSHAKE_BYTES_MAX: usize = 32 * 1024;
 /// Most encrypted bytes of one system call. They stay in the core's cache.
-const BATCH_BYTES: usize = 128 * 1024;
+const BATCH_BYTES: usize = 256 * 1024;
 
-type Shared = Rc<RefCell<Connection>>;
-
-/// The sockets that can be split.
-pub trait Socket: AsyncReadRent + AsyncWriteRent + Split + AsRawFd + 'static {}
-impl<S: AsyncReadRent + AsyncWriteRent + Split + AsRawFd + 'static> Socket for S {}
+type Shared = Rc<RefCell<Records>>;
 
 /// The reading half. The order of the fields drops the watch while the socket is still open.
 pub struct Reader<S> {
     watch: Option<Watch>,
-    half: OwnedReadHalf<S>,
+    half: ReadHalf<S>,
     /// The byte that `peek` has taken from the socket.
     peeked: Option<u8>,
     tls: Option<Shared>,
-    /// `received[start..]` is not decrypted yet.
+    /// It grows to `BATCH_BYTES` when reads fill it.
     received: Vec<u8>,
+    /// `received[start..]` is not decrypted yet.
     start: usize,
+    /// The decrypted bytes of `received` that were not taken yet.
+    plain: Range<usize>,
+    /// The peer has sent its closing alert.
+    has_ended: bool,
 }
 
 /// The writing half.
 pub struct Writer<S: AsyncWriteRent> {
-    half: OwnedWriteHalf<S>,
+    half: WriteHalf<S>,
     tls: Option<Shared>,
     records: Vec<u8>,
 }
@@ -56,8 +55,17 @@ pub struct Writer<S: AsyncWriteRent> {
 /// Splits a socket. With `network`, the address of its peer, the roster can close it.
 pub fn split<S: Socket>(socket: S, network: Option<(&Trust, IpAddr)>) -> (Reader<S>, Writer<S>) {
     let watch = network.map(|(trust, address)| trust.watch(socket.as_raw_fd(), address));
-    let (reader, writer) = socket.into_split();
-    let reader = Reader { watch, half: reader, peeked: None, tls: None, received: Vec::new(), start: 0 };
+    let (reader, writer) = halves::split(socket);
+    let reader = Reader {
+        watch,
+        half: reader,
+        peeked: None,
+        tls: None,
+        received: Vec::new(),
+        start: 0,
+        plain: 0..0,
+        has_ended: false,
+    };
     (reader, Writer { half: writer, tls: None, records: Vec::new() })
 }
 
@@ -65,9 +73,9 @@ pub fn split<S: Socket>(socket: S, network: Option<(&Trust, IpAddr)>) -> (Reader
 pub async fn handshake<S: Socket>(
     reader: &mut Reader<S>,
     writer: &mut Writer<S>,
-    mut tls: Connection,
-) -> io::Result<Connection> {
-    if let (Connection::Server(_), Some(watch)) = (&tls, &reader.watch)
+    mut tls: Handshake,
+) -> io::Result<Handshake> {
+    if let (Handshake::Server(_), Some(watch)) = (&tls, &reader.watch)
         && let delay = watch.handshake_delay()?
         && !delay.is_zero()
     {
@@ -75,21 +83,16 @@ pub async fn handshake<S: Socket>(
         watch.check_open()?;
     }
     let steps = async {
-        let mut bytes_left = HANDSHAKE_BYTES_MAX;
+        let (mut incoming, mut bytes_left) = (Vec::new(), HANDSHAKE_BYTES_MAX);
         loop {
-            writer.send_records(records_of(&mut tls, Vec::new())?).await?;
+            let mut outgoing = Vec::new();
+            let advanced = tls.advance(&mut incoming, &mut outgoing);
+            writer.send_records(outgoing).await?;
+            advanced?;
             if !tls.is_handshaking() {
                 return Ok(tls);
             }
-            let record = reader.record(&mut bytes_left).await?;
-            let mut rest = &record[..];
-            while !rest.is_empty() {
-                if let Err(error) = decrypt(&mut tls, &mut rest) {
-                    // The alert tells the peer the reason.
-                    writer.send_records(records_of(&mut tls, Vec::new())?).await?;
-                    return Err(error);
-                }
-            }
+            incoming.extend(reader.record(&mut bytes_left).await?);
         }
     };
     monoio::time::timeout(tls::HANDSHAKE_WAIT, steps)
@@ -98,27 +101,10 @@ pub async fn handshake<S: Socket>(
 }
 
 /// Lets all further bytes pass through TLS.
-pub fn encrypt<S: Socket>(reader: &mut Reader<S>, writer: &mut Writer<S>, mut tls: Connection) {
-    tls.set_buffer_limit(Some(BATCH_BYTES));
-    let tls = Rc::new(RefCell::new(tls));
+pub fn encrypt<S: Socket>(reader: &mut Reader<S>, writer: &mut Writer<S>, tls: Handshake) -> io::Result<()> {
+    let tls = Rc::new(RefCell::new(tls.into_records()?));
     (reader.tls, writer.tls) = (Some(Rc::clone(&tls)), Some(tls));
-}
-
-fn decrypt(tls: &mut Connection, received: &mut &[u8]) -> io::Result<()> {
-    // After the peer's closing alert, rustls takes nothing more.
-    if tls.read_tls(received)? == 0 {
-        return Err(io::ErrorKind::UnexpectedEof.into());
-    }
-    tls.process_new_packets().map(drop).map_err(io::Error::other)
-}
-
-/// Replaces the content of `records` by those that wait in rustls.
-fn records_of(tls: &mut Connection, mut records: Vec<u8>) -> io::Result<Vec<u8>> {
-    records.clear();
-    while tls.wants_write() {
-        tls.write_tls(&mut records)?;
-    }
-    Ok(records)
+    Ok(())
 }
 
 impl<S: Socket> Reader<S> {
@@ -136,38 +122,34 @@ impl<S: Socket> Reader<S> {
     }
 
     async fn record(&mut self, bytes_left: &mut usize) -> io::Result<Vec<u8>> {
-        let (result, head) = self.read_exact(vec![0; RECORD_HEAD_BYTES]).await;
+        let (result, head) = self.read_exact(vec![0; records::HEAD_BYTES]).await;
         result?;
         let length = usize::from(u16::from_be_bytes([head[3], head[4]]));
-        let left = bytes_left.checked_sub(RECORD_HEAD_BYTES + length);
+        let left = bytes_left.checked_sub(records::HEAD_BYTES + length);
         *bytes_left = left.ok_or_else(|| io::Error::other("the handshake of TLS is too long"))?;
         let (result, body) = self.read_exact(vec![0; length]).await;
         result.map(|_| [head, body].concat())
     }
 
     /// Decrypts as much as fits. Returns `None` if that needs more bytes from the socket.
-    fn take_plain(&mut self, tls: &mut Connection, out: &mut impl IoBufMut) -> io::Result<Option<usize>> {
+    fn take_plain(&mut self, tls: &mut Records, out: &mut impl IoBufMut) -> io::Result<Option<usize>> {
         let mut filler = Filler::new(out);
-        while !filler.is_full() {
-            let mut plain = tls.reader();
-            match plain.fill_buf() {
-                Ok([]) => break,
-                Ok(bytes) => {
-                    let taken = filler.push(bytes);
-                    plain.consume(taken);
-                }
-                Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
-                Err(_) if self.start == self.received.len() => {
-                    return Ok(Some(filler.finish()).filter(|count| *count > 0));
-                }
-                Err(_) => {
-                    let mut rest = &self.received[self.start..];
-                    decrypt(tls, &mut rest)?;
-                    self.start = self.received.len() - rest.len();
-                }
+        loop {
+            self.plain.start += filler.push(&self.received[self.plain.clone()]);
+            if filler.is_full() || self.has_ended {
+                return Ok(Some(filler.finish()));
             }
+            let rest = &mut self.received[self.start..];
+            let Some(record) = records::length_of(rest)?.and_then(|length| rest.get_mut(..length)) else {
+                return Ok(Some(filler.finish()).filter(|count| *count > 0));
+            };
+            let content = self.start + records::HEAD_BYTES;
+            match tls.open(record)? {
+                Opened::Data(bytes) => self.plain = content..content + bytes,
+                Opened::End => self.has_ended = true,
+            }
+            self.start += record.len();
         }
-        Ok(Some(filler.finish()))
     }
 
     async fn read_tls(&mut self, tls: Shared, out: &mut impl IoBufMut) -> io::Result<usize> {
@@ -176,11 +158,13 @@ impl<S: Socket> Reader<S> {
                 return Ok(count);
             }
             let mut received = std::mem::take(&mut self.received);
-            received.clear();
-            received.reserve_exact(BATCH_BYTES);
-            self.start = 0;
-            let (result, received) = self.half.read(received).await;
-            self.received = received;
+            let wanted = (2 * received.len()).clamp(2 * records::RECORD_BYTES_MAX, BATCH_BYTES);
+            received.drain(..std::mem::take(&mut self.start));
+            self.plain = 0..0;
+            received.reserve_exact(wanted - received.len());
+            let room = received.len()..received.capacity();
+            let (result, received) = self.half.read(received.slice_mut(room)).await;
+            self.received = received.into_inner();
             // All protocols above notice a message that is cut off, so the closing alert is not needed.
             if result? == 0 {
                 return Ok(0);
@@ -208,16 +192,27 @@ impl<S: Socket> AsyncReadRent for Reader<S> {
 }
 
 impl<S: Socket> Writer<S> {
+    /// See [`WriteHalf::defer_next`].
+    pub const fn defer_next(&mut self) {
+        self.half.defer_next();
+    }
+
+    /// The socket, unless its bytes pass through TLS.
+    pub fn plain(&self) -> Option<&WriteHalf<S>> {
+        self.tls.is_none().then_some(&self.half)
+    }
+
     async fn send_records(&mut self, records: Vec<u8>) -> io::Result<()> {
-        let (result, records) = self.half.write_all(records).await;
+        let (result, mut records) = self.half.write_all(records).await;
+        records.clear();
         self.records = records;
         result.map(drop)
     }
 
     /// Encrypts and sends a first part of `plain`, and returns its length.
     async fn write_tls(&mut self, tls: Shared, plain: &[IoSlice<'_>]) -> io::Result<usize> {
-        let count = tls.borrow_mut().writer().write_vectored(plain)?;
-        let records = records_of(&mut tls.borrow_mut(), std::mem::take(&mut self.records))?;
+        let mut records = std::mem::take(&mut self.records);
+        let count = tls.borrow_mut().seal(plain, BATCH_BYTES, &mut records)?;
         self.send_records(records).await.map(|()| count)
     }
 }
@@ -237,10 +232,11 @@ impl<S: Socket> AsyncWriteRent for Writer<S> {
         Ok(())
     }
 
-    /// Sends the closing alert of TLS. The socket is shut down when the half is dropped.
+    /// Sends the closing alert of TLS. The socket is closed when both halves are dropped.
     async fn shutdown(&mut self) -> io::Result<()> {
         let Some(tls) = self.tls.clone() else { return Ok(()) };
-        tls.borrow_mut().send_close_notify();
-        self.write_tls(tls, &[]).await.map(drop)
+        let mut records = Vec::new();
+        tls.borrow_mut().close(&mut records)?;
+        self.send_records(records).await
     }
 }

@@ -46,7 +46,9 @@ use crate::disk::buffers::BufferPool;
 use crate::disk::driver::{self, NoIoUring};
 use crate::disk::os;
 use crate::disk::polling::Poller;
+use crate::disk::reactor::Reactor;
 use crate::disk::ring::RingError;
+use crate::disk::runtime::{Runtime, spawn};
 use crate::gateway::budget::Share;
 use crate::gateway::limits::Sharing;
 use crate::gateway::{nbd, vhost};
@@ -291,11 +293,11 @@ fn serve(mut plan: ShardPlan) -> Result<(), BootError> {
     let memory = config.dataplane.memory_bytes(usize::from(plan.shard_count)) / u64::from(plan.shard_count);
     let pool = topology::memory(&plan.core, memory as usize, config.dataplane.numa)?;
     let driver = if plan.no_io_uring.is_some() { driver::Driver::Epoll } else { driver::Driver::IoUring };
-    let mut runtime = driver.runtime().map_err(|source| RingError::Unavailable { source })?;
+    let mut runtime = Runtime::new(driver).map_err(|source| RingError::Unavailable { source })?;
     runtime.block_on(async {
         // `doctor` reports that a host without io_uring does not poll.
-        if !config.dataplane.poll.is_zero() && driver == driver::Driver::IoUring {
-            Poller::install(config.dataplane.poll).map_err(|source| RingError::Unavailable { source })?;
+        if let Some(reactor) = Reactor::of_thread().filter(|_| !config.dataplane.poll.is_zero()) {
+            Poller::install(reactor, config.dataplane.poll);
         } else if !config.dataplane.poll.is_zero() && plan.shard == ShardIndex(0) {
             tracing::warn!("dataplane.poll has no effect, because it needs io_uring");
         }
@@ -303,7 +305,7 @@ fn serve(mut plan: ShardPlan) -> Result<(), BootError> {
             ShardIndex(0) => Some(sockets::open_nbd(&config, std::mem::take(&mut plan.inherited)).await?),
             _ => None,
         };
-        assemble(plan, pool, nbd).run().await;
+        spawn(assemble(plan, pool, nbd).run()).await;
         Ok(())
     })
 }
@@ -349,8 +351,8 @@ fn assemble(mut plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<
         guard: plan.guard.clone(),
     };
     let replication = Replication::new(identity.node, identity.incarnation, identity.shard, pool);
-    monoio::spawn(tasks::watch(plan.mesh.eventfd().clone(), handle.clone()));
-    monoio::spawn(tasks::tick(handle.clone()));
+    spawn(tasks::watch(plan.mesh.eventfd().clone(), handle.clone()));
+    spawn(tasks::tick(handle.clone()));
     opening::start(&mut plan, connections.clone());
     let options = nbd::Options {
         connections_max: config.network.max_connections as usize,
@@ -418,8 +420,8 @@ fn start_link(plan: &ShardPlan, handle: &Handle) -> Control {
     let sender = LinkSender::new(proto::DataHello { flushed_incarnation, ..hello(&plan.process, &[]) });
     let events = handle.clone();
     let on_event = move |event| events.push(Event::Link(event));
-    monoio::spawn(link::run(config.cluster.link_socket(), sender.clone(), on_event));
-    monoio::spawn(tasks::status(handle.clone(), config.network.heartbeat_interval));
+    spawn(link::run(config.cluster.link_socket(), sender.clone(), on_event));
+    spawn(tasks::status(handle.clone(), config.network.heartbeat_interval));
     let cluster_id = config.cluster.cluster_id.as_str().into();
     Control::new(sender, usize::from(plan.shard_count), cluster_id, plan.lease_until_ns.clone())
 }

@@ -12,15 +12,16 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use monoio::io::{AsyncReadRentExt, AsyncWriteRent, AsyncWriteRentExt, Splitable};
+use monoio::io::{AsyncReadRentExt, AsyncWriteRent, AsyncWriteRentExt};
 use monoio::net::UnixStream;
-use monoio::net::unix::{UnixOwnedReadHalf, UnixOwnedWriteHalf};
 use prost::Message;
 use xsan_protocol::checksum::crc32c;
 use xsan_protocol::proto::link_message::Body;
 use xsan_protocol::proto::{DataHello, LinkMessage};
 use xsan_protocol::wire::header::{HEADER_SIZE, Header, HeaderError, Opcode};
 
+use crate::disk::runtime::spawn;
+use crate::net::halves::{self, ReadHalf, WriteHalf};
 use crate::net::notify::Notify;
 
 /// Most messages that wait for a control process that hangs: enough for more than a minute.
@@ -135,8 +136,8 @@ async fn serve(stream: UnixStream, sender: &LinkSender, on_event: &impl Fn(LinkE
     queue.messages.borrow_mut().push_back(queue.hello.borrow().clone());
     queue.up.set(true);
     queue.written.notify();
-    let (mut reader, writer) = stream.into_split();
-    let writer = monoio::spawn(write_all(writer, queue.clone()));
+    let (mut reader, writer) = halves::split(stream);
+    let writer = spawn(write_all(writer, queue.clone()));
     let error = loop {
         match read(&mut reader).await {
             Ok(message) => on_event(LinkEvent::Message(Box::new(message))),
@@ -149,7 +150,7 @@ async fn serve(stream: UnixStream, sender: &LinkSender, on_event: &impl Fn(LinkE
     error
 }
 
-async fn write_all(mut writer: UnixOwnedWriteHalf, queue: Rc<Queue>) {
+async fn write_all(mut writer: WriteHalf<UnixStream>, queue: Rc<Queue>) {
     while queue.up.get() {
         queue.written.notified().await;
         let mut bytes = Vec::new();
@@ -174,7 +175,7 @@ fn encode(message: &LinkMessage, out: &mut Vec<u8>) {
     out.extend_from_slice(&payload);
 }
 
-async fn read(reader: &mut UnixOwnedReadHalf) -> Result<LinkMessage, LinkError> {
+async fn read(reader: &mut ReadHalf<UnixStream>) -> Result<LinkMessage, LinkError> {
     let (result, head) = reader.read_exact(vec![0; HEADER_SIZE]).await;
     result?;
     let head = head.as_slice().try_into().expect("read_exact fills the buffer");

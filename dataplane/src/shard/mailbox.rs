@@ -197,13 +197,15 @@ impl<T> MeshEnd<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::driver::Driver;
+    use crate::disk::runtime::Runtime;
 
     const A: ShardIndex = ShardIndex(0);
     const B: ShardIndex = ShardIndex(1);
 
     /// Waits in a runtime as a shard does, until the expected number of messages has arrived.
     fn drain(end: &mut MeshEnd<u64>, own: ShardIndex, expected: u64) -> Vec<u64> {
-        let mut runtime = monoio::RuntimeBuilder::<monoio::IoUringDriver>::new().build().unwrap();
+        let mut runtime = Runtime::new(Driver::IoUring).unwrap();
         runtime.block_on(async {
             let mut waiter = end.eventfd().waiter().unwrap();
             let (mut messages, mut taken) = (Vec::new(), Vec::new());
@@ -221,7 +223,7 @@ mod tests {
 
     /// Flushes until no message is staged, and waits while the rings are full.
     fn flush_all(sender: &mut MeshEnd<u64>) {
-        let mut runtime = monoio::RuntimeBuilder::<monoio::IoUringDriver>::new().build().unwrap();
+        let mut runtime = Runtime::new(Driver::IoUring).unwrap();
         runtime.block_on(async {
             let mut waiter = sender.eventfd().waiter().unwrap();
             sender.flush();

@@ -3,16 +3,12 @@
 //! Each turn has these steps:
 //! 1. It takes all waiting events: frames, requests, messages and device completions.
 //! 2. It runs the state machines on them and carries out the resulting actions.
-//! 3. It issues one journal append per store, one send per connection and one call for the device ring.
+//! 3. It issues one journal append per store and one send per connection. One system call submits them all.
 //!
 //! A turn never waits to fill a batch. The first event starts it, and later events join the next turn.
 //! So shards that are not busy have small batches, and take more wake-ups for each operation.
 //!
-//! A shard that polls (`disk::polling`) sends its frames before it submits to its devices.
-//!
-//! Rejected, as measured on nodes that share cores
-//! - Sending first without polling: more CPU time, and the same latency.
-//! - One frame for all acknowledgements and commits of a connection and turn: it saves 1 % of the CPU time.
+//! Rejected: one frame for all acknowledgements and commits of a connection and turn. It saves 1 % of the CPU time.
 //!
 //! Invariants
 //! - Only a turn calls the state machines. A task that receives something queues an [`Event`].

@@ -194,14 +194,12 @@ impl Peers {
 
     /// Starts sending the frames that this turn has queued, with one wake for each connection.
     /// Returns whether there were any.
-    pub fn flush(&mut self) -> bool {
-        let has_frames = !self.dirty.is_empty();
+    pub fn flush(&mut self) {
         for id in self.dirty.drain(..) {
             if let Some(connection) = self.connections.get(&id) {
                 connection.outbox.wake();
             }
         }
-        has_frames
     }
 }
 

@@ -78,6 +78,7 @@ impl Shard {
         stats.add(Counter::SentBytes, net.sent_bytes.get());
         stats.add(Counter::ReceivedBytes, net.received_bytes.get());
         stats.add(Counter::CopiedBytes, net.copied_bytes.get());
+        stats.add(Counter::ZeroCopyBytes, net.loans.sent_bytes.get());
         for store in self.driver.stores() {
             let counters = store.status().counters;
             stats.add(Counter::EntryBytes, counters.entry_bytes);

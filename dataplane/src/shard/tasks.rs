@@ -20,6 +20,8 @@ use super::peers::PeerShard;
 use super::{Event, Handle, Identity, Message, Shard};
 use crate::disk::eventfd::EventFd;
 use crate::disk::polling::Poller;
+use crate::disk::reactor::Reactor;
+use crate::disk::runtime::spawn;
 use crate::net::connection::{Connection, ConnectionError, Counters, Memory, Outbox};
 use crate::net::listener;
 use crate::net::race::race;
@@ -39,23 +41,16 @@ const UNREACHABLE_WARN_INTERVAL: Duration = Duration::from_secs(60);
 /// Files that a shard has open besides its connections: devices, rings, eventfds and listening sockets.
 const FILES_PER_SHARD: u64 = 32;
 
-/// Most consecutive turns of a busy shard, before the runtime checks its sockets and timers.
-const TURNS_AT_ONCE: u32 = 8;
+/// Most consecutive turns of a busy shard, before the runtime submits their operations and checks its sockets.
+const TURNS_AT_ONCE: u32 = 2;
+/// The same with epoll, where each turn submits, and a pause takes three system calls.
+const TURNS_AT_ONCE_EPOLL: u32 = 8;
 
 impl Shard {
     /// Runs turns for ever.
     pub(super) async fn run(mut self) {
         let (handle, mesh, own) = (self.handle.clone(), self.mesh.clone(), self.identity.shard);
-        let poller = Poller::of_thread();
-        let turn = async |events: &mut VecDeque<Event>| {
-            let has_frames = self.turn(events);
-            // With a core for each node, the members' journals are written while this shard submits to its own.
-            if let Some(poller) = poller.as_ref().filter(|_| has_frames) {
-                poller.round().await;
-            }
-            self.submit();
-        };
-        run_turns(&handle, &mesh, own, turn).await;
+        run_turns(&handle, &mesh, own, |events| self.turn(events)).await;
     }
 }
 
@@ -63,8 +58,9 @@ async fn run_turns(
     handle: &Handle,
     mesh: &RefCell<MeshEnd<Message>>,
     own: ShardIndex,
-    mut turn: impl AsyncFnMut(&mut VecDeque<Event>),
+    mut turn: impl FnMut(&mut VecDeque<Event>),
 ) {
+    let reactor = Reactor::of_thread();
     let pause = EventFd::new().expect("a starting process has free file descriptors");
     let mut paused = pause.waiter().expect("an eventfd can be duplicated");
     let (mut events, mut turns_at_once) = (VecDeque::new(), 0);
@@ -82,7 +78,10 @@ async fn run_turns(
             receive(handle, mesh, own);
         }
         turns_at_once = if parked && !handle.0.wake.is_set() { 0 } else { turns_at_once + 1 };
-        if turns_at_once == TURNS_AT_ONCE {
+        if let Some(reactor) = reactor.as_ref().filter(|_| turns_at_once == TURNS_AT_ONCE) {
+            turns_at_once = 0;
+            reactor.round().await;
+        } else if turns_at_once == TURNS_AT_ONCE_EPOLL {
             turns_at_once = 0;
             // The runtime checks sockets and timers only when a task waits for the kernel.
             // The signal comes after the wait has begun, because epoll's driver would not wait otherwise.
@@ -96,7 +95,7 @@ async fn run_turns(
         mesh.borrow().unpark();
         receive(handle, mesh, own);
         std::mem::swap(&mut events, &mut *handle.0.events.borrow_mut());
-        turn(&mut events).await;
+        turn(&mut events);
     }
 }
 
@@ -109,7 +108,7 @@ fn receive(handle: &Handle, mesh: &RefCell<MeshEnd<Message>>, own: ShardIndex) {
     }
 }
 
-/// Starts a turn whenever `eventfd` is signalled, by the device ring or by another shard.
+/// Starts a turn whenever `eventfd` is signalled by another thread.
 pub(super) async fn watch(eventfd: EventFd, handle: Handle) {
     let mut waiter = eventfd.waiter().expect("an eventfd can be duplicated");
     loop {
@@ -212,7 +211,7 @@ impl Connections {
                 continue;
             }
             let this = self.clone();
-            monoio::spawn(async move {
+            spawn(async move {
                 this.open.set(this.open.get() + 1);
                 match Connection::accept((stream, from), &this.hello(), &this.guard.trust).await {
                     Ok(connection) => {
@@ -391,7 +390,7 @@ impl Shard {
             self.dialled.entry(peer).or_insert_with(|| {
                 self.peers.close_dialled(peer);
                 let wanted = Rc::new(Cell::new(true));
-                monoio::spawn(self.connections.clone().dial(peer, to, wanted.clone()));
+                spawn(self.connections.clone().dial(peer, to, wanted.clone()));
                 Dialling { to, wanted }
             });
         }
@@ -410,6 +409,7 @@ mod tests {
     mod timed {
         use super::*;
         use crate::disk::driver::Driver;
+        use crate::disk::runtime::Runtime;
 
         /// A shard that always got messages did not check its sockets, its timers and the link with its lease.
         #[test]
@@ -418,19 +418,19 @@ mod tests {
         }
 
         fn check_timers(driver: Driver) {
-            driver.runtime().unwrap().block_on(async {
+            Runtime::new(driver).unwrap().block_on(async {
                 let mut ends = mesh(2, 64);
                 let mut other = ends.pop().unwrap();
                 let own = RefCell::new(ends.pop().unwrap());
                 let (handle, fired, begin) = (Handle::new(), Rc::new(Cell::new(false)), Instant::now());
                 let timer = fired.clone();
-                monoio::spawn(async move {
+                spawn(async move {
                     monoio::time::sleep(TICK).await;
                     timer.set(true);
                 });
                 handle.push(Event::Wake);
                 let mut turns =
-                    pin!(run_turns(&handle, &own, ShardIndex(0), async |events: &mut VecDeque<Event>| {
+                    pin!(run_turns(&handle, &own, ShardIndex(0), |events: &mut VecDeque<Event>| {
                         events.clear();
                         other.send(ShardIndex(0), Message::StatusDue);
                         other.flush();

@@ -223,6 +223,8 @@ mod tests {
     use xsan_protocol::ids::{Lineage, VolumeHandle};
 
     use super::*;
+    use crate::disk::driver::Driver;
+    use crate::disk::runtime::{Runtime, spawn};
 
     const LIMIT: Duration = Duration::from_millis(150);
 
@@ -258,8 +260,7 @@ mod tests {
     }
 
     fn run<F: Future>(work: F) -> F::Output {
-        let builder = monoio::RuntimeBuilder::<monoio::IoUringDriver>::new();
-        builder.enable_timer().build().unwrap().block_on(work)
+        Runtime::new(Driver::IoUring).unwrap().block_on(work)
     }
 
     /// The control process accepted an attach and never answered, and the client waited for ever.
@@ -283,12 +284,8 @@ mod tests {
     fn an_attach_that_is_answered_in_time_is_kept() {
         run(async {
             let (handle, opens) = (Handle::new(), Opens::default());
-            let ended = monoio::spawn(open(
-                handle.clone(),
-                opens.clone(),
-                ("disk".to_owned(), Opener::default()),
-                LIMIT,
-            ));
+            let ended =
+                spawn(open(handle.clone(), opens.clone(), ("disk".to_owned(), Opener::default()), LIMIT));
             monoio::time::sleep(LIMIT / 10).await;
             on_opened(&handle, &opens, asked(&handle).0[0], Ok(opened(0)));
             assert_eq!(ended.await.unwrap().id, VolumeId(7));
@@ -300,12 +297,8 @@ mod tests {
     fn an_attach_is_undone_if_its_map_does_not_arrive() {
         run(async {
             let (handle, opens) = (Handle::new(), Opens::default());
-            let ended = monoio::spawn(open(
-                handle.clone(),
-                opens.clone(),
-                ("disk".to_owned(), Opener::default()),
-                LIMIT,
-            ));
+            let ended =
+                spawn(open(handle.clone(), opens.clone(), ("disk".to_owned(), Opener::default()), LIMIT));
             monoio::time::sleep(LIMIT / 10).await;
             on_opened(&handle, &opens, asked(&handle).0[0], Ok(opened(9)));
             let ended = monoio::time::timeout(10 * LIMIT, ended).await.expect("an attach has a time limit");

@@ -8,14 +8,15 @@ use xsan_protocol::wire::header::Header;
 use super::control::Outcome;
 use super::peers::{Accepted, Closed, Dialled};
 use super::*;
+use crate::disk::runtime::spawn;
 use crate::io::DiskOk;
 use crate::net::frame::Meta;
 use crate::stats::{Counter, Stage};
 use crate::volume::pending::Destination;
 
 impl Shard {
-    /// Runs one turn over `events`, and returns whether it has frames for peers. `submit` must follow.
-    pub(super) fn turn(&mut self, events: &mut VecDeque<Event>) -> bool {
+    /// Runs one turn over `events`.
+    pub(super) fn turn(&mut self, events: &mut VecDeque<Event>) {
         self.stats.borrow_mut().add(Counter::Turns, 1);
         // All events have arrived before this time. So a lease that is valid now was valid during their requests.
         self.now_ns = os::boottime_ns();
@@ -27,19 +28,13 @@ impl Shard {
         self.end_stores();
         self.send_proposals();
         // Other shards come first, because their work then overlaps with the submission.
-        let has_frames = self.peers.flush();
+        self.peers.flush();
         self.mesh.borrow_mut().flush();
         if self.driver.needs_ticks() {
             self.handle.0.tick_wanted.notify();
         }
-        has_frames
-    }
-
-    /// Gives the device operations of the turn to the kernel.
-    pub(super) fn submit(&mut self) {
         if let Some(ring) = &mut self.ring {
-            // A ring that accepts no operations ends this process. The replicas on other nodes continue.
-            ring.flush_submissions().unwrap_or_else(|error| panic!("{error}"));
+            ring.flush_submissions();
         }
     }
 
@@ -137,7 +132,7 @@ impl Shard {
                 Output::Complete { request, result, served } => self.complete(request, result, served),
                 Output::Place { group, token, operation } => {
                     let (client, handle) = (self.client.clone(), self.handle.clone());
-                    monoio::spawn(async move {
+                    spawn(async move {
                         let result = client.place(operation).await;
                         handle.push(Event::Placed { group, token, result });
                     });
@@ -377,7 +372,7 @@ impl Shard {
         let flushed = self.driver.flushed_groups(pool, self.now_ns);
         let (client, handle) = (self.client.clone(), self.handle.clone());
         let own = (self.identity.node, self.identity.shard);
-        monoio::spawn(async move {
+        spawn(async move {
             let groups = client.flush_own(pool, own, flushed).await;
             handle.push(Event::Flushed { origin, number, groups });
         });
@@ -535,7 +530,7 @@ impl Shard {
             Message::Sweep { number, volume } => {
                 let (gateway, vhost, handle) =
                     (self.gateway.clone(), self.vhost.clone(), self.handle.clone());
-                monoio::spawn(async move {
+                spawn(async move {
                     gateway.sweep(volume).await;
                     vhost.sweep(volume).await;
                     handle.push(Event::SendMessage(ShardIndex(0), Message::Swept(number)));
@@ -543,7 +538,7 @@ impl Shard {
             }
             Message::Renew(volume) => {
                 let gateway = self.gateway.clone();
-                monoio::spawn(async move { gateway.renew(volume).await });
+                spawn(async move { gateway.renew(volume).await });
             }
             Message::CountUsage(number) => self.request_usage(number),
             Message::Client(client) => self.gateway.serve_client(client),
@@ -600,7 +595,7 @@ impl Shard {
             }),
             Some(Outcome::Flush { request_id, volume }) => {
                 let (client, handle) = (self.client.clone(), self.handle.clone());
-                monoio::spawn(async move {
+                spawn(async move {
                     let result = client.flush_volume(volume).await;
                     handle.push(Event::SendMessage(
                         ShardIndex(0),

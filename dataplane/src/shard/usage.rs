@@ -10,6 +10,7 @@ use xsan_protocol::proto;
 
 use super::{Event, Message, Shard};
 use crate::disk::os;
+use crate::disk::runtime::spawn;
 use crate::replication::{LayerUsage, StoredUsage, UsagePart};
 
 /// Most requests of the control process that are not answered yet.
@@ -31,7 +32,7 @@ impl Shard {
         self.is_counting = wait_ns.is_some();
         if let Some(wait_ns) = wait_ns {
             let handle = self.handle.clone();
-            monoio::spawn(async move {
+            spawn(async move {
                 monoio::time::sleep(Duration::from_nanos(wait_ns)).await;
                 handle.push(Event::CountUsage);
             });

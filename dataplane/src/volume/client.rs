@@ -49,6 +49,7 @@ use super::split::{self, Address, ZeroPart};
 use super::waits::{Wait, Waits};
 use super::writers::Writer;
 use crate::disk::buffers::{Buffer, BufferPool};
+use crate::disk::runtime::spawn;
 use crate::replication::{GroupOperation, Reply};
 use crate::stats::Stage;
 use crate::stats::volumes::PartTimes;
@@ -434,7 +435,7 @@ impl VolumeClient {
             {
                 let (this, failed) = (self.clone(), failed.clone());
                 let context = Context { deadline_ns: self.deadline_ns(), ..context.clone() };
-                in_flight.push_back(monoio::spawn(async move {
+                in_flight.push_back(spawn(async move {
                     let result = this.carry_out(&context, operation, &failed).await;
                     failed.set(failed.get().or(result.as_ref().err().copied()));
                     result

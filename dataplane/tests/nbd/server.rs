@@ -9,8 +9,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use monoio::net::{TcpListener, UnixListener};
-use monoio::{IoUringDriver, RuntimeBuilder};
 use xsan_dataplane::disk::buffers::BufferPool;
+use xsan_dataplane::disk::driver::Driver;
+use xsan_dataplane::disk::runtime::{Runtime, spawn};
 use xsan_dataplane::gateway::nbd::{Counters, Gateway, Options, Spread};
 use xsan_protocol::ids::VolumeId;
 
@@ -57,7 +58,7 @@ impl Server {
         let stops = Arc::clone(&stop);
         let (sweep, sweeps) = mpsc::channel::<(VolumeId, mpsc::Sender<()>)>();
         thread::spawn(move || {
-            let mut runtime = RuntimeBuilder::<IoUringDriver>::new().enable_timer().build().unwrap();
+            let mut runtime = Runtime::new(Driver::IoUring).unwrap();
             runtime.block_on(async move {
                 let (volumes, states) = MemoryVolumes::new(pool, &VOLUMES);
                 let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -66,13 +67,13 @@ impl Server {
                 let unix = UnixListener::from_std(unix).unwrap();
                 ready.send((tcp.local_addr().unwrap(), states)).unwrap();
                 let gateway = Gateway::new(volumes, pool, options, shared);
-                monoio::spawn(gateway.clone().accept_unix(unix, Spread::to(gateway.clone())));
-                monoio::spawn(gateway.clone().accept_tcp(tcp, Spread::to(gateway.clone())));
+                spawn(gateway.clone().accept_unix(unix, Spread::to(gateway.clone())));
+                spawn(gateway.clone().accept_tcp(tcp, Spread::to(gateway.clone())));
                 while !stops.load(Ordering::Relaxed) {
                     monoio::time::sleep(Duration::from_millis(1)).await;
                     while let Ok((volume, done)) = sweeps.try_recv() {
                         let gateway = gateway.clone();
-                        monoio::spawn(async move {
+                        spawn(async move {
                             gateway.sweep(volume).await;
                             let _ = done.send(());
                         });

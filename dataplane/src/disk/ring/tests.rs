@@ -7,6 +7,8 @@ use xsan_protocol::disk::superblock::Extent;
 use super::*;
 use crate::disk::cipher::{self, Cipher};
 use crate::disk::device::{DeviceOptions, FileDevice};
+use crate::disk::driver::Driver;
+use crate::disk::runtime::Runtime;
 use crate::io::{Device, DeviceRole};
 
 const DEVICE_PAGES: usize = 512;
@@ -61,7 +63,9 @@ fn bench(count: usize) -> Bench {
 }
 
 fn ring_of(driver: Driver, regions: &[Region], pool: &'static BufferPool, depth: u32) -> DiskRing {
-    let mut ring = DiskRing::new(driver, &[pool], depth).unwrap();
+    let reactor =
+        Reactor::of_thread().or_else(|| (driver == Driver::IoUring).then(|| Reactor::new().unwrap()));
+    let mut ring = DiskRing::new(reactor, &[pool], depth).unwrap();
     for (slot, region) in regions.iter().enumerate() {
         assert_eq!(ring.add(region.clone()).unwrap(), slot);
     }
@@ -138,7 +142,7 @@ fn devices_match_a_model(driver: Driver) {
             }
         }
         let mut out = Vec::new();
-        ring.flush_submissions().unwrap();
+        ring.flush_submissions();
         ring.drain(&mut out).unwrap();
         assert_eq!(out.len(), 16, "round {round}");
         for Completed { slot: device, completion, .. } in out {
@@ -242,10 +246,12 @@ fn a_read_past_the_end_of_a_shrunk_device_fails(driver: Driver) {
 fn a_task_of_the_runtime_is_woken_for_completions(driver: Driver) {
     let bench = bench(1);
     let pool = BufferPool::anonymous(16 << 20);
-    let mut runtime = driver.runtime().unwrap();
+    let mut runtime = Runtime::new(driver).unwrap();
     runtime.block_on(async {
         let mut ring = ring_of(driver, &bench.devices, pool, 8);
-        let mut waiter = ring.eventfd().waiter().unwrap();
+        let completed = EventFd::new().unwrap();
+        let mut waiter = completed.waiter().unwrap();
+        ring.watch(move || completed.signal()).unwrap();
         let mut out = Vec::new();
         for id in 0..500 {
             let offset = (id % DEVICE_PAGES as u64) * PAGE_SIZE as u64;
@@ -253,7 +259,7 @@ fn a_task_of_the_runtime_is_woken_for_completions(driver: Driver) {
                 0,
                 DiskAction::Write { id, device: CAPACITY, offset, parts: vec![filled(pool, 1, id as u8)] },
             );
-            ring.flush_submissions().unwrap();
+            ring.flush_submissions();
             while out.is_empty() {
                 let woken = monoio::time::timeout(std::time::Duration::from_secs(5), waiter.wait()).await;
                 woken.expect("the ring never signalled").unwrap();
@@ -277,7 +283,7 @@ fn a_busy_device_does_not_delay_others(driver: Driver) {
         let buffer = pool.alloc(PAGE_SIZE).unwrap();
         ring.submit(device, DiskAction::Read { id: id as u64, device: CAPACITY, offset: 0, buffer });
     }
-    ring.flush_submissions().unwrap();
+    ring.flush_submissions();
     let waiting: Vec<usize> = ring.slots.iter().map(|slot| slot.backlog.len()).collect();
     assert_eq!(waiting, [1, 0]);
     let mut out = Vec::new();

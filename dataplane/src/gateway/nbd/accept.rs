@@ -19,6 +19,7 @@ use monoio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
 use super::Gateway;
 use crate::disk::os;
+use crate::disk::runtime::spawn;
 use crate::net::notify::Notify;
 use crate::net::race::race;
 use crate::volume::request::{Opener, Volumes};
@@ -147,7 +148,7 @@ impl<V: Volumes> Gateway<V> {
     /// Serves a client that any shard has accepted, in a task of its own.
     pub fn serve_client(&self, client: Client) {
         let (Client { socket, peer, place }, gateway) = (client, self.clone());
-        monoio::spawn(async move {
+        spawn(async move {
             let served = match peer {
                 Some(peer) => gateway.serve_tcp(socket, peer).await,
                 None => gateway.serve_unix(socket).await,

@@ -4,7 +4,6 @@
 
 use std::net::IpAddr;
 
-use rustls::ServerConnection;
 use xsan_protocol::error::Code;
 use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto::{Role, Roster};
@@ -12,6 +11,7 @@ use xsan_trust::{Caller, Guard, Peer, Proof, tls};
 
 use super::Closed;
 use super::wire::reply;
+use crate::net::handshake::Handshake;
 use crate::net::stream::{self, Reader, Socket, Writer};
 
 /// The kind of an option's error, and its text.
@@ -61,12 +61,11 @@ impl<'a> Access<'a> {
         writer: &mut Writer<S>,
     ) -> Result<(), Closed> {
         let config = self.guard.trust.view().server(&[]).expect("a node of a secure cluster has a key");
-        let tls = ServerConnection::new(config).map_err(std::io::Error::other)?;
-        let tls = stream::handshake(reader, writer, tls.into()).await?;
+        let tls = stream::handshake(reader, writer, Handshake::server(config)?).await?;
         let peer = self.peer.as_mut().expect("only TCP has TLS");
         (peer.proof, self.is_tls) = (tls::proof_of(&tls), true);
         self.guard.trust.identify(peer);
-        stream::encrypt(reader, writer, tls);
+        stream::encrypt(reader, writer, tls)?;
         self.tolerate(reader);
         Ok(())
     }

@@ -270,8 +270,7 @@ impl<V: Volumes> Gateway<V> {
     ) -> Result<(), Closed> {
         let (socket, guard) = (stream.as_raw_fd(), &self.options.guard);
         let (reader, mut writer) = stream::split(stream, address.map(|address| (&guard.trust, address)));
-        let (mut receiver, access) =
-            (Receiver::new(reader, wire::Request::SIZE), Access::new(guard, address));
+        let (mut receiver, access) = (Receiver::new(reader), Access::new(guard, address));
         let timeout = self.options.handshake_timeout;
         match handshake::negotiate(&mut receiver, &mut writer, &self.volumes, (opener, access), timeout)
             .await?

@@ -36,6 +36,7 @@ use super::rules::{self, ASSEMBLED_BYTES_MAX, Agreed, Command, SKIPPED_BYTES_MAX
 use super::wire::{self, Errno, Request, command};
 use super::{Closed, Gateway};
 use crate::disk::os;
+use crate::disk::runtime::spawn;
 use crate::gateway::budget::{Budget, Slots};
 use crate::gateway::limits::Throttle;
 use crate::gateway::pieces::{self, Piece};
@@ -179,9 +180,9 @@ where
         counters: Arc::clone(&gateway.counters),
     });
     gateway.enter(&context);
-    monoio::spawn(end_when_stalled(Rc::downgrade(&context), options.stall_timeout));
+    spawn(end_when_stalled(Rc::downgrade(&context), options.stall_timeout));
     let sender = Rc::clone(&context);
-    let writer = monoio::spawn(async move { sender.outbox.write_to(writer).await });
+    let writer = spawn(async move { sender.outbox.write_to(writer).await });
     let mut session = Session { receiver, context: Rc::clone(&context), has_closed: false };
     let end = context.outbox.read_unless_aborted(session.receive()).await;
     if !matches!(end, Some(Ok(()))) {
@@ -316,12 +317,12 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
             Ok(Command::Read { dont_fragment }) => self.on_read(&request, dont_fragment).await,
             Ok(Command::BlockStatus { one }) => {
                 let permit = context.budget.admit(Slots::new(1, BLOCK_STATUS_HELD_BYTES)).await;
-                monoio::spawn(context.block_status(request, one, permit));
+                spawn(context.block_status(request, one, permit));
                 Ok(())
             }
             Ok(Command::ListBlocks) => {
                 let permit = context.budget.admit(Slots::new(1, BLOCK_STATUS_HELD_BYTES)).await;
-                monoio::spawn(context.list_blocks(request, permit));
+                spawn(context.list_blocks(request, permit));
                 Ok(())
             }
             Ok(Command::Cache) => {
@@ -344,13 +345,7 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
         let permit = self.context.budget.admit(Slots::NONE).await;
         let (offset, length) = (request.offset, u64::from(request.length));
         let progress = Progress::new(1);
-        monoio::spawn(Rc::clone(&self.context).change(
-            request.cookie,
-            (offset, length),
-            operation,
-            permit,
-            progress,
-        ));
+        spawn(Rc::clone(&self.context).change(request.cookie, (offset, length), operation, permit, progress));
         Ok(())
     }
 
@@ -365,7 +360,7 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
             let operation = BlockOperation::WriteZeroes { fua, no_hole: true };
             let progress = Rc::clone(&progress);
             let context = Rc::clone(&self.context);
-            monoio::spawn(context.change(request.cookie, range, operation, permit, progress));
+            spawn(context.change(request.cookie, range, operation, permit, progress));
         }
         Ok(())
     }
@@ -383,7 +378,7 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
             self.context.payload_awaited.set(false);
             self.context.payloads.set(self.context.payloads.get() + 1);
             let operation = BlockOperation::Write { data: buffer.freeze_from(begin), fua };
-            monoio::spawn(Rc::clone(&self.context).change(
+            spawn(Rc::clone(&self.context).change(
                 request.cookie,
                 (offset, length as u64),
                 operation,
@@ -411,7 +406,7 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
             for piece in pieces {
                 let permit = context.budget.admit(slots(piece)).await;
                 let progress = Rc::clone(&progress);
-                monoio::spawn(Rc::clone(context).read_chunk(request.cookie, piece, permit, progress));
+                spawn(Rc::clone(context).read_chunk(request.cookie, piece, permit, progress));
             }
             return Ok(());
         }
@@ -421,7 +416,7 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
         let permit = context.budget.admit(Slots::new(count, largest)).await;
         let assembly = Assembly::new(count, permit);
         for (index, piece) in pieces.enumerate() {
-            monoio::spawn(Rc::clone(context).read_part(*request, piece, index, Rc::clone(&assembly)));
+            spawn(Rc::clone(context).read_part(*request, piece, index, Rc::clone(&assembly)));
         }
         Ok(())
     }

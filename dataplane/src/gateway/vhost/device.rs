@@ -27,6 +27,7 @@ use super::connection::{self, Connection};
 use super::memory::Memory;
 use super::queue::{Queue, QueueError, QueueSetup};
 use super::stop::Stop;
+use crate::disk::runtime::spawn;
 use crate::gateway::budget::Budget;
 use crate::gateway::limits::Throttle;
 use crate::gateway::{Attachment, Counters};
@@ -107,11 +108,11 @@ impl<V: Volumes> Device<V> {
         let (queue, kick) = Queue::new(Rc::clone(self), setup)?;
         self.connection.on_queue_started(queue.next() != 0);
         self.clients.borrow_mut().insert(index, queue.client.clone());
-        let task = monoio::spawn(Rc::clone(&queue).serve(kick));
+        let task = spawn(Rc::clone(&queue).serve(kick));
         let earlier = self.queues.borrow_mut().insert(index, Running { queue, task });
         assert!(earlier.is_none(), "the front end's thread stops a queue before it starts it again");
         if self.counters.is_stopping() {
-            monoio::spawn(Rc::clone(self).finish());
+            spawn(Rc::clone(self).finish());
         }
         Ok(())
     }
@@ -153,7 +154,7 @@ impl<V: Volumes> Device<V> {
                 Opening::InProgress(waiting) => waiting.push(context.waker().clone()),
                 Opening::Closed => {
                     *opening = Opening::InProgress(vec![context.waker().clone()]);
-                    monoio::spawn(Rc::clone(&self).open());
+                    spawn(Rc::clone(&self).open());
                 }
             }
             Poll::Pending

@@ -31,6 +31,7 @@ use super::inflight::{self, Inflight, QueueInflight};
 use super::memory::{Memory, MemoryError};
 use super::queue::QueueSetup;
 use super::remote::{Remote, send};
+use crate::disk::runtime::spawn;
 use crate::volume::request::Volumes;
 
 /// Most regions of memory that a front end may add one by one. A whole table has the same limit.
@@ -93,7 +94,7 @@ pub fn serve<V: Volumes>(remote: Remote<V>, socket: UnixStream) {
     frontend.remote.connection.hang_up();
     frontend.remote.run_all(|gateway, device, reply| {
         let gateway = gateway.clone();
-        monoio::spawn(async move {
+        spawn(async move {
             device.end().await;
             gateway.forget(&device);
             send(&reply, ());
@@ -166,7 +167,7 @@ impl<V: Volumes> Frontend<V> {
             return Ok(());
         }
         let next = self.remote.run(index, move |device, reply| {
-            monoio::spawn(async move { send(&reply, device.stop_queue(index).await) });
+            spawn(async move { send(&reply, device.stop_queue(index).await) });
         });
         self.vring(index)?.next = next.ok_or(Error::InvalidOperation("the data process stops"))?;
         Ok(())

@@ -21,6 +21,7 @@ use super::device::Opened;
 use super::memory::Memory;
 use super::queue::Queue;
 use super::request::{ID_BYTES, Operation, Range, Request, Status};
+use crate::disk::runtime::spawn;
 use crate::gateway::budget::{Permit, Slots};
 use crate::gateway::pieces::{self, Piece};
 use crate::volume::request::{
@@ -150,7 +151,7 @@ impl<V: Volumes> Job<V> {
             let held = (piece.offset % PAGE_SIZE as u64) as usize + piece.length;
             let permit = device.budget.admit(Slots::new(1, held)).await;
             let job = self.add_piece();
-            monoio::spawn(async move {
+            spawn(async move {
                 let result = job.read_piece(piece, piece.offset - start).await;
                 drop(permit);
                 job.finish_piece(result);
@@ -243,7 +244,7 @@ impl<V: Volumes> Job<V> {
 
     fn start_change(self: &Rc<Self>, range: (u64, u64), operation: BlockOperation, permit: Permit) {
         let job = self.add_piece();
-        monoio::spawn(async move {
+        spawn(async move {
             let result = job.submit(range, operation).await.map(drop);
             drop(permit);
             job.finish_piece(result);

@@ -56,6 +56,7 @@ use xsan_protocol::ids::VolumeId;
 
 use crate::disk::driver::for_runtime;
 use crate::disk::os;
+use crate::disk::runtime::spawn;
 use crate::gateway::Counters;
 use crate::gateway::budget::{Budget, Share};
 use crate::volume::request::{Refusal, Volumes};
@@ -131,7 +132,7 @@ impl<V: Volumes> Gateway<V> {
             devices: RefCell::default(),
             refused: RefCell::default(),
         }));
-        monoio::spawn(shards.serve(shard, gateway.clone()));
+        spawn(shards.serve(shard, gateway.clone()));
         gateway
     }
 
@@ -158,7 +159,7 @@ impl<V: Volumes> Gateway<V> {
             })?;
             let closed = Rc::new(Stop::default());
             self.0.sockets.borrow_mut().insert(volume, Rc::clone(&closed));
-            monoio::spawn(self.clone().accept(volume, listener, closed));
+            spawn(self.clone().accept(volume, listener, closed));
         }
         Ok(path.display().to_string())
     }
@@ -210,7 +211,7 @@ impl<V: Volumes> Gateway<V> {
 
     /// Ends the connections once their queues have stopped. `Counters::stop` refuses new ones.
     pub fn stop(&self) {
-        self.devices().for_each(|device| drop(monoio::spawn(device.finish())));
+        self.devices().for_each(|device| drop(spawn(device.finish())));
     }
 
     /// Ends the devices of `volume` whose front ends have closed their connections.
@@ -281,7 +282,7 @@ impl<V: Volumes> Gateway<V> {
         counters.accepted_connections.fetch_add(1, Ordering::Relaxed);
         let connection = Connection::new(volume, socket.try_clone()?, openers.clone(), counted);
         let (gateway, device) = (self.clone(), self.device_of(&Arc::new(connection)));
-        monoio::spawn(async move {
+        spawn(async move {
             if !gateway.admit(&device, socket).await {
                 gateway.forget(&device);
             }

@@ -1,36 +1,34 @@
 //! Notifications: the eventfds by which a guest and its device wake each other.
 //!
 //! Both come from the front end, which may pass any file. So this process never blocks on them:
-//! it reads only what is there, and the runtime's ring writes. With epoll, it relies on `O_NONBLOCK` instead.
+//! the reactor reads only what is there, and it writes. With epoll, the process relies on `O_NONBLOCK` instead.
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
+use std::rc::Rc;
 
 use monoio::net::UnixStream;
-use rustix::io::ReadWriteFlags;
 
-use crate::disk::driver::{Driver, for_runtime};
+use crate::disk::driver::for_runtime;
 use crate::disk::os;
+use crate::disk::reactor::{Reactor, Wake};
 
 /// The guest's signal that its ring has new requests.
-pub struct Kick {
-    socket: UnixStream,
-    read_flags: ReadWriteFlags,
+pub enum Kick {
+    Ring(Rc<Reactor>, Rc<File>),
+    /// monoio can poll only sockets, so the eventfd is wrapped as a socket. The kernel polls both alike.
+    Polled(UnixStream),
 }
 
 impl Kick {
     /// # Errors
     /// The runtime cannot take the file.
     pub fn new(file: File) -> io::Result<Self> {
-        let (file, read_flags) = match Driver::of_runtime() {
-            // Another process may have read the counter since the poll, and must not make this one wait.
-            Driver::IoUring => (file, ReadWriteFlags::NOWAIT),
-            // Before Linux 5.8, an eventfd refuses that flag.
-            Driver::Epoll => (for_runtime(file)?, ReadWriteFlags::empty()),
-        };
-        // The runtime can poll only sockets, so the eventfd is wrapped as a socket. The kernel polls both alike.
-        Ok(Self { socket: UnixStream::from_std(OwnedFd::from(file).into())?, read_flags })
+        match Reactor::of_thread() {
+            Some(reactor) => Ok(Self::Ring(reactor, Rc::new(file))),
+            None => UnixStream::from_std(OwnedFd::from(for_runtime(file)?).into()).map(Self::Polled),
+        }
     }
 
     /// Waits for a signal. It may also return without one.
@@ -38,11 +36,14 @@ impl Kick {
     /// # Errors
     /// The file is no eventfd, or it is broken.
     pub async fn wait(&self) -> io::Result<()> {
-        // QEMU's eventfds are non-blocking. The runtime's ring does not wait when it reads such a descriptor.
-        self.socket.readable(false).await?;
-        match os::read_with(&self.socket, &mut [0; 8], self.read_flags) {
+        let result = match self {
+            Self::Ring(reactor, file) => reactor.read_counter(file).await,
+            Self::Polled(socket) => socket.readable(false).await.and_then(|()| os::read(socket, &mut [0; 8])),
+        };
+        match result {
             Ok(8) => Ok(()),
             Ok(_) => Err(io::ErrorKind::InvalidData.into()),
+            // Another process has read the counter since the poll.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
             Err(error) => Err(error),
         }
@@ -51,23 +52,23 @@ impl Kick {
 
 /// The device's signal that the guest's requests have been answered.
 pub enum Call {
-    Ring(monoio::fs::File),
+    Ring(Rc<Reactor>, File, Wake),
     Direct(File),
 }
 
 impl Call {
     pub fn new(file: File) -> io::Result<Self> {
-        match Driver::of_runtime() {
-            Driver::IoUring => monoio::fs::File::from_std(file).map(Self::Ring),
-            Driver::Epoll => for_runtime(file).map(Self::Direct),
-        }
+        let Some(reactor) = Reactor::of_thread() else { return for_runtime(file).map(Self::Direct) };
+        // The kernel may pass the write of a blocking file to a thread. QEMU's eventfds do not block.
+        let wake = if os::is_nonblocking(&file)? { Wake::Deferred } else { Wake::AtOnce };
+        Ok(Self::Ring(reactor, file, wake))
     }
 
+    /// The signal also covers the answers that are written before the thread enters the kernel.
     pub async fn signal(&self) {
-        const ONE: &[u8] = &1u64.to_ne_bytes();
         let result = match self {
-            Self::Ring(file) => file.write_at(ONE, 0).await.0,
-            Self::Direct(file) => (&*file).write(ONE),
+            Self::Ring(reactor, file, wake) => reactor.signal(file, *wake).await,
+            Self::Direct(file) => (&*file).write(&1u64.to_ne_bytes()),
         };
         if let Err(error) = result {
             tracing::debug!(%error, "a guest was not notified");

@@ -36,6 +36,7 @@ use super::request::Request;
 use super::stop::Stop;
 use super::unanswered::Unanswered;
 use crate::disk::polling::Poller;
+use crate::disk::runtime::spawn;
 use crate::net::notify::Notify;
 use crate::volume::request::{Client, Volumes};
 
@@ -163,7 +164,7 @@ impl<V: Volumes> Queue<V> {
 
     /// Serves the ring until the queue is stopped. Returns when all requests are finished and signalled.
     pub async fn serve(self: Rc<Self>, kick: Kick) {
-        let signaller = monoio::spawn(Rc::clone(&self).signal_answers());
+        let signaller = spawn(Rc::clone(&self).signal_answers());
         let opened = Rc::clone(&self.device).opened();
         if let Some(Some(opened)) = self.stop.unless_set(opened).await
             && let Err(error) = self.take_all(&kick, &opened).await

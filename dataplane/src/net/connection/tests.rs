@@ -6,6 +6,8 @@ use xsan_protocol::ids::{ClusterId, Incarnation, NodeId, ShardIndex};
 use xsan_protocol::units::PAGE_SIZE;
 
 use super::*;
+use crate::disk::driver::Driver;
+use crate::disk::runtime::Runtime;
 
 fn hello(node: u32, cluster: &str) -> Hello {
     Hello {
@@ -20,7 +22,7 @@ fn hello(node: u32, cluster: &str) -> Hello {
 }
 
 fn run<F: Future>(work: F) -> F::Output {
-    let mut runtime = monoio::RuntimeBuilder::<monoio::IoUringDriver>::new().enable_timer().build().unwrap();
+    let mut runtime = Runtime::new(Driver::IoUring).unwrap();
     runtime.block_on(work)
 }
 
@@ -54,7 +56,7 @@ fn frames_of_every_size_come_back_in_order() {
         let (listener, address) = listener();
         let counters = Rc::new(Counters::default());
         let echo_counters = counters.clone();
-        monoio::spawn(async move {
+        spawn(async move {
             let stream = crate::net::listener::accept(&listener).await;
             let connection = Connection::accept(stream, &hello(2, "c"), &Trust::default()).await.unwrap();
             assert_eq!(connection.hello.node, NodeId(1));
@@ -115,7 +117,7 @@ fn frames_of_every_size_come_back_in_order() {
 fn a_node_of_another_cluster_is_refused_with_the_reason() {
     run(async {
         let (listener, address) = listener();
-        monoio::spawn(async move {
+        spawn(async move {
             let stream = crate::net::listener::accept(&listener).await;
             let refused = Connection::accept(stream, &hello(2, "ours"), &Trust::default()).await.err();
             assert!(matches!(refused, Some(ConnectionError::Refused(Code::ClusterIdMismatch))));
@@ -130,7 +132,7 @@ fn a_node_of_another_cluster_is_refused_with_the_reason() {
 fn a_node_that_claims_to_be_this_one_is_refused_with_the_reason() {
     run(async {
         let (listener, address) = listener();
-        monoio::spawn(async move {
+        spawn(async move {
             let stream = crate::net::listener::accept(&listener).await;
             let refused = Connection::accept(stream, &hello(2, "c"), &Trust::default()).await.err();
             assert!(matches!(refused, Some(ConnectionError::Refused(Code::NodeIdTaken))));
@@ -145,7 +147,7 @@ fn a_flipped_bit_closes_the_connection_and_no_frame_is_passed_on() {
     run(async {
         let pool = BufferPool::anonymous(16 << 20);
         let (listener, address) = listener();
-        monoio::spawn(async move {
+        spawn(async move {
             let connection = Connection::dial(address, &hello(1, "c"), &Trust::default()).await.unwrap();
             let frame = write_frame(pool, 1, 1);
             let mut bytes = Vec::new();
@@ -175,7 +177,7 @@ fn a_request_without_a_buffer_is_passed_on_as_busy_and_later_frames_are_complete
             held.push(buffer);
         }
         let (listener, address) = listener();
-        monoio::spawn(async move {
+        spawn(async move {
             let connection = Connection::dial(address, &hello(1, "c"), &Trust::default()).await.unwrap();
             let outbox = Outbox::default();
             outbox.push(write_frame(senders, 1, 3));

@@ -15,12 +15,13 @@ use xsan_protocol::map;
 
 use super::{BootError, ShardPlan};
 use crate::disk::buffers::BufferPool;
-use crate::disk::driver::Driver;
+use crate::disk::reactor::Reactor;
 use crate::disk::ring::DiskRing;
+use crate::disk::runtime::spawn;
 use crate::gateway::nbd::Spread;
 use crate::shard::devices::DeviceSet;
 use crate::shard::stores::{self, BrokenStore, OpenStore, Opened, StorePlan};
-use crate::shard::tasks::{self, Connections};
+use crate::shard::tasks::Connections;
 use crate::shard::{Event, Message, Shard, sockets};
 
 /// Most operations of one device in flight in the kernel.
@@ -61,13 +62,13 @@ pub(super) fn start(plan: &mut ShardPlan, connections: Connections) {
     let thread = std::thread::Builder::new().name(format!("open-{}", plan.shard));
     let (open, main) = (opener(plan, connections.memory.pool), plan.ready.clone());
     let begin = async move {
-        monoio::spawn(connections.serve(sockets::bind(address).await?));
+        spawn(connections.serve(sockets::bind(address).await?));
         let scratch = scratch()?;
         thread
             .spawn(move || open(scratch))
             .map_err(|source| BootError::System { what: "starting a thread", source })
     };
-    monoio::spawn(async move {
+    spawn(async move {
         if let Err(error) = begin.await {
             let _ = main.send(Err(error));
         }
@@ -144,9 +145,9 @@ impl Shard {
         let spread = Spread::new(usize::from(self.identity.shard_count), move |shard, client| {
             events.push(Event::SendMessage(ShardIndex(shard as u16), Message::Client(client)));
         });
-        monoio::spawn(self.gateway.clone().accept_unix(sockets.unix, spread.clone()));
+        spawn(self.gateway.clone().accept_unix(sockets.unix, spread.clone()));
         for tcp in sockets.tcp {
-            monoio::spawn(self.gateway.clone().accept_tcp(tcp, spread.clone()));
+            spawn(self.gateway.clone().accept_tcp(tcp, spread.clone()));
         }
     }
 
@@ -161,9 +162,10 @@ impl Shard {
 
     /// Creates the ring, and adds the stores.
     fn take_stores(&mut self, opened: Vec<OpenStore>, memory_bytes: u64) -> Result<(), BootError> {
-        let ring = DiskRing::new(Driver::of_runtime(), &[self.buffers], RING_DEPTH);
+        let ring = DiskRing::new(Reactor::of_thread(), &[self.buffers], RING_DEPTH);
         let ring = ring.map_err(|error| BootError::of_ring(error, memory_bytes))?;
-        monoio::spawn(tasks::watch(ring.eventfd().clone(), self.handle.clone()));
+        let handle = self.handle.clone();
+        ring.watch(move || handle.push(Event::Wake))?;
         self.ring = Some(ring);
         opened.into_iter().try_for_each(|open| self.add_store(open))
     }

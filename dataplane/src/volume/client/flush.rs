@@ -8,6 +8,7 @@ use xsan_protocol::ids::{GroupId, Incarnation, MapVersion, NodeId, PoolId, Shard
 use xsan_protocol::map::{ClusterMap, Durability, Pool};
 
 use super::{BACKOFF, Context, VolumeClient};
+use crate::disk::runtime::spawn;
 use crate::replication::GroupOperation;
 use crate::volume::dirty::{is_sole_writer, knows_pools};
 use crate::volume::ledger::Connection;
@@ -53,7 +54,7 @@ impl VolumeClient {
     pub fn flush_idle(&self) {
         for (volume, dirty) in self.dirty.ledger.take_due() {
             let this = self.clone();
-            monoio::spawn(async move {
+            spawn(async move {
                 let map = this.transport.map();
                 let volume = map.volumes.get(&volume).ok_or(Code::VolumeNotFound)?;
                 let (context, cover) = (this.context(volume, Client::default()), dirty.begin_own_flush());

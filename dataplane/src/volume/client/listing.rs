@@ -14,6 +14,7 @@ use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, VolumeHandle};
 use xsan_protocol::units::BLOCK_SIZE;
 
 use super::{BACKOFF, Context, PARTS_MAX, VolumeClient};
+use crate::disk::runtime::spawn;
 use crate::replication::{GroupOperation, LISTED_BLOCKS_MAX, Reply};
 use crate::volume::pending::Answer;
 use crate::volume::request::{BlockContent, BlockReply};
@@ -65,7 +66,7 @@ impl VolumeClient {
         for groups in pool.groups().collect::<Vec<_>>().chunks(PARTS_MAX) {
             let ask = |group: &GroupId| {
                 let (this, context, group) = (self.clone(), context.clone(), *group);
-                monoio::spawn(async move { this.list_group(&context, group, key, compared).await })
+                spawn(async move { this.list_group(&context, group, key, compared).await })
             };
             for list in groups.iter().map(ask).collect::<Vec<_>>() {
                 let list = match list.await {

@@ -5,6 +5,9 @@ use xsan_protocol::map::{Group, Limits, Member, Pool, Store};
 use xsan_protocol::units::{BLOCK_SIZE, PAGES_PER_BLOCK};
 
 use super::*;
+use crate::disk::driver::Driver;
+use crate::disk::runtime::Runtime;
+use crate::disk::runtime::spawn;
 use crate::replication::Served;
 use crate::testing::node_of_map;
 
@@ -174,7 +177,7 @@ impl Rig {
         let cell = outcome.clone();
         let connection = self.connection.clone();
         let request = BlockRequest { volume: VOLUME, offset, length, operation, client: connection };
-        monoio::spawn(async move {
+        spawn(async move {
             let ended = client.submit(request).await;
             *cell.borrow_mut() = Some(ended);
         });
@@ -234,7 +237,7 @@ impl Rig {
 }
 
 fn run<F: Future>(work: F) -> F::Output {
-    let mut runtime = monoio::RuntimeBuilder::<monoio::IoUringDriver>::new().enable_timer().build().unwrap();
+    let mut runtime = Runtime::new(Driver::IoUring).unwrap();
     runtime.block_on(work)
 }
 

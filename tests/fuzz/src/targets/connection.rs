@@ -243,7 +243,7 @@ fn poll_once<T>(future: impl Future<Output = T>) -> anyhow::Result<T> {
 fn receive(bytes: &[u8], pool: &'static BufferPool) -> anyhow::Result<(Vec<Frame>, ConnectionError)> {
     // Odd chunk sizes split headers and payloads. The input's checksum selects the size.
     let chunk = [61, 509, 4096, 70_000, usize::MAX][crc32c(bytes) as usize % 5];
-    let mut receiver = Receiver::new(Stream { bytes, chunk }, HEADER_SIZE);
+    let mut receiver = Receiver::new(Stream { bytes, chunk });
     let mut received = Vec::new();
     poll_once(async {
         if bytes.get(9) == Some(&(Opcode::Hello as u8)) {

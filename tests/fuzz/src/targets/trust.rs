@@ -15,12 +15,13 @@ use http_body_util::{BodyExt, Collected, Full};
 use monoio::time::TimeDriver;
 use monoio::{IoUringDriver, Runtime, RuntimeBuilder};
 use prost::Message;
+use rustls::ServerConfig;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::sign::CertifiedKey;
-use rustls::{ServerConfig, ServerConnection};
 use tonic::body::Body;
 use tonic::codegen::Bytes;
+use xsan_dataplane::net::handshake::Handshake;
 use xsan_dataplane::net::stream;
 use xsan_protocol::proto::{Pass, PassClaims, Rights};
 use xsan_trust::seal::Seals;
@@ -120,10 +121,10 @@ fn check_handshake(bytes: &[u8]) -> anyhow::Result<Verdict> {
     let (mut client, server) = UnixStream::pair()?;
     client.write_all(bytes)?;
     client.shutdown(Shutdown::Write)?;
-    let connection = ServerConnection::new(Arc::clone(&SERVER))?;
+    let connection = Handshake::server(Arc::clone(&SERVER))?;
     let run = async {
         let (mut reader, mut writer) = stream::split(monoio::net::UnixStream::from_std(server)?, None);
-        anyhow::Ok(stream::handshake(&mut reader, &mut writer, connection.into()).await.is_ok())
+        anyhow::Ok(stream::handshake(&mut reader, &mut writer, connection).await.is_ok())
     };
     let is_finished =
         RUNTIME.with_borrow_mut(|runtime| BOUND.enforce(bytes.len(), || runtime.block_on(run)))??;
