@@ -30,6 +30,7 @@ use xsan_nodekit::{exit, notify, open_files, random};
 use xsan_protocol::error::Code;
 
 mod calls;
+mod eager;
 mod file;
 mod fs;
 mod handles;

@@ -18,11 +18,11 @@ use fuser::{
 use tokio::runtime;
 use xsan_protocol::proto::LockAction;
 
-use super::calls;
 use super::handles::Handles;
 use super::locks::LockRequest;
 use super::mount;
 use super::names::{self, Names, VALID};
+use super::{calls, eager};
 use crate::signals::{self, Signals};
 
 /// Unit of the sizes in `statfs`.
@@ -250,7 +250,7 @@ impl Filesystem for LibvirtPools {
             return reply.error(Errno::EINVAL);
         }
         let (file, scanned) = (self.handles.get(handle), (offset == 0).then(|| self.handles.clone()));
-        self.spawn(request, async move {
+        let task = async move {
             if let Some(handles) = scanned {
                 handles.on_first_read(ino.0);
             }
@@ -259,7 +259,8 @@ impl Filesystem for LibvirtPools {
                 Ok(data) => reply.data(&data),
                 Err(number) => reply.error(error(number)),
             }
-        });
+        };
+        eager::spawn(&self.runtime, signals::for_caller(request.pid(), task));
     }
 
     fn write(
