@@ -12,7 +12,8 @@ const SCRIPT: &str = include_str!("../run");
 const USAGE: &str = include_str!("../usage.txt");
 const PAGES: [&str; 3] = ["docs/performance.md", "docs/measuring.md", "docs/testing/README.md"];
 /// The script builds a commit, and gives its programs to `xsan-bench`.
-const COMMITS: [(&str, &str); 4] = [
+const COMMITS: [(&str, &str); 5] = [
+    ("volumes --null", "volumes"),
     ("pair COMMIT", "pair --old DIR --new DIR"),
     ("pair HEAD", "pair --old DIR --new DIR"),
     ("files COMMIT", "files --old DIR"),

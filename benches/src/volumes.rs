@@ -5,9 +5,11 @@ mod costs;
 mod limits;
 mod many;
 mod polling;
+mod rebuild;
 mod scrapes;
 mod shards;
 mod taking;
+mod ways;
 
 use std::path::PathBuf;
 
@@ -27,6 +29,9 @@ enum Case {
     Scrapes,
     Shards,
     Polling,
+    Pool,
+    Copies,
+    Rebuild,
 }
 
 #[derive(Args)]
@@ -34,7 +39,7 @@ pub struct Arguments {
     #[arg(
         long,
         value_delimiter = ',',
-        default_value = "many,maximum,minimum,snapshots,pauses,ext4,scrapes,shards,polling"
+        default_value = "many,maximum,minimum,snapshots,pauses,ext4,scrapes,shards,polling,pool,copies,rebuild"
     )]
     cases: Vec<Case>,
     #[arg(long, default_value_t = 20_000)]
@@ -60,6 +65,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         Case::Scrapes => scrapes::run(&nodes::start("2GiB")?),
         Case::Shards => shards::run(),
         Case::Polling => polling::run(),
+        Case::Pool => ways::pool_file(&nodes::start("2GiB")?),
+        Case::Copies => ways::copies(&nodes::start("2GiB")?),
+        Case::Rebuild => rebuild::run(&mut nodes::start("4GiB")?),
         Case::Ext4 => taking::file_system(&nodes::start("2GiB")?),
     })
 }
