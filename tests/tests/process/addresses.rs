@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
 
 use xsan_protocol::error::Code;
+use xsan_protocol::proto::{ClusterStatusReply, StoreStatus};
 use xsan_tests::cluster::node::{FirstStart, Node, NodeOptions, Security, program};
 use xsan_tests::cluster::{Answer, CLUSTER_ID, Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::load::writer::{Work, Writer};
@@ -49,7 +50,15 @@ fn all_nodes_get_new_addresses_and_serve_their_data_without_a_rebuild() {
     drop(client);
 
     // Only a checkpoint records that the last write was acknowledged. Without it, a replica gets that write again.
-    cluster.wait_destaged().unwrap();
+    // Whole units take little of the journal, so it must be empty, in a status that is newer than the writes.
+    let is_recorded = |store: &StoreStatus| store.journal_used_bytes == 0;
+    let is_checkpointed = |status: &ClusterStatusReply| {
+        status.nodes.iter().all(|node| {
+            let used_bytes: u64 = node.stores.iter().map(|store| store.used_bytes).sum();
+            used_bytes >= content.len() as u64 && node.stores.iter().all(is_recorded)
+        })
+    };
+    cluster.wait_status("the last checkpoints", RESYNC_DEADLINE, is_checkpointed).unwrap();
     cluster.kill_all().unwrap();
     // The second node takes the old address of the first. The first and the third know only the second.
     start_at(&mut cluster, &[(0, 3, &[0]), (1, 0, &[]), (2, 4, &[0])]);
