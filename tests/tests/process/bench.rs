@@ -28,6 +28,23 @@ pub fn a_benchmark_reports_its_cases_and_leaves_no_volume(cluster: &Cluster) {
 }
 
 #[test]
+fn a_benchmark_whose_gateway_restarts_leaves_no_volume() {
+    let cluster = Cluster::start_with(3, NodeOptions::small()).unwrap();
+    let run = ["bench", "--size", "16MiB", "--time", "3s", "--cases", "write-32"];
+    std::thread::scope(|scope| {
+        let bench = scope.spawn(|| cluster.cli_at(0, &run));
+        until("the first writes", SETTLE_DEADLINE, || {
+            let has_begun = cluster.control().counter("entry_bytes")? > 0;
+            Ok(if has_begun { Look::Done(()) } else { Look::NotYet("none".into()) })
+        })
+        .unwrap();
+        cluster.kill_data(0).unwrap();
+        bench.join().unwrap().unwrap();
+    });
+    assert_eq!(cluster.cli_json(&["volume", "list"]).unwrap(), json!([]));
+}
+
+#[test]
 fn shards_that_poll_serve_guests_and_sleep_without_work() {
     let options = NodeOptions {
         configure: |config, _| config["dataplane"]["poll"] = "200us".into(),

@@ -126,7 +126,16 @@ pub async fn run(client: &ControlClient, options: BenchOptions, as_json: bool) -
     };
     let delete = async {
         load.close().await;
-        once_closed(|| client.delete_volume(&name)).await.about("volume", &name)
+        let delete = || once_closed(|| client.delete_volume(&name));
+        match delete().await {
+            // A gateway that has restarted counts this process as an absent client.
+            Err(error) if error.code() == Code::VolumeAttached => {
+                once_closed(|| client.take_over_volume(&name, "")).await.about("volume", &name)?;
+                delete().await
+            }
+            result => result,
+        }
+        .about("volume", &name)
     };
     let left = cancellations.unless_cancelled(delete).await.err().map(|failure| failure.code());
     let left = left.filter(|code| *code != Code::VolumeNotFound);
