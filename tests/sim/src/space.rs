@@ -135,8 +135,16 @@ impl World {
             if !started.iter().any(is_new) {
                 continue;
             }
-            let learns =
-                map.groups.values().filter(|group| group.learners().any(|learner| learner.node == node));
+            // A group that waits for a member still lists the learner of a dead process, which receives nothing.
+            let present = map.nodes[&node].data.as_ref().map(|data| data.incarnation);
+            let planner = self.control.leader.as_ref().map(|leader| leader.decisions.planner());
+            let is_given_up = |group: GroupId, learner: &Member| {
+                Some(learner.incarnation) != present
+                    && planner.is_some_and(|planner| planner.has_no_place_for(group, node))
+            };
+            let learns = map.groups.values().filter(|group| {
+                group.learners().any(|learner| learner.node == node && !is_given_up(group.id, learner))
+            });
             let all = learns.map(|group| &group.id).chain(&started);
             let missing: u64 = all.map(|group| bytes(group).saturating_sub(held(group))).sum();
             let capacity_bytes = own.capacity_bytes;

@@ -164,6 +164,11 @@ impl Planner {
         &self.out
     }
 
+    /// Whether the last plan by free space has given up this replica, or has never wanted it.
+    pub fn has_no_place_for(&self, group: GroupId, node: NodeId) -> bool {
+        self.space.targets().get(&group).is_some_and(|places| places.iter().all(|place| place.node != node))
+    }
+
     /// Replicas and keepers that no store had room for in the last plan.
     pub const fn shortage(&self) -> Shortage {
         self.space.shortage()
