@@ -49,6 +49,8 @@ pub const VOTER_SILENT_MAX: Duration = Duration::from_secs(60);
 /// Groups with fewer live members than `min_replicas` wait this long for the missing ones.
 /// After this time, such groups continue with fewer members.
 pub const REGROUP_AFTER: Duration = Duration::from_secs(10);
+/// The same wait if other nodes can stand in. It lets the primary promote a learner that is up to date.
+pub const STAND_IN_AFTER: Duration = Duration::from_millis(500);
 /// Default time after which the groups of a node that is down are rebuilt on other nodes.
 /// The time allows for a reboot, which costs less than a rebuild.
 pub const OUT_AFTER: Duration = Duration::from_secs(600);

@@ -7,7 +7,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use xsan_tests::cluster::node::NodeOptions;
+use xsan_tests::cluster::node::{NodeOptions, Part};
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::faults::switch::Link;
 use xsan_tests::load::crowd::{Crowd, Region, Summary};
@@ -102,6 +102,34 @@ mod timed {
         report.verify(&mut cluster.connect(victim, VOLUME).unwrap(), 1).unwrap();
         cluster.kill_node(gateway).unwrap();
         report.verify(&mut cluster.connect(victim, VOLUME).unwrap(), 1).unwrap();
+    }
+
+    /// The groups waited ten seconds for the second node, although the first could take its place.
+    #[test]
+    fn a_returning_node_stands_in_for_the_next_that_fails() {
+        let mut cluster = start(9);
+        let leader = cluster.leader().unwrap();
+        let (first, second) = ((leader + 1) % 3, (leader + 2) % 3);
+        let pages = Pages { first: 0, step: 1024, count: VOLUME_PAGES / 1024 };
+        let writer = Writer::start(Work::new(vec![cluster.node(leader).nbd], VOLUME, pages, 9)).unwrap();
+        writer.wait_operations(OPERATIONS_AFTER, SETTLE_DEADLINE).unwrap();
+        let paused = cluster.pause(first, Part::Data).unwrap();
+        cluster
+            .wait_status("the node to be counted out", SETTLE_DEADLINE, |status| {
+                status.groups.is_some_and(|groups| groups.degraded == groups.total && groups.inactive == 0)
+            })
+            .unwrap();
+        writer.wait_operations(OPERATIONS_AFTER, SETTLE_DEADLINE).unwrap();
+        cluster.set_links(second, Link::CUT);
+        let cut = Instant::now();
+        paused.resume();
+        writer.wait_operations(OPERATIONS_AFTER, SETTLE_DEADLINE).unwrap();
+        let stall = cut.elapsed();
+        println!("the writer continued after {stall:?}");
+        cluster.heal();
+        cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+        writer.stop().unwrap().verify(&mut cluster.connect(first, VOLUME).unwrap(), 9).unwrap();
+        assert!(stall < ONE_WAY_STALL_MAX, "{stall:?}");
     }
 
     #[test]

@@ -14,6 +14,7 @@
 //!    - All members of A are live or restarted.
 //! 4. After `REGROUP_AFTER` the acting set becomes the members of case 3, even below `min_replicas`.
 //!    The group then serves no I/O, but learners can be brought up to date from it.
+//!    If enough nodes are up to be such learners, the group waits only `STAND_IN_AFTER`.
 //!
 //! While an epoch is not settled, cases 3 and 4 apply to any C smaller than A.
 //! The holders, which are the last settled acting set, then take the place of A.
@@ -22,7 +23,7 @@
 //!
 //! Source: docs/durability.md.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{GroupId, NodeId};
@@ -32,7 +33,7 @@ use xsan_protocol::mutation::Mutation;
 use super::{MemberState, Memory, PrimaryCounts, Proposal, ProposedChange, Settling, View, reach};
 use crate::links::Plane;
 use crate::state::command::GroupChange;
-use crate::timing::{REGROUP_AFTER, SHORT_FOR};
+use crate::timing::{REGROUP_AFTER, SHORT_FOR, STAND_IN_AFTER};
 
 /// Returns every change that is due.
 /// `proposals` of another epoch are ignored: their primaries repeat them for the new map.
@@ -117,12 +118,23 @@ fn regroup(
         chosen.extend(up_to_date(view, group, &chosen, proposals));
     }
     let enough = chosen.len() >= usize::from(pool.min_replicas);
-    let waited = view.now.since(since) >= REGROUP_AFTER;
+    let has_stand_ins = chosen.len() + stand_ins(view, group, &chosen) >= usize::from(pool.min_replicas);
+    let waited = view.now.since(since) >= if has_stand_ins { STAND_IN_AFTER } else { REGROUP_AFTER };
     if chosen.is_empty() || !(enough || waited) {
         return None;
     }
     memory.waiting.remove(&group.id);
     Some(chosen)
+}
+
+/// Number of nodes besides the `chosen` that are up, and are members or targets of the group.
+fn stand_ins(view: &View<'_>, group: &Group, chosen: &[Member]) -> usize {
+    let members = group.members.iter().filter_map(|member| as_learner(view, group, member));
+    let targets = view.targets.get(&group.id).into_iter().flatten();
+    let targets = targets.filter_map(|target| view.new_member(group.id, target.node, target.store, true));
+    let mut nodes: BTreeSet<NodeId> = members.chain(targets).map(|member| member.node).collect();
+    nodes.retain(|node| chosen.iter().all(|member| member.node != *node));
+    nodes.len()
 }
 
 /// Removes damaged members from the candidates, unless all candidates are damaged.

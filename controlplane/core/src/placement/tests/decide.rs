@@ -345,9 +345,29 @@ fn the_undamaged_one_of_two_members_acts_alone_after_a_while() {
     cluster.start(a.0, 2, 8, true);
     cluster.start(b.0, 2, 8, false);
     cluster.expect_no_change();
-    cluster.pass(Duration::from_secs(11));
+    cluster.pass(Duration::from_secs(1));
     assert!(cluster.step());
     assert_eq!((cluster.acting(), cluster.learners()), (vec![b], vec![a]));
+}
+
+#[test]
+fn the_last_member_waits_for_the_others_only_while_no_node_can_stand_in() {
+    for returns in [false, true] {
+        let mut cluster = Cluster::new(3, 3);
+        let [a, b, c] = cluster.others(&[])[..] else { panic!() };
+        cluster.set_health(c, Health::Gone);
+        assert!(cluster.step());
+        cluster.set_health(b, Health::Gone);
+        cluster.expect_no_change();
+        cluster.pass(Duration::from_secs(1));
+        cluster.expect_no_change();
+        match returns {
+            true => cluster.start(c.0, 2, 7, false),
+            false => cluster.pass(Duration::from_secs(11)),
+        }
+        assert!(cluster.step());
+        assert_eq!(cluster.acting(), [a]);
+    }
 }
 
 #[test]
