@@ -13,6 +13,13 @@
 //! - A starving connection waits for slots of a class in which it holds none.
 //!   Starving connections are served first, in the order of arrival.
 //!
+//! Jams
+//! - Clients that stop in the middle of a transfer keep their slots, and so do writes to a volume that cannot serve.
+//! - A class is jammed when its first starving connection has waited for a whole `JAM_CHECK`.
+//! - Each starving connection may then run one operation with spare memory, which is outside the pool.
+//!   Its payload is received there, and what it has read is copied there. So its client can hold no slot.
+//! - Rejected: dropping slow clients sooner. A brief fault of the network would then end their connections.
+//!
 //! Claims on the shard's buffers
 //! - A shard has one pool of buffers, and every allocation names its purpose (`disk::buffers::Claim`).
 //! - Payloads that a gateway receives leave half of each size class free for the later steps of a write.
@@ -34,17 +41,19 @@
 //!
 //! Source: Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches", 1998.
 
+mod share;
+
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use super::Counters;
+use self::share::QueuePlace;
+pub use self::share::Share;
 use crate::disk::buffers::{BufferMut, BufferPool, CLASS_BYTES, Claim, size_class};
+use crate::volume::request::Segment;
 
 /// Wait before the next attempt to allocate from an exhausted pool.
 const POOL_RETRY: Duration = Duration::from_millis(1);
@@ -69,56 +78,14 @@ impl Slots {
     }
 }
 
-/// One size class of slots, shared by all connections of the gateway.
-#[derive(Default)]
-struct Class {
-    slots_max: usize,
-    slots: Cell<usize>,
-    /// Connections that wait for slots of this class and hold none.
-    starving: RefCell<VecDeque<(u64, Waker)>>,
-    /// Connections that wait for more slots of this class and already hold some.
-    waiters: RefCell<Vec<Waker>>,
-}
-
-impl Class {
-    fn free(&self) -> usize {
-        self.slots_max.saturating_sub(self.slots.get())
-    }
-
-    /// Wakes the first starving connection, or all other waiting connections if none starves.
-    fn wake(&self) {
-        match self.starving.borrow().front() {
-            Some((_, first)) => first.wake_by_ref(),
-            None => self.waiters.borrow_mut().drain(..).for_each(Waker::wake),
-        }
-    }
-}
-
-/// The part of a shard's pool that the connections of its gateways share.
-pub struct Share {
-    pool: &'static BufferPool,
-    classes: [Class; CLASS_BYTES.len()],
-    next_ticket: Cell<u64>,
-    counters: Arc<Counters>,
-}
-
-impl Share {
-    /// Takes from each class the slots that `Claim::Client` may use.
-    pub fn new(pool: &'static BufferPool, counters: Arc<Counters>) -> Rc<Self> {
-        let classes = pool.occupancy().map(|(_, slots)| Class {
-            slots_max: (slots - Claim::Client.leaves(slots)).max(1),
-            ..Class::default()
-        });
-        Rc::new(Self { pool, classes, next_ticket: Cell::new(0), counters })
-    }
-}
-
 pub struct Budget {
     bytes_max: usize,
     operations_max: usize,
     bytes: Cell<usize>,
     operations: Cell<usize>,
     slots: [Cell<usize>; CLASS_BYTES.len()],
+    /// One operation has spare memory.
+    has_spare: Cell<bool>,
     share: Rc<Share>,
     waiters: RefCell<Vec<Waker>>,
 }
@@ -127,40 +94,8 @@ pub struct Budget {
 pub struct Permit {
     budget: Rc<Budget>,
     slots: Slots,
-}
-
-/// A connection's place in the queue of starving connections; dropping it leaves the queue.
-struct QueuePlace<'a> {
-    class: &'a Class,
-    ticket: Option<u64>,
-}
-
-impl QueuePlace<'_> {
-    fn is_first(&self) -> bool {
-        self.class.starving.borrow().front().is_none_or(|(first, _)| Some(*first) == self.ticket)
-    }
-
-    /// Enters the queue at its end, or updates the waker if the connection is already in it.
-    fn wait(&mut self, waker: &Waker, next_ticket: &Cell<u64>) {
-        let mut starving = self.class.starving.borrow_mut();
-        match starving.iter_mut().find(|(ticket, _)| Some(*ticket) == self.ticket) {
-            Some((_, kept)) => kept.clone_from(waker),
-            None => {
-                let ticket = next_ticket.replace(next_ticket.get() + 1);
-                self.ticket = Some(ticket);
-                starving.push_back((ticket, waker.clone()));
-            }
-        }
-    }
-}
-
-impl Drop for QueuePlace<'_> {
-    fn drop(&mut self) {
-        if self.ticket.is_some() {
-            self.class.starving.borrow_mut().retain(|(ticket, _)| Some(*ticket) != self.ticket);
-            self.class.wake();
-        }
-    }
+    /// The slots are in this spare memory, and not in the shard's pool.
+    spare: Option<&'static BufferPool>,
 }
 
 impl Budget {
@@ -172,6 +107,7 @@ impl Budget {
             bytes: Cell::new(0),
             operations: Cell::new(0),
             slots: Default::default(),
+            has_spare: Cell::new(false),
             share,
             waiters: RefCell::default(),
         })
@@ -184,7 +120,7 @@ impl Budget {
         let class = &self.share.classes[slots.class];
         let mut place = QueuePlace { class, ticket: None };
         let mut waited = false;
-        poll_fn(|context| {
+        let spare = poll_fn(|context| {
             // When this connection frees its own slots, it may find room, or it may begin to starve.
             let wait_for_own = || self.waiters.borrow_mut().push(context.waker().clone());
             if !self.has_room(slots) {
@@ -192,14 +128,21 @@ impl Budget {
                 return Poll::Pending;
             }
             if slots.count == 0 || self.may_take(slots, &place) {
-                return Poll::Ready(());
+                return Poll::Ready(None);
+            }
+            let starves = self.slots[slots.class].get() == 0 && !self.has_spare.get();
+            if starves
+                && place.is_first()
+                && let Some(spare) = self.share.spare_for(slots.class, slots.count)
+            {
+                return Poll::Ready(Some(spare));
             }
             if !std::mem::replace(&mut waited, true) {
                 self.share.counters.pool_waits.fetch_add(1, Ordering::Relaxed);
             }
             wait_for_own();
-            if self.slots[slots.class].get() == 0 {
-                place.wait(context.waker(), &self.share.next_ticket);
+            if starves {
+                place.wait(context.waker(), &self.share);
             } else {
                 class.waiters.borrow_mut().push(context.waker().clone());
             }
@@ -208,22 +151,14 @@ impl Budget {
         .await;
         self.bytes.set(self.bytes.get() + slots.bytes());
         self.operations.set(self.operations.get() + 1);
-        self.slots[slots.class].set(self.slots[slots.class].get() + slots.count);
-        class.slots.set(class.slots.get() + slots.count);
-        Permit { budget: Rc::clone(self), slots }
-    }
-
-    /// Allocates a buffer for received data with `Claim::Client`, and waits while the pool is short.
-    pub async fn buffer(&self, length: usize) -> BufferMut {
-        loop {
-            match self.share.pool.alloc_for(Claim::Client, length) {
-                Some(buffer) => return buffer,
-                None => {
-                    self.share.counters.pool_waits.fetch_add(1, Ordering::Relaxed);
-                    monoio::time::sleep(POOL_RETRY).await;
-                }
-            }
+        if spare.is_some() {
+            self.has_spare.set(true);
+            class.spare_slots.update(|held| held + slots.count);
+        } else {
+            self.slots[slots.class].update(|held| held + slots.count);
+            class.slots.update(|held| held + slots.count);
         }
+        Permit { budget: Rc::clone(self), slots, spare }
     }
 
     /// Whether the limits of this connection alone leave room.
@@ -245,8 +180,10 @@ impl Budget {
 
     /// The first connection that starves for a class of which this connection holds slots.
     pub fn first_starving(&self) -> Option<u64> {
-        let mut held = self.slots.iter().zip(&self.share.classes).filter(|(held, _)| held.get() > 0);
-        held.find_map(|(_, class)| Some(class.starving.borrow().front()?.0))
+        let mut classes = self.slots.iter().zip(&self.share.classes);
+        classes.find_map(|(held, class)| {
+            class.first_starving().filter(|_| held.get() > 0 || self.has_spare.get())
+        })
     }
 
     /// Whether no operation is in flight and every reply is written.
@@ -266,31 +203,73 @@ impl Budget {
         .await;
     }
 
-    fn release(&self, operations: usize, slots: Slots) {
+    fn release(&self, operations: usize, slots: Slots, is_spare: bool) {
         self.operations.set(self.operations.get() - operations);
         self.bytes.set(self.bytes.get() - slots.bytes());
-        let held = &self.slots[slots.class];
-        held.set(held.get() - slots.count);
+        let class = &self.share.classes[slots.class];
+        if is_spare {
+            self.has_spare.set(false);
+            class.spare_slots.update(|held| held - slots.count);
+        } else {
+            self.slots[slots.class].update(|held| held - slots.count);
+            class.slots.update(|held| held - slots.count);
+        }
         // Wakes all waiting operations in the order of arrival; each checks for itself whether it fits.
         self.waiters.borrow_mut().drain(..).for_each(Waker::wake);
         if slots.count > 0 {
-            let class = &self.share.classes[slots.class];
-            class.slots.set(class.slots.get() - slots.count);
             class.wake();
         }
     }
 }
 
 impl Permit {
+    /// Allocates a buffer for a client's data, and waits while the pool is short.
+    pub async fn buffer(&self, length: usize) -> BufferMut {
+        let share = &self.budget.share;
+        let from_pool = || share.pool.alloc_for(Claim::Client, length);
+        loop {
+            if let Some(buffer) = self.spare.map_or_else(from_pool, |spare| spare.alloc(length)) {
+                return buffer;
+            }
+            share.counters.pool_waits.fetch_add(1, Ordering::Relaxed);
+            monoio::time::sleep(POOL_RETRY).await;
+        }
+    }
+
+    /// Copies the data of one piece into spare memory if this permit has no slots of the pool.
+    pub async fn hold(&self, segments: &mut [Segment]) {
+        if self.spare.is_none() {
+            return;
+        }
+        let parts = segments.iter_mut().filter_map(|segment| match segment {
+            Segment::Data(part) => Some(part),
+            Segment::Zero(_) => None,
+        });
+        let parts: Vec<_> = parts.collect();
+        let bytes = parts.iter().map(|part| part.len()).sum();
+        if bytes == 0 {
+            return;
+        }
+        let (mut copy, mut ranges, mut end) = (self.buffer(bytes).await, Vec::new(), 0);
+        for part in &parts {
+            let range = end..end + part.len();
+            copy[range.clone()].copy_from_slice(part);
+            end = range.end;
+            ranges.push(range);
+        }
+        let copy = copy.freeze();
+        parts.into_iter().zip(ranges).for_each(|(part, range)| *part = copy.slice(range));
+    }
+
     /// Releases the buffers early, when only the reply remains to be written.
     pub fn release_slots(&mut self) {
-        self.budget.release(0, std::mem::take(&mut self.slots));
+        self.budget.release(0, std::mem::take(&mut self.slots), self.spare.take().is_some());
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.budget.release(1, self.slots);
+        self.budget.release(1, self.slots, self.spare.is_some());
     }
 }
 

@@ -359,7 +359,7 @@ fn assemble(mut plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<
         guard: plan.guard.clone(),
         ..nbd::Options::default()
     };
-    let share = Share::new(pool, plan.nbd.clone());
+    let share = Share::start(pool, options.spare_bytes, plan.nbd.clone());
     let vhost = {
         let options = vhost::Options {
             directory: config.cluster.vhost_directory(),

@@ -50,8 +50,10 @@ mod timed {
     #[test]
     fn clients_that_trickle_are_disconnected_while_others_wait() {
         let timeout = Duration::from_millis(800);
-        let server = server(timeout);
-        let mut slow: Vec<Raw> = (0..12).map(|_| Raw::open(&server, "disk")).collect();
+        // The spare memory has one large slot, which the thirteenth client takes.
+        let options = Options { stall_timeout: timeout, spare_bytes: 3 * MIB, ..Options::default() };
+        let server = Server::with(options, POOL_BYTES);
+        let mut slow: Vec<Raw> = (0..13).map(|_| Raw::open(&server, "disk")).collect();
         slow.iter_mut().for_each(|raw| begin_write(raw, 0));
         let mut good = Raw::open(&server, "disk");
         let done = AtomicBool::new(false);
@@ -115,6 +117,38 @@ fn unread_replies_of_one_client_leave_buffers_for_the_others() {
     assert!(free >= all / 2, "{free} of {all} buffers are free");
     drop(greedy);
     good.disconnect();
+    server.assert_quiet();
+}
+
+/// Three clients that read no replies stopped the large requests of all others, until they were dropped.
+#[test]
+fn large_requests_pass_clients_that_have_stopped() {
+    let server = server(Duration::from_secs(3600));
+    let (mut good, data) = (Raw::open(&server, "disk"), pattern(1, 2 * MIB));
+    assert_eq!(good.write(0, &data), 0);
+    let mut readers: Vec<Raw> = (0..8).map(|_| Raw::open(&server, "disk")).collect();
+    for _ in 0..16 {
+        readers.iter_mut().for_each(|raw| _ = raw.request(command::READ, 0, 0, 2 * MIB as u32, &[]));
+    }
+    let mut writers: Vec<Raw> = (0..16).map(|_| Raw::open(&server, "disk")).collect();
+    writers.iter_mut().for_each(|raw| begin_write(raw, 1000));
+    eventually("the stopped clients hold all slots", || server.pool.occupancy()[3].0 <= 12);
+    for round in 0..8 {
+        let data = pattern(round, 2 * MIB);
+        assert_eq!(good.write(4 * MIB as u64 + 512, &data), 0);
+        assert!(good.read(4 * MIB as u64 + 512, 2 * MIB as u32) == Ok(data));
+    }
+    // The stopped clients have lost nothing.
+    for _ in 0..16 {
+        for raw in &mut readers {
+            assert!(raw.simple().1 == 0 && raw.take(2 * MIB) == data);
+        }
+    }
+    for raw in &mut writers {
+        raw.send(&pattern(7, MIB)[1000..]);
+        assert_eq!(raw.simple(), (99, 0));
+    }
+    readers.into_iter().chain(writers).chain([good]).for_each(Raw::disconnect);
     server.assert_quiet();
 }
 

@@ -1,4 +1,5 @@
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::Context;
 
 use super::*;
@@ -19,7 +20,7 @@ fn now<T>(future: impl Future<Output = T>) -> Option<T> {
 }
 
 fn share() -> Rc<Share> {
-    let share = Share::new(BufferPool::anonymous(64 << 20), Arc::default());
+    let share = Share::new(BufferPool::anonymous(64 << 20), 8 << 20, Arc::default());
     assert_eq!(share.classes[3].slots_max, LARGE_SLOTS);
     share
 }
@@ -120,4 +121,25 @@ fn a_connection_that_leaves_the_queue_lets_the_next_in() {
     drop(wide);
     assert!(poll(narrow.as_mut()).is_some());
     assert!(share.classes[3].starving.borrow().is_empty());
+}
+
+#[test]
+fn a_jam_gives_each_starving_connection_one_operation_while_spare_slots_last() {
+    let share = share();
+    let budget = || Budget::new(usize::MAX, 256, share.clone());
+    let _held: Vec<_> = (0..LARGE_SLOTS).map(|_| now(budget().admit(large(1))).unwrap()).collect();
+    let (first, second) = (budget(), budget());
+    let mut waiting = Box::pin(first.admit(large(2)));
+    for _ in 0..2 {
+        assert!(poll(waiting.as_mut()).is_none());
+        share.check_jams();
+    }
+    let spare = poll(waiting.as_mut()).unwrap();
+    assert!(!std::ptr::eq(now(spare.buffer(LARGE)).unwrap().pool(), share.pool));
+    assert!(now(first.admit(large(1))).is_none(), "it has one operation already");
+    assert!(now(second.admit(large(2))).is_none(), "one of three spare slots is left");
+    drop(spare);
+    assert!(now(second.admit(large(2))).is_some());
+    (0..share::JAM_CHECKS).for_each(|_| share.check_jams());
+    assert!(now(second.admit(large(1))).is_none(), "the jam has ended");
 }

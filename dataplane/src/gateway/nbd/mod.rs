@@ -65,6 +65,8 @@ pub struct Options {
     pub bytes_in_flight_max: usize,
     /// Most operations in flight on one connection. A long request takes about one for each MiB.
     pub operations_in_flight_max: usize,
+    /// Memory for the requests of clients whose buffers are held by others that make no progress.
+    pub spare_bytes: usize,
     /// Size of a connection's receive buffer: the most that one system call receives.
     pub receive_bytes: usize,
     /// Longest wait for each step of the handshake.
@@ -85,6 +87,7 @@ impl Default for Options {
             connections_max: 1024,
             bytes_in_flight_max: 16 * 1024 * 1024,
             operations_in_flight_max: 256,
+            spare_bytes: 256 << 20,
             receive_bytes: 256 * 1024,
             handshake_timeout: Duration::from_secs(10),
             stall_timeout: IO_TIMEOUT / 2,
@@ -161,7 +164,7 @@ impl<V: Volumes> Gateway<V> {
     /// # Panics
     /// A bound is 0.
     pub fn new(volumes: V, pool: &'static BufferPool, options: Options, counters: Arc<Counters>) -> Self {
-        let share = Share::new(pool, Arc::clone(&counters));
+        let share = Share::start(pool, options.spare_bytes, Arc::clone(&counters));
         Self::with_share(volumes, options, counters, share)
     }
 

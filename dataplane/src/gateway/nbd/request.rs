@@ -51,21 +51,18 @@ impl Progress {
     }
 }
 
-/// Collects the pieces of a read whose reply is one run of data.
+/// Collects the pieces of a read whose reply is one run of data. Its last owner replies.
 pub(super) struct Assembly {
-    progress: Rc<Progress>,
+    /// The first failure.
+    error: Cell<Option<Failure>>,
     pieces: RefCell<Vec<Vec<Segment>>>,
-    /// Covers the buffers of all pieces, until the reply takes it.
-    permit: Cell<Option<Permit>>,
+    /// Covers the buffers of all pieces.
+    permit: Permit,
 }
 
 impl Assembly {
     pub fn new(pieces: usize, permit: Permit) -> Rc<Self> {
-        Rc::new(Self {
-            progress: Progress::new(pieces),
-            pieces: RefCell::new(vec![Vec::new(); pieces]),
-            permit: Cell::new(Some(permit)),
-        })
+        Rc::new(Self { error: Cell::new(None), pieces: RefCell::new(vec![Vec::new(); pieces]), permit })
     }
 }
 
@@ -102,7 +99,7 @@ impl<V: Volumes> Context<V> {
         self.budget.idle().await;
         for (index, piece) in pieces::pieces(request.offset, request.length).enumerate() {
             let permit = self.budget.admit(slots(piece)).await;
-            match self.read(piece).await {
+            match self.read(piece, &permit).await {
                 Ok(segments) => self.outbox.push([permit], |out| {
                     if index == 0 {
                         out.push_head(&wire::simple_reply(request.cookie, None));
@@ -163,13 +160,14 @@ impl<V: Volumes> Context<V> {
         }
     }
 
-    async fn read(&self, piece: Piece) -> Result<Vec<Segment>, Failure> {
+    async fn read(&self, piece: Piece, permit: &Permit) -> Result<Vec<Segment>, Failure> {
         let range = (piece.offset, piece.length as u64);
         match self.submit(range, BlockOperation::Read, false).await? {
             BlockReply::Data(mut segments) => {
                 segments.retain(|segment| segment_bytes(segment) > 0);
                 let bytes: usize = segments.iter().map(segment_bytes).sum();
                 assert!(bytes == piece.length, "a read of {} bytes returned {bytes}", piece.length);
+                permit.hold(&mut segments).await;
                 Ok(segments)
             }
             reply => panic!("a read is answered with Data, not {reply:?}"),
@@ -184,7 +182,7 @@ impl<V: Volumes> Context<V> {
         permit: Permit,
         progress: Rc<Progress>,
     ) {
-        let result = self.read(piece).await;
+        let result = self.read(piece, &permit).await;
         let done = progress.finish_piece(result.as_ref().err().copied());
         if done && progress.error.get().is_some() {
             self.counters.failed_requests.fetch_add(1, Ordering::Relaxed);
@@ -203,15 +201,13 @@ impl<V: Volumes> Context<V> {
         index: usize,
         assembly: Rc<Assembly>,
     ) {
-        let result = self.read(piece).await;
+        let result = self.read(piece, &assembly.permit).await;
         let error = result.as_ref().err().copied();
         assembly.pieces.borrow_mut()[index] = result.unwrap_or_default();
-        if !assembly.progress.finish_piece(error) {
-            return;
-        }
-        let pieces = assembly.pieces.take();
-        let permit = assembly.permit.take().expect("one piece is the last");
-        if let Some(error) = assembly.progress.error.get() {
+        assembly.error.set(assembly.error.get().or(error));
+        let Some(Assembly { error, pieces, permit }) = Rc::into_inner(assembly) else { return };
+        let pieces = pieces.into_inner();
+        if let Some(error) = error.get() {
             drop(pieces);
             return self.refuse(&request, error, permit);
         }

@@ -372,7 +372,7 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
         for Piece { offset, length } in pieces {
             let begin = (offset % PAGE_SIZE as u64) as usize;
             let permit = self.context.budget.admit(Slots::new(1, begin + length)).await;
-            let buffer = self.context.budget.buffer(begin + length).await;
+            let buffer = permit.buffer(begin + length).await;
             self.context.payload_awaited.set(true);
             let buffer = self.receiver.payload(buffer, begin).await?;
             self.context.payload_awaited.set(false);
@@ -414,9 +414,9 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
         // Two reads that each held some buffers while waiting for more could block each other.
         let largest = pieces.clone().map(placed_bytes).max().expect("a read has pieces");
         let permit = context.budget.admit(Slots::new(count, largest)).await;
-        let assembly = Assembly::new(count, permit);
-        for (index, piece) in pieces.enumerate() {
-            spawn(Rc::clone(context).read_part(*request, piece, index, Rc::clone(&assembly)));
+        let owners = std::iter::repeat_n(Assembly::new(count, permit), count);
+        for ((index, piece), assembly) in pieces.enumerate().zip(owners) {
+            spawn(Rc::clone(context).read_part(*request, piece, index, assembly));
         }
         Ok(())
     }

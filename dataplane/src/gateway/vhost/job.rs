@@ -208,7 +208,7 @@ impl<V: Volumes> Job<V> {
             self.check_going()?;
             let begin = (piece.offset % PAGE_SIZE as u64) as usize;
             let permit = device.budget.admit(Slots::new(1, begin + piece.length)).await;
-            let mut buffer = device.budget.buffer(begin + piece.length).await;
+            let mut buffer = permit.buffer(begin + piece.length).await;
             let copied =
                 self.request.data.read(self.memory.map(), piece.offset - start, &mut buffer[begin..]);
             copied.map_err(|_| Failure::Status(Status::IoError))?;

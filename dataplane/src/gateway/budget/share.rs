@@ -1,0 +1,171 @@
+//! The slots that all connections of a shard share, the queue for them, and the spare memory for jams.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use crate::disk::buffers::{BufferPool, CLASS_BYTES, Claim};
+use crate::disk::runtime::spawn;
+use crate::gateway::Counters;
+
+const JAM_CHECK: Duration = Duration::from_millis(50);
+/// A jam ends after this many checks, and has to be found again. Otherwise a busy class would stay jammed.
+pub(super) const JAM_CHECKS: u32 = 40;
+
+/// One size class of slots, shared by all connections of the gateway.
+#[derive(Default)]
+pub(super) struct Class {
+    pub slots_max: usize,
+    pub slots: Cell<usize>,
+    pub spare_slots: Cell<usize>,
+    /// Connections that wait for slots of this class and hold none.
+    pub starving: RefCell<VecDeque<(u64, Waker)>>,
+    /// Connections that wait for more slots of this class and already hold some.
+    pub waiters: RefCell<Vec<Waker>>,
+    /// The first starving connection at the last check.
+    first_checked: Cell<Option<u64>>,
+    /// Checks until the jam ends; 0 without a jam.
+    jam_checks: Cell<u32>,
+}
+
+impl Class {
+    pub fn free(&self) -> usize {
+        self.slots_max.saturating_sub(self.slots.get())
+    }
+
+    pub fn first_starving(&self) -> Option<u64> {
+        self.starving.borrow().front().map(|(ticket, _)| *ticket)
+    }
+
+    /// Wakes the first starving connection, or all other waiting connections if none starves.
+    pub fn wake(&self) {
+        match self.starving.borrow().front() {
+            Some((_, first)) => first.wake_by_ref(),
+            None => self.waiters.borrow_mut().drain(..).for_each(Waker::wake),
+        }
+    }
+
+    fn check_jam(&self) {
+        let first = self.first_starving();
+        if self.first_checked.replace(first) == first && first.is_some() {
+            self.jam_checks.set(JAM_CHECKS);
+            self.wake();
+        } else {
+            self.jam_checks.set(self.jam_checks.get().saturating_sub(1));
+        }
+    }
+
+    fn is_calm(&self) -> bool {
+        self.first_starving().is_none() && self.jam_checks.get() == 0
+    }
+}
+
+/// The part of a shard's pool that the connections of its gateways share.
+pub struct Share {
+    pub(super) pool: &'static BufferPool,
+    pub(super) classes: [Class; CLASS_BYTES.len()],
+    pub(super) counters: Arc<Counters>,
+    next_ticket: Cell<u64>,
+    spare_bytes: usize,
+    /// Mapped at the first jam; `None` inside if that has failed.
+    spare: OnceCell<Option<&'static BufferPool>>,
+    watcher: Cell<Option<Waker>>,
+}
+
+impl Share {
+    /// Takes from each class the slots that `Claim::Client` may use, and watches for jams.
+    ///
+    /// Of the `spare_bytes`, only buffers that were used take memory, and only until the jam ends.
+    pub fn start(pool: &'static BufferPool, spare_bytes: usize, counters: Arc<Counters>) -> Rc<Self> {
+        let share = Self::new(pool, spare_bytes, counters);
+        spawn(Rc::clone(&share).watch());
+        share
+    }
+
+    pub(super) fn new(pool: &'static BufferPool, spare_bytes: usize, counters: Arc<Counters>) -> Rc<Self> {
+        let classes = pool.occupancy().map(|(_, slots)| Class {
+            slots_max: (slots - Claim::Client.leaves(slots)).max(1),
+            ..Class::default()
+        });
+        let (next_ticket, spare, watcher) = Default::default();
+        Rc::new(Self { pool, classes, counters, next_ticket, spare_bytes, spare, watcher })
+    }
+
+    /// Finds jams, and never returns. It sets no timer while no connection starves.
+    async fn watch(self: Rc<Self>) {
+        let is_calm = || self.classes.iter().all(Class::is_calm);
+        loop {
+            poll_fn(|context| {
+                self.watcher.set(Some(context.waker().clone()));
+                if is_calm() { Poll::Pending } else { Poll::Ready(()) }
+            })
+            .await;
+            let mut was_jammed = false;
+            while !is_calm() {
+                monoio::time::sleep(JAM_CHECK).await;
+                self.check_jams();
+                was_jammed |= self.classes.iter().any(|class| class.jam_checks.get() > 0);
+            }
+            if let Some(Some(spare)) = self.spare.get().filter(|_| was_jammed) {
+                spare.release_free_memory();
+            }
+        }
+    }
+
+    pub(super) fn check_jams(&self) {
+        self.classes.iter().for_each(Class::check_jam);
+    }
+
+    /// The spare memory, if the class is jammed and `count` spare slots are free.
+    pub(super) fn spare_for(&self, class: usize, count: usize) -> Option<&'static BufferPool> {
+        if self.classes[class].jam_checks.get() == 0 {
+            return None;
+        }
+        let map = || {
+            let failed =
+                |error: &_| tracing::warn!(%error, "the host has too little memory for spare buffers");
+            BufferPool::mapped(self.spare_bytes).inspect_err(failed).ok()
+        };
+        let spare = (*self.spare.get_or_init(map))?;
+        (self.classes[class].spare_slots.get() + count <= spare.occupancy()[class].1).then_some(spare)
+    }
+}
+
+/// A connection's place in the queue of starving connections; dropping it leaves the queue.
+pub(super) struct QueuePlace<'a> {
+    pub class: &'a Class,
+    pub ticket: Option<u64>,
+}
+
+impl QueuePlace<'_> {
+    pub fn is_first(&self) -> bool {
+        self.class.first_starving().is_none_or(|first| Some(first) == self.ticket)
+    }
+
+    /// Enters the queue at its end, or updates the waker if the connection is already in it.
+    pub fn wait(&mut self, waker: &Waker, share: &Share) {
+        let mut starving = self.class.starving.borrow_mut();
+        match starving.iter_mut().find(|(ticket, _)| Some(*ticket) == self.ticket) {
+            Some((_, kept)) => kept.clone_from(waker),
+            None => {
+                let ticket = share.next_ticket.replace(share.next_ticket.get() + 1);
+                self.ticket = Some(ticket);
+                starving.push_back((ticket, waker.clone()));
+                share.watcher.take().into_iter().for_each(Waker::wake);
+            }
+        }
+    }
+}
+
+impl Drop for QueuePlace<'_> {
+    fn drop(&mut self) {
+        if self.ticket.is_some() {
+            self.class.starving.borrow_mut().retain(|(ticket, _)| Some(*ticket) != self.ticket);
+            self.class.wake();
+        }
+    }
+}
