@@ -223,6 +223,13 @@ async fn measure(
         let after = Sample::take(client, None).await?;
         let around = Around { before: &before.nodes, after: &after.nodes, seconds: measured.seconds };
         cases.push(CaseView::of(shape, measured, (volume, replica_us), around));
+        let state = client.get_volume(&volume.name).await.about("volume", &volume.name)?.state;
+        if state != "healthy" {
+            let case = shape.0;
+            note(format_args!(
+                "the volume was {state} after {case}, so its figures are not typical; run xsan-cli health"
+            ));
+        }
     }
     let (volume, size_bytes) = (volume.name.clone(), volume.size_bytes);
     Ok(BenchView { volume, size_bytes, replica_count, gateway, round_trip_us, cases })
