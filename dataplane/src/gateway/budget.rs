@@ -124,6 +124,7 @@ impl Budget {
             // When this connection frees its own slots, it may find room, or it may begin to starve.
             let wait_for_own = || self.waiters.borrow_mut().push(context.waker().clone());
             if !self.has_room(slots) {
+                place.leave();
                 wait_for_own();
                 return Poll::Pending;
             }
@@ -144,6 +145,8 @@ impl Budget {
             if starves {
                 place.wait(context.waker(), &self.share);
             } else {
+                // Another queue of the same disk may have got slots meanwhile.
+                place.leave();
                 class.waiters.borrow_mut().push(context.waker().clone());
             }
             Poll::Pending

@@ -159,13 +159,17 @@ impl QueuePlace<'_> {
             }
         }
     }
+
+    pub fn leave(&mut self) {
+        if let Some(own) = self.ticket.take() {
+            self.class.starving.borrow_mut().retain(|(ticket, _)| *ticket != own);
+            self.class.wake();
+        }
+    }
 }
 
 impl Drop for QueuePlace<'_> {
     fn drop(&mut self) {
-        if self.ticket.is_some() {
-            self.class.starving.borrow_mut().retain(|(ticket, _)| Some(*ticket) != self.ticket);
-            self.class.wake();
-        }
+        self.leave();
     }
 }

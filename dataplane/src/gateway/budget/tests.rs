@@ -143,3 +143,17 @@ fn a_jam_gives_each_starving_connection_one_operation_while_spare_slots_last() {
     (0..share::JAM_CHECKS).for_each(|_| share.check_jams());
     assert!(now(second.admit(large(1))).is_none(), "the jam has ended");
 }
+
+#[test]
+fn the_second_queue_of_a_disk_with_spare_memory_holds_up_no_other_connection() {
+    let share = share();
+    let budget = || Budget::new(usize::MAX, 256, share.clone());
+    let _held: Vec<_> = (0..LARGE_SLOTS).map(|_| now(budget().admit(large(1))).unwrap()).collect();
+    let (disk, other) = (budget(), budget());
+    let mut queues = [Box::pin(disk.admit(large(1))), Box::pin(disk.admit(large(1)))];
+    assert!(queues.iter_mut().all(|queue| poll(queue.as_mut()).is_none()));
+    (0..2).for_each(|_| share.check_jams());
+    let _spare = poll(queues[0].as_mut()).unwrap();
+    assert!(poll(queues[1].as_mut()).is_none());
+    assert!(now(other.admit(large(1))).is_some());
+}
