@@ -98,6 +98,8 @@ names! {
         CacheErrors "cache_errors",
         /// Clients' reads whose data was in memory already, mostly by readahead.
         MemoryHits "memory_hits",
+        /// Block records that were read, because their checksums were not in memory.
+        ChecksumLoads "checksum_loads",
         PackedUnits "packed_units",
         DiscardedBytes "discarded_bytes",
         ResyncBytesMoved "resync_bytes_moved",

@@ -179,6 +179,8 @@ pub struct DataPlane {
     pub numa: Numa,
     /// Memory of all shards together. `None`: a fixed amount for each shard, see `memory_bytes`.
     pub memory: Option<u64>,
+    /// Memory for the page checksums of all stores. `None`: a part of the host's memory.
+    pub checksum_cache: Option<u64>,
     /// A shard without work spins this long before it sleeps. Zero: it sleeps at once.
     pub poll: Duration,
     /// Wire protocol port of shard 0. Shard n uses `port + n`.
@@ -287,6 +289,7 @@ impl Default for NodeConfig {
                 cores: String::from("auto"),
                 numa: Numa::Auto,
                 memory: None,
+                checksum_cache: None,
                 poll: Duration::ZERO,
                 port: 9100,
                 nbd_port: 10809,

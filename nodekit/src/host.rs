@@ -40,6 +40,26 @@ pub fn memory_bytes(line: &str) -> u64 {
     kib.and_then(|kib| kib.parse::<u64>().ok()).unwrap_or_default() * 1024
 }
 
+/// The memory that this process may use: that of the host, or the lowest limit of its control groups.
+pub fn memory_limit() -> u64 {
+    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let host = Some(memory_bytes("MemTotal")).filter(|bytes| *bytes > 0);
+    group_limits(&groups, Path::new("/sys/fs/cgroup")).chain(host).min().unwrap_or(u64::MAX)
+}
+
+/// The memory limits of the control groups in the text of `/proc/self/cgroup`, and of their ancestors.
+fn group_limits(groups: &str, root: &Path) -> impl Iterator<Item = u64> {
+    let files = groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(":/")? {
+        ("", path) => Some((path, "", "memory.max")),
+        ("memory", path) => Some((path, "memory", "memory.limit_in_bytes")),
+        _ => None,
+    });
+    let files = files.flat_map(move |(path, tree, file)| {
+        Path::new(path).ancestors().map(move |group| root.join(tree).join(group).join(file))
+    });
+    files.filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok())
+}
+
 /// Whether a time service keeps the wall clock right.
 pub fn is_clock_synchronised() -> bool {
     // SAFETY: all zeroes are a valid value of the plain struct, and ask for no change.
@@ -95,4 +115,23 @@ pub fn may_lock_memory() -> bool {
     let effective =
         status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
     effective.is_some_and(|bits| bits >> CAP_IPC_LOCK & 1 == 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_are_found_in_both_kinds_of_control_groups_and_above_them() {
+        let root = tempfile::tempdir().unwrap();
+        for (file, text) in
+            [("a/b/memory.max", "max\n"), ("a/memory.max", "7\n"), ("memory/memory.limit_in_bytes", "9\n")]
+        {
+            let path = root.path().join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+        }
+        let limits = group_limits("5:cpu:/a\n4:memory:/docker/1\n0::/a/b\n", root.path());
+        assert_eq!(Vec::from_iter(limits), [9, 7]);
+    }
 }

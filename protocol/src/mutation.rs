@@ -38,6 +38,8 @@ macro_rules! mutations {
                         | Self::PackedFreedEarly
                         | Self::ChangedUnitUnrecorded
                         | Self::AbsentPagesUnrecorded
+                        | Self::LoggedChecksumsEvicted
+                        | Self::PendingSlotsIgnored
                 )
             }
 
@@ -116,6 +118,8 @@ mutations! {
     ChangesDropped: "the change log is overwritten before whole block records include its changes",
     ChangedUnitUnrecorded: "destage records only the changed units that have pages in the journal",
     AbsentPagesUnrecorded: "destage records a partial unit as a complete one",
+    LoggedChecksumsEvicted: "checksums leave the memory although only the change log has them",
+    PendingSlotsIgnored: "recovery trusts the summary for slots that the last cycle was writing",
     SlotReusedEarly: "the slot of a deleted block is reused while the change log has the block's older state",
     PackedFreedEarly: "packing frees the plain units before the record of the packed ones is stable",
     RemovedMemberServes: "an epoch is settled while a removed member may still serve local reads",

@@ -34,6 +34,8 @@ mod cold;
 mod commands;
 #[path = "process/configuration.rs"]
 mod configuration;
+#[path = "process/connections.rs"]
+mod connections;
 #[path = "process/copies.rs"]
 mod copies;
 #[path = "process/corruption.rs"]
@@ -88,6 +90,8 @@ mod losses;
 mod maintenance;
 #[path = "process/managers.rs"]
 mod managers;
+#[path = "process/memory.rs"]
+mod memory;
 #[path = "process/metrics.rs"]
 mod metrics;
 #[path = "process/moves.rs"]

@@ -40,6 +40,16 @@ pub fn findings(survey: &Survey) -> Vec<(Check, String, String)> {
             if let Some(check) = of_slots.filter(|check| of_units.is_none_or(|other| *check < other)) {
                 add(check, format!("has used {} % of its slots for blocks", space.slots_percent));
             }
+            if let Some(check) = fill_check(space.memory_percent.into(), 100) {
+                let remedy = "give the node more memory, or lower dataplane.checksum_cache, and restart it";
+                add(
+                    check,
+                    format!(
+                        "is on a node that has used {} % of the memory for indexes; {remedy}",
+                        space.memory_percent
+                    ),
+                );
+            }
         }
     }
     let mut refused = BTreeMap::new();
@@ -93,6 +103,7 @@ mod tests {
         assert_eq!(found(|_, space, _| space.slots_percent = 85), []);
         is_only(found(|_, space, _| space.slots_percent = 86), Check::StoreNearfull, "86 % of its slots");
         is_only(found(|_, space, _| space.slots_percent = 99), Check::StoreFull, "99 % of its slots");
+        is_only(found(|_, space, _| space.memory_percent = 90), Check::StoreNearfull, "90 % of the memory");
         is_only(found(|_, space, _| space.waiting_groups = vec![1, 2]), Check::SpaceMissing, "2 groups");
         is_only(found(|_, space, _| space.stops_cooling = true), Check::SpaceMissing, "cold data stays");
         is_only(

@@ -342,6 +342,11 @@ impl Shared {
         taken.into_iter().filter_map(repair).collect()
     }
 
+    /// Whether another replica was asked for pages. No tick watches over that.
+    pub fn awaits_pages(&self) -> bool {
+        self.tokens.values().any(|token| matches!(token, Token::Repair(_)))
+    }
+
     /// Number of repairs in progress for damage that destage found.
     pub fn repairs(&self) -> usize {
         let is_repair = |token: &&Token| match token {

@@ -417,6 +417,11 @@ impl Replication {
             || !self.shared.scrubber.is_idle()
     }
 
+    /// Whether another node may still owe an answer.
+    pub fn awaits_answers(&self) -> bool {
+        self.needs_ticks() || self.shared.awaits_pages()
+    }
+
     pub fn status(&self) -> ReplicationStatus {
         let mut status = ReplicationStatus {
             counters: self.shared.counters,

@@ -133,7 +133,7 @@ impl Process {
     /// A device, port, core or memory is not available. Some shards may then run until the process exits.
     pub fn start(config: NodeConfig, mut inherited: Inherited) -> Result<Self, BootError> {
         let config = Arc::new(config);
-        let cores = topology::cores(&config.dataplane.cores)?;
+        let cores = topology::cores(&config, &config.dataplane.cores)?;
         config.validate_shards(cores.len())?;
         if let Some((_, warning)) = config.dataplane.memory_raised(cores.len()) {
             tracing::warn!("{warning}");
@@ -353,6 +353,7 @@ fn assemble(mut plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<
     let replication = Replication::new(identity.node, identity.incarnation, identity.shard, pool);
     spawn(tasks::watch(plan.mesh.eventfd().clone(), handle.clone()));
     spawn(tasks::tick(handle.clone()));
+    spawn(super::dialling::look_for_idle(handle.clone()));
     opening::start(&mut plan, connections.clone());
     let options = nbd::Options {
         connections_max: config.network.max_connections as usize,

@@ -18,15 +18,19 @@ use std::sync::Arc;
 
 use xsan_nodekit::config::{Device as Listed, DeviceChanges, Identities, KnownDevice, NodeConfig};
 use xsan_protocol::disk::superblock::Extent;
+use xsan_protocol::error::Code;
 use xsan_protocol::ids::{ClusterId, NodeId, ShardIndex, StoreId};
 use xsan_protocol::proto;
 
 use super::boot::BootError;
 use super::failures::Failures;
+use super::memory::{self, Needs};
 use crate::disk::buffers::BufferPool;
 use crate::disk::cipher::{self, Cipher};
 use crate::disk::device::FileDevice;
 use crate::disk::region::Region;
+use crate::io::Device;
+use crate::store::StoreMemory;
 use caches::Cache;
 pub use changes::{DeviceCommand, DeviceManager, DeviceNews};
 pub use keys::{KeyError, NodeKeys};
@@ -57,6 +61,7 @@ pub struct DeviceSet {
     failures: Failures,
     /// Buffers for blocking calls.
     pool: &'static BufferPool,
+    memory: Arc<StoreMemory>,
     changes: DeviceChanges,
     identities: Identities,
     host: HostDisks,
@@ -91,6 +96,7 @@ impl DeviceSet {
             identities: Identities::load(&config.cluster.data_dir)?.unwrap_or_default(),
             host: HostDisks::default(),
             unused: Vec::new(),
+            memory: memory::of_stores(&config.dataplane, shard_count),
             config,
             owner,
             shard_count,
@@ -152,6 +158,27 @@ impl DeviceSet {
     fn is_device_back(&self) -> bool {
         let mut found = self.unused.iter().filter_map(|path| self.look(path).ok()?.id());
         found.any(|id| !self.identities.retired.contains(&id) && !self.store_ids().contains(&id))
+    }
+
+    /// The memory that the node needs with further capacity of this size.
+    fn needs(&self, more_bytes: u64) -> Needs {
+        let regions = self.capacities.iter().filter_map(|capacity| capacity.regions.first());
+        Needs::of(
+            &self.config.dataplane,
+            self.shard_count,
+            regions.map(Region::size_bytes).sum::<u64>() + more_bytes,
+        )
+    }
+
+    /// Refuses a new store if the node would run out of memory before all its stores are full.
+    fn check_memory(&self, new: &FileDevice) -> Result<(), BootError> {
+        let needs = self.needs(new.size_bytes());
+        let content = format!("is not used, because with it {needs}");
+        if needs.fit() {
+            Ok(())
+        } else {
+            Err(BootError::Foreign { path: new.path().to_owned(), content, code: Code::MemoryShort })
+        }
     }
 
     fn store_ids(&self) -> Vec<StoreId> {

@@ -3,7 +3,6 @@
 //! Invariant: it changes no content. It writes only to a device that a start would format, and only what is there.
 
 use std::fs;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -15,6 +14,8 @@ use xsan_protocol::error::Code;
 use xsan_protocol::units::PAGE_SIZE;
 
 use super::devices::NodeKeys;
+use super::memory::Needs;
+use super::nearness;
 use super::stores::STORE_BYTES_MIN;
 use super::topology;
 use crate::disk::buffers::BufferPool;
@@ -27,8 +28,6 @@ use crate::store::{Content, Store};
 const FLUSHES: usize = 15;
 /// A guest's fsync waits for the slowest replica. Devices with protection against power loss are far below this.
 const FLUSH_SLOW: Duration = Duration::from_millis(2);
-/// Bytes of stored data for each byte of the index: 1.4 GiB for a TiB.
-const BYTES_PER_INDEX_BYTE: u64 = 730;
 const PROBE_MEMORY_BYTES: usize = 32 << 20;
 
 /// Examines the host for a node with this configuration. The devices of a node that `is_running` are left alone.
@@ -59,6 +58,7 @@ pub fn host(config: &NodeConfig, is_running: bool) -> Examination {
     findings.extend(config.storage.key_command.is_some().then(|| key(&config.storage)));
     let proposal = propose_cores(config);
     match topology::cores(
+        config,
         proposal.as_deref().filter(|_| config.config_file.is_none()).unwrap_or(&config.dataplane.cores),
     ) {
         Ok(cores) => {
@@ -70,11 +70,8 @@ pub fn host(config: &NodeConfig, is_running: bool) -> Examination {
                 &HostCores::read(),
                 matches!(no_io_uring, Ok(None)),
             ));
-            findings.push(memory(
-                config.dataplane.memory_bytes(cores.len()),
-                bytes,
-                matches!(no_io_uring, Ok(None)),
-            ));
+            let needs = Needs::of(&config.dataplane, cores.len(), bytes);
+            findings.push(memory(needs, matches!(no_io_uring, Ok(None))));
         }
         Err(error) => {
             findings.push(Finding::error(error.code(), "cores", error.to_string(), error.code().remedy()))
@@ -152,9 +149,8 @@ fn polling(is_on: bool, cores: &[usize], host: &HostCores, has_io_uring: bool) -
     }
 }
 
-fn memory(buffers: u64, stored: u64, is_locked: bool) -> Finding {
-    let (needed, total) = (buffers + stored / BYTES_PER_INDEX_BYTE, host::memory_bytes("MemTotal"));
-    let limit = os::memlock_limit();
+fn memory(needs: Needs, is_locked: bool) -> Finding {
+    let (buffers, limit) = (needs.buffers, os::memlock_limit());
     if is_locked && !host::may_lock_memory() && limit < buffers {
         let message =
             format!("the node locks {}, but the limit of this user is {}", Amount(buffers), Amount(limit));
@@ -165,12 +161,12 @@ fn memory(buffers: u64, stored: u64, is_locked: bool) -> Finding {
         };
         return Finding::error(Code::MemoryShort, "memory", message, remedy);
     }
-    let message =
-        format!("the node needs up to {} of {}, when its devices are full", Amount(needed), Amount(total));
-    if needed > total / 2 {
-        return Finding::warning("memory", message, "add memory, or give the node fewer devices");
+    let remedy = "add memory, lower dataplane.checksum_cache, or give the node fewer devices";
+    match (needs.fit(), needs.leave_half()) {
+        (false, _) => Finding::error(Code::MemoryShort, "memory", needs.to_string(), remedy),
+        (true, false) => Finding::warning("memory", needs.to_string(), remedy),
+        (true, true) => Finding::ok("memory", needs.to_string()),
     }
-    Finding::ok("memory", message)
 }
 
 fn refusal(subject: &str, error: &DeviceError) -> Finding {
@@ -283,43 +279,13 @@ fn flushes(subject: &str, description: &str, device: &FileDevice) -> Finding {
     Finding::ok(subject, message)
 }
 
+/// Three quarters of the cores stay free for guests.
 fn propose_cores(config: &NodeConfig) -> Option<String> {
-    let stores = config.storage.devices.iter().filter(|device| device.role == Role::Capacity);
-    let of_store = |path: &Path| {
-        let file = fs::metadata(path).ok()?;
-        numa_node(&host::disk_directory(if file.file_type().is_block_device() {
-            file.rdev()
-        } else {
-            file.dev()
-        }))
-    };
-    let devices: Vec<_> = stores.map(|device| of_store(&device.path)).collect();
-    let interface =
-        host::addresses().ok()?.into_iter().find(|(_, address)| *address == config.cluster.bind_ip);
-    let card = interface.and_then(|(name, _)| numa_node_of_card(&Path::new("/sys/class/net").join(name)));
-    let cores = topology::propose(topology::physical_cores().ok()?, &devices, card);
+    let cores = topology::physical_cores().ok()?;
+    let (devices, card) = nearness::of(config, &config.storage.devices);
+    let count = topology::useful_shards(devices.len()).min(cores.len().div_ceil(4));
+    let cores = topology::propose(cores, count, &devices, card);
     (!cores.is_empty()).then(|| cores.iter().map(usize::to_string).collect::<Vec<_>>().join(","))
-}
-
-/// The NUMA node of a device in sysfs, which the nearest bus device above it reports.
-fn numa_node(directory: &Path) -> Option<usize> {
-    let directory = fs::canonicalize(directory).ok()?;
-    // The kernel writes -1 if it does not know the node.
-    directory
-        .ancestors()
-        .find_map(|above| fs::read_to_string(above.join("numa_node")).ok())?
-        .trim()
-        .parse()
-        .ok()
-}
-
-/// Like `numa_node`, through bridges, bonds and VLANs.
-fn numa_node_of_card(interface: &Path) -> Option<usize> {
-    numa_node(interface).or_else(|| {
-        let entries = fs::read_dir(interface).ok()?.flatten();
-        let mut lower = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("lower_"));
-        lower.find_map(|entry| numa_node_of_card(&entry.path()))
-    })
 }
 
 #[cfg(test)]

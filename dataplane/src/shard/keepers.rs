@@ -15,7 +15,7 @@ impl Shard {
             Some(shard) if node == self.identity.node => {
                 return self.send_keeper_frame(Origin::Shard(shard), frame);
             }
-            Some(shard) => self.peers.send((node, shard), frame),
+            Some(shard) => self.send_to((node, shard), frame),
             None => false,
         };
         if !is_sent {

@@ -55,6 +55,7 @@ use crate::volume::{VolumeClient, wire};
 pub mod boot;
 mod control;
 mod devices;
+mod dialling;
 pub mod examine;
 mod failures;
 mod incarnation;
@@ -62,7 +63,9 @@ pub mod inventory;
 mod keepers;
 pub mod link;
 pub mod mailbox;
+mod memory;
 mod message;
+mod nearness;
 mod parker;
 mod peers;
 mod report;
@@ -104,6 +107,8 @@ pub enum Event {
         wanted: Rc<Cell<bool>>,
     },
     Closed(ConnectionId),
+    /// Another period has passed, in which connections may have been idle.
+    CloseIdle,
     /// A request by a gateway of this shard to a group of this shard.
     Request(Box<Request>),
     /// A request by a gateway of this shard to another node's group.
@@ -184,7 +189,7 @@ pub struct Shard {
     no_io_uring: Option<NoIoUring>,
     peers: Peers,
     connections: tasks::Connections,
-    dialled: HashMap<PeerShard, tasks::Dialling>,
+    dialled: HashMap<PeerShard, dialling::Dialling>,
     map: Arc<ClusterMap>,
     routes: Routes,
     /// The time at which this turn began.

@@ -1,6 +1,6 @@
 //! Peers: the shard's connections to other nodes and from clients.
 //!
-//! A shard dials all shards of other nodes, and accepts connections from them and from clients.
+//! A shard dials the shards that it has frames for (`dialling`), and accepts connections from them and from clients.
 //! Requests use the dialled connection. Replies return on the connection that carried the request.
 //! So the frames of one group to one member stay in order.
 //! Knows frames and nodes, but no groups and requests.
@@ -33,6 +33,8 @@ pub struct Connection {
     /// The node and shard at the other end. Node 0 stands for a client.
     pub peer: PeerShard,
     dialled: bool,
+    /// It has carried a frame since the last `remove_idle`.
+    is_used: bool,
     /// Incarnation of the node that made an accepted connection.
     incarnation: Incarnation,
     client_id: u64,
@@ -92,7 +94,8 @@ impl Peers {
         }
         let older = self.dialled.get(&peer).copied().and_then(|older| self.remove(older));
         let incarnation = Incarnation::default();
-        let connection = Connection { outbox, peer, dialled: true, incarnation, client_id: 0, session: 0 };
+        let connection =
+            Connection { outbox, peer, dialled: true, is_used: true, incarnation, client_id: 0, session: 0 };
         self.connections.insert(id, connection);
         self.dialled.insert(peer, id);
         older.map_or(Dialled::Kept, Dialled::Replaces)
@@ -132,7 +135,8 @@ impl Peers {
             self.accepted.insert(peer, id);
         }
         let (incarnation, client_id, session) = (hello.incarnation, hello.client_id, hello.session);
-        let connection = Connection { outbox, peer, dialled: false, incarnation, client_id, session };
+        let connection =
+            Connection { outbox, peer, dialled: false, is_used: true, incarnation, client_id, session };
         self.connections.insert(id, connection);
         if older.is_empty() { Accepted::Kept } else { Accepted::Replaces(older) }
     }
@@ -154,8 +158,23 @@ impl Peers {
         Some(Closed { id, peer: connection.peer, dialled: connection.dialled })
     }
 
-    pub fn peer_of(&self, id: ConnectionId) -> Option<PeerShard> {
-        Some(self.connections.get(&id)?.peer)
+    /// Removes the dialled connections that have carried no frame since the last call. Returns their peers.
+    pub fn remove_idle(&mut self) -> Vec<PeerShard> {
+        let dialled = self.connections.iter_mut().filter(|(_, connection)| connection.dialled);
+        let idle =
+            dialled.filter_map(|(id, connection)| (!std::mem::take(&mut connection.is_used)).then_some(*id));
+        Vec::from_iter(idle).into_iter().filter_map(|id| Some(self.remove(id)?.peer)).collect()
+    }
+
+    /// Returns the sender of a received frame; `None` if its connection is closed.
+    pub fn on_received(&mut self, id: ConnectionId) -> Option<PeerShard> {
+        let connection = self.connections.get_mut(&id)?;
+        connection.is_used = true;
+        Some(connection.peer)
+    }
+
+    pub fn is_dialled(&self, peer: PeerShard) -> bool {
+        self.dialled.contains_key(&peer)
     }
 
     /// Closes the dialled connection to `peer`, if any, because it leads to an older incarnation.
@@ -184,7 +203,8 @@ impl Peers {
 
     /// Queues a frame on one connection. Returns `false` if the connection does not exist.
     pub fn send_on(&mut self, id: ConnectionId, frame: Frame) -> bool {
-        let Some(connection) = self.connections.get(&id) else { return false };
+        let Some(connection) = self.connections.get_mut(&id) else { return false };
+        connection.is_used = true;
         connection.outbox.push(frame);
         if self.dirty.last() != Some(&id) {
             self.dirty.push(id);
@@ -193,7 +213,6 @@ impl Peers {
     }
 
     /// Starts sending the frames that this turn has queued, with one wake for each connection.
-    /// Returns whether there were any.
     pub fn flush(&mut self) {
         for id in self.dirty.drain(..) {
             if let Some(connection) = self.connections.get(&id) {
@@ -267,6 +286,18 @@ mod tests {
 
     fn sends(peers: &mut Peers, peer: PeerShard) -> bool {
         peers.send(peer, Frame::new(Header::new(Opcode::Append)))
+    }
+
+    #[test]
+    fn a_connection_is_idle_after_a_whole_period_without_a_frame_in_either_direction() {
+        let (mut peers, [a, b, c]) = (Peers::default(), [2, 3, 4].map(|node| (NodeId(node), ShardIndex(0))));
+        for (id, peer) in (1..).zip([a, b, c]) {
+            peers.add_dialled(id, peer, Outbox::default(), &Cell::new(true));
+        }
+        assert_eq!(peers.remove_idle(), []);
+        assert!(sends(&mut peers, a) && peers.on_received(2) == Some(b));
+        assert_eq!(peers.remove_idle(), [c]);
+        assert_eq!(peers.remove(3), None, "its end does not count as a loss");
     }
 
     /// A late connection to an older incarnation replaced the new one, and left no connection when it ended.

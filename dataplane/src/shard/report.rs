@@ -89,6 +89,7 @@ impl Shard {
             stats.add(Counter::CacheMisses, counters.cache_misses);
             stats.add(Counter::CacheErrors, counters.cache_errors);
             stats.add(Counter::MemoryHits, counters.memory_hits);
+            stats.add(Counter::ChecksumLoads, counters.checksum_loads);
             stats.add(Counter::PackedUnits, counters.packed_units);
             stats.add(Counter::DiscardedBytes, counters.discarded_bytes);
             stats.add(Counter::ChecksumErrors, counters.checksum_errors);
@@ -185,6 +186,7 @@ impl Shard {
                 waiting_groups: replication.waiting_copies(store.id()).iter().map(|group| group.0).collect(),
                 stops_cooling: replication.stops_cooling(store.id()),
                 slots_percent: store.slots_percent(),
+                memory_percent: store.memory_percent(),
                 ..proto::StoreSpace::default()
             };
             let now = (store.space_changes(), room);

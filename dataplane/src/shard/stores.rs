@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use xsan_nodekit::config::{Device as Listed, Media, WriteCache};
@@ -23,7 +24,9 @@ use crate::disk::device::DeviceError;
 use crate::disk::os;
 use crate::disk::read_ahead::ReadAhead;
 use crate::disk::region::Region;
-use crate::store::{FormatError, FormatParameters, Growth, OpenError, Options, Recovered, Store};
+use crate::store::{
+    FormatError, FormatParameters, Growth, OpenError, Options, Recovered, Store, StoreMemory,
+};
 
 /// Smallest size of a store.
 pub(super) const STORE_BYTES_MIN: u64 = 128 << 20;
@@ -41,6 +44,7 @@ pub struct StorePlan {
     pub write_cache: WriteCache,
     pub discards: bool,
     pub compress_after: Duration,
+    pub memory: Arc<StoreMemory>,
     /// `None`: the store exists.
     pub format: Option<FormatParameters>,
 }
@@ -235,17 +239,15 @@ pub fn open_store(
         is_rotational: media == Media::Hdd,
         discards: plan.discards,
         pack_after_ns: plan.compress_after.as_nanos() as u64,
+        memory: Some(plan.memory.clone()),
         ..Options::default()
     };
-    let opened = {
-        let journal = journal.as_ref().map(|journal| ReadAhead::new(journal, pool));
-        Store::open(
-            &ReadAhead::new(&capacity, pool),
-            journal.as_ref().map(|device| device as _),
-            pool,
-            options,
-        )
-    };
+    let opened = std::thread::scope(|scope| {
+        let journal = journal.as_ref().map(|journal| ReadAhead::new(scope, journal, pool)).transpose()?;
+        let capacity = ReadAhead::new(scope, &capacity, pool)?;
+        Ok(Store::open(&capacity, journal.as_ref().map(|device| device as _), pool, options))
+    });
+    let opened = opened.map_err(|source| BootError::System { what: "starting a thread", source })?;
     if may_lack_writes(&opened) {
         failures.record_doubt(id);
     }
@@ -263,7 +265,7 @@ pub fn open_store(
     if let Err(error) = failures.record_mark(id, store.mark()) {
         tracing::error!(store = %id, %error, "cannot record the store's progress in the data directory");
     }
-    tracing::info!(device = %path.display(), store = %store.id(), groups = recovered.groups.len(), damaged = recovered.damaged, "store open");
+    tracing::info!(device = %path.display(), store = %store.id(), groups = recovered.groups.len(), damaged = recovered.damaged, from_summary = recovered.has_used_summary, "store open");
     Ok(Ok(OpenStore { store, recovered, capacity, journal, media }))
 }
 

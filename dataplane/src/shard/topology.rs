@@ -8,10 +8,11 @@ use core_affinity::CoreId;
 use hwlocality::Topology;
 use hwlocality::memory::binding::{Bytes, MemoryBindingFlags, MemoryBindingPolicy};
 use hwlocality::object::types::ObjectType;
-use xsan_nodekit::config::Numa;
+use xsan_nodekit::config::{DeviceChanges, NodeConfig, Numa};
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::SHARDS_MAX;
 
+use super::nearness;
 use crate::disk::buffers::BufferPool;
 
 /// A core of this host that the process may use.
@@ -45,16 +46,42 @@ impl TopologyError {
     }
 }
 
-/// The cores that `text` lists. `auto` selects every core that the process may use.
+/// The cores that `text` lists. `auto` selects as many as the node's devices can use.
 ///
 /// It must run before any thread is pinned, because a pinned thread sees only its own core.
 ///
 /// # Errors
 /// 8 `ConfigInvalid`.
-pub fn cores(text: &str) -> Result<Vec<Core>, TopologyError> {
+pub fn cores(config: &NodeConfig, text: &str) -> Result<Vec<Core>, TopologyError> {
     let allowed: Vec<usize> =
         core_affinity::get_core_ids().unwrap_or_default().into_iter().map(|core| core.id).collect();
-    choose(text, &allowed).map(|ids| ids.into_iter().map(|id| Core(CoreId { id })).collect())
+    let mut chosen = choose(text, &allowed)?;
+    if text == "auto" {
+        // The start reports an unusable file later.
+        let changes = DeviceChanges::load(config).unwrap_or_default().0;
+        let (devices, card) = nearness::of(config, &changes.devices(config));
+        chosen = narrow(chosen, physical_cores().unwrap_or_default(), &devices, card);
+    }
+    Ok(chosen.into_iter().map(|id| Core(CoreId { id })).collect())
+}
+
+/// Each store gets a shard, and a single store a second one for its clients.
+pub fn useful_shards(stores: usize) -> usize {
+    stores.clamp(2, SHARDS_MAX)
+}
+
+/// Takes as many of the `allowed` hardware threads as are useful. They share cores only if there are too few.
+fn narrow(
+    mut allowed: Vec<usize>,
+    cores: Vec<(usize, usize)>,
+    devices: &[Option<usize>],
+    card: Option<usize>,
+) -> Vec<usize> {
+    let count = useful_shards(devices.len());
+    if allowed.len() > count && cores.len() >= count {
+        return propose(cores, count, devices, card);
+    }
+    allowed.split_off(allowed.len().saturating_sub(count))
 }
 
 fn choose(text: &str, allowed: &[usize]) -> Result<Vec<usize>, TopologyError> {
@@ -95,10 +122,14 @@ pub fn physical_cores() -> io::Result<Vec<(usize, usize)>> {
 
 /// Proposes the cores of the shards, in their order. `devices` and `card` are NUMA nodes, as far as known.
 ///
-/// Each store gets a shard near its device, and a single store a second one near the network card.
-/// Three quarters of the cores stay free for guests. The last ones are taken, because the first get most interrupts.
-pub fn propose(mut cores: Vec<(usize, usize)>, devices: &[Option<usize>], card: Option<usize>) -> Vec<usize> {
-    let count = devices.len().max(2).min(cores.len().div_ceil(4)).min(SHARDS_MAX);
+/// Each store gets a shard near its device. Further shards are near the network card.
+/// The last cores are taken, because the first get most interrupts.
+pub fn propose(
+    mut cores: Vec<(usize, usize)>,
+    count: usize,
+    devices: &[Option<usize>],
+    card: Option<usize>,
+) -> Vec<usize> {
     let take = |shard: usize| {
         let wanted = devices.get(shard).copied().flatten().or(card);
         let near = cores.iter().rposition(|(_, node)| Some(*node) == wanted);
@@ -170,16 +201,21 @@ mod tests {
     #[test]
     fn proposed_cores_are_near_the_devices_and_leave_most_to_guests() {
         let host = |count: usize| (0..count).map(|core| (core, core * 2 / count)).collect();
-        assert_eq!(propose(host(16), &[Some(0), Some(1), None], Some(0)), [7, 15, 6]);
-        assert_eq!(propose(host(16), &[Some(0)], Some(1)), [7, 15]);
-        assert_eq!(propose(host(16), &[None; 9], None), [15, 14, 13, 12]);
-        assert_eq!(propose(host(2), &[Some(5)], None), [1]);
+        assert_eq!(propose(host(16), 3, &[Some(0), Some(1), None], Some(0)), [7, 15, 6]);
+        assert_eq!(propose(host(16), 2, &[Some(0)], Some(1)), [7, 15]);
+        assert_eq!(propose(host(16), 4, &[None; 9], None), [15, 14, 13, 12]);
+        assert_eq!(propose(host(2), 1, &[Some(5)], None), [1]);
+        let auto =
+            |threads, cores, stores| narrow((0..threads).collect(), host(cores), &vec![None; stores], None);
+        assert_eq!(auto(64, 32, 3), [31, 30, 29], "the other cores stay free for guests");
+        assert_eq!(auto(4, 2, 3), [1, 2, 3]);
+        assert_eq!([auto(2, 2, 0), auto(2, 2, 8)], [[0, 1], [0, 1]]);
         assert!(!physical_cores().unwrap().is_empty());
     }
 
     #[test]
     fn memory_of_a_core_is_zeroed() {
-        let core = cores("auto").unwrap()[0];
+        let core = cores(&NodeConfig::default(), "auto").unwrap()[0];
         for numa in [Numa::Auto, Numa::Off] {
             let pool = memory(&core, 32 << 20, numa).unwrap();
             assert!(pool.alloc(4096).unwrap().iter().all(|byte| *byte == 0));

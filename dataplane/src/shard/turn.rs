@@ -57,7 +57,7 @@ impl Shard {
             Event::Closed(connection) => self.on_closed(connection),
             Event::Request(request) => self.on_request(*request),
             Event::Send { number, peer, frame } => {
-                if !self.peers.send(peer, frame) {
+                if !self.send_to(peer, frame) {
                     self.pending.complete(number, Err(Code::GroupInactive));
                 }
             }
@@ -78,6 +78,7 @@ impl Shard {
                 replication.on_placed(group, token, result, stores, now, out);
             }),
             Event::CountUsage => self.count_usage(),
+            Event::CloseIdle => self.close_idle(),
             Event::Wake => {}
             Event::Tick => self.tick(),
         }
@@ -104,10 +105,12 @@ impl Shard {
     }
 
     fn share_limits(&mut self) {
-        self.sharing.on_tick(&self.map, os::boottime_ns(), |node, demand| {
+        let mut demands = Vec::new();
+        self.sharing.on_tick(&self.map, os::boottime_ns(), |node, demand| demands.push((node, demand)));
+        for (node, demand) in demands {
             let frame = Frame { meta: Meta::Demand(demand), ..Frame::new(Header::new(Opcode::Demand)) };
-            self.peers.send((node, ShardIndex(0)), frame);
-        });
+            self.send_to((node, ShardIndex(0)), frame);
+        }
     }
 
     /// Calls replication and carries out the resulting actions.
@@ -276,13 +279,13 @@ impl Shard {
         let shard = routes.and_then(|routes| routes.shard_on(to));
         // Without a member or a connection the frame is dropped, and replication sends it again.
         if let Some(shard) = shard {
-            self.peers.send((to, shard), frame);
+            self.send_to((to, shard), frame);
         }
     }
 
     fn on_frame(&mut self, connection: ConnectionId, frame: Frame) {
         // Frames of a fenced or closed connection are dropped.
-        let Some(peer) = self.peers.peer_of(connection) else { return };
+        let Some(peer) = self.peers.on_received(connection) else { return };
         let opcode = frame.header.opcode;
         match opcode {
             Opcode::Ping => {
@@ -473,7 +476,7 @@ impl Shard {
         }
         self.map = map.clone();
         *self.handle.0.map.borrow_mut() = map.clone();
-        self.dial_peers(&map);
+        self.follow_peers(&map);
         if map.feature_level >= FeatureLevel::POLICIES {
             self.maybe_accept_clients();
         }

@@ -238,6 +238,11 @@ impl Slots {
         due.into_iter().for_each(|(slot, _)| self.release(slot));
     }
 
+    /// The generation of the slot's newest record; 0 without one.
+    pub fn generation(&self, slot: u32) -> u64 {
+        self.generations.get(slot as usize).copied().unwrap_or(0)
+    }
+
     /// Returns the generation for the next record of the slot.
     pub fn next_generation(&mut self, slot: u32) -> u64 {
         let generation = &mut self.generations[slot as usize];

@@ -9,12 +9,12 @@
 //! 1. Flush the journal. Write and flush a checkpoint that records the applied entries of each group.
 //!    Only then may a page be overwritten in place: its newer content is stable and known as acknowledged.
 //!    Otherwise replay could leave the new entry pending while the old page is already overwritten.
-//! 2. Read the pages back, verify them, and copy them to their units. The journal still covers torn writes.
+//! 2. Load the checksums that the new records need. Read the pages back, verify them, and copy them to their units. The journal still covers torn writes.
 //!    A packed unit that was written gets a fresh unit, with its other pages decompressed.
 //! 3. Flush the capacity device, so that no record names content that is not stable.
 //! 4. Append the changed units of each block, or the complete state of a small one, to the change log.
 //!    Without a log, or if its oldest changes must make room, write whole block records instead.
-//!    A whole record goes to the older half of its slot.
+//!    A whole record goes to the older half of its slot, and to the `summary`.
 //! 5. Flush the records and the journal.
 //! 6. Free the units and slots that the new records no longer name.
 //!    Write a checkpoint with the new tail and with the groups' state at step 5.
@@ -59,11 +59,12 @@ mod copy;
 mod invariants;
 mod pace;
 mod records;
+mod sheets;
 mod unpack;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use xsan_protocol::disk::block_record::SLOT_SIZE;
+use xsan_protocol::disk::block_record::{BlockRecord, SLOT_SIZE};
 use xsan_protocol::disk::checkpoint::{ChangeLogMark, Checkpoint, GroupRow};
 use xsan_protocol::ids::Version;
 use xsan_protocol::mutation::Mutation;
@@ -73,6 +74,7 @@ use xsan_protocol::units::PAGE_SIZE;
 use super::change_log::ChangeLog;
 use super::engine::Store;
 use super::index::{IN_LOG, Snapshot};
+use super::loader::Waiter;
 use super::operations::DeviceOperation;
 use crate::disk::buffers::Buffer;
 use crate::hash::DeterministicMap;
@@ -86,8 +88,13 @@ pub(super) use unpack::Unpack;
 const CYCLE_BLOCKS_MAX: usize = 512;
 /// Most blocks in one cycle that get a whole record so that the change log can be reused.
 const REWRITTEN_BLOCKS_MAX: usize = 1024;
+/// The small blocks in this much of the change log are rewritten together with an old block, in one chunk.
+/// Each chunk takes at least a page. Without merging, each rewrite could make the next chunk old, for ever.
+const MERGED_BYTES: u64 = 4 * PAGE_SIZE as u64;
 /// Number of slots that are zeroed each time the mark is raised.
 const MARK_STEP: u32 = CYCLE_BLOCKS_MAX as u32;
+/// Most blocks of a cycle whose checksums are being loaded at once.
+const LOADS_MAX: usize = 16;
 /// Size of the zeroed buffer that is written to new slots.
 const ZERO_BYTES: usize = 64 * 1024;
 /// Destage skips a block with a damaged page for this time, or until one of its pages is repaired.
@@ -122,6 +129,11 @@ enum Phase {
 pub struct Destage {
     phase: Phase,
     blocks: Vec<Snapshot>,
+    /// The blocks that lack checksums, and the number of those that wait for the loader.
+    unloaded: Vec<usize>,
+    loading: usize,
+    /// The blocks with a new whole record, by the number of their sheet, until that is read.
+    sheets: BTreeMap<u32, Vec<usize>>,
     runs: VecDeque<Run>,
     copying: DeterministicMap<u64, Copying>,
     unpacks: VecDeque<Unpack>,
@@ -150,6 +162,9 @@ impl Destage {
         Self {
             phase: Phase::Idle,
             blocks: Vec::new(),
+            unloaded: Vec::new(),
+            loading: 0,
+            sheets: BTreeMap::new(),
             runs: VecDeque::new(),
             copying: DeterministicMap::default(),
             unpacks: VecDeque::new(),
@@ -176,12 +191,36 @@ impl Destage {
     pub fn is_idle(&self) -> bool {
         self.phase == Phase::Idle
     }
+
+    pub const fn is_writing(&self) -> bool {
+        self.left > 0
+    }
+
+    /// The units whose checksums a block of the cycle lacks.
+    pub fn unloaded_units(&self, block: usize) -> u64 {
+        self.blocks[block].unloaded
+    }
+
+    /// The loader has ended for a block of the cycle. Without its record, the block asks again.
+    pub fn on_loaded(&mut self, block: usize, record: Option<&BlockRecord>) {
+        self.loading -= 1;
+        match record {
+            Some(record) => self.blocks[block].load_checksums(record),
+            None => self.unloaded.push(block),
+        }
+    }
 }
 
 impl Store {
     /// Advances the cycle as far as possible now.
     pub(super) fn step_destage(&mut self) {
         loop {
+            while self.destage.loading < LOADS_MAX
+                && let Some(block) = self.destage.unloaded.pop()
+            {
+                self.destage.loading += 1;
+                self.load_checksums(self.destage.blocks[block].id, Some(Waiter::Cycle(block)));
+            }
             let before = self.destage.phase;
             match before {
                 Phase::Idle => self.maybe_start_cycle(),
@@ -221,7 +260,13 @@ impl Store {
         }
         // Many blocks become old at once. They leave half of the cycle to the journal.
         let mut units_left = i64::from(self.cycle_size().units / 2);
-        let old = self.index.logged_below(below).take(REWRITTEN_BLOCKS_MAX).take_while(|id| {
+        let has_old = self.index.logged_below(below).next().is_some();
+        let is_due = |id: &u32| {
+            let block = self.index.block(*id);
+            block.slot == IN_LOG || block.logged_since() < below
+        };
+        let due = self.index.logged_below(if has_old { below + MERGED_BYTES } else { 0 }).filter(is_due);
+        let old = due.take(REWRITTEN_BLOCKS_MAX).take_while(|id| {
             units_left -= i64::from(self.index.block(*id).unit_count());
             units_left >= 0
         });
@@ -305,8 +350,10 @@ impl Store {
             if Mutation::UnitReusedEarly.is_on() {
                 snapshot.replaced.iter().for_each(|unit| self.units.release(*unit));
             }
+            self.destage.unloaded.extend((snapshot.unloaded != 0).then_some(self.destage.blocks.len()));
             self.destage.blocks.push(snapshot);
         }
+        self.index.placed_units = 0;
         let mut runs = Vec::new();
         for (block, snapshot) in self.destage.blocks.iter().enumerate() {
             self.runs_of(block, snapshot, &mut runs);
@@ -416,10 +463,18 @@ impl Store {
 
     fn step_zero_slots(&mut self) {
         let mark = self.slots.mark();
-        let goal = (mark + MARK_STEP).min(self.slots.count());
         if self.destage.left > 0 {
             return;
         }
+        if self.summary.as_ref().is_some_and(|summary| summary.first_slot <= mark) {
+            if self.loader.has_lost_checksums() {
+                return;
+            }
+            self.summary = None;
+            tracing::warn!(store = %self.id, "blocks need the place of the summary, so each start reads all their records");
+        }
+        let end = self.summary.as_ref().map_or(self.slots.count(), |summary| summary.first_slot);
+        let goal = (mark + MARK_STEP).min(end);
         let Some(mut zeroes) = self.pool.alloc(ZERO_BYTES) else { return };
         zeroes.fill(0);
         let zeroes = zeroes.freeze();
@@ -449,6 +504,10 @@ impl Store {
         let offset = self.layout.checkpoint_offset(checkpoint.number);
         if Mutation::JournalFreedEarly.is_on() {
             self.journal.release(checkpoint.tail);
+        }
+        let cycle = checkpoint.number;
+        if self.destage.before_copy && !self.write_summary_head(cycle) {
+            return;
         }
         self.counters.written_checkpoint_bytes += buffer.len() as u64;
         self.cycle_write(offset, vec![buffer.freeze()]);

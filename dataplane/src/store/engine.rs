@@ -15,6 +15,8 @@
 //! Source for the handling of failures: Rebello et al.,
 //! "Can Applications Recover from fsync Failures?", ATC '20.
 
+use std::sync::Arc;
+
 use xsan_protocol::disk::StoreFormat;
 use xsan_protocol::disk::superblock::Extent;
 use xsan_protocol::ids::{GroupId, Seq, StoreId, Version};
@@ -31,6 +33,8 @@ use super::group::{Group, Pending};
 use super::index::{Index, Place};
 use super::journal::{Item, Journal, Queued};
 use super::layout::Layout;
+use super::loader::Loader;
+use super::memory::{MemoryShare, StoreMemory};
 use super::operations::{DeviceOperation, Operations};
 use super::pack::Packer;
 use super::payloads::Payloads;
@@ -44,6 +48,7 @@ use super::repair::Repairs;
 use super::reserve::Reservations;
 use super::shares::Shares;
 use super::status::Counters;
+use super::summary::Summary;
 use super::{Entry, GroupTail, Record, Refused, StoreEvent, Withdrawn};
 use crate::disk::buffers::{BufferMut, BufferPool};
 use crate::disk::crc;
@@ -71,6 +76,10 @@ pub struct Options {
     pub loads: Option<&'static BufferPool>,
     /// Units are packed when they were not written for 1 to 1.5 times this long.
     pub pack_after_ns: u64,
+    /// Without it, the index has no limit, and all checksums that were loaded stay.
+    pub memory: Option<Arc<StoreMemory>>,
+    /// A store that has used at most this many slots reads all its records when it opens, and keeps their checksums.
+    pub scanned_slots_max: u32,
 }
 
 impl Default for Options {
@@ -85,6 +94,8 @@ impl Default for Options {
             discards: false,
             loads: None,
             pack_after_ns: 600_000_000_000,
+            memory: None,
+            scanned_slots_max: 8192,
         }
     }
 }
@@ -110,6 +121,10 @@ pub struct Store {
     pub(super) slots: Slots,
     /// `None` in clusters below level `CHANGE_LOG`, and in stores without room for it.
     pub(super) change_log: Option<ChangeLog>,
+    /// `None` in stores whose blocks have used its place.
+    pub(super) summary: Option<Summary>,
+    pub(super) loader: Loader,
+    pub(super) memory: MemoryShare,
     pub(super) payloads: Payloads,
     pub(super) placing: Placing,
     pub(super) groups: GroupMap<Box<Group>>,
@@ -263,6 +278,7 @@ impl Store {
                 self.step_packing();
             }
             self.step_destage();
+            self.step_loader();
             self.step_discards();
             if self.options.loads.is_some() {
                 self.expire_loads();
@@ -334,7 +350,12 @@ impl Store {
             (DeviceOperation::Discard { units }, result) => self.on_discarded(units, result),
             (DeviceOperation::UnpackRead(unpack), result) => self.on_unpack_read(*unpack, result),
             (DeviceOperation::DestageRead { run, piece }, result) => self.on_destage_read(run, piece, result),
-            (_, Err(error)) => self.fail(error),
+            (DeviceOperation::Load(group, key), result) => self.on_load_read((group, key), result),
+            (DeviceOperation::SheetRead { slot, blocks }, result) => {
+                self.on_sheet_read(slot, &blocks, result)
+            }
+            (DeviceOperation::LastFlush, _) => self.fail(),
+            (_, Err(error)) => self.on_write_failed(error),
             (_, Ok(_)) if self.failed => {}
             (DeviceOperation::Batch { position }, Ok(_)) => self.on_batch(position),
             (DeviceOperation::ClientFlush { mut covered }, Ok(_)) => {
@@ -350,6 +371,9 @@ impl Store {
             (DeviceOperation::UnpackWrite, Ok(_)) => self.on_unpack_written(),
             (DeviceOperation::PackWrite, Ok(_)) => self.on_packed_written(),
             (DeviceOperation::CapacityFlush, Ok(_)) => {}
+            (DeviceOperation::SummaryErased, Ok(_)) => {
+                self.operations.flush(DeviceOperation::LastFlush, DeviceRole::Capacity)
+            }
             (DeviceOperation::CycleWrite, Ok(_)) => self.on_cycle_written(),
             (DeviceOperation::CycleFlush { covered }, Ok(_)) => {
                 if let Some(covered) = covered {
@@ -360,9 +384,15 @@ impl Store {
         }
     }
 
-    fn fail(&mut self, error: DiskError) {
+    fn on_write_failed(&mut self, error: DiskError) {
         if !self.failed {
             tracing::error!(store = %self.id, errno = error.errno, "a write or flush failed: the store accepts no more records");
+        }
+        self.fail();
+    }
+
+    pub(super) fn fail(&mut self) {
+        if !self.failed {
             self.events.push(StoreEvent::Failed);
             self.stop();
         }
@@ -371,7 +401,7 @@ impl Store {
     /// Stops a store whose devices are removed, and frees its index. It then behaves like a failed store.
     pub fn close(&mut self) {
         self.stop();
-        self.index = Index::default();
+        (self.index, self.memory) = Default::default();
         self.groups = GroupMap::default();
         self.options.loads.iter().for_each(|pool| pool.release_free_memory());
     }
@@ -383,7 +413,7 @@ impl Store {
         self.fail_reads();
         self.shares.discard_waiting();
         self.set_read_cache(Extent::default());
-        (self.ahead, self.repairs, self.packer) = Default::default();
+        (self.ahead, self.repairs, self.packer, self.loader) = Default::default();
         self.journal.discard_queued();
         self.destage.discard_copies();
         self.payloads.clear();
@@ -398,10 +428,10 @@ impl Store {
             .map_or_else(GroupTail::default, |state| GroupTail { last: state.last, acked: state.applied.seq })
     }
 
-    /// Returns the device and the offset of a page; `None` for zeroes and cold pages.
+    /// Returns the device and the offset of a page; `None` for zeroes, and for pages that are cold or not loaded.
     pub(super) fn source(&self, place: Place) -> Option<(DeviceRole, u64)> {
         match place {
-            Place::Zero | Place::Cold => None,
+            Place::Zero | Place::Cold | Place::Unloaded => None,
             Place::Journal { position, .. } => {
                 Some((self.layout.journal_device, self.layout.journal_offset(position)))
             }

@@ -17,23 +17,26 @@
 //! - `logged` has the blocks with changes in the change log that their whole records lack.
 //! - `replaced_units` has the capacity units that placed or packed data replaced, until no record names them any more.
 //!
-//! Memory: 88 bytes for each unit, 16 for each stub or fragment, and about 140 for each block.
+//! Memory: 24 bytes for each unit, 16 for each stub or fragment, and about 280 for each block.
+//! The checksums of a unit take 64 bytes while they are in memory.
 //! A journalled page takes 16 bytes, or up to 32 while its list grows.
 
 mod apply;
 mod block;
+mod checksums;
 mod destage;
 #[cfg(any(test, feature = "testing"))]
 mod invariants;
 mod labels;
 mod packed;
+mod recover;
 mod state;
 
 use crate::hash::DeterministicMap;
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_protocol::disk::block_record::{BlockRecord, NO_CAPACITY, UnitRecord};
-use xsan_protocol::disk::changes::{BlockChange, change_bytes};
+use xsan_protocol::disk::block_record::NO_CAPACITY;
+use xsan_protocol::disk::changes::change_bytes;
 use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Version};
 use xsan_protocol::policy::Compression;
 use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
@@ -43,6 +46,7 @@ pub use apply::Change;
 pub use block::{Block, JournalPage, Unit, unit_bits, version_after};
 pub use destage::Snapshot;
 pub use packed::PackedUnit;
+pub use state::bits;
 
 /// Marks a block that has no slot.
 pub const NO_SLOT: u32 = u32::MAX;
@@ -57,6 +61,8 @@ pub enum Place {
     Zero,
     /// The unit is a stub, and the keepers have the page.
     Cold,
+    /// The page is in capacity, and its checksum is not in memory.
+    Unloaded,
     Journal {
         position: u64,
         checksum: u32,
@@ -78,7 +84,7 @@ pub enum Place {
 impl Place {
     pub const fn checksum(self) -> Option<u32> {
         match self {
-            Self::Zero | Self::Cold => None,
+            Self::Zero | Self::Cold | Self::Unloaded => None,
             Self::Journal { checksum, .. }
             | Self::Capacity { checksum, .. }
             | Self::Packed { checksum, .. } => Some(checksum),
@@ -121,6 +127,11 @@ pub struct Index {
     ordered: BTreeSet<(GroupId, BlockKey)>,
     /// The layers above layer 0 that have a block here, in order.
     layers: DeterministicMap<(GroupId, Lineage, BlockIndex), Vec<LayerBlock>>,
+    cache: checksums::Cache,
+    /// Units that were placed since destage last reset this number.
+    pub placed_units: u32,
+    /// The store is being opened. `ordered` is built at the end, which is faster and takes less memory.
+    is_loading: bool,
     /// Journal positions of the pages that the last `apply` replaced.
     pub replaced: Vec<u64>,
     dirty: BTreeSet<(u64, u32)>,
@@ -297,7 +308,8 @@ impl Index {
             return;
         };
         let mut journalled = block.pages[block.pages_of(pages)].iter().peekable();
-        let mut current: (u8, Option<&Unit>) = (u8::MAX, None);
+        let mut current = (u8::MAX, None, None);
+        block.checksums.on_read();
         for page in pages.pages() {
             if let Some(found) = journalled.next_if(|found| found.page == page) {
                 each(page, Place::Journal { position: found.position, checksum: found.checksum });
@@ -305,19 +317,20 @@ impl Index {
             }
             let unit = (page as usize / PAGES_PER_UNIT) as u8;
             if current.0 != unit {
-                current = (unit, block.unit(unit));
+                current = (unit, block.unit(unit), block.checksums(unit));
             }
             let within = page as usize % PAGES_PER_UNIT;
-            let place = match current.1 {
-                Some(unit) if unit.present & (1 << within) != 0 => Place::Capacity {
+            let place = match (current.1, current.2) {
+                (Some(unit), Some(checksums)) if unit.present & (1 << within) != 0 => Place::Capacity {
                     page: u64::from(unit.capacity) * PAGES_PER_UNIT as u64 + within as u64,
-                    checksum: unit.checksums[within],
+                    checksum: checksums[within],
                 },
-                Some(state) if state.packed & (1 << within) != 0 => {
+                (Some(state), Some(checksums)) if state.packed & (1 << within) != 0 => {
                     let extent = block.extent(unit);
                     let (pages, codec) = (extent.packing.pages, extent.packing.codec);
-                    Place::Packed { page: extent.page(), pages, codec, checksum: state.checksums[within] }
+                    Place::Packed { page: extent.page(), pages, codec, checksum: checksums[within] }
                 }
+                (Some(state), None) if (state.present | state.packed) & (1 << within) != 0 => Place::Unloaded,
                 _ if block.stub(unit).is_some_and(|stub| stub.present() >> within & 1 == 1) => Place::Cold,
                 _ => Place::Zero,
             };
@@ -373,6 +386,7 @@ impl Index {
             key,
             mask: 0,
             units: Vec::new(),
+            checksums: Default::default(),
             pages: Vec::new(),
             packed: None,
             labels: None,
@@ -397,7 +411,7 @@ impl Index {
         self.blocks_without_slot += 1;
         self.change_usage(group, 0, 1);
         assert!(self.by_key.insert((group, key), id).is_none());
-        assert!(self.ordered.insert((group, key)));
+        assert!(self.is_loading || self.ordered.insert((group, key)));
         if key.layer != Layer(0) {
             let layers = self.layers.entry((group, key.lineage, key.index)).or_default();
             let place = layers.partition_point(|block| block.layer < key.layer);
@@ -415,88 +429,13 @@ impl Index {
         assert!(block.pages.is_empty() && block.packed.is_none() && !self.replaced_units.contains_key(&id));
         assert!(block.logged_since == CLEAN, "the slot is free only after its whole record is written");
         let (group, key, dirty_since) = (block.group, block.key, block.dirty_since);
+        self.cache.on_removed(self.blocks[id as usize].as_ref().expect("it was found above"));
         self.dirty.remove(&(dirty_since, id));
         self.forget(group, key);
         self.change_usage(group, 0, -1);
         self.blocks_without_slot -= 1;
         self.blocks[id as usize] = None;
         self.free_ids.push(id);
-    }
-
-    /// Adds a block from its record when the store is opened.
-    pub fn insert_recovered(&mut self, record: &BlockRecord) {
-        let seen = NewestPositions { entry: record.entry_position, push: record.push_position, packings: 0 };
-        let id = self.create(record.group, record.key, seen);
-        self.blocks_without_slot -= 1;
-        let block = self.block_mut(id);
-        block.slot = record.slot;
-        for (unit, stored) in record.units.iter().enumerate() {
-            if *stored == UnitRecord::EMPTY {
-                continue;
-            }
-            block.set_recovered(unit as u8, stored);
-        }
-        block.units.shrink_to_fit();
-        let taken_units = block.units.iter().filter(|unit| unit.uses_capacity()).count();
-        self.note_units(id);
-        self.change_usage(record.group, taken_units as i32, 0);
-    }
-
-    /// Adds the changes of a block from the change log when the store is opened.
-    pub fn insert_recovered_change(&mut self, change: &BlockChange, log_position: u64) {
-        let (group, key) = (change.group, change.key);
-        let id = match self.by_key.get(&(group, key)) {
-            Some(id) => *id,
-            None => {
-                let id = self.create(group, key, NewestPositions::default());
-                self.blocks_without_slot -= 1;
-                self.block_mut(id).slot = change.slot;
-                id
-            }
-        };
-        let block = self.block_mut(id);
-        block.entry_position = change.entry_position;
-        block.push_position = change.push_position;
-        let mut taken_units = 0;
-        for (unit, stored) in &change.units {
-            taken_units -= i32::from(block.unit(*unit).is_some_and(Unit::uses_capacity));
-            block.set_recovered(*unit, stored);
-            let state = block.unit_or_new(*unit);
-            taken_units += i32::from(state.uses_capacity());
-            if state.is_empty() {
-                block.remove_unit(*unit);
-            }
-        }
-        if block.labels.is_some() {
-            block.units.shrink_to_fit();
-        }
-        self.note_units(id);
-        self.change_usage(group, taken_units, 0);
-        self.set_logged(id, log_position);
-    }
-
-    /// Takes the complete state of a small block from the change log when the store is opened.
-    /// This state replaces all earlier states. A state without units means that the block was deleted.
-    pub fn insert_recovered_small(&mut self, change: &BlockChange, log_position: u64) {
-        if let Some(id) = self.by_key.get(&(change.group, change.key)) {
-            self.remove_recovered(*id);
-        }
-        if change.units.is_empty() {
-            return;
-        }
-        let id = self.create(change.group, change.key, NewestPositions::default());
-        self.blocks_without_slot -= 1;
-        self.set_small(id, change.units.len() as u32);
-        self.insert_recovered_change(change, log_position);
-    }
-
-    /// Records that the change log still has a state of this block from before the block moved to its slot.
-    pub fn set_stale(&mut self, group: GroupId, key: BlockKey, log_position: u64) {
-        if let Some(id) = self.by_key.get(&(group, key)) {
-            let id = *id;
-            let block = self.block_mut(id);
-            block.stale_until = block.stale_until.max(log_position + 1);
-        }
     }
 
     /// Notes that the block is small, with this many units in the change log.
@@ -520,52 +459,6 @@ impl Index {
         block.slot = slot;
         self.small_bytes -= change_bytes(units.into()) as u64;
         self.change_usage(group, 0, 1);
-    }
-
-    /// Starts the replay of the journal.
-    pub fn begin_replay(&mut self) {
-        self.unrecorded = Some(BTreeSet::new());
-    }
-
-    /// Ends the replay. Calls `take` with each capacity unit that only the journal names.
-    ///
-    /// Drops content and version of units that `take` refuses. Returns whether there were any.
-    pub fn end_replay(&mut self, mut take: impl FnMut(u32) -> bool) -> bool {
-        let unrecorded = self.unrecorded.take().expect("replay has begun");
-        let mut is_refused = false;
-        let ids: Vec<u32> = if unrecorded.is_empty() { Vec::new() } else { self.ids().collect() };
-        for id in ids {
-            let block =
-                self.blocks[id as usize].as_mut().expect("ids in the index belong to existing blocks");
-            let named = block.units.iter_mut().filter(|unit| unrecorded.contains(&unit.capacity));
-            let mut dropped = 0;
-            for unit in named.filter(|unit| !take(unit.capacity)) {
-                is_refused = true;
-                (unit.capacity, unit.present) = (NO_CAPACITY, 0);
-                // Resync copies only units whose versions differ.
-                unit.set_version(Version::UNKNOWN);
-                dropped += i32::from(unit.journalled == 0);
-                self.promised_units += u32::from(unit.needs_capacity());
-            }
-            let group = block.group;
-            self.change_usage(group, -dropped, 0);
-        }
-        is_refused
-    }
-
-    /// Removes a recovered block that contradicts another one.
-    pub fn remove_recovered(&mut self, id: u32) {
-        if self.block(id).slot == IN_LOG {
-            self.end_small(id, NO_SLOT);
-        }
-        let block = self.blocks[id as usize].take().expect("the caller found the block");
-        let taken_units =
-            block.units.iter().filter(|unit| unit.uses_capacity()).count() + block.packed_space().len();
-        self.saved_units -= i64::from(block.saved_units());
-        self.forget(block.group, block.key);
-        self.logged.remove(&(block.logged_since, id));
-        self.change_usage(block.group, -(taken_units as i32), -1);
-        self.free_ids.push(id);
     }
 
     /// The numbers of all blocks, in the order of their creation.

@@ -117,11 +117,19 @@ impl Store {
                 DeviceOperation::PackWrite => found.pack_writes += 1,
                 DeviceOperation::Repair { .. } => found.repair_writes += 1,
                 DeviceOperation::UnpackRead(_) | DeviceOperation::UnpackWrite => found.unpacks += 1,
-                DeviceOperation::CycleWrite | DeviceOperation::CycleFlush { .. } => found.of_cycle += 1,
+                DeviceOperation::CycleWrite
+                | DeviceOperation::CycleFlush { .. }
+                | DeviceOperation::SheetRead { .. } => found.of_cycle += 1,
                 DeviceOperation::DestageRead { run, .. } | DeviceOperation::DestageWrite { run } => {
                     assert!(self.destage.is_copying(*run), "destage keeps a run until it is written");
                 }
-                DeviceOperation::CacheFill { .. } | DeviceOperation::CapacityFlush => {}
+                DeviceOperation::Load(group, key) => {
+                    assert!(self.loader.has(*group, *key), "the loader keeps a block until it is read");
+                }
+                DeviceOperation::CacheFill { .. }
+                | DeviceOperation::CapacityFlush
+                | DeviceOperation::SummaryErased
+                | DeviceOperation::LastFlush => {}
             }
         }
         assert!(found.batch_writes == self.journal.writes_in_flight(), "the journal counts its writes");

@@ -24,6 +24,8 @@ mod index;
 mod invariants;
 mod journal;
 mod layout;
+mod loader;
+mod memory;
 mod operations;
 mod pack;
 mod payloads;
@@ -38,6 +40,7 @@ mod reserve;
 mod room;
 mod shares;
 mod status;
+mod summary;
 #[cfg(test)]
 pub(crate) mod tests;
 mod unflushed;
@@ -61,6 +64,7 @@ pub use format::{
 pub use grow::Growth;
 pub use index::{unit_bits, version_after};
 pub use layout::{PLAIN_BYTES, plan_journal_slots};
+pub use memory::{BYTES_PER_INDEX_BYTE, StoreMemory};
 pub use policies::LineagePolicy;
 pub use recover::{OpenError, Recovered, RecoveredGroup, StoreMark};
 pub use status::{Counters, StoreSpace, StoreStatus, UnitLocation};

@@ -4,6 +4,8 @@
 //!
 //! Invariant: each operation has a number of its own, and completes once.
 
+use xsan_protocol::ids::{BlockKey, GroupId};
+
 use super::destage::Unpack;
 use super::unflushed::Unflushed;
 use crate::disk::buffers::{Buffer, BufferMut};
@@ -31,6 +33,16 @@ pub(super) enum DeviceOperation {
     },
     Discard {
         units: std::ops::Range<u32>,
+    },
+    /// A read of the loader, for this block.
+    Load(GroupId, BlockKey),
+    SummaryErased,
+    /// The flush after that. The store then fails.
+    LastFlush,
+    /// The first slot of the sheet, and the blocks of the cycle that change it.
+    SheetRead {
+        slot: u32,
+        blocks: Vec<usize>,
     },
     PackWrite,
     /// Has the buffer for the plain unit.

@@ -15,6 +15,8 @@
 //! A packed unit spans two capacity units only if they are adjacent. So one read fetches it, and its record needs no
 //! second unit. In a fragmented store, some pages at the ends of capacity units stay unused.
 
+use std::sync::Arc;
+
 use xsan_protocol::disk::block_record::Packing;
 use xsan_protocol::ids::{BlockKey, GroupId};
 use xsan_protocol::mutation::Mutation;
@@ -23,7 +25,7 @@ use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
 
 use super::arrivals::{Arrival, Arrivals};
 use super::engine::Store;
-use super::index::{PackedUnit, Unit};
+use super::index::{PackedUnit, Unit, bits};
 use super::operations::DeviceOperation;
 use super::read::Reader;
 use super::room::Reserve;
@@ -53,6 +55,7 @@ const RESERVE: Reserve = Reserve::for_resync(CopyReserve::Least);
 struct Candidate {
     unit: u8,
     state: Unit,
+    checksums: Arc<[u32]>,
     pages: Option<Vec<u8>>,
 }
 
@@ -129,6 +132,11 @@ impl Packer {
     /// Whether the block has packed units that the index does not use yet.
     pub fn has_written(&self, group: GroupId, key: BlockKey) -> bool {
         self.written.iter().any(|job| (job.group, job.key) == (group, key))
+    }
+
+    pub fn has_job(&self, group: GroupId, key: BlockKey) -> bool {
+        self.job.as_ref().is_some_and(|job| (job.group, job.key) == (group, key))
+            || self.has_written(group, key)
     }
 
     /// Takes the mark of the next block of the sweep, or ends the sweep.
@@ -316,6 +324,7 @@ impl Store {
                 unit,
                 state: *state,
                 pages: codec::pack(job.codec, &read.buffer),
+                checksums: read.checksums,
             }),
             Err(ReadError::Damaged { damaged, .. }) => {
                 for run in damaged.chunk_by(|a, b| a + 1 == *b) {
@@ -408,7 +417,12 @@ impl Store {
         let block = self.index.get(group, key);
         let is_same = |one: &&Candidate| {
             let now = block.filter(|block| block.is_at_rest(one.unit)).and_then(|block| block.unit(one.unit));
-            touched >> one.unit & 1 == 0 && now.is_some_and(|now| now.has_content_of(&one.state))
+            // Units of a learner can change without a new version.
+            let mut pages = bits((one.state.present | one.state.packed).into()).map(usize::from);
+            let checksums = block.and_then(|block| block.checksums(one.unit));
+            touched >> one.unit & 1 == 0
+                && now.is_some_and(|now| now.has_pages_of(&one.state))
+                && checksums.is_some_and(|now| pages.all(|page| now[page] == one.checksums[page]))
         };
         let (mut extents, mut plain) = (Vec::new(), Vec::new());
         for one in candidates.iter().filter(is_same) {

@@ -25,6 +25,7 @@ use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
 use super::ahead::Loaded;
 use super::engine::{Store, mismatches, read_buffer};
 use super::index::Place;
+use super::loader::Waiter;
 use super::operations::DeviceOperation;
 use super::read_cache::UnitName;
 use super::{ReadError, ReadPages, StoreEvent, codec};
@@ -199,6 +200,11 @@ impl Store {
     fn start_read(&mut self, number: u64, mut reading: Box<Reading>) {
         reading.places.clear();
         self.index.places(reading.group, reading.key, reading.pages, |_, place| reading.places.push(place));
+        if reading.places.iter().any(|place| matches!(place, Place::Unloaded)) {
+            let id = self.index.id_of(reading.group, reading.key).expect("the block has pages");
+            self.reads.reads.insert(number, reading);
+            return self.load_checksums(id, Some(Waiter::Read(number)));
+        }
         reading.expected = reading.places.iter().map(|place| place.checksum().unwrap_or(ZERO_PAGE)).collect();
         self.find_stubs(&mut reading);
         if let Err(load) = self.find_segments(&mut reading) {
@@ -370,7 +376,7 @@ impl Store {
         }
     }
 
-    /// Continues a read that has waited for a buffer or a load.
+    /// Continues a read that has waited for a buffer, a load or its checksums.
     pub(super) fn resume_read(&mut self, number: u64) {
         if let Some(reading) = self.reads.reads.remove(&number) {
             self.start_read(number, reading);

@@ -2,7 +2,7 @@
 //!
 //! All calls block. They run before the shard has the store.
 //!
-//! 1. Read the superblock and the checkpoint, then every block record, and then the change log.
+//! 1. Read the superblock and the checkpoint, then every block record or its summary, and then the change log.
 //! 2. Replay the journal over that state (`replay`).
 //! 3. Write the first checkpoint of the new session.
 //!
@@ -29,7 +29,7 @@
 //! - An invalid half of a slot is blanked. The store is damaged only if the checkpoint counts that half.
 //!
 //! The sum does not show which record is missing, so the whole store is relearned.
-//! A lost record is detected when the store opens next, not earlier.
+//! A large store opens from its summary. There, `loader` finds a lost record by its generation.
 //!
 //! Rejected alternatives:
 //! - The generation of every slot in the checkpoint would cost 8 bytes a slot in each checkpoint.
@@ -43,14 +43,16 @@
 
 mod changes;
 mod placed;
+mod records;
 mod replay;
 
 use std::collections::BTreeMap;
 use std::io;
 
 use xsan_protocol::cold::FragmentGroup;
-use xsan_protocol::disk::block_record::{BlockRecord, NO_CAPACITY, RECORD_SIZE, SLOT_SIZE};
+use xsan_protocol::disk::block_record::{NO_CAPACITY, RECORD_SIZE};
 use xsan_protocol::disk::checkpoint::{self, Checkpoint};
+use xsan_protocol::disk::summary::Head;
 use xsan_protocol::disk::superblock::Superblock;
 use xsan_protocol::disk::{COUNTER_END, DiskFormatError};
 use xsan_protocol::error::Code;
@@ -67,14 +69,17 @@ use super::group::Group;
 use super::index::{IN_LOG, Index};
 use super::journal::{Journal, JournalStart};
 use super::layout::Layout;
+use super::memory::MemoryShare;
 use super::payloads::Payloads;
 use super::placed::Placing;
 use super::reserve::Reservations;
 use super::status::Counters;
+use super::summary::Summary;
 use super::{Entry, GroupTail};
 use crate::disk::buffers::{BufferMut, BufferPool};
 use crate::hash::DeterministicMap;
 use crate::io::{Device, DeviceRole, DiskAction, DiskCompletion, DiskOk};
+use records::Source;
 use replay::FinishedRelog;
 
 /// Size of large reads.
@@ -95,6 +100,7 @@ pub struct Recovered {
     pub lost_end: bool,
     /// This start has found the damage, and not an earlier one.
     pub is_damage_new: bool,
+    pub has_used_summary: bool,
 }
 
 impl Recovered {
@@ -198,16 +204,28 @@ impl Store {
         let devices = Devices { capacity: device, cache, pool };
         let (superblock, layout) = read_layout(&devices)?;
         let checkpoint = read_checkpoint(&devices, &layout, &superblock)?;
-        let mut recovery = Recovery::new(devices, layout, superblock, checkpoint);
-        recovery.load_records()?;
-        recovery.load_changes()?;
-        recovery.take_units();
-        recovery.replay()?;
-        recovery.check_journal_end()?;
-        recovery.check_age(options.mark);
-        recovery.check_counters()?;
-        recovery.take_placed_units();
-        recovery.finish(options)
+        let begin = || Recovery::new(devices, layout.clone(), superblock.clone(), checkpoint.clone());
+        let (mut recovery, is_small) = (begin(), checkpoint.slots_mark <= options.scanned_slots_max);
+        if !is_small {
+            if let Some(summary) = recovery.find_summary()?
+                && recovery.load_records(&summary)?
+            {
+                recovery.load_rest(options.mark)?;
+                if !recovery.damaged {
+                    return recovery.finish(options, true);
+                }
+            }
+            let (store, slots) = (superblock.store, checkpoint.slots_mark);
+            tracing::info!(%store, slots, "the store has no usable summary, so it reads all block records");
+            drop(recovery);
+            recovery = begin();
+        }
+        if !recovery.load_records(&Source::Slots { keeps_checksums: is_small })? {
+            tracing::error!(store = %superblock.store, "block records are missing");
+            recovery.damaged = true;
+        }
+        recovery.load_rest(options.mark)?;
+        recovery.finish(options, false)
     }
 }
 
@@ -262,6 +280,7 @@ struct Recovery<'a> {
     layout: Layout,
     superblock: Superblock,
     checkpoint: Checkpoint,
+    summary: Option<Summary>,
     index: Index,
     units: Units,
     slots: Slots,
@@ -314,10 +333,11 @@ impl<'a> Recovery<'a> {
             end: checkpoint.tail,
             seen_end: checkpoint.flushed,
             seen_session: checkpoint.session,
+            summary: Summary::of(&layout, &checkpoint),
+            index: Index::for_loading(checkpoint.slots_mark as usize),
             layout,
             superblock,
             checkpoint,
-            index: Index::default(),
             resets: BTreeMap::new(),
             relogs: BTreeMap::new(),
             slot_cycles: Vec::new(),
@@ -334,86 +354,16 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// Reads every slot below the mark.
-    fn load_records(&mut self) -> Result<(), OpenError> {
-        self.changes_since_cycle = self.oldest_cycle_in_log()?;
-        let mark = self.checkpoint.slots_mark;
-        let slots_at_once = READ_BYTES / SLOT_SIZE;
-        let mut buffer = self.devices.buffer(READ_BYTES)?;
-        for first in (0..mark).step_by(slots_at_once) {
-            let count = (mark - first).min(slots_at_once as u32);
-            let part = &mut buffer[..count as usize * SLOT_SIZE];
-            let offset = self.layout.record_offset(first, 0);
-            if self.devices.capacity.read_at(offset, part).is_err() {
-                self.read_halves_separately(first, part);
-            }
-            for (index, slot) in part.chunks_exact(SLOT_SIZE).enumerate() {
-                self.load_slot(first + index as u32, slot);
-            }
-        }
-        let found = self.slots.generations().wrapping_sub(self.records_since_checkpoint);
-        if found != self.checkpoint.generations {
-            let (store, expected) = (self.superblock.store, self.checkpoint.generations);
-            tracing::error!(%store, expected, found, "block records are missing");
-            self.damaged = true;
-        }
+    /// Adds the change log and the journal to the records.
+    fn load_rest(&mut self, mark: Option<StoreMark>) -> Result<(), OpenError> {
+        self.load_changes()?;
+        self.take_units();
+        self.replay()?;
+        self.check_journal_end()?;
+        self.check_age(mark);
+        self.check_counters()?;
+        self.take_placed_units();
         Ok(())
-    }
-
-    /// Reads slots half by half after a larger read failed. An unreadable half counts as invalid.
-    fn read_halves_separately(&self, first: u32, part: &mut [u8]) {
-        for (index, half) in part.chunks_exact_mut(RECORD_SIZE).enumerate() {
-            let offset = self.layout.record_offset(first, 0) + (index * RECORD_SIZE) as u64;
-            if read_again(self.devices.capacity, offset, half).is_err() {
-                half.fill(0xff);
-            }
-        }
-    }
-
-    fn load_slot(&mut self, number: u32, slot: &[u8]) {
-        self.slot_cycles.push(0);
-        let mut newest: Option<BlockRecord> = None;
-        for (half, bytes) in slot.chunks_exact(RECORD_SIZE).enumerate() {
-            let valid = BlockRecord::decode(bytes).ok().filter(|record| {
-                record.store == self.superblock.store
-                    && record.slot == number
-                    && record.generation < COUNTER_MAX
-                    && record.generation % 2 == half as u64
-            });
-            if let Some(record) = valid {
-                newest = newest.into_iter().chain([record]).max_by_key(|record| record.generation);
-                continue;
-            }
-            if bytes.iter().any(|byte| *byte != 0) {
-                // The half was torn by a crash, or it is damaged.
-                // The sum of the generations shows whether the store needs this half.
-                tracing::warn!(store = %self.superblock.store, slot = number, half, "a block record is invalid");
-                self.broken.push(self.layout.record_offset(number, half as u64));
-            }
-        }
-        let Some(record) = newest else { return };
-        self.slots.set_recovered(number, record.generation, false);
-        self.slot_cycles[number as usize] = record.cycle + 1;
-        self.records_since_checkpoint += u64::from(record.cycle == self.checkpoint.number);
-        self.check_cycle(record.cycle);
-        self.newest_record = self.newest_record.max(record.entry_position).max(record.push_position);
-        let group = self.groups.entry(record.group).or_default();
-        // For earlier cycles, the checkpoint already has this `acked` or a newer one, except after a reset.
-        if record.cycle > self.checkpoint.number && record.acked.seq > group.applied.seq {
-            (group.applied, group.last, group.acknowledged) = (record.acked, record.acked, record.acked.seq);
-        }
-        if record.is_free() {
-            if record.cycle >= self.changes_since_cycle {
-                self.deleted.entry((record.group, record.key)).or_default().push((number, record.cycle + 1));
-            }
-            return;
-        }
-        if self.index.get(record.group, record.key).is_some() {
-            self.slots.set_recovered(number, 0, false);
-            return self.on_contradiction(number);
-        }
-        self.slots.set_recovered(number, record.generation, true);
-        self.index.insert_recovered(&record);
     }
 
     /// A record or a change of a later cycle means that a checkpoint is missing.
@@ -433,13 +383,13 @@ impl<'a> Recovery<'a> {
     /// Takes the capacity units of all blocks. Two blocks that name the same unit contradict each other.
     fn take_units(&mut self) {
         let ids: Vec<u32> = self.index.ids().collect();
-        let mut abandoned = Vec::new();
+        let (mut abandoned, mut taken) = (Vec::new(), Vec::new());
         for id in ids {
             self.index.recover_packed_space(id);
             let block = self.index.block(id);
-            let capacities =
-                block.units().map(|(_, unit)| unit.capacity).chain(block.packed_space().iter().copied());
-            let taken: Vec<u32> = capacities.filter(|capacity| *capacity != NO_CAPACITY).collect();
+            taken.clear();
+            taken.extend(block.capacities().filter(|capacity| *capacity != NO_CAPACITY));
+            taken.extend_from_slice(block.packed_space());
             let slot = block.slot;
             if let Some(refused) = taken.iter().position(|capacity| !self.units.take(*capacity)) {
                 abandoned.extend_from_slice(&taken[..refused]);
@@ -479,7 +429,7 @@ impl<'a> Recovery<'a> {
     }
 
     /// Writes the first checkpoint of this session and returns the store.
-    fn finish(mut self, options: Options) -> Result<(Store, Recovered), OpenError> {
+    fn finish(mut self, options: Options, has_used_summary: bool) -> Result<(Store, Recovered), OpenError> {
         self.blank_broken_halves()?;
         self.devices.flush()?;
         let mut recovered = Vec::new();
@@ -512,6 +462,7 @@ impl<'a> Recovery<'a> {
         let discards = options.discards;
         let mut store = self.into_store(Options { discards: false, ..options }, damaged);
         store.write_checkpoint(&devices)?;
+        store.confirm_summary(&devices)?;
         if lost {
             // Abandoned batches still occupy positions after the end.
             // So the store destages everything and restarts the journal after all of these positions.
@@ -521,7 +472,7 @@ impl<'a> Recovery<'a> {
         }
         store.units.assume_released();
         store.options.discards = discards;
-        Ok((store, Recovered { groups: recovered, damaged, lost_end, is_damage_new: lost }))
+        Ok((store, Recovered { groups: recovered, damaged, lost_end, is_damage_new: lost, has_used_summary }))
     }
 
     /// Zeroes invalid and contradicting halves, so that no later recovery uses them.
@@ -551,6 +502,9 @@ impl<'a> Recovery<'a> {
             id: self.superblock.store,
             change_log: change_log.map(|mark| ChangeLog::recovered(mark, self.changes_end)),
             placing: Placing::recovered(&self.checkpoint),
+            summary: self.summary,
+            loader: Default::default(),
+            memory: MemoryShare::new(options.memory.clone(), self.layout.unit_count()),
             payloads: Payloads::new(options.payloads),
             flushes: Flushes::new(WriteThrough {
                 capacity: self.devices.capacity.is_write_through(),
@@ -631,6 +585,16 @@ impl Store {
         self.journal.release(checkpoint.tail);
         self.on_checkpoint_stable(&checkpoint);
         Ok(())
+    }
+
+    /// Writes the first head of this session. It follows the checkpoint, so no other release can get this session's number.
+    fn confirm_summary(&mut self, devices: &Devices<'_>) -> Result<(), OpenError> {
+        let Some(summary) = &mut self.summary else { return Ok(()) };
+        let mut buffer = devices.buffer(Head::size(0))?;
+        Head { store: self.id, session: self.journal.session(), cycle: 0, pending: Vec::new() }
+            .encode(&mut buffer);
+        devices.capacity.write_at(summary.next_head_offset(), &buffer)?;
+        Ok(devices.capacity.flush()?)
     }
 
     /// Destages everything and blocks until it is done. Damaged pages are copied as they are.

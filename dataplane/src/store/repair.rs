@@ -42,6 +42,10 @@ impl Repairs {
     pub fn are_done(&self) -> bool {
         self.waiting.is_empty() && self.running.is_empty()
     }
+
+    pub fn is_waiting(&self, group: GroupId, key: BlockKey) -> bool {
+        self.waiting.iter().any(|repair| (repair.group, repair.key) == (group, key))
+    }
 }
 
 impl Store {
@@ -72,6 +76,13 @@ impl Store {
             return;
         }
         while let Some(mut repair) = self.repairs.waiting.pop_front() {
+            let units = repair.pages.units().fold(0, |units, unit| units | 1 << unit);
+            if let Some(id) = self.index.id_of(repair.group, repair.key)
+                && self.index.block(id).unloaded(units) != 0
+            {
+                self.repairs.waiting.push_front(repair);
+                return self.load_checksums(id, None);
+            }
             let number = self.repairs.next_repair;
             self.repairs.next_repair += 1;
             for (index, page) in repair.pages.pages().enumerate() {

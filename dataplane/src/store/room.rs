@@ -180,6 +180,8 @@ impl Store {
         let units_fit =
             units == 0 || units_used + units + unit_reserve <= self.units.free() && !self.is_out_of_records();
         let slots_fit = blocks == 0 || slots_used + blocks + slot_reserve <= self.free_blocks();
-        if units_fit && slots_fit { Ok(()) } else { Err(StoreError::Full) }
+        let (used, limit) = self.memory.index_bytes();
+        let has_memory = units + blocks == 0 || used < limit - limit / u64::from(reserve.divisor);
+        if units_fit && slots_fit && has_memory { Ok(()) } else { Err(StoreError::Full) }
     }
 }

@@ -25,6 +25,8 @@ pub struct Counters {
     pub cache_errors: u64,
     /// Clients' reads whose units were in memory already.
     pub memory_hits: u64,
+    /// Block records that were read for their checksums.
+    pub checksum_loads: u64,
     pub packed_units: u64,
     pub discarded_bytes: u64,
     /// Pages that destage took from memory, and pages that it read back from the journal.
@@ -59,6 +61,8 @@ pub struct StoreStatus {
     pub saved_bytes: u64,
     pub read_cache_bytes: u64,
     pub read_cache_used_bytes: u64,
+    /// The memory of the page checksums that count against the cache.
+    pub checksum_bytes: u64,
     pub is_encrypted: bool,
     pub journal_bytes: u64,
     pub journal_used_bytes: u64,
@@ -101,6 +105,7 @@ impl Store {
             saved_bytes: self.index.saved_units() * unit,
             read_cache_bytes: self.read_cache.bytes().0,
             read_cache_used_bytes: self.read_cache.bytes().1,
+            checksum_bytes: self.index.checksum_bytes().0,
             is_encrypted: self.is_encrypted,
             journal_bytes: self.journal.ring_bytes(),
             journal_used_bytes: self.journal.used_bytes().min(self.journal.ring_bytes()),
@@ -114,13 +119,16 @@ impl Store {
 
     /// Space used by the store and by each of its groups.
     ///
-    /// A store can run out of slots for blocks before it runs out of units. The scarcer of the two counts.
+    /// A store can run out of slots or of memory before it runs out of units. The scarcest of them counts.
     pub fn space(&self) -> StoreSpace {
         let replicas = self.index.usage().iter();
         let replicas = replicas.map(|(group, usage)| (*group, self.bytes_of(usage.units, usage.blocks)));
+        // All stores of a node share the memory, so it counts only when it is scarce. An empty one would get no replicas.
+        let scarce_percent = Some(self.memory_percent().min(100)).filter(|percent| *percent >= 85);
+        let of_memory = self.open_bytes() / 100 * u64::from(scarce_percent.unwrap_or(0));
         StoreSpace {
             capacity_bytes: self.open_bytes(),
-            used_bytes: self.bytes_of(self.index.used_units(), self.used_slots()),
+            used_bytes: self.bytes_of(self.index.used_units(), self.used_slots()).max(of_memory),
             replicas: replicas.collect(),
         }
     }

@@ -359,12 +359,13 @@ impl Device for SimDevice {
             return Err(io::Error::from_raw_os_error(libc::EIO));
         }
         let first = offset / PAGE_SIZE as u64;
+        let mut written = inner.current.range(first..).peekable();
         for (page, to) in (first..).zip(buffer.chunks_exact_mut(PAGE_SIZE)) {
             if inner.unreadable.contains(&page) {
                 return Err(io::Error::from_raw_os_error(libc::EIO));
             }
-            match inner.current.get(&page) {
-                Some(bytes) => to.copy_from_slice(bytes),
+            match written.next_if(|(number, _)| **number == page) {
+                Some((_, bytes)) => to.copy_from_slice(bytes),
                 None => to.fill(0),
             }
             if let Some(cipher) = self.cipher_at(page) {

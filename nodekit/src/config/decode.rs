@@ -173,6 +173,10 @@ fn data_plane(mut fields: Fields, dataplane: &mut DataPlane) -> Result<(), Field
         dataplane.memory = Some(bytes);
         fields.warn("memory", warning.problem);
     }
+    dataplane.checksum_cache = fields.size("checksum_cache")?;
+    if dataplane.checksum_cache.is_some_and(|bytes| bytes < 1 << 20) {
+        return Err(fields.wrong("checksum_cache", "is less than 1 MiB; give a size such as \"2GiB\""));
+    }
     poll(&mut fields, &mut dataplane.poll)?;
     fields.integer("port", 1..=u16::MAX, &mut dataplane.port)?;
     fields.integer("nbd_port", 1..=u16::MAX, &mut dataplane.nbd_port)?;

@@ -73,6 +73,9 @@ pub(super) fn node_file(config: &NodeConfig) -> Value {
     if storage.compress_after != defaults.compress_after {
         file["storage"]["compress_after"] = (storage.compress_after.as_millis() as u64).into();
     }
+    if let Some(bytes) = dataplane.checksum_cache {
+        file["dataplane"]["checksum_cache"] = bytes.into();
+    }
     if !dataplane.poll.is_zero() {
         file["dataplane"]["poll"] = (dataplane.poll.as_micros() as u64).into();
     }

@@ -265,7 +265,8 @@ fn full(data_dir: &Path) -> NodeConfig {
                                     {"path": "/dev/b", "write_cache": "auto"}],
                         "write_cache": "none", "default_replica_count": 3},
             "network": {"heartbeat_interval": 100, "election_timeout": 900, "max_connections": 7},
-            "dataplane": {"cores": "1,2", "numa": "off", "poll": "200us", "memory": "1GiB", "port": 82, "nbd_port": 84,
+            "dataplane": {"cores": "1,2", "numa": "off", "poll": "200us", "memory": "1GiB", "checksum_cache": "2GiB",
+                "port": 82, "nbd_port": 84,
                           "stores": 2, "file_size": "1GiB"},
             "logging": {"level": "trace", "file": "/tmp/l", "max_size": "1MB", "max_files": 2, "json": true}}"#,
     )

@@ -175,6 +175,24 @@ const _: () = assert!(size_of::<RawUnit>() == 20);
 const _: () = assert!(size_of::<RawRecord>() == RECORD_SIZE);
 
 impl BlockRecord {
+    /// A record without a block, whose counters are 0.
+    pub fn blank(store: StoreId) -> Self {
+        Self {
+            store,
+            slot: 0,
+            generation: 0,
+            group: GroupId(0),
+            key: BlockKey::default(),
+            timestamp_ns: 0,
+            cycle: 0,
+            entry_position: 0,
+            push_position: 0,
+            acked: Version::ZERO,
+            is_encrypted: false,
+            units: Box::new([UnitRecord::EMPTY; UNITS_PER_BLOCK]),
+        }
+    }
+
     /// Writes the record to `out`.
     ///
     /// # Panics
@@ -221,7 +239,7 @@ impl BlockRecord {
         check(header.reserved == [0; 24], "reserved")?;
         let RawHeader { generation, cycle, entry_position, push_position, .. } = *header;
         check_counters(&[generation, cycle, entry_position, push_position], "counters")?;
-        check(raw.padding.iter().all(|byte| *byte == 0), "padding")?;
+        check(raw.padding.iter().fold(0, |all, byte| all | byte) == 0, "padding")?;
         let mut units = Box::new([UnitRecord::EMPTY; UNITS_PER_BLOCK]);
         let mut size = 0;
         for (index, unit) in raw.units.iter().enumerate() {
@@ -255,7 +273,7 @@ impl BlockRecord {
 
     /// Whether the slot holds no block.
     pub fn is_free(&self) -> bool {
-        self.unit_mask() == 0
+        self.units.iter().all(|unit| unit.capacity == NO_CAPACITY && unit.version == Version::ZERO)
     }
 }
 

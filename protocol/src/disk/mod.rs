@@ -1,4 +1,4 @@
-//! On-disk records of a store: superblock, checkpoint, journal batch, block record and its changes.
+//! On-disk records of a store: superblock, checkpoint, journal batch, block record, its changes and its summary.
 //!
 //! The data plane's `store` writes and reads them. xsan-debug reads them.
 //!
@@ -18,6 +18,7 @@ pub mod block_record;
 pub mod changes;
 pub mod checkpoint;
 pub mod journal;
+pub mod summary;
 pub mod superblock;
 
 /// Version in the records of a store. A reader rejects every version that it does not know.

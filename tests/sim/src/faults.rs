@@ -95,12 +95,13 @@ pub const FAULTS_COLD: [&str; 15] = [
     "two stores wiped at once",
 ];
 /// Faults that may be missing in a run of 1,000 seeds.
-pub const FAULTS_RARE: [&str; 5] = [
+pub const FAULTS_RARE: [&str; 6] = [
     "leader resigned",
     "copy in the read cache damaged",
     "store with packed units stopped",
     "store found damaged at the end",
     "store replaced",
+    "store opened from its summary",
 ];
 
 /// Injects a fault on the first host. Some faults also involve the second host.

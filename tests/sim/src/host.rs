@@ -9,7 +9,7 @@ use xsan_control_core::time::BootTime;
 use xsan_dataplane::disk::buffers::BufferPool;
 use xsan_dataplane::io::{Device, DeviceRole, DiskAction};
 use xsan_dataplane::replication::{Driver, Replication};
-use xsan_dataplane::store::{FormatParameters, Options, Store, change_superblock};
+use xsan_dataplane::store::{FormatParameters, Options, Store, StoreMemory, change_superblock};
 use xsan_dataplane::testing::{Random, SimDevice};
 use xsan_protocol::disk::superblock::Extent;
 use xsan_protocol::ids::{BootId, Incarnation, NodeId, ShardIndex, StoreId};
@@ -335,7 +335,7 @@ impl World {
         let incarnation = Incarnation(self.next_incarnation);
         let this = &mut self.hosts[host];
         assert!(this.process.is_none() && this.powered);
-        let packs = self.plan.packs();
+        let (packs, checksum_bytes) = (self.plan.packs(), self.plan.checksum_bytes(host));
         let options = Options {
             now_ns: this.clock(self.now).0,
             cycle_pages: self.plan.cycle_pages(host),
@@ -345,6 +345,8 @@ impl World {
             loads: packs.then_some(this.loads),
             pack_after_ns: self.plan.pack_after_ns(),
             idle_after_ns: self.plan.cold.map_or(Options::default().idle_after_ns, |cold| cold.idle_after_ns),
+            memory: checksum_bytes.map(|bytes| StoreMemory::new(bytes, u64::MAX)),
+            scanned_slots_max: if checksum_bytes.is_some() { 0 } else { u32::MAX },
             ..Options::default()
         };
         let cache = this.cache.as_ref().map(|device| device as &dyn Device);
@@ -361,6 +363,9 @@ impl World {
         };
         store.set_read_cache(Extent { offset: 0, bytes: if packs { READ_CACHE_BYTES } else { 0 } });
         let (is_damaged, lost_end) = (recovered.damaged, recovered.lost_end);
+        if recovered.has_used_summary {
+            self.count("store opened from its summary");
+        }
         if is_damaged {
             self.count("store found damaged");
         }

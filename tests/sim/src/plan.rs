@@ -193,6 +193,11 @@ impl Plan {
         if self.seed % 3 == 1 { [16, 64, 512][host % 3] } else { 1 << 40 }
     }
 
+    /// The memory for checksums of a host whose store also opens from its summary. `None`: they all stay in memory.
+    pub const fn checksum_bytes(&self, host: usize) -> Option<u64> {
+        if self.seed % 5 < 2 { Some([0, 512, 4096][(host + self.seed as usize / 5) % 3]) } else { None }
+    }
+
     /// The feature level in a map, as the data processes see it.
     ///
     /// Some runs with snapshots copy whole units, as before level 6: throughout, or until an upgrade.

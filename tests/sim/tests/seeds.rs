@@ -63,7 +63,9 @@ fn seeds_run_without_a_violation() {
 fn seeds_that_pack_encrypt_and_cache_run_without_a_violation() {
     let mut total = Summary::default();
     PACKING_SEEDS.take(8).for_each(|seed| total.add(&run(seed)));
-    for fault in ["copy in the read cache damaged", "store with packed units stopped"] {
+    for fault in
+        ["copy in the read cache damaged", "store with packed units stopped", "store opened from its summary"]
+    {
         assert!(total.faults.contains_key(fault), "no seed had this fault: {fault}");
     }
 }

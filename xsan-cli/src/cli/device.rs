@@ -231,11 +231,15 @@ async fn add(client: &ControlClient, options: AddOptions, as_json: bool) -> Resu
         }
         reply => reply?,
     };
-    let ChangeDeviceReply { path, was_leaving, .. } = reply;
+    let ChangeDeviceReply { path, was_leaving, memory, .. } = reply;
     Ok(match was_leaving {
         _ if as_json => json(json!({ "node": node, "device": path, "was_leaving": was_leaving })),
         true => format!("device {path} stays on node {node}"),
-        false => format!("device {path} is added to node {node}; xsan-cli device list shows its use"),
+        false => {
+            format!("device {path} is added to node {node}; xsan-cli device list shows its use\n{memory}")
+                .trim_end()
+                .to_owned()
+        }
     })
 }
 

@@ -271,6 +271,7 @@ impl DeviceManager {
         }
         let mut keys = None;
         if !add.is_cache {
+            self.set.check_memory(&file)?;
             self.set.key_for_format(&mut keys, &listed.path)?;
         }
         // A restart formats a listed device only if it is blank.
@@ -303,7 +304,8 @@ impl DeviceManager {
         tracing::info!(device = %listed.path.display(), "the device is added");
         self.record_new();
         self.publish();
-        Ok(reply(&listed.path, false))
+        let memory = if add.is_cache { String::new() } else { self.set.needs(0).to_string() };
+        Ok(proto::ChangeDeviceReply { memory, ..reply(&listed.path, false) })
     }
 
     /// The next start learns an identity that is not recorded, so an error is only logged.

@@ -422,6 +422,7 @@ impl DeviceSet {
         file: &Arc<FileDevice>,
         keys: &mut LazyKeys,
     ) -> Result<StorePlan, BootError> {
+        self.check_memory(file)?;
         let keys = self.key_for_format(keys, file.path())?;
         let (mut format, mut regions) = (self.parameters(), vec![Region::whole(file)]);
         if self.uses_cache(&self.capacities[index].listed) && !self.caches.is_empty() {
@@ -466,6 +467,7 @@ impl DeviceSet {
                 && listed.media == Media::Ssd
                 && regions[0].file().can_discard(),
             compress_after: self.config.storage.compress_after,
+            memory: self.memory.clone(),
             format,
         }
     }

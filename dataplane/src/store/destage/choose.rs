@@ -7,7 +7,7 @@ use crate::store::change_log::SMALL_UNITS_MAX;
 use crate::store::index::{Block, IN_LOG, NO_SLOT};
 
 /// Most blocks in one cycle, when most of them need only an entry in the change log.
-const CYCLE_BLOCKS_LOGGED_MAX: usize = 4096;
+pub(super) const CYCLE_BLOCKS_LOGGED_MAX: usize = 4096;
 
 /// The place of a block's state after a cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,6 +69,7 @@ impl Store {
             self.change_log.as_ref().map_or((0, 0), |log| (log.room(), log.rewrite_below()));
         let (size, mut listed_units, mut changes_bytes) = (self.cycle_size(), 0, 0);
         let most = if self.change_log.is_some() { CYCLE_BLOCKS_LOGGED_MAX } else { CYCLE_BLOCKS_MAX };
+        let may_log = self.has_memory_for_changes();
         for id in dirty {
             let block = self.index.block(id);
             if chosen.len() == most || pages >= size.pages || listed_units >= size.units {
@@ -90,7 +91,11 @@ impl Store {
             let is_logged = |changes: &u64| {
                 let bytes = small_bytes + changes_bytes + change_bytes(changes.count_ones()) as u64;
                 let takes = self.change_log.as_ref().is_some_and(|log| log.takes(changes.count_ones()));
-                home == Home::Slot && !is_old && takes && chunk_bytes(2 * bytes as usize) as u64 <= room
+                home == Home::Slot
+                    && !is_old
+                    && may_log
+                    && takes
+                    && chunk_bytes(2 * bytes as usize) as u64 <= room
             };
             let changes = block.changes_alone().filter(is_logged);
             let listed = changes.map_or(block.unit_count(), u64::count_ones);

@@ -53,6 +53,10 @@ impl Store {
     }
 
     pub(super) fn step_copy(&mut self) {
+        // A damaged record can be rebuilt only while the pages in capacity are unchanged.
+        if !self.destage.unloaded.is_empty() || self.destage.loading > 0 {
+            return;
+        }
         let most = self.copies_allowed();
         self.step_unpack();
         while self.destage.pages_in_flight < most {

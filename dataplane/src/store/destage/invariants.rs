@@ -27,6 +27,13 @@ impl Destage {
             let is_copied = self.runs.is_empty() && self.unpacks.is_empty();
             assert!(is_copied || self.before_copy, "the records follow the last copied page");
         }
+        if self.phase != Phase::Copy && !self.before_copy {
+            assert!(self.unloaded.is_empty() && self.loading == 0, "records have all their checksums");
+        }
+        assert!(
+            self.phase == Phase::Records || self.sheets.is_empty(),
+            "sheets are written with their records"
+        );
         if self.phase == Phase::Idle {
             assert!(self.blocks.is_empty(), "a cycle retires all its blocks");
             assert!(self.left == 0, "a cycle ends with its last operation");

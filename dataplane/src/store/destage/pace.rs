@@ -26,6 +26,9 @@ const COPY_PAGES_SORTED: usize = 256;
 /// Clients count as quiet after this time without an append.
 const QUIET_NS: u64 = 100_000_000;
 
+/// A cycle starts when this many units were placed. They hardly fill the journal, but a restart must replay them.
+const PLACED_UNITS_MAX: u32 = 8192;
+
 /// The limits of one cycle. Its last block may exceed them.
 #[derive(Clone, Copy)]
 pub(super) struct CycleSize {
@@ -84,7 +87,7 @@ impl Store {
         };
         let is_awaited = is_half_taken || self.destage.drain || idle || self.has_many_replaced_units();
         self.destage.pace.is_early = keeps_up && !is_awaited;
-        keeps_up || is_awaited
+        keeps_up || is_awaited || self.index.placed_units >= PLACED_UNITS_MAX
     }
 
     pub(super) fn cycle_size(&self) -> CycleSize {

@@ -1,9 +1,8 @@
 //! Writes the new states of a destage cycle: changes to the change log, and whole block records.
 
-use xsan_protocol::disk::block_record::{BlockRecord, RECORD_SIZE, UnitRecord};
+use xsan_protocol::disk::block_record::{BlockRecord, RECORD_SIZE};
 use xsan_protocol::disk::changes::{ChunkHeader, ChunkWriter, change_bytes, chunk_bytes};
-use xsan_protocol::ids::{BlockKey, GroupId, Version};
-use xsan_protocol::units::UNITS_PER_BLOCK;
+use xsan_protocol::disk::summary::SLOTS_PER_SHEET;
 
 use super::{Phase, Store};
 use crate::store::index::{IN_LOG, Snapshot};
@@ -27,27 +26,19 @@ impl Store {
                 break;
             }
         }
-        if self.destage.next_record == self.destage.blocks.len() && self.destage.left == 0 {
+        if self.destage.next_record < self.destage.blocks.len() {
+            return;
+        }
+        self.step_sheets();
+        if self.destage.sheets.is_empty() && self.destage.left == 0 {
             self.enter_flush(Phase::FlushRecords);
         }
     }
 
     /// A record of this cycle, without a block.
-    fn blank_record(&self) -> BlockRecord {
-        BlockRecord {
-            store: self.id,
-            slot: 0,
-            generation: 0,
-            group: GroupId(0),
-            key: BlockKey::default(),
-            timestamp_ns: self.now_ns,
-            cycle: self.destage.checkpoint_number,
-            entry_position: 0,
-            push_position: 0,
-            acked: Version::ZERO,
-            is_encrypted: self.is_encrypted,
-            units: Box::new([UnitRecord::EMPTY; UNITS_PER_BLOCK]),
-        }
+    pub(super) fn blank_record(&self) -> BlockRecord {
+        let (timestamp_ns, cycle) = (self.now_ns, self.destage.checkpoint_number);
+        BlockRecord { timestamp_ns, cycle, is_encrypted: self.is_encrypted, ..BlockRecord::blank(self.id) }
     }
 
     /// Writes the whole record of the next block; `false` without a free buffer.
@@ -58,6 +49,7 @@ impl Store {
         record.generation = self.slots.next_generation(record.slot);
         record.encode(&mut buffer);
         let offset = self.layout.record_offset(record.slot, record.generation);
+        self.destage.sheets.entry(record.slot / SLOTS_PER_SHEET).or_default().push(self.destage.next_record);
         self.destage.next_record += 1;
         self.counters.written_record_bytes += RECORD_SIZE as u64;
         self.cycle_write(offset, vec![buffer.freeze()]);
@@ -77,6 +69,8 @@ impl Store {
         let is_old = self.index.block(snapshot.id).logged_since() < log.rewrite_below();
         // A fragment's label and pages are in different entries. After the loss of a record, changes would mix them up.
         let is_kept = !is_old
+            && self.has_memory_for_changes()
+            && !self.index.block(snapshot.id).is_record_damaged()
             && !self.index.block(snapshot.id).is_of_keeper()
             && !snapshot.record.is_free()
             && !snapshot.was_small;

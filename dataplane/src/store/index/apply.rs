@@ -4,7 +4,7 @@ use xsan_protocol::cold::{FragmentGroup, Stub};
 use xsan_protocol::disk::block_record::NO_CAPACITY;
 use xsan_protocol::ids::{BlockKey, GroupId, Version};
 use xsan_protocol::policy::Compression;
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange};
+use xsan_protocol::units::{PAGE_SIZE, PageRange};
 
 use super::labels::version_of_cells;
 use super::{Block, Index, JournalPage, unit_bits, version_after};
@@ -89,6 +89,7 @@ impl Index {
             self.count_packed(id);
         }
         self.note_emptied(id);
+        self.count_memory(id);
         self.dirty_from(id, change.position);
         self.maybe_remove(id);
     }
@@ -96,7 +97,15 @@ impl Index {
     pub(super) fn change_pages(&mut self, id: u32, change: &Change<'_>) {
         let block = self.blocks[id as usize].as_mut().expect("ids in the index belong to existing blocks");
         let is_of_keeper = block.is_of_keeper();
-        block.changed |= change.pages.units().fold(0, |mask, unit| mask | 1 << unit);
+        let units = change.pages.units().fold(0, |mask, unit| mask | 1 << unit);
+        block.changed |= units;
+        if let Some((_, checksums)) = change.data.filter(|_| !change.units.is_empty()) {
+            block.checksums.add(units);
+            for (unit, placed) in change.pages.units().zip(checksums.as_chunks().0) {
+                *block.checksums.change(unit) = *placed;
+            }
+            self.placed_units += units.count_ones();
+        }
         let mut taken_units = 0;
         for (number, unit) in change.pages.units().enumerate() {
             let bits = unit_bits(change.pages, unit);
@@ -107,9 +116,8 @@ impl Index {
             let mut replaced = NO_CAPACITY;
             (state.packed, state.tried) = (state.packed & !bits, Compression::None);
             match (change.data, change.units.get(number)) {
-                (Some((_, checksums)), Some(capacity)) => {
-                    let checksums = &checksums[number * PAGES_PER_UNIT..][..PAGES_PER_UNIT];
-                    replaced = state.place(*capacity, checksums);
+                (Some(_), Some(capacity)) => {
+                    replaced = state.place(*capacity);
                     self.unrecorded.iter_mut().for_each(|units| _ = units.insert(*capacity));
                 }
                 (Some(_), None) => state.journalled |= bits,
@@ -152,7 +160,6 @@ impl Index {
         } else {
             block.pages.drain(range);
         }
-
         self.change_usage(change.group, taken_units, 0);
     }
 }

@@ -24,6 +24,7 @@ use xsan_protocol::mutation::Mutation;
 use xsan_protocol::policy::Compression;
 use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 
+use super::checksums::Checksums;
 use super::labels::Labels;
 use super::packed::Packed;
 use super::state::bits;
@@ -41,7 +42,6 @@ const _: () = assert!(size_of::<JournalPage>() == 16);
 
 #[derive(Clone, Debug)]
 pub struct Unit {
-    pub(super) checksums: [u32; PAGES_PER_UNIT],
     pub(super) seq: Seq,
     pub(super) epoch: Epoch,
     pub capacity: u32,
@@ -56,11 +56,10 @@ pub struct Unit {
     pub written: u8,
 }
 
-const _: () = assert!(size_of::<Unit>() == 88);
+const _: () = assert!(size_of::<Unit>() == 24);
 
 impl Unit {
     pub(super) const EMPTY: Self = Self {
-        checksums: [0; PAGES_PER_UNIT],
         seq: Seq(0),
         epoch: Epoch(0),
         capacity: NO_CAPACITY,
@@ -85,8 +84,7 @@ impl Unit {
     }
 
     /// Uses a capacity unit that already has the data of all pages. Returns the unit before.
-    pub(super) fn place(&mut self, capacity: u32, checksums: &[u32]) -> u32 {
-        self.checksums.copy_from_slice(checksums);
+    pub(super) fn place(&mut self, capacity: u32) -> u32 {
         (self.present, self.journalled, self.packed) = (u16::MAX, 0, 0);
         std::mem::replace(&mut self.capacity, capacity)
     }
@@ -97,10 +95,9 @@ impl Unit {
     }
 
     /// Whether both have the same version and the same pages in capacity.
-    pub fn has_content_of(&self, other: &Self) -> bool {
-        let content =
-            |unit: &Self| (unit.version(), unit.present | unit.packed, unit.journalled, unit.checksums);
-        content(self) == content(other)
+    pub fn has_pages_of(&self, other: &Self) -> bool {
+        let pages = |unit: &Self| (unit.version(), unit.present | unit.packed, unit.journalled);
+        pages(self) == pages(other)
     }
 
     /// Whether destage must allocate a capacity unit for this unit.
@@ -126,6 +123,7 @@ pub struct Block {
     /// Bit n is set when unit n is in `units`.
     pub(super) mask: u64,
     pub(super) units: Vec<Unit>,
+    pub(super) checksums: Checksums,
     /// Journalled pages, ordered by page number.
     pub(super) pages: Vec<JournalPage>,
     pub(super) packed: Option<Box<Packed>>,
@@ -164,6 +162,10 @@ impl Block {
         let rank = self.rank(unit);
         if self.mask & (1 << unit) == 0 {
             self.mask |= 1 << unit;
+            let count = self.units.len();
+            if count == self.units.capacity() {
+                self.units.reserve_exact(count.clamp(1, UNITS_PER_BLOCK - count));
+            }
             self.units.insert(rank, Unit::EMPTY);
         }
         &mut self.units[rank]
@@ -173,12 +175,18 @@ impl Block {
         let rank = self.rank(unit);
         self.mask &= !(1 << unit);
         self.units.remove(rank);
+        self.checksums.remove(unit);
     }
 
     /// Iterates over the units that the block holds, in order.
     pub fn units(&self) -> impl Iterator<Item = (u8, &Unit)> {
         let mask = self.mask;
         (0..UNITS_PER_BLOCK as u8).filter(move |unit| mask & (1 << unit) != 0).zip(&self.units)
+    }
+
+    /// The plain capacity of each unit, or `NO_CAPACITY`.
+    pub fn capacities(&self) -> impl Iterator<Item = u32> {
+        self.units.iter().map(|unit| unit.capacity)
     }
 
     /// Returns a bit for each unit that takes the place of the units below it, and a bit for each unit with data.
@@ -210,7 +218,7 @@ impl Block {
     pub fn changes_alone(&self) -> Option<u64> {
         let is_plain = self.packed.is_none() && self.labels.is_none() && !self.is_of_keeper();
         let changed = if Mutation::ChangedUnitUnrecorded.is_on() { 0 } else { self.changed };
-        (is_plain && self.emptied_units == 0 && !self.pages.is_empty())
+        (is_plain && !self.is_record_damaged() && self.emptied_units == 0 && !self.pages.is_empty())
             .then(|| changed | self.journalled_units())
     }
 
@@ -244,10 +252,13 @@ impl Block {
         self.push_position
     }
 
-    /// The memory of the block, without that of journalled and packed pages.
-    #[cfg(test)]
+    /// The memory of the block, without that of its checksums and of journalled pages.
     pub fn memory_bytes(&self) -> usize {
+        // Its entries in the tables of the index and of the slots, with their slack.
+        let tables = if self.key.layer.0 == 0 { 104 } else { 240 };
         size_of::<Self>()
+            + tables
+            + self.packed.as_deref().map_or(0, Packed::memory_bytes)
             + self.units.capacity() * size_of::<Unit>()
             + self.labels.as_deref().map_or(0, Labels::memory_bytes)
     }
@@ -273,11 +284,11 @@ impl Block {
                 return true;
             }
             let (unit, within) = (page.page as usize / PAGES_PER_UNIT, page.page as usize % PAGES_PER_UNIT);
+            self.checksums.change(unit as u8)[within] = page.checksum;
             let rank = self.rank(unit as u8);
             let unit = &mut self.units[rank];
             unit.journalled &= !(1 << within);
             unit.present |= 1 << within;
-            unit.checksums[within] = page.checksum;
             false
         });
         if pages.is_empty() {

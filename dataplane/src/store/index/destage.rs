@@ -2,10 +2,9 @@
 //!
 //! `store::destage` copies the pages and writes the records.
 
-use xsan_protocol::disk::block_record::{NO_CAPACITY, Packing, UnitRecord};
+use xsan_protocol::disk::block_record::{BlockRecord, NO_CAPACITY, Packing, UnitRecord};
 use xsan_protocol::ids::{BlockKey, GroupId, Version};
 use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::PAGES_PER_UNIT;
 
 use super::state::{BlockState, ListedUnits, bits};
 use super::{CLEAN, IN_LOG, Index, JournalPage, NO_SLOT, PackedUnit};
@@ -31,6 +30,8 @@ pub struct Snapshot {
     pub unpacked: Vec<(PackedUnit, u16)>,
     /// Packed space that the new record does not name. It is free when that is stable.
     unnamed: Vec<u32>,
+    /// The units whose checksums `record` still lacks, except for the pages to copy.
+    pub unloaded: u64,
     /// A page could not be copied, so the block stays in the journal.
     pub failed: bool,
     /// Destage copies damaged pages as they are.
@@ -41,6 +42,15 @@ impl Snapshot {
     /// Position of the oldest change that the snapshot covers.
     pub fn dirty_since(&self) -> u64 {
         self.dirty_since
+    }
+
+    /// Takes the missing checksums from the block's previous record.
+    pub fn load_checksums(&mut self, previous: &BlockRecord) {
+        let unloaded = std::mem::take(&mut self.unloaded);
+        for unit in bits(unloaded) {
+            self.record.units.get_mut(unit).checksums = previous.units[usize::from(unit)].checksums;
+        }
+        self.record.units.set_checksums(&self.pages);
     }
 }
 
@@ -128,6 +138,7 @@ impl Index {
         let mut units = ListedUnits::new(changes.unwrap_or(block.entries()));
         let mut emptied = Vec::new();
         for index in bits(block.mask & changes.unwrap_or(u64::MAX)) {
+            let checksums = block.checksums(index).copied().unwrap_or_default();
             let unit = block.unit_or_new(index);
             if unit.is_emptied() {
                 emptied.push((index, unit.capacity));
@@ -151,7 +162,7 @@ impl Index {
                 // A unit that was trimmed page by page keeps its version but has no capacity.
                 capacity: if unit.has_data() { unit.capacity } else { NO_CAPACITY },
                 present: unit.present | unit.journalled | unit.packed,
-                checksums: unit.checksums,
+                checksums,
                 packing: Packing { codec: unit.tried, ..Packing::NONE },
             };
         }
@@ -167,10 +178,8 @@ impl Index {
             }
         }
         let unnamed = block.space_without(|extent| units.get(extent.unit).packing.pages != 0);
-        for page in &block.pages {
-            let (unit, within) = (page.page as usize / PAGES_PER_UNIT, page.page as usize % PAGES_PER_UNIT);
-            units.get_mut(unit as u8).checksums[within] = page.checksum;
-        }
+        units.set_checksums(&block.pages);
+        let unloaded = block.unloaded(changes.unwrap_or(u64::MAX));
         block.record_labels(&mut units);
         let record = BlockState {
             slot,
@@ -204,6 +213,7 @@ impl Index {
             replaced: self.replaced_units.remove(&id).unwrap_or_default(),
             unpacked,
             unnamed,
+            unloaded,
             failed: false,
             copy_damaged: false,
         }
@@ -225,6 +235,7 @@ impl Index {
                 self.emptied.insert(snapshot.id);
             }
             self.dirty_from(snapshot.id, snapshot.dirty_since);
+            self.count_memory(snapshot.id);
             if snapshot.was_small {
                 // The change log still holds the block's only state on disk.
                 let slot = snapshot.record.slot;
@@ -244,6 +255,11 @@ impl Index {
         }
         let moved = block.retire(&snapshot.pages);
         self.journalled -= moved;
+        if snapshot.is_whole || Mutation::LoggedChecksumsEvicted.is_on() && block.slot != IN_LOG {
+            block.checksums.on_recorded(block.changed);
+        } else {
+            block.checksums.on_logged(snapshot.changed);
+        }
         let group = block.group;
         snapshot.unpacked.iter().for_each(|(extent, pages)| block.on_unpacked(extent.unit, *pages));
         for (unit, capacity) in &snapshot.emptied {
@@ -259,7 +275,7 @@ impl Index {
             freed.units.push(*capacity);
             block.emptied_units -= 1;
         }
-        if block.labels.is_some() {
+        if block.labels.is_some() || !freed.units.is_empty() {
             block.units.shrink_to_fit();
         }
         if snapshot.record.is_free() && block.entries() == 0 {
@@ -277,6 +293,7 @@ impl Index {
             self.newest.entry(group).or_default().packings += 1;
         }
         self.note_emptied(snapshot.id);
+        self.count_memory(snapshot.id);
         freed.units.extend(snapshot.replaced.iter().chain(&snapshot.unnamed));
         self.replaced_count -= snapshot.replaced.len() as u32;
         self.maybe_remove(snapshot.id);

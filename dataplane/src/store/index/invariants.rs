@@ -18,6 +18,7 @@ impl Index {
         self.check_work(cycle);
         self.check_sums();
         self.check_usage();
+        self.check_checksums();
     }
 
     /// The capacity units of all blocks, and those that placed or packed data has replaced.

@@ -42,7 +42,6 @@ impl Labels {
         (self.mask & ((1 << unit) - 1)).count_ones() as usize
     }
 
-    #[cfg(test)]
     pub fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.labels.capacity() * size_of::<Label>()
     }

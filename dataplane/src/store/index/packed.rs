@@ -44,6 +44,14 @@ pub(super) struct Packed {
     has_dead_unit: bool,
 }
 
+impl Packed {
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<Self>()
+            + self.extents.capacity() * size_of::<PackedUnit>()
+            + self.space.capacity() * size_of::<u32>()
+    }
+}
+
 impl Block {
     /// # Panics
     /// Panics if the unit has no packed pages.
@@ -123,12 +131,11 @@ impl Block {
         extents.push(extent);
     }
 
-    /// Gives a unit the state of its record.
+    /// Gives a unit the state of its record, without the checksums.
     pub(super) fn set_recovered(&mut self, unit: u8, stored: &UnitRecord) {
         let version = self.recover_label(unit, stored);
         let state = self.unit_or_new(unit);
         state.set_version(version);
-        state.checksums = stored.checksums;
         if stored.packing.pages == 0 {
             (state.capacity, state.present, state.packed) = (stored.capacity, stored.present, 0);
             state.tried = stored.packing.codec;
@@ -166,6 +173,9 @@ impl Index {
 
     /// Derives the packed space of a block from its recovered units.
     pub fn recover_packed_space(&mut self, id: u32) {
+        if self.block(id).packed.is_none() {
+            return;
+        }
         let mut space = Vec::from_iter(self.block(id).live_extents().flat_map(PackedUnit::capacities));
         space.sort_unstable();
         space.dedup();
@@ -178,6 +188,7 @@ impl Index {
             packed.space.extend(space);
         }
         self.count_packed(id);
+        self.count_memory(id);
     }
 
     /// Removes units from the packed space. No stable record names them.

@@ -4,6 +4,9 @@
 
 use xsan_protocol::disk::block_record::{BlockRecord, NO_CAPACITY, UnitRecord};
 use xsan_protocol::ids::{BlockKey, GroupId, Version};
+use xsan_protocol::units::PAGES_PER_UNIT;
+
+use super::JournalPage;
 
 #[derive(Debug)]
 pub struct BlockState {
@@ -51,6 +54,14 @@ impl ListedUnits {
     pub fn get_mut(&mut self, unit: u8) -> &mut UnitRecord {
         let rank = self.rank(unit).expect("each unit with a new state is listed");
         &mut self.records[rank]
+    }
+
+    pub fn set_checksums(&mut self, pages: &[JournalPage]) {
+        for page in pages {
+            let (unit, within) =
+                (usize::from(page.page) / PAGES_PER_UNIT, usize::from(page.page) % PAGES_PER_UNIT);
+            self.get_mut(unit as u8).checksums[within] = page.checksum;
+        }
     }
 
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut UnitRecord> {

@@ -4,6 +4,8 @@
 //! The last chunks may be torn: they belong to a destage cycle that did not end, and the journal has their data.
 //! A chunk that the checkpoint counts must be there. Otherwise the store is damaged.
 
+use std::hint::black_box;
+
 use xsan_protocol::disk::block_record::SLOT_SIZE;
 use xsan_protocol::disk::changes::{self, BlockChange, CHUNK_BYTES_MAX, ChunkHeader};
 use xsan_protocol::disk::checkpoint::ChangeLogMark;
@@ -18,19 +20,25 @@ struct Chain {
     end: u64,
     session: u64,
     is_first: bool,
+    /// The start of the ring's next lap, and the `previous_end` of a chunk there. One read of it serves a whole lap.
+    next_lap: Option<(u64, Option<u64>)>,
 }
 
 impl Recovery<'_> {
     pub(super) fn load_changes(&mut self) -> Result<(), OpenError> {
         let Some(mark) = self.checkpoint.change_log else { return Ok(()) };
         let mut buffer = self.devices.buffer(CHUNK_BYTES_MAX)?;
-        let mut chain = Chain { end: mark.tail, session: 0, is_first: true };
-        while let Some((header, changes)) = self.next_chunk(mark, &chain, &mut buffer) {
+        let mut chain = Chain { end: mark.tail, session: 0, is_first: true, next_lap: None };
+        while let Some((header, changes)) = self.next_chunk(mark, &mut chain, &mut buffer) {
+            self.index.prefetch(&changes);
+            changes
+                .iter()
+                .for_each(|change| _ = black_box(self.slot_cycles.get(change.slot as usize).copied()));
             for change in &changes {
                 self.load_change(&header, change);
             }
             let end = header.position + u64::from(header.bytes);
-            chain = Chain { end, session: header.session, is_first: false };
+            chain = Chain { end, session: header.session, is_first: false, ..chain };
         }
         self.changes_end = chain.end;
         if chain.end < mark.head {
@@ -46,18 +54,22 @@ impl Recovery<'_> {
     pub(super) fn oldest_cycle_in_log(&self) -> Result<u64, OpenError> {
         let Some(mark) = self.checkpoint.change_log else { return Ok(u64::MAX) };
         let mut buffer = self.devices.buffer(CHUNK_BYTES_MAX)?;
-        let chain = Chain { end: mark.tail, session: 0, is_first: true };
-        Ok(self.next_chunk(mark, &chain, &mut buffer).map_or(u64::MAX, |(header, _)| header.cycle))
+        let mut chain = Chain { end: mark.tail, session: 0, is_first: true, next_lap: None };
+        Ok(self.next_chunk(mark, &mut chain, &mut buffer).map_or(u64::MAX, |(header, _)| header.cycle))
     }
 
     /// Reads the next chunk of the chain. It starts at the end of the last one, or at the ring's next lap.
     fn next_chunk(
         &self,
         mark: ChangeLogMark,
-        chain: &Chain,
+        chain: &mut Chain,
         buffer: &mut BufferMut,
     ) -> Option<(ChunkHeader, Vec<BlockChange>)> {
         let lap = chain.end.next_multiple_of(u64::from(mark.slots) * SLOT_SIZE as u64);
+        if chain.next_lap.is_none_or(|(known, _)| known != lap) {
+            chain.next_lap =
+                Some((lap, self.read_chunk(mark, lap, buffer).map(|(header, _)| header.previous_end)));
+        }
         let read = |position: u64, buffer: &mut BufferMut| {
             let (header, changes) = self.read_chunk(mark, position, buffer)?;
             let follows = header.previous_end == chain.end || chain.is_first && position == chain.end;
@@ -65,7 +77,11 @@ impl Recovery<'_> {
             (follows && in_order).then_some((header, changes))
         };
         let here = read(chain.end, buffer);
-        let jumped = if lap == chain.end { None } else { read(lap, buffer) };
+        let jumped = if lap == chain.end || chain.next_lap != Some((lap, Some(chain.end))) {
+            None
+        } else {
+            read(lap, buffer)
+        };
         // A jump over the ring's end overwrites nothing there, so an old chunk may remain.
         [here, jumped].into_iter().flatten().max_by_key(|(header, _)| header.session)
     }

@@ -137,11 +137,11 @@ fn format_2_takes_no_cold_data() {
 
 #[test]
 fn cold_data_needs_at_most_half_more_memory_than_three_replicas() {
-    /// The entries of a block in the tables of the index, with their slack.
-    const TABLES_BYTES: usize = 128;
     let memory = |rig: &mut Rig, group| {
         rig.idle();
-        rig.store.index.get(group, key(1)).unwrap().memory_bytes() + TABLES_BYTES
+        let block = rig.store.index.get(group, key(1)).unwrap();
+        block.memory_bytes()
+            + (0..64).filter_map(|unit| block.checksums(unit)).map(size_of_val).sum::<usize>()
     };
     let mut rig = rig();
     (0..4).for_each(|part| _ = rig.write_through(GROUP, key(1), PageRange::new(part * 256, 256), 1000));

@@ -8,6 +8,8 @@
 //! - In the sixth, destage copies single pages of large blocks between the writes, and records only their units.
 //! - In the seventh, partial units begin, grow, are packed, completed and merged.
 //!
+//! Some of them also run with little memory for checksums, and open the store from its summary.
+//!
 //! Flushed records must survive a power loss, and durable records must survive a kill.
 //! Each crash tries every subset of the pages that it may lose, and as many random states with torn pages.
 //! If there are too many subsets, it tries some random states of both kinds (`tools/crash`).
@@ -49,6 +51,8 @@ enum Step {
     Use(Features),
     /// Only as the first step.
     Encrypt,
+    /// Only as the first step: the store opens from its summary, and has this much memory for checksums.
+    Page(u64),
     /// The devices of the capacity and of the journal lose their volatile caches, or keep them.
     RemoveCaches(WriteThrough),
     Write(u32, PageRange, u64),
@@ -227,6 +231,10 @@ fn encrypted(workload: Vec<Step>) -> Vec<Step> {
     [Step::Encrypt].into_iter().chain(workload).collect()
 }
 
+fn paged(bytes: u64, workload: Vec<Step>) -> Vec<Step> {
+    [Step::Page(bytes)].into_iter().chain(workload).collect()
+}
+
 struct Replay {
     rig: Rig,
     model: Model,
@@ -293,7 +301,7 @@ impl Replay {
                 self.rig.store.flushes = Flushes::new(*write_through);
                 true
             }
-            Step::Encrypt => true,
+            Step::Encrypt | Step::Page(_) => true,
             Step::Use(features) => {
                 self.rig.take_up(*features);
                 true
@@ -416,35 +424,24 @@ fn states_max() -> u64 {
         .map_or(1, |states| states.parse().expect("XSAN_CRASH_STATES is a number"))
 }
 
-/// Result of one crash point.
-struct Point {
-    /// Whether the workload has an operation with this number.
-    reached: bool,
-    /// Number of states that the crash may leave, counting whole pages only.
-    states: u64,
-}
-
-/// Runs the workload up to `operation`, crashes into one possible state, and checks the reopened store.
-fn crash_at(workload: &[Step], operation: u64, power: bool, cached: bool, state: u64) -> Point {
+/// Runs the workload up to `operation`. Also returns whether it has an operation with this number.
+fn replay_to(workload: &[Step], operation: u64, cached: bool) -> (Replay, bool) {
     // Each crash point has its own seed, so the operations complete in different orders.
-    let new = if matches!(workload[0], Step::Encrypt) { Rig::encrypted } else { Rig::new };
-    let mut replay = Replay::new(new(operation + 1, cached), operation);
+    let rig = match workload[0] {
+        Step::Encrypt => Rig::encrypted(operation + 1, cached),
+        Step::Page(bytes) => Rig::paged(operation + 1, cached, bytes),
+        _ => Rig::new(operation + 1, cached),
+    };
+    let mut replay = Replay::new(rig, operation);
     let reached = workload.iter().any(|step| !replay.step(step));
     replay.update_model();
-    let Replay { mut rig, mut model, .. } = replay;
-    let undecided = rig.undecided(power);
-    let states = 1u64.checked_shl(undecided as u32).unwrap_or(u64::MAX);
-    if states <= states_max() && state < states {
-        let mut subset = state;
-        rig = rig.crash_into(power, || {
-            let keep = if subset & 1 == 1 { WHOLE } else { NOTHING };
-            subset >>= 1;
-            keep
-        });
-    } else {
-        rig.random = Random::new((operation + 1) << 32 | state);
-        rig = rig.crash(power);
-    }
+    (replay, reached)
+}
+
+/// Checks a store that was reopened after a crash.
+fn check(workload: &[Step], mut rig: Rig, mut model: Model, power: bool) {
+    let is_paged = matches!(workload[0], Step::Page(_));
+    assert!(!is_paged || rig.recovered.has_used_summary, "no crash makes the next start slow");
     model.recover(&mut rig, power);
     // A second crash right after recovery must give the same state.
     rig = rig.crash(true);
@@ -459,21 +456,33 @@ fn crash_at(workload: &[Step], operation: u64, power: bool, cached: bool, state:
     model.recover(&mut rig, true);
     rig.write_through(GROUP, key(2), PageRange::new(9, 1), 4242);
     rig.expect(GROUP, key(2), PageRange::new(9, 1), |_| 4242);
-    Point { reached, states }
+    if is_paged {
+        assert_eq!(rig.store.counters.checksum_errors, 0, "the summary names only records that exist");
+        let (_, recovered) = rig::open(&rig.capacity, rig.cache.as_ref()).unwrap();
+        assert!(!recovered.damaged, "the slots have no record that the summary lacks");
+    }
 }
 
 fn crash_everywhere(workload: &[Step], power: bool, cached: bool) {
     let (mut points, mut checked, mut complete) = (0, 0, 0);
     loop {
-        let point = crash_at(workload, points, power, cached, 0);
-        if !point.reached {
-            break;
-        }
-        let is_complete = point.states <= states_max();
+        let (Replay { rig, model, .. }, reached) = replay_to(workload, points, cached);
+        let subsets = 1u64.checked_shl(rig.undecided(power) as u32).unwrap_or(u64::MAX);
+        let is_complete = subsets <= states_max();
         // All states with whole pages come first, and then as many random states with torn pages.
-        let states = if is_complete { 2 * point.states } else { states_max() };
-        for state in 1..states {
-            crash_at(workload, points, power, cached, state);
+        let states = if is_complete { 2 * subsets } else { states_max() };
+        for state in 0..if reached { states } else { 1 } {
+            let (mut pages, mut random) = (0..u64::BITS, Random::new((points + 1) << 32 | state));
+            let keep =
+                || if pages.next().is_some_and(|page| state >> page & 1 == 1) { WHOLE } else { NOTHING };
+            let crashed = match is_complete && state < subsets {
+                true => rig.crashed_into(power, random.next(), keep),
+                false => rig.crashed(power, random),
+            };
+            check(workload, crashed, model.clone(), power);
+        }
+        if !reached {
+            break;
         }
         points += 1;
         checked += states;
@@ -559,6 +568,17 @@ fn a_crash_while_partial_units_begin_and_end() {
 }
 
 #[test]
+fn power_loss_while_checksums_are_loaded_and_evicted() {
+    crash_everywhere(&paged(0, every_kind()), true, false);
+    crash_everywhere(&paged(2048, steady_writes()), true, false);
+}
+
+#[test]
+fn a_kill_while_units_without_checksums_in_memory_are_packed() {
+    crash_everywhere(&paged(0, packing()), false, true);
+}
+
+#[test]
 fn a_partial_unit_waits_for_its_format() {
     let mut rig = Rig::new(1, false);
     let entry = Entry {
@@ -616,6 +636,8 @@ fn injected_bugs_are_found() {
     let run = || {
         // A whole cycle of destage rarely fits between the copies of a relog and its end. This crash lets one run there.
         super::relog::an_unfinished_relog_hides_no_entry();
+        crash_everywhere(&paged(2048, steady_writes()), true, false);
+        crash_everywhere(&paged(0, every_kind()), true, false);
         crash_everywhere(&partial_units(), true, false);
         crash_everywhere(&steady_writes(), true, false);
         crash_everywhere(&relogged_entries(), false, false);

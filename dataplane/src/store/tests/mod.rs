@@ -15,6 +15,7 @@ mod grow;
 mod model;
 mod pace;
 mod packed;
+mod paged;
 mod placed;
 mod random;
 mod relog;

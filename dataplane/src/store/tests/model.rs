@@ -287,7 +287,7 @@ fn brief(error: &ReadError) -> String {
     }
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Model {
     pub groups: BTreeMap<GroupId, Group>,
 }

@@ -32,6 +32,7 @@ struct Totals {
     cache_hits: u64,
     memory_hits: u64,
     discarded_bytes: u64,
+    checksum_loads: u64,
 }
 
 impl Run {
@@ -324,11 +325,13 @@ impl Run {
 
     fn count(&mut self) {
         let (totals, counters) = (&mut self.totals, &self.rig.store.counters);
+        assert_eq!(counters.checksum_errors, 0, "no page and no record was damaged");
         totals.relogs += self.rig.store.groups.values().map(|group| group.relogs).sum::<u32>();
         totals.packed_units += counters.packed_units;
         totals.cache_hits += counters.cache_hits;
         totals.memory_hits += counters.memory_hits;
         totals.discarded_bytes += counters.discarded_bytes;
+        totals.checksum_loads += counters.checksum_loads;
     }
 
     fn step(mut self, crashes: bool) -> Self {
@@ -389,7 +392,9 @@ fn run(totals: Totals, seed: u64, cached: bool, features: Features) -> Totals {
     }
     let _printer = SeedPrinter(seed);
     let _ = tracing_subscriber::fmt().with_test_writer().with_max_level(tracing::Level::ERROR).try_init();
-    let mut run = Run::new(seed, Rig::new(seed, cached).with(features), totals);
+    let checksum_bytes = [None, Some(0), Some(1024), Some(4096)][(seed + seed / 4) as usize % 4];
+    let rig = checksum_bytes.map_or_else(|| Rig::new(seed, cached), |bytes| Rig::paged(seed, cached, bytes));
+    let mut run = Run::new(seed, rig.with(features), totals);
     for _ in 0..1500 {
         run = run.step(true);
     }
@@ -452,7 +457,13 @@ fn random_operations_with_packing_and_copies_match_the_model() {
         run(totals, seed, seed % 7 < 3, features)
     };
     let totals = named_seeds().unwrap_or(201..209).fold(Totals::default(), one);
-    let reached = [totals.packed_units, totals.cache_hits, totals.memory_hits, totals.discarded_bytes];
+    let reached = [
+        totals.packed_units,
+        totals.cache_hits,
+        totals.memory_hits,
+        totals.discarded_bytes,
+        totals.checksum_loads,
+    ];
     assert!(!reached.contains(&0) || named_seeds().is_some(), "{reached:?}");
 }
 

@@ -14,7 +14,7 @@ use crate::disk::buffers::BufferPool;
 use crate::io::{Device, DeviceRole, DiskAction};
 use crate::store::{
     Entry, FormatParameters, LineagePolicy, OpenError, Options, PageData, ReadError, ReadPages, Record,
-    Recovered, Refused, Store, StoreEvent, change_superblock,
+    Recovered, Refused, Store, StoreEvent, StoreMemory, change_superblock,
 };
 use crate::testing::{InvariantChecks, Random, Sectors, SimDevice, WHOLE};
 
@@ -89,6 +89,7 @@ pub struct Features {
 
 pub struct Rig {
     pub features: Features,
+    checksum_bytes: Option<u64>,
     pub read_cache: SimDevice,
     pub capacity: SimDevice,
     pub cache: Option<SimDevice>,
@@ -110,6 +111,13 @@ pub struct Rig {
 
 pub fn format(capacity: &SimDevice, cache: Option<&SimDevice>) {
     format_with(capacity, cache, JOURNAL_BYTES);
+}
+
+fn formatted(cached: bool, bytes: u64) -> (SimDevice, Option<SimDevice>) {
+    let capacity = SimDevice::new(bytes);
+    let cache = cached.then(|| SimDevice::new(JOURNAL_BYTES + (1 << 20)));
+    format(&capacity, cache.as_ref());
+    (capacity, cache)
 }
 
 fn format_with(capacity: &SimDevice, cache: Option<&SimDevice>, journal_bytes: u64) {
@@ -143,9 +151,7 @@ impl Rig {
     }
 
     pub fn with_bytes(seed: u64, cached: bool, bytes: u64) -> Self {
-        let capacity = SimDevice::new(bytes);
-        let cache = cached.then(|| SimDevice::new(JOURNAL_BYTES + (1 << 20)));
-        format(&capacity, cache.as_ref());
+        let (capacity, cache) = formatted(cached, bytes);
         Self::on(capacity, cache, seed)
     }
 
@@ -164,9 +170,27 @@ impl Rig {
     }
 
     pub fn on(capacity: SimDevice, cache: Option<SimDevice>, seed: u64) -> Self {
+        Self::paged_on(capacity, cache, seed, None)
+    }
+
+    /// Like `new`, but the store opens from its summary, and has this much memory for checksums.
+    pub fn paged(seed: u64, cached: bool, checksum_bytes: u64) -> Self {
+        let (capacity, cache) = formatted(cached, DEVICE_BYTES);
+        Self::paged_on(capacity, cache, seed, Some(checksum_bytes))
+    }
+
+    pub fn paged_on(
+        capacity: SimDevice,
+        cache: Option<SimDevice>,
+        seed: u64,
+        checksum_bytes: Option<u64>,
+    ) -> Self {
         // The change log and the payloads in memory are each used by some seeds.
         let payloads = (seed % 3 == 2).then(|| PAYLOADS.with(|pool| *pool));
-        let options = Options { payloads, cycle_pages: u64::from(u32::MAX), ..Options::default() };
+        let mut options = Options { payloads, cycle_pages: u64::from(u32::MAX), ..Options::default() };
+        if let Some(bytes) = checksum_bytes {
+            (options.memory, options.scanned_slots_max) = (Some(StoreMemory::new(bytes, u64::MAX)), 0);
+        }
         let (mut store, recovered) = open_with(&capacity, cache.as_ref(), options).expect("the store opens");
         let mut checks = InvariantChecks::default();
         checks.after_step(&store);
@@ -175,6 +199,7 @@ impl Rig {
         }
         Self {
             features: Features::default(),
+            checksum_bytes,
             read_cache: SimDevice::new(0),
             capacity_reads: Vec::new(),
             capacity,
@@ -292,28 +317,41 @@ impl Rig {
 
     /// Kills the process, or cuts the power. Writes in flight reach the device in part. Reopens the store.
     pub fn crash(mut self, power: bool) -> Self {
-        for InFlight { action, .. } in std::mem::take(&mut self.in_flight) {
-            self.device(action.device()).clone().tear(&action, &mut self.random);
-        }
-        if power {
-            for device in self.devices() {
-                device.lose_power(&mut self.random);
-            }
-        }
-        self.reopen()
+        let random = std::mem::replace(&mut self.random, Random::new(0));
+        self.crash_on(self.devices(), power, random)
     }
 
-    /// Crashes like `crash`. `keep` decides for each `undecided` page which sectors reach the device.
-    pub fn crash_into(mut self, power: bool, mut keep: impl FnMut() -> Sectors) -> Self {
-        for InFlight { action, .. } in std::mem::take(&mut self.in_flight) {
-            self.device(action.device()).clone().tear_but(&action, || if power { WHOLE } else { keep() });
+    /// Like `crash`, on copies of the devices. So one moment can be crashed in many ways.
+    pub fn crashed(&self, power: bool, random: Random) -> Self {
+        self.crash_on(self.devices().iter().map(SimDevice::fork).collect(), power, random)
+    }
+
+    fn crash_on(&self, devices: Vec<SimDevice>, power: bool, mut random: Random) -> Self {
+        self.writes(&devices).for_each(|(device, action)| device.tear(action, &mut random));
+        devices.iter().filter(|_| power).for_each(|device| device.lose_power(&mut random));
+        self.reopen(devices, random.next())
+    }
+
+    /// Like `crashed`. `keep` decides for each `undecided` page which sectors reach the device.
+    pub fn crashed_into(&self, power: bool, seed: u64, mut keep: impl FnMut() -> Sectors) -> Self {
+        let devices = Vec::from_iter(self.devices().iter().map(SimDevice::fork));
+        for (device, action) in self.writes(&devices) {
+            device.tear_but(action, || if power { WHOLE } else { keep() });
         }
-        if power {
-            for device in self.devices() {
-                device.lose_power_but(&mut keep);
-            }
-        }
-        self.reopen()
+        devices.iter().filter(|_| power).for_each(|device| device.lose_power_but(&mut keep));
+        self.reopen(devices, seed)
+    }
+
+    /// The operations in flight, each with its device among `devices`. The read cache does not outlive a crash.
+    fn writes<'a>(
+        &'a self,
+        devices: &'a [SimDevice],
+    ) -> impl Iterator<Item = (&'a SimDevice, &'a DiskAction)> {
+        self.in_flight.iter().filter_map(|InFlight { action, .. }| match action.device() {
+            DeviceRole::Capacity => Some((&devices[0], action)),
+            DeviceRole::Cache => Some((&devices[1], action)),
+            DeviceRole::ReadCache => None,
+        })
     }
 
     /// Number of pages that a crash may lose: pages in flight and, after a power loss, unflushed pages.
@@ -327,10 +365,9 @@ impl Rig {
         [Some(&self.capacity), self.cache.as_ref()].into_iter().flatten().cloned().collect()
     }
 
-    fn reopen(mut self) -> Self {
-        let (capacity, cache) = (self.capacity.clone(), self.cache.clone());
-        let seed = self.random.next();
-        Self { operations: self.operations, ..Self::on(capacity, cache, seed) }.with(self.features)
+    fn reopen(&self, devices: Vec<SimDevice>, seed: u64) -> Self {
+        let opened = Self::paged_on(devices[0].clone(), devices.get(1).cloned(), seed, self.checksum_bytes);
+        Self { operations: self.operations, ..opened }.with(self.features)
     }
 
     pub fn token(&mut self) -> u64 {

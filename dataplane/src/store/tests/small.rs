@@ -186,3 +186,19 @@ fn blocks_that_come_and_go_at_random_have_their_last_content_after_each_crash() 
         }
     }
 }
+
+#[test]
+fn a_store_comes_to_rest_when_each_page_of_its_log_holds_one_small_block() {
+    let mut rig = Rig::new(1, false);
+    for block in 0..200 {
+        rig.write_through(GROUP, key(block), PAGE, 1);
+        let before = rig.operations;
+        rig.now_ns += 20_000_000_000;
+        rig.store.tick(rig.now_ns);
+        rig.end_turn();
+        while rig.complete_one() {
+            assert!(rig.operations < before + 100, "destage does not end after block {block}");
+            rig.end_turn();
+        }
+    }
+}

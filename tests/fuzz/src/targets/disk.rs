@@ -13,6 +13,7 @@ use xsan_protocol::disk::checkpoint::{self, ChangeLogMark, Checkpoint, GROUPS_MA
 use xsan_protocol::disk::journal::{
     self, BatchHead, BatchHeader, Descriptor, HEAD_BYTES_MAX, HeadWriter, Kind,
 };
+use xsan_protocol::disk::summary::{self, Head, SHEET_SIZE, Sheet};
 use xsan_protocol::disk::superblock::{self, Extent, Role, Superblock};
 use xsan_protocol::ids::{ClusterId, GroupId, NodeId, Seq, StoreId, Version};
 use xsan_protocol::policy::Compression;
@@ -66,6 +67,28 @@ pub const TARGETS: &[Target] = &[
         seeds: chunk_seeds,
         check: check_chunk,
         bytes_max: changes::CHUNK_BYTES_MAX + PAGE_SIZE,
+        ..RECORD
+    },
+    Target {
+        name: "summary-sheet",
+        description: "a sheet of the summary",
+        fix: |bytes, random| reseal(bytes, summary::SHEET_MAGIC, SHEET_SIZE, random),
+        seeds: sheet_seeds,
+        check: check_sheet,
+        bytes_max: SHEET_SIZE + 64,
+        ..RECORD
+    },
+    Target {
+        name: "summary-head",
+        description: "the head of the summary",
+        fix: |bytes, random| reseal(bytes, summary::HEAD_MAGIC, PAGE_SIZE, random),
+        seeds: || {
+            let mut bytes = vec![0; PAGE_SIZE];
+            Head { store: StoreId(1), session: 2, cycle: 3, pending: vec![4, 5] }.encode(&mut bytes);
+            vec![bytes]
+        },
+        check: |bytes| Ok(Verdict::of(&Bound::new(1, 0).enforce(bytes.len(), || Head::decode(bytes))?)),
+        bytes_max: summary::HEAD_SIZE_MAX,
         ..RECORD
     },
 ];
@@ -356,6 +379,23 @@ fn check_record(bytes: &[u8]) -> anyhow::Result<Verdict> {
         );
     }
     Ok(Verdict::of(&decoded))
+}
+
+fn sheet_seeds() -> Vec<Vec<u8>> {
+    let mut bytes = vec![0; SHEET_SIZE];
+    let mut sheet = Sheet::blank(&mut bytes, StoreId(1), 0);
+    (0..).zip(block_records()).for_each(|(slot, record)| sheet.set(&BlockRecord { slot, ..record }));
+    sheet.finish();
+    vec![bytes]
+}
+
+fn check_sheet(bytes: &[u8]) -> anyhow::Result<Verdict> {
+    let (mut copy, mut record) = (bytes.to_vec(), BlockRecord::blank(StoreId(1)));
+    let read = || {
+        let sheet = Sheet::decode(&mut copy, StoreId(1), 0)?;
+        (0..2).try_for_each(|slot| sheet.read(slot, &mut record))
+    };
+    Ok(Verdict::of(&Bound::new(0, 0).enforce(bytes.len(), read)?))
 }
 
 fn encode_chunk(header: ChunkHeader, changes: &[(BlockRecord, u64)]) -> Vec<u8> {

@@ -120,21 +120,25 @@ fn run(rig: &mut Rig, operation: u64, power: bool) -> Option<Vec<State>> {
 }
 
 fn crash_everywhere(power: bool, cached: bool) {
-    for (operation, number) in
-        (0..).flat_map(|operation| (0..states_max()).map(move |state| (operation, state)))
-    {
+    for operation in 0.. {
         let features = Features { has_codes: true, compression: Compression::Lz4, ..Features::default() };
-        let mut rig = Rig::new(operation + 1, cached).with(features);
+        let rig = if operation % 3 == 1 {
+            Rig::paged(operation + 1, cached, 0)
+        } else {
+            Rig::new(operation + 1, cached)
+        };
+        let mut rig = rig.with(features);
         let Some(allowed) = run(&mut rig, operation, power) else {
             println!("{operation} crash points, {} states checked; no errors", operation * states_max());
             return assert!(operation > 60, "the workload has only {operation} operations");
         };
-        rig.random = Random::new((operation + 1) << 32 | number);
-        rig = rig.crash(power);
-        let found = State::of(&mut rig);
-        assert!(allowed.contains(&found), "operation {operation}, state {number}: {found:?}");
-        rig.idle();
-        assert_eq!(State::of(&mut rig.crash(true)), found);
+        for number in 0..states_max() {
+            let mut rig = rig.crashed(power, Random::new((operation + 1) << 32 | number));
+            let found = State::of(&mut rig);
+            assert!(allowed.contains(&found), "operation {operation}, state {number}: {found:?}");
+            rig.idle();
+            assert_eq!(State::of(&mut rig.crash(true)), found);
+        }
     }
 }
 

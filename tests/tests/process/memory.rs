@@ -1,0 +1,51 @@
+//! A node with little memory for checksums, and a device for which it has too little memory.
+
+use xsan_protocol::error::Code;
+use xsan_tests::cluster::Cluster;
+use xsan_tests::cluster::node::NodeOptions;
+use xsan_tests::faults::device::LoopDevice;
+use xsan_tests::load::fio::Job;
+
+#[test]
+fn reads_are_right_while_the_checksums_do_not_fit_their_cache() {
+    let options = NodeOptions {
+        file_size: "1536MiB".into(),
+        configure: |config, _| config["dataplane"]["checksum_cache"] = "1MiB".into(),
+        ..NodeOptions::one_shard()
+    };
+    let cluster = Cluster::start_with(1, options).unwrap();
+    // The cache has room for the checksums of 1 GiB.
+    const BYTES: u64 = 1152 << 20;
+    cluster.create_volume("large", &BYTES.to_string(), 1).unwrap();
+    let (uri, report) = (cluster.uri(0, "large"), cluster.directory().join("fio.json"));
+    let job = Job { pattern: "write", block_size: "1m", depth: 4, ..Job::verified(&uri, 0, BYTES, 1) };
+    job.run(&report).unwrap();
+    cluster.wait_destaged().unwrap();
+    // Destage loads the checksums of the other pages of each unit.
+    let mut client = cluster.connect(0, "large").unwrap();
+    for offset in (4096..BYTES).step_by(4 << 20) {
+        let mut page = [0; 4096];
+        client.read(offset, &mut page).unwrap();
+        client.write(offset, &page).unwrap();
+    }
+    cluster.wait_destaged().unwrap();
+    assert!(cluster.control().counter("checksum_loads").unwrap() > 0);
+    cluster.kill_data(0).unwrap();
+    job.run_with(&["--verify_only"], &report).unwrap();
+    assert_eq!(cluster.control().counter("checksum_errors").unwrap(), 0);
+}
+
+#[test]
+fn a_device_is_refused_if_its_index_would_not_fit_the_memory() {
+    let mut cluster = Cluster::start_small(1).unwrap();
+    let [huge, small] = [1 << 52, 256 << 20].map(|bytes| LoopDevice::over_memory(bytes, 256 << 20).unwrap());
+    let add = |device: &LoopDevice| {
+        cluster.cli(&["device", "add", "node-001", device.path().to_str().unwrap()]).unwrap()
+    };
+    add(&huge)
+        .refused_with(&[Code::MemoryShort], &[huge.path().to_str().unwrap(), "2.00 TiB for the index"])
+        .unwrap();
+    let added = add(&small).succeeded().unwrap().stdout;
+    assert!(added.contains("256 KiB for the index"), "{added}");
+    cluster.kill_all().unwrap();
+}
