@@ -11,6 +11,7 @@ mod guests;
 mod moves;
 mod objects;
 mod pair;
+mod scale;
 mod shared;
 mod speed;
 mod volumes;
@@ -31,6 +32,7 @@ enum Measurement {
     Moves(moves::Arguments),
     Objects(objects::Arguments),
     Pair(pair::Arguments),
+    Scale(scale::Arguments),
     Volumes(volumes::Arguments),
 }
 
@@ -44,6 +46,7 @@ fn main() -> ExitCode {
         Measurement::Moves(arguments) => moves::run(&arguments),
         Measurement::Objects(arguments) => objects::run(&arguments),
         Measurement::Pair(arguments) => pair::run(arguments),
+        Measurement::Scale(arguments) => scale::run(&arguments),
         Measurement::Volumes(arguments) => volumes::run(&arguments),
     };
     match result {

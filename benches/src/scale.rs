@@ -1,0 +1,43 @@
+//! `scale`: a large store, many nodes, and the cost of an idle cluster.
+
+mod nodes;
+mod records;
+mod store;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::{Args, ValueEnum};
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Case {
+    Store,
+    Nodes,
+    Idle,
+}
+
+#[derive(Args)]
+pub struct Arguments {
+    #[arg(long, value_delimiter = ',', default_value = "store,nodes,idle")]
+    cases: Vec<Case>,
+    #[arg(long, default_value_t = 1500, value_parser = clap::value_parser!(u64).range(100..=17_000))]
+    gb: u64,
+    #[arg(long, default_value_t = 48, value_parser = clap::value_parser!(u8).range(4..=250))]
+    nodes: u8,
+    #[arg(long, default_value_t = 300)]
+    seconds: u64,
+    /// The case `idle` also measures the programs in this directory.
+    #[arg(long)]
+    programs: Option<PathBuf>,
+}
+
+pub fn run(arguments: &Arguments) -> Result<()> {
+    arguments.cases.iter().try_for_each(|case| match case {
+        Case::Store => store::run(arguments.gb * 1_000_000_000),
+        Case::Nodes => nodes::many(arguments.nodes.into(), Duration::from_secs(arguments.seconds)),
+        Case::Idle => {
+            arguments.programs.clone().map(Some).into_iter().chain([None]).try_for_each(nodes::idle)
+        }
+    })
+}
