@@ -209,9 +209,9 @@ impl SpacePlanner {
 
     /// Returns the nodes that have been up for `REPORT_WAIT` without a report of their space.
     fn silent(&mut self, input: &PlanInput<'_>) -> BTreeSet<NodeId> {
-        let reports = |node: NodeId| input.usage.stores.keys().any(|(other, _)| *other == node);
+        let reporting = BTreeSet::from_iter(input.usage.stores.keys().map(|(node, _)| *node));
         let up = input.nodes.iter().filter(|(_, view)| view.health == Health::Up).map(|(node, _)| *node);
-        let quiet: BTreeSet<NodeId> = up.filter(|node| !reports(*node)).collect();
+        let quiet: BTreeSet<NodeId> = up.filter(|node| !reporting.contains(node)).collect();
         self.silent_since.retain(|node, _| quiet.contains(node));
         quiet.iter().for_each(|node| {
             self.silent_since.entry(*node).or_insert(input.now);
@@ -311,6 +311,9 @@ fn abandon_copies(layout: &mut Layout<'_>) {
         for (urgency, percent) in
             [(Urgency::New, halfway), (Urgency::Return, halfway.max(RETURN_PERCENT)), (Urgency::Stopped, 100)]
         {
+            if layout.excess(store, percent) <= freed {
+                continue;
+            }
             let mut copies = copies_to(layout, store, urgency);
             copies.sort_unstable();
             while layout.excess(store, percent) > freed
@@ -437,11 +440,17 @@ fn choose(layout: &Layout<'_>, group: &Group) -> Choice {
         |access: Access| free.iter().copied().filter(move |store| layout.stores[*store].access == access);
     let fill = |store: usize| layout.fill(store, layout.load(store) + layout.weight(group));
     let able = || with(Access::Open).chain(with(Access::Reluctant));
-    let best = able().filter(|store| layout.takes(group, *store)).min_by_key(|store| {
-        let (has_most, suits) = (layout.has_most(group, *store), layout.suits(group, *store));
-        let is_home = layout.takes_at_home(group, *store);
-        (!has_most, !suits, layout.stores[*store].access, !is_home, fill(*store), *store)
+    // After the loss of a rack, thousands of replicas look at thousands of stores. So few of them read the reports.
+    let holders = layout.holders(group);
+    let rank = |store: usize| {
+        let has_most = (holders.contains(&store) || group.bytes == Some(0)) && layout.has_most(group, store);
+        let (suits, is_home) = (layout.suits(group, store), layout.takes_at_home(group, store));
+        ((!has_most, !suits, layout.stores[store].access, !is_home, fill(store)), store)
+    };
+    let best = able().map(rank).fold(None, |best, one| {
+        if best.is_none_or(|best| one < best) && layout.takes(group, one.1) { Some(one) } else { best }
     });
+    let best = best.map(|(_, store)| store);
     // The missing replica may exist on a node that is down. It is not rebuilt until that node is marked out.
     let away =
         with(Access::Down).min_by_key(|store| (fill(*store), *store)).filter(|_| group.may_have_down_replica);

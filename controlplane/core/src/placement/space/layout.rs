@@ -234,6 +234,14 @@ impl<'a> Layout<'a> {
         self.reported(group.id, store)
     }
 
+    /// The stores that have reported a replica of the group.
+    pub fn holders(&self, group: &Group) -> Vec<usize> {
+        let reported =
+            self.usage.replicas.range((group.id, NodeId(0), StoreId(0))..).map(|(place, _)| *place);
+        let own = reported.take_while(|(id, ..)| *id == group.id);
+        own.filter_map(|(_, node, store)| self.store_of(Replica { node, store })).collect()
+    }
+
     /// Bytes that `store` has under the number of a group or of its fragments.
     pub fn reported(&self, id: GroupId, store: usize) -> u64 {
         let Replica { node, store } = self.stores[store].replica;

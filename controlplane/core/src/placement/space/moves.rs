@@ -184,10 +184,10 @@ fn next_move(layout: &Layout<'_>, slack: Slack, busy: &BTreeSet<NodeId>) -> Opti
     let (high, low) = (mean / 100 * (100 + slack.above), mean / 100 * (100 - slack.below));
     let mut order: Vec<(u64, usize)> = (0..layout.stores.len()).map(|store| (fill(store), store)).collect();
     order.sort_unstable();
+    let movable = movable(layout);
     // A replica that moves within its node is missing until it is copied, so moves between nodes come first.
     for within_node in [false, true] {
         for &(from_fill, from) in order.iter().rev() {
-            let here = movable(layout, from);
             for &(to_fill, to) in &order {
                 let helps = from_fill > high || to_fill < low;
                 // Failure domains may keep a store away from the mean for good.
@@ -200,7 +200,7 @@ fn next_move(layout: &Layout<'_>, slack: Slack, busy: &BTreeSet<NodeId>) -> Opti
                 if !is_open || (from_node == to_node) != within_node {
                     continue;
                 }
-                let able = here.iter().filter(|(group, place)| {
+                let able = movable[from].iter().filter(|(group, place)| {
                     let group = &layout.groups[*group];
                     let spare = !within_node || may_move_within_node(group);
                     let may_leave = within_node || !layout.keeps_at_home(group, from);
@@ -219,14 +219,15 @@ fn next_move(layout: &Layout<'_>, slack: Slack, busy: &BTreeSet<NodeId>) -> Opti
     None
 }
 
-/// Returns the replicas on `store` that may move: index of the group, and index of the place in it.
-fn movable(layout: &Layout<'_>, store: usize) -> Vec<(usize, usize)> {
-    let here = |(index, group): (usize, &Group)| {
-        let rests = group.places.iter().all(|place| place.state == ReplicaState::Acting);
-        let place = group.places.iter().position(|place| place.store == store)?;
-        rests.then_some((index, place))
-    };
-    layout.groups.iter().enumerate().filter_map(here).collect()
+/// Returns the replicas that may move, for each store: index of the group, and index of the place in it.
+fn movable(layout: &Layout<'_>) -> Vec<Vec<(usize, usize)>> {
+    let mut by_store = vec![Vec::new(); layout.stores.len()];
+    for (index, group) in layout.groups.iter().enumerate() {
+        if group.places.iter().all(|place| place.state == ReplicaState::Acting) {
+            group.places.iter().enumerate().for_each(|(place, at)| by_store[at.store].push((index, place)));
+        }
+    }
+    by_store
 }
 
 /// Whether moving the group's replica from `from` to `to` improves the balance.
