@@ -17,7 +17,7 @@
 //! - Clients that stop in the middle of a transfer keep their slots, and so do writes to a volume that cannot serve.
 //! - A class is jammed when its first starving connection has waited for a whole `JAM_CHECK`.
 //! - Each starving connection may then run one operation with spare memory, which is outside the pool.
-//!   Its payload is received there, and what it has read is copied there. So its client can hold no slot.
+//!   The gateway keeps that operation's data in the spare memory, so a client that stalls holds no slot.
 //! - Rejected: dropping slow clients sooner. A brief fault of the network would then end their connections.
 //!
 //! Claims on the shard's buffers
