@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Args, ValueEnum};
-use xsan_protocol::limits::GROUPS_PER_POOL;
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Case {
@@ -18,11 +17,12 @@ enum Case {
     Nodes,
     Idle,
     Deciders,
+    Growth,
 }
 
 #[derive(Args)]
 pub struct Arguments {
-    #[arg(long, value_delimiter = ',', default_value = "store,nodes,idle,deciders")]
+    #[arg(long, value_delimiter = ',', default_value = "store,nodes,idle,deciders,growth")]
     cases: Vec<Case>,
     #[arg(long, default_value_t = 1500, value_parser = clap::value_parser!(u64).range(100..=17_000))]
     gb: u64,
@@ -30,8 +30,6 @@ pub struct Arguments {
     nodes: u8,
     #[arg(long, default_value_t = 300)]
     seconds: u64,
-    #[arg(long, default_value_t = GROUPS_PER_POOL, value_parser = clap::value_parser!(u16).range(1..=8192))]
-    groups: u16,
     /// The case `idle` also measures the programs in this directory.
     #[arg(long)]
     programs: Option<PathBuf>,
@@ -41,7 +39,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     arguments.cases.iter().try_for_each(|case| match case {
         Case::Store => store::run(arguments.gb * 1_000_000_000),
         Case::Nodes => nodes::many(arguments.nodes.into(), Duration::from_secs(arguments.seconds)),
-        Case::Deciders => deciders::run(arguments.groups),
+        Case::Deciders => deciders::run(),
+        Case::Growth => nodes::growth(),
         Case::Idle => {
             arguments.programs.clone().map(Some).into_iter().chain([None]).try_for_each(nodes::idle)
         }

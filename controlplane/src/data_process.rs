@@ -277,6 +277,15 @@ impl Link {
             .unwrap_or_default()
     }
 
+    /// Whether the data process has reported that it has no connection to another node.
+    pub fn is_without_peers(&self) -> bool {
+        self.lock()
+            .linked
+            .as_ref()
+            .and_then(|linked| linked.status.as_ref())
+            .is_some_and(|status| !status.has_peers)
+    }
+
     /// The last status of the data process. `None` until it has reported its open stores.
     pub fn status(&self) -> Option<proto::DataStatus> {
         let inner = self.lock();

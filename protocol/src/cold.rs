@@ -7,7 +7,7 @@
 use std::fmt;
 
 use crate::ids::{Epoch, GroupId, NodeId, Seq, StoreId, Version};
-use crate::limits::{GROUPS_PER_POOL, REPLICAS_MAX};
+use crate::limits::REPLICAS_MAX;
 use crate::proto;
 use crate::units::{PAGES_PER_UNIT, PageRange};
 
@@ -112,8 +112,8 @@ pub struct FragmentGroup {
     pub pages: u8,
 }
 
-// Bits 0 to 7 of the number are the group's index, 8 to 10 the position, and 11 to 15 the pages.
-const _: () = assert!(GROUPS_PER_POOL <= 1 << 8 && WIDTH_MAX <= 1 << 3);
+// A number has three bits for the position.
+const _: () = assert!(WIDTH_MAX <= 1 << 3);
 
 impl FragmentGroup {
     pub const fn new(group: GroupId, code: ErasureCode, position: u8) -> Self {
@@ -122,18 +122,14 @@ impl FragmentGroup {
 
     /// The number in stores, frames and reports of space.
     pub const fn id(self) -> GroupId {
-        GroupId(self.group.0 | (self.position as u32) << 8 | (self.pages as u32) << 11)
+        self.group.of_fragments(self.position, self.pages)
     }
 
     /// Returns `None` for the number of an ordinary group.
     pub const fn of(id: GroupId) -> Option<Self> {
-        match id.index() >> 11 {
-            pages @ (4 | 8 | 16) => Some(Self {
-                group: GroupId(id.0 & !0xff00),
-                position: (id.index() >> 8 & 7) as u8,
-                pages: pages as u8,
-            }),
-            _ => None,
+        match id.to_fragments() {
+            Some((group, position, pages)) => Some(Self { group, position, pages }),
+            None => None,
         }
     }
 }
@@ -174,16 +170,27 @@ impl Stub {
 mod tests {
     use super::*;
     use crate::ids::PoolId;
+    use crate::limits::{GROUPS_PER_POOL, GROUPS_PER_POOL_MAX};
 
     #[test]
     fn fragments_never_share_the_number_of_a_group() {
-        for group in (0..GROUPS_PER_POOL).map(|index| GroupId::new(PoolId(u16::MAX), index)) {
-            assert_eq!(FragmentGroup::of(group), None);
-            for code in ErasureCode::ALL.into_iter().chain([ErasureCode::copies(5)]) {
-                for fragments in (0..code.width()).map(|position| FragmentGroup::new(group, code, position)) {
-                    assert_eq!(FragmentGroup::of(fragments.id()), Some(fragments));
+        let largest = PoolId(u16::MAX - GroupId::POOL_IDS + 1);
+        for (pool, count) in [(PoolId(u16::MAX), GROUPS_PER_POOL), (largest, GROUPS_PER_POOL_MAX)] {
+            assert!((0..count).map(|index| GroupId::new(pool, index)).is_sorted());
+            for (index, group) in (0..count).map(|index| (index, GroupId::new(pool, index))) {
+                assert_eq!((FragmentGroup::of(group), group.pool(), group.index()), (None, pool, index));
+                for code in ErasureCode::ALL.into_iter().chain([ErasureCode::copies(5)]) {
+                    for one in (0..code.width()).map(|position| FragmentGroup::new(group, code, position)) {
+                        assert_eq!((FragmentGroup::of(one.id()), one.id().pool()), (Some(one), pool));
+                    }
                 }
             }
         }
+    }
+
+    #[test]
+    fn fragments_keep_the_numbers_that_released_stores_have() {
+        let fragments = FragmentGroup::new(GroupId(0x0003_00fe), ErasureCode { data: 4, parity: 2 }, 5);
+        assert_eq!(fragments.id(), GroupId(0x0003_25fe));
     }
 }

@@ -28,7 +28,7 @@ impl FeatureLevel {
     /// Losses of data are records, which end when the operator accepts them. More commands check what they would destroy.
     /// Nodes probe their links, and the leader works around broken ones. Nodes can have addresses for clients.
     /// File systems have schedules, and first quotas on directories with content. Copies keep all attributes.
-    /// Guests outside libvirt hold the files of pools. Layers have partial units.
+    /// Guests outside libvirt hold the files of pools. Layers have partial units. Pools get more groups.
     pub const GUARDS: Self = Self(6);
     /// The highest level that this release supports. New clusters start with it.
     pub const HIGHEST: Self = Self::GUARDS;
@@ -104,6 +104,10 @@ impl FeatureLevel {
 impl FeatureLevel {
     /// The first write to a unit after a snapshot stores only its own pages.
     pub const PARTIAL_UNITS: Self = Self::GUARDS;
+    /// The number of groups of a pool follows the number of its stores.
+    pub const GROUP_COUNTS: Self = Self::GUARDS;
+    /// The map says since when a volume has its writers. Other changes of the map then need no flush of all groups.
+    pub const WRITERS_SINCE: Self = Self::GUARDS;
 }
 
 impl Default for FeatureLevel {

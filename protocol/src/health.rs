@@ -150,6 +150,7 @@ checks! {
     PolicyNotFollowed  "POLICY_NOT_FOLLOWED" Info    "volumes have the name of a policy as a label, but other values" "make each follow the policy: xsan-cli volume set NAME --policy POLICY";
     ScheduleUnused     "SCHEDULE_UNUSED"     Info    "the schedule of a policy takes no snapshots of buckets, nor of file systems before an upgrade is finished" "for a bucket, enable versioning through S3; for a file system, finish the upgrade";
     NodeLeaving        "NODE_LEAVING"        Info    "a node is being removed; its replicas and fragments move to other nodes" "wait, or cancel the removal: xsan-cli node remove --cancel NODE";
+    GroupCountChange   "GROUP_COUNT_CHANGE"  Info    "a pool needs more groups or fewer for its devices; its volumes move to new groups while clients use them" "wait; xsan-cli task list shows the moves, and xsan-cli cluster set group-count-delay off starts no more of them";
     Resync             "RESYNC"              Info    "replicas or fragments are being brought up to date" "wait";
     ScrubRepaired      "SCRUB_REPAIRED"      Info    "the last scrubs of some groups found damaged pages and repaired them" "no action is needed; replace the device if the damage returns";
     ScrubsOff          "SCRUBS_OFF"          Info    "regular deep scrubs are switched off, so damage stays unknown until a client reads it" "switch them on with xsan-cli cluster set deep-scrub-interval 7d, or run xsan-cli scrub start --deep yourself";

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::limits::GROUPS_PER_POOL_MAX;
+
 use crate::checksum::crc64;
 
 macro_rules! id {
@@ -136,18 +138,59 @@ impl fmt::Display for GroupId {
     }
 }
 
+/// The upper half of the number is the pool. The five highest bits of the lower half give the kind of the number:
+///
+/// | bits 11 to 15 | kind |
+/// | --- | --- |
+/// | 0 to 3 | a group with an index below 8192 |
+/// | 24 to 27 | a group with a higher index |
+/// | 4, 8, 16 | fragments with this many pages, of a group with an index below 256 |
+/// | 5, 9, 17 | fragments with one page less, of a group with a higher index |
+///
+/// For fragments, bits 0 to 7 are those of the index, and bits 8 to 10 the position.
+/// The higher bits of the index are added to the pool.
 impl GroupId {
-    /// Returns group `index` of `pool`.
+    /// The ids of pools that the fragments of the largest pool need.
+    pub const POOL_IDS: u16 = GROUPS_PER_POOL_MAX >> 8;
+    /// Indexes from `HIGH_INDEX` on are numbered from `HIGH_NUMBER`.
+    const HIGH_INDEX: u16 = 4 << 11;
+    const HIGH_NUMBER: u16 = 24 << 11;
+
+    /// Returns group `index` of `pool`. The numbers have the order of the indexes.
     pub const fn new(pool: PoolId, index: u16) -> Self {
-        Self(((pool.0 as u32) << 16) | index as u32)
+        let is_high = index >= Self::HIGH_INDEX && index < GROUPS_PER_POOL_MAX;
+        let number = if is_high { index - Self::HIGH_INDEX + Self::HIGH_NUMBER } else { index };
+        Self(((pool.0 as u32) << 16) | number as u32)
+    }
+
+    const fn kind(self) -> u8 {
+        (self.0 as u16 >> 11) as u8
     }
 
     pub const fn pool(self) -> PoolId {
-        PoolId((self.0 >> 16) as u16)
+        let upper = (self.0 >> 16) as u16;
+        PoolId(if matches!(self.kind(), 5 | 9 | 17) { upper - upper % Self::POOL_IDS } else { upper })
     }
 
     pub const fn index(self) -> u16 {
-        self.0 as u16
+        match self.kind() {
+            24..=27 => self.0 as u16 - Self::HIGH_NUMBER + Self::HIGH_INDEX,
+            _ => self.0 as u16,
+        }
+    }
+
+    /// The number of this group's fragments at one position. Each fragment has 4, 8 or 16 pages.
+    pub(crate) const fn of_fragments(self, position: u8, pages: u8) -> Self {
+        let (high, low) = (self.index() as u32 >> 8, self.index() as u32 & 0xff);
+        let kind = pages as u32 | (high != 0) as u32;
+        Self((self.pool().0 as u32 | high) << 16 | kind << 11 | (position as u32) << 8 | low)
+    }
+
+    /// The reverse of `of_fragments`: group, position and pages. `None` for the number of a group.
+    pub(crate) const fn to_fragments(self) -> Option<(Self, u8, u8)> {
+        let pages @ (4 | 8 | 16) = self.kind() & !1 else { return None };
+        let high = (self.0 >> 16) as u16 - self.pool().0;
+        Some((Self::new(self.pool(), high << 8 | self.0 as u16 & 0xff), (self.0 >> 8 & 7) as u8, pages))
     }
 }
 

@@ -14,8 +14,11 @@ pub const LINK_FRAME_MAX: usize = 32 * 1024 * 1024;
 pub const MAP_PART_BYTES: usize = 4 * 1024 * 1024;
 /// Largest answer of the API: a complete cluster map.
 pub const API_MESSAGE_MAX: usize = 128 * 1024 * 1024;
-/// Number of groups in a common pool.
+/// Number of groups in a common pool of a small cluster, and of the largest one.
 pub const GROUPS_PER_POOL: u16 = 256;
+pub const GROUPS_PER_POOL_MAX: u16 = 16_384;
+/// No pool grows if the common pools would then have more groups together. Every node knows every group.
+pub const GROWN_GROUPS_MAX: usize = 40_960;
 /// Maximum number of common pools. One store may hold all their groups, and for a while those of removed pools.
 /// A pool with a code counts twice, because a store may hold a replica and fragments of each group.
 pub const POOLS_MAX: usize = 24;
@@ -25,6 +28,8 @@ pub const GROUPS_PER_HOME: u16 = 32;
 pub const HOME_POOLS_MAX: usize = 2 * NODES_MAX;
 /// Maximum number of groups of such pools in one store. Replicas and keepers count alike.
 pub const STORE_HOME_GROUPS_MAX: usize = 1024;
+/// Maximum number of replicas and keepers in one store. Only pools with more than `GROUPS_PER_POOL` can reach it.
+pub const STORE_GROUPS_MAX: usize = POOLS_MAX * GROUPS_PER_POOL as usize + STORE_HOME_GROUPS_MAX;
 /// Maximum number of imports, restores and exports, including interrupted ones.
 pub const TASKS_MAX: usize = 1024;
 /// Maximum number of replicas of a volume.
@@ -88,12 +93,15 @@ const _: () = assert!(FRAME_DATA_MAX <= BLOCK_SIZE);
 // Volumes take at most half of a map message. The other half is for nodes and groups.
 const _: () = assert!(VOLUMES_MAX_OLD * VOLUME_MESSAGE_MAX <= LINK_FRAME_MAX / 2);
 const _: () = assert!(VOLUMES_MAX * VOLUME_MESSAGE_MAX + LINK_FRAME_MAX / 2 <= API_MESSAGE_MAX);
-const _: () = assert!(
-    (POOLS_MAX + 3) * GROUPS_PER_POOL as usize + STORE_HOME_GROUPS_MAX <= crate::disk::checkpoint::GROUPS_MAX
-);
+const _: () = assert!(STORE_GROUPS_MAX + 3 * GROUPS_PER_POOL as usize <= crate::disk::checkpoint::GROUPS_MAX);
 const _: () = assert!(GROUPS_PER_HOME.is_power_of_two());
 const _: () = assert!(GROUPS_PER_POOL.is_power_of_two());
 const _: () = assert!(VOLUME_BYTES_MAX / BLOCK_SIZE as u64 <= u32::MAX as u64);
+
+/// Whether a pool can have this many groups.
+pub const fn is_group_count(count: u16) -> bool {
+    count.is_power_of_two() && count <= GROUPS_PER_POOL_MAX
+}
 
 /// Time for which a gateway retries a request before its NBD client gets an error.
 pub const IO_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);

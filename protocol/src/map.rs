@@ -28,7 +28,7 @@ use crate::ids::{
     BlockIndex, BootId, Epoch, FencingToken, GroupId, Incarnation, Layer, Lineage, MapVersion, NodeId,
     PoolId, ShardIndex, StoreId, VolumeHandle, VolumeId,
 };
-use crate::limits::SERIAL_BYTES_MAX;
+use crate::limits::{GROUPS_PER_POOL, SERIAL_BYTES_MAX};
 use crate::policy::{Compression, Media, Priority, Spread};
 use crate::proto;
 use crate::units::BLOCK_SIZE;
@@ -246,6 +246,9 @@ pub struct Volume {
     /// The groups that have lost data of its lineage, in order, until an operator accepts that.
     /// Empty below feature level `GUARDS`.
     pub lost_groups: Vec<GroupId>,
+    /// The first map with its present `attached_nodes`, `is_claimed` and `lineage`.
+    /// `None` below feature level `GUARDS`, and until one of them changes.
+    pub writers_since: Option<MapVersion>,
 }
 
 /// Which clients may open a volume.
@@ -432,6 +435,13 @@ impl Group {
 }
 
 impl Pool {
+    /// The number of ids that the pool takes. Its own is the first, and a multiple of this number.
+    ///
+    /// The fragments of a large pool are numbered with the others: see `GroupId::of_fragments`.
+    pub const fn id_count(&self) -> u16 {
+        if self.code.is_some() && self.group_count > GROUPS_PER_POOL { GroupId::POOL_IDS } else { 1 }
+    }
+
     /// Whether cold data lies on other devices, so that reads make it hot again.
     pub fn is_tiered(&self) -> bool {
         self.cold_media != Media::Any

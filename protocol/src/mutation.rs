@@ -128,6 +128,7 @@ mutations! {
     LocalReadOtherMap: "a member serves local reads under another map than its primary",
     StableByPrimaryOnly: "a write counts as stable if the devices of its primary have no volatile cache",
     DirtyForgotten: "a gateway that has restarted flushes only the groups that it has written since",
+    EarlierWritersUnnoticed: "a gateway that is the only writer again flushes only its own writes",
     ClaimUnnoticed: "a gateway flushes only its own writes while another node opens the volume",
     CooledUnstable: "a version is encoded before it is stable on all members",
     OlderFragmentTaken: "a keeper replaces a fragment with one of an older version",

@@ -8,9 +8,12 @@
 //! - No node holds more than its share of the replicas plus `LOAD_SLACK_PERCENT`.
 //!   Exception: capacities and failure domains leave no other choice.
 //! - A node that joins or leaves moves little more than its own share.
+//!   Exception: a pool with more than `GROUPS_PER_POOL` groups, which `even` places once.
 //!
 //! Source for the nodes: Mirrokni et al., "Consistent Hashing with Bounded Loads", SODA 2018.
 //! Source for the stores of a node: Schindelhauer and Schomaker, weighted rendezvous hashing, 2005.
+
+mod even;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +21,11 @@ use crate::checksum::crc64;
 use crate::error::Code;
 use crate::feature::FeatureLevel;
 use crate::ids::{GroupId, NodeId, StoreId};
+use crate::limits::GROUPS_PER_POOL;
 use crate::map::Pool;
 use crate::policy::Spread;
+
+pub use even::{deal, largest_share_ppm};
 
 /// Marks a node without a configured failure domain.
 /// The first node of a cluster stores this name. Nodes that join store an empty name.
@@ -180,6 +186,9 @@ fn usable<'a>(pool: &Pool, candidates: &'a [Candidate], level: FeatureLevel) -> 
 fn place_on(pool: &Pool, nodes: &[Usable<'_>], replica_count: usize) -> Vec<Placement> {
     if replica_count == 0 {
         return pool.groups().map(|group| Placement { group, replicas: Vec::new() }).collect();
+    }
+    if pool.group_count > GROUPS_PER_POOL {
+        return even::place(pool, nodes, replica_count);
     }
     let ring = Ring::new(nodes);
     let total = u64::from(pool.group_count) * replica_count as u64;

@@ -7,6 +7,7 @@
 
 pub mod cold;
 pub mod control;
+mod groups;
 pub mod network;
 pub mod node;
 pub mod released;

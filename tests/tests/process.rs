@@ -60,6 +60,8 @@ mod file_commands;
 mod files;
 #[path = "process/gateways.rs"]
 mod gateways;
+#[path = "process/group_counts.rs"]
+mod group_counts;
 #[path = "process/guards.rs"]
 mod guards;
 #[path = "process/guests.rs"]

@@ -12,14 +12,15 @@ use xsan_control_core::placement::{Proposal, ProposedChange};
 use xsan_control_core::sample;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{
-    Command, DataStarted, NewNode, NewVolume, SettingsChange, StoreFailed,
+    AdvanceMove, Command, DataStarted, NewNode, NewVolume, SettingsChange, StoreFailed,
 };
 use xsan_control_core::time::BootTime;
 use xsan_control_core::timing::{BALANCE_AFTER, RaftTiming};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{GroupId, Incarnation, NodeId, StoreId};
-use xsan_protocol::map::{DataProcess, Group, Member, Store};
+use xsan_protocol::map::{DataProcess, Group, Member, MoveStage, Store};
 use xsan_protocol::proto;
+use xsan_protocol::proto::command::MoveToSuccessors;
 
 const NODES: u32 = 200;
 const RACKS: u32 = 10;
@@ -27,8 +28,9 @@ const DISKS: u64 = 8;
 const DISK_BYTES: u64 = 15_000_000_000_000;
 const VOLUMES: u64 = 30_000;
 const REPLICAS: u8 = 3;
-/// The data takes a tenth of the capacity. With more, one of 256 groups would not fit on a disk.
-const DATA_BYTES: u64 = NODES as u64 * DISKS * DISK_BYTES / 10 / REPLICAS as u64;
+/// The data takes 70 % of the capacity.
+const DATA_BYTES: u64 = NODES as u64 * DISKS * DISK_BYTES / 10 * 7 / REPLICAS as u64;
+const VOLUME_BYTES: u64 = 256 << 30;
 const STEP: Duration = Duration::from_millis(500);
 const DOWN_OUT: Duration = Duration::from_secs(10);
 const STEPS_MAX: u32 = 20_000;
@@ -39,6 +41,10 @@ struct Fleet {
     contacts: Contacts,
     now: BootTime,
     dead: BTreeSet<NodeId>,
+    /// The bytes of one replica.
+    group_bytes: u64,
+    /// Whether nodes also report when they have the same groups.
+    are_reports_due: bool,
     /// The groups of each store, in the last report of its node.
     reported: BTreeMap<NodeId, BTreeMap<StoreId, Vec<GroupId>>>,
     /// The time of the leader's decisions and of their application.
@@ -57,7 +63,7 @@ fn disks(node: NodeId) -> impl Iterator<Item = StoreId> {
 }
 
 impl Fleet {
-    fn new(group_count: u16) -> Result<Self> {
+    fn new() -> Result<Self> {
         let now = BootTime(1);
         let mut fleet = Self {
             state: ClusterState::default(),
@@ -65,16 +71,25 @@ impl Fleet {
             contacts: Contacts::new(NodeId(1), RaftTiming::new(RaftTiming::ELECTION_TIMEOUT_MIN)),
             now,
             dead: BTreeSet::new(),
+            group_bytes: 0,
+            are_reports_due: false,
             reported: BTreeMap::new(),
             cpu: Duration::ZERO,
             copies: Vec::new(),
         };
         (1..=NODES).for_each(|node| fleet.join(NodeId(node)));
-        let change = SettingsChange { down_out_interval: Some(DOWN_OUT), ..Default::default() };
+        let change = SettingsChange {
+            down_out_interval: Some(DOWN_OUT),
+            group_count_delay: Some(DOWN_OUT),
+            ..Default::default()
+        };
         fleet.state.apply(&Command::ChangeSettings(change.into()));
         for request in 1..=VOLUMES {
-            let new =
-                NewVolume { request, group_count, ..sample::new_volume(&format!("vm-{request}"), REPLICAS) };
+            let new = NewVolume {
+                request,
+                size_bytes: VOLUME_BYTES,
+                ..sample::new_volume(&format!("vm-{request}"), REPLICAS)
+            };
             fleet.state.apply(&Command::CreateVolume(new.into()));
         }
         ensure!(fleet.state.map().volumes.len() as u64 == VOLUMES, "volumes were refused");
@@ -116,7 +131,7 @@ impl Fleet {
 
     /// Each live node beats, and reports its space if that has changed.
     fn report(&mut self) {
-        let bytes = DATA_BYTES / self.state.map().groups.len() as u64;
+        let bytes = self.group_bytes;
         let mut held: BTreeMap<StoreId, Vec<GroupId>> = BTreeMap::new();
         for group in self.groups() {
             group.members.iter().for_each(|member| held.entry(member.store).or_default().push(group.id));
@@ -136,7 +151,8 @@ impl Fleet {
                 replicas: groups.iter().map(|id| proto::ReplicaSpace { group: id.0, bytes }).collect(),
                 ..Default::default()
             };
-            if let Some(incarnation) = incarnation.filter(|_| self.reported.get(&node) != Some(&stores)) {
+            let is_new = self.are_reports_due || self.reported.get(&node) != Some(&stores);
+            if let Some(incarnation) = incarnation.filter(|_| is_new) {
                 let report = proto::SpaceReport::new(stores.iter().map(space).collect(), 0, Vec::new());
                 self.term.on_space(node, incarnation, report);
                 self.reported.insert(node, stores);
@@ -185,6 +201,40 @@ impl Fleet {
         anyhow::bail!("the cluster still changes after {STEPS_MAX} steps")
     }
 
+    /// Lets the leader choose the number of groups. The volumes are empty, so each move ends at once.
+    fn grow(&mut self) -> Result<()> {
+        self.until(|fleet, _| !fleet.state.map().moves.is_empty())?;
+        let pools = Vec::from_iter(self.state.map().pools.values().map(|pool| pool.group_count));
+        println!("the pool gets {} groups in place of {}", pools[1], pools[0]);
+        let before = thread_cpu()?;
+        let old = self.state.map().volumes.values().map(|volume| volume.lineage.0);
+        for lineages in Vec::from_iter(old).chunks(32) {
+            self.state.apply(&Command::MoveToSuccessors(MoveToSuccessors { lineages: lineages.to_vec() }));
+            for stage in [MoveStage::Announced, MoveStage::Copying, MoveStage::Done].map(|stage| stage as u32)
+            {
+                let advance = |&lineage| Command::AdvanceMove(AdvanceMove { lineage, stage, since: 0 });
+                lineages.iter().map(advance).for_each(|command| _ = self.state.apply(&command));
+            }
+        }
+        println!("the commands that move all volumes take {:.2?} of CPU", thread_cpu()? - before);
+        self.until(|fleet, _| fleet.state.map().pools.len() == 1)?;
+        self.reported.clear();
+        self.group_bytes = DATA_BYTES / self.groups().count() as u64;
+        Ok(())
+    }
+
+    /// The leader's share of a core while clients write, so that each report differs.
+    fn busy_percent(&mut self) -> Result<f64> {
+        let (began, mut cpu) = (self.now, Duration::ZERO);
+        self.are_reports_due = true;
+        while self.now.since(began) < Duration::from_secs(20) {
+            self.group_bytes += 4096;
+            cpu += self.until(|_, _| true)?;
+        }
+        self.are_reports_due = false;
+        Ok(100.0 * cpu.as_secs_f64() / self.now.since(began).as_secs_f64())
+    }
+
     fn rest(&mut self) -> Result<Duration> {
         let mut changed = self.now;
         self.until(|fleet, has_changed| {
@@ -221,16 +271,16 @@ impl Fleet {
     }
 }
 
-pub fn run(group_count: u16) -> Result<()> {
-    println!("\n{NODES} nodes in {RACKS} racks, {DISKS} disks each, {VOLUMES} volumes, {group_count} groups");
-    let mut fleet = Fleet::new(group_count)?;
-    let replicas = f64::from(group_count) * f64::from(REPLICAS);
+pub fn run() -> Result<()> {
+    println!("\n{NODES} nodes in {RACKS} racks, {DISKS} disks each, {VOLUMES} volumes");
+    let mut fleet = Fleet::new()?;
+    fleet.grow()?;
+    let replicas = (fleet.groups().count() * usize::from(REPLICAS)) as f64;
     let cpu = fleet.rest()?;
     let (node, store, ratio) = fleet.fullest()?;
     let moved = 100.0 * fleet.copies.len() as f64 / replicas;
-    let minutes = fleet.now.since(BootTime(0)).as_secs() / 60;
-    println!("balancing ends after {minutes} modelled minutes");
     println!("the fullest disk has {ratio:.2} × the mean, after {moved:.0} % have moved in {cpu:.2?} of CPU");
+    println!("while clients write, the decisions take {:.1} % of a core", fleet.busy_percent()?);
     fleet.join(NodeId(NODES + 1));
     fleet.rest()?;
     println!(

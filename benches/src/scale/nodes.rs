@@ -1,4 +1,4 @@
-//! Many real nodes on one host: with a verifying client and a dead leader, and without any load.
+//! Many real nodes on one host: with a verifying client and a dead leader, with a pool that grows, and without any load.
 
 use std::fs;
 use std::path::PathBuf;
@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use xsan_nodekit::size::Amount;
+use xsan_protocol::limits::GROUPS_PER_POOL_MAX;
 use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
 use xsan_tests::load::writer::{Pages, Work, Writer};
@@ -14,6 +15,9 @@ use xsan_tests::load::writer::{Pages, Work, Writer};
 const VOLUME: &str = "wide";
 /// One page in each block of 1 GiB, so that most groups get writes.
 const PAGES: Pages = Pages { first: 0, step: 1024, count: 256 };
+const GROWTH_NODES: usize = 8;
+const GROWTH_STORES: usize = 64;
+const GROWTH_DEADLINE: Duration = Duration::from_secs(300);
 const IDLE_NODES: usize = 12;
 /// Longer than a connection stays without frames.
 const CALM_AFTER: Duration = Duration::from_secs(70);
@@ -66,6 +70,50 @@ pub fn many(count: usize, time: Duration) -> Result<()> {
         "{} operations were verified, with {} broken connections; a node takes {memory}",
         report.operations, report.disconnects
     );
+    Ok(())
+}
+
+/// The pool grows to the most groups, and then the leader is killed.
+pub fn growth() -> Result<()> {
+    let mut cluster = Cluster::start_with(GROWTH_NODES, NodeOptions::many_stores(GROWTH_STORES))?;
+    // A volume this small does not make a new pool large.
+    cluster.create_volume(VOLUME, "4MiB", 3)?;
+    cluster.control().resize(VOLUME, 1 << 30)?;
+    cluster.wait_healthy(RESYNC_DEADLINE)?;
+    let leader = cluster.leader()?;
+    let writer = start_writer(&cluster, (leader + 1) % GROWTH_NODES)?;
+    println!("\n{GROWTH_NODES} nodes with {GROWTH_STORES} stores each");
+    let phase = |name: &str, cluster: &Cluster, wait: &dyn Fn(&Cluster) -> Result<()>| -> Result<()> {
+        writer.reset_stall();
+        let (began, operations) = (Instant::now(), writer.operations());
+        wait(cluster)?;
+        let rate = (writer.operations() - operations) as f64 / began.elapsed().as_secs_f64();
+        println!(
+            "{name}: {:.0?}, {rate:.0} operations a second, longest stall {:.2?}",
+            began.elapsed(),
+            writer.stall()
+        );
+        Ok(())
+    };
+    let observe = |_: &Cluster| {
+        sleep(OBSERVED);
+        Ok(())
+    };
+    phase("with 256 groups", &cluster, &observe)?;
+    cluster.run("cluster set group-count-delay 1s")?;
+    phase("while the pool grows", &cluster, &|cluster| {
+        cluster.wait_group_count(GROUPS_PER_POOL_MAX.into(), GROWTH_DEADLINE)
+    })?;
+    phase("until it is at rest", &cluster, &|cluster| cluster.wait_at_rest().map(drop))?;
+    phase("with 16,384 groups", &cluster, &observe)?;
+    cluster.kill_node(leader)?;
+    phase("after the leader was killed", &cluster, &observe)?;
+    cluster.start_again(&[leader])?;
+    phase("until it is healthy again", &cluster, &|cluster| cluster.wait_healthy(GROWTH_DEADLINE).map(drop))?;
+    let report = writer.stop()?;
+    report.verify(&mut cluster.connect(leader, VOLUME)?, 1)?;
+    let memory = Amount(cluster.usage()?.resident_bytes / GROWTH_NODES as u64);
+    println!("{} operations were verified; a node takes {memory}", report.operations);
     Ok(())
 }
 

@@ -141,6 +141,8 @@ pub struct SettingsView {
     pub home_delay_ms: u64,
     /// A link that was broken must work for this long before it is used again. 0: unknown.
     pub link_trust_delay_ms: u64,
+    /// A pool must need another number of groups for this long before it gets them. 0: never. `None`: unknown.
+    pub group_count_delay_ms: Option<u64>,
 }
 
 impl SettingsView {
@@ -157,6 +159,7 @@ impl SettingsView {
             scrub_weight: settings.scrub_weight,
             home_delay_ms: settings.home_delay_ms,
             link_trust_delay_ms: settings.link_trust_delay_ms,
+            group_count_delay_ms: settings.group_count_delay_ms,
         }
     }
 }

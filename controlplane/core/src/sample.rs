@@ -175,3 +175,30 @@ pub fn add_file_system(name: &str, policy: &str) -> Command {
         default_replica_count: 2,
     })
 }
+
+/// Adds a node whose data process has this many stores of 1 TiB.
+pub fn add_large_node(state: &mut ClusterState, node: u32, store_count: u64) {
+    add_node(state, node);
+    set_store_count(state, node, store_count);
+}
+
+/// Restarts the data process of a node with this many stores of 1 TiB.
+pub fn set_store_count(state: &mut ClusterState, node: u32, store_count: u64) {
+    let replaces = state.registered(NodeId(node)).expect("the node has a data process").0;
+    let first = process(StoreId(0), Incarnation(replaces + 1));
+    let store = |index| Store {
+        id: StoreId(u64::from(node) << 16 | index),
+        capacity_bytes: 1 << 40,
+        ..first.stores[0].clone()
+    };
+    let process = DataProcess { stores: (0..store_count).map(store).collect(), ..first.clone() };
+    let started = DataStarted { node, process: Some((&process).into()), damaged_stores: vec![], replaces };
+    state.apply(&Command::DataStarted(started));
+}
+
+/// A cluster with this many nodes of 8 stores, and no volume.
+pub fn large(node_count: u32) -> ClusterState {
+    let mut state = ClusterState::default();
+    (1..=node_count).for_each(|node| add_large_node(&mut state, node, 8));
+    state
+}

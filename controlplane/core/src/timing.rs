@@ -69,6 +69,9 @@ pub const HOME_DELAY: Duration = Duration::from_secs(3600);
 /// Shortest and longest delay that an operator may set.
 pub const HOME_DELAY_MIN: Duration = Duration::from_secs(1);
 pub const HOME_DELAY_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+/// Default time for which a pool must need another number of groups. Operators add devices one after the other.
+/// The bounds are those of `HOME_DELAY`.
+pub const GROUP_COUNT_DELAY: Duration = Duration::from_secs(3600);
 /// An object store without buckets is removed after this time. A bucket that is created meanwhile is usable at once.
 pub const OBJECT_STORE_UNUSED_MAX: Duration = Duration::from_secs(60);
 /// Interval at which xsan-meta reports to its control process.
@@ -126,6 +129,9 @@ pub const MAP_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Interval of the probes to a port that is in doubt, and to one that is not.
 pub const PROBE_TICK: Duration = Duration::from_millis(250);
 pub const PROBE_IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The same interval on a node whose links carry no data, if no port was in doubt or new for `PROBE_CALM_AFTER`.
+pub const PROBE_CALM_INTERVAL: Duration = Duration::from_secs(20);
+pub const PROBE_CALM_AFTER: Duration = Duration::from_secs(60);
 /// Longest wait of a probe for its connection, and then for its data. Retransmissions begin after 200 ms.
 pub const PROBE_WAIT: Duration = Duration::from_secs(1);
 /// A link is broken after this time without an answer to its probes.

@@ -49,6 +49,9 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
     check_state_backup(survey, &mut found);
     super::labels::check(&survey.state, |check, object, message| found.add(check, object, message));
     check_tasks(survey, &mut found);
+    for (object, message, remedy) in super::group_count::findings(survey) {
+        found.add_with_remedy(Check::GroupCountChange, object, message, remedy);
+    }
     for node in &status.nodes {
         check_node(survey, node, &mut found);
         node.stores.iter().for_each(|store| check_store(node, store, &mut found));

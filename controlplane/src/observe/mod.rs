@@ -11,6 +11,7 @@ pub mod fan_out;
 pub mod fit;
 pub mod footprint;
 pub mod forecast;
+mod group_count;
 mod health;
 pub mod history;
 pub mod keepers;

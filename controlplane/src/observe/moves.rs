@@ -49,7 +49,13 @@ fn on_devices(pool: &Pool, noun: &str, media: Media) -> String {
 pub fn moving_to(state: &ClusterState, lineage: Lineage) -> String {
     let volume =
         state.map().volumes.of_lineage(lineage).next().filter(|_| state.map().moves.contains_key(&lineage));
-    volume.map_or_else(String::new, |volume| describe(state, &state.map().pools[&state.destination(volume)]))
+    volume.map_or_else(String::new, |volume| {
+        let pool = &state.map().pools[&state.destination(volume)];
+        match state.changes_group_count(lineage) {
+            true => format!("{} groups with {}", pool.group_count, describe(state, pool)),
+            false => describe(state, pool),
+        }
+    })
 }
 
 /// Estimates the move of some volumes from one pool to another.

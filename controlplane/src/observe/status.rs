@@ -240,6 +240,7 @@ pub fn settings(state: &ClusterState) -> proto::ClusterSettings {
         scrub_weight: settings.scrub_weight,
         home_delay_ms: milliseconds(settings.home_delay),
         link_trust_delay_ms: milliseconds(settings.link_trust_delay),
+        group_count_delay_ms: Some(milliseconds(settings.group_count_delay)),
         fill_limit_percent: u32::from(settings.fill_limit_percent),
     }
 }

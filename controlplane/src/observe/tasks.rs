@@ -107,6 +107,17 @@ impl Progress {
             let kept = count_groups(state, |keeper| keeper.node == *node);
             add(TaskKind::Removal.id(node.0), 0, Some(replicas as u64 + u64::from(kept)), None);
         }
+        // A group moves the blocks of lower lineages first. So a move that waits for its turn is not stalled.
+        let mut latest = BTreeMap::new();
+        for (from, one) in map.moves.iter() {
+            if let Some((volume, work)) =
+                state.volumes_of(*from).next().zip(all.get_mut(&move_id(*from, one)))
+            {
+                let earlier = latest.entry(volume.pool).or_insert(work.changed);
+                work.changed = work.changed.max(*earlier);
+                *earlier = work.changed;
+            }
+        }
     }
 }
 

@@ -94,7 +94,9 @@ impl Probes {
             ticks.tick().await;
             let (state, accused) = (context.handle.state(), context.leader.accused(now()));
             let waits = [context.link.waits(), context.meta.waits()].concat();
+            let is_unused = context.link.is_without_peers();
             let (begun, mut inner) = (now(), this.lock());
+            inner.prober.set_unused(is_unused);
             accused
                 .into_iter()
                 .for_each(|node| inner.prober.suspect(node, |port| port.plane() == Plane::Control));

@@ -176,6 +176,11 @@ impl Driver {
         self.replication.flushed_groups(pool, &self.stores, now_ns)
     }
 
+    /// The groups of a pool of which this shard has a replica.
+    pub fn held_groups(&self, pool: PoolId) -> Vec<GroupId> {
+        self.replication.groups.keys().copied().filter(|id| id.pool() == pool).collect()
+    }
+
     /// Asks for the space of all volumes and snapshots. `count_usage` returns the answer.
     pub fn request_usage(&mut self, number: u64, now_ns: u64) {
         let led = self.replication.groups.iter().filter(|(_, group)| matches!(group, Group::Primary(_)));

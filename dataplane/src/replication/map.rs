@@ -33,11 +33,16 @@ impl Replication {
         // Requests that continue below already need the new layers.
         self.use_lineages(map, stores, now_ns, out);
         self.leave_removed_pools(map, stores, now_ns, out);
+        drop(self.shared.take_repairs(|repair| !self.groups.contains_key(&repair.read.group)));
+        // A large cluster has thousands of groups, and few of them are on this node.
+        let node = self.shared.node;
+        let near = map
+            .groups
+            .values()
+            .filter(|group| group.member(node).is_some() || self.groups.contains_key(&group.id));
+        let near = Vec::from_iter(near);
         let epoch_here = |id| self.groups.get(id).map_or(Epoch(0), Group::epoch);
-        let changed = map.groups.values().filter(|group| group.epoch > epoch_here(&group.id));
-        let mut changed: Vec<_> = changed.collect();
-        changed.sort_unstable_by_key(|group| group.id);
-        for group in changed {
+        for group in Vec::from_iter(near.iter().filter(|group| group.epoch > epoch_here(&group.id))) {
             let min_replicas = map.pools.get(&group.id.pool()).map_or(1, |pool| pool.min_replicas);
             self.on_new_epoch(group, min_replicas, stores, now_ns, out);
         }
@@ -51,7 +56,7 @@ impl Replication {
             let own = group.member(self.shared.node).filter(|_| group.primary == Some(self.shared.node));
             own.is_some_and(|member| self.shared.stores.contains_key(&member.store))
         };
-        self.groups_to_lead = map.groups.values().filter(is_here).count();
+        self.groups_to_lead = near.into_iter().filter(is_here).count();
         self.shared.plans_by_space = map.feature_level >= FeatureLevel::SPACE;
         self.find_leftovers(map, now_ns);
         self.shared.full_stores.retain(|(node, store), _| {

@@ -515,6 +515,7 @@ fn add_status(all: &mut proto::DataStatus, one: proto::DataStatus) {
     all.scrubs_ended.extend(one.scrubs_ended);
     all.written_volumes.extend(one.written_volumes);
     all.waits.extend(one.waits);
+    all.has_peers |= one.has_peers;
     all.failing_volumes.extend(one.failing_volumes);
     for (volume, seconds) in one.refused_seconds_ago {
         let least = all.refused_seconds_ago.entry(volume).or_insert(seconds);

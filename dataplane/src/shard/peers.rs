@@ -173,6 +173,10 @@ impl Peers {
         Some(connection.peer)
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.connections.is_empty()
+    }
+
     pub fn is_dialled(&self, peer: PeerShard) -> bool {
         self.dialled.contains_key(&peer)
     }

@@ -150,6 +150,7 @@ impl Shard {
             scrubs_running: scrubs.running.iter().map(scrub_report).collect(),
             scrubs_ended: scrubs.outcomes.iter().map(scrub_report).collect(),
             written_volumes: written.into_iter().filter(is_open_elsewhere).map(|volume| volume.0).collect(),
+            has_peers: !self.peers.is_empty(),
             plain_clients: if self.control.is_some() {
                 self.connections.guard.trust.plain_clients()
             } else {

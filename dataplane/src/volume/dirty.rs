@@ -2,70 +2,81 @@
 //!
 //! All shards of the process share this knowledge. The simulator uses it too.
 //!
-//! It is complete only while no other node can write, and only after a flush of all groups under the same map.
+//! It is complete only while no other node can write, and only after a flush of all groups in that time.
 //! Earlier maps may have had other writers, and an earlier process has not passed its knowledge on.
+//!
+//! A write only sets a bit. A flush moves the bits to a list, where they stay until a flush has succeeded.
+//! Groups are known by their index, so the two pools of a move share them.
 //!
 //! A group whose members all lose power may lose such writes. `writers` knows whose flushes must then fail.
 //!
 //! Invariant: a write is noted before its client gets the answer.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{GroupId, MapVersion, NodeId};
-use xsan_protocol::limits::GROUPS_PER_POOL;
-use xsan_protocol::map::{ClusterMap, Group, Volume};
+use xsan_protocol::limits::GROUPS_PER_POOL_MAX;
+use xsan_protocol::map::{ClusterMap, Group, Pool, Volume};
 use xsan_protocol::mutation::Mutation;
 
 use super::writers::{Risk, Writer, Writers};
 
-/// Groups of a larger pool share these places.
-const PLACES: usize = GROUPS_PER_POOL as usize;
+const WORDS: usize = GROUPS_PER_POOL_MAX as usize / 64;
 /// A client that has flushed after each of this many writes will probably do so again.
 const STREAK_MIN: u64 = 2;
 
 /// The dirty groups of one volume.
 #[derive(Debug)]
 pub struct DirtyGroups {
-    /// The number of writes to each group, and the number that were flushed.
-    written: [AtomicU64; PLACES],
-    flushed: [AtomicU64; PLACES],
+    /// A bit for each group that was written since the last flush began.
+    written: [AtomicU64; WORDS],
+    listed: Mutex<Listed>,
     /// The newest map under which a flush of all groups began and succeeded. 0: none.
     complete_in: AtomicU64,
     /// Writes since the last flush, counted up to 2.
     writes: AtomicU64,
     /// The number of flushes in a row that followed a single write.
     streak: AtomicU64,
-    /// The newest `Group::lost_in` of each group since the volume is used here.
-    lost_in: [AtomicU64; PLACES],
-    /// `written` when the last connection ended.
-    earlier: [AtomicU64; PLACES],
+    /// The newest map in `Listed::lost_in`.
+    lost_in: AtomicU64,
     /// An earlier process may have left unflushed writes in any group.
     is_restored: AtomicBool,
     writers: Mutex<Writers>,
 }
 
+#[derive(Debug, Default)]
+struct Listed {
+    /// The groups whose bits were taken, each with the number of the last round that took it.
+    groups: BTreeMap<u16, u64>,
+    round: u64,
+    /// The round in which the last connection ended.
+    disconnected: u64,
+    /// The newest `Group::lost_in` of each group since the volume is used here.
+    lost_in: BTreeMap<u16, MapVersion>,
+}
+
 /// A flush that has begun.
 #[derive(Debug)]
 pub struct Cover {
-    /// The places that were dirty, in order, with their writes until then.
-    places: Vec<(usize, u64)>,
+    /// The indexes of the groups that were dirty after `round`, in order.
+    dirty: Vec<u16>,
+    round: u64,
     /// `Some`: it must flush all groups. It began under this map.
     all: Option<MapVersion>,
 }
 
-fn place(group: GroupId) -> usize {
-    usize::from(group.index()) % PLACES
-}
-
-/// Whether only this node can write to the volume, and to one pool. The node also needs its lease.
-pub fn is_sole_writer(map: &ClusterMap, volume: &Volume, node: NodeId) -> bool {
-    map.feature_level >= FeatureLevel::DIRTY_FLUSHES
+/// The map since which only this node can write to the volume, and to one pool. The node also needs its lease.
+pub fn sole_writer_since(map: &ClusterMap, volume: &Volume, node: NodeId) -> Option<MapVersion> {
+    let is_sole = map.feature_level >= FeatureLevel::DIRTY_FLUSHES
         && volume.attached_nodes == [node]
         && (!volume.is_claimed || Mutation::ClaimUnnoticed.is_on())
-        && map.moves.get(&volume.lineage).is_none()
+        && map.moves.get(&volume.lineage).is_none();
+    let since = volume.writers_since.unwrap_or(map.version);
+    is_sole.then_some(if Mutation::EarlierWritersUnnoticed.is_on() { MapVersion(1) } else { since })
 }
 
 /// Whether a flush can rely on this map to know the pools with writes.
@@ -78,15 +89,14 @@ pub fn knows_pools(volume: &Volume, node: NodeId, has_lease: bool) -> bool {
 
 impl Default for DirtyGroups {
     fn default() -> Self {
-        let (zero, zeroes) = (AtomicU64::default, || std::array::from_fn(|_| AtomicU64::new(0)));
+        let zero = AtomicU64::default;
         Self {
-            written: zeroes(),
-            flushed: zeroes(),
+            written: std::array::from_fn(|_| zero()),
+            listed: Mutex::default(),
             complete_in: zero(),
             writes: zero(),
             streak: zero(),
-            lost_in: zeroes(),
-            earlier: zeroes(),
+            lost_in: zero(),
             is_restored: AtomicBool::new(false),
             writers: Mutex::default(),
         }
@@ -105,11 +115,44 @@ impl DirtyGroups {
 
     /// A group has carried out a write that was sent under the map `sent_in`, and has not flushed it.
     pub fn on_written(&self, group: GroupId, sent_in: MapVersion) {
-        self.written[place(group)].fetch_add(1, SeqCst);
+        let (word, bit) = self.bit_of(group);
+        if word.load(SeqCst) & bit == 0 {
+            word.fetch_or(bit, SeqCst);
+        }
         // The answer was on its way while another shard learned of the loss.
-        if self.lost_in[place(group)].load(SeqCst) > sent_in.0 {
+        let is_lost = self.lost_in.load(SeqCst) > sent_in.0
+            && self.listed().lost_in.get(&group.index()).is_some_and(|lost_in| *lost_in > sent_in);
+        if is_lost {
             self.writers().on_loss(false);
         }
+    }
+
+    fn bit_of(&self, group: GroupId) -> (&AtomicU64, u64) {
+        (&self.written[usize::from(group.index()) / 64], 1 << (group.index() % 64))
+    }
+
+    /// A caller that needs both locks takes `writers` first.
+    fn listed(&self) -> MutexGuard<'_, Listed> {
+        self.listed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Moves all bits to the list, in a new round.
+    fn take_bits(&self) -> MutexGuard<'_, Listed> {
+        let mut listed = self.listed();
+        let round = listed.round + 1;
+        for (first, word) in (0..).step_by(64).zip(&self.written).filter(|(_, word)| word.load(SeqCst) != 0) {
+            let bits = word.swap(0, SeqCst);
+            listed
+                .groups
+                .extend((0..64u16).filter(|bit| bits >> bit & 1 == 1).map(|bit| (first + bit, round)));
+        }
+        listed.round = round;
+        listed
+    }
+
+    fn cover(&self, all: Option<MapVersion>) -> Cover {
+        let listed = self.take_bits();
+        Cover { dirty: listed.groups.keys().copied().collect(), round: listed.round, all }
     }
 
     pub(super) fn writers(&self) -> MutexGuard<'_, Writers> {
@@ -126,8 +169,9 @@ impl DirtyGroups {
     pub(super) fn disconnect(&self, number: u64) -> bool {
         let mut writers = self.writers();
         let is_last = writers.disconnect(number);
-        for (earlier, written) in self.earlier.iter().zip(&self.written).filter(|_| is_last) {
-            earlier.store(written.load(SeqCst), SeqCst);
+        if is_last {
+            let mut listed = self.take_bits();
+            listed.disconnected = listed.round;
         }
         is_last
     }
@@ -146,57 +190,54 @@ impl DirtyGroups {
         let pools = [Some(volume.pool), map.moves.get(&volume.lineage).map(|one| one.pool)];
         let restored = self.is_restored.load(SeqCst).then(|| map.groups_with_blocks(volume));
         for group in lost.iter().filter(|group| pools.contains(&Some(group.id.pool()))) {
-            let place = place(group.id);
-            self.lost_in[place].fetch_max(group.lost_in.0, SeqCst);
-            let [written, flushed, earlier] =
-                [&self.written, &self.flushed, &self.earlier].map(|counts| counts[place].load(SeqCst));
+            let mut listed = self.listed();
+            let lost_in = listed.lost_in.entry(group.id.index()).or_default();
+            *lost_in = group.lost_in.max(*lost_in);
+            self.lost_in.fetch_max(group.lost_in.0, SeqCst);
+            let (word, bit) = self.bit_of(group.id);
+            let round = match word.load(SeqCst) & bit {
+                0 => listed.groups.get(&group.id.index()).copied(),
+                _ => Some(u64::MAX),
+            };
+            let is_earlier = round.is_none_or(|round| round <= listed.disconnected);
+            drop(listed);
             let was_written = group.lost_in > restored_in
                 && restored
                     .as_ref()
                     .is_some_and(|own| own.as_ref().is_none_or(|own| own.contains(&group.id)));
-            if written > flushed || was_written {
-                self.writers().on_loss(written <= flushed.max(earlier));
+            if round.is_some() || was_written {
+                self.writers().on_loss(is_earlier);
             }
         }
     }
 
-    /// The places that are dirty, in order, with their writes.
-    fn dirty_places(&self) -> impl Iterator<Item = (usize, u64)> {
-        let written = self.written.iter().map(|written| written.load(SeqCst)).enumerate();
-        written.filter(|(place, count)| *count > self.flushed[*place].load(SeqCst))
-    }
-
     /// Whether all writes through this node are on stable media.
     pub(super) fn is_flushed(&self) -> bool {
-        !self.is_restored.load(SeqCst) && self.dirty_places().next().is_none()
+        !self.is_restored.load(SeqCst) && self.take_bits().groups.is_empty()
     }
 
     /// Begins a flush of only the writes through this node. It proves nothing about other writers.
     pub(super) fn begin_own_flush(&self) -> Cover {
-        let all = self.is_restored.load(SeqCst).then_some(MapVersion(0));
-        Cover { places: self.dirty_places().collect(), all }
+        self.cover(self.is_restored.load(SeqCst).then_some(MapVersion(0)))
     }
 
-    /// Begins a flush under the map `version`.
-    pub fn begin_flush(&self, version: MapVersion, is_sole_writer: bool) -> Cover {
+    /// Begins a flush under the map `version`. `sole_since` comes from `sole_writer_since`.
+    pub fn begin_flush(&self, version: MapVersion, sole_since: Option<MapVersion>) -> Cover {
         match self.writes.swap(0, Relaxed) {
             0 => {}
-            1 if is_sole_writer => drop(self.streak.fetch_add(1, Relaxed)),
+            1 if sole_since.is_some() => drop(self.streak.fetch_add(1, Relaxed)),
             _ => self.streak.store(0, Relaxed),
         }
         let complete_in = self.complete_in.load(SeqCst);
-        let is_complete = complete_in == version.0 || complete_in == 0 && Mutation::DirtyForgotten.is_on();
-        Cover {
-            places: self.dirty_places().collect(),
-            all: (!is_complete || !is_sole_writer).then_some(version),
-        }
+        let is_complete = |since: MapVersion| {
+            complete_in >= since.0 || complete_in == 0 && Mutation::DirtyForgotten.is_on()
+        };
+        self.cover((!sole_since.is_some_and(is_complete)).then_some(version))
     }
 
     /// All groups that the flush needs have answered it.
     pub fn on_flushed(&self, cover: &Cover) {
-        for (place, count) in &cover.places {
-            self.flushed[*place].fetch_max(*count, SeqCst);
-        }
+        self.listed().groups.retain(|_, round| *round > cover.round);
         if let Some(version) = cover.all {
             self.is_restored.store(false, SeqCst);
             self.complete_in.fetch_max(version.0, SeqCst);
@@ -207,16 +248,21 @@ impl DirtyGroups {
 impl Cover {
     /// Whether the flush needs no group.
     pub const fn is_empty(&self) -> bool {
-        self.all.is_none() && self.places.is_empty()
+        self.all.is_none() && self.dirty.is_empty()
     }
 
-    pub fn needs(&self, group: GroupId) -> bool {
-        self.all.is_some() || self.is_dirty(group)
+    /// The groups of a pool that the flush needs.
+    pub fn groups(&self, pool: &Pool) -> Vec<GroupId> {
+        let dirty = self.dirty.iter().take_while(|index| **index < pool.group_count);
+        match self.all {
+            Some(_) => pool.groups().collect(),
+            None => dirty.map(|index| GroupId::new(pool.id, *index)).collect(),
+        }
     }
 
     /// Whether this node has written to the group since its last flush.
     pub fn is_dirty(&self, group: GroupId) -> bool {
-        self.places.binary_search_by_key(&place(group), |(place, _)| *place).is_ok()
+        self.dirty.binary_search(&group.index()).is_ok()
     }
 }
 

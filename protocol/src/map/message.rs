@@ -11,6 +11,7 @@ use crate::ids::{
     BootId, Epoch, FencingToken, GroupId, Incarnation, Layer, Lineage, MapVersion, NodeId, PoolId,
     ShardIndex, StoreId, VolumeHandle, VolumeId,
 };
+use crate::limits::is_group_count;
 use crate::policy::{Compression, Media, Priority, Spread};
 use crate::proto;
 
@@ -302,7 +303,7 @@ impl TryFrom<proto::Pool> for Pool {
             usual_min_replicas: Some(narrow(pool.usual_min_replicas, "pools.usual_min_replicas", entry)?)
                 .filter(|usual| *usual != 0),
         };
-        if !decoded.group_count.is_power_of_two() {
+        if !is_group_count(decoded.group_count) || !decoded.id.0.is_multiple_of(decoded.id_count()) {
             return Err(MapError { field: "pools.group_count", entry });
         }
         if decoded.min_replicas == 0
@@ -474,6 +475,7 @@ impl TryFrom<proto::Volume> for Volume {
             was_compressed: volume.was_compressed,
             has_lost_blocks: volume.has_lost_blocks,
             lost_groups: volume.lost_groups.into_iter().map(GroupId).collect(),
+            writers_since: (volume.writers_since != 0).then_some(MapVersion(volume.writers_since)),
             compression: Compression::from_message(volume.compression)
                 .ok_or(MapError { field: "volumes.compression", entry })?,
             priority: Priority::from_message(volume.priority)
@@ -515,6 +517,7 @@ impl From<&Volume> for proto::Volume {
             was_compressed: volume.was_compressed,
             has_lost_blocks: volume.has_lost_blocks,
             lost_groups: volume.lost_groups.iter().map(|group| group.0).collect(),
+            writers_since: volume.writers_since.map_or(0, |since| since.0),
             compression: volume.compression.to_message(),
             priority: volume.priority.to_message(),
         }

@@ -176,6 +176,7 @@ impl World {
             demote_slow_nodes: Some(self.plan.demotes),
             down_out_interval: Some(Duration::from_nanos(self.plan.down_out_ns)),
             fill_limit_percent: self.plan.crowded,
+            group_count_delay: (self.plan.weights.change_group_count > 0).then_some(Duration::from_secs(1)),
             // Other runs break the same links so often that the usual delay would reach its limit.
             link_trust_delay: Some(Duration::from_nanos(
                 self.plan.lasting.map_or(2 * SECOND, |one| one.trust_delay_ns),

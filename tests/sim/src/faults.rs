@@ -95,7 +95,10 @@ pub const FAULTS_COLD: [&str; 15] = [
     "two stores wiped at once",
 ];
 /// Faults that may be missing in a run of 1,000 seeds.
-pub const FAULTS_RARE: [&str; 6] = [
+pub const FAULTS_RARE: [&str; 9] = [
+    "pool got a successor",
+    "pool got more than 256 groups",
+    "move to a successor began",
     "leader resigned",
     "copy in the read cache damaged",
     "store with packed units stopped",
@@ -130,7 +133,7 @@ impl World {
         let host = present[place];
         let other = present[(place + 1 + self.random.index(present.len() - 1)) % present.len()];
         let weights = self.plan.weights;
-        let kinds: [(u64, Kind); 31] = [
+        let kinds: [(u64, Kind); 32] = [
             (weights.kill_data, Self::fault_kill_data),
             (weights.kill_control, Self::fault_kill_control),
             (weights.kill_host, Self::fault_kill_host),
@@ -155,6 +158,7 @@ impl World {
             (weights.snapshot, Self::fault_snapshot),
             (weights.reopen, Self::fault_reopen),
             (weights.move_data, Self::fault_move),
+            (weights.change_group_count, Self::fault_change_group_count),
             (weights.drop_member, Self::fault_drop_member),
             (weights.lull, Self::fault_lull),
             (weights.mute_keepers, Self::fault_mute_keepers),

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_dataplane::replication::GroupOperation;
 use xsan_dataplane::volume::Route;
-use xsan_dataplane::volume::dirty::{Cover, DirtyGroups, is_sole_writer, knows_pools};
+use xsan_dataplane::volume::dirty::{Cover, DirtyGroups, knows_pools, sole_writer_since};
 use xsan_dataplane::volume::pending::Answer;
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::ids::{BlockKey, FencingToken, GroupId, MapVersion, VolumeHandle};
@@ -182,10 +182,11 @@ impl World {
                 let ids = volume.map(|volume| volume.pool).into_iter().chain(moves_to.map(|one| one.pool));
                 let pools = ids.filter_map(|pool| map.pools.get(&pool));
                 let cover = self.begin_flush(host);
-                let is_needed = |group: &GroupId| cover.as_ref().is_none_or(|cover| cover.needs(*group));
-                let all = Vec::from_iter(pools.flat_map(Pool::groups));
-                let missing: BTreeSet<GroupId> = all.iter().copied().filter(is_needed).collect();
-                if missing.len() < all.len() {
+                let needed = |pool: &Pool| {
+                    cover.as_ref().map_or_else(|| pool.groups().collect(), |cover| cover.groups(pool))
+                };
+                let missing: BTreeSet<GroupId> = pools.clone().flat_map(needed).collect();
+                if missing.len() < pools.flat_map(Pool::groups).count() {
                     self.on_partial_flush(host);
                 }
                 Kind::Flush { missing, calls: 0, refusal: Code::GroupInactive, cover }
@@ -233,11 +234,12 @@ impl World {
         let this = &self.hosts[host];
         let process = this.process.as_ref()?;
         let has_lease = this.clock(self.now).0 < process.lease_until;
-        let is_sole = is_sole_writer(&process.map, moves::volume(&process.map)?, this.node);
+        let since = sole_writer_since(&process.map, moves::volume(&process.map)?, this.node);
         Some(
-            process
-                .dirty
-                .begin_flush(process.map.version, is_sole && has_lease && self.plan.weights.snapshot == 0),
+            process.dirty.begin_flush(
+                process.map.version,
+                since.filter(|_| has_lease && self.plan.weights.snapshot == 0),
+            ),
         )
     }
 

@@ -1,11 +1,12 @@
 //! An operator moves the volume to another pool and back, while clients use it. Some moves are reversed.
-//! In some runs the volume also has a home, which follows its writers.
+//! In some runs the volume also has a home, which follows its writers. In others, its pool gets another number of groups.
 //!
 //! Checked invariant: a store that is clearly above the fill limit takes no part of a move that must obey it.
 //!
 //! Also carries out the parts of a move that primaries send to other groups, as `volume::moves` does.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use xsan_control_core::state::command::{Command, SetPolicy, SettingsChange};
 use xsan_control_core::timing::{HOME_DELAY_MAX, HOME_DELAY_MIN};
@@ -16,10 +17,10 @@ use xsan_dataplane::volume::pending::Answer;
 use xsan_protocol::cold::COLD_AFTER_MS;
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::ids::{BlockKey, GroupId, VolumeId};
-use xsan_protocol::map::{ClusterMap, Durability, MoveStage, Room, Volume};
+use xsan_protocol::map::{ClusterMap, Durability, Group, MoveStage, Pool, Room, Volume};
 use xsan_protocol::policy::{Locality, Media, Priority, Spread};
 use xsan_protocol::proto::PolicyChange;
-use xsan_protocol::proto::command::CancelMove;
+use xsan_protocol::proto::command::{CancelMove, ChangeGroupCount};
 
 use crate::plan::{MS, SECOND};
 use crate::process::{Input, Process, Purpose};
@@ -148,6 +149,54 @@ impl World {
         }
     }
 
+    /// Gives the common pool of the volume a successor, or reverses the move there. The leader does the rest.
+    ///
+    /// The leader's own choice of the number needs dozens of stores.
+    pub fn fault_change_group_count(&mut self, host: usize, _: usize) {
+        let state = &self.control.state;
+        let Some(volume) = volume(state.map()) else { return };
+        let (lineage, own) = (volume.lineage, &state.map().pools[&volume.pool]);
+        if state.changes_group_count(lineage) && self.random.one_in(4) {
+            return self.propose(host, Command::CancelMove(CancelMove { lineage: lineage.0 }));
+        }
+        let is_behind = state.successor(own).is_some() && !self.random.one_in(10);
+        let Some(pool) = state.newest_pool_like(&Pool { home: None, ..own.clone() }) else { return };
+        if is_behind
+            || state.map().pools.len() > 4
+            || self.listed_wiped_stores() >= usize::from(self.plan.replica_count)
+        {
+            return;
+        }
+        let is_large = self.plan.seed % 100 == 21 && pool.id.0 == 1;
+        let group_count = if is_large { 512 } else { 1 << self.random.below(5) };
+        self.propose(
+            host,
+            Command::ChangeGroupCount(ChangeGroupCount { pool: pool.id.0.into(), group_count }),
+        );
+    }
+
+    /// Checks that the leader brings the volume to the newest pool, and then lets it begin no more moves.
+    pub fn finish_group_counts(&mut self) -> Result<(), String> {
+        if self.plan.weights.change_group_count == 0 {
+            return Ok(());
+        }
+        // A command that was proposed before may still commit.
+        self.run_for(self.now + 2 * SECOND)?;
+        self.run_until(SETTLE_MAX, |world| {
+            let state = &world.control.state;
+            let is_short =
+                |(pool, group): (&Pool, &Group)| group.acting().count() < usize::from(pool.replica_count);
+            let is_left = |volume: &Volume| {
+                state.successor(&state.map().pools[&volume.pool]).is_some() && state.may_move(volume.lineage)
+            };
+            world.is_quiet() && (state.groups().any(is_short) || !volume(state.map()).is_some_and(is_left))
+        })?;
+        let change = SettingsChange { group_count_delay: Some(Duration::ZERO), ..Default::default() };
+        self.control.apply(&Command::ChangeSettings(change.into()));
+        self.spread_state();
+        self.run_for(self.now + 2 * SECOND)
+    }
+
     /// The operator gives up three replicas, which may not fit.
     pub fn return_to_two_replicas(&mut self) -> Result<(), String> {
         let is_back = |world: &Self| {
@@ -195,6 +244,11 @@ impl World {
                 self.count("move reversed")
             }
             Command::MoveHome(_) => self.count("home moved"),
+            Command::ChangeGroupCount(change) if change.group_count > 256 => {
+                self.count("pool got more than 256 groups")
+            }
+            Command::ChangeGroupCount(_) => self.count("pool got a successor"),
+            Command::MoveToSuccessors(_) => self.count("move to a successor began"),
             Command::RemovePool(_) => self.count("pool removed"),
             _ => {}
         }

@@ -22,7 +22,9 @@ pub const PACKING_SEEDS: std::ops::Range<u64> = 2_000_000..3_000_000;
 /// These seeds have cold data, and most of them pack.
 pub const COLD_SEEDS: std::ops::Range<u64> = 3_000_000..4_000_000;
 /// The seeds of the liveness mode.
-pub const LASTING_SEEDS: std::ops::RangeFrom<u64> = 4_000_000..;
+pub const LASTING_SEEDS: std::ops::Range<u64> = 4_000_000..5_000_000;
+/// In these seeds, pools get more groups and fewer. A third of them has cold data.
+pub const GROWING_SEEDS: std::ops::Range<u64> = 5_000_000..6_000_000;
 
 /// The shortest down-out interval that an operator may set.
 pub const OUT_MIN: u64 = DOWN_OUT_MIN.as_nanos() as u64;
@@ -158,6 +160,7 @@ pub struct Weights {
     pub snapshot: u64,
     pub reopen: u64,
     pub move_data: u64,
+    pub change_group_count: u64,
     pub drop_member: u64,
     pub lull: u64,
     pub mute_keepers: u64,
@@ -239,6 +242,26 @@ impl Plan {
 
     pub fn of(seed: u64) -> Self {
         let mut random = Random::new(seed);
+        if !GROWING_SEEDS.contains(&seed) {
+            return Self::draw(seed, &mut random);
+        }
+        // Meanwhile the data takes space in two pools.
+        let has_room =
+            |plan: &Self| !plan.is_short_of_space() && plan.blocks < 10 && plan.weights.drop_member == 0;
+        let mut plan =
+            std::iter::repeat_with(|| Self::draw(seed, &mut random)).find(has_room).expect("it never ends");
+        plan.weights.change_group_count = 10 + random.below(30);
+        // The leader begins no move while a replica is missing.
+        (plan.parts, plan.part_ns) = (plan.parts.min(3), plan.part_ns.max(4 * SECOND));
+        (plan.think_ns, plan.fault_interval_ns) =
+            (plan.think_ns.max(10 * MS), plan.fault_interval_ns.max(150 * MS));
+        if seed / 3 % 3 == 0 {
+            plan.cool(&mut random);
+        }
+        plan
+    }
+
+    fn draw(seed: u64, random: &mut Random) -> Self {
         let mut sometimes =
             |percent: u64, weight: u64| if random.chance(percent) { 1 + random.below(weight) } else { 0 };
         // A run never has both bit rot and power loss.
@@ -393,7 +416,7 @@ impl Plan {
         }
         let may_be_tight = !full && !heavy && !calm && plan.weights.damage == 0;
         if may_be_tight && random.chance(15) {
-            plan.tighten(&mut random);
+            plan.tighten(random);
         }
         // Snapshots need space for the data that has changed since.
         if !full && !heavy && !plan.tight && random.chance(35) {
@@ -429,20 +452,20 @@ impl Plan {
             }
         }
         if !full && !heavy && !calm && !plan.tight && random.chance(7) {
-            plan.crowd(&mut random);
+            plan.crowd(random);
         }
         let is_plain = !full && !plan.tight && plan.crowded.is_none() && plan.weights.remove_node == 0;
         if is_plain && plan.weights.snapshot == 0 && plan.weights.damage == 0 && random.chance(25) {
-            plan.gather(&mut random);
+            plan.gather(random);
         }
         if is_plain && !heavy && seed % 25 == 2 {
             plan.drop_members();
         }
         plan.has_home = plan.opens && seed.is_multiple_of(5);
         if COLD_SEEDS.contains(&seed) {
-            plan.cool(&mut random);
+            plan.cool(random);
         } else if LASTING_SEEDS.contains(&seed) {
-            plan.make_lasting(&mut random);
+            plan.make_lasting(random);
         }
         plan
     }

@@ -451,6 +451,7 @@ impl World {
             self.check_checksums()?;
         }
         self.keep_home()?;
+        self.finish_group_counts()?;
         // The checks below need a constant set of groups.
         self.run_until(SETTLE_MAX, |world| {
             world.control.state.unused_pools().is_empty() && world.is_quiet()

@@ -6,7 +6,7 @@
 use std::num::NonZero;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use xsan_sim::{COLD_SEEDS, FAULTS, LASTING_SEEDS, PACKING_SEEDS, Plan, Summary};
+use xsan_sim::{COLD_SEEDS, FAULTS, GROWING_SEEDS, LASTING_SEEDS, PACKING_SEEDS, Plan, Summary};
 
 /// Seeds that found a defect which is not on record, so no other test can pin it.
 const UNPINNED: [u64; 3] = [115, 323, 516];
@@ -82,6 +82,15 @@ fn seeds_with_cold_data_run_without_a_violation() {
     }
     for work in ["units cooled", "units warmed", "units decoded", "fragments rebuilt", "fragments dropped"] {
         assert!(total.cold_work.contains_key(work), "no seed had any {work}");
+    }
+}
+
+#[test]
+fn seeds_whose_pools_get_other_groups_run_without_a_violation() {
+    let mut total = Summary::default();
+    GROWING_SEEDS.take(8).for_each(|seed| total.add(&run(seed)));
+    for fault in ["pool got a successor", "move to a successor began", "pool removed"] {
+        assert!(total.faults.contains_key(fault), "no seed had this fault: {fault}");
     }
 }
 

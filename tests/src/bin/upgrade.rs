@@ -3,6 +3,7 @@
 //! Started by `tools/upgrade`, which builds both releases.
 //! One node returns to the earlier release for a while.
 //! At the end the cluster is secured and its authority is replaced, each with a kill in the middle.
+//! A second cluster has 33 stores, so that its pool gets more groups after the upgrade.
 //! Clients write, read and flush through all gateways, and verify every answer.
 //! Any error, lost write or unexpected refusal ends the run.
 
@@ -48,7 +49,11 @@ fn main() -> ExitCode {
     let started = Instant::now();
     let result = match arguments.record {
         Some(archive) => released::record(arguments.from, &archive),
-        None => Upgrade::start(arguments.from, started).and_then(Upgrade::run),
+        None => {
+            let start = |options| Upgrade::start(arguments.from.clone(), options, started);
+            let large = NodeOptions { file_size: "128MiB".to_owned(), ..NodeOptions::many_stores(11) };
+            start(NodeOptions::default()).and_then(Upgrade::run).and_then(|()| start(large)?.grow())
+        }
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -71,8 +76,8 @@ struct Upgrade {
 
 impl Upgrade {
     /// Starts a cluster of the earlier release and a client at each gateway.
-    fn start(old: PathBuf, started: Instant) -> Result<Self> {
-        let options = NodeOptions { programs: Some(old.clone()), ..NodeOptions::default() };
+    fn start(old: PathBuf, options: NodeOptions, started: Instant) -> Result<Self> {
+        let options = NodeOptions { programs: Some(old.clone()), ..options };
         let cluster = Cluster::start_with(NODES, options)?;
         cluster.create_volume(VOLUME, "1GiB", NODES)?;
         let gateways: Vec<_> = cluster.nodes().iter().map(Node::socket).collect();
@@ -125,6 +130,24 @@ impl Upgrade {
         self.restart(0, Release::New)?;
         self.interrupt(Change::Secure, 1)?;
         self.interrupt(Change::Rotate, 2)?;
+        self.verify()
+    }
+
+    /// Upgrades all nodes, and kills one while the volume moves to more groups.
+    fn grow(mut self) -> Result<()> {
+        (0..NODES).try_for_each(|index| self.restart(index, Release::New))?;
+        self.cluster.run("cluster upgrade finish")?;
+        self.cluster.wait_finding("GROUP_COUNT_CHANGE", "needs 1024 groups in place of 256", true)?;
+        self.writers.iter().for_each(Writer::reset_stall);
+        self.cluster.run("cluster set group-count-delay 1s")?;
+        self.cluster.wait_first_move()?;
+        self.cluster.kill_data(1)?;
+        self.cluster.wait_group_count(1024, RESYNC_DEADLINE)?;
+        self.cluster.wait_healthy(RESYNC_DEADLINE)?;
+        self.wait_operations()?;
+        self.say("the volume has moved from 256 groups to 1024, while a data process was killed");
+        let stall = self.writers.iter().map(Writer::stall).max().unwrap_or_default();
+        self.stalls.push(("the pool grows, and a data process is killed".to_owned(), stall));
         self.verify()
     }
 

@@ -98,6 +98,11 @@ impl NodeOptions {
         Self { cores: (0..core_count).map(|core| core.to_string()).collect(), ..Self::default() }
     }
 
+    /// One shard, and this many small stores.
+    pub fn many_stores(stores: usize) -> Self {
+        Self { stores, file_size: "64MiB".to_owned(), ..Self::one_shard() }
+    }
+
     /// Two shards and two stores for every node.
     pub fn two_shards() -> Self {
         let cores =

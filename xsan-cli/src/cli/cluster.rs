@@ -91,6 +91,15 @@ pub enum Setting {
         #[arg(value_parser = interval)]
         value: Duration,
     },
+    /// Set how long a pool must need more groups, or fewer, before its volumes move to them
+    #[command(
+        after_help = "Examples:\n  xsan-cli cluster set group-count-delay 1d\n  xsan-cli cluster set group-count-delay off"
+    )]
+    GroupCountDelay {
+        /// Time, for example 10min or 1d, or the word off
+        #[arg(value_parser = interval_or_off)]
+        value: Duration,
+    },
     /// Set how long a link that was broken must work before the cluster uses it again. Each relapse doubles the time
     #[command(after_help = "Example:\n  xsan-cli cluster set link-trust-delay 2min")]
     LinkTrustDelay {
@@ -162,6 +171,7 @@ fn change(setting: &Setting) -> ChangeSettingsRequest {
         Setting::RebuildWeight { value } => change.rebuild_weight = Some(*value),
         Setting::ScrubWeight { value } => change.scrub_weight = Some(*value),
         Setting::LinkTrustDelay { value } => change.link_trust_delay_ms = Some(ms(value)),
+        Setting::GroupCountDelay { value } => change.group_count_delay_ms = Some(ms(value)),
         Setting::HomeDelay { value } => change.home_delay_ms = Some(ms(value)),
         Setting::ScrubInterval { value } => change.scrub_interval_ms = Some(ms(value)),
         Setting::DeepScrubInterval { value } => change.deep_scrub_interval_ms = Some(ms(value)),

@@ -6,7 +6,7 @@ use xsan_client::ControlClient;
 use xsan_client::view::json;
 use xsan_client::view::scrub::{StatusView, total};
 use xsan_nodekit::size::Amount;
-use xsan_protocol::ids::GroupId;
+use xsan_protocol::ids::{GroupId, PoolId};
 use xsan_protocol::proto::{
     GroupScrub, ScrubFindings, ScrubResult, ScrubStatusReply, StartScrubRequest, StopScrubRequest,
 };
@@ -53,7 +53,7 @@ fn group(text: &str) -> Result<u32, GroupError> {
     let Some((pool, index)) = text.split_once('.') else { return text.parse().map_err(|_| GroupError) };
     let (pool, index): (u16, u16) =
         (pool.parse().map_err(|_| GroupError)?, index.parse().map_err(|_| GroupError)?);
-    Ok(u32::from(pool) << 16 | u32::from(index))
+    Ok(GroupId::new(PoolId(pool), index).0)
 }
 
 /// Runs a command, and returns its output.
@@ -222,6 +222,7 @@ mod tests {
                 scrub_weight: 1,
                 home_delay_ms: 3_600_000,
                 link_trust_delay_ms: 30_000,
+                group_count_delay_ms: Some(3_600_000),
             }),
             bytes_per_second: 12 << 20,
             groups: vec![GroupScrub { group: 1 << 16, ..running }, group(1, 0), group(2, 1)],

@@ -6,11 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use xsan_protocol::ids::{Lineage, NodeId};
-use xsan_protocol::map::{Pool, bytes_for_moves};
-use xsan_protocol::policy::Media;
+use xsan_protocol::ids::Lineage;
+use xsan_protocol::map::Pool;
 
-use crate::placement::space::home_fill_percents;
+use super::moves::has_room;
 use crate::placement::usage::Usage;
 use crate::state::ClusterState;
 use crate::state::command::{Command, MoveHome};
@@ -37,9 +36,11 @@ impl Homes {
         }
         self.checked = now;
         self.follow(now, state);
-        if state.map().moves.keys().filter(|lineage| !state.refuses_lost_blocks(**lineage)).count()
-            >= MOVES_MAX
-        {
+        // A change of the number of groups can take days.
+        let counts = |lineage: &&Lineage| {
+            !state.refuses_lost_blocks(**lineage) && !state.changes_group_count(**lineage)
+        };
+        if state.map().moves.keys().filter(counts).count() >= MOVES_MAX {
             return None;
         }
         let is_due = |since: &BootTime| now.since(*since) >= state.settings().home_delay;
@@ -75,25 +76,6 @@ fn stops_io(state: &ClusterState, usage: &Usage, lineage: Lineage, command: &Com
     let _ = after.apply(command);
     after.stopped_groups_of_move(lineage, |member| usage.stores.contains_key(&(member.node, member.store)))
         > 0
-}
-
-/// Whether all stores on the devices of a pool take data that moves, and its home takes replicas.
-fn has_room(state: &ClusterState, usage: &Usage, pool: &Pool) -> bool {
-    let limit = state.settings().fill_limit_percent;
-    let suits = |node: &NodeId, id, media: Media| {
-        let data = state.map().nodes.get(node).and_then(|node| node.data.as_ref());
-        let mut stores = data.into_iter().flat_map(|data| &data.stores);
-        stores.any(|store| store.id == id && pool.may_use(store) && media.includes(&store.media))
-    };
-    let stores = |media| usage.stores.iter().filter(move |((node, store), _)| suits(node, *store, media));
-    let (takes_percent, _) = home_fill_percents(limit.into());
-    let has_home = |home: NodeId| {
-        let mut own = stores(pool.media).filter(|((node, _), _)| *node == home);
-        own.any(|(_, space)| space.used_bytes <= space.capacity_bytes / 100 * takes_percent)
-    };
-    let mut used = stores(pool.media).chain(stores(pool.keeper_media()));
-    used.all(|(_, space)| space.used_bytes <= bytes_for_moves(space.capacity_bytes, limit))
-        && pool.home.is_none_or(has_home)
 }
 
 #[cfg(test)]

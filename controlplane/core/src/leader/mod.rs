@@ -8,6 +8,7 @@
 
 mod claims;
 mod freeze;
+pub mod group_count;
 mod homes;
 mod links;
 mod locks;
@@ -34,6 +35,7 @@ use crate::state::command::{Command, Detach};
 use crate::time::BootTime;
 use claims::Claims;
 use freeze::{Freezes, Thaws};
+use group_count::GroupCounts;
 use homes::Homes;
 use links::Links;
 use locks::LockClaims;
@@ -43,6 +45,8 @@ use upkeep::Upkeep;
 
 /// Limit of proposals that wait for the next decision. Further ones are dropped; primaries repeat them.
 const PROPOSALS_MAX: usize = 4096;
+/// Groups that one command changes. Raft refuses a command of more than 1 MiB, and a rack may be in 16,384 groups.
+pub const CHANGES_MAX: usize = 2048;
 
 /// The knowledge of a leader during one term.
 pub struct Term {
@@ -57,9 +61,12 @@ pub struct Term {
     lock_claims: LockClaims,
     links: Links,
     homes: Homes,
+    group_counts: GroupCounts,
     merges: Merges,
     services: Services,
     upkeep: Upkeep,
+    /// `ClusterState::has_removed_members` in one map. Each beat needs it.
+    removals: Option<(MapVersion, bool)>,
 }
 
 /// The result of a beat.
@@ -85,9 +92,11 @@ impl Term {
             lock_claims: LockClaims::default(),
             links: Links::default(),
             homes: Homes::default(),
+            group_counts: GroupCounts::default(),
             merges: Merges::default(),
             services: Services::default(),
             upkeep: Upkeep::default(),
+            removals: None,
         }
     }
 
@@ -114,10 +123,14 @@ impl Term {
         let length = self.leases.on_beat(now, beat, registered, may_grant);
         self.leases.await_map(now, beat.node, state.version());
         let answer = |(incarnation, length)| Grant::answer(beat, incarnation, length, state.version());
+        self.removals.take_if(|(version, _)| *version != state.version());
+        let (_, has_removals) =
+            *self.removals.get_or_insert_with(|| (state.version(), state.has_removed_members()));
         BeatAnswer {
             grant: beat.incarnation.zip(length).map(answer),
             is_news: before != self.leases.health(now, beat.node, registered)
-                || state.awaits(beat.map_version),
+                || has_removals
+                || state.has_work_awaiting(beat.map_version),
         }
     }
 
@@ -173,23 +186,19 @@ impl Term {
         let proposals = std::mem::take(&mut self.proposals);
         let usage = self.reports.usage(|node| serving(now, state, &self.leases, node));
         let changes = self.planner.plan(now, state, &mut self.leases, &proposals, slow, usage);
-        let changes =
-            (!changes.is_empty()).then_some(Command::ReconfigureGroups(changes.into_iter().collect()));
-        let keepers = self.planner.keeper_changes();
-        let keepers =
-            (!keepers.is_empty()).then(|| Command::ChangeKeepers(keepers.iter().cloned().collect()));
+        let changes = changes
+            .chunks(CHANGES_MAX)
+            .map(|part| Command::ReconfigureGroups(part.iter().cloned().collect()));
+        let keepers = self.planner.keeper_changes().chunks(CHANGES_MAX);
+        let keepers = keepers.map(|part| Command::ChangeKeepers(part.iter().cloned().collect()));
+        let mut commands = Vec::from_iter(changes.chain(keepers));
         let move_home = self.homes.decide(now, state, usage);
-        [
-            changes,
-            keepers,
-            service,
-            self.detach_from_node_marked_out(now, state),
-            self.continue_work(now, state),
-            move_home,
-        ]
-        .into_iter()
-        .flatten()
-        .collect()
+        let group_count = self.group_counts.decide(now, state, usage);
+        let detach = self.detach_from_node_marked_out(now, state);
+        commands.extend(
+            [service, detach, self.continue_work(now, state), move_home, group_count].into_iter().flatten(),
+        );
+        commands
     }
 
     /// The commands of the last decision are applied, or will never be.

@@ -6,11 +6,14 @@
 
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Lineage, MapVersion, NodeId};
-use xsan_protocol::map::MoveStage;
+use xsan_protocol::map::{MoveStage, Pool, bytes_for_moves};
 use xsan_protocol::mutation::Mutation;
+use xsan_protocol::policy::Media;
 
 use super::merges::is_searched;
 use crate::lease::{Health, LeaseTable};
+use crate::placement::space::home_fill_percents;
+use crate::placement::usage::Usage;
 use crate::state::ClusterState;
 use crate::state::command::{AdvanceMove, Command};
 use crate::time::BootTime;
@@ -59,4 +62,23 @@ pub fn is_known(now: BootTime, state: &ClusterState, leases: &LeaseTable, versio
             || leases.health(now, *node, registered) == Health::Gone
     };
     state.map().nodes.keys().all(knows)
+}
+
+/// Whether all stores on the devices of a pool take data that moves, and its home takes replicas.
+pub fn has_room(state: &ClusterState, usage: &Usage, pool: &Pool) -> bool {
+    let limit = state.settings().fill_limit_percent;
+    let suits = |node: &NodeId, id, media: Media| {
+        let data = state.map().nodes.get(node).and_then(|node| node.data.as_ref());
+        let mut stores = data.into_iter().flat_map(|data| &data.stores);
+        stores.any(|store| store.id == id && pool.may_use(store) && media.includes(&store.media))
+    };
+    let stores = |media| usage.stores.iter().filter(move |((node, store), _)| suits(node, *store, media));
+    let (takes_percent, _) = home_fill_percents(limit.into());
+    let has_home = |home: NodeId| {
+        let mut own = stores(pool.media).filter(|((node, _), _)| *node == home);
+        own.any(|(_, space)| space.used_bytes <= space.capacity_bytes / 100 * takes_percent)
+    };
+    let mut used = stores(pool.media).chain(stores(pool.keeper_media()));
+    used.all(|(_, space)| space.used_bytes <= bytes_for_moves(space.capacity_bytes, limit))
+        && pool.home.is_none_or(has_home)
 }

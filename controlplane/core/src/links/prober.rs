@@ -7,8 +7,10 @@
 //! - Time counts in probes, so a prober that did not run accuses no port.
 //! - A new run of a process starts trusted.
 //! - The idle traffic of a node is bounded, whatever the number of nodes and shards.
+//! - Only a node that exchanges no data with others, and knows of no broken link, probes rarely.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{GroupId, NodeId};
@@ -18,7 +20,7 @@ use xsan_protocol::proto::{LinkFault, PortKind};
 use super::{Plane, Report};
 use crate::state::ClusterState;
 use crate::time::BootTime;
-use crate::timing::{LINK_BAD_AFTER, PROBE_IDLE_INTERVAL, PROBE_TICK};
+use crate::timing::{LINK_BAD_AFTER, PROBE_CALM_AFTER, PROBE_CALM_INTERVAL, PROBE_IDLE_INTERVAL, PROBE_TICK};
 
 /// Idle peers that one tick probes: eight a second.
 const IDLE_PEERS_PER_TICK: usize = 2;
@@ -162,20 +164,41 @@ pub struct Prober {
     ports: BTreeMap<Target, Port>,
     /// When each peer last had its idle round.
     rounds: BTreeMap<NodeId, BootTime>,
+    is_unused: bool,
+    /// When a port was last new or in doubt, or a link was distrusted.
+    doubted: BootTime,
 }
 
 impl Prober {
+    /// Sets whether the data process has no connection to another node.
+    pub const fn set_unused(&mut self, is_unused: bool) {
+        self.is_unused = is_unused;
+    }
+
+    /// The interval of the probes to a peer that is not in doubt.
+    fn idle_interval(&mut self, now: BootTime, state: &ClusterState) -> Duration {
+        let is_in_doubt =
+            |port: &Port| port.passed.is_none() || port.failures > 0 || port.is_lossy || port.is_suspect;
+        if self.ports.is_empty() || self.ports.values().any(is_in_doubt) || !state.distrust().is_empty() {
+            self.doubted = now;
+        }
+        if self.is_unused && now.since(self.doubted) >= PROBE_CALM_AFTER {
+            PROBE_CALM_INTERVAL
+        } else {
+            PROBE_IDLE_INTERVAL
+        }
+    }
+
     /// Returns the ports to probe now. The caller calls this every `PROBE_TICK`, and reports each outcome.
     pub fn due(&mut self, now: BootTime, state: &ClusterState, own: NodeId) -> Vec<Target> {
         if state.feature_level() < FeatureLevel::GUARDS {
             return Vec::new();
         }
+        let interval = self.idle_interval(now, state);
         let peers = || state.map().nodes.values().filter(|node| node.id != own && !state.is_fenced(node.id));
         let last = |node: &Node| self.rounds.get(&node.id).copied();
         let mut idle = Vec::from_iter(peers().map(|node| (last(node), node.id)));
-        idle.retain(|(last, _)| {
-            last.is_none_or(|last| now.since(last) + PROBE_TICK / 2 >= PROBE_IDLE_INTERVAL)
-        });
+        idle.retain(|(last, _)| last.is_none_or(|last| now.since(last) + PROBE_TICK / 2 >= interval));
         idle.sort_unstable();
         idle.truncate(IDLE_PEERS_PER_TICK);
         self.rounds.retain(|node, _| state.map().nodes.contains_key(node));

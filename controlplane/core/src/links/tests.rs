@@ -97,6 +97,24 @@ fn a_port_is_broken_after_two_seconds_in_which_the_prober_ran() {
 }
 
 #[test]
+fn a_node_without_traffic_probes_rarely_until_it_has_traffic_or_a_probe_fails() {
+    let mut rig = Probing::new(sample::state(3, 3));
+    let sent_in_a_minute = |rig: &mut Probing| {
+        rig.sent = 0;
+        rig.run(240, || Outcome::Passed);
+        rig.sent
+    };
+    rig.prober.set_unused(true);
+    let usual = sent_in_a_minute(&mut rig);
+    assert!((1..=usual / 15).contains(&sent_in_a_minute(&mut rig)));
+    rig.prober.set_unused(false);
+    assert_eq!(sent_in_a_minute(&mut rig), usual);
+    rig.prober.set_unused(true);
+    assert_eq!(rig.run(92, || Outcome::Failed(LinkFault::Silent)), [LinkFault::Silent]);
+    assert!(sent_in_a_minute(&mut rig) >= usual);
+}
+
+#[test]
 fn heavy_loss_is_a_fault_and_light_loss_is_none() {
     for (period, expected) in [(2, &[LinkFault::Lossy][..]), (4, &[])] {
         let (mut rig, mut count) = (Probing::new(sample::state(3, 3)), 0);

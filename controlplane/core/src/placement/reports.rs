@@ -18,14 +18,21 @@ pub struct SpaceReports {
     reports: BTreeMap<NodeId, (Incarnation, proto::SpaceReport)>,
     /// The sum of the reports of the `counted` nodes.
     usage: Usage,
-    /// The nodes whose reports are in `usage`; `None` if a newer report has arrived.
+    /// The nodes whose reports are in `usage`; `None` if it has to be counted again.
     counted: Option<Vec<NodeId>>,
 }
 
 impl SpaceReports {
     pub fn on_report(&mut self, node: NodeId, incarnation: Incarnation, report: proto::SpaceReport) {
+        let is_counted = self.counted.as_ref().is_some_and(|counted| counted.contains(&node));
+        match self.reports.get(&node) {
+            Some((_, old)) if is_counted => {
+                subtract(&mut self.usage, node, old);
+                add(&mut self.usage, node, &report);
+            }
+            _ => self.counted = None,
+        }
         self.reports.insert(node, (incarnation, report));
-        self.counted = None;
     }
 
     /// The map under which a data process has searched a lineage in all groups that it leads.
@@ -68,6 +75,19 @@ pub fn add(usage: &mut Usage, node: NodeId, report: &proto::SpaceReport) {
     }
 }
 
+/// The reverse of `add`.
+fn subtract(usage: &mut Usage, node: NodeId, report: &proto::SpaceReport) {
+    for store in &report.stores {
+        let id = StoreId(store.store);
+        usage.stores.remove(&(node, id));
+        store
+            .replicas
+            .iter()
+            .for_each(|replica| _ = usage.replicas.remove(&(GroupId(replica.group), node, id)));
+        store.waiting_groups.iter().for_each(|group| _ = usage.waiting.remove(&(GroupId(*group), node, id)));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -92,8 +112,9 @@ mod tests {
         let mut reports = SpaceReports::default();
         reports.on_report(NODES[0], Incarnation(1), report(10, 100));
         reports.on_report(NODES[1], Incarnation(5), report(20, 200));
-        reports.on_report(NODES[1], Incarnation(5), report(21, 300));
         let up = |node: NodeId| Some(Incarnation(if node == NODES[0] { 1 } else { 5 }));
+        assert_eq!(reports.usage(up).replicas.values().sum::<u64>(), 300);
+        reports.on_report(NODES[1], Incarnation(5), report(21, 300));
         let usage = reports.usage(up).clone();
         let first = StoreSpace { capacity_bytes: 1000, used_bytes: 101 };
         let second = StoreSpace { capacity_bytes: 1000, used_bytes: 301 };

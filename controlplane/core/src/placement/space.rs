@@ -25,7 +25,7 @@
 //! - Two replicas of a group are never planned in one failure domain.
 //! - A leaving store gets no replica, and neither does a plain store from an encrypted pool.
 //! - A node without a failure domain is a domain of its own.
-//! - No store gets more than `STORE_HOME_GROUPS_MAX` groups with a home.
+//! - No store gets more than `STORE_GROUPS_MAX` groups, or `STORE_HOME_GROUPS_MAX` with a home.
 //! - Nothing moves for balance while a replica is missing that a store has room for.
 //! - Nothing moves for balance before every node has reported its space.
 //!
@@ -35,7 +35,7 @@
 //! - The plan is not part of the replicated state.
 //! - A new leader does not know the replicas of nodes that are down, so it waits until they are marked out.
 //!   It also waits for the first space reports of nodes that are up.
-//! - The groups of a new pool are placed by hash.
+//! - The groups of a new pool are placed by capacity, whatever the stores hold.
 //! - Clusters below level `SPACE` keep hashed targets: a leader of the first release would undo all moves.
 //!
 //! Rejected: hashed targets with a limit for each store.
@@ -49,8 +49,8 @@ mod primaries;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
-use xsan_protocol::ids::{GroupId, MapVersion, NodeId};
-use xsan_protocol::map::{self, Pool};
+use xsan_protocol::ids::{GroupId, NodeId};
+use xsan_protocol::map::{self, ClusterMap, Pool};
 use xsan_protocol::placement::Replica;
 
 use super::usage::Usage;
@@ -67,6 +67,9 @@ pub use layout::home_fill_percents;
 /// How long a plan waits for the space report of a node that is up.
 /// A node that stays silent longer may get replicas that no other node can take.
 const REPORT_WAIT: Duration = Duration::from_secs(10);
+/// A plan visits all groups. With more than this many, changes of the used space alone wait for `LARGE_INTERVAL`.
+const GROUPS_FEW: usize = 2048;
+const LARGE_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug)]
 pub struct PlanInput<'a> {
@@ -119,9 +122,10 @@ struct LastPlaces {
 }
 
 /// The input of the last plan. The same input leads to the same plan.
-#[derive(Debug, PartialEq)]
+#[derive(Debug)]
 struct LastInput {
-    version: MapVersion,
+    planned_at: BootTime,
+    map: ClusterMap,
     health: Vec<(NodeId, Health, bool)>,
     out: BTreeSet<NodeId>,
     silent: BTreeSet<NodeId>,
@@ -129,16 +133,19 @@ struct LastInput {
 }
 
 impl LastInput {
-    /// Whether the input is unchanged.
+    /// Whether the plan for this input still holds for a newer one.
     ///
     /// `usage` is compared without a copy: it is large, and plans are requested many times a second.
-    fn is_same(&self, other: &Self, usage: &Usage) -> bool {
-        let state = |seen: &Self| (seen.version, seen.silent.len(), seen.out.len());
-        state(self) == state(other)
-            && self.health == other.health
-            && self.out == other.out
-            && self.silent == other.silent
-            && self.usage == *usage
+    fn holds_for(&self, new: &Self, usage: &Usage) -> bool {
+        let is_recent = || {
+            new.map.groups.len() > GROUPS_FEW
+                && new.planned_at.since(self.planned_at) < LARGE_INTERVAL
+                && self.map.groups.ptr_eq(&new.map.groups)
+                && self.map.nodes.ptr_eq(&new.map.nodes)
+                && self.usage.stores.len() == usage.stores.len()
+        };
+        (&self.health, &self.out, &self.silent) == (&new.health, &new.out, &new.silent)
+            && (is_recent() || self.map.version == new.map.version && self.usage == *usage)
     }
 }
 
@@ -180,9 +187,9 @@ impl SpacePlanner {
     pub fn update(&mut self, input: &PlanInput<'_>) -> bool {
         let silent = self.silent(input);
         let health = input.nodes.iter().map(|(node, view)| (*node, view.health, view.slow)).collect();
-        let (version, out) = (input.state.version(), input.out.clone());
-        let mut seen = LastInput { version, health, out, silent, usage: Usage::default() };
-        let is_same = self.seen.as_ref().is_some_and(|last| last.is_same(&seen, input.usage));
+        let (map, out) = (input.state.map().clone(), input.out.clone());
+        let mut seen = LastInput { planned_at: input.now, map, health, out, silent, usage: Usage::default() };
+        let is_same = self.seen.as_ref().is_some_and(|last| last.holds_for(&seen, input.usage));
         if is_same && !self.keepers.is_due(input.now) {
             return false;
         }

@@ -41,11 +41,20 @@ impl ClusterState {
 
     /// Whether the leader waits until data processes know a map as new as `version`.
     pub fn awaits(&self, version: MapVersion) -> bool {
+        self.has_work_awaiting(version) || self.has_removed_members()
+    }
+
+    /// Whether a group waits until its former members know that they were removed. It visits all groups.
+    pub fn has_removed_members(&self) -> bool {
+        self.map.groups.values().any(|group| group.removed().next().is_some())
+    }
+
+    /// Whether a snapshot, an open, a lock or a move waits for a map as new as `version`.
+    pub fn has_work_awaiting(&self, version: MapVersion) -> bool {
         self.freezes.iter().any(|freeze| version >= freeze.since)
             || self.claims().iter().any(|claim| version >= claim.since)
             || self.locks.claims().iter().any(|claim| version >= claim.since)
             || self.map.moves.values().any(|one| version >= one.since && !one.stage.is_split())
-            || self.map.groups.values().any(|group| group.removed().next().is_some())
     }
 
     /// Marks the volumes that have a claim. Their gateways then flush all groups.
@@ -58,6 +67,32 @@ impl ClusterState {
             if self.map.volumes.get(&id).is_some_and(|volume| volume.is_claimed != claimed.contains(&id)) {
                 self.map.volumes[&id].is_claimed = claimed.contains(&id);
                 touched.volumes.insert(id);
+            }
+        }
+    }
+
+    /// Sets `Volume::writers_since` where a command has changed who may write, or to which pool.
+    pub(super) fn publish_writers(&mut self, before: &Self, touched: &mut Touched) {
+        if self.feature_level() < FeatureLevel::WRITERS_SINCE {
+            return;
+        }
+        let is_upgrade = before.feature_level() < FeatureLevel::WRITERS_SINCE;
+        if is_upgrade {
+            let open = self.map.volumes.values().filter(|volume| !volume.attached_nodes.is_empty());
+            touched.volumes.extend(open.map(|volume| volume.id));
+        }
+        for id in &touched.volumes {
+            let Some(new) = self.map.volumes.get(id) else { continue };
+            let is_kept = |old: &Volume| {
+                (&old.attached_nodes, old.is_claimed, old.lineage)
+                    == (&new.attached_nodes, new.is_claimed, new.lineage)
+            };
+            let since = before.map.volumes.get(id).and_then(|old| match is_kept(old) && !is_upgrade {
+                true => old.writers_since,
+                false => Some(self.next_version()),
+            });
+            if new.writers_since != since {
+                self.map.volumes[id].writers_since = since;
             }
         }
     }

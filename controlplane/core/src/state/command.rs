@@ -15,7 +15,7 @@ pub use xsan_protocol::command::{Command, CommandError};
 use xsan_protocol::command::{deserialize_hex, serialize_hex};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Epoch, GroupId, NodeId, VolumeId};
-use xsan_protocol::limits::GROUPS_PER_POOL;
+use xsan_protocol::limits::{GROUPS_PER_POOL, is_group_count};
 use xsan_protocol::map::{Access, Durability, Group, Member, Volume};
 use xsan_protocol::policy::Policy;
 use xsan_protocol::proto;
@@ -40,8 +40,10 @@ pub struct SettingsChange {
     pub scrub_weight: Option<u32>,
     /// Ignored below feature level `HOMES`. `api` refuses it there.
     pub home_delay: Option<Duration>,
-    /// Ignored below feature level `GUARDS`. `api` refuses it there.
+    /// Both delays are ignored below feature level `GUARDS`. `api` refuses them there.
     pub link_trust_delay: Option<Duration>,
+    /// Zero lets all pools keep their number of groups.
+    pub group_count_delay: Option<Duration>,
 }
 
 impl From<SettingsChange> for ChangeSettings {
@@ -56,6 +58,7 @@ impl From<SettingsChange> for ChangeSettings {
             scrub_weight: change.scrub_weight,
             home_delay_ms: change.home_delay.map(milliseconds),
             link_trust_delay_ms: change.link_trust_delay.map(milliseconds),
+            group_count_delay_ms: change.group_count_delay.map(milliseconds),
             fill_limit_percent: change.fill_limit_percent.map_or(0, u32::from),
         }
     }
@@ -76,6 +79,7 @@ impl TryFrom<&ChangeSettings> for SettingsChange {
             scrub_weight: settings.scrub_weight,
             home_delay: settings.home_delay_ms.map(Duration::from_millis),
             link_trust_delay: settings.link_trust_delay_ms.map(Duration::from_millis),
+            group_count_delay: settings.group_count_delay_ms.map(Duration::from_millis),
             fill_limit_percent: match settings.fill_limit_percent {
                 0 => None,
                 percent => Some(narrow(percent, "fill_limit_percent")?),
@@ -263,7 +267,7 @@ impl TryFrom<&CreateVolume> for NewVolume {
             0 => GROUPS_PER_POOL,
             count => narrow(count, "group_count")?,
         };
-        if !group_count.is_power_of_two() {
+        if !is_group_count(group_count) {
             return Err(CommandError::Field { field: "group_count" });
         }
         Ok(Self {

@@ -67,13 +67,7 @@ impl ClusterState {
     /// The home of that pool may be impossible: see `possible_pool`.
     pub fn writers_pool(&self, lineage: Lineage) -> Option<Pool> {
         let pool = &self.map.pools[&self.volumes_of(lineage).next()?.pool];
-        let may_move = |volume: &Volume| {
-            self.wants_home(volume)
-                && volume.erasing_since.is_none()
-                && !volume.has_lost_blocks
-                && volume.lost_groups.is_empty()
-        };
-        if self.is_in_move(lineage) || !self.volumes_of(lineage).all(may_move) {
+        if !self.volumes_of(lineage).all(|volume| self.wants_home(volume)) || !self.may_move(lineage) {
             return None;
         }
         let home = match self.writers(lineage)[..] {
@@ -82,6 +76,13 @@ impl ClusterState {
             _ => None,
         };
         (home != pool.home).then(|| at_home(pool, home))
+    }
+
+    /// Whether a move of the lineage can begin now.
+    pub fn may_move(&self, lineage: Lineage) -> bool {
+        let is_whole = |volume: &Volume| !volume.has_lost_blocks && volume.lost_groups.is_empty();
+        !self.is_in_move(lineage)
+            && self.volumes_of(lineage).all(|volume| is_whole(volume) && volume.erasing_since.is_none())
     }
 
     fn is_in_move(&self, lineage: Lineage) -> bool {

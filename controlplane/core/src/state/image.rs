@@ -26,7 +26,7 @@ use super::settings::FILL_LIMIT_PERCENT;
 use super::snapshots::Freeze;
 use super::tasks::Tasks;
 use super::{ClusterState, Departure, NextIds, NodePrivate, Touched, VolumePrivate, lineage_of};
-use crate::timing::{HOME_DELAY, LINK_TRUST_DELAY};
+use crate::timing::{GROUP_COUNT_DELAY, HOME_DELAY, LINK_TRUST_DELAY};
 
 /// The key of a record of the applied state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -222,6 +222,9 @@ impl ClusterState {
             link_trust_delay_ms: Some(self.settings.link_trust_delay)
                 .filter(|delay| *delay != LINK_TRUST_DELAY)
                 .map(milliseconds),
+            group_count_delay_ms: Some(self.settings.group_count_delay)
+                .filter(|delay| *delay != GROUP_COUNT_DELAY)
+                .map(milliseconds),
             distrust: (!self.distrust.is_empty()).then(|| self.distrust().into()),
             feature_level: self.map.feature_level.to_message(),
             fill_limit_percent: match self.settings.fill_limit_percent {
@@ -330,6 +333,7 @@ impl ClusterState {
             scrub_weight: head.scrub_weight,
             home_delay: head.home_delay_ms.map(Duration::from_millis),
             link_trust_delay: head.link_trust_delay_ms.map(Duration::from_millis),
+            group_count_delay: head.group_count_delay_ms.map(Duration::from_millis),
             fill_limit_percent: match head.fill_limit_percent {
                 0 => None,
                 percent => Some(u8::try_from(percent).map_err(|_| ImageError::Field { field: "settings" })?),

@@ -24,6 +24,7 @@ pub mod error;
 mod feature;
 pub mod file_snapshots;
 mod group;
+mod group_count;
 pub mod holds;
 mod homes;
 pub mod image;
@@ -303,15 +304,16 @@ impl ClusterState {
             Ok(mut reply) => {
                 self.publish_cold_after(&mut touched);
                 self.publish_ended_compression(&before, &mut touched);
-                if let Reply::Volume(replied) = &mut reply
-                    && let Some(volume) = self.map.volumes.get(&replied.id)
-                {
-                    (replied.cold_after_ms, replied.was_compressed) =
-                        (volume.cold_after_ms, volume.was_compressed);
-                }
                 self.limit_snapshots(&before, &mut touched);
                 self.publish_settings();
                 self.publish_claims(&before, &mut touched);
+                self.publish_writers(&before, &mut touched);
+                if let Reply::Volume(replied) = &mut reply
+                    && let Some(volume) = self.map.volumes.get(&replied.id)
+                {
+                    (replied.cold_after_ms, replied.was_compressed, replied.writers_since) =
+                        (volume.cold_after_ms, volume.was_compressed, volume.writers_since);
+                }
                 if !touched.is_empty() {
                     self.map.version = self.next_version();
                 }

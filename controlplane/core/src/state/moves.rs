@@ -73,22 +73,26 @@ impl ClusterState {
             None => Ok(()),
         })?;
         let pool = self.pool_for(&volume.name, wanted, touched)?;
+        if can_reverse {
+            self.remember_earlier(volume.lineage, touched);
+        }
         self.begin_move(volume.lineage, pool, touched);
         Ok(())
     }
 
-    /// Lets a volume and its clones move to the pool in which `other` is, or will be after its move.
+    /// Lets a volume and its clones move to a pool like the one in which `other` is, or will be after its move.
     pub(super) fn move_beside(
         &mut self,
         id: VolumeId,
         other: VolumeId,
         touched: &mut Touched,
     ) -> Result<(), StateError> {
-        let (volume, pool) = (self.map.volumes[&id].clone(), self.destination(&self.map.volumes[&other]));
-        if self.destination(&volume) == pool {
+        let volume = self.map.volumes[&id].clone();
+        let pool = self.map.pools[&self.destination(&self.map.volumes[&other])].clone();
+        if places_alike(&self.map.pools[&self.destination(&volume)], &pool) {
             return Ok(());
         }
-        self.move_to(&volume, &self.map.pools[&pool].clone(), true, touched)
+        self.move_to(&volume, &pool, true, touched)
     }
 
     /// Changes the destination of a move to its other end.
@@ -120,7 +124,8 @@ impl ClusterState {
         let one = one.ok_or(StateError::TaskEnded { number: cancel.lineage })?;
         if !one.is_returning() {
             let earlier = |volume: &Volume| (volume.id, self.earlier.get(&volume.id).cloned());
-            let volumes: Vec<_> = self.volumes_of(from).map(earlier).collect();
+            let has_new_policy = !self.changes_group_count(from);
+            let volumes: Vec<_> = self.volumes_of(from).filter(|_| has_new_policy).map(earlier).collect();
             self.reverse(from, one, touched);
             for (id, earlier) in volumes {
                 if let Some(partner) = self.partner_of(id) {
@@ -185,10 +190,7 @@ impl ClusterState {
     }
 
     /// Begins to move a lineage to another pool.
-    fn begin_move(&mut self, from: Lineage, pool: PoolId, touched: &mut Touched) {
-        if self.feature_level() >= FeatureLevel::MOVE_CONTROL {
-            self.remember_earlier(from, touched);
-        }
+    pub(super) fn begin_move(&mut self, from: Lineage, pool: PoolId, touched: &mut Touched) {
         // Lineages have the numbers of volumes.
         let to = self.next.volume;
         self.next.volume = VolumeId(to.0 + 1);

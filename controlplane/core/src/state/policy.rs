@@ -14,7 +14,9 @@ use std::collections::BTreeSet;
 use xsan_protocol::cold::ErasureCode;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::VolumeId;
-use xsan_protocol::limits::{REPLICAS_MAX, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP, SNAPSHOT_RULES_MAX};
+use xsan_protocol::limits::{
+    GROUPS_PER_POOL, REPLICAS_MAX, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP, SNAPSHOT_RULES_MAX,
+};
 use xsan_protocol::map::{Durability, Limits, Pool, Volume, min_replicas};
 use xsan_protocol::objects::is_internal;
 use xsan_protocol::policy::{Compression, Locality, Media, Policy, Priority, Spread};
@@ -40,7 +42,7 @@ pub(super) struct FirstValues {
     pub private: VolumePrivate,
 }
 
-/// Whether two pools place their replicas and fragments by the same rules.
+/// Whether two pools place their replicas and fragments by the same rules. Their numbers of groups may differ.
 pub(super) fn places_alike(a: &Pool, b: &Pool) -> bool {
     let rules = |pool: &Pool| {
         (pool.replica_count, pool.wanted_min_replicas(), pool.media, pool.spread, pool.home, pool.encrypted)
@@ -148,12 +150,14 @@ impl ClusterState {
         policy: &Policy,
         touched: &mut Touched,
     ) -> Result<(), StateError> {
+        let size_bytes =
+            followers.iter().map(|id| self.map.volumes[id].size_bytes).fold(0, u64::saturating_add);
         for id in followers {
             let volume = self.map.volumes[id].clone();
             let keeps_count = self.volumes.get(id).is_some_and(|private| private.own_replica_count);
             if let Some(wanted) = self.other_pool(&volume, policy, keeps_count) {
                 let all_follow = self.volumes_of(volume.lineage).all(|other| followers.contains(&other.id));
-                self.move_to(&volume, &wanted, all_follow, touched)?;
+                self.move_to(&volume, &self.with_first_group_count(wanted, size_bytes), all_follow, touched)?;
             }
         }
         Ok(())
@@ -196,6 +200,7 @@ impl ClusterState {
             false => vec![id],
         };
         if let Some(wanted) = self.other_pool(volume, &policy, false) {
+            let wanted = self.with_first_group_count(wanted, volume.size_bytes);
             self.move_to(&volume.clone(), &wanted, related, touched)?;
         }
         for id in ids {
@@ -217,7 +222,8 @@ impl ClusterState {
             0 => kept.replica_count.max(replicas_min(policy.erasure)),
             count => count,
         };
-        let rules = Pool { group_count: pool.group_count, home: pool.home, ..pool_of(policy, replica_count) };
+        let group_count = pool.group_count.min(GROUPS_PER_POOL);
+        let rules = Pool { group_count, home: pool.home, ..pool_of(policy, replica_count) };
         let wanted = self.pool_under(volume, policy, &rules);
         (!places_alike(pool, &wanted)).then_some(wanted)
     }

@@ -7,6 +7,7 @@
 //! - The end of a scrub counts once, even if it is reported again: the next order has another number.
 
 use xsan_protocol::ids::{GroupId, Lineage};
+use xsan_protocol::map::Pool;
 use xsan_protocol::proto;
 use xsan_protocol::proto::{LineageRange, ScrubFindings, ScrubResult, ScrubWish};
 
@@ -171,6 +172,14 @@ impl ClusterState {
             }
         }
         Ok(Reply::Done)
+    }
+
+    /// Gives the groups of a new pool the times of the last scrubs of the pool whose data they get.
+    pub(super) fn inherit_scrubs(&mut self, new: &Pool, old: &Pool) {
+        for (group, from) in new.groups().zip(Vec::from_iter(old.groups()).into_iter().cycle()) {
+            let GroupScrubs { light_unix_ms, deep_unix_ms, .. } = self.scrubs(from);
+            self.set_scrubs(group, GroupScrubs { light_unix_ms, deep_unix_ms, ..GroupScrubs::default() });
+        }
     }
 
     /// Sets the last scrub of new groups to their creation, so that their first scrub is one interval later.

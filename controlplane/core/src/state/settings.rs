@@ -10,8 +10,8 @@ use super::command::{ChangeSettings, Reply, SettingsChange, milliseconds};
 use super::error::StateError;
 use super::{ClusterState, Touched};
 use crate::timing::{
-    DEEP_SCRUB_INTERVAL, DOWN_OUT_MAX, DOWN_OUT_MIN, HOME_DELAY, HOME_DELAY_MAX, HOME_DELAY_MIN,
-    LINK_TRUST_DELAY, LINK_TRUST_DELAY_MAX, LINK_TRUST_DELAY_MIN, OUT_AFTER, SCRUB_INTERVAL,
+    DEEP_SCRUB_INTERVAL, DOWN_OUT_MAX, DOWN_OUT_MIN, GROUP_COUNT_DELAY, HOME_DELAY, HOME_DELAY_MAX,
+    HOME_DELAY_MIN, LINK_TRUST_DELAY, LINK_TRUST_DELAY_MAX, LINK_TRUST_DELAY_MIN, OUT_AFTER, SCRUB_INTERVAL,
     SCRUB_INTERVAL_MAX, SCRUB_INTERVAL_MIN, SCRUB_RATE, SCRUB_RATE_MAX, SCRUB_RATE_MIN,
 };
 
@@ -46,6 +46,8 @@ pub struct Settings {
     pub home_delay: Duration,
     /// A link that was broken is used again after it has worked for this time.
     pub link_trust_delay: Duration,
+    /// A pool gets another number of groups after it has needed that for this time. Zero: never.
+    pub group_count_delay: Duration,
 }
 
 impl Default for Settings {
@@ -61,6 +63,7 @@ impl Default for Settings {
             scrub_weight: 1,
             home_delay: HOME_DELAY,
             link_trust_delay: LINK_TRUST_DELAY,
+            group_count_delay: GROUP_COUNT_DELAY,
         }
     }
 }
@@ -104,11 +107,16 @@ impl ClusterState {
             scrub_weight,
             home_delay,
             link_trust_delay,
+            group_count_delay,
         } = *change;
         let home_delay = home_delay.filter(|_| self.feature_level() >= FeatureLevel::HOMES);
         check_delay("home-delay", home_delay, HOME_DELAY_MIN, HOME_DELAY_MAX)?;
         let link_trust_delay = link_trust_delay.filter(|_| self.feature_level() >= FeatureLevel::GUARDS);
         check_delay("link-trust-delay", link_trust_delay, LINK_TRUST_DELAY_MIN, LINK_TRUST_DELAY_MAX)?;
+        let group_count_delay =
+            group_count_delay.filter(|_| self.feature_level() >= FeatureLevel::GROUP_COUNTS);
+        let delay = group_count_delay.filter(|delay| !delay.is_zero());
+        check_delay("group-count-delay", delay, HOME_DELAY_MIN, HOME_DELAY_MAX)?;
         self.settings = Settings {
             down_out_interval: down_out_interval.unwrap_or(before.down_out_interval),
             scrub_bytes_per_second: scrub_bytes_per_second.unwrap_or(before.scrub_bytes_per_second),
@@ -122,6 +130,7 @@ impl ClusterState {
             scrub_weight: self.check_weight("scrub-weight", scrub_weight)?.unwrap_or(before.scrub_weight),
             home_delay: home_delay.unwrap_or(before.home_delay),
             link_trust_delay: link_trust_delay.unwrap_or(before.link_trust_delay),
+            group_count_delay: group_count_delay.unwrap_or(before.group_count_delay),
         };
         touched.settings = self.settings != before;
         Ok(Reply::Done)

@@ -61,7 +61,8 @@ impl ClusterState {
         let id = self.next.volume;
         let next = VolumeId(id.0.checked_add(1).ok_or(StateError::IdsUsedUp { what: "volume" })?);
         let first = self.first_values(new);
-        let pool = self.pool_for(&new.name, &first.pool, touched)?;
+        let pool =
+            self.pool_for(&new.name, &self.with_first_group_count(first.pool, new.size_bytes), touched)?;
         self.check_not_stranded(pool, &new.name)?;
         self.count_scrubs_from(touched, new.created_unix_ms);
         self.next.volume = next;
@@ -98,6 +99,7 @@ impl ClusterState {
             was_compressed: false,
             has_lost_blocks: false,
             lost_groups: Vec::new(),
+            writers_since: None,
         };
         self.map.volumes.insert(id, volume.clone());
         self.volumes.insert(
@@ -134,26 +136,30 @@ impl ClusterState {
         if replica_count == 0 || usize::from(replica_count) > REPLICAS_MAX {
             return Err(StateError::ReplicaCountInvalid { replica_count });
         }
-        if let Some(pool) = self.map.pools.values().find(|pool| places_alike(pool, wanted)) {
+        if let Some(pool) = self.newest_pool_like(wanted) {
             return Ok(pool.id);
         }
         check_replica_count(&describe_volume(volume), wanted.code, replica_count)?;
         self.check_keepers_fit(&describe_volume(volume), wanted)?;
-        // The numbers of fragments have no room for a higher index of a group.
-        if wanted.code.is_some() && wanted.group_count > GROUPS_PER_POOL {
-            return Err(CommandError::Field { field: "group_count" }.into());
-        }
-        let common = self.map.pools.values().chain([wanted]).filter(|pool| pool.home.is_none());
-        let common_count: usize = common.map(roles_per_store).sum();
+        let common_count: usize = self.current_pools().chain([wanted]).map(roles_per_store).sum();
         if self.feature_level() >= FeatureLevel::POOL_REMOVAL
             && wanted.home.is_none()
             && common_count > POOLS_MAX
         {
             return Err(StateError::TooManyPools);
         }
-        let id = self.next.pool;
-        let next = PoolId(id.0.checked_add(1).ok_or(StateError::IdsUsedUp { what: "pool" })?);
-        let pool = Pool { id, ..wanted.clone() };
+        self.add_pool(wanted, touched)
+    }
+
+    /// Creates a pool with all its groups. The caller has checked that its keepers fit.
+    pub(super) fn add_pool(&mut self, wanted: &Pool, touched: &mut Touched) -> Result<PoolId, StateError> {
+        if wanted.group_count > GROUPS_PER_POOL && self.feature_level() < FeatureLevel::GROUP_COUNTS {
+            return Err(CommandError::Field { field: "group_count" }.into());
+        }
+        let first = self.next.pool.0.checked_next_multiple_of(wanted.id_count());
+        let ids = first.and_then(|first| Some([first, first.checked_add(wanted.id_count())?].map(PoolId)));
+        let [id, next] = ids.ok_or(StateError::IdsUsedUp { what: "pool" })?;
+        let (pool, replica_count) = (Pool { id, ..wanted.clone() }, wanted.replica_count);
         let placed = match pool.home {
             Some(_) => self.place_home(&pool).ok_or(StateError::TooManyPools)?,
             None => self.place(&pool).map_err(|error| {
@@ -197,16 +203,18 @@ impl ClusterState {
 
     /// The pools that no volume and no move uses.
     ///
-    /// A common pool stays beside the homes with its rules. Otherwise each new volume would create it again.
+    /// The newest common pool stays beside the homes and the older pools with its rules. New volumes begin there.
     pub fn unused_pools(&self) -> BTreeSet<PoolId> {
         let mut unused: BTreeSet<PoolId> = self.map.pools.keys().copied().collect();
         let of_moves = self.map.moves.values().map(|one| one.pool);
         for pool in self.map.volumes.values().map(|volume| volume.pool).chain(of_moves) {
             unused.remove(&pool);
         }
-        let homes = self.map.pools.values().filter(|pool| pool.home.is_some() && !unused.contains(&pool.id));
-        let kept: Vec<Pool> = homes.map(|pool| at_home(pool, None)).collect();
-        unused.retain(|pool| !kept.iter().any(|kept| places_alike(kept, &self.map.pools[pool])));
+        let used = self.map.pools.values().filter(|pool| !unused.contains(&pool.id));
+        let used: Vec<Pool> = used.map(|pool| at_home(pool, None)).collect();
+        for pool in self.current_pools().filter(|pool| used.iter().any(|used| places_alike(used, pool))) {
+            unused.remove(&pool.id);
+        }
         unused
     }
 

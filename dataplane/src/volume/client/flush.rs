@@ -1,6 +1,6 @@
 //! Flushes of a volume. Its blocks are in all groups of its pool, and `dirty` knows which ones need a flush.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use xsan_protocol::error::Code;
@@ -10,7 +10,7 @@ use xsan_protocol::map::{ClusterMap, Durability, Pool};
 use super::{BACKOFF, Context, VolumeClient};
 use crate::disk::runtime::spawn;
 use crate::replication::GroupOperation;
-use crate::volume::dirty::{is_sole_writer, knows_pools};
+use crate::volume::dirty::{knows_pools, sole_writer_since};
 use crate::volume::ledger::Connection;
 use crate::volume::pending::{Answer, Destination};
 use crate::volume::request::{BlockReply, Client};
@@ -20,19 +20,22 @@ impl VolumeClient {
     pub async fn flush_volume(&self, volume: VolumeId) -> Result<(), Code> {
         let map = self.transport.map();
         let volume = map.volumes.get(&volume).ok_or(Code::VolumeNotFound)?;
-        self.flush_groups(&self.context(volume, Client::default()), &|_| true, &|_| true).await
+        self.flush_groups(&self.context(volume, Client::default()), &|pool| pool.groups().collect(), &|_| {
+            true
+        })
+        .await
     }
 
     /// # Errors
     /// 364 `WritesUnflushed`: a group may have lost writes. The error lasts for the connection, because QEMU repeats a failed flush.
     pub(super) async fn flush(&self, context: &Context) -> Result<BlockReply, Code> {
-        let (version, is_sole) = self.wait_for_pools(context).await?;
+        let (version, sole_since) = self.wait_for_pools(context).await?;
         let dirty = self.dirty.with(context.volume, Arc::clone);
-        let cover = dirty.begin_flush(version, is_sole);
+        let cover = dirty.begin_flush(version, sole_since);
         if !cover.is_empty() {
             // Another writer, or another shard of this node, may know a larger size.
-            let may_skip = |group| is_sole && !cover.is_dirty(group);
-            self.flush_groups(context, &|group| cover.needs(group), &may_skip).await?;
+            let may_skip = |group| sole_since.is_some() && !cover.is_dirty(group);
+            self.flush_groups(context, &|pool| cover.groups(pool), &may_skip).await?;
             dirty.on_flushed(&cover);
         }
         let Some(is_first) = context.client.connection().get().and_then(Connection::on_flush) else {
@@ -60,7 +63,7 @@ impl VolumeClient {
                 let (context, cover) = (this.context(volume, Client::default()), dirty.begin_own_flush());
                 drop(map);
                 this.wait_for_pools(&context).await?;
-                this.flush_groups(&context, &|group| cover.needs(group), &|group| !cover.is_dirty(group))
+                this.flush_groups(&context, &|pool| cover.groups(pool), &|group| !cover.is_dirty(group))
                     .await?;
                 dirty.on_flushed(&cover);
                 Ok::<(), Code>(())
@@ -73,15 +76,15 @@ impl VolumeClient {
         self.dirty.ledger.take_failing()
     }
 
-    /// Waits for a map that has all pools with writes. Returns its version, and whether only this node writes.
-    async fn wait_for_pools(&self, context: &Context) -> Result<(MapVersion, bool), Code> {
+    /// Waits for a map that has all pools with writes. Returns its version, and since when only this node writes.
+    async fn wait_for_pools(&self, context: &Context) -> Result<(MapVersion, Option<MapVersion>), Code> {
         let (mut backoff, wait) = (BACKOFF, self.begin_wait(context));
         loop {
             let (map, node, has_lease) =
                 (self.transport.map(), self.transport.node(), self.transport.has_lease());
             let volume = map.volumes.get(&context.volume).ok_or(Code::VolumeNotFound)?;
             if knows_pools(volume, node, has_lease) {
-                return Ok((map.version, has_lease && is_sole_writer(&map, volume, node)));
+                return Ok((map.version, sole_writer_since(&map, volume, node).filter(|_| has_lease)));
             }
             self.pause_waiting(&mut backoff, context, Code::StaleEpoch, wait.as_ref()).await?;
         }
@@ -91,12 +94,12 @@ impl VolumeClient {
     async fn flush_groups(
         &self,
         context: &Context,
-        needs: &dyn Fn(GroupId) -> bool,
+        needed: &dyn Fn(&Pool) -> Vec<GroupId>,
         may_skip: &dyn Fn(GroupId) -> bool,
     ) -> Result<(), Code> {
         for pool in self.pools(context) {
-            let groups = self.transport.map().pools.get(&pool).map(Pool::groups).into_iter().flatten();
-            self.flush_pool(context, pool, groups.filter(|group| needs(*group)).collect(), may_skip).await?;
+            let groups = self.transport.map().pools.get(&pool).map(needed).unwrap_or_default();
+            self.flush_pool(context, pool, groups.into_iter().collect(), may_skip).await?;
         }
         Ok(())
     }
@@ -108,7 +111,7 @@ impl VolumeClient {
         &self,
         context: &Context,
         pool: PoolId,
-        mut missing: Vec<GroupId>,
+        mut missing: BTreeSet<GroupId>,
         may_skip: &dyn Fn(GroupId) -> bool,
     ) -> Result<(), Code> {
         let (mut backoff, mut is_first, wait) = (BACKOFF, true, self.begin_wait(context));
@@ -135,13 +138,13 @@ impl VolumeClient {
             for (node, incarnation, group, call) in pending {
                 wait.iter().for_each(|wait| wait.on_sent(node, group));
                 match call.await {
-                    Ok(Answer::Flushed(mut covered)) => {
-                        covered.sort_unstable();
+                    Ok(Answer::Flushed(covered)) => {
                         let map = self.transport.map();
-                        missing.retain(|group| {
-                            covered.binary_search(group).is_err()
-                                || !is_member(&map, *group, node, incarnation)
-                        });
+                        for group in covered {
+                            if missing.contains(&group) && is_member(&map, group, node, incarnation) {
+                                missing.remove(&group);
+                            }
+                        }
                     }
                     Ok(Answer::Reply(..)) => return Err(Code::FrameInvalid),
                     Err(code) => refusal = code,
@@ -155,31 +158,29 @@ impl VolumeClient {
                     missing.retain(|group| own.contains(group) || !may_skip(*group));
                 }
             }
-            if missing.is_empty() {
-                return Ok(());
-            }
-            let primary = map.route(missing[0]).map_or(NodeId(0), |(node, ..)| node);
-            wait.iter().for_each(|wait| wait.on_sent(primary, missing[0]));
+            let Some(&first) = missing.first() else { return Ok(()) };
+            let primary = map.route(first).map_or(NodeId(0), |(node, ..)| node);
+            wait.iter().for_each(|wait| wait.on_sent(primary, first));
             self.pause_waiting(&mut backoff, context, refusal, wait.as_ref()).await?;
         }
     }
 
-    /// Flushes every group of `pool` of which this shard is primary, for another shard's flush.
+    /// Flushes those `held` groups of which this shard is primary, for another shard's flush.
     ///
     /// `flushed` lists the groups that need no flush, in order. Returns the flushed groups.
     pub async fn flush_own(
         &self,
-        pool: PoolId,
+        held: Vec<GroupId>,
         own: (NodeId, ShardIndex),
         flushed: Vec<GroupId>,
     ) -> Vec<GroupId> {
         let map = self.transport.map();
-        let Some(groups) = map.pools.get(&pool).map(Pool::groups) else { return Vec::new() };
         let mine = |group: &GroupId| {
             flushed.binary_search(group).is_err()
                 && map.route(*group).is_some_and(|(node, shard, _)| (node, shard) == own)
         };
-        let pending: Vec<_> = groups
+        let pending: Vec<_> = held
+            .into_iter()
             .filter(mine)
             .filter_map(|group| {
                 Some((group, self.start(group, (Durability::OnFlush, false), GroupOperation::Flush)?))

@@ -271,6 +271,8 @@ pub fn commands() -> Vec<Command> {
             control_port: 81,
         }),
         Command::MoveHome(proto::command::MoveHome { lineage: 1, home: 1 }),
+        Command::ChangeGroupCount(proto::command::ChangeGroupCount { pool: 1, group_count: 8 }),
+        Command::MoveToSuccessors(proto::command::MoveToSuccessors { lineages: vec![1] }),
         Command::ChangeSettings(
             SettingsChange { down_out_interval: Some(Duration::from_secs(60)), ..Default::default() }.into(),
         ),

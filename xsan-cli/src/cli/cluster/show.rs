@@ -180,6 +180,10 @@ pub fn settings(settings: &ClusterSettings) -> String {
         let seconds = settings.home_delay_ms / 1000;
         lines.push(("Homes", format!("follow their writers after {seconds} s (home-delay)")));
     }
+    lines.extend(settings.group_count_delay_ms.map(|ms| match ms {
+        0 => ("Pools", "keep their number of groups (group-count-delay)".to_owned()),
+        ms => ("Pools", format!("get the groups that they need after {} s (group-count-delay)", ms / 1000)),
+    }));
     lines.extend(scrub_settings(settings));
     facts(&lines)
 }

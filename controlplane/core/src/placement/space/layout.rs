@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use xsan_protocol::cold::FragmentGroup;
 use xsan_protocol::ids::{GroupId, NodeId, StoreId};
-use xsan_protocol::limits::STORE_HOME_GROUPS_MAX;
+use xsan_protocol::limits::{STORE_GROUPS_MAX, STORE_HOME_GROUPS_MAX};
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::placement::{Domain, Replica};
 use xsan_protocol::policy::{Media, Spread};
@@ -69,7 +69,8 @@ pub struct Store {
     replica_bytes: u64,
     /// The number of base amounts of the replicas that are placed here.
     bases: u64,
-    /// Replicas of groups that have a home, on any node.
+    replicas: usize,
+    /// The `replicas` of groups that have a home, on any node.
     home_replicas: usize,
     pub fragments: Fragments,
 }
@@ -89,9 +90,11 @@ pub struct Fragments {
 }
 
 impl Store {
-    /// The number that `STORE_HOME_GROUPS_MAX` limits.
-    pub const fn home_groups(&self) -> usize {
-        self.home_replicas + self.fragments.home_keepers as usize
+    /// Whether the limits allow one more replica or keeper, of a group with or without a home.
+    pub const fn has_row(&self, has_home: bool) -> bool {
+        let Fragments { keepers, home_keepers, .. } = self.fragments;
+        self.replicas + (keepers as usize) < STORE_GROUPS_MAX
+            && (!has_home || self.home_replicas + (home_keepers as usize) < STORE_HOME_GROUPS_MAX)
     }
 
     /// The used bytes, including all replicas and fragments on their way here.
@@ -207,6 +210,7 @@ impl<'a> Layout<'a> {
                     leaving: 0,
                     replica_bytes: 0,
                     bases: 0,
+                    replicas: 0,
                     home_replicas: 0,
                     fragments: Fragments::default(),
                 });
@@ -297,6 +301,7 @@ impl<'a> Layout<'a> {
         store.leaving = store.leaving.saturating_sub(held);
         store.arriving += missing;
         store.bases += self.groups[group].bases();
+        store.replicas += 1;
         store.home_replicas += usize::from(self.groups[group].home.is_some());
         self.groups[group].places.push(place);
     }
@@ -309,6 +314,7 @@ impl<'a> Layout<'a> {
         store.leaving += held;
         store.arriving = store.arriving.saturating_sub(missing);
         store.bases -= self.groups[group].bases();
+        store.replicas -= 1;
         store.home_replicas -= usize::from(self.groups[group].home.is_some());
         place
     }
@@ -363,7 +369,7 @@ impl<'a> Layout<'a> {
         };
         let has_space =
             !self.refuses(group, store) && (missing == 0 || self.has_room(store, missing, percent));
-        let has_row = group.home.is_none() || self.stores[store].home_groups() < STORE_HOME_GROUPS_MAX;
+        let has_row = self.stores[store].has_row(group.home.is_some());
         self.may_hold(group, store) && has_row && (has_space || Mutation::TargetSpaceIgnored.is_on())
     }
 

@@ -7,6 +7,7 @@ use xsan_protocol::proto::{ObjectStore, StoreKind};
 use super::{Checked, are_distinct, rules_of};
 use crate::state::ClusterState;
 use crate::state::image::Key;
+use crate::state::policy::places_alike;
 
 pub(super) fn check(state: &ClusterState) -> Checked {
     let (map, catalog, rule) = (&state.map, state.catalog(), rules_of(Key::Catalog));
@@ -48,8 +49,11 @@ fn check_store(state: &ClusterState, store: &ObjectStore) -> Checked {
     let Some((metadata, data)) = volumes else { return rule("each store has its two volumes", false) };
     rule("both volumes of a store have the same policy", metadata.policy == data.policy)?;
     rule(
-        "both volumes of a store are in one pool, or move there",
-        state.destination(metadata) == state.destination(data),
+        "both volumes of a store are placed by the same rules, or move to such pools",
+        places_alike(
+            &state.map.pools[&state.destination(metadata)],
+            &state.map.pools[&state.destination(data)],
+        ),
     )?;
     let snapshots = |id| state.snapshots_of(id).map(|one| one.name.split_once('@').map(|(_, own)| own));
     rule("both volumes of a store have the same snapshots", snapshots(metadata.id).eq(snapshots(data.id)))?;

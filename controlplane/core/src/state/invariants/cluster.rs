@@ -59,7 +59,11 @@ fn check_pool(state: &ClusterState, pool: &Pool) -> Checked {
         pool.code.is_none_or(|code| pool.replica_count > code.parity),
     )?;
     let mut older = state.map.pools.range(..pool.id);
-    rule("no other pool has its rules", !older.any(|(_, other)| places_alike(pool, other)))
+    let may_succeed = pool.home.is_none() && state.feature_level() >= FeatureLevel::GROUP_COUNTS;
+    rule(
+        "only a successor has the rules of another pool",
+        may_succeed || !older.any(|(_, other)| places_alike(pool, other)),
+    )
 }
 
 fn check_group(state: &ClusterState, pool: &Pool, group: &Group) -> Checked {

@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 
 use xsan_protocol::cold::Keeper;
 use xsan_protocol::ids::NodeId;
+use xsan_protocol::limits::GROUPS_PER_POOL;
 use xsan_protocol::map::Pool;
-use xsan_protocol::placement::{Candidate, Domain, Replica, hash};
+use xsan_protocol::placement::{Candidate, Domain, Replica, deal, hash};
 
 use crate::state::ClusterState;
 
@@ -30,6 +31,12 @@ impl ClusterState {
         candidates: &[Candidate],
     ) -> Option<Vec<Vec<Keeper>>> {
         let Some(code) = pool.code else { return Some(vec![Vec::new(); pool.group_count.into()]) };
+        let (width, mut positions) = (usize::from(code.width()), BTreeMap::new());
+        if pool.group_count > GROUPS_PER_POOL {
+            let suited = self.on_media(candidates, pool.keeper_media());
+            let dealt = deal(pool, &suited, width).or_else(|| deal(pool, candidates, width))?;
+            return Some(dealt.into_iter().map(|stores| with_positions(stores, &mut positions)).collect());
+        }
         let mut choices = Vec::new();
         for (all, suited) in candidates.iter().zip(self.on_media(candidates, pool.keeper_media())) {
             choices.extend(all.stores.iter().map(|entry @ &(store, capacity_bytes)| Choice {
@@ -40,7 +47,6 @@ impl ClusterState {
                 keeper_count: 0,
             }));
         }
-        let (width, mut positions) = (usize::from(code.width()), BTreeMap::new());
         let keepers = pool.groups().map(|group| {
             // The hash varies the partners of a store, so that its rebuild reads from many others.
             choices.sort_by_cached_key(|one| {

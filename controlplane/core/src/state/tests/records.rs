@@ -171,6 +171,8 @@ fn commands_and_replies_survive_their_encoding() {
             down: vec![3],
         })),
         Command::MoveHome(proto::command::MoveHome { lineage: 1, home: 2 }),
+        Command::ChangeGroupCount(proto::command::ChangeGroupCount { pool: 1, group_count: 1024 }),
+        Command::MoveToSuccessors(proto::command::MoveToSuccessors { lineages: vec![1, 2] }),
         attach("v", 1, 1000),
         detach(1, 1000),
         maintenance(3, true),

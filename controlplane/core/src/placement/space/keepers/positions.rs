@@ -4,7 +4,6 @@
 
 use xsan_protocol::cold::{ErasureCode, FragmentGroup, Keeper};
 use xsan_protocol::ids::{GroupId, NodeId};
-use xsan_protocol::limits::STORE_HOME_GROUPS_MAX;
 use xsan_protocol::map::{Group, Pool};
 use xsan_protocol::placement::Replica;
 use xsan_protocol::policy::Media;
@@ -168,7 +167,7 @@ impl<'a> Positions<'a> {
         !new.is_leaving
             && self.all[position].store != Some(store)
             && (new.is_encrypted || !self.pool.encrypted)
-            && (self.pool.home.is_none() || new.home_groups() < STORE_HOME_GROUPS_MAX)
+            && new.has_row(self.pool.home.is_some())
             && nodes.flatten().all(|node| domain(node) != own)
     }
 }
